@@ -1,6 +1,7 @@
 //! A simulated node, whose shards all run in one thread. It owns the event loops; `World` decides
 //! which shard runs next.
 
+mod preemption;
 mod storage;
 
 use std::cell::RefCell;
@@ -56,6 +57,30 @@ struct Shard {
     control: Arc<ShardHandle>,
     waker: Waker,
     mesh: Option<Arc<ShardLinkStats>>,
+}
+
+impl Shard {
+    fn step(&mut self, net: &RefCell<Net>) -> &'static str {
+        let now = net.borrow().now().mono;
+        match self.state {
+            State::Working => {
+                let wait = self.server.prepare_wait().expect("a simulated driver does not fail");
+                self.state = State::Dozing(match wait {
+                    None | Some(Wait::Poll) => Until::Now,
+                    Some(Wait::AtMost(ns)) => Until::At(now.after(Nanos(ns))),
+                    Some(Wait::Forever) => Until::SomethingComes,
+                });
+                "dozes"
+            }
+            State::Dozing(_) => {
+                let ended = self.server.poll().expect("a simulated driver does not fail");
+                self.state = if ended { State::Ended } else { State::Working };
+                net.borrow_mut().apply_outcomes();
+                "has a turn"
+            }
+            State::Ended => "has ended",
+        }
+    }
 }
 
 /// The shards of a simulated node, and their network.
@@ -220,26 +245,7 @@ impl Node {
 
     /// Runs one step of a shard, which either parks, or wakes and runs one event loop iteration.
     pub fn step(&mut self, shard: usize) -> &'static str {
-        let now = self.net.borrow().now().mono;
-        let shard = &mut self.shards[shard];
-        match shard.state {
-            State::Working => {
-                let wait = shard.server.prepare_wait().expect("a simulated driver does not fail");
-                shard.state = State::Dozing(match wait {
-                    None | Some(Wait::Poll) => Until::Now,
-                    Some(Wait::AtMost(ns)) => Until::At(now.after(Nanos(ns))),
-                    Some(Wait::Forever) => Until::SomethingComes,
-                });
-                "dozes"
-            }
-            State::Dozing(_) => {
-                let ended = shard.server.poll().expect("a simulated driver does not fail");
-                shard.state = if ended { State::Ended } else { State::Working };
-                self.net.borrow_mut().apply_outcomes();
-                "has a turn"
-            }
-            State::Ended => "has ended",
-        }
+        self.shards[shard].step(&self.net)
     }
 
     /// Decides a shard's queued operations on managed rate limits; see [`EventLoop::decide_limits`].
@@ -339,6 +345,15 @@ impl Node {
     pub fn doorbells(&self) -> u64 {
         let mesh = self.shards.iter().filter_map(|shard| shard.mesh.as_ref());
         mesh.map(|mesh| mesh.doorbells.get()).sum()
+    }
+
+    /// The numbers of keys that have expired, and that were evicted.
+    pub fn removed_keys(&self) -> (u64, u64) {
+        let stats = || self.shards.iter().map(|shard| &shard.control.shard_stats);
+        (
+            stats().map(|it| it.expired_keys.get()).sum(),
+            stats().map(|it| it.evicted_keys.get()).sum(),
+        )
     }
 
     /// The number of writes rejected and keys evicted for lack of memory.

@@ -6,7 +6,7 @@ use dataplane::driver::sim::{Net, Read};
 
 use super::commands::Commands;
 use super::history::{Operation, Outcome};
-use super::model::{Command, Reply};
+use super::model::{Command, Reply, State};
 use crate::resp;
 
 pub struct Client {
@@ -64,13 +64,21 @@ impl Client {
         while let Some((value, len)) = resp::parse(&self.received) {
             self.received.drain(..len);
             let reply = Reply::from(&value);
+            let is_out_of_memory = matches!(&reply, Reply::Status(it) if it.contains("OOM") || it.contains("EXECABORT"));
             match self.pending.pop_front() {
+                Some((index, 1)) if is_out_of_memory => {
+                    let reply = Command::Rejected.apply(&mut State::default());
+                    history[index].command = Command::Rejected;
+                    history[index].outcome = Some(Outcome { reply, step, time: net.now().mono });
+                }
                 Some((index, 1)) => {
                     let is_drain = matches!(history[index].command, Command::Drain(_));
                     let reply = if is_drain { reply.drained() } else { reply };
                     history[index].outcome = Some(Outcome { reply, step, time: net.now().mono });
                 }
-                Some((index, left)) if matches!(&reply, Reply::Status(it) if it == "OK" || it == "QUEUED") =>
+                Some((index, left))
+                    if is_out_of_memory
+                        || matches!(&reply, Reply::Status(it) if it == "OK" || it == "QUEUED") =>
                 {
                     self.pending.push_front((index, left - 1));
                 }

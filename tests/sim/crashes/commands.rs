@@ -2,7 +2,7 @@
 
 use dataplane::driver::sim::Rng;
 
-use super::model::{Command, ELEMENT_BYTES, KEYS, Key, LIST, ScriptKind, Text};
+use super::model::{Command, ELEMENT_BYTES, KEYS, Key, LIST, ScriptKind, Text, VOLATILE};
 use crate::resp::request;
 
 const DECLARED: &str = "local old = redis.call('GET', KEYS[1]) redis.call('SET', KEYS[1], ARGV[1]) \
@@ -22,7 +22,12 @@ pub struct Commands {
     /// Makes each written string unique.
     texts: u64,
     /// Whether there are scripts, beside which writes take their locks first.
-    has_scripts: bool,
+    pub has_scripts: bool,
+    /// Percent of the drawn commands of several steps that are sent. They make all writes take locks
+    /// for a while.
+    pub locking_percent: usize,
+    /// Whether some keys have a TTL, and so expire or are evicted.
+    pub has_ttls: bool,
 }
 
 impl Commands {
@@ -32,10 +37,21 @@ impl Commands {
         let names =
             std::array::from_fn(|key| format!("{{{}}}{key}", first_tag + rng.below(2 * KEYS)));
         let large_percent = *rng.pick(&[0, 0, 0, 0, 0, 3, 3, 30]);
-        Self { names, large_percent, texts: 0, has_scripts: rng.chance(60) }
+        let (locking_percent, has_ttls) = (*rng.pick(&[0, 0, 5, 100, 100, 100]), rng.chance(40));
+        let has_scripts = locking_percent == 100 && rng.chance(70);
+        Self { names, large_percent, texts: 0, has_scripts, locking_percent, has_ttls }
     }
 
     pub fn draw(&mut self, rng: &mut Rng) -> Command {
+        loop {
+            let command = self.any(rng);
+            if has_one_step(&command) || rng.chance(self.locking_percent) {
+                return command;
+            }
+        }
+    }
+
+    fn any(&mut self, rng: &mut Rng) -> Command {
         match rng.below(100) {
             0..12 => Command::Transaction(self.several(rng)),
             12..15 => Command::Watched(self.several(rng)),
@@ -60,7 +76,12 @@ impl Commands {
             8..10 if self.has_scripts => Command::ReadList,
             8..26 => Command::Mget(keys),
             26..29 => Command::Exists(keys),
+            // DBSIZE also counts expired keys.
+            29..31 if self.has_ttls => Command::Get(key),
             29..31 => Command::DbSize,
+            31..39 if self.has_ttls => {
+                Command::Set(key, Text::new(&[&[VOLATILE], &*self.text(rng).bytes].concat()))
+            }
             31..43 => Command::Set(key, self.text(rng)),
             43..55 => Command::Append(key, self.text(rng)),
             55..66 => {
@@ -97,6 +118,12 @@ impl Commands {
             Command::DbSize => ("DBSIZE", vec![]),
             Command::ReadList => ("EVAL", vec![READ_LIST.as_bytes(), b"1", name(&LIST)]),
             Command::Push(text) => ("RPUSH", vec![name(&LIST), &text.bytes]),
+            Command::Set(key, text) if text.bytes[0] == VOLATILE => {
+                let ttls: [&[u8]; 4] = [b"1", b"2", b"300", b"100000"];
+                let ttl =
+                    ttls[text.bytes.iter().take(8).map(|it| usize::from(*it)).sum::<usize>() % 4];
+                ("SET", vec![name(key), &text.bytes, b"PX", ttl])
+            }
             Command::Set(key, text) => ("SET", vec![name(key), &text.bytes]),
             Command::Append(key, text) => ("APPEND", vec![name(key), &text.bytes]),
             Command::Mset(pairs) | Command::MsetNx(pairs) => (
@@ -107,6 +134,7 @@ impl Commands {
             Command::Rename(from, to) => ("RENAME", vec![name(from), name(to)]),
             Command::Copy(from, to) => ("COPY", vec![name(from), name(to), b"REPLACE"]),
             Command::FlushDb => ("FLUSHDB", vec![]),
+            Command::Rejected | Command::Recovered(_) => unreachable!("only the history has it"),
             Command::Script(kind, first, second, text) => {
                 let (script, declared) = match kind {
                     ScriptKind::Declared => (DECLARED, b"2"),
@@ -135,6 +163,15 @@ impl Commands {
         };
         out.extend(request(&[&[verb.as_bytes()], &arguments[..]].concat()));
         1
+    }
+}
+
+fn has_one_step(command: &Command) -> bool {
+    use Command::{Append, Del, Exists, Get, Mget, Mset, Push, Set, Transaction};
+    match command {
+        Get(_) | Mget(_) | Exists(_) | Set(..) | Append(..) | Push(_) | Mset(_) | Del(_) => true,
+        Transaction(commands) => commands.iter().all(has_one_step),
+        _ => false,
     }
 }
 

@@ -5,6 +5,8 @@
 //! precedes none. So they must be the state after a prefix of that same order. This implies that no
 //! operation survives in part, or without one that it depends on.
 //!
+//! A key with a TTL may expire or be evicted between any two operations, and then stays away.
+//!
 //! Reads without locks have no place in the journal. So with `everysec`, one from the last second may
 //! have seen a lost write, and missed a concurrent one that has survived. Such a read must still be
 //! strictly serializable, but does not decide which writes survive. With `always` there is none.
@@ -64,10 +66,10 @@ pub enum Verdict {
 impl History {
     pub fn check(&self, recovered: &State) -> Verdict {
         let mut steps = self.steps();
-        let reply = Command::read_all().apply(&mut recovered.clone());
+        let (read_all, reply) = (Command::Recovered(Box::new(*recovered)), Reply::Int(1));
         let is_durable =
             |it: &Operation| it.outcome.as_ref().is_some_and(|it| it.time <= self.durable_until);
-        let (read_all, after) = (Command::read_all(), self.set_of(|_, it| is_durable(it)));
+        let after = self.set_of(|_, it| is_durable(it));
         steps.push(Step { command: &read_all, reply: Some(&reply), after });
         match Search::run(&steps, self.initial) {
             Some(true) => Verdict::Valid,
@@ -182,6 +184,11 @@ impl<'a> Search<'a> {
                 }
                 choices.push((done | 1 << index, next));
             }
+        }
+        for key in (0..state.len()).filter(|key| state[*key].is_some_and(|it| it.is_volatile)) {
+            let mut next = state;
+            next[key] = None;
+            choices.push((done, next));
         }
         for (done, state) in choices {
             if self.extend(done, state)? {

@@ -106,3 +106,14 @@ fn a_pipeline_keeps_its_order_except_between_reads() {
     let history = [&writes[..], &[get(1, &["a", "b"]), get(0, &[])]].concat();
     assert_eq!(check(&history, 9, &["a", "b"]), Verdict::Valid);
 }
+
+#[test]
+fn only_a_key_with_a_ttl_may_vanish_and_it_never_returns() {
+    let get = |steps, seen| operation(1, Command::Get(0), steps, seen);
+    let history = [operation(0, set(0, "~a"), (1, 2), &[]), get((3, 4), &[]), get((5, 6), &["~a"])];
+    assert_eq!(check(&history[..2], 9, &[]), Verdict::Valid);
+    assert_eq!(check(&history[..2], 9, &["~a"]), Verdict::WrongRecovery);
+    assert_eq!(check(&history, 9, &[]), Verdict::NotSerializable);
+    let replaced = [history[0].clone(), operation(0, mset("b"), (3, 4), &[])];
+    assert_eq!(check(&replaced, 9, &["", "b"]), Verdict::WrongRecovery, "a late deletion");
+}

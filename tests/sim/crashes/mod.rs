@@ -46,6 +46,8 @@ enum Situation {
     RecoveryOfFullSegment,
     OtherShardCount,
     KeyShardChange,
+    Expiry,
+    Eviction,
     /// Not required, but limited.
     Undecided,
 }
@@ -79,6 +81,8 @@ fn a_seed_with_crashes_repeats() {
 struct Machine {
     disk: SimDisk,
     identity: Identity,
+    /// The time of the last crash, from which the next process continues.
+    wall_us: u64,
     situations: Vec<Situation>,
 }
 
@@ -94,7 +98,8 @@ struct Crashed {
 fn run(seed: u64, trace: &mut Trace) -> Result<(Vec<Situation>, u64), String> {
     let mut rng = Rng::new(seed ^ 0x0063_7261_7368);
     let identity = Identity { node: NodeId(rng.draw()), seed: rng.draw() };
-    let mut machine = Machine { disk: SimDisk::new(rng.draw()), identity, situations: Vec::new() };
+    let mut machine =
+        Machine { disk: SimDisk::new(rng.draw()), identity, wall_us: 0, situations: Vec::new() };
     machine.disk.set_faults(Faults { short_writes: rng.chance(50), ..Faults::default() });
     let mut shared = Shared { commands: Commands::new(&mut rng), rng, trace };
     let mut process = machine.start(&mut shared)?;
@@ -118,7 +123,7 @@ impl Machine {
             if rng.chance(15) {
                 disk.crash_after(rng.below(12));
             }
-            match Process::start(plan, disk.clone(), self.identity, rng) {
+            match Process::start(plan, disk.clone(), (self.identity, self.wall_us), rng) {
                 Err(_) if disk.has_crashed() => self.record(Situation::CrashDuringStart, true),
                 started => return started.map_err(|error| error.to_string()),
             }
@@ -136,6 +141,10 @@ impl Machine {
             persistence.is_busy() && !persistence.is_requested(),
         );
         self.record(Situation::KeyShardChange, process.node.key_shard_changes() > 0);
+        let (expired, evicted) = process.node.removed_keys();
+        self.record(Situation::Expiry, expired > 0);
+        self.record(Situation::Eviction, evicted > 0);
+        self.wall_us = process.now().wall_us;
         self.maybe_cut_power(rng);
         Crashed {
             first_segment: process.storage.recovered.end.segment,

@@ -10,6 +10,8 @@ pub const KEYS: usize = 8;
 /// The key of the list. Its value is the concatenation of its elements.
 pub const LIST: Key = KEYS;
 pub const ELEMENT_BYTES: usize = 8;
+/// The first byte of the strings that are set with a TTL. It stays with them just as the TTL does.
+pub const VOLATILE: u8 = b'~';
 /// The base of the polynomial hash. It is odd, so no byte drops out.
 const BASE: u64 = 0x9E37_79B9_7F4A_7C15;
 
@@ -23,23 +25,26 @@ pub type State = [Option<Digest>; KEYS + 1];
 pub struct Digest {
     hash: u64,
     len: u32,
+    /// Whether the key has a TTL, and so may expire or be evicted at any time.
+    pub is_volatile: bool,
 }
 
 impl Digest {
     pub fn of(bytes: &[u8]) -> Self {
         let add = |hash: u64, byte: &u8| hash.wrapping_mul(BASE).wrapping_add(u64::from(*byte));
-        Self { hash: bytes.iter().fold(0, add), len: bytes.len() as u32 }
+        let is_volatile = bytes.first() == Some(&VOLATILE);
+        Self { hash: bytes.iter().fold(0, add), len: bytes.len() as u32, is_volatile }
     }
 
     fn followed_by(self, next: Self) -> Self {
         let hash = self.hash.wrapping_mul(BASE.wrapping_pow(next.len)).wrapping_add(next.hash);
-        Self { hash, len: self.len + next.len }
+        Self { hash, len: self.len + next.len, ..self }
     }
 }
 
 impl fmt::Debug for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:04x}/{}", self.hash >> 48, self.len)
+        write!(f, "{:04x}/{}{}", self.hash >> 48, self.len, if self.is_volatile { "~" } else { "" })
     }
 }
 
@@ -97,6 +102,10 @@ pub enum Command {
     Transaction(Vec<Command>),
     /// A transaction after WATCH of a key that never changes, so that it takes locks.
     Watched(Vec<Command>),
+    /// Stands for a command that was rejected for lack of memory.
+    Rejected,
+    /// Replies 1 if a restart may turn the keys into these. More of them may expire meanwhile.
+    Recovered(Box<State>),
 }
 
 /// A reply, with digests in place of strings.
@@ -156,6 +165,7 @@ impl Command {
     pub fn is_read(&self) -> bool {
         match self {
             Self::Get(_) | Self::Mget(_) | Self::Exists(_) | Self::DbSize | Self::ReadList => true,
+            Self::Rejected | Self::Recovered(_) => true,
             Self::Transaction(commands) | Self::Watched(commands) => {
                 commands.iter().all(Self::is_read)
             }
@@ -172,6 +182,13 @@ impl Command {
                 Reply::Array(keys.iter().map(|key| Reply::Value(state[*key])).collect())
             }
             Self::Exists(keys) => count(keys.iter().filter_map(|key| state[*key]).count()),
+            Self::Rejected => count(0),
+            Self::Recovered(recovered) => {
+                let fits = |(old, new): (&Option<Digest>, &Option<Digest>)| {
+                    old == new || new.is_none() && old.is_some_and(|old| old.is_volatile)
+                };
+                count(state.iter().zip(&**recovered).all(fits).into())
+            }
             Self::DbSize => count(state.iter().flatten().count()),
             Self::ReadList => Reply::Value(Some(state[LIST].unwrap_or_default())),
             Self::Push(text) => count(append(&mut state[LIST], text).len as usize / ELEMENT_BYTES),

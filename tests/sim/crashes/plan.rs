@@ -3,6 +3,7 @@
 use dataplane::driver::sim::{FaultRates, Rng};
 use shards::persistence::Durability;
 use shards::settings::Settings;
+use shards::store::EvictionPolicy;
 use shards::time::Nanos;
 
 use super::history::MAX_OPERATIONS;
@@ -87,6 +88,7 @@ impl Plan {
             has_dynamic_key_shards,
             key_shards,
             durability: self.durability,
+            policy: EvictionPolicy::VolatileRandom,
             ..Settings::default()
         }
     }

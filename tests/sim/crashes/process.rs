@@ -23,6 +23,8 @@ const MAX_STEPS: u64 = 200_000;
 const REPLY_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// Simulated time after the last operation at which a process crashes, if it has not done so yet.
 const MAX_IDLE: Nanos = Nanos(1_500 * Nanos::MILLISECOND.0);
+/// Simulated time after which the script and the locks of [`Process::read_keys`] have no effect.
+const WARM_UP: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Actor {
@@ -56,17 +58,21 @@ pub struct Process {
     /// A thread that is preempted, and the step at which it continues.
     stall: Option<(Actor, u64)>,
     last_client_step: Nanos,
+    /// 1 while all keys with a TTL are to be evicted.
+    maxmemory: u64,
 }
 
 impl Process {
     pub fn start(
         plan: Plan,
         disk: CrashingDisk,
-        identity: Identity,
+        (identity, wall_us): (Identity, u64),
         rng: &mut Rng,
     ) -> Result<Self, StartError> {
         let mut node =
             Node::new(plan.shards, plan.batches, plan.settings(), plan.rates, identity.seed, None);
+        let behind_us = wall_us.saturating_sub(node.net.borrow().now().wall_us);
+        node.net.borrow_mut().shift_wall_clock(behind_us as i64);
         let storage = InlineStorage::start(&disk, identity, rng.draw(), &mut node)?;
         disk.crash_after(i32::MAX as usize);
         let connect = |depth: &usize| Client::connect(&mut node.net.borrow_mut(), *depth);
@@ -83,6 +89,7 @@ impl Process {
             paused_until: now,
             stall: None,
             last_client_step: now,
+            maxmemory: 0,
         })
     }
 
@@ -98,7 +105,7 @@ impl Process {
             self.operations.drain(..).flat_map(|it| it.outcome).map(|it| it.reply).collect();
         let mut state = replies[0].state();
         let expected = [Command::read_all(), Command::DbSize].map(|it| it.apply(&mut state));
-        if replies != expected {
+        if replies[0] != expected[0] || replies[1] != expected[1] && !shared.commands.has_ttls {
             return Err(format!("after recovery, the keys and DBSIZE are {replies:?}"));
         }
         Ok(state)
@@ -110,7 +117,7 @@ impl Process {
         initial: State,
         shared: &mut Shared<'_>,
     ) -> Result<History, String> {
-        self.max_operations = MAX_OPERATIONS;
+        (self.max_operations, self.paused_until) = (MAX_OPERATIONS, self.now().mono.after(WARM_UP));
         self.run(shared, |process| process.operations.len() >= process.plan.operations)?;
         let saves = self.storage.persistence.saves();
         match self.plan.crash {
@@ -138,7 +145,7 @@ impl Process {
         Ok(History { initial, operations: std::mem::take(&mut self.operations), durable_until })
     }
 
-    fn now(&self) -> Now {
+    pub fn now(&self) -> Now {
         self.node.net.borrow().now()
     }
 
@@ -173,9 +180,22 @@ impl Process {
             shared.trace.notify(format_args!("{actor:?}"));
             shared.trace.mix(&[actors.len() as u64, self.now().mono.0]);
             self.act(actor, shared)?;
+            self.check_locks(&shared.commands)?;
             self.disturb(shared);
         }
         Ok(())
+    }
+
+    /// With several key shards, operations of one step take no lock unless others do.
+    fn check_locks(&self, commands: &Commands) -> Result<(), String> {
+        let takes_no_locks = commands.locking_percent == 0
+            && matches!(self.plan.key_shards, KeyShards::Fixed(2..))
+            && self.max_operations > 0
+            && !self.operations.is_empty();
+        match takes_no_locks && self.node.outstanding().iter().any(|shard| shard.locks > 0) {
+            true => Err("an operation of one step has taken a lock".into()),
+            false => Ok(()),
+        }
     }
 
     fn may_send(&self) -> bool {
@@ -216,7 +236,13 @@ impl Process {
         let now = self.now();
         match actor {
             Actor::Shard(shard) => {
-                self.node.step(shard);
+                let other = rng.below(self.node.len());
+                let may_run_script = commands.has_scripts || self.operations.len() <= 2;
+                if other != shard && !may_run_script && self.node.is_runnable(other) {
+                    self.node.step_preempted(shard, other, rng.below(4));
+                } else {
+                    self.node.step(shard);
+                }
                 self.node.net.borrow_mut().advance(Nanos(rng.between(1_000, 60_000) as u64));
             }
             Actor::Journal => self.storage.journal.step(now),
@@ -245,8 +271,8 @@ impl Process {
         Ok(())
     }
 
-    /// Now and then preempts a thread, asks for a snapshot, or changes the placement.
-    fn disturb(&mut self, Shared { rng, trace, .. }: &mut Shared<'_>) {
+    /// Now and then preempts a thread, asks for a snapshot, evicts, or changes the placement.
+    fn disturb(&mut self, Shared { rng, trace, commands }: &mut Shared<'_>) {
         if self.stall.is_none() && rng.chance(1) {
             let threads = [
                 Actor::Shard(rng.below(self.node.len())),
@@ -262,6 +288,12 @@ impl Process {
         }
         if rng.below(self.plan.snapshot_interval) == 0 {
             self.storage.persistence.ask();
+        }
+        if commands.has_ttls && rng.chance(10) {
+            let maxmemory = u64::from(rng.chance(8));
+            if std::mem::replace(&mut self.maxmemory, maxmemory) != maxmemory {
+                self.node.change_settings(|old| Settings { maxmemory, ..old });
+            }
         }
         if rng.below(200) == 0 {
             let mut count = || rng.between(1, self.node.len()) as u16;

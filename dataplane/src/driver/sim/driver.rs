@@ -381,6 +381,8 @@ impl Driver for SimDriver {
     }
 
     fn monotonic(&self) -> Nanos {
+        let preemption = self.net.borrow().preemption.clone();
+        preemption.inspect(|run| run());
         self.net.borrow().now().mono
     }
 

@@ -66,6 +66,8 @@ pub struct Net {
     pub counts: Counts,
     /// Whether the drivers offer [`crate::driver::Driver::splice`].
     pub can_splice: bool,
+    /// Runs whenever a driver reads the monotonic clock, to let other shards run within a turn.
+    pub preemption: Option<Rc<dyn Fn()>>,
     /// The simulated connections whose peer acknowledges nothing, and since when.
     pub(super) vanished: BTreeMap<usize, Nanos>,
     pub(super) rng: Rng,
@@ -115,6 +117,7 @@ impl Net {
             rates,
             counts: Counts::default(),
             can_splice: false,
+            preemption: None,
             vanished: BTreeMap::new(),
             rng: Rng::new(seed),
             connects: VecDeque::new(),

@@ -1,0 +1,27 @@
+//! Runs one shard in the middle of another shard's turn, as a second core would.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use super::{Node, State};
+
+impl Node {
+    /// Like [`Node::step`]. After `shard` has read its clock `reads` times, `other` has a whole turn.
+    /// No script may be running, since that turn would use its stack.
+    pub fn step_preempted(&mut self, shard: usize, other: usize, reads: usize) {
+        let preempting = Rc::new(RefCell::new(self.shards.remove(other)));
+        let (net, runner, left) = (self.net.clone(), preempting.clone(), Cell::new(reads));
+        self.net.borrow_mut().preemption = Some(Rc::new(move || {
+            if left.replace(left.get().wrapping_sub(1)) == 0 {
+                let mut runner = runner.borrow_mut();
+                if runner.state == State::Working {
+                    runner.step(&net);
+                }
+                runner.step(&net);
+            }
+        }));
+        self.step(shard - usize::from(other < shard));
+        self.net.borrow_mut().preemption = None;
+        self.shards.insert(other, Rc::into_inner(preempting).unwrap().into_inner());
+    }
+}
