@@ -85,7 +85,8 @@ pub use replica::{
     ReadTarget, execute_read, home_of_read, read_target, reads_from_replica, relayed_form,
 };
 pub use scripting::{
-    BUSY, FUNCTION_BUSY, is_function_call, learn_script, resume_script, script_context,
+    BUSY, FUNCTION_BUSY, is_function_call, is_one_step_script, learn_script, resume_script,
+    script_context,
 };
 pub(crate) use scripting::{changes_scripts, reach_of, refused_script, script_of, unknown_script};
 pub use server::definitions::{DefinitionVersions, SharedDefinitions};

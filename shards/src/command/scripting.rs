@@ -94,6 +94,17 @@ pub(crate) fn reach_of(scripts: &Scripts, spec: &CommandSpec, args: &Args<'_>) -
     script_of(scripts, spec, args).map_or(Reach::Keys, |script| script.reach)
 }
 
+/// Whether a command calls a cached script that runs in one step, like any other command.
+pub fn is_one_step_script(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
+    spec.request_policy == RequestPolicy::Script
+        && script_of(&shard.scripts, spec, args).is_some_and(|script| has_one_step(shard, script))
+}
+
+/// With several key shards, a script that might yield costs all writes their freedom from locks.
+fn has_one_step(shard: &Shard, script: &Script) -> bool {
+    script.is_brief && shard.partition.key_shards() > 1
+}
+
 /// Caches the script of an incoming EVAL, because routing depends on the keys that it may access.
 #[inline]
 pub fn learn_script(shard: &mut Shard, spec: &'static CommandSpec, args: &Args<'_>) {
@@ -201,6 +212,7 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     // Nothing is evicted between the commands of a transaction.
     let has_room = if c.in_exec { c.shard.transaction_has_room } else { c.shard.has_room(c.now) };
     let limits = limits_of(c.shard, c.session, c.spec, !has_room);
+    let uninterrupted = c.in_exec || has_one_step(c.shard, &script);
     let mut run = c.shard.scripts.begin(script, c.args, limits, c.now.mono)?;
     run.caller = caller_of(c.shard, c.session);
     let recorded = c.shard.store.recorder.as_mut().map(|recorder| recorder.mark());
@@ -208,7 +220,7 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
         key.hint = c.shard.store.prefetch_entry(db, key.at);
     }
     let protocol = c.session.protocol;
-    let done = go_on(c.shard, c.session, c.node, (&mut run, first), c.now, c.in_exec);
+    let done = go_on(c.shard, c.session, c.node, (&mut run, first), c.now, uninterrupted);
     (c.session.protocol, c.session.db) = (protocol, db);
     if done {
         let mark = c.reply.mark();

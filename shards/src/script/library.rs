@@ -147,6 +147,7 @@ fn function_of(
             allow_cross_slot: is_given("allow-cross-slot-keys"),
         },
         reach,
+        is_brief: false,
         library: Some(source.clone()),
         needs_other_shards: false.into(),
     };
@@ -168,6 +169,7 @@ impl Scripts {
             shebang,
             flags,
             reach,
+            is_brief: false,
             library: None,
             needs_other_shards: super::text::names_node_command(code).into(),
         });

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::key_analysis::Reach;
+use super::key_analysis::{Reach, is_brief};
 use super::sha1::{Sha, digest};
 use crate::command::{Args, CommandError};
 
@@ -39,6 +39,8 @@ pub struct Script {
     pub flags: ScriptFlags,
     /// The keys that the script can access.
     pub reach: Reach,
+    /// Whether the script only uses its declared keys and ends soon, so that it need not yield.
+    pub is_brief: bool,
     /// For a function: the code of its library. `text` is then the function's name.
     pub library: Option<Arc<Script>>,
     /// Whether the script mentions or has called CL.THROTTLE or INFO. These commands may need every
@@ -72,14 +74,16 @@ impl Script {
     /// Fails if the shebang line is invalid.
     pub fn read(text: &[u8]) -> Result<Self, CommandError> {
         let (shebang, flags) = read_shebang(text)?;
+        let (reach, names_node) = (Reach::of(&text[shebang..]), names_node_command(text));
         Ok(Self {
             sha: digest(text),
             shebang,
             flags,
-            reach: Reach::of(&text[shebang..]),
+            reach,
+            is_brief: reach == Reach::Keys && !names_node && is_brief(&text[shebang..]),
             text: text.into(),
             library: None,
-            needs_other_shards: names_node_command(text).into(),
+            needs_other_shards: names_node.into(),
         })
     }
 

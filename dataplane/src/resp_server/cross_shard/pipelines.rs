@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use shards::command::{
     Admission, Args, CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, admission,
-    command_target, home_of_one_key, is_admissible, resolve,
+    command_target, home_of_one_key, is_admissible, is_one_step_script, resolve,
 };
 use shards::fault;
 use shards::multi_shard::Destination;
@@ -54,6 +54,20 @@ fn starts_with_remote_write(shard: &Shard, entries: &[BatchEntry]) -> bool {
         && behind.iter().take_while(together).any(|next| home != next.home(shard.partition))
 }
 
+/// Whether a script may be part of a pipeline. A group serves blocked clients only when it ends, and
+/// does not rewrite redirects.
+fn may_pipeline_script(
+    shard: &Shard,
+    node: &[Arc<ShardHandle>],
+    session: &Session,
+    (spec, args): (&'static CommandSpec, &Args<'_>),
+) -> bool {
+    may_join_group(shard, session)
+        && !shard.is_sharded()
+        && is_one_step_script(shard, spec, args)
+        && !node.iter().any(|shard| shard.waiters.any())
+}
+
 /// Where a request runs, if it may be part of a pipeline.
 fn destination(
     shard: &Shard,
@@ -77,10 +91,13 @@ fn destination(
         return Some(Destination::Home(home));
     }
     let alone = spec.flags.has(Flags::BLOCKING)
-        || matches!(
-            resolve(spec, &request.args).request_policy,
-            RequestPolicy::Watch | RequestPolicy::Exec | RequestPolicy::Script
-        );
+        || match resolve(spec, &request.args).request_policy {
+            RequestPolicy::Watch | RequestPolicy::Exec => true,
+            RequestPolicy::Script => {
+                !may_pipeline_script(shard, node, session, (spec, &request.args))
+            }
+            _ => false,
+        };
     match command_target(shard, session, spec, &request.args, first) {
         CommandTarget::Shard(home) if !alone => Some(Destination::Home(home)),
         CommandTarget::MultiShard if may_join_group(shard, session) => {
@@ -111,7 +128,7 @@ pub(in crate::resp_server) fn look_ahead(
         let Some(spec) = request.spec else { break };
         let Some(to) = destination(shard, node, &conn.session, spec, &request) else { break };
         if let (0, Destination::Home(home)) = (count, to)
-            && (home == shard.id || !spec.flags.has(Flags::WRITE))
+            && (home == shard.id || !spec.may_write())
         {
             return Lookahead::Single(1);
         }
@@ -210,14 +227,19 @@ impl RespServer {
         batch: &Batch,
         entries: &[BatchEntry],
     ) -> usize {
-        let [first @ BatchEntry { spec: Some(spec), key: 1.., .. }, next, ..] = entries else {
+        let [first @ BatchEntry { spec: Some(spec), .. }, next, ..] = entries else { return 0 };
+        let is_script = |spec: &CommandSpec| spec.request_policy == RequestPolicy::Script;
+        if first.key == 0
+            && !(is_script(spec) && spec.may_write() && next.spec.is_some_and(is_script))
+        {
             return 0;
-        };
+        }
         if next.origin != first.origin || !conn.in_flight.is_empty() || conn.is_blocked() {
             return 0;
         }
         let bytes = batch.bytes(batch.origins[first.origin as usize].source, cx.driver, unread);
-        let saves_round_trips = starts_with_remote_write(cx.shard, entries)
+        let saves_round_trips = first.key == 0
+            || starts_with_remote_write(cx.shard, entries)
             || !spec.keys.is_single()
                 && is_split(cx.shard, &conn.session, spec, &batch.args(first, bytes));
         if !saves_round_trips || self.may_hold(cx.shard, conn) || fault::is_active("no_pipelines") {

@@ -7,8 +7,8 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{
-    Args, ConnStats, Flow, RequestPolicy, dispatch, each_slot, execute_read, learn_script,
-    needs_whole_shard, resolve,
+    Args, ConnStats, Flow, RequestPolicy, dispatch, each_slot, execute_read, is_one_step_script,
+    learn_script, needs_whole_shard, resolve,
 };
 use shards::effects::Unsubscribed;
 use shards::fault;
@@ -49,8 +49,13 @@ impl RespServer {
             mesh.give_back(from, batch);
             return Ok(());
         }
-        let is_script = |head: &CommandHeader| head.spec.request_policy == RequestPolicy::Script;
-        if cx.shard.partition.key_shards() > 1 && batch.headers.iter().any(is_script) {
+        let may_yield = |head: &CommandHeader| {
+            head.spec.request_policy == RequestPolicy::Script && {
+                let (bytes, spans) = batch.args(head);
+                head.long || !is_one_step_script(cx.shard, head.spec, &Args::new(bytes, spans, &[]))
+            }
+        };
+        if cx.shard.partition.key_shards() > 1 && batch.headers.iter().any(may_yield) {
             mesh.log.claim_for_script(cx.now.mono); // the shard catches up before each batch
         }
         let mut place = cross.remote_batches.len();

@@ -306,6 +306,7 @@ impl<D: Driver> RequestContext<'_, D> {
         };
         if spec.request_policy == RequestPolicy::Script
             && target == CommandTarget::Shard(me)
+            && !command::is_one_step_script(self.shard, spec, &request.args)
             && !self.announce_script()
         {
             self.conn.make_runnable(&mut self.cross.runnable);

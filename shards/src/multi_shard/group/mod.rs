@@ -18,7 +18,7 @@ pub use part::{Atomicity, Part, PartState};
 
 use crate::command::{
     Args, CommandSpec, Flags, Group as CommandGroup, RequestPolicy, Shard, Span, home_of_keys,
-    resolve, sort,
+    resolve, script_of, sort,
 };
 use crate::ids::ShardId;
 use crate::journal::Recorder;
@@ -32,6 +32,8 @@ use part::Requester;
 
 /// Requests for each shard at which a group is full: about 100 us of work.
 const MAX_REQUESTS_PER_PART: usize = 512;
+/// Number of other requests that take as long as a script.
+const SCRIPT_WEIGHT: usize = 8;
 /// Operations at which a group is full.
 const MAX_OPERATIONS: usize = 1_024;
 /// Requests above which a group's buffers are not reused.
@@ -140,6 +142,8 @@ pub struct Group {
     commands: Vec<Command>,
     /// The home of each request.
     order: Vec<ShardId>,
+    /// Number of requests that are scripts.
+    scripts: usize,
     /// Large arguments with their home, request and index. Parsed requests still refer to them.
     long_arguments: Vec<(ShardId, u32, u32, Blob)>,
     /// Size of the requests that are not in `copied_bytes`.
@@ -178,7 +182,8 @@ impl Group {
 
     /// Whether further operations should go into the next group.
     pub fn is_full(&self) -> bool {
-        self.order.len() >= MAX_REQUESTS_PER_PART * self.homes.len().max(1)
+        self.order.len() + self.scripts * SCRIPT_WEIGHT
+            >= MAX_REQUESTS_PER_PART * self.homes.len().max(1)
             || self.operations.len() >= MAX_OPERATIONS
             || self.copied_bytes.len() + self.other_bytes >= MAX_POOLED_BYTES / 2
     }
@@ -202,6 +207,12 @@ impl Group {
         let shape = match destination {
             Destination::Home(home) => {
                 self.push_request(home, session, command, first, false);
+                if command.0.request_policy == RequestPolicy::Script {
+                    self.scripts += 1;
+                    let script = script_of(&shard.scripts, command.0, command.1);
+                    let part = self.parts[usize::from(home.0)].as_mut();
+                    part.zip(script).into_iter().for_each(|(part, script)| part.bring(script));
+                }
                 Shape::Forwarded
             }
             Destination::EachKey => {
@@ -252,9 +263,9 @@ impl Group {
         first: Option<KeyHash>,
         is_piece: bool,
     ) {
-        use CommandGroup::{List, SortedSet, Stream};
+        use CommandGroup::{List, Scripting, SortedSet, Stream};
         self.may_wake_clients |=
-            self.writes && matches!(command.0.group, List | SortedSet | Stream);
+            self.writes && matches!(command.0.group, List | Scripting | SortedSet | Stream);
         let part = self.part_for_request(home);
         let (request, before) = (part.len() as u32, part.transferred_bytes());
         part.push(requester_of(session), command, first, is_piece);
@@ -371,6 +382,7 @@ impl Group {
         self.copied_bytes.clear();
         self.copied_spans.clear();
         (self.refusal, self.cursor, self.other_bytes) = (None, replies::Cursor::default(), 0);
+        self.scripts = 0;
         self.order.capacity() <= MAX_POOLED_REQUESTS
             && self.copied_bytes.capacity() <= MAX_POOLED_BYTES
     }

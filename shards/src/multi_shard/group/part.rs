@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use crate::command::{Args, CommandSpec, NodeApi, Shard, Span, dispatch, resolve, run_piece};
 use crate::ids::{ClientId, DbId, ShardId, SlotId};
@@ -20,6 +21,7 @@ use crate::multi_shard::isolation::MAX_EVICTIONS;
 use crate::multi_shard::participant::Stopwatch;
 use crate::multi_shard::{FromThread, SendTask, ToThread};
 use crate::reply::{Protocol, Reply};
+use crate::script::Script;
 use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
 use crate::store::{Blob, EntryHint, ExportedBlob, KeyHash, SendBlob};
@@ -110,6 +112,8 @@ pub struct Part {
     pub parts: u16,
     changes: Records,
     pub(super) long_arguments: VecDeque<(u32, u32, SendBlob)>,
+    /// The scripts of the requests. The part may overtake the message that announces a new one.
+    scripts: Vec<Arc<Script>>,
     heads: Vec<Head>,
     requesters: Vec<Requester>,
     bytes: Vec<u8>,
@@ -180,6 +184,13 @@ impl Part {
         }
         args.append_to(&mut self.bytes, &mut self.spans);
         self.push_head(requester, spec, first, is_piece);
+    }
+
+    /// Ensures that the part's shard knows `script`.
+    pub(super) fn bring(&mut self, script: &Arc<Script>) {
+        if !self.scripts.iter().any(|known| Arc::ptr_eq(known, script)) {
+            self.scripts.push(script.clone());
+        }
     }
 
     /// Adds the command `spec` for one key. `words` are the key and its value, if any.
@@ -268,6 +279,7 @@ impl Part {
         if let (Some(recorder), Some(slots)) = (&mut shard.store.recorder, lock) {
             recorder.hold_in(self.op, slots, std::mem::take(&mut self.changes));
         }
+        self.scripts.drain(..).for_each(|script| shard.scripts.add(script, false));
         self.execute(shard, session, node, packer, now);
         if let (Some(recorder), PartState::Held) = (&mut shard.store.recorder, self.state) {
             self.changes = recorder.take_held(self.op);
@@ -367,6 +379,7 @@ impl Part {
     pub(super) fn reset(&mut self) -> bool {
         debug_assert!(self.lent.is_empty() && self.changes.is_empty(), "all was taken out");
         self.long_arguments.clear();
+        self.scripts.clear();
         self.heads.clear();
         self.requesters.clear();
         self.bytes.clear();

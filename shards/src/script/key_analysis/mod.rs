@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+mod duration;
 mod functions;
 mod tokens;
 
@@ -15,6 +16,7 @@ use std::collections::HashMap;
 
 use crate::command::{CommandSpec, Flags, OwnedArgs, RequestPolicy, lookup, resolve};
 use crate::number;
+pub(super) use duration::is_brief;
 use tokens::{Token, tokens};
 
 /// The keys and channels that a script can access.
