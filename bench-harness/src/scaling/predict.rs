@@ -53,6 +53,8 @@ pub(super) struct Prediction {
     series: usize,
     cores: u16,
     key_shards: u64,
+    /// The time in the warm-up since which the default placement has had these key shards.
+    settled: Option<Nanos>,
     pub(super) interval: Interval,
 }
 
@@ -109,8 +111,12 @@ impl Predictor {
         simulation.node.set_timing(Timing::CpuTime);
         let requests = MIN_ROUNDS * simulation.concurrency;
         let adapts = placement == Placement::Automatic && cores > 1;
-        for _ in 0..if adapts { self.warmup.0 / SLICE.0 } else { 0 } {
-            simulation.run(0, SLICE).map_err(failed)?;
+        let (mut key_shards, mut elapsed, mut settled) = (1, Nanos(0), Nanos(0));
+        while adapts && elapsed < self.warmup {
+            elapsed = elapsed.after(simulation.run(0, SLICE).map_err(failed)?.totals.elapsed);
+            if std::mem::replace(&mut key_shards, simulation.node.key_shards()) != key_shards {
+                settled = elapsed;
+            }
             if interrupt.is_set() {
                 return Err(ScalingError::Interrupted);
             }
@@ -120,7 +126,14 @@ impl Predictor {
         if interrupt.is_set() {
             return Err(ScalingError::Interrupted);
         }
-        Ok(Prediction { series, cores, key_shards: simulation.node.key_shards(), interval })
+        let settled = (adapts && simulation.node.key_shards() == key_shards).then_some(settled);
+        Ok(Prediction {
+            series,
+            cores,
+            key_shards: simulation.node.key_shards(),
+            settled,
+            interval,
+        })
     }
 }
 
@@ -160,6 +173,7 @@ impl Prediction {
             per_request(interval.totals.counts.round_trips),
             per_request(interval.totals.counts.messages),
             per_request(interval.totals.counts.wake_ups),
+            self.settled.map_or("-".into(), |time| format!("{:.2} s", time.0 as f64 / 1e9)),
         ]
     }
 }
@@ -179,6 +193,7 @@ impl Predictions {
             "round trips",
             "messages",
             "wake-ups",
+            "placed after",
         ];
         let mut rows = vec![columns.map(String::from).to_vec()];
         for series in self.points.chunk_by(|a, b| a.series == b.series) {

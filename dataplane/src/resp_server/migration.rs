@@ -29,8 +29,9 @@ use crate::conn::Table;
 use crate::driver::{ConnKey, Driver, MovedTls, RecvBuffer, Socket};
 use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_client};
 
-/// Maximum number of Redis connections that may begin to move to another shard in one event loop
-/// iteration. Each costs a few system calls.
+/// Number of Redis connections that may begin to move to another shard in one event loop iteration,
+/// unless half of the shard's connections are more. A move costs about as much as the request that
+/// causes it, and a shard with many busy connections has too few turns for a fixed limit.
 const MOVES_PER_TURN: usize = 8;
 /// Number of subscriptions on a shard above which new subscribers are spread over all shards, so
 /// that a large fan-out uses all cores.
@@ -217,7 +218,8 @@ impl Migrations {
         }
         conns.peek(key).is_some_and(|conn| {
             destination(cx, conn).is_some()
-                && self.marked.len() < MOVES_PER_TURN
+                && self.marked.len()
+                    < MOVES_PER_TURN.max(cx.loop_stats().connections.get() as usize / 2)
                 && may_move(cx.shard, conn)
         })
     }

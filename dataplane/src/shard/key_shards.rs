@@ -13,6 +13,7 @@ use crate::driver::Driver;
 /// running ones finish. The timeout doubles with each retry.
 const MIN_DRAIN_TIMEOUT: Nanos = Nanos(4 * Nanos::MILLISECOND.0);
 const MAX_DRAIN_TIMEOUT: Nanos = Nanos(128 * Nanos::MILLISECOND.0);
+const TURNS_PER_DRAIN: u64 = 4;
 /// Maximum time that a rebalance of keys to fewer shards holds back new commands while running ones
 /// finish. It must be long enough for a queue of scripts that lock all hash slots to drain; their
 /// clients would wait that long anyway.
@@ -42,14 +43,17 @@ pub(super) struct PendingChange {
 }
 
 impl PendingChange {
-    pub(super) fn new(target: u16, now: Nanos) -> Self {
-        Self { target, since: now, next_attempt: now, drain_timeout: MIN_DRAIN_TIMEOUT }
+    /// `turn` is the duration of the shard's recent turns, several of which a drain needs.
+    pub(super) fn new(target: u16, now: Nanos, turn: Nanos) -> Self {
+        let drain_timeout =
+            Nanos(TURNS_PER_DRAIN * turn.0).clamp(MIN_DRAIN_TIMEOUT, MAX_DRAIN_TIMEOUT);
+        Self { target, since: now, next_attempt: now, drain_timeout }
     }
 
     /// Creates the key rebalance that runs at startup. It gets the maximum timeout, since other
     /// shards' threads may still be starting.
     pub(super) fn at_startup(target: u16, now: Nanos) -> Self {
-        Self { drain_timeout: MAX_DRAIN_TIMEOUT, ..Self::new(target, now) }
+        Self::new(target, now, MAX_DRAIN_TIMEOUT)
     }
 
     /// Starts the next rebalance attempt, if it is due.

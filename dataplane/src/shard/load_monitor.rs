@@ -24,6 +24,10 @@ use crate::driver::{Driver, Wait};
 const MIN_WINDOW: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
 /// How often a busy shard publishes its CPU time, which takes a system call.
 const SAMPLE_INTERVAL: Nanos = Nanos(5 * Nanos::MILLISECOND.0);
+/// For how long after the start of a trial its window restarts while connections move.
+const MAX_SETTLING: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
+/// Number of connections that must have moved since the last sample to restart a trial's window.
+const MANY_MOVES: u64 = 8;
 /// How long keys stay spread over all shards after a client last used keys on a per-shard Redis
 /// Cluster port.
 const PORT_LINGER: Nanos = Nanos(60 * Nanos::SECOND.0);
@@ -42,6 +46,18 @@ pub(super) struct LoadMonitor {
     change: Option<PendingChange>,
     spread_until: Nanos,
     idle_sample: Option<IdleSample>,
+    turns: TurnTime,
+    /// The number of moved connections at the last sample.
+    moves: u64,
+    /// The time until which moving connections postpone the judgement of a trial.
+    settles_until: Nanos,
+}
+
+/// The moving average of the first shard's turns.
+#[derive(Clone, Copy)]
+struct TurnTime {
+    began: Nanos,
+    average: Nanos,
 }
 
 /// A reading of the machine's total idle time.
@@ -67,6 +83,9 @@ impl LoadMonitor {
             change,
             spread_until: Nanos(0),
             idle_sample: None,
+            turns: TurnTime { began: now, average: Nanos(0) },
+            moves: 0,
+            settles_until: Nanos(0),
         };
         if is_first {
             monitor.place_connections(node);
@@ -82,6 +101,7 @@ impl LoadMonitor {
             return;
         }
         let now = cx.now.mono;
+        self.turns.began = now;
         // Cleared at most once in a window, since each command on a cluster port reads the flag.
         let in_use = &cx.rebalance().are_ports_in_use;
         if now.after(PORT_LINGER) >= self.spread_until.after(WINDOW)
@@ -97,10 +117,12 @@ impl LoadMonitor {
         let target = self.scaler.level().key_shards;
         if target != cx.shard.partition.key_shards() {
             self.change.take_if(|change| change.target != target);
-            self.change.get_or_insert_with(|| PendingChange::new(target, now)).attempt(cx);
+            let turn = self.turns.average;
+            self.change.get_or_insert_with(|| PendingChange::new(target, now, turn)).attempt(cx);
         } else if self.change.take().is_some() {
             cx.set_port_fallback(PortFallback::Wait);
             self.window.finish(cx.node, now); // a trial is judged from the change on
+            self.settles_until = now.after(MAX_SETTLING);
         }
         self.place_connections(cx.node);
     }
@@ -116,12 +138,20 @@ impl LoadMonitor {
         if now >= self.next_sample {
             self.next_sample = now.after(SAMPLE_INTERVAL);
             node[usize::from(shard.id.0)].loop_stats.cpu_ns.set(driver.cpu_time().0);
-            if shard.id == ShardId(0) && self.is_window_over(node, now) {
+            if shard.id != ShardId(0) {
+                return;
+            }
+            let turn = now.since(self.turns.began).min(WINDOW);
+            self.turns.average = Nanos((3 * self.turns.average.0 + turn.0) / 4);
+            if self.is_settling(node, now) {
+                self.window.finish(node, now);
+            } else if self.is_window_over(node, now) {
                 let mut load = self.window.finish(node, now);
                 load.idle = self.measure_idle_cores(load, driver, now);
                 // A trial cannot be judged before its keys have moved.
                 if self.change.is_none() || self.scaler.harmful_rate().is_none() {
                     self.scaler.observe(load, now);
+                    self.settles_until = now.after(MAX_SETTLING);
                 }
                 // Keys that were spread for cluster ports stay so while other clients need the cores.
                 if now < self.spread_until && load.needs_several_cores() {
@@ -130,6 +160,13 @@ impl LoadMonitor {
                 self.place_connections(node);
             }
         }
+    }
+
+    /// Whether the connections are still on their way to the shards of a trial.
+    fn is_settling(&mut self, node: &[Arc<ShardHandle>], now: Nanos) -> bool {
+        let moves = node.iter().map(|shard| shard.shard_stats.moved_connections.get()).sum();
+        let new_moves = u64::saturating_sub(moves, std::mem::replace(&mut self.moves, moves));
+        new_moves >= MANY_MOVES && now < self.settles_until && self.scaler.harmful_rate().is_some()
     }
 
     /// The average number of idle CPU cores since the previous load measurement, if a shard was
