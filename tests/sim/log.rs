@@ -92,3 +92,36 @@ fn a_client_blocked_on_two_shards_precedes_later_operations() {
         assert_eq!(popped.borrow()[0].items()[1].text(), "x", "seed {seed}");
     }
 }
+
+#[test]
+fn a_command_for_all_keys_behind_a_long_script_stops_no_other_key() {
+    for seed in 0..4 {
+        let mut trace = Trace::new(false);
+        let mut world = World::quiet(2, seed, &mut trace);
+        let script = ask(&mut world, 0, &["EVAL while\ttrue\tdo\tend 1 a"]);
+        let wait = |world: &mut World<'_>, millis: u64| {
+            let until = world.node.net.borrow().now().mono.0 + millis * 1_000_000;
+            world.run(|world| world.node.net.borrow().now().mono.0 > until, false).unwrap();
+        };
+        wait(&mut world, 20);
+        let size = ask(&mut world, 1, &["DBSIZE"]);
+        wait(&mut world, 10);
+        assert_eq!(report(&mut world, 2, &["SET b 1", "MSET c 1 d 1"]), ["+OK", "+OK"]);
+        assert!(size.borrow().is_empty() && script.borrow().is_empty(), "seed {seed}");
+        assert_eq!(report(&mut world, 2, &["SCRIPT KILL"]), ["+OK"]);
+        world.run(|_| size.borrow().len() == 1, false).unwrap();
+        assert_eq!(resp::render(&size.borrow()[0]), ":3", "seed {seed}");
+    }
+}
+
+#[test]
+fn brief_scripts_of_a_pipeline_share_an_entry_and_keep_their_order() {
+    let mut trace = Trace::new(false);
+    let mut world = World::quiet(2, 1, &mut trace);
+    let calls = ["a", "b", "a", "b", "a", "b", "a", "b"]
+        .map(|key| format!("EVAL return(redis.call('incr',KEYS[1])) 1 {key}"));
+    let replies = report(&mut world, 0, &calls.each_ref().map(String::as_str));
+    assert_eq!(replies, [":1", ":1", ":2", ":2", ":3", ":3", ":4", ":4"]);
+    let (pipelines, requests) = world.node.request_runs();
+    assert!(requests > pipelines, "{requests} requests in {pipelines} pipelines");
+}

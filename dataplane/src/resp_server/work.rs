@@ -129,7 +129,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         }
         self.post_messages(cx);
         if let Some(cross) = &mut self.cross {
-            cross.announce_scripts(cx, !self.scripts.is_empty());
+            cross.announce_scripts(cx, &self.scripts);
         }
         let is_locked = self.cross.as_ref().is_some_and(|cross| cross.home.is_all_locked());
         self.lock_timer.sample(is_locked, cx.now.mono, &cx.shard.stats.all_slots_locked_ns);

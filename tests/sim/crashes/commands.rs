@@ -18,11 +18,13 @@ pub struct Commands {
     /// The name of each key. They differ between seeds, and so do their homes.
     names: [String; KEYS + 1],
     /// Percent of the values that span many blocks of the disk, and travel between shards by reference.
-    large_percent: usize,
+    pub large_percent: usize,
     /// Makes each written string unique.
     texts: u64,
     /// Whether there are scripts, beside which writes take their locks first.
     pub has_scripts: bool,
+    /// Whether there are scripts of one step, although there may be no others.
+    pub has_brief_scripts: bool,
     /// Percent of the drawn commands of several steps that are sent. They make all writes take locks
     /// for a while.
     pub locking_percent: usize,
@@ -39,7 +41,16 @@ impl Commands {
         let large_percent = *rng.pick(&[0, 0, 0, 0, 0, 3, 3, 30]);
         let (locking_percent, has_ttls) = (*rng.pick(&[0, 0, 5, 100, 100, 100]), rng.chance(40));
         let has_scripts = locking_percent == 100 && rng.chance(70);
-        Self { names, large_percent, texts: 0, has_scripts, locking_percent, has_ttls }
+        let has_brief_scripts = rng.chance(30);
+        Self {
+            names,
+            large_percent,
+            texts: 0,
+            has_scripts,
+            has_brief_scripts,
+            locking_percent,
+            has_ttls,
+        }
     }
 
     pub fn draw(&mut self, rng: &mut Rng) -> Command {
@@ -56,6 +67,10 @@ impl Commands {
             0..12 => Command::Transaction(self.several(rng)),
             12..15 => Command::Watched(self.several(rng)),
             15..18 => Command::Drain(rng.below(KEYS)),
+            18..28 if !self.has_scripts && self.has_brief_scripts => {
+                let key = rng.below(KEYS);
+                Command::Script(ScriptKind::Declared, key, key, self.text(rng))
+            }
             18..28 if self.has_scripts => {
                 let kinds = [ScriptKind::Declared, ScriptKind::Slow, ScriptKind::Undeclared];
                 let (first, second) = two_keys(rng);
@@ -170,6 +185,7 @@ fn has_one_step(command: &Command) -> bool {
     use Command::{Append, Del, Exists, Get, Mget, Mset, Push, Set, Transaction};
     match command {
         Get(_) | Mget(_) | Exists(_) | Set(..) | Append(..) | Push(_) | Mset(_) | Del(_) => true,
+        Command::Script(ScriptKind::Declared, first, second, _) => first == second,
         Transaction(commands) => commands.iter().all(has_one_step),
         _ => false,
     }

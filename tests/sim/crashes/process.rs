@@ -189,6 +189,8 @@ impl Process {
     /// With several key shards, operations of one step take no lock unless others do.
     fn check_locks(&self, commands: &Commands) -> Result<(), String> {
         let takes_no_locks = commands.locking_percent == 0
+            && commands.large_percent == 0 // MSET of a large value has several steps
+            && !commands.has_brief_scripts // a new script announces itself before it is analysed
             && matches!(self.plan.key_shards, KeyShards::Fixed(2..))
             && self.max_operations > 0
             && !self.operations.is_empty();
@@ -237,7 +239,9 @@ impl Process {
         match actor {
             Actor::Shard(shard) => {
                 let other = rng.below(self.node.len());
-                let may_run_script = commands.has_scripts || self.operations.len() <= 2;
+                let may_run_script = commands.has_scripts
+                    || commands.has_brief_scripts
+                    || self.operations.len() <= 2;
                 if other != shard && !may_run_script && self.node.is_runnable(other) {
                     self.node.step_preempted(shard, other, rng.below(4));
                 } else {

@@ -5,7 +5,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::collections::VecDeque;
 
 use shards::command::ConnStats;
 use shards::fault;
@@ -16,8 +16,10 @@ use shards::reply::Reply;
 use shards::time::Nanos;
 
 use super::in_flight::CrossShard;
+use super::long_scripts::OwnScripts;
 use crate::driver::Driver;
 use crate::resp_server::blocking::reservations::Holder;
+use crate::resp_server::execute::scripts::RunningScript;
 use crate::resp_server::output::pubsub::key_of;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::{Context, message};
@@ -36,18 +38,6 @@ pub enum GroupMessage {
     Withdraw(OpId, &'static str),
     /// The receiver releases the group's lock.
     Release(OpId),
-}
-
-/// The number of shards on which a long script runs.
-#[derive(Debug, Default)]
-#[repr(align(128))] // read for each operation, and rarely written
-pub(crate) struct LongScripts(AtomicU32);
-
-impl LongScripts {
-    #[inline]
-    pub(in crate::resp_server) fn any(&self) -> bool {
-        self.0.load(Ordering::Relaxed) > 0
-    }
 }
 
 impl CrossShard {
@@ -81,26 +71,26 @@ impl CrossShard {
         })
     }
 
-    /// Updates what the other shards know about this one's scripts and locks. `has_suspended` tells whether a
-    /// script of a single shard has yielded.
+    /// Updates what the other shards know about this one's scripts and locks. `suspended` are the
+    /// scripts of a single shard that have yielded.
     #[inline]
     pub(in crate::resp_server) fn announce_scripts<D>(
         &mut self,
         cx: &mut Context<'_, D>,
-        has_suspended: bool,
+        suspended: &VecDeque<RunningScript>,
     ) {
         let has_claim = cx.mesh.as_ref().is_some_and(|mesh| mesh.log.has_claim());
-        if has_claim || has_suspended || self.has_long_script || !self.busy.is_empty() {
-            self.review_claims(cx, has_suspended);
+        if has_claim || !suspended.is_empty() || self.own_scripts.is_long || !self.busy.is_empty() {
+            self.review_claims(cx, suspended);
         }
     }
 
     #[inline(never)]
-    fn review_claims<D>(&mut self, cx: &mut Context<'_, D>, has_suspended: bool) {
+    fn review_claims<D>(&mut self, cx: &mut Context<'_, D>, suspended: &VecDeque<RunningScript>) {
         let Some(mesh) = &mut cx.mesh else { return };
         let now = cx.now.mono;
         mesh.log.review_claim(now, || {
-            has_suspended
+            !suspended.is_empty()
                 || self.lock_queue.has_script()
                 || self.operations.values().any(|started| started.operation.has_script())
         });
@@ -108,16 +98,21 @@ impl CrossShard {
             self.operations.values().any(|started| started.operation.has_locks())
         });
         self.claim_review = mesh.log.next_review();
-        let is_old = |(_, since): &(u64, Nanos)| now.since(*since) > LONG_OPERATION;
-        let is_long = has_suspended
+        let is_old = |since: Nanos| now.since(since) > LONG_OPERATION;
+        let is_long = !suspended.is_empty()
             || !self.busy.is_empty()
-            || mesh.log.claimed_until().is_some() && self.scripts.first().is_some_and(is_old);
-        let count = &cx.node[0].long_scripts.0;
-        match (std::mem::replace(&mut self.has_long_script, is_long), is_long) {
-            (false, true) => _ = count.fetch_add(1, Ordering::Relaxed),
-            (true, false) => _ = count.fetch_sub(1, Ordering::Relaxed),
-            _ => {}
-        }
+            || mesh.log.claimed_until().is_some()
+                && self.scripts.first().is_some_and(|it| is_old(it.1));
+        let old = self.scripts.iter().take_while(|(_, since)| is_old(*since));
+        let running = old.filter_map(|(number, since)| {
+            let operation = &self.operations.get(number)?.operation;
+            (!operation.held_by_script().is_empty()).then(|| (*since, operation.id()))
+        });
+        let running =
+            running.take(1).chain(suspended.iter().filter_map(RunningScript::blocks_since));
+        let blocker =
+            running.filter(|(since, _)| is_long && is_old(*since)).min().map(|(_, op)| op);
+        cx.node[0].long_scripts.update(&mut self.own_scripts, OwnScripts { is_long, blocker });
     }
 }
 

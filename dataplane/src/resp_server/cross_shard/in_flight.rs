@@ -24,6 +24,7 @@ use shards::time::{Nanos, Now};
 
 use super::groups::GroupMessage;
 use super::lock_queue::{LockQueue, RemoteConn, WaitingCommand};
+use super::long_scripts::OwnScripts;
 use super::outgoing::Outgoing;
 use super::route::is_write;
 use crate::driver::{ConnKey, Wait};
@@ -53,8 +54,8 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) own_messages: VecDeque<GroupMessage>,
     /// When the shard next checks whether it still has to announce scripts or locks in the log.
     pub(super) claim_review: Option<Nanos>,
-    /// Whether this shard is counted in the node's `LongScripts`.
-    pub(super) has_long_script: bool,
+    /// What this shard has added to the node's `LongScripts`.
+    pub(super) own_scripts: OwnScripts,
     /// Blocked commands of local clients whose keys belong to several shards.
     pub(in crate::resp_server) waits: HashMap<ConnKey, WaitAcross>,
     /// Local clients blocked on keys of several shards that were notified of new data, and whose
@@ -118,7 +119,7 @@ impl CrossShard {
             outgoing: Outgoing::default(),
             own_messages: VecDeque::new(),
             claim_review: None,
-            has_long_script: false,
+            own_scripts: OwnScripts::default(),
             waits: HashMap::new(),
             offers: VecDeque::new(),
             ended_reservations: Vec::new(),

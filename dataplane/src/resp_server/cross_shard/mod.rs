@@ -3,6 +3,7 @@
 pub(super) mod groups;
 pub(super) mod in_flight;
 pub(super) mod lock_queue;
+pub(super) mod long_scripts;
 pub(super) mod multi_shard;
 pub(super) mod outgoing;
 pub(super) mod pipelines;

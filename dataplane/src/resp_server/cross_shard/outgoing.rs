@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use shards::command::Shard;
 use shards::ids::ShardId;
-use shards::lock_table::OpId;
+use shards::lock_table::{LockRequest, OpId};
 use shards::multi_shard::{Group, Part, Tasks};
 use shards::time::Nanos;
 
@@ -46,11 +46,13 @@ struct Queued<T> {
     /// The shards that had reserved slots for blocked clients at the first attempt, each with its
     /// last reservation. Later reservations are ignored, so that the work cannot starve.
     reservations: Option<Vec<(ShardId, u64)>>,
+    /// The state of `LongScripts::holds_back`.
+    ended_blockers: Option<u32>,
 }
 
 impl<T> Queued<T> {
     fn new(work: T) -> Self {
-        Self { work, reservations: None }
+        Self { work, reservations: None, ended_blockers: None }
     }
 }
 
@@ -119,7 +121,7 @@ impl Outgoing {
     /// Queues all lock requests of one operation.
     pub(in crate::resp_server) fn request_locks(&mut self, tasks: Tasks) {
         let yields = tasks.iter().all(|(_, task)| task.yields_to_waiters);
-        self.locks.push(Queued { work: tasks, reservations: (!yields).then(Vec::new) });
+        self.locks.push(Queued { reservations: (!yields).then(Vec::new), ..Queued::new(tasks) });
     }
 
     /// Whether anything has not been appended yet.
@@ -147,7 +149,7 @@ impl Outgoing {
             self.groups.extend(lane.open.take_if(|_| may_leave).map(Queued::new));
         }
         let (mut has_appended, mut index) = (self.append_locks(mesh, (shard, node), driver), 0);
-        while let Some(Queued { work, reservations }) = self.groups.get_mut(index)
+        while let Some(Queued { work, reservations, .. }) = self.groups.get_mut(index)
             && mesh.log.has_room()
         {
             let intent = intent_of(work, shard, may_reserve);
@@ -185,8 +187,11 @@ impl Outgoing {
         if self.locks.is_empty() || !mesh.log.has_room() {
             return false;
         }
-        let may_go = |Queued { work, reservations }: &mut Queued<Tasks>| {
-            !yields_to_waiters(reservations, work.iter().map(|(home, _)| *home), node)
+        let may_go = |Queued { work, reservations, ended_blockers }: &mut Queued<Tasks>| {
+            let locks_all = shard.partition.key_shards() > 1
+                && work.iter().any(|(_, task)| task.lock == Some(LockRequest::All));
+            !(locks_all && node[0].long_scripts.holds_back(ended_blockers)
+                || yields_to_waiters(reservations, work.iter().map(|(home, _)| *home), node))
         };
         let mut parts = BTreeMap::<ShardId, Box<Part>>::new();
         for (home, task) in self.locks.extract_if(.., may_go).flat_map(|queued| queued.work) {

@@ -47,6 +47,13 @@ pub(in crate::resp_server) struct RunningScript {
     busy: bool,
 }
 
+impl RunningScript {
+    /// The script's start and its lock, if commands still wait for it instead of getting BUSY.
+    pub(in crate::resp_server) fn blocks_since(&self) -> Option<(Nanos, OpId)> {
+        (self.slots.is_some() && !self.busy).then_some((self.since.mono, self.op))
+    }
+}
+
 impl RespServer {
     /// Suspends a script that has used up its time slice, and locks its slots.
     pub(in crate::resp_server) fn keep_script<D: Driver>(
