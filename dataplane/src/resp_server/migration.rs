@@ -32,7 +32,9 @@ use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_clien
 /// Number of Redis connections that may begin to move to another shard in one event loop iteration,
 /// unless half of the shard's connections are more. A move costs about as much as the request that
 /// causes it, and a shard with many busy connections has too few turns for a fixed limit.
-const MOVES_PER_TURN: usize = 8;
+const MIN_MOVES_PER_TURN: usize = 8;
+/// Upper bound of that number: a few milliseconds of system calls.
+const MAX_MOVES_PER_TURN: usize = 256;
 /// Number of subscriptions on a shard above which new subscribers are spread over all shards, so
 /// that a large fan-out uses all cores.
 const MANY_SUBSCRIPTIONS: usize = 256;
@@ -219,7 +221,8 @@ impl Migrations {
         conns.peek(key).is_some_and(|conn| {
             destination(cx, conn).is_some()
                 && self.marked.len()
-                    < MOVES_PER_TURN.max(cx.loop_stats().connections.get() as usize / 2)
+                    < (cx.loop_stats().connections.get() as usize / 2)
+                        .clamp(MIN_MOVES_PER_TURN, MAX_MOVES_PER_TURN)
                 && may_move(cx.shard, conn)
         })
     }

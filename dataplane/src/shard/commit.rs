@@ -429,7 +429,7 @@ impl<D: Driver> EventLoop<D> {
             self.shard.store.record_changes(Recorder::new(self.shard.id), slots);
             if let Some(mesh) = &self.mesh {
                 let cursor = port.cursor();
-                mesh.log.number_by(move || cursor.take_position());
+                mesh.log.set_position_source(move || cursor.take_position());
             }
             self.commit.port = Some(*port);
             storage.attached.fetch_add(1, Ordering::AcqRel);

@@ -59,7 +59,7 @@ impl<D: Driver> EventLoop<D> {
                     if let Some(mesh) = self.mesh.as_ref().filter(|_| !has_journal) {
                         let shared = member.port.shared.clone();
                         let next = move || shared.last_batch.fetch_add(1, Ordering::AcqRel) + 1;
-                        mesh.log.number_by(move || Position(next()));
+                        mesh.log.set_position_source(move || Position(next()));
                     }
                     let before =
                         self.shard.replication.as_ref().map(|it| &it.topology.silent_nodes);

@@ -212,7 +212,7 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
     // Nothing is evicted between the commands of a transaction.
     let has_room = if c.in_exec { c.shard.transaction_has_room } else { c.shard.has_room(c.now) };
     let limits = limits_of(c.shard, c.session, c.spec, !has_room);
-    let uninterrupted = c.in_exec || has_one_step(c.shard, &script);
+    let may_yield = !has_one_step(c.shard, &script);
     let mut run = c.shard.scripts.begin(script, c.args, limits, c.now.mono)?;
     run.caller = caller_of(c.shard, c.session);
     let recorded = c.shard.store.recorder.as_mut().map(|recorder| recorder.mark());
@@ -220,7 +220,12 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
         key.hint = c.shard.store.prefetch_entry(db, key.at);
     }
     let protocol = c.session.protocol;
-    let done = go_on(c.shard, c.session, c.node, (&mut run, first), c.now, uninterrupted);
+    let done = loop {
+        let done = go_on(c.shard, c.session, c.node, (&mut run, first), c.now, c.in_exec);
+        if done || may_yield {
+            break done;
+        }
+    };
     (c.session.protocol, c.session.db) = (protocol, db);
     if done {
         let mark = c.reply.mark();

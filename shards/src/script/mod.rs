@@ -247,7 +247,12 @@ impl Scripts {
     fn forget_oldest(&mut self) {
         let evaluated = self.known.iter().filter(|(_, known)| !known.stays);
         let oldest = evaluated.min_by_key(|(_, known)| known.used).map(|(sha, _)| *sha);
-        if let Some(known) = oldest.and_then(|sha| self.known.remove(&sha)) {
+        oldest.iter().for_each(|sha| self.forget(sha));
+    }
+
+    /// Removes a script that EVAL has added.
+    pub(crate) fn forget(&mut self, sha: &Sha) {
+        if let Some(known) = self.known.remove(sha) {
             self.by_text.remove(&text_hash(&known.script.text));
             self.evaluated -= 1;
         }

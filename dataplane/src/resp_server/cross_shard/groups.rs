@@ -79,8 +79,12 @@ impl CrossShard {
         cx: &mut Context<'_, D>,
         suspended: &VecDeque<RunningScript>,
     ) {
-        let has_claim = cx.mesh.as_ref().is_some_and(|mesh| mesh.log.has_claim());
-        if has_claim || !suspended.is_empty() || self.own_scripts.is_long || !self.busy.is_empty() {
+        let needs_review = cx.mesh.as_ref().is_some_and(|mesh| mesh.log.needs_review());
+        if needs_review
+            || !suspended.is_empty()
+            || self.own_scripts.is_long
+            || !self.busy.is_empty()
+        {
             self.review_claims(cx, suspended);
         }
     }

@@ -40,7 +40,7 @@ impl Commit {
     ) {
         self.fill_unused(recorder, log, position, now);
         recorder.end_fragment(position, fragments);
-        self.pass_on(recorder, position, now);
+        self.queue_batch(recorder, position, now);
     }
 
     /// Journals an empty batch for each unused position before `limit`.
@@ -54,12 +54,12 @@ impl Commit {
     ) {
         while let Some(position) = log.pop_unused(limit) {
             recorder.add_empty_batch(position);
-            self.pass_on(recorder, position, now);
+            self.queue_batch(recorder, position, now);
         }
     }
 
     /// Queues the batch that has just ended for the journal and the replicas.
-    fn pass_on(&mut self, recorder: &mut Recorder, position: Position, now: Now) {
+    fn queue_batch(&mut self, recorder: &mut Recorder, position: Position, now: Now) {
         if self.is_replicated() {
             self.member.iter_mut().for_each(|member| member.stream(position, recorder));
         }

@@ -163,9 +163,7 @@ impl DelayLine {
             });
             (shard, part)
         });
-        let intents = [Intent::LocksIfClaimed, Intent::Locks, Intent::Position];
-        let intent =
-            intents.into_iter().find(|it| *it as u64 == stamp.tag).unwrap_or(Intent::Plain);
+        let intent = Intent::ALL[stamp.tag as usize];
         // On one thread, no attempt fails and leaves a position unused.
         self.appender.append(&mut self.log, (intent, items), || stamp.time, &mut self.unused);
     }

@@ -155,7 +155,7 @@ impl OperationLog {
 
     /// Whether this shard has a claim, or keeps the gate from opening.
     #[inline]
-    pub(crate) fn has_claim(&self) -> bool {
+    pub(crate) fn needs_review(&self) -> bool {
         self.claim != ScriptClaim::None || self.positions.holds_gate()
     }
 

@@ -82,7 +82,10 @@ impl Positions {
 
 impl OperationLog {
     /// Sets the source of journal positions, unless there is one.
-    pub(crate) fn number_by(&self, counter: impl Fn() -> Position + Send + Sync + 'static) {
+    pub(crate) fn set_position_source(
+        &self,
+        counter: impl Fn() -> Position + Send + Sync + 'static,
+    ) {
         self.positions.appender.counter.get_or_init(|| Box::new(counter));
     }
 

@@ -279,8 +279,11 @@ impl Part {
         if let (Some(recorder), Some(slots)) = (&mut shard.store.recorder, lock) {
             recorder.hold_in(self.op, slots, std::mem::take(&mut self.changes));
         }
-        self.scripts.drain(..).for_each(|script| shard.scripts.add(script, false));
+        self.scripts.retain(|script| shard.scripts.get(&script.sha).is_none());
+        self.scripts.iter().for_each(|script| shard.scripts.add(script.clone(), false));
         self.execute(shard, session, node, packer, now);
+        // Either its announcement follows, or SCRIPT FLUSH has removed it.
+        self.scripts.drain(..).for_each(|script| shard.scripts.forget(&script.sha));
         if let (Some(recorder), PartState::Held) = (&mut shard.store.recorder, self.state) {
             self.changes = recorder.take_held(self.op);
         }

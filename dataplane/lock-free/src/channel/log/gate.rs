@@ -34,6 +34,11 @@ pub enum Intent {
     Position,
 }
 
+impl Intent {
+    /// All intents, indexed by `intent as usize`.
+    pub const ALL: [Self; 4] = [Self::Plain, Self::LocksIfClaimed, Self::Locks, Self::Position];
+}
+
 impl Stamp {
     /// The position that [`Gate::append`] has given to the entry.
     #[must_use]
