@@ -94,8 +94,10 @@ fn a_client_blocked_on_two_shards_precedes_later_operations() {
 }
 
 #[test]
-fn a_command_for_all_keys_behind_a_long_script_stops_no_other_key() {
-    for seed in 0..4 {
+fn operations_behind_a_long_script_stop_no_other_key() {
+    for (seed, (waiting, expected)) in (0..6).zip(
+        [("DBSIZE", ":3"), ("MSET a 1 b 1", "+OK"), ("MSETNX a 1 b 1", ":0")].into_iter().cycle(),
+    ) {
         let mut trace = Trace::new(false);
         let mut world = World::quiet(2, seed, &mut trace);
         let script = ask(&mut world, 0, &["EVAL while\ttrue\tdo\tend 1 a"]);
@@ -104,13 +106,13 @@ fn a_command_for_all_keys_behind_a_long_script_stops_no_other_key() {
             world.run(|world| world.node.net.borrow().now().mono.0 > until, false).unwrap();
         };
         wait(&mut world, 20);
-        let size = ask(&mut world, 1, &["DBSIZE"]);
+        let reply = ask(&mut world, 1, &[waiting]);
         wait(&mut world, 10);
         assert_eq!(report(&mut world, 2, &["SET b 1", "MSET c 1 d 1"]), ["+OK", "+OK"]);
-        assert!(size.borrow().is_empty() && script.borrow().is_empty(), "seed {seed}");
+        assert!(reply.borrow().is_empty() && script.borrow().is_empty(), "seed {seed}");
         assert_eq!(report(&mut world, 2, &["SCRIPT KILL"]), ["+OK"]);
-        world.run(|_| size.borrow().len() == 1, false).unwrap();
-        assert_eq!(resp::render(&size.borrow()[0]), ":3", "seed {seed}");
+        world.run(|_| reply.borrow().len() == 1, false).unwrap();
+        assert_eq!(resp::render(&reply.borrow()[0]), expected, "seed {seed}");
     }
 }
 

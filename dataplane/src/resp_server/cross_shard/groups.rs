@@ -16,7 +16,6 @@ use shards::reply::Reply;
 use shards::time::Nanos;
 
 use super::in_flight::CrossShard;
-use super::long_scripts::OwnScripts;
 use crate::driver::Driver;
 use crate::resp_server::blocking::reservations::Holder;
 use crate::resp_server::execute::scripts::RunningScript;
@@ -107,16 +106,14 @@ impl CrossShard {
             || !self.busy.is_empty()
             || mesh.log.claimed_until().is_some()
                 && self.scripts.first().is_some_and(|it| is_old(it.1));
-        let old = self.scripts.iter().take_while(|(_, since)| is_old(*since));
-        let running = old.filter_map(|(number, since)| {
-            let operation = &self.operations.get(number)?.operation;
-            (!operation.held_by_script().is_empty()).then(|| (*since, operation.id()))
-        });
-        let running =
-            running.take(1).chain(suspended.iter().filter_map(RunningScript::blocks_since));
-        let blocker =
-            running.filter(|(since, _)| is_long && is_old(*since)).min().map(|(_, op)| op);
-        cx.node[0].long_scripts.update(&mut self.own_scripts, OwnScripts { is_long, blocker });
+        let old = self.scripts.iter().take_while(|(_, since)| is_long && is_old(*since));
+        let operations =
+            old.filter_map(|(number, _)| Some(&self.operations.get(number)?.operation));
+        let locks = operations
+            .flat_map(|it| it.held_by_script().iter().map(move |(_, lock)| (it.id(), lock)))
+            .chain(suspended.iter().filter_map(RunningScript::blocking_lock))
+            .filter(|_| cx.shard.partition.key_shards() > 1);
+        cx.node[0].long_scripts.update(&mut self.own_scripts, is_long, locks);
     }
 }
 

@@ -14,10 +14,11 @@ use std::sync::Arc;
 
 use shards::command::Shard;
 use shards::ids::ShardId;
-use shards::lock_table::{LockRequest, OpId};
+use shards::lock_table::OpId;
 use shards::multi_shard::{Group, Part, Tasks};
 use shards::time::Nanos;
 
+use super::long_scripts::AwaitedBlocker;
 use crate::channel::log::Intent;
 use crate::driver::{Driver, Wait};
 use crate::shard::ShardHandle;
@@ -27,7 +28,7 @@ use crate::shard::links::Mesh;
 const MAX_AWAY: usize = 1;
 /// Time after which a group that is away no longer delays the open one.
 const MAX_GROUP_DELAY: Nanos = Nanos::MILLISECOND;
-/// Polling interval while entries wait for room in the log, or for a reservation to end.
+/// Polling interval while entries wait for room in the log, a reservation, a script or the gate.
 const RETRY_NS: u64 = 100_000;
 /// Maximum number of empty groups that are kept for reuse.
 const SPARE_GROUPS: usize = 8;
@@ -46,13 +47,12 @@ struct Queued<T> {
     /// The shards that had reserved slots for blocked clients at the first attempt, each with its
     /// last reservation. Later reservations are ignored, so that the work cannot starve.
     reservations: Option<Vec<(ShardId, u64)>>,
-    /// The state of `LongScripts::holds_back`.
-    ended_blockers: Option<u32>,
+    blocker: AwaitedBlocker,
 }
 
 impl<T> Queued<T> {
     fn new(work: T) -> Self {
-        Self { work, reservations: None, ended_blockers: None }
+        Self { work, reservations: None, blocker: AwaitedBlocker::default() }
     }
 }
 
@@ -149,11 +149,12 @@ impl Outgoing {
             self.groups.extend(lane.open.take_if(|_| may_leave).map(Queued::new));
         }
         let (mut has_appended, mut index) = (self.append_locks(mesh, (shard, node), driver), 0);
-        while let Some(Queued { work, reservations, .. }) = self.groups.get_mut(index)
+        while let Some(Queued { work, reservations, blocker }) = self.groups.get_mut(index)
             && mesh.log.has_room()
         {
             let intent = intent_of(work, shard, may_reserve);
             if yields_to_waiters(reservations, work.homes().iter().copied(), node)
+                || node[0].long_scripts.holds_back_slots(blocker, work.slots())
                 || intent == Intent::Position && mesh.log.is_draining()
             {
                 index += 1;
@@ -187,10 +188,9 @@ impl Outgoing {
         if self.locks.is_empty() || !mesh.log.has_room() {
             return false;
         }
-        let may_go = |Queued { work, reservations, ended_blockers }: &mut Queued<Tasks>| {
-            let locks_all = shard.partition.key_shards() > 1
-                && work.iter().any(|(_, task)| task.lock == Some(LockRequest::All));
-            !(locks_all && node[0].long_scripts.holds_back(ended_blockers)
+        let may_go = |Queued { work, reservations, blocker }: &mut Queued<Tasks>| {
+            let locks = work.iter().filter_map(|(_, task)| task.lock.as_ref());
+            !(node[0].long_scripts.holds_back_locks(blocker, locks)
                 || yields_to_waiters(reservations, work.iter().map(|(home, _)| *home), node))
         };
         let mut parts = BTreeMap::<ShardId, Box<Part>>::new();

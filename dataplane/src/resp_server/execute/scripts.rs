@@ -48,9 +48,9 @@ pub(in crate::resp_server) struct RunningScript {
 }
 
 impl RunningScript {
-    /// The script's start and its lock, if commands still wait for it instead of getting BUSY.
-    pub(in crate::resp_server) fn blocks_since(&self) -> Option<(Nanos, OpId)> {
-        (self.slots.is_some() && !self.busy).then_some((self.since.mono, self.op))
+    /// The script's lock, if commands still wait for it instead of getting BUSY.
+    pub(in crate::resp_server) fn blocking_lock(&self) -> Option<(OpId, &LockRequest)> {
+        self.slots.as_ref().filter(|_| !self.busy).map(|slots| (self.op, slots))
     }
 }
 

@@ -20,7 +20,7 @@ use crate::command::{
     Args, CommandSpec, Flags, Group as CommandGroup, RequestPolicy, Shard, Span, home_of_keys,
     resolve, script_of, sort,
 };
-use crate::ids::ShardId;
+use crate::ids::{ShardId, SlotId};
 use crate::journal::Recorder;
 use crate::lock_table::OpId;
 use crate::partition::Partition;
@@ -178,6 +178,12 @@ impl Group {
     /// The shards that have a part.
     pub fn homes(&self) -> &[ShardId] {
         &self.homes
+    }
+
+    /// The slots of all keys, in any order and with repetitions, until the parts are taken.
+    pub fn slots(&self) -> impl Iterator<Item = SlotId> {
+        let parts = self.homes.iter().filter_map(|home| self.parts[usize::from(home.0)].as_ref());
+        parts.flat_map(|part| part.slots())
     }
 
     /// Whether further operations should go into the next group.
