@@ -92,3 +92,38 @@ fn a_client_blocked_on_two_shards_precedes_later_operations() {
         assert_eq!(popped.borrow()[0].items()[1].text(), "x", "seed {seed}");
     }
 }
+
+#[test]
+fn operations_behind_a_long_script_stop_no_other_key() {
+    for (seed, (waiting, expected)) in (0..6).zip(
+        [("DBSIZE", ":3"), ("MSET a 1 b 1", "+OK"), ("MSETNX a 1 b 1", ":0")].into_iter().cycle(),
+    ) {
+        let mut trace = Trace::new(false);
+        let mut world = World::quiet(2, seed, &mut trace);
+        let script = ask(&mut world, 0, &["EVAL while\ttrue\tdo\tend 1 a"]);
+        let wait = |world: &mut World<'_>, millis: u64| {
+            let until = world.node.net.borrow().now().mono.0 + millis * 1_000_000;
+            world.run(|world| world.node.net.borrow().now().mono.0 > until, false).unwrap();
+        };
+        wait(&mut world, 20);
+        let reply = ask(&mut world, 1, &[waiting]);
+        wait(&mut world, 10);
+        assert_eq!(report(&mut world, 2, &["SET b 1", "MSET c 1 d 1"]), ["+OK", "+OK"]);
+        assert!(reply.borrow().is_empty() && script.borrow().is_empty(), "seed {seed}");
+        assert_eq!(report(&mut world, 2, &["SCRIPT KILL"]), ["+OK"]);
+        world.run(|_| reply.borrow().len() == 1, false).unwrap();
+        assert_eq!(resp::render(&reply.borrow()[0]), expected, "seed {seed}");
+    }
+}
+
+#[test]
+fn brief_scripts_of_a_pipeline_share_an_entry_and_keep_their_order() {
+    let mut trace = Trace::new(false);
+    let mut world = World::quiet(2, 1, &mut trace);
+    let calls = ["a", "b", "a", "b", "a", "b", "a", "b"]
+        .map(|key| format!("EVAL return(redis.call('incr',KEYS[1])) 1 {key}"));
+    let replies = report(&mut world, 0, &calls.each_ref().map(String::as_str));
+    assert_eq!(replies, [":1", ":1", ":2", ":2", ":3", ":3", ":4", ":4"]);
+    let (pipelines, requests) = world.node.request_runs();
+    assert!(requests > pipelines, "{requests} requests in {pipelines} pipelines");
+}

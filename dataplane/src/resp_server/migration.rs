@@ -29,9 +29,12 @@ use crate::conn::Table;
 use crate::driver::{ConnKey, Driver, MovedTls, RecvBuffer, Socket};
 use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_client};
 
-/// Maximum number of Redis connections that may begin to move to another shard in one event loop
-/// iteration. Each costs a few system calls.
-const MOVES_PER_TURN: usize = 8;
+/// Number of Redis connections that may begin to move to another shard in one event loop iteration,
+/// unless half of the shard's connections are more. A move costs about as much as the request that
+/// causes it, and a shard with many busy connections has too few turns for a fixed limit.
+const MIN_MOVES_PER_TURN: usize = 8;
+/// Upper bound of that number: a few milliseconds of system calls.
+const MAX_MOVES_PER_TURN: usize = 256;
 /// Number of subscriptions on a shard above which new subscribers are spread over all shards, so
 /// that a large fan-out uses all cores.
 const MANY_SUBSCRIPTIONS: usize = 256;
@@ -106,6 +109,12 @@ impl Migrations {
     /// between shards.
     pub(super) fn has_held_operations(&self) -> bool {
         self.searches.iter().any(|search| search.held_step.is_some())
+    }
+
+    /// Whether a connection is marked to move, or an operation searches all clients.
+    #[inline]
+    pub(super) fn has_work(&self) -> bool {
+        self.searches.len() | self.marked.len() != 0
     }
 
     /// Returns the first step of a new multi-shard operation, or `None` if it searches all clients
@@ -211,7 +220,9 @@ impl Migrations {
         }
         conns.peek(key).is_some_and(|conn| {
             destination(cx, conn).is_some()
-                && self.marked.len() < MOVES_PER_TURN
+                && self.marked.len()
+                    < (cx.loop_stats().connections.get() as usize / 2)
+                        .clamp(MIN_MOVES_PER_TURN, MAX_MOVES_PER_TURN)
                 && may_move(cx.shard, conn)
         })
     }

@@ -5,7 +5,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::collections::VecDeque;
 
 use shards::command::ConnStats;
 use shards::fault;
@@ -18,6 +18,7 @@ use shards::time::Nanos;
 use super::in_flight::CrossShard;
 use crate::driver::Driver;
 use crate::resp_server::blocking::reservations::Holder;
+use crate::resp_server::execute::scripts::RunningScript;
 use crate::resp_server::output::pubsub::key_of;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::{Context, message};
@@ -38,18 +39,6 @@ pub enum GroupMessage {
     Release(OpId),
 }
 
-/// The number of shards on which a long script runs.
-#[derive(Debug, Default)]
-#[repr(align(128))] // read for each operation, and rarely written
-pub(crate) struct LongScripts(AtomicU32);
-
-impl LongScripts {
-    #[inline]
-    pub(in crate::resp_server) fn any(&self) -> bool {
-        self.0.load(Ordering::Relaxed) > 0
-    }
-}
-
 impl CrossShard {
     /// Sends a message about a group, to this shard or another one.
     pub(in crate::resp_server) fn notify<D>(
@@ -67,56 +56,82 @@ impl CrossShard {
     }
 
     /// Appends the groups and lock requests that may go. Returns whether there were any.
-    #[inline]
+    #[inline(always)]
     pub(in crate::resp_server) fn append<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
-        if !self.outgoing.has_unappended() {
-            return false;
-        }
+        self.outgoing.has_unappended() && self.append_queued(cx)
+    }
+
+    #[inline(never)]
+    fn append_queued<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
+        let may_reserve = cx.may_reserve_position();
         cx.end_batch(); // another shard may journal a client's next write at once
         cx.mesh.as_mut().is_some_and(|mesh| {
-            self.outgoing.append(mesh, (cx.shard, cx.node), &*cx.driver, cx.now.mono)
+            self.outgoing.append(mesh, (cx.shard, cx.node), (&*cx.driver, cx.now.mono), may_reserve)
         })
     }
 
-    /// Updates what the other shards know about this one's scripts. `has_suspended` tells whether a
-    /// script of a single shard has yielded.
+    /// Updates what the other shards know about this one's scripts and locks. `suspended` are the
+    /// scripts of a single shard that have yielded.
     #[inline]
     pub(in crate::resp_server) fn announce_scripts<D>(
         &mut self,
         cx: &mut Context<'_, D>,
-        has_suspended: bool,
+        suspended: &VecDeque<RunningScript>,
     ) {
+        let needs_review = cx.mesh.as_ref().is_some_and(|mesh| mesh.log.needs_review());
+        if needs_review
+            || !suspended.is_empty()
+            || self.own_scripts.is_long
+            || !self.busy.is_empty()
+        {
+            self.review_claims(cx, suspended);
+        }
+    }
+
+    #[inline(never)]
+    fn review_claims<D>(&mut self, cx: &mut Context<'_, D>, suspended: &VecDeque<RunningScript>) {
         let Some(mesh) = &mut cx.mesh else { return };
         let now = cx.now.mono;
         mesh.log.review_claim(now, || {
-            has_suspended
+            !suspended.is_empty()
                 || self.lock_queue.has_script()
                 || self.operations.values().any(|started| started.operation.has_script())
         });
-        self.claim_review = mesh.log.claimed_until();
-        let is_old = |(_, since): &(u64, Nanos)| now.since(*since) > LONG_OPERATION;
-        let is_long = has_suspended
+        mesh.log.review_gate(now, self.home.is_idle(), || {
+            self.operations.values().any(|started| started.operation.has_locks())
+        });
+        self.claim_review = mesh.log.next_review();
+        let is_old = |since: Nanos| now.since(since) > LONG_OPERATION;
+        let is_long = !suspended.is_empty()
             || !self.busy.is_empty()
-            || self.claim_review.is_some() && self.scripts.first().is_some_and(is_old);
-        let count = &cx.node[0].long_scripts.0;
-        match (std::mem::replace(&mut self.has_long_script, is_long), is_long) {
-            (false, true) => _ = count.fetch_add(1, Ordering::Relaxed),
-            (true, false) => _ = count.fetch_sub(1, Ordering::Relaxed),
-            _ => {}
-        }
+            || mesh.log.claimed_until().is_some()
+                && self.scripts.first().is_some_and(|it| is_old(it.1));
+        let old = self.scripts.iter().take_while(|(_, since)| is_long && is_old(*since));
+        let operations =
+            old.filter_map(|(number, _)| Some(&self.operations.get(number)?.operation));
+        let locks = operations
+            .flat_map(|it| it.held_by_script().iter().map(move |(_, lock)| (it.id(), lock)))
+            .chain(suspended.iter().filter_map(RunningScript::blocking_lock))
+            .filter(|_| cx.shard.partition.key_shards() > 1);
+        cx.node[0].long_scripts.update(&mut self.own_scripts, is_long, locks);
     }
 }
 
 impl RespServer {
     /// Admits this shard's parts of all entries that are in the log now.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn catch_up<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if cx.mesh.as_ref().is_some_and(|mesh| mesh.log.needs_catch_up(cx.now)) {
+            self.read_log(cx);
+        }
+    }
+
+    #[inline(never)]
+    fn read_log<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(mesh) = &mut cx.mesh else { return };
         let partition = cx.shard.partition;
         let has_entry_times = partition.key_shards() > 1;
-        if has_entry_times {
-            mesh.log.publish_time(cx.now);
-        }
+        mesh.log.follow_clock(cx.now, has_entry_times);
         mesh.log.catch_up();
         while let Some((stamp, mut part)) = cx.mesh.as_mut().and_then(|mesh| mesh.log.pop()) {
             // The clients that a part wakes must not see a later time than the next part.
@@ -136,6 +151,9 @@ impl RespServer {
             {
                 let ended = self.step_part(cx, part);
                 self.run_granted(cx, Vec::new(), ended);
+                if cx.owes_chunk() && !self.is_rebalancing() {
+                    cx.step_snapshot();
+                }
             }
             cx.now = now;
         }
@@ -154,6 +172,9 @@ impl RespServer {
         let session = &mut cross.remote_session;
         let releases = part.step(cx.shard, session, &mut view, &mut mesh.packer(), cx.now);
         let (op, state) = (part.op, part.state);
+        if let Some(position) = part.position {
+            cx.end_fragment(position, part.parts);
+        }
         if state != PartState::Locked {
             self.requests += part.commands();
         }

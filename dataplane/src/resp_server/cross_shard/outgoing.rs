@@ -18,6 +18,8 @@ use shards::lock_table::OpId;
 use shards::multi_shard::{Group, Part, Tasks};
 use shards::time::Nanos;
 
+use super::long_scripts::AwaitedBlocker;
+use crate::channel::log::Intent;
 use crate::driver::{Driver, Wait};
 use crate::shard::ShardHandle;
 use crate::shard::links::Mesh;
@@ -26,7 +28,7 @@ use crate::shard::links::Mesh;
 const MAX_AWAY: usize = 1;
 /// Time after which a group that is away no longer delays the open one.
 const MAX_GROUP_DELAY: Nanos = Nanos::MILLISECOND;
-/// Polling interval while entries wait for room in the log, or for a reservation to end.
+/// Polling interval while entries wait for room in the log, a reservation, a script or the gate.
 const RETRY_NS: u64 = 100_000;
 /// Maximum number of empty groups that are kept for reuse.
 const SPARE_GROUPS: usize = 8;
@@ -45,11 +47,12 @@ struct Queued<T> {
     /// The shards that had reserved slots for blocked clients at the first attempt, each with its
     /// last reservation. Later reservations are ignored, so that the work cannot starve.
     reservations: Option<Vec<(ShardId, u64)>>,
+    blocker: AwaitedBlocker,
 }
 
 impl<T> Queued<T> {
     fn new(work: T) -> Self {
-        Self { work, reservations: None }
+        Self { work, reservations: None, blocker: AwaitedBlocker::default() }
     }
 }
 
@@ -66,6 +69,17 @@ fn yields_to_waiters(
     // The blocked client may wait for a long script, which must not stop work on other keys.
     reservations.iter().any(|(home, last)| !waiters(*home).have_reservations_ended(*last))
         && !node[0].long_scripts.any()
+}
+
+/// What a group needs of the log. `may_reserve` tells whether the journal takes writes.
+fn intent_of(group: &Group, shard: &Shard, may_reserve: bool) -> Intent {
+    match (group.is_in_journal_order(shard), group.writes()) {
+        _ if shard.partition.key_shards() == 1 => Intent::Plain,
+        (true, true) if may_reserve => Intent::Position,
+        (true, _) => Intent::Locks,
+        (false, true) if group.homes().len() > 1 => Intent::LocksIfClaimed,
+        (false, _) => Intent::Plain,
+    }
 }
 
 /// What a shard has to append to the log, and its groups that have not returned.
@@ -107,17 +121,18 @@ impl Outgoing {
     /// Queues all lock requests of one operation.
     pub(in crate::resp_server) fn request_locks(&mut self, tasks: Tasks) {
         let yields = tasks.iter().all(|(_, task)| task.yields_to_waiters);
-        self.locks.push(Queued { work: tasks, reservations: (!yields).then(Vec::new) });
+        self.locks.push(Queued { reservations: (!yields).then(Vec::new), ..Queued::new(tasks) });
     }
 
     /// Whether anything has not been appended yet.
-    #[inline]
+    #[inline(always)]
     pub(in crate::resp_server) fn has_unappended(&self) -> bool {
-        self.has_queued() || self.lanes.iter().any(|lane| lane.open.is_some())
+        self.has_queued() | self.lanes[0].open.is_some() | self.lanes[1].open.is_some()
     }
 
+    #[inline(always)]
     fn has_queued(&self) -> bool {
-        !self.groups.is_empty() || !self.locks.is_empty()
+        self.groups.len() | self.locks.len() != 0
     }
 
     /// Appends all that may go now. Returns whether there was anything.
@@ -125,25 +140,33 @@ impl Outgoing {
         &mut self,
         mesh: &mut Mesh,
         (shard, node): (&Shard, &[Arc<ShardHandle>]),
-        driver: &impl Driver,
-        now: Nanos,
+        (driver, now): (&impl Driver, Nanos),
+        may_reserve: bool,
     ) -> bool {
         for lane in &mut self.lanes {
             lane.recent.retain(|(_, until)| now < *until);
             let may_leave = lane.recent.len() < MAX_AWAY || node[0].long_scripts.any();
             self.groups.extend(lane.open.take_if(|_| may_leave).map(Queued::new));
         }
-        let (mut has_appended, mut index) = (self.append_locks(mesh, node, driver), 0);
-        while let Some(Queued { work, reservations }) = self.groups.get_mut(index)
+        let (mut has_appended, mut index) = (self.append_locks(mesh, (shard, node), driver), 0);
+        while let Some(Queued { work, reservations, blocker }) = self.groups.get_mut(index)
             && mesh.log.has_room()
         {
-            if yields_to_waiters(reservations, work.homes().iter().copied(), node) {
+            let intent = intent_of(work, shard, may_reserve);
+            if yields_to_waiters(reservations, work.homes().iter().copied(), node)
+                || node[0].long_scripts.holds_back_slots(blocker, work.slots())
+                || intent == Intent::Position && mesh.log.is_draining()
+            {
                 index += 1;
                 continue;
             }
             let Some(Queued { work: mut group, .. }) = self.groups.remove(index) else { break };
             group.depart(shard, mesh.unpacker().blobs);
-            mesh.log.append(group.take_parts().map(|part| (part.home(), part)), || driver.now());
+            if intent == Intent::Locks {
+                mesh.log.close_gate(now);
+            }
+            let parts = group.take_parts().map(|part| (part.home(), part));
+            mesh.log.append(intent, parts, || driver.now());
             let number = group.id().number;
             self.lanes[usize::from(group.writes())]
                 .recent
@@ -159,14 +182,16 @@ impl Outgoing {
     fn append_locks(
         &mut self,
         mesh: &mut Mesh,
-        node: &[Arc<ShardHandle>],
+        (shard, node): (&Shard, &[Arc<ShardHandle>]),
         driver: &impl Driver,
     ) -> bool {
         if self.locks.is_empty() || !mesh.log.has_room() {
             return false;
         }
-        let may_go = |Queued { work, reservations }: &mut Queued<Tasks>| {
-            !yields_to_waiters(reservations, work.iter().map(|(home, _)| *home), node)
+        let may_go = |Queued { work, reservations, blocker }: &mut Queued<Tasks>| {
+            let locks = work.iter().filter_map(|(_, task)| task.lock.as_ref());
+            !(node[0].long_scripts.holds_back_locks(blocker, locks)
+                || yields_to_waiters(reservations, work.iter().map(|(home, _)| *home), node))
         };
         let mut parts = BTreeMap::<ShardId, Box<Part>>::new();
         for (home, task) in self.locks.extract_if(.., may_go).flat_map(|queued| queued.work) {
@@ -174,7 +199,9 @@ impl Outgoing {
         }
         let has_parts = !parts.is_empty();
         if has_parts {
-            mesh.log.append(parts.into_iter(), || driver.now());
+            let intent =
+                if shard.partition.key_shards() > 1 { Intent::Locks } else { Intent::Plain };
+            mesh.log.append(intent, parts.into_iter(), || driver.now());
             mesh.stats.entries.add(1);
         }
         has_parts
@@ -214,7 +241,7 @@ impl Outgoing {
     }
 
     /// Shortens the shard's sleep until the next attempt to append.
-    #[inline]
+    #[inline(always)]
     pub(in crate::resp_server) fn wait(&self, wait: Wait) -> Wait {
         match self.has_unappended() {
             false => wait,

@@ -47,6 +47,13 @@ pub(in crate::resp_server) struct RunningScript {
     busy: bool,
 }
 
+impl RunningScript {
+    /// The script's lock, if commands still wait for it instead of getting BUSY.
+    pub(in crate::resp_server) fn blocking_lock(&self) -> Option<(OpId, &LockRequest)> {
+        self.slots.as_ref().filter(|_| !self.busy).map(|slots| (self.op, slots))
+    }
+}
+
 impl RespServer {
     /// Suspends a script that has used up its time slice, and locks its slots.
     pub(in crate::resp_server) fn keep_script<D: Driver>(

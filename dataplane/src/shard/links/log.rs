@@ -6,10 +6,12 @@
 #![forbid(unsafe_code)]
 
 use shards::ids::ShardId;
+use shards::journal::Position;
 use shards::multi_shard::Part;
 use shards::time::{Nanos, Now};
 
-use crate::channel::log::{Reader, Stamp, Writer, log};
+use super::positions::Positions;
+use crate::channel::log::{Gate, Intent, Reader, Stamp, Writer, log};
 
 /// Maximum entries of one shard that another one has not read. Further operations wait.
 pub(super) const ENTRIES_PER_SHARD: usize = 16;
@@ -28,11 +30,15 @@ enum ScriptClaim {
 /// A shard's access to the operation log.
 pub struct OperationLog {
     pub(super) writer: Writer<Part>,
-    reader: Reader<Part>,
+    pub(super) reader: Reader<Part>,
+    pub(super) positions: Positions,
+    /// Whether `writer` belongs to a `DelayLine`, which appends each entry again with its intent.
+    pub(super) is_delayed: bool,
     /// For each shard, whether an entry has named it since its doorbell was last rung.
     named: Vec<bool>,
-    /// The last millisecond that this shard has published as the log's time.
-    published_ms: u64,
+    has_named: bool,
+    /// The start of the millisecond in which this shard has last published the log's time.
+    published_us: u64,
     claim: ScriptClaim,
     claimed_until: Nanos,
 }
@@ -41,11 +47,15 @@ impl OperationLog {
     /// Creates a node's log, and returns the end of each shard.
     pub(super) fn between(shards: usize) -> Vec<Self> {
         let (writers, readers) = log(shards, shards, ENTRIES_PER_SHARD);
+        let gate = Gate::default();
         let end = |(writer, reader)| Self {
             writer,
             reader,
+            positions: Positions::new(gate.clone()),
+            is_delayed: false,
             named: vec![false; shards],
-            published_ms: 0,
+            has_named: false,
+            published_us: 0,
             claim: ScriptClaim::None,
             claimed_until: Nanos(0),
         };
@@ -60,12 +70,25 @@ impl OperationLog {
     /// Appends an entry. Its shards are woken at the next flush.
     pub(crate) fn append(
         &mut self,
+        intent: Intent,
         parts: impl Iterator<Item = (ShardId, Box<Part>)>,
         read_clock: impl FnOnce() -> Now,
     ) {
         let items = parts.map(|(home, part)| (usize::from(home.0), part));
         let items = items.inspect(|(home, _)| self.named[*home] = true);
-        self.writer.append(items, || read_clock().wall_us);
+        let (Positions { appender, unused, .. }, time) =
+            (&mut self.positions, || read_clock().wall_us);
+        match self.is_delayed {
+            false => appender.append(&mut self.writer, (intent, items), time, unused),
+            true => self.writer.append_tagged(items, time, |_, _| intent as u64),
+        }
+        self.has_named = true;
+    }
+
+    /// Whether any shard has been named since the last call.
+    #[inline]
+    pub(super) fn take_any_named(&mut self) -> bool {
+        std::mem::take(&mut self.has_named)
     }
 
     /// Whether `shard` has been named since the last call.
@@ -73,12 +96,25 @@ impl OperationLog {
         std::mem::take(&mut self.named[shard])
     }
 
-    /// Ensures that entries after the next catch-up have no time before `now`, so that this shard
-    /// may then expire keys.
-    #[inline]
-    pub(crate) fn publish_time(&mut self, now: Now) {
-        if std::mem::replace(&mut self.published_ms, now.unix_ms().0) != self.published_ms {
-            self.reader.advance_clock(now.wall_us);
+    /// Whether a catch-up at `now` has anything to do.
+    #[inline(always)]
+    pub(crate) fn needs_catch_up(&self, now: Now) -> bool {
+        !self.reader.is_at_end() || self.is_new_millisecond(now) || self.claim == ScriptClaim::Made
+    }
+
+    #[inline(always)]
+    fn is_new_millisecond(&self, now: Now) -> bool {
+        now.wall_us.wrapping_sub(self.published_us) >= 1_000
+    }
+
+    /// With `has_entry_times`, ensures that entries after the next catch-up have no time before
+    /// `now`, so that this shard may then expire keys.
+    pub(crate) fn follow_clock(&mut self, now: Now, has_entry_times: bool) {
+        if self.is_new_millisecond(now) {
+            self.published_us = now.unix_ms().0 * 1_000;
+            if has_entry_times {
+                self.reader.advance_clock(now.wall_us);
+            }
         }
     }
 
@@ -94,10 +130,14 @@ impl OperationLog {
     /// Takes this shard's next part, in the order of the log.
     #[inline]
     pub(crate) fn pop(&mut self) -> Option<(Stamp, Box<Part>)> {
-        self.reader.pop()
+        let (stamp, mut part) = self.reader.pop()?;
+        self.positions.admit(stamp);
+        part.position = stamp.position().map(Position);
+        Some((stamp, part))
     }
 
     /// Whether a catch-up may find a part.
+    #[inline]
     pub(crate) fn has_unread(&self) -> bool {
         self.reader.has_unread()
     }
@@ -111,6 +151,17 @@ impl OperationLog {
             self.reader.claim();
         }
         self.claim == ScriptClaim::Effective
+    }
+
+    /// Whether this shard has a claim, or keeps the gate from opening.
+    #[inline]
+    pub(crate) fn needs_review(&self) -> bool {
+        self.claim != ScriptClaim::None || self.positions.holds_gate()
+    }
+
+    /// The time at which [`Self::review_claim`] or [`Self::review_gate`] is due.
+    pub(crate) fn next_review(&self) -> Option<Nanos> {
+        self.claimed_until().into_iter().chain(self.positions.closed_until).min()
     }
 
     /// The time at which [`Self::review_claim`] is due, if this shard announces scripts.
