@@ -137,6 +137,20 @@ impl Disturb {
         start: Nanos,
         interrupt: &Interrupt,
     ) -> Result<Windows, String> {
+        let mut windows = Windows::default();
+        match self.alternate(plan, start, interrupt, &mut windows) {
+            Err(reason) if !interrupt.is_set() => Err(reason),
+            _ => Ok(windows),
+        }
+    }
+
+    fn alternate(
+        &self,
+        plan: &Plan,
+        start: Nanos,
+        interrupt: &Interrupt,
+        windows: &mut Windows,
+    ) -> Result<(), String> {
         let Work::Redis { work, .. } = &plan.work else {
             return Err("--disturb: only for redis:// servers".into());
         };
@@ -144,7 +158,6 @@ impl Disturb {
         prepare_beside_server(plan);
         let mut client = BlockingClient::connect(plan, work).map_err(lost)?;
         let args: Vec<&[u8]> = self.command.iter().map(Vec::as_slice).collect();
-        let mut windows = Windows::default();
         let since_start = || clock::monotonic().since(start);
         // Returns `false` if interrupted.
         let pause = |span: Duration| {
@@ -187,7 +200,7 @@ impl Disturb {
             std::thread::sleep(TAIL);
             windows.disturbed.push(Window { from, to: since_start() });
         }
-        Ok(windows)
+        Ok(())
     }
 }
 

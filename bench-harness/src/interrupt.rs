@@ -2,16 +2,24 @@
 //! exits at once.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use signal_hook::consts::{SIGINT, SIGPIPE, SIGTERM};
 use signal_hook::flag;
 use signal_hook::iterator::Signals;
 
+use crate::compare::kill_descendants;
+
 /// Signals within this time of the first count as one, because `timeout` sends two.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
+const SCRIPT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of checks after a signal for which a Lua script may go on, before the process exits.
+const MAX_SCRIPT_CHECKS: u32 = 15;
+
+static SIGNALLED: LazyLock<Interrupt> = LazyLock::new(Interrupt::default);
+static RUNNING_SCRIPTS: AtomicUsize = AtomicUsize::new(0);
 
 /// Restores the default action of SIGPIPE, so that `| head` ends the process instead of causing a
 /// panic.
@@ -21,6 +29,48 @@ const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 pub(crate) fn end_with_reader() -> io::Result<()> {
     flag::register_conditional_default(SIGPIPE, Arc::new(AtomicBool::new(true)))?;
     Ok(())
+}
+
+/// Makes SIGINT and SIGTERM end this process and its children, for commands without partial results.
+///
+/// # Errors
+/// Fails if the handlers or their thread cannot be created.
+pub(crate) fn exit_on_signal() -> io::Result<()> {
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    let wait = move || signals.forever().next().into_iter().for_each(|signal| exit(signal));
+    std::thread::Builder::new().name("signals".into()).spawn(wait).map(drop)
+}
+
+fn exit(signal: i32) -> ! {
+    kill_descendants();
+    std::process::exit(128 + signal)
+}
+
+/// Marks a phase that runs the user's Lua script, which cannot be interrupted. If that phase goes on
+/// after a signal, the process exits.
+pub(crate) struct ScriptGuard(());
+
+impl ScriptGuard {
+    pub(crate) fn new() -> Self {
+        RUNNING_SCRIPTS.fetch_add(1, Ordering::Relaxed);
+        Self(())
+    }
+}
+
+impl Drop for ScriptGuard {
+    fn drop(&mut self) {
+        RUNNING_SCRIPTS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+fn exit_if_script_hangs(signal: i32) -> ! {
+    let mut checks = 0;
+    while checks < MAX_SCRIPT_CHECKS {
+        std::thread::sleep(SCRIPT_CHECK_INTERVAL);
+        checks += u32::from(RUNNING_SCRIPTS.load(Ordering::Relaxed) > 0);
+    }
+    errln!("corelane-bench: interrupted, and the script does not return");
+    exit(signal)
 }
 
 /// A flag that is set when the user interrupts the run.
@@ -33,18 +83,27 @@ impl Interrupt {
     /// # Errors
     /// Fails if the handlers or their thread cannot be created.
     pub(crate) fn catch() -> io::Result<Self> {
-        let interrupt = Self::default();
-        let (mut signals, wanted) = (Signals::new([SIGINT, SIGTERM])?, interrupt.0.clone());
+        let mut signals = Signals::new([SIGINT, SIGTERM])?;
         std::thread::Builder::new().name("signals".into()).spawn(move || {
             let mut first = None;
             for signal in signals.forever() {
-                if first.get_or_insert_with(Instant::now).elapsed() > SIGNAL_DEBOUNCE {
-                    std::process::exit(128 + signal);
+                SIGNALLED.set();
+                match first {
+                    None => {
+                        first = Some(Instant::now());
+                        std::thread::spawn(move || exit_if_script_hangs(signal));
+                    }
+                    Some(first) if first.elapsed() > SIGNAL_DEBOUNCE => exit(signal),
+                    Some(_) => {}
                 }
-                wanted.store(true, Ordering::Relaxed);
             }
         })?;
-        Ok(interrupt)
+        Ok(Self::of_signals())
+    }
+
+    /// The flag that the handlers of [`Self::catch`] set.
+    pub(crate) fn of_signals() -> Self {
+        SIGNALLED.clone()
     }
 
     /// Ends the run early, as a signal does.

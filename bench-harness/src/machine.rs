@@ -34,6 +34,15 @@ impl LostTime {
     }
 }
 
+/// The steal time of each core so far. Empty if it is unavailable.
+pub(crate) fn steal_by_core() -> Vec<Nanos> {
+    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+    let tick = Nanos::SECOND.0 / rustix::param::clock_ticks_per_second().max(1);
+    let cores = stat.lines().skip(1).take_while(|line| line.starts_with("cpu"));
+    let ticks = cores.filter_map(|line| line.split_whitespace().nth(8)?.parse::<u64>().ok());
+    ticks.map(|ticks| Nanos(ticks * tick)).collect()
+}
+
 /// Describes the machine's hardware, kernel and load, for a report.
 pub(crate) fn describe() -> Value {
     let read = |path| fs::read_to_string(path).unwrap_or_default();

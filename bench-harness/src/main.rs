@@ -22,6 +22,7 @@ mod floor;
 mod interrupt;
 mod machine;
 mod options;
+mod pauses;
 mod peers;
 mod plan;
 mod profile;
@@ -34,7 +35,9 @@ mod run;
 mod scaling;
 mod script;
 mod simulation;
+mod socket;
 mod target;
+mod template;
 mod thresholds;
 mod tls;
 mod units;
@@ -86,6 +89,11 @@ enum Command {
 
 impl Command {
     fn run(self) -> Result<Verdict, String> {
+        if matches!(&self, Command::Profile(_))
+            || matches!(&self, Command::Counts(options) if !options.is_child())
+        {
+            interrupt::exit_on_signal().map_err(|error| format!("signals: {error}"))?;
+        }
         match self {
             Command::Run(options) => options.run(),
             Command::Agent(options) => options.run().map(|never| match never {}),

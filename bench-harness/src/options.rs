@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::UnknownArgumentValueParser;
 use clap::{Arg, ArgAction, Args, ValueEnum};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::arrivals::{SequenceShare, Spread};
 use crate::files::Files;
@@ -142,10 +142,28 @@ pub(crate) struct LoadOptions {
     #[arg(long, value_name = "FILE", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) targets: Option<PathBuf>,
-    /// Replay an access log of nginx or Corelane, or a HAR file, against URL.
+    /// Order of the requests of --targets, --path or a scenario [default: random].
+    #[arg(long, value_enum, help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) order: Option<Order>,
+    /// Replace {{seq}}, {{uuid}}, {{random:MIN:MAX}} and the {{COLUMN}} names of --data in the URL,
+    /// the headers and the body.
+    #[arg(long, help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "is_off")]
+    pub(crate) template: bool,
+    /// CSV file for --template. Its first row names the columns, and each request takes the next row.
+    #[arg(long, value_name = "FILE", help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) data: Option<PathBuf>,
+    /// Replay a HAR file, or an access log of nginx, Caddy, Traefik, HAProxy, an AWS load balancer or
+    /// Corelane, against URL.
     #[arg(long, value_name = "FILE", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) replay: Option<PathBuf>,
+    /// Replay only the requests for this host, such as shop.example or *.shop.example. Can be repeated.
+    #[arg(long, value_name = "HOST", value_delimiter = ',', help_heading = "HTTP")]
+    #[serde(deserialize_with = "one_or_several", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) replay_host: Vec<String>,
     /// Scale the pace of --replay: 2 is twice as fast [default: 1].
     #[arg(long, value_name = "FACTOR", alias = "replay-speed", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -276,6 +294,16 @@ pub(crate) struct RequestOptions {
     pub(crate) body: Option<String>,
 }
 
+/// The order in which the requests of a load are sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Order {
+    /// Drawn at random by weight.
+    Random,
+    /// In turn, each as often as its weight says.
+    Sequential,
+}
+
 /// Drivers by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -300,6 +328,19 @@ pub(crate) struct Scenario {
 
 fn is_off(flag: &bool) -> bool {
     !flag
+}
+
+fn one_or_several<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a name or a list of names")]
+    enum Names {
+        One(String),
+        Several(Vec<String>),
+    }
+    Ok(match Names::deserialize(deserializer)? {
+        Names::One(name) => name.split(',').map(str::to_owned).collect(),
+        Names::Several(names) => names,
+    })
 }
 
 impl LoadOptions {
@@ -367,7 +408,16 @@ fn read(path: &Path) -> Result<LoadOptions, String> {
             path.display()
         ));
     }
-    serde_saphyr::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
+    let mut options: LoadOptions =
+        serde_saphyr::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))?;
+    if let Some(data) = &mut options.data
+        && let Some(beside) = path.parent().map(|dir| dir.join(&*data))
+        && !data.exists()
+        && beside.exists()
+    {
+        *data = beside;
+    }
+    Ok(options)
 }
 
 /// Decodes a text file: UTF-8 with or without a byte order mark, or UTF-16 with one.

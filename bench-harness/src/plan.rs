@@ -10,19 +10,20 @@ use dataplane::driver::{DriverChoice, select};
 use shards::time::Nanos;
 
 use crate::arrivals::{Arrivals, SequenceShare};
-use crate::clients::{self, Weighted, memcached, redis};
+use crate::clients::{self, memcached, redis};
 use crate::interrupt::Interrupt;
-use crate::options::{Dialect, Driver, LoadOptions, Role};
+use crate::options::{Dialect, Driver, LoadOptions, Order, Role};
 use crate::record::{UNBOUNDED, Window};
 use crate::requests::Entry;
 use crate::requests::replay::Skipped;
 use crate::script::Script;
 use crate::target::{self, Scheme, Target};
+use crate::template::{self, Cursor, Templates};
 use crate::tls::ClientTls;
 use crate::units;
 use schedule::Schedule;
 
-pub(crate) use http::Server;
+pub(crate) use http::{Server, Servers};
 pub(crate) use names::Names;
 pub(crate) use schedule::Shape;
 
@@ -46,8 +47,10 @@ pub(crate) struct Plan {
     /// Deadline for sending requests that fell behind the schedule, relative to the start of the
     /// run. 0 unless `count` is set.
     pub(crate) send_deadline: Nanos,
-    /// Set by Ctrl-C to abort `--fill`, which preloads the server with keys.
-    pub(crate) fill_interrupt: Interrupt,
+    /// Aborts the blocking clients, such as that of `--fill`.
+    pub(crate) interrupt: Interrupt,
+    /// If set, the run watches for pauses of the host, and reports in intervals of this length.
+    pub(crate) watched_interval: Option<Nanos>,
     /// How the request rate changes during the run, for `--steps`, a ramp or a log replay.
     pub(crate) shape: Option<Shape>,
     /// The subset of the scheduled requests that this process sends when several agents share the
@@ -59,9 +62,13 @@ pub(crate) struct Plan {
     pub(crate) timeout: Nanos,
     pub(crate) work: Work,
     pub(crate) names: Names,
+    /// Whether the requests are sent in turn, instead of being drawn at random.
+    pub(crate) is_sequential: bool,
+    /// Where the next run of this plan continues with `{{seq}}` and the rows of `--data`.
+    pub(crate) cursor: Cursor,
     /// The target servers, if a `--targets` file names several. They replace `target`, `tls` and
     /// `work`, and each load thread sends to one of them.
-    pub(crate) servers: Option<Weighted<Server>>,
+    pub(crate) servers: Option<Servers>,
     /// The log lines that a replay skips.
     pub(crate) skipped: Option<Skipped>,
     pub(crate) seed: u64,
@@ -104,6 +111,11 @@ impl Plan {
         Window { from: self.warmup, to: self.warmup.after(self.duration) }
     }
 
+    /// Whether the load runs a Lua script of the user.
+    pub(crate) fn has_script_file(&self) -> bool {
+        matches!(&self.work, Work::Script(script) if script.file.is_some())
+    }
+
     /// Validates `options`.
     ///
     /// # Errors
@@ -141,7 +153,7 @@ impl Plan {
         // Scripts divide their data by the number of threads, so they need all of them.
         let is_remote = options.role == Role::Coordinator;
         let needs_all = matches!(work, Work::Script(_)) || servers.is_some() || is_remote;
-        let threads = threads.next_multiple_of(servers.as_ref().map_or(1, Weighted::len));
+        let threads = threads.next_multiple_of(servers.as_ref().map_or(1, Servers::len));
         let cores = cores(options.cpu.as_deref().filter(|_| !is_remote), threads, needs_all)?;
         let url = target::redact(&url);
         target.select_address().map_err(|error| format!("{url}: {error}"))?;
@@ -155,7 +167,8 @@ impl Plan {
             duration: schedule.duration,
             count: schedule.count,
             send_deadline,
-            fill_interrupt: Interrupt::default(),
+            interrupt: Interrupt::of_signals(),
+            watched_interval: None,
             shape: schedule.shape,
             lane,
             connections: connections as usize,
@@ -163,6 +176,8 @@ impl Plan {
             timeout,
             work,
             names,
+            is_sequential: options.replay.is_some() || options.order == Some(Order::Sequential),
+            cursor: Cursor::default(),
             servers,
             skipped,
             seed,
@@ -179,6 +194,9 @@ fn resolve(options: &LoadOptions, url: &str) -> Result<Target, String> {
     if options.unix_socket.is_some() && options.cluster {
         return Err("--unix-socket: not with --cluster".into());
     }
+    if options.template {
+        template::check_origin(url).map_err(|error| error.to_string())?;
+    }
     if options.unix_socket.is_none() && options.role != Role::Coordinator {
         return Target::parse(url);
     }
@@ -192,15 +210,16 @@ fn workload(
     target: &Target,
     url: &str,
     listed: Vec<Entry>,
-) -> Result<(Work, Names, Option<Weighted<Server>>), String> {
+) -> Result<(Work, Names, Option<Servers>), String> {
     let work = match target.scheme {
         Scheme::Redis => work::redis(options, target)?,
         Scheme::Memcached => work::memcached(options, target)?,
         Scheme::Http => {
             let entries = http::entries(options, target, listed)?;
             let names = http::names(&entries);
-            let servers = http::servers(options, &entries, &names)?;
-            let work = work::http(options, target, url, entries)?;
+            let templates = Templates::new(options, target).map_err(|error| error.to_string())?;
+            let servers = http::servers(options, &entries, &names, templates.as_ref())?;
+            let work = work::http(options, target, url, entries, templates.as_ref())?;
             // The requests of a script have no names.
             let names = if matches!(work, Work::Script(_)) { Names::default() } else { names };
             return Ok((work, names, servers));

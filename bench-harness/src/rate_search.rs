@@ -3,15 +3,19 @@
 //! Each rate is a separate open-loop run. The rate doubles until it fails, then a binary search
 //! narrows the result.
 
+mod trial;
+
 use std::fmt;
 
 use shards::time::Nanos;
 
 use crate::arrivals::Step;
 use crate::interrupt::Interrupt;
+use crate::pauses;
 use crate::plan::{Pace, Plan};
-use crate::run::{self, Outcome};
-use crate::verdict::{self, Fault, Warning};
+use crate::run::Outcome;
+use crate::verdict::Warning;
+use trial::Trial;
 
 /// Number of attempts per rate while the machine is disturbed.
 const ATTEMPTS: u32 = 3;
@@ -55,8 +59,34 @@ impl fmt::Display for Caveat {
     }
 }
 
+/// Says what to do when the load generator is the limit of a search with `plan`.
+pub(crate) fn generator_advice(plan: &Plan) -> String {
+    let (threads, cores) =
+        (plan.cores.len(), core_affinity::get_core_ids().map_or(0, |all| all.len()));
+    // One core has to remain for a server on this machine.
+    let more = if threads + 1 < cores {
+        format!("search again with more --threads, up to {}", cores - 1)
+    } else {
+        "search from a machine with more cores, with a --threads for each".into()
+    };
+    let script = if plan.has_script_file() { "replace the script with --template, " } else { "" };
+    format!(
+        "The load generator is the limit, and the server may do more: {script}{more}, or try higher \
+         rates from several machines with `run --agents`. `compare` ranks servers by their CPU time \
+         without saturating them."
+    )
+}
+
+/// One run of a search.
+pub(crate) struct Attempt<'a> {
+    pub(crate) plan: &'a Plan,
+    pub(crate) outcome: &'a Outcome,
+    pub(crate) warnings: &'a [Warning],
+    pub(crate) has_passed: bool,
+}
+
 /// A callback that gets each run of a search.
-type OnRun<'a> = &'a mut dyn FnMut(&Plan, &Outcome, &[Warning]);
+type OnRun<'a> = &'a mut dyn FnMut(Attempt<'_>);
 
 impl RateSearch {
     /// Runs the search. `plan` must be an open loop with one constant rate, which is replaced.
@@ -100,17 +130,10 @@ impl RateSearch {
     ) -> Result<Trial, String> {
         let mut attempts = 1;
         loop {
-            let outcome = run::run(plan, None, interrupt, self.quiet)?;
-            let warnings = verdict::warnings(&plan.pace, &outcome);
-            on_run(plan, &outcome, &warnings);
-            let counts = &outcome.record.counts;
-            let is_silent = counts.sent > 0 && counts.unanswered == counts.sent;
-            let meets_limit = outcome.latency().value_at_quantile(0.99) <= self.p99_limit.0;
-            let trial = if is_silent && !outcome.interrupted {
-                Trial::Inconclusive("the server answered no request".into())
-            } else {
-                judge(&warnings, meets_limit)
-            };
+            let outcome = pauses::run(plan, Some(self.p99_limit), interrupt, self.quiet)?;
+            let (trial, warnings) = trial::judge(&plan.pace, &outcome, self.p99_limit);
+            let has_passed = trial == Trial::Passed;
+            on_run(Attempt { plan, outcome: &outcome, warnings: &warnings, has_passed });
             match trial {
                 trial @ (Trial::Passed | Trial::Failed) => return Ok(trial),
                 trial if outcome.interrupted => return Ok(trial),
@@ -139,17 +162,6 @@ fn try_with_confirmation<E>(mut try_rate: impl FnMut() -> Result<Trial, E>) -> R
     }
 }
 
-/// Outcome of trying one rate.
-#[derive(Debug, PartialEq, Eq)]
-enum Trial {
-    Passed,
-    Failed,
-    /// The load generator was too slow for the rate.
-    GeneratorTooSlow(String),
-    /// No result: every attempt was disturbed, the server was silent, or the user interrupted.
-    Inconclusive(String),
-}
-
 /// Bounds of the search: the highest rate that passed, and the lowest that failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bounds {
@@ -176,20 +188,6 @@ impl Bounds {
 
     fn note(&mut self, rate: u32, has_passed: bool) {
         *(if has_passed { &mut self.passed } else { &mut self.failed }) = Some(rate);
-    }
-}
-
-/// Classifies one attempt at a rate by its warnings and whether it met the latency limit.
-fn judge(warnings: &[Warning], meets_limit: bool) -> Trial {
-    let by = |fault| warnings.iter().find(|reason| reason.fault == fault).map(Warning::to_string);
-    if let Some(reason) = by(Fault::Interrupted).or_else(|| by(Fault::Machine)) {
-        let server = by(Fault::Server).map(|text| format!("; {text}")).unwrap_or_default();
-        return Trial::Inconclusive(reason + &server);
-    }
-    match by(Fault::Client) {
-        Some(reason) => Trial::GeneratorTooSlow(reason),
-        None if meets_limit && warnings.is_empty() => Trial::Passed,
-        None => Trial::Failed,
     }
 }
 
@@ -241,29 +239,5 @@ mod tests {
             );
             assert_eq!(trials.next(), None);
         }
-    }
-
-    #[test]
-    fn only_server_faults_make_a_rate_unsustainable() {
-        let judge = |faults: &[Fault], meets_limit| {
-            let warning = |fault: &Fault| Warning { fault: *fault, text: format!("{fault:?}") };
-            judge(&faults.iter().map(warning).collect::<Vec<_>>(), meets_limit)
-        };
-        assert_eq!(judge(&[], true), Trial::Passed);
-        assert_eq!(judge(&[], false), Trial::Failed);
-        assert_eq!(judge(&[Fault::Server], true), Trial::Failed);
-        assert_eq!(
-            judge(&[Fault::Server, Fault::Client], true),
-            Trial::GeneratorTooSlow("Client".into())
-        );
-        assert_eq!(
-            judge(&[Fault::Client, Fault::Machine], true),
-            Trial::Inconclusive("Machine".into())
-        );
-        assert_eq!(
-            judge(&[Fault::Server, Fault::Machine], true),
-            Trial::Inconclusive("Machine; Server".into())
-        );
-        assert_eq!(judge(&[Fault::Interrupted], false), Trial::Inconclusive("Interrupted".into()));
     }
 }

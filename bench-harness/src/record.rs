@@ -6,6 +6,7 @@
 mod breakdown;
 mod counts;
 mod latencies;
+mod pauses;
 mod phases;
 
 use hdrhistogram::Histogram;
@@ -14,10 +15,12 @@ use shards::time::Nanos;
 
 use crate::clients::{ReplyDetails, Verdict};
 use crate::units::MAX_TIME;
+use pauses::PauseLog;
 
 pub(crate) use breakdown::{Breakdown, OTHER_STATUSES, Row};
 pub(crate) use counts::Counts;
 pub(crate) use latencies::{Latencies, NanosDef, histogram};
+pub(crate) use pauses::Pause;
 pub(crate) use phases::Phases;
 
 /// Stand-in duration for a run that is limited only by its request count. It exceeds any valid
@@ -55,6 +58,15 @@ pub(crate) struct Window {
 impl Window {
     pub(crate) fn holds(self, at: Nanos) -> bool {
         self.from <= at && at < self.to
+    }
+
+    pub(crate) fn length(self) -> Nanos {
+        self.to.since(self.from)
+    }
+
+    /// The length of the time that both ranges hold.
+    pub(crate) fn overlap(self, other: Self) -> Nanos {
+        self.to.min(other.to).since(self.from.max(other.from))
     }
 }
 
@@ -107,6 +119,8 @@ pub(crate) struct Record {
     /// End time of each step of a changing request rate, parallel to [`Breakdown::by_step`].
     #[serde(skip)]
     pub(crate) step_ends: Vec<Nanos>,
+    #[serde(skip)]
+    pause_log: Option<PauseLog>,
     pub(crate) breakdown: Breakdown,
     pub(crate) phases: Phases,
     pub(crate) counts: Counts,
@@ -115,20 +129,27 @@ pub(crate) struct Record {
 impl Record {
     /// Creates an empty record. If `keep` is set, it keeps a [`Sample`] for every request.
     pub(crate) fn new(measured: Window, keep: bool) -> Self {
-        let span = measured.to.since(measured.from);
-        let mut lengths = SLICES_MS.iter().map(|ms| ms * Nanos::MILLISECOND.0);
-        let (slice, count) = if span == UNBOUNDED {
-            (SLICES_MS[0] * Nanos::MILLISECOND.0, MAX_SLICES)
+        let (slice, count) = if measured.length() == UNBOUNDED {
+            (Nanos(SLICES_MS[0] * Nanos::MILLISECOND.0), MAX_SLICES)
         } else {
-            let hours = span.0.div_ceil(MAX_SLICES).next_multiple_of(3_600 * Nanos::SECOND.0);
-            let slice =
-                lengths.find(|length| span.0.div_ceil(*length) <= MAX_SLICES).unwrap_or(hours);
-            (slice, span.0.div_ceil(slice))
+            let slice = Self::slice_length(measured.length());
+            (slice, measured.length().0.div_ceil(slice.0))
         };
+        Self { samples: keep.then(Vec::new), ..Self::with_slices(measured, slice, count) }
+    }
+
+    /// The length of the time slices of a measurement that takes `span`.
+    pub(crate) fn slice_length(span: Nanos) -> Nanos {
+        let mut lengths = SLICES_MS.iter().map(|ms| ms * Nanos::MILLISECOND.0);
+        let hours = span.0.div_ceil(MAX_SLICES).next_multiple_of(3_600 * Nanos::SECOND.0);
+        Nanos(lengths.find(|length| span.0.div_ceil(*length) <= MAX_SLICES).unwrap_or(hours))
+    }
+
+    fn with_slices(measured: Window, slice: Nanos, count: u64) -> Self {
         Self {
             measured,
             counts_late_replies: false,
-            slice: Nanos(slice),
+            slice,
             slices: vec![Row::default(); count as usize],
             unmerged: Vec::new(),
             lateness: Latencies::default(),
@@ -136,8 +157,9 @@ impl Record {
             replies: vec![vec![0; count as usize]],
             last_reply: Nanos(0),
             stopped_at: None,
-            samples: keep.then(Vec::new),
+            samples: None,
             step_ends: Vec::new(),
+            pause_log: None,
             breakdown: Breakdown::default(),
             phases: Phases::default(),
             counts: Counts::default(),
@@ -258,6 +280,10 @@ impl Record {
     pub(crate) fn note_lateness(&mut self, due: Nanos, lateness: Nanos) {
         if self.measured.holds(due) {
             self.lateness.record(lateness);
+            if let Some(log) = &mut self.pause_log {
+                log.lateness[(due.since(self.measured.from).0 / self.slice.0) as usize]
+                    .record(lateness);
+            }
         }
     }
 
@@ -320,6 +346,9 @@ impl Record {
         self.stopped_at = self.stopped_at.zip(other.stopped_at).map(|(a, b)| a.max(b));
         if let (Some(ours), Some(theirs)) = (&mut self.samples, other.samples) {
             ours.extend(theirs);
+        }
+        if let (Some(ours), Some(theirs)) = (&mut self.pause_log, other.pause_log) {
+            ours.merge(theirs);
         }
         self.counts.add(other.counts);
     }

@@ -14,8 +14,9 @@ use shards::time::Nanos;
 use crate::agents::AgentSummary;
 use crate::clients::redis::{BlockingClient, Topology};
 use crate::disturb::{Disturb, Windows};
-use crate::interrupt::Interrupt;
+use crate::interrupt::{Interrupt, ScriptGuard};
 use crate::machine::LostTime;
+use crate::pauses::{PauseReport, StealWatch};
 use crate::plan::{Pace, Plan, Work};
 use crate::progress::{LiveCounts, Progress, Snapshot};
 use crate::record::Record;
@@ -40,6 +41,7 @@ pub(crate) struct Outcome {
     /// Wall time, summed over the load threads.
     pub(crate) wall: Nanos,
     pub(crate) lost: LostTime,
+    pub(crate) pauses: PauseReport,
     /// Wall-clock time at which the run began to send requests.
     pub(crate) began: SystemTime,
     /// Actual length of the measurement, which is shorter than planned if the run ended early.
@@ -96,7 +98,7 @@ struct Shared<'a> {
     cluster: Option<Topology>,
 }
 
-/// Preloads the keys if `--fill` is set.
+/// Preloads the keys if `--fill` is set. An interrupt ends that early, and is reported by the run.
 ///
 /// # Errors
 /// Returns a one-line message if the keys cannot be set.
@@ -104,13 +106,14 @@ pub(crate) fn prepare(plan: &Plan) -> Result<(), String> {
     match &plan.work {
         Work::Redis { fill: 0, .. } | Work::Http(_) | Work::Http2(_) | Work::Script(_) => Ok(()),
         Work::Memcached(work) if work.fill == 0 => Ok(()),
-        Work::Memcached(work) => work.fill(&plan.target, plan.seed, &plan.fill_interrupt),
+        Work::Memcached(work) => work.fill(&plan.target, plan.seed, &plan.interrupt),
         Work::Redis { work, fill } if work.is_cluster => {
             BlockingClient::fill_cluster(plan, work, *fill)
         }
         Work::Redis { work, fill } => BlockingClient::connect(plan, work)
             .and_then(|mut client| client.fill(*fill, &work.sizes, plan.seed)),
     }
+    .or_else(|error| if plan.interrupt.is_set() { Ok(()) } else { Err(error) })
     .map_err(|error| format!("--fill: {}: {error}", plan.url))
 }
 
@@ -134,6 +137,19 @@ pub(crate) fn run(
 /// # Errors
 /// Returns a one-line message if the run fails without a result.
 pub(crate) fn run_supervised(
+    plan: &Plan,
+    disturb: Option<&Disturb>,
+    interrupt: &Interrupt,
+    supervisor: &mut dyn Supervisor,
+) -> Result<Outcome, String> {
+    let _guard = plan.has_script_file().then(ScriptGuard::new);
+    match (!interrupt.is_set()).then(|| start_and_run(plan, disturb, interrupt, supervisor)) {
+        Some(result) if result.is_ok() || !interrupt.is_set() => result,
+        _ => Ok(Outcome { interrupted: true, began: SystemTime::now(), ..Outcome::empty(plan) }),
+    }
+}
+
+fn start_and_run(
     plan: &Plan,
     disturb: Option<&Disturb>,
     interrupt: &Interrupt,
@@ -247,6 +263,7 @@ fn wait(
     let before = LostTime::so_far();
     let mut all: Option<Outcome> = None;
     let mut cut_at = None;
+    let mut steal = shared.plan.watched_interval.map(|_| StealWatch::start());
     loop {
         match finished.recv_timeout(CHECK_INTERVAL) {
             Ok(Message::Connected) => {}
@@ -264,10 +281,14 @@ fn wait(
             cut_at = Some(clock::monotonic().since(start));
             shared.stop.store(true, Ordering::Relaxed);
         }
+        steal.iter_mut().for_each(|steal| steal.sample(clock::monotonic().since(start)));
         supervisor.observe(&shared.live);
     }
     let mut outcome = all.ok_or("no load thread ran")?;
     outcome.lost.stolen = LostTime::so_far().since(before).stolen;
+    steal.iter().flat_map(|steal| &steal.pauses).for_each(|it| outcome.record.note_pause(*it));
+    // An interrupt after the end of the schedule abandons the last requests.
+    outcome.interrupted = cut_at.is_some() && outcome.record.counts.unanswered > 0;
     if shared.plan.count.is_some() {
         let until_last_reply = outcome.record.last_reply.since(measured.from);
         outcome.measured = match shared.plan.pace {
@@ -301,6 +322,7 @@ impl Outcome {
             cpu: Nanos(second.0 / 2),
             wall: second,
             lost: LostTime::default(),
+            pauses: PauseReport::default(),
             began: SystemTime::UNIX_EPOCH,
             measured: second,
             interrupted: false,
@@ -334,6 +356,7 @@ impl Outcome {
             cpu: seen.cpu,
             wall: seen.wall,
             lost: LostTime { waited: seen.waited, stolen: Nanos(0) },
+            pauses: PauseReport::default(),
             began: SystemTime::UNIX_EPOCH,
             measured,
             interrupted: false,

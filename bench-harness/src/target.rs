@@ -1,12 +1,14 @@
 //! Parses and resolves the target URL.
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
-use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+
+use crate::interrupt::Interrupt;
+use crate::socket::BlockingSocket;
 
 /// How long an address may take to accept a connection before the next one is tried.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -159,28 +161,9 @@ impl Target {
 pub(crate) trait Stream: Read + Write + Send {}
 impl<S: Read + Write + Send> Stream for S {}
 
-/// Connects to `unix_socket`, or else to `address`. `timeout` applies to each read and write.
-pub(crate) fn connect_blocking(
-    address: SocketAddr,
-    unix_socket: Option<&Path>,
-    timeout: Duration,
-) -> io::Result<Box<dyn Stream>> {
-    if let Some(path) = unix_socket {
-        let stream = UnixStream::connect(path)?;
-        stream.set_read_timeout(Some(timeout))?;
-        stream.set_write_timeout(Some(timeout))?;
-        return Ok(Box::new(stream));
-    }
-    let stream = TcpStream::connect(address)?;
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(timeout))?;
-    stream.set_write_timeout(Some(timeout))?;
-    Ok(Box::new(stream))
-}
-
 /// Opens a connection and closes it again.
 pub(crate) fn probe(address: SocketAddr) -> io::Result<()> {
-    TcpStream::connect_timeout(&address, PROBE_TIMEOUT).map(drop)
+    BlockingSocket::connect(address, None, PROBE_TIMEOUT, &Interrupt::of_signals()).map(drop)
 }
 
 /// A URL without its credentials, for reports and error messages.
@@ -266,7 +249,7 @@ mod tests {
     fn an_address_that_refuses_is_skipped() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         // The port of an established connection is reserved, and nothing listens on it.
-        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (open, closed) = (client.peer_addr().unwrap(), client.local_addr().unwrap());
         let mut target = Target::parse("http://127.0.0.1").unwrap();
         target.addresses = vec![closed, open];

@@ -13,6 +13,7 @@ use crate::plan::Plan;
 use crate::report::{model, rate};
 use crate::run::Outcome;
 use crate::units::{self, show_ns};
+use crate::verdict::{Fault, Warning};
 
 /// The flags that set thresholds.
 #[derive(Clone, Debug, Default, Args)]
@@ -32,6 +33,9 @@ pub(crate) struct ThresholdOptions {
     /// Tolerance of --baseline [default: 10%].
     #[arg(long, value_name = "PERCENT", value_parser = percentage, requires = "baseline")]
     max_regression: Option<f64>,
+    /// Exit with 0 if the thresholds are met although the machine was disturbed or the client was late.
+    #[arg(long)]
+    allow_disturbed: bool,
 }
 
 /// A threshold for the whole run, or for the requests of one name.
@@ -159,10 +163,21 @@ pub(crate) struct Thresholds {
     names: Vec<String>,
 }
 
+impl ThresholdOptions {
+    fn has_limits(&self) -> bool {
+        !self.max_p99.is_empty() || !self.max_error_rate.is_empty() || self.baseline.is_some()
+    }
+}
+
 impl Thresholds {
     /// Creates the thresholds. Reads the baseline file before the run, so that an invalid file
     /// fails early.
     pub(crate) fn new(options: ThresholdOptions, plan: &Plan) -> Result<Self, String> {
+        if options.allow_disturbed && !options.has_limits() {
+            return Err(
+                "--allow-disturbed: only with --max-p99, --max-error-rate or --baseline".into()
+            );
+        }
         let names = plan.names.rows.clone();
         let named = options.max_p99.iter().map(|limit| &limit.name);
         let mut named =
@@ -224,10 +239,25 @@ impl Thresholds {
         failures
     }
 
+    /// Whether `--allow-disturbed` accepts an invalid run that has met its thresholds. Disturbances and
+    /// late sends only make the figures worse, so the server has met the thresholds too.
+    pub(crate) fn accepts(&self, outcome: &Outcome, warnings: &[Warning]) -> bool {
+        let is_harmless =
+            |warning: &Warning| matches!(warning.fault, Fault::Machine | Fault::Client);
+        let is_acceptable = self.options.has_limits()
+            && warnings.iter().all(is_harmless)
+            && outcome.agents.iter().all(|agent| agent.problem.is_none());
+        if is_acceptable && !self.options.allow_disturbed {
+            errln!(
+                "corelane-bench: the thresholds are met; with --allow-disturbed the exit code would be 0"
+            );
+        }
+        is_acceptable && self.options.allow_disturbed
+    }
+
     /// One sentence for each threshold that the run has missed.
     pub(crate) fn failures(&self, outcome: &Outcome) -> Vec<String> {
-        let ThresholdOptions { max_p99, max_error_rate, max_regression, .. } = &self.options;
-        if max_p99.is_empty() && max_error_rate.is_empty() && self.baseline.is_none() {
+        if !self.options.has_limits() {
             return Vec::new();
         }
         let latency = outcome.latency();
@@ -239,7 +269,7 @@ impl Thresholds {
             failures.extend(self.check_limits(Some(name), &row.latency, row.error_rate()));
         }
         if let Some(baseline) = &self.baseline {
-            let tolerance = max_regression.unwrap_or(DEFAULT_MAX_REGRESSION);
+            let tolerance = self.options.max_regression.unwrap_or(DEFAULT_MAX_REGRESSION);
             failures.extend(baseline.regressions(outcome, tolerance));
         }
         failures
@@ -272,6 +302,19 @@ mod tests {
             "p99 is 50.02us, above the limit of 49.00us; \
              the error rate is 2.000 %, above the limit of 1.9 %"
         );
+    }
+
+    #[test]
+    fn only_disturbances_are_allowed_and_only_on_request() {
+        let accepts = |allow_disturbed, fault| {
+            let max_p99 = vec![Limit { name: None, value: Nanos::SECOND }];
+            let options =
+                ThresholdOptions { max_p99, allow_disturbed, ..ThresholdOptions::default() };
+            Thresholds { options, baseline: None, names: Vec::new() }
+                .accepts(&Outcome::without_fault(), &[Warning { fault, text: String::new() }])
+        };
+        assert!(accepts(true, Fault::Machine) && accepts(true, Fault::Client));
+        assert!(!accepts(true, Fault::Server) && !accepts(false, Fault::Machine));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::units::show_ns;
 
 /// Limit for the p99 delay between a request's scheduled and actual send time. Above it, a run
 /// measures the load generator instead of the server. On an idle core the delay is below 10 us.
-const LATE_P99: Nanos = Nanos(200_000);
+pub(crate) const LATE_P99: Nanos = Nanos(200_000);
 /// A client that was busy for more than this fraction of the time may have been the bottleneck.
 const BUSY: f64 = 0.97;
 /// Failures are tolerated if they affect at most one in this many requests (or this share of the
@@ -24,6 +24,8 @@ const IDLE_FRACTION: f64 = 0.25;
 /// If the Lua script ran for more than this fraction of the time, it counts as having limited the
 /// request rate.
 const SCRIPT_BOUND_FRACTION: f64 = 0.5;
+/// A client that found work for more than this fraction of the time cannot catch up with a backlog.
+const SATURATED_FRACTION: f64 = 0.9;
 
 /// The validity of a run's results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,25 +102,24 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Warning>) -> Vec<Warning> {
     }
     reason.0.extend(errors);
     plan_not_achieved(outcome, &mut reason);
-    let stolen = outcome.lost.stolen;
-    if stolen.0 > outcome.wall.0 / ONE_IN {
+    if let Some(pause) = outcome.pauses.remaining() {
+        let pause = show_ns(pause.0 as f64);
+        reason.push(
+            Fault::Machine,
+            format!("the machine was disturbed: the host paused for {pause}"),
+        );
+    }
+    if has_steal(outcome) {
         reason.push(
             Fault::Machine,
             format!(
                 "the machine was disturbed: its host took {} of CPU time (steal time)",
-                show_ns(stolen.0 as f64)
+                show_ns(outcome.lost.stolen.0 as f64)
             ),
         );
     }
     match pace {
-        _ if script_was_slow(pace, outcome) => reason.push(
-            Fault::Client,
-            format!(
-                "the client was the bottleneck: its script took {} a request and made it late; {}",
-                show_ns(script_ns_per_request(outcome)),
-                advice("simplify the script or lower the load", outcome)
-            ),
-        ),
+        _ if script_was_slow(pace, outcome) => reason.0.push(slow_script(outcome)),
         Pace::Open(_) => sent_late(outcome, &mut reason),
         Pace::Closed { .. } if core_was_shared(outcome) => reason.push(
             Fault::Machine,
@@ -211,6 +212,38 @@ fn plan_not_achieved(outcome: &Outcome, reason: &mut Warnings) {
     } else if outcome.record.latency().is_empty() && outcome.windows.is_none() {
         reason.push(Fault::Server, "no request was due in the measurement window".into());
     }
+}
+
+/// Whether the hypervisor took enough CPU time to matter.
+pub(crate) fn has_steal(outcome: &Outcome) -> bool {
+    outcome.lost.stolen.0 > outcome.wall.0 / ONE_IN
+}
+
+fn slow_script(outcome: &Outcome) -> Warning {
+    let text = format!(
+        "the client was the bottleneck: its script took {} a request and made it late; {}",
+        show_ns(script_ns_per_request(outcome)),
+        advice("simplify the script or lower the load", outcome)
+    );
+    Warning { fault: Fault::Client, text }
+}
+
+/// Returns a warning if the client had no time to send more. Requests that then wait for a connection
+/// look like those of a slow server. `is_late` says that late sends explain the latency.
+pub(crate) fn saturation(pace: &Pace, outcome: &Outcome, is_late: bool) -> Option<Warning> {
+    let counts = &outcome.record.counts;
+    let has_backlog = counts.queued > counts.sent / ONE_IN;
+    if script_was_slow(pace, outcome) && (is_late || has_backlog) {
+        return Some(slow_script(outcome));
+    }
+    let available = outcome.wall.since(outcome.lost.waited).since(outcome.pauses.discarded);
+    let busy = outcome.cpu.since(Nanos(counts.spin_ns)).0 as f64 / available.0.max(1) as f64;
+    let text = format!(
+        "the client was the bottleneck: it was busy {:.0} % of the time",
+        busy.min(1.0) * 100.0
+    );
+    (busy > SATURATED_FRACTION && (is_late || has_backlog))
+        .then_some(Warning { fault: Fault::Client, text })
 }
 
 /// Whether other processes used the load threads' cores for long enough to matter.

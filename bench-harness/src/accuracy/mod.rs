@@ -12,11 +12,15 @@ use shards::time::Nanos;
 
 use crate::interrupt::Interrupt;
 use crate::options::LoadOptions;
+use crate::pauses;
 use crate::plan::Plan;
 use crate::record::histogram;
 use crate::run::{self, Outcome};
-use crate::verdict::{Warning, warnings};
+use crate::verdict::{Fault, LATE_P99, Warning, warnings};
 use server::{Stall, serve};
+
+/// Maximum number of runs that are repeated because the machine has disturbed them.
+const MAX_REPEATS: u32 = 10;
 
 /// One accuracy check of the load generator: a measured latency and its expected value.
 pub(crate) struct Check {
@@ -39,6 +43,8 @@ impl Check {
 pub(crate) struct Report {
     pub(crate) checks: Vec<Check>,
     pub(crate) warnings: Vec<Warning>,
+    /// The number of runs that were repeated.
+    repeats: u32,
 }
 
 /// Runs the checks: the server on the first core, the load on the last.
@@ -52,7 +58,13 @@ pub(crate) fn check(interrupt: &Interrupt) -> Result<Report, String> {
     };
     let mut report = Report::default();
     for rate in [1_000, 10_000] {
-        let generator = spinning_lateness(last, rate);
+        let mut generator = spinning_lateness(last, rate, interrupt);
+        // The reference has to be as undisturbed as a valid run.
+        while generator.value_at_quantile(0.99) > LATE_P99.0 && report.repeats < MAX_REPEATS {
+            errln!("# the machine has disturbed the spinning generator: again");
+            report.repeats += 1;
+            generator = spinning_lateness(last, rate, interrupt);
+        }
         let outcome = report.run(first, rate, "4s", (Nanos(0), None), interrupt)?;
         for (name, quantile, within) in [("p50", 0.5, 5.0), ("p99", 0.99, 50.0)] {
             report.checks.push(Check {
@@ -98,11 +110,12 @@ fn us(histogram: &Histogram<u64>, quantile: f64) -> f64 {
 
 /// Measures how late a thread that only busy-waits on the clock reaches its due times, which is the
 /// machine's own scheduling jitter.
-fn spinning_lateness(core: CoreId, rate: u32) -> Histogram<u64> {
+fn spinning_lateness(core: CoreId, rate: u32, interrupt: &Interrupt) -> Histogram<u64> {
+    let interrupt = interrupt.clone();
     let spin = move || {
         core_affinity::set_for_current(core);
         let (mut late, start, rate) = (histogram(), clock::monotonic(), u64::from(rate));
-        for n in 0..rate * 4 {
+        for n in (0..rate * 4).take_while(|_| !interrupt.is_set()) {
             let due = start.after(Nanos(n * Nanos::SECOND.0 / rate));
             let mut now = clock::monotonic();
             while now < due {
@@ -116,15 +129,40 @@ fn spinning_lateness(core: CoreId, rate: u32) -> Histogram<u64> {
 }
 
 impl Report {
-    /// Runs one open-loop load against a test server that replies after a fixed `delay`.
+    /// Runs one open-loop load against a test server, and repeats it while the machine disturbs it.
     fn run(
         &mut self,
         core: CoreId,
         rate: u32,
         duration: &str,
-        (delay, stall): (Nanos, Option<Stall>),
+        server: (Nanos, Option<Stall>),
         interrupt: &Interrupt,
     ) -> Result<Outcome, String> {
+        loop {
+            let (outcome, warnings) = Self::run_once(core, rate, duration, server, interrupt)?;
+            if outcome.interrupted {
+                return Err("interrupted".into());
+            }
+            outcome.pauses.repeats.iter().for_each(|repeat| errln!("# {repeat}"));
+            match warnings.iter().find(|warning| warning.fault != Fault::Server) {
+                Some(warning) if self.repeats < MAX_REPEATS => errln!("# {warning}: again"),
+                _ => {
+                    self.warnings.extend(warnings);
+                    return Ok(outcome);
+                }
+            }
+            self.repeats += 1;
+        }
+    }
+
+    /// Runs one open-loop load against a test server that replies after a fixed `delay`.
+    fn run_once(
+        core: CoreId,
+        rate: u32,
+        duration: &str,
+        (delay, stall): (Nanos, Option<Stall>),
+        interrupt: &Interrupt,
+    ) -> Result<(Outcome, Vec<Warning>), String> {
         let failed = |error: std::io::Error| format!("the server of known delay: {error}");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
@@ -140,14 +178,18 @@ impl Report {
         let outcome = std::thread::scope(|scope| {
             scope.spawn(|| {
                 core_affinity::set_for_current(core);
-                // A disconnecting client also stops the server.
+                // Without the server, the run reports its requests as unanswered.
                 let _ = serve(&listener, delay, stall, &stop);
             });
-            let outcome = run::run(&plan, None, interrupt, true);
+            // The stall comes only once, so none of its intervals could be repeated.
+            let outcome = match stall {
+                Some(_) => run::run(&plan, None, interrupt, true),
+                None => pauses::run(&plan, None, interrupt, true),
+            };
             stop.store(true, Ordering::Relaxed);
             outcome
         })?;
-        self.warnings.extend(warnings(&plan.pace, &outcome));
-        Ok(outcome)
+        let warnings = warnings(&plan.pace, &outcome);
+        Ok((outcome, warnings))
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct Stall {
 /// Serves until `stop`.
 ///
 /// # Errors
-/// Fails if a client's connection fails.
+/// Fails if the listener fails, or a reply cannot be sent.
 pub(super) fn serve(
     listener: &TcpListener,
     delay: Nanos,
@@ -54,16 +54,25 @@ pub(super) fn serve(
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }
+        let mut closed = None;
         for (index, (client, partial)) in clients.iter_mut().enumerate() {
             let bytes = match client.read(&mut buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
-                other => other?,
+                Ok(0) | Err(_) => {
+                    closed = Some(index);
+                    continue;
+                }
+                Ok(bytes) => bytes,
             };
             let (now, all) = (clock::monotonic(), *partial + bytes);
             first.get_or_insert(now);
             last = now;
             *partial = all % PING.len();
             due.push_back((now.after(delay), index, all / PING.len()));
+        }
+        // Replies refer to their clients by index.
+        if let Some(index) = closed.filter(|_| due.is_empty()) {
+            clients.swap_remove(index);
         }
         let mut now = clock::monotonic();
         if let Some(pause) = stall

@@ -21,6 +21,7 @@ use crate::options::{LoadOptions, Role};
 use crate::plan::Plan;
 use crate::progress::{LiveCounts, Snapshot};
 use crate::run::{self, Supervisor};
+use crate::socket::BlockingSocket;
 
 /// Time without a message after which the agent considers the coordinator lost and stops the load.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,7 +89,8 @@ impl Agent {
 
     /// Runs one job for a coordinator. The load stops when the connection fails.
     fn session(&self, stream: TcpStream) -> Result<(), ChannelError> {
-        let mut coordinator = Channel::open(stream, &self.token, Side::Agent, COORDINATOR_TIMEOUT)?;
+        let socket = BlockingSocket::accepted(stream, COORDINATOR_TIMEOUT)?;
+        let mut coordinator = Channel::open(socket, &self.token, Side::Agent)?;
         let job = loop {
             match coordinator.receive()? {
                 Request::Job(job) => break job,
@@ -138,7 +140,7 @@ impl Agent {
         let files = Files::sealed(files.map_err(|error| error.to_string())?);
         let (dialect, role) = (job.dialect, Role::Agent(job.lane));
         let mut plan = Plan::new(&LoadOptions { dialect, role, files, ..job.options })?;
-        plan.fill_interrupt = supervisor.interrupt.clone();
+        plan.interrupt = supervisor.interrupt.clone();
         if job.lane.index == 0 {
             run::prepare(&plan)?;
         }

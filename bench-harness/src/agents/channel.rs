@@ -5,8 +5,6 @@
 //! and JSON sealed with ChaCha20-Poly1305. A length of 0 rejects the token.
 
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
-use std::time::Duration;
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::error::Unspecified;
@@ -14,9 +12,11 @@ use aws_lc_rs::{hmac, rand};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::socket::BlockingSocket;
+
 /// The name and version of the coordinator-agent protocol. Increase the version when the messages
 /// or the generation of send times change.
-const GREETING: &[u8; 16] = b"corelane-bench/1";
+const GREETING: &[u8; 16] = b"corelane-bench/2";
 /// Maximum size of a connection's first message, which is read before the peer has proved that it
 /// knows the shared token.
 const MAX_FIRST_MESSAGE_BYTES: u32 = 1 << 10;
@@ -63,7 +63,7 @@ pub(super) enum Side {
 /// An encrypted connection between a benchmark coordinator and an agent, authenticated by their
 /// shared token.
 pub(super) struct Channel {
-    stream: TcpStream,
+    stream: BlockingSocket,
     key: LessSafeKey,
     side: Side,
     sent: u64,
@@ -72,16 +72,12 @@ pub(super) struct Channel {
 
 impl Channel {
     /// Opens the encrypted channel by exchanging the protocol version and random bytes with the
-    /// peer. `timeout` applies to each read and write.
+    /// peer.
     pub(super) fn open(
-        mut stream: TcpStream,
+        mut stream: BlockingSocket,
         token: &str,
         side: Side,
-        timeout: Duration,
     ) -> Result<Self, ChannelError> {
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(timeout))?;
-        stream.set_write_timeout(Some(timeout))?;
         let (mut ours, mut theirs, mut greeting) = ([0; 32], [0; 32], [0; GREETING.len()]);
         rand::fill(&mut ours)?;
         stream.write_all(&[&GREETING[..], &ours].concat())?;

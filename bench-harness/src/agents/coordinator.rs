@@ -1,10 +1,10 @@
 //! `run --agents`: starts the agents together, watches them and merges their results.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::OnceLock;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
@@ -21,10 +21,13 @@ use crate::options::LoadOptions;
 use crate::plan::Plan;
 use crate::progress::{Progress, Snapshot};
 use crate::run::Outcome;
+use crate::socket::BlockingSocket;
 use crate::units::show_ns;
 
 /// Time without a reply after which the coordinator considers an agent lost.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after an interrupt in which the agents have to deliver their results.
+const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay between the last agent becoming ready and the start of the load. Every agent must receive
 /// the start time within this delay.
@@ -101,6 +104,8 @@ pub(crate) struct Coordinator {
     start: OnceLock<Nanos>,
     /// Set when the agents have to end their load early.
     stop: Interrupt,
+    /// Set when the coordinator no longer waits for the agents.
+    disconnect: Interrupt,
 }
 
 impl Coordinator {
@@ -122,7 +127,8 @@ impl Coordinator {
             return Err(format!("--agents: expected up to {MAX_AGENTS} different addresses"));
         }
         let token = options.token.read()?;
-        Ok(Some(Self { addresses, token, start: OnceLock::new(), stop: Interrupt::default() }))
+        let (start, stop, disconnect) = Default::default();
+        Ok(Some(Self { addresses, token, start, stop, disconnect }))
     }
 
     /// Runs the load on the agents. `plan` must have been made from `load`.
@@ -154,6 +160,7 @@ impl Coordinator {
                 });
             }
             drop(sender);
+            let mut interrupted_at = None;
             loop {
                 match updates.recv_timeout(POLL_INTERVAL) {
                     Ok((index, AgentState::Running(snapshot))) => snapshots[index] = snapshot,
@@ -164,6 +171,12 @@ impl Coordinator {
                 if self.start_or_stop_agents(&states, interrupt) {
                     began = SystemTime::now() + Duration::from_nanos(START_DELAY.0);
                     progress.restart();
+                }
+                if interrupt.is_set() {
+                    let waited = interrupted_at.get_or_insert_with(Instant::now).elapsed();
+                    if self.start.get().is_none() || waited > INTERRUPT_TIMEOUT {
+                        self.disconnect.set();
+                    }
                 }
                 progress.show(|| snapshots.iter().fold(Snapshot::default(), Snapshot::plus));
             }
@@ -215,8 +228,9 @@ impl Coordinator {
         updates: &Sender<(usize, AgentState)>,
     ) -> Result<Box<AgentResult>, AgentError> {
         let index = job.lane.index;
-        let stream = connect(&self.addresses[index]).map_err(ChannelError::from)?;
-        let mut agent = Channel::open(stream, &self.token, Side::Coordinator, AGENT_TIMEOUT)?;
+        let socket =
+            connect(&self.addresses[index], &self.disconnect).map_err(ChannelError::from)?;
+        let mut agent = Channel::open(socket, &self.token, Side::Coordinator)?;
         let (mut request, mut is_started) = (Request::Job(Box::new(job)), false);
         let offset = clock_offset(&mut agent)?;
         loop {
@@ -244,7 +258,7 @@ impl Coordinator {
     }
 }
 
-fn connect(address: &str) -> io::Result<TcpStream> {
+fn connect(address: &str, interrupt: &Interrupt) -> io::Result<BlockingSocket> {
     let addresses = match address.parse::<IpAddr>() {
         Ok(ip) => vec![SocketAddr::from((ip, DEFAULT_PORT))].into_iter(),
         Err(_) if address.contains(':') => address.to_socket_addrs()?,
@@ -252,7 +266,8 @@ fn connect(address: &str) -> io::Result<TcpStream> {
     };
     let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in addresses {
-        result = result.or_else(|_| TcpStream::connect_timeout(&address, AGENT_TIMEOUT));
+        result =
+            result.or_else(|_| BlockingSocket::connect(address, None, AGENT_TIMEOUT, interrupt));
     }
     result
 }

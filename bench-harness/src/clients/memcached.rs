@@ -8,7 +8,8 @@ use super::redis::{KeyPicker, KeyPrefix, Sizes, Values};
 use super::{Client, Completed, ProtocolError, Verdict, Weighted};
 use crate::interrupt::Interrupt;
 use crate::script::ScriptError;
-use crate::target::{Target, connect_blocking};
+use crate::socket::BlockingSocket;
+use crate::target::Target;
 
 /// Maximum length of a reply line. A key has at most 250 bytes.
 const MAX_LINE_BYTES: usize = 1024;
@@ -66,14 +67,12 @@ pub(crate) struct Workload {
 impl Workload {
     /// Preloads the memcached server with the workload's first `self.fill` keys.
     pub(crate) fn fill(&self, target: &Target, seed: u64, interrupt: &Interrupt) -> io::Result<()> {
+        let unix_socket = target.unix_socket.as_deref();
         let mut stream =
-            connect_blocking(target.address, target.unix_socket.as_deref(), FILL_TIMEOUT)?;
+            BlockingSocket::connect(target.address, unix_socket, FILL_TIMEOUT, interrupt)?;
         let (mut client, mut request) = (Memcached::new(self.clone(), seed), Vec::new());
         let mut writer = BufWriter::new(&mut stream);
         for key in 0..self.fill {
-            if interrupt.is_set() {
-                return Err(io::ErrorKind::Interrupted.into());
-            }
             request.clear();
             client.write_set(key, " noreply", &mut request);
             writer.write_all(&request)?;

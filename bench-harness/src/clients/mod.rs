@@ -236,6 +236,13 @@ impl<T> Weighted<T> {
         self.choices.partition_point(|(sum, _)| *sum <= pick)
     }
 
+    /// The index of the choice at `position` of an endless sequence, in which the choices take turns
+    /// and each is repeated as often as its weight says.
+    pub(crate) fn index_at(&self, position: usize) -> usize {
+        let offset = (position % self.choices[self.choices.len() - 1].0 as usize) as u32;
+        self.choices.partition_point(|(sum, _)| *sum <= offset)
+    }
+
     pub(crate) fn get(&self, index: usize) -> &T {
         &self.choices[index].1
     }
@@ -260,6 +267,7 @@ mod tests {
         let mut rng = fastrand::Rng::with_seed(1);
         let b = (0..10_000).filter(|_| *mix.pick(&mut rng) == 'b').count();
         assert!((7_300..7_700).contains(&b), "{b}");
+        assert_eq!((0..6).map(|n| mix.get(mix.index_at(n))).collect::<String>(), "abbbab");
         assert!(Weighted::<char>::new([]).is_err());
         assert!(Weighted::new([(0, 'a')]).is_err());
         assert!(Weighted::new([(u32::MAX, 'a'), (1, 'b')]).is_err());

@@ -57,6 +57,11 @@ impl CountsOptions {
         Ok(Verdict::Valid)
     }
 
+    /// Whether this process is the one that valgrind runs.
+    pub(crate) fn is_child(&self) -> bool {
+        self.child.is_some()
+    }
+
     fn selected(&self) -> impl Iterator<Item = &'static Case> {
         let is_named = |case: &Case| self.cases.iter().any(|name| name == case.name);
         CASES.iter().filter(move |case| self.cases.is_empty() || is_named(case))

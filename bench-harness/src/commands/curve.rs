@@ -5,11 +5,11 @@ use clap::Args;
 use crate::interrupt::Interrupt;
 use crate::options::Scenario;
 use crate::plan::{Pace, Plan};
-use crate::rate_search::{Bounds, HighestRate, RateSearch};
+use crate::rate_search::{Attempt, Bounds, Caveat, HighestRate, RateSearch, generator_advice};
 use crate::report::{Outputs, model, rate, summary};
 use crate::run::{self, Outcome};
 use crate::units::{self, show_ns};
-use crate::verdict::{Verdict, Warning};
+use crate::verdict::Verdict;
 
 /// Flags of `corelane-bench curve`.
 #[derive(Clone, Debug, Args)]
@@ -60,10 +60,12 @@ impl CurveOptions {
         self.report(&format!("{:>12} {:>10} {:>10} {:>10}", "requests/s", "50%", "99%", "99.9%"));
         run::prepare(&plan)?;
         let mut runs = Vec::new();
-        let mut record = |plan: &Plan, outcome: &Outcome, warnings: &[Warning]| {
+        let mut record = |Attempt { plan, outcome, warnings, has_passed }: Attempt<'_>| {
             runs.push(summary(plan, outcome, warnings));
-            let remark = warnings.first().map(Warning::to_string).unwrap_or_default();
-            self.report(&row(plan, outcome, &remark));
+            let prefix = if has_passed { "passed, although " } else { "" };
+            let remark = warnings.first().map(|warning| format!("{prefix}{warning}"));
+            self.report(&row(plan, outcome, &remark.unwrap_or_default()));
+            outcome.pauses.repeats.iter().for_each(|it| self.report(&format!("{:14}{it}", "")));
         };
         let mut search = RateSearch {
             p99_limit: limit,
@@ -74,6 +76,11 @@ impl CurveOptions {
         };
         let HighestRate { bounds, caveat } = search.run(&mut plan, &interrupt, &mut record)?;
         self.report(&self.response(bounds));
+        if let Some(Caveat::Generator { .. }) = caveat {
+            let advice = generator_advice(&plan);
+            self.report(&advice);
+            runs.last_mut().into_iter().for_each(|last| last["advice"] = advice.as_str().into());
+        }
         self.outputs.write_documents(&runs, true)?;
         let Some(reason) = caveat else {
             self.report("VALID");

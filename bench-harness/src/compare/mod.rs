@@ -18,10 +18,11 @@ use shards::time::Nanos;
 
 use crate::interrupt::Interrupt;
 use crate::options::LoadOptions;
+use crate::pauses::Repeat;
 use crate::plan::Plan;
 use session::Session;
 
-pub(crate) use process::cpu_time;
+pub(crate) use process::{cpu_time, kill_descendants};
 pub(crate) use setup::Setup;
 pub(crate) use statistics::{Ratio, median, round_order};
 pub(crate) use sweep::sweep;
@@ -68,6 +69,8 @@ pub(crate) struct Sample {
     /// Description of the interference during the run, such as other processes using the server's
     /// cores, if any.
     disturbed: Option<String>,
+    /// The intervals that were measured again after pauses of the host.
+    repeats: Vec<Repeat>,
 }
 
 /// All samples of one server.
@@ -139,11 +142,12 @@ impl Comparison {
         for round in 1..=self.rounds {
             let places = round_order(servers.len(), round as usize - 1);
             let order: Vec<usize> = places.iter().map(|place| servers[*place]).collect();
-            let (samples, trips) = session.round(&order)?;
+            let measured = session.round(&order);
             if interrupt.is_set() {
                 results.interrupted = true;
                 break;
             }
+            let (samples, trips) = measured?;
             session.note(&format!("round {round} of {} is done", self.rounds));
             results.core_distances.extend(trips);
             for (place, sample) in places.iter().zip(samples) {

@@ -11,11 +11,14 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use shards::time::Nanos;
 
 use super::cpu_clock::of_process;
+use crate::interrupt::Interrupt;
 
 /// How long a server may take to listen.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between SIGTERM and SIGKILL.
 const END_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between SIGTERM and SIGKILL once the user has interrupted.
+const INTERRUPTED_END_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A child process that is terminated on drop, with its descendants.
@@ -63,6 +66,9 @@ impl ServerProcess {
             if let Ok(Some(status)) = running.child.try_wait() {
                 return Err(failed(format!("exited before it listened: {status}")));
             }
+            if Interrupt::of_signals().is_set() {
+                return Err(format!("interrupted while {name} was starting"));
+            }
             if since.elapsed() > START_TIMEOUT {
                 return Err(failed(format!("does not listen on {address}")));
             }
@@ -82,8 +88,9 @@ impl Drop for ServerProcess {
         let mut left = process_tree(self.pid());
         // An error means that the process has already exited.
         let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
-        let since = Instant::now();
-        while !left.is_empty() && since.elapsed() < END_TIMEOUT {
+        let (since, interrupt) = (Instant::now(), Interrupt::of_signals());
+        let timeout = || if interrupt.is_set() { INTERRUPTED_END_TIMEOUT } else { END_TIMEOUT };
+        while !left.is_empty() && since.elapsed() < timeout() {
             std::thread::sleep(POLL_INTERVAL);
             let _ = self.child.try_wait(); // reap it, or its PID would remain
             left.retain(|pid| Path::new(&format!("/proc/{pid}")).exists());
@@ -92,6 +99,15 @@ impl Drop for ServerProcess {
             let _ = kill_process(pid, Signal::KILL);
         }
         let _ = self.child.wait();
+    }
+}
+
+/// Kills all processes that this one has started, and theirs.
+pub(crate) fn kill_descendants() {
+    let descendants = process_tree(std::process::id()).into_iter().skip(1);
+    for pid in descendants.filter_map(|pid| Pid::from_raw(pid as i32)) {
+        // An error means that the process has already exited.
+        let _ = kill_process(pid, Signal::KILL);
     }
 }
 

@@ -11,6 +11,7 @@ use super::setup::Setup;
 use super::system_calls::SystemCalls;
 use super::{Comparison, Program, Sample, core_distance};
 use crate::interrupt::Interrupt;
+use crate::pauses;
 use crate::plan::Pace;
 use crate::run::{self, Outcome};
 use crate::verdict::{self, Fault};
@@ -86,6 +87,10 @@ impl<'a> Session<'a> {
     fn sample(&mut self, server: &Program) -> Result<Sample, String> {
         loop {
             let sample = self.load(server, false)?;
+            sample
+                .repeats
+                .iter()
+                .for_each(|repeat| self.note(&format!("{}: {repeat}", server.name)));
             match &sample.disturbed {
                 Some(reason) if !self.interrupt.is_set() && self.may_repeat(1) => {
                     self.note(&format!("{}: {reason}: again", server.name));
@@ -105,7 +110,10 @@ impl<'a> Session<'a> {
             || Nanos(self.comparison.server_cores.iter().map(|core| busy_time(*core).0).sum());
         let (cpu, helped, busy_before) = (cpu_time(running.pid()), self.setup.cpu_time(), busy());
         let started = Instant::now();
-        let outcome = run::run(&plan, None, self.interrupt, true)?;
+        let outcome = match self.comparison.repeats {
+            0 => run::run(&plan, None, self.interrupt, true),
+            _ => pauses::run(&plan, None, self.interrupt, true),
+        }?;
         let wall = started.elapsed().as_secs_f64();
         let cpu = cpu_time(running.pid()).since(cpu);
         // Helpers and load that share the server's cores are not foreign work.
@@ -119,7 +127,8 @@ impl<'a> Session<'a> {
         if shared(&load_cores) {
             ours = ours.after(outcome.cpu);
         }
-        let foreign = busy().since(busy_before).since(ours).0 as f64 / 1e9 / wall;
+        let foreign = busy().since(busy_before).since(ours).since(outcome.pauses.discarded);
+        let foreign = foreign.0 as f64 / 1e9 / wall;
         let requests = outcome.record.counts.sent.max(1) as f64;
         let latency = outcome.latency();
         Ok(Sample {
@@ -131,6 +140,7 @@ impl<'a> Session<'a> {
             calls: calls.map(SystemCalls::finish).transpose()?.map(|calls| calls as f64 / requests),
             disturbed: disturbance(&plan.pace, &outcome, foreign)
                 .map_err(|reason| format!("{}: {reason}", server.name))?,
+            repeats: outcome.pauses.repeats,
         })
     }
 }

@@ -143,7 +143,9 @@ pub(crate) fn sweep(
             if interrupt.is_set() {
                 return Err(SweepError::Interrupted);
             }
-            let row = compare(&mut servers, &pipeline, rounds)?;
+            let row = compare(&mut servers, &pipeline, rounds).map_err(|error| {
+                if interrupt.is_set() { SweepError::Interrupted } else { error }
+            })?;
             note(&row.join("  "));
             rows.push(row);
         }

@@ -144,7 +144,13 @@ impl Results {
                 "A cache line took {middle:.0} ns ({least:.0} to {max:.0}) to the load's core and back.\n"
             );
         }
-        out
+        let samples = self.found.iter().flat_map(|found| &found.samples);
+        match samples.map(|sample| sample.repeats.len()).sum::<usize>() {
+            0 => out,
+            count => {
+                out + &format!("Intervals that were repeated after a pause of the host: {count}\n")
+            }
+        }
     }
 
     /// Formats the tables of medians and ratios as Markdown.

@@ -32,8 +32,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                 self.record.counts.unsent += std::mem::take(&mut left);
             }
             let wake_at = if self.stopped() || now >= end || left == 0 {
-                let deadline =
-                    *drain_deadline.get_or_insert(now.min(end).after(self.share.timeout));
+                let planned = drain_deadline.unwrap_or(now.min(end).after(self.share.timeout));
+                let deadline = *drain_deadline.insert(self.share.drain_deadline(planned, now));
                 if self.outstanding == 0 || now > deadline {
                     return Ok(self.finish());
                 }

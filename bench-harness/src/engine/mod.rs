@@ -15,9 +15,8 @@ mod routing;
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,8 +27,10 @@ use rustix::net::SocketAddrUnix;
 use shards::time::Nanos;
 
 use crate::clients::Client;
+use crate::interrupt::Interrupt;
 use crate::progress::LiveCounts;
-use crate::record::Record;
+use crate::record::{Pause, Record, Window};
+use crate::socket::BlockingSocket;
 use crate::tls::{self, ClientTls};
 use link::{Link, LinkState, Role, Waiting};
 use pauses::PauseDetector;
@@ -39,6 +40,11 @@ use routing::Unrouted;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for connections to close at the end of a run.
 const CLOSE_TIMEOUT: Nanos = Nanos::SECOND;
+/// Maximum wait for outstanding replies after an interrupt.
+const INTERRUPTED_DRAIN: Nanos = Nanos(250_000_000);
+/// Maximum sleep while replies are outstanding in a run that watches for pauses. The start of a pause
+/// is only known to within this time.
+const WATCHED_SLEEP: Nanos = Nanos::MILLISECOND;
 /// Interval between checks for timeouts.
 const CHECK_INTERVAL: Nanos = Nanos(50_000_000);
 
@@ -68,6 +74,7 @@ pub(crate) struct ThreadLoad {
     /// For each request template of the workload, the index of its row in the report's statistics
     /// by request name.
     pub(crate) name_rows: Arc<[u16]>,
+    pub(crate) interrupt: Interrupt,
 }
 
 impl ThreadLoad {
@@ -75,18 +82,20 @@ impl ThreadLoad {
         self.nodes[connection % self.nodes.len()]
     }
 
-    /// Opens a connection, and makes it non-blocking once it is established.
+    /// Opens a non-blocking connection, and waits until it is established.
     fn connect_blocking(&self, address: SocketAddr) -> io::Result<OwnedFd> {
-        let socket = match &self.unix_socket {
-            Some(path) => OwnedFd::from(UnixStream::connect(path)?),
-            None => {
-                let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-                stream.set_nodelay(true)?;
-                stream.into()
-            }
-        };
-        rustix::io::ioctl_fionbio(&socket, true)?;
-        Ok(socket)
+        BlockingSocket::connect(
+            address,
+            self.unix_socket.as_deref(),
+            CONNECT_TIMEOUT,
+            &self.interrupt,
+        )
+        .map(BlockingSocket::into_fd)
+    }
+
+    /// The deadline for the last replies of a run: `planned`, or sooner after an interrupt.
+    fn drain_deadline(&self, planned: Nanos, now: Nanos) -> Nanos {
+        if self.interrupt.is_set() { planned.min(now.after(INTERRUPTED_DRAIN)) } else { planned }
     }
 
     /// Whether a request has timed out on a connection that was kept open.
@@ -191,7 +200,9 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         while self.links.iter().any(|link| link.state != LinkState::Open) {
             self.driver.turn(Wait::AtMost(CHECK_INTERVAL.0), &mut events)?;
             let now = clock::monotonic();
-            if now.since(started).0 > CONNECT_TIMEOUT.as_nanos() as u64 {
+            if now.since(started).0 > CONNECT_TIMEOUT.as_nanos() as u64
+                || self.share.interrupt.is_set()
+            {
                 return Err(io::ErrorKind::TimedOut.into());
             }
             for event in events.drain(..) {
@@ -282,6 +293,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         if let Some(script_start) = script_start {
             sent = clock::monotonic();
             self.record.counts.script_ns += sent.since(script_start).0;
+            self.pauses.note_work(sent.since(script_start));
         }
         let count = self.batch.len();
         for (position, in_flight) in self.batch.drain(..).enumerate() {
@@ -303,6 +315,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
                 return;
             }
             let bytes = std::mem::take(&mut link.queued);
+            self.pauses.note_operations(1, bytes.len());
             match self.driver.send(link.key, Payload::new(bytes, Vec::new())) {
                 Some(payload) => link.queued = payload.into_buffer(),
                 None => link.sending = true,
@@ -312,19 +325,17 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
 
     /// Polls the driver once and handles its events.
     fn turn(&mut self, wait: Wait, events: &mut Vec<Event>) -> Result<(), String> {
+        let is_watching = self.record.is_watched() && self.outstanding > 0;
+        let wait = match wait {
+            Wait::AtMost(ns) if is_watching => Wait::AtMost(ns.min(WATCHED_SLEEP.0)),
+            wait => wait,
+        };
         self.driver.turn(wait, events).map_err(|error| format!("the driver failed: {error}"))?;
         let now = clock::monotonic();
-        // Replies that arrived during a pause were read late, through no fault of the server. A
-        // closed loop has no lateness, so its pauses would be the only samples.
-        if let Some(pause) = self.pauses.observe(wait, now)
-            && self.outstanding > 0
-            && !self.record.lateness.is_empty()
-        {
-            let measured = now.since(self.start.after(self.record.measured.from));
-            if measured > Nanos(0) {
-                self.record.lateness.record(pause.min(measured));
-            }
-        }
+        // The kernel's work for the events was in this iteration, and ours is in the next one.
+        self.pauses.note_operations(events.len(), 0);
+        self.record_pauses(wait, now);
+        self.pauses.note_operations(events.len(), 0);
         for event in events.drain(..) {
             self.handle(event, now)?;
         }
@@ -341,6 +352,25 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         }
         self.live.note(&self.record, self.outstanding);
         Ok(())
+    }
+
+    /// Records the delay of the iteration that has ended at `now`, if it is a pause.
+    fn record_pauses(&mut self, wait: Wait, now: Nanos) {
+        let iteration = self.pauses.observe(wait, now);
+        let (length, to) = (iteration.delay, now.since(self.start));
+        if iteration.is_spin() {
+            self.record.counts.spin_ns += length.0;
+        } else if iteration.is_host_pause() {
+            self.record.note_pause(Pause { window: Window { from: to.since(length), to }, length });
+        }
+        // Replies that arrived during a pause were read late, through no fault of the server. A
+        // closed loop has no lateness, so its pauses would be the only samples.
+        if iteration.is_pause() && self.outstanding > 0 && !self.record.lateness.is_empty() {
+            let measured = to.since(self.record.measured.from);
+            if measured > Nanos(0) {
+                self.record.lateness.record(length.min(measured));
+            }
+        }
     }
 
     /// Ends the run. Requests still in flight are recorded with their wait so far.

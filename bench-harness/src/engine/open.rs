@@ -53,7 +53,8 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             let wait = match next {
                 Some(due) => self.until(due, now),
                 None => {
-                    let until = *give_up.get_or_insert(now.after(self.share.timeout));
+                    let planned = give_up.unwrap_or(now.after(self.share.timeout));
+                    let until = *give_up.insert(self.share.drain_deadline(planned, now));
                     if self.outstanding == 0 || now > until {
                         break;
                     }

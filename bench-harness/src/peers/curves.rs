@@ -8,7 +8,7 @@ use crate::compare::{
 };
 use crate::interrupt::Interrupt;
 use crate::plan::Pace;
-use crate::rate_search::{Caveat, HighestRate, RateSearch};
+use crate::rate_search::{Attempt, Caveat, HighestRate, RateSearch, generator_advice};
 use crate::run;
 use crate::scaling::label;
 
@@ -74,7 +74,7 @@ impl Curves {
             for (n, limit_ms) in P99_LIMITS_MS.into_iter().enumerate() {
                 for index in round_order(servers.len(), round) {
                     let (program, server) = (&comparison.servers[index], &mut servers[index]);
-                    let highest = search(comparison, &setup, program, limit_ms, interrupt)?;
+                    let highest = search(comparison, &setup, program, limit_ms, interrupt, note)?;
                     if let Some(caveat @ Caveat::EndedEarly { .. }) = &highest.caveat {
                         return Err(format!("{}: {caveat}", server.label));
                     }
@@ -151,6 +151,7 @@ fn search(
     server: &Program,
     limit_ms: u64,
     interrupt: &Interrupt,
+    note: &mut dyn FnMut(&str),
 ) -> Result<HighestRate, String> {
     let (_process, port) = setup.start(server, &comparison.server_cores)?;
     let mut plan = comparison.plan(port)?;
@@ -163,7 +164,19 @@ fn search(
         extra_attempts_left: comparison.repeats,
         quiet: true,
     };
-    search.run(&mut plan, interrupt, &mut |_, _, _| {})
+    let mut note_repeats = |attempt: Attempt<'_>| {
+        attempt
+            .outcome
+            .pauses
+            .repeats
+            .iter()
+            .for_each(|it| note(&format!("{}: {it}", server.name)));
+    };
+    let highest = search.run(&mut plan, interrupt, &mut note_repeats)?;
+    if let Some(Caveat::Generator { .. }) = highest.caveat {
+        note(&format!("{}: {}", server.name, generator_advice(&plan)));
+    }
+    Ok(highest)
 }
 
 #[cfg(test)]

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use super::{Names, Work, resolve, tls, work};
 use crate::clients::Weighted;
 use crate::clients::http::Request;
-use crate::options::{LoadOptions, RequestOptions, Role};
+use crate::options::{LoadOptions, Order, RequestOptions, Role};
 use crate::requests::replay::Replay;
 use crate::requests::{Entry, targets};
 use crate::target::{Target, redact};
+use crate::template::Templates;
 use crate::tls::ClientTls;
 use crate::units;
 
@@ -26,6 +27,21 @@ pub(crate) struct Server {
     /// For each request template of `work`, the index of its row in the report's statistics by
     /// request name.
     pub(crate) name_rows: Arc<[u16]>,
+}
+
+/// The servers of a targets file that names several.
+#[derive(Clone, Debug)]
+pub(crate) struct Servers {
+    /// Each server with the sum of its requests' weights.
+    pub(crate) all: Weighted<Server>,
+    /// For each request in the order of the file, the index of its server.
+    pub(crate) of_request: Weighted<usize>,
+}
+
+impl Servers {
+    pub(crate) fn len(&self) -> usize {
+        self.all.len()
+    }
 }
 
 /// Reads the files of `--targets` and `--replay`, of which at most one is given.
@@ -51,7 +67,15 @@ pub(super) fn read_files(options: &LoadOptions) -> Result<(Vec<Entry>, Option<Re
         if options.method.is_some() || options.body.is_some() || options.grpc {
             return Err("--replay: not with --method, --body or --grpc".into());
         }
+        if options.order == Some(Order::Random) {
+            return Err(
+                "--order random: not with --replay, which keeps the order of the log".into()
+            );
+        }
         let replay = Replay::read(path, options)?;
+        if let Some(note) = replay.skipped.hosts.note() {
+            errln!("corelane-bench: {}: {note}", path.display());
+        }
         if replay.skipped.skipped > 0 {
             for note in replay.skipped.errors.iter().chain([&replay.skipped.to_string()]) {
                 errln!("corelane-bench: {}: {note}", path.display());
@@ -62,8 +86,12 @@ pub(super) fn read_files(options: &LoadOptions) -> Result<(Vec<Entry>, Option<Re
     if options.speed.is_some() || options.unsafe_methods {
         return Err("--speed and --unsafe-methods: only with --replay".into());
     }
+    if !options.replay_host.is_empty() {
+        return Err("--replay-host: only with --replay".into());
+    }
     let Some(path) = &options.targets else { return Ok((Vec::new(), None)) };
-    let defaults = request(options, &RequestOptions::default(), "/")?;
+    let request = request(options, &RequestOptions::default(), "/")?;
+    let defaults = targets::Defaults { request, has_placeholders: options.template };
     let mut entries = targets::read(&options.files, path, &defaults)?;
     if let Some(url) = &options.url {
         let is_elsewhere = |entry: &Entry| {
@@ -173,7 +201,8 @@ pub(super) fn servers(
     options: &LoadOptions,
     entries: &[Entry],
     names: &Names,
-) -> Result<Option<Weighted<Server>>, String> {
+    templates: Option<&Templates>,
+) -> Result<Option<Servers>, String> {
     let mut origins: Vec<&str> =
         entries.iter().filter_map(|entry| entry.origin.as_deref()).collect();
     origins.sort_unstable();
@@ -194,8 +223,12 @@ pub(super) fn servers(
         let weight = entries.iter().fold(0u32, |sum, entry| sum.saturating_add(entry.weight));
         let (mut target, url) = (resolve(options, origin)?, redact(origin));
         target.select_address().map_err(|error| format!("{url}: {error}"))?;
-        let (tls, work) = (tls(options, &target)?, work::http(options, &target, origin, entries)?);
+        let (tls, work) =
+            (tls(options, &target)?, work::http(options, &target, origin, entries, templates)?);
         Ok((weight, Server { url, target, tls, work, name_rows: rows.into() }))
     };
-    Weighted::new(origins.into_iter().map(server).collect::<Result<Vec<_>, String>>()?).map(Some)
+    let all = origins.iter().copied().map(server).collect::<Result<Vec<_>, String>>()?;
+    let index = |entry: &Entry| origins.partition_point(|it| Some(*it) < entry.origin.as_deref());
+    let of_request = Weighted::new(entries.iter().map(|entry| (entry.weight, index(entry))))?;
+    Ok(Some(Servers { all: Weighted::new(all)?, of_request }))
 }

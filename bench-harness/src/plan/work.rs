@@ -7,6 +7,7 @@ use crate::options::{Dialect, LoadOptions};
 use crate::requests::Entry;
 use crate::script::Script;
 use crate::target::Target;
+use crate::template::Templates;
 use crate::units;
 
 pub(super) fn http(
@@ -14,6 +15,7 @@ pub(super) fn http(
     target: &Target,
     url: &str,
     entries: Vec<Entry>,
+    templates: Option<&Templates>,
 ) -> Result<Work, String> {
     let redis = [
         ("--mix", options.mix.is_some()),
@@ -37,16 +39,18 @@ pub(super) fn http(
     };
     let mut requests: Vec<_> = entries.into_iter().map(authorize).collect();
     if options.uses_http2() {
-        return http2(options, target, requests);
+        return http2(options, target, requests, templates);
     }
     let (status, verify) = (options.status, options.verify);
-    let workload = http::Workload::new(&target.authority, &requests, status, verify)?;
+    let workload = http::Workload::new(&target.authority, &requests, status, verify, templates)?;
     let unscripted = [
         ("--path", !options.path.is_empty()),
         ("requests", !options.requests.is_empty()),
         ("--targets", options.targets.is_some()),
         ("--replay", options.replay.is_some()),
         ("--verify", verify),
+        ("--template", options.template),
+        ("--order", options.order.is_some()),
     ];
     match (&options.script, unscripted.iter().find(|(_, given)| *given)) {
         (Some(_), Some((name, _))) => Err(format!("{name}: not with --script")),
@@ -67,6 +71,7 @@ fn http2(
     options: &LoadOptions,
     target: &Target,
     requests: Vec<(u32, http::Request)>,
+    templates: Option<&Templates>,
 ) -> Result<Work, String> {
     reject(&[("--script", options.script.is_some()), ("--verify", options.verify)], "HTTP/1.1")?;
     reject_script_args(options)?;
@@ -75,7 +80,7 @@ fn http2(
     } else {
         h2::Expected::Status(options.status)
     };
-    h2::Workload::new(target, requests, expected).map(Work::Http2)
+    h2::Workload::new(target, requests, expected, templates).map(Work::Http2)
 }
 
 fn reject_script_args(options: &LoadOptions) -> Result<(), String> {
@@ -179,6 +184,9 @@ fn reject_http(options: &LoadOptions) -> Result<(), String> {
         ("--script", options.script.is_some()),
         ("--targets", options.targets.is_some()),
         ("--replay", options.replay.is_some()),
+        ("--order", options.order.is_some()),
+        ("--template", options.template),
+        ("--data", options.data.is_some()),
         ("--http2", options.http2),
         ("--grpc", options.grpc),
         ("--batch-latency", options.batch_latency),

@@ -47,6 +47,8 @@ pub(crate) struct Counts {
     pub(crate) redirected: u64,
     /// Nanoseconds spent in the Lua script's `request` and `response` callbacks.
     pub(crate) script_ns: u64,
+    /// Nanoseconds in which the load threads polled, and found nothing to do.
+    pub(crate) spin_ns: u64,
     pub(crate) sockets: SocketErrors,
 }
 
@@ -120,6 +122,7 @@ impl Counts {
         self.overdue += other.overdue;
         self.redirected += other.redirected;
         self.script_ns += other.script_ns;
+        self.spin_ns += other.spin_ns;
         self.sockets.connect += other.sockets.connect;
         self.sockets.read += other.sockets.read;
         self.sockets.write += other.sockets.write;

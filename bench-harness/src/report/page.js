@@ -261,12 +261,13 @@ function drawSummary() {
   const columns = ["p50", "p90", "p99", "p99.9", "p99.99", "max"];
   const head = element("tr", {}, ...["Run", "Verdict", "Requests/s", ...columns].map((text) => element("th", {}, text)));
   const latencies = (of) => columns.map((name) => element("td", { "data-name": name }, time(of[`${name}_us`])));
+  const missed = (run) => run.failed_thresholds ?? [];
   const rows = runs.flatMap((run, n) => {
     const name = runs.length > 1 ? NAMES[n] : "This run";
     const row = element("tr", {},
       element("td", {}, ...(runs.length > 1 ? [sample(n)] : []), run.disturbed ? `${name}, undisturbed` : name),
-      element("td", { class: run.valid ? "valid" : "invalid", "data-name": "Verdict" },
-        run.valid ? "valid" : run.partial ? "partial" : "invalid"),
+      element("td", { class: run.valid && !missed(run).length ? "valid" : "invalid", "data-name": "Verdict" },
+        (run.valid ? "valid" : run.partial ? "partial" : "invalid") + (missed(run).length ? ", threshold missed" : "")),
       element("td", { "data-name": "Requests/s" }, number(run.requests_per_second)),
       ...latencies(run.latency));
     if (!run.disturbed) return [row];
@@ -276,9 +277,13 @@ function drawSummary() {
   const objections = runs.flatMap((run, n) => runs.length === 1
     ? run.objections.map((why) => element("li", {}, why))
     : run.objections.slice(0, 1).map((why) => element("li", {}, `${NAMES[n]}: ${why}`)));
+  const failures = runs.flatMap((run, n) =>
+    missed(run).map((reason) => element("li", {}, `${runs.length > 1 ? `${NAMES[n]}: ` : ""}FAILED: ${reason}`)));
+  objections.unshift(...failures);
   byId("summary").replaceChildren(
     element("div", { class: "scroll" }, element("table", {}, element("thead", {}, head), element("tbody", {}, ...rows))),
-    ...(objections.length ? [element("ul", { class: "objections" }, ...objections)] : []));
+    ...(objections.length ? [element("ul", { class: "objections" }, ...objections)] : []),
+    ...runs.filter((run) => run.advice).map((run) => element("p", {}, run.advice)));
 }
 
 function drawDetails() {
@@ -294,6 +299,10 @@ function drawDetails() {
       Harness: machine.harness,
     };
     if (run.load) facts.Load = run.load;
+    if (run.repeated_intervals?.length) {
+      facts["Repeated after a pause of the host"] = run.repeated_intervals
+        .map((part) => `${number(part.at_s, 1)} to ${number(part.at_s + part.seconds, 1)} s (${time(part.pause_ms * 1e3)})`).join(", ");
+    }
     for (const [kind, count] of Object.entries(run.protocol_errors ?? {})) facts[`Protocol errors (${kind})`] = number(count);
     for (const agent of run.agents ?? []) {
       facts[`Agent ${agent.address}`] = agent.problem ?? `${number(agent.requests)} requests, p99 ${time(agent.p99_us)}`;

@@ -64,6 +64,10 @@ pub(crate) fn summary(plan: &Plan, outcome: &Outcome, warnings: &[Warning]) -> V
     if let Some(skipped) = &plan.skipped {
         document["replay"] = json!(skipped);
     }
+    if !outcome.pauses.intervals.is_empty() {
+        document["repeated_intervals"] =
+            outcome.pauses.repeats.iter().map(|it| it.to_json()).collect();
+    }
     if !outcome.agents.is_empty() {
         document["agents"] = json!(outcome.agents);
     }

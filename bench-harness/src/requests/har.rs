@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::log::parse_time;
 use super::replay::{Logged, Skip};
-use super::{Entry, split_url};
+use super::{Entry, hosts, split_url};
 
 /// Headers that are not replayed: those of the recorded connection and message framing, the usual
 /// credentials of the recorded site, and overrides that could make a safe method unsafe.
@@ -78,5 +78,6 @@ fn parse_entry(entry: &Value) -> Result<Logged, Skip> {
         request.headers.push(format!("Content-Type: {kind}"));
     }
     request.recorded_status = entry["response"]["status"].as_u64().and_then(|n| n.try_into().ok());
-    Ok(Logged { time_us: parse_time(text("/startedDateTime")?)?, request })
+    let host = hosts::authority(url).map(str::to_owned);
+    Ok(Logged { time_us: parse_time(text("/startedDateTime")?)?, host, request })
 }

@@ -1,17 +1,21 @@
 //! Parses access log lines: nginx's combined and common formats, and JSON of Corelane or nginx.
+//! Other formats are passed on to [`proxy_logs`].
 
 use jiff::Timestamp;
 use serde_json::Value;
 
 use super::replay::{Logged, Skip};
-use super::{Entry, excerpt, json_reason};
+use super::{Entry, excerpt, hosts, json_reason, proxy_logs};
 
 /// The length above which Corelane cuts a logged path and appends `...`.
 const MAX_LOGGED_PATH_BYTES: usize = 1024;
 
 /// Parses one line of an access log.
 pub(super) fn parse_line(line: &str) -> Result<Logged, Skip> {
-    if line.starts_with('{') { parse_json(line) } else { parse_combined(line) }
+    if line.starts_with('{') {
+        return parse_json(line);
+    }
+    proxy_logs::parse_text(line).unwrap_or_else(|| parse_combined(line))
 }
 
 /// Parses `ADDRESS - USER [TIME] "METHOD PATH VERSION" STATUS ...`.
@@ -36,6 +40,10 @@ fn parse_json(line: &str) -> Result<Logged, Skip> {
     if fields["protocol"] == "tcp" {
         return Err(Skip::NotHttp);
     }
+    if let Some(parsed) = proxy_logs::parse_json(&fields) {
+        return parsed;
+    }
+    let host = fields["host"].as_str().or(fields["http_host"].as_str());
     let text = |names: &[&str]| {
         let value = names.iter().find_map(|name| fields.get(name));
         let value =
@@ -46,7 +54,7 @@ fn parse_json(line: &str) -> Result<Logged, Skip> {
     let status = text(&["status"]).ok().and_then(|status| status.parse().ok());
     if let Some(request) = fields["request"].as_str() {
         let (method, target) = split_request_line(request)?;
-        return logged(time, method, target, status);
+        return Ok(logged(time, method, target, status)?.with_host(host));
     }
     let (method, path) = (text(&["method", "request_method"])?, text(&["path", "request_uri"])?);
     if path.len() >= MAX_LOGGED_PATH_BYTES && path.ends_with("...") {
@@ -57,23 +65,29 @@ fn parse_json(line: &str) -> Result<Logged, Skip> {
         byte @ 0x80..=0xff if fields.get("path").is_some() => format!("%{byte:02X}"),
         _ => c.into(),
     };
-    logged(time, &method, &path.chars().map(restore).collect::<String>(), status)
+    Ok(logged(time, &method, &path.chars().map(restore).collect::<String>(), status)?
+        .with_host(host))
 }
 
-fn split_request_line(request: &str) -> Result<(&str, &str), Skip> {
+pub(super) fn split_request_line(request: &str) -> Result<(&str, &str), Skip> {
     let (method, rest) = request.split_once(' ').ok_or_else(|| {
         Skip::Malformed(format!("expected a request line, and found {:?}", excerpt(request)))
     })?;
     Ok((method, rest.rsplit_once(" HTTP/").map_or(rest, |(target, _)| target)))
 }
 
-fn logged(time_us: i64, method: &str, target: &str, status: Option<u16>) -> Result<Logged, Skip> {
+pub(super) fn logged(
+    time_us: i64,
+    method: &str,
+    target: &str,
+    status: Option<u16>,
+) -> Result<Logged, Skip> {
     if method == "CONNECT" || target == "*" {
         return Err(Skip::NotHttp);
     }
     let mut request = Entry::new(method, target).map_err(Skip::Malformed)?.request;
     request.recorded_status = status;
-    Ok(Logged { time_us, request })
+    Ok(Logged { time_us, host: hosts::authority(target).map(str::to_owned), request })
 }
 
 /// Parses a Unix time, an RFC 3339 time or nginx's `$time_local` into microseconds since 1970.

@@ -1,11 +1,16 @@
 //! Reads HTTP requests from files: the weighted list of `--targets`, and the log of `--replay`.
 
 mod har;
+mod hosts;
 mod log;
+mod proxy_logs;
 pub(crate) mod replay;
 pub(crate) mod targets;
 
+use std::io::Read;
 use std::path::Path;
+
+use flate2::read::MultiGzDecoder;
 
 use crate::clients::http::Request;
 use crate::files::Files;
@@ -56,11 +61,15 @@ fn excerpt(text: &str) -> String {
     text.chars().take(60).collect()
 }
 
-/// Reads a text file. Bytes that are not UTF-8 become U+FFFD, so that only their lines fail.
+/// Reads a text file, which may be compressed with gzip. Bytes that are not UTF-8 become U+FFFD, so that only their lines fail.
 fn read_text(files: &Files, path: &Path) -> Result<String, String> {
-    let bytes = files.read(path).map_err(|error| error.to_string())?;
+    let mut bytes = files.read(path).map_err(|error| error.to_string())?;
     if bytes.starts_with(b"\x1f\x8b") {
-        return Err("the file is compressed; decompress it, or pipe it from zcat and name -".into());
+        let mut plain = Vec::new();
+        MultiGzDecoder::new(&*bytes)
+            .read_to_end(&mut plain)
+            .map_err(|error| format!("gzip: {error}"))?;
+        bytes = plain.into();
     }
     let text = decode(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes).into_owned());
     // Concatenated files have a byte order mark at the start of each part.

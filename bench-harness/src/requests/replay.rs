@@ -6,6 +6,7 @@ use std::path::Path;
 use serde::Serialize;
 use shards::time::Nanos;
 
+use super::hosts::Hosts;
 use super::{Entry, har, log, read_text};
 use crate::clients::http::Request;
 use crate::options::LoadOptions;
@@ -22,7 +23,17 @@ const MICROS_PER_SECOND: i64 = 1_000_000;
 pub(super) struct Logged {
     /// Time of the request in microseconds since 1970.
     pub(super) time_us: i64,
+    /// The host for which the request was made, if the file names it.
+    pub(super) host: Option<String>,
     pub(super) request: Request,
+}
+
+impl Logged {
+    /// Sets the host from a field of the log, unless the request had an absolute URL.
+    pub(super) fn with_host(self, host: Option<&str>) -> Self {
+        let host = host.filter(|host| !matches!(*host, "" | "-")).map(str::to_owned);
+        Self { host: self.host.or(host), ..self }
+    }
 }
 
 /// Why a line of a log is not replayed.
@@ -31,6 +42,8 @@ pub(super) enum Skip {
     UnsafeMethod,
     /// The line describes a TCP connection, a tunnel, or a URL such as `data:`.
     NotHttp,
+    /// `--replay-host` does not select the request.
+    OtherHost,
 }
 
 /// The lines of a log that are not replayed.
@@ -41,6 +54,9 @@ pub(crate) struct Skipped {
     malformed: u64,
     unsafe_methods: u64,
     not_http: u64,
+    other_hosts: u64,
+    /// The number of requests for each host in the file, including those that are skipped.
+    pub(crate) hosts: Hosts,
     /// The position and the error of the first malformed lines.
     pub(crate) errors: Vec<String>,
 }
@@ -51,6 +67,7 @@ impl Skipped {
         match skip {
             Skip::UnsafeMethod => self.unsafe_methods += 1,
             Skip::NotHttp => self.not_http += 1,
+            Skip::OtherHost => self.other_hosts += 1,
             Skip::Malformed(reason) => {
                 self.malformed += 1;
                 if self.errors.len() < MAX_NAMED_LINES {
@@ -71,8 +88,9 @@ impl fmt::Display for Skipped {
             (self.malformed, "malformed"),
             (self.unsafe_methods, "with an unsafe method (see --unsafe-methods)"),
             (self.not_http, "without an HTTP request for a path"),
+            (self.other_hosts, "for other hosts"),
         ];
-        let mut kinds = kinds.iter().filter(|(count, _)| *count > 0).zip([":", ",", ","]);
+        let mut kinds = kinds.iter().filter(|(count, _)| *count > 0).zip([":", ",", ",", ","]);
         kinds.try_for_each(|((count, kind), separator)| write!(f, "{separator} {count} {kind}"))
     }
 }
@@ -87,7 +105,7 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    /// Reads the log at `path`, and applies `--speed` and `--unsafe-methods`.
+    /// Reads the log at `path`, and applies `--speed`, `--unsafe-methods` and `--replay-host`.
     ///
     /// # Errors
     /// Returns a one-line message if the file has no request to replay.
@@ -98,17 +116,30 @@ impl Replay {
             format!("--speed {typed}: expected a factor above 0, such as 2 or 0.5")
         })?;
         read_text(&options.files, path)
-            .and_then(|text| Self::parse(&text, speed, options.unsafe_methods))
+            .and_then(|text| {
+                Self::parse(&text, speed, options.unsafe_methods, &options.replay_host)
+            })
             .map_err(|reason| format!("--replay {}: {reason}", path.display()))
     }
 
-    fn parse(text: &str, speed: f64, allows_unsafe: bool) -> Result<Self, String> {
-        let (mut requests, mut skipped) = (Vec::new(), Skipped::default());
-        let mut add = |parsed: Result<Logged, Skip>, unit, number| match parsed
-            .and_then(|logged| admit(logged, allows_unsafe))
-        {
-            Ok(logged) => requests.push(logged),
-            Err(skip) => skipped.note(skip, unit, number),
+    fn parse(
+        text: &str,
+        speed: f64,
+        allows_unsafe: bool,
+        hosts: &[String],
+    ) -> Result<Self, String> {
+        let mut requests = Vec::new();
+        let mut skipped = Skipped { hosts: Hosts::new(hosts), ..Skipped::default() };
+        let mut add = |parsed: Result<Logged, Skip>, unit, number| {
+            let admitted =
+                parsed.and_then(|logged| match skipped.hosts.admit(logged.host.as_deref()) {
+                    true => admit(logged, allows_unsafe),
+                    false => Err(Skip::OtherHost),
+                });
+            match admitted {
+                Ok(logged) => requests.push(logged),
+                Err(skip) => skipped.note(skip, unit, number),
+            }
         };
         if har::is_har(text) {
             har::parse(text)?.into_iter().zip(1..).for_each(|(entry, n)| add(entry, "entry", n));
@@ -117,7 +148,8 @@ impl Replay {
             lines.for_each(|(line, number)| add(log::parse_line(line), "line", number));
         }
         if requests.is_empty() {
-            let first = skipped.errors.first().map(|error| format!("; {error}"));
+            let hosts = skipped.hosts.note().filter(|_| skipped.other_hosts > 0);
+            let first = hosts.or(skipped.errors.first().cloned()).map(|error| format!("; {error}"));
             return Err(format!("no request to replay, {skipped}{}", first.unwrap_or_default()));
         }
         // A server logs a request when it ends, so the lines are not in order.
@@ -179,11 +211,11 @@ mod tests {
             ::1 - - [01/Mar/2025:00:00:00 +0000] "GET /b HTTP/2.0" 404 5 "-" "-"
             ::1 - - [01/Mar/2025:00:00:00 +0000] "\x16\x03" 400 5 "-" "-"
             ::1 - - [01/Mar/2025:00:00:01 +0000] "DELETE /b HTTP/1.1" 200 5 "-" "-""#;
-        let replay = Replay::parse(log, 2.0, false).unwrap();
+        let replay = Replay::parse(log, 2.0, false, &[]).unwrap();
         assert_eq!(describe(&replay), ["0 GET /a%22", "250 GET /b", "1000 HEAD /c"]);
         assert_eq!((replay.skipped.skipped, replay.skipped.unsafe_methods), (2, 1));
         assert!(replay.skipped.errors[0].starts_with("line 4: "));
-        assert_eq!(Replay::parse(log, 1.0, true).unwrap().entries.len(), 4);
+        assert_eq!(Replay::parse(log, 1.0, true, &[]).unwrap().entries.len(), 4);
     }
 
     #[test]
@@ -191,7 +223,7 @@ mod tests {
         let log = r#"{"time":1700000000.250000,"method":"GET","path":"/caf\u00c3\u00a9","status":200}
             {"time":1700000000.5,"protocol":"tcp"}
             {"time":1700000000.000000,"method":"GET","path":"/","host":"a"}"#;
-        let replay = Replay::parse(log, 1.0, false).unwrap();
+        let replay = Replay::parse(log, 1.0, false, &[]).unwrap();
         assert_eq!(describe(&replay), ["0 GET /", "250 GET /caf%C3%A9"]);
         assert_eq!(replay.skipped.not_http, 1);
     }
@@ -206,11 +238,11 @@ mod tests {
             {"startedDateTime": "2025-03-01T00:00:02Z", "request": {"method": "POST", "url": "/",
              "postData": {"params": [{"name": "a", "value": "b"}]}}},
             {}]}}"#;
-        let replay = Replay::parse(har, 1.0, false).unwrap();
+        let replay = Replay::parse(har, 1.0, false, &[]).unwrap();
         assert_eq!(describe(&replay), ["0 GET /a?b"]);
         assert_eq!(replay.entries[0].request.headers, ["Accept: b"]);
         assert!(replay.skipped.errors[0].starts_with("entry 3: the body has only params"));
         assert!(replay.skipped.errors[1].starts_with("entry 4: "));
-        assert!(Replay::parse(&har[..99], 1.0, false).unwrap_err().contains("line 2"));
+        assert!(Replay::parse(&har[..99], 1.0, false, &[]).unwrap_err().contains("line 2"));
     }
 }

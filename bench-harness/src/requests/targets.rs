@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::{Entry, excerpt, json_reason, read_text, split_url};
 use crate::clients::http::Request;
 use crate::files::Files;
-use crate::units;
+use crate::{template, units};
 
 /// A malformed line of a targets file.
 #[derive(Debug, thiserror::Error)]
@@ -19,11 +19,41 @@ struct LineError {
     reason: String,
 }
 
-/// Reads the requests of a targets file. A bare URL gets the method and the body of `defaults`.
+/// The options that apply to all requests of a targets file.
+pub(crate) struct Defaults {
+    /// The method and the body of the requests that name none.
+    pub(crate) request: Request,
+    /// Whether `--template` is set.
+    pub(crate) has_placeholders: bool,
+}
+
+impl Defaults {
+    fn entry(&self, method: Option<&str>, url: &str) -> Result<Entry, String> {
+        if self.has_placeholders {
+            template::check_origin(url).map_err(|error| error.to_string())?;
+        }
+        let mut entry = Entry::new(method.unwrap_or(&self.request.method), url)?;
+        entry.request.body.clone_from(&self.request.body);
+        Ok(entry)
+    }
+
+    fn validate(&self, entry: &Entry) -> Result<(), String> {
+        if entry.weight == 0 {
+            return Err("expected a weight of at least 1".into());
+        }
+        let request = &entry.request;
+        match self.has_placeholders {
+            true => Request { path: template::mask(&request.path), ..request.clone() }.validate(),
+            false => request.validate(),
+        }
+    }
+}
+
+/// Reads the requests of a targets file.
 ///
 /// # Errors
 /// Returns a message that names the file and the malformed line.
-pub(crate) fn read(files: &Files, path: &Path, defaults: &Request) -> Result<Vec<Entry>, String> {
+pub(crate) fn read(files: &Files, path: &Path, defaults: &Defaults) -> Result<Vec<Entry>, String> {
     let wrong = |reason: String| format!("--targets {}: {reason}", path.display());
     let read_body = |name: &str| {
         let beside = path.with_file_name(name);
@@ -40,13 +70,17 @@ pub(crate) fn read(files: &Files, path: &Path, defaults: &Request) -> Result<Vec
 
 fn parse(
     text: &str,
-    defaults: &Request,
+    defaults: &Defaults,
     read_body: impl Fn(&str) -> Result<Vec<u8>, String>,
 ) -> Result<Vec<Entry>, LineError> {
     let is_content = |line: &&str| !line.is_empty() && !line.starts_with('#');
-    if text.lines().map(str::trim).find(is_content).is_some_and(|line| line.starts_with(['{', '[']))
+    if text
+        .lines()
+        .map(str::trim)
+        .find(is_content)
+        .is_some_and(|line| line.starts_with(['{', '[']) && !line.starts_with("{{"))
     {
-        return parse_json(text);
+        return parse_json(text, defaults);
     }
     let (mut entries, mut is_in_block) = (Vec::new(), false);
     for (line, number) in text.lines().map(str::trim).zip(1..) {
@@ -68,7 +102,7 @@ fn parse_line(
     line: &str,
     entries: &mut Vec<Entry>,
     is_in_block: bool,
-    defaults: &Request,
+    defaults: &Defaults,
     read_body: impl Fn(&str) -> Result<Vec<u8>, String>,
 ) -> Result<bool, String> {
     if line.contains('\u{fffd}') {
@@ -77,24 +111,22 @@ fn parse_line(
     let (weight, rest) = units::weighted(line);
     let (first, second) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     let is_header = first.split_once(':').is_some_and(|(_, value)| !value.starts_with("//"));
-    let is_bare_url = split_url(first).is_some();
+    let has_scheme =
+        first.split_once(':').is_some_and(|(name, _)| name.starts_with("http")) && !is_header;
+    let is_bare_url = split_url(first).is_some() || (defaults.has_placeholders && has_scheme);
     let entry = match (entries.last_mut().filter(|_| is_in_block), line.strip_prefix('@')) {
         (Some(previous), Some(file)) => {
             previous.request.body = read_body(file.trim())?;
             return Ok(true);
         }
-        _ if is_bare_url => {
-            let mut entry = Entry::new(&defaults.method, rest)?;
-            entry.request.body.clone_from(&defaults.body);
-            entry
-        }
+        _ if is_bare_url => defaults.entry(None, rest)?,
         (Some(previous), _) if is_header => {
             previous.request.headers.extend((!is_framing(line)).then(|| line.into()));
-            return previous.request.validate().map(|()| true);
+            return defaults.validate(previous).map(|()| true);
         }
         _ if !second.is_empty() && !is_header => {
             let url = second.trim().trim_end_matches(" HTTP/1.1");
-            Entry::new(first, url)?
+            defaults.entry(Some(first), url)?
         }
         _ => {
             return Err(format!(
@@ -103,7 +135,9 @@ fn parse_line(
             ));
         }
     };
-    entries.push(validate(Entry { weight, ..entry })?);
+    let entry = Entry { weight, ..entry };
+    defaults.validate(&entry)?;
+    entries.push(entry);
     Ok(!is_bare_url)
 }
 
@@ -112,13 +146,6 @@ fn parse_line(
 pub(crate) fn is_framing(header: &str) -> bool {
     let name = header.split(':').next().unwrap_or_default();
     ["content-length", "transfer-encoding"].iter().any(|it| name.eq_ignore_ascii_case(it))
-}
-
-fn validate(entry: Entry) -> Result<Entry, String> {
-    if entry.weight == 0 {
-        return Err("expected a weight of at least 1".into());
-    }
-    entry.request.validate().map(|()| entry)
 }
 
 /// A request in vegeta's JSON format, with a name and a weight.
@@ -143,8 +170,8 @@ enum HeaderValues {
 }
 
 impl JsonTarget {
-    fn into_entry(self) -> Result<Entry, String> {
-        let mut entry = Entry::new(self.method.as_deref().unwrap_or("GET"), &self.url)?;
+    fn into_entry(self, defaults: &Defaults) -> Result<Entry, String> {
+        let mut entry = defaults.entry(self.method.as_deref(), &self.url)?;
         for (name, values) in self.header.unwrap_or_default() {
             let values = match values {
                 HeaderValues::One(value) => vec![value],
@@ -153,19 +180,22 @@ impl JsonTarget {
             let headers = values.iter().map(|value| format!("{name}: {value}"));
             entry.request.headers.extend(headers.filter(|header| !is_framing(header)));
         }
-        let body = BASE64_STANDARD.decode(self.body.unwrap_or_default());
-        entry.request.body = body.map_err(|_| "expected the body in Base64")?;
+        if let Some(body) = self.body {
+            entry.request.body =
+                BASE64_STANDARD.decode(body).map_err(|_| "expected the body in Base64")?;
+        }
         let weight = self.weight.unwrap_or(1.0);
         if f64::from(weight as u32) != weight {
             return Err(format!("expected a whole weight of at least 1, and found {weight}"));
         }
         let name = self.name.filter(|name| !name.is_empty());
-        validate(Entry { weight: weight as u32, name, ..entry })
+        let entry = Entry { weight: weight as u32, name, ..entry };
+        defaults.validate(&entry).map(|()| entry)
     }
 }
 
 /// Parses JSON objects, which may span lines or be the elements of an array.
-fn parse_json(text: &str) -> Result<Vec<Entry>, LineError> {
+fn parse_json(text: &str, defaults: &Defaults) -> Result<Vec<Entry>, LineError> {
     let (mut entries, mut rest) = (Vec::new(), text);
     loop {
         rest = rest.trim_start_matches(|c: char| c.is_whitespace() || "[,]".contains(c));
@@ -175,7 +205,8 @@ fn parse_json(text: &str) -> Result<Vec<Entry>, LineError> {
         }
         let mut stream = serde_json::Deserializer::from_str(rest).into_iter::<JsonTarget>();
         let Some(target) = stream.next() else { return Ok(entries) };
-        let entry = target.map_err(|error| json_reason(&error)).and_then(JsonTarget::into_entry);
+        let entry =
+            target.map_err(|error| json_reason(&error)).and_then(|it| it.into_entry(defaults));
         entries.push(entry.map_err(|reason| LineError {
             line: 1 + text[..text.len() - rest.len()].matches('\n').count(),
             reason,
@@ -189,7 +220,12 @@ mod tests {
     use super::*;
 
     fn describe(text: &str) -> Result<Vec<String>, String> {
-        let defaults = Request { method: "GET".into(), ..Request::default() };
+        describe_with(text, "GET", "")
+    }
+
+    fn describe_with(text: &str, method: &str, body: &str) -> Result<Vec<String>, String> {
+        let request = Request { method: method.into(), body: body.into(), ..Request::default() };
+        let defaults = Defaults { request, has_placeholders: text.contains("{{") };
         let entries = parse(text, &defaults, |name| Ok(name.into())).map_err(|e| e.to_string())?;
         let describe = |Entry { weight, request, .. }: &Entry| {
             let (headers, body) =
@@ -214,6 +250,25 @@ mod tests {
                  "weight":3}]"#,
         ] {
             assert_eq!(describe(text).unwrap(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn the_method_and_the_body_of_the_options_are_defaults_in_all_formats() {
+        for text in [
+            "/a\nPOST /b\nPOST /c\n@hi",
+            r#"{"url":"/a"} {"url":"/b","method":"POST"} {"url":"/c","method":"POST","body":"aGk="}"#,
+        ] {
+            let expected = ["1 PUT /a  x", "1 POST /b  x", "1 POST /c  hi"];
+            assert_eq!(describe_with(text, "PUT", "x").unwrap(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn placeholders_may_have_spaces_and_may_not_name_the_server() {
+        assert_eq!(describe("GET /{{a b}}\nA: {{ c }}").unwrap(), ["1 GET /{{a b}} A: {{ c }}"]);
+        for text in ["GET http://{{a}}/", "http://h:{{a}}/", r#"{"url":"http://h:{{a}}"}"#] {
+            assert!(describe(text).unwrap_err().contains("{{a}} is in the URL's host"), "{text}");
         }
     }
 

@@ -19,8 +19,9 @@ use crate::clients::redis::{Cluster, Redis};
 use crate::engine::{Engine, ThreadLoad};
 use crate::machine::LostTime;
 use crate::options::Dialect;
-use crate::plan::{Pace, Plan, Server, Work};
+use crate::plan::{Pace, Plan, Server, Servers, Work};
 use crate::record::{Breakdown, Record};
+use crate::template::Renderer;
 
 /// Runs one share of the load on its own core, with an I/O driver, a protocol client and optionally
 /// TLS.
@@ -42,13 +43,19 @@ impl LoadThread<'_> {
 
     /// This thread's server, if a targets file names several.
     fn server(&self) -> Option<&Server> {
-        self.shared.plan.servers.as_ref().map(|servers| servers.get(self.server_position().0))
+        self.shared.plan.servers.as_ref().map(|servers| servers.all.get(self.server_position().0))
     }
 
     /// This thread's share of the scheduled requests, among the load threads of all machines in the
     /// run.
     fn lane(&self) -> SequenceShare {
         self.shared.plan.lane.divide(self.number, self.shared.plan.cores.len())
+    }
+
+    /// This thread's share of the requests for its server.
+    fn server_lane(&self) -> SequenceShare {
+        let (plan, (_, servers)) = (self.shared.plan, self.server_position());
+        plan.lane.divide(self.number / servers, plan.cores.len() / servers)
     }
 
     /// Runs this thread's share of the plan and sends the result.
@@ -75,8 +82,9 @@ impl LoadThread<'_> {
         // Each thread gets its own seed, which is the same in every run.
         let plan = self.shared.plan;
         let seed = plan.seed ^ 0x6b65_7973 ^ (self.lane().index as u64) << 32;
-        let is_replay = matches!(&plan.pace, Pace::Open(arrivals) if arrivals.recorded.is_some());
-        let picker = Picker::new(seed, is_replay.then(|| self.lane()));
+        let renderer = Renderer::new(&plan.cursor, self.lane(), self.server_lane(), plan.seed);
+        let picker = Picker::new(seed, plan.is_sequential.then(|| self.server_lane()))
+            .with_renderer(renderer);
         match self.server().map_or(&plan.work, |server| &server.work) {
             Work::Http(work) => self.with_client(driver, Http::new(work.clone(), picker)),
             Work::Http2(work) => self.with_client(driver, Http2::new(work.clone(), picker)),
@@ -136,6 +144,7 @@ impl LoadThread<'_> {
             timeout: plan.timeout,
             send_deadline: plan.send_deadline,
             name_rows: name_rows.clone(),
+            interrupt: plan.interrupt.clone(),
         };
         let record = new_record(plan, shared.keep);
         let engine =
@@ -150,10 +159,13 @@ impl LoadThread<'_> {
         let (cpu, lost, from) = (clock::thread_cpu_time(), LostTime::so_far(), clock::monotonic());
         let record = match &plan.pace {
             Pace::Open(arrivals) => {
-                engine.run_open(self.own_times(arrivals.times()), start, arrivals.span())
+                engine.run_open(self.own_share(arrivals.times()), start, arrivals.span())
             }
             Pace::Closed { batch } => {
-                let count = plan.count.map(|count| self.lane().share_of(count));
+                let count = plan.count.map(|count| match plan.servers {
+                    Some(_) if plan.is_sequential => self.own_share(0..count).count() as u64,
+                    _ => self.lane().share_of(count),
+                });
                 engine.run_closed(*batch, count, start, plan.measured().to)
             }
         }?;
@@ -165,16 +177,20 @@ impl LoadThread<'_> {
         }))
     }
 
-    /// Selects this thread's send times from the schedule. With several target servers, a random
-    /// sequence shared by all threads assigns each time to one server. A thread sends to only one
-    /// server, so a slow server does not delay the others.
-    fn own_times(&self, times: impl Iterator<Item = Nanos>) -> impl Iterator<Item = Nanos> {
-        let (plan, (server, servers)) = (self.shared.plan, self.server_position());
-        let lane = plan.lane.divide(self.number / servers, plan.cores.len() / servers);
-        let mut rng = fastrand::Rng::with_seed(!plan.seed);
-        times
-            .filter(move |_| {
-                plan.servers.as_ref().is_none_or(|all| all.pick_index(&mut rng) == server)
+    /// Selects this thread's elements from those of all `requests`, such as their send times. With
+    /// several target servers, a sequence shared by all threads assigns each request to one server. A
+    /// thread sends to only one server, so a slow server does not delay the others.
+    fn own_share<T>(&self, requests: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+        let (plan, server, lane) = (self.shared.plan, self.server_position().0, self.server_lane());
+        let (mut rng, mut position) = (fastrand::Rng::with_seed(!plan.seed), 0);
+        requests
+            .filter(move |_| match &plan.servers {
+                None => true,
+                Some(Servers { of_request, .. }) if plan.is_sequential => {
+                    position += 1;
+                    *of_request.get(of_request.index_at(position - 1)) == server
+                }
+                Some(servers) => servers.all.pick_index(&mut rng) == server,
             })
             .skip(lane.index)
             .step_by(lane.count)
@@ -184,7 +200,10 @@ impl LoadThread<'_> {
 /// Creates an empty record with a row for each of the plan's request names and rate steps.
 pub(super) fn new_record(plan: &Plan, keep: bool) -> Record {
     let steps = plan.shape.iter().flat_map(|shape| &shape.steps);
-    let mut record = Record::new(plan.measured(), keep);
+    let mut record = match plan.watched_interval {
+        Some(interval) => Record::watched(plan.measured(), interval),
+        None => Record::new(plan.measured(), keep),
+    };
     record.step_ends = steps.map(|(window, _)| window.to.after(plan.warmup)).collect();
     record.breakdown = Breakdown::new(plan.names.rows.len(), record.step_ends.len());
     record.counts_late_replies = plan.count.is_some();

@@ -9,9 +9,11 @@ use std::time::Duration;
 use shards::time::Nanos;
 
 use super::workloads::CHANNEL;
+use crate::interrupt::Interrupt;
 
 const SUBSCRIBERS: usize = 4;
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Connections that subscribe to [`CHANNEL`] and discard its messages until they are dropped.
 pub(super) struct Subscribers(Vec<(TcpStream, JoinHandle<()>)>);
@@ -59,11 +61,28 @@ pub(super) fn has_bullmq() -> bool {
 pub(super) fn run_bullmq(port: u16, duration: Nanos) -> io::Result<[f64; 3]> {
     // With `-e`, modules are resolved from the current directory. The script reads its arguments
     // from where they would be after a file name.
-    let output = Command::new("node")
+    let node = Command::new("node")
         .args(["-e", include_str!("bullmq.cjs"), "bullmq.cjs"])
         .args([u64::from(port), duration.0 / 1_000_000].map(|number| number.to_string()))
         .stdin(Stdio::null())
-        .output()?;
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let pid = rustix::process::Pid::from_child(&node);
+    let output = std::thread::scope(|scope| {
+        let (finished, result) = std::sync::mpsc::channel();
+        scope.spawn(move || finished.send(node.wait_with_output()));
+        loop {
+            match result.recv_timeout(POLL_INTERVAL) {
+                Ok(output) => return output,
+                Err(_) if Interrupt::of_signals().is_set() => {
+                    rustix::process::kill_process(pid, rustix::process::Signal::KILL)?;
+                    return Err(io::Error::other("interrupted"));
+                }
+                Err(_) => {}
+            }
+        }
+    })?;
     let text = String::from_utf8_lossy(&output.stdout);
     let numbers: Option<Vec<f64>> =
         text.split_whitespace().map(|number| number.parse().ok()).collect();

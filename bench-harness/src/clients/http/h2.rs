@@ -6,10 +6,11 @@ use dataplane::http::h2::{Connection, ErrorCode, Event, HeadText, Role, StreamId
 use dataplane::http::write::Scheme;
 use shards::time::Nanos;
 
-use super::{Picker, Request, encode, status_verdict};
+use super::{Picker, Request, compile, encode, replayed_status_verdict, status_verdict};
 use crate::clients::{Client, Completed, ProtocolError, ReplyDetails, Verdict, Weighted};
 use crate::script::ScriptError;
 use crate::target::Target;
+use crate::template::{Draw, Template, Templates};
 
 /// Limit of a response's header list.
 const MAX_HEAD_BYTES: usize = 64 << 10;
@@ -37,6 +38,8 @@ struct Message {
     /// input format.
     head: Vec<u8>,
     body: Vec<u8>,
+    /// Replaces `head` and `body` if the request has placeholders.
+    template: Option<Box<Template>>,
     recorded_status: Option<u16>,
 }
 
@@ -46,13 +49,14 @@ impl Workload {
         target: &Target,
         requests: Vec<(u32, Request)>,
         expected: Expected,
+        templates: Option<&Templates>,
     ) -> Result<Self, String> {
         let mut messages = Vec::new();
         for (weight, mut request) in requests {
             if matches!(expected, Expected::Grpc(_)) {
                 make_grpc_call(&mut request)?;
             }
-            messages.push((weight, Message::new(&target.authority, request)?));
+            messages.push((weight, Message::new(&target.authority, request, templates)?));
         }
         let scheme = if target.is_tls { Scheme::Https } else { Scheme::Http };
         Ok(Self { requests: Arc::new(Weighted::new(messages)?), scheme, expected })
@@ -60,14 +64,19 @@ impl Workload {
 }
 
 impl Message {
-    fn new(authority: &str, mut request: Request) -> Result<Self, String> {
+    fn new(
+        authority: &str,
+        mut request: Request,
+        templates: Option<&Templates>,
+    ) -> Result<Self, String> {
         let host = request.headers.iter().find_map(|line| header_value(line, "host"));
         let host = format!("Host: {}", host.unwrap_or(authority));
         request.headers.retain(|line| header_value(line, "host").is_none());
         request.headers.insert(0, host);
-        let mut head = encode(authority, &request)?;
-        head.truncate(head.len() - request.body.len());
-        Ok(Self { head, body: request.body, recorded_status: request.recorded_status })
+        let template = compile(templates, authority, &request)?;
+        let mut head = if template.is_some() { Vec::new() } else { encode(authority, &request)? };
+        head.truncate(head.len().saturating_sub(request.body.len()));
+        Ok(Self { head, body: request.body, template, recorded_status: request.recorded_status })
     }
 }
 
@@ -94,6 +103,10 @@ fn make_grpc_call(request: &mut Request) -> Result<(), String> {
 pub(crate) struct Http2 {
     work: Workload,
     picker: Picker,
+    /// A request that has to be sent again before any other.
+    retry: Option<InFlight>,
+    /// Reused buffer for the head of a request with placeholders.
+    rendered_head: Vec<u8>,
     head: HeadText,
 }
 
@@ -106,6 +119,7 @@ pub(crate) struct InFlight {
     slot: Slot,
     /// Index of the request in the workload's list of request templates.
     request: usize,
+    draw: Draw,
 }
 
 /// One connection and its open streams.
@@ -144,7 +158,7 @@ impl Default for Streams {
 
 impl Http2 {
     pub(crate) fn new(work: Workload, picker: Picker) -> Self {
-        Self { work, picker, head: HeadText::default() }
+        Self { work, picker, retry: None, rendered_head: Vec::new(), head: HeadText::default() }
     }
 
     /// Handles an HTTP/2 codec event. Returns the request that it completes, if any, and whether
@@ -207,10 +221,9 @@ impl Http2 {
 
     fn verdict(&self, response: &Response) -> Verdict {
         match (self.work.expected, response.grpc_status) {
-            (Expected::Status(None), _) if response.recorded_status == Some(response.status) => {
-                Verdict::Right
+            (Expected::Status(expected), _) => {
+                replayed_status_verdict(expected, response.recorded_status, response.status)
             }
-            (Expected::Status(expected), _) => status_verdict(expected, response.status),
             _ if response.status != 200 => status_verdict(Some(200), response.status),
             (Expected::Grpc(expected), Some(status)) if status == expected => Verdict::Right,
             (_, Some(status)) => Verdict::Wrong(format!("grpc-status {status}")),
@@ -239,8 +252,19 @@ impl Client for Http2 {
         out: &mut Vec<u8>,
         in_flight: &mut Vec<InFlight>,
     ) -> Result<(), ScriptError> {
-        let request = self.picker.pick(&self.work.requests);
-        let Message { head, body, recorded_status } = self.work.requests.get(request);
+        let retry = self.retry.take();
+        let request = retry.map_or_else(|| self.picker.pick(&self.work.requests), |it| it.request);
+        let Message { head, body, template, recorded_status } = self.work.requests.get(request);
+        let (head, body, draw) = match template {
+            None => (&head[..], &body[..], Draw::default()),
+            Some(template) => {
+                let renderer = &mut self.picker.renderer;
+                let draw = retry.map_or_else(|| renderer.draw(template), |it| it.draw);
+                self.rendered_head.clear();
+                let body = renderer.render(template, draw, &mut self.rendered_head);
+                (&self.rendered_head[..], body, draw)
+            }
+        };
         let slot = streams.free_slots.pop().unwrap_or_else(|| {
             streams.slots.push(Response::default());
             streams.slots.len() - 1
@@ -255,7 +279,7 @@ impl Client for Http2 {
         let recorded_status = *recorded_status;
         streams.slots[slot] =
             Response { stream, recorded_status, server_timing, ..Response::default() };
-        in_flight.push(InFlight { slot, request });
+        in_flight.push(InFlight { slot, request, draw });
         Ok(())
     }
 
@@ -291,7 +315,7 @@ impl Client for Http2 {
     }
 
     fn repeat(&mut self, asked: InFlight) {
-        self.picker.retry = Some(asked.request);
+        self.retry = Some(asked);
     }
 
     fn set_arrival_time(streams: &mut Streams, now: Nanos) {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::{Client, Completed, ProtocolError, ReplyDetails, Verdict, Weighted};
 use crate::script::ScriptError;
+use crate::template::{Template, Templates};
 use reply::{Head, ResponseParser};
 
 pub(crate) use picker::Picker;
@@ -34,6 +35,32 @@ impl Request {
     pub(crate) fn validate(&self) -> Result<(), String> {
         encode("", self).map(drop)
     }
+
+    /// Encodes the header lines, including the default ones, and the empty line after them.
+    pub(crate) fn encode_headers(&self, authority: &str) -> Result<String, String> {
+        let (mut lines, mut typed) = (String::new(), Vec::new());
+        for header in &self.headers {
+            let field = header.split_once(':').map(|(name, value)| (name, value.trim()));
+            let fine =
+                |(name, value): &(&str, &str)| is_token(name) && !value.contains(['\r', '\n']);
+            let Some((name, value)) = field.filter(fine) else {
+                return Err(format!("'{header}': expected a header, such as 'Accept: text/html'"));
+            };
+            lines += &format!("{name}: {value}\r\n");
+            typed.push(name.to_ascii_lowercase());
+        }
+        let mut own = |name: &str, value: &str| {
+            if !typed.contains(&name.to_ascii_lowercase()) {
+                lines += &format!("{name}: {value}\r\n");
+            }
+        };
+        own("Host", authority);
+        own("User-Agent", concat!("corelane-bench/", env!("CARGO_PKG_VERSION")));
+        if !self.body.is_empty() || matches!(self.method.as_str(), "POST" | "PUT" | "PATCH") {
+            own("Content-Length", &self.body.len().to_string());
+        }
+        Ok(lines + "\r\n")
+    }
 }
 
 /// The encoded request templates of an HTTP/1.1 benchmark, and the checks to apply to their
@@ -49,7 +76,9 @@ pub(crate) struct Workload {
 
 #[derive(Clone, Debug)]
 struct Encoded {
+    /// The whole request, unless it has a `template`.
     bytes: Vec<u8>,
+    template: Option<Box<Template>>,
     recorded_status: Option<u16>,
     /// Whether this is a HEAD request, whose response has no body regardless of its headers.
     bodiless: bool,
@@ -62,21 +91,32 @@ impl Workload {
         requests: &[(u32, Request)],
         status: Option<u16>,
         verify: bool,
+        templates: Option<&Templates>,
     ) -> Result<Self, String> {
         let encode = |(weight, request): &(u32, Request)| {
-            let bytes = encode(authority, request)?;
-            let recorded_status = request.recorded_status;
-            Ok((*weight, Encoded { bytes, recorded_status, bodiless: request.method == "HEAD" }))
+            let template = compile(templates, authority, request)?;
+            let bytes = if template.is_some() { Vec::new() } else { encode(authority, request)? };
+            let (recorded_status, bodiless) = (request.recorded_status, request.method == "HEAD");
+            Ok((*weight, Encoded { bytes, template, recorded_status, bodiless }))
         };
         let requests: Result<Vec<_>, String> = requests.iter().map(encode).collect();
         Ok(Self { requests: Arc::new(Weighted::new(requests?)?), status, verify })
     }
 }
 
+/// Compiles a request, if `--template` is set and the request has placeholders.
+fn compile(
+    templates: Option<&Templates>,
+    authority: &str,
+    request: &Request,
+) -> Result<Option<Box<Template>>, String> {
+    let Some(templates) = templates else { return Ok(None) };
+    Ok(templates.compile(authority, request).map_err(|error| error.to_string())?.map(Box::new))
+}
+
 /// Encodes a request (RFC 9112 section 3). The user's headers override the default ones.
 fn encode(authority: &str, request: &Request) -> Result<Vec<u8>, String> {
-    let token = |text: &str| !text.is_empty() && text.bytes().all(is_token);
-    if !token(&request.method) {
+    if !is_token(&request.method) {
         return Err(format!("'{}': expected a method, such as GET", request.method));
     }
     let path = encode_non_ascii(&request.path);
@@ -86,39 +126,21 @@ fn encode(authority: &str, request: &Request) -> Result<Vec<u8>, String> {
             request.path
         ));
     }
-    let (mut lines, mut typed) = (String::new(), Vec::new());
-    for header in &request.headers {
-        let field = header.split_once(':').map(|(name, value)| (name, value.trim()));
-        let fine = |(name, value): &(&str, &str)| token(name) && !value.contains(['\r', '\n']);
-        let Some((name, value)) = field.filter(fine) else {
-            return Err(format!("'{header}': expected a header, such as 'Accept: text/html'"));
-        };
-        lines += &format!("{name}: {value}\r\n");
-        typed.push(name.to_ascii_lowercase());
-    }
-    let mut own = |name: &str, value: &str| {
-        if !typed.contains(&name.to_ascii_lowercase()) {
-            lines += &format!("{name}: {value}\r\n");
-        }
-    };
-    own("Host", authority);
-    own("User-Agent", concat!("corelane-bench/", env!("CARGO_PKG_VERSION")));
-    if !request.body.is_empty() || matches!(request.method.as_str(), "POST" | "PUT" | "PATCH") {
-        own("Content-Length", &request.body.len().to_string());
-    }
-    let head = format!("{} {path} HTTP/1.1\r\n{lines}\r\n", request.method);
+    let lines = request.encode_headers(authority)?;
+    let head = format!("{} {path} HTTP/1.1\r\n{lines}", request.method);
     Ok([head.as_bytes(), &request.body].concat())
 }
 
 /// Percent-encodes the bytes outside ASCII, as a browser does (RFC 3987 section 3.1).
-fn encode_non_ascii(path: &str) -> String {
+pub(crate) fn encode_non_ascii(path: &str) -> String {
     let encode = |b: u8| if b.is_ascii() { char::from(b).into() } else { format!("%{b:02X}") };
     path.bytes().map(encode).collect()
 }
 
-/// Whether `byte` is a token character (RFC 9110 section 5.6.2).
-fn is_token(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
+/// Whether `text` is a token (RFC 9110 section 5.6.2).
+fn is_token(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+    !text.is_empty() && text.bytes().all(is_allowed)
 }
 
 /// The HTTP/1.1 client of one load thread.
@@ -153,15 +175,21 @@ impl Http {
     fn next_request(&mut self, out: &mut Vec<u8>) -> InFlight {
         let number = self.picker.pick(&self.work.requests);
         let request = self.work.requests.get(number);
-        out.extend_from_slice(&request.bytes);
+        match &request.template {
+            None => out.extend_from_slice(&request.bytes),
+            Some(template) => {
+                let draw = self.picker.renderer.draw(template);
+                let body = self.picker.renderer.render(template, draw, out);
+                out.extend_from_slice(body);
+            }
+        }
         InFlight { number, bodiless: request.bodiless }
     }
 
     fn check(&self, reading: &mut PartialResponse, head: Head) -> Completed {
         let fingerprint = std::mem::take(&mut reading.fingerprint);
         let recorded = self.work.requests.get(reading.number).recorded_status;
-        let expected = self.work.status.or(recorded.filter(|status| *status == head.status));
-        let verdict = match status_verdict(expected, head.status) {
+        let verdict = match replayed_status_verdict(self.work.status, recorded, head.status) {
             Verdict::Right if self.work.verify && !self.as_before(reading.number, fingerprint) => {
                 Verdict::Wrong("a body unlike the first".into())
             }
@@ -238,6 +266,16 @@ fn status_verdict(expected: Option<u16>, status: u16) -> Verdict {
     } else {
         Verdict::Wrong(format!("status {status}"))
     }
+}
+
+/// Checks a response status, and without an `expected` one compares it with the `recorded` one. A
+/// redirect in place of a recorded success is wrong, since it usually leads to a login page.
+fn replayed_status_verdict(expected: Option<u16>, recorded: Option<u16>, status: u16) -> Verdict {
+    let is_redirect = matches!(status, 300..=303 | 305..=399);
+    let binding = |recorded: &u16| {
+        *recorded == status || (is_redirect && matches!(recorded, 200..=299 | 304))
+    };
+    status_verdict(expected.or(recorded.filter(binding)), status)
 }
 
 /// Extends an FNV-1a hash, which does not depend on how the body is split into reads.

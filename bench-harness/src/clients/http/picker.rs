@@ -1,33 +1,34 @@
-//! Chooses the next request of an HTTP workload.
+//! Chooses the next request of an HTTP workload, and the values of its placeholders.
 
 use crate::arrivals::SequenceShare;
 use crate::clients::Weighted;
+use crate::template::Renderer;
 
-/// Chooses the next HTTP request: at random by weight, or in recorded order when a log is replayed.
+/// Chooses the next HTTP request: at random by weight, or in turn.
 pub(crate) struct Picker {
     rng: fastrand::Rng,
-    /// During a log replay, the index of this thread's next request and the stride to the one after
-    /// it.
+    /// If the requests take turns, the position of this thread's next request and the stride to the
+    /// one after it.
     sequence: Option<SequenceShare>,
-    /// The index of a request that has to be sent again before any other.
-    pub(super) retry: Option<usize>,
+    pub(super) renderer: Renderer,
 }
 
 impl Picker {
+    /// Creates the picker of a load with only one client.
     pub(crate) fn new(seed: u64, sequence: Option<SequenceShare>) -> Self {
-        Self { rng: fastrand::Rng::with_seed(seed), sequence, retry: None }
+        Self { rng: fastrand::Rng::with_seed(seed), sequence, renderer: Renderer::default() }
+    }
+
+    /// Makes the picker one of several, whose values `renderer` keeps apart.
+    pub(crate) fn with_renderer(self, renderer: Renderer) -> Self {
+        Self { renderer, ..self }
     }
 
     /// Returns the index of the next request.
     pub(super) fn pick<T>(&mut self, requests: &Weighted<T>) -> usize {
-        match (self.retry.take(), &mut self.sequence) {
-            (Some(index), _) => index,
-            (None, None) => requests.pick_index(&mut self.rng),
-            (None, Some(lane)) => {
-                let index = lane.index % requests.len();
-                lane.index += lane.count;
-                index
-            }
-        }
+        let Some(lane) = &mut self.sequence else { return requests.pick_index(&mut self.rng) };
+        let index = requests.index_at(lane.index);
+        lane.index += lane.count;
+        index
     }
 }

@@ -4,7 +4,10 @@ use super::*;
 
 fn client(method: &str, status: Option<u16>, verify: bool) -> Http {
     let request = Request { method: method.into(), path: "/".into(), ..Request::default() };
-    Http::new(Workload::new("here", &[(1, request)], status, verify).unwrap(), Picker::new(1, None))
+    Http::new(
+        Workload::new("here", &[(1, request)], status, verify, None).unwrap(),
+        Picker::new(1, None),
+    )
 }
 
 /// Parses the responses in `bytes` and returns their verdicts, in the notation of [`check`].
@@ -79,6 +82,24 @@ fn expected_status_is_checked() {
     let missing = b"HTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n";
     assert_eq!(read(&mut client("GET", Some(404), false), missing, 99).unwrap(), "r");
     assert_eq!(read(&mut client("GET", Some(200), false), missing, 99).unwrap(), "w");
+}
+
+#[test]
+fn a_redirect_does_not_replace_a_recorded_success() {
+    for (recorded, status, is_right) in [
+        (Some(200), 302, false),
+        (Some(304), 307, false),
+        (Some(200), 304, true),
+        (Some(304), 200, true),
+        (Some(301), 302, true),
+        (Some(404), 404, true),
+        (Some(200), 404, false),
+        (None, 302, true),
+    ] {
+        let verdict = replayed_status_verdict(None, recorded, status);
+        assert_eq!(verdict == Verdict::Right, is_right, "{recorded:?}, {status}");
+    }
+    assert_eq!(replayed_status_verdict(Some(302), Some(200), 302), Verdict::Right);
 }
 
 #[test]

@@ -10,7 +10,8 @@ use super::super::Client;
 use super::{KeyPrefix, Redis, Scanner, Sizes, Topology, Values, Workload, request};
 use crate::interrupt::Interrupt;
 use crate::plan::Plan;
-use crate::target::{Stream, connect_blocking};
+use crate::socket::BlockingSocket;
+use crate::target::Stream;
 
 /// Number of requests that are sent before their replies are read.
 const PIPELINE: u64 = 512;
@@ -37,7 +38,6 @@ pub(crate) struct BlockingClient {
     scanner: Scanner,
     buffer: Vec<u8>,
     prefix: KeyPrefix,
-    fill_interrupt: Interrupt,
 }
 
 impl BlockingClient {
@@ -65,7 +65,9 @@ impl BlockingClient {
 
     /// Connects without TLS or a password.
     pub(crate) fn plain(address: SocketAddr) -> io::Result<Self> {
-        Ok(Self::over(connect_blocking(address, None, REPLY_TIMEOUT)?))
+        let socket =
+            BlockingSocket::connect(address, None, REPLY_TIMEOUT, &Interrupt::of_signals())?;
+        Ok(Self::over(Box::new(socket)))
     }
 
     fn over(stream: Box<dyn Stream>) -> Self {
@@ -74,7 +76,6 @@ impl BlockingClient {
             scanner: Scanner::default(),
             buffer: vec![0; 1 << 16],
             prefix: KeyPrefix::default(),
-            fill_interrupt: Interrupt::default(),
         }
     }
 
@@ -85,16 +86,18 @@ impl BlockingClient {
     }
 
     fn connect_to(address: SocketAddr, plan: &Plan, work: &Workload) -> io::Result<Self> {
-        let stream = connect_blocking(address, plan.target.unix_socket.as_deref(), REPLY_TIMEOUT)?;
+        let unix_socket = plan.target.unix_socket.as_deref();
+        let stream = Box::new(BlockingSocket::connect(
+            address,
+            unix_socket,
+            REPLY_TIMEOUT,
+            &plan.interrupt,
+        )?);
         let stream: Box<dyn Stream> = match &plan.tls {
             Some(tls) => Box::new(tls.wrap(stream)?),
             None => stream,
         };
-        let mut client = Self {
-            prefix: work.prefix.clone(),
-            fill_interrupt: plan.fill_interrupt.clone(),
-            ..Self::over(stream)
-        };
+        let mut client = Self { prefix: work.prefix.clone(), ..Self::over(stream) };
         let mut out = Vec::new();
         let handshakes = Redis::new(work.clone(), 0).write_handshake(&mut out).len();
         client.pipeline(&out, handshakes as u64)?;
@@ -132,9 +135,6 @@ impl BlockingClient {
         let (mut out, mut unread) = (Vec::new(), 0);
         self.await_loaded(first, values.value(first, sizes.pick(&mut rng.clone())))?;
         while let Some(key) = keys.next() {
-            if self.fill_interrupt.is_set() {
-                return Err(io::ErrorKind::Interrupted.into());
-            }
             let len = sizes.pick(&mut rng);
             request(&mut out, &[b"SET", &self.prefix.name(key), values.value(key, len)]);
             unread += 1;
@@ -189,11 +189,7 @@ impl BlockingClient {
     fn replies(&mut self, count: u64) -> io::Result<()> {
         let mut left = count;
         while left > 0 {
-            let n = match self.stream.read(&mut self.buffer) {
-                // The kernel does not restart a read on a socket with a timeout.
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                other => other?,
-            };
+            let n = self.stream.read(&mut self.buffer)?;
             if n == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

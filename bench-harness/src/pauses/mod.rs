@@ -1,0 +1,187 @@
+//! Runs of searches and comparisons, which repeat the intervals that a pause of the host has spoiled.
+//!
+//! A pause is a time in which a load thread did not run, or in which the hypervisor took a core
+//! away. A slow server is neither, so its stalls stay in the results. `run` does not use this module.
+
+mod intervals;
+mod steal;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+
+use serde_json::{Value, json};
+use shards::time::Nanos;
+
+use crate::interrupt::Interrupt;
+use crate::plan::{Pace, Plan};
+use crate::record::{Record, Window};
+use crate::run::{self, Outcome};
+use crate::units::show_ns;
+use crate::verdict;
+
+pub(crate) use intervals::Interval;
+pub(crate) use steal::StealWatch;
+
+/// Maximum number of further runs for the spoiled intervals of one run.
+const MAX_REPEATS: u64 = 4;
+/// Maximum warm-up of a further run. The server is warm, and only the connections are new.
+const MAX_WARMUP: Nanos = Nanos(200_000_000);
+
+/// The pauses of the host during a run, and what was done about them.
+#[derive(Debug, Default)]
+pub(crate) struct PauseReport {
+    /// The effect of the pauses on each interval of the result. Empty if they were not watched.
+    pub(crate) intervals: Vec<Interval>,
+    pub(crate) repeats: Vec<Repeat>,
+    /// The length of the pauses that have no effect on the result, summed over threads and cores.
+    pub(crate) discarded: Nanos,
+}
+
+impl PauseReport {
+    /// The longest pause whose intervals are still in the result, if it spoils that.
+    pub(crate) fn remaining(&self) -> Option<Nanos> {
+        self.intervals.iter().filter(|it| it.has_long_pause()).map(|it| it.pause).max()
+    }
+}
+
+/// Adjacent intervals that were measured again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Repeat {
+    /// The intervals, relative to the end of the warm-up.
+    window: Window,
+    /// The longest pause that has affected them.
+    pause: Nanos,
+}
+
+impl Repeat {
+    pub(crate) fn to_json(self) -> Value {
+        json!({
+            "at_s": self.window.from.0 as f64 / 1e9,
+            "seconds": self.window.length().0 as f64 / 1e9,
+            "pause_ms": self.pause.0 as f64 / 1e6,
+        })
+    }
+}
+
+impl fmt::Display for Repeat {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [from, to] = [self.window.from, self.window.to].map(|time| time.0 as f64 / 1e9);
+        let pause = show_ns(self.pause.0 as f64);
+        write!(
+            f,
+            "the host paused for {pause}; the interval from {from:.2}s to {to:.2}s was repeated"
+        )
+    }
+}
+
+/// Runs a load, and repeats the intervals that pauses of the host have spoiled. `p99_limit` is that
+/// of a search. A load whose intervals differ by design, such as a ramp, is only run once.
+///
+/// # Errors
+/// Returns a one-line message if a run fails without a result.
+pub(crate) fn run(
+    plan: &Plan,
+    p99_limit: Option<Nanos>,
+    interrupt: &Interrupt,
+    quiet: bool,
+) -> Result<Outcome, String> {
+    if plan.shape.is_some() || plan.count.is_some() {
+        return run::run(plan, None, interrupt, quiet);
+    }
+    let mut part = plan.clone();
+    part.watched_interval = Some(Record::slice_length(plan.duration));
+    let first = run::run(&part, None, interrupt, quiet)?;
+    repeat(first, &plan.pace, p99_limit, |duration| {
+        (part.warmup, part.duration) = (plan.warmup.min(MAX_WARMUP), duration);
+        part.seed = part.seed.wrapping_add(1);
+        if let Pace::Open(arrivals) = &mut part.pace {
+            (arrivals.steps[0].duration, arrivals.seed) = (part.warmup.after(duration), part.seed);
+        }
+        run::run(&part, None, interrupt, quiet)
+    })
+}
+
+/// Replaces the spoiled intervals of `outcome` with those of further runs, which `measure` makes for
+/// the given duration.
+fn repeat<E>(
+    mut outcome: Outcome,
+    pace: &Pace,
+    p99_limit: Option<Nanos>,
+    mut measure: impl FnMut(Nanos) -> Result<Outcome, E>,
+) -> Result<Outcome, E> {
+    let limit = p99_limit.unwrap_or_else(|| intervals::usual_latency(&outcome.record));
+    outcome.pauses.intervals = intervals::judge(&outcome.record, limit);
+    outcome.discard_pauses(outcome.record.paused_in_warmup());
+    // The time that each interval of the result has lost.
+    let mut paused = outcome.record.paused_by_slice();
+    for _ in 0..MAX_REPEATS {
+        let spoiled = spoiled_intervals(&outcome, pace, p99_limit);
+        if spoiled.is_empty() {
+            break;
+        }
+        let length = |index: &usize| outcome.record.slice_window(*index).length().0;
+        let part = measure(Nanos(spoiled.iter().map(length).sum()))?;
+        if part.interrupted || part.record.stopped_at.is_some() {
+            outcome.interrupted = part.interrupted;
+            break;
+        }
+        outcome.pauses.repeats.extend(describe(&outcome, &spoiled));
+        let mut discarded = part.record.paused_in_warmup();
+        let new =
+            intervals::judge(&part.record, limit).into_iter().zip(part.record.paused_by_slice());
+        for (index, (interval, lost)) in spoiled.iter().zip(new) {
+            outcome.pauses.intervals[*index] = interval;
+            discarded = discarded.after(std::mem::replace(&mut paused[*index], lost));
+        }
+        outcome.replace_intervals(&spoiled, part);
+        outcome.discard_pauses(discarded);
+    }
+    Ok(outcome)
+}
+
+/// The indexes of the intervals that have to be repeated. Short pauses count only if they matter.
+fn spoiled_intervals(outcome: &Outcome, pace: &Pace, p99_limit: Option<Nanos>) -> Vec<usize> {
+    let record = &outcome.record;
+    // A pause excuses no failed request.
+    let has_errors = record.slices.iter().any(|row| row.errors > 0);
+    if has_errors || outcome.interrupted || record.stopped_at.is_some() {
+        return Vec::new();
+    }
+    let is_spoiled = match p99_limit {
+        Some(limit) => outcome.latency().value_at_quantile(0.99) > limit.0,
+        None => !verdict::warnings(pace, outcome).is_empty(),
+    };
+    let intervals = outcome.pauses.intervals.iter().enumerate();
+    let spoiled = intervals.filter(|(_, it)| it.has_long_pause() || (it.is_excused && is_spoiled));
+    spoiled.map(|(index, _)| index).collect()
+}
+
+fn describe(outcome: &Outcome, spoiled: &[usize]) -> Vec<Repeat> {
+    let record = &outcome.record;
+    let repeat = |adjacent: &[usize]| {
+        let [first, last] =
+            [adjacent[0], adjacent[adjacent.len() - 1]].map(|it| record.slice_window(it));
+        let [from, to] = [first.from, last.to].map(|time| time.since(record.measured.from));
+        let pause = adjacent.iter().map(|index| outcome.pauses.intervals[*index].pause).max();
+        Repeat { window: Window { from, to }, pause: pause.unwrap_or_default() }
+    };
+    spoiled.chunk_by(|a, b| a + 1 == *b).map(repeat).collect()
+}
+
+impl Outcome {
+    fn replace_intervals(&mut self, indexes: &[usize], part: Self) {
+        self.record.replace_slices(indexes, part.record);
+        self.cpu = self.cpu.after(part.cpu);
+        self.wall = self.wall.after(part.wall);
+        self.lost.waited = self.lost.waited.after(part.lost.waited);
+        self.lost.stolen = self.lost.stolen.after(part.lost.stolen);
+    }
+
+    /// Stops counting `paused` as a disturbance, since it has no effect on the result.
+    fn discard_pauses(&mut self, paused: Nanos) {
+        self.pauses.discarded = self.pauses.discarded.after(paused);
+        self.lost.waited = self.lost.waited.since(paused);
+        self.lost.stolen = self.lost.stolen.since(paused);
+    }
+}
