@@ -37,7 +37,11 @@ pub(crate) fn end_with_reader() -> io::Result<()> {
 /// Fails if the handlers or their thread cannot be created.
 pub(crate) fn exit_on_signal() -> io::Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
-    let wait = move || signals.forever().next().into_iter().for_each(|signal| exit(signal));
+    let wait = move || {
+        if let Some(signal) = signals.forever().next() {
+            exit(signal);
+        }
+    };
     std::thread::Builder::new().name("signals".into()).spawn(wait).map(drop)
 }
 

@@ -80,7 +80,7 @@ enum Command {
     /// Count the instructions, allocations and driver operations of Corelane's requests, and compare them.
     Counts(commands::counts::CountsOptions),
     /// Check the accuracy on this machine with servers of known delay.
-    Accuracy,
+    Accuracy(commands::accuracy::AccuracyOptions),
     /// Draw flame graphs of the CPU time and the waiting time of a process.
     Profile(commands::profile::ProfileOptions),
     /// Combine several results on one page.
@@ -103,7 +103,7 @@ impl Command {
             Command::Peers(options) => options.run(),
             Command::Scaling(options) => options.run(),
             Command::Counts(options) => options.run().map_err(|error| error.to_string()),
-            Command::Accuracy => commands::accuracy::run(),
+            Command::Accuracy(options) => commands::accuracy::run(&options),
             Command::Profile(options) => options.run(),
             Command::Report(options) => options.run(),
         }

@@ -1,9 +1,9 @@
 //! Checks the load generator's accuracy on this machine against servers of known delay.
 
 mod server;
+mod wrk2;
 
-use std::net::{Ipv4Addr, TcpListener};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::path::Path;
 
 use core_affinity::CoreId;
 use dataplane::driver::clock;
@@ -17,10 +17,24 @@ use crate::plan::Plan;
 use crate::record::histogram;
 use crate::run::{self, Outcome};
 use crate::verdict::{Fault, LATE_P99, Warning, warnings};
-use server::{Stall, serve};
+use server::{Behavior, Stall, with_server};
+use wrk2::Wrk2;
 
 /// Maximum number of runs that are repeated because the machine has disturbed them.
 const MAX_REPEATS: u32 = 10;
+
+const CONNECTIONS: &str = "8";
+const LATENESS_RATES: [u32; 2] = [1_000, 10_000];
+/// The checked quantiles of the lateness, with their tolerances in microseconds.
+const LATENESS_QUANTILES: [(&str, f64, f64); 2] = [("p50", 0.5, 5.0), ("p99", 0.99, 50.0)];
+/// The rate of the checks with a delayed or stalling server.
+const RATE: u32 = 5_000;
+const DELAYED: Behavior = Behavior { delay: Nanos(100_000), stall: None };
+const DELAYED_QUANTILES: [(&str, f64); 3] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99)];
+const STALLING: Behavior = Behavior {
+    delay: Nanos(0),
+    stall: Some(Stall { after: Nanos(4_000_000_000), duration: Nanos(500_000_000) }),
+};
 
 /// One accuracy check of the load generator: a measured latency and its expected value.
 pub(crate) struct Check {
@@ -43,21 +57,31 @@ impl Check {
 pub(crate) struct Report {
     pub(crate) checks: Vec<Check>,
     pub(crate) warnings: Vec<Warning>,
+    /// wrk2's value for each check in microseconds, if it was asked for.
+    pub(crate) wrk2: Vec<f64>,
     /// The number of runs that were repeated.
     repeats: u32,
 }
 
-/// Runs the checks: the server on the first core, the load on the last.
+/// Runs the checks: the server on the first core, the load on the last. `wrk2` is the path of that
+/// program, if it has to run them too.
 ///
 /// # Errors
 /// Returns a one-line message if a check cannot run.
-pub(crate) fn check(interrupt: &Interrupt) -> Result<Report, String> {
+pub(crate) fn check(wrk2: Option<&Path>, interrupt: &Interrupt) -> Result<Report, String> {
     let cores = core_affinity::get_core_ids().unwrap_or_default();
     let [first, .., last] = cores[..] else {
         return Err("two cores are needed: one for the server, one for the load".into());
     };
     let mut report = Report::default();
-    for rate in [1_000, 10_000] {
+    if let Some(program) = wrk2 {
+        let measured = Wrk2 { program, server_core: first, load_core: last, interrupt }.measure();
+        report.wrk2 = measured.map_err(|error| match interrupt.is_set() {
+            true => "interrupted".into(),
+            false => format!("--wrk2 {}: {error}", program.display()),
+        })?;
+    }
+    for rate in LATENESS_RATES {
         let mut generator = spinning_lateness(last, rate, interrupt);
         // The reference has to be as undisturbed as a valid run.
         while generator.value_at_quantile(0.99) > LATE_P99.0 && report.repeats < MAX_REPEATS {
@@ -65,8 +89,8 @@ pub(crate) fn check(interrupt: &Interrupt) -> Result<Report, String> {
             report.repeats += 1;
             generator = spinning_lateness(last, rate, interrupt);
         }
-        let outcome = report.run(first, rate, "4s", (Nanos(0), None), interrupt)?;
-        for (name, quantile, within) in [("p50", 0.5, 5.0), ("p99", 0.99, 50.0)] {
+        let outcome = report.run(first, rate, "4s", Behavior::default(), interrupt)?;
+        for (name, quantile, within) in LATENESS_QUANTILES {
             report.checks.push(Check {
                 what: format!("lateness at {rate} a second, {name}, beside a spinning generator"),
                 measured: us(&outcome.record.lateness, quantile),
@@ -78,12 +102,12 @@ pub(crate) fn check(interrupt: &Interrupt) -> Result<Report, String> {
     // Interleave the runs, because the machine's own pauses vary over time.
     let (mut floor, mut late) = (histogram(), histogram());
     for _ in 0..5 {
-        for (delay, sum) in [(Nanos(0), &mut floor), (Nanos(100_000), &mut late)] {
-            let outcome = report.run(first, 5_000, "1s", (delay, None), interrupt)?;
+        for (behavior, sum) in [(Behavior::default(), &mut floor), (DELAYED, &mut late)] {
+            let outcome = report.run(first, RATE, "1s", behavior, interrupt)?;
             sum.add(outcome.latency()).map_err(|error| error.to_string())?;
         }
     }
-    for (name, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99)] {
+    for (name, quantile) in DELAYED_QUANTILES {
         let known = us(&floor, quantile) + 100.0;
         report.checks.push(Check {
             what: format!("a server that answers 100 us later, {name}"),
@@ -93,8 +117,7 @@ pub(crate) fn check(interrupt: &Interrupt) -> Result<Report, String> {
         });
     }
     // Of 8 s, the 6.25 % that fall into the stall wait up to 500 ms, evenly spread.
-    let stall = Stall { after: Nanos(4_000_000_000), duration: Nanos(500_000_000) };
-    let stalled = report.run(first, 5_000, "8s", (Nanos(0), Some(stall)), interrupt)?.latency();
+    let stalled = report.run(first, RATE, "8s", STALLING, interrupt)?.latency();
     report.checks.push(Check {
         what: "a server that stalls 500 ms in 8 s, p99".into(),
         measured: us(&stalled, 0.99),
@@ -135,11 +158,28 @@ impl Report {
         core: CoreId,
         rate: u32,
         duration: &str,
-        server: (Nanos, Option<Stall>),
+        behavior: Behavior,
         interrupt: &Interrupt,
     ) -> Result<Outcome, String> {
         loop {
-            let (outcome, warnings) = Self::run_once(core, rate, duration, server, interrupt)?;
+            let (outcome, warnings) = with_server(core, behavior, |address| {
+                let plan = Plan::new(&LoadOptions {
+                    url: Some(format!("redis://{address}")),
+                    rate: Some(rate.to_string()),
+                    duration: Some(duration.into()),
+                    connections: Some(CONNECTIONS.into()),
+                    mix: Some("ping".into()),
+                    ..LoadOptions::default()
+                })?;
+                // The stall comes only once, so none of its intervals could be repeated.
+                let outcome = match behavior.stall {
+                    Some(_) => run::run(&plan, None, interrupt, true),
+                    None => pauses::run(&plan, None, interrupt, true),
+                }?;
+                let warnings = warnings(&plan.pace, &outcome);
+                Ok::<_, String>((outcome, warnings))
+            })
+            .map_err(|error| format!("the server of known delay: {error}"))??;
             if outcome.interrupted {
                 return Err("interrupted".into());
             }
@@ -153,43 +193,5 @@ impl Report {
             }
             self.repeats += 1;
         }
-    }
-
-    /// Runs one open-loop load against a test server that replies after a fixed `delay`.
-    fn run_once(
-        core: CoreId,
-        rate: u32,
-        duration: &str,
-        (delay, stall): (Nanos, Option<Stall>),
-        interrupt: &Interrupt,
-    ) -> Result<(Outcome, Vec<Warning>), String> {
-        let failed = |error: std::io::Error| format!("the server of known delay: {error}");
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
-        let plan = Plan::new(&LoadOptions {
-            url: Some(format!("redis://{address}")),
-            rate: Some(rate.to_string()),
-            duration: Some(duration.into()),
-            connections: Some("8".into()),
-            mix: Some("ping".into()),
-            ..LoadOptions::default()
-        })?;
-        let stop = AtomicBool::new(false);
-        let outcome = std::thread::scope(|scope| {
-            scope.spawn(|| {
-                core_affinity::set_for_current(core);
-                // Without the server, the run reports its requests as unanswered.
-                let _ = serve(&listener, delay, stall, &stop);
-            });
-            // The stall comes only once, so none of its intervals could be repeated.
-            let outcome = match stall {
-                Some(_) => run::run(&plan, None, interrupt, true),
-                None => pauses::run(&plan, None, interrupt, true),
-            };
-            stop.store(true, Ordering::Relaxed);
-            outcome
-        })?;
-        let warnings = warnings(&plan.pace, &outcome);
-        Ok((outcome, warnings))
     }
 }

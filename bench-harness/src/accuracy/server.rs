@@ -1,19 +1,21 @@
-//! A server that replies to each PING after a fixed delay, accurate to the microsecond.
+//! A server that replies to each PING or HTTP request after a fixed delay, accurate to the microsecond.
 //!
 //! It spins while a reply is due, so it needs its own core. It uses the same CPU time for every
 //! delay, because a hypervisor steals more time from a machine whose cores are all busy.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use core_affinity::CoreId;
 use dataplane::driver::clock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use shards::time::Nanos;
 
-const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
-const PONG: &[u8] = b"+PONG\r\n";
+/// The last four bytes of each kind of request, and its reply.
+const REPLIES: [(&[u8; 4], &[u8]); 2] =
+    [(b"NG\r\n", b"+PONG\r\n"), (b"\r\n\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")];
 /// Time after a request during which the server does not sleep.
 const BUSY: Nanos = Nanos(100_000);
 /// Interval at which the stop flag is polled.
@@ -26,20 +28,46 @@ pub(super) struct Stall {
     pub(super) duration: Nanos,
 }
 
-/// Serves until `stop`.
+/// How the test server delays its replies.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Behavior {
+    pub(super) delay: Nanos,
+    pub(super) stall: Option<Stall>,
+}
+
+/// Runs a test server on `core` while `load` uses its address.
 ///
 /// # Errors
-/// Fails if the listener fails, or a reply cannot be sent.
-pub(super) fn serve(
+/// Fails if the server gets no port.
+pub(super) fn with_server<T>(
+    core: CoreId,
+    behavior: Behavior,
+    load: impl FnOnce(SocketAddr) -> T,
+) -> io::Result<T> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let (address, stop) = (listener.local_addr()?, AtomicBool::new(false));
+    Ok(std::thread::scope(|scope| {
+        scope.spawn(|| {
+            core_affinity::set_for_current(core);
+            // Without the server, the load reports its requests as unanswered.
+            let _ = serve(&listener, behavior, &stop);
+        });
+        let result = load(address);
+        stop.store(true, Ordering::Relaxed);
+        result
+    }))
+}
+
+/// Serves until `stop`. Fails if the listener fails, or a reply cannot be sent.
+fn serve(
     listener: &TcpListener,
-    delay: Nanos,
-    mut stall: Option<Stall>,
+    Behavior { delay, mut stall }: Behavior,
     stop: &AtomicBool,
 ) -> io::Result<()> {
     listener.set_nonblocking(true)?;
-    // Each client, with the number of bytes received of an incomplete request.
-    let mut clients: Vec<(TcpStream, usize)> = Vec::new();
-    let mut due: VecDeque<(Nanos, usize, usize)> = VecDeque::new();
+    // Each client, with the last four bytes that it has sent.
+    let mut clients: Vec<(TcpStream, u32)> = Vec::new();
+    let mut due: VecDeque<(Nanos, usize, &[u8])> = VecDeque::new();
     let (mut buffer, mut first, mut last) = (vec![0; 64 << 10], None, Nanos(0));
     while !stop.load(Ordering::Relaxed) {
         if due.is_empty() && clock::monotonic() > last.after(BUSY) {
@@ -55,7 +83,7 @@ pub(super) fn serve(
             Err(error) => return Err(error),
         }
         let mut closed = None;
-        for (index, (client, partial)) in clients.iter_mut().enumerate() {
+        for (index, (client, tail)) in clients.iter_mut().enumerate() {
             let bytes = match client.read(&mut buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
                 Ok(0) | Err(_) => {
@@ -64,11 +92,14 @@ pub(super) fn serve(
                 }
                 Ok(bytes) => bytes,
             };
-            let (now, all) = (clock::monotonic(), *partial + bytes);
+            let now = clock::monotonic();
             first.get_or_insert(now);
             last = now;
-            *partial = all % PING.len();
-            due.push_back((now.after(delay), index, all / PING.len()));
+            for byte in &buffer[..bytes] {
+                *tail = *tail << 8 | u32::from(*byte);
+                let reply = REPLIES.iter().find(|(end, _)| **end == tail.to_be_bytes());
+                due.extend(reply.map(|(_, reply)| (now.after(delay), index, *reply)));
+            }
         }
         // Replies refer to their clients by index.
         if let Some(index) = closed.filter(|_| due.is_empty()) {
@@ -84,8 +115,8 @@ pub(super) fn serve(
             }
             stall = None;
         }
-        while let Some(&(_, index, count)) = due.front().filter(|(at, ..)| *at <= now) {
-            clients[index].0.write_all(&PONG.repeat(count))?;
+        while let Some(&(_, index, reply)) = due.front().filter(|(at, ..)| *at <= now) {
+            clients[index].0.write_all(reply)?;
             due.pop_front();
         }
     }
@@ -93,7 +124,7 @@ pub(super) fn serve(
 }
 
 /// Sleeps until a connection or request arrives, or for [`CHECK_INTERVAL`].
-fn await_request(listener: &TcpListener, clients: &[(TcpStream, usize)]) -> io::Result<()> {
+fn await_request(listener: &TcpListener, clients: &[(TcpStream, u32)]) -> io::Result<()> {
     let mut sockets: Vec<_> =
         clients.iter().map(|(client, _)| PollFd::new(client, PollFlags::IN)).collect();
     sockets.push(PollFd::new(listener, PollFlags::IN));

@@ -70,6 +70,8 @@ pub(super) struct Link<C: Client> {
     pub(super) queued: Vec<u8>,
     pub(super) sending: bool,
     pub(super) waiting: VecDeque<Waiting<C::InFlight>>,
+    /// The number of requests at the end of `waiting` that the open loop is about to flush.
+    pub(super) unflushed: usize,
     pub(super) reader: C::Reader,
     /// Whether this connection has had a reply.
     pub(super) served: bool,
@@ -94,6 +96,7 @@ impl<C: Client> Link<C> {
             queued: Vec::new(),
             sending: false,
             waiting: VecDeque::new(),
+            unflushed: 0,
             reader: C::Reader::default(),
             served: false,
             last_reply: Nanos(0),

@@ -296,6 +296,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             self.pauses.note_work(sent.since(script_start));
         }
         let count = self.batch.len();
+        self.pauses.note_requests(count);
         for (position, in_flight) in self.batch.drain(..).enumerate() {
             let is_timed = !self.share.batch_latency || position + 1 == count;
             let role = if is_timed { Role::Timed } else { Role::Untimed };

@@ -1,5 +1,7 @@
 //! The open loop: sends each request at its scheduled time, regardless of earlier replies.
 
+use std::iter::Peekable;
+
 use dataplane::driver::{Driver, Wait, clock};
 use shards::time::Nanos;
 
@@ -17,8 +19,10 @@ const AWAKE_AFTER: Nanos = Nanos(2_000_000);
 /// Time after the end of the schedule during which requests that found no free connection are still
 /// sent.
 const GRACE: Nanos = Nanos(1_000_000_000);
-/// Maximum requests sent before polling for replies.
-const BURST: usize = 64;
+/// Maximum number of sends before polling for replies.
+const MAX_SENDS: usize = 64;
+/// Maximum number of requests that are generated before the first of them is sent.
+const MAX_BATCH: usize = 1024;
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
     /// Runs an open-loop benchmark, which sends a request at each of `times`. These are offsets
@@ -33,7 +37,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         self.ready_since = start;
         self.pauses = PauseDetector::new(clock::monotonic());
         let mut times = times.peekable();
-        let end = start.after(span);
+        let (end, mut written) = (start.after(span), Vec::new());
         let (mut events, mut give_up, mut due_until) = (Vec::new(), None, start);
         loop {
             let now = clock::monotonic();
@@ -43,7 +47,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                 now < start.after(self.share.send_deadline) && !self.is_stalled(now);
             let over = stopped || (now > end.after(GRACE) && !is_progressing);
             if !over {
-                self.send_due(&mut times, now)?;
+                self.send_due(&mut times, &mut written, now)?;
             }
             // Also after the grace period: this thread may have been descheduled throughout it.
             if !stopped {
@@ -81,39 +85,95 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         Ok(self.finish())
     }
 
-    /// Sends the requests that are due, while connections have capacity.
+    /// Sends the requests that are due, while connections have capacity. `written` is a reused buffer.
     fn send_due(
         &mut self,
-        times: &mut std::iter::Peekable<impl Iterator<Item = Nanos>>,
+        times: &mut Peekable<impl Iterator<Item = Nanos>>,
+        written: &mut Vec<usize>,
         mut now: Nanos,
     ) -> Result<(), String> {
-        for _ in 0..BURST {
-            let next = times.peek().map(|at| self.start.after(*at));
-            let Some(due) = next.filter(|due| *due <= now && !self.client.is_stopped()) else {
-                break;
-            };
+        let mut sends = 0;
+        while sends < MAX_SENDS
+            && let Some(due) = self.next_due(times, now)
+        {
             if self.client.router().is_some() {
                 times.next();
                 self.send_routed(1, due);
                 self.record.note_lateness(self.since_start(due), self.last_sent.since(due));
+                sends += 1;
                 continue;
             }
-            let Some(index) = self.next_ready() else { break };
+            self.write_due(times, written, now)?;
+            if written.is_empty() {
+                break;
+            }
+            sends += written.len();
+            now = clock::monotonic();
+            for index in written.drain(..) {
+                self.record_send(index, now);
+                self.flush(index);
+                now = clock::monotonic();
+            }
+        }
+        Ok(())
+    }
+
+    /// The planned time of the next request, if that has come.
+    fn next_due(
+        &self,
+        times: &mut Peekable<impl Iterator<Item = Nanos>>,
+        now: Nanos,
+    ) -> Option<Nanos> {
+        let due = self.start.after(*times.peek()?);
+        (due <= now && !self.client.is_stopped()).then_some(due)
+    }
+
+    /// Queues the requests that are due, and lists their connections in `written`.
+    ///
+    /// A send costs as much as generating dozens of requests. If so many are due that a connection
+    /// gets several, they therefore share one send. No request waits for later ones.
+    fn write_due(
+        &mut self,
+        times: &mut Peekable<impl Iterator<Item = Nanos>>,
+        written: &mut Vec<usize>,
+        now: Nanos,
+    ) -> Result<(), String> {
+        // A slow script would delay the requests that are already queued.
+        let max_batch = if self.client.runs_script() { 1 } else { MAX_BATCH };
+        for position in 0..max_batch {
+            let Some(due) = self.next_due(times, now) else { break };
+            let index = match written.len() {
+                MAX_SENDS => Some(written[position % MAX_SENDS])
+                    .filter(|it| self.links[*it].takes(self.share.depth)),
+                _ => self.next_ready(),
+            };
+            let Some(index) = index else { break };
             // The rate counts requests, so a pipelined batch uses up one send time for each.
             let count = self.write(index, Some(due), now)?;
             times.nth(count.saturating_sub(1));
-            self.last_sent = clock::monotonic();
-            // Time spent waiting for a connection counts as the server's latency, not as our
-            // lateness.
-            let free = self.ready_since.max(due);
-            self.record.counts.queued += u64::from(free > due);
-            let lateness = self.last_sent.since(free).max(self.pauses.delay_of(due));
-            self.record.note_lateness(self.since_start(due), lateness);
-            self.flush(index);
-            now = clock::monotonic();
+            let link = &mut self.links[index];
+            if link.unflushed == 0 {
+                written.push(index);
+            }
+            link.unflushed += count;
             self.mark_ready(index, self.ready_since);
         }
         Ok(())
+    }
+
+    /// Records that the new requests of a connection leave at `now`.
+    fn record_send(&mut self, index: usize, now: Nanos) {
+        let link = &mut self.links[index];
+        for waiting in link.waiting.iter_mut().rev().take(std::mem::take(&mut link.unflushed)) {
+            // Time spent waiting for a connection counts as the server's latency, not as our
+            // lateness.
+            let (due, free) = (waiting.due, self.ready_since.max(waiting.due));
+            self.record.counts.queued += u64::from(free > due);
+            let lateness = now.since(free).max(self.pauses.delay_of(due));
+            self.record.note_lateness(due.since(self.start), lateness);
+            waiting.sent = now;
+        }
+        self.last_sent = now;
     }
 
     /// Chooses how to wait for `due`: sleep until shortly before it, then poll.

@@ -11,7 +11,8 @@ const MIN_PAUSE: Nanos = Nanos(50_000_000);
 
 /// The delay beyond its work from which an iteration of the event loop counts as a pause of the host.
 const MIN_HOST_PAUSE: Nanos = Nanos::MILLISECOND;
-/// Generous estimates of the time for one send or event, and for one byte that is sent.
+/// Generous estimates of the time for one request, for one send or event, and for one byte that is sent.
+const REQUEST_NS: u64 = 1_000;
 const OPERATION_NS: u64 = 25_000;
 const BYTE_NS: u64 = 2;
 
@@ -54,6 +55,11 @@ impl PauseDetector {
     /// Creates a detector for an event loop that starts at `now`.
     pub(super) fn new(now: Nanos) -> Self {
         Self { polled_at: now, work: Nanos(0), latest: None }
+    }
+
+    /// Notes that the current iteration has generated requests.
+    pub(super) fn note_requests(&mut self, count: usize) {
+        self.note_work(Nanos(count as u64 * REQUEST_NS));
     }
 
     /// Notes that the current iteration has sends or events, and passes `bytes` to the kernel.

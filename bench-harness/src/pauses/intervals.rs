@@ -1,8 +1,9 @@
 //! Decides which intervals of a run a pause of the host has spoiled.
 //!
-//! A pause delays no request by more than its own length, even through the backlog that it leaves.
-//! Latency beyond that is the server's, and such an interval is never excused. Pauses are not added
-//! up, because on a busy machine many short ones would then explain any stall.
+//! A pause delays requests by at most its own length, even through the backlog that it leaves. Only
+//! the few that were in flight can also be served after that backlog, and wait twice as long. Latency
+//! beyond that is the server's, and such an interval is never excused. Pauses are not added up,
+//! because on a busy machine many short ones would then explain any stall.
 
 use shards::time::Nanos;
 
@@ -47,17 +48,26 @@ impl Interval {
 pub(super) fn judge(record: &Record, limit: Nanos) -> Vec<Interval> {
     let pauses = record.pauses();
     let mut backlog = Interval::during(Window { from: Nanos(0), to: record.measured.from }, pauses);
-    let (mut intervals, mut is_stalled) = (Vec::new(), false);
+    // The latency of the server's stall in the previous interval, or 0.
+    let (mut intervals, mut stall) = (Vec::new(), Nanos(0));
     for (index, row) in record.slices.iter().enumerate() {
         let (due, latency) = (record.slice_window(index), Nanos(row.latency.max()));
         let own = Interval::during(Window { to: due.to.after(latency), ..due }, pauses);
         let is_over_limit = latency > limit;
         let mut interval =
             if is_over_limit && backlog.explained > own.explained { backlog } else { own };
-        // The end of a stall is no more excused than its start. A closed loop sends nothing in between.
-        is_stalled = latency > limit.after(interval.explained)
-            || (is_stalled && (is_over_limit || row.latency.is_empty()));
-        interval.is_excused = !is_stalled && (is_over_limit || interval.pause >= LONG_PAUSE);
+        let allowed = limit.after(interval.explained);
+        if latency > allowed.after(interval.explained)
+            || row.latency.value_at_quantile(0.9) > allowed.0
+        {
+            stall = latency;
+        } else if !row.latency.is_empty() {
+            // The end of a stall is no more excused than its start. A closed loop sends nothing in between.
+            stall = if is_over_limit && stall > interval.explained { stall } else { Nanos(0) };
+        }
+        interval.is_excused = stall.0 == 0
+            && interval.explained.0 > 0
+            && (is_over_limit || interval.pause >= LONG_PAUSE);
         let explained = if is_over_limit { interval.explained.min(latency) } else { Nanos(0) };
         backlog = Interval { explained, ..interval };
         intervals.push(interval);

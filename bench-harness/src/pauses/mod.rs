@@ -25,6 +25,8 @@ pub(crate) use steal::StealWatch;
 
 /// Maximum number of further runs for the spoiled intervals of one run.
 const MAX_REPEATS: u64 = 4;
+/// The further runs together take at most this multiple of the first one's duration.
+const MAX_REPEATED_FACTOR: u64 = 2;
 /// Maximum warm-up of a further run. The server is warm, and only the connections are new.
 const MAX_WARMUP: Nanos = Nanos(200_000_000);
 
@@ -115,13 +117,16 @@ fn repeat<E>(
     outcome.discard_pauses(outcome.record.paused_in_warmup());
     // The time that each interval of the result has lost.
     let mut paused = outcome.record.paused_by_slice();
+    let mut time_left = Nanos(MAX_REPEATED_FACTOR * outcome.record.measured.length().0);
     for _ in 0..MAX_REPEATS {
         let spoiled = spoiled_intervals(&outcome, pace, p99_limit);
-        if spoiled.is_empty() {
+        let length = |index: &usize| outcome.record.slice_window(*index).length().0;
+        let duration = Nanos(spoiled.iter().map(length).sum());
+        if spoiled.is_empty() || duration > time_left {
             break;
         }
-        let length = |index: &usize| outcome.record.slice_window(*index).length().0;
-        let part = measure(Nanos(spoiled.iter().map(length).sum()))?;
+        time_left = time_left.since(duration);
+        let part = measure(duration)?;
         if part.interrupted || part.record.stopped_at.is_some() {
             outcome.interrupted = part.interrupted;
             break;

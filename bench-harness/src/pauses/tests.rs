@@ -117,6 +117,15 @@ fn pauses_do_not_excuse_a_stall_beside_or_around_them() {
 }
 
 #[test]
+fn a_hiccup_before_a_pause_or_one_overtaken_request_do_not_keep_the_pause() {
+    let mut first = simulate(ms(2_000), &faults(&[(520, 670)], &[(450, 460)]));
+    first.record.note_latency(ms(520), ms(250));
+    let calm = |duration| Ok::<_, Infallible>(simulate(duration, &Faults::default()));
+    let Ok(outcome) = repeat(first, &open(), Some(LIMIT), calm);
+    assert_max_ms(&outcome, 10..11);
+}
+
+#[test]
 fn a_pause_does_not_excuse_an_overloaded_server() {
     let slow = Faults { extra_us: 1_000, ..Faults::default() };
     let paused = Faults { pauses: vec![(10, 110)], ..slow.clone() };

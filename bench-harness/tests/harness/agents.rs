@@ -60,6 +60,30 @@ fn agents_send_each_request_of_one_schedule_once() {
 }
 
 #[test]
+fn agents_share_the_sequence_numbers_and_the_rows_of_a_template() {
+    let (server, agents) = (Recorder::start(), [agent(), agent()]);
+    let list = agents.each_ref().map(|(_, address)| address.as_str()).join(",");
+    let (url, data) =
+        (format!("{}/{{{{seq}}}}{{{{a}}}}", server.url), file("agents.csv", "a\nx\ny\nz\n"));
+    run(&[
+        &url,
+        "--template",
+        "--data",
+        &data,
+        "--agents",
+        &list,
+        TOKEN,
+        "-n8",
+        "-c4",
+        "-t2",
+        LONG_TIMEOUT,
+    ]);
+    let mut paths = server.paths();
+    paths.sort();
+    assert_eq!(paths, ["/0x", "/1y", "/2z", "/3x", "/4y", "/5z", "/6x", "/7y"]);
+}
+
+#[test]
 fn agents_need_the_token() {
     let output = bench().arg("agent").env_remove("CORELANE_BENCH_TOKEN").output().unwrap();
     assert_eq!(output.status.code(), Some(1));

@@ -103,6 +103,22 @@ fn streams_survive_flow_control_and_goaway() {
 
 #[test]
 #[ignore = "needs nginx: ./test external"]
+fn requests_that_a_goaway_excludes_are_sent_again_with_their_values() {
+    let nginx = Nginx::start("templates");
+    let load = ["--http2", "--template", "--closed", "-n50", "-c1", "-m3", "-T30"];
+    let (_, document) = run(&[&[&*format!("{}/ok/{{{{seq}}}}", nginx.url)], &load[..]].concat());
+    assert_all_answered(&document);
+    // nginx logs a request after it has sent the response.
+    let since = Instant::now();
+    while nginx.logged().lines().count() < 50 && since.elapsed() < Duration::from_secs(30) {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let logged = nginx.logged();
+    assert!((0..50).all(|n| logged.matches(&format!("GET /ok/{n} ")).count() == 1), "{logged}");
+}
+
+#[test]
+#[ignore = "needs nginx: ./test external"]
 fn grpc_calls_are_judged_by_their_status() {
     let nginx = Nginx::start("grpc");
     assert_all_answered(&nginx.load("/ok", &["--grpc", "-R20", "--body", "abc"]));

@@ -95,3 +95,19 @@ fn a_disturbance_has_its_own_row() {
         assert!(page.contains(text), "{text} in {page}");
     }
 }
+
+#[test]
+#[ignore = "needs Chromium: ./test external"]
+fn missed_thresholds_and_repeated_intervals_are_shown() {
+    let mut run = result("http://127.0.0.1/", 1_000.0, 100.0);
+    run["failed_thresholds"] = json!(["p99 of <b> is too high"]);
+    run["repeated_intervals"] = json!([{"at_s": 0.5, "seconds": 0.2, "pause_ms": 150}]);
+    let page = page(&run);
+    for text in [
+        ">valid, threshold missed<",
+        "<li>FAILED: p99 of &lt;b&gt; is too high<",
+        "0.5 to 0.7 s (150 ms)",
+    ] {
+        assert!(page.contains(text), "{text} in {page}");
+    }
+}

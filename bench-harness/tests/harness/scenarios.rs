@@ -78,3 +78,33 @@ fn a_replay_sends_safe_requests_in_order_and_counts_the_rest() {
     run(&[&args[..], &["--unsafe-methods"]].concat());
     assert_eq!((server.count("DELETE /c "), other.count("")), (1, 0));
 }
+
+#[test]
+fn sequential_targets_are_sent_once_each_to_their_servers() {
+    let (a, b) = (Recorder::start(), Recorder::start());
+    let line = |n| format!("DELETE {}/{n}\n", if n % 3 == 0 { &a.url } else { &b.url });
+    let targets = file("sequential.txt", (0..7).map(line).collect::<String>());
+    let load = ["--targets", &targets, "--order=sequential", "-n7", "-c2", LONG_TIMEOUT];
+    run(&[&load[..], &["-R100"]].concat());
+    run(&[&load[..], &["--closed"]].concat());
+    assert_eq!(a.paths(), ["/0", "/3", "/6"].repeat(2));
+    assert_eq!(b.paths(), ["/1", "/2", "/4", "/5"].repeat(2));
+}
+
+#[test]
+fn a_replay_names_other_hosts_and_can_leave_them_out() {
+    let server = Recorder::start();
+    let line = |(host, path)| {
+        format!(r#"{{"ts":1.5,"request":{{"method":"GET","host":"{host}","uri":"{path}"}}}}"#)
+    };
+    let lines = [("shop.example", "/a"), ("tracker.example", "/pixel")].map(line).join("\n");
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    std::io::Write::write_all(&mut gzip, lines.as_bytes()).unwrap();
+    let log = file("hosts.log.gz", gzip.finish().unwrap());
+    for filter in [&[][..], &["--replay-host=shop.example"]] {
+        let (output, _) =
+            run(&[&[&server.url, "--replay", &log, "-c1", LONG_TIMEOUT], filter].concat());
+        assert!(String::from_utf8_lossy(&output.stderr).contains("tracker.example (1)"));
+    }
+    assert_eq!(server.paths(), ["/a", "/pixel", "/a"]);
+}
