@@ -14,12 +14,12 @@ use crate::compare::kill_descendants;
 
 /// Signals within this time of the first count as one, because `timeout` sends two.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
-const SCRIPT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of checks after a signal for which a Lua script may go on, before the process exits.
-const MAX_SCRIPT_CHECKS: u32 = 15;
+const STUCK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of checks after a signal for which a guarded phase may go on, before the process exits.
+const MAX_STUCK_CHECKS: u32 = 15;
 
 static SIGNALLED: LazyLock<Interrupt> = LazyLock::new(Interrupt::default);
-static RUNNING_SCRIPTS: AtomicUsize = AtomicUsize::new(0);
+static GUARDS: AtomicUsize = AtomicUsize::new(0);
 
 /// Restores the default action of SIGPIPE, so that `| head` ends the process instead of causing a
 /// panic.
@@ -50,30 +50,30 @@ fn exit(signal: i32) -> ! {
     std::process::exit(128 + signal)
 }
 
-/// Marks a phase that runs the user's Lua script, which cannot be interrupted. If that phase goes on
+/// Marks a phase that cannot be interrupted, such as the user's Lua script. If that phase goes on
 /// after a signal, the process exits.
-pub(crate) struct ScriptGuard(());
+pub(crate) struct StuckGuard(());
 
-impl ScriptGuard {
+impl StuckGuard {
     pub(crate) fn new() -> Self {
-        RUNNING_SCRIPTS.fetch_add(1, Ordering::Relaxed);
+        GUARDS.fetch_add(1, Ordering::Relaxed);
         Self(())
     }
 }
 
-impl Drop for ScriptGuard {
+impl Drop for StuckGuard {
     fn drop(&mut self) {
-        RUNNING_SCRIPTS.fetch_sub(1, Ordering::Relaxed);
+        GUARDS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-fn exit_if_script_hangs(signal: i32) -> ! {
+fn exit_if_stuck(signal: i32) -> ! {
     let mut checks = 0;
-    while checks < MAX_SCRIPT_CHECKS {
-        std::thread::sleep(SCRIPT_CHECK_INTERVAL);
-        checks += u32::from(RUNNING_SCRIPTS.load(Ordering::Relaxed) > 0);
+    while checks < MAX_STUCK_CHECKS {
+        std::thread::sleep(STUCK_CHECK_INTERVAL);
+        checks += u32::from(GUARDS.load(Ordering::Relaxed) > 0);
     }
-    errln!("corelane-bench: interrupted, and the script does not return");
+    errln!("corelane-bench: interrupted while waiting for the script or an output file");
     exit(signal)
 }
 
@@ -95,7 +95,7 @@ impl Interrupt {
                 match first {
                     None => {
                         first = Some(Instant::now());
-                        std::thread::spawn(move || exit_if_script_hangs(signal));
+                        std::thread::spawn(move || exit_if_stuck(signal));
                     }
                     Some(first) if first.elapsed() > SIGNAL_DEBOUNCE => exit(signal),
                     Some(_) => {}

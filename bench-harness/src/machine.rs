@@ -1,6 +1,7 @@
 //! Describes the machine and measures CPU contention, from `/proc`.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 
 use serde_json::{Value, json};
 use shards::time::Nanos;
@@ -34,13 +35,41 @@ impl LostTime {
     }
 }
 
-/// The steal time of each core so far. Empty if it is unavailable.
-pub(crate) fn steal_by_core() -> Vec<Nanos> {
+/// The number and the steal time so far of each core. Empty if they are unavailable.
+pub(crate) fn steal_by_core() -> Vec<(usize, Nanos)> {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let tick = Nanos::SECOND.0 / rustix::param::clock_ticks_per_second().max(1);
-    let cores = stat.lines().skip(1).take_while(|line| line.starts_with("cpu"));
-    let ticks = cores.filter_map(|line| line.split_whitespace().nth(8)?.parse::<u64>().ok());
-    ticks.map(|ticks| Nanos(ticks * tick)).collect()
+    let parse = |line: &str| {
+        let mut fields = line.strip_prefix("cpu")?.split(' ');
+        Some((fields.next()?.parse().ok()?, Nanos(fields.nth(7)?.parse::<u64>().ok()? * tick)))
+    };
+    stat.lines().filter_map(parse).collect()
+}
+
+/// Reads the time that one thread has spent runnable but waiting for a core, without allocating.
+#[derive(Debug)]
+pub(crate) struct RunQueueClock {
+    schedstat: fs::File,
+    waited: Nanos,
+}
+
+impl RunQueueClock {
+    /// Creates the clock of the calling thread, if the kernel has one.
+    pub(crate) fn start() -> Option<Self> {
+        let schedstat = fs::File::open("/proc/thread-self/schedstat").ok()?;
+        let mut clock = Self { schedstat, waited: Nanos(0) };
+        clock.lap();
+        Some(clock)
+    }
+
+    /// The time that the thread has waited since the previous call.
+    pub(crate) fn lap(&mut self) -> Nanos {
+        let mut line = [0; 80];
+        let length = self.schedstat.read_at(&mut line, 0).unwrap_or(0);
+        let field = str::from_utf8(&line[..length]).ok().and_then(|line| line.split(' ').nth(1));
+        let waited = field.and_then(|ns| ns.parse().ok()).map_or(self.waited, Nanos);
+        waited.since(std::mem::replace(&mut self.waited, waited))
+    }
 }
 
 /// Describes the machine's hardware, kernel and load, for a report.
@@ -95,11 +124,11 @@ mod tests {
         let busy = move || {
             core_affinity::set_for_current(core);
             let start = std::time::Instant::now();
-            let before = LostTime::so_far();
+            let (before, mut clock) = (LostTime::so_far(), RunQueueClock::start().unwrap());
             while start.elapsed().as_millis() < 200 {
                 std::hint::spin_loop();
             }
-            LostTime::so_far().since(before).waited
+            LostTime::so_far().since(before).waited.min(clock.lap())
         };
         let threads = [std::thread::spawn(busy), std::thread::spawn(busy)];
         let waited: u64 = threads.map(|thread| thread.join().unwrap().0).iter().sum();
@@ -111,6 +140,7 @@ mod tests {
     fn the_machine_has_a_description() {
         let machine = describe();
         assert!(machine["kernel"].as_str().unwrap().starts_with("Linux "));
+        assert!(!steal_by_core().is_empty());
         assert!(machine["cores"].as_u64().unwrap() >= 1);
         assert!(name().contains(" cores), Linux "), "{}", name());
     }

@@ -6,6 +6,8 @@ use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 use std::sync::OnceLock;
 
+use crate::interrupt::StuckGuard;
+
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
 
 /// Like `print!`, but keeps an error for [`stdout_error`] instead of panicking.
@@ -44,6 +46,8 @@ pub(crate) fn stdout_error() -> Option<&'static io::Error> {
 pub(crate) fn write_file(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
     let existing = fs::symlink_metadata(path).ok();
     if existing.as_ref().is_some_and(|it| !it.is_file() || it.permissions().readonly()) {
+        // A named pipe blocks until it has a reader.
+        let _guard = StuckGuard::new();
         return fs::write(path, content);
     }
     let temporary = path.with_file_name(format!(".corelane-bench-{:x}", fastrand::u64(..)));

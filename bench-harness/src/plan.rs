@@ -13,6 +13,7 @@ use crate::arrivals::{Arrivals, SequenceShare};
 use crate::clients::{self, memcached, redis};
 use crate::interrupt::Interrupt;
 use crate::options::{Dialect, Driver, LoadOptions, Order, Role};
+use crate::pauses::Watch;
 use crate::record::{UNBOUNDED, Window};
 use crate::requests::Entry;
 use crate::requests::replay::Skipped;
@@ -49,8 +50,10 @@ pub(crate) struct Plan {
     pub(crate) send_deadline: Nanos,
     /// Aborts the blocking clients, such as that of `--fill`.
     pub(crate) interrupt: Interrupt,
-    /// If set, the run watches for pauses of the host, and reports in intervals of this length.
-    pub(crate) watched_interval: Option<Nanos>,
+    /// Set if the run watches for pauses of the host.
+    pub(crate) watch: Option<Watch>,
+    /// The cores of the server and its helpers, if this program has started them.
+    pub(crate) server_cores: Option<Vec<usize>>,
     /// How the request rate changes during the run, for `--steps`, a ramp or a log replay.
     pub(crate) shape: Option<Shape>,
     /// The subset of the scheduled requests that this process sends when several agents share the
@@ -168,7 +171,8 @@ impl Plan {
             count: schedule.count,
             send_deadline,
             interrupt: Interrupt::of_signals(),
-            watched_interval: None,
+            watch: None,
+            server_cores: None,
             shape: schedule.shape,
             lane,
             connections: connections as usize,

@@ -82,7 +82,8 @@ pub(crate) struct Attempt<'a> {
     pub(crate) plan: &'a Plan,
     pub(crate) outcome: &'a Outcome,
     pub(crate) warnings: &'a [Warning],
-    pub(crate) has_passed: bool,
+    /// What decided the run, or what did not although it is a warning. Can be empty.
+    pub(crate) remark: String,
 }
 
 /// A callback that gets each run of a search.
@@ -132,8 +133,8 @@ impl RateSearch {
         loop {
             let outcome = pauses::run(plan, Some(self.p99_limit), interrupt, self.quiet)?;
             let (trial, warnings) = trial::judge(&plan.pace, &outcome, self.p99_limit);
-            let has_passed = trial == Trial::Passed;
-            on_run(Attempt { plan, outcome: &outcome, warnings: &warnings, has_passed });
+            let remark = trial::remark(&trial, &warnings);
+            on_run(Attempt { plan, outcome: &outcome, warnings: &warnings, remark });
             match trial {
                 trial @ (Trial::Passed | Trial::Failed) => return Ok(trial),
                 trial if outcome.interrupted => return Ok(trial),

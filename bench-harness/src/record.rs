@@ -20,7 +20,7 @@ use pauses::PauseLog;
 pub(crate) use breakdown::{Breakdown, OTHER_STATUSES, Row};
 pub(crate) use counts::Counts;
 pub(crate) use latencies::{Latencies, NanosDef, histogram};
-pub(crate) use pauses::Pause;
+pub(crate) use pauses::{Pause, PauseSource, PausedTime};
 pub(crate) use phases::Phases;
 
 /// Stand-in duration for a run that is limited only by its request count. It exceeds any valid

@@ -14,7 +14,7 @@ use shards::time::Nanos;
 use crate::agents::AgentSummary;
 use crate::clients::redis::{BlockingClient, Topology};
 use crate::disturb::{Disturb, Windows};
-use crate::interrupt::{Interrupt, ScriptGuard};
+use crate::interrupt::{Interrupt, StuckGuard};
 use crate::machine::LostTime;
 use crate::pauses::{PauseReport, StealWatch};
 use crate::plan::{Pace, Plan, Work};
@@ -142,7 +142,7 @@ pub(crate) fn run_supervised(
     interrupt: &Interrupt,
     supervisor: &mut dyn Supervisor,
 ) -> Result<Outcome, String> {
-    let _guard = plan.has_script_file().then(ScriptGuard::new);
+    let _guard = plan.has_script_file().then(StuckGuard::new);
     match (!interrupt.is_set()).then(|| start_and_run(plan, disturb, interrupt, supervisor)) {
         Some(result) if result.is_ok() || !interrupt.is_set() => result,
         _ => Ok(Outcome { interrupted: true, began: SystemTime::now(), ..Outcome::empty(plan) }),
@@ -263,7 +263,7 @@ fn wait(
     let before = LostTime::so_far();
     let mut all: Option<Outcome> = None;
     let mut cut_at = None;
-    let mut steal = shared.plan.watched_interval.map(|_| StealWatch::start());
+    let mut steal = shared.plan.watch.as_ref().map(|watch| StealWatch::start(&watch.server_cores));
     loop {
         match finished.recv_timeout(CHECK_INTERVAL) {
             Ok(Message::Connected) => {}
@@ -286,7 +286,7 @@ fn wait(
     }
     let mut outcome = all.ok_or("no load thread ran")?;
     outcome.lost.stolen = LostTime::so_far().since(before).stolen;
-    steal.iter().flat_map(|steal| &steal.pauses).for_each(|it| outcome.record.note_pause(*it));
+    steal.iter().flat_map(|steal| &steal.pauses).for_each(|it| outcome.record.record_pause(*it));
     // An interrupt after the end of the schedule abandons the last requests.
     outcome.interrupted = cut_at.is_some() && outcome.record.counts.unanswered > 0;
     if shared.plan.count.is_some() {

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use shards::time::Nanos;
 
 use crate::options::decode;
-use crate::plan::Plan;
+use crate::plan::{Pace, Plan};
 use crate::report::{model, rate};
 use crate::run::Outcome;
 use crate::units::{self, show_ns};
@@ -163,21 +163,10 @@ pub(crate) struct Thresholds {
     names: Vec<String>,
 }
 
-impl ThresholdOptions {
-    fn has_limits(&self) -> bool {
-        !self.max_p99.is_empty() || !self.max_error_rate.is_empty() || self.baseline.is_some()
-    }
-}
-
 impl Thresholds {
     /// Creates the thresholds. Reads the baseline file before the run, so that an invalid file
     /// fails early.
     pub(crate) fn new(options: ThresholdOptions, plan: &Plan) -> Result<Self, String> {
-        if options.allow_disturbed && !options.has_limits() {
-            return Err(
-                "--allow-disturbed: only with --max-p99, --max-error-rate or --baseline".into()
-            );
-        }
         let names = plan.names.rows.clone();
         let named = options.max_p99.iter().map(|limit| &limit.name);
         let mut named =
@@ -190,11 +179,25 @@ impl Thresholds {
             options.max_error_rate.iter().map(|limit| limit.value).fold(0.0, f64::max);
         let baseline =
             options.baseline.as_deref().map(|path| Baseline::read(path, plan, max_error_rate));
-        Ok(Self {
-            baseline: baseline.transpose().map_err(|error| error.to_string())?,
-            options,
-            names,
-        })
+        let baseline = baseline.transpose().map_err(|error| error.to_string())?;
+        let thresholds = Self { options, baseline, names };
+        if thresholds.options.allow_disturbed && thresholds.is_empty() {
+            return Err(
+                "--allow-disturbed: only with --max-p99, --max-error-rate or --baseline".into()
+            );
+        }
+        if thresholds.options.allow_disturbed && !matches!(plan.pace, Pace::Open(_)) {
+            return Err(
+                "--allow-disturbed: not with --closed, where a disturbance lightens the load"
+                    .into(),
+            );
+        }
+        Ok(thresholds)
+    }
+
+    fn is_empty(&self) -> bool {
+        let ThresholdOptions { max_p99, max_error_rate, .. } = &self.options;
+        max_p99.is_empty() && max_error_rate.is_empty() && self.baseline.is_none()
     }
 
     /// Whether any threshold names a request.
@@ -239,12 +242,13 @@ impl Thresholds {
         failures
     }
 
-    /// Whether `--allow-disturbed` accepts an invalid run that has met its thresholds. Disturbances and
-    /// late sends only make the figures worse, so the server has met the thresholds too.
-    pub(crate) fn accepts(&self, outcome: &Outcome, warnings: &[Warning]) -> bool {
+    /// Whether `--allow-disturbed` accepts an invalid run that has met its thresholds. In an open loop,
+    /// disturbances and late sends only make the results worse. In a closed one they lighten the load.
+    pub(crate) fn accepts(&self, pace: &Pace, outcome: &Outcome, warnings: &[Warning]) -> bool {
         let is_harmless =
             |warning: &Warning| matches!(warning.fault, Fault::Machine | Fault::Client);
-        let is_acceptable = self.options.has_limits()
+        let is_acceptable = !self.is_empty()
+            && matches!(pace, Pace::Open(_))
             && warnings.iter().all(is_harmless)
             && outcome.agents.iter().all(|agent| agent.problem.is_none());
         if is_acceptable && !self.options.allow_disturbed {
@@ -257,7 +261,7 @@ impl Thresholds {
 
     /// One sentence for each threshold that the run has missed.
     pub(crate) fn failures(&self, outcome: &Outcome) -> Vec<String> {
-        if !self.options.has_limits() {
+        if self.is_empty() {
             return Vec::new();
         }
         let latency = outcome.latency();
@@ -310,8 +314,11 @@ mod tests {
             let max_p99 = vec![Limit { name: None, value: Nanos::SECOND }];
             let options =
                 ThresholdOptions { max_p99, allow_disturbed, ..ThresholdOptions::default() };
-            Thresholds { options, baseline: None, names: Vec::new() }
-                .accepts(&Outcome::without_fault(), &[Warning { fault, text: String::new() }])
+            Thresholds { options, baseline: None, names: Vec::new() }.accepts(
+                &Pace::Open(Default::default()),
+                &Outcome::without_fault(),
+                &[Warning { fault, text: String::new() }],
+            )
         };
         assert!(accepts(true, Fault::Machine) && accepts(true, Fault::Client));
         assert!(!accepts(true, Fault::Server) && !accepts(false, Fault::Machine));

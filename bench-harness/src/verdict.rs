@@ -90,10 +90,11 @@ fn judge(pace: &Pace, outcome: &Outcome, errors: Vec<Warning>) -> Vec<Warning> {
     let mut reason = Warnings::default();
     if outcome.interrupted {
         let measured = show_ns(outcome.measured.0 as f64);
-        reason.push(
-            Fault::Interrupted,
-            format!("interrupted: the results cover only the first {measured}"),
-        );
+        let text = match outcome.measured < outcome.record.measured.length() {
+            true => format!("interrupted: the results cover only the first {measured}"),
+            false => "interrupted before the last replies or repeated intervals".into(),
+        };
+        reason.push(Fault::Interrupted, text);
     }
     for agent in &outcome.agents {
         if let Some(problem) = &agent.problem {
@@ -236,7 +237,7 @@ pub(crate) fn saturation(pace: &Pace, outcome: &Outcome, is_late: bool) -> Optio
     if script_was_slow(pace, outcome) && (is_late || has_backlog) {
         return Some(slow_script(outcome));
     }
-    let available = outcome.wall.since(outcome.lost.waited).since(outcome.pauses.discarded);
+    let available = outcome.wall.since(outcome.lost.waited).since(outcome.pauses.discarded.threads);
     let busy = outcome.cpu.since(Nanos(counts.spin_ns)).0 as f64 / available.0.max(1) as f64;
     let text = format!(
         "the client was the bottleneck: it was busy {:.0} % of the time",

@@ -85,7 +85,7 @@ pub(crate) fn check(wrk2: Option<&Path>, interrupt: &Interrupt) -> Result<Report
         let mut generator = spinning_lateness(last, rate, interrupt);
         // The reference has to be as undisturbed as a valid run.
         while generator.value_at_quantile(0.99) > LATE_P99.0 && report.repeats < MAX_REPEATS {
-            errln!("# the machine has disturbed the spinning generator: again");
+            errln!("# the machine has disturbed the spinning generator; repeating it");
             report.repeats += 1;
             generator = spinning_lateness(last, rate, interrupt);
         }
@@ -163,7 +163,7 @@ impl Report {
     ) -> Result<Outcome, String> {
         loop {
             let (outcome, warnings) = with_server(core, behavior, |address| {
-                let plan = Plan::new(&LoadOptions {
+                let mut plan = Plan::new(&LoadOptions {
                     url: Some(format!("redis://{address}")),
                     rate: Some(rate.to_string()),
                     duration: Some(duration.into()),
@@ -171,6 +171,7 @@ impl Report {
                     mix: Some("ping".into()),
                     ..LoadOptions::default()
                 })?;
+                plan.server_cores = Some(vec![core.id]);
                 // The stall comes only once, so none of its intervals could be repeated.
                 let outcome = match behavior.stall {
                     Some(_) => run::run(&plan, None, interrupt, true),
@@ -183,9 +184,13 @@ impl Report {
             if outcome.interrupted {
                 return Err("interrupted".into());
             }
-            outcome.pauses.repeats.iter().for_each(|repeat| errln!("# {repeat}"));
+            if let [first, others @ ..] = &outcome.pauses.repeats[..] {
+                errln!("# {first}, and {} more", others.len());
+            }
             match warnings.iter().find(|warning| warning.fault != Fault::Server) {
-                Some(warning) if self.repeats < MAX_REPEATS => errln!("# {warning}: again"),
+                Some(warning) if self.repeats < MAX_REPEATS => {
+                    errln!("# {warning}; repeating the run")
+                }
                 _ => {
                     self.warnings.extend(warnings);
                     return Ok(outcome);

@@ -60,11 +60,9 @@ impl CurveOptions {
         self.report(&format!("{:>12} {:>10} {:>10} {:>10}", "requests/s", "50%", "99%", "99.9%"));
         run::prepare(&plan)?;
         let mut runs = Vec::new();
-        let mut record = |Attempt { plan, outcome, warnings, has_passed }: Attempt<'_>| {
+        let mut record = |Attempt { plan, outcome, warnings, remark }: Attempt<'_>| {
             runs.push(summary(plan, outcome, warnings));
-            let prefix = if has_passed { "passed, although " } else { "" };
-            let remark = warnings.first().map(|warning| format!("{prefix}{warning}"));
-            self.report(&row(plan, outcome, &remark.unwrap_or_default()));
+            self.report(&row(plan, outcome, &remark));
             outcome.pauses.repeats.iter().for_each(|it| self.report(&format!("{:14}{it}", "")));
         };
         let mut search = RateSearch {

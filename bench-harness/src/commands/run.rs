@@ -4,7 +4,7 @@ use clap::Args;
 
 use crate::agents::{Coordinator, CoordinatorOptions};
 use crate::disturb::DisturbOptions;
-use crate::interrupt::{Interrupt, ScriptGuard};
+use crate::interrupt::{Interrupt, StuckGuard};
 use crate::options::{LoadOptions, Role, Scenario};
 use crate::plan::Plan;
 use crate::report::Outputs;
@@ -67,12 +67,14 @@ impl RunOptions {
         let failures = thresholds.failures(&outcome);
         self.outputs.show(&plan, &outcome, &warnings, &failures)?;
         if let Some(script) = &outcome.script {
-            let _guard = ScriptGuard::new();
+            let _guard = StuckGuard::new();
             script.finish(&outcome).map_err(|error| error.to_string())?;
         }
         Ok(match (failures.is_empty(), warnings.is_empty()) {
             (false, _) => Verdict::ThresholdMissed,
-            (true, false) if !thresholds.accepts(&outcome, &warnings) => Verdict::Invalid,
+            (true, false) if !thresholds.accepts(&plan.pace, &outcome, &warnings) => {
+                Verdict::Invalid
+            }
             (true, _) => Verdict::Valid,
         })
     }

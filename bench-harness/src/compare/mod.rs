@@ -113,7 +113,9 @@ impl Comparison {
     pub(crate) fn plan(&self, port: u16) -> Result<Plan, String> {
         let mut options = self.load.clone();
         options.url = options.url.map(|url| url.replace("{port}", &port.to_string()));
-        Plan::new(&options)
+        let helper_cores = self.helper_cores.iter().filter(|_| !self.helpers.is_empty());
+        let server_cores = Some(self.server_cores.iter().chain(helper_cores).copied().collect());
+        Ok(Plan { server_cores, ..Plan::new(&options)? })
     }
 
     /// Runs all rounds, passing progress messages to `note`.

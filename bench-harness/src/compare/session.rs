@@ -127,7 +127,7 @@ impl<'a> Session<'a> {
         if shared(&load_cores) {
             ours = ours.after(outcome.cpu);
         }
-        let foreign = busy().since(busy_before).since(ours).since(outcome.pauses.discarded);
+        let foreign = busy().since(busy_before).since(ours).since(outcome.pauses.discarded.cores);
         let foreign = foreign.0 as f64 / 1e9 / wall;
         let requests = outcome.record.counts.sent.max(1) as f64;
         let latency = outcome.latency();

@@ -6,7 +6,6 @@ use dataplane::driver::{Driver, Wait, clock};
 use shards::time::Nanos;
 
 use super::Engine;
-use super::pauses::PauseDetector;
 use crate::clients::Client;
 use crate::record::Record;
 
@@ -22,7 +21,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         span: Nanos,
     ) -> Result<Record, String> {
         (self.start, self.last_sent) = (start, start);
-        self.pauses = PauseDetector::new(clock::monotonic());
+        self.start_pause_detector();
         let (end, measured_from) = (start.after(span), start.after(self.record.measured.from));
         let (mut events, mut idle) = (Vec::new(), Vec::new());
         let (mut left, mut drain_deadline) = (count.unwrap_or(u64::MAX), None);

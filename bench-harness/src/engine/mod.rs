@@ -29,7 +29,7 @@ use shards::time::Nanos;
 use crate::clients::Client;
 use crate::interrupt::Interrupt;
 use crate::progress::LiveCounts;
-use crate::record::{Pause, Record, Window};
+use crate::record::{Pause, PauseSource, Record, Window};
 use crate::socket::BlockingSocket;
 use crate::tls::{self, ClientTls};
 use link::{Link, LinkState, Role, Waiting};
@@ -75,6 +75,8 @@ pub(crate) struct ThreadLoad {
     /// by request name.
     pub(crate) name_rows: Arc<[u16]>,
     pub(crate) interrupt: Interrupt,
+    /// Whether the run watches for pauses, and the server may run on this thread's core.
+    pub(crate) shares_core_with_server: bool,
 }
 
 impl ThreadLoad {
@@ -227,6 +229,13 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         Ok(key)
     }
 
+    fn start_pause_detector(&mut self) {
+        self.pauses = PauseDetector::new(clock::monotonic());
+        if self.share.shares_core_with_server {
+            self.pauses.watch_run_queue();
+        }
+    }
+
     fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed) || self.client.is_stopped()
     }
@@ -293,10 +302,10 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         if let Some(script_start) = script_start {
             sent = clock::monotonic();
             self.record.counts.script_ns += sent.since(script_start).0;
-            self.pauses.note_work(sent.since(script_start));
+            self.pauses.record_work(sent.since(script_start));
         }
         let count = self.batch.len();
-        self.pauses.note_requests(count);
+        self.pauses.record_requests(count);
         for (position, in_flight) in self.batch.drain(..).enumerate() {
             let is_timed = !self.share.batch_latency || position + 1 == count;
             let role = if is_timed { Role::Timed } else { Role::Untimed };
@@ -316,7 +325,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
                 return;
             }
             let bytes = std::mem::take(&mut link.queued);
-            self.pauses.note_operations(1, bytes.len());
+            self.pauses.record_send(bytes.len());
             match self.driver.send(link.key, Payload::new(bytes, Vec::new())) {
                 Some(payload) => link.queued = payload.into_buffer(),
                 None => link.sending = true,
@@ -333,10 +342,11 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         };
         self.driver.turn(wait, events).map_err(|error| format!("the driver failed: {error}"))?;
         let now = clock::monotonic();
-        // The kernel's work for the events was in this iteration, and ours is in the next one.
-        self.pauses.note_operations(events.len(), 0);
-        self.record_pauses(wait, now);
-        self.pauses.note_operations(events.len(), 0);
+        self.record_pauses(wait, events.len(), now);
+        let is_check_due = now > self.checked_at.after(CHECK_INTERVAL);
+        if is_check_due {
+            self.pauses.forget_short_waits();
+        }
         for event in events.drain(..) {
             self.handle(event, now)?;
         }
@@ -347,7 +357,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         if !self.unrouted.pending.is_empty() {
             self.route_pending(now);
         }
-        if now > self.checked_at.after(CHECK_INTERVAL) {
+        if is_check_due {
             self.checked_at = now;
             self.close_overdue(now);
         }
@@ -356,17 +366,18 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     }
 
     /// Records the delay of the iteration that has ended at `now`, if it is a pause.
-    fn record_pauses(&mut self, wait: Wait, now: Nanos) {
-        let iteration = self.pauses.observe(wait, now);
+    fn record_pauses(&mut self, wait: Wait, events: usize, now: Nanos) {
+        let iteration = self.pauses.observe(wait, events, now);
         let (length, to) = (iteration.delay, now.since(self.start));
         if iteration.is_spin() {
             self.record.counts.spin_ns += length.0;
         } else if iteration.is_host_pause() {
-            self.record.note_pause(Pause { window: Window { from: to.since(length), to }, length });
+            let window = Window { from: to.since(length), to };
+            self.record.record_pause(Pause { window, length, source: PauseSource::LoadThread });
         }
         // Replies that arrived during a pause were read late, through no fault of the server. A
         // closed loop has no lateness, so its pauses would be the only samples.
-        if iteration.is_pause() && self.outstanding > 0 && !self.record.lateness.is_empty() {
+        if iteration.is_long() && self.outstanding > 0 && !self.record.lateness.is_empty() {
             let measured = to.since(self.record.measured.from);
             if measured > Nanos(0) {
                 self.record.lateness.record(length.min(measured));

@@ -6,7 +6,6 @@ use dataplane::driver::{Driver, Wait, clock};
 use shards::time::Nanos;
 
 use super::Engine;
-use super::pauses::PauseDetector;
 use crate::clients::Client;
 use crate::record::{Finished, Record};
 
@@ -35,7 +34,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
     ) -> Result<Record, String> {
         self.start = start;
         self.ready_since = start;
-        self.pauses = PauseDetector::new(clock::monotonic());
+        self.start_pause_detector();
         let mut times = times.peekable();
         let (end, mut written) = (start.after(span), Vec::new());
         let (mut events, mut give_up, mut due_until) = (Vec::new(), None, start);

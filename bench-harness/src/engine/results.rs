@@ -95,7 +95,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         self.client.deliver(&mut self.links[index].reader).map_err(|error| error.to_string())?;
         let took = clock::monotonic().since(called);
         self.record.counts.script_ns += took.0;
-        self.pauses.note_work(took);
+        self.pauses.record_work(took);
         if self.outstanding > 0 && took > SLOW_CALLBACK {
             self.record.note_lateness(called.since(self.start), took);
         }

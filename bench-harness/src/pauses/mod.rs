@@ -1,7 +1,8 @@
 //! Runs of searches and comparisons, which repeat the intervals that a pause of the host has spoiled.
 //!
-//! A pause is a time in which a load thread did not run, or in which the hypervisor took a core
-//! away. A slow server is neither, so its stalls stay in the results. `run` does not use this module.
+//! A pause is a time in which a load thread did not run, or in which the hypervisor took one of the
+//! server's cores away. A slow server is neither, so its stalls stay in the results. `run` does not use
+//! this module.
 
 mod intervals;
 mod steal;
@@ -9,13 +10,15 @@ mod steal;
 mod tests;
 
 use std::fmt;
+use std::net::UdpSocket;
 
 use serde_json::{Value, json};
 use shards::time::Nanos;
 
 use crate::interrupt::Interrupt;
+use crate::machine;
 use crate::plan::{Pace, Plan};
-use crate::record::{Record, Window};
+use crate::record::{PausedTime, Record, Window};
 use crate::run::{self, Outcome};
 use crate::units::show_ns;
 use crate::verdict;
@@ -30,14 +33,39 @@ const MAX_REPEATED_FACTOR: u64 = 2;
 /// Maximum warm-up of a further run. The server is warm, and only the connections are new.
 const MAX_WARMUP: Nanos = Nanos(200_000_000);
 
+/// How a run watches for pauses.
+#[derive(Clone, Debug)]
+pub(crate) struct Watch {
+    /// The length of the intervals that can be repeated.
+    pub(crate) interval: Nanos,
+    /// The cores of this machine that the server may use.
+    pub(crate) server_cores: Vec<usize>,
+}
+
+impl Watch {
+    fn new(plan: &Plan) -> Self {
+        // Only an address of this machine can be bound.
+        let is_local = plan.target.unix_socket.is_some()
+            || UdpSocket::bind((plan.target.address.ip(), 0)).is_ok();
+        let server_cores = match &plan.server_cores {
+            Some(cores) => cores.clone(),
+            None if is_local => {
+                machine::steal_by_core().into_iter().map(|(core, _)| core).collect()
+            }
+            None => Vec::new(),
+        };
+        Self { interval: Record::slice_length(plan.duration), server_cores }
+    }
+}
+
 /// The pauses of the host during a run, and what was done about them.
 #[derive(Debug, Default)]
 pub(crate) struct PauseReport {
     /// The effect of the pauses on each interval of the result. Empty if they were not watched.
     pub(crate) intervals: Vec<Interval>,
     pub(crate) repeats: Vec<Repeat>,
-    /// The length of the pauses that have no effect on the result, summed over threads and cores.
-    pub(crate) discarded: Nanos,
+    /// The length of the pauses that have no effect on the result.
+    pub(crate) discarded: PausedTime,
 }
 
 impl PauseReport {
@@ -92,7 +120,7 @@ pub(crate) fn run(
         return run::run(plan, None, interrupt, quiet);
     }
     let mut part = plan.clone();
-    part.watched_interval = Some(Record::slice_length(plan.duration));
+    part.watch = Some(Watch::new(plan));
     let first = run::run(&part, None, interrupt, quiet)?;
     repeat(first, &plan.pace, p99_limit, |duration| {
         (part.warmup, part.duration) = (plan.warmup.min(MAX_WARMUP), duration);
@@ -137,7 +165,7 @@ fn repeat<E>(
             intervals::judge(&part.record, limit).into_iter().zip(part.record.paused_by_slice());
         for (index, (interval, lost)) in spoiled.iter().zip(new) {
             outcome.pauses.intervals[*index] = interval;
-            discarded = discarded.after(std::mem::replace(&mut paused[*index], lost));
+            discarded = discarded.plus(std::mem::replace(&mut paused[*index], lost));
         }
         outcome.replace_intervals(&spoiled, part);
         outcome.discard_pauses(discarded);
@@ -184,9 +212,11 @@ impl Outcome {
     }
 
     /// Stops counting `paused` as a disturbance, since it has no effect on the result.
-    fn discard_pauses(&mut self, paused: Nanos) {
-        self.pauses.discarded = self.pauses.discarded.after(paused);
-        self.lost.waited = self.lost.waited.since(paused);
-        self.lost.stolen = self.lost.stolen.since(paused);
+    fn discard_pauses(&mut self, paused: PausedTime) {
+        self.pauses.discarded = self.pauses.discarded.plus(paused);
+        // A thread's pause is in one of the two counters, or in neither if it was stopped.
+        let waited = self.lost.waited.min(paused.threads);
+        self.lost.waited = self.lost.waited.since(waited);
+        self.lost.stolen = self.lost.stolen.since(paused.cores).since(paused.threads.since(waited));
     }
 }

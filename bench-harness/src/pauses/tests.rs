@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::*;
 use crate::arrivals::Arrivals;
 use crate::clients::Verdict;
-use crate::record::Pause;
+use crate::record::{Pause, PauseSource};
 
 const LIMIT: Nanos = ms(5);
 
@@ -32,7 +32,11 @@ fn simulate(duration: Nanos, faults: &Faults) -> Outcome {
     };
     let mut record = Record::watched(Window { from: Nanos(0), to: duration }, ms(100));
     for window in faults.pauses.iter().map(window) {
-        record.note_pause(Pause { window, length: window.length() });
+        record.record_pause(Pause {
+            window,
+            length: window.length(),
+            source: PauseSource::LoadThread,
+        });
     }
     let mut free = Nanos(0);
     for due in (0..duration.0).step_by(ms(1).0 as usize).map(Nanos) {
@@ -91,7 +95,7 @@ fn a_pause_costs_only_its_intervals() {
 #[test]
 fn the_backlog_of_a_pause_is_repeated_too() {
     let calm = Faults { extra_us: 700, ..Faults::default() };
-    let paused = Faults { pauses: vec![(500, 600)], ..calm.clone() };
+    let paused = Faults { pauses: vec![(510, 610)], ..calm.clone() };
     let (outcome, repeats) = measure(Some(LIMIT), &paused, &calm);
     assert_eq!(repeats, [500]);
     assert_max_ms(&outcome, 0..5);

@@ -29,6 +29,9 @@ pub(super) fn http(
         ("--cluster", options.cluster),
     ];
     reject(&redis, "redis://")?;
+    if options.verify && options.template {
+        return Err("--verify: not with --template, whose requests all differ".into());
+    }
     let authorize = |Entry { weight, mut request, .. }| {
         let is_authorization =
             |line: &String| line.to_ascii_lowercase().starts_with("authorization:");

@@ -40,7 +40,8 @@ pub(super) fn judge(pace: &Pace, outcome: &Outcome, limit: Nanos) -> (Trial, Vec
     if !outcome.interrupted && counts.sent > 0 && counts.unanswered == counts.sent {
         return (Trial::Inconclusive("the server answered no request".into()), warnings);
     }
-    if !outcome.interrupted && counts.all_wrong() > 0 {
+    // A server may reject the burst that follows a pause.
+    if !outcome.interrupted && counts.all_wrong() > 0 && outcome.pauses.remaining().is_none() {
         return (Trial::Failed, warnings);
     }
     let latency = classify(outcome, limit);
@@ -53,6 +54,17 @@ pub(super) fn judge(pace: &Pace, outcome: &Outcome, limit: Nanos) -> (Trial, Vec
         return (Trial::GeneratorTooSlow(warning.text), warnings);
     }
     (blame(&warnings, latency), warnings)
+}
+
+/// Explains a run in the search's table.
+pub(super) fn remark(trial: &Trial, warnings: &[Warning]) -> String {
+    let of_server = warnings.iter().find(|warning| warning.fault == Fault::Server);
+    match (trial, of_server, warnings.first()) {
+        (_, _, None) => String::new(),
+        (Trial::Passed, _, Some(warning)) => format!("passed, although {warning}"),
+        (Trial::Failed, None, _) => "over the limit by more than the disturbances explain".into(),
+        (Trial::Failed, Some(warning), _) | (_, _, Some(warning)) => warning.to_string(),
+    }
 }
 
 fn classify(outcome: &Outcome, limit: Nanos) -> Latency {

@@ -13,6 +13,29 @@ pub(crate) struct Pause {
     /// The time range that holds the pause. It is longer if the exact times are not known.
     pub(crate) window: Window,
     pub(crate) length: Nanos,
+    pub(crate) source: PauseSource,
+}
+
+/// What did not run during a pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PauseSource {
+    LoadThread,
+    ServerCore,
+}
+
+/// The summed lengths of pauses.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PausedTime {
+    /// The pauses of the load threads.
+    pub(crate) threads: Nanos,
+    /// The pauses of the server's cores.
+    pub(crate) cores: Nanos,
+}
+
+impl PausedTime {
+    pub(crate) fn plus(self, other: Self) -> Self {
+        Self { threads: self.threads.after(other.threads), cores: self.cores.after(other.cores) }
+    }
 }
 
 /// The pauses of a run that watches for them.
@@ -44,7 +67,7 @@ impl Record {
     }
 
     /// Keeps a pause, if the record watches for them.
-    pub(crate) fn note_pause(&mut self, pause: Pause) {
+    pub(crate) fn record_pause(&mut self, pause: Pause) {
         if let Some(log) = self.pause_log.as_mut().filter(|log| log.pauses.len() < MAX_PAUSES) {
             log.pauses.push(pause);
         }
@@ -64,18 +87,21 @@ impl Record {
         Window { from, to: from.after(self.slice).min(self.measured.to) }
     }
 
-    fn paused_in(&self, window: Window) -> Nanos {
-        let share = |pause: &Pause| pause.window.overlap(window).min(pause.length).0;
-        Nanos(self.pauses().iter().map(share).sum())
+    fn paused_in(&self, window: Window) -> PausedTime {
+        let sum = |source| {
+            let pauses = self.pauses().iter().filter(|pause| pause.source == source);
+            Nanos(pauses.map(|pause| pause.window.overlap(window).min(pause.length).0).sum())
+        };
+        PausedTime { threads: sum(PauseSource::LoadThread), cores: sum(PauseSource::ServerCore) }
     }
 
-    /// The length of the pauses before the measurement, summed over threads and cores.
-    pub(crate) fn paused_in_warmup(&self) -> Nanos {
+    /// The length of the pauses before the measurement.
+    pub(crate) fn paused_in_warmup(&self) -> PausedTime {
         self.paused_in(Window { from: Nanos(0), to: self.measured.from })
     }
 
-    /// The length of the pauses in each time slice, summed over threads and cores.
-    pub(crate) fn paused_by_slice(&self) -> Vec<Nanos> {
+    /// The length of the pauses in each time slice.
+    pub(crate) fn paused_by_slice(&self) -> Vec<PausedTime> {
         (0..self.slices.len()).map(|index| self.paused_in(self.slice_window(index))).collect()
     }
 

@@ -61,7 +61,8 @@ fn excerpt(text: &str) -> String {
     text.chars().take(60).collect()
 }
 
-/// Reads a text file, which may be compressed with gzip. Bytes that are not UTF-8 become U+FFFD, so that only their lines fail.
+/// Reads a text file, which may be compressed with gzip. Bytes that are not UTF-8 become U+FFFD, so
+/// that only their lines fail.
 fn read_text(files: &Files, path: &Path) -> Result<String, String> {
     let mut bytes = files.read(path).map_err(|error| error.to_string())?;
     if bytes.starts_with(b"\x1f\x8b") {

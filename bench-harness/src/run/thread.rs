@@ -82,7 +82,7 @@ impl LoadThread<'_> {
         // Each thread gets its own seed, which is the same in every run.
         let plan = self.shared.plan;
         let seed = plan.seed ^ 0x6b65_7973 ^ (self.lane().index as u64) << 32;
-        let renderer = Renderer::new(&plan.cursor, self.lane(), self.server_lane(), plan.seed);
+        let renderer = Renderer::new(&plan.cursor, self.lane(), plan.seed);
         let picker = Picker::new(seed, plan.is_sequential.then(|| self.server_lane()))
             .with_renderer(renderer);
         match self.server().map_or(&plan.work, |server| &server.work) {
@@ -145,6 +145,12 @@ impl LoadThread<'_> {
             send_deadline: plan.send_deadline,
             name_rows: name_rows.clone(),
             interrupt: plan.interrupt.clone(),
+            shares_core_with_server: plan.watch.as_ref().is_some_and(|watch| {
+                watch
+                    .server_cores
+                    .iter()
+                    .any(|core| plan.shares_cores || *core == plan.cores[number].id)
+            }),
         };
         let record = new_record(plan, shared.keep);
         let engine =
@@ -200,8 +206,8 @@ impl LoadThread<'_> {
 /// Creates an empty record with a row for each of the plan's request names and rate steps.
 pub(super) fn new_record(plan: &Plan, keep: bool) -> Record {
     let steps = plan.shape.iter().flat_map(|shape| &shape.steps);
-    let mut record = match plan.watched_interval {
-        Some(interval) => Record::watched(plan.measured(), interval),
+    let mut record = match &plan.watch {
+        Some(watch) => Record::watched(plan.measured(), watch.interval),
         None => Record::new(plan.measured(), keep),
     };
     record.step_ends = steps.map(|(window, _)| window.to.after(plan.warmup)).collect();

@@ -53,14 +53,19 @@ impl Table {
         })?;
         // Old programs end a file with Ctrl-Z.
         let text = text.trim_start_matches('\u{feff}').trim_end_matches('\x1a');
-        let mut errors = Vec::new();
+        // The names can contain other delimiters, so the rows have to confirm the choice.
+        let mut first = None;
         for reader in readers(text) {
             match Self::read(reader) {
-                Ok(table) => return Ok(table),
-                Err(error) => errors.push(error),
-            }
+                Ok(table) if table.is_rectangular() => return Ok(table),
+                result => first.get_or_insert(result),
+            };
         }
-        Err(errors.into_iter().next().unwrap_or(CsvError::NoRows))
+        first.unwrap_or(Err(CsvError::NoRows))
+    }
+
+    fn is_rectangular(&self) -> bool {
+        self.rows.iter().all(|row| row.values.len() == self.names.len())
     }
 
     fn read(mut reader: Reader<'_>) -> Result<Self, CsvError> {
@@ -97,7 +102,7 @@ impl Table {
     }
 }
 
-/// Returns a reader for each delimiter that divides the first row into the most columns.
+/// Returns a reader for each delimiter in the first row, the most frequent one first.
 fn readers(text: &str) -> Vec<Reader<'_>> {
     let reader = |rest, line, delimiter| Reader { rest, line, delimiter, skips_spaces: false };
     // Excel reads and writes a first line such as `sep=;`.
@@ -112,12 +117,12 @@ fn readers(text: &str) -> Vec<Reader<'_>> {
         let found = reader(text, 1, Some(delimiter)).next_row(&mut names);
         found.map_or(0, |_| names.len())
     });
-    let max = columns.into_iter().max().unwrap_or(0);
-    if max < 2 {
+    let mut found: Vec<_> = DELIMITERS.into_iter().zip(columns).filter(|it| it.1 > 1).collect();
+    if found.is_empty() {
         return vec![reader(text, 1, None)];
     }
-    let best = DELIMITERS.into_iter().zip(columns).filter(|(_, columns)| *columns == max);
-    best.map(|(delimiter, _)| reader(text, 1, Some(delimiter))).collect()
+    found.sort_by_key(|(_, columns)| std::cmp::Reverse(*columns));
+    found.into_iter().map(|(delimiter, _)| reader(text, 1, Some(delimiter))).collect()
 }
 
 fn line_breaks(text: &str) -> usize {
@@ -219,6 +224,7 @@ mod tests {
         assert_eq!(describe(text).unwrap(), "a=x \"y\"\r\nz|5\" disk|short b= 007 ||?");
         assert_eq!(describe("name\nDoe, J\n\"a;b\"\n").unwrap(), "name=Doe, J|a;b");
         assert_eq!(describe("id;price, net\n1;2,5\n").unwrap(), "id=1 price, net=2,5");
+        assert_eq!(describe("id;a, b, c\n1;2,5\n").unwrap(), "id=1 a, b, c=2,5");
     }
 
     #[test]

@@ -94,19 +94,19 @@ pub(crate) struct Renderer {
 
 impl Default for Renderer {
     fn default() -> Self {
-        Self::new(&Cursor::default(), SequenceShare::WHOLE, SequenceShare::WHOLE, 0)
+        Self::new(&Cursor::default(), SequenceShare::WHOLE, 0)
     }
 }
 
 impl Renderer {
-    /// Creates the renderer of the thread that has the given shares of the sequence numbers and of
+    /// Creates the renderer of the thread that has the given share of the sequence numbers and of
     /// the rows. All renderers of a run must exist before the first one is dropped.
-    pub(crate) fn new(cursor: &Cursor, seq: SequenceShare, rows: SequenceShare, seed: u64) -> Self {
+    pub(crate) fn new(cursor: &Cursor, lane: SequenceShare, seed: u64) -> Self {
         // Each `RandomState` has another key, which derives from the operating system's randomness.
         let random = |n: u8| std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), n);
         Self {
-            seq: Counter::new(&cursor.seq, seq),
-            row: Counter::new(&cursor.row, rows),
+            seq: Counter::new(&cursor.seq, lane),
+            row: Counter::new(&cursor.row, lane),
             seed: mix(seed),
             uuid_key: [0, 1].map(random),
             body: Vec::new(),

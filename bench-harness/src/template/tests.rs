@@ -76,7 +76,7 @@ fn threads_and_later_runs_share_no_sequence_number_or_uuid() {
     let (template, cursor, mut all) = (template.unwrap(), Cursor::default(), Vec::new());
     for _run in 0..2 {
         let lanes = [0, 1].map(|index| SequenceShare::WHOLE.divide(index, 2));
-        let renderers = lanes.map(|lane| Renderer::new(&cursor, lane, lane, 1));
+        let renderers = lanes.map(|lane| Renderer::new(&cursor, lane, 1));
         all.extend(renderers.into_iter().flat_map(|mut it| bodies(&mut it, &template, 50)));
     }
     let (mut numbers, mut uuids) = (BTreeSet::new(), BTreeSet::new());
@@ -110,6 +110,24 @@ fn random_numbers_cover_their_range_independently() {
             compile("", "/", "A: b", &format!("{{{{random:{bound}:{bound}}}}}")).unwrap();
         assert_eq!(next(&mut Renderer::default(), &template).1, bound.to_string());
     }
+}
+
+#[test]
+fn a_request_allocates_nothing() {
+    let body = r#"[{{seq}}, "{{a}}", {{random:1:9}}]"#;
+    let template = compile("a\nx\ny z\n", "/{{a}}", "Id: {{uuid}}", body).unwrap();
+    let (mut renderer, mut head) = (Renderer::default(), Vec::new());
+    let mut allocations_of = |count| {
+        let before = virtual_node::allocations();
+        for _ in 0..count {
+            head.clear();
+            let draw = renderer.draw(&template);
+            renderer.render(&template, draw, &mut head);
+        }
+        virtual_node::allocations() - before
+    };
+    assert!(allocations_of(1_002) > 0, "the buffers grow until seq has four digits");
+    assert_eq!(allocations_of(1_000), 0);
 }
 
 #[test]

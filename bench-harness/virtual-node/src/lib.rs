@@ -28,6 +28,7 @@ pub use costs::Costs;
 pub use meter::Timing;
 pub use network::{Peer, PeerError};
 pub use node::{NodeError, VirtualNode};
+pub use probes::allocations;
 pub use routes::{CACHED_PATH, PLAIN_PATH};
 pub use setup::{NodeSetup, Placement, Port};
 pub use totals::{Counts, Totals};

@@ -51,7 +51,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
 }
 
 /// The number of allocations and reallocations of this thread so far.
-pub(crate) fn allocations() -> u64 {
+pub fn allocations() -> u64 {
     ALLOCATIONS.get()
 }
 
