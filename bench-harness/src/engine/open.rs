@@ -2,7 +2,7 @@
 
 use std::iter::Peekable;
 
-use dataplane::driver::{Driver, Wait, clock};
+use dataplane::driver::{Driver, DriverKind, Wait, clock};
 use shards::time::Nanos;
 
 use super::Engine;
@@ -22,6 +22,17 @@ const GRACE: Nanos = Nanos(1_000_000_000);
 const MAX_SENDS: usize = 64;
 /// Maximum number of requests that are generated before the first of them is sent.
 const MAX_BATCH: usize = 1024;
+/// The number of sends from which it is cheaper to leave them to the next poll of io_uring.
+const MIN_RING_SENDS: usize = 4;
+
+/// Reused buffers for the requests that are due at one time.
+#[derive(Default)]
+struct Batch {
+    /// The connections that have new requests.
+    links: Vec<usize>,
+    /// The requests whose lateness is not recorded yet: when each was due, and when it had a connection.
+    requests: Vec<(Nanos, Nanos)>,
+}
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
     /// Runs an open-loop benchmark, which sends a request at each of `times`. These are offsets
@@ -36,7 +47,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         self.ready_since = start;
         self.start_pause_detector();
         let mut times = times.peekable();
-        let (end, mut written) = (start.after(span), Vec::new());
+        let (end, mut batch) = (start.after(span), Batch::default());
         let (mut events, mut give_up, mut due_until) = (Vec::new(), None, start);
         loop {
             let now = clock::monotonic();
@@ -46,7 +57,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                 now < start.after(self.share.send_deadline) && !self.is_stalled(now);
             let over = stopped || (now > end.after(GRACE) && !is_progressing);
             if !over {
-                self.send_due(&mut times, &mut written, now)?;
+                self.send_due(&mut times, &mut batch, now)?;
             }
             // Also after the grace period: this thread may have been descheduled throughout it.
             if !stopped {
@@ -64,7 +75,9 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                     self.until(until, now)
                 }
             };
-            self.turn(wait, &mut events)?;
+            self.turn(if batch.requests.is_empty() { wait } else { Wait::Poll }, &mut events)?;
+            // Sends that were left to the poll count as late as the last of them.
+            self.record_lateness(&mut batch.requests, self.pauses.polled_at());
         }
         // Record due but unsent requests with their wait so far. Those due after an early stop are
         // not missing.
@@ -84,11 +97,11 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         Ok(self.finish())
     }
 
-    /// Sends the requests that are due, while connections have capacity. `written` is a reused buffer.
+    /// Sends the requests that are due, while connections have capacity.
     fn send_due(
         &mut self,
         times: &mut Peekable<impl Iterator<Item = Nanos>>,
-        written: &mut Vec<usize>,
+        batch: &mut Batch,
         mut now: Nanos,
     ) -> Result<(), String> {
         let mut sends = 0;
@@ -102,17 +115,24 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                 sends += 1;
                 continue;
             }
-            self.write_due(times, written, now)?;
-            if written.is_empty() {
+            self.write_due(times, &mut batch.links, now)?;
+            let count = batch.links.len();
+            let uses_ring = count >= MIN_RING_SENDS && self.driver.kind() == DriverKind::Uring;
+            self.driver.hint_sends(if uses_ring { count } else { 1 });
+            now = clock::monotonic();
+            for index in batch.links.drain(..) {
+                self.mark_sent(index, now, &mut batch.requests);
+                self.flush(index);
+                if !uses_ring {
+                    self.record_lateness(&mut batch.requests, now);
+                    now = clock::monotonic();
+                }
+            }
+            self.driver.hint_sends(1);
+            if count == 0 || uses_ring {
                 break;
             }
-            sends += written.len();
-            now = clock::monotonic();
-            for index in written.drain(..) {
-                self.record_send(index, now);
-                self.flush(index);
-                now = clock::monotonic();
-            }
+            sends += count;
         }
         Ok(())
     }
@@ -160,19 +180,24 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         Ok(())
     }
 
-    /// Records that the new requests of a connection leave at `now`.
-    fn record_send(&mut self, index: usize, now: Nanos) {
+    /// Stamps the new requests of a connection with the send time `now`, and adds them to `requests`.
+    fn mark_sent(&mut self, index: usize, now: Nanos, requests: &mut Vec<(Nanos, Nanos)>) {
         let link = &mut self.links[index];
         for waiting in link.waiting.iter_mut().rev().take(std::mem::take(&mut link.unflushed)) {
-            // Time spent waiting for a connection counts as the server's latency, not as our
-            // lateness.
-            let (due, free) = (waiting.due, self.ready_since.max(waiting.due));
-            self.record.counts.queued += u64::from(free > due);
-            let lateness = now.since(free).max(self.pauses.delay_of(due));
-            self.record.note_lateness(due.since(self.start), lateness);
+            requests.push((waiting.due, self.ready_since.max(waiting.due)));
             waiting.sent = now;
         }
         self.last_sent = now;
+    }
+
+    fn record_lateness(&mut self, requests: &mut Vec<(Nanos, Nanos)>, sent: Nanos) {
+        for (due, free) in requests.drain(..) {
+            // Time spent waiting for a connection counts as the server's latency, not as our
+            // lateness.
+            self.record.counts.queued += u64::from(free > due);
+            let lateness = sent.since(free).max(self.pauses.delay_of(due));
+            self.record.note_lateness(self.since_start(due), lateness);
+        }
     }
 
     /// Chooses how to wait for `due`: sleep until shortly before it, then poll.

@@ -114,6 +114,11 @@ impl PauseDetector {
         iteration
     }
 
+    /// The time at which the latest poll has returned.
+    pub(super) fn polled_at(&self) -> Nanos {
+        self.polled_at
+    }
+
     /// How long the latest pause has delayed a request that was due at `due`.
     pub(super) fn delay_of(&self, due: Nanos) -> Nanos {
         self.latest.map_or(Nanos(0), |(from, to)| to.since(from.max(due)))
