@@ -234,7 +234,8 @@ fn slow_script(outcome: &Outcome) -> Warning {
 pub(crate) fn saturation(pace: &Pace, outcome: &Outcome, is_late: bool) -> Option<Warning> {
     let counts = &outcome.record.counts;
     let has_backlog = counts.queued > counts.sent / ONE_IN;
-    if script_was_slow(pace, outcome) && (is_late || has_backlog) {
+    // A slow script also delays the reading of replies, which is not part of the lateness.
+    if script_was_slow(pace, outcome) {
         return Some(slow_script(outcome));
     }
     let available = outcome.wall.since(outcome.lost.waited).since(outcome.pauses.discarded.threads);

@@ -153,6 +153,8 @@ mod tests {
     #[test]
     fn a_busy_generator_is_not_taken_for_a_slow_server() {
         assert!(matches!(trial(5_000, 4_500, |_| {}), Trial::GeneratorTooSlow(_)));
+        let slow_script = |of: &mut Outcome| of.record.counts.script_ns = Nanos::SECOND.0 / 2;
+        assert!(matches!(trial(50_000, 4_500, slow_script), Trial::GeneratorTooSlow(_)));
         let backlog = |spin_ns| {
             move |of: &mut Outcome| {
                 (of.cpu, of.record.counts.queued, of.record.counts.spin_ns) =
