@@ -22,6 +22,7 @@ mod floor;
 mod interrupt;
 mod machine;
 mod options;
+mod pauses;
 mod peers;
 mod plan;
 mod profile;
@@ -34,7 +35,9 @@ mod run;
 mod scaling;
 mod script;
 mod simulation;
+mod socket;
 mod target;
+mod template;
 mod thresholds;
 mod tls;
 mod units;
@@ -77,7 +80,7 @@ enum Command {
     /// Count the instructions, allocations and driver operations of Corelane's requests, and compare them.
     Counts(commands::counts::CountsOptions),
     /// Check the accuracy on this machine with servers of known delay.
-    Accuracy,
+    Accuracy(commands::accuracy::AccuracyOptions),
     /// Draw flame graphs of the CPU time and the waiting time of a process.
     Profile(commands::profile::ProfileOptions),
     /// Combine several results on one page.
@@ -86,6 +89,11 @@ enum Command {
 
 impl Command {
     fn run(self) -> Result<Verdict, String> {
+        if matches!(&self, Command::Profile(_))
+            || matches!(&self, Command::Counts(options) if !options.is_child())
+        {
+            interrupt::exit_on_signal().map_err(|error| format!("signals: {error}"))?;
+        }
         match self {
             Command::Run(options) => options.run(),
             Command::Agent(options) => options.run().map(|never| match never {}),
@@ -95,7 +103,7 @@ impl Command {
             Command::Peers(options) => options.run(),
             Command::Scaling(options) => options.run(),
             Command::Counts(options) => options.run().map_err(|error| error.to_string()),
-            Command::Accuracy => commands::accuracy::run(),
+            Command::Accuracy(options) => commands::accuracy::run(&options),
             Command::Profile(options) => options.run(),
             Command::Report(options) => options.run(),
         }
