@@ -54,6 +54,17 @@ impl Backlog {
     }
 }
 
+impl Downstream {
+    /// Makes the client's connection or stream refer to the exchange `id`.
+    pub(super) fn attach(self, id: ExchangeId, h1: &mut h1::Connections, h2: &mut h2::Connections) {
+        match self {
+            Self::Http1(key) => h1.clients.get(key).into_iter().for_each(|it| it.move_to(id)),
+            Self::Http2(key, stream) => h2.attach(key, stream, id),
+            _ => {}
+        }
+    }
+}
+
 impl ClientWriter<'_> {
     #[inline]
     pub(super) fn data(&mut self, to: Downstream, data: BodyData<'_>, is_last: bool) {

@@ -46,13 +46,7 @@ impl HttpProxy {
         swap(fill, client);
         move_attempt(client, fill, role);
         client.deadlines.last_progress = self.now.mono;
-        match client.downstream {
-            Downstream::Http1(key) => {
-                self.h1.clients.get(key).into_iter().for_each(|it| it.move_to(new))
-            }
-            Downstream::Http2(key, stream) => self.h2.attach(key, stream, new),
-            _ => {}
-        }
+        client.downstream.attach(new, &mut self.h1, &mut self.h2);
         self.arm_exchange(id);
         self.arm_exchange(new);
         Some(new)

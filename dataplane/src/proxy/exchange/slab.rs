@@ -99,6 +99,13 @@ impl Exchanges {
         self.free.push(id.index);
     }
 
+    /// Gives an open exchange a new ID. Lookups with the old one fail from now on.
+    pub(in crate::proxy) fn renew(&mut self, id: ExchangeId) -> ExchangeId {
+        let entry = &mut self.entries[id.index as usize];
+        entry.generation = entry.generation.wrapping_add(1);
+        ExchangeId { generation: entry.generation, ..id }
+    }
+
     pub(in crate::proxy) fn open_ids(&self) -> Vec<ExchangeId> {
         let open = (0..).zip(&self.entries).filter(|(_, entry)| entry.is_open);
         open.map(|(index, entry)| ExchangeId { index, generation: entry.generation }).collect()

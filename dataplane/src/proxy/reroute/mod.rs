@@ -68,6 +68,8 @@ pub(super) struct Rerouting {
     has_passed_policies: bool,
     /// Whether an earlier rule has authenticated the caller.
     was_authenticated: bool,
+    /// Whether the planned step has interrupted a wait, whose result may still arrive.
+    has_abandoned_wait: bool,
 }
 
 impl PhaseContext<'_> {
@@ -141,7 +143,8 @@ impl Reroutes {
 
     fn schedule(&mut self, id: ExchangeId, exchange: &mut Exchange, now: Nanos) {
         exchange.routing.filters.iter_mut().for_each(|filters| filters.stream = None);
-        exchange.routing.wait = Some(Wait::Reroute);
+        let was_waiting = exchange.routing.wait.replace(Wait::Reroute).is_some();
+        exchange.routing.reroute.iter_mut().for_each(|it| it.has_abandoned_wait = was_waiting);
         exchange.holdings.finish_slot(|| false, now);
         exchange.holdings.release_backend();
         // The error may be that the timeout of the old rule has expired.
@@ -217,7 +220,21 @@ impl HttpProxy {
             if let Some(copy) = exchange.routing.mirror.take() {
                 self.mirroring().discard(copy);
             }
+            let id = self.ignore_abandoned_wait(id);
             self.resume_request(cx, id, Wait::Reroute, Resume::Start);
         }
+    }
+
+    /// Returns the ID under which a request continues. The result of a wait finds its request by the
+    /// ID, so a request that has abandoned a wait gets a new one. The result then cannot count for
+    /// the next rule, and is released like that of a closed exchange.
+    fn ignore_abandoned_wait(&mut self, id: ExchangeId) -> ExchangeId {
+        let Some(exchange) = self.exchanges.peek(id) else { return id };
+        if !exchange.routing.reroute.as_ref().is_some_and(|it| it.has_abandoned_wait) {
+            return id;
+        }
+        let (downstream, new) = (exchange.downstream, self.exchanges.renew(id));
+        downstream.attach(new, &mut self.h1, &mut self.h2);
+        new
     }
 }

@@ -9,7 +9,7 @@ use crate::http::{Fields, Method, ResponseHead};
 use crate::proxy::body_stream::BodyStream;
 use crate::proxy::cache::Lines;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{Exchange, Wait};
+use crate::proxy::exchange::Exchange;
 use crate::proxy::filter::{FilterPlan, HeaderEdits, push_line, remove_lines};
 
 pub(in crate::proxy) const ACCEL_REDIRECT: &[u8] = b"x-accel-redirect";
@@ -47,12 +47,6 @@ impl Exchange {
     /// Plans the step for an error of the proxy or for the status of a filter, if the request's rule
     /// has a route for it.
     pub(super) fn plan_local_error(&mut self, outcome: Result<u16, ProxyError>) -> Option<()> {
-        // The result of such a wait finds its request by the ID, and would count for the next rule.
-        if let Some(Wait::Filter | Wait::LimitCheck | Wait::Cache | Wait::ServiceQueue) =
-            self.routing.wait
-        {
-            return None;
-        }
         let filters = self.routing.filters.as_ref()?;
         let is_relayed = self.record.cause == Some(ProxyError::AuthDenied.label());
         let has_body = filters.stream.as_ref().is_some_and(BodyStream::has_content);
