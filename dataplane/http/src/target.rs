@@ -34,6 +34,7 @@ pub struct Target {
 impl Target {
     /// The target's path: `/` for an absolute target without one (RFC 9112 section 3.2.1), `*` in
     /// asterisk form, and empty only in authority form.
+    #[inline]
     pub fn path<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
         if self.path.is_empty() && self.form == Form::Absolute { b"/" } else { self.path.of(bytes) }
     }

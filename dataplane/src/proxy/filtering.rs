@@ -94,9 +94,11 @@ impl FilterRuntime {
             *backend =
                 permitted.or_else(|| served.config.rule(rule).pick_position(cx.random.next()));
         }
-        self.with_context(cx, (plan, state), false, |cx| {
-            plan.chain(*backend).for_each(|filter| filter.prepare(cx));
-        });
+        if plan.has_request_hooks {
+            self.with_context(cx, (plan, state), false, |cx| {
+                plan.chain(*backend).for_each(|filter| filter.prepare(cx));
+            });
+        }
         cx.exchange.routing.filters = Some(filtering);
     }
 
@@ -107,7 +109,10 @@ impl FilterRuntime {
     pub(super) fn run(&mut self, cx: &mut PhaseContext<'_>) -> Result<Option<Vec<u8>>, Stop> {
         self.begin(cx);
         let Some(mut filtering) = cx.exchange.routing.filters.take() else { return Ok(None) };
-        let verdict = self.call_request_hooks(cx, &mut filtering);
+        let verdict = match filtering.plan.has_request_hooks {
+            true => self.call_request_hooks(cx, &mut filtering),
+            false => Verdict::Continue,
+        };
         if let Some((backend, key)) = &mut filtering.state.mirror {
             *key = balancing_key(cx.served, (cx.exchange, cx.routed), *backend, cx.scratch);
         }

@@ -85,10 +85,21 @@ pub(super) struct Fetch {
 
 impl State {
     /// Resets this state for another request, keeping its buffers.
-    pub(in crate::proxy) fn recycled(self) -> Self {
-        let mut request = self.request;
+    pub(in crate::proxy) fn reset(&mut self) {
+        let Self {
+            request,
+            status,
+            role,
+            entry,
+            grant,
+            waits,
+            has_seen_failure,
+            reloading_since,
+            uncacheable_key,
+        } = self;
         request.clear();
-        Self { request, ..Self::default() }
+        (*status, *role, *entry, *grant) = Default::default();
+        (*waits, *has_seen_failure, *reloading_since, *uncacheable_key) = Default::default();
     }
 
     /// Replaces the client's preconditions and range by the validators of the stored response

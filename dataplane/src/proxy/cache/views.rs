@@ -107,16 +107,17 @@ impl<'a> RequestViews<'a> {
                 name.eq_ignore_ascii_case(b"cookie") && !self.is_only_session(value);
             credentials.is_authenticated |= is_credential_header(name);
         };
-        for (name, value) in self.record.backend.headers() {
+        // `for_each` runs each part of a chain as a loop of its own, which `for` does not.
+        self.record.backend.headers().for_each(|(name, value)| {
             note(name, value);
             push_if_routing(key, name, value);
-        }
-        for (name, value) in self.withheld_headers() {
+        });
+        self.withheld_headers().for_each(|(name, value)| {
             note(name, value);
             if self.rule.copies_header(name) {
                 push_if_routing(key, name, value);
             }
-        }
+        });
         credentials
     }
 

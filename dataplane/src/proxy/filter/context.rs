@@ -106,12 +106,22 @@ impl ResponseContext<'_> {
 impl FilterState {
     /// Prepares the state for another request.
     pub(in crate::proxy) fn reset(&mut self) {
-        let Self { mut request, mut response, file_path, cache, reroute, .. } =
-            std::mem::take(self);
-        (self.cache, self.reroute) = (cache.recycled(), reroute.recycled());
+        let Self {
+            request,
+            response,
+            mirror,
+            session,
+            cache,
+            files,
+            file_path: _,
+            reroute,
+            compression,
+        } = self;
         request.clear();
         response.clear();
-        (self.request, self.response, self.file_path) = (request, response, file_path);
+        cache.reset();
+        reroute.reset();
+        (*mirror, *session, *files, *compression) = Default::default();
     }
 }
 

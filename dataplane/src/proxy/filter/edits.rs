@@ -113,8 +113,10 @@ impl HeaderEdits {
         !self.removed.is_empty()
     }
 
+    #[inline]
     pub(in crate::proxy) fn removes(&self, name: &[u8]) -> bool {
-        self.removed_names().any(|removed| removed.eq_ignore_ascii_case(name))
+        self.has_removals()
+            && self.removed_names().any(|removed| removed.eq_ignore_ascii_case(name))
     }
 
     fn removed_names(&self) -> impl Iterator<Item = &[u8]> {

@@ -152,6 +152,11 @@ impl Filter {
         Some(built.unwrap_or_else(Self::Invalid))
     }
 
+    /// Whether [`Self::prepare`] or [`Self::on_request`] may do anything.
+    fn has_request_hooks(&self) -> bool {
+        !matches!(self, Self::Cache(_) | Self::ErrorPages(_))
+    }
+
     /// Saves the request details that the response hooks need. Also runs for requests that a policy
     /// or an earlier filter rejects.
     pub(super) fn prepare(&self, cx: &mut RequestContext<'_>) {

@@ -29,6 +29,8 @@ pub(crate) struct FilterPlan {
     /// Whether the rule or one of its backends has filters, or the rule has a retry policy or
     /// forward authentication.
     pub(in crate::proxy) has_filters: bool,
+    /// Whether any of these filters has a request hook. Otherwise no context is built for them.
+    pub(in crate::proxy) has_request_hooks: bool,
     /// Whether the rule or one of its backends has a Cache filter.
     pub(in crate::proxy) has_cache: bool,
     /// Whether a filter or a backend of the rule may route its requests again.
@@ -116,8 +118,9 @@ impl FilterPlan {
                 backends.push(BackendPlan { id, group, filters });
             }
         }
-        Self {
+        let plan = Self {
             access,
+            has_request_hooks: false,
             has_cache,
             may_reroute: list.iter().any(config::Filter::reroutes)
                 || options.as_ref().is_some_and(|it| it.follows_accel_redirect),
@@ -131,7 +134,9 @@ impl FilterPlan {
             session: session.map(|session| SessionPlan::new(session, inputs)),
             filters: build(list, inputs),
             backends,
-        }
+        };
+        let has_request_hooks = plan.all_filters().any(Filter::has_request_hooks);
+        Self { has_request_hooks, ..plan }
     }
 
     /// Whether the backend must be chosen before the filters run.

@@ -198,10 +198,10 @@ impl ErrorRoutes {
 
 impl State {
     /// Resets this state for another request, keeping its buffers.
-    pub(super) fn recycled(mut self) -> Self {
+    pub(super) fn reset(&mut self) {
         self.rule.clear();
         self.error_targets.clear();
-        Self { candidate: 0, ..self }
+        self.candidate = 0;
     }
 }
 
