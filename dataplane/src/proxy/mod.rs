@@ -48,6 +48,7 @@ mod phases;
 mod policy;
 mod protocol;
 mod request;
+mod request_head;
 mod reroute;
 mod responder;
 mod response;

@@ -5,22 +5,18 @@ use std::rc::Rc;
 use shards::fault;
 
 use super::backend::share::SHARE_TIMEOUT;
-use super::backend::target::AddressText;
 use super::error::ProxyError;
-use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo, Upstream, Wait};
-use super::filter::FilterState;
+use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo, Wait};
 use super::input::{BodyData, Located};
-use super::mesh::{self, Direction};
-use super::observe::{request_id, traces};
+use super::observe::request_id;
 use super::peer::Peer;
-use super::phases::{Destination, Incoming, Resume, Stop};
+use super::phases::{Incoming, Resume, Stop};
 use super::policy::limit_headers;
 use super::rls::RLS_LISTENER;
-use super::state::Scratch;
 use super::{HttpProxy, grpc};
 use crate::driver::Driver;
-use crate::http::write::{Address, RequestRewrite};
-use crate::http::{self, Form, Framing, HeadScan, KnownHeader, Method, RequestHead, Version};
+use crate::http::write::Address;
+use crate::http::{self, Framing, HeadScan, KnownHeader, Method, RequestHead, Version};
 use crate::shard::Context;
 
 /// Body bytes that are read and dropped after an early response, so that an HTTP/1 connection can
@@ -218,104 +214,6 @@ impl HttpProxy {
         }
         self.io.buffers.put(&mut held);
         self.resume_downstream(id);
-    }
-
-    /// Writes the request head for the backend connection, with the changes made by the rule's
-    /// filters.
-    fn write_request_head(
-        &mut self,
-        id: ExchangeId,
-        bytes: &[u8],
-        head: &RequestHead,
-        destination: &Destination,
-    ) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
-        let Scratch { fields, path, text, .. } = &mut self.scratch;
-        let mut path: &[u8] =
-            if destination.is_path_normalized { path } else { head.target.path(bytes) };
-        // RFC 9112 section 3.2: an HTTP/1.0 client may omit Host, but we must send one.
-        let lacks_host = head.authority.is_empty() && head.version == Version::Http10;
-        let address = lacks_host.then(|| self.served.get().host_text(&destination.target));
-        let mut authority = address.as_ref().map(AddressText::get);
-        let filters = exchange.routing.filters.as_ref().map(|filters| &filters.state);
-        let mut head = head;
-        let rewritten;
-        if let Some(FilterState { request: edits, cache, .. }) = filters {
-            edits.headers.omit(fields, bytes);
-            cache.edit_request(fields, text);
-            text.extend_from_slice(edits.headers.added());
-            authority = Some(&edits.authority[..]).filter(|it| !it.is_empty()).or(authority);
-            if !edits.target.is_empty() {
-                // The new target includes the query.
-                let target = http::Target { form: Form::Origin, query: None, ..head.target };
-                rewritten = RequestHead { target, ..*head };
-                (path, head) = (&edits.target, &rewritten);
-            }
-        }
-        if exchange.reads_response_body() {
-            fields.omit(bytes, b"accept-encoding");
-            text.extend_from_slice(b"Accept-Encoding: identity\r\n");
-        }
-        if exchange.peer.direction == Some(Direction::Inbound) {
-            mesh::set_client_cert(&exchange.peer, fields, bytes, text);
-        }
-        if self.observers.traces.spans.is_on() {
-            let received = traces::received(fields, bytes);
-            fields.omit_known(KnownHeader::TraceParent);
-            if received.is_none() {
-                fields.omit_known(KnownHeader::TraceState);
-            }
-            text.extend_from_slice(&exchange.record.traceparent(&exchange.request.id, received));
-        }
-        let (peer, request) = (&exchange.peer, &exchange.request);
-        let rewrite = RequestRewrite {
-            path,
-            authority,
-            client: peer.address,
-            scheme: peer.scheme,
-            trusted: peer.is_trusted,
-            origin: Some(&exchange.client_address).filter(|_| exchange.client_ip != peer.ip),
-            request_id: request.id_text(),
-            upgrade: request.head.wants_upgrade,
-            extra: text,
-        };
-        let chunked;
-        let head = if request.head.is_chunked && !destination.target.is_http2 {
-            chunked = RequestHead { body: Framing::Chunked, ..*head };
-            &chunked
-        } else {
-            head
-        };
-        let write = |out: &mut Vec<u8>| {
-            let start = out.len();
-            match peer.direction {
-                None => http::write::request(out, bytes, head, fields, &rewrite),
-                Some(_) => http::write::sidecar_request(out, bytes, head, fields, &rewrite),
-            }
-            if let Some(filters) = filters {
-                filters.request.headers.remove_generated(out, start, rewrite.extra);
-            }
-        };
-        let kept_body = exchange.routing.reroute.as_ref().map_or(&[][..], |it| it.kept_body());
-        if filters.is_some_and(|filters| filters.mirror.is_some()) && kept_body.is_empty() {
-            write(&mut self.mirrors.head);
-            self.mirrors.is_chunked = head.body == Framing::Chunked;
-        }
-        let keeps_replay = request.head.is_idempotent || exchange.may_call_sidecar();
-        let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
-        let Some(Upstream::Http1(key)) = exchange.attempt.upstream else {
-            replay.start(&mut io.buffers, write);
-            replay.push_body(&mut io.buffers, kept_body);
-            text.clear();
-            return self.open_h2_stream(id);
-        };
-        if let Some(backend) = self.h1.backends.get(key) {
-            backend.write_head(io, keeps_replay.then_some(&mut *replay), write);
-            if exchange.routing.reroute.is_some() {
-                backend.write_kept_body(io, replay, kept_body, request);
-            }
-        }
-        text.clear();
     }
 
     /// Forwards request body data. `is_last` lets HTTP/2 set END_STREAM on it;

@@ -305,35 +305,9 @@ impl EndpointRegistry {
         let members = self.members(&config, inputs, &mut endpoints, &mut path_errors);
         self.is_warm = true;
         let key_tables = self.key_tables(&config, &members, &endpoints);
-        let slots = endpoints.iter().map(|endpoint| endpoint.slot as usize + 1).max();
-        let mut places = vec![NOT_LISTED; slots.unwrap_or(0)].into_boxed_slice();
-        for (endpoint, n) in endpoints.iter().zip(0..) {
-            places[endpoint.slot as usize] = n;
-        }
+        let places = places_by_slot(&endpoints);
         let patterns = Patterns::of(&config).map_err(|reason| reason.to_string())?;
-        let rule_plans = (0..config.rules()).map(|n| {
-            let rule = config.rule(RuleId(n));
-            let mut filters = rule.filters();
-            if inputs.compresses && !rule.is_grpc() {
-                filters.get_or_insert_default().add_default_compression();
-            }
-            let (members, endpoints, paths) = (&members, &endpoints[..], &inputs.paths);
-            let mut plan_inputs = PlanInputs {
-                rule,
-                members,
-                endpoints,
-                paths,
-                session_key: &inputs.session_key,
-                path_errors: &mut path_errors,
-            };
-            let filters = filters.map(|filters| {
-                let auth = RuleAuth::new(&filters, (&config, rule), &inputs.auth);
-                Arc::new(FilterPlan::new(filters, auth, &mut plan_inputs))
-            });
-            let max_silence = rule.response_timeout().unwrap_or(inputs.settings.response_timeout);
-            RulePlan::new(rule.timeouts(), max_silence, filters)
-        });
-        let rule_plans: Vec<RulePlan> = rule_plans.collect();
+        let rule_plans = rule_plans(&config, inputs, (&members, &endpoints), &mut path_errors);
         let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
         let has_caches = filters.clone().any(|it| it.has_cache);
         let has_access_policies = filters.any(|it| {
@@ -376,6 +350,47 @@ impl EndpointRegistry {
         };
         Ok(active.with_shortcuts())
     }
+}
+
+/// The position of each slot's endpoint in `endpoints`.
+fn places_by_slot(endpoints: &[Endpoint]) -> Box<[u32]> {
+    let slots = endpoints.iter().map(|endpoint| endpoint.slot as usize + 1).max();
+    let mut places = vec![NOT_LISTED; slots.unwrap_or(0)].into_boxed_slice();
+    for (endpoint, n) in endpoints.iter().zip(0..) {
+        places[endpoint.slot as usize] = n;
+    }
+    places
+}
+
+/// Builds the filters, policies and timeouts of each rule.
+fn rule_plans(
+    config: &CompiledConfig,
+    inputs: &ActiveInputs,
+    (members, endpoints): (&Members, &[Endpoint]),
+    path_errors: &mut Vec<String>,
+) -> Vec<RulePlan> {
+    let plans = (0..config.rules()).map(|n| {
+        let rule = config.rule(RuleId(n));
+        let mut filters = rule.filters();
+        if inputs.compresses && !rule.is_grpc() {
+            filters.get_or_insert_default().add_default_compression();
+        }
+        let mut plan_inputs = PlanInputs {
+            rule,
+            members,
+            endpoints,
+            paths: &inputs.paths,
+            session_key: &inputs.session_key,
+            path_errors,
+        };
+        let filters = filters.map(|filters| {
+            let auth = RuleAuth::new(&filters, (config, rule), &inputs.auth);
+            Arc::new(FilterPlan::new(filters, auth, &mut plan_inputs))
+        });
+        let max_silence = rule.response_timeout().unwrap_or(inputs.settings.response_timeout);
+        RulePlan::new(rule.timeouts(), max_silence, filters)
+    });
+    plans.collect()
 }
 
 /// Returns the rate of each configured rate limit, and the rate limits by name.

@@ -6,7 +6,7 @@ use crate::resources::schema::{
     Field, FieldType, Format, Kind, one_of, optional, required, with_default,
 };
 
-pub(super) static FILE_PATH: Format = Format {
+static FILE_PATH: Format = Format {
     expect: "a path of the file system, as in /srv/shop",
     accepts: |text| (1..4_096).contains(&text.len()) && !text.contains(char::is_control),
 };
@@ -248,12 +248,14 @@ pub(super) const REQUEST_OPTIONS: Field = optional(
     "Settings for the requests of a rule. A backendRef cannot have them.",
 );
 
+pub(super) const FILE_ROOT: Field = required(
+    "root",
+    FieldType::Text(&FILE_PATH),
+    "Directory with the files. Applied documents need --allow-path for it.",
+);
+
 static STATIC_FILES_FIELDS: &[Field] = &[
-    required(
-        "root",
-        FieldType::Text(&FILE_PATH),
-        "Directory with the files. Applied documents need --allow-path for it.",
-    ),
+    FILE_ROOT,
     optional(
         "stripPrefix",
         FieldType::Text(&ROUTED_PATH),

@@ -1,6 +1,6 @@
 //! The schemas of the filters that route a request again.
 
-use super::extension_filters::FILE_PATH;
+use super::extension_filters::FILE_ROOT;
 use crate::resources::formats::{ANY, ROUTED_PATH, SECTION};
 use crate::resources::schema::{Field, FieldType, Format, optional, required, with_default};
 
@@ -49,11 +49,7 @@ static OTHERWISE_FIELDS: &[Field] = &[
 ];
 
 static TRY_FILES_FIELDS: &[Field] = &[
-    required(
-        "root",
-        FieldType::Text(&FILE_PATH),
-        "Directory with the files. Applied documents need --allow-path for it.",
-    ),
+    FILE_ROOT,
     optional(
         "stripPrefix",
         FieldType::Text(&ROUTED_PATH),
