@@ -102,15 +102,19 @@ impl FilterRuntime {
         cx.exchange.routing.filters = Some(filtering);
     }
 
-    /// Runs the remaining request filters of the request's rule and backend. If one rewrites the
-    /// request, returns the new path and query, which the policies must allow before the next filter
-    /// runs. That buffer goes back with [`Filtering::return_target`].
+    /// Runs what remains of the first `count` request filters of the request's rule and backend. If
+    /// one rewrites the request, returns the new path and query, which the policies must allow before
+    /// the next filter runs. That buffer goes back with [`Filtering::return_target`].
     #[inline]
-    pub(super) fn run(&mut self, cx: &mut PhaseContext<'_>) -> Result<Option<Vec<u8>>, Stop> {
+    pub(super) fn run(
+        &mut self,
+        cx: &mut PhaseContext<'_>,
+        count: usize,
+    ) -> Result<Option<Vec<u8>>, Stop> {
         self.begin(cx);
         let Some(mut filtering) = cx.exchange.routing.filters.take() else { return Ok(None) };
         let verdict = match filtering.plan.has_request_hooks {
-            true => self.call_request_hooks(cx, &mut filtering),
+            true => self.call_request_hooks(cx, &mut filtering, count),
             false => Verdict::Continue,
         };
         if let Some((backend, key)) = &mut filtering.state.mirror {
@@ -144,13 +148,14 @@ impl FilterRuntime {
         &mut self,
         cx: &mut PhaseContext<'_>,
         filtering: &mut Filtering,
+        count: usize,
     ) -> Verdict {
         if filtering.has_unchecked_rewrite() {
             return Verdict::CheckPath;
         }
         let is_delayed = matches!(cx.resume, Resume::Delayed);
         let Filtering { plan, backend, passed, state, .. } = filtering;
-        for filter in plan.chain(*backend).skip(*passed) {
+        for filter in plan.chain(*backend).take(count).skip(*passed) {
             let mut verdict =
                 self.with_context(cx, (plan, state), is_delayed, |cx| filter.on_request(cx));
             if let Verdict::CheckFile = verdict {
@@ -246,21 +251,24 @@ impl HttpProxy {
         }
         let is_redirect = plan.is_accel_redirect(&self.scratch.fields, bytes);
         let is_opaque = head.status == 101 || exchange.request.head.is_grpc;
-        let may_reroute = plan.may_reroute && !is_opaque;
+        let may_reroute = plan.may_reroute && head.status != 101;
         if plan.has_cache && !self.cache_response(id, bytes, &head, is_redirect)
             || may_reroute && self.reroute_response(id, bytes, &head)
         {
             return None;
         }
+        let exchange = self.exchanges.get(id)?;
+        let Filtering { plan, backend, state, stream, .. } =
+            exchange.routing.filters.as_deref_mut()?;
         if is_opaque {
             if is_redirect {
                 self.scratch.fields.omit(bytes, ACCEL_REDIRECT);
             }
+            if let Some(reroute) = &mut exchange.routing.reroute {
+                reroute.adjust_response(&mut state.response, head.status, FinalResponse::Backend);
+            }
             return Some(head);
         }
-        let exchange = self.exchanges.get(id)?;
-        let Filtering { plan, backend, state, stream, .. } =
-            exchange.routing.filters.as_deref_mut()?;
         let mut cx = ResponseContext {
             status: head.status,
             origin: Origin::Backend(&self.scratch.fields, bytes),

@@ -111,6 +111,7 @@ impl RulePhases<'_> {
     fn run_in_order(&mut self) -> Result<Target, Stop> {
         let client_target = self.cx.routed.target();
         self.reroutes.enter(&mut self.cx)?;
+        self.auth.enter(&mut self.cx);
         if self.auth.prepare_early_checks(&mut self.cx) {
             AccessCheck::new(&mut self.cx).check_request(Stage::BeforeAuthentication)?;
             self.charge_limits(client_target, Stage::BeforeAuthentication)?;
@@ -165,8 +166,19 @@ impl RulePhases<'_> {
 
     #[inline]
     fn run_filters(&mut self) -> PhaseResult {
+        if let Some(count) = self.cx.filters_before_caller() {
+            self.run_first_filters(count)?;
+            // The request stays in its rule, so the deferred limits count it as anonymous.
+            self.cx.exchange.set_policies_passed(false);
+            self.charge_limits(self.cx.routed.target(), Stage::All)?;
+        }
+        self.run_first_filters(usize::MAX)
+    }
+
+    #[inline]
+    fn run_first_filters(&mut self, count: usize) -> PhaseResult {
         self.cx.exchange.set_policies_passed(true);
-        while let Some(target) = self.filters.run(&mut self.cx)? {
+        while let Some(target) = self.filters.run(&mut self.cx, count)? {
             let result = self.check_rewrite(RequestTarget::parse(&target));
             self.cx.exchange.set_policies_passed(result.is_ok());
             if let Some(filtering) = &mut self.cx.exchange.routing.filters {
@@ -183,6 +195,16 @@ impl<'a> PhaseContext<'a> {
     #[inline]
     pub(super) fn plan(&self) -> Option<&'a Arc<FilterPlan>> {
         self.served.rule_plans[self.routed.rule.0 as usize].filters.as_ref()
+    }
+
+    /// For an anonymous request that a filter may still route to a rule with an AuthPolicy, the number
+    /// of filters after which that is decided.
+    #[inline]
+    pub(super) fn filters_before_caller(&self) -> Option<usize> {
+        let count = self.plan()?.open_reroute_filters;
+        let passed = || self.exchange.routing.filters.as_ref().map_or(0, |it| it.passed);
+        (count > 0 && passed() < count && !self.exchange.identity().is_authenticated())
+            .then_some(count)
     }
 
     /// The request as the client sent it, with the caller.

@@ -7,6 +7,7 @@ mod forward;
 mod plans;
 mod preflights;
 mod quotas;
+mod reroute_callers;
 mod reroutes;
 mod response_cache;
 mod rewrites;

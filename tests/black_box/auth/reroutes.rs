@@ -14,20 +14,20 @@ use support::{Node, Options, http, tools};
 
 use super::{LIMIT, Mock, await_log, policy, response, routes, send, start};
 
-const INTERNAL: &str = "{type: RequestOptions, requestOptions: {visibility: Internal}}";
-const NAMED: &str = "{type: RequestOptions, requestOptions: {visibility: Named}}";
+pub(super) const INTERNAL: &str = "{type: RequestOptions, requestOptions: {visibility: Internal}}";
+pub(super) const NAMED: &str = "{type: RequestOptions, requestOptions: {visibility: Named}}";
 const CACHE: &str = "{type: Cache, cache: {defaultTTL: 10m}}";
 
-fn at(prefix: &str) -> String {
+pub(super) fn at(prefix: &str) -> String {
     format!("matches: [{{path: {{value: {prefix}}}}}]")
 }
 
-fn to(backend: &Mock) -> String {
+pub(super) fn to(backend: &Mock) -> String {
     format!("backendRefs: [{{url: '{}'}}]", backend.url())
 }
 
 /// A directory with files that contain their own names, and the filter that serves it.
-fn site(names: &[&str]) -> (Folder, String) {
+pub(super) fn site(names: &[&str]) -> (Folder, String) {
     let dir = Folder::new();
     for name in names {
         fs::create_dir_all(dir.path(name).parent().expect("a parent")).expect("mkdir");
@@ -38,12 +38,12 @@ fn site(names: &[&str]) -> (Folder, String) {
 }
 
 /// The status of the response to a GET, and the first line of its body.
-fn summary(node: &Node, path: &str, headers: &[&str]) -> String {
+pub(super) fn summary(node: &Node, path: &str, headers: &[&str]) -> String {
     let response = send(node.http[0], &format!("GET {path}"), headers);
     format!("{} {}", response.status, response.text().lines().next().unwrap_or_default())
 }
 
-fn explain(node: &Node, path: &str) -> String {
+pub(super) fn explain(node: &Node, path: &str) -> String {
     must(node.admin, &["explain", "request", "GET", &format!("http://{}{path}", node.http[0])])
 }
 
@@ -207,6 +207,42 @@ fn ignore_query_does_not_cover_the_query_of_a_step() {
         assert_eq!(summary(&node, &format!("/?p={page}"), &[]), expected);
     }
     assert_eq!(app.heads().len(), 2);
+}
+
+#[test]
+fn ignore_query_does_not_cover_a_built_query_that_equals_the_clients() {
+    let (dir, app) = (Folder::new(), Mock::echo());
+    let gate = Mock::start(|head| {
+        let id = http::header(head, "x-id").expect("an ID");
+        response(200, &format!("X-Accel-Redirect: /index?id={id}\r\n"), "")
+    });
+    let cache = "{type: Cache, cache: {defaultTTL: 10m, ignoreQuery: true}}";
+    let accel = "{type: RequestOptions, requestOptions: {accelRedirect: true}}";
+    let rules = [
+        "{filters: [{type: Reroute, reroute: {path: '/index?id=${header:X-Id}'}}]}".into(),
+        format!("{{{}, filters: [{accel}], {}}}", at("/accel"), to(&gate)),
+        format!("{{{}, filters: [{cache}], {}}}", at("/index"), to(&app)),
+    ];
+    let node = start(&dir, Options::default(), &routes(&rules.join(", ")));
+    for (path, id) in [("/", 1), ("/", 2), ("/accel", 3), ("/accel", 4)] {
+        let summary = summary(&node, &format!("{path}?id={id}"), &[&format!("X-Id: {id}")]);
+        assert_eq!(summary, format!("200 GET /index?id={id} HTTP/1.1"));
+    }
+}
+
+#[test]
+fn a_grpc_content_type_does_not_bypass_an_accel_redirect() {
+    let ((_files, serve), dir) = (site(&["files/report"]), Folder::new());
+    let app = Mock::start(|_| response(200, "X-Accel-Redirect: /files/report\r\n", "discarded"));
+    let accel = "{type: RequestOptions, requestOptions: {accelRedirect: true}}";
+    let rules = [
+        format!("{{filters: [{accel}], {}}}", to(&app)),
+        format!("{{{}, filters: [{INTERNAL}, {serve}]}}", at("/files")),
+    ];
+    let node = start(&dir, Options::default(), &routes(&rules.join(", ")));
+    let mut command = Command::new("nghttp");
+    command.args(["-H", "content-type: application/grpc", &format!("http://{}/", node.http[0])]);
+    assert_eq!(tools::must(&mut command, LIMIT), "files/report");
 }
 
 #[test]

@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+mod earlier_rule;
 mod forward;
 mod inventory;
 mod log_fields;
@@ -32,6 +33,7 @@ pub(super) use plan::{AuthPlan, RuleAuth};
 
 use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId, Exchanges};
+use earlier_rule::EarlierRule;
 use forward::{ForwardCall, ForwardResponse};
 use rewrites::RewriteCheck;
 use token_cache::TokenCache;
@@ -56,6 +58,8 @@ pub(super) struct Authentication {
     /// The number of the rule's AuthPolicies that have accepted the request so far.
     passed: usize,
     progress: MethodProgress,
+    /// The rule that has established `identity`, if the request has left it.
+    earlier: Option<EarlierRule>,
     /// Whether the request is a CORS preflight that a filter will answer. Browsers send no
     /// credentials with it.
     is_preflight: bool,
@@ -164,7 +168,7 @@ impl Exchanges {
 }
 
 impl Exchange {
-    /// The client's identity as established by the AuthPolicies; anonymous if the rule has none.
+    /// The client's identity as established by the AuthPolicies; anonymous if none has applied.
     #[inline]
     pub(super) fn identity(&self) -> &Identity {
         self.routing.auth.as_ref().map_or(&ANONYMOUS, |auth| &auth.identity)

@@ -67,6 +67,18 @@ impl<'a> Authenticator<'a> {
         Self { runtime, subrequests, is_logged }
     }
 
+    /// Forgets the caller from an earlier rule, if the request's rule authenticates it again.
+    #[inline]
+    pub(in crate::proxy) fn enter(&mut self, cx: &mut PhaseContext<'_>) {
+        let Incoming { bytes, head, .. } = cx.routed.incoming;
+        if let Some(auth) = cx.exchange.routing.auth.as_ref().filter(|_| cx.routed.is_rerouted)
+            && let Some(rule) = cx.served.auth(cx.routed.rule)
+            && auth.is_superseded_by(rule, cx.routed.path == head.target.path(bytes))
+        {
+            self.runtime.end(cx.exchange, self.subrequests);
+        }
+    }
+
     /// Whether the rule has checks with `beforeAuthentication`. If so, drops the headers that only
     /// an authentication service may set, which those checks must not see.
     #[inline]
@@ -265,8 +277,10 @@ impl AuthRuntime {
         subrequests: &mut Subrequests,
     ) {
         let auth = exchange.routing.auth.as_mut().filter(|_| served.has_access_policies);
-        if !auth.is_some_and(|auth| auth.keep_verdict()) {
-            self.end(exchange, subrequests);
+        match auth.map(|auth| (auth.keep_verdict(), auth)) {
+            Some((true, _)) => {}
+            Some((false, auth)) if auth.earlier.is_some() => auth.forget_rewrite(subrequests),
+            _ => self.end(exchange, subrequests),
         }
     }
 

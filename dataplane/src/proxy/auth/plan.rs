@@ -116,12 +116,16 @@ impl RuleAuth {
     /// Whether `other` has the same AuthPolicies, credentials and templated headers, so that a
     /// request authenticated under it need not be authenticated again.
     pub(super) fn has_same_policies(&self, other: &Self) -> bool {
+        self.template_headers == other.template_headers && self.has_same_methods(other)
+    }
+
+    /// Whether `other` has the same AuthPolicies and credentials.
+    pub(super) fn has_same_methods(&self, other: &Self) -> bool {
         let is_same = |(own, other): (&AuthPlan, &AuthPlan)| {
             own.config == other.config && own.secrets().eq(other.secrets())
         };
         std::ptr::eq(self, other)
-            || self.template_headers == other.template_headers
-                && self.policies.len() == other.policies.len()
+            || self.policies.len() == other.policies.len()
                 && self.policies.iter().zip(&other.policies).all(is_same)
     }
 

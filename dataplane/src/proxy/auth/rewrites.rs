@@ -42,6 +42,11 @@ impl RewriteCheck {
         Self { target: self.target, ..Self::default() }
     }
 
+    /// Makes the services judge the next rewritten path, even if they have seen it.
+    pub(super) fn forget_target(&mut self) {
+        self.target.clear();
+    }
+
     /// Records how the service of the policy at `position` has judged the client's path.
     pub(super) fn record(&mut self, position: usize, outcome: Outcome) {
         self.asked.insert(position);

@@ -72,6 +72,7 @@ impl ShardCache {
             let views = RequestViews {
                 record: RequestRecord::new(&client, edits),
                 resource: exchange.trail().map_or(routed.target(), Trail::resource),
+                has_built_query: exchange.trail().is_some_and(Trail::has_built_query),
                 forwarded_path: routed.forwarded_path(),
                 is_caller_known: peer.has_certificate() || exchange.was_authenticated(),
                 backend_group: filtering.plan.backend_group(filtering.backend),

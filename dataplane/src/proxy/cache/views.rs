@@ -45,6 +45,8 @@ pub(super) struct RequestViews<'a> {
     pub(super) record: RequestRecord<'a>,
     /// The normalized path and the query of the URL in the key.
     pub(super) resource: RequestTarget<'a>,
+    /// Whether a step to this rule has put parameters into the query.
+    pub(super) has_built_query: bool,
     /// Whether the caller is known in a way that the record does not show, as by a certificate.
     pub(super) is_caller_known: bool,
     /// The spelling of the path that the backend gets, unless a filter rewrites it.
@@ -154,8 +156,9 @@ impl<'a> RequestViews<'a> {
             key.extend_from_slice(uri.path);
             push_query(key, uri.query, &self.rule.config.ignored_query);
         }
-        // A step has built this query, so `ignoreQuery` does not cover it.
-        if uri.query != routed.query || self.resource.query != routed.query {
+        // `ignoreQuery` does not cover a query that a step has built, even if it equals the client's.
+        if self.has_built_query || uri.query != routed.query || self.resource.query != routed.query
+        {
             key.push(b' ');
             key.extend_from_slice(routed.query.unwrap_or_default());
         }

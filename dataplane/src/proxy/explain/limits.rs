@@ -8,7 +8,7 @@ use super::Walk;
 use super::policies::{DEPENDS_ON_CONSUMER, printable};
 use crate::proxy::ProxyError;
 use crate::proxy::policy::limit_keys::{KeySource, write_bucket_name};
-use crate::proxy::policy::limit_plan::depends_on_caller;
+use crate::proxy::policy::limit_plan::{depends_on_caller, is_keyed_by_caller};
 use crate::proxy::views::RequestTarget;
 
 impl Walk<'_> {
@@ -17,7 +17,32 @@ impl Walk<'_> {
         if limits.len() == 0 {
             self.step("limits", "none");
         }
-        limits.into_iter().try_for_each(|id| self.check_limit(rule, id, self.target()))
+        for id in limits {
+            let is_deferred = self.may_learn_caller(rule)
+                && is_keyed_by_caller(self.served.config.limit(id))
+                && self.meets_conditions(rule, id, self.target());
+            match is_deferred {
+                true => self.history.deferred.push(id),
+                false => self.check_limit(rule, id, self.target())?,
+            }
+        }
+        if self.may_learn_caller(rule) { Ok(()) } else { self.check_deferred_limits(rule) }
+    }
+
+    /// Whether the request is anonymous, and a filter may route it to a rule with an AuthPolicy.
+    fn may_learn_caller(&self, rule: RuleId) -> bool {
+        let plan = self.served.rule_plans[rule.0 as usize].filters.as_ref();
+        plan.is_some_and(|plan| plan.open_reroute_filters > 0) && !self.identity.is_authenticated()
+    }
+
+    /// Explains the limits that have waited for the request's caller.
+    pub(super) fn check_deferred_limits(&mut self, rule: RuleId) -> Result<(), ProxyError> {
+        for id in std::mem::take(&mut self.history.deferred) {
+            if !self.history.charged.contains(&id) {
+                self.check_limit(rule, id, self.target())?;
+            }
+        }
+        Ok(())
     }
 
     /// Explains the limits that apply only to the rewritten path and query.
@@ -27,7 +52,9 @@ impl Walk<'_> {
         target: RequestTarget<'_>,
     ) -> Result<(), ProxyError> {
         for id in self.served.config.rule(rule).limits() {
-            if !self.history.charged.contains(&id) && self.meets_conditions(rule, id, target) {
+            let is_known =
+                self.history.charged.contains(&id) || self.history.deferred.contains(&id);
+            if !is_known && self.meets_conditions(rule, id, target) {
                 self.check_limit(rule, id, target)?;
             }
         }

@@ -91,6 +91,10 @@ struct History {
     trail: Trail,
     /// The limits that apply to the request so far. None of them takes tokens again.
     charged: Vec<LimitId>,
+    /// The limits that wait for the request's caller.
+    deferred: Vec<LimitId>,
+    /// The caller from an earlier rule, and whether the consumer's name is unknown.
+    caller: (Identity, bool),
     explanation: Explanation,
 }
 
@@ -160,7 +164,11 @@ impl<'a> Walk<'a> {
         self.authenticate(rule)?;
         self.check_access(port, rule)?;
         self.check_limits(rule)?;
-        match self.list_filters(filters)? {
+        let end = self.list_filters(filters)?;
+        if !matches!(end, Some(RuleEnd::Reroute)) {
+            self.check_deferred_limits(rule)?;
+        }
+        match end {
             Some(end) => Ok(end),
             None => self.list_backends(filters).map(|()| RuleEnd::Served),
         }

@@ -48,9 +48,12 @@ impl Walk<'_> {
     /// Explains the decisions of the rule's AuthPolicies.
     pub(super) fn authenticate(&mut self, rule: RuleId) -> Result<(), ProxyError> {
         let Some(auth) = self.served.auth(rule) else {
-            self.step("authentication", "no AuthPolicy");
+            (self.identity, self.is_consumer_unknown) = self.history.caller.clone();
+            let kept = if self.identity.is_authenticated() { "; the caller stays" } else { "" };
+            self.step("authentication", format!("no AuthPolicy{kept}"));
             return Ok(());
         };
+        self.history.caller = Default::default();
         auth.omit_forged_headers(&mut self.fields, self.request.head);
         if auth.exempts(self.head.method, self.request.head, &self.fields) {
             self.step(
@@ -65,6 +68,7 @@ impl Walk<'_> {
             self.step("authentication", format!("AuthPolicy {}: {text}", policy.config.policy));
             verdict.map_err(|(_, error)| error)?;
         }
+        self.history.caller = (self.identity.clone(), self.is_consumer_unknown);
         let claims = auth.logged_claims.iter().flat_map(|name| {
             self.identity
                 .claim(name.as_bytes())

@@ -5,6 +5,7 @@ use routing::config::reroute_filters::Visibility;
 
 use super::Walk;
 use super::rewrites::FilterRun;
+use crate::http::{Framing, Method};
 use crate::proxy::ProxyError;
 use crate::proxy::auth::RuleAuth;
 use crate::proxy::reroute::{Payload, RoutedError};
@@ -83,6 +84,9 @@ impl Walk<'_> {
             route,
             target,
             is_recursive,
+            is_bare_upgrade: self.head.upgrade.is_some()
+                && self.head.method == Method::Get
+                && self.head.body == Framing::None,
         });
         Some(match outcome {
             Ok(_) => format!("after {status}, "),

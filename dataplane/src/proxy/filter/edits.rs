@@ -63,6 +63,17 @@ impl HeaderEdits {
         }
     }
 
+    /// Like [`Self::add_default`] for several values, which precede the headers added so far.
+    pub(in crate::proxy) fn prepend_defaults<'v>(
+        &mut self,
+        name: &str,
+        values: impl Iterator<Item = &'v [u8]>,
+    ) {
+        let earlier_len = self.added.len();
+        values.for_each(|value| self.add_default(name, value));
+        self.added.rotate_left(earlier_len);
+    }
+
     /// Appends a header supplied by a forward authentication service, replacing any client-supplied
     /// or proxy-generated header of that name.
     pub(in crate::proxy) fn add_trusted(&mut self, name: &[u8], value: &[u8]) {

@@ -216,6 +216,14 @@ impl Filter {
         )
     }
 
+    /// Whether the filter's request hook may route the request again.
+    fn may_reroute(&self) -> bool {
+        match self {
+            Self::TryFiles(it) => it.may_reroute(),
+            other => matches!(other, Self::Reroute(_)),
+        }
+    }
+
     /// Whether the filter's result depends on the normalized path.
     fn uses_path(&self) -> bool {
         match self {

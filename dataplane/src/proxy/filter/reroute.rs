@@ -43,6 +43,8 @@ pub(in crate::proxy) struct ErrorRoutes(pub(in crate::proxy) config::ErrorRoutes
 pub(in crate::proxy) struct State {
     /// The name of the rule for [`Verdict::Reroute`]. Empty if the path selects the rule.
     pub(in crate::proxy) rule: Vec<u8>,
+    /// Whether that step has a query of its own.
+    pub(in crate::proxy) builds_query: bool,
     /// The path and query of each error route, as one line each.
     error_targets: Vec<u8>,
     /// The position of the TryFiles candidate whose lookup the request waits for.
@@ -89,6 +91,7 @@ fn reroute(
         cx.state.request.target.clone_from(text);
         cx.state.request.is_literal_path = path.is_literal();
     }
+    cx.state.reroute.builds_query = target.builds_query();
     cx.state.reroute.rule.extend_from_slice(target.rule.as_deref().unwrap_or_default().as_bytes());
     Verdict::Reroute
 }
@@ -101,6 +104,11 @@ impl TryFiles {
         inputs.check_path(&config.root)?;
         let root = Root::new(config.root.clone().into(), Vec::new(), inputs.paths.clone());
         Ok(Self { root: root.into(), pattern: compile(config.pattern.as_ref())?, config })
+    }
+
+    /// Whether the filter may route a request again.
+    pub(super) fn may_reroute(&self) -> bool {
+        self.config.reroutes || matches!(self.config.otherwise, Some(Otherwise::Reroute(_)))
     }
 
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
@@ -201,7 +209,7 @@ impl State {
     pub(super) fn reset(&mut self) {
         self.rule.clear();
         self.error_targets.clear();
-        self.candidate = 0;
+        (self.candidate, self.builds_query) = (0, false);
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use routing::config::LimitView;
 use routing::config::limits::LateCharge;
+use shards::limit::Tokens;
 use shards::store::Hasher;
 
 use super::late_charge::LateCharges;
@@ -27,6 +28,8 @@ impl LimitTag {
 pub(in crate::proxy) struct LimitLedger {
     /// The limits that were asked for tokens, in that order. None of them is asked again.
     charged: Vec<LimitTag>,
+    /// The limits that apply to the request and wait for its caller, with their costs.
+    deferred: Vec<(LimitTag, Tokens)>,
     /// Whether all limits that were asked have admitted the request.
     is_admitted: bool,
     /// The rejection that the request has waited for. Earlier phases run again before it applies.
@@ -49,6 +52,24 @@ impl LimitLedger {
     pub(super) fn begin_charge(&mut self, limit: LimitTag) {
         self.charged.push(limit);
         self.is_admitted = false;
+    }
+
+    /// Records that a limit is to be charged once the request's caller is known.
+    pub(super) fn defer(&mut self, limit: LimitTag, cost: Tokens) {
+        if self.deferred.iter().all(|(other, _)| *other != limit) {
+            self.deferred.push((limit, cost));
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_deferred(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
+    /// The first deferred limit that has not been asked for tokens.
+    pub(super) fn take_deferred(&mut self) -> Option<(LimitTag, Tokens)> {
+        self.deferred.retain(|(limit, _)| !self.charged.contains(limit));
+        (!self.deferred.is_empty()).then(|| self.deferred.remove(0))
     }
 
     /// Records that all limits so far have admitted the request, which then keeps its tokens.
@@ -126,5 +147,6 @@ impl LimitLedger {
         }
         (self.late_charges, self.rejection, self.is_admitted) = (None, None, false);
         self.charged.clear();
+        self.deferred.clear();
     }
 }

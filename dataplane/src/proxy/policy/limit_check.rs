@@ -2,7 +2,8 @@
 //!
 //! The shard that owns a bucket decides. If that is another shard, the request waits for its reply.
 //! A rule's limits are checked in order. The phase runs again after each wait, reload and rewrite,
-//! and skips the limits in the request's ledger, so each limit charges once.
+//! and skips the limits in the request's ledger, so each limit charges once. A limit that is keyed by
+//! the caller is deferred while a filter may route an anonymous request to a rule with an AuthPolicy.
 
 #![forbid(unsafe_code)]
 
@@ -13,7 +14,7 @@ use shards::limit::{BucketName, Decision, LimitRule, Tokens, Verdict};
 
 use super::limit_headers::{LimitStatus, ceil_seconds, write_fields};
 use super::limit_keys::{KeySource, write_bucket_name};
-use super::limit_plan::depends_on_caller;
+use super::limit_plan::{depends_on_caller, is_keyed_by_caller};
 use super::limits::{Buckets, LimitReply, PendingLimitChecks};
 use super::managed_limits::note_outcome;
 use crate::proxy::error::ProxyError;
@@ -44,7 +45,11 @@ impl<'a> LimitCheck<'a> {
         let (served, ledger) = (cx.served, &mut cx.exchange.holdings.limits);
         let is_awaited =
             |id: &LimitId| Some(served.limit_tags[id.0 as usize]) == ledger.last_charged();
-        let Some(id) = served.config.rule(cx.routed.rule).limits().find(is_awaited) else { return };
+        // A deferred limit may be that of an earlier rule.
+        let others =
+            (0..if cx.routed.is_rerouted { served.config.limits() } else { 0 }).map(LimitId);
+        let own = served.config.rule(cx.routed.rule).limits().find(is_awaited);
+        let Some(id) = own.or_else(|| others.into_iter().find(is_awaited)) else { return };
         let headers = &mut cx.exchange.response.extra_headers;
         ledger.record_decision(reply.and_then(|reply| {
             let decided = note_reply(headers, served, id, reply);
@@ -72,19 +77,50 @@ impl<'a> LimitCheck<'a> {
                 continue;
             }
             let Some(cost) = cost_of(cx, id, target) else { continue };
+            if cx.filters_before_caller().is_some() && is_keyed_by_caller(served.config.limit(id)) {
+                cx.exchange.holdings.limits.defer(served.limit_tags[id.0 as usize], cost);
+                continue;
+            }
             let is_decided = self.charge_limit(cx, id, cost, target);
             cx.scratch.text.clear();
             if !is_decided? {
                 return Ok(false);
             }
         }
+        if cx.exchange.holdings.limits.has_deferred()
+            && stage == Stage::All
+            && cx.filters_before_caller().is_none()
+            && !self.charge_deferred(cx, target)?
+        {
+            return Ok(false);
+        }
         cx.exchange.holdings.limits.admit();
+        Ok(true)
+    }
+
+    /// Charges the deferred limits, also those that the request's rule does not have. Returns `false`
+    /// if the request must wait for a decision.
+    #[cold]
+    fn charge_deferred(
+        &mut self,
+        cx: &mut PhaseContext<'_>,
+        target: RequestTarget<'_>,
+    ) -> Result<bool, ProxyError> {
+        while let Some((tag, cost)) = cx.exchange.holdings.limits.take_deferred() {
+            let mut limits = (0..).map(LimitId).zip(cx.served.limit_tags.iter());
+            let Some((id, _)) = limits.find(|(_, other)| **other == tag) else { continue };
+            let is_decided = self.charge_limit(cx, id, cost, target);
+            cx.scratch.text.clear();
+            if !is_decided? {
+                return Ok(false);
+            }
+        }
         Ok(true)
     }
 
     /// Takes `cost` from the request's bucket of one limit, and leaves the bucket's name in
     /// `scratch.text`. Returns `false` if the request must wait for the decision.
-    #[inline]
+    #[inline(always)]
     fn charge_limit(
         &mut self,
         cx: &mut PhaseContext<'_>,

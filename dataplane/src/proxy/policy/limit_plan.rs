@@ -86,6 +86,11 @@ impl LimitPlan {
     }
 }
 
+/// Whether a limit's key has the consumer or a claim.
+pub(in crate::proxy) fn is_keyed_by_caller(limit: LimitView<'_>) -> bool {
+    limit.keys().any(|part| matches!(part, KeyPart::Consumer | KeyPart::Claim(_)))
+}
+
 /// Whether the key or a condition of a limit identifies the caller in a way that a CORS preflight
 /// cannot, since browsers send it without credentials and without the application's headers.
 pub(in crate::proxy) fn depends_on_caller(

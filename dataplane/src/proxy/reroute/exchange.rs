@@ -87,6 +87,7 @@ impl Exchange {
         self.attempt = Attempt::default();
         limit_headers::retain_fields(&mut self.response.extra_headers);
         self.response.hop_headers.clear();
+        self.response.grpc_status = None;
         (self.response.error, self.response.parse_error, self.record.cache) = (None, None, None);
         let routing = &mut self.routing;
         (routing.matched, routing.invalidation, routing.has_borrowed) = (None, None, false);
@@ -104,6 +105,8 @@ impl Exchange {
         if payload == Payload::Get && head.method != Method::Head {
             (request.head.method, request.head.is_idempotent) = (Method::Get, true);
         }
+        // The new head has no `Content-Type`.
+        request.head.is_grpc = false;
         (request.head.is_chunked, request.head.expects_continue) = (false, false);
         (request.head.wants_upgrade, request.head.is_websocket) = (false, false);
         (request.early_body, request.is_credit_withheld) = (EarlyBody::default(), false);

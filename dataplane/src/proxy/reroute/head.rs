@@ -16,6 +16,12 @@ pub(in crate::proxy) enum Payload {
     Get,
 }
 
+impl Payload {
+    pub(super) fn changes_method(self, method: Method) -> bool {
+        self == Self::Get && !matches!(method, Method::Get | Method::Head)
+    }
+}
+
 /// The differences between a request's head for one rule and for the next.
 pub(super) struct HeadChange<'a> {
     pub(super) target: RequestTarget<'a>,
@@ -33,7 +39,7 @@ impl HeadChange<'_> {
         auth: &RuleAuth,
         out: &mut Vec<u8>,
     ) {
-        let becomes_get = self.payload == Payload::Get && head.method != Method::Head;
+        let becomes_get = self.payload.changes_method(head.method);
         out.extend_from_slice(if becomes_get { b"GET" } else { head.name.of(bytes) });
         out.push(b' ');
         // Only OPTIONS can have the target `*`.
@@ -51,8 +57,17 @@ impl HeadChange<'_> {
             push(b"Host", head.authority.of(bytes));
         }
         for field in fields.iter().filter(|field| self.keeps(field.known)) {
-            if !auth.is_reserved_for_service(field.name.of(bytes)) {
-                push(field.name.of(bytes), field.value.of(bytes));
+            let (name, value) = (field.name.of(bytes), field.value.of(bytes));
+            if !auth.is_reserved_for_service(name) {
+                push(name, value);
+            } else if field.known == KnownHeader::Authorization
+                || field.known == KnownHeader::Cookie
+            {
+                // The next rule's service needs the credentials, and no backend gets a hop-by-hop header.
+                push(name, value);
+                if !field.hop {
+                    push(b"Connection", name);
+                }
             }
         }
         if self.payload == Payload::WithoutBody && head.body != Framing::None {

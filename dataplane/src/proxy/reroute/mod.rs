@@ -215,7 +215,8 @@ impl HttpProxy {
             served.count_rerouted(exchange, self.shard, now.since(exchange.deadlines.started));
             exchange.leave_rule();
             exchange.change_payload(payload, &mut self.h1);
-            self.auth.end(exchange, &mut self.subrequests);
+            let keeps_url = exchange.trail().is_some_and(Trail::has_kept_url);
+            self.auth.leave_rule(exchange, keeps_url, &mut self.subrequests);
             self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, now);
             if let Some(copy) = exchange.routing.mirror.take() {
                 self.mirroring().discard(copy);

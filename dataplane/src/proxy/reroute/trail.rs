@@ -35,6 +35,10 @@ pub(in crate::proxy) struct Trail {
     has_unmatched_path: bool,
     /// Whether the latest new path has no text of the client.
     is_path_literal: bool,
+    /// Whether a filter or a backend has put parameters into the query.
+    has_built_query: bool,
+    /// Whether the latest step has kept the method, the path and the query.
+    has_kept_url: bool,
     /// The rejection by a policy that has led to an error route. The request goes no further.
     denial: Option<ProxyError>,
     /// Whether the request has taken an error route that is not recursive.
@@ -52,6 +56,8 @@ struct Step {
     target: Vec<u8>,
     /// Whether the new path has no text of the client.
     is_literal: bool,
+    /// Whether the new query is more than a copy of the old one.
+    builds_query: bool,
     /// The name of the next rule. Empty if the path selects it.
     rule: Vec<u8>,
     payload: Payload,
@@ -75,6 +81,8 @@ pub(in crate::proxy) struct RoutedError<'a> {
     /// The rendered path and query of `route`.
     pub(in crate::proxy) target: &'a [u8],
     pub(in crate::proxy) is_recursive: bool,
+    /// Whether the request is a GET without a body that asks for an upgrade.
+    pub(in crate::proxy) is_bare_upgrade: bool,
 }
 
 impl ProxyError {
@@ -131,6 +139,14 @@ impl Trail {
         self.is_path_literal
     }
 
+    pub(in crate::proxy) fn has_built_query(&self) -> bool {
+        self.has_built_query
+    }
+
+    pub(super) fn has_kept_url(&self) -> bool {
+        self.has_kept_url
+    }
+
     pub(in crate::proxy) fn status(&self) -> Option<u16> {
         self.status
     }
@@ -163,10 +179,13 @@ impl Trail {
     pub(in crate::proxy) fn plan_filter_step(&mut self, filters: &FilterState) {
         self.next.set(Cause::Filter, &filters.request.target, &filters.reroute.rule, Payload::Kept);
         self.next.is_literal = filters.request.is_literal_path;
+        self.next.builds_query =
+            filters.reroute.builds_query || !filters.request.added_query.is_empty();
     }
 
     pub(in crate::proxy) fn plan_error_step(&mut self, error: &RoutedError<'_>) {
-        let payload = match (error.route.keeps_method, error.denial) {
+        let may_upgrade = error.is_bare_upgrade && error.route.status == ErrorStatus::Target;
+        let payload = match (error.route.keeps_method || may_upgrade, error.denial) {
             (false, _) => Payload::Get,
             (true, Some(_)) => Payload::WithoutBody,
             (true, None) => Payload::Kept,
@@ -174,6 +193,7 @@ impl Trail {
         let rule = error.route.target.rule.as_deref().unwrap_or_default();
         self.next.set(Cause::Error, error.target, rule.as_bytes(), payload);
         self.next.is_literal = error.route.target.path.as_ref().is_some_and(Template::is_literal);
+        self.next.builds_query = error.route.target.builds_query();
         (self.denial, self.ignores_errors) = (error.denial, !error.is_recursive);
         self.status = match error.route.status {
             ErrorStatus::Original => Some(error.status),
@@ -193,6 +213,7 @@ impl Trail {
         // No valid path begins with a question mark.
         let start: &[u8] = if value.starts_with(b"/") { b"" } else { b"?" };
         self.next.set(Cause::AccelRedirect, start, b"", payload);
+        self.next.builds_query = true;
         for (at, byte) in value.iter().copied().enumerate() {
             let target = &self.next.target;
             if byte == b'/' && target.ends_with(b"/") && !target.contains(&b'?') {
@@ -216,7 +237,7 @@ impl Trail {
         auth: &RuleAuth,
         out: &mut Vec<u8>,
     ) -> Result<(), ProxyError> {
-        let Step { cause, target, is_literal, rule, payload } = &self.next;
+        let Step { cause, target, is_literal, builds_query, rule, payload } = &self.next;
         if let Some(denial) = self.denial.filter(|_| *cause != Cause::Error) {
             return Err(denial);
         }
@@ -251,6 +272,8 @@ impl Trail {
             Cause::AccelRedirect => true,
         };
         let target = if target.is_empty() { old } else { new };
+        self.has_built_query |= *builds_query;
+        self.has_kept_url = target == old && !payload.changes_method(head.method);
         if is_other_resource {
             set_normalized(&mut self.resource, target, out);
         }
@@ -294,6 +317,7 @@ fn set_normalized(out: &mut Vec<u8>, target: RequestTarget<'_>, scratch: &mut Ve
 impl Step {
     fn set(&mut self, cause: Cause, target: &[u8], rule: &[u8], payload: Payload) {
         (self.cause, self.payload, self.is_literal) = (cause, payload, true);
+        self.builds_query = false;
         target.clone_into(&mut self.target);
         rule.clone_into(&mut self.rule);
     }

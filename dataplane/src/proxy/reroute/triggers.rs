@@ -126,6 +126,7 @@ impl Exchange {
         denial: Option<ProxyError>,
         may_be_received: bool,
     ) -> Option<()> {
+        let is_bare_upgrade = self.is_bare_upgrade();
         let (state, filters) = (self.routing.reroute.as_mut()?, self.routing.filters.as_ref()?);
         let is_eligible = state.trail.takes_error_routes() && !self.request.head.is_grpc;
         let routes = filters.plan.error_routes().filter(|_| is_eligible)?;
@@ -137,7 +138,14 @@ impl Exchange {
             return None;
         }
         let is_recursive = routes.0.is_recursive;
-        state.trail.plan_error_step(&RoutedError { status, denial, route, target, is_recursive });
+        state.trail.plan_error_step(&RoutedError {
+            status,
+            denial,
+            route,
+            target,
+            is_recursive,
+            is_bare_upgrade,
+        });
         state.keep_only_cookies();
         state.backend_status = Some(status);
         Some(())
@@ -160,7 +168,8 @@ impl Rerouting {
         };
         let (new_status, lines) =
             (self.trail.status().filter(|_| takes_status), Lines(&self.headers));
-        lines.named(SET_COOKIE.as_bytes()).for_each(|value| edits.add_default(SET_COOKIE, value));
+        // Of two cookies with one name, browsers keep the later one.
+        edits.prepend_defaults(SET_COOKIE, lines.named(SET_COOKIE.as_bytes()));
         if new_status.is_some() || status < 400 {
             // Applications send their default type along, which must not replace a backend's own.
             let names = ACCEL_HEADERS

@@ -6,7 +6,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::filters::{Filter, Filters};
-use super::template::Template;
+use super::template::{Part, Template, Variable};
 
 /// Which requests can reach a rule.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -123,6 +123,14 @@ pub fn namespace_of(route: &[u8]) -> &[u8] {
 /// exact path, and no request has it, since a path begins with a slash.
 pub fn write_rule_key(namespace: &[u8], name: &[u8], out: &mut Vec<u8>) {
     [b"@", namespace, b"/", name].iter().for_each(|part| out.extend_from_slice(part));
+}
+
+impl RerouteTarget {
+    /// Whether the new query has more than a copy of the old one.
+    #[must_use]
+    pub fn builds_query(&self) -> bool {
+        self.query.iter().flat_map(|it| &it.0).any(|it| *it != Part::Variable(Variable::Query))
+    }
 }
 
 impl Filters {
