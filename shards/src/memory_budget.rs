@@ -21,6 +21,8 @@ struct Usage {
     bytes: Counter,
     keys: Counter,
     expiring_keys: Counter,
+    /// 1 while the shard has expired keys that it has not removed yet.
+    has_overdue_keys: Counter,
     /// Score of the best eviction candidate; 0 if sampling found none.
     score: Counter,
     score_valid_until: Counter,
@@ -51,6 +53,8 @@ pub struct ShardUsage {
     pub keys: u64,
     /// Number of keys with an expiry time.
     pub expiring_keys: u64,
+    /// Whether the shard has expired keys that it has not removed yet.
+    pub has_overdue_keys: bool,
 }
 
 /// The memory use and eviction candidates of all shards of a node.
@@ -69,6 +73,7 @@ impl MemoryBudget {
         published.bytes.set(usage.bytes);
         published.keys.set(usage.keys);
         published.expiring_keys.set(usage.expiring_keys);
+        published.has_overdue_keys.set(usage.has_overdue_keys.into());
     }
 
     /// Publishes the score of the best eviction candidate of `shard`. Only the shard's own thread may
@@ -82,6 +87,11 @@ impl MemoryBudget {
     /// Bytes that all shards use, as last published.
     pub fn total(&self) -> u64 {
         self.0.iter().map(|usage| usage.bytes.get()).sum()
+    }
+
+    /// Whether any shard is about to make room by removing expired keys.
+    pub(crate) fn has_overdue_keys(&self) -> bool {
+        self.0.iter().any(|usage| usage.has_overdue_keys.get() != 0)
     }
 
     /// Whether any shard has a key that `policy` may evict.

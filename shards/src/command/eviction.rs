@@ -1,5 +1,5 @@
-//! How a shard keeps the node within `maxmemory`: it evicts its own keys, or wakes the shard that
-//! has better eviction candidates.
+//! How a shard keeps the node within `maxmemory`: it removes expired keys first. Then it evicts its
+//! own keys, or wakes the shard that has better eviction candidates.
 
 #![forbid(unsafe_code)]
 
@@ -11,6 +11,8 @@ use crate::time::Now;
 
 /// Maximum keys evicted per write, which bounds its latency. Later writes evict the rest.
 const EVICTIONS_PER_WRITE: usize = 64;
+/// Entries that one attempt to make room checks for expiry.
+const EXPIRY_BUDGET: usize = 4;
 /// Writers are slowed down once the node exceeds `maxmemory` by `maxmemory` divided by this value.
 const OVERSHOOT_DIVISOR: u64 = 16;
 
@@ -19,11 +21,12 @@ const OVERSHOOT_DIVISOR: u64 = 16;
 enum Step {
     /// The node is within `maxmemory`.
     Fits,
+    /// A key was evicted, or the removal of expired keys has advanced.
     Evicted,
     /// Sampling found no key that may be evicted now.
     Missed,
-    /// Eviction is postponed: another shard has been asked to evict, or all hash slots are in use
-    /// by running scripts or operations.
+    /// Eviction is postponed: another shard has been asked to evict or is removing expired keys, or
+    /// all hash slots are in use by running scripts or operations.
     Postponed,
     /// The node has no key that the policy may evict.
     Exhausted,
@@ -39,6 +42,7 @@ impl Shard {
 
     fn usage(&self) -> ShardUsage {
         let mut usage = ShardUsage { bytes: self.memory_for_limit(), ..ShardUsage::default() };
+        usage.has_overdue_keys = self.store.has_overdue_keys();
         for db in (0..self.store.databases()).map(DbId) {
             usage.keys += self.store.len(db) as u64;
             usage.expiring_keys += self.store.expires(db) as u64;
@@ -113,7 +117,23 @@ impl Shard {
             None if policy.is_volatile() => self.usage().expiring_keys > 0,
             None => self.usage().keys > 0,
         };
-        (used > limit.saturating_add(limit / OVERSHOOT_DIVISOR) && can_evict()).then_some(used)
+        (used > self.overshoot_limit() && can_evict()).then_some(used)
+    }
+
+    fn overshoot_limit(&self) -> u64 {
+        self.settings.maxmemory.saturating_add(self.settings.maxmemory / OVERSHOOT_DIVISOR)
+    }
+
+    /// Lets expired keys make room. `None` if there are none, or if the node is too far above its limit
+    /// to wait for them.
+    fn expiry_step(&mut self, now: Now) -> Option<Step> {
+        let may_wait = |shard: &Self| shard.node_memory_estimate() <= shard.overshoot_limit();
+        if self.store.has_overdue_keys() {
+            let used = self.memory_used();
+            self.store.expire_overdue(now, EXPIRY_BUDGET);
+            return (self.memory_used() < used || may_wait(self)).then_some(Step::Evicted);
+        }
+        (self.budget.as_ref()?.has_overdue_keys() && may_wait(self)).then_some(Step::Postponed)
     }
 
     fn evict_step(&mut self, now: Now) -> Step {
@@ -121,6 +141,9 @@ impl Shard {
         // A replica follows its primary, even beyond its own limit.
         if self.node_memory_estimate() <= self.settings.maxmemory || self.replica.is_some() {
             return Step::Fits;
+        }
+        if let Some(step) = self.expiry_step(now) {
+            return step;
         }
         let (policy, samples) = (self.settings.policy, usize::from(self.settings.samples));
         let Some(budget) = &self.budget else {

@@ -239,7 +239,7 @@ impl Db {
     }
 
     /// Slow path of SET, for strings that [`Db::overwrite`] cannot store in place. Returns the
-    /// expiry if it was newly set.
+    /// expiry if it is new, or earlier than before.
     pub(super) fn set(
         &mut self,
         key: Key<'_>,
@@ -278,7 +278,7 @@ impl Db {
             .map_err(|OutOfMemory| self.large_values.take(number))
     }
 
-    /// Sets a key to a value of any type. Returns the expiry time if it was newly set. The new
+    /// Sets a key to a value of any type. Returns the expiry as [`Db::set`] does. The new
     /// value may be the same separately stored large value that the key already has.
     #[inline]
     pub(super) fn put(
@@ -386,7 +386,7 @@ impl Db {
         draft.write(&mut self.slab, target);
         self.names.recount(old_names, draft.shared_names());
         self.count(0, isize::from(at.is_some()) - isize::from(old_expiry.is_some()));
-        Ok(if expiry == Expiry::Keep { None } else { at })
+        Ok(at.filter(|at| old_expiry.is_none_or(|old| *at < old)))
     }
 
     /// Moves a value that is too large for an entry into a separate allocation (a blob).
@@ -567,7 +567,7 @@ impl Db {
     }
 
     /// Removes the entry at `ptr` if it still exists and has expired, or else its expired hash
-    /// fields. Also returns the next field expiry.
+    /// fields. Also returns the next deadline of what remains.
     pub(super) fn expire_at(
         &mut self,
         at: KeyHash,
@@ -586,7 +586,7 @@ impl Db {
         let mut next = None;
         self.look(at, ptr, |entry| {
             let object = entry.value().err().and_then(|number| self.large_values.object(number));
-            next = object.and_then(Object::next_expiry);
+            next = object.and_then(Object::next_expiry).into_iter().chain(entry.expiry()).min();
         });
         (due, next)
     }
@@ -597,6 +597,14 @@ impl Db {
         if self.index.find(&self.slab, at, |other| other == ptr).is_some() {
             visit(Entry::read(&self.slab, ptr));
         }
+    }
+
+    /// Visits the entries of all keys with this hash.
+    pub(super) fn with_hash(&self, at: KeyHash, mut visit: impl FnMut(ScannedEntry<'_>)) {
+        self.index.find(&self.slab, at, |ptr| {
+            visit(ScannedEntry { db: self, at, ptr, entry: Entry::read(&self.slab, ptr) });
+            false
+        });
     }
 
     /// Visits the entries that hash to one cache line of a slot's key index; see [`Index::walk`].
@@ -665,6 +673,11 @@ pub(super) struct ScannedEntry<'a> {
 impl<'a> ScannedEntry<'a> {
     pub(super) fn key(&self) -> Value<'a> {
         self.db.key_of(self.entry)
+    }
+
+    /// The earliest expiry of the key and its fields.
+    pub(super) fn deadline(&self) -> Option<UnixMs> {
+        self.entry.expiry().into_iter().chain(self.next_part_expiry()).min()
     }
 
     /// The earliest expiry of a field, if the entry is a large hash.

@@ -9,15 +9,15 @@ use std::fmt;
 use std::rc::Rc;
 
 use crate::fetch_leases::MovedLease;
-use crate::ids::{DbId, ShardId, SlotId};
+use crate::ids::{DbId, ShardId};
 use crate::journal::SlotRange;
 use crate::partition::Partition;
-use crate::time::UnixMs;
 use crate::watch::MovedWatch;
 
 use super::database::Database;
 use super::db::Db;
 use super::expiry::evict::EvictionPool;
+use super::expiry::expiry_index::MovedSchedule;
 use super::{Object, ScanCursor, Store};
 
 /// The keys of a range of hash slots, by database, in transit between two shards' stores.
@@ -39,7 +39,7 @@ const _: () = {
 /// timers, WATCHes and the refresh locks that CL.FETCH has granted.
 pub struct MovedSlots {
     partitions: Partitions,
-    expiries: Vec<(DbId, SlotId, UnixMs)>,
+    expiries: Vec<(DbId, MovedSchedule)>,
     watches: Vec<MovedWatch>,
     leases: Vec<MovedLease>,
 }
@@ -102,7 +102,9 @@ impl Store {
             added.iter_mut().for_each(|db| db.add_partitions_of(first));
         }
         self.memory.note_move();
-        expiries.into_iter().for_each(|(db, slot, at)| self.active_expiry.expect(db, slot, at));
+        expiries
+            .into_iter()
+            .for_each(|(db, moved)| self.active_expiry.adopt(db, moved, &self.memory));
         watches.into_iter().for_each(|watch| self.watches.insert(watch));
         leases.into_iter().for_each(|lease| self.refreshes.take_over(lease));
     }

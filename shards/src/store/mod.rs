@@ -385,7 +385,7 @@ impl Store {
         };
         let expires = self.db_mut(db, key.at.slot).set(key, value, expiry, now)?;
         if let Some(at) = expires {
-            self.active_expiry.expect(db, key.at.slot, at);
+            self.schedule_expiry(db, key.at, at);
         }
         self.watches.touch(db, key.at);
         self.note_set(db, key, short);
@@ -455,8 +455,8 @@ impl Store {
         let Some(old) = self.db_mut(db, key.at.slot).set_expiry(key, expiry, now)? else {
             return Ok(false);
         };
-        if let Some(at) = expiry {
-            self.active_expiry.expect(db, key.at.slot, at);
+        if let Some(at) = expiry.filter(|at| old.is_none_or(|old| *at < old)) {
+            self.schedule_expiry(db, key.at, at);
         }
         // Clearing an expiry that was not set is not a change.
         if expiry.is_some() || old.is_some() {

@@ -267,7 +267,7 @@ impl Store {
             }
         }
         for at in expiry.into_iter().chain(parts) {
-            self.active_expiry.expect(db, key.at.slot, at);
+            self.schedule_expiry(db, key.at, at);
         }
         self.watches.touch(db, key.at);
         self.note_set(db, key, None);

@@ -26,6 +26,24 @@ fn memory_limits() {
     assert_eq!(client.run_line("GET k1999").len(), 1_006);
 }
 
+#[test]
+fn expired_keys_make_room_before_a_write_is_refused_or_a_key_evicted() {
+    for policy in [EvictionPolicy::NoEviction, EvictionPolicy::AllKeysRandom] {
+        let (mut client, value) = (limited(16, policy), "v".repeat(1_000));
+        for n in 0..2_000 {
+            client.run_line(&format!("SET old:{n} {value} PX 100"));
+        }
+        client.shard.settings.maxmemory = client.shard.memory_used() as u64 + 20_000;
+        client.now.wall_us += 100_000;
+        assert_eq!(client.shard.store.tick(client.now, 1), NextTick::Soon);
+        for n in 0..1_900 {
+            assert_eq!(client.run_line(&format!("SET new:{n} {value}")), "+OK");
+        }
+        assert_eq!(client.shard.stats.evicted_keys.get(), 0);
+        assert!(client.shard.stats.expired_keys.get() > 1_800);
+    }
+}
+
 /// Even an empty shard uses memory, so the lowest `maxmemory` leaves room for no key.
 #[test]
 fn nothing_fits_under_the_lowest_limit() {

@@ -1,20 +1,29 @@
 //! Incremental background work: active expiry, and returning freed memory to the system.
 //!
-//! Expiry is exact on access, so active expiry only reclaims memory. A hash slot is scanned for
-//! expired keys when its timer fires ([`ExpiryIndex`]), using at most about 2 % of a core: small
-//! databases expire to the millisecond, large ones within seconds.
+//! Expiry is exact on access, so active expiry reclaims memory and sends events. A key that expires
+//! before the horizon has a hint, and costs one lookup. The other keys cost nothing until a scan of
+//! their slot gives them hints ([`ExpiryIndex`]).
+//!
+//! ```text
+//! now --- lead ---> lookahead --- pause ---> horizon
+//!     a slot is scanned if a key       the scan gives hints to all keys that expire
+//!     without a hint expires by then   before this, so the next one is a pause away
+//! ```
 //!
 //! Each tick returns a fixed amount of freed memory, plus as much as was newly allocated. The
 //! process therefore does not grow while freed memory is waiting to be returned.
 
 #![forbid(unsafe_code)]
 
+use std::rc::Rc;
+
 use crate::ids::{DbId, SlotId};
 use crate::journal::SlotRange;
 use crate::time::{Now, UnixMs};
 
-use super::expiry_index::{ExpiryIndex, SlotWalk};
-use crate::store::db::Due;
+use super::expiry_index::{ExpiryIndex, MovedSchedule};
+use super::hints::Hint;
+use crate::store::memory::Memory;
 use crate::store::memory::mmap::STEP_BYTES;
 use crate::store::memory::slab::SlabPtr;
 use crate::store::{KeyHash, NextTick, Store};
@@ -22,6 +31,61 @@ use crate::store::{KeyHash, NextTick, Store};
 /// Minimum pause between two expiry scans of a hash slot, in nanoseconds per stored key. Visiting a
 /// key takes about 20 ns, so scanning uses at most 2 % of a core.
 const PAUSE_NS_PER_KEY: u64 = 1_000;
+/// The pause divided by the lead. All slots may be due at once, and their scans must end in time.
+const PAUSE_PER_LEAD: u64 = 4;
+/// How often the [`Pace`] follows the clock and the number of keys while nothing is due.
+const PACE_INTERVAL_MS: u64 = 16;
+
+/// The times that decide between hints and scans, as of the latest tick.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pace {
+    pub(super) now: UnixMs,
+    pub(super) pause_ms: u64,
+    lead_ms: u64,
+    /// The latest time that any scan has looked ahead to. Slot timers cannot fire before it.
+    max_lookahead: u64,
+    /// Keys that expire before this time get hints.
+    pub(super) horizon: UnixMs,
+}
+
+impl Pace {
+    fn advance(&mut self, now: UnixMs, keys: u64) {
+        let max_lookahead = self.max_lookahead;
+        // A replica ticks at the time 0. It expires nothing, so its hints would pile up.
+        if now == UnixMs(0) {
+            *self = Self { max_lookahead, ..Self::default() };
+            return;
+        }
+        let pause_ms = (keys * PAUSE_NS_PER_KEY).div_ceil(1_000_000).max(1);
+        let lead_ms = pause_ms / PAUSE_PER_LEAD;
+        let max_lookahead = max_lookahead.max(now.0 + lead_ms);
+        let horizon = UnixMs((now.0 + lead_ms + pause_ms).max(max_lookahead + 1));
+        *self = Self { now, pause_ms, lead_ms, max_lookahead, horizon };
+    }
+
+    pub(super) fn lookahead(&self) -> UnixMs {
+        UnixMs(self.now.0 + self.lead_ms)
+    }
+
+    /// Makes sure that a key is checked at its `deadline`, or at the next scan if it is hidden.
+    /// Returns the time by which the store must tick for that.
+    #[inline]
+    pub(super) fn schedule(
+        &self,
+        index: &mut ExpiryIndex,
+        key: KeyHash,
+        deadline: UnixMs,
+        is_hidden: bool,
+    ) -> UnixMs {
+        if deadline < self.horizon && !is_hidden {
+            index.add_hint(Hint::new(deadline, key));
+            return deadline;
+        }
+        let at = deadline.max(self.horizon);
+        index.expect(key.slot, at);
+        UnixMs(at.0.saturating_sub(self.lead_ms))
+    }
+}
 
 /// Active expiry state of all databases of a store.
 pub(in crate::store) struct ActiveExpiry {
@@ -33,8 +97,13 @@ pub(in crate::store) struct ActiveExpiry {
     /// The cached time at which active expiry next has work; `None` while a scan is in progress or
     /// the time must be recomputed.
     quiet: Option<NextTick>,
-    /// Scratch buffer for the expired entries found in one cache line of the key index.
-    due: Vec<(KeyHash, SlabPtr)>,
+    pub(super) pace: Pace,
+    /// Whether the latest tick has left keys that may have expired.
+    is_behind: bool,
+    /// Number of hints that writes have added since the latest tick.
+    new_hints: usize,
+    /// Scratch buffer for the entries that a hint or a step of a scan has found, with their deadlines.
+    pub(super) found: Vec<(KeyHash, SlabPtr, UnixMs)>,
 }
 
 impl ActiveExpiry {
@@ -47,7 +116,10 @@ impl ActiveExpiry {
             indexes: (0..databases).map(|_| None).collect(),
             first: 0,
             quiet: None,
-            due: Vec::new(),
+            pace: Pace::default(),
+            is_behind: false,
+            new_hints: 0,
+            found: Vec::new(),
         }
     }
 
@@ -55,10 +127,8 @@ impl ActiveExpiry {
         &mut self.indexes[usize::from(db.0)]
     }
 
-    /// Schedules an expiry scan of the hash slot `slot`, for a key that expires at `at`.
-    pub(in crate::store) fn expect(&mut self, db: DbId, slot: SlotId, at: UnixMs) {
-        self.of(db).get_or_insert_with(|| Box::new(ExpiryIndex::new())).expect(slot, at);
-        self.quiet = self.quiet.filter(|quiet| matches!(quiet, NextTick::At(next) if *next <= at));
+    fn or_new(&mut self, db: DbId, memory: &Rc<Memory>) -> &mut ExpiryIndex {
+        self.of(db).get_or_insert_with(|| Box::new(ExpiryIndex::new(memory.clone())))
     }
 
     /// Picks a random slot among those that may hold keys with an expiry.
@@ -73,16 +143,18 @@ impl ActiveExpiry {
         }
     }
 
-    /// Cancels the expiry timers of `slots`, and returns each one's database, slot and time.
-    pub(in crate::store) fn take(&mut self, slots: &SlotRange) -> Vec<(DbId, SlotId, UnixMs)> {
-        let mut timers = Vec::new();
-        for (index, db) in self.indexes.iter_mut().zip((0..).map(DbId)) {
-            if let Some(index) = index {
-                index.take(slots, |slot, at| timers.push((db, slot, at)));
-            }
-        }
+    /// Removes the schedules of `slots`, and returns those that are not empty.
+    pub(in crate::store) fn take(&mut self, slots: &SlotRange) -> Vec<(DbId, MovedSchedule)> {
         self.quiet = None;
-        timers
+        let indexes = self.indexes.iter_mut().zip((0..).map(DbId));
+        let moved = indexes.filter_map(|(index, db)| Some((db, index.as_mut()?.take(slots))));
+        moved.filter(|(_, schedule)| !schedule.is_empty()).collect()
+    }
+
+    /// Adds a schedule that [`Self::take`] has removed from another store.
+    pub(in crate::store) fn adopt(&mut self, db: DbId, moved: MovedSchedule, memory: &Rc<Memory>) {
+        self.or_new(db, memory).adopt(moved);
+        self.quiet = None;
     }
 
     /// Swaps the expiry indexes of two databases.
@@ -93,7 +165,9 @@ impl ActiveExpiry {
 
     /// Detaches the expiry timers of a flushed database, and returns them for the caller to free.
     pub(in crate::store) fn forget(&mut self, db: DbId) -> Option<Box<ExpiryIndex>> {
-        self.of(db).take()
+        let mut index = self.of(db).take()?;
+        index.drop_hints();
+        Some(index)
     }
 }
 
@@ -101,7 +175,7 @@ impl Store {
     /// Removes expired keys and returns freed memory to the system, visiting at most about `budget`
     /// entries.
     pub fn tick(&mut self, now: Now, budget: usize) -> NextTick {
-        let expiring = self.expire_step(now, budget);
+        let expiring = self.expire_step(now.unix_ms(), budget);
         let releasing = self.release(STEP_BYTES);
         self.stats.memory_waiting_bytes.set(self.memory.waiting() as u64);
         let defragmenting = self.defragment(now, budget);
@@ -114,117 +188,68 @@ impl Store {
         while self.memory.is_filling() && self.release(STEP_BYTES) {}
     }
 
-    fn expire_step(&mut self, now: Now, budget: usize) -> NextTick {
-        let unix = now.unix_ms();
+    /// Schedules the removal of a key, or of a field of it, that expires at `deadline`. A write that
+    /// only postpones a deadline need not call this.
+    pub(in crate::store) fn schedule_expiry(&mut self, db: DbId, key: KeyHash, deadline: UnixMs) {
+        let (expiry, is_hidden) = (&mut self.active_expiry, self.hidden.contains(key.slot));
+        let pace = expiry.pace;
+        let due = pace.schedule(expiry.or_new(db, &self.memory), key, deadline, is_hidden);
+        expiry.new_hints += usize::from(deadline < pace.horizon);
+        expiry.quiet =
+            expiry.quiet.filter(|quiet| matches!(quiet, NextTick::At(next) if *next <= due));
+    }
+
+    /// Whether the latest tick has left keys that may have expired.
+    pub(crate) fn has_overdue_keys(&self) -> bool {
+        self.active_expiry.is_behind
+    }
+
+    /// Continues the removal of the keys that had expired by the latest tick, for about `budget`
+    /// entries. A later time could remove a key that an operation of several shards must still see.
+    pub(crate) fn expire_overdue(&mut self, now: Now, budget: usize) {
+        self.expire_due(now.unix_ms().min(self.active_expiry.pace.now), budget, budget);
+    }
+
+    fn expire_step(&mut self, now: UnixMs, budget: usize) -> NextTick {
+        let is_recent = |pace: &Pace| now.0 / PACE_INTERVAL_MS == pace.now.0 / PACE_INTERVAL_MS;
         match self.active_expiry.quiet {
-            Some(NextTick::At(at)) if at <= unix => {}
-            Some(quiet) => return quiet,
+            Some(NextTick::At(at)) if at <= now || !is_recent(&self.active_expiry.pace) => {}
+            Some(quiet) => {
+                self.active_expiry.new_hints = 0;
+                return quiet;
+            }
             None => {}
         }
-        let (mut left, mut next, mut all) = (budget, None, true);
+        // Expiry keeps up with writes, however many an event loop iteration has.
+        let hints = budget.div_ceil(2) + std::mem::take(&mut self.active_expiry.new_hints);
+        self.expire_due(now, hints, budget)
+    }
+
+    /// Checks up to `hints` due hints, and scans up to `entries` entries.
+    fn expire_due(&mut self, now: UnixMs, mut hints: usize, mut entries: usize) -> NextTick {
+        let keys = self.dbs.iter().map(|db| db.len() as u64).sum();
+        self.active_expiry.pace.advance(now, keys);
+        let lead_ms = self.active_expiry.pace.lead_ms;
+        let (mut next, mut has_scans, mut is_behind) = (None, false, false);
         let databases = self.dbs.len();
         for number in (self.active_expiry.first..databases).chain(0..self.active_expiry.first) {
             let db = DbId(number as u8);
-            let Some(mut expiry_index) = self.active_expiry.of(db).take() else { continue };
-            if expiry_index.is_walking() || expiry_index.next().is_some_and(|at| at <= unix) {
-                all &= self.expire_db(db, &mut expiry_index, now, &mut left);
-            }
-            next = next.into_iter().chain(expiry_index.next()).min();
-            *self.active_expiry.of(db) = Some(expiry_index);
+            let Some(mut index) = self.active_expiry.of(db).take() else { continue };
+            has_scans |= !self.continue_scans(db, &mut index, &mut entries);
+            self.check_hints(db, &mut index, &mut hints);
+            is_behind |= now != UnixMs(0) && index.is_behind(now);
+            next = next.into_iter().chain(index.next(lead_ms)).min();
+            *self.active_expiry.of(db) = Some(index);
         }
         self.active_expiry.first = (self.active_expiry.first + 1) % databases.max(1);
         let tick = match next {
-            _ if !all => NextTick::Soon,
+            _ if has_scans || is_behind => NextTick::Soon,
             Some(at) => NextTick::At(at),
             None => NextTick::Idle,
         };
+        self.active_expiry.is_behind = is_behind;
         self.active_expiry.quiet = Some(tick).filter(|tick| *tick != NextTick::Soon);
         tick
-    }
-
-    /// Starts and continues a database's due scans for expired keys. Returns `true` if none
-    /// remains.
-    fn expire_db(
-        &mut self,
-        db: DbId,
-        expiry_index: &mut ExpiryIndex,
-        now: Now,
-        left: &mut usize,
-    ) -> bool {
-        let unix = now.unix_ms();
-        let keys = self.dbs.iter().map(|db| db.len() as u64).sum::<u64>();
-        let pause = UnixMs(unix.0 + (keys * PAUSE_NS_PER_KEY).div_ceil(1_000_000));
-        let all_started = expiry_index.start_walks(unix, pause, *left);
-        while *left > 0
-            && let Some(walk) = expiry_index.next_walk()
-        {
-            match self.continue_walk(db, walk, now, left) {
-                (walk, true) => expiry_index.walked(walk),
-                (walk, false) => expiry_index.requeue(walk),
-            }
-        }
-        all_started && !expiry_index.is_walking()
-    }
-
-    /// Continues scanning a hash slot for expired keys, visiting up to about `left` keys. Returns
-    /// the scan's state, and whether it has reached the end of the slot.
-    fn continue_walk(
-        &mut self,
-        db: DbId,
-        mut walk: SlotWalk,
-        now: Now,
-        left: &mut usize,
-    ) -> (SlotWalk, bool) {
-        let hidden_at = self.hidden.contains(walk.slot).then_some(UnixMs(0));
-        let pinned_at = hidden_at.or_else(|| self.pins.time_of(walk.slot));
-        let unix = pinned_at.map_or(now.unix_ms(), |time| time.min(now.unix_ms()));
-        let now = Now { wall_us: unix.0 * 1_000, ..now };
-        let mut due = std::mem::take(&mut self.active_expiry.due);
-        while !walk.from.is_end() && *left > 0 {
-            let (mut visited, mut earliest) = (1, walk.earliest);
-            let content = self.db(db, walk.slot);
-            walk.from = content.walk(walk.slot, walk.from, |seen| {
-                visited += 1;
-                let expiry = seen.entry.expiry().into_iter().chain(seen.next_part_expiry()).min();
-                match expiry {
-                    Some(at) if at <= unix => due.push((seen.at, seen.ptr)),
-                    Some(at) => earliest = Some(earliest.map_or(at, |other| other.min(at))),
-                    None => {}
-                }
-            });
-            walk.earliest = earliest;
-            *left = left.saturating_sub(visited);
-            for (at, ptr) in due.drain(..) {
-                let next = self.expire_at(db, at, ptr, now);
-                walk.earliest = walk.earliest.into_iter().chain(next).min();
-            }
-        }
-        self.active_expiry.due = due;
-        (walk, walk.from.is_end())
-    }
-
-    /// Removes the entry at `ptr` if it has expired, or else its expired hash fields. Returns the
-    /// next field expiry.
-    pub(in crate::store) fn expire_at(
-        &mut self,
-        db: DbId,
-        at: KeyHash,
-        ptr: SlabPtr,
-        now: Now,
-    ) -> Option<UnixMs> {
-        let name = self.name_at(db, at, ptr);
-        let (due, next) = self.dbs[usize::from(db.0)].part_mut(at.slot).expire_at(
-            at,
-            ptr,
-            &self.hasher,
-            now.unix_ms(),
-        );
-        self.note_expired(db, at, due);
-        if let Some(name) = name.filter(|_| due != Due::Nothing) {
-            self.note_expired_key(db, self.hasher.key(&name));
-            self.notify_expired(db, self.hasher.key(&name), due);
-        }
-        next
     }
 
     /// Returns freed memory to the system, in steps of about 20 us: `bytes`, plus as much as was

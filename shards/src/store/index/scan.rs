@@ -175,7 +175,7 @@ impl Store {
             }
         });
         for (at, ptr) in due {
-            self.expire_at(db, at, ptr, now);
+            self.expire_at(db, at, ptr, unix);
         }
         (met, next)
     }

@@ -159,11 +159,14 @@ impl Store {
                     content.scratch = packed;
                     let (result, changed, next) = content.large_values.change(number, |object| {
                         let value = T::of_mut(object).expect("the entry header has this type");
+                        let scheduled = value.next_expiry();
                         let mut change =
                             Change { value, hasher, packing, now: unix, changed: false, log };
                         let result = work(&mut change);
                         let changed = change.changed;
-                        (result, changed.then(|| value.is_empty()), value.next_expiry())
+                        let next =
+                            value.next_expiry().filter(|at| scheduled.is_none_or(|old| *at < old));
+                        (result, changed.then(|| value.is_empty()), next)
                     });
                     if let Some(is_empty) = changed {
                         let header = Header::read(&content.slab, ptr);
@@ -293,12 +296,12 @@ impl Store {
         Ok(())
     }
 
-    /// Reports a changed collection to watches and notifications, and schedules its next field
-    /// expiry.
+    /// Reports a changed collection to watches and notifications, and schedules a field expiry
+    /// that is earlier than all before.
     fn note_change(&mut self, db: DbId, key: Key<'_>, next_expiry: Option<UnixMs>) {
         if let Some(at) = next_expiry {
             self.db_mut(db, key.at.slot).parts_expire = true;
-            self.active_expiry.expect(db, key.at.slot, at);
+            self.schedule_expiry(db, key.at, at);
         }
         self.watches.touch(db, key.at);
         self.notify_changed(db, key, ChangeKind::Changed { expires: false });
