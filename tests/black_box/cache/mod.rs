@@ -11,6 +11,7 @@ pub(crate) mod follow;
 mod json;
 mod key_shards;
 mod lasting_settings;
+mod many_mappings;
 mod memcached;
 mod memory_limit;
 mod newer_commands;

@@ -1,11 +1,15 @@
 //! Anonymous memory mappings that can be unmapped in steps.
 //!
 //! Mappings are zeroed and committed on first write. Huge pages are disabled, because zeroing one
-//! stalls the thread. Unsafe because it calls `mmap` and `munmap`; users are responsible for their
-//! own accesses.
+//! stalls the thread. A process with very many mappings returns only the pages, and reuses the
+//! addresses ([`SpareRanges`]). Unsafe because it calls `mmap` and `munmap`; users are responsible for
+//! their own accesses.
 #![allow(unsafe_code)]
 
-use std::ptr::NonNull;
+use std::ops::Range;
+use std::ptr::{NonNull, with_exposed_provenance_mut};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Mutex, PoisonError};
 
 use rustix::mm::{
     Advice, MapFlags, MremapFlags, ProtFlags, madvise, mmap_anonymous, mremap, munmap,
@@ -13,10 +17,68 @@ use rustix::mm::{
 
 use rustix::param::page_size;
 
+use super::spare_ranges::SpareRanges;
 use crate::store::OutOfMemory;
 
 /// Bytes unmapped in one step: about 20 us. A multiple of every page size up to 64 KiB.
 pub(in crate::store) const STEP_BYTES: usize = 256 << 10;
+
+/// Number of mappings and spare ranges from which no further holes are made: a quarter of the default
+/// `vm.max_map_count`.
+const CROWDED_FROM: usize = 16_384;
+/// Size up to which a mapping of a crowded process grows by a copy. The kernel never merges a mapping
+/// that it has moved.
+const MAX_COPIED_BYTES: usize = 8 << 20;
+
+/// The mappings of all shards, and the length of [`SPARE`].
+static LIVE_COUNT: AtomicUsize = AtomicUsize::new(0);
+static SPARE_COUNT: AtomicUsize = AtomicUsize::new(0);
+/// Shared, since values are often received by one shard and freed by another. The lock is taken only
+/// in place of, or beside, a system call that locks the whole address space.
+static SPARE: Mutex<SpareRanges> = Mutex::new(SpareRanges::new());
+
+fn is_crowded() -> bool {
+    LIVE_COUNT.load(Relaxed) + SPARE_COUNT.load(Relaxed) >= CROWDED_FROM
+}
+
+fn with_spare<T>(change: impl FnOnce(&mut SpareRanges) -> T) -> T {
+    let mut spare = SPARE.lock().unwrap_or_else(PoisonError::into_inner);
+    let result = change(&mut spare);
+    SPARE_COUNT.store(spare.count(), Relaxed);
+    result
+}
+
+/// Returns the start of `bytes` bytes of zeros, which are whole pages.
+fn acquire(bytes: usize) -> Option<NonNull<u8>> {
+    if SPARE_COUNT.load(Relaxed) > 0
+        && let Some(start) = with_spare(|spare| spare.take(bytes))
+    {
+        return NonNull::new(with_exposed_provenance_mut(start));
+    }
+    let (protection, flags) =
+        (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE | MapFlags::NORESERVE);
+    // SAFETY: a fresh mapping at an address of the kernel's choice.
+    let start = unsafe { mmap_anonymous(std::ptr::null_mut(), bytes, protection, flags) }.ok()?;
+    // SAFETY: the mapping just made. Failure costs speed only.
+    let _ = unsafe { madvise(start, bytes, Advice::LinuxNoHugepage) };
+    NonNull::new(start.cast())
+}
+
+/// Returns the pages of a range to the system.
+///
+/// # Safety
+/// The range must be whole, unused pages that the caller owns and gives up.
+unsafe fn release(range: Range<usize>) {
+    let start = |range: &Range<usize>| with_exposed_provenance_mut(range.start);
+    // SAFETY: by the caller's promise. Afterwards the pages read as zeros, like those of a new mapping.
+    let is_kept = is_crowded()
+        && unsafe { madvise(start(&range), range.len(), Advice::LinuxDontNeed) }.is_ok();
+    let unwanted = if is_kept { with_spare(|spare| spare.put(range)) } else { Some(range) };
+    if let Some(range) = unwanted {
+        // SAFETY: the caller's pages, and spare ones that nobody can take now. A failure only leaks them.
+        let _ = unsafe { munmap(start(&range), range.len()) };
+    }
+}
 
 /// An owned anonymous mapping, unmapped on drop.
 #[derive(Debug)]
@@ -34,18 +96,8 @@ impl Mapping {
     /// Maps at least `bytes` bytes of address space.
     pub(in crate::store) fn new(bytes: usize) -> Result<Self, OutOfMemory> {
         let bytes = bytes.max(1).next_multiple_of(page_size());
-        // SAFETY: a fresh mapping at an address of the kernel's choice.
-        let start = unsafe {
-            mmap_anonymous(
-                std::ptr::null_mut(),
-                bytes,
-                ProtFlags::READ | ProtFlags::WRITE,
-                MapFlags::PRIVATE | MapFlags::NORESERVE,
-            )
-        };
-        let start = start.ok().and_then(|p| NonNull::new(p.cast::<u8>())).ok_or(OutOfMemory)?;
-        // SAFETY: the mapping just made. Failure costs speed only.
-        let _ = unsafe { madvise(start.as_ptr().cast(), bytes, Advice::LinuxNoHugepage) };
+        let start = acquire(bytes).ok_or(OutOfMemory)?;
+        LIVE_COUNT.fetch_add(1, Relaxed);
         Ok(Self { start, bytes })
     }
 
@@ -98,11 +150,18 @@ impl Mapping {
         if bytes <= self.bytes {
             return Ok(());
         }
-        let old = self.start.as_ptr().cast();
-        // SAFETY: the range is our whole mapping, and `&mut self` rules out references into it.
-        let start = unsafe { mremap(old, self.bytes, bytes, MremapFlags::MAYMOVE) };
-        let start = start.ok().and_then(|p| NonNull::new(p.cast::<u8>())).ok_or(OutOfMemory)?;
-        (self.start, self.bytes) = (start, bytes);
+        if (self.bytes > MAX_COPIED_BYTES || !is_crowded())
+            // SAFETY: the range is our whole mapping, and `&mut self` rules out references into it.
+            && let Ok(start) = unsafe { mremap(self.start.as_ptr().cast(), self.bytes, bytes, MremapFlags::MAYMOVE) }
+        {
+            (self.start, self.bytes) = (NonNull::new(start.cast()).ok_or(OutOfMemory)?, bytes);
+            return Ok(());
+        }
+        // The kernel also cannot move a spare range that it has not merged.
+        let larger = Self::new(bytes)?;
+        // SAFETY: two distinct mappings of at least `self.bytes` bytes, which nobody else accesses.
+        unsafe { larger.start.copy_from_nonoverlapping(self.start, self.bytes) };
+        *self = larger;
         Ok(())
     }
 
@@ -110,11 +169,11 @@ impl Mapping {
     fn unmap_from(&mut self, keep: usize) -> usize {
         let tail_bytes = self.bytes.saturating_sub(keep);
         if tail_bytes > 0 {
-            // SAFETY: inside the mapping or just behind it.
-            let tail = unsafe { self.start.as_ptr().add(keep) };
-            // SAFETY: these are whole, unused pages of our mapping. A failure only leaks them.
-            let _ = unsafe { munmap(tail.cast(), tail_bytes) };
+            let start = self.start.as_ptr().expose_provenance();
+            // SAFETY: these are whole, unused pages of our mapping.
+            unsafe { release(start + keep..start + self.bytes) };
             self.bytes = keep;
+            LIVE_COUNT.fetch_sub(usize::from(keep == 0), Relaxed);
         }
         tail_bytes
     }

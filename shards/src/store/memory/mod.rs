@@ -17,6 +17,7 @@ pub(super) mod mmap;
 pub(super) mod remote_blob;
 pub(super) mod size_classes;
 pub(crate) mod slab;
+mod spare_ranges;
 
 use std::cell::{Cell, RefCell};
 
