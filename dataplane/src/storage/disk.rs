@@ -58,6 +58,11 @@ pub trait Disk: Clone + Send + 'static {
     /// # Errors
     /// Returns the underlying I/O error.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// The bytes that are still available to the files in a directory, if that is known.
+    fn available_bytes(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
 }
 
 /// An open file. Offsets and lengths must be multiples of the block size.
@@ -218,6 +223,12 @@ impl Disk for RealDisk {
             .collect::<io::Result<Vec<_>>>()?;
         names.sort_unstable();
         Ok(names)
+    }
+
+    fn available_bytes(&self, dir: &Path) -> Option<u64> {
+        // Some network and FUSE file systems report no sizes.
+        let volume = rustix::fs::statvfs(dir).ok().filter(|it| it.f_blocks > 0)?;
+        Some(volume.f_bavail.saturating_mul(volume.f_frsize))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

@@ -33,6 +33,9 @@ pub use sync::{SyncJob, Synced};
 pub const FIRST_SEGMENT_BYTES: u64 = 2 << 20;
 /// Maximum preallocated size of a segment.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
+/// A segment takes at most this fraction of the available space, since no snapshot frees the current
+/// segment or the spare one.
+const AVAILABLE_PER_SEGMENT: u64 = 16;
 
 const _: () = assert!(FIRST_SEGMENT_BYTES as usize >= MAX_FRAME_BYTES + BLOCK_BYTES);
 
@@ -51,6 +54,12 @@ pub struct Spare<F> {
 /// Returns the I/O error, typically a full disk.
 pub fn prepare<D: Disk>(disk: &D, next: &NextSegment) -> io::Result<Spare<D::File>> {
     let mut next = next.clone();
+    let available = next.path.parent().and_then(|dir| disk.available_bytes(dir));
+    while next.len > FIRST_SEGMENT_BYTES
+        && available.is_some_and(|bytes| next.len > bytes / AVAILABLE_PER_SEGMENT)
+    {
+        next.len /= 2;
+    }
     loop {
         match make(disk, &next) {
             Err(error) if LogError::is_full(&error) && next.len > FIRST_SEGMENT_BYTES => {

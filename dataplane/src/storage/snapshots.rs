@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod taker;
+mod trigger;
 
 use std::io;
 use std::path::PathBuf;
@@ -43,6 +44,8 @@ const CHUNKS: usize = 8;
 const POLL: Duration = Duration::from_micros(500);
 /// Interval at which the thread checks whether a snapshot is due.
 const LOOK: Duration = Duration::from_millis(500);
+/// The same on a disk that writes could fill within that time.
+const TIGHT_LOOK: Duration = Duration::from_millis(20);
 
 /// A chunk buffer, which circulates between a shard and the snapshot thread.
 #[derive(Default)]
@@ -250,9 +253,10 @@ pub fn start<D: Disk + Sync>(
 fn run<D: Disk>(mut taker: SnapshotTaker<D>, requests: &flume::Receiver<Ask>, now: fn() -> UnixMs) {
     let mut awaited = Awaited::Request;
     loop {
+        let interval = || if taker.disk_use().is_tight() { TIGHT_LOOK } else { LOOK };
         match awaited {
             Awaited::Nothing => {}
-            Awaited::Request => match requests.recv_timeout(LOOK) {
+            Awaited::Request => match requests.recv_timeout(interval()) {
                 Ok(Ask::Look) | Err(flume::RecvTimeoutError::Timeout) => {}
                 Ok(Ask::End) | Err(flume::RecvTimeoutError::Disconnected) => return,
             },

@@ -21,6 +21,7 @@ pub(crate) mod replication;
 pub(crate) mod sharding;
 mod shards;
 mod short_io;
+mod small_disk;
 mod stalled_disk;
 pub(crate) mod stalled_shard;
 pub(crate) mod throttle;

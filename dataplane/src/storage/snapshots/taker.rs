@@ -13,6 +13,7 @@ use shards::fault;
 use shards::journal::Position;
 use shards::time::UnixMs;
 
+use super::trigger::DiskUse;
 use super::{Lane, SnapshotLocation, Snapshots};
 use crate::storage::bulk::Bulk;
 use crate::storage::directory::SNAPSHOTS;
@@ -22,9 +23,6 @@ use crate::storage::port::{JournalState, Wake};
 use crate::storage::snapshot_file::{FinishedSnapshot, SnapshotWriter};
 
 const LOG_TARGET: &str = "dataplane::storage::snapshots";
-
-/// Minimum journal growth that triggers an automatic snapshot.
-const MIN_JOURNAL_BYTES: u64 = 256 << 20;
 
 /// What must happen before the next [`SnapshotTaker::step`] can make progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,9 +139,15 @@ impl<D: Disk> SnapshotTaker<D> {
     }
 
     fn is_due(&self) -> bool {
-        let growth = self.journal.written_bytes() - self.journal_bytes;
-        self.snapshots.persistence.is_requested()
-            || growth >= MIN_JOURNAL_BYTES.max(self.snapshot_bytes)
+        self.snapshots.persistence.is_requested() || self.disk_use().needs_snapshot()
+    }
+
+    pub(super) fn disk_use(&self) -> DiskUse {
+        DiskUse {
+            growth: self.journal.written_bytes() - self.journal_bytes,
+            snapshot: self.snapshot_bytes,
+            available: self.bulk.disk().available_bytes(&self.place.root),
+        }
     }
 
     fn begin(&mut self, now: UnixMs) -> Phase<D> {
