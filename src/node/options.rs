@@ -155,6 +155,9 @@ pub(crate) struct ServeOptions {
     /// sha256: with the hash of a token, or `certificate`. Changes apply at once.
     #[arg(long, help_heading = CONTROL, value_name = "FILE")]
     pub(crate) admin_access: Option<PathBuf>,
+    /// Sums the metrics of all shards and omits the label `shard`, which keeps /metrics short on many cores.
+    #[arg(long, help_heading = CONTROL)]
+    pub(crate) sum_shard_metrics: bool,
     /// IP address or host name, and port, for the other nodes of a cluster. Default in a cluster: 0.0.0.0:7900.
     #[arg(long, help_heading = CONTROL, value_name = "ADDRESS")]
     pub(crate) peer: Option<controlplane::PeerPort>,
@@ -182,7 +185,8 @@ pub(crate) struct ServeOptions {
     #[arg(long, help_heading = CPU, value_enum, default_value_t = DriverFlag::Auto)]
     pub(crate) driver: DriverFlag,
     /// Number of shards. Each has its own thread. Default: one on machines with one or two cores,
-    /// otherwise one for each core. Maximum: eight for each core.
+    /// otherwise one for each core, and at most one for each 32 MiB of a container's memory.
+    /// Maximum: eight for each core.
     #[arg(long, help_heading = CPU, value_name = "N")]
     pub(crate) shards: Option<u16>,
     /// Number of shards that own keys, at most `--shards`. `auto` uses as few as the load needs.

@@ -6,7 +6,7 @@ use std::fmt;
 use std::io;
 
 use super::epoll::Epoll;
-use super::uring::Uring;
+use super::uring::{BufferPages, Uring};
 
 /// The available I/O drivers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +68,24 @@ pub enum OpenDriver {
 /// # Errors
 /// A message for the operator, if the requested driver is unavailable.
 pub fn open(preference: DriverPreference) -> Result<(OpenDriver, DriverChoice), String> {
+    open_for_node(preference, 1)
+}
+
+/// Opens the driver of one of a node's `shards`.
+///
+/// # Errors
+/// As for [`open`].
+pub fn open_for_node(
+    preference: DriverPreference,
+    shards: usize,
+) -> Result<(OpenDriver, DriverChoice), String> {
+    /// Up to this many shards, all are likely to be used, and their buffers take only 24 MiB.
+    const MAX_PREFAULTED_SHARDS: usize = 4;
+    let pages = if shards <= MAX_PREFAULTED_SHARDS {
+        BufferPages::Prefaulted
+    } else {
+        BufferPages::OnDemand
+    };
     let epoll = |reason: String| match Epoll::new() {
         Ok(driver) => Ok((
             OpenDriver::Epoll(Box::new(driver)),
@@ -82,7 +100,7 @@ pub fn open(preference: DriverPreference) -> Result<(OpenDriver, DriverChoice), 
         }
         DriverPreference::Auto | DriverPreference::Only(DriverKind::Uring) => {}
     }
-    match (Uring::new(), preference) {
+    match (Uring::with_buffers(pages), preference) {
         (Ok(driver), _) => {
             let is_explicit = preference != DriverPreference::Auto;
             let reason =

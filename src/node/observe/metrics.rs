@@ -18,15 +18,14 @@ use dataplane::replication::Replication;
 use dataplane::shard::links::ShardLinkStats;
 use dataplane::shard::{RunState, ShardHandle, UpgradePhase};
 use dataplane::storage::delay::JournalDelay;
-use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
+use dataplane::telemetry::Stages;
 use hdrhistogram::Histogram;
 use jobs::{Ending, JobMetrics, JobService, Lateness};
 use net::dns::NameStats;
-use shards::command::COMMANDS;
-use shards::stats::{CommandCounts, METRICS};
 
 use crate::node::cluster::replication;
 use crate::node::config::reload::ConfigStats;
+use crate::node::observe::shard_metrics::ShardGroups;
 use crate::node::observe::stats::NodeStatsSource;
 use crate::node::observe::{process, response_cache, route_list};
 use crate::node::startup::storage::JournalView;
@@ -36,24 +35,6 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// The latency quantiles reported for each stage.
 const QUANTILES: [(f64, &str); 5] =
     [(0.5, "0.5"), (0.9, "0.9"), (0.99, "0.99"), (0.999, "0.999"), (1.0, "1")];
-
-/// Name, help text and reader of a metric of the channels between shards.
-type MeshMetric = (&'static str, &'static str, fn(&ShardLinkStats) -> u64);
-const MESH_METRICS: [MeshMetric; 5] = [
-    (
-        "mesh_requests",
-        "Requests forwarded to the shard of their keys. These metrics are about shards, not the service mesh.",
-        |mesh| mesh.requests.get(),
-    ),
-    ("mesh_messages", "Other messages to shards, such as parts of operations.", |mesh| {
-        mesh.messages.get()
-    }),
-    ("mesh_parcels", "Message batches sent to other shards or returned.", |mesh| {
-        mesh.batches.get()
-    }),
-    ("mesh_doorbells", "Wake-ups of sleeping shards.", |mesh| mesh.doorbells.get()),
-    ("mesh_waits", "Requests that waited for a free message batch.", |mesh| mesh.waits.get()),
-];
 
 /// The node state that the admin port exposes.
 pub(crate) struct NodeView {
@@ -76,6 +57,8 @@ pub(crate) struct NodeView {
     pub(crate) source: Arc<NodeStatsSource>,
     /// The token that authorizes writes on the admin port.
     pub(crate) token: Option<AdminToken>,
+    /// Whether the metrics of the shards are summed (`--sum-shard-metrics`).
+    pub(crate) sums_shards: bool,
 }
 
 impl Source for NodeView {
@@ -160,7 +143,8 @@ impl Source for NodeView {
         show_jobs(&mut page, &self.jobs.metrics());
         replication::show_metrics(&mut page, self.replication.status().as_ref());
         show_journal(&mut page, self.journal.delay());
-        self.counts(&mut page);
+        let shards = ShardGroups::new(self.node.len(), self.sums_shards);
+        shards.show_counts(&mut page, &self.node);
         let served = self.served.subscribe();
         show_requests(&mut page, "route", served.get().counted_routes());
         show_requests(&mut page, "service", served.get().counted_services());
@@ -169,8 +153,8 @@ impl Source for NodeView {
         show_limits(&mut page, served.get());
         show_resources(&mut page, self.source.resources());
         process::show_metrics(&mut page);
-        self.mesh_metrics(&mut page);
-        show_stages(&mut page, &stages);
+        shards.show_links(&mut page, &self.mesh);
+        shards.show_stages(&mut page, &stages);
         page.finish()
     }
 }
@@ -182,94 +166,6 @@ pub(crate) fn ask((control, waker): (&Arc<ShardHandle>, &Waker)) -> Option<Box<S
         Instant::now() < deadline
     };
     control.stages.ask(Box::default(), || waker.wake(), pause)
-}
-
-impl NodeView {
-    /// Iterates over the shards' handles, each with the shard's index as a string for metric
-    /// labels.
-    fn shards(&self) -> impl Iterator<Item = (String, &ShardHandle)> {
-        self.node.iter().enumerate().map(|(n, control)| (n.to_string(), &**control))
-    }
-
-    fn mesh_metrics(&self, page: &mut Page) {
-        if self.mesh.is_empty() {
-            return;
-        }
-        for (name, help, read) in MESH_METRICS {
-            family(page, name, true, help);
-            for (shard, stats) in self.mesh.iter().enumerate() {
-                page.sample("", &[("shard", &shard.to_string())], read(stats));
-            }
-        }
-    }
-
-    /// Writes each of `metrics` with one sample per shard.
-    fn table<S>(&self, page: &mut Page, metrics: &[Metric<S>], of: fn(&ShardHandle) -> &S) {
-        for metric in metrics {
-            family(page, metric.name, metric.counter, metric.help);
-            for (shard, control) in self.shards() {
-                let labels = [("shard", shard.as_str())].into_iter().chain(metric.label);
-                page.sample("", &labels.collect::<Vec<_>>(), (metric.read)(of(control)));
-            }
-            // Prometheus wants seconds. The released names in nanoseconds stay beside them.
-            if let Some(name) = metric.name.strip_suffix("_ns") {
-                let help =
-                    metric.help.replace("Nanoseconds", "Seconds").replace("nanoseconds", "seconds");
-                family(page, &format!("{name}_seconds"), metric.counter, &help);
-                for (shard, control) in self.shards() {
-                    page.sample("", &[("shard", &shard)], (metric.read)(of(control)) as f64 / 1e9);
-                }
-            }
-        }
-    }
-
-    fn counts(&self, page: &mut Page) {
-        for metric in METRICS {
-            family(page, metric.name, metric.counter, metric.help);
-            for (shard, control) in self.shards() {
-                page.sample("", &[("shard", &shard)], (metric.read)(&control.shard_stats));
-            }
-        }
-        self.table(page, LOOP_METRICS, |shard| &shard.loop_stats);
-        self.table(page, PROXY_METRICS, |shard| &shard.protocols.http);
-        self.table(page, TCP_METRICS, |shard| &shard.protocols.tcp);
-        self.table(page, TLS_METRICS, |shard| &shard.tls_stats);
-        family(
-            page,
-            "http_errors",
-            true,
-            "Requests that the proxy answered with an error or aborted, by cause.",
-        );
-        for (shard, control) in self.shards() {
-            for (cause, status, count) in
-                control.protocols.http_errors.all().filter(|(.., count)| *count > 0)
-            {
-                let status = status.to_string();
-                let labels = [("shard", shard.as_str()), ("cause", cause), ("status", &status)];
-                page.sample("", &labels, count);
-            }
-        }
-        family(page, "grpc_requests", true, "Finished gRPC calls, by their grpc-status.");
-        for (shard, control) in self.shards() {
-            show_grpc_calls(page, ("shard", &shard), control.protocols.http_errors.grpc_calls());
-        }
-        let calls: fn(&ShardHandle) -> &CommandCounts = |control| &control.shard_stats.calls;
-        let failed: fn(&ShardHandle) -> &CommandCounts =
-            |control| &control.shard_stats.failed_calls;
-        for (name, help, counts) in [
-            ("command_calls", "Calls of each command.", calls),
-            ("command_failures", "Failed calls of each command.", failed),
-        ] {
-            family(page, name, true, help);
-            for (shard, control) in self.shards() {
-                for (spec, count) in COMMANDS.iter().zip(counts(control).all()) {
-                    if count.get() > 0 {
-                        page.sample("", &[("shard", &shard), ("command", spec.name)], count.get());
-                    }
-                }
-            }
-        }
-    }
 }
 
 fn show_journal(page: &mut Page, delay: JournalDelay) {
@@ -429,31 +325,15 @@ pub(crate) fn family(page: &mut Page, name: &str, counter: bool, help: &str) {
     page.family(&format!("corelane_{name}{suffix}"), kind, help);
 }
 
-fn show_stages(page: &mut Page, shards: &[Option<Box<Stages>>]) {
-    page.family(
-        "corelane_stage_seconds",
-        "summary",
-        "Duration of the stages of the event loop, weighted by requests.",
-    );
-    for (shard, stages) in shards.iter().enumerate() {
-        let shard = shard.to_string();
-        for (stage, histogram) in stages.iter().flat_map(|stages| stages.each()) {
-            show_summary(page, &[("shard", shard.as_str()), ("stage", stage)], histogram);
-        }
-    }
-    page.family(
-        "corelane_http_request_seconds",
-        "summary",
-        "Duration of requests with a backend, from the request head to the end of the response.",
-    );
-    for (shard, stages) in shards.iter().enumerate() {
-        if let Some(stages) = stages {
-            show_summary(page, &[("shard", shard.to_string().as_str())], stages.latency());
-        }
-    }
-}
-
-fn show_summary(page: &mut Page, labels: &[(&str, &str)], histogram: &Histogram<u64>) {
+/// Writes one summary of all values in `histograms`, unless there is no histogram.
+pub(super) fn show_summary<'h>(
+    page: &mut Page,
+    labels: &[(&str, &str)],
+    mut histograms: impl Iterator<Item = &'h Histogram<u64>>,
+) {
+    let Some(mut histogram) = histograms.next().cloned() else { return };
+    // Adding cannot fail, since all shards use the same bounds.
+    histograms.for_each(|other| _ = histogram.add(other));
     let label = |quantile| labels.iter().copied().chain(quantile).collect::<Vec<_>>();
     for (quantile, name) in QUANTILES {
         let seconds = histogram.value_at_quantile(quantile) as f64 / 1e9;

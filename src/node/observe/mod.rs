@@ -11,5 +11,6 @@ pub(crate) mod process;
 mod recorder;
 mod response_cache;
 pub(crate) mod route_list;
+mod shard_metrics;
 pub(crate) mod stats;
 pub(crate) mod traces;

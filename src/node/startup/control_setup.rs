@@ -287,6 +287,7 @@ impl NodeServices<'_> {
             limits: bridge.limits.clone(),
             names: config.names.stats(),
             is_forming: bridge.is_forming.clone(),
+            sums_shards: self.options.sum_shard_metrics,
         }
     }
 }

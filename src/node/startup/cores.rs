@@ -5,6 +5,7 @@ use std::num::NonZero;
 use core_affinity::CoreId;
 use shards::partition::MAX_SHARDS;
 
+use crate::node::cluster::scheduler::available_memory;
 use crate::node::options::{ServeOptions, parse_cpus};
 
 const LOG_TARGET: &str = "corelane::cores";
@@ -12,6 +13,9 @@ const LOG_TARGET: &str = "corelane::cores";
 /// Maximum shards per core. More only contend for the CPU and cost memory: 5 MB each, plus 33 KB of
 /// message batches for each pair of shards.
 const MAX_SHARDS_PER_CORE: usize = 8;
+
+/// Memory for each shard of the default number. The buffers of a busy shard take a quarter of it.
+const MEMORY_PER_SHARD: u64 = 32 << 20;
 
 /// Core count up to which a node defaults to one shard, leaving a core for clients on the same
 /// machine. In such a benchmark on two cores, one shard served 1.5 times as many GETs as two.
@@ -44,6 +48,7 @@ pub(crate) fn choose(options: &ServeOptions) -> Result<Vec<Placement>, String> {
         // CPU affinity and cgroup quota, in whole cores.
         quota: std::thread::available_parallelism().map_or(allowed.len(), NonZero::get),
         owned,
+        memory: available_memory(),
     };
     let cores = match &options.cpus {
         None => allowed,
@@ -104,6 +109,8 @@ struct Machine {
     quota: usize,
     /// Whether all allowed cores are isolated (`isolcpus`).
     owned: bool,
+    /// Bytes of memory of the cgroup or the machine.
+    memory: u64,
 }
 
 impl Machine {
@@ -114,12 +121,14 @@ impl Machine {
         requested: Option<usize>,
         listed: Option<usize>,
     ) -> Result<(usize, Vec<Notice>), String> {
-        let Self { online, allowed, quota, owned } = self;
+        let Self { online, allowed, quota, owned, memory } = self;
         let cores = listed.unwrap_or(allowed);
         let max = usize::from(MAX_SHARDS).min(MAX_SHARDS_PER_CORE * cores);
         let usable = if listed.is_some() { cores } else { cores.min(quota) };
         let shared = listed.is_none() && !owned && usable <= FEW_CORES;
-        let own_choice = if shared { 1 } else { usable };
+        let by_cores = if shared { 1 } else { usable };
+        let by_memory = usize::try_from(memory / MEMORY_PER_SHARD).unwrap_or(usize::MAX).max(1);
+        let own_choice = if listed.is_some() { by_cores } else { by_cores.min(by_memory) };
         let shards = requested.unwrap_or(own_choice.min(max));
         if shards == 0 || shards > max {
             return Err(too_many(shards, max, cores, listed.is_some()));
@@ -127,6 +136,9 @@ impl Machine {
         let mut notices = Vec::new();
         if requested.is_none() && listed.is_none() && shards < online {
             let reason = match () {
+                () if by_memory < by_cores => {
+                    format!("the memory is limited to {} MiB", memory >> 20)
+                }
                 () if quota < allowed => {
                     format!("the control group gives time for {quota}")
                 }
@@ -182,9 +194,20 @@ mod tests {
 
     #[test]
     fn shard_count_follows_cores_flags_and_quota() {
-        let machine = |online, allowed, quota| Machine { online, allowed, quota, owned: false };
+        let machine = |online, allowed, quota| Machine {
+            online,
+            allowed,
+            quota,
+            owned: false,
+            memory: u64::MAX,
+        };
         let isolated = Machine { owned: true, ..machine(2, 2, 2) };
+        let small = |mib: u64| Machine { memory: mib << 20, ..machine(64, 64, 64) };
         for (machine, requested, listed, shards, message) in [
+            (small(512), None, None, 16, "limited to 512 MiB"),
+            (small(20), None, None, 1, "limited to 20 MiB"),
+            (small(512), Some(32), None, 32, ""),
+            (small(512), None, Some(32), 32, ""),
             (machine(4, 4, 4), None, None, 4, ""),
             (machine(4, 3, 3), None, None, 3, "may use 3"),
             (machine(4, 2, 2), None, None, 1, "may use 2"),
@@ -210,7 +233,13 @@ mod tests {
     #[test]
     fn too_many_shards_are_rejected() {
         let refused = |cores, requested, listed| {
-            let machine = Machine { online: cores, allowed: cores, quota: cores, owned: false };
+            let machine = Machine {
+                online: cores,
+                allowed: cores,
+                quota: cores,
+                owned: false,
+                memory: u64::MAX,
+            };
             machine.shards(Some(requested), listed).expect_err("refused")
         };
         for (cores, requested, listed, message) in [
@@ -222,7 +251,7 @@ mod tests {
             let text = refused(cores, requested, listed);
             assert!(text.contains(message), "{text}");
         }
-        let two = Machine { online: 2, allowed: 2, quota: 1, owned: false };
+        let two = Machine { online: 2, allowed: 2, quota: 1, owned: false, memory: u64::MAX };
         assert_eq!(two.shards(Some(16), None).expect("as many as there may be").0, 16);
     }
 }

@@ -126,6 +126,7 @@ impl ShardSetup {
         let setups = self.threads(settings.clone(), links, proxies, storage);
         let (mut threads, mut wakers) = (Vec::new(), Vec::new());
         let mut first: Option<DriverChoice> = None;
+        let shards = setups.len();
         let setups = setups.into_iter().zip(log_senders).zip(cores);
         for (n, ((setup, log), placement)) in setups.enumerate() {
             let wanted = first.as_ref().map_or(preferred, |first| like(first, preferred));
@@ -134,7 +135,7 @@ impl ShardSetup {
                 .name(format!("shard-{n}"))
                 .spawn(move || {
                     logging::send_by(log);
-                    run_thread(wanted, setup, placement, &started)
+                    run_thread((wanted, shards), setup, placement, &started)
                 })
                 .map_err(|error| format!("cannot start a thread: {error}"))?;
             let (waker, choice) =
@@ -263,7 +264,7 @@ fn like(first: &DriverChoice, preferred: DriverPreference) -> DriverPreference {
 
 /// The main function of a shard thread.
 fn run_thread(
-    preferred: DriverPreference,
+    (preferred, shards): (DriverPreference, usize),
     mut setup: ThreadSetup,
     placement: Placement,
     started: &mpsc::Sender<Started>,
@@ -273,7 +274,7 @@ fn run_thread(
     {
         tracing::warn!(target: LOG_TARGET, "the shard could not be pinned to core {}; it runs unpinned", core.id);
     }
-    let (opened, choice) = match select::open(preferred) {
+    let (opened, choice) = match select::open_for_node(preferred, shards) {
         Ok(opened) => opened,
         Err(reason) => {
             let text = match preferred {

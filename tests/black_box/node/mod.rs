@@ -8,6 +8,7 @@ pub(crate) mod driver_choice;
 mod host_warnings;
 pub(crate) mod logging;
 pub(crate) mod manual;
+mod many_shards;
 pub(crate) mod metrics_page;
 mod monitoring;
 mod oldest_kernel;

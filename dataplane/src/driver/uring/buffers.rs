@@ -16,6 +16,15 @@ use io_uring::Submitter;
 use io_uring::types::BufRingEntry;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 
+/// When the receive buffers of a driver get their memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BufferPages {
+    /// At the start, so that no request waits for a page fault.
+    Prefaulted,
+    /// When they are first used, so that an idle shard has none.
+    OnDemand,
+}
+
 /// An anonymous mapping, unmapped on drop.
 struct Mapping {
     start: NonNull<u8>,
@@ -23,15 +32,12 @@ struct Mapping {
 }
 
 impl Mapping {
-    fn new(len: usize) -> io::Result<Self> {
+    fn new(len: usize, pages: BufferPages) -> io::Result<Self> {
+        let mut flags = MapFlags::PRIVATE;
+        flags.set(MapFlags::POPULATE, pages == BufferPages::Prefaulted);
         // SAFETY: a fresh mapping at an address of the kernel's choice touches no existing memory.
         let start = unsafe {
-            mmap_anonymous(
-                std::ptr::null_mut(),
-                len,
-                ProtFlags::READ | ProtFlags::WRITE,
-                MapFlags::PRIVATE | MapFlags::POPULATE,
-            )?
+            mmap_anonymous(std::ptr::null_mut(), len, ProtFlags::READ | ProtFlags::WRITE, flags)?
         };
         let start = NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
         Ok(Self { start, len })
@@ -150,11 +156,13 @@ impl BufferRing {
         first: u16,
         count: u16,
         size: usize,
+        pages: BufferPages,
     ) -> io::Result<Self> {
         assert!(count.is_power_of_two(), "the kernel masks ring positions");
-        let descriptors = Mapping::new(usize::from(count) * size_of::<BufRingEntry>())?;
+        let descriptors =
+            Mapping::new(usize::from(count) * size_of::<BufRingEntry>(), BufferPages::Prefaulted)?;
         let storage = Rc::new(Storage {
-            mapping: ManuallyDrop::new(Mapping::new(usize::from(count) * size)?),
+            mapping: ManuallyDrop::new(Mapping::new(usize::from(count) * size, pages)?),
             first,
             count,
             size,

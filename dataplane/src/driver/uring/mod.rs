@@ -43,6 +43,7 @@ use super::{
     RetainedBuffer, Socket, Wait, Waker, clock,
 };
 use crate::net;
+pub use buffers::BufferPages;
 use buffers::BufferRing;
 pub(super) use buffers::RingShare;
 use completion::Op;
@@ -117,15 +118,30 @@ impl Uring {
     /// # Errors
     /// If io_uring is forbidden, the kernel is too old, or locked memory is short.
     pub fn new() -> io::Result<Self> {
+        Self::with_buffers(BufferPages::Prefaulted)
+    }
+
+    /// Like [`Self::new`], with a choice of when the receive buffers get their memory.
+    ///
+    /// # Errors
+    /// As for [`Self::new`].
+    pub fn with_buffers(pages: BufferPages) -> io::Result<Self> {
         let ring = Ring::new()?;
-        let buffers =
-            BufferRing::new(&ring.submitter(), GROUP, 0, RECEIVE_BUFFERS, RECEIVE_BUFFER_BYTES)?;
+        let buffers = BufferRing::new(
+            &ring.submitter(),
+            GROUP,
+            0,
+            RECEIVE_BUFFERS,
+            RECEIVE_BUFFER_BYTES,
+            pages,
+        )?;
         let bulk_buffers = BufferRing::new(
             &ring.submitter(),
             BULK_GROUP,
             RECEIVE_BUFFERS,
             BULK_BUFFERS,
             BULK_BUFFER_BYTES,
+            pages,
         )?;
         Ok(Self {
             ring,
