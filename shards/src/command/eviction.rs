@@ -129,9 +129,11 @@ impl Shard {
     fn expiry_step(&mut self, now: Now) -> Option<Step> {
         let may_wait = |shard: &Self| shard.node_memory_estimate() <= shard.overshoot_limit();
         if self.store.has_overdue_keys() {
-            let used = self.memory_used();
+            let expired =
+                |shard: &Self| shard.stats.expired_keys.get() + shard.stats.expired_fields.get();
+            let before = expired(self);
             self.store.expire_overdue(now, EXPIRY_BUDGET);
-            return (self.memory_used() < used || may_wait(self)).then_some(Step::Evicted);
+            return (expired(self) > before || may_wait(self)).then_some(Step::Evicted);
         }
         (self.budget.as_ref()?.has_overdue_keys() && may_wait(self)).then_some(Step::Postponed)
     }

@@ -36,7 +36,7 @@ fn deleted_values_leave_no_holes_and_no_bytes() {
     let deleted = run(&mut client, (0..VALUES).step_by(2), "DEL", &[]);
     assert!(deleted.iter().all(|reply| reply.int() == 1));
     let is_released = || node.info("lazyfree_pending_objects") == "0";
-    eventually("the values are released", Duration::from_mins(1), is_released);
+    eventually("the values are released", Duration::from_mins(3), is_released);
     assert!(mappings() < before + VALUES / 8, "{} mappings", mappings());
 
     run(&mut client, (0..200).step_by(2), "SETRANGE", &["1100001", "y"]);

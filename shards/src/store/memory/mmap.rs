@@ -8,8 +8,8 @@
 
 use std::ops::Range;
 use std::ptr::{NonNull, with_exposed_provenance_mut};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 
 use rustix::mm::{
     Advice, MapFlags, MremapFlags, ProtFlags, madvise, mmap_anonymous, mremap, munmap,
@@ -33,25 +33,26 @@ const MAX_COPIED_BYTES: usize = 8 << 20;
 /// The mappings of all shards, and the length of [`SPARE`].
 static LIVE_COUNT: AtomicUsize = AtomicUsize::new(0);
 static SPARE_COUNT: AtomicUsize = AtomicUsize::new(0);
-/// Shared, since values are often received by one shard and freed by another. The lock is taken only
-/// in place of, or beside, a system call that locks the whole address space.
+/// Shared, since values are often received by one shard and freed by another. No shard waits for
+/// the lock: it maps or unmaps instead.
 static SPARE: Mutex<SpareRanges> = Mutex::new(SpareRanges::new());
 
 fn is_crowded() -> bool {
     LIVE_COUNT.load(Relaxed) + SPARE_COUNT.load(Relaxed) >= CROWDED_FROM
 }
 
-fn with_spare<T>(change: impl FnOnce(&mut SpareRanges) -> T) -> T {
-    let mut spare = SPARE.lock().unwrap_or_else(PoisonError::into_inner);
+/// `None` if another shard is using the ranges.
+fn with_spare<T>(change: impl FnOnce(&mut SpareRanges) -> T) -> Option<T> {
+    let mut spare = SPARE.try_lock().ok()?;
     let result = change(&mut spare);
     SPARE_COUNT.store(spare.count(), Relaxed);
-    result
+    Some(result)
 }
 
 /// Returns the start of `bytes` bytes of zeros, which are whole pages.
 fn acquire(bytes: usize) -> Option<NonNull<u8>> {
     if SPARE_COUNT.load(Relaxed) > 0
-        && let Some(start) = with_spare(|spare| spare.take(bytes))
+        && let Some(start) = with_spare(|spare| spare.take(bytes)).flatten()
     {
         return NonNull::new(with_exposed_provenance_mut(start));
     }
@@ -73,7 +74,10 @@ unsafe fn release(range: Range<usize>) {
     // SAFETY: by the caller's promise. Afterwards the pages read as zeros, like those of a new mapping.
     let is_kept = is_crowded()
         && unsafe { madvise(start(&range), range.len(), Advice::LinuxDontNeed) }.is_ok();
-    let unwanted = if is_kept { with_spare(|spare| spare.put(range)) } else { Some(range) };
+    let unwanted = is_kept
+        .then(|| with_spare(|spare| spare.put(range.clone())))
+        .flatten()
+        .unwrap_or(Some(range));
     if let Some(range) = unwanted {
         // SAFETY: the caller's pages, and spare ones that nobody can take now. A failure only leaks them.
         let _ = unsafe { munmap(start(&range), range.len()) };
