@@ -142,7 +142,15 @@ impl RulePhases<'_> {
         if let Resume::LimitChecked(reply) = self.cx.resume {
             self.limits.receive(&mut self.cx, *reply);
         }
-        let result = self.run_in_order();
+        let result = match self.cx.exchange.take_postponed(self.cx.served.config.generation()) {
+            Some(stop) => Err(self.charge_before(stop)),
+            None => match self.run_in_order() {
+                Err(stop) if self.cx.exchange.holdings.limits.has_deferred() => {
+                    Err(self.charge_before(stop))
+                }
+                result => result,
+            },
+        };
         match result {
             // A rejected request gets the response headers and error pages of its rule.
             Err(Stop::Fail(_)) if !self.cx.is_rule_hidden() => self.filters.begin(&mut self.cx),
@@ -159,6 +167,30 @@ impl RulePhases<'_> {
         result
     }
 
+    /// Charges the deferred limits of a request that ends before its caller is known, so that probes
+    /// and wrong credentials count, too. Returns how the request stops then.
+    #[cold]
+    fn charge_before(&mut self, stop: Stop) -> Stop {
+        match stop {
+            Stop::Fail(ProxyError::Limited | ProxyError::NoBucket) => return stop,
+            Stop::Fail(_) | Stop::Respond(_) => {}
+            _ => return stop,
+        }
+        let target = self.cx.routed.target();
+        match self.limits.charge_deferred(&mut self.cx, target) {
+            Ok(true) => stop,
+            Ok(false) => {
+                self.cx.exchange.postpone(stop, self.cx.served.config.generation());
+                Stop::Wait(Wait::LimitCheck)
+            }
+            Err(error) => {
+                self.cx.exchange.routing.filters.iter_mut().for_each(|it| it.stream = None);
+                self.cx.exchange.record.cause = None;
+                Stop::Fail(error)
+            }
+        }
+    }
+
     fn charge_limits(&mut self, target: RequestTarget<'_>, stage: Stage) -> PhaseResult {
         let is_admitted = self.limits.charge(&mut self.cx, target, stage)?;
         is_admitted.then_some(()).ok_or(Stop::Wait(Wait::LimitCheck))
@@ -167,16 +199,16 @@ impl RulePhases<'_> {
     #[inline]
     fn run_filters(&mut self) -> PhaseResult {
         if let Some(count) = self.cx.filters_before_caller() {
-            self.run_first_filters(count)?;
+            self.run_filters_up_to(count)?;
             // The request stays in its rule, so the deferred limits count it as anonymous.
             self.cx.exchange.set_policies_passed(false);
             self.charge_limits(self.cx.routed.target(), Stage::All)?;
         }
-        self.run_first_filters(usize::MAX)
+        self.run_filters_up_to(usize::MAX)
     }
 
     #[inline]
-    fn run_first_filters(&mut self, count: usize) -> PhaseResult {
+    fn run_filters_up_to(&mut self, count: usize) -> PhaseResult {
         self.cx.exchange.set_policies_passed(true);
         while let Some(target) = self.filters.run(&mut self.cx, count)? {
             let result = self.check_rewrite(RequestTarget::parse(&target));
@@ -201,7 +233,7 @@ impl<'a> PhaseContext<'a> {
     /// of filters after which that is decided.
     #[inline]
     pub(super) fn filters_before_caller(&self) -> Option<usize> {
-        let count = self.plan()?.open_reroute_filters;
+        let count = self.plan()?.filters_before_caller;
         let passed = || self.exchange.routing.filters.as_ref().map_or(0, |it| it.passed);
         (count > 0 && passed() < count && !self.exchange.identity().is_authenticated())
             .then_some(count)

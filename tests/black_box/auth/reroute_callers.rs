@@ -56,10 +56,23 @@ fn the_limit_of_an_open_rule_counts_the_caller_of_the_next_rule() {
         let node = start(&dir, Options::default(), &(routes(&rules) + &keys_for("app") + &plan));
         let status = |request, key| send(node.http[0], request, &[key]).status;
         assert!(explain(&node, "/a.css").contains("from the bucket plan:"));
-        assert_eq!([ANN; 3].map(|key| status("GET /a.css", key)), [200, 200, 429]);
-        assert_eq!([ANN, ANN, ANN, BOB].map(|key| status("GET /", key)), [200, 200, 429, 200]);
         assert!(explain(&node, "/").contains("401"));
+        let anonymous = ["GET /a.css", "GET /", "GET /", "GET /a.css"];
+        assert_eq!(anonymous.map(|it| status(it, "X-Api-Key: wrong")), [200, 401, 429, 429]);
+        assert_eq!([ANN, ANN, ANN, BOB].map(|key| status("GET /", key)), [200, 200, 429, 200]);
     }
+}
+
+#[test]
+fn a_deferred_limit_counts_the_requests_that_a_filter_rejects() {
+    let ((files, serve), dir) = (site(&["a.css"]), Folder::new());
+    let try_files = format!(
+        "{{type: TryFiles, tryFiles: {{root: '{}', paths: ['${{path}}.css'], reroute: true, otherwise: {{status: 410}}}}}}",
+        files.0.display()
+    );
+    let rules = routes(&format!("{{filters: [{try_files}, {serve}]}}"));
+    let node = start(&dir, Options::default(), &(rules + &policy("RateLimitPolicy", PLAN)));
+    assert_eq!(["GET /b"; 3].map(|it| send(node.http[0], it, &[]).status), [410, 410, 429]);
 }
 
 #[test]

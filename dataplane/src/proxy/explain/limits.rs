@@ -32,7 +32,7 @@ impl Walk<'_> {
     /// Whether the request is anonymous, and a filter may route it to a rule with an AuthPolicy.
     fn may_learn_caller(&self, rule: RuleId) -> bool {
         let plan = self.served.rule_plans[rule.0 as usize].filters.as_ref();
-        plan.is_some_and(|plan| plan.open_reroute_filters > 0) && !self.identity.is_authenticated()
+        plan.is_some_and(|plan| plan.filters_before_caller > 0) && !self.identity.is_authenticated()
     }
 
     /// Explains the limits that have waited for the request's caller.

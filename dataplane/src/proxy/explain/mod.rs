@@ -153,7 +153,10 @@ impl<'a> Walk<'a> {
         let matched = self.choose_listener().and_then(|port| Ok((port, self.match_rule(port)?)));
         let (port, rule) = matched.inspect_err(|error| self.fail(*error)).ok()?;
         let mut filters = FilterRun::new(port, rule);
-        let end = self.run_phases(port, &mut filters);
+        let mut end = self.run_phases(port, &mut filters);
+        if end.as_ref().is_err_and(|error| *error != ProxyError::Limited) {
+            end = self.check_deferred_limits(rule).and(end);
+        }
         self.conclude(&mut filters, end)
     }
 

@@ -37,7 +37,7 @@ pub(crate) struct FilterPlan {
     pub(in crate::proxy) may_reroute: bool,
     /// The number of filters up to the last one that may route a request again. 0 if there is none, or
     /// if the rule has an AuthPolicy.
-    pub(in crate::proxy) open_reroute_filters: usize,
+    pub(in crate::proxy) filters_before_caller: usize,
     pub(in crate::proxy) options: RequestOptions,
     pub(in crate::proxy) retry: Option<RuleRetry>,
     pub(in crate::proxy) session: Option<SessionPlan>,
@@ -124,7 +124,7 @@ impl FilterPlan {
         let plan = Self {
             access,
             has_request_hooks: false,
-            open_reroute_filters: 0,
+            filters_before_caller: 0,
             has_cache,
             may_reroute: list.iter().any(config::Filter::reroutes)
                 || options.as_ref().is_some_and(|it| it.follows_accel_redirect),
@@ -141,9 +141,9 @@ impl FilterPlan {
         };
         let has_request_hooks = plan.all_filters().any(Filter::has_request_hooks);
         let last = plan.filters.iter().rposition(Filter::may_reroute);
-        let open_reroute_filters =
+        let filters_before_caller =
             last.filter(|_| plan.auth.policies.is_empty()).map_or(0, |position| position + 1);
-        Self { has_request_hooks, open_reroute_filters, ..plan }
+        Self { has_request_hooks, filters_before_caller, ..plan }
     }
 
     /// Whether the backend must be chosen before the filters run.

@@ -62,7 +62,7 @@ impl LimitLedger {
     }
 
     #[inline]
-    pub(super) fn has_deferred(&self) -> bool {
+    pub(in crate::proxy) fn has_deferred(&self) -> bool {
         !self.deferred.is_empty()
     }
 
@@ -75,6 +75,11 @@ impl LimitLedger {
     /// Records that all limits so far have admitted the request, which then keeps its tokens.
     pub(super) fn admit(&mut self) {
         self.is_admitted = true;
+    }
+
+    /// Forgets the limit whose decision the request no longer waits for, so that the next rule asks it.
+    pub(in crate::proxy) fn abandon_charge(&mut self) {
+        self.charged.pop();
     }
 
     /// Records the decision that the request has waited for.

@@ -101,11 +101,12 @@ impl<'a> LimitCheck<'a> {
     /// Charges the deferred limits, also those that the request's rule does not have. Returns `false`
     /// if the request must wait for a decision.
     #[cold]
-    fn charge_deferred(
+    pub(in crate::proxy) fn charge_deferred(
         &mut self,
         cx: &mut PhaseContext<'_>,
         target: RequestTarget<'_>,
     ) -> Result<bool, ProxyError> {
+        cx.exchange.holdings.limits.check_decision()?;
         while let Some((tag, cost)) = cx.exchange.holdings.limits.take_deferred() {
             let mut limits = (0..).map(LimitId).zip(cx.served.limit_tags.iter());
             let Some((id, _)) = limits.find(|(_, other)| **other == tag) else { continue };
@@ -115,6 +116,7 @@ impl<'a> LimitCheck<'a> {
                 return Ok(false);
             }
         }
+        cx.exchange.holdings.limits.admit();
         Ok(true)
     }
 

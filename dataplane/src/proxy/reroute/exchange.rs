@@ -5,6 +5,7 @@ use crate::http::{self, Fields, HeadLimits, HeadScan, Method, ParseError};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Attempt, Downstream, EarlyBody, Exchange};
 use crate::proxy::h1;
+use crate::proxy::phases::Stop;
 use crate::proxy::policy::limit_headers;
 
 impl Exchange {
@@ -35,6 +36,21 @@ impl Exchange {
     #[inline]
     pub(in crate::proxy) fn set_policies_passed(&mut self, has_passed: bool) {
         self.routing.reroute.iter_mut().for_each(|state| state.has_passed_policies = has_passed);
+    }
+
+    /// Keeps the result of the request's phases during a wait.
+    pub(in crate::proxy) fn postpone(&mut self, stop: Stop, generation: u64) {
+        self.routing
+            .reroute
+            .iter_mut()
+            .for_each(|state| state.postponed = Some((stop, generation)));
+    }
+
+    /// The result that [`Self::postpone`] has kept, unless the configuration has changed since.
+    #[inline]
+    pub(in crate::proxy) fn take_postponed(&mut self, generation: u64) -> Option<Stop> {
+        let (stop, own) = self.routing.reroute.as_mut()?.postponed.take()?;
+        (own == generation).then_some(stop)
     }
 
     /// Whether a rule before the current one has authenticated the caller.
@@ -82,7 +98,7 @@ impl Exchange {
         }
         state.log.attempts = state.log.attempts.saturating_add(self.attempt.count);
         state.log.endpoint = self.attempt.target.or(state.log.endpoint);
-        state.backend_status = None;
+        (state.backend_status, state.postponed) = (None, None);
         self.holdings.limits.leave_rule(self.attempt.count > 0);
         self.attempt = Attempt::default();
         limit_headers::retain_fields(&mut self.response.extra_headers);

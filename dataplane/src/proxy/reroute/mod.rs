@@ -30,7 +30,7 @@ pub(super) use triggers::{ACCEL_REDIRECT, FinalResponse};
 use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId, Wait};
-use super::phases::{Incoming, Resume};
+use super::phases::{Incoming, Resume, Stop};
 use super::rule_phases::PhaseContext;
 use crate::driver::Driver;
 use crate::http::ResponseHead;
@@ -70,6 +70,8 @@ pub(super) struct Rerouting {
     was_authenticated: bool,
     /// Whether the planned step has interrupted a wait, whose result may still arrive.
     has_abandoned_wait: bool,
+    /// The response that waits for a deferred limit, and the version of the configuration that gave it.
+    postponed: Option<(Stop, u64)>,
 }
 
 impl PhaseContext<'_> {
@@ -143,6 +145,9 @@ impl Reroutes {
 
     fn schedule(&mut self, id: ExchangeId, exchange: &mut Exchange, now: Nanos) {
         exchange.routing.filters.iter_mut().for_each(|filters| filters.stream = None);
+        if exchange.routing.wait == Some(Wait::LimitCheck) {
+            exchange.holdings.limits.abandon_charge();
+        }
         let was_waiting = exchange.routing.wait.replace(Wait::Reroute).is_some();
         exchange.routing.reroute.iter_mut().for_each(|it| it.has_abandoned_wait = was_waiting);
         exchange.holdings.finish_slot(|| false, now);
