@@ -45,6 +45,8 @@ pub(super) struct RequestViews<'a> {
     pub(super) record: RequestRecord<'a>,
     /// The normalized path and the query of the URL in the key.
     pub(super) resource: RequestTarget<'a>,
+    /// Whether a step to this rule has put parameters into the query.
+    pub(super) has_built_query: bool,
     /// Whether the caller is known in a way that the record does not show, as by a certificate.
     pub(super) is_caller_known: bool,
     /// The spelling of the path that the backend gets, unless a filter rewrites it.
@@ -107,16 +109,17 @@ impl<'a> RequestViews<'a> {
                 name.eq_ignore_ascii_case(b"cookie") && !self.is_only_session(value);
             credentials.is_authenticated |= is_credential_header(name);
         };
-        for (name, value) in self.record.backend.headers() {
+        // `for_each` runs each part of a chain as a loop of its own, which `for` does not.
+        self.record.backend.headers().for_each(|(name, value)| {
             note(name, value);
             push_if_routing(key, name, value);
-        }
-        for (name, value) in self.withheld_headers() {
+        });
+        self.withheld_headers().for_each(|(name, value)| {
             note(name, value);
             if self.rule.copies_header(name) {
                 push_if_routing(key, name, value);
             }
-        }
+        });
         credentials
     }
 
@@ -153,8 +156,9 @@ impl<'a> RequestViews<'a> {
             key.extend_from_slice(uri.path);
             push_query(key, uri.query, &self.rule.config.ignored_query);
         }
-        // A step has built this query, so `ignoreQuery` does not cover it.
-        if uri.query != routed.query || self.resource.query != routed.query {
+        // `ignoreQuery` does not cover a query that a step has built, even if it equals the client's.
+        if self.has_built_query || uri.query != routed.query || self.resource.query != routed.query
+        {
             key.push(b' ');
             key.extend_from_slice(routed.query.unwrap_or_default());
         }

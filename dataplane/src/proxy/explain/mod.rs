@@ -91,6 +91,10 @@ struct History {
     trail: Trail,
     /// The limits that apply to the request so far. None of them takes tokens again.
     charged: Vec<LimitId>,
+    /// The limits that wait for the request's caller.
+    deferred: Vec<LimitId>,
+    /// The caller from an earlier rule, and whether the consumer's name is unknown.
+    caller: (Identity, bool),
     explanation: Explanation,
 }
 
@@ -149,7 +153,10 @@ impl<'a> Walk<'a> {
         let matched = self.choose_listener().and_then(|port| Ok((port, self.match_rule(port)?)));
         let (port, rule) = matched.inspect_err(|error| self.fail(*error)).ok()?;
         let mut filters = FilterRun::new(port, rule);
-        let end = self.run_phases(port, &mut filters);
+        let mut end = self.run_phases(port, &mut filters);
+        if end.as_ref().is_err_and(|error| *error != ProxyError::Limited) {
+            end = self.check_deferred_limits(rule).and(end);
+        }
         self.conclude(&mut filters, end)
     }
 
@@ -160,7 +167,11 @@ impl<'a> Walk<'a> {
         self.authenticate(rule)?;
         self.check_access(port, rule)?;
         self.check_limits(rule)?;
-        match self.list_filters(filters)? {
+        let end = self.list_filters(filters)?;
+        if !matches!(end, Some(RuleEnd::Reroute)) {
+            self.check_deferred_limits(rule)?;
+        }
+        match end {
             Some(end) => Ok(end),
             None => self.list_backends(filters).map(|()| RuleEnd::Served),
         }

@@ -152,6 +152,11 @@ impl Filter {
         Some(built.unwrap_or_else(Self::Invalid))
     }
 
+    /// Whether [`Self::prepare`] or [`Self::on_request`] may do anything.
+    fn has_request_hooks(&self) -> bool {
+        !matches!(self, Self::Cache(_) | Self::ErrorPages(_))
+    }
+
     /// Saves the request details that the response hooks need. Also runs for requests that a policy
     /// or an earlier filter rejects.
     pub(super) fn prepare(&self, cx: &mut RequestContext<'_>) {
@@ -209,6 +214,14 @@ impl Filter {
             self,
             Self::UrlRewrite(_) | Self::RegexRewrite(_) | Self::Reroute(_) | Self::TryFiles(_)
         )
+    }
+
+    /// Whether the filter's request hook may route the request again.
+    fn may_reroute(&self) -> bool {
+        match self {
+            Self::TryFiles(it) => it.may_reroute(),
+            other => matches!(other, Self::Reroute(_)),
+        }
     }
 
     /// Whether the filter's result depends on the normalized path.

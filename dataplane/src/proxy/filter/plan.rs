@@ -29,10 +29,15 @@ pub(crate) struct FilterPlan {
     /// Whether the rule or one of its backends has filters, or the rule has a retry policy or
     /// forward authentication.
     pub(in crate::proxy) has_filters: bool,
+    /// Whether any of these filters has a request hook. Otherwise no context is built for them.
+    pub(in crate::proxy) has_request_hooks: bool,
     /// Whether the rule or one of its backends has a Cache filter.
     pub(in crate::proxy) has_cache: bool,
     /// Whether a filter or a backend of the rule may route its requests again.
     pub(in crate::proxy) may_reroute: bool,
+    /// The number of filters up to the last one that may route a request again. 0 if there is none, or
+    /// if the rule has an AuthPolicy.
+    pub(in crate::proxy) filters_before_caller: usize,
     pub(in crate::proxy) options: RequestOptions,
     pub(in crate::proxy) retry: Option<RuleRetry>,
     pub(in crate::proxy) session: Option<SessionPlan>,
@@ -116,8 +121,10 @@ impl FilterPlan {
                 backends.push(BackendPlan { id, group, filters });
             }
         }
-        Self {
+        let plan = Self {
             access,
+            has_request_hooks: false,
+            filters_before_caller: 0,
             has_cache,
             may_reroute: list.iter().any(config::Filter::reroutes)
                 || options.as_ref().is_some_and(|it| it.follows_accel_redirect),
@@ -131,7 +138,12 @@ impl FilterPlan {
             session: session.map(|session| SessionPlan::new(session, inputs)),
             filters: build(list, inputs),
             backends,
-        }
+        };
+        let has_request_hooks = plan.all_filters().any(Filter::has_request_hooks);
+        let last = plan.filters.iter().rposition(Filter::may_reroute);
+        let filters_before_caller =
+            last.filter(|_| plan.auth.policies.is_empty()).map_or(0, |position| position + 1);
+        Self { has_request_hooks, filters_before_caller, ..plan }
     }
 
     /// Whether the backend must be chosen before the filters run.

@@ -30,7 +30,7 @@ pub(super) use triggers::{ACCEL_REDIRECT, FinalResponse};
 use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId, Wait};
-use super::phases::{Incoming, Resume};
+use super::phases::{Incoming, Resume, Stop};
 use super::rule_phases::PhaseContext;
 use crate::driver::Driver;
 use crate::http::ResponseHead;
@@ -68,6 +68,10 @@ pub(super) struct Rerouting {
     has_passed_policies: bool,
     /// Whether an earlier rule has authenticated the caller.
     was_authenticated: bool,
+    /// Whether the planned step has interrupted a wait, whose result may still arrive.
+    has_abandoned_wait: bool,
+    /// The response that waits for a deferred limit, and the version of the configuration that gave it.
+    postponed: Option<(Stop, u64)>,
 }
 
 impl PhaseContext<'_> {
@@ -141,7 +145,11 @@ impl Reroutes {
 
     fn schedule(&mut self, id: ExchangeId, exchange: &mut Exchange, now: Nanos) {
         exchange.routing.filters.iter_mut().for_each(|filters| filters.stream = None);
-        exchange.routing.wait = Some(Wait::Reroute);
+        if exchange.routing.wait == Some(Wait::LimitCheck) {
+            exchange.holdings.limits.abandon_charge();
+        }
+        let was_waiting = exchange.routing.wait.replace(Wait::Reroute).is_some();
+        exchange.routing.reroute.iter_mut().for_each(|it| it.has_abandoned_wait = was_waiting);
         exchange.holdings.finish_slot(|| false, now);
         exchange.holdings.release_backend();
         // The error may be that the timeout of the old rule has expired.
@@ -212,12 +220,27 @@ impl HttpProxy {
             served.count_rerouted(exchange, self.shard, now.since(exchange.deadlines.started));
             exchange.leave_rule();
             exchange.change_payload(payload, &mut self.h1);
-            self.auth.end(exchange, &mut self.subrequests);
+            let keeps_url = exchange.trail().is_some_and(Trail::has_kept_url);
+            self.auth.leave_rule(exchange, keeps_url, &mut self.subrequests);
             self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, now);
             if let Some(copy) = exchange.routing.mirror.take() {
                 self.mirroring().discard(copy);
             }
+            let id = self.ignore_abandoned_wait(id);
             self.resume_request(cx, id, Wait::Reroute, Resume::Start);
         }
+    }
+
+    /// Returns the ID under which a request continues. The result of a wait finds its request by the
+    /// ID, so a request that has abandoned a wait gets a new one. The result then cannot count for
+    /// the next rule, and is released like that of a closed exchange.
+    fn ignore_abandoned_wait(&mut self, id: ExchangeId) -> ExchangeId {
+        let Some(exchange) = self.exchanges.peek(id) else { return id };
+        if !exchange.routing.reroute.as_ref().is_some_and(|it| it.has_abandoned_wait) {
+            return id;
+        }
+        let (downstream, new) = (exchange.downstream, self.exchanges.renew(id));
+        downstream.attach(new, &mut self.h1, &mut self.h2);
+        new
     }
 }

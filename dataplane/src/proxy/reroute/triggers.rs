@@ -9,7 +9,7 @@ use crate::http::{Fields, Method, ResponseHead};
 use crate::proxy::body_stream::BodyStream;
 use crate::proxy::cache::Lines;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::{Exchange, Wait};
+use crate::proxy::exchange::Exchange;
 use crate::proxy::filter::{FilterPlan, HeaderEdits, push_line, remove_lines};
 
 pub(in crate::proxy) const ACCEL_REDIRECT: &[u8] = b"x-accel-redirect";
@@ -47,12 +47,6 @@ impl Exchange {
     /// Plans the step for an error of the proxy or for the status of a filter, if the request's rule
     /// has a route for it.
     pub(super) fn plan_local_error(&mut self, outcome: Result<u16, ProxyError>) -> Option<()> {
-        // The result of such a wait finds its request by the ID, and would count for the next rule.
-        if let Some(Wait::Filter | Wait::LimitCheck | Wait::Cache | Wait::ServiceQueue) =
-            self.routing.wait
-        {
-            return None;
-        }
         let filters = self.routing.filters.as_ref()?;
         let is_relayed = self.record.cause == Some(ProxyError::AuthDenied.label());
         let has_body = filters.stream.as_ref().is_some_and(BodyStream::has_content);
@@ -132,6 +126,7 @@ impl Exchange {
         denial: Option<ProxyError>,
         may_be_received: bool,
     ) -> Option<()> {
+        let is_bare_upgrade = self.is_bare_upgrade();
         let (state, filters) = (self.routing.reroute.as_mut()?, self.routing.filters.as_ref()?);
         let is_eligible = state.trail.takes_error_routes() && !self.request.head.is_grpc;
         let routes = filters.plan.error_routes().filter(|_| is_eligible)?;
@@ -143,7 +138,14 @@ impl Exchange {
             return None;
         }
         let is_recursive = routes.0.is_recursive;
-        state.trail.plan_error_step(&RoutedError { status, denial, route, target, is_recursive });
+        state.trail.plan_error_step(&RoutedError {
+            status,
+            denial,
+            route,
+            target,
+            is_recursive,
+            is_bare_upgrade,
+        });
         state.keep_only_cookies();
         state.backend_status = Some(status);
         Some(())
@@ -166,7 +168,8 @@ impl Rerouting {
         };
         let (new_status, lines) =
             (self.trail.status().filter(|_| takes_status), Lines(&self.headers));
-        lines.named(SET_COOKIE.as_bytes()).for_each(|value| edits.add_default(SET_COOKIE, value));
+        // Of two cookies with one name, browsers keep the later one.
+        edits.prepend_defaults(SET_COOKIE, lines.named(SET_COOKIE.as_bytes()));
         if new_status.is_some() || status < 400 {
             // Applications send their default type along, which must not replace a backend's own.
             let names = ACCEL_HEADERS
