@@ -19,6 +19,7 @@ pub mod limits;
 pub mod loaded;
 mod problem_metrics;
 pub mod purge;
+pub mod quotas;
 mod readiness;
 mod routes;
 mod secure;

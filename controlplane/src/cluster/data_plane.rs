@@ -61,6 +61,8 @@ pub trait DataPlane: LinkHandler {
     /// # Errors
     /// If the request is invalid, or a shard does not respond.
     fn purge_responses(&self, request: &super::PurgeRequest) -> Result<u64, super::PurgeFailure>;
+    /// The node's buckets of durable rate limits.
+    fn quotas(&self) -> &dyn super::quotas::Quotas;
     /// The node's plaintext Redis port, if it has one.
     fn redis_port(&self) -> Option<RedisPort>;
     /// The address of `--mesh-gateway`.

@@ -510,6 +510,7 @@ impl Member {
             tap::TAP => written(&self.tap(read(body)?).await),
             FEATURE_LEVEL => written(&LEVEL),
             PURGE => written(&self.purge(read(body)?).await),
+            super::quotas::QUOTAS => written(&self.transfer_quotas(read(body)?).await),
             ACME_VERSION => written(&self.served_acme.get()),
             CACHE_REPORT => written(&self.cache_report().await),
             CACHE_STATUS => written(&self.cache_status()),

@@ -29,6 +29,7 @@ mod member_reports;
 mod node_status;
 mod peer_port;
 mod purge;
+pub mod quotas;
 mod relocation;
 mod renewing_programs;
 mod replication;

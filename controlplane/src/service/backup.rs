@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{ControlPlane, WriteError, now_ms};
 use crate::api::{Action, Outcome, Written};
+use crate::cluster::Cluster;
+use crate::cluster::quotas::{QuotaError, QuotaPage, QuotaStep};
 use crate::placement::{
     REPLICATION_DROPPED, fit_spec, spec_of, with_replication, without_replication,
 };
@@ -40,6 +42,16 @@ pub struct Backup {
     /// as the nodes suffice. By default `spec.cluster` is removed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     replicates: bool,
+}
+
+/// A request to export or import the usage of quotas.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QuotaRequest {
+    /// Another member, for its limits with `scope: cluster`. By default all limits of this node.
+    pub node: Option<raft::NodeId>,
+    /// What to do.
+    pub step: QuotaStep,
 }
 
 impl Backup {
@@ -100,6 +112,21 @@ impl ControlPlane {
             paused: self.jobs.paused().map_err(unavailable)?,
             replicates: false,
         })
+    }
+
+    /// Exports or imports one page of the usage of quotas. Works without a quorum.
+    pub(crate) fn transfer_quotas(&self, request: &QuotaRequest) -> Result<QuotaPage, WriteError> {
+        let page = match (request.node, self.cluster.get()) {
+            (None, _) => request.step.run(self.peer.data_plane.as_ref(), true),
+            (Some(node), Some(cluster)) => cluster.transfer_quotas(node, &request.step),
+            (Some(_), None) => Err(QuotaError::NoMember),
+        };
+        let page = page.map_err(|error| match error {
+            QuotaError::Damaged | QuotaError::NoMember => WriteError::Refused(error.to_string()),
+            _ => WriteError::Unavailable(error.to_string()),
+        })?;
+        let other_nodes = self.cluster.get().map(Cluster::other_members).unwrap_or_default();
+        Ok(QuotaPage { other_nodes, ..page })
     }
 
     /// Restores the documents and the paused jobs of a backup. Fencing tokens continue above all

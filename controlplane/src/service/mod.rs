@@ -50,7 +50,7 @@ use crate::cluster::features::{self, FeatureError};
 use crate::cluster::{Cluster, ClusterError, Files, Report};
 use crate::placement;
 pub use acme::{AcmeNames, ServeState};
-pub use backup::Backup;
+pub use backup::{Backup, QuotaRequest};
 pub use browse::Search;
 pub use config_store::{Home, LeaveOutcome, last_served, leave_cluster};
 pub(crate) use health::GroupHealth;

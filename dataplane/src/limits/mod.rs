@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+mod backup;
 mod delegation;
 mod engine;
 mod file;
@@ -23,6 +24,7 @@ mod saves;
 mod service;
 mod worker;
 
+pub use backup::{ExportStep, SkippedBuckets, import_steps};
 pub use delegation::{Delegate, Delegated};
 pub use port::{Command, LimitPort};
 pub use remote_clusters::{ClusterDialer, ClusterLinks, ClusterStatus, Completion};

@@ -5,9 +5,10 @@ use std::sync::mpsc::{Sender, SyncSender};
 
 use shards::command::Shard;
 use shards::limit::LimitResult;
-use shards::limit::managed::{Caller, Operation, Outcome, Waiter};
+use shards::limit::managed::{BackupScope, Caller, Coordinator, Operation, Outcome, Waiter};
 use shards::time::Nanos;
 
+use super::backup::{self, ExportStep, SkippedBuckets};
 use super::engine::Engine;
 use crate::channel::ring::Receiver;
 use crate::driver::{Driver, Wait, Waker};
@@ -25,6 +26,10 @@ pub enum Command {
     /// Lists up to this many of the shard's rate limit buckets that have rejected the most
     /// requests.
     Top(usize, SyncSender<Vec<(Vec<u8>, u64)>>),
+    /// Exports some durable buckets, from this position of the shard's table.
+    Export(u32, BackupScope, SyncSender<ExportStep>),
+    /// Imports one of the [`import_steps`](super::import_steps) of a backup.
+    Import(Vec<u8>, BackupScope, SyncSender<SkippedBuckets>),
 }
 
 /// One shard's buckets of managed limits, and its channels to the other shards and the
@@ -123,7 +128,22 @@ impl LimitPort {
             Command::Check(name, cost, reply) => {
                 self.apply(cx, &name, Operation::Take { cost, lease: 0 }, ApiCaller { reply, cost })
             }
+            Command::Export(from, scope, reply) => {
+                let Some(coordinator) = self.coordinator(cx) else { return };
+                drop(reply.try_send(backup::export(coordinator, from, scope, cx.now)));
+            }
+            Command::Import(records, scope, reply) => {
+                let Some(coordinator) = self.coordinator(cx) else { return };
+                let _ = reply.try_send(backup::import(coordinator, &records, scope, cx.now));
+            }
         }
+    }
+
+    /// The shard's coordinator, with the current limits.
+    fn coordinator<D: Driver>(&mut self, cx: &Context<'_, D>) -> Option<&mut Coordinator<Caller>> {
+        let coordinator = &mut self.engine.as_mut()?.coordinator;
+        coordinator.set_policies(cx.shard.limiter.policies(), cx.now.mono);
+        Some(coordinator)
     }
 
     fn apply<D: Driver>(

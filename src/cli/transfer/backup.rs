@@ -1,5 +1,5 @@
-//! `corelane cluster backup --all` and `restore --all`: the configuration through the admin port,
-//! and users, functions and keys through the Redis port.
+//! `corelane cluster backup --all` and `restore --all`: the configuration and quotas through the admin
+//! port, and users, functions and keys through the Redis port.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -16,8 +16,9 @@ use transfer::target::{OnExisting, Target};
 use transfer::{LeftOut, source, users};
 
 use super::address::{TlsFiles, parse_address};
-use super::backup_dir::{CONFIGURATION, KEYS, NewBackup, USERS, locate, verify};
+use super::backup_dir::{CONFIGURATION, KEYS, NewBackup, QUOTAS, USERS, locate, verify};
 use super::export_to_file;
+use super::quotas::QuotaClient;
 use crate::stdout::print_text;
 
 /// How long a restore waits for the replica sets before it writes keys.
@@ -80,7 +81,7 @@ fn status_of(admin: &Client) -> Result<Status, String> {
     admin.get("/api/v1/status").map_err(|error| error.to_string())
 }
 
-/// Writes the configuration, users, functions and keys into a directory.
+/// Writes the configuration, quotas, users, functions and keys into a directory.
 ///
 /// # Errors
 /// A message with the cause. An earlier backup in the directory is left unchanged.
@@ -98,6 +99,10 @@ pub(crate) fn backup_all(
     let new = NewBackup::create(directory)?;
     let path = new.path(CONFIGURATION);
     configuration.save(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let quotas = QuotaClient(admin, &status).export().map_err(|error| error.to_string())?;
+    if !quotas.is_empty() {
+        new.write(QUOTAS, quotas.as_bytes())?;
+    }
     let mut left_out = LeftOut::default();
     let keys = export_to_file(&new.path(KEYS), atomic_file::PRIVATE, &cache, &mut left_out)?;
     left_out.result()?;
@@ -139,10 +144,11 @@ pub(crate) fn restore_all(
     access: &CacheAccess,
     replaces: bool,
 ) -> Result<(), String> {
-    verify(directory)?;
+    let quotas = verify(directory)?;
     let configuration = Backup::read(&locate(directory, CONFIGURATION));
     let configuration = configuration.map_err(|error| error.to_string())?.with_replication();
-    let cache = access.address(admin, &status_of(admin)?)?;
+    let status = status_of(admin)?;
+    let cache = access.address(admin, &status)?;
     for mut server in Server::connect_all(&cache)? {
         if !server.databases()?.is_empty() && !replaces {
             return Err(
@@ -157,11 +163,19 @@ pub(crate) fn restore_all(
     let written: Written =
         admin.post("/api/v1/cluster/restore", &configuration).map_err(|error| error.to_string())?;
     written.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
+    let quota_errors = QuotaClient(admin, &status).import(&quotas);
     let restored = wait_for_replica_sets(admin).and_then(|()| restore_cache(directory, &cache));
     let (users, left_out, keys) = restored.map_err(|reason| {
         format!("{reason}\nthe restore is incomplete; repeat it with --replace")
     })?;
-    print_text(&format!("{} restored\n", contents(&configuration, users, &left_out, keys)))
+    print_text(&format!("{} restored\n", contents(&configuration, users, &left_out, keys)))?;
+    if quota_errors.is_empty() {
+        return Ok(());
+    }
+    let reasons = quota_errors.join("; ");
+    Err(format!(
+        "some usage of quotas is not restored: {reasons}\nrepeat the restore with --replace"
+    ))
 }
 
 /// Fails if the backup has keys that a sharded cache cannot take.

@@ -14,6 +14,8 @@ use sha2::{Digest, Sha256};
 pub(super) const CONFIGURATION: &str = "configuration.backup";
 pub(super) const USERS: &str = "users.acl";
 pub(super) const KEYS: &str = "keys.rdb";
+/// The file that a backup has only if quotas are in use. Earlier releases restore the others.
+pub(super) const QUOTAS: &str = "quotas.backup";
 /// The name of the backup's checksum file, which lists its other files in the format of
 /// `sha256sum`.
 const CHECKSUMS: &str = "SHA256SUMS";
@@ -59,11 +61,21 @@ fn move_complete(directory: &Path) -> io::Result<()> {
     if !complete.exists() {
         return Ok(());
     }
+    if lists_quotas(directory)? {
+        fs::rename(locate(directory, QUOTAS), directory.join(QUOTAS))?;
+    } else if directory.join(QUOTAS).exists() {
+        fs::remove_file(directory.join(QUOTAS))?; // it belongs to the previous backup
+    }
     for name in CONTENTS.into_iter().chain([CHECKSUMS]) {
         fs::rename(locate(directory, name), directory.join(name))?;
     }
     File::open(directory)?.sync_all()?;
     fs::remove_dir(complete)
+}
+
+fn lists_quotas(directory: &Path) -> io::Result<bool> {
+    let list = fs::read(locate(directory, CHECKSUMS))?;
+    Ok(String::from_utf8_lossy(&list).lines().any(|line| line.ends_with(QUOTAS)))
 }
 
 /// Computes the `sha256sum` line of the backup file `name`, for [`CHECKSUMS`].
@@ -78,19 +90,25 @@ fn checksum_line(directory: &Path, name: &str) -> Result<String, BackupDirError>
     Ok(format!("{hex}  {name}\n"))
 }
 
-/// Checks that a directory holds a complete and undamaged backup.
-pub(super) fn verify(directory: &Path) -> Result<(), BackupDirError> {
+/// Checks that a directory holds a complete and undamaged backup. Returns the content of its
+/// [`QUOTAS`], which is empty if it has none.
+pub(super) fn verify(directory: &Path) -> Result<String, BackupDirError> {
     let path = locate(directory, CHECKSUMS);
     let list = fs::read(&path).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => BackupDirError::Incomplete(directory.to_owned()),
         _ => at(&path)(error),
     })?;
     let mut rest = &list[..];
-    for name in CONTENTS {
+    let quotas = lists_quotas(directory).map_err(at(&path))?.then_some(QUOTAS);
+    for name in CONTENTS.into_iter().chain(quotas) {
         let after = rest.strip_prefix(checksum_line(directory, name)?.as_bytes());
         rest = after.ok_or_else(|| BackupDirError::Damaged(directory.join(name)))?;
     }
-    if rest.is_empty() { Ok(()) } else { Err(BackupDirError::UnknownFiles(path)) }
+    if !rest.is_empty() {
+        return Err(BackupDirError::UnknownFiles(path));
+    }
+    let path = locate(directory, QUOTAS);
+    quotas.map_or(Ok(String::new()), |_| fs::read_to_string(&path).map_err(at(&path)))
 }
 
 /// A backup in progress. Its files are in a subdirectory, which is removed on drop, so a failure
@@ -112,7 +130,8 @@ impl NewBackup {
             return Err(BackupDirError::Busy(directory.to_owned()));
         }
         move_complete(directory).map_err(at(directory))?;
-        let taken = CONTENTS.iter().map(|name| directory.join(name)).find(|path| path.exists());
+        let names = CONTENTS.into_iter().chain([QUOTAS]);
+        let taken = names.map(|name| directory.join(name)).find(|path| path.exists());
         if let Some(path) = taken.filter(|_| !directory.join(CHECKSUMS).exists()) {
             return Err(BackupDirError::Occupied(path));
         }
@@ -135,7 +154,9 @@ impl NewBackup {
 
     /// Writes the checksums, and moves all files into the directory.
     pub(super) fn commit(self) -> Result<(), BackupDirError> {
-        let lines = CONTENTS.iter().map(|name| checksum_line(&self.staging, name));
+        let quotas = self.path(QUOTAS).exists().then_some(QUOTAS);
+        let lines =
+            CONTENTS.into_iter().chain(quotas).map(|name| checksum_line(&self.staging, name));
         self.write(CHECKSUMS, lines.collect::<Result<String, _>>()?.as_bytes())?;
         fs::rename(&self.staging, self.directory.join(COMPLETE))
             .and_then(|()| self.lock.sync_all())

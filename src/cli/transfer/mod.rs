@@ -3,6 +3,7 @@
 mod address;
 pub(crate) mod backup;
 mod backup_dir;
+mod quotas;
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Seek};

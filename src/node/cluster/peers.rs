@@ -101,6 +101,10 @@ impl DataPlane for ClusterBridge {
         self.limits.service.clusters().serve(request, respond);
     }
 
+    fn quotas(&self) -> &dyn controlplane::admin::quotas::Quotas {
+        &*self.limits
+    }
+
     fn redis_port(&self) -> Option<controlplane::api::RedisPort> {
         self.redis_port.clone()
     }

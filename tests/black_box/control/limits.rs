@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use support::commands::{apply, apply_soon, must, refused, run_with};
+use support::commands::{apply, apply_soon, must, must_soon, refused, run_with};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, counter, manifests};
 use support::http_server::Upstream;
@@ -275,4 +275,38 @@ fn routes_return_tokens_and_slots_and_dry_runs_only_count() {
         let output = run_with(node.admin, &["apply", "-f", "-"], &text);
         assert!(!output.good && output.err.contains(problem), "{limit}: {}", output.err);
     }
+}
+
+#[test]
+fn a_backup_has_the_quotas_of_all_nodes() {
+    let quotas = policy(
+        "quotas",
+        "limits: [{name: strict, rate: 10, period: 1000h, scope: cluster}, \
+         {name: own, rate: 10, period: 1000h, algorithm: slidingLog}]",
+    );
+    let (old_dir, new_dir) = (Folder::new(), Folder::new());
+    let old = three_nodes(&old_dir, |options| options);
+    apply_soon(old[0].admin, &quotas);
+    for node in &old {
+        eventually("the node has the limits", SOON, || {
+            run_with(node.admin, &["limit", "explain", "strict"], "").good
+        });
+    }
+    let buckets = use_up(&old[0], &old_dir, 10);
+    assert_eq!(throttle(&old[2], "own:a", 4), (true, 6));
+    let backup = new_dir.path("backup").display().to_string();
+    must_soon(old[2].admin, &["cluster", "backup", "--all", &backup]);
+    drop(old);
+
+    let new = Node::start_with(options(&new_dir, "new", 2));
+    for _ in 0..2 {
+        must(new.admin, &["cluster", "restore", "--all", &backup]);
+        assert!(buckets.iter().all(|bucket| throttle(&new, bucket, 0).1 == 0));
+        assert_eq!(throttle(&new, "own:a", 0).1, 6);
+    }
+    must(new.admin, &["delete", "ratelimitpolicy", "quotas"]);
+    eventually("a backup without quotas replaces the file", SOON, || {
+        must(new.admin, &["cluster", "backup", "--all", &backup]);
+        !new_dir.path("backup/quotas.backup").exists()
+    });
 }

@@ -5,6 +5,7 @@
 //! in the bucket's rendezvous hash order, and finally to this node.
 
 mod admission;
+mod backup;
 mod decisions;
 mod exchange;
 mod inbox;
@@ -17,6 +18,7 @@ mod transitions;
 use std::sync::Arc;
 
 use self::admission::{Requester, Waiting};
+pub use self::backup::{BackupScope, ImportError};
 use self::exchange::Exchange;
 use self::passes::Passes;
 pub(super) use self::pending::shard_of_request;

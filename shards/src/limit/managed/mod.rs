@@ -40,7 +40,9 @@ mod view;
 
 pub use batch::Batch;
 pub use clusters::{Call, MAX_CALL_BYTES};
-pub use coordinator::{Coordinator, CoordinatorSetup, Output, REPORT_INTERVAL, owner};
+pub use coordinator::{
+    BackupScope, Coordinator, CoordinatorSetup, ImportError, Output, REPORT_INTERVAL, owner,
+};
 pub use leases::LEASE_TIME;
 pub use ledger::Tally;
 pub use mail::{Barrier, Mail, Outbox, Peer};

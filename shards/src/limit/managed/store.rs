@@ -159,7 +159,7 @@ impl Store {
         self.buckets.get(self.find(name)?).map(|(_, bucket)| &bucket.entry)
     }
 
-    fn has_room(&self, name: &[u8]) -> bool {
+    pub(super) fn has_room(&self, name: &[u8]) -> bool {
         self.memory.of(name) < self.budget && !self.buckets.is_full()
     }
 

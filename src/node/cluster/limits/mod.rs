@@ -1,6 +1,7 @@
 //! Handles the admin API's rate limit requests by querying the shards and the node's rate limit
 //! service.
 
+mod backup;
 mod explain;
 mod guarantee;
 mod shared;
