@@ -358,7 +358,8 @@ impl<D: Driver> EventLoop<D> {
         }
         let needs_sync =
             self.commit.member.as_ref().is_some_and(|member| member.slots.needs_sync());
-        port.set_always(needs_sync || self.shard.settings.durability == Durability::Always);
+        port.set_eager(needs_sync);
+        port.set_always(self.shard.settings.durability == Durability::Always);
         self.commit.refused_since = match port.state() {
             JournalState::Open => None,
             _ => self.commit.refused_since.or(Some(self.now.mono)),

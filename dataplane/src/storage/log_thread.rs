@@ -400,7 +400,9 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
 
     /// Whether replies or other threads wait for the next sync.
     fn is_awaited(&self) -> bool {
-        self.shared.always.load(Ordering::Acquire) || !self.waiting.is_empty()
+        self.shared.always.load(Ordering::Acquire)
+            || self.shared.is_eager.load(Ordering::Acquire)
+            || !self.waiting.is_empty()
     }
 
     /// Writes and syncs all appended batches, and publishes the durable position.

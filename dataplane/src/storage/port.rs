@@ -77,6 +77,8 @@ pub(super) struct Shared {
     pub(super) closing: AtomicBool,
     /// Whether replies wait for the disk, so that each write is synced at once.
     pub(super) always: AtomicBool,
+    /// Whether each write is synced at once although no reply waits, as during a slot move.
+    pub(super) is_eager: AtomicBool,
     /// Whether the journal bypasses the page cache even if no reply waits for the disk.
     pub(super) is_direct: AtomicBool,
     pub(super) timers: Arc<JournalTimers>,
@@ -116,6 +118,7 @@ impl Shared {
             wanted_bytes: AtomicU64::new(0),
             closing: AtomicBool::new(false),
             always: AtomicBool::new(false),
+            is_eager: AtomicBool::new(false),
             is_direct: AtomicBool::new(false),
             timers,
             writer,
@@ -230,6 +233,8 @@ pub struct JournalPort {
     counted: u64,
     /// The setting last reported to the journal writer thread: whether replies wait for durability.
     always: Option<bool>,
+    /// The value last passed to [`JournalPort::set_eager`].
+    is_eager: bool,
     /// The time at which [`JournalPort::free_spare_buffers`] frees the buffers of the last burst.
     spares_expire: Option<Nanos>,
 }
@@ -258,6 +263,7 @@ impl JournalPort {
             waiting_since: None,
             counted: 0,
             always: None,
+            is_eager: false,
             spares_expire: None,
         }
     }
@@ -269,6 +275,17 @@ impl JournalPort {
         if self.always != Some(always) {
             self.always = Some(always);
             self.shared.set_always(always);
+        }
+    }
+
+    /// Sets whether each write is synced at once. Unlike with [`Self::set_always`], writes go on
+    /// while a sync runs.
+    #[inline]
+    pub fn set_eager(&mut self, is_eager: bool) {
+        if self.is_eager != is_eager {
+            self.is_eager = is_eager;
+            self.shared.is_eager.store(is_eager, Ordering::Release);
+            self.shared.writer.wake();
         }
     }
 

@@ -371,6 +371,21 @@ fn writes_reach_the_file_while_a_sync_hangs() {
 }
 
 #[test]
+fn eager_syncs_do_not_stop_the_writes() {
+    let disk = SimDisk::new(7);
+    let (mut port, handle, thread) = simulated(&disk);
+    handle.set_always(false);
+    port.set_eager(true);
+    disk.set_faults(Faults { stalled_syncs: true, ..Faults::default() });
+    put_until((&mut port, &handle), |port| port.end() == Position(10));
+    assert!(port.written() == Position(0) && !handle.holds_writes());
+    disk.set_faults(Faults::default());
+    wait_for("the sync", || port.written() == Position(10));
+    handle.close();
+    thread.join().expect("the log thread");
+}
+
+#[test]
 fn writers_wait_when_too_much_is_only_in_the_page_cache() {
     let disk = SimDisk::new(5);
     let (mut port, handle, thread) = simulated(&disk);
