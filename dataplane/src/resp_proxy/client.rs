@@ -250,7 +250,7 @@ impl Client {
     /// shared ones.
     pub(super) fn close_links(&mut self, driver: &mut impl Driver, links: &mut Links) {
         for (_, lane, key) in self.links.0.drain(..) {
-            if matches!(lane, LinkKind::Private | LinkKind::Subscriptions) {
+            if matches!(lane, LinkKind::Private | LinkKind::Subscriptions | LinkKind::KeyEvents) {
                 links.close(driver, key);
             }
         }
@@ -320,8 +320,10 @@ impl UsedLinks {
             LinkKind::Private | LinkKind::Watched(_) => {
                 links.open(cx, node, LinkRole::Commands(identity), Some(client))
             }
-            LinkKind::Subscriptions => {
-                links.open(cx, node, LinkRole::Subscriptions(identity.login), Some(client))
+            LinkKind::Subscriptions | LinkKind::KeyEvents => {
+                let only_key_events = lane == LinkKind::KeyEvents;
+                let role = LinkRole::Subscriptions { login: identity.login, only_key_events };
+                links.open(cx, node, role, Some(client))
             }
         }?;
         self.0.push((node, lane, key));

@@ -54,9 +54,9 @@ impl LinkIdentity {
 pub(super) enum LinkRole {
     /// The connection carries the commands of clients with these credentials and this RESP version.
     Commands(LinkIdentity),
-    /// The connection carries one client's Pub/Sub subscriptions, and logs in with this encoded
-    /// request. It uses RESP3, so that messages can be told from replies.
-    Subscriptions(Rc<[u8]>),
+    /// The connection carries one client's Pub/Sub subscriptions, and logs in with the encoded
+    /// request `login`. It uses RESP3, so that messages can be told from replies.
+    Subscriptions { login: Rc<[u8]>, only_key_events: bool },
     /// The connection is only used to have the primary verify the credentials of proxy clients.
     Logins,
     /// The connection carries ACL users, functions and scripts to another primary.
@@ -180,7 +180,7 @@ impl Link {
 
     /// The proxy client whose Pub/Sub subscriptions this connection to a primary carries, if any.
     pub(super) fn subscriber(&self) -> Option<ConnKey> {
-        self.owner.filter(|_| matches!(self.role, LinkRole::Subscriptions(_)))
+        self.owner.filter(|_| matches!(self.role, LinkRole::Subscriptions { .. }))
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -244,7 +244,7 @@ impl Link {
     fn log_in(&mut self) {
         let (login, is_resp3) = match &self.role {
             LinkRole::Commands(identity) => (&identity.login, identity.is_resp3),
-            LinkRole::Subscriptions(login) => (login, true),
+            LinkRole::Subscriptions { login, .. } => (login, true),
             LinkRole::Logins | LinkRole::Definitions => return self.await_login_replies(0),
         };
         self.output.extend(login);
@@ -285,7 +285,14 @@ impl Link {
                     return Err(RequestFailure::NotSent);
                 }
                 (LinkPhase::LoggingIn(_), _) => return Err(RequestFailure::Denied),
-                (_, Some(client)) if frame[0] == b'>' => deliver(Delivery::Push(client, frame)),
+                (_, Some(client)) if frame[0] == b'>' => {
+                    // PUBLISH reaches all sets, so the first one delivers the other messages.
+                    let is_filtered =
+                        matches!(self.role, LinkRole::Subscriptions { only_key_events: true, .. });
+                    if !is_filtered || super::subscriptions::is_key_event(frame) {
+                        deliver(Delivery::Push(client, frame));
+                    }
+                }
                 _ => self.deliver_reply(frame, deliver).ok_or(RequestFailure::NotSent)?,
             }
         }

@@ -50,6 +50,8 @@ pub(crate) struct RespProxy {
     links: Links,
     requesters: Requesters,
     timers: TimerWheel<ConnKey>,
+    /// The number of replica sets in the last event loop iteration.
+    sets: usize,
 }
 
 /// The originators of the Redis proxy's requests to primaries: its clients, and the task that
@@ -82,6 +84,16 @@ impl Requesters {
         }
     }
 
+    /// Extends the subscriptions of key events to a new replica set.
+    #[cold]
+    fn renew_key_events(&mut self) {
+        for client in self.clients.iter_mut() {
+            let subscriptions = &mut client.session.subscriptions;
+            subscriptions.needs_renewal |= subscriptions.may_get_key_events();
+            client.wake(&mut self.runnable);
+        }
+    }
+
     /// Applies `change` to the proxy client `key`, if it is still connected, and schedules it to
     /// run.
     fn update(&mut self, key: ConnKey, change: impl FnOnce(&mut Client)) {
@@ -95,7 +107,7 @@ impl Requesters {
 impl RespProxy {
     pub(crate) fn new(now: Now) -> Self {
         let timers = TimerWheel::new(now.mono.0);
-        Self { links: Links::default(), requesters: Requesters::default(), timers }
+        Self { links: Links::default(), requesters: Requesters::default(), timers, sets: 1 }
     }
 
     /// Starts serving an accepted client of the Redis proxy. It counts towards the Redis server's
@@ -200,6 +212,9 @@ impl RespProxy {
     /// and flushes the connections to the primaries.
     pub(crate) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (now, routes) = (cx.now.mono, Routes::of(cx));
+        if std::mem::replace(&mut self.sets, routes.sets()) < routes.sets() {
+            self.requesters.renew_key_events();
+        }
         for key in self.links.expired(&routes, now) {
             self.fail_link(cx, key, RequestFailure::NotSent);
         }

@@ -71,6 +71,8 @@ pub(super) enum LinkKind {
     /// retried, since another connection would lack the watches.
     Watched(ConnKey),
     Subscriptions,
+    /// A subscriber's connection to a further replica set, of which it only needs the key events.
+    KeyEvents,
     Logins,
 }
 

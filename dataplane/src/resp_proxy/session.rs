@@ -33,7 +33,12 @@ pub(super) enum SessionEffect {
     Login(Login),
     Multi,
     Watch(SlotId),
-    Subscribe(Topic, Vec<Box<[u8]>>),
+    Subscribe {
+        topic: Topic,
+        names: Vec<Box<[u8]>>,
+        /// Whether several replica sets get the command, because of key events.
+        spans_sets: bool,
+    },
     Unsubscribe(Topic, Vec<Box<[u8]>>),
     Resubscribe,
 }
@@ -123,13 +128,21 @@ impl Session {
                 self.transaction.fail();
                 self.transaction.forget_permission();
             }
+            // The other sets have the subscription, and would deliver a part of the events.
+            (SessionEffect::Subscribe { spans_sets: true, .. }, Some(error))
+                if !error.starts_with(b"-NOPERM") =>
+            {
+                out.bytes.extend_from_slice(error);
+                self.subscriptions.discard_messages();
+                self.is_closing = true;
+            }
             (_, Some(error)) => out.bytes.extend_from_slice(error),
             (SessionEffect::Login(login), None) => self.log_in(login, out),
             (SessionEffect::Multi, None) => self.transaction.begin(out),
             (SessionEffect::Watch(slot), None) => {
                 self.transaction.watch(slot, self.last_private_link, out)
             }
-            (SessionEffect::Subscribe(topic, names), None) => {
+            (SessionEffect::Subscribe { topic, names, .. }, None) => {
                 self.subscriptions.confirm_subscribe(topic, names, out)
             }
         }

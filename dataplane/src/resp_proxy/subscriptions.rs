@@ -1,9 +1,10 @@
 //! Pub/Sub of a Redis proxy client. No I/O.
 //!
 //! Channels and patterns are subscribed on the first replica set, and sharded channels on the owner
-//! of their hash slot. The proxy writes the confirmations itself, and subscribes again after a
-//! failover or slot migration. Each request to a primary is followed by HELLO, which no ACL rule
-//! can deny, so that HELLO's reply shows that the request has completed.
+//! of their hash slot. Key events stay on their primary, so names that can match them are also
+//! subscribed on all other sets. The proxy writes the confirmations itself, and subscribes again
+//! after a failover or slot migration. Each request to a primary is followed by HELLO, which no ACL
+//! rule can deny, so that HELLO's reply shows that the request has completed.
 
 use shards::command::{Args, CommandSpec};
 use shards::pubsub::Topic;
@@ -24,6 +25,29 @@ use crate::resp::split_header;
 const SUBSCRIBE: [&str; 3] = ["subscribe", "psubscribe", "ssubscribe"];
 const UNSUBSCRIBE: [&str; 3] = ["unsubscribe", "punsubscribe", "sunsubscribe"];
 
+/// The beginnings of the channels of key events.
+const KEY_EVENT_PREFIXES: [&[u8]; 2] = [b"__keyspace@", b"__keyevent@"];
+
+/// Whether a subscription to `name` may get key events.
+fn may_match_key_events(topic: Topic, name: &[u8]) -> bool {
+    let wildcard = name.iter().position(|byte| b"*?[\\".contains(byte));
+    let literal = wildcard.filter(|_| topic == Topic::Pattern).map(|at| &name[..at]);
+    let may_match = |prefix: &&[u8]| {
+        name.starts_with(prefix) || literal.is_some_and(|literal| prefix.starts_with(literal))
+    };
+    topic != Topic::Sharded && KEY_EVENT_PREFIXES.iter().any(may_match)
+}
+
+/// Whether a RESP3 push is a message on the channel of a key event.
+pub(super) fn is_key_event(push: &[u8]) -> bool {
+    let channel = match split_header(push).and_then(|(_, elements)| string(elements)) {
+        Some((b"message", rest)) => string(rest),
+        Some((b"pmessage", rest)) => string(rest).and_then(|(_, rest)| string(rest)),
+        _ => None,
+    };
+    channel.is_some_and(|(channel, _)| may_match_key_events(Topic::Channel, channel))
+}
+
 #[derive(Default)]
 pub(super) struct Subscriptions {
     topics: Topics,
@@ -37,6 +61,19 @@ pub(super) struct Subscriptions {
 impl Subscriptions {
     pub(super) fn is_empty(&self) -> bool {
         self.topics.0.iter().all(|names| names.is_empty())
+    }
+
+    /// Whether a subscription may get key events. So may any that is in progress.
+    pub(super) fn may_get_key_events(&self) -> bool {
+        let has_match = |topic: Topic| {
+            self.topics.0[topic as usize].iter().any(|name| may_match_key_events(topic, name))
+        };
+        self.held.is_some() || Topic::ALL.into_iter().any(has_match)
+    }
+
+    /// Discards the messages that have arrived during a SUBSCRIBE.
+    pub(super) fn discard_messages(&mut self) {
+        self.held = None;
     }
 
     pub(super) fn held_bytes(&self) -> usize {
@@ -127,8 +164,8 @@ impl Planner<'_> {
         let mut names: Vec<Box<[u8]>> = args.from(1).map(Box::from).collect();
         let effect = if subscribed.is_some() {
             self.session.subscriptions.held = Some(Vec::new());
-            self.add_subscription_request(SUBSCRIBE, topic, &names);
-            SessionEffect::Subscribe(topic, names)
+            let spans_sets = self.add_subscription_request(SUBSCRIBE, topic, &names);
+            SessionEffect::Subscribe { topic, names, spans_sets }
         } else {
             let current = &self.session.subscriptions.topics.0[topic as usize];
             if names.is_empty() {
@@ -166,24 +203,51 @@ impl Planner<'_> {
         names: &[Box<[u8]>],
     ) {
         let size = if topic == Topic::Sharded { 1 } else { usize::MAX };
-        names.chunks(size).for_each(|names| self.add_subscription_request(commands, topic, names));
+        for names in names.chunks(size) {
+            self.add_subscription_request(commands, topic, names);
+        }
     }
 
-    fn add_subscription_request(&mut self, commands: [&str; 3], topic: Topic, names: &[Box<[u8]>]) {
+    /// Returns whether the request goes to several replica sets.
+    fn add_subscription_request(
+        &mut self,
+        commands: [&str; 3],
+        topic: Topic,
+        names: &[Box<[u8]>],
+    ) -> bool {
+        let mut add = |target, lane, names: &[Box<[u8]>]| {
+            let dispatch =
+                Dispatch { target, lane, replies: 1, is_repeatable: true, is_script: false };
+            self.round.add_request(dispatch, |out| {
+                out.array(1 + names.len());
+                out.text(commands[topic as usize]);
+                names.iter().for_each(|name| out.bulk(name));
+                put_request(out, &[b"HELLO"]);
+            });
+        };
         let sharded = names.first().filter(|_| topic == Topic::Sharded);
         let target = sharded.map_or(Target::Set(0), |name| Target::Slot(slot_of(name)));
-        let dispatch = Dispatch {
-            target,
-            lane: LinkKind::Subscriptions,
-            replies: 1,
-            is_repeatable: true,
-            is_script: false,
-        };
-        self.round.add_request(dispatch, |out| {
-            out.array(1 + names.len());
-            out.text(commands[topic as usize]);
-            names.iter().for_each(|name| out.bulk(name));
-            put_request(out, &[b"HELLO"]);
-        });
+        add(target, LinkKind::Subscriptions, names);
+        let events: Vec<_> =
+            names.iter().filter(|name| may_match_key_events(topic, name)).cloned().collect();
+        let sets = if events.is_empty() { 1 } else { self.routes.sets() };
+        (1..sets).for_each(|set| add(Target::Set(set), LinkKind::KeyEvents, &events));
+        sets > 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_that_can_match_key_events_span_all_sets() {
+        let matches = |topic, name: &str| may_match_key_events(topic, name.as_bytes());
+        for pattern in ["*", "__key*__:*", "__keyevent@*__:expired", "_[_]k*", "__keyspace@0__:a"] {
+            assert!(matches(Topic::Pattern, pattern), "{pattern}");
+        }
+        assert!(!matches(Topic::Pattern, "news.*") && !matches(Topic::Pattern, "__key"));
+        assert!(matches(Topic::Channel, "__keyevent@0__:set") && !matches(Topic::Channel, "*"));
+        assert!(!matches(Topic::Sharded, "__keyevent@0__:set"));
     }
 }

@@ -189,6 +189,37 @@ fn check_delivery(publisher: &mut Client, command: &str, subscriber: &mut Client
     assert_eq!(subscriber.reply().items()[2].text(), "hello");
 }
 
+/// Checks that a subscriber of `*` gets the event of each new key, and each message once.
+fn check_key_events(client: &mut Client, subscriber: &mut Client, round: &str) {
+    let names: Vec<_> = (10..40).map(|n| format!("{round}{n}")).collect();
+    assert_eq!(client.call("CONFIG SET notify-keyspace-events En"), Value::ok());
+    assert_eq!(client.call(&format!("PUBLISH news {}", names[0])), Value::Int(1));
+    names[1..].iter().for_each(|key| assert_eq!(client.call(&format!("SET {key} 1")), Value::ok()));
+    let payloads = std::iter::repeat_with(|| subscriber.reply().items()[3].text());
+    let mut payloads: Vec<_> = payloads.take(names.len()).collect();
+    payloads.sort();
+    assert_eq!(payloads, names);
+}
+
+#[test]
+fn key_events_come_from_all_sets_and_from_new_ones() {
+    isolated(|| {
+        let cluster = start(&unreplicated(2));
+        cluster.wait_until_balanced(2, 0);
+        let [mut client, mut subscriber] = [0, 2].map(|n| Client::connect(proxy(n)));
+        assert_eq!(subscriber.call("PSUBSCRIBE *").items()[2], Value::Int(1));
+        check_key_events(&mut client, &mut subscriber, "two");
+        cluster.apply(&unreplicated(3));
+        cluster.wait_until_balanced(3, 0);
+        for node in cluster.running() {
+            eventually("the primary has the subscriber", SOON, || {
+                try_call(node.resp, "PUBSUB NUMPAT") == Some(Value::Int(1))
+            });
+        }
+        check_key_events(&mut client, &mut subscriber, "three");
+    });
+}
+
 #[test]
 fn plain_clients_and_definitions_follow_a_rebalancing() {
     isolated(|| {
