@@ -133,7 +133,7 @@ pub(super) struct Heartbeat {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) epoch: Option<u64>,
     pub(super) offer: Offer,
-    /// The worker is shutting down, and wants no further assignments.
+    /// The worker is shutting down or its disk is stalled, and it wants no further assignments.
     #[serde(rename = "isEnding")]
     pub(super) is_draining: bool,
     /// Whether this is the last heartbeat of an exiting `corelane worker` process, with its last
@@ -185,6 +185,10 @@ pub struct AttemptResult {
     /// The number of bytes of output before `output_tail`, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail_offset: Option<u64>,
+    /// Whether the worker has not begun the attempt, so that it is no failure. Older schedulers
+    /// only see the `ending`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_declined: bool,
 }
 
 impl AttemptResult {
@@ -200,6 +204,7 @@ impl AttemptResult {
             masked_outputs,
             output_tail,
             tail_offset: None,
+            is_declined: false,
         }
     }
 }

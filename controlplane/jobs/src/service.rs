@@ -245,6 +245,7 @@ impl JobService {
         if threads.worker.is_none() {
             let options = &self.shared.options;
             let context = Context {
+                disk: Arc::default(),
                 directory: self.shared.output_dir(),
                 identity: identity.to_owned(),
                 own_listeners: self.shared.own_listeners.clone(),

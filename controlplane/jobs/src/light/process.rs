@@ -121,6 +121,7 @@ impl LightWorker {
         let is_temporary = options.data_dir.is_none();
         let context = Arc::new(Context {
             directory: directory.output(),
+            disk: Arc::default(),
             output_limit,
             identity: directory.mark(),
             own_listeners: Arc::default(),

@@ -31,6 +31,7 @@ pub fn simulate_workers(
     on_start: impl Fn(&str, Timestamp) + Send + Sync + 'static,
 ) -> io::Result<()> {
     let context = Arc::new(Context {
+        disk: Arc::default(),
         directory: PathBuf::new(),
         output_limit: 0,
         identity: String::new(),

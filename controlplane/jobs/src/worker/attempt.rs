@@ -7,22 +7,33 @@ use tokio::sync::oneshot;
 
 use super::command::CommandAttempt;
 use super::mask::Masker;
-use super::output::Output;
+use super::output::{Output, OutputFile};
 use super::step_outputs::{OutputsFile, StepOutputs};
 use super::{Context, output_path, request};
 use crate::protocol::{Assignment, AttemptResult};
 use crate::state::Ending;
 
-/// Runs an attempt until it ends, or until the sender of `stopped` is dropped.
+/// Runs an attempt until it ends, or until the sender of `stopped` is dropped. With `may_decline`,
+/// the attempt is left to other workers if the disk stalls before it starts.
 pub(super) async fn run(
     assignment: Assignment,
     context: Arc<Context>,
+    may_decline: bool,
     stopped: oneshot::Receiver<()>,
 ) -> AttemptResult {
     let (token, masker) = (assignment.token, Masker::new(assignment.secrets.masked()));
     let path = output_path(&context.directory, assignment.run, assignment.attempt);
-    let mut output = match Output::create(&path, context.output_limit, masker.clone()) {
-        Ok(output) => output,
+    let file_path = path.clone();
+    let file = tokio::select! {
+        file = context.disk.submit(move || OutputFile::create(&file_path)) => file,
+        () = context.disk.stalled(), if may_decline => {
+            tracing::warn!("the disk is stalled: a job is left to other workers");
+            let result = AttemptResult::new(token, Ending::Unknown, "its worker's disk is stalled");
+            return AttemptResult { is_declined: true, ..result };
+        }
+    };
+    let mut output = match file.map_err(std::io::Error::other).flatten() {
+        Ok(file) => Output::new(context.disk.clone(), file, context.output_limit, masker.clone()),
         Err(error) => {
             let detail = format!("{}: {error}", path.display());
             return AttemptResult::new(token, Ending::Failed, detail);
@@ -40,6 +51,7 @@ pub(super) async fn run(
     };
     result.detail = masker.mask(&result.detail);
     (result.output_tail, result.tail_offset) = output.finish();
+    context.disk.flush().await;
     result
 }
 

@@ -9,6 +9,7 @@ mod cgroup;
 mod command;
 mod container;
 mod container_shell;
+mod disk;
 mod launcher;
 mod lease;
 mod mask;
@@ -56,6 +57,7 @@ pub use reaper::{REAP, reap};
 pub(super) struct Context {
     /// The directory for output.
     pub(super) directory: PathBuf,
+    pub(super) disk: Arc<disk::Disk>,
     /// Maximum number of bytes stored from the start of each attempt's output.
     pub(super) output_limit: u64,
     /// Distinguishes this worker's processes from those of others on the machine.
@@ -196,7 +198,7 @@ impl<T: Transport> Worker<T> {
                 drop(attempts.get_mut(&token).and_then(|attempt| attempt.stop.take()));
             }
             Order::Discard(run) => self.discard(run, u32::MAX),
-            Order::RemoveWorkspace(run) => self.context.workspaces.remove(run),
+            Order::RemoveWorkspace(run) => self.context.workspaces.remove(run, &self.context.disk),
             Order::ReadOutput(id, request) => {
                 let bytes = read_output(&self.context.directory, request);
                 let data = bytes.map(|it| STANDARD.encode(it)).map_err(|error| error.to_string());
@@ -221,7 +223,8 @@ impl<T: Transport> Worker<T> {
         }
         self.stored.borrow_mut().insert((assignment.run, assignment.attempt));
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(attempt::run(assignment, self.context.clone(), stopped));
+        let (context, may_decline) = (self.context.clone(), self.transport.is_clustered());
+        let task = tokio::spawn(attempt::run(assignment, context, may_decline, stopped));
         let attempt = RunningAttempt { stop: Some(stop), task: task.abort_handle(), needs_lease };
         let finished = self.finished.clone();
         tokio::spawn(async move {
@@ -241,7 +244,8 @@ impl<T: Transport> Worker<T> {
         let files: Vec<_> = stored.range((run, 0)..=(run, last_attempt)).copied().collect();
         for file in files {
             stored.remove(&file);
-            let _ = std::fs::remove_file(output_path(&self.context.directory, run, file.1));
+            let path = output_path(&self.context.directory, run, file.1);
+            self.context.disk.submit(move || drop(std::fs::remove_file(path)));
         }
     }
 

@@ -5,7 +5,9 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
 
+use super::disk::Disk;
 use super::mask::Masker;
 use super::output_path;
 use crate::protocol::{MAX_TAIL_BYTES, OutputRequest};
@@ -20,31 +22,97 @@ const NOTE: [&str; 2] = ["\n[corelane: ", " bytes are left out here]\n"];
 /// Maximum number of digits of the byte count in the truncation notice, [`NOTE`].
 const DIGITS: usize = 20;
 
-/// The output file of an attempt. Masks Secrets and bounds the size.
-#[derive(Debug)]
-pub(super) struct Output {
-    file: File,
-    /// Number of bytes stored so far from the beginning of the attempt's output; at most `limit`.
-    written: u64,
-    /// Maximum number of bytes stored from the beginning of the output.
-    limit: u64,
+/// The last [`END`] bytes of the output that exceeds the size limit.
+#[derive(Debug, Default)]
+struct Excess {
     end: VecDeque<u8>,
     left_out: usize,
+}
+
+impl Excess {
+    fn push(&mut self, bytes: &[u8]) {
+        self.end.extend(bytes);
+        let surplus = self.end.len().saturating_sub(END);
+        self.end.drain(..surplus);
+        self.left_out += surplus;
+    }
+}
+
+/// The output file of an attempt. Its methods block.
+#[derive(Debug)]
+pub(super) struct OutputFile {
+    file: File,
+    written: u64,
+    /// Whether a write has failed. The output is then truncated as at its size limit.
+    is_full: bool,
+    excess: Excess,
+}
+
+impl OutputFile {
+    /// Creates an empty file.
+    ///
+    /// # Errors
+    /// On an I/O error.
+    pub(super) fn create(path: &Path) -> io::Result<Self> {
+        let mut options = OpenOptions::new();
+        let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        Ok(Self { file, written: 0, is_full: false, excess: Excess::default() })
+    }
+
+    fn append(&mut self, bytes: &[u8]) {
+        if !self.is_full && self.store(bytes) {
+            self.written += bytes.len() as u64;
+            return;
+        }
+        if !std::mem::replace(&mut self.is_full, true) {
+            // Remove a partial write.
+            let _ = self.file.set_len(self.written);
+            let _ = self.file.seek(SeekFrom::Start(self.written));
+        }
+        self.excess.push(bytes);
+    }
+
+    /// Writes the end of the output, after a note about the omitted bytes.
+    fn finish(&mut self, mut excess: Excess) {
+        self.excess.push(excess.end.make_contiguous());
+        let (left_out, mut end) = (self.excess.left_out + excess.left_out, Vec::new());
+        if left_out > 0 {
+            end = format!("{}{left_out}{}", NOTE[0], NOTE[1]).into_bytes();
+        }
+        end.extend(&self.excess.end);
+        self.store(&end);
+    }
+
+    /// Writes to the file, and returns whether that succeeded.
+    fn store(&mut self, bytes: &[u8]) -> bool {
+        let written = self.file.write_all(bytes);
+        if let Err(error) = &written {
+            tracing::warn!("some output of a job is lost: {error}");
+        }
+        written.is_ok()
+    }
+}
+
+/// The output of an attempt. Masks Secrets, bounds the size, and never waits for the disk.
+#[derive(Debug)]
+pub(super) struct Output {
+    disk: Arc<Disk>,
+    /// Only the disk's thread locks it.
+    file: Arc<Mutex<OutputFile>>,
+    total_bytes: u64,
+    /// Maximum number of bytes stored from the beginning of the output.
+    limit: u64,
+    excess: Excess,
     masker: Masker,
     /// The last bytes of the attempt's output, which are reported with its result.
     tail: VecDeque<u8>,
 }
 
 impl Output {
-    /// Creates an empty file that keeps the first `limit` bytes.
-    ///
-    /// # Errors
-    /// On an I/O error.
-    pub(super) fn create(path: &Path, limit: u64, masker: Masker) -> io::Result<Self> {
-        let mut options = OpenOptions::new();
-        let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        let (end, tail) = Default::default();
-        Ok(Self { file, written: 0, limit, end, left_out: 0, masker, tail })
+    /// Creates an output that keeps the first `limit` bytes.
+    pub(super) fn new(disk: Arc<Disk>, file: OutputFile, limit: u64, masker: Masker) -> Self {
+        let (file, (excess, tail)) = (Arc::new(Mutex::new(file)), Default::default());
+        Self { disk, file, total_bytes: 0, limit, excess, masker, tail }
     }
 
     /// Appends output, with the values of Secrets masked.
@@ -59,53 +127,36 @@ impl Output {
         self.append(&rest);
         let is_continuation = |byte: &u8| byte & 0xc0 == 0x80;
         let tail: Vec<u8> = self.tail.drain(..).skip_while(is_continuation).collect();
-        let total = self.written + (self.left_out + self.end.len()) as u64;
         (
             String::from_utf8_lossy(&tail).into_owned(),
-            total.checked_sub(tail.len() as u64).filter(|bytes| *bytes > 0),
+            self.total_bytes.checked_sub(tail.len() as u64).filter(|bytes| *bytes > 0),
         )
     }
 
-    /// Appends bytes to the output file. If the disk is full, the output is truncated as at its
-    /// size limit, and the attempt continues.
     fn append(&mut self, bytes: &[u8]) {
         self.tail.extend(&bytes[bytes.len().saturating_sub(MAX_TAIL_BYTES)..]);
         self.tail.drain(..self.tail.len().saturating_sub(MAX_TAIL_BYTES));
-        let room = usize::try_from(self.limit - self.written).unwrap_or(usize::MAX);
-        let (now, mut later) = bytes.split_at(bytes.len().min(room));
-        if self.store(now) {
-            self.written += now.len() as u64;
-        } else {
-            // Remove a partial write.
-            let _ = self.file.set_len(self.written);
-            let _ = self.file.seek(SeekFrom::Start(self.written));
-            (self.limit, later) = (self.written, bytes);
+        let room = self.limit.saturating_sub(self.total_bytes).min(bytes.len() as u64);
+        let (head, excess) = bytes.split_at(room as usize);
+        self.total_bytes += bytes.len() as u64;
+        self.excess.push(excess);
+        if !head.is_empty() {
+            let head = head.to_vec();
+            self.change_file(move |file| file.append(&head));
         }
-        self.end.extend(later);
-        let surplus = self.end.len().saturating_sub(END);
-        self.end.drain(..surplus);
-        self.left_out += surplus;
     }
 
-    /// Writes to the file, and returns whether that succeeded.
-    fn store(&mut self, bytes: &[u8]) -> bool {
-        let written = self.file.write_all(bytes);
-        if let Err(error) = &written {
-            tracing::warn!("some output of a job is lost: {error}");
-        }
-        written.is_ok()
+    fn change_file(&self, change: impl FnOnce(&mut OutputFile) + Send + 'static) {
+        let file = self.file.clone();
+        self.disk.submit(move || change(&mut file.lock().unwrap_or_else(PoisonError::into_inner)));
     }
 }
 
-/// Writes the tail, even if the node shuts down before the attempt ends.
+/// Writes the end, even if the node shuts down before the attempt ends.
 impl Drop for Output {
     fn drop(&mut self) {
-        let mut end = Vec::new();
-        if self.left_out > 0 {
-            end = format!("{}{}{}", NOTE[0], self.left_out, NOTE[1]).into_bytes();
-        }
-        end.extend(&self.end);
-        self.store(&end);
+        let excess = std::mem::take(&mut self.excess);
+        self.change_file(move |file| file.finish(excess));
     }
 }
 
@@ -150,11 +201,16 @@ mod tests {
 
     const LIMIT: usize = 1 << 20;
 
+    /// An output with a disk of its own, so that dropping it waits for its writes.
+    fn create(path: &Path, limit: usize, masker: Masker) -> Output {
+        Output::new(Arc::default(), OutputFile::create(path).unwrap(), limit as u64, masker)
+    }
+
     /// The file that these writes produce, and the number of omitted bytes that it reports.
     fn kept(writes: &[&[u8]]) -> (Vec<u8>, Option<u64>) {
         let name = format!("corelane-output-{}-{}", std::process::id(), writes.len());
         let path = std::env::temp_dir().join(name);
-        let mut output = Output::create(&path, LIMIT as u64, Masker::default()).unwrap();
+        let mut output = create(&path, LIMIT, Masker::default());
         writes.iter().for_each(|bytes| output.write(bytes));
         drop(output);
         let kept = std::fs::read(&path).unwrap();
@@ -184,11 +240,10 @@ mod tests {
     /// Bytes that the disk rejects count as omitted.
     #[test]
     fn a_full_disk_truncates_the_output() {
-        let mut output =
-            Output::create(Path::new("/dev/full"), LIMIT as u64, Masker::default()).unwrap();
-        output.write(b"first");
-        output.write(&vec![b'x'; END]);
-        assert_eq!((output.limit, output.written, output.left_out), (0, 0, 5));
+        let mut file = OutputFile::create(Path::new("/dev/full")).unwrap();
+        file.append(b"first");
+        file.append(&vec![b'x'; END]);
+        assert_eq!((file.is_full, file.written, file.excess.left_out), (true, 0, 5));
     }
 
     #[test]
@@ -197,8 +252,9 @@ mod tests {
         let (written, expected) = ("key pä€sword ok", "key *** ok");
         for split in 0..written.len() {
             let masker = Masker::new(["pä€sword"].into_iter());
-            let mut output = Output::create(&path, LIMIT as u64, masker).unwrap();
+            let mut output = create(&path, LIMIT, masker);
             output.write(&written.as_bytes()[..split]);
+            output.disk.submit(|| ()).blocking_recv().unwrap();
             assert!(expected.as_bytes().starts_with(&std::fs::read(&path).unwrap()), "{split}");
             output.write(&written.as_bytes()[split..]);
             assert_eq!(output.finish(), (expected.into(), None));
@@ -209,7 +265,7 @@ mod tests {
 
     #[test]
     fn the_tail_begins_with_a_whole_character_and_counts_what_precedes_it() {
-        let mut output = Output::create(Path::new("/dev/null"), 10, Masker::default()).unwrap();
+        let mut output = create(Path::new("/dev/null"), 10, Masker::default());
         let end = "x".repeat(MAX_TAIL_BYTES - 1);
         output.write(&vec![b'a'; 2 * END]);
         output.write(format!("€{end}").as_bytes());

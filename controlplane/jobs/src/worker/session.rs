@@ -117,7 +117,9 @@ impl<T: Transport> Worker<T> {
             session: self.session,
             channel,
             offer: self.transport.offer(),
-            is_draining: is_exiting || self.transport.is_draining(),
+            is_draining: is_exiting
+                || self.transport.is_draining()
+                || self.context.disk.is_stalled(),
             is_leaving: is_exiting && T::IS_LIGHT && count == self.results.borrow().len(),
             results,
             output: self.chunks.borrow_mut().drain(..chunks).collect(),

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::process::getuid;
 
+use super::disk::Disk;
 use crate::scheduler::WorkspaceUse;
 use crate::state::RunId;
 
@@ -33,6 +34,13 @@ pub(super) enum WorkspaceError {
     Lost,
     #[error("the workspace in {}: {source}", root.display())]
     Io { root: PathBuf, source: io::Error },
+}
+
+/// Fails if another user has put a directory or symlink in place of the workspaces' root directory.
+fn check_owner(root: &Path) -> io::Result<()> {
+    let root = fs::symlink_metadata(root)?;
+    let is_own = root.is_dir() && root.uid() == getuid().as_raw();
+    is_own.then_some(()).ok_or_else(|| io::Error::other("it belongs to another user"))
 }
 
 /// The workspace directories on one worker, each shared by the steps of one dependency graph run.
@@ -66,7 +74,7 @@ impl Workspaces {
         }
         let create = || {
             create_directory(&self.root, 0o711)?;
-            self.check_owner()?;
+            check_owner(&self.root)?;
             create_directory(&workspace.directory, 0o700)?;
             create_directory(&workspace.path(), 0o777)
         };
@@ -74,16 +82,8 @@ impl Workspaces {
         Ok(workspace)
     }
 
-    /// Fails if another user has put a directory or symlink in place of the workspaces' root
-    /// directory.
-    fn check_owner(&self) -> io::Result<()> {
-        let root = fs::symlink_metadata(&self.root)?;
-        let is_own = root.is_dir() && root.uid() == getuid().as_raw();
-        is_own.then_some(()).ok_or_else(|| io::Error::other("it belongs to another user"))
-    }
-
     fn names(&self) -> impl Iterator<Item = String> {
-        let entries = self.check_owner().and_then(|()| fs::read_dir(&self.root));
+        let entries = check_owner(&self.root).and_then(|()| fs::read_dir(&self.root));
         entries.into_iter().flatten().flatten().filter_map(|it| it.file_name().into_string().ok())
     }
 
@@ -93,13 +93,16 @@ impl Workspaces {
     }
 
     /// Deletes a workspace in the background. A repeated run can create a new one at once.
-    pub(super) fn remove(&self, run: RunId) {
-        let trash = self.root.join(format!("{TRASH_PREFIX}{:x}", net::runtime::random()));
-        let renamed =
-            self.check_owner().and_then(|()| fs::rename(self.root.join(run.0.to_string()), &trash));
-        if renamed.is_ok() {
-            tokio::task::spawn_blocking(move || delete(&trash));
-        }
+    pub(super) fn remove(&self, run: RunId, disk: &Disk) {
+        let (root, runtime) = (self.root.clone(), tokio::runtime::Handle::current());
+        disk.submit(move || {
+            let trash = root.join(format!("{TRASH_PREFIX}{:x}", net::runtime::random()));
+            let renamed =
+                check_owner(&root).and_then(|()| fs::rename(root.join(run.0.to_string()), &trash));
+            if renamed.is_ok() {
+                runtime.spawn_blocking(move || delete(&trash));
+            }
+        });
     }
 
     /// Finishes deleting the workspace directories that an earlier worker process had started to
@@ -111,7 +114,7 @@ impl Workspaces {
 
     /// Deletes all workspaces of a worker that will not return.
     pub(crate) fn remove_all(&self) {
-        if self.check_owner().is_ok() {
+        if check_owner(&self.root).is_ok() {
             delete(&self.root);
         }
     }
