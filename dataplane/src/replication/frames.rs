@@ -34,8 +34,9 @@ pub(super) struct Hello {
     /// The node's Redis password when it began to replicate.
     pub(super) first_password: Vec<u8>,
     pub(super) password: Vec<u8>,
-    /// The settings of the node's replica set that were made through a proxy port.
-    pub(super) settings: Values,
+    /// The settings of the node's replica set that were made through a proxy port. `None` if the
+    /// node does not know them, as after a restart.
+    pub(super) settings: Option<Values>,
 }
 
 impl Hello {
@@ -61,7 +62,7 @@ impl Hello {
         for port in [self.endpoint.direct_port, self.endpoint.sentinel_port] {
             bytes.extend(port.unwrap_or(0).to_le_bytes());
         }
-        proxied::encode(&self.settings, &mut bytes);
+        self.settings.iter().for_each(|values| proxied::encode(values, &mut bytes));
         bytes
     }
 
@@ -84,7 +85,7 @@ impl Hello {
             shard_ports,
             shard_tls_ports,
         };
-        let settings = proxied::decode(&mut bytes).unwrap_or_default();
+        let settings = proxied::decode(&mut bytes);
         Some(Self { map_id, endpoint, first_password, password, settings })
     }
 }

@@ -36,7 +36,7 @@ impl ProxiedSettings {
         } else if !self.is_primary {
             self.receive(links);
             // The only copy of a set has restarted, or all have.
-            let mut announced = links.peers().map(|(_, hello)| &hello.settings);
+            let mut announced = links.peers().filter_map(|(_, hello)| hello.settings.as_ref());
             let values = self.values.as_ref().or_else(|| announced.find(|it| !it.is_empty()));
             let adopt = |values| {
                 publisher.update(|old| {
@@ -52,17 +52,19 @@ impl ProxiedSettings {
     }
 
     fn receive(&mut self, links: &Links) {
-        if let Some((_, hello)) = links.peers().find(|(node, _)| Some(*node) == self.source) {
-            self.values = Some(hello.settings.clone());
+        // The source may have restarted before a failover, and then knows nothing.
+        let source = links.peers().find(|(node, _)| Some(*node) == self.source);
+        if let Some(values) = source.and_then(|(_, hello)| hello.settings.as_ref()) {
+            self.values = Some(values.clone());
         }
     }
 
     /// The settings that this node announces. `own` must be the latest ones of this node.
-    pub(super) fn announced(&mut self, links: &Links, own: &Settings) -> Values {
+    pub(super) fn announced(&mut self, links: &Links, own: &Settings) -> Option<Values> {
         match self.is_primary {
             true => self.values = Some(own.proxied_values()),
             false => self.receive(links),
         }
-        self.values.clone().unwrap_or_default()
+        self.values.clone()
     }
 }
