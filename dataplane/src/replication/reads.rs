@@ -11,11 +11,18 @@ use shards::time::Nanos;
 /// had to wait for a write to be committed.
 const DEMAND_INTERVAL: Nanos = Nanos::SECOND;
 
+/// How long after a read the replica tracks the keys of all changes.
+const TRACKING_TIME: Nanos = Nanos(60 * Nanos::SECOND.0);
+/// Number of records in each batch whose keys are tracked while nobody reads. The first read then
+/// waits for unrelated writes only if the primary is busy.
+const IDLE_TRACKED_RECORDS: usize = 4;
+
 #[derive(Default)]
 pub(super) struct ReadControl {
     pub(super) gate: Arc<ReadGate>,
     lease: GateLease,
     demand_until: Nanos,
+    tracking_until: Nanos,
 }
 
 impl ReadControl {
@@ -31,6 +38,17 @@ impl ReadControl {
             self.gate.set_lease(old, lease);
         }
         old != lease
+    }
+
+    /// Number of records in a batch for which the changed key is recorded. Decoding all of them
+    /// would take almost half of the replication thread's time.
+    pub(super) fn tracked_records(&mut self, now: Nanos) -> usize {
+        let is_due = self.tracking_until.since(now).0 < TRACKING_TIME.0 - Nanos::SECOND.0;
+        if is_due && self.gate.has_reads.load(Ordering::Relaxed) {
+            self.gate.has_reads.store(false, Ordering::Relaxed);
+            self.tracking_until = now.after(TRACKING_TIME);
+        }
+        if now < self.tracking_until { usize::MAX } else { IDLE_TRACKED_RECORDS }
     }
 
     /// Whether a read on this replica has recently had to wait for a write to be committed. Only

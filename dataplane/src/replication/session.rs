@@ -345,7 +345,7 @@ impl Session {
     fn store(&mut self, node: &mut Resources, records: &[u8], now: Nanos) {
         let records = &*join_ranges(records);
         let position = node.disk.append(records);
-        if let Err(error) = node.stores.apply(position, records) {
+        if let Err(error) = node.stores.apply(position, records, now) {
             self.fail(format!("it cannot read the primary's changes: {error}"), now);
         }
         self.gathered_since.get_or_insert(now);

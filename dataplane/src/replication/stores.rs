@@ -151,9 +151,6 @@ impl ShardChannel {
 pub(super) struct Stores {
     pub(super) shared: Arc<Shared>,
     pub(super) reads: ReadControl,
-    /// Whether the shards have ever been allowed to serve reads as a replica. Until then nobody
-    /// needs to know which keys a batch changes.
-    has_readers: bool,
     channels: Vec<ShardChannel>,
     partition: Partition,
     rebalance: Arc<SharedRebalance>,
@@ -206,7 +203,6 @@ impl Stores {
         Self {
             shared,
             reads: ReadControl::default(),
-            has_readers: false,
             channels,
             partition,
             rebalance,
@@ -376,9 +372,6 @@ impl Stores {
         if mode != self.directive.mode {
             self.mode_generation = generation;
         }
-        if upstream.is_some() && !std::mem::replace(&mut self.has_readers, true) {
-            self.reads.gate.record_unknown_changes(end);
-        }
         let upstream = upstream.map(|upstream| (Arc::new(upstream), self.reads.gate.clone()));
         (self.directive, self.directed_at) =
             (Directive { generation, mode, route, end, topology, slots, upstream }, now);
@@ -392,6 +385,7 @@ impl Stores {
         &mut self,
         position: Position,
         mut records: &[u8],
+        now: Nanos,
     ) -> Result<(), RecordError> {
         if self.apply_pin.is_none() {
             self.apply_pin = Some(self.pin());
@@ -406,19 +400,27 @@ impl Stores {
         if is_single {
             push(0, records);
         }
+        let (mut tracked, mut has_untracked) = (self.reads.tracked_records(now), false);
         // The shards find malformed records, too.
-        while !records.is_empty() && (self.has_readers || !is_single) {
+        while !records.is_empty() && (tracked > 0 || !is_single) {
             let before = records;
-            let slots = match (!self.has_readers).then(|| Record::skip_keyed(&mut records)) {
-                Some(Some(slot)) => slot..=slot,
+            let slots = match (tracked == 0).then(|| Record::skip_keyed(&mut records)) {
+                Some(Some(slot)) => {
+                    has_untracked = true;
+                    slot..=slot
+                }
                 _ => {
                     let Some(record) = Record::next(&mut records)? else { break };
                     self.reads.gate.record_change(&record, position);
+                    tracked = tracked.saturating_sub(1);
                     record.slots()
                 }
             };
             let bytes = &before[..before.len() - records.len()];
             self.partition.receivers(&slots).filter(|_| !is_single).for_each(|it| push(it, bytes));
+        }
+        if has_untracked || !records.is_empty() {
+            self.reads.gate.record_untracked_change(position);
         }
         let open = self.channels.iter_mut().filter(|channel| channel.to_apply.is_open());
         open.for_each(|channel| channel.to_apply.end(position));

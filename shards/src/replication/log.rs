@@ -11,6 +11,8 @@ use crate::replica_map::Epoch;
 pub const BACKLOG_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 64 << 20 };
 /// Memory overhead of one block of consecutive batches in the backlog.
 const BLOCK_OVERHEAD: u64 = 128;
+/// Number of blocks at the end of the backlog that a search tries first.
+const RECENT_BLOCKS: usize = 8;
 /// Maximum number of epochs (terms of a primary) that a replication log's history remembers, so
 /// that it fits into the checkpoint file.
 pub(super) const MAX_EPOCHS: usize = 24;
@@ -193,7 +195,13 @@ impl Log {
     }
 
     fn entry_after(&self, offset: Offset) -> Option<&(u64, Block)> {
-        self.backlog.get(self.backlog.partition_point(|(_, block)| block.last() <= offset))
+        // Followers are usually near the end, and a binary search would miss the CPU's cache.
+        let is_older = |(_, block): &(u64, Block)| block.last() <= offset;
+        let index = match self.backlog.iter().rev().take(RECENT_BLOCKS).position(is_older) {
+            Some(newer) => self.backlog.len() - newer,
+            None => self.backlog.partition_point(is_older),
+        };
+        self.backlog.get(index)
     }
 
     /// Bytes of memory that the replication backlog uses for the data after `offset`.

@@ -30,6 +30,8 @@ pub struct ReadGate {
     key_changes: Box<[AtomicU64]>,
     /// The journal position of the last change that names no key, such as a flush.
     keyless_change: AtomicU64,
+    /// The journal position of the last change that the tables lack. It counts for all keys.
+    untracked_change: AtomicU64,
     /// The journal position of the last change of any kind.
     last_change: AtomicU64,
     /// The journal position up to which the primary has reported all changes as committed.
@@ -46,6 +48,8 @@ pub struct ReadGate {
     /// Set by a shard on which a read is waiting, so that the replication thread asks the primary
     /// to report commits without delay.
     pub has_waiters: AtomicBool,
+    /// Set by each read, so that the replication thread tracks the changes of single keys.
+    pub has_reads: AtomicBool,
 }
 
 impl Default for ReadGate {
@@ -55,12 +59,14 @@ impl Default for ReadGate {
             changes: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
             key_changes: (0..KEY_BUCKETS).map(|_| AtomicU64::new(0)).collect(),
             keyless_change: AtomicU64::new(0),
+            untracked_change: AtomicU64::new(0),
             last_change: AtomicU64::new(0),
             committed: AtomicU64::new(0),
             term: AtomicU64::new(0),
             is_in_sync: AtomicBool::new(false),
             has_been_in_sync: AtomicBool::new(false),
             has_waiters: AtomicBool::new(false),
+            has_reads: AtomicBool::new(false),
         }
     }
 }
@@ -120,11 +126,19 @@ impl ReadGate {
         changes.iter().for_each(|change| change.store(position.0, Ordering::Release));
     }
 
-    /// Records `position` as the last change of all keys, when the changes up to it have not been
-    /// recorded one by one.
-    pub fn record_unknown_changes(&self, position: Position) {
-        let all = [&self.last_change, &self.keyless_change].into_iter().chain(&*self.changes);
-        all.for_each(|change| change.store(position.0, Ordering::Release));
+    /// Records `position` as the last change of all keys, instead of [`Self::record_change`] for each
+    /// of its records.
+    #[inline]
+    pub fn record_untracked_change(&self, position: Position) {
+        self.last_change.store(position.0, Ordering::Release);
+        self.untracked_change.store(position.0, Ordering::Release);
+    }
+
+    #[inline]
+    fn record_read(&self) {
+        if !self.has_reads.load(Ordering::Relaxed) {
+            self.has_reads.store(true, Ordering::Relaxed);
+        }
     }
 
     #[inline]
@@ -154,7 +168,9 @@ impl ReadGate {
     /// replicated changes.
     #[inline]
     pub fn admit(&self, slots: impl Iterator<Item = SlotId>, now: Nanos) -> Option<ReadTicket> {
-        let (term, mut position) = (self.term.load(Ordering::Acquire), 0);
+        self.record_read();
+        let term = self.term.load(Ordering::Acquire);
+        let mut position = self.untracked_change.load(Ordering::Acquire);
         for slot in slots {
             if !self.is_leased(slot, now) {
                 return None;
@@ -180,6 +196,7 @@ impl ReadGate {
     /// the CPU's cache: its misses took a tenth of a replica's time for GET.
     #[inline]
     pub fn can_read_key(&self, key: &[u8], slot: SlotId, now: Nanos, applied: Position) -> bool {
+        self.record_read();
         let term = self.term.load(Ordering::Acquire);
         let is_clean = |change: &AtomicU64| {
             let position = Position(change.load(Ordering::Acquire));
@@ -187,8 +204,9 @@ impl ReadGate {
         };
         self.is_leased(slot, now)
             && (is_clean(&self.last_change)
-                || is_clean(self.key_change(key)) && is_clean(&self.keyless_change)
-                || is_clean(&self.changes[usize::from(slot.get())]))
+                || is_clean(&self.untracked_change)
+                    && (is_clean(self.key_change(key)) && is_clean(&self.keyless_change)
+                        || is_clean(&self.changes[usize::from(slot.get())])))
     }
 
     #[inline]
@@ -267,9 +285,12 @@ mod tests {
         let gate = ReadGate::default();
         let lease = GateLease { until: Nanos(1), stripes: StripeSet::ALL, committed: Position(5) };
         gate.set_lease(GateLease::default(), lease);
-        gate.record_unknown_changes(Position(5));
+        gate.record_untracked_change(Position(5));
         let can_read = |applied| gate.can_read_key(b"a", SlotId::LAST, Nanos(0), Position(applied));
         assert_eq!([4, 5].map(can_read), [false, true]);
+        let ticket = gate.admit([SlotId::LAST].into_iter(), Nanos(0)).unwrap();
+        assert_eq!([4, 5].map(|applied| gate.is_clean(ticket, Position(applied))), [false, true]);
+        assert!(gate.has_reads.load(Ordering::Relaxed));
     }
 
     #[test]
