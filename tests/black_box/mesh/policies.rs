@@ -14,6 +14,7 @@ use support::sidecar::{LIMIT, Sidecar};
 use support::{eventually, http, tcp_server, tools};
 
 use super::{await_status, cluster, instance, program, try_get};
+use crate::proxy::policies::{check_adaptive_limit, time_sharing_backend};
 
 fn route(rules: &str) -> String {
     format!(
@@ -108,6 +109,19 @@ fn the_caller_applies_routes_and_traffic_policies() {
     let breaker = "circuitBreaker: {errorPercent: 10, minRequests: 2, openFor: 1h}";
     apply(node.admin, &policy("TrafficPolicy", breaker));
     assert!(await_status(upstream, "/status/500", 503).text().contains("circuit_open"));
+}
+
+#[test]
+fn the_caller_finds_the_capacity_of_a_service() {
+    let (dir, backend) = (Folder::new(), time_sharing_backend());
+    let node = cluster(&dir, "home", &[]);
+    apply(node.admin, &policy("TrafficPolicy", "circuitBreaker: {adaptiveConcurrency: {}}"));
+    let _api = Sidecar::start(&node, "api", &format!("--port 80:{}/http", backend.at.port()));
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    await_status(web.upstream("api"), "/", 200);
+    let limit = || web.metric("corelane_service_concurrency_limit", &[]);
+    eventually("the sidecar has the policy", LIMIT, || limit().is_infinite());
+    check_adaptive_limit(web.upstream("api"), || limit().is_finite());
 }
 
 #[test]

@@ -144,42 +144,52 @@ fn an_open_circuit_has_a_metric() {
     eventually("the circuit is open", LIMIT, || open() == 1);
 }
 
-/// The simulation in `routing::adaptive` checks the rates. The requests of this backend share its time.
-#[test]
-fn an_adaptive_limit_rejects_the_excess_and_is_lifted_again() {
+/// Starts a backend whose requests share its time.
+pub(crate) fn time_sharing_backend() -> Server {
     let active = AtomicU64::new(0);
-    let backend = Server::start(move |mut stream| {
+    Server::start(move |mut stream| {
         while stream.read(&mut [0; 4_096]).is_ok_and(|len| len > 0) {
             thread::sleep(Duration::from_millis(10 * (1 + active.fetch_add(1, Relaxed))));
             active.fetch_sub(1, Relaxed);
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
-    });
-    let spec = "{targetRefs: [{name: test}], circuitBreaker: {adaptiveConcurrency: {}}}";
-    let dir = Folder::new();
-    let file =
-        dir.write("a.yaml", &manifests(&[backend.at], "", &document("TrafficPolicy", "p", spec)));
-    let node = Node::start_with(configured(Options::default(), &file));
-    let is_limited = || counter(&node, "corelane_service_concurrency_limit", &[]) < u64::MAX;
-    let (address, has_rejected) = (node.http[0], AtomicBool::new(false));
-    let mut client = HttpClient::connect(address);
+    })
+}
+
+/// Overloads a [`time_sharing_backend`] until a request is rejected, and waits for the end of the
+/// limit. The simulation in `routing::adaptive` checks the rates.
+pub(crate) fn check_adaptive_limit(address: SocketAddr, is_limited: impl Fn() -> bool) {
+    const TIMEOUT: Duration = Duration::from_secs(120);
+    let (mut client, has_rejected) = (HttpClient::connect(address), AtomicBool::new(false));
     assert!((0..40).all(|_| client.get("/").status == 200) && !is_limited());
     thread::scope(|scope| {
-        for _ in 0..30 {
+        for _ in 0..80 {
             scope.spawn(|| {
                 let mut client = HttpClient::connect(address);
-                eventually("the excess is rejected", LIMIT, || {
+                eventually("the excess is rejected", TIMEOUT, || {
                     let is_rejected = client.get("/").status == 503;
                     has_rejected.fetch_or(is_rejected, Relaxed) || is_rejected
                 });
             });
         }
+        eventually("the metric shows a limit", TIMEOUT, &is_limited);
     });
-    assert!(errors(&node, "overloaded") > 0 && is_limited());
-    eventually("the limit is lifted", LIMIT, || {
+    eventually("the limit is lifted", TIMEOUT, || {
         (0..10).for_each(|_| assert_eq!(client.get("/").status, 200));
         !is_limited()
     });
+}
+
+#[test]
+fn an_adaptive_limit_of_all_shards_rejects_the_excess_and_is_lifted_again() {
+    let (backend, dir) = (time_sharing_backend(), Folder::new());
+    let spec = "{targetRefs: [{name: test}], circuitBreaker: {adaptiveConcurrency: {}}}";
+    let file =
+        dir.write("a.yaml", &manifests(&[backend.at], "", &document("TrafficPolicy", "p", spec)));
+    let node = Node::start_with(configured(Options::default().arg("--shards").arg("4"), &file));
+    let is_limited = || counter(&node, "corelane_service_concurrency_limit", &[]) < u64::MAX;
+    check_adaptive_limit(node.http[0], is_limited);
+    assert!(errors(&node, "overloaded") > 0);
 }
 
 #[test]

@@ -101,6 +101,19 @@ fn a_cordon_stops_nothing_and_outlives_the_scheduler() {
 }
 
 #[test]
+fn a_declined_attempt_is_no_failure_and_moves_to_another_worker() {
+    let once = JobSpec { delivery: Delivery::AtMostOnce, ..job("a", 0, 0) };
+    let mut script = script(vec![once], &[offer(9), offer(9)]);
+    assert_eq!(placed(&mut script, &["a"]), "1");
+    let result = AttemptResult::new(FencingToken(1), Ending::Unknown, "");
+    let declined = AttemptResult { is_declined: true, ..result };
+    script.scheduler.update_offer(WorkerId(1), &offer(9), true);
+    script.scheduler.report_result(WorkerId(1), declined, script.now);
+    script.after(0, "a#1:2");
+    assert_eq!(script.scheduler.run_list(None)[0].node, Some(2));
+}
+
+#[test]
 fn only_the_worker_of_an_attempt_reports_it() {
     let once = JobSpec { delivery: Delivery::AtMostOnce, ..job("a", 0, 0) };
     let mut script = script(vec![once], &[offer(9), offer(9)]);

@@ -199,7 +199,12 @@ impl Observations {
     fn slow_replicas(&self) -> impl Iterator<Item = Problem> {
         let caches = self.status.nodes.iter().filter_map(|node| node.cache.as_ref());
         caches.flat_map(|cache| &cache.slow_replicas).map(|SlowReplica { node, delay_ms }| {
-            let cause = format!("is a slow replica: it is now {delay_ms} ms behind its primary");
+            let cause = match delay_ms {
+                0..100 => {
+                    "is a slow replica: it has lagged recently, or its disk is stalled".into()
+                }
+                _ => format!("is a slow replica: it is now {delay_ms} ms behind its primary"),
+            };
             let problem = kinds::REPLICA_SLOW.problem(format!("Node {node}"), cause);
             Problem { nodes: vec![node.to_string()], ..problem }
         })

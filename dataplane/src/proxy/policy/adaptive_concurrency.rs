@@ -47,7 +47,7 @@ impl AdaptiveSlot {
 
 impl Drop for AdaptiveSlot {
     fn drop(&mut self) {
-        self.breaker.adaptive.leave();
+        self.breaker.adaptive.leave(self.admitted);
     }
 }
 
@@ -61,6 +61,7 @@ pub(in crate::proxy) fn admit(
     let (breaker, holdings) = (cx.served.adaptive_breaker(backend), &mut cx.exchange.holdings);
     let held = holdings.slot().map(|slot| Arc::as_ptr(&slot.breaker));
     if held != breaker.map(Arc::as_ptr) {
+        breaker.iter().for_each(|breaker| breaker.adaptive.set_clock(cx.now));
         holdings.set_slot(AdaptiveSlot::take(cx.served, backend, cx.now.mono)?);
     }
     Ok(())

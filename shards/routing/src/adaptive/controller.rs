@@ -1,230 +1,246 @@
-//! Derives the concurrency limit from one window of responses after another.
+//! Derives the concurrency limit from one window of responses after another. Times are in seconds.
 //!
 //! ```text
-//!        slower than idle          a queue that lasts or grows    now and then
-//! Open --------------------> Watching --------------------> Limiting <--------> Probing
-//!   ^-- fast again, or no queue --'                            |
-//!   '---------------- fast again for a second -----------------'
+//!        slower than idle             an overload           now and then
+//! Open --------------------> Watching ------------> Probing <----------> Limiting
+//!   ^-- fast again, or no queue --'                                         |
+//!   '---------------------- fast again for a second ------------------------'
 //! ```
 //!
 //! Latency alone cannot tell a queue from a Service that has become slower. A probe can: with fewer
-//! requests in flight, only a queue gets shorter.
+//! requests in flight, only a queue gets shorter. All nodes probe at the same Unix times, since each
+//! would otherwise take the others' queue for the idle latency.
 
-use base::time::Nanos;
+use super::baseline::Baseline;
+use super::episode::{Episode, Verdict};
+use super::window::{Bounds, Window};
 
-/// The limit while the Service keeps up.
-pub(super) const UNLIMITED: u32 = u32::MAX;
 /// The lowest limit outside of probes.
-pub(super) const MIN_LIMIT: u32 = 3;
-/// The limit aims at this multiple of the idle latency.
-const TARGET: f64 = 3.0;
-/// A latency above this multiple of the idle latency is slow.
-const SLOW: f64 = 2.0;
-/// Nanoseconds of delay that are never slow, since scheduling alone causes them.
-const TOLERANCE: f64 = 1e6;
-/// How long a growing queue is tolerated.
-const MIN_GROWTH_DURATION: Nanos = Nanos::SECOND;
-/// How long a Service must be fast to lose its limit.
-const MIN_FAST_DURATION: Nanos = Nanos::SECOND;
-/// How long a queue that does not grow is tolerated. Chance causes those below the capacity, too.
-const MIN_QUEUE_DURATION: Nanos = Nanos(3 * Nanos::SECOND.0);
-/// The growth of a queue, in requests, that chance may cause.
-const RANDOM_GROWTH: u64 = 50;
-/// The minimum time between two series of probes.
-const PROBE_INTERVAL: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// The number of windows above the target after which the idle latency is in doubt.
-const MAX_MISSES: u64 = 4;
-/// Nanoseconds in which the idle latency follows a gradual rise, and a gradual fall.
-const RISE_TIME: f64 = 30e9;
-const FALL_TIME: f64 = 3e9;
+pub(super) const MIN_LIMIT: f64 = 3.0;
+/// The number of words that hold a [`Controller`].
+pub(super) const WORDS: usize = 26;
+/// The time over which a Service must be fast, with few rejections, to lose its limit.
+const RECENT_TIME: f64 = 1.0;
+/// The time between probes, which is a multiple for very slow Services.
+const PROBE_INTERVAL: f64 = 10.0;
+/// The number of windows far above the target after which the idle latency is in doubt.
+const MAX_MISSES: f64 = 3.0;
+/// The factor by which one probe raises the idle latency, unless that has more than tripled.
+const MAX_RISE: f64 = 1.5;
+/// A latency above this multiple of the mean is an outlier.
+const OUTLIER: f64 = 8.0;
 
-/// The responses of a period.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Window {
-    pub(super) end: Nanos,
-    pub(super) duration: Nanos,
-    pub(super) responses: u64,
-    /// The responses that were not slow.
-    pub(super) fast: u64,
-    /// The mean latency in nanoseconds.
-    pub(super) latency: f64,
-    /// The requests in flight at the end.
-    pub(super) in_flight: u32,
-    pub(super) limit: u32,
-    pub(super) rejections: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Mode {
+    #[default]
     Open,
     Watching,
     Limiting,
     Probing,
 }
 
-/// What is known about a Service.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Controller {
-    mode: Mode,
-    /// The mean latency without a queue, in nanoseconds. 0 before the first window.
-    idle: f64,
-    /// When watching or probing has begun. While limiting, the end of the last slow window.
-    since: Nanos,
-    next_probe: Nanos,
-    /// The requests that were in flight when watching began.
-    first_in_flight: u64,
-    /// The responses since then, and the fast ones among them.
-    responses: u64,
-    fast: u64,
-    /// The number of windows in a row that were above the target.
-    misses: u64,
+/// The state of the limit while there is one.
+#[derive(Clone, Copy, Debug, Default)]
+struct Control {
+    /// The Service's recent throughput with a queue.
+    capacity: f64,
+    /// The recent latency, and the recent share of rejected requests.
+    latency: f64,
+    rejected: f64,
+    /// The end of the last probe.
+    probed: f64,
+    /// The number of windows in a row that were far above the target.
+    misses: f64,
+    /// The latency of the previous window of this probe; 0 in the first one.
+    probe_latency: f64,
+    /// The result of the last probe. 0 during one that other nodes do not join.
+    measured: f64,
+    /// The limit for the requests that are not parked.
+    limit: f64,
 }
 
-impl Window {
-    /// Responses per nanosecond.
-    pub(super) fn throughput(&self) -> f64 {
-        self.responses as f64 / self.duration.0.max(1) as f64
-    }
-
-    /// Whether most responses were fast. Unlike the mean, this ignores a few very slow requests.
-    fn is_mostly_fast(&self) -> bool {
-        self.fast > self.responses - self.responses / 4
-    }
+/// What is known about a Service.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Controller {
+    pub(super) mode: Mode,
+    baseline: Baseline,
+    episode: Episode,
+    control: Control,
+    last_latency: f64,
 }
 
 impl Controller {
+    fn fields(&mut self) -> impl Iterator<Item = &mut f64> {
+        let Control { capacity, latency, rejected, probed, misses, probe_latency, measured, limit } =
+            &mut self.control;
+        let control = [capacity, latency, rejected, probed, misses, probe_latency, measured, limit];
+        let learned = self.baseline.fields().into_iter().chain(self.episode.fields());
+        learned.chain(control).chain([&mut self.last_latency])
+    }
+
     /// Reads the result of [`Self::to_words`]. Zeros are a Service of which nothing is known.
-    pub(super) fn from_words(words: [u64; 8]) -> Self {
-        let [mode, idle, since, next_probe, first_in_flight, responses, fast, misses] = words;
+    pub(super) fn from_words([mode, words @ ..]: [u64; WORDS]) -> Self {
         let mode = [Mode::Open, Mode::Watching, Mode::Limiting, Mode::Probing][mode as usize % 4];
-        let (idle, since, next_probe) = (f64::from_bits(idle), Nanos(since), Nanos(next_probe));
-        Self { mode, idle, since, next_probe, first_in_flight, responses, fast, misses }
+        let mut controller = Self { mode, ..Self::default() };
+        controller.fields().zip(words).for_each(|(field, word)| *field = f64::from_bits(word));
+        controller
     }
 
-    pub(super) fn to_words(self) -> [u64; 8] {
-        let Self { mode, idle, since, next_probe, first_in_flight, responses, fast, misses } = self;
-        [
-            mode as u64,
-            idle.to_bits(),
-            since.0,
-            next_probe.0,
-            first_in_flight,
-            responses,
-            fast,
-            misses,
-        ]
+    pub(super) fn to_words(mut self) -> [u64; WORDS] {
+        let mut words = [self.mode as u64; WORDS];
+        words[1..].iter_mut().zip(self.fields()).for_each(|(word, field)| *word = field.to_bits());
+        words
     }
 
-    /// The same Service without a queue.
-    pub(super) fn opened(self) -> Self {
-        Self { mode: Mode::Open, ..self }
+    /// How the responses of the next window are sorted.
+    pub(super) fn bounds(&self) -> Bounds {
+        let (idle, slow) = (self.baseline.idle, self.baseline.slow_latency());
+        let outlier = (OUTLIER * idle.max(self.last_latency)).max(2.0 * slow);
+        let has_queue = self.mode != Mode::Open;
+        let nanos = |seconds: f64| (seconds * 1e9) as u64;
+        Bounds { usual: (nanos(idle / 4.0), nanos(slow)), outlier: nanos(outlier), has_queue }
     }
 
-    /// The latency above which a response is slow.
-    pub(super) fn slow_latency(&self) -> f64 {
-        SLOW * self.idle + TOLERANCE
+    /// When the next probe begins, if Unix time is `clock_offset` ahead.
+    pub(super) fn next_probe(&self, clock_offset: f64) -> Option<f64> {
+        let interval = PROBE_INTERVAL * (self.baseline.idle / 0.6).max(1.0).log2().ceil().exp2();
+        let earliest = self.control.probed + interval / 16.0 + clock_offset;
+        let next = (earliest / interval).ceil() * interval - clock_offset;
+        (self.mode == Mode::Limiting).then_some(next)
     }
 
-    fn target_latency(&self) -> f64 {
-        (TARGET * self.idle).max(self.slow_latency() + TOLERANCE)
-    }
-
-    /// Takes the next window into account, and returns the new limit.
-    pub(super) fn update(&mut self, window: &Window) -> u32 {
-        if self.idle == 0.0 {
-            self.idle = window.latency;
+    /// Takes the next window into account, and returns the new limit, if one is needed.
+    pub(super) fn update(&mut self, window: &Window, limit: f64, clock_offset: f64) -> Option<f64> {
+        self.control.limit = (limit - window.parked).max(0.0);
+        if self.baseline.idle == 0.0 {
+            self.baseline.idle = window.latency;
+            self.last_latency = window.latency;
+            return None;
         }
-        let is_slow = window.latency > self.slow_latency();
+        // Where a queue begins, requests that avoid it would look like variability.
+        let has_new_queue = self.mode == Mode::Open
+            && window.latency > self.baseline.target_latency()
+            && window.usual < window.responses / 2.0;
+        let rise_squares = if has_new_queue { 0.0 } else { window.rise_squares };
+        self.baseline.observe(&Window { rise_squares, ..*window });
         self.mode = match self.mode {
-            Mode::Open | Mode::Watching if !is_slow => self.follow(window),
-            Mode::Open => {
-                (self.since, self.first_in_flight) = (window.end, window.in_flight.into());
-                (self.responses, self.fast) = (0, 0);
-                Mode::Watching
-            }
-            Mode::Watching => self.watch(window),
-            Mode::Limiting => self.limit(window, is_slow && !window.is_mostly_fast()),
+            Mode::Open | Mode::Watching => self.watch(window),
+            Mode::Limiting => self.adjust(window, clock_offset),
             Mode::Probing => self.probe(window),
         };
-        let limit_for = |latency: f64| (window.throughput() * latency) as u32;
-        match self.mode {
-            Mode::Open | Mode::Watching => UNLIMITED,
-            // A few slow requests may fill the limit, and so lower the throughput.
-            Mode::Limiting if window.is_mostly_fast() => {
-                let step = if window.rejections > 0 { window.limit / 4 + 1 } else { 0 };
-                limit_for(self.target_latency()).max(window.limit.saturating_add(step))
-            }
-            Mode::Limiting => limit_for(self.target_latency()).max(MIN_LIMIT),
-            Mode::Probing => limit_for(self.idle / 2.0).max(1),
-        }
+        self.last_latency = window.latency;
+        matches!(self.mode, Mode::Limiting | Mode::Probing)
+            .then_some(self.control.limit + window.parked)
     }
 
-    /// Lets the idle latency follow a Service that keeps up.
-    fn follow(&mut self, window: &Window) -> Mode {
-        let time = if window.latency > self.idle { RISE_TIME } else { FALL_TIME };
-        self.idle += (window.latency - self.idle) * (window.duration.0 as f64 / time).min(0.5);
-        Mode::Open
-    }
-
-    /// A queue delays every request, or keeps growing. More slow requests in the mix do neither.
     fn watch(&mut self, window: &Window) -> Mode {
-        (self.responses, self.fast) = (self.responses + window.responses, self.fast + window.fast);
-        let growth = u64::from(window.in_flight).saturating_sub(self.first_in_flight);
-        let duration = window.end.since(self.since);
-        let steep_growth =
-            if duration >= MIN_GROWTH_DURATION { self.responses / 4 } else { 2 * self.responses };
-        let is_growing =
-            duration.0 >= MIN_GROWTH_DURATION.0 / 3 && growth > steep_growth + RANDOM_GROWTH;
-        let is_lasting = duration >= MIN_QUEUE_DURATION;
-        if is_lasting && !is_growing && self.fast > self.responses / 16 {
-            self.idle += (window.latency - self.idle) / 2.0;
-            Mode::Open
-        } else if (is_growing || is_lasting) && window.latency > self.target_latency() {
-            // The idle latency may have been measured with a queue, after a start under load.
-            (self.since, self.misses) = (window.end, MAX_MISSES);
-            Mode::Probing
-        } else {
-            Mode::Watching
+        if window.latency <= self.baseline.slow_latency() - self.baseline.idle / 2.0 {
+            self.baseline.follow(window);
+            return Mode::Open;
+        }
+        if self.mode == Mode::Open {
+            self.episode = Episode::new(window, self.baseline.in_flight);
+        }
+        match self.episode.judge(window, &self.baseline) {
+            Verdict::Undecided => Mode::Watching,
+            Verdict::NoQueue => {
+                self.baseline.idle = self.baseline.idle.midpoint(window.latency);
+                Mode::Open
+            }
+            Verdict::Overloaded => {
+                self.control = Control { capacity: window.throughput(), ..Control::default() };
+                self.begin_probe()
+            }
         }
     }
 
-    /// Lifts a limit that is no longer needed, or starts a probe.
-    fn limit(&mut self, window: &Window, is_slow: bool) -> Mode {
-        let is_miss = is_slow && window.latency > 1.1 * self.target_latency();
-        self.misses = if is_miss { self.misses + 1 } else { 0 };
-        if !is_slow && window.rejections <= window.responses / 8 {
-            let min_duration = MIN_FAST_DURATION.after(Nanos((4.0 * self.slow_latency()) as u64));
-            let is_over = window.end.since(self.since) >= min_duration;
-            return if is_over { Mode::Open } else { Mode::Limiting };
-        }
-        self.since = window.end;
-        if self.misses == MAX_MISSES {
-            self.idle = window.latency; // lower limits have not helped
+    fn begin_probe(&mut self) -> Mode {
+        (self.control.probe_latency, self.control.misses) = (0.0, 0.0);
+        self.control.limit = self.probe_limit();
+        Mode::Probing
+    }
+
+    fn probe_limit(&self) -> f64 {
+        (self.control.capacity * self.baseline.idle / 2.0).max(1.0)
+    }
+
+    fn target_limit(&self) -> f64 {
+        // The constant keeps a node's share although others aim at a somewhat higher latency.
+        (self.control.capacity * self.baseline.target_latency() + 1.0).max(MIN_LIMIT)
+    }
+
+    /// Takes the idle latency from a probe, once that has no queue left.
+    fn probe(&mut self, window: &Window) -> Mode {
+        let (latency, idle) = (window.latency, self.baseline.idle);
+        let previous = std::mem::replace(&mut self.control.probe_latency, latency);
+        let is_confirmed = (0.8 * previous..1.5 * previous).contains(&latency);
+        // The Service may still be working on requests that have timed out.
+        if window.failures > window.responses / 2.0 {
             return Mode::Probing;
         }
-        if is_slow && window.rejections > window.responses / 16 && window.end >= self.next_probe {
-            Mode::Probing
-        } else {
-            Mode::Limiting
+        if latency > MAX_RISE * idle && !is_confirmed {
+            // Only a latency that stays the same at another limit is no queue.
+            let limit = match window.throughput() < self.control.capacity / 4.0 {
+                true => self.control.capacity * latency / 2.0,
+                false => self.control.limit / 2.0,
+            };
+            self.control.limit = limit.max(1.0);
+            return Mode::Probing;
         }
+        if latency < 0.6 * idle {
+            // Even this limit may have left a queue.
+            self.baseline.idle = latency;
+            self.control.limit = self.probe_limit();
+            return Mode::Probing;
+        }
+        // Other nodes may have caused the latency. So it only has to be well below the new target,
+        // until a probe of all nodes confirms it.
+        let measured = if is_confirmed { latency.min(previous) } else { idle.midpoint(latency) };
+        self.baseline.idle = measured.min((MAX_RISE * idle).max(measured / 2.0));
+        let earlier = std::mem::replace(&mut self.control.measured, measured);
+        if earlier.min(measured) > self.baseline.idle && measured > 0.8 * earlier {
+            self.baseline.idle = earlier.min(measured);
+            self.baseline.min_idle = self.baseline.idle;
+        }
+        self.control.probed = window.end;
+        (self.control.latency, self.control.rejected) = (self.baseline.slow_latency(), 0.4);
+        self.control.capacity = self.control.capacity.max(window.throughput());
+        self.control.limit = self.target_limit();
+        Mode::Limiting
     }
 
-    /// Takes the idle latency from a probe. If the old value was not in doubt, it keeps half its weight.
-    fn probe(&mut self, window: &Window) -> Mode {
-        // The slowest requests of the probe are still in flight. Little's law accounts for them,
-        // but would also count a pause of the clients.
-        let residence = f64::from(window.in_flight.saturating_sub(1)) / window.throughput();
-        let latency = residence.clamp(window.latency, 8.0 * window.latency);
-        let (ratio, previous) = (latency / self.idle, std::mem::replace(&mut self.idle, latency));
-        if ratio < 0.75 {
-            return Mode::Probing; // even this limit may have left a queue
+    /// Follows the throughput, lifts a limit that is no longer needed, or starts a probe.
+    fn adjust(&mut self, window: &Window, clock_offset: f64) -> Mode {
+        let (target, control) = (self.baseline.target_latency(), &mut self.control);
+        let is_slow = window.latency > self.baseline.slow_latency();
+        let weight = 1.0 - (-window.duration / RECENT_TIME.max(target)).exp();
+        let rejected = window.rejections / (window.rejections + window.responses);
+        control.latency += weight * (window.latency.min(2.0 * target) - control.latency);
+        control.rejected += weight * (rejected - control.rejected);
+        if !is_slow && control.latency < self.baseline.slow_latency() && control.rejected < 0.15 {
+            return Mode::Open;
         }
-        if ratio < SLOW && self.misses < MAX_MISSES {
-            self.idle = previous.midpoint(latency);
+        // A probe that is due cuts the window short.
+        let weight = if window.latency > 1.3 * target { 1.0 } else { 0.5 };
+        let weight = weight * (window.responses / 6.0).min(1.0).powi(2);
+        control.capacity += weight * (window.throughput() - control.capacity);
+        control.misses = if window.latency > 1.5 * target { control.misses + 1.0 } else { 0.0 };
+        let is_due = self.next_probe(clock_offset).is_some_and(|at| window.end >= at);
+        if is_due && (is_slow || self.control.rejected > 0.02) {
+            return self.begin_probe();
         }
-        // Probes take at most a sixth of the time.
-        let pause = PROBE_INTERVAL.max(Nanos(5 * window.end.since(self.since).0));
-        (self.since, self.next_probe, self.misses) = (window.end, window.end.after(pause), 0);
+        if self.control.misses >= MAX_MISSES {
+            self.control.measured = 0.0;
+            return self.begin_probe();
+        }
+        if is_due {
+            self.control.probed = window.end;
+        }
+        // A few slow requests may fill the limit, and so lower the throughput.
+        let step = if window.rejections > 0.0 { self.control.limit / 2.0 + 1.0 } else { 0.0 };
+        let step = step * (window.duration / (2.0 * target)).min(1.0);
+        let floor = if is_slow { 0.0 } else { self.control.limit + step };
+        self.control.limit = self.target_limit().max(floor);
         Mode::Limiting
     }
 }

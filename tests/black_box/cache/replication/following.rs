@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
+use rustix::process::Signal;
 use support::commands::run_with;
 use support::{Client, Value, eventually};
 
@@ -54,7 +55,7 @@ fn fail_over(cluster: &Cluster) {
 #[test]
 fn scans_and_settings_of_the_proxy_port_follow_a_failover() {
     isolated(|| {
-        let cluster = Cluster::start(|n, it| it.arg("--resp-proxy").arg(proxy(n).to_string()));
+        let mut cluster = Cluster::start(|n, it| it.arg("--resp-proxy").arg(proxy(n).to_string()));
         cluster.replicate("");
         fill(&cluster);
         let send = |request: &str| try_call(proxy(0), request);
@@ -78,6 +79,13 @@ fn scans_and_settings_of_the_proxy_port_follow_a_failover() {
                 assert_eq!(scan.seen.len(), MEMBERS, "{}", scan.command);
             }
         }
+        // The primary is usually back before the failover, and knows no settings.
+        let primary = cluster.wait_until_in_sync();
+        cluster.stop(primary, Signal::KILL);
+        cluster.restart(primary);
+        cluster.wait_until_in_sync();
+        let setting = call(cluster.node(0), "CONFIG GET notify-keyspace-events");
+        assert_eq!(setting.items()[1].text(), "xE");
     });
 }
 

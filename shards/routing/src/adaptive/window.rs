@@ -1,0 +1,116 @@
+//! The responses of a short period, to which all shards add.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use base::time::Nanos;
+
+/// Nanoseconds in the unit of [`Sums::rises`], in which their squares do not overflow.
+const RISE_UNIT: u64 = 100_000;
+
+/// The latencies by which the controller has the responses of a window sorted, in nanoseconds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Bounds {
+    /// The range of the Service's usual latency. Requests that avoid its queue are often faster.
+    pub(super) usual: (u64, u64),
+    /// The latency above which a response is an outlier, such as a long poll.
+    pub(super) outlier: u64,
+    /// Whether there may be a queue.
+    pub(super) has_queue: bool,
+}
+
+/// The sums of the current window. A response that a shard adds during [`Sums::take`] may count
+/// partly for the next window.
+#[derive(Debug, Default)]
+pub(super) struct Sums {
+    responses: AtomicU64,
+    failures: AtomicU64,
+    usual: AtomicU64,
+    /// The sum of the latencies, each cut off at [`Bounds::outlier`].
+    latency: AtomicU64,
+    /// The latency of the previous response, without those that have avoided a queue.
+    previous: AtomicU64,
+    /// The sum of the rises of the latency from one response to the next, in [`RISE_UNIT`], and the
+    /// sum of their squares.
+    rises: AtomicU64,
+    rise_squares: AtomicU64,
+    rejections: AtomicU64,
+}
+
+/// The statistics of a window that has ended. Times are in seconds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Window {
+    pub(super) end: f64,
+    pub(super) duration: f64,
+    /// The number of responses, including slow failures.
+    pub(super) responses: f64,
+    pub(super) failures: f64,
+    /// The responses within [`Bounds::usual`].
+    pub(super) usual: f64,
+    /// The mean latency, in which outliers count only up to [`Bounds::outlier`].
+    pub(super) latency: f64,
+    /// The sum of the rises of the latency from one response to the next, and of their squares. A
+    /// queue delays both alike, so they show how much the work of requests varies.
+    pub(super) rises: f64,
+    pub(super) rise_squares: f64,
+    pub(super) rejections: f64,
+    /// The requests in flight at the end.
+    pub(super) in_flight: f64,
+    /// Those of them that are much older than any queue, such as long polls.
+    pub(super) parked: f64,
+}
+
+pub(super) fn seconds(time: Nanos) -> f64 {
+    time.0 as f64 / 1e9
+}
+
+impl Window {
+    /// Successful responses per second.
+    pub(super) fn throughput(&self) -> f64 {
+        (self.responses - self.failures).max(0.0) / self.duration
+    }
+}
+
+impl Sums {
+    /// Adds a response, and returns the number of responses.
+    #[inline]
+    pub(super) fn add(&self, latency: Nanos, is_failure: bool, bounds: Bounds) -> u64 {
+        self.latency.fetch_add(latency.0.min(bounds.outlier), Relaxed);
+        if is_failure {
+            self.failures.fetch_add(1, Relaxed);
+        } else if (bounds.usual.0..=bounds.usual.1).contains(&latency.0) {
+            self.usual.fetch_add(1, Relaxed);
+        }
+        if !bounds.has_queue || latency.0 > bounds.usual.1 {
+            let rise = latency.0.saturating_sub(self.previous.swap(latency.0, Relaxed)) / RISE_UNIT;
+            if rise > 0 {
+                self.rises.fetch_add(rise, Relaxed);
+                self.rise_squares.fetch_add(rise.min(1 << 24).pow(2), Relaxed);
+            }
+        }
+        self.responses.fetch_add(1, Relaxed) + 1
+    }
+
+    pub(super) fn add_rejection(&self) {
+        self.rejections.fetch_add(1, Relaxed);
+    }
+
+    /// Ends the window that began at `start`, and begins the next one.
+    pub(super) fn take(&self, start: Nanos, end: Nanos, in_flight: u32) -> Window {
+        let take = |sum: &AtomicU64| sum.swap(0, Relaxed) as f64;
+        let (responses, unit) = (take(&self.responses).max(1.0), seconds(Nanos(RISE_UNIT)));
+        Window {
+            end: seconds(end),
+            duration: seconds(end.since(start)).max(1e-6),
+            responses,
+            failures: take(&self.failures),
+            usual: take(&self.usual),
+            latency: (take(&self.latency) / responses).max(1.0) / 1e9,
+            rises: take(&self.rises) * unit,
+            rise_squares: take(&self.rise_squares) * unit * unit,
+            rejections: take(&self.rejections),
+            in_flight: in_flight.into(),
+            parked: 0.0,
+        }
+    }
+}
