@@ -11,15 +11,17 @@
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use crate::command::{Args, CommandSpec, NodeApi, Shard, Span, dispatch, resolve, run_piece};
 use crate::ids::{ClientId, DbId, ShardId, SlotId};
-use crate::journal::{Recorder, Records};
+use crate::journal::{Position, Recorder, Records};
 use crate::lock_table::{LockRequest, OpId, SlotSet};
 use crate::multi_shard::isolation::MAX_EVICTIONS;
 use crate::multi_shard::participant::Stopwatch;
 use crate::multi_shard::{FromThread, SendTask, ToThread};
 use crate::reply::{Protocol, Reply};
+use crate::script::Script;
 use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
 use crate::store::{Blob, EntryHint, ExportedBlob, KeyHash, SendBlob};
@@ -103,8 +105,15 @@ pub struct Part {
     pub(super) writes: bool,
     /// Whether the records return with the replies, to form one batch with those of the other parts.
     pub(super) returns_records: bool,
+    /// The journal position of the group, if the log has given it one. Each part's shard then
+    /// journals its own records, and none takes a lock.
+    pub position: Option<Position>,
+    /// Number of the group's parts.
+    pub parts: u16,
     changes: Records,
     pub(super) long_arguments: VecDeque<(u32, u32, SendBlob)>,
+    /// The scripts of the requests. The part may overtake the message that announces a new one.
+    scripts: Vec<Arc<Script>>,
     heads: Vec<Head>,
     requesters: Vec<Requester>,
     bytes: Vec<u8>,
@@ -177,6 +186,13 @@ impl Part {
         self.push_head(requester, spec, first, is_piece);
     }
 
+    /// Ensures that the part's shard knows `script`.
+    pub(super) fn bring(&mut self, script: &Arc<Script>) {
+        if !self.scripts.iter().any(|known| Arc::ptr_eq(known, script)) {
+            self.scripts.push(script.clone());
+        }
+    }
+
     /// Adds the command `spec` for one key. `words` are the key and its value, if any.
     #[inline]
     pub(super) fn push_key<'a>(
@@ -223,7 +239,7 @@ impl Part {
 
     /// Whether the part needs its lock even if nobody else has asked for its slots.
     pub(in crate::multi_shard) fn needs_lock(&self) -> bool {
-        self.returns_records || self.atomicity == Atomicity::Locked
+        self.returns_records && self.position.is_none() || self.atomicity == Atomicity::Locked
     }
 
     /// Builds the part's lock request. Returns `None` if it has no key.
@@ -263,6 +279,7 @@ impl Part {
         if let (Some(recorder), Some(slots)) = (&mut shard.store.recorder, lock) {
             recorder.hold_in(self.op, slots, std::mem::take(&mut self.changes));
         }
+        self.scripts.drain(..).for_each(|script| shard.scripts.add(script, false));
         self.execute(shard, session, node, packer, now);
         if let (Some(recorder), PartState::Held) = (&mut shard.store.recorder, self.state) {
             self.changes = recorder.take_held(self.op);
@@ -362,6 +379,7 @@ impl Part {
     pub(super) fn reset(&mut self) -> bool {
         debug_assert!(self.lent.is_empty() && self.changes.is_empty(), "all was taken out");
         self.long_arguments.clear();
+        self.scripts.clear();
         self.heads.clear();
         self.requesters.clear();
         self.bytes.clear();
@@ -370,6 +388,7 @@ impl Part {
         self.replies.clear();
         self.ends.clear();
         (self.state, self.has_lock, self.taken) = (PartState::Unread, false, 0);
+        self.position = None;
         let heads = self.heads.capacity() * size_of::<Head>();
         let spans = self.spans.capacity() * size_of::<Span>();
         let sizes = [self.bytes.capacity(), self.replies.capacity(), self.changes.capacity()];
