@@ -16,7 +16,7 @@ use transfer::target::{OnExisting, Target};
 use transfer::{LeftOut, source, users};
 
 use super::address::{TlsFiles, parse_address};
-use super::backup_dir::{CONFIGURATION, KEYS, NewBackup, QUOTAS, USERS, locate, verify};
+use super::backup_dir::{CONFIGURATION, KEYS, NewBackup, USERS, locate, verify};
 use super::export_to_file;
 use super::quotas::QuotaClient;
 use crate::stdout::print_text;
@@ -84,7 +84,8 @@ fn status_of(admin: &Client) -> Result<Status, String> {
 /// Writes the configuration, quotas, users, functions and keys into a directory.
 ///
 /// # Errors
-/// A message with the cause. An earlier backup in the directory is left unchanged.
+/// A message with the cause. An earlier backup in the directory is left unchanged, unless only
+/// quotas are missing.
 pub(crate) fn backup_all(
     directory: &Path,
     admin: &Client,
@@ -100,9 +101,6 @@ pub(crate) fn backup_all(
     let path = new.path(CONFIGURATION);
     configuration.save(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let quotas = QuotaClient(admin, &status).export().map_err(|error| error.to_string())?;
-    if !quotas.is_empty() {
-        new.write(QUOTAS, quotas.as_bytes())?;
-    }
     let mut left_out = LeftOut::default();
     let keys = export_to_file(&new.path(KEYS), atomic_file::PRIVATE, &cache, &mut left_out)?;
     left_out.result()?;
@@ -111,7 +109,7 @@ pub(crate) fn backup_all(
         USERS,
         &users.iter().flat_map(|line| [line, &b"\n"[..]]).collect::<Vec<_>>().concat(),
     )?;
-    new.commit()?;
+    new.commit(&quotas)?;
     if status.nodes.len() > 1 && !configuration.is_replicated() {
         eprintln!(
             "warning: the cache is not replicated, so the backup has only the keys of {}",
@@ -119,7 +117,12 @@ pub(crate) fn backup_all(
         );
     }
     let contents = contents(&configuration, users.len(), &left_out, keys);
-    print_text(&format!("{contents} are in {}\n", directory.display()))
+    print_text(&format!("{contents} are in {}\n", directory.display()))?;
+    let down = status.nodes.iter().filter(|node| node.silent.is_some()).count();
+    if down > 1 && !quotas.is_empty() {
+        return Err(format!("{down} nodes are down, so the backup may lack some usage of quotas"));
+    }
+    Ok(())
 }
 
 fn contents(configuration: &Backup, users: usize, left_out: &LeftOut, keys: u64) -> String {

@@ -14,8 +14,10 @@ use sha2::{Digest, Sha256};
 pub(super) const CONFIGURATION: &str = "configuration.backup";
 pub(super) const USERS: &str = "users.acl";
 pub(super) const KEYS: &str = "keys.rdb";
-/// The file that a backup has only if quotas are in use. Earlier releases restore the others.
-pub(super) const QUOTAS: &str = "quotas.backup";
+/// The file that a backup has only if quotas are in use. Earlier releases reject further lines in
+/// [`CHECKSUMS`], and leave this file behind when they replace a backup. So its first line is the
+/// checksum of [`CHECKSUMS`], and its second line that of its own content.
+const QUOTAS: &str = "quotas.backup";
 /// The name of the backup's checksum file, which lists its other files in the format of
 /// `sha256sum`.
 const CHECKSUMS: &str = "SHA256SUMS";
@@ -33,6 +35,8 @@ pub(super) enum BackupDirError {
     Incomplete(PathBuf),
     #[error("{} is damaged: its checksum differs from the one in {CHECKSUMS}", .0.display())]
     Damaged(PathBuf),
+    #[error("{} is damaged; remove it to restore the backup without quotas", .0.display())]
+    DamagedQuotas(PathBuf),
     #[error("{} lists further files: it is damaged, or from a later release", .0.display())]
     UnknownFiles(PathBuf),
     #[error("another backup is being written to {}", .0.display())]
@@ -61,10 +65,8 @@ fn move_complete(directory: &Path) -> io::Result<()> {
     if !complete.exists() {
         return Ok(());
     }
-    if lists_quotas(directory)? {
-        fs::rename(locate(directory, QUOTAS), directory.join(QUOTAS))?;
-    } else if directory.join(QUOTAS).exists() {
-        fs::remove_file(directory.join(QUOTAS))?; // it belongs to the previous backup
+    if complete.join(QUOTAS).exists() {
+        fs::rename(complete.join(QUOTAS), directory.join(QUOTAS))?;
     }
     for name in CONTENTS.into_iter().chain([CHECKSUMS]) {
         fs::rename(locate(directory, name), directory.join(name))?;
@@ -73,9 +75,25 @@ fn move_complete(directory: &Path) -> io::Result<()> {
     fs::remove_dir(complete)
 }
 
-fn lists_quotas(directory: &Path) -> io::Result<bool> {
-    let list = fs::read(locate(directory, CHECKSUMS))?;
-    Ok(String::from_utf8_lossy(&list).lines().any(|line| line.ends_with(QUOTAS)))
+fn hex(digest: &[u8]) -> String {
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Reads the content of [`QUOTAS`]; empty if the backup has no such file.
+fn read_quotas(directory: &Path) -> Result<String, BackupDirError> {
+    let path = locate(directory, QUOTAS);
+    let text = match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+        text => text.map_err(at(&path))?,
+    };
+    let Some(text) = text.strip_prefix(&checksum_line(directory, CHECKSUMS)?) else {
+        eprintln!("warning: {} belongs to another backup, and is ignored", path.display());
+        return Ok(String::new());
+    };
+    match text.split_once('\n') {
+        Some((sum, content)) if sum == hex(&Sha256::digest(content)) => Ok(content.to_owned()),
+        _ => Err(BackupDirError::DamagedQuotas(path)),
+    }
 }
 
 /// Computes the `sha256sum` line of the backup file `name`, for [`CHECKSUMS`].
@@ -86,8 +104,7 @@ fn checksum_line(directory: &Path, name: &str) -> Result<String, BackupDirError>
     while let len @ 1.. = file.read(&mut buffer).map_err(at(&path))? {
         digest.update(&buffer[..len]);
     }
-    let hex: String = digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(format!("{hex}  {name}\n"))
+    Ok(format!("{}  {name}\n", hex(&digest.finalize())))
 }
 
 /// Checks that a directory holds a complete and undamaged backup. Returns the content of its
@@ -99,16 +116,14 @@ pub(super) fn verify(directory: &Path) -> Result<String, BackupDirError> {
         _ => at(&path)(error),
     })?;
     let mut rest = &list[..];
-    let quotas = lists_quotas(directory).map_err(at(&path))?.then_some(QUOTAS);
-    for name in CONTENTS.into_iter().chain(quotas) {
+    for name in CONTENTS {
         let after = rest.strip_prefix(checksum_line(directory, name)?.as_bytes());
         rest = after.ok_or_else(|| BackupDirError::Damaged(directory.join(name)))?;
     }
     if !rest.is_empty() {
         return Err(BackupDirError::UnknownFiles(path));
     }
-    let path = locate(directory, QUOTAS);
-    quotas.map_or(Ok(String::new()), |_| fs::read_to_string(&path).map_err(at(&path)))
+    read_quotas(directory)
 }
 
 /// A backup in progress. Its files are in a subdirectory, which is removed on drop, so a failure
@@ -152,16 +167,22 @@ impl NewBackup {
         new.commit().map(drop).map_err(at(&path))
     }
 
-    /// Writes the checksums, and moves all files into the directory.
-    pub(super) fn commit(self) -> Result<(), BackupDirError> {
-        let quotas = self.path(QUOTAS).exists().then_some(QUOTAS);
-        let lines =
-            CONTENTS.into_iter().chain(quotas).map(|name| checksum_line(&self.staging, name));
+    /// Writes the checksums and the `quotas`, if there are any, and moves all files into the directory.
+    pub(super) fn commit(self, quotas: &str) -> Result<(), BackupDirError> {
+        let lines = CONTENTS.iter().map(|name| checksum_line(&self.staging, name));
         self.write(CHECKSUMS, lines.collect::<Result<String, _>>()?.as_bytes())?;
+        if !quotas.is_empty() {
+            let (backup, sum) = (checksum_line(&self.staging, CHECKSUMS)?, Sha256::digest(quotas));
+            self.write(QUOTAS, format!("{backup}{}\n{quotas}", hex(&sum)).as_bytes())?;
+        }
         fs::rename(&self.staging, self.directory.join(COMPLETE))
             .and_then(|()| self.lock.sync_all())
             .and_then(|()| move_complete(&self.directory))
-            .map_err(at(&self.directory))
+            .map_err(at(&self.directory))?;
+        if quotas.is_empty() {
+            let _ = fs::remove_file(self.directory.join(QUOTAS)); // a restore would ignore it
+        }
+        Ok(())
     }
 }
 

@@ -1,7 +1,7 @@
 //! The usage of quotas in `cluster backup --all` and `restore --all`. The file has one page of
 //! buckets in each line.
 //!
-//! Two nodes keep each bucket of a cluster limit, so a node that is down only causes a warning.
+//! Two nodes keep each bucket of a cluster limit, so nodes that are down are skipped.
 
 use controlplane::admin::quotas::{QUOTAS, QuotaCursor, QuotaPage, QuotaRequest, QuotaStep};
 use controlplane::api::{CallError, Client, Status};
@@ -14,6 +14,10 @@ impl QuotaClient<'_> {
         self.0.post_with(self.1.token_file.clone(), QUOTAS, &QuotaRequest { node, step })
     }
 
+    fn is_down(&self, node: u64) -> bool {
+        self.1.nodes.iter().any(|it| it.silent.is_some() && it.name == node.to_string())
+    }
+
     /// Returns the content of the file; empty if no quota is in use.
     pub(super) fn export(&self) -> Result<String, CallError> {
         let mut file = String::new();
@@ -24,7 +28,7 @@ impl QuotaClient<'_> {
             }
             other_nodes => other_nodes?,
         };
-        for node in other_nodes {
+        for node in other_nodes.into_iter().filter(|node| !self.is_down(*node)) {
             if let Err(error) = self.export_node(Some(node), &mut file) {
                 eprintln!(
                     "warning: the backup lacks the quotas that only node {node} has: {error}"
@@ -49,29 +53,21 @@ impl QuotaClient<'_> {
         }
     }
 
-    /// Offers each page to each node. Returns the errors of the nodes that should have taken them.
+    /// Offers each page to each running node, and returns the first error of each. A limit without
+    /// room must not keep the pages of other limits out.
     pub(super) fn import(&self, file: &str) -> Vec<String> {
-        let import = |node| {
-            let mut pages =
-                file.lines().map(|page| self.call(node, QuotaStep::Import(page.into())));
-            pages.try_fold(Vec::new(), |_, page| page.map(|page| page.other_nodes))
-        };
-        let other_nodes = match import(None) {
-            Ok(other_nodes) => other_nodes,
+        if file.is_empty() {
+            return Vec::new();
+        }
+        let other_nodes = match self.call(None, QuotaStep::Import(String::new())) {
+            Ok(page) => page.other_nodes.into_iter().filter(|node| !self.is_down(*node)),
             Err(error) => return vec![error.to_string()],
         };
-        let down = self.1.nodes.iter().filter(|it| it.silent.is_some());
-        let down: Vec<u64> = down.filter_map(|it| it.name.parse().ok()).collect();
-        let mut errors = Vec::new();
-        for node in other_nodes {
-            match import(Some(node)) {
-                Ok(_) => {}
-                Err(error) if down.contains(&node) => {
-                    eprintln!("warning: node {node} has not got its quotas: {error}");
-                }
-                Err(error) => errors.push(format!("node {node}: {error}")),
-            }
-        }
-        errors
+        let import = |node: Option<u64>| {
+            let results = file.lines().map(|page| self.call(node, QuotaStep::Import(page.into())));
+            let error = results.filter_map(Result::err).reduce(|first, _| first)?;
+            Some(node.map_or(error.to_string(), |node| format!("node {node}: {error}")))
+        };
+        std::iter::once(None).chain(other_nodes.map(Some)).filter_map(import).collect()
     }
 }
