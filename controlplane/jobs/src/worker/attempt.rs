@@ -19,12 +19,14 @@ pub(super) async fn run(
     assignment: Assignment,
     context: Arc<Context>,
     may_decline: bool,
-    stopped: oneshot::Receiver<()>,
+    mut stopped: oneshot::Receiver<()>,
 ) -> AttemptResult {
     let (token, masker) = (assignment.token, Masker::new(assignment.secrets.masked()));
     let path = output_path(&context.directory, assignment.run, assignment.attempt);
     let file_path = path.clone();
     let file = tokio::select! {
+        biased;
+        _ = &mut stopped => return AttemptResult::new(token, Ending::Cancelled, ""),
         file = context.disk.submit(move || OutputFile::create(&file_path)) => file,
         () = context.disk.stalled(), if may_decline => {
             tracing::warn!("the disk is stalled: a job is left to other workers");

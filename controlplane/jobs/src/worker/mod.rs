@@ -120,6 +120,7 @@ pub(super) struct Worker<T> {
     /// Signals that there is something new to send with a heartbeat.
     pub(super) changed: Notify,
     finished: mpsc::UnboundedSender<AttemptResult>,
+    read_chunks: mpsc::UnboundedSender<OutputChunk>,
     /// The run ID and attempt number of each output file that this worker stores.
     stored: RefCell<BTreeSet<(RunId, u32)>>,
     /// The worker's next long poll for scheduler instructions: the ID of its instruction stream,
@@ -136,12 +137,17 @@ struct RunningAttempt {
     needs_lease: bool,
 }
 
-/// The channel on which a [`Worker`]'s attempts deliver their results to [`Worker::serve`].
-pub(super) struct Finished(mpsc::UnboundedReceiver<AttemptResult>);
+/// The channels on which a [`Worker`]'s tasks deliver results and chunks of output to
+/// [`Worker::serve`].
+pub(super) struct Finished(
+    mpsc::UnboundedReceiver<AttemptResult>,
+    mpsc::UnboundedReceiver<OutputChunk>,
+);
 
 impl<T: Transport> Worker<T> {
     pub(super) fn new(context: Arc<Context>, transport: T) -> (Self, Finished) {
         let (finished, receiver) = mpsc::unbounded_channel();
+        let (read_chunks, chunks) = mpsc::unbounded_channel();
         let worker = Self {
             transport,
             stored: RefCell::new(stored_outputs(&context.directory)),
@@ -153,10 +159,11 @@ impl<T: Transport> Worker<T> {
             chunks: RefCell::default(),
             changed: Notify::new(),
             finished,
+            read_chunks,
             position: Cell::new(Poll { channel: Default::default(), received: 0 }),
             acknowledged: Cell::new(Instant::now()),
         };
-        (worker, Finished(receiver))
+        (worker, Finished(receiver, chunks))
     }
 
     /// The number of running attempts.
@@ -167,7 +174,7 @@ impl<T: Transport> Worker<T> {
     /// Runs the worker until `stop` completes. Then kills the remaining attempts, and reports them.
     pub(super) async fn serve(
         &self,
-        Finished(mut finished): Finished,
+        Finished(mut finished, mut chunks): Finished,
         stop: impl Future<Output = ()>,
     ) -> Result<(), ProtocolError> {
         let collect = async {
@@ -175,8 +182,15 @@ impl<T: Transport> Worker<T> {
                 self.finish(result);
             }
         };
+        let collect_chunks = async {
+            while let Some(chunk) = chunks.recv().await {
+                self.chunks.borrow_mut().push(chunk);
+                self.changed.notify_one();
+            }
+        };
         let outcome = tokio::select! {
             () = collect => Ok(()),
+            () = collect_chunks => Ok(()),
             error = self.run_sessions() => Err(error),
             never = lease::enforce(self) => match never {},
             () = stop => Ok(()),
@@ -200,10 +214,18 @@ impl<T: Transport> Worker<T> {
             Order::Discard(run) => self.discard(run, u32::MAX),
             Order::RemoveWorkspace(run) => self.context.workspaces.remove(run, &self.context.disk),
             Order::ReadOutput(id, request) => {
-                let bytes = read_output(&self.context.directory, request);
-                let data = bytes.map(|it| STANDARD.encode(it)).map_err(|error| error.to_string());
-                self.chunks.borrow_mut().push(OutputChunk { id, data });
-                self.changed.notify_one();
+                let directory = self.context.directory.clone();
+                let bytes = self.context.disk.submit(move || read_output(&directory, request));
+                let (disk, sender) = (self.context.disk.clone(), self.read_chunks.clone());
+                tokio::spawn(async move {
+                    let bytes = tokio::select! {
+                        Ok(bytes) = bytes => bytes.map_err(|error| error.to_string()),
+                        () = disk.stalled() => Err("the worker's disk is stalled".into()),
+                    };
+                    // The receiver is gone once the worker exits.
+                    let _ =
+                        sender.send(OutputChunk { id, data: bytes.map(|it| STANDARD.encode(it)) });
+                });
             }
         }
     }
