@@ -231,6 +231,9 @@ impl Client {
         routes: &Routes,
     ) {
         let Self { key: client, session, round, links: used, .. } = self;
+        if session.subscriptions.may_get_key_events() && !session.subscriptions.needs_all_sets {
+            round.skip_key_events(|set| !routes.can_serve(set));
+        }
         round.send_wave(|index, dispatch, commands| {
             let link = match dispatch.lane {
                 LinkKind::Watched(link) => Some(link),

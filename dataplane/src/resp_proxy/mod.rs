@@ -40,7 +40,7 @@ use definition_sync::DefinitionSync;
 use link::{Delivery, RequestFailure, Requester};
 use links::Links;
 use round::RoundError;
-use routes::Routes;
+use routes::{Routes, ServingSets};
 
 const TIMERS_PER_TURN: usize = 256;
 
@@ -50,8 +50,7 @@ pub(crate) struct RespProxy {
     links: Links,
     requesters: Requesters,
     timers: TimerWheel<ConnKey>,
-    /// The number of replica sets in the last event loop iteration.
-    sets: usize,
+    serving_sets: ServingSets,
 }
 
 /// The originators of the Redis proxy's requests to primaries: its clients, and the task that
@@ -84,7 +83,7 @@ impl Requesters {
         }
     }
 
-    /// Extends the subscriptions of key events to a new replica set.
+    /// Extends the subscriptions of key events to a replica set that has begun to serve.
     #[cold]
     fn renew_key_events(&mut self) {
         for client in self.clients.iter_mut() {
@@ -107,7 +106,12 @@ impl Requesters {
 impl RespProxy {
     pub(crate) fn new(now: Now) -> Self {
         let timers = TimerWheel::new(now.mono.0);
-        Self { links: Links::default(), requesters: Requesters::default(), timers, sets: 1 }
+        Self {
+            links: Links::default(),
+            requesters: Requesters::default(),
+            timers,
+            serving_sets: ServingSets::default(),
+        }
     }
 
     /// Starts serving an accepted client of the Redis proxy. It counts towards the Redis server's
@@ -212,7 +216,7 @@ impl RespProxy {
     /// and flushes the connections to the primaries.
     pub(crate) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let (now, routes) = (cx.now.mono, Routes::of(cx));
-        if std::mem::replace(&mut self.sets, routes.sets()) < routes.sets() {
+        if self.serving_sets.has_gained(&routes) {
             self.requesters.renew_key_events();
         }
         for key in self.links.expired(&routes, now) {

@@ -289,6 +289,18 @@ impl Round {
         }
     }
 
+    /// Completes the unsent requests for the key events of the replica sets that are down.
+    pub(super) fn skip_key_events(&mut self, is_down: impl Fn(usize) -> bool) {
+        for index in self.first_open..self.requests.len() {
+            let Request { dispatch, state, .. } = &self.requests[index];
+            if (dispatch.lane, state) == (LinkKind::KeyEvents, &RequestState::Unsent)
+                && matches!(dispatch.target, Target::Set(set) if is_down(set))
+            {
+                self.requests[index].state = self.store(b"+OK\r\n");
+            }
+        }
+    }
+
     /// Records the outcome of a request.
     #[inline]
     pub(super) fn complete(&mut self, index: usize, outcome: Result<&[u8], RequestFailure>) {

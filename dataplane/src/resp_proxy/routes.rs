@@ -131,6 +131,28 @@ impl Routes {
     }
 }
 
+/// Notices replica sets that begin to serve.
+#[derive(Default)]
+pub(super) struct ServingSets {
+    topology: Option<Arc<ClusterTopology>>,
+    can_serve: Vec<bool>,
+}
+
+impl ServingSets {
+    /// Whether a set other than the first has begun to serve since the last call.
+    #[inline]
+    pub(super) fn has_gained(&mut self, routes: &Routes) -> bool {
+        let Routes::Slots(topology) = routes else { return false };
+        if self.topology.as_ref().is_some_and(|known| Arc::ptr_eq(known, topology)) {
+            return false;
+        }
+        self.topology = Some(topology.clone());
+        let can_serve = (0..routes.sets()).map(|set| routes.can_serve(set)).collect();
+        let before = std::mem::replace(&mut self.can_serve, can_serve);
+        (1..routes.sets()).any(|set| self.can_serve[set] && before.get(set) != Some(&true))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use shards::replica_map::{ClusterSpec, ReplicaMap, ReplicaSet};

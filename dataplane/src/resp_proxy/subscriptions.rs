@@ -56,6 +56,9 @@ pub(super) struct Subscriptions {
     held: Option<Vec<u8>>,
     /// Whether a primary may have lost some of the subscriptions.
     pub(super) needs_renewal: bool,
+    /// Whether the client has asked for key events by name, and not only with a pattern such as `*`.
+    /// Only then is a replica set that is down an error.
+    pub(super) needs_all_sets: bool,
 }
 
 impl Subscriptions {
@@ -164,6 +167,8 @@ impl Planner<'_> {
         let mut names: Vec<Box<[u8]>> = args.from(1).map(Box::from).collect();
         let effect = if subscribed.is_some() {
             self.session.subscriptions.held = Some(Vec::new());
+            self.session.subscriptions.needs_all_sets |=
+                names.iter().any(|name| name.starts_with(b"__key"));
             let spans_sets = self.add_subscription_request(SUBSCRIBE, topic, &names);
             SessionEffect::Subscribe { topic, names, spans_sets }
         } else {

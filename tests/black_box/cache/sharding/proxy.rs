@@ -204,7 +204,7 @@ fn check_key_events(client: &mut Client, subscriber: &mut Client, round: &str) {
 #[test]
 fn key_events_come_from_all_sets_and_from_new_ones() {
     isolated(|| {
-        let cluster = start(&unreplicated(2));
+        let mut cluster = start(&unreplicated(2));
         cluster.wait_until_balanced(2, 0);
         let [mut client, mut subscriber] = [0, 2].map(|n| Client::connect(proxy(n)));
         assert_eq!(subscriber.call("PSUBSCRIBE *").items()[2], Value::Int(1));
@@ -217,6 +217,19 @@ fn key_events_come_from_all_sets_and_from_new_ones() {
             });
         }
         check_key_events(&mut client, &mut subscriber, "three");
+
+        // Only the first set has the subscribers of other channels.
+        assert_eq!(subscriber.call("SUBSCRIBE first").items()[2], Value::Int(2));
+        let has_channel = |n: &usize| {
+            Client::connect(cluster.node(*n).resp).call("PUBSUB NUMSUB first").items()[1].int() > 0
+        };
+        let victim = (0..2).find(|n| !has_channel(n)).expect("a primary of another set");
+        cluster.kill(victim);
+        let mut strict = Client::connect(proxy(2));
+        assert!(strict.call("SUBSCRIBE __keyevent@0__:new").text().starts_with("CLUSTERDOWN"));
+        assert_eq!(strict.until_closed(), b"");
+        assert_eq!(Client::connect(proxy(2)).call("PUBLISH news on"), Value::Int(1));
+        assert_eq!(subscriber.reply().items()[3].text(), "on");
     });
 }
 
