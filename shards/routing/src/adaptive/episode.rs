@@ -102,9 +102,7 @@ impl Episode {
             false => baseline.variability().min(MAX_UNPROVEN_VARIABILITY),
         };
         let variance = VARIANCE + variability;
-        // A Service that has become slower should be measured again soon.
-        let significance = if duration < 4.0 * STANDING_TIME { SIGNIFICANCE } else { 2.5 };
-        let is_significant = self.deviation > significance * variance.sqrt()
+        let is_significant = self.deviation > SIGNIFICANCE * variance.sqrt()
             || window.end - self.drained >= MAX_QUEUE_TIME
             || backlog > MAX_BACKLOG_TIME * throughput.max(baseline.peak_throughput / 2.0);
         let is_draining = backlog < 0.8 * self.max_backlog;
@@ -122,7 +120,11 @@ impl Episode {
             && window.latency > STANDING_LATENCY * baseline.target_latency();
         // Slow requests that occupy the workers show in the variability only once they end.
         let is_blocked = is_known_rate && window.parked > 0.0 && duration < 2.0 * STANDING_TIME;
-        if is_significant && !is_draining && !is_blocked && (is_growing || is_standing) {
+        // The Service may also have become slower, which only a probe shows.
+        let is_lasting = duration >= MAX_QUEUE_TIME / 2.0 && baseline.variability() < 4.0;
+        if is_significant && !is_draining && !is_blocked && (is_growing || is_standing)
+            || is_standing && is_lasting
+        {
             Verdict::Overloaded
         } else if duration >= STANDING_TIME && has_usual && growth <= 0.15 {
             Verdict::NoQueue

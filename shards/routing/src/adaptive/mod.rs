@@ -225,9 +225,14 @@ impl AdaptiveLimit {
 
     /// Lifts the limit after a time without requests. The window would take that for low throughput.
     fn end_pause(&self, now: Nanos) {
-        self.schedule.start.store(now.0, Relaxed);
-        self.schedule.draining.store(0, Relaxed);
-        self.schedule.next_probe.store(0, Relaxed);
+        let (schedule, start) = (&self.schedule, self.schedule.start.load(Acquire));
+        if now.since(Nanos(start)) < STALL
+            || schedule.start.compare_exchange(start, now.0, AcqRel, Relaxed).is_err()
+        {
+            return; // another shard is ending the window
+        }
+        schedule.draining.store(0, Relaxed);
+        schedule.next_probe.store(0, Relaxed);
         self.sums.take(now, now, 0);
         let mut controller = self.load_controller();
         controller.mode = Mode::Open;
