@@ -171,6 +171,10 @@ pub struct AttemptResult {
     pub token: FencingToken,
     /// How the attempt ended: success, or the kind of failure.
     pub ending: Ending,
+    /// Whether the worker has not begun the attempt, so that it is no failure. Older schedulers
+    /// only see the `ending`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_declined: bool,
     /// The cause of a failure, or the status of an HTTP response.
     pub detail: String,
     /// The values that the command wrote to the file in `CORELANE_OUTPUT`.
@@ -185,10 +189,6 @@ pub struct AttemptResult {
     /// The number of bytes of output before `output_tail`, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail_offset: Option<u64>,
-    /// Whether the worker has not begun the attempt, so that it is no failure. Older schedulers
-    /// only see the `ending`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_declined: bool,
 }
 
 impl AttemptResult {
@@ -199,12 +199,12 @@ impl AttemptResult {
         Self {
             token,
             ending,
+            is_declined: false,
             detail: detail.into(),
             outputs,
             masked_outputs,
             output_tail,
             tail_offset: None,
-            is_declined: false,
         }
     }
 }

@@ -122,7 +122,7 @@ impl Scheduler {
             if let Some(attempt) = self.attempts.remove(result.token) {
                 self.workers.give_back(worker, &attempt.demand);
             }
-            return self.requeue(run, format!("it was not begun: {}", result.detail), now);
+            return self.never_began(run, now);
         }
         if result.ending == Ending::Succeeded
             && !self.allows_masked_outputs(run)
@@ -229,17 +229,14 @@ impl Scheduler {
     /// Requeues a run whose start instruction never reached its worker. This does not count as a
     /// failure.
     fn never_began(&mut self, id: RunId, now: Timestamp) {
-        let detail = "it was not begun before another node took over, or its worker left";
-        self.requeue(id, detail.into(), now);
-    }
-
-    fn requeue(&mut self, id: RunId, detail: String, now: Timestamp) {
         let Some(run) = self.state.run(id) else { return };
         if run.cancelled {
             let reason = run.detail.clone();
             return self.end(id, Ending::Cancelled, reason, now);
         }
         let failures = run.failures;
+        let detail =
+            "it was not begun before another node took over, or its worker left or stalled".into();
         self.record(Change::Retry { run: id, at: now, failures, detail });
         self.enqueue(id);
     }
