@@ -163,3 +163,20 @@ fn workers_get_runs_while_the_only_voter_drains() {
     fs::write(dir.path("go"), "").expect("write");
     node.wait(SOON);
 }
+
+#[test]
+fn a_worker_whose_disk_hangs_leaves_its_run_to_another() {
+    let dir = Folder::new();
+    let node = start(&dir, "a", &[]);
+    let (token, data) = (worker_token(&node, &[]), dir.path("worker"));
+    let stalled = LightWorker::start(&token, &["--data-dir", &data.display().to_string()]);
+    // Opening a FIFO blocks, as a frozen file system does.
+    let (output, fifo) = (data.join("output/1.1"), rustix::fs::FileType::Fifo);
+    rustix::fs::mknodat(rustix::fs::CWD, output, fifo, 0o600.into(), 0).expect("a FIFO");
+    apply(node.admin, &command("once", "delivery: atMostOnce", "echo done"));
+    run(&node, "once");
+    eventually("the worker declines", SOON, || stalled.log().contains("the disk is stalled"));
+    let _other = LightWorker::start(&token, &[]);
+    eventually("the run succeeds", SOON, || states(&node, "once") == ["Succeeded"]);
+    assert_eq!(logs(&node, "once"), "done\n");
+}
