@@ -23,6 +23,8 @@ const GROWTH_TIME: f64 = 1.0;
 const STANDING_TIME: f64 = 2.0;
 /// The multiple of the target latency from which a queue that does not grow is limited.
 const STANDING_LATENCY: f64 = 1.4;
+/// The length below which such a queue may be a few slow requests of a quiet Service.
+const MIN_STANDING_BACKLOG: f64 = 6.0;
 
 /// The outcome of a window in an [`Episode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,6 +118,7 @@ impl Episode {
             && window.in_flight > throughput * baseline.target_latency();
         let has_usual = self.recent_usual > self.recent_responses / 16.0;
         let is_standing = duration >= STANDING_TIME
+            && backlog >= MIN_STANDING_BACKLOG
             && !has_usual
             && window.latency > STANDING_LATENCY * baseline.target_latency();
         // Slow requests that occupy the workers show in the variability only once they end.
