@@ -115,10 +115,10 @@ fn the_caller_applies_routes_and_traffic_policies() {
 fn the_caller_finds_the_capacity_of_a_service() {
     let (dir, backend) = (Folder::new(), time_sharing_backend());
     let node = cluster(&dir, "home", &[]);
-    apply(node.admin, &policy("TrafficPolicy", "circuitBreaker: {adaptiveConcurrency: {}}"));
     let _api = Sidecar::start(&node, "api", &format!("--port 80:{}/http", backend.at.port()));
     let web = Sidecar::start(&node, "web", "--upstream 0=api");
     await_status(web.upstream("api"), "/", 200);
+    apply(node.admin, &policy("TrafficPolicy", "circuitBreaker: {adaptiveConcurrency: {}}"));
     let limit = || web.metric("corelane_service_concurrency_limit", &[]);
     eventually("the sidecar has the policy", LIMIT, || limit().is_infinite());
     check_adaptive_limit(web.upstream("api"), || limit().is_finite());
