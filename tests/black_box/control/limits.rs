@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use support::commands::{apply, apply_soon, must, must_soon, refused, run_with};
+use support::commands::{apply, apply_soon, must, refused, run_with};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, counter, manifests};
 use support::http_server::Upstream;
@@ -295,18 +295,20 @@ fn a_backup_has_the_quotas_of_all_nodes() {
     let buckets = use_up(&old[0], &old_dir, 10);
     assert_eq!(throttle(&old[2], "own:a", 4), (true, 6));
     let backup = new_dir.path("backup").display().to_string();
-    must_soon(old[2].admin, &["cluster", "backup", "--all", &backup]);
+    let run =
+        |node: &Node, action| run_with(node.admin, &["cluster", action, "--all", &backup], "");
+    eventually("the backup is complete", SOON, || run(&old[2], "backup").good);
     drop(old);
 
     let new = Node::start_with(options(&new_dir, "new", 2));
     for _ in 0..2 {
-        must(new.admin, &["cluster", "restore", "--all", &backup]);
+        let output = run(&new, "restore");
+        assert!(output.good, "{output:?}");
         assert!(buckets.iter().all(|bucket| throttle(&new, bucket, 0).1 == 0));
         assert_eq!(throttle(&new, "own:a", 0).1, 6);
     }
     must(new.admin, &["delete", "ratelimitpolicy", "quotas"]);
     eventually("a backup without quotas replaces the file", SOON, || {
-        must(new.admin, &["cluster", "backup", "--all", &backup]);
-        !new_dir.path("backup/quotas.backup").exists()
+        run(&new, "backup").good && !new_dir.path("backup/quotas.backup").exists()
     });
 }
