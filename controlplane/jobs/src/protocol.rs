@@ -133,7 +133,7 @@ pub(super) struct Heartbeat {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) epoch: Option<u64>,
     pub(super) offer: Offer,
-    /// The worker is shutting down, and wants no further assignments.
+    /// The worker is shutting down or its disk is stalled, and it wants no further assignments.
     #[serde(rename = "isEnding")]
     pub(super) is_draining: bool,
     /// Whether this is the last heartbeat of an exiting `corelane worker` process, with its last
@@ -171,6 +171,10 @@ pub struct AttemptResult {
     pub token: FencingToken,
     /// How the attempt ended: success, or the kind of failure.
     pub ending: Ending,
+    /// Whether the worker has not begun the attempt, so that it is no failure. Older schedulers
+    /// only see the `ending`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_declined: bool,
     /// The cause of a failure, or the status of an HTTP response.
     pub detail: String,
     /// The values that the command wrote to the file in `CORELANE_OUTPUT`.
@@ -195,6 +199,7 @@ impl AttemptResult {
         Self {
             token,
             ending,
+            is_declined: false,
             detail: detail.into(),
             outputs,
             masked_outputs,

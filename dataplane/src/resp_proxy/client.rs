@@ -231,6 +231,9 @@ impl Client {
         routes: &Routes,
     ) {
         let Self { key: client, session, round, links: used, .. } = self;
+        if session.subscriptions.may_get_key_events() && !session.subscriptions.needs_all_sets {
+            round.skip_key_events(|set| !routes.can_serve(set));
+        }
         round.send_wave(|index, dispatch, commands| {
             let link = match dispatch.lane {
                 LinkKind::Watched(link) => Some(link),
@@ -250,7 +253,7 @@ impl Client {
     /// shared ones.
     pub(super) fn close_links(&mut self, driver: &mut impl Driver, links: &mut Links) {
         for (_, lane, key) in self.links.0.drain(..) {
-            if matches!(lane, LinkKind::Private | LinkKind::Subscriptions) {
+            if matches!(lane, LinkKind::Private | LinkKind::Subscriptions | LinkKind::KeyEvents) {
                 links.close(driver, key);
             }
         }
@@ -320,8 +323,10 @@ impl UsedLinks {
             LinkKind::Private | LinkKind::Watched(_) => {
                 links.open(cx, node, LinkRole::Commands(identity), Some(client))
             }
-            LinkKind::Subscriptions => {
-                links.open(cx, node, LinkRole::Subscriptions(identity.login), Some(client))
+            LinkKind::Subscriptions | LinkKind::KeyEvents => {
+                let only_key_events = lane == LinkKind::KeyEvents;
+                let role = LinkRole::Subscriptions { login: identity.login, only_key_events };
+                links.open(cx, node, role, Some(client))
             }
         }?;
         self.0.push((node, lane, key));

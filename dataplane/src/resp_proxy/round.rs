@@ -71,6 +71,8 @@ pub(super) enum LinkKind {
     /// retried, since another connection would lack the watches.
     Watched(ConnKey),
     Subscriptions,
+    /// A subscriber's connection to a further replica set, of which it only needs the key events.
+    KeyEvents,
     Logins,
 }
 
@@ -283,6 +285,18 @@ impl Round {
             self.wave.requests.push(index);
             if !request.dispatch.is_repeatable {
                 self.wave.writes_end = index + 1;
+            }
+        }
+    }
+
+    /// Completes the unsent requests for the key events of the replica sets that are down.
+    pub(super) fn skip_key_events(&mut self, is_down: impl Fn(usize) -> bool) {
+        for index in self.first_open..self.requests.len() {
+            let Request { dispatch, state, .. } = &self.requests[index];
+            if (dispatch.lane, state) == (LinkKind::KeyEvents, &RequestState::Unsent)
+                && matches!(dispatch.target, Target::Set(set) if is_down(set))
+            {
+                self.requests[index].state = self.store(b"+OK\r\n");
             }
         }
     }

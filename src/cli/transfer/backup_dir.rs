@@ -14,6 +14,10 @@ use sha2::{Digest, Sha256};
 pub(super) const CONFIGURATION: &str = "configuration.backup";
 pub(super) const USERS: &str = "users.acl";
 pub(super) const KEYS: &str = "keys.rdb";
+/// The file that a backup has only if quotas are in use. Earlier releases reject further lines in
+/// [`CHECKSUMS`], and leave this file behind when they replace a backup. So its first line is the
+/// checksum of [`CHECKSUMS`], and its second line that of its own content.
+const QUOTAS: &str = "quotas.backup";
 /// The name of the backup's checksum file, which lists its other files in the format of
 /// `sha256sum`.
 const CHECKSUMS: &str = "SHA256SUMS";
@@ -31,6 +35,8 @@ pub(super) enum BackupDirError {
     Incomplete(PathBuf),
     #[error("{} is damaged: its checksum differs from the one in {CHECKSUMS}", .0.display())]
     Damaged(PathBuf),
+    #[error("{} is damaged; remove it to restore the backup without quotas", .0.display())]
+    DamagedQuotas(PathBuf),
     #[error("{} lists further files: it is damaged, or from a later release", .0.display())]
     UnknownFiles(PathBuf),
     #[error("another backup is being written to {}", .0.display())]
@@ -59,11 +65,35 @@ fn move_complete(directory: &Path) -> io::Result<()> {
     if !complete.exists() {
         return Ok(());
     }
+    if complete.join(QUOTAS).exists() {
+        fs::rename(complete.join(QUOTAS), directory.join(QUOTAS))?;
+    }
     for name in CONTENTS.into_iter().chain([CHECKSUMS]) {
         fs::rename(locate(directory, name), directory.join(name))?;
     }
     File::open(directory)?.sync_all()?;
     fs::remove_dir(complete)
+}
+
+fn hex(digest: &[u8]) -> String {
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Reads the content of [`QUOTAS`]; empty if the backup has no such file.
+fn read_quotas(directory: &Path) -> Result<String, BackupDirError> {
+    let path = locate(directory, QUOTAS);
+    let text = match fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+        text => text.map_err(at(&path))?,
+    };
+    let Some(text) = text.strip_prefix(&checksum_line(directory, CHECKSUMS)?) else {
+        eprintln!("warning: {} belongs to another backup, and is ignored", path.display());
+        return Ok(String::new());
+    };
+    match text.split_once('\n') {
+        Some((sum, content)) if sum == hex(&Sha256::digest(content)) => Ok(content.to_owned()),
+        _ => Err(BackupDirError::DamagedQuotas(path)),
+    }
 }
 
 /// Computes the `sha256sum` line of the backup file `name`, for [`CHECKSUMS`].
@@ -74,12 +104,12 @@ fn checksum_line(directory: &Path, name: &str) -> Result<String, BackupDirError>
     while let len @ 1.. = file.read(&mut buffer).map_err(at(&path))? {
         digest.update(&buffer[..len]);
     }
-    let hex: String = digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(format!("{hex}  {name}\n"))
+    Ok(format!("{}  {name}\n", hex(&digest.finalize())))
 }
 
-/// Checks that a directory holds a complete and undamaged backup.
-pub(super) fn verify(directory: &Path) -> Result<(), BackupDirError> {
+/// Checks that a directory holds a complete and undamaged backup. Returns the content of its
+/// [`QUOTAS`], which is empty if it has none.
+pub(super) fn verify(directory: &Path) -> Result<String, BackupDirError> {
     let path = locate(directory, CHECKSUMS);
     let list = fs::read(&path).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => BackupDirError::Incomplete(directory.to_owned()),
@@ -90,7 +120,10 @@ pub(super) fn verify(directory: &Path) -> Result<(), BackupDirError> {
         let after = rest.strip_prefix(checksum_line(directory, name)?.as_bytes());
         rest = after.ok_or_else(|| BackupDirError::Damaged(directory.join(name)))?;
     }
-    if rest.is_empty() { Ok(()) } else { Err(BackupDirError::UnknownFiles(path)) }
+    if !rest.is_empty() {
+        return Err(BackupDirError::UnknownFiles(path));
+    }
+    read_quotas(directory)
 }
 
 /// A backup in progress. Its files are in a subdirectory, which is removed on drop, so a failure
@@ -112,7 +145,8 @@ impl NewBackup {
             return Err(BackupDirError::Busy(directory.to_owned()));
         }
         move_complete(directory).map_err(at(directory))?;
-        let taken = CONTENTS.iter().map(|name| directory.join(name)).find(|path| path.exists());
+        let names = CONTENTS.into_iter().chain([QUOTAS]);
+        let taken = names.map(|name| directory.join(name)).find(|path| path.exists());
         if let Some(path) = taken.filter(|_| !directory.join(CHECKSUMS).exists()) {
             return Err(BackupDirError::Occupied(path));
         }
@@ -133,14 +167,22 @@ impl NewBackup {
         new.commit().map(drop).map_err(at(&path))
     }
 
-    /// Writes the checksums, and moves all files into the directory.
-    pub(super) fn commit(self) -> Result<(), BackupDirError> {
+    /// Writes the checksums and the `quotas`, if there are any, and moves all files into the directory.
+    pub(super) fn commit(self, quotas: &str) -> Result<(), BackupDirError> {
         let lines = CONTENTS.iter().map(|name| checksum_line(&self.staging, name));
         self.write(CHECKSUMS, lines.collect::<Result<String, _>>()?.as_bytes())?;
+        if !quotas.is_empty() {
+            let (backup, sum) = (checksum_line(&self.staging, CHECKSUMS)?, Sha256::digest(quotas));
+            self.write(QUOTAS, format!("{backup}{}\n{quotas}", hex(&sum)).as_bytes())?;
+        }
         fs::rename(&self.staging, self.directory.join(COMPLETE))
             .and_then(|()| self.lock.sync_all())
             .and_then(|()| move_complete(&self.directory))
-            .map_err(at(&self.directory))
+            .map_err(at(&self.directory))?;
+        if quotas.is_empty() {
+            let _ = fs::remove_file(self.directory.join(QUOTAS)); // a restore would ignore it
+        }
+        Ok(())
     }
 }
 

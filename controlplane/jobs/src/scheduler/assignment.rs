@@ -118,6 +118,12 @@ impl Scheduler {
     pub fn report_result(&mut self, worker: WorkerId, mut result: AttemptResult, now: Timestamp) {
         let attempt = self.attempts.get(result.token).filter(|attempt| attempt.worker == worker);
         let Some(run) = attempt.map(|attempt| attempt.run) else { return };
+        if result.is_declined {
+            if let Some(attempt) = self.attempts.remove(result.token) {
+                self.workers.give_back(worker, &attempt.demand);
+            }
+            return self.never_began(run, now);
+        }
         if result.ending == Ending::Succeeded
             && !self.allows_masked_outputs(run)
             && let Some(key) = result.masked_outputs.iter().find(|key| self.is_passed_on(run, key))
@@ -229,7 +235,8 @@ impl Scheduler {
             return self.end(id, Ending::Cancelled, reason, now);
         }
         let failures = run.failures;
-        let detail = "it was not begun before another node took over, or its worker left".into();
+        let detail =
+            "it was not begun before another node took over, or its worker left or stalled".into();
         self.record(Change::Retry { run: id, at: now, failures, detail });
         self.enqueue(id);
     }

@@ -9,6 +9,7 @@ mod cgroup;
 mod command;
 mod container;
 mod container_shell;
+mod disk;
 mod launcher;
 mod lease;
 mod mask;
@@ -56,6 +57,7 @@ pub use reaper::{REAP, reap};
 pub(super) struct Context {
     /// The directory for output.
     pub(super) directory: PathBuf,
+    pub(super) disk: Arc<disk::Disk>,
     /// Maximum number of bytes stored from the start of each attempt's output.
     pub(super) output_limit: u64,
     /// Distinguishes this worker's processes from those of others on the machine.
@@ -118,6 +120,7 @@ pub(super) struct Worker<T> {
     /// Signals that there is something new to send with a heartbeat.
     pub(super) changed: Notify,
     finished: mpsc::UnboundedSender<AttemptResult>,
+    read_chunks: mpsc::UnboundedSender<OutputChunk>,
     /// The run ID and attempt number of each output file that this worker stores.
     stored: RefCell<BTreeSet<(RunId, u32)>>,
     /// The worker's next long poll for scheduler instructions: the ID of its instruction stream,
@@ -134,12 +137,17 @@ struct RunningAttempt {
     needs_lease: bool,
 }
 
-/// The channel on which a [`Worker`]'s attempts deliver their results to [`Worker::serve`].
-pub(super) struct Finished(mpsc::UnboundedReceiver<AttemptResult>);
+/// The channels on which a [`Worker`]'s tasks deliver results and chunks of output to
+/// [`Worker::serve`].
+pub(super) struct Finished(
+    mpsc::UnboundedReceiver<AttemptResult>,
+    mpsc::UnboundedReceiver<OutputChunk>,
+);
 
 impl<T: Transport> Worker<T> {
     pub(super) fn new(context: Arc<Context>, transport: T) -> (Self, Finished) {
         let (finished, receiver) = mpsc::unbounded_channel();
+        let (read_chunks, chunks) = mpsc::unbounded_channel();
         let worker = Self {
             transport,
             stored: RefCell::new(stored_outputs(&context.directory)),
@@ -151,10 +159,11 @@ impl<T: Transport> Worker<T> {
             chunks: RefCell::default(),
             changed: Notify::new(),
             finished,
+            read_chunks,
             position: Cell::new(Poll { channel: Default::default(), received: 0 }),
             acknowledged: Cell::new(Instant::now()),
         };
-        (worker, Finished(receiver))
+        (worker, Finished(receiver, chunks))
     }
 
     /// The number of running attempts.
@@ -165,7 +174,7 @@ impl<T: Transport> Worker<T> {
     /// Runs the worker until `stop` completes. Then kills the remaining attempts, and reports them.
     pub(super) async fn serve(
         &self,
-        Finished(mut finished): Finished,
+        Finished(mut finished, mut chunks): Finished,
         stop: impl Future<Output = ()>,
     ) -> Result<(), ProtocolError> {
         let collect = async {
@@ -173,8 +182,15 @@ impl<T: Transport> Worker<T> {
                 self.finish(result);
             }
         };
+        let collect_chunks = async {
+            while let Some(chunk) = chunks.recv().await {
+                self.chunks.borrow_mut().push(chunk);
+                self.changed.notify_one();
+            }
+        };
         let outcome = tokio::select! {
             () = collect => Ok(()),
+            () = collect_chunks => Ok(()),
             error = self.run_sessions() => Err(error),
             never = lease::enforce(self) => match never {},
             () = stop => Ok(()),
@@ -196,12 +212,20 @@ impl<T: Transport> Worker<T> {
                 drop(attempts.get_mut(&token).and_then(|attempt| attempt.stop.take()));
             }
             Order::Discard(run) => self.discard(run, u32::MAX),
-            Order::RemoveWorkspace(run) => self.context.workspaces.remove(run),
+            Order::RemoveWorkspace(run) => self.context.workspaces.remove(run, &self.context.disk),
             Order::ReadOutput(id, request) => {
-                let bytes = read_output(&self.context.directory, request);
-                let data = bytes.map(|it| STANDARD.encode(it)).map_err(|error| error.to_string());
-                self.chunks.borrow_mut().push(OutputChunk { id, data });
-                self.changed.notify_one();
+                let directory = self.context.directory.clone();
+                let bytes = self.context.disk.submit(move || read_output(&directory, request));
+                let (disk, sender) = (self.context.disk.clone(), self.read_chunks.clone());
+                tokio::spawn(async move {
+                    let bytes = tokio::select! {
+                        Ok(bytes) = bytes => bytes.map_err(|error| error.to_string()),
+                        () = disk.stalled() => Err("the worker's disk is stalled".into()),
+                    };
+                    // The receiver is gone once the worker exits.
+                    let _ =
+                        sender.send(OutputChunk { id, data: bytes.map(|it| STANDARD.encode(it)) });
+                });
             }
         }
     }
@@ -221,7 +245,8 @@ impl<T: Transport> Worker<T> {
         }
         self.stored.borrow_mut().insert((assignment.run, assignment.attempt));
         let (stop, stopped) = oneshot::channel();
-        let task = tokio::spawn(attempt::run(assignment, self.context.clone(), stopped));
+        let (context, may_decline) = (self.context.clone(), self.transport.is_clustered());
+        let task = tokio::spawn(attempt::run(assignment, context, may_decline, stopped));
         let attempt = RunningAttempt { stop: Some(stop), task: task.abort_handle(), needs_lease };
         let finished = self.finished.clone();
         tokio::spawn(async move {
@@ -241,7 +266,8 @@ impl<T: Transport> Worker<T> {
         let files: Vec<_> = stored.range((run, 0)..=(run, last_attempt)).copied().collect();
         for file in files {
             stored.remove(&file);
-            let _ = std::fs::remove_file(output_path(&self.context.directory, run, file.1));
+            let path = output_path(&self.context.directory, run, file.1);
+            self.context.disk.submit(move || drop(std::fs::remove_file(path)));
         }
     }
 

@@ -149,7 +149,7 @@ impl Store {
         self.buckets.get(self.find(name)?).map(|(_, bucket)| &bucket.entry)
     }
 
-    fn has_room(&mut self, name: &[u8]) -> bool {
+    pub(super) fn has_room(&mut self, name: &[u8]) -> bool {
         self.memory.excess(name) < 0 && !self.buckets.is_full()
     }
 
