@@ -27,6 +27,7 @@ use super::results::JobResults;
 use super::scheduler::Counts;
 use super::scheduler_thread::Input;
 use super::service::ServiceOptions;
+use super::sessions::QueuedHeartbeats;
 use super::state::WorkerId;
 use super::worker::{OwnListeners, read_output};
 
@@ -70,6 +71,7 @@ pub(super) struct JobState {
     scheduler: Mutex<Option<Sender<Input>>>,
     /// Bounds the queued heartbeats to [`MAX_QUEUED_HEARTBEATS`].
     pub(super) heartbeat_permits: Arc<Semaphore>,
+    pub(super) queued_heartbeats: Arc<QueuedHeartbeats>,
     pub(super) outboxes: Outboxes,
     pub(super) relay: Relay,
     /// Whether the job documents are loaded. Calls can arrive earlier.
@@ -109,6 +111,7 @@ impl JobState {
             documents: Mutex::default(),
             scheduler: Mutex::default(),
             heartbeat_permits: Arc::new(Semaphore::new(MAX_QUEUED_HEARTBEATS)),
+            queued_heartbeats: Arc::default(),
             outboxes: Outboxes::default(),
             relay: Relay::default(),
             has_started: AtomicBool::new(false),

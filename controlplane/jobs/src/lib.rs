@@ -17,6 +17,7 @@ mod finished_spans;
 mod import;
 mod job_record;
 mod job_state;
+mod leases;
 mod light;
 mod local_copy;
 mod notifications;
@@ -45,12 +46,13 @@ pub use calls::JobError;
 pub use finished_spans::FinishedSpans;
 pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
 pub use job_state::JobMetrics;
+pub use leases::{LeaseChanges, Leases};
 pub use light::{
     LightWorker, LightWorkerError, LightWorkerOptions, StopHandle, WorkerGateway, WorkerToken,
     simulate_workers,
 };
 pub use notifications::{
-    Alert, Incident, Notification, NotificationChange, Notifications, SuccessWatch,
+    Alert, Incident, IncidentDetails, Notification, NotificationChange, Notifications, SuccessWatch,
 };
 pub use protocol::AttemptResult;
 pub use queries::JobQueries;
@@ -62,14 +64,14 @@ pub use run_result::RunResult;
 pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
     Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus, Lateness, Launch, Offer,
-    ParameterError, PoolStatus, RequestError, Rerun, RunFilter, RunStatus, Scheduler, StepContext,
-    UnknownJob, UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
+    ParameterError, PipelineStatus, PoolStatus, RequestError, Rerun, RunFilter, RunStatus,
+    Scheduler, StepContext, UnknownJob, UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};
 pub use state::{
     AttemptHistory, Cause, Change, Destination, DroppedRun, Ending, FencingToken, JobRecord,
-    JobRuns, Part, Phase, Run, RunId, State, Wait, WorkerId,
+    JobRuns, Part, Phase, PipelineRecord, Run, RunId, State, Wait, WorkerId,
 };
 pub use submissions::Submission;
 pub use worker::{

@@ -42,34 +42,43 @@ struct Outbox {
 
 /// The queue of unacknowledged scheduler instructions for each connected worker.
 #[derive(Default)]
-pub(super) struct Outboxes(Mutex<FastMap<WorkerId, Outbox>>);
+pub(super) struct Outboxes {
+    by_worker: Mutex<FastMap<WorkerId, Outbox>>,
+    /// The number of attempts that each worker has acknowledged since [`Self::take_receipts`].
+    receipts: Mutex<FastMap<WorkerId, u32>>,
+}
 
 impl Outboxes {
     /// Creates an empty instruction queue for a worker, replacing that of any earlier session.
     pub(super) fn open(&self, worker: WorkerId, session: u64, channel: Channel) {
         let (orders, reads) = Default::default();
         let outbox = Outbox { session, channel, acknowledged: 0, orders, waiter: None, reads };
-        lock(&self.0).insert(worker, outbox);
+        lock(&self.by_worker).insert(worker, outbox);
     }
 
     /// The ID of the open instruction stream to this session of a worker, if there is one.
     pub(super) fn channel(&self, worker: WorkerId, session: u64) -> Option<Channel> {
-        let outboxes = lock(&self.0);
+        let outboxes = lock(&self.by_worker);
         let outbox = outboxes.get(&worker).filter(|outbox| outbox.session == session);
         outbox.map(|outbox| outbox.channel)
     }
 
     pub(super) fn close(&self, worker: WorkerId) {
-        lock(&self.0).remove(&worker);
+        lock(&self.by_worker).remove(&worker);
     }
 
     pub(super) fn close_all(&self) {
-        lock(&self.0).clear();
+        lock(&self.by_worker).clear();
+    }
+
+    /// Returns how many attempts each worker has acknowledged since the last call.
+    pub(super) fn take_receipts(&self) -> FastMap<WorkerId, u32> {
+        std::mem::take(&mut lock(&self.receipts))
     }
 
     /// Queues an instruction for a worker. Drops it if the worker is not connected.
     pub(super) fn push(&self, worker: WorkerId, order: Order) {
-        let mut outboxes = lock(&self.0);
+        let mut outboxes = lock(&self.by_worker);
         if let Some(outbox) = outboxes.get_mut(&worker) {
             // Nearly every run ends with a discard. It can travel with the next order.
             if !(worker.is_light() && matches!(order, Order::Discard(_))) {
@@ -89,7 +98,7 @@ impl Outboxes {
         worker: WorkerId,
         request: OutputRequest,
     ) -> Result<oneshot::Receiver<OutputChunk>, ProtocolError> {
-        let mut outboxes = lock(&self.0);
+        let mut outboxes = lock(&self.by_worker);
         let outbox = outboxes.get_mut(&worker).ok_or(ProtocolError::ChannelClosed)?;
         outbox.reads.retain(|_, client| !client.is_closed());
         if outbox.reads.len() >= MAX_PENDING_READS {
@@ -104,7 +113,8 @@ impl Outboxes {
 
     /// Passes output to the client that waits for it.
     pub(super) fn deliver_output(&self, worker: WorkerId, chunk: OutputChunk) {
-        let client = lock(&self.0).get_mut(&worker).and_then(|it| it.reads.remove(&chunk.id));
+        let client =
+            lock(&self.by_worker).get_mut(&worker).and_then(|it| it.reads.remove(&chunk.id));
         if let Some(client) = client {
             let _ = client.send(chunk);
         }
@@ -131,11 +141,18 @@ impl Outboxes {
         poll: Poll,
         waiter: Option<oneshot::Sender<()>>,
     ) -> Result<Vec<Order>, ProtocolError> {
-        let mut outboxes = lock(&self.0);
+        let mut outboxes = lock(&self.by_worker);
         let outbox = outboxes.get_mut(&worker).filter(|outbox| outbox.channel == poll.channel);
         let outbox = outbox.ok_or(ProtocolError::ChannelClosed)?;
-        while outbox.acknowledged < poll.received && outbox.orders.pop_front().is_some() {
+        let mut attempts = 0;
+        while outbox.acknowledged < poll.received
+            && let Some(order) = outbox.orders.pop_front()
+        {
             outbox.acknowledged += 1;
+            attempts += u32::from(matches!(order, Order::Start(_)));
+        }
+        if attempts > 0 {
+            *lock(&self.receipts).entry(worker).or_default() += attempts;
         }
         if outbox.orders.is_empty() && waiter.is_some() {
             outbox.waiter = waiter;

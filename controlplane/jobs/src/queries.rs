@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use documents::schedule::JobName;
+use documents::schedule::launch::ON_TIME;
+use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 
 use super::api::{JobList, JobRequest, OutputPart, RunList};
@@ -11,6 +13,7 @@ use super::job_state::JobState;
 use super::protocol::OutputRequest;
 use super::scheduler::{
     FoundJobs, JobSearch, JobStatus, PoolStatus, RunFilter, RunStatus, WorkerStatus, blocked,
+    passed_instant,
 };
 use super::service::JobService;
 use super::state::RunId;
@@ -87,6 +90,11 @@ impl JobQueries {
 
     /// Lists the workers.
     pub async fn workers(&self) -> Result<Vec<WorkerStatus>, JobError> {
+        self.0.wait_until_started().await?;
+        if self.0.has_none() {
+            let (state, offer) = ("Ready".into(), self.0.options.offer.clone());
+            return Ok(vec![WorkerStatus { node: 0, state, running: 0, cpu: 0, memory: 0, offer }]);
+        }
         self.ask(SchedulerCall::Workers).await
     }
 
@@ -97,6 +105,18 @@ impl JobQueries {
     ) -> Result<Vec<(JobName, String)>, JobError> {
         let (workers, jobs) = (self.workers().await?, self.0.documents().jobs);
         Ok(blocked::without_worker(&workers, names.iter().filter_map(|name| jobs.get(name))))
+    }
+
+    /// Returns those of the named jobs whose `@at` has passed too long ago to run, each with that time.
+    pub fn expired(&self, names: &[String]) -> Vec<(String, Timestamp)> {
+        let (jobs, now) = (self.0.documents().jobs, Timestamp::now());
+        let passed =
+            |name: &String| Some((name.clone(), passed_instant(&jobs.outline(name)?, name, now)?));
+        names
+            .iter()
+            .filter_map(passed)
+            .filter(|(_, at)| now.duration_since(*at) > ON_TIME)
+            .collect()
     }
 
     /// Applies a request, and returns the runs that it affects.

@@ -18,7 +18,7 @@ use super::replication::log::{Log, LogError};
 use super::results::RunEnd;
 use super::scheduler::listing::Listing;
 use super::scheduler::{Effect, EndedRun, RequestError, Scheduler};
-use super::sessions::Sessions;
+use super::sessions::{QueuedHeartbeat, Sessions};
 use super::state::{RunId, WorkerId};
 
 /// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
@@ -27,6 +27,8 @@ const LOG_TARGET: &str = "controlplane::jobs::conductor";
 
 /// Maximum sleep, which bounds how late a clock step or a shutdown is noticed.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
+/// Maximum sleep while runs wait for a worker to receive its earlier ones.
+const RECEIPT_INTERVAL: Duration = Duration::from_millis(10);
 /// Delay before a commit is retried on a full disk.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of queued messages that the scheduler thread processes per commit.
@@ -55,6 +57,7 @@ pub(super) enum Input {
         heartbeat: Box<Heartbeat>,
         reply: oneshot::Sender<Result<Channel, ProtocolError>>,
         _permit: OwnedSemaphorePermit,
+        _queued: QueuedHeartbeat,
     },
     /// A query or request, with the channel for its response.
     Ask(SchedulerCall, oneshot::Sender<Reply>),
@@ -175,6 +178,9 @@ impl<L: Log> SchedulerThread<L> {
             // No other voter has taken over. The other workers keep getting runs while this node drains.
             self.scheduler.drain_own_worker(self.shared.worker());
         }
+        for (worker, count) in self.shared.outboxes.take_receipts() {
+            self.scheduler.orders_received(worker, count);
+        }
         self.scheduler.advance(now)
     }
 
@@ -234,11 +240,12 @@ impl<L: Log> SchedulerThread<L> {
         if is_ending {
             return DRAIN_INTERVAL;
         }
+        let max = if self.scheduler.awaits_receipts() { RECEIPT_INTERVAL } else { MAX_SLEEP };
         let until = |at: Timestamp| at.duration_since(Timestamp::now()).max(SignedDuration::ZERO);
         let wait = self.scheduler.next_wakeup().map(until);
         let wait = wait.and_then(|wait| Duration::try_from(wait).ok());
         // Timers have millisecond resolution, and waking early costs another round.
-        wait.map_or(MAX_SLEEP, |wait| wait + Duration::from_micros(100)).min(MAX_SLEEP)
+        wait.map_or(max, |wait| wait + Duration::from_micros(100)).min(max)
     }
 
     /// Logs the job runs that failed in the last commit, and counts all ended runs for the metrics.

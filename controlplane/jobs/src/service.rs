@@ -53,6 +53,8 @@ pub struct ServiceOptions {
     pub offer: Offer,
     /// Time without a heartbeat after which the scheduler considers this node's attempts lost.
     pub worker_timeout: Duration,
+    /// How many times `worker_timeout` the scheduler waits while most workers are silent.
+    pub worker_outage_factor: u32,
     /// The CAs for HTTPS requests.
     pub trusted: Trusted,
     /// Dry run: attempts succeed without starting anything. For trying schedules and for
@@ -416,6 +418,7 @@ mod tests {
             directory: Some(directory.clone()),
             offer: Offer::default(),
             worker_timeout: Duration::from_secs(10),
+            worker_outage_factor: 3,
             trusted: Arc::new(|| Err("nobody".into())),
             starts_nothing: true,
             output_limit: 0,

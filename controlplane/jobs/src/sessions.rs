@@ -1,14 +1,15 @@
 //! The scheduler's side of heartbeats: it opens worker sessions, takes results, and expires silent
 //! workers.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use net::instance_guard::{InstanceGuard, Verdict};
 
 use super::FastMap;
-use super::job_state::JobState;
+use super::job_state::{JobState, lock};
+use super::leases::{LeaseChanges, Leases};
 use super::protocol::{Channel, Heartbeat, ProtocolError};
 use super::scheduler::{Scheduler, WorkerHello};
 use super::state::WorkerId;
@@ -27,12 +28,17 @@ const CORDON_EXPIRY: Duration = Duration::from_secs(7 * 86_400);
 const CORDON_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Maximum number of workers expiring together that are logged individually.
 const MAX_LOGGED: usize = 10;
+/// Maximum number of attempts that are assigned to a `corelane worker` process and that it has not
+/// received yet.
+const MAX_LIGHT_ORDERS: u32 = 64;
+/// The same for the worker of a node, of which there are few.
+const MAX_NODE_ORDERS: u32 = 4_096;
 
 /// The sessions of all workers with one scheduler.
 pub(super) struct Sessions {
     shared: Arc<JobState>,
     epoch: u64,
-    leases: FastMap<WorkerId, Lease>,
+    leases: Leases,
     instances: FastMap<WorkerId, InstanceGuard>,
     /// How long this scheduler has been running, excluding stalls. Worker leases are timed by it,
     /// so that a stall of the scheduler does not expire them.
@@ -45,10 +51,27 @@ pub(super) struct Sessions {
     next_cordon_check: Duration,
 }
 
-#[derive(Clone, Copy)]
-struct Lease {
-    renewed: Duration,
-    timeout: Duration,
+/// Counts the heartbeats of each worker that have reached this node and wait for the scheduler.
+#[derive(Default)]
+pub(super) struct QueuedHeartbeats(Mutex<FastMap<WorkerId, u32>>);
+
+/// Keeps a worker's lease from expiring for as long as its heartbeat is queued.
+pub(super) struct QueuedHeartbeat(Arc<QueuedHeartbeats>, WorkerId);
+
+impl QueuedHeartbeats {
+    pub(super) fn add(self: &Arc<Self>, worker: WorkerId) -> QueuedHeartbeat {
+        *lock(&self.0).entry(worker).or_default() += 1;
+        QueuedHeartbeat(self.clone(), worker)
+    }
+}
+
+impl Drop for QueuedHeartbeat {
+    fn drop(&mut self) {
+        let mut queued = lock(&self.0.0);
+        if let Some(count) = queued.remove(&self.1).filter(|count| *count > 1) {
+            queued.insert(self.1, count - 1);
+        }
+    }
 }
 
 impl Sessions {
@@ -56,11 +79,14 @@ impl Sessions {
     pub(super) fn new(scheduler: &mut Scheduler, shared: Arc<JobState>, epoch: u64) -> Self {
         // The first scheduler of a cluster inherits no workers.
         scheduler.set_awaiting_workers(epoch > 1);
-        let lease = Lease { renewed: Duration::ZERO, timeout: shared.options.worker_timeout };
+        let mut leases = Leases::new(shared.options.worker_outage_factor);
+        for worker in scheduler.expected() {
+            leases.renew(worker, shared.options.worker_timeout, worker.is_light(), Duration::ZERO);
+        }
         Self {
             shared,
             epoch,
-            leases: scheduler.expected().map(|worker| (worker, lease)).collect(),
+            leases,
             instances: FastMap::default(),
             uptime: Duration::ZERO,
             last_tick: Instant::now(),
@@ -98,7 +124,9 @@ impl Sessions {
             (None, None) => self.open(scheduler, worker, &heartbeat, now),
         };
         let timeout = heartbeat.timeout.unwrap_or(self.shared.options.worker_timeout);
-        self.leases.insert(worker, Lease { renewed: self.uptime, timeout });
+        if self.leases.renew(worker, timeout, heartbeat.offer.commands > 0, self.uptime) {
+            scheduler.set_silent(worker, false);
+        }
         scheduler.update_offer(worker, &heartbeat.offer, heartbeat.is_draining);
         for result in heartbeat.results {
             scheduler.report_result(worker, result, now);
@@ -129,11 +157,15 @@ impl Sessions {
             workspaces: heartbeat.workspaces.clone(),
         };
         scheduler.join(worker, &hello, now);
+        scheduler.limit_orders(
+            worker,
+            if worker.is_light() { MAX_LIGHT_ORDERS } else { MAX_NODE_ORDERS },
+        );
         channel
     }
 
     fn close(&mut self, worker: WorkerId) {
-        self.leases.remove(&worker);
+        self.leases.remove(worker);
         self.instances.remove(&worker);
         self.shared.outboxes.close(worker);
     }
@@ -175,10 +207,15 @@ impl Sessions {
         if uptime >= self.next_cordon_check {
             self.expire_cordons(scheduler);
         }
-        let expired: Vec<_> =
-            self.leases.extract_if(|_, lease| uptime - lease.renewed > lease.timeout).collect();
-        for (worker, lease) in expired.iter().take(MAX_LOGGED) {
-            let seconds = lease.timeout.as_secs();
+        let is_queued = |worker| lock(&self.shared.queued_heartbeats.0).contains_key(&worker);
+        let LeaseChanges { extended, expired } = self.leases.check(uptime, is_queued);
+        if !extended.is_empty() {
+            let count = extended.len();
+            tracing::warn!(target: LOG_TARGET, "most workers are silent: {count} more keep their runs for now (--worker-outage-factor)");
+        }
+        extended.into_iter().for_each(|worker| scheduler.set_silent(worker, true));
+        for (worker, length) in expired.iter().take(MAX_LOGGED) {
+            let seconds = length.as_secs();
             tracing::warn!(target: LOG_TARGET, "{worker} runs no jobs: it is silent for {seconds} s");
         }
         if expired.len() > MAX_LOGGED {
@@ -195,7 +232,7 @@ impl Sessions {
     fn expire_cordons(&mut self, scheduler: &mut Scheduler) {
         self.next_cordon_check = self.uptime + CORDON_CHECK_INTERVAL;
         let closed = scheduler.state().drained().iter();
-        let absent = closed.filter(|id| id.is_light() && !self.leases.contains_key(id));
+        let absent = closed.filter(|id| id.is_light() && !self.leases.contains(**id));
         let since = |id: &WorkerId| (*id, self.absent.get(id).copied().unwrap_or(self.uptime));
         self.absent = absent.map(since).collect();
         for (worker, since) in &self.absent {

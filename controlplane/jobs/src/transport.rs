@@ -32,10 +32,17 @@ impl JobState {
             return Err(ProtocolError::NoQuorum);
         }
         heartbeat.output.drain(..).for_each(|chunk| self.outboxes.deliver_output(worker, chunk));
+        let queued = self.queued_heartbeats.add(worker);
         let permit = self.heartbeat_permits.clone().acquire_owned().await;
         let permit = permit.map_err(|_| ProtocolError::SchedulerChanged)?;
         let (reply, response) = oneshot::channel();
-        if !self.notify(Input::Heartbeat { worker, heartbeat, reply, _permit: permit }) {
+        if !self.notify(Input::Heartbeat {
+            worker,
+            heartbeat,
+            reply,
+            _permit: permit,
+            _queued: queued,
+        }) {
             return Err(ProtocolError::SchedulerChanged);
         }
         response.await.map_err(|_| ProtocolError::SchedulerChanged)?

@@ -1,4 +1,4 @@
-//! Warns the user of `apply` about jobs that no worker can run.
+//! Warns the user of `apply` about jobs that no worker can run, or whose time has passed.
 
 use std::time::Duration;
 
@@ -26,13 +26,20 @@ pub(super) fn add(control: &ControlPlane, written: &mut Written) {
         return;
     }
     let queries = JobQueries::new(control.jobs());
+    let warning = |job: &str, text| Fault { file: format!("job {job}"), line: 0, column: 0, text };
+    written.warnings.extend(queries.expired(&names).into_iter().take(MAX_WARNINGS).map(
+        |(job, at)| {
+            warning(
+                &job,
+                format!("does not run: {at} has passed; `corelane job run {job}` starts it now"),
+            )
+        },
+    ));
     let check = async { tokio::time::timeout(TIMEOUT, queries.without_worker(&names)).await };
     // Without a response from the scheduler, `corelane status` reports the jobs later.
     let Ok(Ok(blocked)) = Handle::current().block_on(check) else { return };
-    written.warnings.extend(blocked.into_iter().take(MAX_WARNINGS).map(|(job, cause)| Fault {
-        file: format!("job {job}"),
-        line: 0,
-        column: 0,
-        text: format!("cannot start: {cause}"),
-    }));
+    let blocked = blocked.into_iter().take(MAX_WARNINGS);
+    written
+        .warnings
+        .extend(blocked.map(|(job, cause)| warning(&job, format!("cannot start: {cause}"))));
 }

@@ -9,6 +9,8 @@ use super::features::{Feature, JOB_OPTIONS, JOB_PIPELINES};
 
 const GRAPH_OPTIONS: Feature = Feature { name: "overlapBackfills or allowMaskedOutputs", level: 5 };
 
+const TASK_OPTIONS: Feature = Feature { name: "notifyOnce, or a limit of tasks,", level: 5 };
+
 type Field = Option<IgnoredAny>;
 
 #[derive(Deserialize)]
@@ -34,6 +36,9 @@ struct Spec {
     no_success_within: Field,
     overlap_backfills: Field,
     allow_masked_outputs: Field,
+    notify_once: Field,
+    max_tasks: Field,
+    max_task_mebibytes: Field,
     #[serde(alias = "http")]
     command: Action,
 }
@@ -53,6 +58,9 @@ pub(super) fn feature_of(text: &str) -> Option<Feature> {
     let Document { spec } = serde_json::from_str(text).ok()?;
     if spec.overlap_backfills.is_some() || spec.allow_masked_outputs.is_some() {
         return Some(GRAPH_OPTIONS);
+    }
+    if spec.notify_once.or(spec.max_tasks).or(spec.max_task_mebibytes).is_some() {
+        return Some(TASK_OPTIONS);
     }
     let Action { env_from, image, headers_from, volumes } = spec.command;
     let pipeline_fields =

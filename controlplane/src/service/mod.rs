@@ -486,6 +486,7 @@ mod tests {
             directory: None,
             offer: Offer::default(),
             worker_timeout: std::time::Duration::from_secs(10),
+            worker_outage_factor: 3,
             trusted: Arc::new(|| Err("nobody".into())),
             starts_nothing: true,
             output_limit: 0,

@@ -116,6 +116,7 @@ impl Jobs {
             directory: directory.map(|path| path.join(jobs::DIR)),
             offer: offer(options),
             worker_timeout: Duration::from_secs(options.worker_timeout.into()),
+            worker_outage_factor: options.worker_outage_factor,
             trusted: upstream_tls::trusted(options.upstream_ca.clone()),
             starts_nothing: options.worker_dry_run,
             output_limit: options.worker_output,

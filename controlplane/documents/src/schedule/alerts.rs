@@ -17,6 +17,9 @@ pub struct Alerts {
     pub overdue_after: Option<Duration>,
     /// Time without a successful run after which [`JobEvent::NoSuccess`] is posted.
     pub no_success_within: Option<Duration>,
+    /// Whether a pipeline that begins with this job reports its end, instead of each failed step
+    /// (`notifyOnce`).
+    pub notifies_once: bool,
 }
 
 /// An entry of `notify`.

@@ -76,6 +76,10 @@ pub struct ActiveLimits {
     /// The JobPool in which each run takes a slot: `db` in the `default` namespace, or `ops/db` in
     /// another.
     pub pool: Option<Arc<str>>,
+    /// Maximum number of the job's waiting, running and failed tasks (`maxTasks`).
+    pub max_tasks: Option<usize>,
+    /// Maximum size of the bodies, parameters and IDs of these tasks, in bytes (`maxTaskMebibytes`).
+    pub max_task_bytes: Option<usize>,
 }
 
 /// How a worker is chosen for an attempt.

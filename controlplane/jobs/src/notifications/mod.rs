@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use documents::resources::split_name;
-use documents::schedule::{JobEvent, JobName, WebhookOptions, WebhookUrl};
+use documents::schedule::{JobEvent, JobName, Variables, WebhookOptions, WebhookUrl};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +22,9 @@ const MAX_PENDING: usize = 10_000;
 /// Maximum number of undelivered notifications of one webhook, so that an unreachable webhook
 /// cannot use up the overall limit.
 const MAX_BACKLOG: usize = 1_000;
+/// Number of notifications that each job can still add to a webhook with a full backlog, up to twice
+/// [`MAX_BACKLOG`] in all. One failing job thus cannot silence the others.
+const RESERVED_PER_JOB: usize = 5;
 
 /// A job event that webhooks are notified of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +46,27 @@ pub struct Incident {
     pub cause: String,
     /// The end of the run's output.
     pub output: String,
+    /// Further facts, which earlier releases ignore.
+    #[serde(default, skip_serializing_if = "IncidentDetails::is_empty")]
+    pub details: IncidentDetails,
+}
+
+/// The fields that only some notifications have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct IncidentDetails {
+    /// The number of failed items or tasks that the notification stands for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub count: Option<usize>,
+    /// The parameters that the request has set. Values whose names look like secrets are masked.
+    #[serde(skip_serializing_if = "Variables::is_empty")]
+    pub parameters: Variables,
+}
+
+impl IncidentDetails {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// A job event, such as a failure, that is waiting to be delivered to one webhook.
@@ -112,6 +136,8 @@ pub struct Notifications {
     pending: BTreeMap<u64, Arc<Notification>>,
     /// The number of pending notifications of each webhook.
     backlogs: HashMap<WebhookKey, usize>,
+    /// The number of pending notifications of each job and URL.
+    job_backlogs: HashMap<(JobName, WebhookUrl), usize>,
     alerts: BTreeMap<JobName, Alert>,
     watches: BTreeMap<JobName, SuccessWatch>,
 }
@@ -125,8 +151,14 @@ impl Notifications {
 
     /// Whether a new notification would exceed the limits.
     pub(super) fn is_full(&self, new: &Notification) -> bool {
-        self.pending.len() >= MAX_PENDING
-            || self.backlogs.get(&new.webhook()).is_some_and(|it| *it >= MAX_BACKLOG)
+        let backlog = self.backlogs.get(&new.webhook()).copied().unwrap_or(0);
+        let has_reserve = self.backlog_of(&new.incident.job, &new.url) < RESERVED_PER_JOB;
+        self.pending.len() >= MAX_PENDING || backlog >= MAX_BACKLOG * (1 + usize::from(has_reserve))
+    }
+
+    /// The number of a job's notifications that a webhook has not received yet.
+    pub(super) fn backlog_of(&self, job: &JobName, url: &WebhookUrl) -> usize {
+        self.job_backlogs.get(&(job.clone(), url.clone())).copied().unwrap_or(0)
     }
 
     pub(super) fn alert(&self, job: &str) -> Alert {
@@ -146,12 +178,20 @@ impl Notifications {
         match change {
             NotificationChange::Add(new) => {
                 *self.backlogs.entry(new.webhook()).or_default() += 1;
+                *self
+                    .job_backlogs
+                    .entry((new.incident.job.clone(), new.url.clone()))
+                    .or_default() += 1;
                 self.pending.insert(new.id, new.into());
             }
             NotificationChange::Done(id) => {
                 let Some(done) = self.pending.remove(&id) else { return };
                 if let Some(backlog) = self.backlogs.remove(&done.webhook()).filter(|it| *it > 1) {
                     self.backlogs.insert(done.webhook(), backlog - 1);
+                }
+                let key = (done.incident.job.clone(), done.url.clone());
+                if let Some(backlog) = self.job_backlogs.remove(&key).filter(|it| *it > 1) {
+                    self.job_backlogs.insert(key, backlog - 1);
                 }
             }
             NotificationChange::Alert(job, alert) if alert == Alert::default() => {

@@ -19,26 +19,36 @@ pub(super) fn payload(notification: &Notification) -> Value {
     // Without this, an `@everyone` in the output would notify a whole Discord server.
     let no_mentions = json!({"parse": []});
     match notification.options.format {
-        MessageFormat::Json => json!({
-            "id": notification.id.to_string(),
-            "event": incident.event,
-            "job": incident.job,
-            "run": incident.run,
-            "item": incident.item,
-            "scheduled": incident.scheduled.to_string(),
-            "state": incident.ending,
-            "cause": incident.cause,
-            "output": incident.output,
-            "text": slack_text(incident),
-            "content": discord_text(incident),
-            "allowed_mentions": no_mentions,
-        }),
+        MessageFormat::Json => with_details(
+            incident,
+            json!({
+                "id": notification.id.to_string(),
+                "event": incident.event,
+                "job": incident.job,
+                "run": incident.run,
+                "item": incident.item,
+                "scheduled": incident.scheduled.to_string(),
+                "state": incident.ending,
+                "cause": incident.cause,
+                "output": incident.output,
+                "text": slack_text(incident),
+                "content": discord_text(incident),
+                "allowed_mentions": no_mentions,
+            }),
+        ),
         MessageFormat::Slack => json!({"text": slack_text(incident)}),
         MessageFormat::Discord => {
             json!({"content": discord_text(incident), "allowed_mentions": no_mentions})
         }
         MessageFormat::Teams => adaptive_card(incident),
     }
+}
+
+fn with_details(incident: &Incident, mut body: Value) -> Value {
+    if let (Value::Object(body), Value::Object(details)) = (&mut body, json!(incident.details)) {
+        body.extend(details);
+    }
+    body
 }
 
 fn headline(incident: &Incident) -> String {
@@ -132,6 +142,7 @@ mod tests {
             ending: None,
             cause: "exit status 1".into(),
             output: "``` <!channel> & co\n".into(),
+            details: Default::default(),
         };
         assert_eq!(
             slack_text(&incident),

@@ -1,12 +1,17 @@
 //! Decides which webhooks are notified when a job fails, is overdue or recovers.
 
+use documents::resources::listed::masked_variables;
 use documents::schedule::{JobEvent, JobName, Webhook};
 use jiff::Timestamp;
 
 use super::Scheduler;
 use super::status::state_name;
-use crate::notifications::{Alert, Incident, Notification, NotificationChange};
+use crate::notifications::{Alert, Incident, IncidentDetails, Notification, NotificationChange};
 use crate::state::{Cause, Change, Ending, Run, RunId};
+
+/// Number of a step's failed items that are reported one by one. Further ones are only counted, for
+/// one notification at the end of the step.
+const MAX_REPORTED_ITEMS: u32 = 10;
 
 impl Scheduler {
     /// Removes a notification that was delivered or abandoned.
@@ -35,13 +40,25 @@ impl Scheduler {
         }
         let Some(run) = self.state.run(id) else { return };
         let alert = self.state.notifications().alert(&run.job);
+        let items = self.index.tally(&self.state, &run.job, run.graph(id));
+        if items.failures() > MAX_REPORTED_ITEMS {
+            if items.has_ended() {
+                let (count, total) = (items.failures(), items.total());
+                let mut incident = incident(JobEvent::Failed, run.batch(id), run);
+                incident.cause = format!("{count} of {total} items have failed");
+                (incident.item, incident.ending) = (None, Some(Ending::Failed));
+                incident.details.count = Some(count as usize);
+                self.raise_for_step(incident, Alert { failed: true, ..alert }, now);
+            }
+            return;
+        }
         let (event, next) = match run.ending() {
             Some(ending) if ending.is_failure() && !is_reported => {
                 (JobEvent::Failed, Alert { failed: true, ..alert })
             }
             Some(Ending::Succeeded)
                 if (alert != Alert::default() || self.has_recovered_late(&run.job))
-                    && self.has_batch_succeeded(id, run) =>
+                    && self.index.tally(&self.state, &run.job, run.graph(id)).has_succeeded() =>
             {
                 // An overdue graph recovers with its last step.
                 let is_open = self.state.run(run.batch(id)).is_some_and(|it| it.open);
@@ -57,21 +74,54 @@ impl Scheduler {
         };
         let Some(run) = self.state.run(id) else { return };
         let incident = Incident { output: output.into(), ..incident(event, id, run) };
-        self.raise(incident, next, now);
+        self.raise_for_step(incident, next, now);
+    }
+
+    /// Like [`Self::raise`], but leaves the event to the end of the pipeline if that has `notifyOnce`.
+    fn raise_for_step(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
+        let pipeline = incident.run.and_then(|id| self.pipeline(id)).filter(|it| it.root.open);
+        let Some(root) = pipeline.map(|it| it.root.job.clone()).filter(|it| self.notifies_once(it))
+        else {
+            return self.raise(incident, alert, now);
+        };
+        if incident.job != root {
+            let own = self.known(&incident.job).and_then(|it| it.spec.alerts.notify.clone());
+            self.raise_to(incident, alert, own.unwrap_or_default(), now);
+        }
+    }
+
+    fn notifies_once(&self, root: &str) -> bool {
+        self.known(root).is_some_and(|known| known.spec.alerts.notifies_once)
+    }
+
+    /// Reports a pipeline with `notifyOnce` that has just ended with a failed step.
+    pub(super) fn alert_graph_failure(&mut self, first: RunId, cause: String, now: Timestamp) {
+        let Some(pipeline) = self.pipeline(first).filter(|it| self.notifies_once(&it.root.job))
+        else {
+            return;
+        };
+        let mut failed =
+            pipeline.all_runs().filter(|(_, it)| it.ending().is_some_and(Ending::is_failure));
+        let mut incident = incident(JobEvent::Failed, first, pipeline.root);
+        let result = failed.next().and_then(|(_, run)| run.result.as_ref());
+        incident.output = result.map(|it| it.output.clone()).unwrap_or_default();
+        incident.details.count = Some(1 + failed.count());
+        (incident.cause, incident.item, incident.ending) = (cause, None, Some(Ending::Failed));
+        let alert = self.state.notifications().alert(&incident.job);
+        self.raise(incident, Alert { failed: true, ..alert }, now);
     }
 
     /// Sends the notifications for a dependency graph run that has just ended without a failure,
     /// and clears its `Overdue` alert unless it is still late. `first` is the root job's run.
     pub(super) fn alert_graph_success(&mut self, first: RunId, now: Timestamp) {
         self.alert_graph_end(first, now);
-        if self.is_overdue_after_success(first, now) {
-            return;
-        }
+        let is_overdue = self.is_overdue_after_success(first, now);
         let Some(run) = self.state.run(first) else { return };
-        if self.state.notifications().alert(&run.job).overdue {
+        let alert = self.state.notifications().alert(&run.job);
+        if alert.overdue && !is_overdue || alert.failed && self.notifies_once(&run.job) {
             let cause = "all steps have ended".into();
             let incident = Incident { cause, ..incident(JobEvent::Recovered, first, run) };
-            self.raise(incident, Alert::default(), now);
+            self.raise(incident, Alert { failed: false, overdue: is_overdue }, now);
         }
     }
 
@@ -87,29 +137,28 @@ impl Scheduler {
         if !alert.overdue {
             let item = run.and_then(|id| Some(self.state.run(id)?.part.as_ref()?.item.clone()));
             let (event, ending, output) = (JobEvent::Overdue, None, String::new());
-            let incident = Incident { event, job, run, item, scheduled, ending, cause, output };
+            let details = IncidentDetails::default();
+            let incident =
+                Incident { event, job, run, item, scheduled, ending, cause, output, details };
             self.raise(incident, Alert { overdue: true, ..alert }, self.clock);
         }
-    }
-
-    /// Whether all runs that `withItems` or `everyNode` created together with this run have
-    /// succeeded. Skipped runs, such as those of cordoned workers, count as successes.
-    pub(super) fn has_batch_succeeded(&self, id: RunId, run: &Run) -> bool {
-        let batch = run.batch(id);
-        run.part.is_none()
-            || self.state.runs_of(&run.job).all().all(|other| {
-                let other = self.state.run(other).filter(|it| it.batch(other) == batch);
-                other.is_none_or(|it| {
-                    matches!(it.ending(), Some(Ending::Succeeded | Ending::Skipped))
-                })
-            })
     }
 
     /// Sets the alert state of the affected job, and queues a notification for each webhook that
     /// subscribes to the event.
     fn raise(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
+        let webhooks = self.webhooks(&incident.job, incident.run);
+        self.raise_to(incident, alert, webhooks, now);
+    }
+
+    fn raise_to(
+        &mut self,
+        incident: Incident,
+        alert: Alert,
+        webhooks: Vec<Webhook>,
+        now: Timestamp,
+    ) {
         let job = &incident.job;
-        let webhooks = self.webhooks(job, incident.run);
         // A failure is stored also without webhooks: its run can leave the history, and the next
         // scheduler must still report it.
         let alert = Alert { overdue: alert.overdue && !webhooks.is_empty(), ..alert };
@@ -152,5 +201,6 @@ pub(super) fn incident(event: JobEvent, id: RunId, run: &Run) -> Incident {
         // A command that succeeds leaves no detail.
         cause: if run.detail.is_empty() { state_name(run) } else { run.detail.clone() },
         output: String::new(),
+        details: IncidentDetails { count: None, parameters: masked_variables(&run.parameters) },
     }
 }

@@ -81,9 +81,31 @@ impl Scheduler {
         self.remember_volumes(&offer.volumes);
     }
 
+    /// Bounds the attempts that a worker has been assigned and has not received yet. Otherwise a
+    /// backlog would go to the first workers that connect, and be lost with them.
+    pub fn limit_orders(&mut self, id: WorkerId, max_in_flight: u32) {
+        self.workers.limit_orders(id, max_in_flight);
+    }
+
+    /// Records that a worker has received this many further attempts.
+    pub fn orders_received(&mut self, id: WorkerId, count: u32) {
+        self.workers.orders_received(id, count);
+    }
+
+    /// Stops or resumes assigning attempts to a worker that is silent, but not given up yet.
+    pub fn set_silent(&mut self, id: WorkerId, is_silent: bool) {
+        self.workers.set_silent(id, is_silent);
+    }
+
+    /// Whether runs wait that [`Self::orders_received`] may let start.
+    pub(crate) fn awaits_receipts(&self) -> bool {
+        self.workers.has_full_window() && self.queue.lowest_priority().is_some()
+    }
+
     /// Marks a worker that is silent or has exited as lost. Its runs may restart elsewhere.
     pub fn lose(&mut self, id: WorkerId, reason: &str, now: Timestamp) {
         self.workers.remove(id);
+        self.await_restart(id, now);
         let mut runs = self.attempts.remove_on(id);
         runs.extend(self.unconfirmed.remove(&id).unwrap_or_default());
         runs.sort_unstable();
@@ -151,7 +173,6 @@ impl Scheduler {
         let mut runs = self.attempts.remove_on(worker);
         runs.sort_unstable();
         runs.into_iter().for_each(|run| self.never_began(run, now));
-        self.await_restart(worker, now);
         self.lose(worker, "its worker has left", now);
     }
 
@@ -284,7 +305,7 @@ impl Scheduler {
     }
 
     pub(super) fn rank(&self, id: RunId, run: &Run, priority: i32) -> Rank {
-        Rank { priority: Reverse(priority), is_backfill: self.belongs_to_backfill(id, run) }
+        Rank { priority: Reverse(priority), is_backfill: self.state.belongs_to_backfill(id, run) }
     }
 
     /// Whether the scheduler queue entry with timestamp `at` is still valid for this run.
@@ -334,6 +355,10 @@ impl Scheduler {
         self.attempts.insert(token, Attempt { run: id, worker, demand });
         // Further instants may have come due while this run waited.
         self.has_changed(&spec.name);
+        let spec = match self.graphs.of_run(&self.state, id) {
+            Some(graph) => graph.step_spec(spec),
+            None => spec,
+        };
         let spec = self.limit_check(id, self.with_parameters(id, spec), now);
         let step = self.step_context(id, &spec).map_err(|error| error.to_string());
         let secrets =
@@ -342,6 +367,7 @@ impl Scheduler {
             Ok((secrets, step)) => {
                 let launch =
                     Launch { run: id, attempt, token, scheduled, part, spec, secrets, step };
+                self.workers.order_sent(worker);
                 self.effects.push(Effect::Launch(worker, launch));
             }
             Err(error) => self.report(token, Ending::Failed, error, now),

@@ -1,7 +1,7 @@
 //! Backfills: selects the scheduled times of a past period to run, and gives their runs a lower
 //! precedence than regular runs.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 
 use documents::schedule::launch::just_before;
 use documents::schedule::{ConcurrencyPolicy, JobName, JobSpec, Schedule};
@@ -135,7 +135,7 @@ impl Scheduler {
 
     fn instants_in_history(&self, job: &JobName) -> InstantsInHistory {
         let mut graph_runs: BTreeMap<RunId, Vec<(RunId, &Run)>> = BTreeMap::new();
-        for id in self.steps_of(job).iter().flat_map(|step| self.state.runs_of(step).all()) {
+        for id in self.graphs.steps_of(job).iter().flat_map(|step| self.state.runs_of(step).all()) {
             let run = self
                 .state
                 .run(id)
@@ -159,60 +159,16 @@ impl Scheduler {
         instants
     }
 
-    /// Whether a run, or the first run of its graph, belongs to a backfill.
-    pub(super) fn belongs_to_backfill(&self, id: RunId, run: &Run) -> bool {
-        match run.cause {
-            Cause::After(_) => {
-                self.state.run(run.graph(id)).is_some_and(|it| it.cause == Cause::Backfill)
-            }
-            cause => cause == Cause::Backfill,
-        }
-    }
-
-    /// Like [`Self::belongs_to_backfill`], for a run that the caller has not looked up.
-    pub(super) fn is_backfill(&self, id: RunId) -> bool {
-        self.state.run(id).is_some_and(|run| self.belongs_to_backfill(id, run))
-    }
-
-    /// Adds an active run of a backfill to the index of such runs.
-    pub(super) fn index_backfill(&mut self, id: RunId) {
-        let run = self
-            .state
-            .run(id)
-            .filter(|run| run.ending().is_none() && self.belongs_to_backfill(id, run));
-        if let Some(run) = run {
-            self.backfills.entry(run.job.clone()).or_default().insert(id);
-        }
-    }
-
-    /// Removes a run that is about to end or to be dropped from the index of backfills.
-    pub(super) fn unindex_backfill(&mut self, id: RunId) {
-        if !self.backfills.is_empty()
-            && let Some(run) = self.state.run(id)
-            && self
-                .backfills
-                .get_mut(&run.job)
-                .is_some_and(|runs| runs.remove(&id) && runs.is_empty())
-        {
-            self.backfills.remove(&run.job);
-        }
-    }
-
-    /// The number of a job's active runs that belong to no backfill.
-    pub(super) fn regular_run_count(&self, job: &str) -> usize {
-        let backfills = self.backfills.get(job).map_or(0, BTreeSet::len);
-        self.state.runs_of(job).active.len().saturating_sub(backfills)
-    }
-
     /// The active run whose batch starts next when runs must not overlap: the oldest regular run,
     /// or else the oldest backfill run. An [admitted](Self::admitted_backfill) one precedes both.
     pub(super) fn next_in_turn(&self, job: &str) -> Option<RunId> {
         if let Some(admitted) = self.admitted_backfill(job) {
             return Some(admitted);
         }
-        let (active, regular) = (&self.state.runs_of(job).active, self.regular_run_count(job));
+        let (active, regular) =
+            (&self.state.runs_of(job).active, self.index.regular_run_count(&self.state, job));
         let first = *active.first()?;
-        match self.backfills.get(job).filter(|runs| regular > 0 && runs.contains(&first)) {
+        match self.index.backfills(job).filter(|runs| regular > 0 && runs.contains(&first)) {
             // Searching from the newest run skips the fewest runs of the backfill.
             Some(backfills) => {
                 active.iter().rev().filter(|id| !backfills.contains(id)).nth(regular - 1).copied()

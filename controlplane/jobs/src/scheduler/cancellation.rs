@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use super::Scheduler;
 use super::history::OldestSuccesses;
 use super::missed::is_new;
+use super::pipelines::edit_pipeline;
 use super::request_error::UnknownJob;
 use crate::state::{Cause, Change, RunId};
 
@@ -28,7 +29,16 @@ impl Scheduler {
         let job = self.name(job)?;
         // A graph run that is between two steps has no run to record the cancellation in.
         self.settle(now);
-        let steps = self.steps_of(&job).to_vec();
+        let mut steps = self.graphs.steps_of(&job).to_vec();
+        // Unfinished runs may have kept steps that the documents no longer have in this graph.
+        let open =
+            self.state.runs_of(&job).all().filter_map(|id| self.state.run(id).filter(|it| it.open));
+        let (mut shapes, mut seen) = (BTreeSet::new(), BTreeSet::from_iter(steps.clone()));
+        for shape in open.filter_map(|run| run.shape()).filter(|shape| shapes.insert(shape.id)) {
+            steps.extend(
+                shape.steps.iter().map(|it| it.job.clone()).filter(|it| seen.insert(it.clone())),
+            );
+        }
         let mut runs = Vec::new();
         let (mut firsts, mut started) = (BTreeSet::new(), BTreeSet::new());
         for id in steps.iter().flat_map(|step| self.state.runs_of(step).all()) {
@@ -44,7 +54,12 @@ impl Scheduler {
             started.extend((cause != Cause::Backfill || !is_new(run)).then_some(first));
             runs.extend(run.ending().is_none().then_some((id, first)));
         }
-        firsts.into_iter().for_each(|first| self.record(Change::Open(first, false)));
+        for first in firsts {
+            self.record(Change::Open(first, false));
+            if let Some(change) = edit_pipeline(&self.state, first, |it| it.is_cancelled = true) {
+                self.record(change);
+            }
+        }
         let mut successes = OldestSuccesses::new();
         for (id, first) in &runs {
             let has_started = started.contains(first);
@@ -58,15 +73,16 @@ impl Scheduler {
             }
         }
         self.has_changed(&job);
-        self.ended_jobs.extend(steps);
+        self.ended_jobs.extend(steps.iter().cloned());
+        self.remove_deleted(steps);
         Ok(runs.into_iter().map(|(id, _)| id).collect())
     }
 
-    /// Whether [`Self::cancel_all`] has closed the graph run of a run before all its steps started.
+    /// Whether the pipeline of a run was cancelled before all its steps started.
     pub(super) fn is_graph_cut_short(&self, id: RunId) -> bool {
-        let Some(first) = self.state.run(id).map(|run| run.graph(id)) else { return false };
-        let has_no_run = |step| self.runs_in_graph(step, first).is_empty();
-        self.state.run(first).is_some_and(|root| !root.open)
-            && self.graph_of(id).is_some_and(|graph| graph.jobs.iter().any(has_no_run))
+        self.pipeline(id).is_some_and(|pipeline| {
+            (!pipeline.root.open || pipeline.root.is_pipeline_cancelled())
+                && pipeline.graph.jobs.iter().any(|step| pipeline.tally(step).total() == 0)
+        })
     }
 }

@@ -134,7 +134,7 @@ impl Scheduler {
     /// An active run of `job` that begins a backfill's graph run, and that holds a slot for which
     /// regular runs wait. Its retries and items must not wait for those runs in turn.
     pub(super) fn admitted_backfill(&self, job: &str) -> Option<RunId> {
-        let backfills = self.backfills.get(job)?;
+        let backfills = self.index.backfills(job)?;
         let spec = &self.known(job).filter(|it| !it.spec.active.overlaps_backfills)?.spec;
         let holders = self.slots.holders.get(&Limit::Graph(spec.name.clone()))?;
         holders.iter().find_map(|first| {

@@ -3,9 +3,12 @@
 use std::collections::HashSet;
 
 use documents::job_index::{Jobs, Outline};
+use documents::schedule::launch::ON_TIME;
 use documents::schedule::spread::spread;
-use documents::schedule::{ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, Launches};
-use jiff::Timestamp;
+use documents::schedule::{
+    ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, Launches, Schedule,
+};
+use jiff::{SignedDuration, Timestamp};
 
 use super::timetable::Cursor;
 use super::workers::Demand;
@@ -40,6 +43,20 @@ fn next_of(outline: &Outline<'_>, name: &str, job: &JobRecord) -> Option<(usize,
     Some((outline.kind, next.saturating_add(outline.delay).unwrap_or(Timestamp::MAX)))
 }
 
+/// The time of an `@at` schedule, unless it is after `now`.
+pub(crate) fn passed_instant(
+    outline: &Outline<'_>,
+    name: &str,
+    now: Timestamp,
+) -> Option<Timestamp> {
+    // Most of a million jobs have cron fields, and need no second parse.
+    outline.schedule.as_ref().filter(|text| text.contains('@'))?;
+    match outline.read(name, now)? {
+        Schedule::At(at) if at <= now => Some(at),
+        _ => None,
+    }
+}
+
 impl Scheduler {
     /// Registers a new or edited job. Returns the index of its timer queue (0 for commands, 1 for
     /// HTTP) and when to check next whether it is due.
@@ -63,6 +80,21 @@ impl Scheduler {
         }
         // Sub-millisecond precision takes more memory and affects no decision.
         let since = Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now);
+        let has_run = |at: Timestamp| {
+            let mut runs = self.state.runs_of(name).all().filter_map(|id| self.state.run(id));
+            runs.any(|run| run.scheduled == at)
+                || old.as_ref().is_some_and(|it| it.done.around(at).is_some())
+        };
+        let since = match passed_instant(&outline, name, now).filter(|at| !has_run(*at)) {
+            Some(at) if now.duration_since(at) <= ON_TIME => {
+                at.saturating_sub(SignedDuration::from_millis(1)).unwrap_or(since)
+            }
+            Some(at) => {
+                tracing::warn!("job {name} never runs: {at} has passed");
+                since
+            }
+            None => since,
+        };
         let new = JobRecord::new(since, expression);
         let next = next_of(&outline, name, &new);
         self.record(match old.and_then(|old| with_earlier_schedules(new, old, name, before)) {
@@ -192,7 +224,7 @@ impl Scheduler {
         if kind(spec) != own {
             return self.timetables[kind(spec)].insert(now, &name);
         }
-        let active = self.regular_run_count(&name) as u32;
+        let active = self.index.regular_run_count(&self.state, &name) as u32;
         if self.awaits_restart(spec, active) {
             return;
         }

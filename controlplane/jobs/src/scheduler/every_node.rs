@@ -51,7 +51,9 @@ impl Scheduler {
             let part = Some(Part { first, index, item: worker.0.to_string() });
             let open = whole.open && id == first;
             self.record(Change::Run(id, Run { part, open, ..whole.clone() }));
-            whole.parameters.clear(); // only the first part stores them
+            // Only the first part stores these.
+            whole.parameters.clear();
+            whole.pipeline = None;
             self.enqueue(id);
             if id != first {
                 self.watch_deadline(id);

@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use documents::schedule::pipeline::{ListError, append_items};
-use documents::schedule::{Action, ItemSource, JobName, JobSpec, Variables};
+use documents::schedule::{Action, JobName, JobSpec, Variables};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::Scheduler;
+use super::pipeline_run::PipelineRun;
 use super::status::state_name;
 use super::workspaces::WorkspaceUse;
 use crate::protocol::{MAX_LISTS_BYTES, MAX_OUTPUTS_BYTES};
@@ -69,38 +70,37 @@ pub(super) fn mentions_inputs(spec: &JobSpec) -> bool {
         && command.argv.iter().chain(&command.args).any(|word| word.contains(INPUTS_VARIABLE))
 }
 
-impl Scheduler {
-    /// The `withItemsFrom` items of a step, in the dependency graph run whose root run is `first`.
-    /// If the source step has items itself, their lists are concatenated. An error holds the
-    /// outcome and the message to record for the step.
-    pub(super) fn listed_items(
-        &self,
-        spec: &JobSpec,
-        ItemSource { job, value }: &ItemSource,
-        first: RunId,
-    ) -> Result<Vec<String>, (Ending, String)> {
-        let runs = self.runs_in_item_order(job, first);
-        let lists = runs.filter(|run| run.ending() == Some(Ending::Succeeded));
-        let mut lists = lists.map(|run| run.result.as_ref()?.values.get(value)).peekable();
-        let (mut items, is_for_http) = (Vec::new(), matches!(spec.action, Action::Http(_)));
-        let has_lists = lists.peek().map(drop).ok_or(ListError::Missing);
-        let appended = has_lists.and_then(|()| {
-            lists.try_for_each(|it| {
-                append_items(it.ok_or(ListError::Missing)?, is_for_http, &mut items)
-            })
-        });
-        let describe = |problem: &dyn std::fmt::Display| {
-            format!("the list {value} of {job} {problem} (withItemsFrom)")
-        };
-        match appended {
-            Err(error) => Err((Ending::Failed, describe(&error))),
-            Ok(()) if items.is_empty() => Err((Ending::Skipped, describe(&"is empty"))),
-            Ok(()) => Ok(items),
-        }
+/// The `withItemsFrom` items of a step. If the source step has items itself, their lists are
+/// concatenated. An error holds the outcome and the message to record for the step.
+pub(super) fn listed_items(
+    pipeline: &PipelineRun<'_>,
+    spec: &JobSpec,
+    (job, value): &(JobName, String),
+) -> Result<Vec<String>, (Ending, String)> {
+    let describe = |problem: &dyn std::fmt::Display| {
+        format!("the list {value} of {job} {problem} (withItemsFrom)")
+    };
+    let source = pipeline.tally(job);
+    if source.has_ended() && source.ended_as(Ending::Skipped) == source.total() {
+        return Err((Ending::Skipped, describe(&"was skipped")));
     }
+    let lists = pipeline.runs(job).filter(|(_, run)| run.ending() == Some(Ending::Succeeded));
+    let mut lists = lists.map(|(_, run)| run.result.as_ref()?.values.get(value)).peekable();
+    let (mut items, is_for_http) = (Vec::new(), matches!(spec.action, Action::Http(_)));
+    let has_lists = lists.peek().map(drop).ok_or(ListError::Missing);
+    let appended = has_lists.and_then(|()| {
+        lists
+            .try_for_each(|it| append_items(it.ok_or(ListError::Missing)?, is_for_http, &mut items))
+    });
+    match appended {
+        Err(error) => Err((Ending::Failed, describe(&error))),
+        Ok(()) if items.is_empty() => Err((Ending::Skipped, describe(&"is empty"))),
+        Ok(()) => Ok(items),
+    }
+}
 
-    /// Creates a single run for a step whose `withItemsFrom` list is empty or unusable, and ends it
-    /// at once.
+impl Scheduler {
+    /// Creates a single run for a step that does not start, and ends it at once.
     pub(super) fn end_without_items(
         &mut self,
         job: &JobName,
@@ -122,32 +122,6 @@ impl Scheduler {
         run
     }
 
-    /// The step whose invalid `withItemsFrom` list made this run fail. Only rerunning that step can
-    /// fix the list.
-    pub(super) fn source_of_invalid_list(&self, id: RunId) -> Option<JobName> {
-        let run = self.state.run(id)?;
-        let has_failed = run.part.is_none() && run.ending() == Some(Ending::Failed);
-        let known = has_failed.then(|| self.known(&run.job))??;
-        Some(known.spec.pipeline.items_from.as_ref()?.job.clone())
-    }
-
-    /// The step from which `job` takes its items in the graph run `first`, if that step has
-    /// succeeded and its list is not stored.
-    pub(super) fn source_of_missing_list(&self, job: &JobName, first: RunId) -> Option<JobName> {
-        let source = self.known(job)?.spec.pipeline.items_from.clone()?;
-        let is_missing = self.runs_in_item_order(&source.job, first).any(|run| {
-            run.ending() == Some(Ending::Succeeded)
-                && run.result.as_ref().is_none_or(|it| !it.values.contains_key(&source.value))
-        });
-        is_missing.then_some(source.job)
-    }
-
-    /// The keys of a run's output values that later steps use as `withItemsFrom` lists.
-    pub(super) fn list_keys(&self, id: RunId) -> &[String] {
-        let keys = || self.graph_of(id)?.lists.get(&self.state.run(id)?.job);
-        keys().map_or(&[], Vec::as_slice)
-    }
-
     /// Checks the size of a run's reported output values. The `withItemsFrom` lists from all runs
     /// of one step share one limit.
     pub(super) fn check_outputs(
@@ -155,7 +129,7 @@ impl Scheduler {
         id: RunId,
         values: &Variables,
     ) -> Result<(), OutputsTooLarge> {
-        let keys = self.list_keys(id);
+        let keys = self.graphs.list_keys(&self.state, id);
         let size = |values: &Variables, is_list: bool| {
             let selected = values.iter().filter(|(key, _)| keys.contains(key) == is_list);
             selected.map(|(key, value)| key.len() + value.len()).sum::<usize>()
@@ -201,7 +175,8 @@ impl Scheduler {
                 inputs => Some(inputs?),
             };
         }
-        (context.lists, context.workspace) = (self.list_keys(id).into(), self.workspace_use(id));
+        (context.lists, context.workspace) =
+            (self.graphs.list_keys(&self.state, id), self.workspace_use(id));
         Ok(context)
     }
 
@@ -243,8 +218,7 @@ impl Scheduler {
         job: &JobName,
         first: RunId,
     ) -> impl Iterator<Item = &Run> + use<'_> {
-        let mut runs = self.runs_in_graph(job, first);
-        runs.sort_unstable();
+        let runs = self.index.step_runs(&self.state, job, first);
         runs.into_iter().filter_map(|id| self.state.run(id))
     }
 }

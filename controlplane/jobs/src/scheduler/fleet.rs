@@ -25,6 +25,8 @@ pub(super) struct Fleet {
     namespaces: HashMap<String, usize>,
     /// The number of workers that can run commands, and the number that can send HTTP requests.
     capable: [usize; 2],
+    /// The number of workers that have as many orders in flight as they may.
+    full_windows: usize,
     reservations: HashMap<WorkerId, Reservation>,
     rankings: RefCell<Rankings>,
     /// Cache of the largest CPU and memory among the workers that suit each set of requirements.
@@ -56,7 +58,8 @@ impl Fleet {
 
     pub(super) fn remove(&mut self, id: WorkerId) {
         self.set_offer(id, &Offer::default());
-        self.workers.remove(&id);
+        self.full_windows -=
+            usize::from(self.workers.remove(&id).is_some_and(|it| it.has_full_window()));
     }
 
     pub(super) fn set_offer(&mut self, id: WorkerId, offer: &Offer) {
@@ -94,6 +97,30 @@ impl Fleet {
         }
     }
 
+    pub(super) fn set_silent(&mut self, id: WorkerId, is_silent: bool) {
+        self.change(id, |worker| worker.is_silent = is_silent);
+    }
+
+    pub(super) fn limit_orders(&mut self, id: WorkerId, max: u32) {
+        self.change(id, |worker| worker.max_orders_in_flight = Some(max));
+    }
+
+    pub(super) fn order_sent(&mut self, id: WorkerId) {
+        self.change(id, |worker| {
+            worker.orders_in_flight = worker.orders_in_flight.saturating_add(1)
+        });
+    }
+
+    pub(super) fn orders_received(&mut self, id: WorkerId, count: u32) {
+        self.change(id, |worker| {
+            worker.orders_in_flight = worker.orders_in_flight.saturating_sub(count)
+        });
+    }
+
+    pub(super) fn has_full_window(&self) -> bool {
+        self.full_windows > 0
+    }
+
     pub(super) fn take(&mut self, id: WorkerId, demand: &Demand) {
         self.change(id, |worker| {
             worker.taken[demand.kind] += 1;
@@ -111,7 +138,11 @@ impl Fleet {
     }
 
     fn change(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
-        self.workers.get_mut(&id).map(change);
+        if let Some(worker) = self.workers.get_mut(&id) {
+            self.full_windows -= usize::from(worker.has_full_window());
+            change(worker);
+            self.full_windows += usize::from(worker.has_full_window());
+        }
         self.rankings.get_mut().touch(id, self.workers.len());
         self.reasons.get_mut().clear();
     }
@@ -269,6 +300,10 @@ impl Fleet {
         if open.is_empty() {
             let names = list(suitable.iter().map(|(id, _)| id.to_string()));
             return format!("{names} takes nothing more: it is cordoned, drained or shutting down");
+        }
+        if open.iter().all(|(_, it)| it.is_silent || it.has_full_window()) {
+            let names = list(open.iter().map(|(id, _)| id.to_string()));
+            return format!("{names} is silent, or has not received its earlier runs yet");
         }
         if open.iter().all(|(_, it)| it.taken[demand.kind] >= it.slots(demand.kind)) {
             let others: u64 = open.iter().map(|(_, it)| u64::from(it.taken[demand.kind])).sum();

@@ -1,29 +1,25 @@
-//! Dependency graphs: starts or skips the dependents of a run that has ended.
+//! The dependency graphs: those of the documents, and those that runs have kept from earlier ones.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::cell::RefCell;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use documents::schedule::{
-    Dag, DagRun, JobName, JobSpec, Node, NodeId, Outcome, Step, Upstream, Verdict,
-};
-use jiff::Timestamp;
+use documents::job_index::Jobs;
+use documents::schedule::{Dag, ItemSource, JobName, JobSpec, Node, NodeId, TriggerRule};
 
-use super::Scheduler;
 use super::workers::Demand;
 use super::workspaces::can_use_workspace;
-use crate::state::{Cause, Change, Ending, Run, RunId};
+use crate::FastMap;
+use crate::state::{GraphRef, GraphShape, RunId, State, StepShape};
 
-/// Above this number of steps, a dependency graph's run history is trimmed only when a run of the
-/// whole graph ends, because trimming reads all steps.
-const LARGE_GRAPH: usize = 100;
-
-/// A scheduled job and all its transitive dependents.
+/// A first job and all its transitive dependents.
 #[derive(Debug)]
 pub(super) struct Graph {
-    /// The jobs by node index. The scheduled job comes first.
+    pub(super) shape: Arc<GraphShape>,
+    /// The jobs by node index. The first job comes first.
     pub(super) jobs: Vec<JobName>,
-    nodes: HashMap<JobName, NodeId>,
-    dag: Dag,
+    pub(super) nodes: HashMap<JobName, NodeId>,
+    pub(super) dag: Dag,
     /// For each step, the keys of its output values that `withItemsFrom` refers to.
     pub(super) lists: HashMap<JobName, Vec<String>>,
     /// The distinct worker requirements of the steps that use the graph's shared workspace
@@ -34,278 +30,174 @@ pub(super) struct Graph {
     pub(super) uses_pipelines: bool,
 }
 
-/// The progress of unfinished runs of dependency graphs, each identified by its root job's run.
-#[derive(Debug, Default)]
-pub(super) struct GraphProgress {
-    /// For each dependency graph run, keyed by its root job's run: the jobs that have ended but
-    /// whose dependents have not been started or skipped yet.
-    pub(super) ended: BTreeMap<RunId, BTreeSet<JobName>>,
-    /// The dependency graph runs, by root run, in which every step's start condition has been
-    /// evaluated once. Afterwards, only the direct dependents of an ended step need evaluation.
-    pub(super) followed: HashSet<RunId>,
-}
-
-/// The runs to repeat when a failed dependency graph run is rerun: the failed steps and those
-/// downstream of them. See [`Scheduler::runs_to_repeat`].
-#[derive(Debug, Default)]
-pub(super) struct RunsToRepeat {
-    pub(super) failed: Vec<RunId>,
-    pub(super) later: Vec<RunId>,
-}
-
-/// Builds the graphs of these jobs, keyed by their root job. A job without dependents has no graph.
-pub(super) fn link(specs: &[Arc<JobSpec>]) -> HashMap<JobName, Arc<Graph>> {
-    let mut followers: HashMap<&JobName, Vec<&Arc<JobSpec>>> = HashMap::new();
-    for spec in specs {
-        spec.depends_on.iter().for_each(|on| followers.entry(on).or_default().push(spec));
-    }
-    let is_first =
-        |spec: &&Arc<JobSpec>| spec.depends_on.is_empty() && followers.contains_key(&spec.name);
-    let graph = |first: &Arc<JobSpec>| {
-        let (mut members, mut at) = (vec![first], 0);
-        let mut seen = HashSet::from([&first.name]);
-        while at < members.len() {
-            let next = followers.get(&members[at].name).into_iter().flatten();
-            let next: Vec<_> = next.copied().filter(|spec| seen.insert(&spec.name)).collect();
-            members.extend(next);
-            at += 1;
+impl StepShape {
+    fn of(spec: &JobSpec) -> Self {
+        Self {
+            job: spec.name.clone(),
+            depends_on: spec.depends_on.clone(),
+            rule: spec.rule.to_string(),
+            items_from: spec.pipeline.items_from.clone().map(|it| (it.job, it.value)),
+            action: crc32c::crc32c(&serde_json::to_vec(&spec.action).unwrap_or_default()),
         }
-        let on: Vec<Vec<&str>> =
-            members.iter().map(|spec| spec.depends_on.iter().map(|on| &**on).collect()).collect();
-        let nodes = members.iter().zip(&on);
-        let nodes: Vec<_> = nodes
-            .map(|(spec, on)| Node { name: &spec.name, depends_on: on, rule: spec.rule })
+    }
+
+    fn trigger_rule(&self) -> TriggerRule {
+        self.rule.parse().unwrap_or_default()
+    }
+
+    /// Whether the step also runs in a pipeline that was cancelled.
+    pub(super) fn is_clean_up(&self) -> bool {
+        use TriggerRule::{AllDone, AllDoneMinOneSuccess, AllFailed, OneFailed};
+        !self.depends_on.is_empty()
+            && matches!(self.trigger_rule(), AllDone | AllDoneMinOneSuccess | AllFailed | OneFailed)
+    }
+}
+
+impl Graph {
+    /// `None` if the shape has a cycle or an unknown name, which checked documents never have.
+    fn new(
+        shape: Arc<GraphShape>,
+        spec_of: impl Fn(&JobName) -> Option<Arc<JobSpec>>,
+    ) -> Option<Self> {
+        let on: Vec<Vec<&str>> = shape
+            .steps
+            .iter()
+            .map(|step| step.depends_on.iter().map(|on| &**on).collect())
             .collect();
-        // The documents were checked for cycles and names.
+        let nodes = shape.steps.iter().zip(&on);
+        let nodes: Vec<_> = nodes
+            .map(|(step, on)| Node { name: &step.job, depends_on: on, rule: step.trigger_rule() })
+            .collect();
         let dag = Dag::new(&nodes).ok()?;
-        let jobs: Vec<_> = members.iter().map(|spec| spec.name.clone()).collect();
+        let jobs: Vec<_> = shape.steps.iter().map(|step| step.job.clone()).collect();
         let nodes = jobs.iter().cloned().zip((0..).map(NodeId)).collect();
         let mut lists: HashMap<_, Vec<_>> = HashMap::new();
-        for source in members.iter().filter_map(|spec| spec.pipeline.items_from.as_ref()) {
-            lists.entry(source.job.clone()).or_default().push(source.value.clone());
+        for (job, value) in shape.steps.iter().filter_map(|step| step.items_from.clone()) {
+            lists.entry(job).or_default().push(value);
         }
-        let has_workspace = first.pipeline.has_workspace;
-        let users = members.iter().filter(|spec| has_workspace && can_use_workspace(spec));
-        let demands = users.map(|spec| Demand::of(spec)).collect();
+        let has_workspace = spec_of(jobs.first()?).is_some_and(|it| it.pipeline.has_workspace);
+        let users = jobs.iter().filter(|_| has_workspace).filter_map(spec_of);
+        let demands = users.filter(|it| can_use_workspace(it)).map(|it| Demand::of(&it)).collect();
         let uses_pipelines = has_workspace || !lists.is_empty();
-        Some((
-            first.name.clone(),
-            Arc::new(Graph { jobs, nodes, dag, lists, demands, uses_pipelines }),
-        ))
-    };
-    specs.iter().filter(is_first).filter_map(graph).collect()
+        Some(Self { shape, jobs, nodes, dag, lists, demands, uses_pipelines })
+    }
+
+    pub(super) fn step(&self, job: &str) -> Option<&StepShape> {
+        self.shape.steps.get(self.nodes.get(job)?.0 as usize)
+    }
+
+    /// A job as a step of this graph: its current document, with the dependencies of the graph.
+    pub(super) fn step_spec(&self, spec: Arc<JobSpec>) -> Arc<JobSpec> {
+        let Some(step) = self.step(&spec.name) else { return spec };
+        let items_from = step.items_from.clone().map(|(job, value)| ItemSource { job, value });
+        if step.depends_on == spec.depends_on && items_from == spec.pipeline.items_from {
+            return spec;
+        }
+        let mut spec = JobSpec::clone(&spec);
+        (spec.depends_on, spec.pipeline.items_from) = (step.depends_on.clone(), items_from);
+        Arc::new(spec)
+    }
+
+    /// This graph's shape for a run that began with `old`. Steps of `old` that have ended and were
+    /// renamed since keep their names, so that they do not run again.
+    pub(super) fn continuing(
+        &self,
+        old: &Self,
+        has_ended: impl Fn(&JobName) -> bool,
+    ) -> GraphShape {
+        let gone = old.shape.steps.iter().filter(|it| !self.nodes.contains_key(&it.job));
+        let mut gone: Vec<_> = gone.filter(|step| has_ended(&step.job)).collect();
+        let mut old_names = HashMap::new();
+        for new in self.shape.steps.iter().filter(|it| !old.nodes.contains_key(&it.job)) {
+            if let Some(at) = gone.iter().position(|old| old.action == new.action) {
+                old_names.insert(&new.job, &gone.remove(at).job);
+            }
+        }
+        let name = |job: &JobName| old_names.get(job).map_or(job, |old| *old).clone();
+        let renamed = |step: &StepShape| StepShape {
+            job: name(&step.job),
+            depends_on: step.depends_on.iter().map(name).collect(),
+            items_from: step.items_from.as_ref().map(|(job, value)| (name(job), value.clone())),
+            ..step.clone()
+        };
+        GraphShape::new(self.shape.steps.iter().map(renamed).collect())
+    }
 }
 
-impl Scheduler {
-    /// The dependency graph that a job run belongs to, if any.
-    pub(super) fn graph_of(&self, id: RunId) -> Option<&Graph> {
-        let first = self.state.run(self.state.run(id)?.graph(id))?;
-        self.graphs.get(&first.job).map(|graph| &**graph)
+/// Finds the graph of a job or of a run.
+#[derive(Debug, Default)]
+pub(super) struct Graphs {
+    jobs: Jobs,
+    /// The graphs of the documents, by their first job. A job without dependents has none.
+    current: HashMap<JobName, Arc<Graph>>,
+    /// The graphs that runs have kept, by the ID of their shape. Filled on demand.
+    kept: RefCell<FastMap<u64, Option<Arc<Graph>>>>,
+    /// The latest run of each first job, to whose graph the next one can refer.
+    latest: HashMap<JobName, RunId>,
+}
+
+impl Graphs {
+    pub(super) fn new(jobs: &Jobs) -> Self {
+        let specs = jobs.in_graphs();
+        let by_name: HashMap<_, _> = specs.iter().map(|spec| (&spec.name, spec)).collect();
+        let mut followers: HashMap<&JobName, Vec<&Arc<JobSpec>>> = HashMap::new();
+        for spec in &specs {
+            spec.depends_on.iter().for_each(|on| followers.entry(on).or_default().push(spec));
+        }
+        let graph = |first: &Arc<JobSpec>| {
+            let (mut members, mut at) = (vec![first], 0);
+            let mut seen = HashSet::from([&first.name]);
+            while at < members.len() {
+                let next = followers.get(&members[at].name).into_iter().flatten();
+                members.extend(next.copied().filter(|spec| seen.insert(&spec.name)));
+                at += 1;
+            }
+            let shape = GraphShape::new(members.iter().map(|spec| StepShape::of(spec)).collect());
+            let graph = Graph::new(shape.into(), |job| by_name.get(job).copied().cloned())?;
+            Some((first.name.clone(), Arc::new(graph)))
+        };
+        let is_first =
+            |spec: &&Arc<JobSpec>| spec.depends_on.is_empty() && followers.contains_key(&spec.name);
+        let current = specs.iter().filter(is_first).filter_map(graph).collect();
+        Self { jobs: jobs.clone(), current, ..Self::default() }
     }
 
-    /// The jobs of the dependency graph that begins with `root`, or only `root` if it begins none.
+    /// The graph that begins with a job, according to the documents.
+    pub(super) fn of_job(&self, root: &str) -> Option<&Arc<Graph>> {
+        self.current.get(root)
+    }
+
+    /// The jobs of the graph that begins with `root`, or only `root` if it begins none.
     pub(super) fn steps_of<'a>(&'a self, root: &'a JobName) -> &'a [JobName] {
-        self.graphs.get(root).map_or(std::slice::from_ref(root), |graph| &graph.jobs)
+        self.of_job(root).map_or(std::slice::from_ref(root), |graph| &graph.jobs)
     }
 
-    /// Re-evaluates all unfinished runs of dependency graphs, since a step that one of them waits
-    /// for may have been deleted.
-    pub(super) fn review_open_graphs(&mut self) {
-        for (first, _) in self.state.runs().filter(|(_, run)| run.open && run.ending().is_some()) {
-            self.graph_progress.ended.entry(first).or_default();
-        }
-    }
-
-    /// Starts or skips the dependents of all steps that have ended. Returns the jobs whose run
-    /// history is trimmed only when their whole dependency graph run ends.
-    pub(super) fn follow_graphs(&mut self, now: Timestamp) -> BTreeSet<JobName> {
-        let mut trimmed_later = BTreeSet::new();
-        while let Some((first, ended)) = self.graph_progress.ended.pop_first() {
-            let graph = self.state.run(first).and_then(|run| self.graphs.get(&run.job)).cloned();
-            if graph.as_ref().is_none_or(|graph| !self.start_dependents(graph, first, &ended, now))
-            {
-                self.follow(first, now);
-            }
-            if graph.is_some_and(|graph| graph.jobs.len() > LARGE_GRAPH) {
-                trimmed_later.extend(ended);
+    /// The graph that a run belongs to, if any.
+    pub(super) fn of_run(&self, state: &State, id: RunId) -> Option<Arc<Graph>> {
+        let first = state.run(state.run(id)?.graph(id))?;
+        let current = self.of_job(&first.job);
+        match first.shape().filter(|shape| current.is_none_or(|it| it.shape.id != shape.id)) {
+            None => current.cloned(),
+            Some(shape) => {
+                let build = || Graph::new(shape.clone(), |job| self.jobs.get(job)).map(Arc::new);
+                self.kept.borrow_mut().entry(shape.id).or_insert_with(build).clone()
             }
         }
-        trimmed_later
     }
 
-    /// The fast path of [`Self::follow`]: starts the direct dependents of the ended steps without
-    /// reading the whole graph. Returns `false`, changing nothing, if a step must be skipped or the
-    /// graph run is complete.
-    fn start_dependents(
-        &mut self,
-        graph: &Graph,
-        first: RunId,
-        ended: &BTreeSet<JobName>,
-        now: Timestamp,
-    ) -> bool {
-        let run = self.state.run(first).filter(|_| self.graph_progress.followed.contains(&first));
-        let Some(scheduled) = run.map(|run| run.scheduled) else { return false };
-        let step =
-            |node: NodeId| self.step(&self.runs_in_graph(&graph.jobs[node.0 as usize], first));
-        let ended = ended.iter().filter_map(|job| graph.nodes.get(job));
-        let dependents: BTreeSet<_> =
-            ended.flat_map(|node| graph.dag.dependents(*node)).copied().collect();
-        let mut starts = Vec::new();
-        for node in dependents.into_iter().filter(|node| step(*node) == Step::Waiting) {
-            match graph.dag.verdict(node, step) {
-                Verdict::Wait => {}
-                Verdict::Run => starts.push(node),
-                Verdict::End(_) => return false,
-            }
-        }
-        // The last steps end last, so this search usually stops at once.
-        let is_complete = (0..graph.jobs.len() as u32).rev().all(|node| match step(NodeId(node)) {
-            Step::Waiting | Step::Running => false,
-            Step::Ended(_) => true,
-            Step::Several(runs) => runs.unfinished == 0,
-        });
-        for node in starts {
-            self.create(&graph.jobs[node.0 as usize], scheduled, None, Cause::After(first), now);
-        }
-        !is_complete
+    /// The keys of a run's output values that later steps use as `withItemsFrom` lists.
+    pub(super) fn list_keys(&self, state: &State, id: RunId) -> Vec<String> {
+        let keys = || self.of_run(state, id)?.lists.get(&state.run(id)?.job).cloned();
+        keys().unwrap_or_default()
     }
 
-    /// Starts or skips the dependents of a run that has ended.
-    pub(super) fn follow(&mut self, id: RunId, now: Timestamp) {
-        let Some(first) = self.state.run(id).map(|run| run.graph(id)) else { return };
-        let Some(run) = self.state.run(first).filter(|run| run.open) else { return };
-        let scheduled = run.scheduled;
-        let Some(graph) = self.graphs.get(&run.job).cloned() else {
-            return self.record(Change::Open(first, false));
+    /// The graph for the record of `first`, a new run of the job `root`.
+    pub(super) fn keep(&mut self, state: &State, root: &JobName, first: RunId) -> Option<GraphRef> {
+        let shape = self.of_job(root)?.shape.clone();
+        let is_same = |id: &RunId| {
+            state.run(*id).and_then(|it| it.shape()).is_some_and(|it| it.id == shape.id)
         };
-        self.graph_progress.followed.insert(first);
-        let runs: Vec<Vec<RunId>> =
-            graph.jobs.iter().map(|job| self.runs_in_graph(job, first)).collect();
-        let (progress, starts) =
-            DagRun::resume(&graph.dag, runs.iter().map(|it| self.step(it)).collect());
-        for (node, job) in (0..).map(NodeId).zip(&graph.jobs) {
-            let ending = match progress.outcome(node) {
-                Some(Outcome::Skipped) => Ending::Skipped,
-                Some(_) => Ending::UpstreamFailed,
-                None => continue,
-            };
-            if runs[node.0 as usize].is_empty() {
-                let run = self.state.next_run();
-                let (job, cause) = (job.clone(), Cause::After(first));
-                let (open, part, after) = (false, None, None);
-                let reason = self.why_left_out(&job, &graph, &progress, &runs);
-                self.record(Change::Create { run, job, scheduled, cause, open, part, after });
-                self.finish(run, ending, reason, now);
-            }
-        }
-        for start in starts {
-            let job = &graph.jobs[start.0 as usize];
-            self.create(job, scheduled, None, Cause::After(first), now);
-        }
-        if progress.is_done() {
-            self.record(Change::Open(first, false));
-            let ending = |id: &RunId| self.state.run(*id).and_then(Run::ending);
-            if runs.iter().flatten().filter_map(ending).all(|it| it.outcome() != Outcome::Failed) {
-                self.alert_graph_success(first, now);
-            }
-            self.release_workspace(first);
-            self.trim(&graph.jobs);
-        }
-    }
-
-    /// Builds the status message of a job that is skipped in a dependency graph run: the
-    /// dependencies that kept it from starting, and how they ended.
-    fn why_left_out(
-        &self,
-        job: &JobName,
-        graph: &Graph,
-        progress: &DagRun<'_>,
-        runs: &[Vec<RunId>],
-    ) -> String {
-        const MAX_LISTED: usize = 3;
-        let Some(known) = self.known(job) else { return String::new() };
-        let ending = |id: &RunId| self.state.run(*id).and_then(Run::ending);
-        let endings = |on: &JobName| {
-            let at = graph.nodes.get(on)?.0 as usize;
-            // A dependency that is skipped in the same pass may have no run yet.
-            let own = progress.outcome(NodeId(at as u32)).filter(|_| runs[at].is_empty());
-            let own = own.map(|outcome| match outcome {
-                Outcome::Skipped => Ending::Skipped,
-                _ => Ending::UpstreamFailed,
-            });
-            let mut endings: Vec<Ending> = runs[at].iter().filter_map(ending).chain(own).collect();
-            endings.sort_unstable_by_key(|ending| *ending as usize);
-            endings.dedup();
-            Some(endings)
-        };
-        let depends_on = known.spec.depends_on.iter();
-        let all: Vec<_> = depends_on.filter_map(|on| Some((on, endings(on)?))).collect();
-        let describe = |is_good: bool| {
-            let ended = all.iter().flat_map(|(on, endings)| endings.iter().map(move |it| (on, it)));
-            let ended = ended.filter(|(_, ending)| is_good == (**ending == Ending::Succeeded));
-            ended
-                .take(MAX_LISTED)
-                .map(|(on, ending)| format!("{on} is {ending:?}"))
-                .collect::<Vec<_>>()
-        };
-        let endings = [describe(false), describe(true)].into_iter().find(|it| !it.is_empty());
-        format!("{} (triggerRule: {})", endings.unwrap_or_default().join(", "), known.spec.rule)
-    }
-
-    /// The runs to repeat in a failed graph run: the failed steps, and the steps downstream of
-    /// them, which are recreated.
-    pub(super) fn runs_to_repeat(&self, first: RunId) -> RunsToRepeat {
-        let graph = self.state.run(first).and_then(|run| self.graphs.get(&run.job));
-        let Some(graph) = graph else { return RunsToRepeat::default() };
-        let ending = |id: &RunId| self.state.run(*id).and_then(Run::ending);
-        let has_failed = |id: &RunId| self.state.run(*id).is_some_and(Run::has_failed);
-        let runs: Vec<Vec<RunId>> =
-            graph.jobs.iter().map(|job| self.runs_in_graph(job, first)).collect();
-        let steps = || (0..).map(NodeId).zip(&runs);
-        let failed = steps().filter(|(_, runs)| runs.iter().any(has_failed));
-        let failed: Vec<NodeId> = failed.map(|(step, _)| step).collect();
-        // Successful steps run again if their list is invalid or was dropped, or if their files are gone.
-        let sources = runs.iter().flatten().filter_map(|id| self.source_of_invalid_list(*id));
-        // A list may also be a parameter or an input of any repeated step.
-        let steps_to_check = graph.jobs.iter().filter(|_| !failed.is_empty());
-        let sources =
-            sources.chain(steps_to_check.filter_map(|job| self.source_of_missing_list(job, first)));
-        let mut outdated: Vec<NodeId> =
-            sources.filter_map(|job| graph.nodes.get(&job).copied()).collect();
-        outdated
-            .extend((!failed.is_empty() && self.is_workspace_removed(first)).then_some(NodeId(0)));
-        let is_after = graph.dag.after(&[&failed[..], &outdated].concat());
-        let mut again = RunsToRepeat::default();
-        for (step, runs) in steps() {
-            if !is_after[step.0 as usize] {
-                let is_outdated = |id: &RunId| outdated.contains(&step) && ending(id).is_some();
-                again.failed.extend(runs.iter().filter(|id| has_failed(id) || is_outdated(id)));
-            } else if runs.iter().all(|id| ending(id).is_some()) {
-                again.later.extend(runs);
-            }
-        }
-        again
-    }
-
-    /// The progress of a graph step, derived from its runs.
-    fn step(&self, runs: &[RunId]) -> Step {
-        let ending = |id: &RunId| self.state.run(*id).and_then(Run::ending).map(Ending::outcome);
-        match runs {
-            [] => Step::Waiting,
-            [run] => ending(run).map_or(Step::Running, Step::Ended),
-            runs => {
-                let mut outcomes = Upstream::waiting(runs.len() as u32);
-                runs.iter().filter_map(ending).for_each(|outcome| outcomes.end(outcome));
-                Step::Several(outcomes)
-            }
-        }
-    }
-
-    /// The runs of a job within the dependency graph run whose root run is `first`. A job with
-    /// `withItems` has several.
-    pub(super) fn runs_in_graph(&self, job: &JobName, first: RunId) -> Vec<RunId> {
-        let runs = self.state.runs_of(job);
-        let runs = runs.active.range(first..).chain(runs.ended.range(first..)).copied();
-        runs.filter(|id| self.state.run(*id).is_some_and(|run| run.graph(*id) == first)).collect()
+        let earlier = self.latest.insert(root.clone(), first).filter(is_same);
+        Some(earlier.map_or(GraphRef::Shape(shape), GraphRef::SameAs))
     }
 }

@@ -25,7 +25,7 @@ pub(super) type OldestSuccesses = HashMap<JobName, BTreeMap<Timestamp, RunId>>;
 impl Scheduler {
     /// Applies the history limits of these jobs.
     pub(super) fn trim<'a>(&mut self, jobs: impl IntoIterator<Item = &'a JobName>) {
-        let mut failures: HashMap<JobName, FailedGraphRuns> = HashMap::new();
+        let mut failures: HashMap<u64, FailedGraphRuns> = HashMap::new();
         let mut successes = OldestSuccesses::new();
         for job in jobs {
             let (history, next_expiry) = self.history(job);
@@ -40,18 +40,15 @@ impl Scheduler {
                 else {
                     continue;
                 };
-                let graph =
-                    self.state.run(first).and_then(|run| self.graphs.get(&run.job)).cloned();
-                let Some(graph) = graph else {
+                let Some(graph) = self.graphs.of_run(&self.state, first) else {
                     let has_failed = self.state.run(id).is_some_and(Run::has_failed);
                     if !(has_failed && self.supersedes_success(id, &mut successes)) {
                         self.forget(id);
                     }
                     continue;
                 };
-                let failed = failures
-                    .entry(graph.jobs[0].clone())
-                    .or_insert_with(|| self.failed_runs(&graph));
+                let failed =
+                    failures.entry(graph.shape.id).or_insert_with(|| self.failed_runs(&graph));
                 match failed.get(&first).copied() {
                     None => self.forget(id),
                     Some(true) => {}
@@ -102,7 +99,7 @@ impl Scheduler {
     /// graph in the same period. A failed or cancelled rerun must stay as long as that success,
     /// which would otherwise count again for `waitFor.jobs` and for `backfill`.
     pub(super) fn supersedes_success(&self, id: RunId, cache: &mut OldestSuccesses) -> bool {
-        let run = self.state.run(id).filter(|run| self.belongs_to_backfill(id, run));
+        let run = self.state.run(id).filter(|run| self.state.belongs_to_backfill(id, run));
         let Some(run) = run else { return false };
         let (first, at) = (run.graph(id), run.scheduled);
         let root = &self.state.run(first).unwrap_or(run).job;
@@ -116,7 +113,9 @@ impl Scheduler {
 
     fn oldest_successes(&self, root: &JobName) -> BTreeMap<Timestamp, RunId> {
         let mut oldest = BTreeMap::new();
-        for &id in self.steps_of(root).iter().flat_map(|step| &self.state.runs_of(step).ended) {
+        for &id in
+            self.graphs.steps_of(root).iter().flat_map(|step| &self.state.runs_of(step).ended)
+        {
             let success = self.state.run(id).filter(|run| run.ending() == Some(Ending::Succeeded));
             if let Some(run) = success {
                 let known = oldest.entry(run.scheduled).or_insert(id);
@@ -134,9 +133,8 @@ impl Scheduler {
             }
         }
         // `cancel --all` closes a graph run before its running steps have ended.
-        let running = graph.jobs.iter().filter_map(|job| self.running.get(job));
-        for batch in running.flat_map(BTreeMap::keys) {
-            let first = self.state.run(*batch).map_or(*batch, |run| run.graph(*batch));
+        for batch in graph.jobs.iter().flat_map(|job| self.index.running_batches(job)) {
+            let first = self.state.run(batch).map_or(batch, |run| run.graph(batch));
             failed.insert(first, true);
         }
         failed
@@ -145,8 +143,11 @@ impl Scheduler {
     /// Drops all steps of a failed dependency graph run, and marks its scheduled time as not run,
     /// so that a backfill repeats it.
     fn forget_graph_run(&mut self, graph: &Graph, first: RunId) {
-        let steps: Vec<RunId> =
-            graph.jobs.iter().flat_map(|job| self.runs_in_graph(job, first)).collect();
+        let steps: Vec<RunId> = graph
+            .jobs
+            .iter()
+            .flat_map(|job| self.index.step_runs(&self.state, job, first))
+            .collect();
         let is_needed = |id: &RunId| {
             self.state
                 .run(*id)

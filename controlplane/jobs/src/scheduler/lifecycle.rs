@@ -5,6 +5,8 @@ use std::time::Duration;
 use documents::schedule::{ConcurrencyPolicy, Delivery, JobName};
 use jiff::Timestamp;
 
+use super::fan_out::listed_items;
+use super::pipelines::{PIPELINE_CANCELLED, edit_pipeline};
 use super::queue::Turn;
 use super::{Effect, EndedRun, Scheduler, returning};
 use crate::state::{Cause, Change, Ending, Part, Phase, Run, RunId};
@@ -26,15 +28,13 @@ impl Scheduler {
         if cause == Cause::Backfill || cause == Cause::Schedule && self.state.documents() == 0 {
             spec.iter().for_each(|spec| self.store_schedule(spec));
         }
-        let mut listed = None;
-        if let (Some(spec), Cause::After(graph)) = (&spec, cause)
-            && let Some(source) = &spec.pipeline.items_from
-        {
-            match self.listed_items(spec, source, graph) {
-                Ok(items) => listed = Some(items),
+        let listed = match cause {
+            Cause::After(graph) => match self.step_items(job, graph) {
+                Ok(items) => items,
                 Err(end) => return self.end_without_items(job, (scheduled, cause), end, now),
-            }
-        }
+            },
+            _ => None,
+        };
         let replaces =
             spec.as_ref().is_some_and(|spec| spec.policy.concurrency == ConcurrencyPolicy::Replace);
         let mut older: Vec<RunId> = match replaces {
@@ -42,7 +42,7 @@ impl Scheduler {
             false => Vec::new(),
         };
         let is_first = !matches!(cause, Cause::After(_));
-        let open = is_first && self.graphs.contains_key(job);
+        let open = is_first && self.graphs.of_job(job).is_some();
         let items = listed.or_else(|| Some(spec?.items.clone())).unwrap_or_default();
         let parts = (0..).zip(items).map(|(index, item)| Part { first, index, item });
         let mut parts: Vec<Option<Part>> = parts.map(Some).collect();
@@ -57,8 +57,15 @@ impl Scheduler {
             self.watch_deadline(run);
         }
         self.split_for_workers(first);
+        if open
+            && let Some(graph) = self.graphs.keep(&self.state, job, first)
+            && let Some(change) = edit_pipeline(&self.state, first, |it| it.graph = Some(graph))
+        {
+            self.record(change);
+        }
         // A step of a backfill is for another day, so it neither replaces a run nor is replaced.
-        older.retain(|old| !self.is_backfill(*old) && !self.is_backfill(first));
+        older.retain(|old| !self.state.is_backfill(*old) && !self.state.is_backfill(first));
+        older.retain(|old| self.pipeline(*old).is_none_or(|it| !it.has_own_input(job)));
         for old in older {
             self.stop(old, format!("replaced by run {}", first.0), now);
         }
@@ -67,6 +74,26 @@ impl Scheduler {
         }
         self.has_changed(job);
         first
+    }
+
+    /// The items of a new step of the pipeline `first`, if it has `withItemsFrom`. An error holds
+    /// the ending and the message of a step that does not run.
+    fn step_items(
+        &self,
+        job: &JobName,
+        first: RunId,
+    ) -> Result<Option<Vec<String>>, (Ending, String)> {
+        let Some((pipeline, known)) = self.pipeline(first).zip(self.known(job)) else {
+            return Ok(None);
+        };
+        let Some(step) = pipeline.graph.step(job) else { return Ok(None) };
+        if pipeline.root.is_pipeline_cancelled() && !step.is_clean_up() {
+            return Err((Ending::Cancelled, PIPELINE_CANCELLED.into()));
+        }
+        step.items_from
+            .as_ref()
+            .map(|source| listed_items(&pipeline, &known.spec, source))
+            .transpose()
     }
 
     /// Cancels an active run.
@@ -140,13 +167,24 @@ impl Scheduler {
     pub(super) fn end(&mut self, id: RunId, ending: Ending, detail: String, now: Timestamp) {
         let Some(job) = self.state.run(id).map(|run| run.job.clone()) else { return };
         self.finish(id, ending, detail, now);
-        let first = self.state.run(id).map(|run| run.graph(id));
-        let is_open = |first: &RunId| self.state.run(*first).is_some_and(|first| first.open);
-        if let Some(first) = first.filter(is_open) {
-            self.graph_progress.ended.entry(first).or_default().insert(job.clone());
+        let Some((first, batch)) = self.state.run(id).map(|it| (it.graph(id), it.batch(id))) else {
+            return;
+        };
+        if self.state.run(first).is_some_and(|first| first.open) {
+            self.graph_progress.step_ended(first, job.clone());
         }
         self.has_changed(&job);
-        self.ended_jobs.insert(job);
+        // The follow-up reads all runs of the job, so it waits for the last item of a batch.
+        let keeps_turn = || {
+            let next = self.next_in_turn(&job).and_then(|id| Some(self.state.run(id)?.batch(id)));
+            next == Some(batch) && self.index.running_batches(&job).next().is_some()
+                || self
+                    .known(&job)
+                    .is_some_and(|it| it.spec.policy.concurrency == ConcurrencyPolicy::Allow)
+        };
+        if self.index.tally(&self.state, &job, first).active == 0 || !keeps_turn() {
+            self.ended_jobs.insert(job);
+        }
     }
 
     /// Follows up on ended runs: starts their dependent jobs, trims the run histories, and queues
@@ -203,7 +241,7 @@ impl Scheduler {
         self.release_workspaces();
         self.recount_slots();
         self.reset_deadlines();
-        self.review_open_graphs();
+        self.graph_progress.review(&self.state);
         let waiting = self.state.runs().filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
         let waiting: Vec<RunId> = waiting.map(|(id, _)| id).collect();
         waiting.into_iter().for_each(|run| self.enqueue(run));
@@ -242,16 +280,15 @@ impl Scheduler {
             return true;
         }
         let batch = run.batch(id);
-        if self.belongs_to_backfill(id, run)
-            && self.regular_run_count(&run.job) > 0
+        if self.state.belongs_to_backfill(id, run)
+            && self.index.regular_run_count(&self.state, &run.job) > 0
             && self.admitted_backfill(&run.job).is_none()
         {
             return false;
         }
         let first = self.next_in_turn(&run.job).and_then(|id| Some(self.state.run(id)?.batch(id)));
-        let running = self.running.get(&run.job);
         first == Some(batch)
-            && running.is_none_or(|running| running.keys().all(|it| *it == batch))
+            && self.index.running_batches(&run.job).all(|it| it == batch)
             && self.stopping_run(&run.job).is_none()
     }
 }

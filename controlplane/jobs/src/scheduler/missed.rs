@@ -100,11 +100,14 @@ impl Scheduler {
     }
 
     /// Lets the new run `id` of a dependent job supersede that job's older runs: skips those that
-    /// have not started and are late or paused.
+    /// have not started, are late or paused, and have no items, values or files of their own.
     pub(super) fn stand_in(&mut self, id: RunId, now: Timestamp) {
         let Some(run) = self.state.run(id).filter(|run| self.is_of_schedule(run)) else { return };
         let Some((known, job)) = self.known(&run.job).zip(self.state.job(&run.job)) else { return };
-        if known.spec.policy.missed == MissedRuns::All {
+        let root = self.state.run(run.graph(id)).and_then(|root| self.known(&root.job));
+        if root.iter().chain([&known]).any(|it| it.spec.policy.missed == MissedRuns::All)
+            || self.graphs.of_run(&self.state, id).is_some_and(|graph| graph.uses_pipelines)
+        {
             return;
         }
         let is_held = job.paused || known.spec.suspended;
@@ -118,6 +121,7 @@ impl Scheduler {
                 && self.is_new_batch(old, run)
                 && self.is_of_schedule(run)
                 && (is_held || is_late())
+                && self.pipeline(old).is_none_or(|pipeline| !pipeline.has_own_data())
         };
         let older = self.state.runs_of(&run.job).active.range(..id);
         let older = older.filter_map(|old| Some((*old, self.state.run(*old)?)));

@@ -28,6 +28,8 @@ pub(super) mod listing;
 mod missed;
 mod overdue;
 mod parameters;
+mod pipeline_run;
+mod pipelines;
 mod queue;
 mod ranking;
 mod request_error;
@@ -35,6 +37,7 @@ mod requests;
 mod restore;
 mod retention;
 mod returning;
+mod run_index;
 mod run_pages;
 mod sensors;
 mod spec_cache;
@@ -47,7 +50,6 @@ mod workers;
 mod workspaces;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::Arc;
 
 use documents::job_index::Jobs;
 use documents::resources::JobDifference;
@@ -60,22 +62,25 @@ pub use self::backfills::Rerun;
 pub use self::concurrency::PoolStatus;
 use self::concurrency::{Slots, StoppingAttempt};
 pub use self::counts::{Counts, Lateness};
-pub(super) use self::due::next_check;
+pub(super) use self::due::{next_check, passed_instant};
 pub use self::effects::{Effect, EndedRun, Launch};
 use self::fan_out::InputsCache;
 pub use self::fan_out::StepContext;
 use self::fleet::Fleet;
-use self::graphs::{Graph, GraphProgress};
+use self::graphs::Graphs;
 pub(crate) use self::job_search::{FoundJobs, JobOrder};
 pub use self::job_search::{JobCursor, JobSearch};
 use self::overdue::Deadlines;
 pub use self::parameters::ParameterError;
+pub use self::pipeline_run::PipelineStatus;
+use self::pipelines::GraphProgress;
 use self::queue::{RunQueue, Turn};
 pub use self::request_error::{RequestError, UnknownJob};
 use self::restore::PendingPauses;
 pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
 use self::returning::GivenUp;
+use self::run_index::{Entry, RunIndex};
 pub use self::run_pages::RunFilter;
 use self::sensors::Waiters;
 use self::spec_cache::SharedKnownJobs;
@@ -105,8 +110,8 @@ pub struct Scheduler {
     state: State,
     jobs: Jobs,
     known: SharedKnownJobs,
-    /// Dependency graphs, keyed by their root job.
-    graphs: HashMap<JobName, Arc<Graph>>,
+    graphs: Graphs,
+    index: RunIndex,
     /// Timer queues with the next due times of command jobs and of HTTP jobs. They are separate
     /// because one kind may have no worker.
     timetables: [Timetable; 2],
@@ -127,9 +132,6 @@ pub struct Scheduler {
     /// Runs that were running when this scheduler took over, by worker, for workers that have not
     /// connected yet.
     unconfirmed: HashMap<WorkerId, Vec<RunId>>,
-    /// The number of running attempts by job and, within a job, by group of runs created together
-    /// for `withItems` or `everyNode`. A group is identified by its first run.
-    running: FastMap<JobName, BTreeMap<RunId, usize>>,
     /// Jobs with newly ended runs, whose history must still be trimmed and whose next run queued.
     /// This is done once per job, since thousands of runs may end together.
     ended_jobs: BTreeSet<JobName>,
@@ -139,14 +141,11 @@ pub struct Scheduler {
     /// The worker that holds each workspace directory, by the root run of the dependency graph run
     /// that uses it.
     workspaces: BTreeMap<RunId, WorkerId>,
-    /// The workers that have shut down while holding workspaces, each with its deadline to
-    /// reconnect.
+    /// The absent workers that hold workspaces, each with its deadline to reconnect.
     restarting: HashMap<WorkerId, Timestamp>,
     /// The volume paths that any worker has allowed containers to mount since this scheduler
     /// started.
     offered_volumes: Vec<String>,
-    /// The active runs that backfills have created, including those of dependent steps, by job.
-    backfills: FastMap<JobName, BTreeSet<RunId>>,
     slots: Slots,
     stopping: Vec<StoppingAttempt>,
     /// Runs that were reported as failed when their worker was declared lost, and that were
@@ -186,7 +185,7 @@ impl Scheduler {
         let gone = scheduler.state.jobs().filter(|name| !jobs.contains(name));
         let gone: Vec<JobName> = gone.map(Into::into).collect();
         scheduler.set_jobs(jobs, revision, now);
-        gone.into_iter().for_each(|name| scheduler.remove(name));
+        scheduler.remove_deleted(gone);
         scheduler
     }
 
@@ -199,7 +198,7 @@ impl Scheduler {
         }
         let mut scheduler = Self::without_jobs(state, now);
         (scheduler.jobs, scheduler.timetables) = (jobs, timetables);
-        scheduler.graphs = graphs::link(&scheduler.jobs.in_graphs());
+        scheduler.graphs = Graphs::new(&scheduler.jobs);
         scheduler.requeue_waiting();
         scheduler.expiries.restart_sweep();
         scheduler
@@ -207,26 +206,26 @@ impl Scheduler {
 
     /// Creates a read-only scheduler that serves queries from a copy of the state.
     pub(super) fn for_reading(state: State, jobs: Jobs, now: Timestamp) -> Self {
-        Self { jobs, is_copy: true, ..Self::without_jobs(state, now) }
+        Self { graphs: Graphs::new(&jobs), jobs, is_copy: true, ..Self::without_jobs(state, now) }
     }
 
     fn without_jobs(state: State, now: Timestamp) -> Self {
         let mut unconfirmed: HashMap<WorkerId, Vec<RunId>> = HashMap::new();
-        let mut running: FastMap<JobName, BTreeMap<RunId, usize>> = FastMap::default();
         for (id, run) in state.runs().filter(|(_, run)| run.phase == Phase::Running) {
             unconfirmed.entry(run.worker()).or_default().push(id);
-            let batches: &mut BTreeMap<_, _> = running.entry(run.job.clone()).or_default();
-            *batches.entry(run.batch(id)).or_default() += 1;
         }
-        let workspaces = state.runs().filter_map(|(id, run)| Some((id, run.workspace?))).collect();
-        let active = state.runs().filter(|(_, run)| run.ending().is_none());
-        let active: Vec<RunId> = active.map(|(id, _)| id).collect();
-        let mut scheduler = Self {
+        let workspaces: BTreeMap<_, _> =
+            state.runs().filter_map(|(id, run)| Some((id, run.workspace?))).collect();
+        // Their workers may be restarting, and the last scheduler's deadlines are not stored.
+        let restarting =
+            workspaces.values().map(|it| (*it, workspaces::restart_deadline(now))).collect();
+        Self {
+            index: RunIndex::new(&state),
             state,
             jobs: Jobs::default(),
             is_copy: false,
             known: SharedKnownJobs::default(),
-            graphs: HashMap::new(),
+            graphs: Graphs::default(),
             timetables: Default::default(),
             held: HashSet::new(),
             workers: Fleet::default(),
@@ -236,15 +235,13 @@ impl Scheduler {
             turns: FastMap::default(),
             attempts: Attempts::default(),
             unconfirmed,
-            running,
             ended_jobs: BTreeSet::new(),
             graph_progress: GraphProgress::default(),
             inputs_cache: None,
             waiters: Waiters::default(),
             workspaces,
-            restarting: HashMap::new(),
+            restarting,
             offered_volumes: Vec::new(),
-            backfills: FastMap::default(),
             slots: Slots::default(),
             stopping: Vec::new(),
             readopted: HashSet::new(),
@@ -259,9 +256,7 @@ impl Scheduler {
             effects: Vec::new(),
             counts: Counts::default(),
             ended_runs: Default::default(),
-        };
-        active.into_iter().for_each(|id| scheduler.index_backfill(id));
-        scheduler
+        }
     }
 
     /// Replaces the set of jobs. Runs of deleted jobs are stopped and dropped.
@@ -272,7 +267,7 @@ impl Scheduler {
         if has_changed || before.is_empty() {
             self.expiries.restart_sweep();
         }
-        let mut checks = [Vec::new(), Vec::new()];
+        let (mut checks, mut deleted) = ([Vec::new(), Vec::new()], Vec::new());
         jobs.compare(&before, |name, difference| {
             has_changed = true;
             match difference {
@@ -283,9 +278,10 @@ impl Scheduler {
                         self.review_history(name);
                     }
                 }
-                JobDifference::Removed => self.remove(name.into()),
+                JobDifference::Removed => deleted.push(name.into()),
             }
         });
+        self.remove_deleted(deleted);
         let tables = self.timetables.iter_mut().zip(checks);
         tables.for_each(|(table, checks)| table.insert_all(checks));
         self.apply_pending_pauses(now);
@@ -296,8 +292,7 @@ impl Scheduler {
         }
         // Most configuration changes do not affect jobs.
         if has_changed {
-            self.graphs = graphs::link(&self.jobs.in_graphs());
-            self.graph_progress.followed.clear();
+            self.graphs = Graphs::new(&self.jobs);
             self.requeue_waiting();
         }
     }
@@ -384,11 +379,15 @@ impl Scheduler {
 
     fn record(&mut self, change: Change) {
         let run = change.run();
-        let before = run.and_then(|run| self.running_batch(run));
+        let before = run.and_then(|run| Entry::of(&self.state, run));
         match &change {
-            Change::Remove(job) => _ = (self.running.remove(job), self.backfills.remove(job)),
+            Change::Remove(job) => {
+                for id in self.state.runs_of(job).all() {
+                    Entry::of(&self.state, id).iter().for_each(|it| self.index.remove(id, it));
+                }
+            }
             Change::Open(first, _) | Change::Forget(first) => {
-                self.graph_progress.followed.remove(first);
+                self.graph_progress.forget(*first);
                 if !matches!(change, Change::Open(_, true)) {
                     self.release_graph(*first);
                 }
@@ -396,22 +395,17 @@ impl Scheduler {
             Change::Drop(job, dropped) => self.alert_dropped(job, *dropped),
             _ => {}
         }
-        if let Change::End { run, .. } | Change::Forget(run) = change {
-            self.unindex_backfill(run);
-        }
         run.into_iter().for_each(|run| self.invalidate_inputs(run));
         self.state.apply(change.clone());
-        if let Change::Create { run, .. } | Change::Retry { run, .. } | Change::Run(run, _) = change
-        {
-            self.index_backfill(run);
-        }
-        let after = run.and_then(|run| self.running_batch(run));
-        if before != after {
-            if let Some((run, (job, _))) = run.zip(after.as_ref().or(before.as_ref())) {
-                self.count_attempt(run, job, after.is_some());
+        let after = run.and_then(|run| Entry::of(&self.state, run));
+        if let Some(run) = run.filter(|_| before != after) {
+            before.iter().for_each(|entry| self.index.remove(run, entry));
+            after.iter().for_each(|entry| self.index.insert(run, entry));
+            match (before.filter(|it| it.is_running), after.filter(|it| it.is_running)) {
+                (None, Some(started)) => self.count_attempt(run, &started.job, true),
+                (Some(ended), None) => self.count_attempt(run, &ended.job, false),
+                _ => {}
             }
-            before.into_iter().for_each(|(job, batch)| self.count_running(job, batch, false));
-            after.into_iter().for_each(|(job, batch)| self.count_running(job, batch, true));
         }
         if let Some(run) = run.filter(|run| !self.waits(*run)) {
             self.turns.remove(&run);
@@ -423,42 +417,43 @@ impl Scheduler {
         self.state.run(id).is_some_and(|run| matches!(run.phase, Phase::Waiting(_)))
     }
 
-    /// For a run that is currently running: its job, and the first of the runs created together
-    /// with it for `withItems` or `everyNode`.
-    fn running_batch(&self, id: RunId) -> Option<(JobName, RunId)> {
-        let run = self.state.run(id).filter(|run| run.phase == Phase::Running)?;
-        Some((run.job.clone(), run.batch(id)))
-    }
-
-    fn count_running(&mut self, job: JobName, batch: RunId, is_more: bool) {
-        let batches = self.running.entry(job.clone()).or_default();
-        let count = batches.entry(batch).or_default();
-        *count = if is_more { *count + 1 } else { count.saturating_sub(1) };
-        if *count == 0 {
-            batches.remove(&batch);
-        }
-        if batches.is_empty() {
-            self.running.remove(&job);
-        }
-    }
-
-    fn remove(&mut self, name: JobName) {
-        self.known.get_mut().forget(&name);
-        self.held.remove(&name);
-        let runs: Vec<RunId> = self.state.runs_of(&name).all().collect();
-        for run in runs {
-            if let Some((Phase::Running, Some(token), worker)) =
-                self.state.run(run).map(|run| (run.phase, run.token, run.worker()))
-            {
-                self.effects.push(Effect::Stop(worker, token));
-                self.keep_slots(token, run, name.clone());
+    /// Removes those of the jobs that have no document any more, and ends their runs. A step that
+    /// has ended stays, with its values, until the pipelines that contain it end too.
+    fn remove_deleted(&mut self, mut names: Vec<JobName>) {
+        names.reverse();
+        while let Some(name) = names.pop() {
+            if self.jobs.contains(&name) {
+                continue;
             }
-            self.readopted.remove(&run);
-            self.discard(run);
-            self.turns.remove(&run);
-        }
-        if self.state.job(&name).is_some() {
-            self.record(Change::Remove(name));
+            self.known.get_mut().forget(&name);
+            self.held.remove(&name);
+            let is_kept = |id: &RunId| {
+                self.pipeline(*id).is_some_and(|it| {
+                    it.root.open
+                        && it.root.shape().is_some()
+                        && self.jobs.contains(&it.root.job)
+                        && it.graph.step(&name).is_some()
+                        && it.tally(&name).has_ended()
+                })
+            };
+            let (kept, runs): (Vec<_>, Vec<_>) = self.state.runs_of(&name).all().partition(is_kept);
+            for &id in &runs {
+                let Some(run) = self.state.run(id) else { continue };
+                let steps = run.shape().filter(|_| run.open).into_iter().flat_map(|it| &it.steps);
+                names.extend(steps.skip(1).map(|step| step.job.clone()));
+                if let (Phase::Running, Some(token)) = (run.phase, run.token) {
+                    self.effects.push(Effect::Stop(run.worker(), token));
+                    self.keep_slots(token, id, name.clone());
+                }
+                self.readopted.remove(&id);
+                self.discard(id);
+                self.turns.remove(&id);
+            }
+            if !kept.is_empty() {
+                runs.into_iter().for_each(|id| self.record(Change::Forget(id)));
+            } else if self.state.job(&name).is_some() {
+                self.record(Change::Remove(name));
+            }
         }
     }
 }

@@ -81,8 +81,10 @@ impl Scheduler {
                     && !matches!(run.cause, Cause::After(_))
             }
         };
-        (can_miss && !self.belongs_to_backfill(id, run) && self.wants_overdue(&run.job, Some(id)))
-            .then(|| deadline(spec, run.scheduled))
+        (can_miss
+            && !self.state.belongs_to_backfill(id, run)
+            && self.wants_overdue(&run.job, Some(id)))
+        .then(|| deadline(spec, run.scheduled))
     }
 
     /// Whether a run that ends at `now` has missed its deadline.
@@ -94,7 +96,7 @@ impl Scheduler {
             None => run.tries.map(|tries| tries.first),
         };
         reached.is_some_and(|at| at >= deadline(&known.spec, run.scheduled))
-            && !self.belongs_to_backfill(id, run)
+            && !self.state.belongs_to_backfill(id, run)
     }
 
     /// Whether a job's `Overdue` alert was cleared by a late success, with no on-time success

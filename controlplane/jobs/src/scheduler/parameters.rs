@@ -56,6 +56,16 @@ impl Scheduler {
         parameters: &Variables,
         now: Timestamp,
     ) -> Result<RunId, RequestError> {
+        self.request_run(job, parameters, now, now)
+    }
+
+    pub(super) fn request_run(
+        &mut self,
+        job: &str,
+        parameters: &Variables,
+        scheduled: Timestamp,
+        now: Timestamp,
+    ) -> Result<RunId, RequestError> {
         let name = self.name(job)?;
         self.check_parameters(&name, parameters)?;
         self.ensure_pool(&name)?;
@@ -70,19 +80,19 @@ impl Scheduler {
         {
             return Err(RequestError::NeedsWorkspace { job: name, root: root.spec.name.clone() });
         }
-        let first = self.create(&name, now, None, Cause::Request, now);
+        let first = self.create(&name, scheduled, None, Cause::Request, now);
         if !parameters.is_empty() {
             self.record(Change::Parameters(first, parameters.clone()));
         }
         Ok(first)
     }
 
-    fn check_parameters(
+    pub(super) fn check_parameters(
         &self,
         job: &JobName,
         parameters: &Variables,
     ) -> Result<(), ParameterError> {
-        let steps = self.graphs.get(job).map_or(std::slice::from_ref(job), |graph| &graph.jobs);
+        let steps = self.graphs.steps_of(job);
         let specs = || steps.iter().filter_map(|step| self.known(step));
         for (name, value) in parameters {
             if !specs().any(|known| known.spec.parameters.contains_key(name)) {
@@ -119,12 +129,7 @@ impl Scheduler {
 
     /// Whether a run stores request parameters that other runs in the history still refer to.
     pub(super) fn holds_parameters(&self, id: RunId, run: &Run) -> bool {
-        let is_of_batch = |other: RunId| {
-            other != id && self.state.run(other).is_some_and(|it| it.batch(other) == id)
-        };
-        !run.parameters.is_empty()
-            && run.part.is_some()
-            && self.state.runs_of(&run.job).all().any(is_of_batch)
+        !run.parameters.is_empty() && self.index.tally(&self.state, &run.job, id).total() > 1
     }
 
     /// The parameters of a run. Later sources override earlier ones: the job's defaults, the
@@ -140,7 +145,7 @@ impl Scheduler {
                 .extend(self.known(&first.job).iter().flat_map(|it| it.spec.parameters.clone()));
             requested = &first.parameters;
             let dependencies = spec.depends_on.iter().filter(|_| !parameters.is_empty());
-            let runs = dependencies.flat_map(|job| self.runs_in_graph(job, id));
+            let runs = dependencies.flat_map(|job| self.index.step_runs(&self.state, job, id));
             let results = runs.filter_map(|id| self.state.run(id)?.result.as_deref());
             passed.extend(results.flat_map(|result| &result.values));
         }
@@ -156,15 +161,16 @@ impl Scheduler {
     /// Whether a dependent job would receive the output value `name` of a run.
     pub(super) fn is_passed_on(&self, id: RunId, name: &str) -> bool {
         let Some(run) = self.state.run(id) else { return false };
-        let first = self.state.run(run.graph(id)).filter(|first| first.open);
-        let Some(graph) = first.and_then(|first| self.graphs.get(&first.job)) else { return false };
+        let Some(pipeline) = self.pipeline(id).filter(|it| it.root.open) else { return false };
+        let graph = &pipeline.graph;
         let is_inherited =
             self.known(&graph.jobs[0]).is_some_and(|it| it.spec.parameters.contains_key(name));
         // Dependents get all values of listed items in `CORELANE_INPUTS`.
-        let is_input = self.known(&run.job).is_some_and(|it| it.spec.pipeline.items_from.is_some());
-        let is_list = self.list_keys(id).iter().any(|key| key == name);
+        let is_input = graph.step(&run.job).is_some_and(|it| it.items_from.is_some());
+        let is_list =
+            graph.lists.get(&run.job).is_some_and(|keys| keys.iter().any(|it| it == name));
         graph.jobs.iter().filter_map(|job| self.known(job)).any(|known| {
-            known.spec.depends_on.contains(&run.job)
+            graph.step(&known.spec.name).is_some_and(|it| it.depends_on.contains(&run.job))
                 && (is_list
                     || is_input
                     || is_inherited

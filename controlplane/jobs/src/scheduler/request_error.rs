@@ -38,6 +38,13 @@ pub enum RequestError {
     NeedsWorkspace { job: JobName, root: JobName },
     #[error("run {} has not ended", .0.0)]
     StillActive(RunId),
+    #[error(
+        "run {} of {job} comes after a failed step and is still running; wait for it, or cancel it",
+        run.0
+    )]
+    LaterStepRuns { run: RunId, job: JobName },
+    #[error("the pipeline of run {} has ended already", .0.0)]
+    PipelineEnded(RunId),
     #[error("run {} has ended already: {ending:?}", run.0)]
     AlreadyEnded { run: RunId, ending: Ending },
     #[error("run {} has succeeded; `corelane job run {job}` starts another", run.0)]

@@ -5,11 +5,11 @@ use documents::suggest::hint;
 use jiff::civil::DateTime;
 use jiff::{SignedDuration, Timestamp};
 
-use super::graphs::RunsToRepeat;
+use super::pipeline_run::RunsToRepeat;
 use super::request_error::{RequestError, UnknownJob};
 use super::workers::kind;
 use super::{RunStatus, Scheduler};
-use crate::state::{Change, Ending, RunId};
+use crate::state::{Change, Ending, Phase, RunId};
 use crate::submissions::Submission;
 
 /// Maximum number of names searched for a spelling suggestion.
@@ -28,12 +28,14 @@ impl Scheduler {
     /// Returns a restarted run, `id` itself if possible.
     ///
     /// # Errors
-    /// When the run is unknown or active, or nothing has failed.
+    /// When the run is unknown or active, nothing has failed, or a later step is running.
     pub fn run_again(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
         let run = self.state.run(id).ok_or(RequestError::UnknownRun(id))?;
         let (first, job) = (run.graph(id), run.job.clone());
         let ending = run.ending().ok_or(RequestError::StillActive(id))?;
-        let RunsToRepeat { mut failed, mut later } = self.runs_to_repeat(first);
+        let is_removed = self.is_workspace_removed(first);
+        let RunsToRepeat { mut failed, mut later } =
+            self.pipeline(first).map(|it| it.runs_to_repeat(is_removed)).unwrap_or_default();
         let is_alone = ending.outcome() == Outcome::Failed
             && !failed.iter().chain(&later).any(|other| *other == id);
         if is_alone {
@@ -46,12 +48,19 @@ impl Scheduler {
                 _ => RequestError::NoFailedStep { run: id, job },
             });
         };
+        // Its result would be taken for that of the repetition.
+        let mut later_runs = later.iter().filter_map(|id| Some((*id, self.state.run(*id)?)));
+        if let Some((run, step)) = later_runs.find(|(_, run)| run.phase == Phase::Running) {
+            return Err(RequestError::LaterStepRuns { run, job: step.job.clone() });
+        }
         if !is_alone {
             self.record(Change::Open(first, true));
         }
         for id in later {
-            self.discard(id);
-            self.record(Change::Forget(id));
+            // Other runs may have waited for this one.
+            let waiting = self.state.run(id).filter(|run| run.ending().is_none());
+            self.ended_jobs.extend(waiting.map(|run| run.job.clone()));
+            self.forget(id);
         }
         for id in failed {
             let detail = "asked for once more".into();

@@ -110,17 +110,14 @@ impl Scheduler {
         let is_exclusive = self
             .known(&run.job)
             .is_some_and(|known| known.spec.policy.concurrency != ConcurrencyPolicy::Allow);
-        is_exclusive
-            && self
-                .running
-                .get(&run.job)
-                .is_some_and(|batches| batches.keys().any(|batch| *batch != run.batch(id)))
+        is_exclusive && self.index.running_batches(&run.job).any(|batch| batch != run.batch(id))
     }
 
     /// Undoes the skipping of steps in the dependency graph run whose root run is `first`, so that
     /// they are evaluated again when `step` ends.
     fn reopen_graph(&mut self, first: RunId, step: RunId) {
-        let later = self.runs_to_repeat(first).later;
+        let later =
+            self.pipeline(first).map(|it| it.runs_to_repeat(false).later).unwrap_or_default();
         let is_left_out = |id: &RunId| {
             let ending = self.state.run(*id).and_then(Run::ending);
             *id != step && matches!(ending, Some(Ending::UpstreamFailed | Ending::Skipped))

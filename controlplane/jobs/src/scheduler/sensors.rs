@@ -218,7 +218,7 @@ impl Scheduler {
         // A graph run stays in the history if it has a failure or was cancelled before `job` ran.
         let has_left_history = |at: Timestamp| {
             let is_complete = |run: &Run| !run.open && run.ending().is_some() && !run.has_failed();
-            let mut graph_runs = self.steps_of(root).iter().flat_map(|step| runs_of(step));
+            let mut graph_runs = self.graphs.steps_of(root).iter().flat_map(|step| runs_of(step));
             done.around(at).is_some()
                 && runs_of(job).all(|(_, run)| run.scheduled != at)
                 && graph_runs.all(|(_, run)| run.scheduled != at || is_complete(run))

@@ -9,9 +9,9 @@ use documents::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Varia
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::Scheduler;
 use super::missed::is_new;
 use super::workers::{Offer, kind};
+use super::{PipelineStatus, Scheduler};
 use crate::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
 
 /// A backward clock step above this size is reported in a job's status.
@@ -95,6 +95,9 @@ pub struct RunStatus {
     /// The values that the run passes to its dependents, masked in the same way.
     #[serde(default, skip_serializing_if = "Variables::is_empty")]
     pub values: Variables,
+    /// For a run of a pipeline's first job: the state of all steps together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pipeline: Option<PipelineStatus>,
 }
 
 /// The status of a worker.
@@ -163,6 +166,7 @@ impl Scheduler {
             let worker = self.workers.get(id).cloned();
             let state = match &worker {
                 None => "Silent",
+                Some(worker) if worker.is_silent => "Silent",
                 Some(_) if self.state.is_cordoned(id) => "Cordoned",
                 Some(_) if drained.contains(&id) => "Drained",
                 Some(worker) if worker.is_closed => "Ending",
@@ -293,7 +297,7 @@ impl Scheduler {
         };
         let spec = &known.spec;
         let batch = |id: RunId| self.state.run(id).map(|run| run.batch(id));
-        let running = self.running.get(&run.job).and_then(|batches| batches.keys().next().copied());
+        let running = self.index.running_batches(&run.job).next();
         let mut ahead = self.next_in_turn(&run.job).into_iter().chain(running);
         let first = ahead.find(|other| batch(*other).or(Some(*other)) != batch(id));
         if let Some(first) = first
@@ -374,6 +378,7 @@ impl Scheduler {
             item: run.part.as_ref().map(|part| part.item.clone()),
             parameters: masked_variables(self.requested_parameters(id, run)),
             values: run.result.as_ref().map(|it| masked_variables(&it.values)).unwrap_or_default(),
+            pipeline: self.pipeline(id).filter(|it| it.root.job == run.job).map(|it| it.status()),
         }
     }
 }

@@ -49,6 +49,7 @@ impl Scheduler {
             ending: None,
             cause: format!("no run has succeeded since {since:.0} (noSuccessWithin)"),
             output: String::new(),
+            details: Default::default(),
         };
         self.post(&incident, webhooks, now);
     }
@@ -71,7 +72,7 @@ impl Scheduler {
             || webhooks.iter().any(|webhook| webhook.events.contains(&JobEvent::Succeeded));
         if is_wanted
             && self.state.run(run.batch(id)).is_none_or(|first| !first.open)
-            && self.has_batch_succeeded(id, run)
+            && self.index.tally(&self.state, &run.job, run.graph(id)).has_succeeded()
         {
             let incident =
                 Incident { output: output.into(), ..incident(JobEvent::Succeeded, id, run) };

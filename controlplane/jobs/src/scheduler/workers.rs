@@ -103,6 +103,11 @@ pub(super) struct Worker {
     pub(super) is_light: bool,
     /// Whether the worker accepts no further attempts.
     pub(super) is_closed: bool,
+    /// Whether the worker is silent together with most others, and keeps its attempts meanwhile.
+    pub(super) is_silent: bool,
+    /// The number of attempts that the worker has not received yet.
+    pub(super) orders_in_flight: u32,
+    pub(super) max_orders_in_flight: Option<u32>,
     /// The number of running commands, and the number of running HTTP requests.
     pub(super) taken: [u32; 2],
     pub(super) cpu: u32,
@@ -196,8 +201,14 @@ impl Worker {
             && demand.labels.iter().all(|(name, value)| labels.get(name) == Some(value))
     }
 
+    pub(super) fn has_full_window(&self) -> bool {
+        self.max_orders_in_flight.is_some_and(|max| self.orders_in_flight >= max)
+    }
+
     pub(super) fn has_room(&self, demand: &Demand) -> bool {
         !self.is_closed
+            && !self.is_silent
+            && !self.has_full_window()
             && self.taken[demand.kind] < self.slots(demand.kind)
             && demand.cpu <= self.offer.cpu.saturating_sub(self.cpu)
             && demand.memory <= self.offer.memory.saturating_sub(self.memory)

@@ -14,7 +14,7 @@ use super::workers::{Demand, RunRequirements, Target};
 use super::{Effect, Scheduler};
 use crate::state::{Change, Ending, Run, RunId, WorkerId};
 
-/// Time in which a worker that has shut down must return, or its workspaces are lost.
+/// Time in which a worker that has shut down or was given up must return, or its workspaces are lost.
 const RESTART_GRACE: SignedDuration = SignedDuration::from_secs(60);
 /// Maximum number of volume paths of past and present workers that the scheduler remembers.
 const MAX_OFFERED_VOLUMES: usize = 1_024;
@@ -37,12 +37,18 @@ pub(super) fn can_use_workspace(spec: &JobSpec) -> bool {
     matches!(spec.action, Action::Command(_)) && !spec.placement.every_node
 }
 
+/// The time by which a worker that is absent since `now` must return to keep its workspaces.
+pub(super) fn restart_deadline(now: Timestamp) -> Timestamp {
+    now.saturating_add(RESTART_GRACE).unwrap_or(now)
+}
+
 impl Scheduler {
     /// The worker requirements of a run, including those of its dependency graph.
     pub(super) fn need(&self, id: RunId, run: &Run, spec: &JobSpec) -> RunRequirements {
-        let (mut need, graph) = (RunRequirements::of(spec, run), self.graph_of(id));
-        need.demand.needs_pipelines |=
-            matches!(spec.action, Action::Command(_)) && graph.is_some_and(|it| it.uses_pipelines);
+        let (mut need, graph) =
+            (RunRequirements::of(spec, run), self.graphs.of_run(&self.state, id));
+        need.demand.needs_pipelines |= matches!(spec.action, Action::Command(_))
+            && graph.as_ref().is_some_and(|it| it.uses_pipelines);
         match self.workspace_owner(id).map(|first| self.workspaces.get(&first)) {
             Some(Some(worker)) => need.target = Target::Only(*worker),
             // The first attempt chooses a worker that suits all steps.
@@ -94,15 +100,13 @@ impl Scheduler {
     pub(super) fn workspace_use(&self, id: RunId) -> Option<WorkspaceUse> {
         let first = self.workspace_owner(id)?;
         let has_succeeded = |job: &JobName| {
-            let mut ended = self.state.runs_of(job).ended.range(first..);
-            self.known(job).is_some_and(|known| can_use_workspace(&known.spec))
-                && ended.any(|id| {
-                    let run = self.state.run(*id).filter(|run| run.graph(*id) == first);
-                    run.and_then(Run::ending) == Some(Ending::Succeeded)
-                })
+            self.index.tally(&self.state, job, first).ended_as(Ending::Succeeded) > 0
+                && self.known(job).is_some_and(|known| can_use_workspace(&known.spec))
         };
-        let must_exist =
-            self.graph_of(id).is_some_and(|graph| graph.jobs.iter().any(has_succeeded));
+        let must_exist = self
+            .graphs
+            .of_run(&self.state, id)
+            .is_some_and(|graph| graph.jobs.iter().any(has_succeeded));
         Some(WorkspaceUse { run: first, must_exist })
     }
 
@@ -122,16 +126,16 @@ impl Scheduler {
         is_new
     }
 
-    /// Keeps the workspaces of a worker that shuts down, since it may only be restarting.
+    /// Keeps the workspaces of a worker that shuts down or is lost, since it may only be restarting.
     pub(super) fn await_restart(&mut self, worker: WorkerId, now: Timestamp) {
         self.restarting.retain(|_, until| *until > now);
         if self.workspaces.values().any(|owner| *owner == worker) {
-            self.restarting.insert(worker, now.saturating_add(RESTART_GRACE).unwrap_or(now));
+            self.restarting.insert(worker, restart_deadline(now));
         }
     }
 
     /// The status message for a run that is waiting because the worker with its workspace directory
-    /// has shut down; `None` for any other run.
+    /// is absent; `None` for any other run.
     pub(super) fn restart_reason(&self, id: RunId) -> Option<String> {
         let worker = self.workspaces.get(&self.workspace_owner(id)?)?;
         let until = self.restarting.get(worker)?;
@@ -206,10 +210,9 @@ impl Scheduler {
     pub(super) fn release_workspace(&mut self, first: RunId) {
         let Some(&worker) = self.workspaces.get(&first) else { return };
         if let Some(run) = self.state.run(first) {
-            let steps = self.graph_of(first).map_or(std::slice::from_ref(&run.job), |it| &it.jobs);
-            let mut active =
-                steps.iter().flat_map(|job| self.state.runs_of(job).active.range(first..));
-            if active.any(|id| self.state.run(*id).is_some_and(|run| run.graph(*id) == first)) {
+            let graph = self.graphs.of_run(&self.state, first);
+            let steps = graph.as_ref().map_or(std::slice::from_ref(&run.job), |it| &it.jobs);
+            if steps.iter().any(|job| self.index.tally(&self.state, job, first).active > 0) {
                 return;
             }
             self.record(Change::Workspace(first, None));

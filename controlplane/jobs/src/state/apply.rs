@@ -8,9 +8,12 @@ use jiff::Timestamp;
 use super::run::{
     AttemptHistory, Cause, Destination, Ending, FencingToken, KEPT_CHECKS, Part, Phase, Run, RunId,
 };
-use super::{Change, JobRecord, JobRuns, State};
+use super::{Change, GraphRef, JobRecord, JobRuns, State};
 use crate::finished_spans::Span;
 use crate::run_result::RunResult;
+
+/// Maximum length of a job's lists of runs that two states share. The next change copies them.
+const MAX_SHARED_RUNS: usize = 32;
 
 impl State {
     /// Applies one change.
@@ -50,7 +53,12 @@ impl State {
             Change::Notification(change) => self.notifications.apply(change),
             Change::Submission(submission) => self.submissions.insert(submission),
             Change::Open(run, open) => {
-                self.with_run(run, |run| run.open = open);
+                self.with_run(run, |run| {
+                    run.open = open;
+                    if let Some(pipeline) = run.pipeline.as_mut().filter(|_| open) {
+                        (pipeline.is_cancelled, pipeline.end) = (false, None);
+                    }
+                });
                 self.evict_lists();
             }
             Change::Wait(run, wait) => self.with_run(run, |run| {
@@ -73,12 +81,19 @@ impl State {
             }
             Change::Counters(run, token) => (self.last_run, self.last_token) = (run, token),
             Change::Job(name, record) => self.jobs.insert(&name, &record.pack()),
-            Change::Run(id, mut run) => {
-                let result = run.result.take();
-                self.add(id, run);
-                self.set_result(id, result);
-            }
+            Change::Run(id, run) => self.store_run(id, run),
         }
+    }
+
+    fn store_run(&mut self, id: RunId, mut run: Run) {
+        if let Some(pipeline) = &mut run.pipeline
+            && let Some(GraphRef::SameAs(other)) = pipeline.graph
+        {
+            pipeline.graph = self.run(other).and_then(Run::shape).cloned().map(GraphRef::Shape);
+        }
+        let result = run.result.take();
+        self.add(id, run);
+        self.set_result(id, result);
     }
 
     /// Stores the result of a run, and drops the oldest output if there is too much.
@@ -244,7 +259,9 @@ impl State {
         debug_assert_eq!(own, theirs, "both states have applied the same changes");
         own.clone_from(theirs);
         let job = &theirs.job;
-        if let Some((own, theirs)) = self.job_runs.get_mut(job).zip(equal.job_runs.get(job)) {
+        if let Some((own, theirs)) = self.job_runs.get_mut(job).zip(equal.job_runs.get(job))
+            && theirs.active.len() + theirs.ended.len() <= MAX_SHARED_RUNS
+        {
             own.clone_from(theirs);
         }
     }

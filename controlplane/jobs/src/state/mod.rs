@@ -6,6 +6,7 @@
 mod apply;
 mod change;
 pub(super) mod instant;
+mod pipeline;
 mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,9 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 pub use self::change::Change;
+pub use self::pipeline::PipelineRecord;
+use self::pipeline::StoredShapes;
+pub(super) use self::pipeline::{GraphRef, GraphShape, PipelineEnd, StepShape};
 pub(super) use self::run::KEPT_CHECKS;
 pub use self::run::{
     AttemptHistory, Cause, Destination, Ending, FencingToken, Part, Phase, Run, RunId, Wait,
@@ -95,6 +99,21 @@ impl State {
     #[must_use]
     pub fn run(&self, run: RunId) -> Option<&Run> {
         self.runs.get(&run).map(|run| &**run)
+    }
+
+    /// Whether a run, or the first run of its graph, belongs to a backfill.
+    pub(crate) fn belongs_to_backfill(&self, id: RunId, run: &Run) -> bool {
+        match run.cause {
+            Cause::After(_) => {
+                self.run(run.graph(id)).is_some_and(|it| it.cause == Cause::Backfill)
+            }
+            cause => cause == Cause::Backfill,
+        }
+    }
+
+    /// Like [`Self::belongs_to_backfill`], for a run that the caller has not looked up.
+    pub(crate) fn is_backfill(&self, id: RunId) -> bool {
+        self.run(id).is_some_and(|run| self.belongs_to_backfill(id, run))
     }
 
     /// All runs, the oldest first.
@@ -195,7 +214,9 @@ impl State {
         let jobs = self.jobs.iter();
         let jobs =
             jobs.filter_map(|(name, job)| Some(Change::Job(name.into(), JobRecord::unpack(job)?)));
-        let runs = self.runs.iter().map(|(id, run)| Change::Run(*id, Run::clone(run)));
+        let mut shapes = StoredShapes::default();
+        let runs =
+            self.runs().map(move |(id, run)| Change::Run(id, shapes.deduplicate(id, run.clone())));
         let notifications = self.notifications.snapshot().map(Change::Notification);
         let submissions = self.submissions.iter().cloned().map(Change::Submission);
         counters.chain(jobs).chain(runs).chain(notifications).chain(submissions)

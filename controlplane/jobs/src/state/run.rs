@@ -11,7 +11,7 @@ use documents::schedule::{JobName, Outcome, Variables};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::instant;
+use super::{PipelineRecord, instant};
 use crate::run_result::RunResult;
 
 /// The number of a run, as commands and the API show it.
@@ -162,6 +162,9 @@ pub struct Run {
     /// by the graph's steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub workspace: Option<WorkerId>,
+    /// On the root run of a dependency graph: the state of the whole run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pipeline: Option<Box<PipelineRecord>>,
 }
 
 /// The number of most recent `waitFor` checks whose worker IDs and output are kept.
@@ -226,6 +229,7 @@ impl Run {
             result: None,
             wait: None,
             workspace: None,
+            pipeline: None,
         }
     }
 

@@ -158,6 +158,13 @@ static SPEC: &[Field] = &[
         "Webhooks for failed, overdue and recovered runs. By default those of the first job of \
          the graph, or of the namespace's JobDefaults. An empty list turns them off.",
     ),
+    with_default(
+        "notifyOnce",
+        "false",
+        FieldType::Bool,
+        "On the first job of a graph: one notification at the end of each failed run names its \
+         failed steps, instead of one for each of them.",
+    ),
     optional(
         "overdueAfter",
         FieldType::Text(&DURATION),
@@ -186,6 +193,19 @@ static SPEC: &[Field] = &[
         "pool",
         FieldType::Text(&NAME),
         "JobPool of the same namespace. Each running attempt takes one of its slots.",
+    ),
+    with_default(
+        "maxTasks",
+        "500000",
+        FieldType::Whole { least: 0, max: 1_000_000 },
+        "Maximum number of waiting, running and failed tasks. All jobs together can have a million.",
+    ),
+    with_default(
+        "maxTaskMebibytes",
+        "64",
+        FieldType::Whole { least: 0, max: 128 },
+        "Maximum size of the bodies, parameters and IDs of these tasks. All jobs together can have \
+         128 MiB.",
     ),
     with_default(
         "delivery",

@@ -139,11 +139,16 @@ fn spec(
             max_runs: node.get("maxActiveRuns").map(|_| limit("maxActiveRuns", 1)),
             overlaps_backfills: is_true(node, "overlapBackfills"),
             pool: word("pool").map(|pool| job_name(&id.namespace, pool).into()),
+            max_tasks: node.get("maxTasks").map(|_| limit("maxTasks", 0)),
+            max_task_bytes: node
+                .get("maxTaskMebibytes")
+                .map(|_| limit("maxTaskMebibytes", 0) << 20),
         },
         alerts: Alerts {
             notify: job_settings::webhooks(node, reader),
             overdue_after: length(node, "overdueAfter"),
             no_success_within: job_settings::long_duration(node, "noSuccessWithin"),
+            notifies_once: is_true(node, "notifyOnce"),
         },
         keep_runs_for: job_settings::keep_runs_for(node),
         pipeline: job_pipeline::read(&id.namespace, node, !depends_on.is_empty(), reader),

@@ -1,0 +1,181 @@
+//! Advances the runs of pipelines: starts and skips their steps, ends, cancels and repeats them.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use documents::schedule::JobName;
+use jiff::Timestamp;
+
+use super::pipeline_run::{NextSteps, PipelineRun};
+use super::{RequestError, Scheduler};
+use crate::state::{Cause, Change, Ending, GraphRef, PipelineRecord, RunId, State};
+
+/// Above this number of steps, a dependency graph's run history is trimmed only when a run of the
+/// whole graph ends, because trimming reads all steps.
+const LARGE_GRAPH: usize = 100;
+/// The status message of a step that ends because its pipeline was cancelled.
+pub(super) const PIPELINE_CANCELLED: &str = "its pipeline was cancelled";
+
+/// The progress of unfinished runs of dependency graphs, each identified by its root job's run.
+#[derive(Debug, Default)]
+pub(super) struct GraphProgress {
+    /// The jobs that have ended, but whose dependents have not been started or skipped yet.
+    ended: BTreeMap<RunId, BTreeSet<JobName>>,
+    /// The runs in which every step's trigger rule has been evaluated once. Afterwards, only the
+    /// direct dependents of an ended step need evaluation.
+    followed: HashSet<RunId>,
+}
+
+impl GraphProgress {
+    pub(super) fn step_ended(&mut self, first: RunId, job: JobName) {
+        self.ended.entry(first).or_default().insert(job);
+    }
+
+    /// Makes the next evaluation of a run read all its steps.
+    pub(super) fn forget(&mut self, first: RunId) {
+        self.followed.remove(&first);
+    }
+
+    /// Evaluates all unfinished runs again, since a step that one waits for may have been deleted.
+    pub(super) fn review(&mut self, state: &State) {
+        self.followed.clear();
+        for (first, _) in state.runs().filter(|(_, run)| run.open && run.ending().is_some()) {
+            self.ended.entry(first).or_default();
+        }
+    }
+}
+
+/// The change that edits the record of the pipeline whose first run is `first`.
+pub(super) fn edit_pipeline(
+    state: &State,
+    first: RunId,
+    edit: impl FnOnce(&mut PipelineRecord),
+) -> Option<Change> {
+    let mut run = state.run(first)?.clone();
+    let pipeline = run.pipeline.get_or_insert_default();
+    pipeline.graph = pipeline.graph.take().map(|_| GraphRef::SameAs(first));
+    edit(pipeline);
+    Some(Change::Run(first, run))
+}
+
+impl Scheduler {
+    /// The pipeline's run to which a run belongs.
+    pub(super) fn pipeline(&self, id: RunId) -> Option<PipelineRun<'_>> {
+        PipelineRun::of(&self.state, &self.index, &self.graphs, id)
+    }
+
+    /// Starts or skips the dependents of all steps that have ended. Returns the jobs whose run
+    /// history is trimmed only when their whole dependency graph run ends.
+    pub(super) fn follow_graphs(&mut self, now: Timestamp) -> BTreeSet<JobName> {
+        let mut trimmed_later = BTreeSet::new();
+        while let Some((first, ended)) = self.graph_progress.ended.pop_first() {
+            let Some(root) = self.state.run(first).filter(|run| run.open) else { continue };
+            let (scheduled, cause) = (root.scheduled, Cause::After(first));
+            let is_followed = !self.graph_progress.followed.insert(first);
+            let pipeline =
+                if is_followed { self.pipeline(first) } else { self.usable_pipeline(first) };
+            let Some(pipeline) = pipeline else {
+                self.close_pipeline(first, now);
+                continue;
+            };
+            let next = is_followed.then(|| pipeline.next_after(ended.iter())).flatten();
+            let NextSteps { starts, left_out, is_done } =
+                next.unwrap_or_else(|| pipeline.next_steps());
+            if pipeline.graph.jobs.len() > LARGE_GRAPH {
+                trimmed_later.extend(ended);
+            }
+            for (job, ending, reason) in left_out {
+                let (run, open, part, after) = (self.state.next_run(), false, None, None);
+                self.record(Change::Create { run, job, scheduled, cause, open, part, after });
+                self.finish(run, ending, reason, now);
+            }
+            starts.iter().for_each(|job| _ = self.create(job, scheduled, None, cause, now));
+            if is_done {
+                self.close_pipeline(first, now);
+            }
+        }
+        trimmed_later
+    }
+
+    /// Like [`Self::pipeline`], but a run with a deleted step that has not ended first switches to
+    /// the graph of the documents, since a deleted job never starts.
+    fn usable_pipeline(&mut self, first: RunId) -> Option<PipelineRun<'_>> {
+        let pipeline = self.pipeline(first)?;
+        let has_ended = |job: &JobName| pipeline.tally(job).has_ended();
+        if pipeline.graph.jobs.iter().any(|job| !self.jobs.contains(job) && !has_ended(job)) {
+            let old = pipeline.graph.clone();
+            let shape = self.graphs.of_job(&pipeline.root.job)?.continuing(&old, has_ended);
+            let graph = Some(GraphRef::Shape(shape.into()));
+            self.record(edit_pipeline(&self.state, first, |it| it.graph = graph)?);
+            self.remove_deleted(old.jobs.clone());
+        }
+        self.pipeline(first)
+    }
+
+    /// Records the end of a pipeline's run, whose steps have ended or were told to stop.
+    pub(super) fn close_pipeline(&mut self, first: RunId, now: Timestamp) {
+        let ended = self.pipeline(first).map(|it| (it.end(now), it.graph));
+        self.record(Change::Open(first, false));
+        let Some((end, graph)) = ended else { return };
+        if let Some(change) = edit_pipeline(&self.state, first, |it| it.end = Some(end.clone())) {
+            self.record(change);
+        }
+        match end.ending {
+            Ending::Succeeded => self.alert_graph_success(first, now),
+            Ending::Failed => self.alert_graph_failure(first, end.detail, now),
+            _ => {}
+        }
+        self.release_workspace(first);
+        self.trim(&graph.jobs);
+        self.remove_deleted(graph.jobs.clone());
+    }
+
+    /// Cancels the pipeline's run to which a run belongs. Its clean-up steps still run. Returns the
+    /// first run.
+    ///
+    /// # Errors
+    /// When the run is unknown, or has ended with all steps.
+    pub fn cancel_pipeline(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
+        // A pipeline that is between two steps has no run to stop.
+        self.settle(now);
+        let Some(pipeline) = self.pipeline(id) else {
+            let run = self.state.run(id).map(|run| (run.job.clone(), run.graph(id)));
+            let runs = run.map(|(job, first)| self.index.step_runs(&self.state, &job, first));
+            let items = runs.into_iter().flatten().filter(|item| *item != id);
+            let stopped = items.filter(|item| self.cancel(*item, now).is_ok()).count();
+            return self
+                .cancel(id, now)
+                .or_else(|error| if stopped > 0 { Ok(()) } else { Err(error) })
+                .map(|()| id);
+        };
+        let first = pipeline.first;
+        if !pipeline.root.open {
+            return Err(RequestError::PipelineEnded(first));
+        }
+        let steps = pipeline.graph.shape.steps.iter().filter(|step| !step.is_clean_up());
+        let runs: Vec<_> = steps.flat_map(|step| pipeline.runs(&step.job)).map(|it| it.0).collect();
+        if let Some(change) = edit_pipeline(&self.state, first, |it| it.is_cancelled = true) {
+            self.record(change);
+        }
+        runs.into_iter().for_each(|run| self.stop(run, PIPELINE_CANCELLED.into(), now));
+        Ok(first)
+    }
+
+    /// Starts a new run with the scheduled time and the parameters of the pipeline's run to which
+    /// `id` belongs. Returns its first run.
+    ///
+    /// # Errors
+    /// When the run is unknown or has not ended with all steps, or its job cannot start.
+    pub fn repeat_pipeline(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
+        self.settle(now);
+        let first = self.state.run(id).ok_or(RequestError::UnknownRun(id))?.graph(id);
+        let root = self.state.run(first).ok_or(RequestError::UnknownRun(first))?;
+        let is_active = self.index.tally(&self.state, &root.job, first).active > 0
+            || self.pipeline(first).is_some_and(|it| it.has_active_runs());
+        if root.open || is_active {
+            return Err(RequestError::StillActive(first));
+        }
+        let (job, scheduled, parameters) =
+            (root.job.clone(), root.scheduled, root.parameters.clone());
+        self.request_run(&job, &parameters, scheduled, now)
+    }
+}

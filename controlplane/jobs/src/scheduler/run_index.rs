@@ -1,0 +1,194 @@
+//! Indexes of the runs, which follow each change of the state: the runs of each step, the running
+//! batches, and the active runs of backfills. With them, the end of one item reads no other item.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use documents::schedule::{JobName, Step, Upstream};
+
+use crate::FastMap;
+use crate::state::{Cause, Ending, Phase, Run, RunId, State};
+
+/// The properties of a run that the indexes depend on.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) job: JobName,
+    pub(super) is_running: bool,
+    batch: RunId,
+    /// The first run of the graph; `None` for a run that is neither a step nor an item.
+    graph: Option<RunId>,
+    ending: Option<Ending>,
+    is_backfill: bool,
+}
+
+impl Entry {
+    pub(super) fn of(state: &State, id: RunId) -> Option<Self> {
+        let run = state.run(id)?;
+        let is_grouped = run.part.is_some() || matches!(run.cause, Cause::After(_));
+        Some(Self {
+            job: run.job.clone(),
+            is_running: run.phase == Phase::Running,
+            batch: run.batch(id),
+            graph: is_grouped.then(|| run.graph(id)),
+            ending: run.ending(),
+            is_backfill: state.belongs_to_backfill(id, run),
+        })
+    }
+}
+
+/// The numbers of a step's runs by state.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Tally {
+    pub(super) active: u32,
+    ended: [u32; Ending::ALL.len()],
+}
+
+impl Tally {
+    fn counter(&mut self, ending: Option<Ending>) -> &mut u32 {
+        ending.map_or(&mut self.active, |ending| &mut self.ended[ending as usize])
+    }
+
+    pub(super) fn ended_as(&self, ending: Ending) -> u32 {
+        self.ended[ending as usize]
+    }
+
+    pub(super) fn total(&self) -> u32 {
+        self.active + self.ended.iter().sum::<u32>()
+    }
+
+    /// The number of runs that have failed by themselves, without the cancelled ones.
+    pub(super) fn failures(&self) -> u32 {
+        Ending::ALL.into_iter().filter(|it| it.is_failure()).map(|it| self.ended_as(it)).sum()
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.active == 0 && self.total() > 0
+    }
+
+    /// Whether all runs have succeeded. Skipped runs, such as those of cordoned workers, count too.
+    pub(super) fn has_succeeded(&self) -> bool {
+        self.ended_as(Ending::Succeeded) + self.ended_as(Ending::Skipped) == self.total()
+    }
+
+    /// The progress of the step, for the trigger rules of its dependents.
+    pub(super) fn progress(&self) -> Step {
+        match self.total() {
+            0 => Step::Waiting,
+            1 => {
+                let ending = Ending::ALL.into_iter().find(|it| self.ended_as(*it) > 0);
+                ending.map_or(Step::Running, |ending| Step::Ended(ending.outcome()))
+            }
+            _ => Step::Several(Upstream {
+                unfinished: self.active,
+                success: self.ended_as(Ending::Succeeded),
+                failed: self.failures() + self.ended_as(Ending::Cancelled),
+                upstream_failed: self.ended_as(Ending::UpstreamFailed),
+                skipped: self.ended_as(Ending::Skipped),
+            }),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct StepRuns {
+    runs: BTreeSet<RunId>,
+    tally: Tally,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct RunIndex {
+    /// By the first run of the graph, and the job.
+    steps: FastMap<(RunId, JobName), StepRuns>,
+    /// The number of running attempts, by job and by the first run of their batch.
+    running: FastMap<JobName, BTreeMap<RunId, usize>>,
+    /// The active runs of backfills, including those of dependent steps.
+    backfills: FastMap<JobName, BTreeSet<RunId>>,
+}
+
+impl RunIndex {
+    pub(super) fn new(state: &State) -> Self {
+        let mut index = Self::default();
+        for (id, entry) in state.runs().filter_map(|(id, _)| Some((id, Entry::of(state, id)?))) {
+            index.insert(id, &entry);
+        }
+        index
+    }
+
+    pub(super) fn insert(&mut self, id: RunId, entry: &Entry) {
+        let job = || entry.job.clone();
+        if let Some(first) = entry.graph {
+            let step = self.steps.entry((first, job())).or_default();
+            step.runs.insert(id);
+            *step.tally.counter(entry.ending) += 1;
+        }
+        if entry.is_running {
+            *self.running.entry(job()).or_default().entry(entry.batch).or_default() += 1;
+        }
+        if entry.is_backfill && entry.ending.is_none() {
+            self.backfills.entry(job()).or_default().insert(id);
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: RunId, entry: &Entry) {
+        let job = &entry.job;
+        if let Some(key) = entry.graph.map(|first| (first, job.clone()))
+            && let Some(step) = self.steps.get_mut(&key)
+            && step.runs.remove(&id)
+        {
+            *step.tally.counter(entry.ending) -= 1;
+            if step.runs.is_empty() {
+                self.steps.remove(&key);
+            }
+        }
+        if entry.is_running
+            && let Some(batches) = self.running.get_mut(job)
+        {
+            if let Some(count) = batches.remove(&entry.batch).filter(|count| *count > 1) {
+                batches.insert(entry.batch, count - 1);
+            }
+            if batches.is_empty() {
+                self.running.remove(job);
+            }
+        }
+        if self.backfills.get_mut(job).is_some_and(|runs| runs.remove(&id) && runs.is_empty()) {
+            self.backfills.remove(job);
+        }
+    }
+
+    /// The runs of a job in the graph run `first`, the oldest first. A job with items has several.
+    pub(super) fn step_runs(&self, state: &State, job: &JobName, first: RunId) -> Vec<RunId> {
+        match self.steps.get(&(first, job.clone())) {
+            Some(step) => step.runs.iter().copied().collect(),
+            None => Vec::from_iter(single_root(state, job, first).map(|_| first)),
+        }
+    }
+
+    /// Counts the runs of [`Self::step_runs`], without reading them.
+    pub(super) fn tally(&self, state: &State, job: &JobName, first: RunId) -> Tally {
+        let mut tally = Tally::default();
+        match self.steps.get(&(first, job.clone())) {
+            Some(step) => tally = step.tally,
+            None => single_root(state, job, first)
+                .iter()
+                .for_each(|it| *tally.counter(it.ending()) += 1),
+        }
+        tally
+    }
+
+    /// The first run of each batch of a job that has a running attempt.
+    pub(super) fn running_batches(&self, job: &str) -> impl Iterator<Item = RunId> {
+        self.running.get(job).into_iter().flat_map(|batches| batches.keys().copied())
+    }
+
+    pub(super) fn backfills(&self, job: &str) -> Option<&BTreeSet<RunId>> {
+        self.backfills.get(job)
+    }
+
+    /// The number of a job's active runs that belong to no backfill.
+    pub(super) fn regular_run_count(&self, state: &State, job: &str) -> usize {
+        state.runs_of(job).active.len().saturating_sub(self.backfills(job).map_or(0, BTreeSet::len))
+    }
+}
+
+fn single_root<'a>(state: &'a State, job: &JobName, first: RunId) -> Option<&'a Run> {
+    state.run(first).filter(|run| run.job == *job && run.graph(first) == first)
+}
