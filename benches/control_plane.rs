@@ -15,6 +15,8 @@ mod graph;
 mod light_workers;
 #[path = "control_plane/lost_schedulers.rs"]
 mod lost_schedulers;
+#[path = "control_plane/tasks.rs"]
+mod tasks;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -38,7 +40,7 @@ const SOON: Duration = Duration::from_secs(60);
 /// Flag that runs this program as a member of a Raft log.
 const LOG_MEMBER: &str = "--log-member";
 
-const PARTS: [(&str, fn()); 10] = [
+const PARTS: [(&str, fn()); 11] = [
     ("commits", commits),
     ("change", change),
     ("failover", failover),
@@ -48,6 +50,7 @@ const PARTS: [(&str, fn()); 10] = [
     ("graph", graph::measure),
     ("light-workers", light_workers::measure),
     ("backlog", backlog),
+    ("tasks", tasks::measure),
     ("registered", registered),
 ];
 

@@ -9,6 +9,7 @@ use jobs::LAUNCH;
 
 use crate::cli::client;
 use crate::cli::jobs::commands::{Server, Show};
+use crate::cli::jobs::enqueue::EnqueueOptions;
 use crate::cli::jobs::workers::WorkerTarget;
 use crate::cli::namespace::Namespace;
 use crate::cli::salvage::SalvageOptions;
@@ -194,6 +195,9 @@ pub(crate) enum JobCommand {
     Runs {
         /// Only runs of this job.
         job: Option<String>,
+        /// One line for each run of a pipeline, with the state of all its steps.
+        #[arg(long)]
+        pipeline: bool,
         #[command(flatten)]
         namespace: Namespace,
         #[command(flatten)]
@@ -217,6 +221,36 @@ pub(crate) enum JobCommand {
         /// and 125 if its result is not known, for example because the node cannot be reached.
         #[arg(long)]
         wait: bool,
+        /// Mean the whole pipeline: --wait waits for all its steps, and --again starts a new run of all of them.
+        #[arg(long)]
+        pipeline: bool,
+        #[command(flatten)]
+        namespace: Namespace,
+        #[command(flatten)]
+        server: Server,
+    },
+    /// Wait for the end of a run, and of all steps of its pipeline. The exit status is that of `run --wait`.
+    Wait {
+        /// Number of the run, or of any step.
+        run: u64,
+        #[command(flatten)]
+        server: Server,
+    },
+    /// Hand over tasks, which run once, now or later.
+    Enqueue(EnqueueOptions),
+    /// Repeat all failed tasks of a job.
+    Retry {
+        /// Name of the job.
+        job: String,
+        #[command(flatten)]
+        namespace: Namespace,
+        #[command(flatten)]
+        server: Server,
+    },
+    /// Delete all failed tasks of a job.
+    Purge {
+        /// Name of the job.
+        job: String,
         #[command(flatten)]
         namespace: Namespace,
         #[command(flatten)]
@@ -273,14 +307,17 @@ pub(crate) enum JobCommand {
     Drain(WorkerTarget),
     /// The same as `uncordon`.
     Undrain(WorkerTarget),
-    /// End a run.
+    /// End a run, or delete a waiting or failed task.
     Cancel {
         /// Number of the run, or name of a job that has one active run.
         #[arg(value_name = "RUN|JOB")]
         run: String,
-        /// End all active runs of the job, and the later steps of their graphs.
+        /// End all active runs of the job, the later steps of their graphs, and its waiting tasks.
         #[arg(long)]
         all: bool,
+        /// End all steps of the run's pipeline. Its clean-up steps, such as those with all_done, still run.
+        #[arg(long, conflicts_with = "all")]
+        pipeline: bool,
         #[command(flatten)]
         namespace: Namespace,
         #[command(flatten)]

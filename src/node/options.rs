@@ -152,7 +152,7 @@ pub(crate) struct ServeOptions {
     /// without TLS or a token, for probes on other machines. Default: none.
     #[arg(long, help_heading = ADMIN, value_name = "ADDRESS", value_parser = address_as_in("0.0.0.0:9903"))]
     pub(crate) health: Option<SocketAddr>,
-    /// File with the users of the admin port, one on each line: a name, its role (read, write or admin), and
+    /// File with the users of the admin port, one on each line: a name, its role (read, write, admin or enqueue:JOB), and
     /// sha256: with the hash of a token, or `certificate`. Changes apply at once.
     #[arg(long, help_heading = ADMIN, value_name = "FILE")]
     pub(crate) admin_access: Option<PathBuf>,
@@ -254,6 +254,10 @@ pub(crate) struct ServeOptions {
     /// Time without a message after which a cluster gives up the runs of this node. Use the same value on all nodes.
     #[arg(long, help_heading = JOBS, value_name = "DURATION", default_value = "10s", value_parser = seconds_in(6..=86_400_u32))]
     pub(crate) worker_timeout: u32,
+    /// While more than half of at least three workers are silent, wait this many times --worker-timeout before
+    /// their runs are given up. With 1, each worker is given up by itself.
+    #[arg(long, help_heading = JOBS, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub(crate) worker_outage_factor: u32,
     /// Label for the nodeSelector of jobs, such as disk=ssd. Can be given several times.
     #[arg(long, help_heading = JOBS, value_name = "NAME=VALUE", value_parser = label)]
     pub(crate) worker_label: Vec<(String, String)>,

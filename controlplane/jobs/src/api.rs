@@ -1,16 +1,18 @@
 //! Bodies of the requests and responses below `/api/v1/jobs`, and how the scheduler applies a request.
 
 use std::fmt;
+use std::sync::Arc;
 
 use documents::schedule::Variables;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::scheduler::{
-    JobStatus, PoolStatus, RequestError, Rerun, RunStatus, Scheduler, WorkerStatus,
+    JobStatus, MAX_LISTED_TASKS, PoolStatus, RequestError, Rerun, RunStatus, Scheduler,
+    WorkerStatus,
 };
 use super::state::{RunId, WorkerId};
-use super::{JobError, Submission};
+use super::{JobError, NewTask, Submission};
 
 /// Response of `GET /api/v1/jobs?job=NAME`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -40,8 +42,17 @@ pub struct RunList {
     /// The value of `before` for the next page, if there may be one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<u64>,
-    /// The active runs, and the ended ones in the history.
+    /// The active runs, the ended ones in the history, and the waiting and failed tasks.
     pub runs: Vec<RunStatus>,
+}
+
+impl RunList {
+    /// The list of all runs. If it has only the newest tasks, `next` continues it in pages.
+    #[must_use]
+    pub fn unpaged(runs: Vec<RunStatus>, stale: Option<String>) -> Self {
+        let last_task = runs.iter().filter(|run| run.cause == "task").nth(MAX_LISTED_TASKS - 1);
+        Self { next: last_task.map(|run| run.run), stale, runs }
+    }
 }
 
 /// Response of `GET /api/v1/jobs/workers`.
@@ -141,12 +152,32 @@ pub enum JobRequest {
         /// The runs to repeat.
         runs: Rerun,
     },
+    /// Ends the pipeline to which a run belongs. Its clean-up steps still run.
+    CancelPipeline(u64),
+    /// Starts the pipeline to which a run belongs once more, with all steps.
+    RepeatPipeline(u64),
+    /// Adds tasks, all or none. Each runs once, now or later.
+    Enqueue {
+        /// The name of the job.
+        job: String,
+        /// Up to 1,000 tasks.
+        tasks: Arc<[NewTask]>,
+    },
+    /// Repeats all failed tasks of a job.
+    RetryTasks(String),
+    /// Deletes all failed tasks of a job.
+    PurgeTasks(String),
 }
 
 impl JobRequest {
     /// The minimum feature level at which nodes support this request and its log records.
     pub fn feature_level(&self) -> u32 {
         match self {
+            Self::CancelPipeline(_)
+            | Self::RepeatPipeline(_)
+            | Self::Enqueue { .. }
+            | Self::RetryTasks(_)
+            | Self::PurgeTasks(_) => 5,
             Self::Queue { .. } | Self::Rerun { .. } => 4,
             Self::Cordon(_) | Self::Start { .. } | Self::CancelAll(_) | Self::CancelBackfill(_) => {
                 1
@@ -179,6 +210,11 @@ impl fmt::Display for JobRequest {
                 let runs = if *runs == Rerun::All { "all" } else { "failed" };
                 write!(f, "backfill {job} {from} {to} --rerun {runs}")
             }
+            Self::CancelPipeline(run) => write!(f, "cancel --pipeline {run}"),
+            Self::RepeatPipeline(run) => write!(f, "run --again {run} --pipeline"),
+            Self::Enqueue { job, .. } => write!(f, "enqueue {job}"),
+            Self::RetryTasks(job) => write!(f, "retry {job}"),
+            Self::PurgeTasks(job) => write!(f, "purge {job}"),
             Self::Drain(node) => write!(f, "drain {node}"),
             Self::Cordon(node) => write!(f, "cordon {node}"),
             Self::Undrain(node) => write!(f, "undrain {node}"),
@@ -221,7 +257,7 @@ pub(super) fn act_once(
             Err(JobError { status: 422, message })
         }
         None => {
-            let runs = act(scheduler, request, now).map_err(JobError::conflict)?;
+            let runs = act(scheduler, request, now)?;
             scheduler.remember(Submission {
                 key: key.into(),
                 checksum,
@@ -270,6 +306,15 @@ pub(super) fn act(
             let range = (scheduler.instant(&job, &from)?, scheduler.last_instant(&job, &to, now)?);
             scheduler.backfill(&job, range, Some(runs), now)
         }
+        JobRequest::CancelPipeline(run) => Ok(vec![scheduler.cancel_pipeline(RunId(run), now)?]),
+        JobRequest::RepeatPipeline(run) => {
+            let first = scheduler.repeat_pipeline(RunId(run), now)?;
+            scheduler.watch(first, now);
+            Ok(scheduler.runs_since(first))
+        }
+        JobRequest::Enqueue { job, tasks } => scheduler.enqueue_tasks(&job, &tasks, now),
+        JobRequest::RetryTasks(job) => Ok(scheduler.retry_tasks(&job, now)?),
+        JobRequest::PurgeTasks(job) => Ok(scheduler.purge_tasks(&job, now)?),
         JobRequest::Drain(node) => without_runs(scheduler.drain(WorkerId(node), true)),
         JobRequest::Cordon(node) => without_runs(scheduler.cordon(WorkerId(node))),
         JobRequest::Undrain(node) => without_runs(scheduler.drain(WorkerId(node), false)),

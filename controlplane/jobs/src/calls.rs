@@ -6,7 +6,7 @@ use std::fmt::Display;
 use serde::{Deserialize, Serialize};
 
 use super::api::JobRequest;
-use super::scheduler::{JobSearch, Restore, RunFilter};
+use super::scheduler::{JobSearch, RequestError, Restore, RunFilter};
 use super::state::{RunId, WorkerId};
 
 /// A query or request for the scheduler.
@@ -33,6 +33,14 @@ pub(super) enum SchedulerCall {
 }
 
 impl SchedulerCall {
+    /// The request, if the call is one to change something.
+    pub(super) fn request(&self) -> Option<&JobRequest> {
+        match self {
+            Self::Act(request) | Self::ActOnce(_, request) => Some(request),
+            _ => None,
+        }
+    }
+
     /// Whether the call may be sent again if its outcome is unknown.
     pub(super) fn is_idempotent(&self) -> bool {
         match self {
@@ -73,13 +81,16 @@ pub struct JobError {
     pub message: String,
 }
 
+impl From<RequestError> for JobError {
+    fn from(error: RequestError) -> Self {
+        let status = if let RequestError::Task(error) = &error { error.status() } else { 409 };
+        Self { status, message: error.to_string() }
+    }
+}
+
 impl JobError {
     pub(super) fn missing(cause: impl Display) -> Self {
         Self { status: 404, message: cause.to_string() }
-    }
-
-    pub(super) fn conflict(cause: impl Display) -> Self {
-        Self { status: 409, message: cause.to_string() }
     }
 
     /// The error (HTTP 501) for a request that the scheduler does not support because it runs an

@@ -23,8 +23,8 @@ use super::light::Relay;
 use super::outbox::Outboxes;
 use super::protocol::{ASK, OUTPUT, OutputRequest, ProtocolError};
 use super::replication::member::Member;
-use super::results::JobResults;
-use super::scheduler::Counts;
+use super::results::{JobHealth, JobResults};
+use super::scheduler::{Counts, TaskMetrics};
 use super::scheduler_thread::Input;
 use super::service::ServiceOptions;
 use super::sessions::QueuedHeartbeats;
@@ -54,6 +54,8 @@ pub struct JobMetrics {
     pub workers: usize,
     /// Cumulative event counters.
     pub counts: Counts,
+    /// The backlog of tasks.
+    pub tasks: TaskMetrics,
 }
 
 /// The job definitions of one configuration revision.
@@ -84,6 +86,7 @@ pub(super) struct JobState {
     pub(super) results: Mutex<JobResults>,
     /// The jobs that no worker can run, each with the reason.
     pub(super) blocked: Mutex<BTreeMap<JobName, String>>,
+    pub(super) task_health: Mutex<JobHealth>,
     /// Why the scheduler on this node cannot commit changes.
     pub(super) failure: Mutex<Option<String>>,
     /// This node's membership in the Raft group `jobs`, set once it is part of a cluster.
@@ -120,6 +123,7 @@ impl JobState {
             paused: Mutex::default(),
             results: Mutex::default(),
             blocked: Mutex::default(),
+            task_health: Mutex::default(),
             failure: Mutex::default(),
             member: OnceLock::new(),
         }
@@ -194,6 +198,7 @@ impl JobState {
             self.show(JobMetrics::default());
             *lock(&self.results) = JobResults::default();
             lock(&self.blocked).clear();
+            *lock(&self.task_health) = JobHealth::default();
             *lock(&self.failure) = None;
         }
     }

@@ -35,7 +35,9 @@ mod service;
 mod sessions;
 mod state;
 mod submissions;
+mod tasks;
 mod transport;
+mod unknown_fields;
 mod worker;
 
 pub use api::{
@@ -65,7 +67,8 @@ pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
     Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus, Lateness, Launch, Offer,
     ParameterError, PipelineStatus, PoolStatus, RequestError, Rerun, RunFilter, RunStatus,
-    Scheduler, StepContext, UnknownJob, UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
+    Scheduler, StepContext, TaskCounts, TaskMetrics, UnknownJob, UnknownWorker, WorkerHello,
+    WorkerStatus, WorkspaceUse,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};
@@ -74,6 +77,11 @@ pub use state::{
     JobRuns, Part, Phase, PipelineRecord, Run, RunId, State, Wait, WorkerId,
 };
 pub use submissions::Submission;
+pub use tasks::{
+    MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows, TaskChange, TaskError, TaskInput,
+    Tasks, check_tasks,
+};
+pub use unknown_fields::{UnknownField, check_fields};
 pub use worker::{
     LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine,
     memory_limit, reap, refused_user,

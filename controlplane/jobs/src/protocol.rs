@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::scheduler::{Launch, Offer, StepContext};
 use super::secrets::SecretValues;
 use super::state::{Ending, FencingToken, Part, RunId, WorkerId, instant};
+use super::tasks::TaskInput;
 
 // Calls between nodes.
 pub(super) const HEARTBEAT: u8 = 1;
@@ -185,6 +186,9 @@ pub struct AttemptResult {
     /// The number of bytes of output before `output_tail`, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tail_offset: Option<u64>,
+    /// The delay that the `Retry-After` of an unsuccessful response asks for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retry_after: Option<Duration>,
 }
 
 impl AttemptResult {
@@ -200,6 +204,7 @@ impl AttemptResult {
             masked_outputs,
             output_tail,
             tail_offset: None,
+            retry_after: None,
         }
     }
 }
@@ -243,7 +248,8 @@ impl Order {
             }
             Action::Http(http) => http.body.len() + size_of_pairs(&http.headers),
         };
-        action + assignment.secrets.size() + assignment.step.inputs.as_deref().map_or(0, str::len)
+        let texts = assignment.step.inputs.iter().chain(assignment.task_body());
+        action + assignment.secrets.size() + texts.map(|text| text.len()).sum::<usize>()
     }
 }
 
@@ -274,11 +280,20 @@ pub(super) struct Assignment {
     pub(super) secrets: SecretValues,
     #[serde(default, skip_serializing_if = "StepContext::is_empty")]
     pub(super) step: StepContext,
+    /// Sent only to workers that offer [`Offer::tasks`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) task: Option<TaskInput>,
+}
+
+impl Assignment {
+    pub(super) fn task_body(&self) -> Option<&Arc<str>> {
+        self.task.as_ref()?.body.as_ref()
+    }
 }
 
 impl From<Launch> for Assignment {
     fn from(launch: Launch) -> Self {
-        let Launch { run, attempt, token, scheduled, part, spec, secrets, step } = launch;
+        let Launch { run, attempt, token, scheduled, part, spec, secrets, step, task } = launch;
         let needs_lease = spec.delivery == Delivery::AtMostOnce
             && spec.policy.concurrency != ConcurrencyPolicy::Allow;
         Self {
@@ -293,6 +308,7 @@ impl From<Launch> for Assignment {
             needs_lease,
             secrets,
             step,
+            task,
         }
     }
 }

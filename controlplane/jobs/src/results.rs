@@ -50,6 +50,8 @@ pub(super) struct RunEnd<'a> {
     pub(super) batch: RunId,
     pub(super) ending: Ending,
     pub(super) detail: &'a str,
+    /// A failed task is reported for as long as it is kept, and not until the next success.
+    pub(super) is_task: bool,
 }
 
 /// The jobs that need attention, by name, each with the cause. Only the scheduler's node has any.
@@ -60,6 +62,8 @@ pub struct JobHealth {
     pub failed: BTreeMap<String, String>,
     /// The jobs that no worker can run.
     pub blocked: BTreeMap<String, String>,
+    /// The jobs whose tasks are near a limit, as `Job NAME`, or `The scheduler` for all together.
+    pub task_limits: BTreeMap<String, String>,
     /// Whether the node has not loaded its jobs yet, so that both lists may be incomplete. It loads
     /// them after its keys.
     pub loading: bool,
@@ -74,6 +78,8 @@ impl JobService {
             std::thread::sleep(RETRY_DELAY);
         }
         let loading = !self.shared.has_started() || is_restoring();
+        let JobHealth { failed: failed_tasks, task_limits, .. } =
+            lock(&self.shared.task_health).clone();
         let failed = lock(&self.shared.results)
             .by_job
             .iter()
@@ -81,11 +87,12 @@ impl JobService {
                 let failure = result.failure.as_ref().filter(|failure| !failure.is_stopped)?;
                 Some((job.to_string(), failure.cause.clone()))
             })
+            .chain(failed_tasks)
             .take(max)
             .collect();
         let blocked = lock(&self.shared.blocked);
         let blocked = blocked.iter().take(max).map(|(job, cause)| (job.to_string(), cause.clone()));
-        JobHealth { failed, blocked: blocked.collect(), loading }
+        JobHealth { failed, blocked: blocked.collect(), task_limits, loading }
     }
 
     /// The run results of each job, including jobs that have never run. Only the scheduler's node has
@@ -126,13 +133,20 @@ impl JobResults {
         let state = scheduler.state();
         for (id, run) in state.runs() {
             if let Phase::Ended(ending, at) = run.phase {
-                let end = RunEnd { run: id, batch: run.batch(id), ending, detail: &run.detail };
+                let end = RunEnd {
+                    run: id,
+                    batch: run.batch(id),
+                    ending,
+                    detail: &run.detail,
+                    is_task: run.task.is_some(),
+                };
                 self.record(&run.job, &end, at);
             }
         }
         let has_failed =
             |id: RunId| state.run(id).and_then(Run::ending).is_some_and(Ending::is_failure);
-        let failed = state.notifications().failed_jobs();
+        let failed =
+            state.notifications().failed_jobs().filter(|job| state.tasks().of(job).is_none());
         for job in failed.filter(|job| !state.runs_of(job).all().any(has_failed)).take(MAX_JOBS) {
             let (run, cause) = (RunId(0), "its failed run has left the history".into());
             if let Some(result) = self.entry(job, true) {
@@ -170,7 +184,7 @@ impl JobResults {
 
     /// Counts an ended run for the per-job metrics.
     pub(super) fn record(&mut self, job: &JobName, end: &RunEnd<'_>, at: Timestamp) {
-        let RunEnd { run, batch, ending, detail } = *end;
+        let RunEnd { run, batch, ending, detail, is_task } = *end;
         let Some(result) = self.entry(job, ending.is_failure()) else { return };
         result.failures += u64::from(ending.is_failure());
         if ending == Ending::Succeeded {
@@ -184,7 +198,7 @@ impl JobResults {
             result.latest_batch = Some(batch);
             // The success of another item does not make up for a failed one.
             result.failure.take_if(|failure| failure.batch != batch || failure.run == run);
-        } else if ending.is_failure() {
+        } else if ending.is_failure() && !is_task {
             result.latest_batch = Some(batch);
             let cause = format!("run {} ended as {ending:?}: {detail}", run.0);
             result.failure = Some(Failure { run, batch, cause, is_stopped: false });
@@ -197,7 +211,7 @@ mod tests {
     use super::*;
 
     fn end(run: u64, batch: u64, ending: Ending) -> RunEnd<'static> {
-        RunEnd { run: RunId(run), batch: RunId(batch), ending, detail: "" }
+        RunEnd { run: RunId(run), batch: RunId(batch), ending, detail: "", is_task: false }
     }
 
     #[test]

@@ -17,9 +17,10 @@ use super::protocol::{Channel, Heartbeat, Order, ProtocolError};
 use super::replication::log::{Log, LogError};
 use super::results::RunEnd;
 use super::scheduler::listing::Listing;
-use super::scheduler::{Effect, EndedRun, RequestError, Scheduler};
+use super::scheduler::{Effect, EndedRun, RequestError, Scheduler, TaskMetrics};
 use super::sessions::{QueuedHeartbeat, Sessions};
 use super::state::{RunId, WorkerId};
+use super::tasks::NewTask;
 
 /// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
 /// log consumers depend on it.
@@ -33,6 +34,9 @@ const RECEIPT_INTERVAL: Duration = Duration::from_millis(10);
 const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of queued messages that the scheduler thread processes per commit.
 const BATCH: usize = 10_000;
+/// Size of new tasks from which further ones wait for the next commit. Large log entries delay the
+/// heartbeats of Raft.
+const MAX_TASK_BYTES_PER_COMMIT: usize = 1 << 20;
 /// Delay before the next commit, per change in the previous commit, so that a busy scheduler
 /// batches more. See [`batch_interval`].
 const INTERVAL_PER_CHANGE: Duration = Duration::from_micros(100);
@@ -91,9 +95,13 @@ pub(super) struct SchedulerThread<L> {
     /// API calls that a newly elected scheduler defers until the workers have sent their first
     /// heartbeats.
     early: Vec<(SchedulerCall, oneshot::Sender<Reply>)>,
+    /// Whether `early` has tasks that did not fit into the last commit.
+    has_deferred_tasks: bool,
     listings: Vec<Listing>,
     /// The number of runs that wait for a worker, and when they were counted.
     waiting: (usize, Instant),
+    /// The tasks, as counted at the same time.
+    tasks: TaskMetrics,
     /// When to search next for jobs that no worker can run.
     next_blocked_search: Instant,
 }
@@ -111,8 +119,10 @@ impl<L: Log> SchedulerThread<L> {
             began: Instant::now(),
             replies: Vec::new(),
             early: Vec::new(),
+            has_deferred_tasks: false,
             listings: Vec::new(),
             waiting: (0, Instant::now()),
+            tasks: TaskMetrics::default(),
             next_blocked_search: Instant::now() + SETTLED,
         }
     }
@@ -142,7 +152,7 @@ impl<L: Log> SchedulerThread<L> {
             self.replies.drain(..).for_each(|response| response());
             let listings = std::mem::take(&mut self.listings).into_iter();
             self.listings = listings.filter_map(|it| it.advance(&self.scheduler, now)).collect();
-            let is_idle = is_done && self.listings.is_empty();
+            let is_idle = is_done && self.listings.is_empty() && !self.has_deferred_tasks;
             if is_idle {
                 std::thread::sleep(batch_interval(changes).saturating_sub(round_start.elapsed()));
             }
@@ -214,6 +224,7 @@ impl<L: Log> SchedulerThread<L> {
     /// Responds to the API calls that were deferred while a newly elected scheduler gave its
     /// workers time to reconnect.
     fn answer_early(&mut self, now: Timestamp) {
+        self.has_deferred_tasks = false;
         // These clients have gone, or got an error because the scheduler is stalled.
         self.early.retain(|(_, reply)| !reply.is_closed());
         let is_early =
@@ -221,7 +232,16 @@ impl<L: Log> SchedulerThread<L> {
         if !self.scheduler.has_workers() && is_early() {
             return;
         }
+        let mut task_bytes = 0;
         for (call, reply) in std::mem::take(&mut self.early) {
+            if let Some(JobRequest::Enqueue { tasks, .. }) = call.request() {
+                if task_bytes > MAX_TASK_BYTES_PER_COMMIT {
+                    self.has_deferred_tasks = true;
+                    self.early.push((call, reply));
+                    continue;
+                }
+                task_bytes += tasks.iter().map(NewTask::size).sum::<usize>();
+            }
             if started_job(&call).is_some_and(|job| self.scheduler.awaits_workers(job)) {
                 self.early.push((call, reply));
                 continue;
@@ -251,8 +271,12 @@ impl<L: Log> SchedulerThread<L> {
     /// Logs the job runs that failed in the last commit, and counts all ended runs for the metrics.
     fn report_ended_runs(&self) {
         let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
-        for EndedRun { job, run, batch, ending, detail } in self.scheduler.ended_runs() {
-            results.record(job, &RunEnd { run: *run, batch: *batch, ending: *ending, detail }, now);
+        for EndedRun { job, run, batch, ending, detail, is_task } in self.scheduler.ended_runs() {
+            results.record(
+                job,
+                &RunEnd { run: *run, batch: *batch, ending: *ending, detail, is_task: *is_task },
+                now,
+            );
             if ending.is_failure() {
                 tracing::warn!(target: LOG_TARGET, "run {} of job {job} ended as {ending:?}: {detail}", run.0);
             }
@@ -313,9 +337,11 @@ impl<L: Log> SchedulerThread<L> {
         let workers = self.scheduler.reachable();
         if self.waiting.1.elapsed() >= WAITING_INTERVAL {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());
+            self.tasks = self.scheduler.task_metrics();
+            *lock(&self.shared.task_health) = self.scheduler.task_health();
         }
         let (waiting, counts) = (self.waiting.0, *self.scheduler.counts());
-        self.shared.show(JobMetrics { jobs, running, waiting, workers, counts });
+        self.shared.show(JobMetrics { jobs, running, waiting, workers, counts, tasks: self.tasks });
         for effect in effects {
             let (worker, order) = match effect {
                 Effect::Launch(worker, launch) => (worker, Order::Start(Arc::new(launch.into()))),
@@ -342,10 +368,7 @@ fn batch_interval(changes: usize) -> Duration {
 
 /// The name of the job that the request starts, if any.
 fn started_job(call: &SchedulerCall) -> Option<&str> {
-    let (SchedulerCall::Act(request) | SchedulerCall::ActOnce(_, request)) = call else {
-        return None;
-    };
-    match request {
+    match call.request()? {
         JobRequest::Run(job) | JobRequest::Start { job, .. } => Some(job),
         _ => None,
     }
@@ -391,15 +414,17 @@ pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Time
             Ok(serde_json::Value::Null)
         }
         SchedulerCall::Act(request) => {
-            let runs = super::api::act(scheduler, request, now).map_err(JobError::conflict)?;
+            let runs = super::api::act(scheduler, request, now)?;
             json(serde_json::to_value(runs))
         }
     }
 }
 
 fn attempt_list(scheduler: &Scheduler, id: RunId) -> Result<AttemptList, JobError> {
-    let run =
-        scheduler.state().run(id).ok_or_else(|| JobError::missing(RequestError::UnknownRun(id)))?;
+    let run = scheduler
+        .state()
+        .run_or_task(id)
+        .ok_or_else(|| JobError::missing(RequestError::UnknownRun(id)))?;
     let count = run.tries.map_or(0, |tries| tries.count);
     let workers = (1..=count).map(|attempt| (attempt, run.worker_of(attempt))).collect();
     let output_tail = run

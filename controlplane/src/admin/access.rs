@@ -4,6 +4,7 @@
 //! # name       role   known by
 //! prometheus   read   sha256:5e884898da28047151d0e56f8dc6292773603d0d6aabbdd62a11ef721d1542d8
 //! alice        admin  certificate
+//! shop         enqueue:mail,ops/report  certificate
 //! ```
 //! The file is read for every credential other than the node's own token, so edits take effect at
 //! once. An invalid line locks out only its own user. The file holds SHA-256 digests, never tokens.
@@ -35,6 +36,25 @@ pub enum Role {
     Admin,
 }
 
+/// What the access file grants a user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Grant {
+    Role(Role),
+    /// May only enqueue tasks for the jobs with these names.
+    Enqueue(Vec<String>),
+}
+
+impl Grant {
+    fn called(name: &str) -> Option<Self> {
+        let Some(jobs) = name.strip_prefix("enqueue:") else {
+            return Role::called(name).map(Self::Role);
+        };
+        let name = |job: &str| job.strip_prefix("default/").unwrap_or(job).to_owned();
+        let jobs: Vec<String> = jobs.split(',').map(name).collect();
+        jobs.iter().all(|job| !job.is_empty()).then_some(Self::Enqueue(jobs))
+    }
+}
+
 impl Role {
     fn called(name: &str) -> Option<Self> {
         match name {
@@ -56,7 +76,7 @@ pub struct Access {
 /// One line of the access file.
 struct Entry {
     name: String,
-    role: Role,
+    role: Grant,
     /// SHA-256 of the user's token; `None` for certificate users.
     sum: Option<String>,
 }
@@ -83,23 +103,23 @@ impl Access {
     }
 
     /// Returns the name and role of the user with this token.
-    pub(super) fn by_token(&self, presented: &str) -> Option<(String, Role)> {
+    pub(super) fn by_token(&self, presented: &str) -> Option<(String, Grant)> {
         if self.own.as_ref().is_some_and(|token| token.admits(presented)) {
-            return Some((OWN.into(), Role::Admin));
+            return Some((OWN.into(), Grant::Role(Role::Admin)));
         }
         let sum = sum(presented);
         self.find(|entry| entry.sum.as_ref() == Some(&sum))
     }
 
     /// Returns the name and role for the names of a client certificate that TLS has verified.
-    pub(super) fn by_certificate(&self, names: &[String]) -> Option<(String, Role)> {
+    pub(super) fn by_certificate(&self, names: &[String]) -> Option<(String, Grant)> {
         if names.is_empty() {
             return None;
         }
         self.find(|entry| entry.sum.is_none() && names.contains(&entry.name))
     }
 
-    fn find(&self, is_target: impl Fn(&Entry) -> bool) -> Option<(String, Role)> {
+    fn find(&self, is_target: impl Fn(&Entry) -> bool) -> Option<(String, Grant)> {
         let entries = self.entries().unwrap_or_else(|reason| {
             tracing::error!("{reason}; its users have no access");
             Vec::new()
@@ -136,7 +156,7 @@ fn read(text: &str) -> impl Iterator<Item = Result<Entry, String>> {
                 let is_sum =
                     |sum: &String| sum.len() == 64 && sum.bytes().all(|it| it.is_ascii_hexdigit());
                 let is_known = sum.as_ref().map_or(known_by == CERTIFICATE, is_sum);
-                let role = Role::called(role).filter(|_| is_known);
+                let role = Grant::called(role).filter(|_| is_known);
                 role.map(|role| Entry { name: name.into(), role, sum })
             }
             _ => None,
@@ -144,7 +164,7 @@ fn read(text: &str) -> impl Iterator<Item = Result<Entry, String>> {
         Some(entry.ok_or_else(|| {
             format!(
                 "line {}: expected NAME, a role (read, write or admin), and {SUM} with the SHA-256 of \
-                 a token, or {CERTIFICATE}",
+                 a token, or {CERTIFICATE}; the role can also be enqueue:JOB,JOB",
                 n + 1
             )
         }))
@@ -171,11 +191,22 @@ mod tests {
             sum("secret").to_uppercase()
         );
         let entries: Vec<Entry> = read(&text).map(Result::unwrap).collect();
-        let roles: Vec<_> = entries.iter().map(|it| (&*it.name, it.role)).collect();
-        assert_eq!(roles, [("bot", Role::Read), ("alice.test", Role::Admin)]);
+        let roles: Vec<_> = entries.iter().map(|it| (&*it.name, it.role.clone())).collect();
+        assert_eq!(
+            roles,
+            [("bot", Grant::Role(Role::Read)), ("alice.test", Grant::Role(Role::Admin))]
+        );
+        let jobs = vec!["mail".into(), "ops/report".into()];
+        assert_eq!(Grant::called("enqueue:default/mail,ops/report"), Some(Grant::Enqueue(jobs)));
         assert_eq!(entries[0].sum, Some(sum("secret")));
         assert!(Role::Read < Role::Write && Role::Write < Role::Admin);
-        for wrong in ["bot", "bot root certificate", "bot read secret", "bot read sha256:12"] {
+        for wrong in [
+            "bot",
+            "bot root certificate",
+            "bot read secret",
+            "bot read sha256:12",
+            "bot enqueue: certificate",
+        ] {
             let text = format!("{wrong}\nalice admin certificate");
             let lines: Vec<_> = read(&text).collect();
             let reason = lines[0].as_ref().err().expect("it is wrong");

@@ -16,7 +16,7 @@ use axum::serve::IncomingStream;
 use documents::configuration::Writer;
 use tokio::net::TcpListener;
 
-use super::access::{Access, Role};
+use super::access::{Access, Grant, Role};
 use crate::api::{Rejection, USER_HEADER};
 
 /// Maximum length, in characters, of the user name that a client reports.
@@ -46,6 +46,8 @@ pub(crate) struct Visitor {
     pub(crate) writer: Writer,
     /// The client's role; `None` without valid credentials.
     pub(crate) role: Option<Role>,
+    /// The jobs for which a user without a role may enqueue tasks.
+    pub(crate) enqueue_jobs: Option<Vec<String>>,
     /// Whether the request has a bearer token, valid or not.
     has_token: bool,
     /// Whether the client has connected from a loopback address.
@@ -77,11 +79,13 @@ pub(super) async fn admit(
     next: Next,
 ) -> Response {
     let visitor = identify(&access, &remote, request.headers());
-    let (is_anonymous, is_remote) = (visitor.role.is_none(), remote.names.is_some());
+    let (is_anonymous, is_remote) =
+        (visitor.role.is_none() && visitor.enqueue_jobs.is_none(), remote.names.is_some());
     let rejection = Some(&request)
         .filter(|_| is_anonymous)
         .and_then(|request| reject_anonymous(request, is_remote))
         .map(|(status, message)| (status, visitor.unauthenticated(message)))
+        .or_else(|| visitor.enqueue_jobs.as_ref().and_then(|_| reject_beyond_enqueue(&request)))
         .or_else(|| reject_cross_site(&request));
     // The job handlers accept only the node's own token.
     if visitor.role >= Some(Role::Write)
@@ -121,6 +125,15 @@ fn reject_anonymous(request: &Request, is_remote: bool) -> Option<(StatusCode, &
     (!hosts.all(|host| is_safe_host(host.as_bytes()))).then_some((StatusCode::FORBIDDEN, message))
 }
 
+/// Rejects a request of a user who may only enqueue tasks, unless it goes to the handler that checks
+/// the job.
+fn reject_beyond_enqueue(request: &Request) -> Option<(StatusCode, &'static str)> {
+    let path = request.uri().path();
+    let is_allowed =
+        HEALTH.contains(&path) || path == super::jobs::JOBS && request.method() == "POST";
+    (!is_allowed).then_some((StatusCode::FORBIDDEN, "this user may only enqueue tasks"))
+}
+
 /// Rejects a cross-origin write from a web page (CSRF), to which a browser would add its client
 /// certificate. Other clients send neither `Origin` nor `Sec-Fetch-Site`.
 fn reject_cross_site(request: &Request) -> Option<(StatusCode, &'static str)> {
@@ -157,7 +170,11 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
     let presented = text("authorization").and_then(|value| value.strip_prefix("Bearer "));
     let known = presented.and_then(|token| access.by_token(token));
     let known = known.or_else(|| access.by_certificate(remote.names.as_deref()?));
-    let (mut name, role) = known.map_or((String::new(), None), |(name, role)| (name, Some(role)));
+    let (mut name, role, enqueue_jobs) = match known {
+        Some((name, Grant::Role(role))) => (name, Some(role), None),
+        Some((name, Grant::Enqueue(jobs))) => (name, None, Some(jobs)),
+        None => (String::new(), None, None),
+    };
     if let Some(user) = text(USER_HEADER).filter(|user| !user.is_empty()) {
         let user: String = user.chars().take(USER_LENGTH).collect();
         name += &format!(" ({user})");
@@ -168,6 +185,7 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
     Visitor {
         writer,
         role,
+        enqueue_jobs,
         has_token: presented.is_some(),
         is_on_loopback,
         is_local_to_tokenless_node,

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use axum::body::Bytes;
-use axum::extract::{Query, State};
+use axum::extract::rejection::BytesRejection;
+use axum::extract::{DefaultBodyLimit, Query, RawQuery, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use jobs::{
-    JobError, JobList, JobQueries, JobRejection, JobRequest, JobResponse, JobService, OutputPart,
-    PoolList, RunFilter, RunId, RunList, WorkerList,
+    JobError, JobList, JobQueries, JobRejection, JobRequest, JobResponse, JobService,
+    MAX_TASK_REQUEST_BYTES, OutputPart, PoolList, RunFilter, RunId, RunList, WorkerList,
 };
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +20,7 @@ use super::{Role, Visitor};
 use crate::api::AdminToken;
 use crate::service::ControlPlane;
 
-const JOBS: &str = "/api/v1/jobs";
+pub(super) const JOBS: &str = "/api/v1/jobs";
 const RUNS: &str = "/api/v1/jobs/runs";
 const WORKERS: &str = "/api/v1/jobs/workers";
 const POOLS: &str = "/api/v1/jobs/pools";
@@ -62,7 +63,7 @@ struct Api {
 /// Builds the job routes. Without a token, all writes are rejected.
 pub fn router(jobs: &JobService, token: Option<AdminToken>) -> Router {
     Router::new()
-        .route(JOBS, get(list).post(write))
+        .route(JOBS, get(list).post(write).layer(DefaultBodyLimit::max(MAX_TASK_REQUEST_BYTES)))
         .route(RUNS, get(runs))
         .route(WORKERS, get(workers))
         .route(POOLS, get(pools))
@@ -89,7 +90,7 @@ pub(super) fn describe(routes: &mut Routes) {
         ("from", "The first byte.", false),
     ];
     routes.describe::<(), JobList>(JOBS, "get", "Jobs by name.", &jobs, Role::Read);
-    let summary = "Start and end runs, pause and resume jobs.";
+    let summary = "Start and end runs, enqueue tasks, pause and resume jobs.";
     routes.describe::<JobRequest, JobResponse>(JOBS, "post", summary, &[], Role::Write);
     let description =
         "A repeated request with this key gets the first response, and has no second effect.";
@@ -151,11 +152,7 @@ async fn runs(State(api): State<Arc<Api>>, Query(query): Query<RunQuery>) -> Res
     let RunQuery { job, run, graph, state, before, limit } = query;
     if run.or(graph).or(before).is_none() && state.is_none() && limit.is_none() {
         let runs = api.jobs.runs(job).await;
-        return answered(runs.map(|runs| RunList {
-            runs,
-            next: None,
-            stale: api.jobs.staleness(),
-        }));
+        return answered(runs.map(|runs| RunList::unpaged(runs, api.jobs.staleness())));
     }
     let page = async {
         if let Some(state) = state.as_ref().filter(|state| !is_run_state(state)) {
@@ -184,28 +181,32 @@ async fn write(
     State(api): State<Arc<Api>>,
     Extension(control): Extension<Arc<ControlPlane>>,
     Extension(visitor): Extension<Visitor>,
+    RawQuery(query): RawQuery,
     headers: HeaderMap,
-    body: Bytes,
+    body: Result<Bytes, BytesRejection>,
 ) -> Response {
     let presented = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
     let presented = presented.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
     if let Some(role) = visitor.role.filter(|role| *role < Role::Write) {
         return rejection(StatusCode::FORBIDDEN, visitor.lacks(role, Role::Write));
     }
-    if !api.token.as_ref().is_some_and(|token| token.admits(presented)) {
+    if visitor.enqueue_jobs.is_none()
+        && !api.token.as_ref().is_some_and(|token| token.admits(presented))
+    {
         let text = "changes need the header `Authorization: Bearer TOKEN` with the token in the \
             file admin.token of the node's data directory";
         return rejection(StatusCode::UNAUTHORIZED, visitor.unauthenticated(text).into());
     }
-    let request: JobRequest = match serde_json::from_slice(&body) {
-        Ok(request) => request,
-        Err(error) => return rejection(StatusCode::BAD_REQUEST, format!("the body: {error}")),
+    let (request, warning) = match read_request(body, query.as_deref(), &visitor) {
+        Ok(read) => read,
+        Err(error) => return answered(Err::<(), _>(error)),
     };
     let key = match idempotency_key(&headers) {
         Ok(key) => key,
         Err(refused) => return answered(Err::<(), _>(refused)),
     };
-    let what = request.to_string();
+    // Tasks are the application's data, and would displace all other entries of the audit log.
+    let what = (!matches!(request, JobRequest::Enqueue { .. })).then(|| request.to_string());
     let (jobs, requested) = (api.jobs.clone(), request.clone());
     // On a task of its own: the request is recorded even if its client disconnects meanwhile.
     let task = tokio::spawn(async move {
@@ -216,14 +217,54 @@ async fn write(
             gate.map_err(|error| JobError::unavailable(error.to_string()))??;
         }
         let runs = api.jobs.act(request, key).await?;
-        // It may wait for the disk, or for other nodes.
-        let record = move || control.record_request(&visitor.writer, &what);
-        let _ = tokio::task::spawn_blocking(record).await;
+        if let Some(what) = what {
+            // It may wait for the disk, or for other nodes.
+            let record = move || control.record_request(&visitor.writer, &what);
+            let _ = tokio::task::spawn_blocking(record).await;
+        }
         Ok(runs)
     });
     let runs = task.await.unwrap_or_else(|error| Err(JobError::unavailable(error.to_string())));
     let runs = runs.map(|runs| runs.into_iter().map(|run| run.0).collect());
-    answered(runs.map(|runs| JobResponse { runs, note: jobs.note(&requested) }))
+    answered(runs.map(|runs| JobResponse { runs, note: jobs.note(&requested).or(warning) }))
+}
+
+/// Parses and checks a request. Also returns a warning about its unknown fields.
+fn read_request(
+    body: Result<Bytes, BytesRejection>,
+    query: Option<&str>,
+    visitor: &Visitor,
+) -> Result<(JobRequest, Option<String>), JobError> {
+    let body = body.map_err(|error| {
+        let message = match error.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => {
+                format!("a request may have {} MiB", MAX_TASK_REQUEST_BYTES >> 20)
+            }
+            _ => error.body_text(),
+        };
+        JobError { status: error.status().as_u16(), message }
+    })?;
+    let request =
+        serde_json::from_slice(&body).map_err(|error| bad_request(format!("the body: {error}")))?;
+    if let Some(allowed) = &visitor.enqueue_jobs {
+        let is_allowed =
+            |job: &str| allowed.iter().any(|it| it == job.strip_prefix("default/").unwrap_or(job));
+        if !matches!(&request, JobRequest::Enqueue { job, .. } if is_allowed(job)) {
+            let message = format!(
+                "{} may only enqueue tasks for {}",
+                visitor.writer.name,
+                allowed.join(", ")
+            );
+            return Err(JobError { status: StatusCode::FORBIDDEN.as_u16(), message });
+        }
+    }
+    let warning = jobs::check_fields(&request, &body, query.unwrap_or_default());
+    let warning = warning.map_err(|error| bad_request(error.to_string()))?;
+    if let JobRequest::Enqueue { tasks, .. } = &request {
+        jobs::check_tasks(tasks, jiff::Timestamp::now())
+            .map_err(|error| JobError { status: error.status(), message: error.to_string() })?;
+    }
+    Ok((request, warning))
 }
 
 fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, JobError> {

@@ -20,7 +20,14 @@ pub enum JobRequestError {
 /// # Errors
 /// See [`JobRequestError`].
 pub fn request(client: &Client, request: &JobRequest) -> Result<JobResponse, JobRequestError> {
-    let JobList { token_file, .. } = client.get("/api/v1/jobs?limit=0")?;
+    let token_file = match client.get("/api/v1/jobs?limit=0") {
+        Ok(JobList { token_file, .. }) => token_file,
+        // A user who may only enqueue cannot read the list, and has a token.
+        Err(_) if matches!(request, JobRequest::Enqueue { .. }) => {
+            return Ok(client.post_with(None, "/api/v1/jobs", request)?);
+        }
+        Err(error) => return Err(error.into()),
+    };
     if token_file.is_none() {
         return Err(JobRequestError::NoDataDirectory);
     }

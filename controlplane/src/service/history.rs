@@ -25,6 +25,8 @@ pub(crate) struct TrafficHistory {
 struct HistoryPoint {
     /// The end of the interval, in milliseconds since 1970.
     at_ms: u64,
+    /// Whether a node has no record of the interval, because it is down or has started later.
+    partial: bool,
     http: RequestRates,
     commands: RequestRates,
     /// The share of lookups that found their key; null without lookups.
@@ -94,11 +96,12 @@ impl RequestRates {
 }
 
 impl HistoryPoint {
-    fn of(end: u64, nodes: &[Interval]) -> Self {
+    fn of(end: u64, nodes: &[Interval], node_count: usize) -> Self {
         let total = |count: fn(&Interval) -> u64| rate(nodes.iter().map(count));
         let (hits, misses) = (total(|it| it.cache.hits), total(|it| it.cache.misses));
         Self {
             at_ms: end * 1_000,
+            partial: nodes.len() < node_count,
             http: RequestRates::of(nodes.iter().map(|it| &it.http)),
             commands: RequestRates::of(nodes.iter().map(|it| &it.commands)),
             hit_rate: (hits + misses > 0.0).then(|| hits / (hits + misses)),
@@ -112,12 +115,13 @@ impl HistoryPoint {
 impl ControlPlane {
     pub(crate) fn traffic_history(&self) -> TrafficHistory {
         let nodes = self.by_node(Cluster::history, |source| source.history());
+        let node_count = nodes.len();
         let mut by_end = BTreeMap::<u64, Vec<Interval>>::new();
         for interval in nodes.into_values().flatten().flatten() {
             by_end.entry(interval.end).or_default().push(interval);
         }
         TrafficHistory {
-            points: by_end.iter().map(|(end, it)| HistoryPoint::of(*end, it)).collect(),
+            points: by_end.iter().map(|(end, it)| HistoryPoint::of(*end, it, node_count)).collect(),
         }
     }
 

@@ -3,13 +3,16 @@
 use jobs::JobError;
 
 use super::ControlPlane;
-use crate::cluster::features::{FeatureError, JOB_OPTIONS, JOB_PIPELINES};
+use crate::cluster::features::{Feature, FeatureError, JOB_OPTIONS, JOB_PIPELINES};
+
+const TASKS: Feature = Feature { name: "a request about tasks or a whole pipeline", level: 5 };
 
 impl ControlPlane {
     /// Raises the cluster's minimum feature level (compatibility version) for a job request that
     /// older releases do not support. This may block.
     pub(crate) fn require_job_level(&self, level: u32) -> Result<(), JobError> {
-        let feature = if level > JOB_OPTIONS.level { JOB_PIPELINES } else { JOB_OPTIONS };
+        let feature =
+            [JOB_OPTIONS, JOB_PIPELINES].into_iter().find(|it| it.level >= level).unwrap_or(TASKS);
         let cluster = self.cluster().map_err(|error| JobError::unavailable(error.to_string()))?;
         let raised = cluster.map_or(Ok(()), |cluster| cluster.require_feature(feature, false));
         raised.map_err(|error| {

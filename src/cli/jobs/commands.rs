@@ -5,12 +5,13 @@ use controlplane::api::Client;
 use controlplane::table::table;
 use jiff::{SignedDuration, Timestamp};
 use jobs::{
-    JobList, JobRequest, JobResponse, JobStatus, PoolList, Rerun, RunList, RunStatus, WorkerId,
-    WorkerList,
+    JobList, JobRequest, JobResponse, JobStatus, PoolList, Rerun, RunList, RunStatus, TaskCounts,
+    WorkerId, WorkerList,
 };
 use serde::Serialize;
 
 use super::client;
+use super::pipelines::only_pipelines;
 use crate::cli::args::Output;
 pub(crate) use crate::cli::client::Server;
 use crate::cli::namespace::Namespace;
@@ -50,21 +51,36 @@ pub(crate) fn list(job: Option<&str>, namespace: &Namespace, show: Show) -> Resu
             }
         });
         let next = next.as_ref().map(|at| until(at));
+        let tasks = job.tasks.map(|TaskCounts { waiting, running, failed }| {
+            format!("tasks: {waiting} waiting, {running} running, {failed} failed")
+        });
         vec![
             name.clone(),
             schedule,
             state.clone(),
             next.unwrap_or_else(|| "-".into()),
             last.unwrap_or_else(|| "-".into()),
-            reason.clone().unwrap_or_default(),
+            tasks.into_iter().chain(reason.clone()).collect::<Vec<_>>().join("; "),
         ]
     }));
     print_text(&table(&rows))
 }
 
 /// Runs `corelane job runs`.
-pub(crate) fn runs(job: Option<&str>, namespace: &Namespace, show: Show) -> Result<(), String> {
-    let mut runs = runs_of(namespace.qualify_some(job)?.as_deref(), &show.server.client()?)?;
+pub(crate) fn runs(
+    job: Option<&str>,
+    pipeline: bool,
+    namespace: &Namespace,
+    show: Show,
+) -> Result<(), String> {
+    let (job, client) = (namespace.qualify_some(job)?, show.server.client()?);
+    let RunList { mut runs, next, stale } = run_list(job.as_deref(), &client)?;
+    warn_if_stale(stale);
+    if pipeline {
+        runs = only_pipelines(runs);
+    } else if let Some(next) = next {
+        eprintln!("warning: tasks before run {next} are left out; the API lists all in pages");
+    }
     runs.retain(|run| namespace.lists(&run.job));
     if show.output == Output::Json {
         return print_text(&json(&runs)?);
@@ -178,6 +194,9 @@ pub(crate) fn request(job_request: &JobRequest, server: &Server) -> Result<(), S
             format!("{} is cordoned: its runs finish, and nothing more begins\n", WorkerId(*node))
         }
         (JobRequest::Undrain(node), _) => format!("{} runs jobs again\n", WorkerId(*node)),
+        (JobRequest::CancelPipeline(_), [run]) => format!("the pipeline of run {run} is ending\n"),
+        (JobRequest::RetryTasks(job), _) => format!("repeated tasks of {job}: {}\n", runs.len()),
+        (JobRequest::PurgeTasks(job), _) => format!("deleted tasks of {job}: {}\n", runs.len()),
         (JobRequest::Cancel(run), _) => format!("run {run} is ending\n"),
         (JobRequest::CancelAll(job) | JobRequest::CancelBackfill(job), _) => {
             format!("cancelled runs of {job}: {}\n", runs.len())
@@ -188,8 +207,12 @@ pub(crate) fn request(job_request: &JobRequest, server: &Server) -> Result<(), S
     })
 }
 
+fn run_list(job: Option<&str>, client: &Client) -> Result<RunList, String> {
+    client::read(client, &format!("/api/v1/jobs/runs{}", query(job)?))
+}
+
 pub(super) fn runs_of(job: Option<&str>, client: &Client) -> Result<Vec<RunStatus>, String> {
-    let list: RunList = client::read(client, &format!("/api/v1/jobs/runs{}", query(job)?))?;
+    let list = run_list(job, client)?;
     warn_if_stale(list.stale);
     Ok(list.runs)
 }
@@ -202,12 +225,13 @@ fn warn_if_stale(stale: Option<String>) {
     }
 }
 
-/// Resolves a run number, or the name of a job with exactly one active run.
-pub(super) fn active_run(what: &str, server: &Server) -> Result<u64, String> {
+/// Resolves a run number, or the name of a job with exactly one active run, or run of its pipeline.
+pub(super) fn active_run(what: &str, pipeline: bool, server: &Server) -> Result<u64, String> {
     if let Ok(run) = what.parse() {
         return Ok(run);
     }
     let runs = runs_of(Some(what), &server.client()?)?;
+    let runs = if pipeline { only_pipelines(runs) } else { runs };
     let active: Vec<u64> = runs.iter().filter(|run| run.ended.is_none()).map(|it| it.run).collect();
     match active[..] {
         [run] => Ok(run),

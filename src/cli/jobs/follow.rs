@@ -55,10 +55,14 @@ pub(crate) fn logs(
     show(run, &FollowOptions { job, attempt, is_alone, follow, awaits_end: false }, &client)
 }
 
-/// Runs `corelane job run --wait`. Fails unless all runs succeed.
-pub(crate) fn run_to_end(job_request: &JobRequest, server: &Server) -> Result<(), Failure> {
+/// Runs `corelane job run --wait`. Fails unless all runs succeed; with `is_pipeline`, all steps.
+pub(crate) fn run_to_end(
+    job_request: &JobRequest,
+    is_pipeline: bool,
+    server: &Server,
+) -> Result<(), Failure> {
     let (client, runs) = start(job_request, server).map_err(Failure::without_result)?;
-    let mut failures = Vec::new();
+    let (mut failures, first) = (Vec::new(), runs.first().map(|(run, _)| *run));
     for (run, attempt) in runs {
         report(&format!("run {run}"));
         match wait_for(run, attempt, &client) {
@@ -70,6 +74,10 @@ pub(crate) fn run_to_end(job_request: &JobRequest, server: &Server) -> Result<()
                 break;
             }
         }
+    }
+    let is_known = failures.iter().all(|failure| failure.status == 1);
+    if let Some(first) = first.filter(|_| is_pipeline && is_known) {
+        failures.extend(super::pipelines::wait(first, &client).err());
     }
     Failure::all(failures)
 }
@@ -273,7 +281,10 @@ fn why_silent(status: &RunStatus, is_empty: bool) -> Option<String> {
 
 /// Sends a request with `ask`. With `is_patient`, retries while the node restarts or the job
 /// scheduler fails over.
-fn with_retries<T>(is_patient: bool, ask: impl Fn() -> Result<T, String>) -> Result<T, String> {
+pub(super) fn with_retries<T>(
+    is_patient: bool,
+    ask: impl Fn() -> Result<T, String>,
+) -> Result<T, String> {
     let mut since = None;
     loop {
         let reason = match ask() {
@@ -320,7 +331,7 @@ fn has_ended(run: u64, attempt: Option<u32>, client: &Client) -> Result<bool, St
     Ok(status_of(run, client)?.is_none_or(is_over))
 }
 
-fn status_of(run: u64, client: &Client) -> Result<Option<RunStatus>, String> {
+pub(super) fn status_of(run: u64, client: &Client) -> Result<Option<RunStatus>, String> {
     // A node of an earlier release ignores the filter, and a scheduler of one refuses it.
     let filtered = client::read::<RunList>(client, &format!("/api/v1/jobs/runs?run={run}"));
     let runs = filtered.map(|list| list.runs).or_else(|_| runs_of(None, client))?;

@@ -2,9 +2,11 @@
 
 mod client;
 pub(crate) mod commands;
+pub(crate) mod enqueue;
 mod follow;
 mod import;
 mod next;
+mod pipelines;
 mod streams;
 pub(crate) mod workers;
 
@@ -68,17 +70,35 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
     match command {
         JobCommand::Next(options) => next::next(&options),
         JobCommand::Ls { job, namespace, show } => commands::list(job.as_deref(), &namespace, show),
-        JobCommand::Runs { job, namespace, show } => {
-            commands::runs(job.as_deref(), &namespace, show)
+        JobCommand::Runs { job, pipeline, namespace, show } => {
+            commands::runs(job.as_deref(), pipeline, &namespace, show)
         }
-        JobCommand::Run { job, again, param, queue, wait, namespace, server } => {
+        JobCommand::Run { job, again, param, queue, wait, pipeline, namespace, server } => {
             let job = namespace.qualify_some(job.as_deref())?;
             let again = again.map(|run| namespace.qualify_unless_run(&run)).transpose()?;
             let request = run_request(job, again, param.into_iter().collect(), queue, &server);
+            let request = request.map(|request| match request {
+                JobRequest::Again(run) if pipeline => JobRequest::RepeatPipeline(run),
+                request => request,
+            });
             return match wait {
-                true => follow::run_to_end(&request.map_err(Failure::without_result)?, &server),
+                true => follow::run_to_end(
+                    &request.map_err(Failure::without_result)?,
+                    pipeline,
+                    &server,
+                ),
                 false => Ok(commands::request(&request?, &server)?),
             };
+        }
+        JobCommand::Wait { run, server } => {
+            return pipelines::wait(run, &server.client().map_err(Failure::without_result)?);
+        }
+        JobCommand::Enqueue(options) => enqueue::run(options),
+        JobCommand::Retry { job, namespace, server } => {
+            commands::request(&JobRequest::RetryTasks(namespace.qualify(&job)?), &server)
+        }
+        JobCommand::Purge { job, namespace, server } => {
+            commands::request(&JobRequest::PurgeTasks(namespace.qualify(&job)?), &server)
         }
         JobCommand::Logs { what, follow, attempt, namespace, server } => {
             follow::logs(&namespace.qualify_unless_run(&what)?, attempt, follow, &server)
@@ -97,12 +117,14 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Uncordon(target) | JobCommand::Undrain(target) => {
             target.request(JobRequest::Undrain)
         }
-        JobCommand::Cancel { run, all: true, namespace, server } => {
+        JobCommand::Cancel { run, all: true, namespace, server, .. } => {
             commands::request(&JobRequest::CancelAll(namespace.qualify(&run)?), &server)
         }
-        JobCommand::Cancel { run, all: false, namespace, server } => {
-            let run = commands::active_run(&namespace.qualify_unless_run(&run)?, &server)?;
-            commands::request(&JobRequest::Cancel(run), &server)
+        JobCommand::Cancel { run, all: false, pipeline, namespace, server } => {
+            let run =
+                commands::active_run(&namespace.qualify_unless_run(&run)?, pipeline, &server)?;
+            let request = if pipeline { JobRequest::CancelPipeline } else { JobRequest::Cancel };
+            commands::request(&request(run), &server)
         }
         JobCommand::Backfill { job, from, to, rerun, cancel, namespace, server } => {
             let job = namespace.qualify(&job)?;

@@ -60,6 +60,7 @@ pub(crate) fn machine_offer() -> Offer {
         memory: available_memory(),
         containers: jobs::find_container_engine().is_some(),
         pipelines: true,
+        tasks: true,
         ..Offer::default()
     }
 }

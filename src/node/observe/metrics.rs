@@ -20,7 +20,7 @@ use dataplane::shard::{RunState, ShardHandle, UpgradePhase};
 use dataplane::storage::delay::JournalDelay;
 use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
 use hdrhistogram::Histogram;
-use jobs::{Ending, JobMetrics, JobService, Lateness};
+use jobs::{Ending, JobMetrics, JobService, Lateness, TaskMetrics};
 use net::dns::NameStats;
 use shards::command::COMMANDS;
 use shards::stats::{CommandCounts, METRICS};
@@ -334,8 +334,25 @@ fn show_names(page: &mut Page, stats: &NameStats) {
     page.sample("", &[], stats.unresolved.load(Ordering::Relaxed));
 }
 
+fn show_tasks(page: &mut Page, TaskMetrics { counts, bytes, oldest_age, id_window }: &TaskMetrics) {
+    let (age, window) = (oldest_age.as_secs_f64(), id_window.as_secs_f64());
+    for (name, help, value) in [
+        ("backlog", "Tasks that wait for their time, a retry or a worker.", counts.waiting as f64),
+        ("running", "Tasks with a running attempt.", counts.running as f64),
+        ("failed", "Failed tasks that are kept.", counts.failed as f64),
+        ("bytes", "Size of the bodies, parameters and IDs of all tasks.", *bytes as f64),
+        ("oldest_age_seconds", "How long the oldest waiting task has been due.", age),
+        ("id_window_seconds", "How long the ID of a finished task is remembered.", window),
+    ] {
+        family(page, &format!("job_task_{name}"), false, help);
+        page.sample("", &[], value);
+    }
+}
+
 /// Writes the job metrics. They are 0 except on the node that runs the scheduler.
-fn show_jobs(page: &mut Page, JobMetrics { jobs, running, waiting, workers, counts }: &JobMetrics) {
+fn show_jobs(page: &mut Page, metrics: &JobMetrics) {
+    let JobMetrics { jobs, running, waiting, workers, counts, tasks } = metrics;
+    show_tasks(page, tasks);
     let gauges = [
         ("jobs", "Scheduled jobs.", *jobs),
         ("job_running", "Attempts that are running.", *running),

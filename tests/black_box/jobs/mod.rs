@@ -10,3 +10,4 @@ mod pipelines;
 pub(crate) mod recovery;
 mod schedules;
 pub(crate) mod single_node;
+mod tasks;

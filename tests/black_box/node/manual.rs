@@ -104,6 +104,7 @@ fn documented_commands_work() {
         ("docs/cache/durability.md", &["ready\nhello\n1 key saved", "ready\nhello\nleft"]),
         ("docs/cache/import-export.md", &["OK\n", "hello\n"]),
         ("docs/jobs/jobs.md", &["\nrun ", "due at 20", "Succeeded"]),
+        ("docs/jobs/tasks.md", &["mail to ann: Thank you", "run 2\nrun 3\n", "tasks: "]),
         ("docs/cache/pubsub.md", &["subscribe\nnews\n1\n"]),
         (
             "docs/proxy/authentication.md",

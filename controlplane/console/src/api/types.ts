@@ -275,6 +275,10 @@ export interface Run {
   parameters?: Record<string, string>;
   /** The outputs that the run passes to later steps. */
   values?: Record<string, string>;
+  /** For a run of a pipeline's first job: the state of all steps together. */
+  pipeline?: { run: number; state: string; ended: string | null; detail: string };
+  /** The ID with which a task was enqueued. */
+  task?: string;
 }
 
 export interface JobGraph {
@@ -290,7 +294,7 @@ export interface OutputPart {
   onlyTail?: string;
 }
 
-export type JobRequest = { run: string } | { start: { job: string; parameters: Record<string, string> } } | { pause: string } | { resume: string } | { again: number } | { cancel: number };
+export type JobRequest = { run: string } | { start: { job: string; parameters: Record<string, string> } } | { pause: string } | { resume: string } | { again: number } | { cancel: number } | { cancelPipeline: number } | { repeatPipeline: number };
 
 export interface DocumentKey {
   kind: string;

@@ -71,7 +71,8 @@ export function Chart({ spec, history }: { spec: ChartSpec; history: Cluster["hi
     };
   }, [spec, currentTheme]);
   useEffect(() => {
-    const columns = spec.series.map(({ value }) => history.map(({ rates }) => (rates ? value(rates) : null)));
+    // The traffic may have been on a node whose record is lost, so its absence is no zero.
+    const columns = spec.series.map(({ value }) => history.map(({ rates, partial }) => (rates && !(partial && value(rates) === 0) ? value(rates) : null)));
     plot?.setData([history.map((point) => point.atMs / 1_000), ...columns]);
   }, [plot, spec, history]);
 

@@ -22,7 +22,7 @@ export interface Cluster {
   user: User;
   updatedAtMs: number;
   /** The oldest first. A point without rates is a gap. */
-  history: { atMs: number; rates?: Rates }[];
+  history: { atMs: number; rates?: Rates; partial?: boolean }[];
 }
 
 export const cluster = new Store<{ data?: Cluster; error?: ApiError }>({});
@@ -37,9 +37,9 @@ let samples: { atMs: number; stats: ClusterStats }[] = [];
 
 /** The last hour as the nodes have recorded it, with gaps where none was running. */
 async function recordedHistory(): Promise<Cluster["history"]> {
-  const { points } = await request<{ points: (Omit<Rates, "shardLoad"> & { atMs: number })[] }>("stats/history", { timeoutMs: TIMEOUT_MS });
-  return points.flatMap(({ atMs, ...rates }, index) => {
-    const point = { atMs, rates: { ...rates, shardLoad: {} } };
+  const { points } = await request<{ points: (Omit<Rates, "shardLoad"> & { atMs: number; partial?: boolean })[] }>("stats/history", { timeoutMs: TIMEOUT_MS });
+  return points.flatMap(({ atMs, partial, ...rates }, index) => {
+    const point = { atMs, partial, rates: { ...rates, shardLoad: {} } };
     const hasGap = atMs - (points[index - 1]?.atMs ?? atMs) > RECORDED_INTERVAL_MS;
     return hasGap ? [{ atMs: atMs - RECORDED_INTERVAL_MS }, point] : [point];
   });

@@ -26,8 +26,19 @@ export function representative(runs: Run[]): Run | undefined {
   return runs.find(isActive) ?? runs.find(hasFailed) ?? runs[0];
 }
 
+/** A run of a pipeline's first job, with the state of all steps. Other runs stay as they are. */
+export function asWhole(run: Run): Run {
+  return run.pipeline ? { ...run, ...run.pipeline, item: undefined, latestStarted: undefined } : run;
+}
+
+/** The runs of a job with one entry for each run of its pipeline, even if the first step has items. */
+export function wholeRuns(runs: Run[]): Run[] {
+  return runs.filter((run) => (run.pipeline?.run ?? run.run) === run.run).map(asWhole);
+}
+
 /** The latest run of a job. With items it has the state of the worst one. */
 export function lastRun({ last, lastItems }: Job): Run | null {
+  if (last?.pipeline) return asWhole(last);
   if (!last || !lastItems) return last;
   const state = [...FAILED_STATES, "Running", "Waiting", "Cancelled"].find((candidate) => lastItems[candidate]) ?? last.state;
   const counts = Object.entries(lastItems).map(([name, number]) => `${number} ${name}`);

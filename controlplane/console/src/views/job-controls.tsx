@@ -76,6 +76,12 @@ export function JobActions({ job, onRun }: { job: Job; onRun?: (run: number) => 
 }
 
 export function RunActions({ run }: { run: Run }) {
-  if (isActive(run)) return <ActionButton label="Cancel" onAction={() => send({ cancel: run.run }, `Cancelled run ${run.run}.`)} />;
-  return canRetry(run) ? <ActionButton label="Retry" onAction={() => send({ again: run.run }, `Retrying run ${run.run}.`)} /> : null;
+  const cancel = run.pipeline ? { cancelPipeline: run.run } : { cancel: run.run };
+  if (isActive(run)) return <ActionButton label="Cancel" onAction={() => send(cancel, `Cancelled run ${run.run}.`)} />;
+  return (
+    <span class="row end">
+      {canRetry(run) && <ActionButton label="Retry" onAction={() => send({ again: run.run }, `Retrying run ${run.run}.`)} />}
+      {run.pipeline?.ended && <ActionButton label="Repeat all" onAction={() => send({ repeatPipeline: run.run }, `Repeating all steps of run ${run.run}.`)} />}
+    </span>
+  );
 }

@@ -6,7 +6,7 @@ import type { JobGraph, JobPage, Run } from "../api/types";
 import { Card, Empty, Loaded, Notice, PageHeader, Pager, Table, Time } from "../components/basics";
 import { Graph, type GraphNode } from "../components/graph";
 import { millis, orUnknown, relativeTime } from "../format";
-import { representative, runDurationMs, runTone, stateLabel } from "../model/runs";
+import { representative, runDurationMs, runTone, stateLabel, wholeRuns } from "../model/runs";
 import { Link, navigate, urlWith, useNumberParam, viewUrl, withQuery } from "../router";
 import { JobActions, JobState, RunActions, RunState, triggerOf } from "./job-controls";
 import { Output } from "./job-output";
@@ -49,10 +49,10 @@ function History({ runs, selected }: { runs: Run[]; selected?: Run }) {
     <>
       <Table columns={["Run", "State", "Started", "#Duration", "#Actions"]}>
         {runs.slice(offset, offset + RUNS_PER_PAGE).map((run) => (
-          <tr key={run.run} class={run === selected ? "selected" : undefined}>
+          <tr key={run.run} class={run.run === (selected?.pipeline?.run ?? selected?.run) ? "selected" : undefined}>
             <th scope="row" class="nowrap">
               <Link to={urlWith({ run: run.run })}>Run {run.run}</Link>
-              <small class="muted">{[run.cause, run.item].filter(Boolean).join(" · ")}</small>
+              <small class="muted">{[run.cause, run.item, run.task].filter(Boolean).join(" · ")}</small>
             </th>
             <td>
               <RunState run={run} />
@@ -115,7 +115,7 @@ export function JobDetails({ name }: { name: string }) {
             <Steps job={name} run={wanted || selected?.run} />
             <div class="grid top">
               <Card title="Runs">
-                <Loaded query={history}>{({ runs }) => <History runs={runs} selected={selected} />}</Loaded>
+                <Loaded query={history}>{({ runs }) => <History runs={wholeRuns(runs)} selected={selected} />}</Loaded>
               </Card>
               {selected ? (
                 <Output key={`${selected.run} ${selected.tries}`} run={selected} />

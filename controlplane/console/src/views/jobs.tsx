@@ -120,7 +120,7 @@ function FailedRuns() {
                 <tr key={run.run}>
                   <th scope="row">
                     <Link to={viewUrl(`jobs/${run.job}`, { run: run.run })}>{run.job}</Link>
-                    <small class="muted">{[`Run ${run.run}`, run.item].filter(Boolean).join(" · ")}</small>
+                    <small class="muted">{[`Run ${run.run}`, run.item, run.task].filter(Boolean).join(" · ")}</small>
                   </th>
                   <td>
                     <RunState run={run} />

@@ -14,7 +14,7 @@ use documents::schedule::{JobEvent, JobName, Variables, WebhookOptions, WebhookU
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::delivery::Notifier;
+pub(super) use self::delivery::{Notifier, retry_after};
 use super::state::{Ending, RunId, instant};
 
 /// Maximum number of undelivered notifications over all webhooks.
@@ -61,6 +61,9 @@ pub struct IncidentDetails {
     /// The parameters that the request has set. Values whose names look like secrets are masked.
     #[serde(skip_serializing_if = "Variables::is_empty")]
     pub parameters: Variables,
+    /// The `id` of a task that was enqueued with one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub task: Option<String>,
 }
 
 impl IncidentDetails {

@@ -11,10 +11,12 @@ use raft::{Group, NodeId, ProposeError, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
+use super::attachments;
 use super::log::{Log, LogError};
 use super::member::Member;
 use crate::service::Ending;
 use crate::state::{Change, State, WorkerId};
+use crate::tasks::{MAX_RUNS_PER_CHANGE, TaskChange};
 
 /// How often a pending proposal checks that this node is still the leader.
 const LOOK: Duration = Duration::from_millis(100);
@@ -24,6 +26,9 @@ const HAND_OVER: Duration = Duration::from_secs(2);
 /// tables, to save memory. Afterwards, the first write to each chunk of the table has to copy that
 /// chunk again.
 const SHARE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The same for the table of tasks, which would otherwise hold each body twice.
+const TASK_SHARE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of new jobs in one log entry.
 const MAX_NEW_JOBS: usize = 10_000;
@@ -47,11 +52,32 @@ enum Command {
     Adopt(Vec<Change>),
 }
 
-/// A borrowing form of [`Command::Change`], for serializing changes without copying them.
+impl Command {
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (json, rows) = attachments::split(bytes);
+        let mut command = serde_json::from_slice(json).ok()?;
+        if let Self::Change { changes, .. } | Self::Adopt(changes) = &mut command {
+            attachments::attach(changes, rows).ok()?;
+        }
+        Some(command)
+    }
+}
+
+/// Encodes a command that consists of `changes`.
+fn encode(command: &impl Serialize, changes: &[Change]) -> Result<Vec<u8>, LogError> {
+    let mut bytes =
+        serde_json::to_vec(command).map_err(|error| LogError::Lost(error.to_string()))?;
+    attachments::append(&mut bytes, attachments::rows_of(changes));
+    bytes.shrink_to_fit(); // the log keeps them
+    Ok(bytes)
+}
+
+/// A borrowing form of [`Command`], for serializing changes without copying them.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 enum CommandRef<'a> {
     Change { epoch: u64, changes: &'a [Change] },
+    Adopt(&'a [Change]),
 }
 
 /// The state machine's response to a [`Command`], encoded as JSON.
@@ -95,7 +121,7 @@ mod as_changes {
     use crate::state::State;
 
     pub(crate) fn serialize<S: Serializer>(state: &Arc<State>, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(state.snapshot())
+        to.collect_seq(state.snapshot_without_tasks())
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<State>, D::Error> {
@@ -180,9 +206,9 @@ impl CommittedState {
 
 impl StateMachine for JobsMachine {
     fn apply(&mut self, command: &[u8]) -> Vec<u8> {
-        let response = match serde_json::from_slice(command) {
-            Ok(command) => self.committed().run(command),
-            Err(_) => Response::Unknown,
+        let response = match Command::decode(command) {
+            Some(command) => self.committed().run(command),
+            None => Response::Unknown,
         };
         serde_json::to_vec(&response).unwrap_or_default()
     }
@@ -191,12 +217,21 @@ impl StateMachine for JobsMachine {
         // Holding the shared state instead would make the next change clone all of it.
         let committed = self.committed();
         let (epoch, state) = (committed.epoch, Arc::new(committed.state.clone_for_snapshot()));
-        Box::new(move || serde_json::to_vec(&StoredSnapshot { epoch, state }).unwrap_or_default())
+        Box::new(move || {
+            let snapshot = StoredSnapshot { epoch, state };
+            let mut bytes = serde_json::to_vec(&snapshot).unwrap_or_default();
+            attachments::append(&mut bytes, snapshot.state.tasks().snapshot());
+            bytes
+        })
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        let written = serde_json::from_slice(snapshot).map_err(|error| error.to_string())?;
-        let StoredSnapshot { epoch, state } = written;
+        let (json, rows) = attachments::split(snapshot);
+        let written = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        let StoredSnapshot { epoch, mut state } = written;
+        rows.for_each(|rows| {
+            Arc::make_mut(&mut state).apply(Change::Task(TaskChange::Add { rows }))
+        });
         *self.committed() = CommittedState { epoch, state };
         Ok(())
     }
@@ -214,6 +249,8 @@ pub(crate) struct GroupLog {
     /// When the Raft state machine and the scheduler last deduplicated their copy-on-write job
     /// tables.
     jobs_shared: Instant,
+    /// When the first change of the tasks was committed that the two copies do not share.
+    tasks_changed: Option<Instant>,
 }
 
 impl GroupLog {
@@ -234,8 +271,9 @@ impl GroupLog {
             epoch: 0,
             has_tried: false,
             jobs_shared: Instant::now(),
+            tasks_changed: None,
         };
-        match log.decide(&Command::Lead(*node))? {
+        match log.decide(encode(&Command::Lead(*node), &[])?)? {
             Response::Epoch(epoch) => log.epoch = epoch,
             other => return Err(LogError::Lost(format!("unexpected answer {other:?}"))),
         }
@@ -248,7 +286,7 @@ impl GroupLog {
         self.epoch
     }
 
-    fn decide(&self, command: &impl Serialize) -> Result<Response, LogError> {
+    fn decide(&self, command: Vec<u8>) -> Result<Response, LogError> {
         let gives_up = || self.ending.is_now();
         self.runtime.block_on(decide(&self.group, self.node, command, gives_up))
     }
@@ -259,10 +297,15 @@ impl Log for GroupLog {
         // New jobs need no atomic commit, and a million of them are too large for one message.
         let is_new = |change: &&Change| matches!(change, Change::Schedule { .. });
         let (new, others) = changes.split_at(changes.iter().take_while(is_new).count());
-        for changes in
-            new.chunks(MAX_NEW_JOBS).chain([others]).filter(|changes| !changes.is_empty())
-        {
-            match self.decide(&CommandRef::Change { epoch: self.epoch, changes })? {
+        // Neither do the parts of a request that repeats or deletes very many tasks.
+        let others = others.split_inclusive(|change| {
+            matches!(change, Change::Task(TaskChange::Repeat(_, runs, _) | TaskChange::Delete(_, runs, _))
+                if runs.len() == MAX_RUNS_PER_CHANGE)
+        });
+        for changes in new.chunks(MAX_NEW_JOBS).chain(others) {
+            match self
+                .decide(encode(&CommandRef::Change { epoch: self.epoch, changes }, changes)?)?
+            {
                 Response::Done => {}
                 other => {
                     return Err(LogError::Lost(format!("another node schedules jobs: {other:?}")));
@@ -273,12 +316,18 @@ impl Log for GroupLog {
     }
 
     fn share(&mut self, state: &State, changes: &[Change]) {
+        if changes.iter().any(|it| matches!(it, Change::Task(_))) {
+            self.tasks_changed.get_or_insert_with(Instant::now);
+        }
         let mut committed = self.machine.committed();
         // Skip the sharing while a reader holds the state.
         if committed.epoch == self.epoch
             && let Some(own) = Arc::get_mut(&mut committed.state)
         {
             own.share_ended_runs(state, changes);
+            if self.tasks_changed.take_if(|since| since.elapsed() > TASK_SHARE_INTERVAL).is_some() {
+                own.share_tasks(state);
+            }
             let has_new_jobs = changes.iter().any(|it| matches!(it, Change::Schedule { .. }));
             if has_new_jobs || self.jobs_shared.elapsed() > SHARE_INTERVAL {
                 own.share_jobs(state);
@@ -320,13 +369,11 @@ impl Log for GroupLog {
 async fn decide(
     group: &Group,
     node: NodeId,
-    command: &impl Serialize,
+    command: Vec<u8>,
     gives_up: impl Fn() -> bool,
 ) -> Result<Response, LogError> {
     let lost = |reason: String| LogError::Lost(reason);
-    let mut bytes = serde_json::to_vec(command).map_err(|error| lost(error.to_string()))?;
-    bytes.shrink_to_fit(); // the log keeps them
-    let mut proposal = std::pin::pin!(group.propose(bytes));
+    let mut proposal = std::pin::pin!(group.propose(command));
     loop {
         tokio::select! {
             response = &mut proposal => {
@@ -360,8 +407,9 @@ pub(crate) fn adopt(
         }
         change => change,
     });
-    let command = Command::Adopt(changes.collect());
-    Ok(runtime.block_on(decide(group, node, &command, || false))? == Response::Done)
+    let changes: Vec<Change> = changes.collect();
+    let command = encode(&CommandRef::Adopt(&changes), &changes)?;
+    Ok(runtime.block_on(decide(group, node, command, || false))? == Response::Done)
 }
 
 #[cfg(test)]
@@ -371,6 +419,27 @@ mod tests {
     use super::*;
     use crate::state::{Cause, Ending as RunEnding, RunId};
     use documents::schedule::JobName;
+
+    #[test]
+    fn bodies_are_stored_as_they_are_in_entries_and_snapshots() {
+        let text = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: a}\n\
+            spec: {http: {url: 'http://a/'}}\n";
+        let (jobs, now) =
+            (documents::load_text("a.yaml", text, 1).unwrap().jobs, Timestamp::UNIX_EPOCH);
+        let mut scheduler = crate::Scheduler::new(State::default(), jobs, 1, now);
+        for body in ["\"a\"\0\n", "ü"] {
+            let task = crate::NewTask { body: Some(body.into()), ..Default::default() };
+            scheduler.enqueue_tasks("a", &[task], now).unwrap();
+        }
+        let changes = scheduler.take().0;
+        let entry = encode(&CommandRef::Change { epoch: 0, changes: &changes }, &changes).unwrap();
+        let (mut machine, mut restored) = (JobsMachine::default(), JobsMachine::default());
+        machine.apply(&entry);
+        let snapshot = machine.snapshot()();
+        restored.restore(&snapshot).unwrap();
+        assert_eq!([&*machine.state(), &*restored.state()], [scheduler.state(); 2]);
+        assert!([entry, snapshot].iter().all(|it| it.windows(5).any(|it| it == b"\"a\"\0\n")));
+    }
 
     #[test]
     fn ended_runs_are_in_memory_once() {

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use atomic_file::{AtomicFile, PRIVATE};
 
+use super::attachments;
 use super::log::{Log, LogError};
 use crate::state::{Change, State};
 
@@ -90,8 +91,11 @@ impl LogFile {
         let (identity, mut at) = header(&bytes)
             .ok_or_else(|| damaged("it is no log of jobs that this version can read".into()))?;
         while let Some((content, end)) = record(&bytes, at) {
-            let changes: Vec<Change> = serde_json::from_slice(content)
-                .map_err(|error| damaged(format!("at byte {at}: {error}")))?;
+            let (json, rows) = attachments::split(content);
+            let invalid = |error: &dyn fmt::Display| damaged(format!("at byte {at}: {error}"));
+            let mut changes: Vec<Change> =
+                serde_json::from_slice(json).map_err(|it| invalid(&it))?;
+            attachments::attach(&mut changes, rows).map_err(|it| invalid(&it))?;
             changes.into_iter().for_each(|change| state.apply(change));
             at = end;
         }
@@ -140,7 +144,14 @@ impl LogFile {
         writeln!(to, "{MAGIC}{identity}")?;
         let mut changes = state.snapshot();
         loop {
-            let part: Vec<Change> = changes.by_ref().take(PART).collect();
+            let mut part = Vec::new();
+            // Rows of tasks are large enough for a record of their own.
+            while part.len() < PART
+                && !matches!(part.last(), Some(Change::Task(_)))
+                && let Some(change) = changes.next()
+            {
+                part.push(change);
+            }
             if part.is_empty() {
                 break;
             }
@@ -190,6 +201,7 @@ impl Log for LogFile {
 fn encode(changes: &[Change]) -> io::Result<Vec<u8>> {
     let mut record = vec![0; HEAD];
     serde_json::to_writer(&mut record, changes)?;
+    attachments::append(&mut record, attachments::rows_of(changes));
     let content = &record[HEAD..];
     let length = u32::try_from(content.len()).map_err(io::Error::other)?;
     let checksum = crc32c::crc32c(content);

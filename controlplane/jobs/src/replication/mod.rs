@@ -1,5 +1,6 @@
 //! Durable storage of job state: a log file on a single node, a Raft group in a cluster.
 
+mod attachments;
 pub(super) mod clocks;
 pub(super) mod group;
 pub(super) mod leave;

@@ -13,6 +13,10 @@ use crate::state::{Cause, Change, Ending, Run, RunId};
 /// one notification at the end of the step.
 const MAX_REPORTED_ITEMS: u32 = 10;
 
+/// Number of a job's undelivered notifications from which a webhook gets no more about its tasks.
+/// Each has the number of all failed ones.
+const MAX_TASK_BACKLOG: usize = 10;
+
 impl Scheduler {
     /// Removes a notification that was delivered or abandoned.
     pub fn finish_notification(&mut self, id: u64) {
@@ -52,12 +56,14 @@ impl Scheduler {
             }
             return;
         }
+        let failed_tasks = self.state.tasks().of(&run.job).map_or(0, |tasks| tasks.failed_count());
         let (event, next) = match run.ending() {
             Some(ending) if ending.is_failure() && !is_reported => {
                 (JobEvent::Failed, Alert { failed: true, ..alert })
             }
             Some(Ending::Succeeded)
-                if (alert != Alert::default() || self.has_recovered_late(&run.job))
+                if failed_tasks == 0
+                    && (alert != Alert::default() || self.has_recovered_late(&run.job))
                     && self.index.tally(&self.state, &run.job, run.graph(id)).has_succeeded() =>
             {
                 // An overdue graph recovers with its last step.
@@ -73,7 +79,15 @@ impl Scheduler {
             _ => return,
         };
         let Some(run) = self.state.run(id) else { return };
-        let incident = Incident { output: output.into(), ..incident(event, id, run) };
+        let mut incident = Incident { output: output.into(), ..incident(event, id, run) };
+        if run.task.is_some() && event == JobEvent::Failed {
+            incident.details.count = Some(failed_tasks + 1);
+            let mut webhooks = self.webhooks(&run.job, None);
+            webhooks.retain(|it| {
+                self.state.notifications().backlog_of(&run.job, &it.url) < MAX_TASK_BACKLOG
+            });
+            return self.raise_to(incident, next, webhooks, now);
+        }
         self.raise_for_step(incident, next, now);
     }
 
@@ -201,6 +215,10 @@ pub(super) fn incident(event: JobEvent, id: RunId, run: &Run) -> Incident {
         // A command that succeeds leaves no detail.
         cause: if run.detail.is_empty() { state_name(run) } else { run.detail.clone() },
         output: String::new(),
-        details: IncidentDetails { count: None, parameters: masked_variables(&run.parameters) },
+        details: IncidentDetails {
+            count: None,
+            parameters: masked_variables(&run.parameters),
+            task: run.task.as_deref().filter(|id| !id.is_empty()).map(Into::into),
+        },
     }
 }

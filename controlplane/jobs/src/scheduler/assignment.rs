@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
+use std::time::Duration;
 
 use documents::schedule::Delivery;
 use jiff::{SignedDuration, Timestamp};
@@ -33,6 +34,13 @@ pub struct WorkerHello {
     pub stored_runs: Vec<RunId>,
     /// The runs of dependency graphs whose shared workspace directory is on the worker.
     pub workspaces: Vec<RunId>,
+}
+
+/// The parts of an attempt's result that the end of its run needs.
+pub(super) struct Reported {
+    pub(super) token: FencingToken,
+    pub(super) result: RunResult,
+    pub(super) retry_after: Option<Duration>,
 }
 
 /// The error for a request that names a worker that the scheduler does not know.
@@ -67,7 +75,10 @@ impl Scheduler {
         self.readopt(id, attempts, now);
         let stale = attempts.iter().filter(|token| self.attempts.get(**token).is_none());
         self.effects.extend(stale.map(|token| Effect::Stop(id, *token)));
-        let gone = hello.stored_runs.iter().filter(|run| self.state.run(**run).is_none());
+        let gone = hello
+            .stored_runs
+            .iter()
+            .filter(|run| self.state.run(**run).is_none() && !self.state.tasks().contains(**run));
         self.effects.extend(gone.map(|run| Effect::Discard(id, *run)));
         let unused = hello.workspaces.iter().filter(|run| self.workspaces.get(run) != Some(&id));
         self.effects.extend(unused.map(|run| Effect::RemoveWorkspace(id, *run)));
@@ -111,7 +122,7 @@ impl Scheduler {
         runs.sort_unstable();
         for run in runs {
             if let Some((token, _)) = self.running_on(run, id) {
-                self.given_up.insert(token, run);
+                self.given_up.insert(token, run, &self.state);
                 self.over(run, Ending::Unknown, reason.to_owned(), now);
             }
         }
@@ -162,7 +173,11 @@ impl Scheduler {
             output: result.output_tail,
             omitted: result.tail_offset,
         };
-        self.reported = Some((result.token, produced));
+        self.reported = Some(Reported {
+            token: result.token,
+            result: produced,
+            retry_after: result.retry_after,
+        });
         self.report(result.token, result.ending, result.detail, now);
         self.reported = None;
     }
@@ -255,8 +270,9 @@ impl Scheduler {
         self.enqueue(id);
     }
 
-    /// Starts the queued runs for which a worker has capacity.
-    pub(super) fn launch_ready(&mut self, now: Timestamp) {
+    /// Queues the runs and tasks whose time has come for a worker.
+    fn queue_due(&mut self, now: Timestamp) {
+        self.start_tasks(now);
         while let Some((at, id)) = self.later.first().copied().filter(|(at, _)| *at <= now) {
             self.later.pop_first();
             let run = self.state.run(id).filter(|_| self.has_place(id, at));
@@ -265,20 +281,39 @@ impl Scheduler {
                 self.queue.insert(self.need(id, run, &known.spec), rank, at, id);
             }
         }
+    }
+
+    /// Starts the queued runs for which a worker has capacity.
+    pub(super) fn launch_ready(&mut self, now: Timestamp) {
+        while self.launch_queued(now) {}
+    }
+
+    /// Returns whether further runs were queued meanwhile, which may have other requirements.
+    fn launch_queued(&mut self, now: Timestamp) -> bool {
+        self.queue_due(now);
         self.workers.release_reservations();
         // Capacity only shrinks in this loop, so a need without a worker is not tried again.
         let (mut heads, lowest) = (self.queue.heads(), self.queue.lowest_priority());
-        let mut reserved = HashSet::new();
+        let (mut reserved, mut has_more) = (HashSet::new(), false);
         while let Some(Reverse(((rank, since, run), need))) = heads.pop() {
             let priority = rank.priority.0;
             if !self.has_place(run, since) || self.dispatch(run, &need, priority, now) {
-                heads.extend(self.queue.pop(&need).map(|next| Reverse((next, need))));
+                self.queue.remove(&need, (rank, since, run));
+                // The next task of the same job goes before runs of a lower priority.
+                if self.task_queue.has_budget()
+                    && self.task_queue.next_wakeup().is_some_and(|at| at <= now)
+                {
+                    self.queue_due(now);
+                    has_more = true;
+                }
+                heads.extend(self.queue.head(&need).map(|next| Reverse((next, need))));
             } else if Some(priority) > lowest && reserved.insert((need.demand.clone(), need.target))
             {
                 // This reads all suitable workers, and only affects runs of lower priority.
                 self.workers.reserve(&need, priority, run);
             }
         }
+        has_more
     }
 
     /// Tries to give a run to a worker, and returns whether the run leaves its queue.
@@ -365,8 +400,9 @@ impl Scheduler {
             SecretValues::resolve(&spec, self.jobs.context()).map_err(|it| it.to_string());
         match secrets.and_then(|secrets| Ok((secrets, step?))) {
             Ok((secrets, step)) => {
+                let task = self.state.tasks().input(&spec.name, id);
                 let launch =
-                    Launch { run: id, attempt, token, scheduled, part, spec, secrets, step };
+                    Launch { run: id, attempt, token, scheduled, part, spec, secrets, step, task };
                 self.workers.order_sent(worker);
                 self.effects.push(Effect::Launch(worker, launch));
             }

@@ -16,7 +16,8 @@ use crate::state::{Cause, Change, RunId};
 pub(super) const BACKFILL_CANCELLED: &str = "its backfill was cancelled";
 
 impl Scheduler {
-    /// Cancels the active runs of a job and the later steps of their graphs. Returns these runs.
+    /// Cancels the active runs of a job the later steps of their graphs, and its waiting tasks.
+    /// Returns these runs.
     ///
     /// # Errors
     /// When there is no such job.
@@ -75,7 +76,10 @@ impl Scheduler {
         self.has_changed(&job);
         self.ended_jobs.extend(steps.iter().cloned());
         self.remove_deleted(steps);
-        Ok(runs.into_iter().map(|(id, _)| id).collect())
+        let tasks = self.state.tasks().of(&job).filter(|_| !only_backfills);
+        let tasks: Vec<RunId> = tasks.into_iter().flat_map(|tasks| tasks.waiting()).collect();
+        self.delete_tasks(&job, &tasks, now);
+        Ok(runs.into_iter().map(|(id, _)| id).chain(tasks).collect())
     }
 
     /// Whether the pipeline of a run was cancelled before all its steps started.

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use super::StepContext;
 use crate::secrets::SecretValues;
 use crate::state::{Ending, FencingToken, Part, RunId, WorkerId};
+use crate::tasks::TaskInput;
 
 /// An instruction for a worker, to be sent once the scheduler's changes are committed.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,6 +44,8 @@ pub struct Launch {
     /// The data that the attempt gets as a step of a dependency graph: its dependencies' outputs,
     /// the output keys that later steps fan out over, and the shared workspace.
     pub step: StepContext,
+    /// The ID and the body, if the run is that of a task.
+    pub task: Option<TaskInput>,
 }
 
 /// A run that has ended. The history may have dropped it already.
@@ -58,4 +61,6 @@ pub struct EndedRun {
     pub ending: Ending,
     /// The cause of the run's failure, if it failed.
     pub detail: String,
+    /// Whether the run is that of a task.
+    pub is_task: bool,
 }

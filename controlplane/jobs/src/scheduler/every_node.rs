@@ -50,7 +50,7 @@ impl Scheduler {
             let id = if index == 0 { first } else { self.state.next_run() };
             let part = Some(Part { first, index, item: worker.0.to_string() });
             let open = whole.open && id == first;
-            self.record(Change::Run(id, Run { part, open, ..whole.clone() }));
+            self.record(Change::Run(id, Run { part, open, ..whole.clone() }.into()));
             // Only the first part stores these.
             whole.parameters.clear();
             whole.pipeline = None;

@@ -329,7 +329,9 @@ impl Fleet {
         let without_pipelines =
             Demand { needs_pipelines: false, host_paths: Vec::new(), ..demand.clone() };
         let without_engine = Demand { needs_engine: false, ..without_pipelines.clone() };
-        if !self.suitable(&without_pipelines, target).is_empty() {
+        if !self.suitable(&Demand { needs_tasks: false, ..demand.clone() }, target).is_empty() {
+            "no suitable worker has a release with tasks".into()
+        } else if !self.suitable(&without_pipelines, target).is_empty() {
             "no suitable worker allows its volumes, or has a release with pipelines".into()
         } else if !self.suitable(&without_engine, target).is_empty() {
             "no suitable worker has Podman or Docker (command.image)".into()
@@ -363,6 +365,7 @@ mod tests {
             namespace: Some(["default", "ops"][random.usize(0..2)].into()),
             needs_engine: random.bool(),
             needs_pipelines: false,
+            needs_tasks: false,
             host_paths: Vec::new(),
         };
         let strategy = if random.bool() { Strategy::Fit } else { Strategy::Spread };

@@ -29,7 +29,7 @@ impl Scheduler {
         let mut successes = OldestSuccesses::new();
         for job in jobs {
             let (history, next_expiry) = self.history(job);
-            next_expiry.into_iter().for_each(|at| self.expiries.insert(at, job));
+            next_expiry.into_iter().for_each(|at| self.expiries.timers.insert(at, job));
             let expired = history.into_iter().filter(|(_, is_within_limit)| !is_within_limit);
             for (id, _) in expired {
                 let Some(first) = self

@@ -11,6 +11,9 @@ use super::queue::Turn;
 use super::{Effect, EndedRun, Scheduler, returning};
 use crate::state::{Cause, Change, Ending, Part, Phase, Run, RunId};
 
+/// Maximum delay that the `Retry-After` of a response can give a task.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
+
 impl Scheduler {
     /// Creates the run for a scheduled time, or one run per `withItems` item, and returns the
     /// first. `after` is the start of the schedule period that the run covers ([`Run::after`]).
@@ -66,6 +69,7 @@ impl Scheduler {
         // A step of a backfill is for another day, so it neither replaces a run nor is replaced.
         older.retain(|old| !self.state.is_backfill(*old) && !self.state.is_backfill(first));
         older.retain(|old| self.pipeline(*old).is_none_or(|it| !it.has_own_input(job)));
+        older.retain(|old| self.state.run(*old).is_some_and(|run| run.task.is_none()));
         for old in older {
             self.stop(old, format!("replaced by run {}", first.0), now);
         }
@@ -150,6 +154,12 @@ impl Scheduler {
             }
             Ending::Failed | Ending::TimedOut if failures <= spec.retries.limit => {
                 let wait = spec.retries.wait_after(failures, &salt(&spec.name, id));
+                let requested = self
+                    .reported
+                    .as_ref()
+                    .filter(|_| run.task.is_some())
+                    .and_then(|it| it.retry_after);
+                let wait = wait.max(requested.unwrap_or_default().min(MAX_RETRY_AFTER));
                 Some((now.saturating_add(wait).unwrap_or(Timestamp::MAX), failures))
             }
             _ => None,
@@ -158,7 +168,10 @@ impl Scheduler {
             Some((at, failures)) => {
                 self.counts.retried += 1;
                 self.record(Change::Retry { run: id, at, failures, detail });
-                self.enqueue(id);
+                // A lost attempt stays a run, since its worker may return.
+                if ending == Ending::Unknown || !self.park_task(id) {
+                    self.enqueue(id);
+                }
             }
             None => self.end(id, ending, detail, now),
         }
@@ -172,6 +185,9 @@ impl Scheduler {
         };
         if self.state.run(first).is_some_and(|first| first.open) {
             self.graph_progress.step_ended(first, job.clone());
+        }
+        if ending.is_failure() && self.park_task(id) {
+            return;
         }
         self.has_changed(&job);
         // The follow-up reads all runs of the job, so it waits for the last item of a batch.
@@ -226,8 +242,16 @@ impl Scheduler {
         self.counts.ended[ending as usize] += 1;
         if let Some(ended) = self.state.run(run) {
             let (job, batch) = (ended.job.clone(), ended.batch(run));
+            let is_task = ended.task.is_some();
             self.waiters.wake(&job);
-            self.ended_runs.0.push(EndedRun { job, run, batch, ending, detail: detail.clone() });
+            self.ended_runs.0.push(EndedRun {
+                job,
+                run,
+                batch,
+                ending,
+                detail: detail.clone(),
+                is_task,
+            });
         }
         let reported = self.take_result(run);
         let result = self.stored_result(run, &reported);
@@ -240,6 +264,7 @@ impl Scheduler {
         (self.later, self.queue, self.turns, self.waiters) = Default::default();
         self.release_workspaces();
         self.recount_slots();
+        self.task_queue.reset(self.state.tasks(), self.clock);
         self.reset_deadlines();
         self.graph_progress.review(&self.state);
         let waiting = self.state.runs().filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
@@ -254,7 +279,7 @@ impl Scheduler {
         let (Phase::Waiting(at), Some(job)) = (run.phase, self.state.job(&run.job)) else { return };
         let Some(known) = self.known(&run.job) else { return };
         let (spec, has_turn) = (&known.spec, self.has_turn(id, run));
-        let is_held = matches!(run.cause, Cause::After(_)) && (job.paused || spec.suspended);
+        let is_held = run.obeys_pauses() && (job.paused || spec.suspended);
         if has_turn && !is_held {
             // A clock that was set back must not extend the delay.
             let longest = match run.failures {

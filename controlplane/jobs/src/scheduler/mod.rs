@@ -44,6 +44,9 @@ mod spec_cache;
 pub(super) mod standby;
 mod status;
 mod successes;
+mod task_queue;
+mod task_status;
+mod tasks;
 pub(super) mod timetable;
 mod watched;
 mod workers;
@@ -56,6 +59,7 @@ use documents::resources::JobDifference;
 use documents::schedule::{Decision, JobName};
 use jiff::{SignedDuration, Timestamp};
 
+use self::assignment::Reported;
 pub use self::assignment::{UnknownWorker, WorkerHello};
 use self::attempts::Attempts;
 pub use self::backfills::Rerun;
@@ -81,20 +85,22 @@ pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
 use self::returning::GivenUp;
 use self::run_index::{Entry, RunIndex};
+pub(super) use self::run_pages::MAX_LISTED_TASKS;
 pub use self::run_pages::RunFilter;
 use self::sensors::Waiters;
 use self::spec_cache::SharedKnownJobs;
 pub(super) use self::status::NO_SCHEDULER;
 pub use self::status::{JobStatus, RunStatus, WorkerStatus};
+use self::task_queue::TaskQueue;
+pub use self::task_status::{TaskCounts, TaskMetrics};
 use self::watched::Watched;
 pub use self::workers::Offer;
 use self::workers::kind;
 pub use self::workspaces::WorkspaceUse;
 use super::FastMap;
-use super::run_result::RunResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
-use super::state::{Cause, Change, DroppedRun, FencingToken, Phase, RunId, State, WorkerId};
+use super::state::{Cause, Change, DroppedRun, Phase, RunId, State, WorkerId};
 
 /// Maximum number of scheduling decisions per pass of the scheduler, so that requests and
 /// heartbeats are not starved.
@@ -153,9 +159,9 @@ pub struct Scheduler {
     readopted: HashSet<RunId>,
     deadlines: Deadlines,
     expiries: Expiries,
-    /// The result that a worker has just reported for an attempt, with the attempt's fencing token.
-    /// Held here while the report is processed.
-    reported: Option<(FencingToken, RunResult)>,
+    task_queue: TaskQueue,
+    /// The result that a worker has just reported, while it is processed.
+    reported: Option<Reported>,
     /// The highest ID of a webhook notification that was delivered or abandoned.
     last_notification: u64,
     watched: Watched,
@@ -247,6 +253,7 @@ impl Scheduler {
             readopted: HashSet::new(),
             deadlines: Deadlines::default(),
             expiries: Expiries::default(),
+            task_queue: TaskQueue::default(),
             reported: None,
             last_notification: 0,
             watched: Watched::default(),
@@ -315,10 +322,12 @@ impl Scheduler {
         }
         self.expire_waiters(now);
         self.settle(now);
+        self.task_queue.begin_pass();
         self.launch_within_limits(now);
+        self.expire_task_ids(now, tasks::ID_EXPIRY_DELAY);
         self.check_deadlines(now);
         self.expire_history(now);
-        all
+        all && self.task_queue.has_budget()
     }
 
     /// Applies a decision about a due job. Returns the run that it creates, if any.
@@ -356,7 +365,7 @@ impl Scheduler {
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let waiting = self.later.first().map(|(at, _)| *at);
-        waiting.into_iter().chain(self.next_check()).min()
+        waiting.into_iter().chain(self.next_check()).chain(self.task_queue.next_wakeup()).min()
     }
 
     /// The current job state, including changes that have not been committed yet.
@@ -401,6 +410,9 @@ impl Scheduler {
         if let Some(run) = run.filter(|_| before != after) {
             before.iter().for_each(|entry| self.index.remove(run, entry));
             after.iter().for_each(|entry| self.index.insert(run, entry));
+            if let Some(entry) = before.as_ref().filter(|entry| entry.is_queued_task) {
+                self.task_queue.wake(&entry.job, self.clock);
+            }
             match (before.filter(|it| it.is_running), after.filter(|it| it.is_running)) {
                 (None, Some(started)) => self.count_attempt(run, &started.job, true),
                 (Some(ended), None) => self.count_attempt(run, &ended.job, false),
@@ -452,6 +464,9 @@ impl Scheduler {
             if !kept.is_empty() {
                 runs.into_iter().for_each(|id| self.record(Change::Forget(id)));
             } else if self.state.job(&name).is_some() {
+                if let Some(tasks) = self.state.tasks().of(&name) {
+                    tracing::warn!("job {name} is deleted, and with it {}", tasks.usage());
+                }
                 self.record(Change::Remove(name));
             }
         }

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use super::pipeline_run::{NextSteps, PipelineRun};
 use super::{RequestError, Scheduler};
 use crate::state::{Cause, Change, Ending, GraphRef, PipelineRecord, RunId, State};
+use crate::tasks::TaskError;
 
 /// Above this number of steps, a dependency graph's run history is trimmed only when a run of the
 /// whole graph ends, because trimming reads all steps.
@@ -54,7 +55,7 @@ pub(super) fn edit_pipeline(
     let pipeline = run.pipeline.get_or_insert_default();
     pipeline.graph = pipeline.graph.take().map(|_| GraphRef::SameAs(first));
     edit(pipeline);
-    Some(Change::Run(first, run))
+    Some(Change::Run(first, run.into()))
 }
 
 impl Scheduler {
@@ -176,6 +177,9 @@ impl Scheduler {
         }
         let (job, scheduled, parameters) =
             (root.job.clone(), root.scheduled, root.parameters.clone());
+        if root.task.is_some() {
+            return Err(TaskError::Deleted(first).into());
+        }
         self.request_run(&job, &parameters, scheduled, now)
     }
 }

@@ -72,14 +72,14 @@ impl RunQueue {
         self.0.values().filter_map(BTreeSet::first).take(max).map(|(_, since, run)| (*since, *run))
     }
 
-    /// Removes the first run queued for `need`, and returns the queue position of the next one.
-    pub(super) fn pop(&mut self, need: &RunRequirements) -> Option<Place> {
-        let runs = self.0.get_mut(need)?;
-        runs.pop_first();
-        let next = runs.first().copied();
-        if next.is_none() {
+    /// The first run queued for `need`.
+    pub(super) fn head(&self, need: &RunRequirements) -> Option<Place> {
+        self.0.get(need)?.first().copied()
+    }
+
+    pub(super) fn remove(&mut self, need: &RunRequirements, place: Place) {
+        if self.0.get_mut(need).is_some_and(|runs| runs.remove(&place) && runs.is_empty()) {
             self.0.remove(need);
         }
-        next
     }
 }

@@ -7,6 +7,7 @@ use super::assignment::UnknownWorker;
 use super::parameters::ParameterError;
 use super::status::NO_WORKER;
 use crate::state::{Ending, RunId};
+use crate::tasks::TaskError;
 
 /// A request names a job that does not exist.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,6 +29,8 @@ pub enum RequestError {
     UnknownRun(RunId),
     #[error(transparent)]
     Parameter(#[from] ParameterError),
+    #[error(transparent)]
+    Task(#[from] TaskError),
     #[error("{job} needs the JobPool {pool}, which does not exist")]
     MissingPool { job: JobName, pool: JobName },
     #[error("{0} is a command, and {NO_WORKER}")]

@@ -11,6 +11,7 @@ use super::workers::kind;
 use super::{RunStatus, Scheduler};
 use crate::state::{Change, Ending, Phase, RunId};
 use crate::submissions::Submission;
+use crate::tasks::{TaskChange, TaskError};
 
 /// Maximum number of names searched for a spelling suggestion.
 const MAX_HINT_CANDIDATES: usize = 100_000;
@@ -30,9 +31,17 @@ impl Scheduler {
     /// # Errors
     /// When the run is unknown or active, nothing has failed, or a later step is running.
     pub fn run_again(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
-        let run = self.state.run(id).ok_or(RequestError::UnknownRun(id))?;
+        let run = self.state.run_or_task(id).ok_or(RequestError::UnknownRun(id))?;
         let (first, job) = (run.graph(id), run.job.clone());
         let ending = run.ending().ok_or(RequestError::StillActive(id))?;
+        if run.task.is_some() {
+            if !ending.is_failure() {
+                return Err(TaskError::Deleted(id).into());
+            }
+            self.task_queue.wake(&job, now);
+            self.record(Change::Task(TaskChange::Repeat(job, vec![id], now)));
+            return Ok(id);
+        }
         let is_removed = self.is_workspace_removed(first);
         let RunsToRepeat { mut failed, mut later } =
             self.pipeline(first).map(|it| it.runs_to_repeat(is_removed)).unwrap_or_default();
@@ -97,11 +106,17 @@ impl Scheduler {
         self.record(Change::Submission(submission));
     }
 
-    /// Cancels a run.
+    /// Cancels a run, or deletes a waiting or failed task.
     ///
     /// # Errors
     /// When the run is unknown or has ended.
     pub fn cancel(&mut self, id: RunId, now: Timestamp) -> Result<(), RequestError> {
+        if self.state.run(id).is_none()
+            && let Some(task) = self.state.tasks().parked(id)
+        {
+            self.delete_tasks(&task.job, &[id], now);
+            return Ok(());
+        }
         let run = self.state.run(id).ok_or(RequestError::UnknownRun(id))?;
         if let Some(ending) = run.ending() {
             return Err(RequestError::AlreadyEnded { run: id, ending });

@@ -1,12 +1,13 @@
 //! Retention of ended runs (`keepRunsFor`), and the run results that the state stores.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use documents::schedule::{JobName, JobSpec};
 use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
+use crate::FastMap;
 use crate::run_result::RunResult;
 use crate::state::{Phase, Run, RunId};
 
@@ -17,21 +18,25 @@ pub(super) const MAX_RETAINED_RUNS: usize = 10_000;
 const SWEEP_RUNS: usize = 500;
 const SWEEP_PAUSE: SignedDuration = SignedDuration::from_millis(100);
 
+/// At most one timer for each job.
+#[derive(Debug, Default)]
+pub(super) struct JobTimers {
+    timers: BTreeSet<(Timestamp, JobName)>,
+    by_job: FastMap<JobName, Timestamp>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Expiries {
-    /// When the history of a job is to be trimmed again.
-    timers: BTreeSet<(Timestamp, JobName)>,
-    /// The time at which each job's run history is trimmed next. A job has at most one such timer.
-    by_job: HashMap<JobName, Timestamp>,
+    /// When the history of each job is to be trimmed again. Each trim schedules the next one.
+    pub(super) timers: JobTimers,
     /// The next run to visit in the background scan that sets up the jobs' timers for trimming run
     /// history. Setting them all up at once would delay a new scheduler's start.
     sweep: Option<RunId>,
     last_step: Timestamp,
 }
 
-impl Expiries {
-    /// Schedules the trimming of a job's run history at `at`, unless it is already scheduled
-    /// earlier. Each trim schedules the next one.
+impl JobTimers {
+    /// Sets the timer of a job, unless it has an earlier one.
     pub(super) fn insert(&mut self, at: Timestamp, job: &JobName) {
         if self.by_job.get(job).is_some_and(|earlier| *earlier <= at) {
             return;
@@ -42,13 +47,19 @@ impl Expiries {
         self.timers.insert((at, job.clone()));
     }
 
-    fn pop_due(&mut self, now: Timestamp) -> Option<JobName> {
+    pub(super) fn first(&self) -> Option<Timestamp> {
+        self.timers.first().map(|(at, _)| *at)
+    }
+
+    pub(super) fn pop_due(&mut self, now: Timestamp) -> Option<JobName> {
         self.timers.first().filter(|(at, _)| *at <= now)?;
         let (_, job) = self.timers.pop_first()?;
         self.by_job.remove(&job);
         Some(job)
     }
+}
 
+impl Expiries {
     pub(super) fn restart_sweep(&mut self) {
         self.sweep = Some(RunId(0));
     }
@@ -65,8 +76,8 @@ impl Scheduler {
     /// empty result if there is none.
     pub(super) fn take_result(&mut self, id: RunId) -> RunResult {
         let token = self.state.run(id).and_then(|run| run.token);
-        let reported = self.reported.take_if(|(reported, _)| Some(*reported) == token);
-        reported.map(|(_, result)| result).unwrap_or_default()
+        let reported = self.reported.take_if(|reported| Some(reported.token) == token);
+        reported.map(|reported| reported.result).unwrap_or_default()
     }
 
     /// Returns the part of a run's result to store in the job state, if any. Output values are kept
@@ -88,7 +99,7 @@ impl Scheduler {
     /// Drops the runs whose retention period has expired.
     pub(super) fn expire_history(&mut self, now: Timestamp) {
         self.sweep_history(now);
-        let jobs: Vec<JobName> = std::iter::from_fn(|| self.expiries.pop_due(now)).collect();
+        let jobs: Vec<JobName> = std::iter::from_fn(|| self.expiries.timers.pop_due(now)).collect();
         self.trim(&jobs);
     }
 
@@ -97,9 +108,9 @@ impl Scheduler {
     pub(super) fn review_history(&mut self, job: &str) {
         if !self.state.runs_of(job).ended.is_empty()
             && let Some(spec) = self.jobs.get(job)
-            && (self.retention(&spec).is_some() || self.expiries.by_job.contains_key(job))
+            && (self.retention(&spec).is_some() || self.expiries.timers.by_job.contains_key(job))
         {
-            self.expiries.insert(self.clock, &spec.name);
+            self.expiries.timers.insert(self.clock, &spec.name);
         }
     }
 
@@ -125,7 +136,7 @@ mod tests {
 
     #[test]
     fn a_job_has_only_its_earliest_timer() {
-        let (mut expiries, job) = (Expiries::default(), JobName::from("a"));
+        let (mut expiries, job) = (JobTimers::default(), JobName::from("a"));
         let at = |second| Timestamp::from_second(second).unwrap();
         [5, 6, 3, 4].into_iter().for_each(|second| expiries.insert(at(second), &job));
         assert_eq!([2, 3, 9].map(|second| expiries.pop_due(at(second))), [None, Some(job), None]);

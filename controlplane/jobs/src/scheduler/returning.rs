@@ -9,6 +9,7 @@ use jiff::Timestamp;
 
 use super::{Effect, Scheduler};
 use crate::state::{Change, Ending, FencingToken, Phase, Run, RunId, State, WorkerId};
+use crate::tasks::TaskChange;
 
 /// The status message of a run whose worker was declared lost. This stored text identifies the
 /// attempts to reinstate if the worker returns.
@@ -28,17 +29,16 @@ const MAX_INDEXED: usize = 1_000_000;
 pub(super) struct GivenUp(Option<HashMap<FencingToken, RunId>>);
 
 impl GivenUp {
-    pub(super) fn insert(&mut self, token: FencingToken, run: RunId) {
+    pub(super) fn insert(&mut self, token: FencingToken, run: RunId, state: &State) {
         self.0.take_if(|index| index.len() >= MAX_INDEXED);
-        self.0.iter_mut().for_each(|index| _ = index.insert(token, run));
+        self.index(state).insert(token, run);
     }
 
-    fn find(&mut self, token: FencingToken, state: &State) -> Option<RunId> {
-        let index = self.0.get_or_insert_with(|| {
+    fn index(&mut self, state: &State) -> &mut HashMap<FencingToken, RunId> {
+        self.0.get_or_insert_with(|| {
             let runs = state.runs().filter(|(_, run)| is_given_up(run));
             runs.filter_map(|(id, run)| Some((run.token?, id))).collect()
-        });
-        index.get(&token).copied()
+        })
     }
 }
 
@@ -75,16 +75,21 @@ impl Scheduler {
         now: Timestamp,
     ) {
         let unknown = tokens.iter().filter(|token| self.attempts.get(**token).is_none());
-        let ids: BTreeSet<RunId> =
-            unknown.filter_map(|token| self.given_up.find(*token, &self.state)).collect();
+        let ids: BTreeSet<RunId> = unknown
+            .filter_map(|token| self.given_up.index(&self.state).get(token).copied())
+            .collect();
         let runs = ids.into_iter().filter_map(|id| {
-            let run = self.state.run(id).filter(|it| is_given_up(it) && it.worker() == worker)?;
+            let run =
+                self.state.run_or_task(id).filter(|it| is_given_up(it) && it.worker() == worker)?;
             if self.is_workspace_removed(run.graph(id)) {
                 return None;
             }
-            Some((id, run.clone(), run.token.filter(|token| tokens.contains(token))?))
+            Some((id, Run::clone(&run), run.token.filter(|token| tokens.contains(token))?))
         });
         for (id, run, token) in runs.collect::<Vec<_>>() {
+            if self.state.run(id).is_none() {
+                self.record(Change::Task(TaskChange::Start(run.job.clone(), id)));
+            }
             let must_stop = self.would_overlap(id, &run);
             if run.ending().is_some() {
                 self.readopted.insert(id);
@@ -94,7 +99,7 @@ impl Scheduler {
             let (job, failures) = (run.job.clone(), run.failures);
             self.record(Change::Retry { run: id, at: now, failures, detail: String::new() });
             let Some(active) = self.state.run(id).cloned() else { continue };
-            self.record(Change::Run(id, Run { phase: Phase::Running, ..active }));
+            self.record(Change::Run(id, Run { phase: Phase::Running, ..active }.into()));
             self.confirm(id, token, worker);
             self.has_changed(&job);
             if must_stop {

@@ -13,6 +13,8 @@ use crate::state::{Cause, Ending, Phase, Run, RunId, State};
 pub(super) struct Entry {
     pub(super) job: JobName,
     pub(super) is_running: bool,
+    /// Whether it is the waiting run of a task.
+    pub(super) is_queued_task: bool,
     batch: RunId,
     /// The first run of the graph; `None` for a run that is neither a step nor an item.
     graph: Option<RunId>,
@@ -27,6 +29,7 @@ impl Entry {
         Some(Self {
             job: run.job.clone(),
             is_running: run.phase == Phase::Running,
+            is_queued_task: run.task.is_some() && matches!(run.phase, Phase::Waiting(_)),
             batch: run.batch(id),
             graph: is_grouped.then(|| run.graph(id)),
             ending: run.ending(),
@@ -102,6 +105,7 @@ pub(super) struct RunIndex {
     running: FastMap<JobName, BTreeMap<RunId, usize>>,
     /// The active runs of backfills, including those of dependent steps.
     backfills: FastMap<JobName, BTreeSet<RunId>>,
+    queued_tasks: FastMap<JobName, BTreeSet<RunId>>,
 }
 
 impl RunIndex {
@@ -122,6 +126,9 @@ impl RunIndex {
         }
         if entry.is_running {
             *self.running.entry(job()).or_default().entry(entry.batch).or_default() += 1;
+        }
+        if entry.is_queued_task {
+            self.queued_tasks.entry(job()).or_default().insert(id);
         }
         if entry.is_backfill && entry.ending.is_none() {
             self.backfills.entry(job()).or_default().insert(id);
@@ -149,8 +156,10 @@ impl RunIndex {
                 self.running.remove(job);
             }
         }
-        if self.backfills.get_mut(job).is_some_and(|runs| runs.remove(&id) && runs.is_empty()) {
-            self.backfills.remove(job);
+        for by_job in [&mut self.backfills, &mut self.queued_tasks] {
+            if by_job.get_mut(job).is_some_and(|runs| runs.remove(&id) && runs.is_empty()) {
+                by_job.remove(job);
+            }
         }
     }
 
@@ -177,6 +186,11 @@ impl RunIndex {
     /// The first run of each batch of a job that has a running attempt.
     pub(super) fn running_batches(&self, job: &str) -> impl Iterator<Item = RunId> {
         self.running.get(job).into_iter().flat_map(|batches| batches.keys().copied())
+    }
+
+    /// The tasks of a job that wait as runs.
+    pub(super) fn queued_tasks(&self, job: &str) -> impl Iterator<Item = RunId> {
+        self.queued_tasks.get(job).into_iter().flatten().copied()
     }
 
     pub(super) fn backfills(&self, job: &str) -> Option<&BTreeSet<RunId>> {

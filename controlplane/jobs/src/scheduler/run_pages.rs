@@ -1,5 +1,7 @@
 //! Pages of the list of runs. One page takes bounded time, whatever the number of runs.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
@@ -10,6 +12,10 @@ use crate::state::{Run, RunId};
 
 /// Maximum number of runs that are compared with the filter for one page.
 const MAX_SCANNED: usize = 100_000;
+/// A task that is no run counts as this many, since it must be unpacked.
+const TASK_WEIGHT: usize = 5;
+/// Maximum number of tasks that are no runs in a list without pages.
+pub(crate) const MAX_LISTED_TASKS: usize = 10_000;
 
 /// Selects the runs that a page lists.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -38,7 +44,7 @@ impl Scheduler {
         let end = [filter.before, filter.run.map(|run| run.saturating_add(1))];
         let range = start..RunId(end.into_iter().flatten().min().unwrap_or(u64::MAX)).max(start);
         let candidates: Box<dyn Iterator<Item = (RunId, &Run)>> = match &job {
-            None => Box::new(self.state.runs_in(range).rev()),
+            None => Box::new(self.state.runs_in(range.clone()).rev()),
             Some(job) => {
                 let mut ids: Vec<_> =
                     self.state.runs_of(job).all().filter(|id| range.contains(id)).collect();
@@ -46,19 +52,37 @@ impl Scheduler {
                 Box::new(ids.into_iter().rev().filter_map(|id| Some((id, self.state.run(id)?))))
             }
         };
-        let mut page = RunList::default();
-        for (scanned, (id, run)) in candidates.enumerate() {
+        let state = filter.state.as_deref().map(str::to_ascii_lowercase);
+        // A task is never a step.
+        let end = graph.map_or(range.end, |first| range.end.min(RunId(first.0.saturating_add(1))));
+        let tasks = self.state.tasks().parked_before(end, |name, tasks| {
+            let has_state = match state.as_deref() {
+                None => true,
+                Some("waiting") => tasks.waiting_count() > 0,
+                Some(state) => {
+                    ["failed", "timedout", "unknown"].contains(&state) && tasks.failed_count() > 0
+                }
+            };
+            has_state && job.as_ref().is_none_or(|job| job == name)
+        });
+        let tasks = tasks.take_while(|(id, _)| *id >= start);
+        let (mut runs, mut tasks) = (candidates.peekable(), tasks.peekable());
+        let newest = std::iter::from_fn(|| {
+            let task = tasks.next_if(|(task, _)| runs.peek().is_none_or(|(run, _)| task > run));
+            let task = task.map(|(id, run)| (id, Cow::Owned(run), TASK_WEIGHT));
+            task.or_else(|| runs.next().map(|(id, run)| (id, Cow::Borrowed(run), 1)))
+        });
+        let (mut page, mut scanned) = (RunList::default(), 0);
+        for (id, run, weight) in newest {
             if page.runs.len() >= filter.limit || scanned >= MAX_SCANNED {
                 page.next = Some(id.0 + 1);
                 break;
             }
+            scanned += weight;
             if graph.is_none_or(|first| run.graph(id) == first)
-                && filter
-                    .state
-                    .as_ref()
-                    .is_none_or(|state| state.eq_ignore_ascii_case(&state_name(run)))
+                && state.as_ref().is_none_or(|state| state.eq_ignore_ascii_case(&state_name(&run)))
             {
-                page.runs.push(self.run_status(id, run));
+                page.runs.push(self.run_status(id, &run));
             }
         }
         Ok(page)

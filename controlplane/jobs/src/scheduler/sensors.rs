@@ -70,7 +70,9 @@ impl Scheduler {
         let next = now.saturating_add(wait_for.interval.unwrap_or_default()).unwrap_or(deadline);
         self.record(Change::Wait(id, Wait { since, checks: checks + 1 }));
         self.record(Change::Retry { run: id, at: next.min(deadline), failures, detail });
-        self.enqueue(id);
+        if !self.park_task(id) {
+            self.enqueue(id);
+        }
     }
 
     /// Shortens the timeout of a `waitFor` check, so that a check that hangs ends when `waitFor`

@@ -10,8 +10,9 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::missed::is_new;
+use super::run_pages::MAX_LISTED_TASKS;
 use super::workers::{Offer, kind};
-use super::{PipelineStatus, Scheduler};
+use super::{PipelineStatus, Scheduler, TaskCounts};
 use crate::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
 
 /// A backward clock step above this size is reported in a job's status.
@@ -50,6 +51,9 @@ pub struct JobStatus {
     /// The parameters with their defaults. Values whose names look like secrets are masked.
     #[serde(default, skip_serializing_if = "Variables::is_empty")]
     pub parameters: Variables,
+    /// The numbers of the job's tasks, if it has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tasks: Option<TaskCounts>,
 }
 
 /// The status of a run.
@@ -63,7 +67,7 @@ pub struct RunStatus {
     pub job: String,
     /// The scheduled time, or the time of the request.
     pub scheduled: String,
-    /// `schedule`, `request`, `backfill` or `after N`, the first run of its graph.
+    /// `schedule`, `request`, `backfill`, `task` or `after N`, the first run of its graph.
     pub cause: String,
     /// `Waiting`, `Running`, `Ending`, `Succeeded`, `Failed`, `TimedOut`, `Cancelled`, `Unknown`, `Skipped` or
     /// `UpstreamFailed`.
@@ -98,6 +102,9 @@ pub struct RunStatus {
     /// For a run of a pipeline's first job: the state of all steps together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pipeline: Option<PipelineStatus>,
+    /// The `id` of a task that was enqueued with one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<String>,
 }
 
 /// The status of a worker.
@@ -140,16 +147,25 @@ impl Scheduler {
         names.filter_map(|name| self.job_status(name, now)).take(max).collect()
     }
 
-    /// The runs of one job, or of all jobs if `job` is `None`, newest first.
+    /// The runs of one job, or of all jobs if `job` is `None`, newest first. Of the tasks that are no
+    /// runs at present, only the newest are included.
     #[must_use]
     pub fn run_list(&self, job: Option<&str>) -> Vec<RunStatus> {
-        let Some(job) = job.map(|job| job.strip_prefix("default/").unwrap_or(job)) else {
-            return self.state.runs().rev().map(|(id, run)| self.run_status(id, run)).collect();
+        let job = job.map(|job| job.strip_prefix("default/").unwrap_or(job));
+        let mut runs: Vec<RunStatus> = match job {
+            None => self.state.runs().map(|(id, run)| self.run_status(id, run)).collect(),
+            Some(job) => {
+                let runs = self.state.runs_of(job).all();
+                runs.filter_map(|id| Some(self.run_status(id, self.state.run(id)?))).collect()
+            }
         };
-        let mut runs: Vec<RunId> = self.state.runs_of(job).all().collect();
-        runs.sort_unstable_by_key(|id| Reverse(*id));
-        let runs = runs.into_iter().filter_map(|id| Some((id, self.state.run(id)?)));
-        runs.map(|(id, run)| self.run_status(id, run)).collect()
+        let tasks = self
+            .state
+            .tasks()
+            .parked_before(RunId(u64::MAX), |name, _| job.is_none_or(|it| it == &**name));
+        runs.extend(tasks.take(MAX_LISTED_TASKS).map(|(id, run)| self.run_status(id, &run)));
+        runs.sort_unstable_by_key(|run| Reverse(run.run));
+        runs
     }
 
     /// The status of all workers.
@@ -219,6 +235,7 @@ impl Scheduler {
             last_items,
             reason: self.reason(spec, &job),
             parameters: masked_variables(&spec.parameters),
+            tasks: self.state.tasks().of(name).map(|it| TaskCounts::of(name, it, &self.index)),
         })
     }
 
@@ -309,7 +326,7 @@ impl Scheduler {
         if let Some(stopping) = self.stopping_run(&run.job).filter(|_| !self.has_turn(id, run)) {
             return format!("run {} of the deleted job has not ended yet", stopping.0);
         }
-        if matches!(run.cause, Cause::After(_)) && (job.paused || spec.suspended) {
+        if run.obeys_pauses() && (job.paused || spec.suspended) {
             return "the job is paused or suspended".into();
         }
         if let Some(reason) = self.missing_run_reason(run, spec).or_else(|| self.restart_reason(id))
@@ -330,6 +347,9 @@ impl Scheduler {
                 let at = whole_seconds(at);
                 format!("try {} comes at {at}: {}", run.failures + 1, run.detail)
             }
+            Phase::Waiting(at) if at > self.clock && run.task.is_some() => {
+                format!("it is due at {}", whole_seconds(at))
+            }
             _ => {
                 let reason =
                     self.workers.why_full(&self.need(id, run, spec), spec.placement.priority);
@@ -346,6 +366,7 @@ impl Scheduler {
             Phase::Ended(_, at) => (Some(at), run.detail.clone()),
         };
         let cause = match run.cause {
+            _ if run.task.is_some() => "task".into(),
             Cause::Schedule => "schedule".into(),
             Cause::Request => "request".into(),
             Cause::Backfill => "backfill".into(),
@@ -379,6 +400,7 @@ impl Scheduler {
             parameters: masked_variables(self.requested_parameters(id, run)),
             values: run.result.as_ref().map(|it| masked_variables(&it.values)).unwrap_or_default(),
             pipeline: self.pipeline(id).filter(|it| it.root.job == run.job).map(|it| it.status()),
+            task: run.task.as_deref().filter(|id| !id.is_empty()).map(Into::into),
         }
     }
 }

@@ -40,6 +40,9 @@ pub struct Offer {
     /// Whether the worker's release has volumes, workspaces, and the files for lists and inputs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pipelines: bool,
+    /// Whether the worker's release passes the IDs and bodies of tasks on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tasks: bool,
     /// The paths at or below which containers may mount volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
@@ -57,6 +60,8 @@ pub(super) struct Demand {
     pub(super) needs_engine: bool,
     /// Whether the worker must offer [`Offer::pipelines`].
     pub(super) needs_pipelines: bool,
+    /// Whether the worker must offer [`Offer::tasks`].
+    pub(super) needs_tasks: bool,
     /// The paths of the worker that the attempt mounts.
     pub(super) host_paths: Vec<String>,
 }
@@ -132,6 +137,7 @@ impl Demand {
             needs_pipelines: !volumes.is_empty()
                 || mentions_inputs(spec)
                 || spec.pipeline.has_workspace && kind(spec) != REQUESTS,
+            needs_tasks: false,
             host_paths: volumes.iter().filter_map(Volume::host_path).cloned().collect(),
         }
     }
@@ -156,7 +162,7 @@ impl Demand {
 impl RunRequirements {
     pub(super) fn of(spec: &JobSpec, run: &Run) -> Self {
         let target = match run.part.as_ref().map(|part| part.item.parse()) {
-            _ if !spec.placement.every_node => Target::Any,
+            _ if !spec.placement.every_node || run.task.is_some() => Target::Any,
             None if run.tries.is_none() => Target::Every,
             Some(Ok(worker)) => Target::Only(WorkerId(worker)),
             // The run is older than the job's `everyNode`.
@@ -168,7 +174,8 @@ impl RunRequirements {
             avoided.retain(|other| other != worker);
             avoided.push(*worker);
         }
-        Self { demand: Demand::of(spec), target, strategy: spec.placement.strategy, avoided }
+        let demand = Demand { needs_tasks: run.task.is_some(), ..Demand::of(spec) };
+        Self { demand, target, strategy: spec.placement.strategy, avoided }
     }
 }
 
@@ -195,6 +202,7 @@ impl Worker {
             && !(self.is_light && is_for_nodes)
             && (*containers || !demand.needs_engine)
             && (*pipelines || !demand.needs_pipelines)
+            && (self.offer.tasks || !demand.needs_tasks)
             && demand.host_paths.iter().all(|path| is_allowed_path(path, volumes))
             && (namespaces.is_empty()
                 || demand.namespace.as_ref().is_some_and(|it| namespaces.contains(it)))

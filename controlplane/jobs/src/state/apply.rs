@@ -11,6 +11,7 @@ use super::run::{
 use super::{Change, GraphRef, JobRecord, JobRuns, State};
 use crate::finished_spans::Span;
 use crate::run_result::RunResult;
+use crate::tasks::TaskChange;
 
 /// Maximum length of a job's lists of runs that two states share. The next change copies them.
 const MAX_SHARED_RUNS: usize = 32;
@@ -48,6 +49,11 @@ impl State {
                 self.with_run(run, |run| run.detail = detail);
                 self.set_result(run, result);
                 self.enter(run, Phase::Ended(ending, at));
+                if let Some(task) =
+                    self.runs.get(&run).filter(|it| it.task.is_some() && !ending.is_failure())
+                {
+                    self.tasks.delete(&task.job, run, at);
+                }
             }
             Change::Parameters(run, values) => self.with_run(run, |run| run.parameters = values),
             Change::Notification(change) => self.notifications.apply(change),
@@ -81,7 +87,33 @@ impl State {
             }
             Change::Counters(run, token) => (self.last_run, self.last_token) = (run, token),
             Change::Job(name, record) => self.jobs.insert(&name, &record.pack()),
-            Change::Run(id, run) => self.store_run(id, run),
+            Change::Run(id, run) => self.store_run(id, *run),
+            Change::Task(change) => self.change_tasks(change),
+        }
+    }
+
+    fn change_tasks(&mut self, change: TaskChange) {
+        match change {
+            TaskChange::Add { rows } => {
+                self.last_run =
+                    self.tasks.add(&rows).map_or(self.last_run, |run| run.max(self.last_run));
+            }
+            TaskChange::Start(job, id) => {
+                self.tasks.start(&job, id).into_iter().for_each(|run| self.add(id, run))
+            }
+            TaskChange::Park(id) => {
+                if let Some(run) = self.runs.get(&id).filter(|run| run.task.is_some()) {
+                    self.tasks.park(id, run);
+                    self.forget(id);
+                }
+            }
+            TaskChange::Repeat(job, runs, at) => {
+                runs.into_iter().for_each(|run| self.tasks.repeat(&job, run, at))
+            }
+            TaskChange::Delete(job, runs, at) => {
+                runs.into_iter().for_each(|run| self.tasks.delete(&job, run, at))
+            }
+            TaskChange::ExpireIds(now) => self.tasks.expire_ids(now),
         }
     }
 
@@ -141,6 +173,7 @@ impl State {
             self.lists.set(run, 0);
         }
         self.notifications.remove(job);
+        self.tasks.remove_job(job);
     }
 
     fn forget(&mut self, id: RunId) {
@@ -241,6 +274,11 @@ impl State {
     /// same contents, to save memory.
     pub(crate) fn share_jobs(&mut self, equal: &Self) {
         self.jobs.share(&equal.jobs);
+    }
+
+    /// Like [`Self::share_jobs`], for the table of tasks.
+    pub(crate) fn share_tasks(&mut self, equal: &Self) {
+        self.tasks = equal.tasks.clone();
     }
 
     /// Replaces the runs that `changes` ended with shared references to those in `equal`, a state

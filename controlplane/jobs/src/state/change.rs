@@ -9,6 +9,7 @@ use super::{DroppedRun, JobRecord, instant};
 use crate::notifications::NotificationChange;
 use crate::run_result::RunResult;
 use crate::submissions::Submission;
+use crate::tasks::TaskChange;
 
 /// One record of the job log: a change to the state of jobs and runs. An update of a job or run
 /// that does not exist has no effect.
@@ -126,13 +127,15 @@ pub enum Change {
     /// Stores the whole record of a job, as in a snapshot.
     Job(JobName, JobRecord),
     /// Stores a whole run, as in a snapshot.
-    Run(RunId, Run),
+    Run(RunId, Box<Run>),
     /// Sets a run's `waitFor` progress ([`Run::wait`]), and forgets which workers ran its older
     /// checks. Requires all nodes to have feature level (compatibility version) 4.
     Wait(RunId, Wait),
     /// Sets the worker that holds a dependency graph run's workspace directory
     /// ([`Run::workspace`]). Requires all nodes to have feature level (compatibility version) 4.
     Workspace(RunId, Option<WorkerId>),
+    /// Changes the tasks. Requires all nodes to have feature level (compatibility version) 5.
+    Task(TaskChange),
 }
 
 impl Change {
@@ -149,6 +152,7 @@ impl Change {
             | Self::Wait(run, _)
             | Self::Workspace(run, _)
             | Self::Forget(run)
+            | Self::Task(TaskChange::Start(_, run) | TaskChange::Park(run))
             | Self::Run(run, _) => Some(*run),
             _ => None,
         }

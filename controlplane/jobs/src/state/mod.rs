@@ -9,6 +9,7 @@ pub(super) mod instant;
 mod pipeline;
 mod run;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ pub use super::job_record::{DroppedRun, JobRecord, JobRuns};
 use super::notifications::Notifications;
 use super::run_result::OutputBudget;
 use super::submissions::{Submission, Submissions};
+use super::tasks::{TaskChange, Tasks};
 
 /// The jobs and their runs. Clones share the records of jobs and runs, and copy them on write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +52,7 @@ pub struct State {
     lists: OutputBudget,
     notifications: Notifications,
     submissions: Submissions,
+    tasks: Tasks,
 }
 
 impl Default for State {
@@ -67,6 +70,7 @@ impl Default for State {
             lists: OutputBudget::default(),
             notifications: Notifications::default(),
             submissions: Submissions::default(),
+            tasks: Tasks::default(),
         }
     }
 }
@@ -114,6 +118,16 @@ impl State {
     /// Like [`Self::belongs_to_backfill`], for a run that the caller has not looked up.
     pub(crate) fn is_backfill(&self, id: RunId) -> bool {
         self.run(id).is_some_and(|run| self.belongs_to_backfill(id, run))
+    }
+
+    /// Like [`Self::run`], but also finds a waiting or failed task that is no run at present.
+    #[must_use]
+    pub fn run_or_task(&self, id: RunId) -> Option<Cow<'_, Run>> {
+        self.run(id).map(Cow::Borrowed).or_else(|| self.tasks.parked(id).map(Cow::Owned))
+    }
+
+    pub(super) fn tasks(&self) -> &Tasks {
+        &self.tasks
     }
 
     /// All runs, the oldest first.
@@ -200,11 +214,18 @@ impl State {
             lists: OutputBudget::default(),
             notifications: self.notifications.clone(),
             submissions: self.submissions.clone(),
+            tasks: self.tasks.clone(),
         }
     }
 
     /// The changes that rebuild this state from an empty one.
     pub fn snapshot(&self) -> impl Iterator<Item = Change> {
+        let tasks = self.tasks.snapshot().map(|rows| Change::Task(TaskChange::Add { rows }));
+        self.snapshot_without_tasks().chain(tasks)
+    }
+
+    /// The part of [`Self::snapshot`] that is stored as JSON.
+    pub(super) fn snapshot_without_tasks(&self) -> impl Iterator<Item = Change> {
         let counters = [Change::Counters(self.last_run, self.last_token)].into_iter();
         let documents = Some(Change::Documents(self.documents)).filter(|_| self.documents > 0);
         let drained = self.drained.iter().map(|worker| Change::Drain(*worker, true));
@@ -215,8 +236,9 @@ impl State {
         let jobs =
             jobs.filter_map(|(name, job)| Some(Change::Job(name.into(), JobRecord::unpack(job)?)));
         let mut shapes = StoredShapes::default();
-        let runs =
-            self.runs().map(move |(id, run)| Change::Run(id, shapes.deduplicate(id, run.clone())));
+        let runs = self
+            .runs()
+            .map(move |(id, run)| Change::Run(id, shapes.deduplicate(id, run.clone()).into()));
         let notifications = self.notifications.snapshot().map(Change::Notification);
         let submissions = self.submissions.iter().cloned().map(Change::Submission);
         counters.chain(jobs).chain(runs).chain(notifications).chain(submissions)

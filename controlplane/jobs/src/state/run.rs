@@ -7,6 +7,8 @@
 //!    |________________________ Retry ________________/   (on request)
 //! ```
 
+use std::sync::Arc;
+
 use documents::schedule::{JobName, Outcome, Variables};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -165,6 +167,9 @@ pub struct Run {
     /// On the root run of a dependency graph: the state of the whole run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pipeline: Option<Box<PipelineRecord>>,
+    /// For the run of a task: the application's ID, which is empty if it has given none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<Arc<str>>,
 }
 
 /// The number of most recent `waitFor` checks whose worker IDs and output are kept.
@@ -209,7 +214,7 @@ impl Ending {
 
 impl Run {
     /// A run that waits for its first attempt.
-    pub(super) fn new(job: JobName, scheduled: Timestamp, cause: Cause) -> Self {
+    pub(crate) fn new(job: JobName, scheduled: Timestamp, cause: Cause) -> Self {
         Self {
             job,
             scheduled,
@@ -230,6 +235,7 @@ impl Run {
             wait: None,
             workspace: None,
             pipeline: None,
+            task: None,
         }
     }
 
@@ -245,6 +251,11 @@ impl Run {
     #[must_use]
     pub fn batch(&self, own: RunId) -> RunId {
         self.part.as_ref().map_or(own, |part| part.first)
+    }
+
+    /// Whether the run waits while its job is paused, as steps and tasks do.
+    pub(crate) fn obeys_pauses(&self) -> bool {
+        self.task.is_some() || matches!(self.cause, Cause::After(_))
     }
 
     /// The worker of the latest attempt.

@@ -32,11 +32,7 @@ pub(super) async fn run(
         Action::Command(spec) => {
             run_command(&assignment, spec, &context, stopped, &mut output, &masker).await
         }
-        Action::Http(spec) => {
-            let (ending, detail) =
-                request::run(&assignment, spec, &context, stopped, &mut output).await;
-            AttemptResult::new(token, ending, detail)
-        }
+        Action::Http(spec) => request::run(&assignment, spec, &context, stopped, &mut output).await,
     };
     result.detail = masker.mask(&result.detail);
     (result.output_tail, result.tail_offset) = output.finish();

@@ -2,7 +2,8 @@
 //! tree.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::fs::File;
+use std::io::{self, Seek, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -10,6 +11,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use documents::schedule::{Action, CommandSpec, Limits};
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio::io::AsyncReadExt;
 use tokio::io::unix::AsyncFd;
@@ -19,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use super::account::Account;
 use super::cgroup::{self, ControlGroup};
-use super::container::Container;
+use super::container::{Container, Input};
 use super::container_shell::ContainerShell;
 use super::launcher::LAUNCH;
 use super::output::Output;
@@ -111,6 +113,15 @@ impl CommandAttempt<'_> {
         self.context.tree(self.assignment.token)
     }
 
+    /// The standard input of a task that has a body. A file never blocks, whether it is read or not.
+    fn input(&self) -> io::Result<Option<File>> {
+        let Some(body) = self.assignment.task_body() else { return Ok(None) };
+        let mut file = File::from(memfd_create("corelane-task", MemfdFlags::CLOEXEC)?);
+        file.write_all(body.as_bytes())?;
+        file.rewind()?;
+        Ok(Some(file))
+    }
+
     fn workspace(&self) -> Result<Option<Workspace>, WorkspaceError> {
         self.assignment.step.workspace.map(|it| self.context.workspaces.open(it)).transpose()
     }
@@ -179,7 +190,10 @@ impl CommandAttempt<'_> {
         let verifies = mounts.iter().any(|it| it.is_replaceable) && container.can_start_in_steps();
         let (outputs, pid_file) = (self.outputs_file.parent(), self.outputs_file.pid_file());
         let pid_file = verifies.then_some(pid_file.as_path());
-        let command = container.command(self.spec, variables, outputs, &mounts, pid_file)?;
+        let input =
+            self.input()?.map(|body| Input { body, env_file: self.outputs_file.env_file() });
+        let command =
+            container.command(self.spec, variables, (outputs, &mounts), pid_file, input)?;
         let result = match verifies {
             true => self.verify_and_start(&container, command, &mounts, supervision).await,
             false => self.supervise(command, Stdout::Stored, supervision).await,
@@ -208,7 +222,7 @@ impl CommandAttempt<'_> {
             }
         }
         verify_mounts(&self.outputs_file.pid_file(), mounts, &self.context.allowed_volumes)?;
-        self.supervise(container.start_command(), Stdout::Stored, supervision).await
+        self.supervise(container.start_command(self.input()?), Stdout::Stored, supervision).await
     }
 
     /// Starts a process in a group of its own, and stores its output until it ends.
@@ -254,7 +268,9 @@ impl CommandAttempt<'_> {
             (process_tree::VARIABLE, self.tree()),
         ];
         let item = part.iter().map(|part| ("CORELANE_ITEM", part.item.clone()));
-        let own = own.into_iter().chain(item).map(|(name, value)| (name.to_owned(), value));
+        let task = self.assignment.task.iter().map(|task| ("CORELANE_TASK_ID", task.id.clone()));
+        let own =
+            own.into_iter().chain(item).chain(task).map(|(name, value)| (name.to_owned(), value));
         let mut variables = BTreeMap::new();
         variables.extend(secrets.env.iter().chain(&self.spec.env).cloned().chain(own));
         variables
@@ -298,7 +314,7 @@ impl CommandAttempt<'_> {
             .envs(paths)
             .env(step_outputs::VARIABLE, self.outputs_file.path())
             .current_dir(directory)
-            .stdin(Stdio::null());
+            .stdin(self.input()?.map_or_else(Stdio::null, Stdio::from));
         Ok(command)
     }
 }

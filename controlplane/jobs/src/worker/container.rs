@@ -37,6 +37,14 @@ pub fn find_container_engine() -> Option<PathBuf> {
     engine.ok().map(Into::into)
 }
 
+/// The standard input of a container.
+pub(super) struct Input {
+    pub(super) body: File,
+    /// A path in a private directory for the environment variables, which otherwise reach the engine
+    /// through its standard input.
+    pub(super) env_file: PathBuf,
+}
+
 /// The container of one attempt. Dropping it removes the container, unless it has exited by itself.
 pub(super) struct Container<'a> {
     engine: &'a Path,
@@ -65,8 +73,14 @@ impl<'a> Container<'a> {
     }
 
     /// Builds the Podman command that runs the initialized container in the foreground.
-    pub(super) fn start_command(&self) -> Command {
-        self.named_command(&["start", "--attach", "--sig-proxy"])
+    pub(super) fn start_command(&self, input: Option<File>) -> Command {
+        let Some(input) = input else {
+            return self.named_command(&["start", "--attach", "--sig-proxy"]);
+        };
+        let mut command =
+            self.named_command(&["start", "--attach", "--sig-proxy", "--interactive"]);
+        command.stdin(input);
+        command
     }
 
     fn named_command(&self, arguments: &[&str]) -> Command {
@@ -85,16 +99,19 @@ impl<'a> Container<'a> {
         &self,
         spec: &CommandSpec,
         env: impl IntoIterator<Item = (String, String)>,
-        outputs: &Path,
-        mounts: &[Mount],
+        (outputs, mounts): (&Path, &[Mount]),
         pid_file: Option<&Path>,
+        input: Option<Input>,
     ) -> io::Result<Command> {
         let mut command = engine_command(self.engine);
         match pid_file {
             Some(path) => command.args(["create", "--pidfile"]).arg(path),
             None => command.arg("run"),
         };
-        let mut file = File::from(memfd_create("corelane-env", MemfdFlags::CLOEXEC)?);
+        let mut file = match &input {
+            Some(input) => File::create_new(&input.env_file)?,
+            None => File::from(memfd_create("corelane-env", MemfdFlags::CLOEXEC)?),
+        };
         for (name, value) in env {
             let fits_file = !value.contains(['\n', '\r']) && value.len() < MAX_LINE_BYTES;
             if fits_file && !name.contains(|c: char| c.is_whitespace() || c == '#') {
@@ -113,7 +130,13 @@ impl<'a> Container<'a> {
         }
         writeln!(file, "{}={OUTPUTS_PATH}/{}", step_outputs::VARIABLE, step_outputs::FILE_NAME)?;
         file.rewind()?;
-        command.args(run_arguments(spec, &self.tree, outputs, mounts)).stdin(file);
+        match input {
+            Some(Input { body, env_file }) => {
+                command.args(["--interactive", "--env-file"]).arg(env_file).stdin(body)
+            }
+            None => command.arg("--env-file=/dev/stdin").stdin(file),
+        };
+        command.args(run_arguments(spec, &self.tree, outputs, mounts));
         Ok(command)
     }
 
@@ -217,7 +240,7 @@ fn run_arguments(
 ) -> Vec<OsString> {
     let limits = spec.limits;
     // The engine's log would store the output unmasked.
-    let fixed = ["--rm", "--stop-timeout=0", "--log-driver=none", "--env-file=/dev/stdin"];
+    let fixed = ["--rm", "--stop-timeout=0", "--log-driver=none"];
     let options = [
         ("name", Some(container_name(tree))),
         ("volume", Some(format!("{}:{OUTPUTS_PATH}:z", outputs.display()))),
@@ -253,7 +276,9 @@ mod tests {
         container.has_exited = true;
         let accepts = |name: &str, value: &str| {
             let env = [(name.into(), value.into())];
-            container.command(&CommandSpec::default(), env, Path::new(""), &[], None).is_ok()
+            container
+                .command(&CommandSpec::default(), env, (Path::new(""), &[]), None, None)
+                .is_ok()
         };
         assert!(accepts("TLS_KEY", "a\nb") && accepts("LD_PRELOAD", "a"));
         for name in ["LD_PRELOAD", "https_proxy", "DOCKER_HOST", "HOME", "A*"] {

@@ -13,27 +13,28 @@ use tokio::time::timeout;
 
 use super::Context;
 use super::output::Output;
-use crate::protocol::{Assignment, HTTP_TIMEOUT};
+use crate::notifications::retry_after;
+use crate::protocol::{Assignment, AttemptResult, HTTP_TIMEOUT};
 use crate::state::Ending;
 
-/// Sends an HTTP job's request and reads the response. Returns the outcome with a message that
-/// describes it.
+/// Sends an HTTP job's request and reads the response.
 pub(super) async fn run(
     assignment: &Assignment,
     http: &HttpSpec,
     context: &Context,
     stopped: oneshot::Receiver<()>,
     output: &mut Output,
-) -> (Ending, String) {
+) -> AttemptResult {
     let limit = assignment.timeout.unwrap_or(HTTP_TIMEOUT);
-    tokio::select! {
+    let (ending, detail) = tokio::select! {
         answered = timeout(limit, exchange(assignment, http, context, output)) => match answered {
-            Ok(Ok(response)) => response,
+            Ok(Ok(result)) => return result,
             Ok(Err(reason)) => (Ending::Failed, reason),
             Err(_) => (Ending::TimedOut, format!("longer than {limit:?}")),
         },
         _ = stopped => (Ending::Cancelled, String::new()),
-    }
+    };
+    AttemptResult::new(assignment.token, ending, detail)
 }
 
 async fn exchange(
@@ -41,7 +42,7 @@ async fn exchange(
     http: &HttpSpec,
     context: &Context,
     output: &mut Output,
-) -> Result<(Ending, String), String> {
+) -> Result<AttemptResult, String> {
     let connection = connect(&http.url.target, http.url.is_tls, context).await?;
     let server = match connection.is_tunnel() {
         true => http.url.authority.clone(),
@@ -54,6 +55,10 @@ async fn exchange(
     let request = request(assignment, http).map_err(|error| failed(&error))?;
     let response = connection.send(tls, request).await.map_err(|error| failed(&error))?;
     let status = response.status();
+    let retry_after = assignment
+        .task
+        .as_ref()
+        .and_then(|_| retry_after(response.headers(), jiff::Timestamp::now()));
     output.write(format!("{:?} {status}\n", response.version()).as_bytes());
     let mut body = response.into_body();
     while let Some(frame) = body.frame().await {
@@ -61,7 +66,10 @@ async fn exchange(
         frame.data_ref().into_iter().for_each(|data| output.write(data));
     }
     let ending = if status.is_success() { Ending::Succeeded } else { Ending::Failed };
-    Ok((ending, format!("answered {status}")))
+    Ok(AttemptResult {
+        retry_after,
+        ..AttemptResult::new(assignment.token, ending, format!("answered {status}"))
+    })
 }
 
 async fn connect(target: &Target, is_tls: bool, context: &Context) -> Result<Connection, String> {
@@ -95,10 +103,14 @@ fn request(
     if let Some(part) = &assignment.part {
         request = request.header("corelane-item", &part.item);
     }
+    if let Some(task) = &assignment.task {
+        request = request.header("corelane-task-id", &task.id);
+    }
     for (name, value) in http.headers.iter().chain(&assignment.secrets.headers) {
         request = request.header(name, value);
     }
-    request.body(Full::new(Bytes::from(http.body.clone())))
+    let body = assignment.task_body().map_or(&*http.body, |body| body);
+    request.body(Full::new(Bytes::copy_from_slice(body.as_bytes())))
 }
 
 fn own_port(port: Option<u16>, context: &Context) -> Result<SocketAddr, String> {

@@ -101,6 +101,11 @@ impl OutputsFile {
         self.directory.join("container.pid")
     }
 
+    /// The path, hidden from the container, of its environment variables.
+    pub(super) fn env_file(&self) -> PathBuf {
+        self.directory.join("container.env")
+    }
+
     /// Makes `user` the owner of the output file's directory, so that a command that runs as that
     /// user can write the file.
     pub(super) fn give_to(&self, user: u32) -> Result<(), OutputsError> {

@@ -51,9 +51,11 @@ pub(super) struct World {
     pub(super) effects: Vec<(usize, Effect)>,
     /// Returns the values that an attempt writes to `CORELANE_OUTPUT`.
     pub(super) outputs: fn(FencingToken) -> Variables,
+    /// Makes the requests of one turn, as long as there are faults.
+    pub(super) requests: fn(&mut Scheduler, &mut Rng, Timestamp),
     /// The job state that results from applying the whole committed log.
     stored: State,
-    scheduler: Scheduler,
+    pub(super) scheduler: Scheduler,
     workers: BTreeMap<WorkerId, Worker>,
     /// For each run, the number of attempts that really started, and whether one ran to its end.
     started: HashMap<RunId, (u32, bool)>,
@@ -80,6 +82,7 @@ impl World {
             disk,
             effects: Vec::new(),
             outputs: |_| Variables::new(),
+            requests: |_, _, _| {},
             stored: State::default(),
             scheduler,
             workers,
@@ -110,6 +113,9 @@ impl World {
                 let result = AttemptResult { outputs, ..AttemptResult::new(*token, *ending, "") };
                 self.scheduler.report_result(*id, result, self.now);
             }
+        }
+        if !self.calm {
+            (self.requests)(&mut self.scheduler, &mut self.rng, self.now);
         }
         while !self.scheduler.advance(self.now) {}
         self.commit();

@@ -5,8 +5,8 @@ use documents::job_index::Jobs;
 use documents::load_text;
 use jiff::{SignedDuration, Timestamp};
 use jobs::{
-    AttemptResult, Change, Effect, Ending, Launch, Offer, RunId, Scheduler, State, WorkerHello,
-    WorkerId,
+    AttemptResult, Change, Effect, Ending, Launch, Offer, RunId, Scheduler, State, TaskChange,
+    WorkerHello, WorkerId,
 };
 
 use super::{at, offer};
@@ -129,5 +129,8 @@ impl Harness {
 }
 
 fn through_json(change: &Change) -> Change {
+    if let Change::Task(TaskChange::Add { .. }) = change {
+        return change.clone(); // its rows are stored outside the JSON
+    }
     serde_json::from_value(serde_json::to_value(change).expect("JSON")).expect("a change")
 }

@@ -13,13 +13,17 @@ mod graphs;
 mod harness;
 mod launches;
 mod missed;
+mod outages;
 mod parameters;
 mod pipeline_crashes;
+mod pipelines;
 mod places;
 mod recovery;
 mod reruns;
 mod retention;
 mod sensors;
+mod task_crashes;
+mod tasks;
 mod trigger_rules;
 mod workspaces;
 
@@ -74,5 +78,13 @@ fn job(name: &str, schedule: &str) -> JobSpec {
 /// slots.
 fn offer(places: u32) -> Offer {
     let (cpu, memory) = (2_000, 4 << 30);
-    Offer { commands: places, requests: 4, cpu, memory, pipelines: true, ..Offer::default() }
+    Offer {
+        commands: places,
+        requests: 4,
+        cpu,
+        memory,
+        pipelines: true,
+        tasks: true,
+        ..Offer::default()
+    }
 }

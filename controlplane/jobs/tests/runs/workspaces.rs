@@ -82,6 +82,20 @@ fn a_workspace_waits_a_minute_for_a_worker_that_has_shut_down() {
 }
 
 #[test]
+fn a_workspace_waits_for_a_worker_that_was_killed() {
+    let mut harness = graph();
+    harness.run("dump");
+    harness.end("dump", Succeeded);
+    harness.running.clear();
+    harness.scheduler.give_up(WORKER, harness.now);
+    assert_eq!(harness.after(50), "");
+    let hello =
+        WorkerHello { offer: offer(1), workspaces: vec![RunId(1)], ..WorkerHello::default() };
+    harness.scheduler.join(WORKER, &hello, harness.now);
+    assert_eq!(harness.after(0), "upload");
+}
+
+#[test]
 fn a_volume_needs_a_worker_that_allows_its_path() {
     let backup = |name, path: &str| {
         let volumes = format!("[{{hostPath: {path}, mountPath: /data}}]");

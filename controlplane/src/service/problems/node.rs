@@ -51,6 +51,9 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
             |(job, cause)| kind.problem(format!("Job {job}"), format!("{state}: {cause}"));
         problems.extend(jobs.iter().map(problem));
     }
+    let near_limit =
+        |(subject, usage)| kinds::JOB_TASKS_HIGH.problem(subject, format!("has {usage}"));
+    problems.extend(health.jobs.task_limits.iter().map(near_limit));
     problems
 }
 

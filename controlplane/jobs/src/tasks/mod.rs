@@ -1,0 +1,26 @@
+//! Tasks: work that an application hands over, to be done once.
+//!
+//! ```text
+//!            start                 success or cancellation
+//! waiting <---------> run ------------------------------------> only its ID is remembered
+//!    ^     retry       | failure                                  ^
+//!    |                 v                                          |
+//!    +--- repeat --- failed --------- deletion or seven days -----+
+//! ```
+//! A task is a run only shortly before and during an attempt. Otherwise it is a row of `table`.
+
+mod chunk_map;
+mod ids;
+mod request;
+mod rows;
+mod table;
+mod task;
+
+pub(crate) use self::request::{Admission, Usage};
+pub use self::request::{
+    MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, TaskError, check_tasks,
+};
+pub use self::rows::Rows;
+pub(crate) use self::table::{JobTasks, MAX_RUNS_PER_CHANGE};
+pub use self::table::{TaskChange, Tasks};
+pub use self::task::TaskInput;

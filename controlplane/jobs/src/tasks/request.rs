@@ -1,0 +1,237 @@
+//! The tasks of an `enqueue` request: their checks, the limits of the table, and repeated IDs.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use documents::schedule::{ConcurrencyPolicy, JobName, JobSpec, Variables};
+use jiff::{Span, SpanRelativeTo, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::ids::id_key;
+use super::rows::{Row, Rows};
+use super::table::{JobTasks, Tasks};
+use super::task::{Fields, Millis, Stage, Task, millis, millis_not_before, pack_parameters};
+use crate::state::RunId;
+
+/// Maximum number of tasks in one request.
+pub const MAX_TASKS_PER_REQUEST: usize = 1_000;
+/// Maximum size of a request's JSON.
+pub const MAX_TASK_REQUEST_BYTES: usize = 4 << 20;
+const MAX_BODY_BYTES: usize = 256 << 10;
+const MAX_ID_BYTES: usize = 255;
+
+/// A task that an application hands over.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct NewTask {
+    /// Up to 255 bytes. A repeated ID of the same job starts nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// The body of the HTTP request, or the standard input of the command; up to 256 KiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub body: Option<String>,
+    /// Values for parameters of the job.
+    #[serde(skip_serializing_if = "Variables::is_empty")]
+    pub parameters: Variables,
+    /// The time before the task starts, such as 30s, 1h30m or 2d.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delay: Option<String>,
+    /// The earliest start in RFC 3339, instead of `delay`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
+}
+
+/// Why a request about tasks has no effect. Tasks are numbered from 0.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum TaskError {
+    #[error("a request may have {MAX_TASKS_PER_REQUEST} tasks, not {0}")]
+    TooManyInRequest(usize),
+    #[error(
+        "tasks[{0}].body: expected at most {MAX_BODY_BYTES} bytes; pass large data by reference"
+    )]
+    BodyTooLarge(usize),
+    #[error("tasks[{0}].id: expected 1 to {MAX_ID_BYTES} bytes")]
+    InvalidId(usize),
+    #[error("tasks[{0}].delay: expected a duration, as in 30s, 1h30m or 2d")]
+    InvalidDelay(usize),
+    #[error("tasks[{0}].at: expected a time in RFC 3339, as in 2027-01-01T00:00:00Z")]
+    InvalidTime(usize),
+    #[error("tasks[{0}]: expected delay or at, not both")]
+    DelayAndTime(usize),
+    #[error("{job} takes no tasks, since it has {setting}")]
+    UnsuitableJob { job: JobName, setting: &'static str },
+    #[error("{job} may have {} tasks with {} MiB (maxTasks, maxTaskMebibytes), and has {used}", max.tasks, max.bytes >> 20)]
+    JobFull { job: JobName, used: Usage, max: Usage },
+    #[error("all jobs together may have {} tasks with {} MiB, and have {}", Usage::MAX.tasks, Usage::MAX.bytes >> 20, .0)]
+    TableFull(Usage),
+    #[error("run {} was a task that is deleted, with its body; enqueue it again", .0.0)]
+    Deleted(RunId),
+}
+
+impl TaskError {
+    /// The HTTP status for the admin port.
+    #[must_use]
+    pub fn status(&self) -> u16 {
+        match self {
+            Self::InvalidId(_)
+            | Self::InvalidDelay(_)
+            | Self::InvalidTime(_)
+            | Self::DelayAndTime(_) => 400,
+            Self::UnsuitableJob { .. } | Self::Deleted(_) => 409,
+            Self::TooManyInRequest(_) | Self::BodyTooLarge(_) => 413,
+            Self::JobFull { .. } | Self::TableFull(_) => 429,
+        }
+    }
+}
+
+/// A number of tasks, and the size of their bodies, parameters and IDs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub(crate) tasks: usize,
+    pub(crate) bytes: usize,
+}
+
+impl Usage {
+    /// The limit of all jobs together.
+    pub(crate) const MAX: Self = Self { tasks: 1_000_000, bytes: 128 << 20 };
+
+    pub(crate) fn max_of(spec: &JobSpec) -> Self {
+        Self {
+            tasks: spec.active.max_tasks.unwrap_or(Self::MAX.tasks / 2),
+            bytes: spec.active.max_task_bytes.unwrap_or(Self::MAX.bytes / 2),
+        }
+    }
+
+    fn has_room(self, more: Self, max: Self) -> bool {
+        self.tasks + more.tasks <= max.tasks && self.bytes + more.bytes <= max.bytes
+    }
+
+    /// Whether three quarters of a limit are used.
+    pub(crate) fn is_near(self, max: Self) -> bool {
+        4 * self.tasks >= 3 * max.tasks || self.bytes > 0 && 4 * self.bytes >= 3 * max.bytes
+    }
+}
+
+impl std::fmt::Display for Usage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} tasks with {:.1} MiB", self.tasks, self.bytes as f64 / f64::from(1 << 20))
+    }
+}
+
+impl NewTask {
+    /// The approximate size in the log.
+    pub(crate) fn size(&self) -> usize {
+        let parameters = self.parameters.iter().flat_map(|(name, value)| [name, value]);
+        16 + self.id.iter().chain(&self.body).chain(parameters).map(String::len).sum::<usize>()
+    }
+
+    /// Checks the task with this index, and returns its delay.
+    fn check(&self, index: usize, now: Timestamp) -> Result<Millis, TaskError> {
+        if self.body.as_ref().is_some_and(|body| body.len() > MAX_BODY_BYTES) {
+            return Err(TaskError::BodyTooLarge(index));
+        }
+        if self.id.as_ref().is_some_and(|id| !(1..=MAX_ID_BYTES).contains(&id.len())) {
+            return Err(TaskError::InvalidId(index));
+        }
+        let due = match (&self.delay, &self.at) {
+            (None, None) => now,
+            (Some(delay), None) => after(delay, now).ok_or(TaskError::InvalidDelay(index))?,
+            (None, Some(at)) => at.parse().map_err(|_| TaskError::InvalidTime(index))?,
+            (Some(_), Some(_)) => return Err(TaskError::DelayAndTime(index)),
+        };
+        Ok(if due > now { millis_not_before(due) - millis(now) } else { 0 })
+    }
+}
+
+fn after(delay: &str, now: Timestamp) -> Option<Timestamp> {
+    let delay =
+        delay.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+    now.checked_add(Duration::try_from(delay).ok()?).ok()
+}
+
+/// Checks what needs no scheduler: the sizes and the times.
+///
+/// # Errors
+/// For the first invalid task.
+pub fn check_tasks(tasks: &[NewTask], now: Timestamp) -> Result<(), TaskError> {
+    tasks.iter().enumerate().try_for_each(|(index, task)| task.check(index, now).map(drop))?;
+    if tasks.len() > MAX_TASKS_PER_REQUEST {
+        Err(TaskError::TooManyInRequest(tasks.len()))
+    } else {
+        Ok(())
+    }
+}
+
+/// A request that the table has room for.
+pub(crate) struct Admission {
+    /// The number of each task in the request.
+    pub(crate) runs: Vec<RunId>,
+    /// The tasks whose IDs are not known yet.
+    pub(crate) rows: Option<Rows>,
+}
+
+impl Admission {
+    /// Numbers the new tasks of a job from `next` on.
+    pub(crate) fn new(
+        table: &Tasks,
+        (spec, has_dependents): (&JobSpec, bool),
+        tasks: &[NewTask],
+        next: RunId,
+        now: Timestamp,
+    ) -> Result<Self, TaskError> {
+        let job = &spec.name;
+        if let Some(setting) = unsuitable_setting(spec, has_dependents) {
+            return Err(TaskError::UnsuitableJob { job: job.clone(), setting });
+        }
+        let (mut runs, mut rows, mut added) = (Vec::new(), Vec::new(), Usage::default());
+        let mut own_ids = HashMap::new();
+        for (index, task) in tasks.iter().enumerate() {
+            let (id, delay) =
+                (task.id.as_deref().unwrap_or_default().as_bytes(), task.check(index, now)?);
+            let new = RunId(next.0 + rows.len() as u64);
+            let first = id_key(job, id).map(|key| {
+                table.ids.get(key).unwrap_or_else(|| *own_ids.entry(key).or_insert(new))
+            });
+            runs.push(first.unwrap_or(new));
+            if first.is_none_or(|first| first == new) {
+                let (parameters, body) = (&pack_parameters(&task.parameters), task.body.as_deref());
+                let fields = Fields {
+                    created: millis(now),
+                    delay,
+                    id,
+                    parameters,
+                    body: body.map(str::as_bytes),
+                };
+                added =
+                    Usage { tasks: added.tasks + 1, bytes: added.bytes + fields.counted_bytes() };
+                rows.push(Row::Task(new, Task { packed: fields.pack().into(), stage: Stage::New }));
+            }
+        }
+        let (used, max) =
+            (table.of(job).map(JobTasks::usage).unwrap_or_default(), Usage::max_of(spec));
+        match () {
+            () if rows.is_empty() => Ok(Self { runs, rows: None }),
+            () if !used.has_room(added, max) => {
+                Err(TaskError::JobFull { job: job.clone(), used, max })
+            }
+            () if !table.usage().has_room(added, Usage::MAX) => {
+                Err(TaskError::TableFull(table.usage()))
+            }
+            () => Ok(Self { runs, rows: Rows::encode(job, &mut rows.into_iter(), usize::MAX) }),
+        }
+    }
+}
+
+/// The setting with which one task would not be exactly one run.
+fn unsuitable_setting(spec: &JobSpec, has_dependents: bool) -> Option<&'static str> {
+    let settings = [
+        (spec.policy.concurrency == ConcurrencyPolicy::Replace, "concurrencyPolicy: Replace"),
+        (!spec.items.is_empty(), "withItems"),
+        (spec.pipeline.items_from.is_some(), "withItemsFrom"),
+        (spec.placement.every_node, "everyNode"),
+        (!spec.depends_on.is_empty(), "dependsOn, and is a step of a graph"),
+        (has_dependents, "dependent jobs, and begins a graph"),
+    ];
+    settings.into_iter().find(|(is_set, _)| *is_set).map(|(_, setting)| setting)
+}

@@ -1,0 +1,98 @@
+//! The stored form of tasks. It is binary, and follows the JSON of a log record or a snapshot.
+
+use std::sync::Arc;
+
+use documents::packed_map::{put_number, take_number};
+
+use super::ids::IdKey;
+use super::task::{Millis, Stage, Task, put_bytes, take_bytes};
+use crate::state::RunId;
+
+/// Size from which a snapshot begins further [`Rows`].
+const CHUNK_BYTES: usize = 256 << 10;
+
+const NEW: u64 = 0;
+const STARTED: u64 = 1;
+const PARKED: u64 = 2;
+const REMEMBERED: u64 = 3;
+
+/// The name of a job and some of its tasks, or the IDs of tasks that are gone.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rows(pub(crate) Arc<[u8]>);
+
+pub(super) enum Row {
+    Task(RunId, Task),
+    Remembered(IdKey, RunId, Millis),
+}
+
+impl Row {
+    fn encode(&self, out: &mut Vec<u8>) {
+        let (Self::Task(run, _) | Self::Remembered(_, run, _)) = self;
+        put_number(run.0, out);
+        match self {
+            Self::Task(_, Task { packed, stage }) => {
+                match stage {
+                    Stage::New => put_number(NEW, out),
+                    Stage::Started => put_number(STARTED, out),
+                    Stage::Parked(progress) => {
+                        put_number(PARKED, out);
+                        put_bytes(progress, out);
+                    }
+                }
+                put_bytes(packed, out);
+            }
+            Self::Remembered(key, _, at) => {
+                put_number(REMEMBERED, out);
+                put_number(*at, out);
+                out.extend_from_slice(key);
+            }
+        }
+    }
+
+    fn decode(rest: &mut &[u8]) -> Option<Self> {
+        rest.first()?;
+        let run = RunId(take_number(rest));
+        let stage = match take_number(rest) {
+            NEW => Stage::New,
+            STARTED => Stage::Started,
+            PARKED => Stage::Parked(take_bytes(rest).into()),
+            _ => {
+                let at = take_number(rest);
+                return Some(Self::Remembered(rest.split_off(..16)?.try_into().ok()?, run, at));
+            }
+        };
+        Some(Self::Task(run, Task { packed: take_bytes(rest).into(), stage }))
+    }
+}
+
+impl Rows {
+    /// Encodes rows until they have `max_bytes`. `None` if there are none.
+    pub(super) fn encode(
+        job: &str,
+        rows: &mut impl Iterator<Item = Row>,
+        max_bytes: usize,
+    ) -> Option<Self> {
+        let mut out = Vec::new();
+        put_bytes(job.as_bytes(), &mut out);
+        rows.next()?.encode(&mut out);
+        while out.len() < max_bytes
+            && let Some(row) = rows.next()
+        {
+            row.encode(&mut out);
+        }
+        Some(Self(out.into()))
+    }
+
+    pub(super) fn chunks(
+        job: &str,
+        mut rows: impl Iterator<Item = Row>,
+    ) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || Self::encode(job, &mut rows, CHUNK_BYTES))
+    }
+
+    pub(super) fn decode(&self) -> (&str, impl Iterator<Item = Row>) {
+        let mut rest = &*self.0;
+        let job = std::str::from_utf8(take_bytes(&mut rest)).unwrap_or_default();
+        (job, std::iter::from_fn(move || Row::decode(&mut rest)))
+    }
+}

@@ -1,0 +1,260 @@
+//! The replicated table of all tasks, and the records that change it. Clones share nearly all memory.
+
+use std::collections::{BTreeMap, BinaryHeap};
+use std::time::Duration;
+
+use documents::schedule::JobName;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::chunk_map::ChunkMap;
+use super::ids::{RETENTION_MS, TaskIds, id_key};
+use super::request::Usage;
+use super::rows::{Row, Rows};
+use super::task::{Millis, Stage, Task, TaskInput, millis, pack_progress, timestamp};
+use crate::state::{Phase, Run, RunId, instant};
+
+/// Maximum number of tasks or IDs that one change repeats or deletes. Applying it blocks Raft.
+pub(crate) const MAX_RUNS_PER_CHANGE: usize = 10_000;
+/// How long a failed task is kept.
+const FAILED_RETENTION_MS: Millis = 7 * 24 * 3_600 * 1_000;
+
+/// A stored change of the tasks. Requires all nodes to have feature level 5. The `End` of a run
+/// that succeeds or is cancelled also deletes its task.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum TaskChange {
+    /// Adds tasks or remembered IDs.
+    Add {
+        /// They are stored after the JSON.
+        #[serde(skip)]
+        rows: Rows,
+    },
+    /// Makes a task of this job a run.
+    Start(JobName, RunId),
+    /// Moves the run of a task that has failed or waits for a retry back into the table.
+    Park(RunId),
+    /// Makes failed tasks of this job due at this time.
+    Repeat(JobName, Vec<RunId>, #[serde(with = "instant")] Timestamp),
+    /// Deletes waiting or failed tasks of this job at this time.
+    Delete(JobName, Vec<RunId>, #[serde(with = "instant")] Timestamp),
+    /// Forgets the oldest IDs whose retention has ended by this time.
+    ExpireIds(#[serde(with = "instant")] Timestamp),
+}
+
+/// The tasks of one job.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct JobTasks {
+    all: ChunkMap<RunId, Task>,
+    /// The tasks that are no run, by the time at which they are due.
+    waiting: ChunkMap<(Millis, RunId), ()>,
+    /// The failed tasks, by the time of their end.
+    failed: ChunkMap<(Millis, RunId), ()>,
+    bytes: usize,
+}
+
+impl JobTasks {
+    pub(crate) fn usage(&self) -> Usage {
+        Usage { tasks: self.all.len(), bytes: self.bytes }
+    }
+
+    pub(crate) fn waiting_count(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub(crate) fn failed_count(&self) -> usize {
+        self.failed.len()
+    }
+
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = RunId> {
+        self.waiting.iter().map(|((_, run), ())| *run)
+    }
+
+    /// The failed tasks, the oldest first, each with the end of its retention.
+    pub(crate) fn failed(&self) -> impl Iterator<Item = (RunId, Timestamp)> {
+        self.failed.iter().map(|((at, run), ())| (*run, timestamp(at + FAILED_RETENTION_MS)))
+    }
+
+    /// The next task to start, and when it is due.
+    pub(crate) fn next(&self, now: Timestamp) -> Option<(RunId, Timestamp)> {
+        let &((due, run), ()) = self.waiting.first()?;
+        // A clock that was set back must not hold a task that has no delay.
+        let is_immediate = |task: &Task| task.stage == Stage::New && task.fields().delay == 0;
+        let due = timestamp(due);
+        Some((
+            run,
+            if due > now && self.all.get(run).is_some_and(is_immediate) { now } else { due },
+        ))
+    }
+
+    fn set_listed(&mut self, run: RunId, position: Option<(Millis, bool)>, is_listed: bool) {
+        let Some((at, has_failed)) = position else { return };
+        let list = if has_failed { &mut self.failed } else { &mut self.waiting };
+        if is_listed { list.insert((at, run), ()) } else { _ = list.remove((at, run)) }
+    }
+
+    fn set_stage(&mut self, run: RunId, stage: Stage) {
+        let Some(task) = self.all.get_mut(run) else { return };
+        let before = position(task);
+        task.stage = stage;
+        let after = position(task);
+        self.set_listed(run, before, false);
+        self.set_listed(run, after, true);
+    }
+}
+
+fn position(task: &Task) -> Option<(Millis, bool)> {
+    task.position().map(|(at, ending)| (at, ending.is_some()))
+}
+
+/// The tasks of all jobs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tasks {
+    by_job: BTreeMap<JobName, JobTasks>,
+    pub(super) ids: TaskIds,
+    usage: Usage,
+}
+
+impl Tasks {
+    pub(crate) fn usage(&self) -> Usage {
+        self.usage
+    }
+
+    pub(crate) fn of(&self, job: &str) -> Option<&JobTasks> {
+        self.by_job.get(job)
+    }
+
+    /// The jobs that have tasks.
+    pub(crate) fn jobs(&self) -> impl Iterator<Item = (&JobName, &JobTasks)> {
+        self.by_job.iter()
+    }
+
+    pub(crate) fn failed_of(&self, job: &str) -> Vec<RunId> {
+        self.of(job).into_iter().flat_map(JobTasks::failed).map(|(run, _)| run).collect()
+    }
+
+    pub(crate) fn input(&self, job: &str, run: RunId) -> Option<TaskInput> {
+        Some(self.of(job)?.all.get(run)?.input(run))
+    }
+
+    pub(crate) fn contains(&self, run: RunId) -> bool {
+        self.by_job.values().any(|tasks| tasks.all.get(run).is_some())
+    }
+
+    /// A waiting or failed task that is no run at present, in the form of one.
+    pub(crate) fn parked_of(&self, job: &JobName, run: RunId) -> Option<Run> {
+        Some(self.of(job)?.all.get(run).filter(|task| task.stage != Stage::Started)?.run(job))
+    }
+
+    /// Like [`Self::parked_of`], for a task of any job.
+    pub(crate) fn parked(&self, run: RunId) -> Option<Run> {
+        self.by_job.keys().find_map(|job| self.parked_of(job, run))
+    }
+
+    /// The tasks of the selected jobs that are no runs and have numbers below `end`, the newest first.
+    pub(crate) fn parked_before<F: Fn(&JobName, &JobTasks) -> bool>(
+        &self,
+        end: RunId,
+        is_selected: F,
+    ) -> impl Iterator<Item = (RunId, Run)> + use<'_, F> {
+        let previous =
+            |job, end| Some((self.of(JobName::as_ref(job))?.all.last_before(end)?.0, job));
+        let jobs = self.jobs().filter(|(job, tasks)| is_selected(job, tasks));
+        let mut heads: BinaryHeap<_> = jobs.filter_map(|(job, _)| previous(job, end)).collect();
+        let newest = std::iter::from_fn(move || {
+            let (run, job) = heads.pop()?;
+            heads.extend(previous(job, run));
+            Some((run, job))
+        });
+        newest.filter_map(|(run, job)| Some((run, self.parked_of(job, run)?)))
+    }
+
+    /// How long the IDs of tasks that are gone are remembered at present.
+    pub(crate) fn id_window(&self, now: Timestamp) -> Duration {
+        Duration::from_millis(self.ids.window(millis(now)))
+    }
+
+    /// The time at which the oldest remembered ID is forgotten.
+    pub(crate) fn next_id_expiry(&self) -> Option<Timestamp> {
+        self.ids.oldest().map(|at| timestamp(at + RETENTION_MS))
+    }
+
+    /// Returns the highest number among the rows.
+    pub(crate) fn add(&mut self, rows: &Rows) -> Option<RunId> {
+        let ((job, rows), mut highest) = (rows.decode(), None);
+        let name =
+            self.by_job.get_key_value(job).map_or_else(|| job.into(), |(name, _)| name.clone());
+        for row in rows {
+            match row {
+                Row::Remembered(key, run, at) => self.ids.remember(key, run, at),
+                Row::Task(run, task) => {
+                    let (tasks, fields) =
+                        (self.by_job.entry(name.clone()).or_default(), task.fields());
+                    id_key(job, fields.id).into_iter().for_each(|key| self.ids.insert(key, run));
+                    tasks.bytes += fields.counted_bytes();
+                    self.usage.bytes += fields.counted_bytes();
+                    self.usage.tasks += 1;
+                    tasks.set_listed(run, position(&task), true);
+                    tasks.all.insert(run, task);
+                    highest = highest.max(Some(run));
+                }
+            }
+        }
+        highest
+    }
+
+    /// Returns the run that the task becomes.
+    pub(crate) fn start(&mut self, job: &JobName, id: RunId) -> Option<Run> {
+        let run = self.parked_of(job, id)?;
+        self.by_job.get_mut(job)?.set_stage(id, Stage::Started);
+        Some(run)
+    }
+
+    pub(crate) fn park(&mut self, id: RunId, run: &Run) {
+        if let Some(tasks) = self.by_job.get_mut(&run.job) {
+            tasks.set_stage(id, Stage::Parked(pack_progress(run)));
+        }
+    }
+
+    pub(crate) fn repeat(&mut self, job: &JobName, id: RunId, at: Timestamp) {
+        let Some(run) = self.parked_of(job, id) else { return };
+        let (phase, detail) = (Phase::Waiting(timestamp(millis(at))), "asked for once more".into());
+        self.park(id, &Run { phase, failures: 0, wait: None, detail, ..run });
+    }
+
+    pub(crate) fn delete(&mut self, job: &str, run: RunId, at: Timestamp) {
+        let Some(tasks) = self.by_job.get_mut(job) else { return };
+        let Some(task) = tasks.all.remove(run) else { return };
+        let fields = task.fields();
+        tasks.set_listed(run, position(&task), false);
+        tasks.bytes -= fields.counted_bytes();
+        self.usage.bytes -= fields.counted_bytes();
+        self.usage.tasks -= 1;
+        id_key(job, fields.id).into_iter().for_each(|key| self.ids.remember(key, run, millis(at)));
+        if tasks.all.len() == 0 {
+            self.by_job.remove(job);
+        }
+    }
+
+    pub(crate) fn expire_ids(&mut self, now: Timestamp) {
+        self.ids.expire(millis(now), MAX_RUNS_PER_CHANGE);
+    }
+
+    /// Drops the tasks of a deleted job with their IDs, so that they can be enqueued again.
+    pub(crate) fn remove_job(&mut self, job: &str) {
+        let Some(tasks) = self.by_job.remove(job) else { return };
+        self.usage.tasks -= tasks.all.len();
+        self.usage.bytes -= tasks.bytes;
+        let keys = tasks.all.iter().filter_map(|(_, task)| id_key(job, task.fields().id));
+        keys.for_each(|key| self.ids.remove(key));
+    }
+
+    /// The rows that rebuild this table.
+    pub(crate) fn snapshot(&self) -> impl Iterator<Item = Rows> {
+        let tasks = self.jobs().flat_map(|(job, tasks)| {
+            Rows::chunks(job, tasks.all.iter().map(|(run, task)| Row::Task(*run, task.clone())))
+        });
+        let ids = self.ids.remembered().map(|(key, run, at)| Row::Remembered(key, run, at));
+        tasks.chain(Rows::chunks("", ids))
+    }
+}
