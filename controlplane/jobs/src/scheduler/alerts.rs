@@ -5,9 +5,10 @@ use documents::schedule::{JobEvent, JobName, Webhook};
 use jiff::Timestamp;
 
 use super::Scheduler;
+use super::model::Model;
 use super::status::state_name;
 use crate::notifications::{Alert, Incident, IncidentDetails, Notification, NotificationChange};
-use crate::state::{Cause, Change, Ending, Run, RunId};
+use crate::state::{Change, Ending, Run, RunId};
 
 /// Number of a step's failed items that are reported one by one. Further ones are only counted, for
 /// one notification at the end of the step.
@@ -17,6 +18,10 @@ const MAX_REPORTED_ITEMS: u32 = 10;
 /// Each has the number of all failed ones.
 const MAX_TASK_BACKLOG: usize = 10;
 
+fn notifies_once(model: &Model, root: &str) -> bool {
+    model.known(root).is_some_and(|known| known.spec.alerts.notifies_once)
+}
+
 impl Scheduler {
     /// Removes a notification that was delivered or abandoned.
     pub fn finish_notification(&mut self, id: u64) {
@@ -24,27 +29,15 @@ impl Scheduler {
         self.record(Change::Notification(NotificationChange::Done(id)));
     }
 
-    /// Returns the webhooks to notify for a job: its own, else those of the root job of the run's
-    /// graph, else the namespace defaults.
-    pub(super) fn webhooks(&self, job: &str, run: Option<RunId>) -> Vec<Webhook> {
-        let own = |job: &str| self.known(job)?.spec.alerts.notify.clone();
-        let of_graph = || match self.state.run(run?)?.cause {
-            Cause::After(first) => own(&self.state.run(first)?.job),
-            _ => None,
-        };
-        let of_namespace = || Some(self.jobs.context().defaults(job)?.notify.clone());
-        own(job).or_else(of_graph).or_else(of_namespace).unwrap_or_default()
-    }
-
     /// Reports a run that has just ended, if it has failed or its job has recovered.
     pub(super) fn alert_ending(&mut self, id: RunId, output: &str, now: Timestamp) {
         let is_reported = self.readopted.remove(&id);
-        if self.state.run(id).and_then(Run::ending) == Some(Ending::Succeeded) {
+        if self.model.state.run(id).and_then(Run::ending) == Some(Ending::Succeeded) {
             self.alert_run_success(id, output, now);
         }
-        let Some(run) = self.state.run(id) else { return };
-        let alert = self.state.notifications().alert(&run.job);
-        let items = self.index.tally(&self.state, &run.job, run.graph(id));
+        let Some(run) = self.model.state.run(id) else { return };
+        let alert = self.model.state.notifications().alert(&run.job);
+        let items = self.model.index.tally(&self.model.state, &run.job, run.graph(id));
         if items.failures() > MAX_REPORTED_ITEMS {
             if items.has_ended() {
                 let (count, total) = (items.failures(), items.total());
@@ -56,20 +49,29 @@ impl Scheduler {
             }
             return;
         }
-        let failed_tasks = self.state.tasks().of(&run.job).map_or(0, |tasks| tasks.failed_count());
+        let failed_tasks =
+            self.model.state.tasks().of(&run.job).map_or(0, |tasks| tasks.failed_count());
         let (event, next) = match run.ending() {
             Some(ending) if ending.is_failure() && !is_reported => {
                 (JobEvent::Failed, Alert { failed: true, ..alert })
             }
             Some(Ending::Succeeded)
                 if failed_tasks == 0
-                    && (alert != Alert::default() || self.has_recovered_late(&run.job))
-                    && self.index.tally(&self.state, &run.job, run.graph(id)).has_succeeded() =>
+                    && (alert != Alert::default()
+                        || self.deadlines.has_recovered_late(&run.job))
+                    && self
+                        .model
+                        .index
+                        .tally(&self.model.state, &run.job, run.graph(id))
+                        .has_succeeded() =>
             {
                 // An overdue graph recovers with its last step.
-                let is_open = self.state.run(run.batch(id)).is_some_and(|it| it.open);
-                let overdue =
-                    if is_open { alert.overdue } else { self.is_overdue_after_success(id, now) };
+                let is_open = self.model.state.run(run.batch(id)).is_some_and(|it| it.open);
+                let overdue = if is_open {
+                    alert.overdue
+                } else {
+                    self.deadlines.is_overdue_after_success(&self.model, id, now)
+                };
                 let next = Alert { failed: false, overdue };
                 if next == alert {
                     return;
@@ -78,13 +80,13 @@ impl Scheduler {
             }
             _ => return,
         };
-        let Some(run) = self.state.run(id) else { return };
+        let Some(run) = self.model.state.run(id) else { return };
         let mut incident = Incident { output: output.into(), ..incident(event, id, run) };
         if run.task.is_some() && event == JobEvent::Failed {
             incident.details.count = Some(failed_tasks + 1);
-            let mut webhooks = self.webhooks(&run.job, None);
+            let mut webhooks = self.model.webhooks(&run.job, None);
             webhooks.retain(|it| {
-                self.state.notifications().backlog_of(&run.job, &it.url) < MAX_TASK_BACKLOG
+                self.model.state.notifications().backlog_of(&run.job, &it.url) < MAX_TASK_BACKLOG
             });
             return self.raise_to(incident, next, webhooks, now);
         }
@@ -93,24 +95,23 @@ impl Scheduler {
 
     /// Like [`Self::raise`], but leaves the event to the end of the pipeline if that has `notifyOnce`.
     fn raise_for_step(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
-        let pipeline = incident.run.and_then(|id| self.pipeline(id)).filter(|it| it.root.open);
-        let Some(root) = pipeline.map(|it| it.root.job.clone()).filter(|it| self.notifies_once(it))
+        let pipeline =
+            incident.run.and_then(|id| self.model.pipeline(id)).filter(|it| it.root.open);
+        let Some(root) =
+            pipeline.map(|it| it.root.job.clone()).filter(|it| notifies_once(&self.model, it))
         else {
             return self.raise(incident, alert, now);
         };
         if incident.job != root {
-            let own = self.known(&incident.job).and_then(|it| it.spec.alerts.notify.clone());
+            let own = self.model.known(&incident.job).and_then(|it| it.spec.alerts.notify.clone());
             self.raise_to(incident, alert, own.unwrap_or_default(), now);
         }
     }
 
-    fn notifies_once(&self, root: &str) -> bool {
-        self.known(root).is_some_and(|known| known.spec.alerts.notifies_once)
-    }
-
     /// Reports a pipeline with `notifyOnce` that has just ended with a failed step.
     pub(super) fn alert_graph_failure(&mut self, first: RunId, cause: String, now: Timestamp) {
-        let Some(pipeline) = self.pipeline(first).filter(|it| self.notifies_once(&it.root.job))
+        let Some(pipeline) =
+            self.model.pipeline(first).filter(|it| notifies_once(&self.model, &it.root.job))
         else {
             return;
         };
@@ -121,7 +122,7 @@ impl Scheduler {
         incident.output = result.map(|it| it.output.clone()).unwrap_or_default();
         incident.details.count = Some(1 + failed.count());
         (incident.cause, incident.item, incident.ending) = (cause, None, Some(Ending::Failed));
-        let alert = self.state.notifications().alert(&incident.job);
+        let alert = self.model.state.notifications().alert(&incident.job);
         self.raise(incident, Alert { failed: true, ..alert }, now);
     }
 
@@ -129,10 +130,10 @@ impl Scheduler {
     /// and clears its `Overdue` alert unless it is still late. `first` is the root job's run.
     pub(super) fn alert_graph_success(&mut self, first: RunId, now: Timestamp) {
         self.alert_graph_end(first, now);
-        let is_overdue = self.is_overdue_after_success(first, now);
-        let Some(run) = self.state.run(first) else { return };
-        let alert = self.state.notifications().alert(&run.job);
-        if alert.overdue && !is_overdue || alert.failed && self.notifies_once(&run.job) {
+        let is_overdue = self.deadlines.is_overdue_after_success(&self.model, first, now);
+        let Some(run) = self.model.state.run(first) else { return };
+        let alert = self.model.state.notifications().alert(&run.job);
+        if alert.overdue && !is_overdue || alert.failed && notifies_once(&self.model, &run.job) {
             let cause = "all steps have ended".into();
             let incident = Incident { cause, ..incident(JobEvent::Recovered, first, run) };
             self.raise(incident, Alert { failed: false, overdue: is_overdue }, now);
@@ -147,9 +148,10 @@ impl Scheduler {
         scheduled: Timestamp,
         cause: String,
     ) {
-        let alert = self.state.notifications().alert(&job);
+        let alert = self.model.state.notifications().alert(&job);
         if !alert.overdue {
-            let item = run.and_then(|id| Some(self.state.run(id)?.part.as_ref()?.item.clone()));
+            let item =
+                run.and_then(|id| Some(self.model.state.run(id)?.part.as_ref()?.item.clone()));
             let (event, ending, output) = (JobEvent::Overdue, None, String::new());
             let details = IncidentDetails::default();
             let incident =
@@ -161,7 +163,7 @@ impl Scheduler {
     /// Sets the alert state of the affected job, and queues a notification for each webhook that
     /// subscribes to the event.
     fn raise(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
-        let webhooks = self.webhooks(&incident.job, incident.run);
+        let webhooks = self.model.webhooks(&incident.job, incident.run);
         self.raise_to(incident, alert, webhooks, now);
     }
 
@@ -176,7 +178,7 @@ impl Scheduler {
         // A failure is stored also without webhooks: its run can leave the history, and the next
         // scheduler must still report it.
         let alert = Alert { overdue: alert.overdue && !webhooks.is_empty(), ..alert };
-        if alert != self.state.notifications().alert(job) {
+        if alert != self.model.state.notifications().alert(job) {
             self.record(Change::Notification(NotificationChange::Alert(job.clone(), alert)));
         }
         self.post(&incident, webhooks, now);
@@ -188,12 +190,12 @@ impl Scheduler {
         for Webhook { url, options, .. } in
             webhooks.into_iter().filter(|it| it.events.contains(&incident.event))
         {
-            let pending = self.state.notifications().pending();
+            let pending = self.model.state.notifications().pending();
             let newest =
                 pending.keys().next_back().copied().unwrap_or(0).max(self.last_notification);
             let id = (newest + 1).max(now.as_microsecond().unsigned_abs());
             let notification = Notification { id, url, incident: incident.clone(), options };
-            if self.state.notifications().is_full(&notification) {
+            if self.model.state.notifications().is_full(&notification) {
                 tracing::error!(
                     "a notification for job {job} is dropped: too many are undelivered"
                 );

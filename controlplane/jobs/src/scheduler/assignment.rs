@@ -11,7 +11,11 @@ use documents::schedule::Delivery;
 use jiff::{SignedDuration, Timestamp};
 
 use super::attempts::Attempt;
+use super::fan_out::check_outputs;
+use super::model::Model;
+use super::parameters::{allows_masked_outputs, is_passed_on, with_parameters};
 use super::queue::Rank;
+use super::sensors::limit_check;
 use super::workers::{Demand, RunRequirements, Target};
 use super::{Effect, LATE, Launch, Offer, Scheduler};
 use crate::protocol::AttemptResult;
@@ -48,6 +52,17 @@ pub(super) struct Reported {
 #[error("{0} is no worker; `corelane job workers` lists them")]
 pub struct UnknownWorker(WorkerId);
 
+/// The token and the worker session of `run`, if it is running on `worker`.
+fn running_on(model: &Model, run: RunId, worker: WorkerId) -> Option<(FencingToken, u64)> {
+    let run = model.state.run(run)?;
+    let is_there = run.phase == Phase::Running && run.worker() == worker;
+    run.token.filter(|_| is_there).map(|token| (token, run.session))
+}
+
+pub(super) fn rank(model: &Model, id: RunId, run: &Run, priority: i32) -> Rank {
+    Rank { priority: Reverse(priority), is_backfill: model.state.belongs_to_backfill(id, run) }
+}
+
 impl Scheduler {
     /// Registers a worker that is new, has returned or has restarted.
     pub fn join(&mut self, id: WorkerId, hello: &WorkerHello, now: Timestamp) {
@@ -56,9 +71,10 @@ impl Scheduler {
         }
         let WorkerHello { session, attempts, .. } = hello;
         self.workers.add(id, *session);
-        self.restarting.remove(&id);
+        self.workspaces.worker_returned(id);
         for run in self.unconfirmed.remove(&id).unwrap_or_default() {
-            let Some((token, same)) = self.running_on(run, id).map(|it| (it.0, it.1 == *session))
+            let Some((token, same)) =
+                running_on(&self.model, run, id).map(|it| (it.0, it.1 == *session))
             else {
                 continue;
             };
@@ -75,21 +91,20 @@ impl Scheduler {
         self.readopt(id, attempts, now);
         let stale = attempts.iter().filter(|token| self.attempts.get(**token).is_none());
         self.effects.extend(stale.map(|token| Effect::Stop(id, *token)));
-        let gone = hello
-            .stored_runs
-            .iter()
-            .filter(|run| self.state.run(**run).is_none() && !self.state.tasks().contains(**run));
+        let gone = hello.stored_runs.iter().filter(|run| {
+            self.model.state.run(**run).is_none() && !self.model.state.tasks().contains(**run)
+        });
         self.effects.extend(gone.map(|run| Effect::Discard(id, *run)));
-        let unused = hello.workspaces.iter().filter(|run| self.workspaces.get(run) != Some(&id));
+        let unused = hello.workspaces.iter().filter(|run| !self.workspaces.is_on(**run, id));
         self.effects.extend(unused.map(|run| Effect::RemoveWorkspace(id, *run)));
         self.update_offer(id, &hello.offer, hello.is_draining);
     }
 
     /// Updates a worker's capacity, labels and draining flag.
     pub fn update_offer(&mut self, id: WorkerId, offer: &Offer, is_draining: bool) {
-        self.workers.set_closed(id, is_draining || self.state.drained().contains(&id));
+        self.workers.set_closed(id, is_draining || self.model.state.drained().contains(&id));
         self.workers.set_offer(id, offer);
-        self.remember_volumes(&offer.volumes);
+        self.workspaces.remember_volumes(&offer.volumes);
     }
 
     /// Bounds the attempts that a worker has been assigned and has not received yet. Otherwise a
@@ -116,13 +131,13 @@ impl Scheduler {
     /// Marks a worker that is silent or has exited as lost. Its runs may restart elsewhere.
     pub fn lose(&mut self, id: WorkerId, reason: &str, now: Timestamp) {
         self.workers.remove(id);
-        self.await_restart(id, now);
+        self.workspaces.await_restart(id, now);
         let mut runs = self.attempts.remove_on(id);
         runs.extend(self.unconfirmed.remove(&id).unwrap_or_default());
         runs.sort_unstable();
         for run in runs {
-            if let Some((token, _)) = self.running_on(run, id) {
-                self.given_up.insert(token, run, &self.state);
+            if let Some((token, _)) = running_on(&self.model, run, id) {
+                self.given_up.insert(token, run, &self.model.state);
                 self.over(run, Ending::Unknown, reason.to_owned(), now);
             }
         }
@@ -152,8 +167,9 @@ impl Scheduler {
         let attempt = self.attempts.get(result.token).filter(|attempt| attempt.worker == worker);
         let Some(run) = attempt.map(|attempt| attempt.run) else { return };
         if result.ending == Ending::Succeeded
-            && !self.allows_masked_outputs(run)
-            && let Some(key) = result.masked_outputs.iter().find(|key| self.is_passed_on(run, key))
+            && !allows_masked_outputs(&self.model, run)
+            && let Some(key) =
+                result.masked_outputs.iter().find(|key| is_passed_on(&self.model, run, key))
         {
             result.ending = Ending::Failed;
             result.detail = format!(
@@ -162,7 +178,7 @@ impl Scheduler {
                  spec.allowMaskedOutputs: true on this job to pass it on with ***"
             );
         }
-        if let Err(error) = self.check_outputs(run, &result.outputs) {
+        if let Err(error) = check_outputs(&self.model, run, &result.outputs) {
             result.outputs.clear();
             if result.ending == Ending::Succeeded {
                 (result.ending, result.detail) = (Ending::Failed, error.to_string());
@@ -204,7 +220,7 @@ impl Scheduler {
     /// When there is no such worker.
     pub fn cordon(&mut self, id: WorkerId) -> Result<(), UnknownWorker> {
         self.check_worker(id)?;
-        if !self.state.is_cordoned(id) {
+        if !self.model.state.is_cordoned(id) {
             self.record(Change::Cordon(id));
         }
         self.workers.set_closed(id, true);
@@ -212,7 +228,7 @@ impl Scheduler {
     }
 
     fn check_worker(&self, id: WorkerId) -> Result<(), UnknownWorker> {
-        let is_known = self.workers.get(id).is_some() || self.state.drained().contains(&id);
+        let is_known = self.workers.get(id).is_some() || self.model.state.drained().contains(&id);
         is_known.then_some(()).ok_or(UnknownWorker(id))
     }
 
@@ -222,12 +238,14 @@ impl Scheduler {
     /// When there is no such worker.
     pub fn drain(&mut self, id: WorkerId, is_drained: bool) -> Result<(), UnknownWorker> {
         self.check_worker(id)?;
-        if self.state.drained().contains(&id) != is_drained || self.state.is_cordoned(id) {
+        if self.model.state.drained().contains(&id) != is_drained
+            || self.model.state.is_cordoned(id)
+        {
             self.record(Change::Drain(id, is_drained));
         }
         self.workers.set_closed(id, is_drained);
         let moves = |run: RunId| {
-            let known = self.state.run(run).and_then(|run| self.known(&run.job));
+            let known = self.model.state.run(run).and_then(|run| self.model.known(&run.job));
             known.is_some_and(|it| it.spec.delivery == Delivery::AtLeastOnce)
         };
         let moved = self.attempts.on(id).filter(|(_, run)| is_drained && moves(*run));
@@ -236,18 +254,11 @@ impl Scheduler {
         Ok(())
     }
 
-    /// The token and the worker session of `run`, if it is running on `worker`.
-    fn running_on(&self, run: RunId, worker: WorkerId) -> Option<(FencingToken, u64)> {
-        let run = self.state.run(run)?;
-        let is_there = run.phase == Phase::Running && run.worker() == worker;
-        run.token.filter(|_| is_there).map(|token| (token, run.session))
-    }
-
     /// Starts tracking a running attempt that its worker has reported, and counts it against that
     /// worker's capacity. Stops the attempt if the run was cancelled meanwhile.
     pub(super) fn confirm(&mut self, id: RunId, token: FencingToken, worker: WorkerId) {
-        let Some(run) = self.state.run(id) else { return };
-        let Some(known) = self.known(&run.job) else { return };
+        let Some(run) = self.model.state.run(id) else { return };
+        let Some(known) = self.model.known(&run.job) else { return };
         let demand = Demand::of(&known.spec);
         self.workers.take(worker, &demand);
         if run.cancelled {
@@ -259,7 +270,7 @@ impl Scheduler {
     /// Requeues a run whose start instruction never reached its worker. This does not count as a
     /// failure.
     fn never_began(&mut self, id: RunId, now: Timestamp) {
-        let Some(run) = self.state.run(id) else { return };
+        let Some(run) = self.model.state.run(id) else { return };
         if run.cancelled {
             let reason = run.detail.clone();
             return self.end(id, Ending::Cancelled, reason, now);
@@ -275,10 +286,16 @@ impl Scheduler {
         self.start_tasks(now);
         while let Some((at, id)) = self.later.first().copied().filter(|(at, _)| *at <= now) {
             self.later.pop_first();
-            let run = self.state.run(id).filter(|_| self.has_place(id, at));
-            if let Some((run, known)) = run.and_then(|run| Some((run, self.known(&run.job)?))) {
-                let rank = self.rank(id, run, known.spec.placement.priority);
-                self.queue.insert(self.need(id, run, &known.spec), rank, at, id);
+            let run = self.model.state.run(id).filter(|_| self.has_place(id, at));
+            if let Some((run, known)) = run.and_then(|run| Some((run, self.model.known(&run.job)?)))
+            {
+                let rank = rank(&self.model, id, run, known.spec.placement.priority);
+                self.queue.insert(
+                    self.workspaces.need(&self.model, id, run, &known.spec),
+                    rank,
+                    at,
+                    id,
+                );
             }
         }
     }
@@ -339,10 +356,6 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn rank(&self, id: RunId, run: &Run, priority: i32) -> Rank {
-        Rank { priority: Reverse(priority), is_backfill: self.state.belongs_to_backfill(id, run) }
-    }
-
     /// Whether the scheduler queue entry with timestamp `at` is still valid for this run.
     /// Requeueing a run leaves its old entry behind as a stale one.
     pub(super) fn has_place(&self, id: RunId, at: Timestamp) -> bool {
@@ -353,11 +366,15 @@ impl Scheduler {
     /// rerun of an older run may now have to go first.
     pub(super) fn may_start(&self, id: RunId) -> bool {
         let waits = |run: &&Run| matches!(run.phase, Phase::Waiting(_));
-        self.state.run(id).filter(waits).is_some_and(|run| self.has_turn(id, run))
+        self.model
+            .state
+            .run(id)
+            .filter(waits)
+            .is_some_and(|run| self.slots.has_turn(&self.model, id, run))
     }
 
     fn launch(&mut self, id: RunId, (worker, need): (WorkerId, &RunRequirements), now: Timestamp) {
-        if !self.may_start(id) || self.park_without_slot(id) {
+        if !self.may_start(id) || self.slots.park_without_slot(&self.model, id) {
             // The run now waits for another run to end.
             self.turns.remove(&id);
             return;
@@ -372,9 +389,9 @@ impl Scheduler {
             // Another item or step has chosen the worker since this run was queued.
             return self.enqueue(id);
         }
-        let Some(run) = self.state.run(id) else { return };
-        let Some(spec) = self.known(&run.job).map(|known| known.spec.clone()) else { return };
-        let (token, scheduled) = (self.state.next_token(), run.scheduled);
+        let Some(run) = self.model.state.run(id) else { return };
+        let Some(spec) = self.model.known(&run.job).map(|known| known.spec.clone()) else { return };
+        let (token, scheduled) = (self.model.state.next_token(), run.scheduled);
         let (attempt, part) = (run.tries.map_or(0, |tries| tries.count) + 1, run.part.clone());
         if attempt == 1 && run.cause == Cause::Schedule && run.wait.is_none() {
             let delay = now.duration_since(scheduled).saturating_sub(spec.policy.delay);
@@ -390,17 +407,17 @@ impl Scheduler {
         self.attempts.insert(token, Attempt { run: id, worker, demand });
         // Further instants may have come due while this run waited.
         self.has_changed(&spec.name);
-        let spec = match self.graphs.of_run(&self.state, id) {
+        let spec = match self.model.graphs.of_run(&self.model.state, id) {
             Some(graph) => graph.step_spec(spec),
             None => spec,
         };
-        let spec = self.limit_check(id, self.with_parameters(id, spec), now);
+        let spec = limit_check(&self.model, id, with_parameters(&self.model, id, spec), now);
         let step = self.step_context(id, &spec).map_err(|error| error.to_string());
         let secrets =
-            SecretValues::resolve(&spec, self.jobs.context()).map_err(|it| it.to_string());
+            SecretValues::resolve(&spec, self.model.jobs.context()).map_err(|it| it.to_string());
         match secrets.and_then(|secrets| Ok((secrets, step?))) {
             Ok((secrets, step)) => {
-                let task = self.state.tasks().input(&spec.name, id);
+                let task = self.model.state.tasks().input(&spec.name, id);
                 let launch =
                     Launch { run: id, attempt, token, scheduled, part, spec, secrets, step, task };
                 self.workers.order_sent(worker);

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Scheduler;
 use super::cancellation::BACKFILL_CANCELLED;
+use super::model::Model;
 use super::request_error::{RequestError, UnknownJob};
 use crate::state::{Cause, Run, RunId};
 
@@ -37,6 +38,71 @@ struct InstantsInHistory {
     failed: BTreeMap<Timestamp, Vec<RunId>>,
 }
 
+/// The instants to run, each with the start of the period that it covers ([`Run::after`]).
+fn due_instants(
+    model: &Model,
+    (spec, schedule): (&JobSpec, &Schedule),
+    (from, to): (Timestamp, Timestamp),
+    instants: &InstantsInHistory,
+    (is_all, runs_per_instant): (bool, usize),
+) -> Result<Vec<(Timestamp, Timestamp)>, RequestError> {
+    let record = model.state.job(&spec.name).filter(|_| !is_all);
+    let (done, schedules) = record.map(|job| (job.done, job.schedules)).unwrap_or_default();
+    let (has_run_earlier, mut skipped) = (schedules.has_run(&spec.name), 0);
+    let max = MAX_BACKFILL_RUNS / runs_per_instant;
+    // The next run also covers the skipped instants since `covered_from`, which keeps the spans few.
+    let (mut due, mut last, mut covered_from) = (Vec::new(), just_before(from), just_before(from));
+    while let Some(at) = schedule.next(&spec.zone, last).filter(|at| *at <= to) {
+        let next_failed = instants.failed.range(at..).next().map(|(failed, _)| *failed);
+        let has_failed = next_failed == Some(at);
+        // Skip the span, which may hold millions of instants, up to its next failure.
+        if let Some(span) = done.around(at).filter(|_| !has_failed) {
+            last = next_failed.map_or(span.until, |failed| just_before(failed).min(span.until));
+            covered_from = last;
+            continue;
+        }
+        let has_run = !is_all && !has_failed && instants.ended.contains(&at);
+        if has_run || instants.active.contains(&at) {
+            covered_from = at;
+        } else if !has_failed && has_run_earlier(at) {
+            skipped += 1;
+        } else {
+            due.push((std::mem::replace(&mut covered_from, at), at));
+        }
+        if due.len() > max || skipped > MAX_SKIPPED_INSTANTS {
+            return Err(RequestError::TooManyRuns(MAX_BACKFILL_RUNS));
+        }
+        last = at;
+    }
+    Ok(due)
+}
+
+fn instants_in_history(model: &Model, job: &JobName) -> InstantsInHistory {
+    let mut graph_runs: BTreeMap<RunId, Vec<(RunId, &Run)>> = BTreeMap::new();
+    for id in model.graphs.steps_of(job).iter().flat_map(|step| model.state.runs_of(step).all()) {
+        let run = model
+            .state
+            .run(id)
+            .filter(|run| run.job == *job || matches!(run.cause, Cause::After(_)));
+        run.into_iter()
+            .for_each(|run| graph_runs.entry(run.graph(id)).or_default().push((id, run)));
+    }
+    let mut instants = InstantsInHistory::default();
+    for runs in graph_runs.values().filter(|runs| runs.iter().any(|(_, run)| run.job == *job)) {
+        let at = runs[0].1.scheduled;
+        instants.failed.remove(&at);
+        if runs.iter().any(|(_, run)| run.open || run.ending().is_none()) {
+            instants.active.insert(at);
+            continue;
+        }
+        instants.ended.insert(at);
+        if runs.iter().any(|(_, run)| run.has_failed()) {
+            instants.failed.insert(at, runs.iter().map(|(id, _)| *id).collect());
+        }
+    }
+    instants
+}
+
 impl Scheduler {
     /// Starts the missing and cancelled backfill runs between `from` and `to`, inclusive, and
     /// repeats those that `rerun` selects. The new runs replace failed ones in the history.
@@ -50,9 +116,10 @@ impl Scheduler {
         rerun: Option<Rerun>,
         now: Timestamp,
     ) -> Result<Vec<RunId>, RequestError> {
-        let name = self.name(job)?;
+        let name = self.model.name(job)?;
         self.ensure_place(&name)?;
         let known = self
+            .model
             .known(&name)
             .ok_or_else(|| UnknownJob { name: name.to_string(), hint: String::new() })?;
         let (spec, schedule) = (&known.spec, known.schedule);
@@ -69,111 +136,33 @@ impl Scheduler {
         if from > to {
             return Err(RequestError::ReversedRange { from, to });
         }
-        let mut instants = self.instants_in_history(&name);
+        let mut instants = instants_in_history(&self.model, &name);
         if rerun.is_none() {
             let is_cancelled = |id: &RunId| {
-                self.state.run(*id).is_some_and(|run| run.detail == BACKFILL_CANCELLED)
+                self.model.state.run(*id).is_some_and(|run| run.detail == BACKFILL_CANCELLED)
             };
             instants.failed.retain(|_, runs| runs.iter().any(is_cancelled));
         }
         // The range may predate the job.
         let schedule = schedule.since_before(from);
         let is_all = rerun == Some(Rerun::All);
-        let due = self.due_instants((spec, &schedule), (from, to), &instants, is_all)?;
-        let first = self.state.next_run();
+        let due = due_instants(
+            &self.model,
+            (spec, &schedule),
+            (from, to),
+            &instants,
+            (is_all, self.runs_per_instant(spec)),
+        )?;
+        let first = self.model.state.next_run();
         for (after, at) in due {
             let failed = instants.failed.remove(&at).unwrap_or_default();
             // The new run covers the whole period of the failed one, or the finished span would split.
-            let periods = failed.iter().filter_map(|id| self.state.run(*id)?.after);
+            let periods = failed.iter().filter_map(|id| self.model.state.run(*id)?.after);
             let after = periods.fold(after, Timestamp::min);
             // Dropping a failed run later would mark the instant as missing again.
             failed.into_iter().for_each(|id| self.forget(id));
             self.create(&name, at, Some(after), Cause::Backfill, now);
         }
         Ok(self.runs_since(first))
-    }
-
-    /// The instants to run, each with the start of the period that it covers ([`Run::after`]).
-    fn due_instants(
-        &self,
-        (spec, schedule): (&JobSpec, &Schedule),
-        (from, to): (Timestamp, Timestamp),
-        instants: &InstantsInHistory,
-        is_all: bool,
-    ) -> Result<Vec<(Timestamp, Timestamp)>, RequestError> {
-        let record = self.state.job(&spec.name).filter(|_| !is_all);
-        let (done, schedules) = record.map(|job| (job.done, job.schedules)).unwrap_or_default();
-        let (has_run_earlier, mut skipped) = (schedules.has_run(&spec.name), 0);
-        let max = MAX_BACKFILL_RUNS / self.runs_per_instant(spec);
-        // The next run also covers the skipped instants since `covered_from`, which keeps the spans few.
-        let (mut due, mut last, mut covered_from) =
-            (Vec::new(), just_before(from), just_before(from));
-        while let Some(at) = schedule.next(&spec.zone, last).filter(|at| *at <= to) {
-            let next_failed = instants.failed.range(at..).next().map(|(failed, _)| *failed);
-            let has_failed = next_failed == Some(at);
-            // Skip the span, which may hold millions of instants, up to its next failure.
-            if let Some(span) = done.around(at).filter(|_| !has_failed) {
-                last = next_failed.map_or(span.until, |failed| just_before(failed).min(span.until));
-                covered_from = last;
-                continue;
-            }
-            let has_run = !is_all && !has_failed && instants.ended.contains(&at);
-            if has_run || instants.active.contains(&at) {
-                covered_from = at;
-            } else if !has_failed && has_run_earlier(at) {
-                skipped += 1;
-            } else {
-                due.push((std::mem::replace(&mut covered_from, at), at));
-            }
-            if due.len() > max || skipped > MAX_SKIPPED_INSTANTS {
-                return Err(RequestError::TooManyRuns(MAX_BACKFILL_RUNS));
-            }
-            last = at;
-        }
-        Ok(due)
-    }
-
-    fn instants_in_history(&self, job: &JobName) -> InstantsInHistory {
-        let mut graph_runs: BTreeMap<RunId, Vec<(RunId, &Run)>> = BTreeMap::new();
-        for id in self.graphs.steps_of(job).iter().flat_map(|step| self.state.runs_of(step).all()) {
-            let run = self
-                .state
-                .run(id)
-                .filter(|run| run.job == *job || matches!(run.cause, Cause::After(_)));
-            run.into_iter()
-                .for_each(|run| graph_runs.entry(run.graph(id)).or_default().push((id, run)));
-        }
-        let mut instants = InstantsInHistory::default();
-        for runs in graph_runs.values().filter(|runs| runs.iter().any(|(_, run)| run.job == *job)) {
-            let at = runs[0].1.scheduled;
-            instants.failed.remove(&at);
-            if runs.iter().any(|(_, run)| run.open || run.ending().is_none()) {
-                instants.active.insert(at);
-                continue;
-            }
-            instants.ended.insert(at);
-            if runs.iter().any(|(_, run)| run.has_failed()) {
-                instants.failed.insert(at, runs.iter().map(|(id, _)| *id).collect());
-            }
-        }
-        instants
-    }
-
-    /// The active run whose batch starts next when runs must not overlap: the oldest regular run,
-    /// or else the oldest backfill run. An [admitted](Self::admitted_backfill) one precedes both.
-    pub(super) fn next_in_turn(&self, job: &str) -> Option<RunId> {
-        if let Some(admitted) = self.admitted_backfill(job) {
-            return Some(admitted);
-        }
-        let (active, regular) =
-            (&self.state.runs_of(job).active, self.index.regular_run_count(&self.state, job));
-        let first = *active.first()?;
-        match self.index.backfills(job).filter(|runs| regular > 0 && runs.contains(&first)) {
-            // Searching from the newest run skips the fewest runs of the backfill.
-            Some(backfills) => {
-                active.iter().rev().filter(|id| !backfills.contains(id)).nth(regular - 1).copied()
-            }
-            None => Some(first),
-        }
     }
 }

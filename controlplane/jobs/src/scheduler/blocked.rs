@@ -6,6 +6,7 @@ use documents::schedule::{JobName, JobSpec};
 
 use super::Scheduler;
 use super::fleet::Fleet;
+use super::model::Model;
 use super::status::{NO_WORKER, WorkerStatus};
 use super::workers::{Demand, Target};
 use crate::state::WorkerId;
@@ -26,11 +27,16 @@ impl Fleet {
     }
 }
 
+fn missing_pool(model: &Model, spec: &JobSpec) -> Option<String> {
+    let pool = spec.active.pool.as_ref()?;
+    (!model.jobs.context().pools.contains_key(pool)).then(|| format!("there is no JobPool {pool}"))
+}
+
 impl Scheduler {
     /// Whether a job is paused or suspended.
     pub(crate) fn is_stopped(&self, job: &str) -> bool {
-        self.state.job(job).is_some_and(|job| job.paused)
-            || self.jobs.outline(job).is_some_and(|job| job.is_suspended)
+        self.model.state.job(job).is_some_and(|job| job.paused)
+            || self.model.jobs.outline(job).is_some_and(|job| job.is_suspended)
     }
 
     /// The upcoming and waiting jobs that cannot start, each with the reason.
@@ -43,18 +49,12 @@ impl Scheduler {
             tables.flat_map(|it| it.entries().take(MAX_EXAMINED)).map(|(_, job)| job.into());
         let queued =
             self.queue.oldest_runs(MAX_EXAMINED).filter(|(at, id)| self.has_place(*id, *at));
-        let waiting = queued.filter_map(|(_, id)| Some(self.state.run(id)?.job.clone()));
+        let waiting = queued.filter_map(|(_, id)| Some(self.model.state.run(id)?.job.clone()));
         let blocked = |name: JobName| {
-            let spec = self.jobs.get(&name).filter(|_| !self.is_stopped(&name))?;
-            Some((name, self.missing_pool(&spec).or_else(|| self.workers.obstacle(&spec))?))
+            let spec = self.model.jobs.get(&name).filter(|_| !self.is_stopped(&name))?;
+            Some((name, missing_pool(&self.model, &spec).or_else(|| self.workers.obstacle(&spec))?))
         };
         upcoming.chain(waiting).filter_map(blocked).collect()
-    }
-
-    fn missing_pool(&self, spec: &JobSpec) -> Option<String> {
-        let pool = spec.active.pool.as_ref()?;
-        (!self.jobs.context().pools.contains_key(pool))
-            .then(|| format!("there is no JobPool {pool}"))
     }
 }
 

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 
 use super::Scheduler;
-use super::history::OldestSuccesses;
+use super::history::{OldestSuccesses, supersedes_success};
 use super::missed::is_new;
+use super::model::Model;
 use super::pipelines::edit_pipeline;
 use super::request_error::UnknownJob;
 use crate::state::{Cause, Change, RunId};
@@ -14,6 +15,14 @@ use crate::state::{Cause, Change, RunId};
 /// The status message of a run that `backfill --cancel` has ended. The next backfill recognizes
 /// such runs by this stored text, and repeats them.
 pub(super) const BACKFILL_CANCELLED: &str = "its backfill was cancelled";
+
+/// Whether the pipeline of a run was cancelled before all its steps started.
+pub(super) fn is_graph_cut_short(model: &Model, id: RunId) -> bool {
+    model.pipeline(id).is_some_and(|pipeline| {
+        (!pipeline.root.open || pipeline.root.is_pipeline_cancelled())
+            && pipeline.graph.jobs.iter().any(|step| pipeline.tally(step).total() == 0)
+    })
+}
 
 impl Scheduler {
     /// Cancels the active runs of a job the later steps of their graphs, and its waiting tasks.
@@ -27,13 +36,17 @@ impl Scheduler {
         only_backfills: bool,
         now: Timestamp,
     ) -> Result<Vec<RunId>, UnknownJob> {
-        let job = self.name(job)?;
+        let job = self.model.name(job)?;
         // A graph run that is between two steps has no run to record the cancellation in.
         self.settle(now);
-        let mut steps = self.graphs.steps_of(&job).to_vec();
+        let mut steps = self.model.graphs.steps_of(&job).to_vec();
         // Unfinished runs may have kept steps that the documents no longer have in this graph.
-        let open =
-            self.state.runs_of(&job).all().filter_map(|id| self.state.run(id).filter(|it| it.open));
+        let open = self
+            .model
+            .state
+            .runs_of(&job)
+            .all()
+            .filter_map(|id| self.model.state.run(id).filter(|it| it.open));
         let (mut shapes, mut seen) = (BTreeSet::new(), BTreeSet::from_iter(steps.clone()));
         for shape in open.filter_map(|run| run.shape()).filter(|shape| shapes.insert(shape.id)) {
             steps.extend(
@@ -42,10 +55,10 @@ impl Scheduler {
         }
         let mut runs = Vec::new();
         let (mut firsts, mut started) = (BTreeSet::new(), BTreeSet::new());
-        for id in steps.iter().flat_map(|step| self.state.runs_of(step).all()) {
-            let Some(run) = self.state.run(id) else { continue };
+        for id in steps.iter().flat_map(|step| self.model.state.runs_of(step).all()) {
+            let Some(run) = self.model.state.run(id) else { continue };
             let first = run.graph(id);
-            let cause = self.state.run(first).map_or(run.cause, |first| first.cause);
+            let cause = self.model.state.run(first).map_or(run.cause, |first| first.cause);
             let is_own = run.job == job || matches!(run.cause, Cause::After(_));
             if !is_own || only_backfills && cause != Cause::Backfill {
                 continue;
@@ -57,7 +70,9 @@ impl Scheduler {
         }
         for first in firsts {
             self.record(Change::Open(first, false));
-            if let Some(change) = edit_pipeline(&self.state, first, |it| it.is_cancelled = true) {
+            if let Some(change) =
+                edit_pipeline(&self.model.state, first, |it| it.is_cancelled = true)
+            {
                 self.record(change);
             }
         }
@@ -66,7 +81,7 @@ impl Scheduler {
             let has_started = started.contains(first);
             if has_started && !only_backfills {
                 self.stop(*id, "cancelled on request".into(), now);
-            } else if has_started || self.supersedes_success(*id, &mut successes) {
+            } else if has_started || supersedes_success(&self.model, *id, &mut successes) {
                 self.stop(*id, BACKFILL_CANCELLED.into(), now);
             } else {
                 // Without a trace in the history, the next backfill starts this instant again.
@@ -76,17 +91,9 @@ impl Scheduler {
         self.has_changed(&job);
         self.ended_jobs.extend(steps.iter().cloned());
         self.remove_deleted(steps);
-        let tasks = self.state.tasks().of(&job).filter(|_| !only_backfills);
+        let tasks = self.model.state.tasks().of(&job).filter(|_| !only_backfills);
         let tasks: Vec<RunId> = tasks.into_iter().flat_map(|tasks| tasks.waiting()).collect();
         self.delete_tasks(&job, &tasks, now);
         Ok(runs.into_iter().map(|(id, _)| id).chain(tasks).collect())
-    }
-
-    /// Whether the pipeline of a run was cancelled before all its steps started.
-    pub(super) fn is_graph_cut_short(&self, id: RunId) -> bool {
-        self.pipeline(id).is_some_and(|pipeline| {
-            (!pipeline.root.open || pipeline.root.is_pipeline_cancelled())
-                && pipeline.graph.jobs.iter().any(|step| pipeline.tally(step).total() == 0)
-        })
     }
 }

@@ -10,6 +10,8 @@ use documents::schedule::{
 };
 use jiff::{SignedDuration, Timestamp};
 
+use super::missed::waiting_capacity;
+use super::model::Model;
 use super::timetable::Cursor;
 use super::workers::Demand;
 use super::{BUDGET, Scheduler, kind};
@@ -57,6 +59,13 @@ pub(crate) fn passed_instant(
     }
 }
 
+/// Logs an error for a job whose document was stored by another version and cannot be parsed.
+fn complain(model: &Model, name: &str) {
+    if model.jobs.contains(name) {
+        tracing::error!("job {name} does not run: this version cannot read its document");
+    }
+}
+
 impl Scheduler {
     /// Registers a new or edited job. Returns the index of its timer queue (0 for commands, 1 for
     /// HTTP) and when to check next whether it is due.
@@ -66,13 +75,13 @@ impl Scheduler {
         before: &Jobs,
         now: Timestamp,
     ) -> Option<(usize, Timestamp)> {
-        self.known.get_mut().forget(name);
-        let Some(outline) = self.jobs.outline(name) else {
-            self.complain(name);
+        self.model.known.get_mut().forget(name);
+        let Some(outline) = self.model.jobs.outline(name) else {
+            complain(&self.model, name);
             return None;
         };
         let expression = fingerprint(&source_of(&outline.zone, outline.schedule.as_deref()));
-        let (old, expects_success) = (self.state.job(name), outline.expects_success);
+        let (old, expects_success) = (self.model.state.job(name), outline.expects_success);
         if let Some(job) = old.as_ref().filter(|job| job.expression == expression) {
             let next = next_of(&outline, name, job);
             self.set_success_watch(name, expects_success, now);
@@ -81,7 +90,8 @@ impl Scheduler {
         // Sub-millisecond precision takes more memory and affects no decision.
         let since = Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now);
         let has_run = |at: Timestamp| {
-            let mut runs = self.state.runs_of(name).all().filter_map(|id| self.state.run(id));
+            let mut runs =
+                self.model.state.runs_of(name).all().filter_map(|id| self.model.state.run(id));
             runs.any(|run| run.scheduled == at)
                 || old.as_ref().is_some_and(|it| it.done.around(at).is_some())
         };
@@ -109,23 +119,16 @@ impl Scheduler {
     /// never sees the old document.
     pub(super) fn store_schedule(&mut self, spec: &JobSpec) {
         if let Some(mut record) =
-            self.state.job(&spec.name).filter(|it| it.schedules.source.is_empty())
+            self.model.state.job(&spec.name).filter(|it| it.schedules.source.is_empty())
         {
             record.schedules.source = source_of(&spec.zone, spec.schedule.as_deref());
             self.record(Change::Job(spec.name.clone(), record));
         }
     }
 
-    /// Logs an error for a job whose document was stored by another version and cannot be parsed.
-    fn complain(&self, name: &str) {
-        if self.jobs.contains(name) {
-            tracing::error!("job {name} does not run: this version cannot read its document");
-        }
-    }
-
     /// Makes the next [`Scheduler::advance`] check whether a job is due.
     pub(super) fn recheck(&mut self, name: &str) {
-        let Some(kind) = self.known(name).map(|known| kind(&known.spec)) else { return };
+        let Some(kind) = self.model.known(name).map(|known| kind(&known.spec)) else { return };
         self.timetables[kind].insert(self.clock, name);
     }
 
@@ -189,8 +192,9 @@ impl Scheduler {
     #[must_use]
     pub fn waiting_for_workers(&self) -> usize {
         let is_due = |name: &JobName| {
-            let job = self.state.job(name).filter(|job| !job.paused);
-            let next = job.and_then(|job| next_check(&self.jobs, name, Some(&job), self.clock));
+            let job = self.model.state.job(name).filter(|job| !job.paused);
+            let next =
+                job.and_then(|job| next_check(&self.model.jobs, name, Some(&job), self.clock));
             next.is_some_and(|(_, at)| at <= self.clock)
         };
         let blocked = (0..).zip(&self.timetables).filter(|(kind, _)| !self.workers.can(*kind));
@@ -208,15 +212,15 @@ impl Scheduler {
         left: &mut usize,
         decisions: &mut Vec<(JobName, Decision)>,
     ) {
-        let Some(job) = self.state.job(&name).filter(|job| !job.paused) else { return };
+        let Some(job) = self.model.state.job(&name).filter(|job| !job.paused) else { return };
         // Timetable entries may be early. Check that before the expensive parse of the document.
-        if !self.known.get_mut().has(&name)
-            && let Some((kind, at)) = next_check(&self.jobs, &name, Some(&job), now)
+        if !self.model.known.get_mut().has(&name)
+            && let Some((kind, at)) = next_check(&self.model.jobs, &name, Some(&job), now)
             && at > now
         {
             return self.timetables[kind].insert(at, &name);
         }
-        let Some(known) = self.known(&name) else { return self.complain(&name) };
+        let Some(known) = self.model.known(&name) else { return complain(&self.model, &name) };
         if known.spec.suspended {
             return;
         }
@@ -224,12 +228,12 @@ impl Scheduler {
         if kind(spec) != own {
             return self.timetables[kind(spec)].insert(now, &name);
         }
-        let active = self.index.regular_run_count(&self.state, &name) as u32;
+        let active = self.model.index.regular_run_count(&self.model.state, &name) as u32;
         if self.awaits_restart(spec, active) {
             return;
         }
         let mut launches = Launches::resume(job.decided, active);
-        let mut room = self.waiting_capacity(&name, spec.policy.missed);
+        let mut room = waiting_capacity(&self.model, &name, spec.policy.missed);
         loop {
             match launches.decide(schedule, &spec.zone, &spec.policy, now) {
                 Decision::WaitUntil(at) => {
@@ -237,7 +241,7 @@ impl Scheduler {
                     return self.timetables[own].insert(at, &name);
                 }
                 Decision::WaitForEnd => {
-                    self.watch_due_job(&name, now);
+                    self.deadlines.watch_due_job(&self.model, &name, now);
                     self.held.insert(name);
                     return;
                 }

@@ -23,7 +23,8 @@ impl Scheduler {
         let job = job.strip_prefix("default/").unwrap_or(job);
         let needs_more =
             |spec: &JobSpec| spec.placement.every_node || !self.workers.can(kind(spec));
-        self.workers.is_incomplete && self.known(job).is_some_and(|known| needs_more(&known.spec))
+        self.workers.is_incomplete
+            && self.model.known(job).is_some_and(|known| needs_more(&known.spec))
     }
 
     /// The number of runs that one trigger of a job creates, which is more than one with
@@ -36,8 +37,8 @@ impl Scheduler {
     /// Splits a new `everyNode` run into one run per worker, and returns whether it did. If no
     /// worker accepts attempts, the run waits.
     pub(super) fn split_for_workers(&mut self, first: RunId) -> bool {
-        let Some(run) = self.state.run(first) else { return false };
-        let known = self.known(&run.job).filter(|known| known.spec.placement.every_node);
+        let Some(run) = self.model.state.run(first) else { return false };
+        let known = self.model.known(&run.job).filter(|known| known.spec.placement.every_node);
         let need = known.map(|known| RunRequirements::of(&known.spec, run));
         let Some(need) = need.filter(|it| it.target == Target::Every) else { return false };
         if self.workers.is_incomplete || self.workers.suits_draining_node(&need.demand) {
@@ -47,7 +48,7 @@ impl Scheduler {
         let workers: Vec<_> = suitable.filter(|(_, it)| !it.is_closed).map(|(id, _)| id).collect();
         let mut whole = run.clone();
         for (index, worker) in (0..).zip(&workers) {
-            let id = if index == 0 { first } else { self.state.next_run() };
+            let id = if index == 0 { first } else { self.model.state.next_run() };
             let part = Some(Part { first, index, item: worker.0.to_string() });
             let open = whole.open && id == first;
             self.record(Change::Run(id, Run { part, open, ..whole.clone() }.into()));
@@ -56,7 +57,7 @@ impl Scheduler {
             whole.pipeline = None;
             self.enqueue(id);
             if id != first {
-                self.watch_deadline(id);
+                self.deadlines.watch_deadline(&self.model, id);
             }
         }
         !workers.is_empty()
@@ -70,8 +71,8 @@ impl Scheduler {
         (worker, need): (WorkerId, &RunRequirements),
         now: Timestamp,
     ) -> bool {
-        let Some(run) = self.state.run(id) else { return false };
-        let is_cordoned = self.state.drained().contains(&worker);
+        let Some(run) = self.model.state.run(id) else { return false };
+        let is_cordoned = self.model.state.drained().contains(&worker);
         let is_possible = match self.workers.get(worker) {
             Some(connected) => connected.suits(&need.demand),
             None => self.workers.is_incomplete || self.unconfirmed.contains_key(&worker),

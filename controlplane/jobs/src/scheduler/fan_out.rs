@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::Scheduler;
+use super::model::Model;
 use super::pipeline_run::PipelineRun;
 use super::status::state_name;
 use super::workspaces::WorkspaceUse;
@@ -60,7 +61,10 @@ pub(super) enum OutputsTooLarge {
 
 /// The most recently built contents of `CORELANE_INPUTS`, keyed by job and root run of the
 /// dependency graph. All items of a step share them.
-pub(super) type InputsCache = Option<((JobName, RunId), Result<Arc<str>, InputsTooLarge>)>;
+#[derive(Default)]
+pub(super) struct InputsCache(Option<(InputsKey, Result<Arc<str>, InputsTooLarge>)>);
+
+type InputsKey = (JobName, RunId);
 
 /// Whether the command line of a dependent job names `CORELANE_INPUTS`. A script file may read the
 /// variable too, but then cannot be told from one that predates it.
@@ -99,103 +103,33 @@ pub(super) fn listed_items(
     }
 }
 
-impl Scheduler {
-    /// Creates a single run for a step that does not start, and ends it at once.
-    pub(super) fn end_without_items(
-        &mut self,
-        job: &JobName,
-        (scheduled, cause): (Timestamp, Cause),
-        (ending, detail): (Ending, String),
-        now: Timestamp,
-    ) -> RunId {
-        let (run, job) = (self.state.next_run(), job.clone());
-        self.record(Change::Create {
-            run,
-            job,
-            scheduled,
-            cause,
-            open: false,
-            part: None,
-            after: None,
-        });
-        self.end(run, ending, detail, now);
-        run
-    }
-
-    /// Checks the size of a run's reported output values. The `withItemsFrom` lists from all runs
-    /// of one step share one limit.
-    pub(super) fn check_outputs(
-        &self,
-        id: RunId,
-        values: &Variables,
-    ) -> Result<(), OutputsTooLarge> {
-        let keys = self.graphs.list_keys(&self.state, id);
-        let size = |values: &Variables, is_list: bool| {
-            let selected = values.iter().filter(|(key, _)| keys.contains(key) == is_list);
-            selected.map(|(key, value)| key.len() + value.len()).sum::<usize>()
-        };
-        if size(values, false) > MAX_OUTPUTS_BYTES {
-            return Err(OutputsTooLarge::Values);
-        }
-        let own = size(values, true);
-        let Some(run) = self.state.run(id).filter(|_| own > MAX_OUTPUTS_BYTES) else {
-            return Ok(());
-        };
-        let results =
-            self.runs_in_item_order(&run.job, run.graph(id)).filter_map(|it| it.result.as_ref());
-        let stored: usize = results.map(|result| size(&result.values, true)).sum();
-        if own + stored > MAX_LISTS_BYTES { Err(OutputsTooLarge::Lists) } else { Ok(()) }
-    }
-
+impl InputsCache {
     /// Drops the cached contents of `CORELANE_INPUTS` if they may include the outputs of this run,
     /// which is about to change.
-    pub(super) fn invalidate_inputs(&mut self, id: RunId) {
-        if let Some(((job, first), _)) = &self.inputs_cache
-            && self.state.run(id).is_none_or(|run| run.graph(id) == *first && run.job != *job)
+    pub(super) fn invalidate_inputs(&mut self, model: &Model, id: RunId) {
+        if let Some(((job, first), _)) = &self.0
+            && model.state.run(id).is_none_or(|run| run.graph(id) == *first && run.job != *job)
         {
-            self.inputs_cache = None;
+            self.0 = None;
         }
-    }
-
-    /// The context for the next attempt of a run.
-    pub(super) fn step_context(
-        &mut self,
-        id: RunId,
-        spec: &JobSpec,
-    ) -> Result<StepContext, InputsTooLarge> {
-        let mut context =
-            StepContext { is_check: spec.check_interval().is_some(), ..StepContext::default() };
-        if matches!(spec.action, Action::Http(_)) {
-            return Ok(context);
-        }
-        if let Some(Cause::After(first)) = self.state.run(id).map(|run| run.cause) {
-            context.inputs = match self.inputs(spec, first) {
-                // Graphs without `withItemsFrom` may predate the file, and must not fail through it.
-                Err(InputsTooLarge) if !self.depends_on_listed_items(spec) => None,
-                inputs => Some(inputs?),
-            };
-        }
-        (context.lists, context.workspace) =
-            (self.graphs.list_keys(&self.state, id), self.workspace_use(id));
-        Ok(context)
-    }
-
-    fn depends_on_listed_items(&self, spec: &JobSpec) -> bool {
-        let mut dependencies = spec.depends_on.iter().filter_map(|job| self.known(job));
-        dependencies.any(|known| known.spec.pipeline.items_from.is_some())
     }
 
     /// Builds the contents of `CORELANE_INPUTS`: a JSON array with one entry for each item of the
     /// job's dependencies, except the dependency named in its `withItemsFrom`.
-    fn inputs(&mut self, spec: &JobSpec, first: RunId) -> Result<Arc<str>, InputsTooLarge> {
+    fn inputs(
+        &mut self,
+        model: &Model,
+        spec: &JobSpec,
+        first: RunId,
+    ) -> Result<Arc<str>, InputsTooLarge> {
         let key = (spec.name.clone(), first);
-        if let Some((_, inputs)) = self.inputs_cache.as_ref().filter(|(cached, _)| *cached == key) {
+        if let Some((_, inputs)) = self.0.as_ref().filter(|(cached, _)| *cached == key) {
             return inputs.clone();
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let source = spec.pipeline.items_from.as_ref().map(|source| &source.job);
         let dependencies = spec.depends_on.iter().filter(|job| Some(*job) != source);
-        for run in dependencies.flat_map(|job| self.runs_in_item_order(job, first)) {
+        for run in dependencies.flat_map(|job| runs_in_item_order(model, job, first)) {
             let Some(part) = &run.part else { continue };
             let values = run.result.as_ref().map_or(json!({}), |result| json!(result.values));
             let entry = json!({"job": run.job, "item": part.item, "state": state_name(run), "values": values});
@@ -209,16 +143,95 @@ impl Scheduler {
         let inputs = (bytes <= MAX_INPUTS_BYTES)
             .then(|| format!("[{}]\n", entries.join(",")).into())
             .ok_or(InputsTooLarge);
-        self.inputs_cache = Some((key, inputs.clone()));
+        self.0 = Some((key, inputs.clone()));
         inputs
     }
+}
 
-    fn runs_in_item_order(
-        &self,
+/// Checks the size of a run's reported output values. The `withItemsFrom` lists from all runs
+/// of one step share one limit.
+pub(super) fn check_outputs(
+    model: &Model,
+    id: RunId,
+    values: &Variables,
+) -> Result<(), OutputsTooLarge> {
+    let keys = model.graphs.list_keys(&model.state, id);
+    let size = |values: &Variables, is_list: bool| {
+        let selected = values.iter().filter(|(key, _)| keys.contains(key) == is_list);
+        selected.map(|(key, value)| key.len() + value.len()).sum::<usize>()
+    };
+    if size(values, false) > MAX_OUTPUTS_BYTES {
+        return Err(OutputsTooLarge::Values);
+    }
+    let own = size(values, true);
+    let Some(run) = model.state.run(id).filter(|_| own > MAX_OUTPUTS_BYTES) else {
+        return Ok(());
+    };
+    let results =
+        runs_in_item_order(model, &run.job, run.graph(id)).filter_map(|it| it.result.as_ref());
+    let stored: usize = results.map(|result| size(&result.values, true)).sum();
+    if own + stored > MAX_LISTS_BYTES { Err(OutputsTooLarge::Lists) } else { Ok(()) }
+}
+
+fn depends_on_listed_items(model: &Model, spec: &JobSpec) -> bool {
+    let mut dependencies = spec.depends_on.iter().filter_map(|job| model.known(job));
+    dependencies.any(|known| known.spec.pipeline.items_from.is_some())
+}
+
+fn runs_in_item_order<'a>(
+    model: &'a Model,
+    job: &JobName,
+    first: RunId,
+) -> impl Iterator<Item = &'a Run> + use<'a> {
+    let runs = model.index.step_runs(&model.state, job, first);
+    runs.into_iter().filter_map(|id| model.state.run(id))
+}
+
+impl Scheduler {
+    /// Creates a single run for a step that does not start, and ends it at once.
+    pub(super) fn end_without_items(
+        &mut self,
         job: &JobName,
-        first: RunId,
-    ) -> impl Iterator<Item = &Run> + use<'_> {
-        let runs = self.index.step_runs(&self.state, job, first);
-        runs.into_iter().filter_map(|id| self.state.run(id))
+        (scheduled, cause): (Timestamp, Cause),
+        (ending, detail): (Ending, String),
+        now: Timestamp,
+    ) -> RunId {
+        let (run, job) = (self.model.state.next_run(), job.clone());
+        self.record(Change::Create {
+            run,
+            job,
+            scheduled,
+            cause,
+            open: false,
+            part: None,
+            after: None,
+        });
+        self.end(run, ending, detail, now);
+        run
+    }
+
+    /// The context for the next attempt of a run.
+    pub(super) fn step_context(
+        &mut self,
+        id: RunId,
+        spec: &JobSpec,
+    ) -> Result<StepContext, InputsTooLarge> {
+        let mut context =
+            StepContext { is_check: spec.check_interval().is_some(), ..StepContext::default() };
+        if matches!(spec.action, Action::Http(_)) {
+            return Ok(context);
+        }
+        if let Some(Cause::After(first)) = self.model.state.run(id).map(|run| run.cause) {
+            context.inputs = match self.inputs_cache.inputs(&self.model, spec, first) {
+                // Graphs without `withItemsFrom` may predate the file, and must not fail through it.
+                Err(InputsTooLarge) if !depends_on_listed_items(&self.model, spec) => None,
+                inputs => Some(inputs?),
+            };
+        }
+        (context.lists, context.workspace) = (
+            self.model.graphs.list_keys(&self.model.state, id),
+            self.workspaces.workspace_use(&self.model, id),
+        );
+        Ok(context)
     }
 }

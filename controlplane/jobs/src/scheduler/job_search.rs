@@ -7,6 +7,7 @@ use std::fmt;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::model::Model;
 use super::{JobStatus, Scheduler};
 use crate::state::RunId;
 
@@ -88,6 +89,33 @@ pub(crate) struct FoundJobs {
     pub(crate) jobs: Vec<JobStatus>,
 }
 
+fn is_latest_run(model: &Model, job: &str, run: RunId) -> bool {
+    let runs = model.state.runs_of(job);
+    runs.active.last().max(runs.ended.last()) == Some(&run)
+}
+
+fn meets(model: &Model, job: &str, condition: Option<JobCondition>) -> bool {
+    match condition {
+        None => model.jobs.contains(job),
+        Some(JobCondition::Paused) => model.state.job(job).is_some_and(|job| job.paused),
+        Some(JobCondition::Active) => !model.state.runs_of(job).active.is_empty(),
+        Some(JobCondition::Failed) => {
+            let runs =
+                model.state.runs_of(job).all().filter_map(|id| Some((id, model.state.run(id)?)));
+            let results = runs.filter_map(|(id, run)| Some((run.batch(id), run.ending()?)));
+            // Of the items of one start, a failed one counts.
+            let latest = results.max_by_key(|(batch, ending)| (*batch, ending.is_failure()));
+            let has_failed_step = |first: RunId| {
+                model
+                    .pipeline(first)
+                    .is_some_and(|it| *it.root.job == *job && it.status().state == "Failed")
+            };
+            latest.is_some_and(|(first, ending)| ending.is_failure() || has_failed_step(first))
+                || model.state.tasks().of(job).is_some_and(|tasks| tasks.failed_count() > 0)
+        }
+    }
+}
+
 impl Scheduler {
     pub(crate) fn search_jobs(&self, search: &JobSearch, now: Timestamp) -> FoundJobs {
         self.search_step(search, MAX_EXAMINED, now)
@@ -103,8 +131,8 @@ impl Scheduler {
         let mut seen = HashSet::new();
         candidates.retain(|&(number, job)| {
             job.contains(text.as_str())
-                && (*order != JobOrder::Last || self.is_latest_run(job, RunId(number)))
-                && self.meets(job, *condition)
+                && (*order != JobOrder::Last || is_latest_run(&self.model, job, RunId(number)))
+                && meets(&self.model, job, *condition)
                 // A timetable can hold a job twice.
                 && (*order != JobOrder::Next || seen.insert(job))
         });
@@ -122,9 +150,11 @@ impl Scheduler {
     ) -> Vec<(u64, &str)> {
         let (number, job) = after.map_or((0, ""), |cursor| (cursor.number, &cursor.job));
         match order {
-            JobOrder::Name => self.jobs.names_after(job).take(max).map(|job| (0, job)).collect(),
+            JobOrder::Name => {
+                self.model.jobs.names_after(job).take(max).map(|job| (0, job)).collect()
+            }
             JobOrder::Last => {
-                let runs = self.state.runs_in(..RunId(after.map_or(u64::MAX, |_| number)));
+                let runs = self.model.state.runs_in(..RunId(after.map_or(u64::MAX, |_| number)));
                 runs.rev().take(max).map(|(id, run)| (id.0, &*run.job)).collect()
             }
             JobOrder::Next => {
@@ -134,27 +164,6 @@ impl Scheduler {
                 entries.sort();
                 entries.truncate(max);
                 entries
-            }
-        }
-    }
-
-    fn is_latest_run(&self, job: &str, run: RunId) -> bool {
-        let runs = self.state.runs_of(job);
-        runs.active.last().max(runs.ended.last()) == Some(&run)
-    }
-
-    fn meets(&self, job: &str, condition: Option<JobCondition>) -> bool {
-        match condition {
-            None => self.jobs.contains(job),
-            Some(JobCondition::Paused) => self.state.job(job).is_some_and(|job| job.paused),
-            Some(JobCondition::Active) => !self.state.runs_of(job).active.is_empty(),
-            Some(JobCondition::Failed) => {
-                let runs =
-                    self.state.runs_of(job).all().filter_map(|id| Some((id, self.state.run(id)?)));
-                let results = runs.filter_map(|(id, run)| Some((run.batch(id), run.ending()?)));
-                // Of the items of one start, a failed one counts.
-                let latest = results.max_by_key(|(batch, ending)| (*batch, ending.is_failure()));
-                latest.is_some_and(|(_, ending)| ending.is_failure())
             }
         }
     }

@@ -5,14 +5,34 @@ use std::time::Duration;
 use documents::schedule::{ConcurrencyPolicy, Delivery, JobName};
 use jiff::Timestamp;
 
+use super::cancellation::is_graph_cut_short;
 use super::fan_out::listed_items;
+use super::model::Model;
 use super::pipelines::{PIPELINE_CANCELLED, edit_pipeline};
 use super::queue::Turn;
+use super::retention::stored_result;
 use super::{Effect, EndedRun, Scheduler, returning};
-use crate::state::{Cause, Change, Ending, Part, Phase, Run, RunId};
+use crate::state::{Cause, Change, Ending, Part, Phase, RunId};
 
 /// Maximum delay that the `Retry-After` of a response can give a task.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
+
+/// The items of a new step of the pipeline `first`, if it has `withItemsFrom`. An error holds
+/// the ending and the message of a step that does not run.
+fn step_items(
+    model: &Model,
+    job: &JobName,
+    first: RunId,
+) -> Result<Option<Vec<String>>, (Ending, String)> {
+    let Some((pipeline, known)) = model.pipeline(first).zip(model.known(job)) else {
+        return Ok(None);
+    };
+    let Some(step) = pipeline.graph.step(job) else { return Ok(None) };
+    if pipeline.root.is_pipeline_cancelled() && !step.is_clean_up() {
+        return Err((Ending::Cancelled, PIPELINE_CANCELLED.into()));
+    }
+    step.items_from.as_ref().map(|source| listed_items(&pipeline, &known.spec, source)).transpose()
+}
 
 impl Scheduler {
     /// Creates the run for a scheduled time, or one run per `withItems` item, and returns the
@@ -25,14 +45,15 @@ impl Scheduler {
         cause: Cause,
         now: Timestamp,
     ) -> RunId {
-        let first = self.state.next_run();
-        let spec = self.known(job).map(|known| known.spec.clone());
+        let first = self.model.state.next_run();
+        let spec = self.model.known(job).map(|known| known.spec.clone());
         // Jobs from files, which have no revision, can be edited while the node is stopped.
-        if cause == Cause::Backfill || cause == Cause::Schedule && self.state.documents() == 0 {
+        if cause == Cause::Backfill || cause == Cause::Schedule && self.model.state.documents() == 0
+        {
             spec.iter().for_each(|spec| self.store_schedule(spec));
         }
         let listed = match cause {
-            Cause::After(graph) => match self.step_items(job, graph) {
+            Cause::After(graph) => match step_items(&self.model, job, graph) {
                 Ok(items) => items,
                 Err(end) => return self.end_without_items(job, (scheduled, cause), end, now),
             },
@@ -41,11 +62,11 @@ impl Scheduler {
         let replaces =
             spec.as_ref().is_some_and(|spec| spec.policy.concurrency == ConcurrencyPolicy::Replace);
         let mut older: Vec<RunId> = match replaces {
-            true => self.state.runs_of(job).active.iter().copied().collect(),
+            true => self.model.state.runs_of(job).active.iter().copied().collect(),
             false => Vec::new(),
         };
         let is_first = !matches!(cause, Cause::After(_));
-        let open = is_first && self.graphs.of_job(job).is_some();
+        let open = is_first && self.model.graphs.of_job(job).is_some();
         let items = listed.or_else(|| Some(spec?.items.clone())).unwrap_or_default();
         let parts = (0..).zip(items).map(|(index, item)| Part { first, index, item });
         let mut parts: Vec<Option<Part>> = parts.map(Some).collect();
@@ -53,23 +74,26 @@ impl Scheduler {
             parts.push(None);
         }
         for part in parts {
-            let (run, job) = (self.state.next_run(), job.clone());
+            let (run, job) = (self.model.state.next_run(), job.clone());
             let open = open && run == first;
             self.record(Change::Create { run, job, scheduled, cause, open, part, after });
             self.enqueue(run);
-            self.watch_deadline(run);
+            self.deadlines.watch_deadline(&self.model, run);
         }
         self.split_for_workers(first);
         if open
-            && let Some(graph) = self.graphs.keep(&self.state, job, first)
-            && let Some(change) = edit_pipeline(&self.state, first, |it| it.graph = Some(graph))
+            && let Some(graph) = self.model.graphs.keep(&self.model.state, job, first)
+            && let Some(change) =
+                edit_pipeline(&self.model.state, first, |it| it.graph = Some(graph))
         {
             self.record(change);
         }
         // A step of a backfill is for another day, so it neither replaces a run nor is replaced.
-        older.retain(|old| !self.state.is_backfill(*old) && !self.state.is_backfill(first));
-        older.retain(|old| self.pipeline(*old).is_none_or(|it| !it.has_own_input(job)));
-        older.retain(|old| self.state.run(*old).is_some_and(|run| run.task.is_none()));
+        older.retain(|old| {
+            !self.model.state.is_backfill(*old) && !self.model.state.is_backfill(first)
+        });
+        older.retain(|old| self.model.pipeline(*old).is_none_or(|it| !it.has_own_input(job)));
+        older.retain(|old| self.model.state.run(*old).is_some_and(|run| run.task.is_none()));
         for old in older {
             self.stop(old, format!("replaced by run {}", first.0), now);
         }
@@ -80,29 +104,9 @@ impl Scheduler {
         first
     }
 
-    /// The items of a new step of the pipeline `first`, if it has `withItemsFrom`. An error holds
-    /// the ending and the message of a step that does not run.
-    fn step_items(
-        &self,
-        job: &JobName,
-        first: RunId,
-    ) -> Result<Option<Vec<String>>, (Ending, String)> {
-        let Some((pipeline, known)) = self.pipeline(first).zip(self.known(job)) else {
-            return Ok(None);
-        };
-        let Some(step) = pipeline.graph.step(job) else { return Ok(None) };
-        if pipeline.root.is_pipeline_cancelled() && !step.is_clean_up() {
-            return Err((Ending::Cancelled, PIPELINE_CANCELLED.into()));
-        }
-        step.items_from
-            .as_ref()
-            .map(|source| listed_items(&pipeline, &known.spec, source))
-            .transpose()
-    }
-
     /// Cancels an active run.
     pub(super) fn stop(&mut self, id: RunId, reason: String, now: Timestamp) {
-        let Some(run) = self.state.run(id) else { return };
+        let Some(run) = self.model.state.run(id) else { return };
         match (run.phase, run.token) {
             (Phase::Waiting(_), _) => self.end(id, Ending::Cancelled, reason, now),
             (Phase::Running, Some(token)) if !run.cancelled => {
@@ -116,7 +120,7 @@ impl Scheduler {
 
     /// Orders every worker that attempted the run to delete its output.
     pub(super) fn discard(&mut self, id: RunId) {
-        let Some(run) = self.state.run(id) else { return };
+        let Some(run) = self.model.state.run(id) else { return };
         let mut workers = run.workers.clone();
         workers.sort_unstable();
         workers.dedup();
@@ -127,7 +131,7 @@ impl Scheduler {
     pub(super) fn over(&mut self, id: RunId, ending: Ending, detail: String, now: Timestamp) {
         // The retry delay counts from now, not from the last `advance`.
         self.clock = self.clock.max(now);
-        let Some(run) = self.state.run(id) else { return };
+        let Some(run) = self.model.state.run(id) else { return };
         let failures = run.failures + 1;
         // The run was not cancelled, so a drain has stopped this attempt.
         let ending = match ending {
@@ -135,11 +139,13 @@ impl Scheduler {
             ending => ending,
         };
         // A newer node may have stored a document that this one cannot read.
-        let Some(known) = self.known(&run.job) else { return self.end(id, ending, detail, now) };
+        let Some(known) = self.model.known(&run.job) else {
+            return self.end(id, ending, detail, now);
+        };
         let spec = &known.spec;
         let again = match ending {
             // A success that crossed a cancellation must not make its graph run look complete.
-            Ending::Succeeded if !run.cancelled || !self.is_graph_cut_short(id) => None,
+            Ending::Succeeded if !run.cancelled || !is_graph_cut_short(&self.model, id) => None,
             _ if run.cancelled => {
                 let reason = run.detail.clone();
                 return self.end(id, Ending::Cancelled, reason, now);
@@ -178,12 +184,13 @@ impl Scheduler {
     }
 
     pub(super) fn end(&mut self, id: RunId, ending: Ending, detail: String, now: Timestamp) {
-        let Some(job) = self.state.run(id).map(|run| run.job.clone()) else { return };
+        let Some(job) = self.model.state.run(id).map(|run| run.job.clone()) else { return };
         self.finish(id, ending, detail, now);
-        let Some((first, batch)) = self.state.run(id).map(|it| (it.graph(id), it.batch(id))) else {
+        let Some((first, batch)) = self.model.state.run(id).map(|it| (it.graph(id), it.batch(id)))
+        else {
             return;
         };
-        if self.state.run(first).is_some_and(|first| first.open) {
+        if self.model.state.run(first).is_some_and(|first| first.open) {
             self.graph_progress.step_ended(first, job.clone());
         }
         if ending.is_failure() && self.park_task(id) {
@@ -192,13 +199,17 @@ impl Scheduler {
         self.has_changed(&job);
         // The follow-up reads all runs of the job, so it waits for the last item of a batch.
         let keeps_turn = || {
-            let next = self.next_in_turn(&job).and_then(|id| Some(self.state.run(id)?.batch(id)));
-            next == Some(batch) && self.index.running_batches(&job).next().is_some()
+            let next = self
+                .slots
+                .next_in_turn(&self.model, &job)
+                .and_then(|id| Some(self.model.state.run(id)?.batch(id)));
+            next == Some(batch) && self.model.index.running_batches(&job).next().is_some()
                 || self
+                    .model
                     .known(&job)
                     .is_some_and(|it| it.spec.policy.concurrency == ConcurrencyPolicy::Allow)
         };
-        if self.index.tally(&self.state, &job, first).active == 0 || !keeps_turn() {
+        if self.model.index.tally(&self.model.state, &job, first).active == 0 || !keeps_turn() {
             self.ended_jobs.insert(job);
         }
     }
@@ -206,7 +217,7 @@ impl Scheduler {
     /// Follows up on ended runs: starts their dependent jobs, trims the run histories, and queues
     /// the runs that were waiting for them.
     pub(super) fn settle(&mut self, now: Timestamp) {
-        self.release_stopped();
+        self.ended_jobs.extend(self.slots.release_stopped(&self.attempts));
         let trimmed_later = self.follow_graphs(now);
         let jobs = std::mem::take(&mut self.ended_jobs);
         self.release_waiters();
@@ -216,8 +227,8 @@ impl Scheduler {
         self.trim(jobs.difference(&trimmed_later));
         for job in &jobs {
             self.give_turn(job);
-            if self.state.runs_of(job).active.is_empty() {
-                self.known.get_mut().release(job);
+            if self.model.state.runs_of(job).active.is_empty() {
+                self.model.known.get_mut().release(job);
             }
         }
     }
@@ -226,21 +237,21 @@ impl Scheduler {
     /// items. Does nothing if the job's concurrency policy is `Allow`, under which runs do not wait
     /// for each other.
     fn give_turn(&mut self, job: &JobName) {
-        let policy = self.known(job).map(|known| known.spec.policy.concurrency);
+        let policy = self.model.known(job).map(|known| known.spec.policy.concurrency);
         if policy == Some(ConcurrencyPolicy::Allow) {
             return;
         }
-        let (active, batch) = (&self.state.runs_of(job).active, |id: &RunId| {
-            self.state.run(*id).map(|run| run.batch(*id))
+        let (active, batch) = (&self.model.state.runs_of(job).active, |id: &RunId| {
+            self.model.state.run(*id).map(|run| run.batch(*id))
         });
-        let Some(head) = self.next_in_turn(job) else { return };
+        let Some(head) = self.slots.next_in_turn(&self.model, job) else { return };
         let next = active.range(head..).take_while(|id| batch(id) == batch(&head)).copied();
         next.collect::<Vec<_>>().into_iter().for_each(|next| self.enqueue(next));
     }
 
     pub(super) fn finish(&mut self, run: RunId, ending: Ending, detail: String, at: Timestamp) {
         self.counts.ended[ending as usize] += 1;
-        if let Some(ended) = self.state.run(run) {
+        if let Some(ended) = self.model.state.run(run) {
             let (job, batch) = (ended.job.clone(), ended.batch(run));
             let is_task = ended.task.is_some();
             self.waiters.wake(&job);
@@ -254,7 +265,7 @@ impl Scheduler {
             });
         }
         let reported = self.take_result(run);
-        let result = self.stored_result(run, &reported);
+        let result = stored_result(&self.model, run, &reported);
         self.record(Change::End { run, ending, at, detail, result });
         self.alert_ending(run, &reported.output, at);
     }
@@ -263,11 +274,12 @@ impl Scheduler {
     pub(super) fn requeue_waiting(&mut self) {
         (self.later, self.queue, self.turns, self.waiters) = Default::default();
         self.release_workspaces();
-        self.recount_slots();
-        self.task_queue.reset(self.state.tasks(), self.clock);
-        self.reset_deadlines();
-        self.graph_progress.review(&self.state);
-        let waiting = self.state.runs().filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
+        self.slots.recount_slots(&self.model);
+        self.task_queue.reset(self.model.state.tasks(), self.clock);
+        self.deadlines.reset_deadlines(&self.model, &self.held, self.clock);
+        self.graph_progress.review(&self.model.state);
+        let waiting =
+            self.model.state.runs().filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
         let waiting: Vec<RunId> = waiting.map(|(id, _)| id).collect();
         waiting.into_iter().for_each(|run| self.enqueue(run));
     }
@@ -275,10 +287,12 @@ impl Scheduler {
     /// Queues a waiting run, unless it is blocked by anything other than its start time or a free
     /// worker.
     pub(super) fn enqueue(&mut self, id: RunId) {
-        let Some(run) = self.state.run(id) else { return };
-        let (Phase::Waiting(at), Some(job)) = (run.phase, self.state.job(&run.job)) else { return };
-        let Some(known) = self.known(&run.job) else { return };
-        let (spec, has_turn) = (&known.spec, self.has_turn(id, run));
+        let Some(run) = self.model.state.run(id) else { return };
+        let (Phase::Waiting(at), Some(job)) = (run.phase, self.model.state.job(&run.job)) else {
+            return;
+        };
+        let Some(known) = self.model.known(&run.job) else { return };
+        let (spec, has_turn) = (&known.spec, self.slots.has_turn(&self.model, id, run));
         let is_held = run.obeys_pauses() && (job.paused || spec.suspended);
         if has_turn && !is_held {
             // A clock that was set back must not extend the delay.
@@ -295,26 +309,6 @@ impl Scheduler {
             let turn = Turn { place: at.min(latest), since: self.clock };
             self.later.insert((self.turns.entry(id).or_insert(turn).place, id));
         }
-    }
-
-    /// Whether the job's concurrency policy lets the run start. Runs created together for
-    /// `withItems` or `everyNode` do not block each other.
-    pub(super) fn has_turn(&self, id: RunId, run: &Run) -> bool {
-        let Some(known) = self.known(&run.job) else { return false };
-        if known.spec.policy.concurrency == ConcurrencyPolicy::Allow {
-            return true;
-        }
-        let batch = run.batch(id);
-        if self.state.belongs_to_backfill(id, run)
-            && self.index.regular_run_count(&self.state, &run.job) > 0
-            && self.admitted_backfill(&run.job).is_none()
-        {
-            return false;
-        }
-        let first = self.next_in_turn(&run.job).and_then(|id| Some(self.state.run(id)?.batch(id)));
-        first == Some(batch)
-            && self.index.running_batches(&run.job).all(|it| it == batch)
-            && self.stopping_run(&run.job).is_none()
     }
 }
 

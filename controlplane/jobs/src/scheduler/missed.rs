@@ -7,6 +7,7 @@ use documents::schedule::launch::ON_TIME;
 use documents::schedule::{Dropped, JobName, MissedRuns};
 use jiff::{SignedDuration, Timestamp};
 
+use super::model::Model;
 use super::workers::kind;
 use super::{BUDGET, Scheduler};
 use crate::state::{Cause, Change, DroppedRun, Ending, Phase, Run, RunId};
@@ -29,30 +30,47 @@ pub(super) fn is_new(run: &Run) -> bool {
 /// under `missedRuns`.
 pub(super) const REPLACED: &str = "stands for it (missedRuns)";
 
-impl Scheduler {
-    /// How many more scheduled runs of a job may be created, given those that are already waiting.
-    /// Only one may wait unless the policy is `missedRuns: All`.
-    pub(super) fn waiting_capacity(&self, job: &str, missed: MissedRuns) -> usize {
-        let max = if missed == MissedRuns::All { MAX_WAITING } else { 1 };
-        let waits = |run: &Run| run.cause == Cause::Schedule && is_new(run);
-        // Waiting runs are the newest.
-        let newest = self.state.runs_of(job).active.iter().rev();
-        let waiting = newest.filter(|id| self.state.run(**id).is_some_and(waits));
-        max - waiting.take(max).count()
-    }
+/// How many more scheduled runs of a job may be created, given those that are already waiting.
+/// Only one may wait unless the policy is `missedRuns: All`.
+pub(super) fn waiting_capacity(model: &Model, job: &str, missed: MissedRuns) -> usize {
+    let max = if missed == MissedRuns::All { MAX_WAITING } else { 1 };
+    let waits = |run: &Run| run.cause == Cause::Schedule && is_new(run);
+    // Waiting runs are the newest.
+    let newest = model.state.runs_of(job).active.iter().rev();
+    let waiting = newest.filter(|id| model.state.run(**id).is_some_and(waits));
+    max - waiting.take(max).count()
+}
 
+/// Whether none of the runs created together for `withItems` or `everyNode` has started. The
+/// first of them always starts before the others.
+fn is_new_batch(model: &Model, id: RunId, run: &Run) -> bool {
+    let is_new = |id: RunId| model.state.run(id).is_some_and(is_new);
+    is_new(run.batch(id)) && model.batch(id).into_iter().all(is_new)
+}
+
+/// Whether the run, or the root run of its dependency graph, was triggered by a schedule rather
+/// than by a user.
+fn is_of_schedule(model: &Model, run: &Run) -> bool {
+    let first = match run.cause {
+        Cause::After(first) => model.state.run(first).map(|first| first.cause),
+        cause => Some(cause),
+    };
+    first == Some(Cause::Schedule)
+}
+
+impl Scheduler {
     /// Applies `missedRuns` and the start deadline to run `id`, which now has a worker. Returns the
     /// run to start: `id` itself, a later run that supersedes it, or none.
     pub(super) fn in_time(&mut self, id: RunId, now: Timestamp) -> Option<RunId> {
-        let run = self.state.run(id)?;
-        let Some(known) = self.known(&run.job) else { return Some(id) };
+        let run = self.model.state.run(id)?;
+        let Some(known) = self.model.known(&run.job) else { return Some(id) };
         let (spec, scheduled) = (&known.spec, run.scheduled);
         let due = now.saturating_sub(spec.policy.delay).unwrap_or(Timestamp::MIN);
         let late = due.duration_since(scheduled);
-        if run.cause != Cause::Schedule || late < SHORT || !self.is_new_batch(id, run) {
+        if run.cause != Cause::Schedule || late < SHORT || !is_new_batch(&self.model, id, run) {
             return Some(id);
         }
-        let job = self.state.job(&run.job)?;
+        let job = self.model.state.job(&run.job)?;
         let continues = spec.policy.missed != MissedRuns::All && !job.paused && !spec.suspended;
         let next = known.schedule.filter(|_| continues);
         let next = next.and_then(|schedule| schedule.next(&spec.zone, job.decided));
@@ -73,11 +91,11 @@ impl Scheduler {
     /// Drops a waiting scheduled run, and the runs created with it for other `withItems` items,
     /// without leaving a history entry.
     fn drop_waiting(&mut self, id: RunId, reason: Dropped) {
-        let Some(run) = self.state.run(id) else { return };
+        let Some(run) = self.model.state.run(id) else { return };
         // A drop covers the runs due strictly before `at`.
         let at = run.scheduled.saturating_add(SignedDuration::from_nanos(1));
         let (job, at) = (run.job.clone(), at.unwrap_or(run.scheduled));
-        for run in self.batch(id) {
+        for run in self.model.batch(id) {
             self.record(Change::Forget(run));
         }
         self.counts.dropped += 1;
@@ -88,7 +106,7 @@ impl Scheduler {
 
     /// Creates the job's due runs, and returns the first one if it may start.
     fn start_later(&mut self, job: &JobName, now: Timestamp) -> Option<RunId> {
-        let kind = self.known(job).map(|known| kind(&known.spec))?;
+        let kind = self.model.known(job).map(|known| kind(&known.spec))?;
         let (mut left, mut decisions) = (BUDGET, Vec::new());
         self.held.remove(job);
         self.decide(job.clone(), kind, now, &mut left, &mut decisions);
@@ -102,11 +120,21 @@ impl Scheduler {
     /// Lets the new run `id` of a dependent job supersede that job's older runs: skips those that
     /// have not started, are late or paused, and have no items, values or files of their own.
     pub(super) fn stand_in(&mut self, id: RunId, now: Timestamp) {
-        let Some(run) = self.state.run(id).filter(|run| self.is_of_schedule(run)) else { return };
-        let Some((known, job)) = self.known(&run.job).zip(self.state.job(&run.job)) else { return };
-        let root = self.state.run(run.graph(id)).and_then(|root| self.known(&root.job));
+        let Some(run) = self.model.state.run(id).filter(|run| is_of_schedule(&self.model, run))
+        else {
+            return;
+        };
+        let Some((known, job)) = self.model.known(&run.job).zip(self.model.state.job(&run.job))
+        else {
+            return;
+        };
+        let root = self.model.state.run(run.graph(id)).and_then(|root| self.model.known(&root.job));
         if root.iter().chain([&known]).any(|it| it.spec.policy.missed == MissedRuns::All)
-            || self.graphs.of_run(&self.state, id).is_some_and(|graph| graph.uses_pipelines)
+            || self
+                .model
+                .graphs
+                .of_run(&self.model.state, id)
+                .is_some_and(|graph| graph.uses_pipelines)
         {
             return;
         }
@@ -114,20 +142,20 @@ impl Scheduler {
         let scheduled = run.scheduled;
         let is_missed = |old: RunId, run: &Run| {
             // A run that waits for another run of its job is not late yet.
-            let turn = self.turns.get(&old).filter(|_| self.has_turn(old, run));
+            let turn = self.turns.get(&old).filter(|_| self.slots.has_turn(&self.model, old, run));
             let is_late = || turn.is_some_and(|turn| now.duration_since(turn.since) > ON_TIME);
             // An older graph run may have been repeated on request.
             run.scheduled <= scheduled
-                && self.is_new_batch(old, run)
-                && self.is_of_schedule(run)
+                && is_new_batch(&self.model, old, run)
+                && is_of_schedule(&self.model, run)
                 && (is_held || is_late())
-                && self.pipeline(old).is_none_or(|pipeline| !pipeline.has_own_data())
+                && self.model.pipeline(old).is_none_or(|pipeline| !pipeline.has_own_data())
         };
-        let older = self.state.runs_of(&run.job).active.range(..id);
-        let older = older.filter_map(|old| Some((*old, self.state.run(*old)?)));
+        let older = self.model.state.runs_of(&run.job).active.range(..id);
+        let older = older.filter_map(|old| Some((*old, self.model.state.run(*old)?)));
         // The first run of a batch decides for the whole batch.
         let older = older.filter(|(old, run)| run.batch(*old) == *old && is_missed(*old, run));
-        let older: Vec<RunId> = older.flat_map(|(old, _)| self.batch(old)).collect();
+        let older: Vec<RunId> = older.flat_map(|(old, _)| self.model.batch(old)).collect();
         let turns = older.iter().filter_map(|old| self.turns.get(old).copied());
         let turn = turns.min_by_key(|turn| turn.place);
         for old in older {
@@ -136,38 +164,9 @@ impl Scheduler {
         }
         // Inherit the queue position. Under overload the newest run would otherwise starve.
         let Some(turn) = turn.filter(|_| !is_held && self.may_start(id)) else { return };
-        for id in self.batch(id) {
+        for id in self.model.batch(id) {
             self.turns.insert(id, turn);
             self.later.insert((turn.place, id));
         }
-    }
-
-    /// The active runs that `withItems` or `everyNode` created together with `id`, or only `id`
-    /// itself.
-    pub(super) fn batch(&self, id: RunId) -> Vec<RunId> {
-        let Some(run) = self.state.run(id) else { return Vec::new() };
-        let first = run.batch(id);
-        let is_same =
-            |other: &RunId| self.state.run(*other).is_some_and(|it| it.batch(*other) == first);
-        // The runs of a batch have consecutive IDs.
-        let active = self.state.runs_of(&run.job).active.range(first..).copied();
-        active.take_while(is_same).collect()
-    }
-
-    /// Whether none of the runs created together for `withItems` or `everyNode` has started. The
-    /// first of them always starts before the others.
-    fn is_new_batch(&self, id: RunId, run: &Run) -> bool {
-        let is_new = |id: RunId| self.state.run(id).is_some_and(is_new);
-        is_new(run.batch(id)) && self.batch(id).into_iter().all(is_new)
-    }
-
-    /// Whether the run, or the root run of its dependency graph, was triggered by a schedule rather
-    /// than by a user.
-    fn is_of_schedule(&self, run: &Run) -> bool {
-        let first = match run.cause {
-            Cause::After(first) => self.state.run(first).map(|first| first.cause),
-            cause => Some(cause),
-        };
-        first == Some(Cause::Schedule)
     }
 }

@@ -26,6 +26,7 @@ mod job_search;
 mod lifecycle;
 pub(super) mod listing;
 mod missed;
+mod model;
 mod overdue;
 mod parameters;
 mod pipeline_run;
@@ -52,7 +53,7 @@ mod watched;
 mod workers;
 mod workspaces;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use documents::job_index::Jobs;
 use documents::resources::JobDifference;
@@ -64,7 +65,7 @@ pub use self::assignment::{UnknownWorker, WorkerHello};
 use self::attempts::Attempts;
 pub use self::backfills::Rerun;
 pub use self::concurrency::PoolStatus;
-use self::concurrency::{Slots, StoppingAttempt};
+use self::concurrency::Slots;
 pub use self::counts::{Counts, Lateness};
 pub(super) use self::due::{next_check, passed_instant};
 pub use self::effects::{Effect, EndedRun, Launch};
@@ -74,6 +75,7 @@ use self::fleet::Fleet;
 use self::graphs::Graphs;
 pub(crate) use self::job_search::{FoundJobs, JobOrder};
 pub use self::job_search::{JobCursor, JobSearch};
+use self::model::Model;
 use self::overdue::Deadlines;
 pub use self::parameters::ParameterError;
 pub use self::pipeline_run::PipelineStatus;
@@ -84,11 +86,10 @@ use self::restore::PendingPauses;
 pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
 use self::returning::GivenUp;
-use self::run_index::{Entry, RunIndex};
+use self::run_index::Entry;
 pub(super) use self::run_pages::MAX_LISTED_TASKS;
 pub use self::run_pages::RunFilter;
 use self::sensors::Waiters;
-use self::spec_cache::SharedKnownJobs;
 pub(super) use self::status::NO_SCHEDULER;
 pub use self::status::{JobStatus, RunStatus, WorkerStatus};
 use self::task_queue::TaskQueue;
@@ -97,6 +98,7 @@ use self::watched::Watched;
 pub use self::workers::Offer;
 use self::workers::kind;
 pub use self::workspaces::WorkspaceUse;
+use self::workspaces::Workspaces;
 use super::FastMap;
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
@@ -113,11 +115,7 @@ const BACK: SignedDuration = SignedDuration::from_secs(1);
 
 /// The job scheduler: a deterministic state machine that produces changes and effects.
 pub struct Scheduler {
-    state: State,
-    jobs: Jobs,
-    known: SharedKnownJobs,
-    graphs: Graphs,
-    index: RunIndex,
+    model: Model,
     /// Timer queues with the next due times of command jobs and of HTTP jobs. They are separate
     /// because one kind may have no worker.
     timetables: [Timetable; 2],
@@ -144,16 +142,8 @@ pub struct Scheduler {
     graph_progress: GraphProgress,
     inputs_cache: InputsCache,
     waiters: Waiters,
-    /// The worker that holds each workspace directory, by the root run of the dependency graph run
-    /// that uses it.
-    workspaces: BTreeMap<RunId, WorkerId>,
-    /// The absent workers that hold workspaces, each with its deadline to reconnect.
-    restarting: HashMap<WorkerId, Timestamp>,
-    /// The volume paths that any worker has allowed containers to mount since this scheduler
-    /// started.
-    offered_volumes: Vec<String>,
+    workspaces: Workspaces,
     slots: Slots,
-    stopping: Vec<StoppingAttempt>,
     /// Runs that were reported as failed when their worker was declared lost, and that were
     /// reinstated when it returned.
     readopted: HashSet<RunId>,
@@ -178,7 +168,7 @@ pub struct Scheduler {
 
 impl std::fmt::Debug for Scheduler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Scheduler({} jobs, {} attempts)", self.jobs.len(), self.attempts.len())
+        write!(f, "Scheduler({} jobs, {} attempts)", self.model.jobs.len(), self.attempts.len())
     }
 }
 
@@ -188,7 +178,7 @@ impl Scheduler {
     #[must_use]
     pub fn new(state: State, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) -> Self {
         let (mut scheduler, jobs) = (Self::without_jobs(state, now), jobs.into());
-        let gone = scheduler.state.jobs().filter(|name| !jobs.contains(name));
+        let gone = scheduler.model.state.jobs().filter(|name| !jobs.contains(name));
         let gone: Vec<JobName> = gone.map(Into::into).collect();
         scheduler.set_jobs(jobs, revision, now);
         scheduler.remove_deleted(gone);
@@ -203,8 +193,8 @@ impl Scheduler {
             return Self::new(state, jobs, revision, now);
         }
         let mut scheduler = Self::without_jobs(state, now);
-        (scheduler.jobs, scheduler.timetables) = (jobs, timetables);
-        scheduler.graphs = Graphs::new(&scheduler.jobs);
+        (scheduler.model.jobs, scheduler.timetables) = (jobs, timetables);
+        scheduler.model.graphs = Graphs::new(&scheduler.model.jobs);
         scheduler.requeue_waiting();
         scheduler.expiries.restart_sweep();
         scheduler
@@ -212,7 +202,9 @@ impl Scheduler {
 
     /// Creates a read-only scheduler that serves queries from a copy of the state.
     pub(super) fn for_reading(state: State, jobs: Jobs, now: Timestamp) -> Self {
-        Self { graphs: Graphs::new(&jobs), jobs, is_copy: true, ..Self::without_jobs(state, now) }
+        let mut scheduler = Self { is_copy: true, ..Self::without_jobs(state, now) };
+        (scheduler.model.graphs, scheduler.model.jobs) = (Graphs::new(&jobs), jobs);
+        scheduler
     }
 
     fn without_jobs(state: State, now: Timestamp) -> Self {
@@ -220,18 +212,10 @@ impl Scheduler {
         for (id, run) in state.runs().filter(|(_, run)| run.phase == Phase::Running) {
             unconfirmed.entry(run.worker()).or_default().push(id);
         }
-        let workspaces: BTreeMap<_, _> =
-            state.runs().filter_map(|(id, run)| Some((id, run.workspace?))).collect();
-        // Their workers may be restarting, and the last scheduler's deadlines are not stored.
-        let restarting =
-            workspaces.values().map(|it| (*it, workspaces::restart_deadline(now))).collect();
         Self {
-            index: RunIndex::new(&state),
-            state,
-            jobs: Jobs::default(),
+            workspaces: Workspaces::new(&state, now),
+            model: Model::new(state),
             is_copy: false,
-            known: SharedKnownJobs::default(),
-            graphs: Graphs::default(),
             timetables: Default::default(),
             held: HashSet::new(),
             workers: Fleet::default(),
@@ -243,13 +227,9 @@ impl Scheduler {
             unconfirmed,
             ended_jobs: BTreeSet::new(),
             graph_progress: GraphProgress::default(),
-            inputs_cache: None,
+            inputs_cache: InputsCache::default(),
             waiters: Waiters::default(),
-            workspaces,
-            restarting,
-            offered_volumes: Vec::new(),
             slots: Slots::default(),
-            stopping: Vec::new(),
             readopted: HashSet::new(),
             deadlines: Deadlines::default(),
             expiries: Expiries::default(),
@@ -269,7 +249,7 @@ impl Scheduler {
     /// Replaces the set of jobs. Runs of deleted jobs are stopped and dropped.
     pub fn set_jobs(&mut self, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) {
         let jobs = jobs.into();
-        let before = std::mem::replace(&mut self.jobs, jobs.clone());
+        let before = std::mem::replace(&mut self.model.jobs, jobs.clone());
         let mut has_changed = !jobs.context().has_settings_of(before.context());
         if has_changed || before.is_empty() {
             self.expiries.restart_sweep();
@@ -282,7 +262,7 @@ impl Scheduler {
                     let next = self.set_job(name, &before, now).into_iter();
                     next.for_each(|(kind, at)| checks[kind].push((at, name)));
                     if !before.is_empty() {
-                        self.review_history(name);
+                        self.expiries.review_history(&self.model, name, now);
                     }
                 }
                 JobDifference::Removed => deleted.push(name.into()),
@@ -294,12 +274,12 @@ impl Scheduler {
         self.apply_pending_pauses(now);
         // Recorded last, so that a successor that sees this revision also has records of all its
         // jobs.
-        if self.state.documents() != revision {
+        if self.model.state.documents() != revision {
             self.record(Change::Documents(revision));
         }
         // Most configuration changes do not affect jobs.
         if has_changed {
-            self.graphs = Graphs::new(&self.jobs);
+            self.model.graphs = Graphs::new(&self.model.jobs);
             self.requeue_waiting();
         }
     }
@@ -313,7 +293,7 @@ impl Scheduler {
         }
         self.settle(now);
         self.unwatch(before, now);
-        self.known.get_mut().age(now);
+        self.model.known.get_mut().age(now);
         let (mut decisions, all) = self.due(now);
         // Runs that are due together get their IDs in name order, on every node alike.
         decisions.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -371,7 +351,7 @@ impl Scheduler {
     /// The current job state, including changes that have not been committed yet.
     #[must_use]
     pub fn state(&self) -> &State {
-        &self.state
+        &self.model.state
     }
 
     /// The number of running attempts.
@@ -388,45 +368,47 @@ impl Scheduler {
 
     fn record(&mut self, change: Change) {
         let run = change.run();
-        let before = run.and_then(|run| Entry::of(&self.state, run));
+        let before = run.and_then(|run| Entry::of(&self.model.state, run));
         match &change {
             Change::Remove(job) => {
-                for id in self.state.runs_of(job).all() {
-                    Entry::of(&self.state, id).iter().for_each(|it| self.index.remove(id, it));
+                for id in self.model.state.runs_of(job).all() {
+                    Entry::of(&self.model.state, id)
+                        .iter()
+                        .for_each(|it| self.model.index.remove(id, it));
                 }
             }
             Change::Open(first, _) | Change::Forget(first) => {
                 self.graph_progress.forget(*first);
                 if !matches!(change, Change::Open(_, true)) {
-                    self.release_graph(*first);
+                    self.slots.release_graph(&self.model, *first);
                 }
             }
             Change::Drop(job, dropped) => self.alert_dropped(job, *dropped),
             _ => {}
         }
-        run.into_iter().for_each(|run| self.invalidate_inputs(run));
-        self.state.apply(change.clone());
-        let after = run.and_then(|run| Entry::of(&self.state, run));
+        run.into_iter().for_each(|run| self.inputs_cache.invalidate_inputs(&self.model, run));
+        self.model.state.apply(change.clone());
+        let after = run.and_then(|run| Entry::of(&self.model.state, run));
         if let Some(run) = run.filter(|_| before != after) {
-            before.iter().for_each(|entry| self.index.remove(run, entry));
-            after.iter().for_each(|entry| self.index.insert(run, entry));
+            before.iter().for_each(|entry| self.model.index.remove(run, entry));
+            after.iter().for_each(|entry| self.model.index.insert(run, entry));
             if let Some(entry) = before.as_ref().filter(|entry| entry.is_queued_task) {
                 self.task_queue.wake(&entry.job, self.clock);
             }
             match (before.filter(|it| it.is_running), after.filter(|it| it.is_running)) {
-                (None, Some(started)) => self.count_attempt(run, &started.job, true),
-                (Some(ended), None) => self.count_attempt(run, &ended.job, false),
+                (None, Some(started)) => {
+                    self.slots.count_attempt(&self.model, run, &started.job, true)
+                }
+                (Some(ended), None) => {
+                    self.slots.count_attempt(&self.model, run, &ended.job, false)
+                }
                 _ => {}
             }
         }
-        if let Some(run) = run.filter(|run| !self.waits(*run)) {
+        if let Some(run) = run.filter(|run| !self.model.waits(*run)) {
             self.turns.remove(&run);
         }
         self.changes.push(change);
-    }
-
-    fn waits(&self, id: RunId) -> bool {
-        self.state.run(id).is_some_and(|run| matches!(run.phase, Phase::Waiting(_)))
     }
 
     /// Removes those of the jobs that have no document any more, and ends their runs. A step that
@@ -434,28 +416,29 @@ impl Scheduler {
     fn remove_deleted(&mut self, mut names: Vec<JobName>) {
         names.reverse();
         while let Some(name) = names.pop() {
-            if self.jobs.contains(&name) {
+            if self.model.jobs.contains(&name) {
                 continue;
             }
-            self.known.get_mut().forget(&name);
+            self.model.known.get_mut().forget(&name);
             self.held.remove(&name);
             let is_kept = |id: &RunId| {
-                self.pipeline(*id).is_some_and(|it| {
+                self.model.pipeline(*id).is_some_and(|it| {
                     it.root.open
                         && it.root.shape().is_some()
-                        && self.jobs.contains(&it.root.job)
+                        && self.model.jobs.contains(&it.root.job)
                         && it.graph.step(&name).is_some()
                         && it.tally(&name).has_ended()
                 })
             };
-            let (kept, runs): (Vec<_>, Vec<_>) = self.state.runs_of(&name).all().partition(is_kept);
+            let (kept, runs): (Vec<_>, Vec<_>) =
+                self.model.state.runs_of(&name).all().partition(is_kept);
             for &id in &runs {
-                let Some(run) = self.state.run(id) else { continue };
+                let Some(run) = self.model.state.run(id) else { continue };
                 let steps = run.shape().filter(|_| run.open).into_iter().flat_map(|it| &it.steps);
                 names.extend(steps.skip(1).map(|step| step.job.clone()));
                 if let (Phase::Running, Some(token)) = (run.phase, run.token) {
                     self.effects.push(Effect::Stop(run.worker(), token));
-                    self.keep_slots(token, id, name.clone());
+                    self.slots.keep_slots(token, id, name.clone());
                 }
                 self.readopted.remove(&id);
                 self.discard(id);
@@ -463,8 +446,8 @@ impl Scheduler {
             }
             if !kept.is_empty() {
                 runs.into_iter().for_each(|id| self.record(Change::Forget(id)));
-            } else if self.state.job(&name).is_some() {
-                if let Some(tasks) = self.state.tasks().of(&name) {
+            } else if self.model.state.job(&name).is_some() {
+                if let Some(tasks) = self.model.state.tasks().of(&name) {
                     tracing::warn!("job {name} is deleted, and with it {}", tasks.usage());
                 }
                 self.record(Change::Remove(name));

@@ -8,6 +8,8 @@ use documents::schedule::{Dropped, JobEvent, JobName, JobSpec};
 use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
+use super::model::Model;
+use super::successes::success_deadline;
 use super::timetable::Cursor;
 use crate::state::{Cause, DroppedRun, Phase, Run, RunId};
 
@@ -56,53 +58,18 @@ fn deadline(spec: &JobSpec, scheduled: Timestamp) -> Timestamp {
     scheduled.saturating_add(allowed).unwrap_or(Timestamp::MAX)
 }
 
-impl Scheduler {
-    fn wants_overdue(&self, job: &str, run: Option<RunId>) -> bool {
-        self.webhooks(job, run).iter().any(|webhook| webhook.events.contains(&JobEvent::Overdue))
-    }
-
+impl Deadlines {
     /// Starts the timer after which a run is reported as overdue.
-    pub(super) fn watch_deadline(&mut self, id: RunId) {
-        if let Some(at) = self.run_deadline(id) {
-            self.deadlines.timers.insert((at, Subject::Run(id)));
+    pub(super) fn watch_deadline(&mut self, model: &Model, id: RunId) {
+        if let Some(at) = run_deadline(model, id) {
+            self.timers.insert((at, Subject::Run(id)));
         }
-    }
-
-    /// The `Overdue` deadline of a run, or `None` if the run can no longer become overdue.
-    fn run_deadline(&self, id: RunId) -> Option<Timestamp> {
-        let run = self.state.run(id)?;
-        let spec = &self.known(&run.job)?.spec;
-        let can_miss = match spec.alerts.overdue_after {
-            Some(_) => run.ending().is_none() || run.open,
-            None => {
-                run.ending().is_none()
-                    && run.tries.is_none()
-                    && run.wait.is_none()
-                    && !matches!(run.cause, Cause::After(_))
-            }
-        };
-        (can_miss
-            && !self.state.belongs_to_backfill(id, run)
-            && self.wants_overdue(&run.job, Some(id)))
-        .then(|| deadline(spec, run.scheduled))
-    }
-
-    /// Whether a run that ends at `now` has missed its deadline.
-    fn was_late(&self, id: RunId, run: &Run, now: Timestamp) -> bool {
-        let Some(known) = self.known(&run.job) else { return false };
-        let reached = match known.spec.alerts.overdue_after {
-            Some(_) => Some(now),
-            None if matches!(run.cause, Cause::After(_)) || run.wait.is_some() => None,
-            None => run.tries.map(|tries| tries.first),
-        };
-        reached.is_some_and(|at| at >= deadline(&known.spec, run.scheduled))
-            && !self.state.belongs_to_backfill(id, run)
     }
 
     /// Whether a job's `Overdue` alert was cleared by a late success, with no on-time success
     /// since.
     pub(super) fn has_recovered_late(&self, job: &JobName) -> bool {
-        self.deadlines.late.recovered.contains(job)
+        self.late.recovered.contains(job)
     }
 
     /// Records a successful run, and returns whether its job is still overdue.
@@ -110,65 +77,111 @@ impl Scheduler {
     /// A late success clears the `Overdue` alert only if no other late success has done so since
     /// the last on-time run. Otherwise a job that is always slow would alternate between `Overdue`
     /// and `Recovered`. The first success after a skipped run counts as late.
-    pub(super) fn is_overdue_after_success(&mut self, id: RunId, now: Timestamp) -> bool {
-        let Some(run) = self.state.run(id) else { return false };
-        let has_left_out_run = self.deadlines.late.left_out.remove(&run.job);
-        if !has_left_out_run && !self.was_late(id, run, now) {
-            self.deadlines.late.recovered.remove(&run.job);
+    pub(super) fn is_overdue_after_success(
+        &mut self,
+        model: &Model,
+        id: RunId,
+        now: Timestamp,
+    ) -> bool {
+        let Some(run) = model.state.run(id) else { return false };
+        let has_left_out_run = self.late.left_out.remove(&run.job);
+        if !has_left_out_run && !was_late(model, id, run, now) {
+            self.late.recovered.remove(&run.job);
             return false;
         }
-        self.state.notifications().alert(&run.job).overdue
-            && !self.deadlines.late.recovered.insert(run.job.clone())
+        model.state.notifications().alert(&run.job).overdue
+            && !self.late.recovered.insert(run.job.clone())
     }
 
     /// Starts the `Overdue` timer of a job that is due, but whose run cannot be created yet. The
     /// timer fires no sooner than `earliest`.
-    pub(super) fn watch_due_job(&mut self, job: &JobName, earliest: Timestamp) {
-        if let Some((_, at)) = self.job_deadline(job) {
-            self.deadlines.timers.insert((at.max(earliest), Subject::Job(job.clone())));
+    pub(super) fn watch_due_job(&mut self, model: &Model, job: &JobName, earliest: Timestamp) {
+        if let Some((_, at)) = job_deadline(model, job) {
+            self.timers.insert((at.max(earliest), Subject::Job(job.clone())));
         }
     }
 
-    /// The scheduled time and the deadline of a job's next run.
-    fn job_deadline(&self, name: &str) -> Option<(Timestamp, Timestamp)> {
-        let (known, job) = self.known(name).zip(self.state.job(name))?;
-        if job.paused || known.spec.suspended || !self.wants_overdue(name, None) {
-            return None;
-        }
-        let scheduled = known.schedule?.next(&known.spec.zone, job.decided)?;
-        Some((scheduled, deadline(&known.spec, scheduled)))
-    }
-
-    /// Reports runs that were dropped because their start deadline had passed.
-    pub(super) fn alert_dropped(&mut self, job: &JobName, dropped: DroppedRun) {
-        if dropped.reason == Dropped::TooLate && self.wants_overdue(job, None) {
-            self.deadlines.late.left_out.insert(job.clone());
-            let cause =
-                "a run was left out: it was too late for it (missedRuns, startingDeadlineSeconds)";
-            self.alert_overdue(job.clone(), None, dropped.at, cause.into());
+    /// Sets the timer that reports a job which has not succeeded within its `noSuccessWithin`.
+    pub(super) fn watch_success(&mut self, model: &Model, job: &JobName) {
+        if let Some(at) = success_deadline(model, job) {
+            self.timers.insert((at, Subject::Success(job.clone())));
         }
     }
 
     /// Recomputes all `Overdue` deadlines after a scheduler failover or a change of the job
     /// documents.
-    pub(super) fn reset_deadlines(&mut self) {
-        let mut late = std::mem::take(&mut self.deadlines.late);
-        late.recovered.retain(|job| self.jobs.contains(job));
-        late.left_out.retain(|job| self.jobs.contains(job));
-        self.deadlines = Deadlines { late, ..Deadlines::default() };
-        let active = self.state.runs().filter(|(_, run)| run.ending().is_none() || run.open);
+    pub(super) fn reset_deadlines(
+        &mut self,
+        model: &Model,
+        held: &HashSet<JobName>,
+        now: Timestamp,
+    ) {
+        let mut late = std::mem::take(&mut self.late);
+        late.recovered.retain(|job| model.jobs.contains(job));
+        late.left_out.retain(|job| model.jobs.contains(job));
+        *self = Self { late, ..Self::default() };
+        let active = model.state.runs().filter(|(_, run)| run.ending().is_none() || run.open);
         let active: Vec<RunId> = active.map(|(id, _)| id).collect();
-        active.into_iter().for_each(|id| self.watch_deadline(id));
-        let held: Vec<JobName> = self.held.iter().cloned().collect();
-        held.iter().for_each(|job| self.watch_due_job(job, self.clock));
-        let watched = Vec::from_iter(self.state.notifications().success_watches().keys().cloned());
-        watched.iter().for_each(|job| self.watch_success(job));
+        active.into_iter().for_each(|id| self.watch_deadline(model, id));
+        held.iter().for_each(|job| self.watch_due_job(model, job, now));
+        let watched = Vec::from_iter(model.state.notifications().success_watches().keys().cloned());
+        watched.iter().for_each(|job| self.watch_success(model, job));
     }
+}
 
-    /// Sets the timer that reports a job which has not succeeded within its `noSuccessWithin`.
-    pub(super) fn watch_success(&mut self, job: &JobName) {
-        if let Some(at) = self.success_deadline(job) {
-            self.deadlines.timers.insert((at, Subject::Success(job.clone())));
+fn wants_overdue(model: &Model, job: &str, run: Option<RunId>) -> bool {
+    model.webhooks(job, run).iter().any(|webhook| webhook.events.contains(&JobEvent::Overdue))
+}
+
+/// The `Overdue` deadline of a run, or `None` if the run can no longer become overdue.
+fn run_deadline(model: &Model, id: RunId) -> Option<Timestamp> {
+    let run = model.state.run(id)?;
+    let spec = &model.known(&run.job)?.spec;
+    let can_miss = match spec.alerts.overdue_after {
+        Some(_) => run.ending().is_none() || run.open,
+        None => {
+            run.ending().is_none()
+                && run.tries.is_none()
+                && run.wait.is_none()
+                && !matches!(run.cause, Cause::After(_))
+        }
+    };
+    (can_miss
+        && !model.state.belongs_to_backfill(id, run)
+        && wants_overdue(model, &run.job, Some(id)))
+    .then(|| deadline(spec, run.scheduled))
+}
+
+/// Whether a run that ends at `now` has missed its deadline.
+fn was_late(model: &Model, id: RunId, run: &Run, now: Timestamp) -> bool {
+    let Some(known) = model.known(&run.job) else { return false };
+    let reached = match known.spec.alerts.overdue_after {
+        Some(_) => Some(now),
+        None if matches!(run.cause, Cause::After(_)) || run.wait.is_some() => None,
+        None => run.tries.map(|tries| tries.first),
+    };
+    reached.is_some_and(|at| at >= deadline(&known.spec, run.scheduled))
+        && !model.state.belongs_to_backfill(id, run)
+}
+
+/// The scheduled time and the deadline of a job's next run.
+fn job_deadline(model: &Model, name: &str) -> Option<(Timestamp, Timestamp)> {
+    let (known, job) = model.known(name).zip(model.state.job(name))?;
+    if job.paused || known.spec.suspended || !wants_overdue(model, name, None) {
+        return None;
+    }
+    let scheduled = known.schedule?.next(&known.spec.zone, job.decided)?;
+    Some((scheduled, deadline(&known.spec, scheduled)))
+}
+
+impl Scheduler {
+    /// Reports runs that were dropped because their start deadline had passed.
+    pub(super) fn alert_dropped(&mut self, job: &JobName, dropped: DroppedRun) {
+        if dropped.reason == Dropped::TooLate && wants_overdue(&self.model, job, None) {
+            self.deadlines.late.left_out.insert(job.clone());
+            let cause =
+                "a run was left out: it was too late for it (missedRuns, startingDeadlineSeconds)";
+            self.alert_overdue(job.clone(), None, dropped.at, cause.into());
         }
     }
 
@@ -187,7 +200,7 @@ impl Scheduler {
         if timers.len() > 2 * *live + MAX_SCANNED {
             timers.retain(|(_, subject)| match subject {
                 Subject::Run(id) => {
-                    self.state.run(*id).is_some_and(|run| run.ending().is_none() || run.open)
+                    self.model.state.run(*id).is_some_and(|run| run.ending().is_none() || run.open)
                 }
                 Subject::Job(_) | Subject::Success(_) => true,
             });
@@ -204,14 +217,14 @@ impl Scheduler {
                 *cursor = Cursor::default();
             } else {
                 let due = self.timetables[kind].peek(cursor, now, MAX_SCANNED);
-                due.iter().for_each(|job| self.watch_due_job(job, earliest));
+                due.iter().for_each(|job| self.deadlines.watch_due_job(&self.model, job, earliest));
             }
         }
     }
 
     fn check_run(&mut self, id: RunId, now: Timestamp) {
-        let is_overdue = self.run_deadline(id).is_some_and(|at| at <= now);
-        let Some(run) = self.state.run(id).filter(|_| is_overdue) else { return };
+        let is_overdue = run_deadline(&self.model, id).is_some_and(|at| at <= now);
+        let Some(run) = self.model.state.run(id).filter(|_| is_overdue) else { return };
         let cause = match run.phase {
             Phase::Waiting(_) => format!("the run waits: {}", self.waiting_reason(id, run)),
             Phase::Running => "the run has not ended in time (overdueAfter)".into(),
@@ -221,9 +234,9 @@ impl Scheduler {
     }
 
     fn check_job(&mut self, name: JobName, now: Timestamp) {
-        let Some((scheduled, at)) = self.job_deadline(&name) else { return };
+        let Some((scheduled, at)) = job_deadline(&self.model, &name) else { return };
         if at <= now {
-            let job = self.known(&name).zip(self.state.job(&name));
+            let job = self.model.known(&name).zip(self.model.state.job(&name));
             let cause = job.and_then(|(known, job)| self.reason(&known.spec, &job));
             let cause = cause.unwrap_or_else(|| "the run has not started".into());
             self.alert_overdue(name, None, scheduled, cause);

@@ -59,21 +59,16 @@ pub(super) fn edit_pipeline(
 }
 
 impl Scheduler {
-    /// The pipeline's run to which a run belongs.
-    pub(super) fn pipeline(&self, id: RunId) -> Option<PipelineRun<'_>> {
-        PipelineRun::of(&self.state, &self.index, &self.graphs, id)
-    }
-
     /// Starts or skips the dependents of all steps that have ended. Returns the jobs whose run
     /// history is trimmed only when their whole dependency graph run ends.
     pub(super) fn follow_graphs(&mut self, now: Timestamp) -> BTreeSet<JobName> {
         let mut trimmed_later = BTreeSet::new();
         while let Some((first, ended)) = self.graph_progress.ended.pop_first() {
-            let Some(root) = self.state.run(first).filter(|run| run.open) else { continue };
+            let Some(root) = self.model.state.run(first).filter(|run| run.open) else { continue };
             let (scheduled, cause) = (root.scheduled, Cause::After(first));
             let is_followed = !self.graph_progress.followed.insert(first);
             let pipeline =
-                if is_followed { self.pipeline(first) } else { self.usable_pipeline(first) };
+                if is_followed { self.model.pipeline(first) } else { self.usable_pipeline(first) };
             let Some(pipeline) = pipeline else {
                 self.close_pipeline(first, now);
                 continue;
@@ -85,7 +80,7 @@ impl Scheduler {
                 trimmed_later.extend(ended);
             }
             for (job, ending, reason) in left_out {
-                let (run, open, part, after) = (self.state.next_run(), false, None, None);
+                let (run, open, part, after) = (self.model.state.next_run(), false, None, None);
                 self.record(Change::Create { run, job, scheduled, cause, open, part, after });
                 self.finish(run, ending, reason, now);
             }
@@ -97,27 +92,33 @@ impl Scheduler {
         trimmed_later
     }
 
-    /// Like [`Self::pipeline`], but a run with a deleted step that has not ended first switches to
+    /// The pipeline to advance. A run with a deleted step that has not ended first switches to
     /// the graph of the documents, since a deleted job never starts.
     fn usable_pipeline(&mut self, first: RunId) -> Option<PipelineRun<'_>> {
-        let pipeline = self.pipeline(first)?;
+        let pipeline = self.model.pipeline(first)?;
         let has_ended = |job: &JobName| pipeline.tally(job).has_ended();
-        if pipeline.graph.jobs.iter().any(|job| !self.jobs.contains(job) && !has_ended(job)) {
+        if pipeline.graph.jobs.iter().any(|job| !self.model.jobs.contains(job) && !has_ended(job)) {
             let old = pipeline.graph.clone();
-            let shape = self.graphs.of_job(&pipeline.root.job)?.continuing(&old, has_ended);
+            let shape = self.model.graphs.of_job(&pipeline.root.job)?.continuing(&old, has_ended);
             let graph = Some(GraphRef::Shape(shape.into()));
-            self.record(edit_pipeline(&self.state, first, |it| it.graph = graph)?);
+            self.record(edit_pipeline(&self.model.state, first, |it| it.graph = graph)?);
             self.remove_deleted(old.jobs.clone());
         }
-        self.pipeline(first)
+        self.model.pipeline(first)
     }
 
-    /// Records the end of a pipeline's run, whose steps have ended or were told to stop.
+    /// Records the end of a pipeline's run, which starts no further step.
     pub(super) fn close_pipeline(&mut self, first: RunId, now: Timestamp) {
-        let ended = self.pipeline(first).map(|it| (it.end(now), it.graph));
+        let ended = self
+            .model
+            .pipeline(first)
+            .filter(|it| !it.has_active_runs())
+            .map(|it| (it.end(now), it.graph));
         self.record(Change::Open(first, false));
         let Some((end, graph)) = ended else { return };
-        if let Some(change) = edit_pipeline(&self.state, first, |it| it.end = Some(end.clone())) {
+        if let Some(change) =
+            edit_pipeline(&self.model.state, first, |it| it.end = Some(end.clone()))
+        {
             self.record(change);
         }
         match end.ending {
@@ -138,9 +139,10 @@ impl Scheduler {
     pub fn cancel_pipeline(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
         // A pipeline that is between two steps has no run to stop.
         self.settle(now);
-        let Some(pipeline) = self.pipeline(id) else {
-            let run = self.state.run(id).map(|run| (run.job.clone(), run.graph(id)));
-            let runs = run.map(|(job, first)| self.index.step_runs(&self.state, &job, first));
+        let Some(pipeline) = self.model.pipeline(id) else {
+            let run = self.model.state.run(id).map(|run| (run.job.clone(), run.graph(id)));
+            let runs =
+                run.map(|(job, first)| self.model.index.step_runs(&self.model.state, &job, first));
             let items = runs.into_iter().flatten().filter(|item| *item != id);
             let stopped = items.filter(|item| self.cancel(*item, now).is_ok()).count();
             return self
@@ -154,7 +156,7 @@ impl Scheduler {
         }
         let steps = pipeline.graph.shape.steps.iter().filter(|step| !step.is_clean_up());
         let runs: Vec<_> = steps.flat_map(|step| pipeline.runs(&step.job)).map(|it| it.0).collect();
-        if let Some(change) = edit_pipeline(&self.state, first, |it| it.is_cancelled = true) {
+        if let Some(change) = edit_pipeline(&self.model.state, first, |it| it.is_cancelled = true) {
             self.record(change);
         }
         runs.into_iter().for_each(|run| self.stop(run, PIPELINE_CANCELLED.into(), now));
@@ -168,10 +170,10 @@ impl Scheduler {
     /// When the run is unknown or has not ended with all steps, or its job cannot start.
     pub fn repeat_pipeline(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
         self.settle(now);
-        let first = self.state.run(id).ok_or(RequestError::UnknownRun(id))?.graph(id);
-        let root = self.state.run(first).ok_or(RequestError::UnknownRun(first))?;
-        let is_active = self.index.tally(&self.state, &root.job, first).active > 0
-            || self.pipeline(first).is_some_and(|it| it.has_active_runs());
+        let first = self.model.state.run(id).ok_or(RequestError::UnknownRun(id))?.graph(id);
+        let root = self.model.state.run(first).ok_or(RequestError::UnknownRun(first))?;
+        let is_active = self.model.index.tally(&self.model.state, &root.job, first).active > 0
+            || self.model.pipeline(first).is_some_and(|it| it.has_active_runs());
         if root.open || is_active {
             return Err(RequestError::StillActive(first));
         }

@@ -1,7 +1,6 @@
 //! Users' requests to start, repeat, backfill, pause and cancel runs.
 
 use documents::schedule::{JobName, Outcome, Variables, instant};
-use documents::suggest::hint;
 use jiff::civil::DateTime;
 use jiff::{SignedDuration, Timestamp};
 
@@ -12,9 +11,6 @@ use super::{RunStatus, Scheduler};
 use crate::state::{Change, Ending, Phase, RunId};
 use crate::submissions::Submission;
 use crate::tasks::{TaskChange, TaskError};
-
-/// Maximum number of names searched for a spelling suggestion.
-const MAX_HINT_CANDIDATES: usize = 100_000;
 
 impl Scheduler {
     /// Starts a run now, regardless of the schedule, or one per item of the job. Returns the first.
@@ -31,7 +27,7 @@ impl Scheduler {
     /// # Errors
     /// When the run is unknown or active, nothing has failed, or a later step is running.
     pub fn run_again(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
-        let run = self.state.run_or_task(id).ok_or(RequestError::UnknownRun(id))?;
+        let run = self.model.state.run_or_task(id).ok_or(RequestError::UnknownRun(id))?;
         let (first, job) = (run.graph(id), run.job.clone());
         let ending = run.ending().ok_or(RequestError::StillActive(id))?;
         if run.task.is_some() {
@@ -42,9 +38,9 @@ impl Scheduler {
             self.record(Change::Task(TaskChange::Repeat(job, vec![id], now)));
             return Ok(id);
         }
-        let is_removed = self.is_workspace_removed(first);
+        let is_removed = self.workspaces.is_workspace_removed(&self.model, first);
         let RunsToRepeat { mut failed, mut later } =
-            self.pipeline(first).map(|it| it.runs_to_repeat(is_removed)).unwrap_or_default();
+            self.model.pipeline(first).map(|it| it.runs_to_repeat(is_removed)).unwrap_or_default();
         let is_alone = ending.outcome() == Outcome::Failed
             && !failed.iter().chain(&later).any(|other| *other == id);
         if is_alone {
@@ -58,7 +54,7 @@ impl Scheduler {
             });
         };
         // Its result would be taken for that of the repetition.
-        let mut later_runs = later.iter().filter_map(|id| Some((*id, self.state.run(*id)?)));
+        let mut later_runs = later.iter().filter_map(|id| Some((*id, self.model.state.run(*id)?)));
         if let Some((run, step)) = later_runs.find(|(_, run)| run.phase == Phase::Running) {
             return Err(RequestError::LaterStepRuns { run, job: step.job.clone() });
         }
@@ -67,14 +63,14 @@ impl Scheduler {
         }
         for id in later {
             // Other runs may have waited for this one.
-            let waiting = self.state.run(id).filter(|run| run.ending().is_none());
+            let waiting = self.model.state.run(id).filter(|run| run.ending().is_none());
             self.ended_jobs.extend(waiting.map(|run| run.job.clone()));
             self.forget(id);
         }
         for id in failed {
             let detail = "asked for once more".into();
             self.record(Change::Retry { run: id, at: now, failures: 0, detail });
-            let job = self.state.run(id).map(|run| run.job.clone());
+            let job = self.model.state.run(id).map(|run| run.job.clone());
             job.iter().for_each(|job| self.has_changed(job));
             self.enqueue(id);
         }
@@ -83,7 +79,7 @@ impl Scheduler {
 
     /// The IDs from `first` to the newest: the runs that the current request has created.
     pub(crate) fn runs_since(&self, first: RunId) -> Vec<RunId> {
-        (first.0..self.state.next_run().0).map(RunId).collect()
+        (first.0..self.model.state.next_run().0).map(RunId).collect()
     }
 
     /// Pauses or resumes a job's schedule.
@@ -91,8 +87,8 @@ impl Scheduler {
     /// # Errors
     /// When there is no such job.
     pub fn pause(&mut self, job: &str, paused: bool) -> Result<(), RequestError> {
-        let name = self.name(job)?;
-        if self.state.job(&name).is_some_and(|job| job.paused != paused) {
+        let name = self.model.name(job)?;
+        if self.model.state.job(&name).is_some_and(|job| job.paused != paused) {
             let change = if paused { Change::Pause } else { Change::Resume };
             self.record(change(name.clone()));
             self.recheck(&name);
@@ -111,13 +107,13 @@ impl Scheduler {
     /// # Errors
     /// When the run is unknown or has ended.
     pub fn cancel(&mut self, id: RunId, now: Timestamp) -> Result<(), RequestError> {
-        if self.state.run(id).is_none()
-            && let Some(task) = self.state.tasks().parked(id)
+        if self.model.state.run(id).is_none()
+            && let Some(task) = self.model.state.tasks().parked(id)
         {
             self.delete_tasks(&task.job, &[id], now);
             return Ok(());
         }
-        let run = self.state.run(id).ok_or(RequestError::UnknownRun(id))?;
+        let run = self.model.state.run(id).ok_or(RequestError::UnknownRun(id))?;
         if let Some(ending) = run.ending() {
             return Err(RequestError::AlreadyEnded { run: id, ending });
         }
@@ -129,8 +125,8 @@ impl Scheduler {
     ///
     /// # Errors When the job does not exist, or the text is not a valid time.
     pub fn instant(&self, job: &str, text: &str) -> Result<Timestamp, RequestError> {
-        let name = self.name(job)?;
-        let known = self.known(&name);
+        let name = self.model.name(job)?;
+        let known = self.model.known(&name);
         known
             .and_then(|known| instant(text.trim(), &known.spec.zone))
             .ok_or_else(|| RequestError::InvalidInstant(text.into()))
@@ -161,35 +157,17 @@ impl Scheduler {
     /// # Errors
     /// When there is no such job.
     pub fn runs_of(&self, job: &str) -> Result<Vec<RunStatus>, UnknownJob> {
-        Ok(self.run_list(Some(&self.name(job)?)))
-    }
-
-    /// The canonical name of an existing job.
-    pub(super) fn name(&self, job: &str) -> Result<JobName, UnknownJob> {
-        let job = job.strip_prefix("default/").unwrap_or(job);
-        if self.jobs.contains(job) {
-            return Ok(job.into());
-        }
-        let names = self.jobs.names().take(MAX_HINT_CANDIDATES);
-        Err(UnknownJob { name: job.into(), hint: hint(job, names) })
+        Ok(self.run_list(Some(&self.model.name(job)?)))
     }
 
     /// Checks that the job's pool exists, and that a worker can run the job.
     pub(super) fn ensure_place(&self, job: &JobName) -> Result<(), RequestError> {
-        self.ensure_pool(job)?;
-        match self.known(job) {
+        self.model.ensure_pool(job)?;
+        match self.model.known(job) {
             Some(known) if !self.workers.can(kind(&known.spec)) => {
                 Err(RequestError::NoWorker(job.clone()))
             }
             _ => Ok(()),
-        }
-    }
-
-    pub(super) fn ensure_pool(&self, job: &JobName) -> Result<(), RequestError> {
-        let pool = self.known(job).and_then(|known| known.spec.active.pool.clone());
-        match pool.filter(|pool| !self.jobs.context().pools.contains_key(pool)) {
-            Some(pool) => Err(RequestError::MissingPool { job: job.clone(), pool }),
-            None => Ok(()),
         }
     }
 }

@@ -47,8 +47,9 @@ impl Scheduler {
     pub(crate) fn restore(&mut self, restore: Restore, now: Timestamp) {
         let Restore { at_ms, paused, is_applied } = restore;
         let now_ms = u64::try_from(now.as_millisecond()).unwrap_or(0);
-        self.record(self.state.skip_tokens(token_floor(at_ms.max(now_ms))));
-        let jobs = paused.into_iter().filter(|job| is_applied || self.state.job(job).is_none());
+        self.record(self.model.state.skip_tokens(token_floor(at_ms.max(now_ms))));
+        let jobs =
+            paused.into_iter().filter(|job| is_applied || self.model.state.job(job).is_none());
         self.pending_pauses = PendingPauses { jobs: jobs.collect(), since: now };
         self.apply_pending_pauses(now);
         self.requeue_waiting();
@@ -60,7 +61,7 @@ impl Scheduler {
             return;
         }
         let (known, jobs): (BTreeSet<_>, _) =
-            jobs.into_iter().partition(|job| self.state.job(job).is_some());
+            jobs.into_iter().partition(|job| self.model.state.job(job).is_some());
         self.pending_pauses = PendingPauses { jobs, since };
         known.into_iter().for_each(|job| self.record(Change::Pause(job)));
     }

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use documents::schedule::{JobName, JobSpec};
+use documents::schedule::JobName;
 use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
+use super::model::Model;
 use crate::FastMap;
 use crate::run_result::RunResult;
 use crate::state::{Phase, Run, RunId};
@@ -63,6 +64,32 @@ impl Expiries {
     pub(super) fn restart_sweep(&mut self) {
         self.sweep = Some(RunId(0));
     }
+
+    /// Schedules an immediate trim of a job's run history, if the job has a retention period
+    /// (`keepRunsFor`), or still has runs that an earlier one retained.
+    pub(super) fn review_history(&mut self, model: &Model, job: &str, now: Timestamp) {
+        if !model.state.runs_of(job).ended.is_empty()
+            && let Some(spec) = model.jobs.get(job)
+            && (model.retention(&spec).is_some() || self.timers.by_job.contains_key(job))
+        {
+            self.timers.insert(now, &spec.name);
+        }
+    }
+
+    fn sweep_history(&mut self, model: &Model, now: Timestamp) {
+        let is_paused = now.duration_since(self.last_step).abs() < SWEEP_PAUSE;
+        let Some(from) = self.sweep.filter(|_| !is_paused) else { return };
+        let mut runs = model.state.runs_in(from..);
+        // The oldest ended run stands for its job.
+        let oldest = runs.by_ref().take(SWEEP_RUNS);
+        let oldest =
+            oldest.filter(|(id, run)| model.state.runs_of(&run.job).ended.first() == Some(id));
+        let jobs: Vec<JobName> = oldest.map(|(_, run)| run.job.clone()).collect();
+        self.sweep = runs.next().map(|(id, _)| id);
+        self.last_step = now;
+        drop(runs);
+        jobs.iter().for_each(|job| self.review_history(model, job, now));
+    }
 }
 
 /// The time at which an ended run expires from the run history, if runs are kept for `retention`.
@@ -71,62 +98,35 @@ pub(super) fn expiry(run: &Run, retention: Duration) -> Option<Timestamp> {
     at.saturating_add(retention).ok()
 }
 
+/// Returns the part of a run's result to store in the job state, if any. Output values are kept
+/// only while its dependency graph is unfinished. The log tail is left out on a standalone
+/// node, which has it in a local file.
+pub(super) fn stored_result(
+    model: &Model,
+    id: RunId,
+    result: &RunResult,
+) -> Option<Box<RunResult>> {
+    let run = model.state.run(id)?;
+    let mut stored = if run.worker().0 == 0 { RunResult::default() } else { result.clone() };
+    let has_graph = model.state.run(run.graph(id)).is_some_and(|first| first.open);
+    stored.values = if has_graph { result.values.clone() } else { Default::default() };
+    (stored != RunResult::default()).then(|| stored.into())
+}
+
 impl Scheduler {
     /// Takes the result that a worker has just reported for this run's latest attempt. Returns an
     /// empty result if there is none.
     pub(super) fn take_result(&mut self, id: RunId) -> RunResult {
-        let token = self.state.run(id).and_then(|run| run.token);
+        let token = self.model.state.run(id).and_then(|run| run.token);
         let reported = self.reported.take_if(|reported| Some(reported.token) == token);
         reported.map(|reported| reported.result).unwrap_or_default()
     }
 
-    /// Returns the part of a run's result to store in the job state, if any. Output values are kept
-    /// only while its dependency graph is unfinished. The log tail is left out on a standalone
-    /// node, which has it in a local file.
-    pub(super) fn stored_result(&self, id: RunId, result: &RunResult) -> Option<Box<RunResult>> {
-        let run = self.state.run(id)?;
-        let mut stored = if run.worker().0 == 0 { RunResult::default() } else { result.clone() };
-        let has_graph = self.state.run(run.graph(id)).is_some_and(|first| first.open);
-        stored.values = if has_graph { result.values.clone() } else { Default::default() };
-        (stored != RunResult::default()).then(|| stored.into())
-    }
-
-    /// The `keepRunsFor` of a job or of its namespace.
-    pub(super) fn retention(&self, spec: &JobSpec) -> Option<Duration> {
-        spec.keep_runs_for.or_else(|| self.jobs.context().defaults(&spec.name)?.keep_runs_for)
-    }
-
     /// Drops the runs whose retention period has expired.
     pub(super) fn expire_history(&mut self, now: Timestamp) {
-        self.sweep_history(now);
+        self.expiries.sweep_history(&self.model, now);
         let jobs: Vec<JobName> = std::iter::from_fn(|| self.expiries.timers.pop_due(now)).collect();
         self.trim(&jobs);
-    }
-
-    /// Schedules an immediate trim of a job's run history, if the job has a retention period
-    /// (`keepRunsFor`), or still has runs that an earlier one retained.
-    pub(super) fn review_history(&mut self, job: &str) {
-        if !self.state.runs_of(job).ended.is_empty()
-            && let Some(spec) = self.jobs.get(job)
-            && (self.retention(&spec).is_some() || self.expiries.timers.by_job.contains_key(job))
-        {
-            self.expiries.timers.insert(self.clock, &spec.name);
-        }
-    }
-
-    fn sweep_history(&mut self, now: Timestamp) {
-        let is_paused = now.duration_since(self.expiries.last_step).abs() < SWEEP_PAUSE;
-        let Some(from) = self.expiries.sweep.filter(|_| !is_paused) else { return };
-        let mut runs = self.state.runs_in(from..);
-        // The oldest ended run stands for its job.
-        let oldest = runs.by_ref().take(SWEEP_RUNS);
-        let oldest =
-            oldest.filter(|(id, run)| self.state.runs_of(&run.job).ended.first() == Some(id));
-        let jobs: Vec<JobName> = oldest.map(|(_, run)| run.job.clone()).collect();
-        self.expiries.sweep = runs.next().map(|(id, _)| id);
-        self.expiries.last_step = now;
-        drop(runs);
-        jobs.iter().for_each(|job| self.review_history(job));
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use documents::schedule::ConcurrencyPolicy;
 use jiff::Timestamp;
 
+use super::model::Model;
 use super::{Effect, Scheduler};
 use crate::state::{Change, Ending, FencingToken, Phase, Run, RunId, State, WorkerId};
 use crate::tasks::TaskChange;
@@ -59,6 +60,15 @@ pub(super) fn backoff(run: &Run) -> Duration {
     })
 }
 
+/// Whether resuming this run would violate its job's concurrency policy, because another run of
+/// the job has started meanwhile.
+fn would_overlap(model: &Model, id: RunId, run: &Run) -> bool {
+    let is_exclusive = model
+        .known(&run.job)
+        .is_some_and(|known| known.spec.policy.concurrency != ConcurrencyPolicy::Allow);
+    is_exclusive && model.index.running_batches(&run.job).any(|batch| batch != run.batch(id))
+}
+
 impl Scheduler {
     /// Declares a silent worker lost. Its attempts are reinstated if it returns before they are
     /// retried.
@@ -76,21 +86,24 @@ impl Scheduler {
     ) {
         let unknown = tokens.iter().filter(|token| self.attempts.get(**token).is_none());
         let ids: BTreeSet<RunId> = unknown
-            .filter_map(|token| self.given_up.index(&self.state).get(token).copied())
+            .filter_map(|token| self.given_up.index(&self.model.state).get(token).copied())
             .collect();
         let runs = ids.into_iter().filter_map(|id| {
-            let run =
-                self.state.run_or_task(id).filter(|it| is_given_up(it) && it.worker() == worker)?;
-            if self.is_workspace_removed(run.graph(id)) {
+            let run = self
+                .model
+                .state
+                .run_or_task(id)
+                .filter(|it| is_given_up(it) && it.worker() == worker)?;
+            if self.workspaces.is_workspace_removed(&self.model, run.graph(id)) {
                 return None;
             }
             Some((id, Run::clone(&run), run.token.filter(|token| tokens.contains(token))?))
         });
         for (id, run, token) in runs.collect::<Vec<_>>() {
-            if self.state.run(id).is_none() {
+            if self.model.state.run(id).is_none() {
                 self.record(Change::Task(TaskChange::Start(run.job.clone(), id)));
             }
-            let must_stop = self.would_overlap(id, &run);
+            let must_stop = would_overlap(&self.model, id, &run);
             if run.ending().is_some() {
                 self.readopted.insert(id);
                 self.reopen_graph(run.graph(id), id);
@@ -98,7 +111,7 @@ impl Scheduler {
             // `Retry` makes an ended run active, which `Run` alone does not. Older releases know both.
             let (job, failures) = (run.job.clone(), run.failures);
             self.record(Change::Retry { run: id, at: now, failures, detail: String::new() });
-            let Some(active) = self.state.run(id).cloned() else { continue };
+            let Some(active) = self.model.state.run(id).cloned() else { continue };
             self.record(Change::Run(id, Run { phase: Phase::Running, ..active }.into()));
             self.confirm(id, token, worker);
             self.has_changed(&job);
@@ -109,26 +122,20 @@ impl Scheduler {
         }
     }
 
-    /// Whether resuming this run would violate its job's concurrency policy, because another run of
-    /// the job has started meanwhile.
-    fn would_overlap(&self, id: RunId, run: &Run) -> bool {
-        let is_exclusive = self
-            .known(&run.job)
-            .is_some_and(|known| known.spec.policy.concurrency != ConcurrencyPolicy::Allow);
-        is_exclusive && self.index.running_batches(&run.job).any(|batch| batch != run.batch(id))
-    }
-
     /// Undoes the skipping of steps in the dependency graph run whose root run is `first`, so that
     /// they are evaluated again when `step` ends.
     fn reopen_graph(&mut self, first: RunId, step: RunId) {
-        let later =
-            self.pipeline(first).map(|it| it.runs_to_repeat(false).later).unwrap_or_default();
+        let pipeline = self.model.pipeline(first).filter(|it| !it.root.is_pipeline_cancelled());
+        let Some(later) = pipeline.map(|it| it.runs_to_repeat(false).later) else { return };
         let is_left_out = |id: &RunId| {
-            let ending = self.state.run(*id).and_then(Run::ending);
+            let ending = self.model.state.run(*id).and_then(Run::ending);
             *id != step && matches!(ending, Some(Ending::UpstreamFailed | Ending::Skipped))
         };
         let left_out: Vec<RunId> = later.into_iter().filter(is_left_out).collect();
-        if !left_out.is_empty() {
+        // A stored end would outlive the result of the attempt.
+        if !left_out.is_empty()
+            || self.model.state.run(first).is_some_and(|root| root.shape().is_some())
+        {
             self.record(Change::Open(first, true));
         }
         left_out.into_iter().for_each(|id| self.forget(id));

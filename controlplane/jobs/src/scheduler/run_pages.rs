@@ -37,25 +37,29 @@ pub struct RunFilter {
 impl Scheduler {
     /// The newest runs that match. `next` is set if older ones may match, too.
     pub(crate) fn run_page(&self, filter: &RunFilter) -> Result<RunList, UnknownJob> {
-        let job = filter.job.as_deref().map(|job| self.name(job)).transpose()?;
-        let graph =
-            filter.graph.map(RunId).map(|id| self.state.run(id).map_or(id, |run| run.graph(id)));
+        let job = filter.job.as_deref().map(|job| self.model.name(job)).transpose()?;
+        let graph = filter
+            .graph
+            .map(RunId)
+            .map(|id| self.model.state.run(id).map_or(id, |run| run.graph(id)));
         let start = filter.run.map(RunId).or(graph).unwrap_or(RunId(0));
         let end = [filter.before, filter.run.map(|run| run.saturating_add(1))];
         let range = start..RunId(end.into_iter().flatten().min().unwrap_or(u64::MAX)).max(start);
         let candidates: Box<dyn Iterator<Item = (RunId, &Run)>> = match &job {
-            None => Box::new(self.state.runs_in(range.clone()).rev()),
+            None => Box::new(self.model.state.runs_in(range.clone()).rev()),
             Some(job) => {
                 let mut ids: Vec<_> =
-                    self.state.runs_of(job).all().filter(|id| range.contains(id)).collect();
+                    self.model.state.runs_of(job).all().filter(|id| range.contains(id)).collect();
                 ids.sort_unstable();
-                Box::new(ids.into_iter().rev().filter_map(|id| Some((id, self.state.run(id)?))))
+                Box::new(
+                    ids.into_iter().rev().filter_map(|id| Some((id, self.model.state.run(id)?))),
+                )
             }
         };
         let state = filter.state.as_deref().map(str::to_ascii_lowercase);
         // A task is never a step.
         let end = graph.map_or(range.end, |first| range.end.min(RunId(first.0.saturating_add(1))));
-        let tasks = self.state.tasks().parked_before(end, |name, tasks| {
+        let tasks = self.model.state.tasks().parked_before(end, |name, tasks| {
             let has_state = match state.as_deref() {
                 None => true,
                 Some("waiting") => tasks.waiting_count() > 0,

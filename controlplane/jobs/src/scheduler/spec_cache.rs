@@ -4,10 +4,9 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use documents::schedule::{Expression, Job, JobName, JobSpec, Schedule};
+use documents::schedule::{JobName, JobSpec, Schedule};
 use jiff::{SignedDuration, Timestamp};
 
-use super::Scheduler;
 use crate::FastMap;
 
 /// Interval at which the cache of parsed jobs evicts unused entries. An entry is evicted after
@@ -28,7 +27,7 @@ pub(super) struct KnownJob {
 }
 
 impl KnownJob {
-    fn new(spec: Arc<JobSpec>, schedule: Option<Schedule>) -> Self {
+    pub(super) fn new(spec: Arc<JobSpec>, schedule: Option<Schedule>) -> Self {
         Self { spec, schedule, is_infrequent: AtomicBool::new(false) }
     }
 
@@ -55,7 +54,7 @@ pub(super) struct KnownJobs {
 }
 
 impl KnownJobs {
-    fn get(&mut self, name: &str) -> Option<Arc<KnownJob>> {
+    pub(super) fn get(&mut self, name: &str) -> Option<Arc<KnownJob>> {
         if let Some(job) = self.recent.get(name) {
             return Some(job.clone());
         }
@@ -69,7 +68,7 @@ impl KnownJobs {
         self.recent.contains_key(name) || self.older.contains_key(name)
     }
 
-    fn insert(&mut self, job: &Arc<KnownJob>) {
+    pub(super) fn insert(&mut self, job: &Arc<KnownJob>) {
         if self.bytes >= MAX_BYTES {
             self.turn();
         }
@@ -104,28 +103,6 @@ impl KnownJobs {
             self.turn();
             self.since = now;
         }
-    }
-}
-
-impl Scheduler {
-    /// The parsed job, from the cache if possible.
-    pub(super) fn known(&self, name: &str) -> Option<Arc<KnownJob>> {
-        if let Some(job) = self.known.borrow_mut().get(name) {
-            return Some(job);
-        }
-        let job = Arc::new(self.read(name)?);
-        self.known.borrow_mut().insert(&job);
-        Some(job)
-    }
-
-    /// Parses a job without caching it, for scans of all jobs.
-    pub(super) fn read(&self, name: &str) -> Option<KnownJob> {
-        let spec = self.jobs.get(name)?;
-        let since = self.state.job(name).map_or(self.clock, |job| job.since);
-        let job = Job { name, zone: &spec.zone, since };
-        let schedule = spec.schedule.as_ref().and_then(|text| Expression::parse(text, job).ok());
-        let schedule = schedule.map(|read| read.schedule);
-        Some(KnownJob::new(spec, schedule))
     }
 }
 

@@ -10,7 +10,9 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::missed::is_new;
+use super::parameters::requested_parameters;
 use super::run_pages::MAX_LISTED_TASKS;
+use super::sensors::missing_run_reason;
 use super::workers::{Offer, kind};
 use super::{PipelineStatus, Scheduler, TaskCounts};
 use crate::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
@@ -143,7 +145,7 @@ impl Scheduler {
     /// Up to `max` jobs in name order, starting after the job `after`.
     #[must_use]
     pub fn job_list(&self, after: Option<&str>, max: usize, now: Timestamp) -> Vec<JobStatus> {
-        let names = self.jobs.names_after(after.unwrap_or_default());
+        let names = self.model.jobs.names_after(after.unwrap_or_default());
         names.filter_map(|name| self.job_status(name, now)).take(max).collect()
     }
 
@@ -153,13 +155,14 @@ impl Scheduler {
     pub fn run_list(&self, job: Option<&str>) -> Vec<RunStatus> {
         let job = job.map(|job| job.strip_prefix("default/").unwrap_or(job));
         let mut runs: Vec<RunStatus> = match job {
-            None => self.state.runs().map(|(id, run)| self.run_status(id, run)).collect(),
+            None => self.model.state.runs().map(|(id, run)| self.run_status(id, run)).collect(),
             Some(job) => {
-                let runs = self.state.runs_of(job).all();
-                runs.filter_map(|id| Some(self.run_status(id, self.state.run(id)?))).collect()
+                let runs = self.model.state.runs_of(job).all();
+                runs.filter_map(|id| Some(self.run_status(id, self.model.state.run(id)?))).collect()
             }
         };
         let tasks = self
+            .model
             .state
             .tasks()
             .parked_before(RunId(u64::MAX), |name, _| job.is_none_or(|it| it == &**name));
@@ -171,7 +174,7 @@ impl Scheduler {
     /// The status of all workers.
     #[must_use]
     pub fn worker_list(&self) -> Vec<WorkerStatus> {
-        let drained = self.state.drained();
+        let drained = self.model.state.drained();
         let silent = self.unconfirmed.keys().chain(drained);
         // A light worker that is gone may never return. It stays closed if it does.
         let silent = silent.filter(|id| !id.is_light() || self.unconfirmed.contains_key(id));
@@ -183,7 +186,7 @@ impl Scheduler {
             let state = match &worker {
                 None => "Silent",
                 Some(worker) if worker.is_silent => "Silent",
-                Some(_) if self.state.is_cordoned(id) => "Cordoned",
+                Some(_) if self.model.state.is_cordoned(id) => "Cordoned",
                 Some(_) if drained.contains(&id) => "Drained",
                 Some(worker) if worker.is_closed => "Ending",
                 Some(_) => "Ready",
@@ -203,7 +206,7 @@ impl Scheduler {
 
     pub(super) fn job_status(&self, name: &str, now: Timestamp) -> Option<JobStatus> {
         let (known, job, runs) =
-            (self.read(name)?, self.state.job(name)?, self.state.runs_of(name));
+            (self.model.read(name)?, self.model.state.job(name)?, self.model.state.runs_of(name));
         let spec = &known.spec;
         let next = known.schedule.and_then(|it| it.next(&spec.zone, job.decided.max(now)));
         let next = next.map(|at| at.saturating_add(spec.policy.delay).unwrap_or(at));
@@ -215,10 +218,10 @@ impl Scheduler {
             () if is_due && next.is_none() => "Finished",
             () => "Scheduled",
         };
-        let last = runs.all().max().and_then(|id| Some((id, self.state.run(id)?)));
+        let last = runs.all().max().and_then(|id| Some((id, self.model.state.run(id)?)));
         let mut last_items = BTreeMap::new();
         if let Some((id, run)) = last.filter(|(_, run)| run.part.is_some()) {
-            let all = runs.all().filter_map(|other| Some((other, self.state.run(other)?)));
+            let all = runs.all().filter_map(|other| Some((other, self.model.state.run(other)?)));
             for (_, item) in all.filter(|(other, it)| it.batch(*other) == run.batch(id)) {
                 *last_items.entry(state_name(item)).or_default() += 1;
             }
@@ -235,7 +238,12 @@ impl Scheduler {
             last_items,
             reason: self.reason(spec, &job),
             parameters: masked_variables(&spec.parameters),
-            tasks: self.state.tasks().of(name).map(|it| TaskCounts::of(name, it, &self.index)),
+            tasks: self
+                .model
+                .state
+                .tasks()
+                .of(name)
+                .map(|it| TaskCounts::of(name, it, &self.model.index)),
         })
     }
 
@@ -245,7 +253,7 @@ impl Scheduler {
 
     /// Explains why the job's runs do not start, or why the latest one was dropped.
     pub(super) fn reason(&self, spec: &JobSpec, job: &JobRecord) -> Option<String> {
-        let (name, runs) = (&spec.name, self.state.runs_of(&spec.name));
+        let (name, runs) = (&spec.name, self.model.state.runs_of(&spec.name));
         if !self.workers.can(kind(spec)) {
             return Some(self.no_worker_reason().into());
         }
@@ -255,7 +263,7 @@ impl Scheduler {
         if spec.suspended {
             return Some("its document says suspend: true; change it to false".into());
         }
-        let waiting = runs.active.iter().filter_map(|id| Some((*id, self.state.run(*id)?)));
+        let waiting = runs.active.iter().filter_map(|id| Some((*id, self.model.state.run(*id)?)));
         let mut waiting = waiting.filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
         if let Some((id, run)) = waiting.next() {
             let later = match spec.policy.missed {
@@ -284,13 +292,13 @@ impl Scheduler {
             ));
         }
         let upstream = spec.depends_on.iter().filter_map(|on| {
-            let active = self.state.runs_of(on).active.first()?;
+            let active = self.model.state.runs_of(on).active.first()?;
             Some(format!("run {} of {on} has not ended", active.0))
         });
         if let Some(reason) = upstream.into_iter().next() {
             return Some(reason);
         }
-        let started = runs.all().filter_map(|id| self.state.run(id));
+        let started = runs.all().filter_map(|id| self.model.state.run(id));
         let latest = started.map(|run| run.scheduled).max();
         let dropped = job.dropped.filter(|dropped| latest.is_none_or(|run| run < dropped.at))?;
         let at = whole_seconds(dropped.at);
@@ -309,13 +317,14 @@ impl Scheduler {
     }
 
     pub(super) fn waiting_reason(&self, id: RunId, run: &Run) -> String {
-        let Some((known, job)) = self.known(&run.job).zip(self.state.job(&run.job)) else {
+        let Some((known, job)) = self.model.known(&run.job).zip(self.model.state.job(&run.job))
+        else {
             return String::new();
         };
         let spec = &known.spec;
-        let batch = |id: RunId| self.state.run(id).map(|run| run.batch(id));
-        let running = self.index.running_batches(&run.job).next();
-        let mut ahead = self.next_in_turn(&run.job).into_iter().chain(running);
+        let batch = |id: RunId| self.model.state.run(id).map(|run| run.batch(id));
+        let running = self.model.index.running_batches(&run.job).next();
+        let mut ahead = self.slots.next_in_turn(&self.model, &run.job).into_iter().chain(running);
         let first = ahead.find(|other| batch(*other).or(Some(*other)) != batch(id));
         if let Some(first) = first
             && spec.policy.concurrency != ConcurrencyPolicy::Allow
@@ -323,13 +332,16 @@ impl Scheduler {
             let policy = spec.policy.concurrency;
             return format!("run {} is active (concurrencyPolicy: {policy:?})", first.0);
         }
-        if let Some(stopping) = self.stopping_run(&run.job).filter(|_| !self.has_turn(id, run)) {
+        if let Some(stopping) =
+            self.slots.stopping_run(&run.job).filter(|_| !self.slots.has_turn(&self.model, id, run))
+        {
             return format!("run {} of the deleted job has not ended yet", stopping.0);
         }
         if run.obeys_pauses() && (job.paused || spec.suspended) {
             return "the job is paused or suspended".into();
         }
-        if let Some(reason) = self.missing_run_reason(run, spec).or_else(|| self.restart_reason(id))
+        if let Some(reason) = missing_run_reason(&self.model, run, spec)
+            .or_else(|| self.workspaces.restart_reason(&self.model, id))
         {
             return reason;
         }
@@ -351,9 +363,14 @@ impl Scheduler {
                 format!("it is due at {}", whole_seconds(at))
             }
             _ => {
-                let reason =
-                    self.workers.why_full(&self.need(id, run, spec), spec.placement.priority);
-                self.no_slot_reason(id, run).or(reason).unwrap_or_else(|| "it starts now".into())
+                let reason = self.workers.why_full(
+                    &self.workspaces.need(&self.model, id, run, spec),
+                    spec.placement.priority,
+                );
+                self.slots
+                    .no_slot_reason(&self.model, id, run)
+                    .or(reason)
+                    .unwrap_or_else(|| "it starts now".into())
             }
         }
     }
@@ -374,7 +391,7 @@ impl Scheduler {
         };
         let late = run.tries.filter(|_| run.cause == Cause::Schedule);
         let late = late.map(|tries| {
-            let delay = self.jobs.outline(&run.job).map(|job| job.delay).unwrap_or_default();
+            let delay = self.model.jobs.outline(&run.job).map(|job| job.delay).unwrap_or_default();
             tries
                 .first
                 .duration_since(run.scheduled)
@@ -397,9 +414,13 @@ impl Scheduler {
             detail,
             node: Some(run.worker().0).filter(|node| *node > 0),
             item: run.part.as_ref().map(|part| part.item.clone()),
-            parameters: masked_variables(self.requested_parameters(id, run)),
+            parameters: masked_variables(requested_parameters(&self.model, id, run)),
             values: run.result.as_ref().map(|it| masked_variables(&it.values)).unwrap_or_default(),
-            pipeline: self.pipeline(id).filter(|it| it.root.job == run.job).map(|it| it.status()),
+            pipeline: self
+                .model
+                .pipeline(id)
+                .filter(|it| it.root.job == run.job)
+                .map(|it| it.status()),
             task: run.task.as_deref().filter(|id| !id.is_empty()).map(Into::into),
         }
     }

@@ -3,6 +3,7 @@
 use documents::schedule::JobName;
 use jiff::{SignedDuration, Timestamp};
 
+use super::parameters::check_parameters;
 use super::task_queue::TaskStep;
 use super::task_status::task_health;
 use super::{Effect, RequestError, Scheduler, TaskMetrics, UnknownJob};
@@ -25,15 +26,21 @@ impl Scheduler {
         tasks: &[NewTask],
         now: Timestamp,
     ) -> Result<Vec<RunId>, RequestError> {
-        let job = self.name(job)?;
+        let job = self.model.name(job)?;
         let known = self
+            .model
             .known(&job)
             .ok_or_else(|| UnknownJob { name: job.to_string(), hint: String::new() })?;
-        tasks.iter().try_for_each(|task| self.check_parameters(&job, &task.parameters))?;
+        tasks.iter().try_for_each(|task| check_parameters(&self.model, &job, &task.parameters))?;
         self.expire_task_ids(now, SignedDuration::ZERO);
-        let target = (&*known.spec, self.graphs.of_job(&job).is_some());
-        let Admission { runs, rows } =
-            Admission::new(self.state.tasks(), target, tasks, self.state.next_run(), now)?;
+        let target = (&*known.spec, self.model.graphs.of_job(&job).is_some());
+        let Admission { runs, rows } = Admission::new(
+            self.model.state.tasks(),
+            target,
+            tasks,
+            self.model.state.next_run(),
+            now,
+        )?;
         if let Some(rows) = rows {
             self.record(Change::Task(TaskChange::Add { rows }));
             self.task_queue.wake(&job, now);
@@ -46,8 +53,8 @@ impl Scheduler {
     /// # Errors
     /// When there is no such job.
     pub fn retry_tasks(&mut self, job: &str, now: Timestamp) -> Result<Vec<RunId>, UnknownJob> {
-        let job = self.name(job)?;
-        let runs = self.state.tasks().failed_of(&job);
+        let job = self.model.name(job)?;
+        let runs = self.model.state.tasks().failed_of(&job);
         for runs in runs.chunks(MAX_RUNS_PER_CHANGE) {
             self.record(Change::Task(TaskChange::Repeat(job.clone(), runs.into(), now)));
         }
@@ -60,8 +67,8 @@ impl Scheduler {
     /// # Errors
     /// When there is no such job.
     pub fn purge_tasks(&mut self, job: &str, now: Timestamp) -> Result<Vec<RunId>, UnknownJob> {
-        let job = self.name(job)?;
-        let runs = self.state.tasks().failed_of(&job);
+        let job = self.model.name(job)?;
+        let runs = self.model.state.tasks().failed_of(&job);
         self.delete_tasks(&job, &runs, now);
         Ok(runs)
     }
@@ -69,8 +76,13 @@ impl Scheduler {
     /// Deletes tasks that are no runs, with their output.
     pub(super) fn delete_tasks(&mut self, job: &JobName, runs: &[RunId], now: Timestamp) {
         for &id in runs {
-            let mut workers =
-                self.state.tasks().parked_of(job, id).map(|it| it.workers).unwrap_or_default();
+            let mut workers = self
+                .model
+                .state
+                .tasks()
+                .parked_of(job, id)
+                .map(|it| it.workers)
+                .unwrap_or_default();
             workers.dedup();
             self.effects.extend(workers.into_iter().map(|worker| Effect::Discard(worker, id)));
         }
@@ -82,15 +94,15 @@ impl Scheduler {
     /// Makes due tasks runs, as far as their jobs have room in the queue.
     pub(super) fn start_tasks(&mut self, now: Timestamp) {
         while let Some(job) = self.task_queue.pop_due(now) {
-            let is_open = self.known(&job).is_some_and(|known| !known.spec.suspended)
-                && self.state.job(&job).is_some_and(|record| !record.paused);
-            while let Some(tasks) = self.state.tasks().of(&job) {
-                let queued = is_open.then(|| self.index.queued_tasks(&job).count());
+            let is_open = self.model.known(&job).is_some_and(|known| !known.spec.suspended)
+                && self.model.state.job(&job).is_some_and(|record| !record.paused);
+            while let Some(tasks) = self.model.state.tasks().of(&job) {
+                let queued = is_open.then(|| self.model.index.queued_tasks(&job).count());
                 match self.task_queue.next_step((&job, tasks), queued, now) {
                     Some(TaskStep::Start(id)) => {
                         self.record(Change::Task(TaskChange::Start(job.clone(), id)));
                         self.enqueue(id);
-                        self.watch_deadline(id);
+                        self.deadlines.watch_deadline(&self.model, id);
                     }
                     Some(TaskStep::Expire(runs)) => self.delete_tasks(&job, &runs, now),
                     None => break,
@@ -101,7 +113,8 @@ impl Scheduler {
 
     /// Moves the run of a task back into the table, and returns whether the run is that of a task.
     pub(super) fn park_task(&mut self, id: RunId) -> bool {
-        let Some(job) = self.state.run(id).filter(|it| it.task.is_some()).map(|it| it.job.clone())
+        let Some(job) =
+            self.model.state.run(id).filter(|it| it.task.is_some()).map(|it| it.job.clone())
         else {
             return false;
         };
@@ -114,7 +127,13 @@ impl Scheduler {
 
     /// Forgets the IDs whose retention has ended, if the oldest has been expired for `delay`.
     pub(super) fn expire_task_ids(&mut self, now: Timestamp, delay: SignedDuration) {
-        if self.state.tasks().next_id_expiry().is_some_and(|at| now.duration_since(at) >= delay) {
+        if self
+            .model
+            .state
+            .tasks()
+            .next_id_expiry()
+            .is_some_and(|at| now.duration_since(at) >= delay)
+        {
             self.record(Change::Task(TaskChange::ExpireIds(now)));
         }
     }
@@ -122,12 +141,12 @@ impl Scheduler {
     /// The numbers and the age of all tasks.
     #[must_use]
     pub fn task_metrics(&self) -> TaskMetrics {
-        TaskMetrics::new(&self.state, &self.index, self.clock)
+        TaskMetrics::new(&self.model.state, &self.model.index, self.clock)
     }
 
     /// The jobs that have failed tasks, or are near a limit of their tasks.
     #[must_use]
     pub fn task_health(&self) -> JobHealth {
-        task_health(&self.state, |job| Some(Usage::max_of(&self.known(job)?.spec)))
+        task_health(&self.model.state, |job| Some(Usage::max_of(&self.model.known(job)?.spec)))
     }
 }

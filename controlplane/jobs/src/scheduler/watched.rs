@@ -29,7 +29,7 @@ impl Watched {
 impl Scheduler {
     /// Records that a client is waiting for the run's result.
     pub(crate) fn watch(&mut self, id: RunId, now: Timestamp) {
-        if let Some(run) = self.state.run(id) {
+        if let Some(run) = self.model.state.run(id) {
             self.watched.0.insert(run.batch(id), (run.job.clone(), now));
         }
     }
