@@ -13,6 +13,7 @@ mod api;
 mod backup;
 mod browse;
 mod calls;
+mod committer;
 mod finished_spans;
 mod import;
 mod job_record;

@@ -11,27 +11,25 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::api::JobRequest;
 use super::calls::{AttemptList, JobError, Reply, SchedulerCall};
+use super::committer::{Committer, PendingReply, Round};
 use super::job_state::{JobMetrics, JobState, lock};
 use super::notifications::Notifier;
-use super::protocol::{Channel, Heartbeat, Order, ProtocolError};
+use super::protocol::{Channel, Heartbeat, ProtocolError};
 use super::replication::log::{Log, LogError};
-use super::results::RunEnd;
 use super::scheduler::listing::Listing;
-use super::scheduler::{Effect, EndedRun, RequestError, Scheduler, TaskMetrics};
+use super::scheduler::{RequestError, Scheduler, TaskMetrics};
 use super::sessions::{QueuedHeartbeat, Sessions};
 use super::state::{RunId, WorkerId};
 use super::tasks::NewTask;
 
 /// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
 /// log consumers depend on it.
-const LOG_TARGET: &str = "controlplane::jobs::conductor";
+pub(super) const LOG_TARGET: &str = "controlplane::jobs::conductor";
 
 /// Maximum sleep, which bounds how late a clock step or a shutdown is noticed.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
-/// Maximum sleep while runs wait for a worker to receive its earlier ones.
+/// Maximum sleep while runs wait for a worker to receive its earlier ones, or a commit is in flight.
 const RECEIPT_INTERVAL: Duration = Duration::from_millis(10);
-/// Delay before a commit is retried on a full disk.
-const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of queued messages that the scheduler thread processes per commit.
 const BATCH: usize = 10_000;
 /// Size of new tasks from which further ones wait for the next commit. Large log entries delay the
@@ -80,13 +78,10 @@ pub(super) enum End {
     Lost,
 }
 
-/// Sends a response. Called once the request's changes are committed.
-type PendingReply = Box<dyn FnOnce() + Send>;
-
 /// State of the scheduler thread.
 pub(super) struct SchedulerThread<L> {
     pub(super) scheduler: Scheduler,
-    log: L,
+    committer: Committer<L>,
     shared: Arc<JobState>,
     sessions: Sessions,
     notifier: Notifier,
@@ -106,13 +101,13 @@ pub(super) struct SchedulerThread<L> {
     next_blocked_search: Instant,
 }
 
-impl<L: Log> SchedulerThread<L> {
+impl<L: Log + 'static> SchedulerThread<L> {
     pub(super) fn new(mut scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
         let sessions = Sessions::new(&mut scheduler, shared.clone(), epoch);
         lock(&shared.results).restore(&scheduler);
         Self {
             scheduler,
-            log,
+            committer: Committer::new(log, shared.clone()),
             notifier: Notifier::new(shared.clone()),
             shared,
             sessions,
@@ -129,27 +124,30 @@ impl<L: Log> SchedulerThread<L> {
 
     /// Runs until the thread is closed or another node takes over.
     pub(super) fn run(mut self, queue: &Receiver<Input>) -> End {
+        match self.run_rounds(queue).and_then(|end| self.committer.finish().map(|()| end)) {
+            Ok(end) => end,
+            Err(LogError::Lost(reason)) => {
+                tracing::info!(target: LOG_TARGET, "another node schedules jobs from here on: {reason}");
+                End::Lost
+            }
+            Err(error) => {
+                tracing::error!(target: LOG_TARGET, "jobs are stopped: {error}");
+                *lock(&self.shared.failure) = Some(format!("jobs are stopped: {error}"));
+                discard_until_closed(queue)
+            }
+        }
+    }
+
+    fn run_rounds(&mut self, queue: &Receiver<Input>) -> Result<End, LogError> {
         loop {
-            let Some(now) = self.checked_time() else { return End::Lost };
+            let Some(now) = self.checked_time() else { return Ok(End::Lost) };
             let round_start = Instant::now();
             let is_ending = self.shared.is_ending();
-            if is_ending && self.log.hand_over() {
-                return End::Lost;
+            if is_ending && self.committer.hand_over()? {
+                return Ok(End::Lost);
             }
             let is_done = self.advance(is_ending, now);
-            let changes = match self.commit() {
-                Ok(changes) => changes,
-                Err(LogError::Lost(reason)) => {
-                    tracing::info!(target: LOG_TARGET, "another node schedules jobs from here on: {reason}");
-                    return End::Lost;
-                }
-                Err(error) => {
-                    tracing::error!(target: LOG_TARGET, "jobs are stopped: {error}");
-                    *lock(&self.shared.failure) = Some(format!("jobs are stopped: {error}"));
-                    return discard_until_closed(queue);
-                }
-            };
-            self.replies.drain(..).for_each(|response| response());
+            let changes = self.commit()?;
             let listings = std::mem::take(&mut self.listings).into_iter();
             self.listings = listings.filter_map(|it| it.advance(&self.scheduler, now)).collect();
             let is_idle = is_done && self.listings.is_empty() && !self.has_deferred_tasks;
@@ -160,17 +158,22 @@ impl<L: Log> SchedulerThread<L> {
             let first = match queue.recv_timeout(wait) {
                 Ok(input) => Some(input),
                 Err(RecvTimeoutError::Timeout) => None,
-                Err(RecvTimeoutError::Disconnected) => return End::Closed,
+                Err(RecvTimeoutError::Disconnected) => return Ok(End::Closed),
             };
-            let Some(now) = self.checked_time() else { return End::Lost };
+            let Some(now) = self.checked_time() else { return Ok(End::Lost) };
             self.sessions.tick();
             for input in first.into_iter().chain(queue.try_iter()).take(BATCH) {
                 if matches!(input, Input::Close) {
                     // Commit the latest results, so that those attempts are not repeated.
-                    if let Err(error) = self.commit() {
+                    if let Err(error) = self.commit().and_then(|_| self.committer.finish()) {
                         tracing::error!(target: LOG_TARGET, "the latest ends of jobs are not stored: {error}");
                     }
-                    return End::Closed;
+                    return Ok(End::Closed);
+                }
+                // A new session must not get the orders that were meant for the last one.
+                if matches!(&input, Input::Heartbeat { heartbeat, .. } if heartbeat.channel.is_none())
+                {
+                    self.committer.finish()?;
                 }
                 self.take(input, now);
             }
@@ -260,27 +263,16 @@ impl<L: Log> SchedulerThread<L> {
         if is_ending {
             return DRAIN_INTERVAL;
         }
-        let max = if self.scheduler.awaits_receipts() { RECEIPT_INTERVAL } else { MAX_SLEEP };
+        let max = if self.scheduler.awaits_receipts() || self.committer.is_busy() {
+            RECEIPT_INTERVAL
+        } else {
+            MAX_SLEEP
+        };
         let until = |at: Timestamp| at.duration_since(Timestamp::now()).max(SignedDuration::ZERO);
         let wait = self.scheduler.next_wakeup().map(until);
         let wait = wait.and_then(|wait| Duration::try_from(wait).ok());
         // Timers have millisecond resolution, and waking early costs another round.
         wait.map_or(max, |wait| wait + Duration::from_micros(100)).min(max)
-    }
-
-    /// Logs the job runs that failed in the last commit, and counts all ended runs for the metrics.
-    fn report_ended_runs(&self) {
-        let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
-        for EndedRun { job, run, batch, ending, detail, is_task } in self.scheduler.ended_runs() {
-            results.record(
-                job,
-                &RunEnd { run: *run, batch: *batch, ending: *ending, detail, is_task: *is_task },
-                now,
-            );
-            if ending.is_failure() {
-                tracing::warn!(target: LOG_TARGET, "run {} of job {job} ended as {ending:?}: {detail}", run.0);
-            }
-        }
     }
 
     /// Periodically publishes the jobs that no worker can run, and hides the failures of
@@ -299,39 +291,9 @@ impl<L: Log> SchedulerThread<L> {
         *known = blocked;
     }
 
-    /// Commits the scheduler's changes, and only then sends the resulting instructions to workers.
-    /// Returns the number of changes.
+    /// Hands the output of a round to the committer. Returns the number of changes.
     fn commit(&mut self) -> Result<usize, LogError> {
-        if self.log.is_superseded() {
-            return Err(LogError::Lost("it has taken over".into()));
-        }
         let (changes, effects) = self.scheduler.take();
-        let mut is_reported = false;
-        while !changes.is_empty() {
-            match self.log.propose(&changes) {
-                Ok(()) => break,
-                Err(LogError::Later(error)) => {
-                    if !std::mem::replace(&mut is_reported, true) {
-                        let message = format!("jobs wait until their log can be written: {error}");
-                        tracing::error!(target: LOG_TARGET, "{message}");
-                        *lock(&self.shared.failure) = Some(message);
-                    }
-                    if self.shared.is_ending() {
-                        return Err(LogError::Later(error));
-                    }
-                    std::thread::sleep(PAUSE);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        if is_reported {
-            *lock(&self.shared.failure) = None;
-        }
-        self.report_ended_runs();
-        self.report_job_health();
-        self.notifier.send_new(self.scheduler.state().notifications());
-        self.shared.track_pauses(&changes);
-        self.log.share(self.scheduler.state(), &changes);
         let running = self.scheduler.running();
         let jobs = self.scheduler.state().job_count();
         let workers = self.scheduler.reachable();
@@ -341,20 +303,19 @@ impl<L: Log> SchedulerThread<L> {
             *lock(&self.shared.task_health) = self.scheduler.task_health();
         }
         let (waiting, counts) = (self.waiting.0, *self.scheduler.counts());
-        self.shared.show(JobMetrics { jobs, running, waiting, workers, counts, tasks: self.tasks });
-        for effect in effects {
-            let (worker, order) = match effect {
-                Effect::Launch(worker, launch) => (worker, Order::Start(Arc::new(launch.into()))),
-                Effect::Stop(worker, token) => (worker, Order::Stop(token)),
-                Effect::Discard(worker, run) => (worker, Order::Discard(run)),
-                Effect::RemoveWorkspace(worker, run) => (worker, Order::RemoveWorkspace(run)),
-            };
-            self.shared.outboxes.push(worker, order);
+        let metrics = JobMetrics { jobs, running, waiting, workers, counts, tasks: self.tasks };
+        let (replies, ended_runs) =
+            (std::mem::take(&mut self.replies), self.scheduler.ended_runs().to_vec());
+        let count = changes.len();
+        self.committer.commit(
+            Round { changes, effects, replies, ended_runs, metrics },
+            self.scheduler.state(),
+        )?;
+        if !self.committer.is_busy() {
+            self.report_job_health();
+            self.notifier.send_new(self.scheduler.state().notifications());
         }
-        if let Err(error) = self.log.shorten(self.scheduler.state()) {
-            tracing::warn!(target: LOG_TARGET, "the log of jobs stays long: {error}");
-        }
-        Ok(changes.len())
+        Ok(count)
     }
 }
 

@@ -12,14 +12,15 @@ pub trait Log: Send {
     /// See [`LogError`].
     fn propose(&mut self, changes: &[Change]) -> Result<(), LogError>;
 
-    /// Compacts the log if it has grown enough. Called after each commit.
+    /// Compacts the log if it has grown enough. Called when all changes of `state` are committed.
     ///
     /// # Errors
     /// See [`LogError`]. The committed state is unaffected.
     fn shorten(&mut self, state: &State) -> Result<(), LogError>;
 
     /// Lets a log that keeps its own copy of the job state deduplicate that copy with `state`, to
-    /// save memory. `state` already includes the committed `changes`.
+    /// save memory. `state` equals the committed state. `changes` are those since the last call that
+    /// end runs, add jobs or change tasks.
     fn share(&mut self, _state: &State, _changes: &[Change]) {}
 
     /// Whether another scheduler has taken over. An idle scheduler would not notice otherwise.

@@ -41,7 +41,7 @@ impl StepShape {
         }
     }
 
-    fn trigger_rule(&self) -> TriggerRule {
+    pub(super) fn trigger_rule(&self) -> TriggerRule {
         self.rule.parse().unwrap_or_default()
     }
 

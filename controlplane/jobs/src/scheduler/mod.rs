@@ -400,7 +400,11 @@ impl Scheduler {
                     self.slots.count_attempt(&self.model, run, &started.job, true)
                 }
                 (Some(ended), None) => {
-                    self.slots.count_attempt(&self.model, run, &ended.job, false)
+                    self.slots.count_attempt(&self.model, run, &ended.job, false);
+                    // An older run that became active during this attempt goes before its retry.
+                    if self.model.waits(run) && !self.may_start(run) {
+                        self.ended_jobs.insert(ended.job);
+                    }
                 }
                 _ => {}
             }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use documents::schedule::{DagRun, JobName, NodeId, Outcome, Step, Verdict};
+use documents::schedule::{DagRun, JobName, NodeId, Outcome, Step, TriggerRule, Verdict};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -197,7 +197,17 @@ impl<'a> PipelineRun<'a> {
         let is_after = self.graph.dag.after(&[&failed[..], &outdated].concat());
         let mut again = RunsToRepeat::default();
         for (node, step) in steps() {
+            let is_repeated = |on: &JobName| {
+                let on = self.graph.nodes.get(on);
+                on.is_some_and(|on| is_after[on.0 as usize] || outdated.contains(on))
+            };
+            // It has not waited for the failed runs, and the success that started it stays.
+            let is_independent = step.trigger_rule() == TriggerRule::OneSuccess
+                && !step.depends_on.iter().any(is_repeated);
             for (id, run) in self.runs(&step.job) {
+                if is_independent && run.phase == Phase::Running {
+                    continue;
+                }
                 if is_after[node.0 as usize] {
                     again.later.push(id);
                 } else if run.has_failed() || outdated.contains(&node) && run.ending().is_some() {

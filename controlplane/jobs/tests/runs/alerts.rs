@@ -182,15 +182,11 @@ fn a_run_that_cannot_start_is_overdue_after_a_minute() {
 
 #[test]
 fn a_dead_webhook_leaves_room_for_others() {
-    let items = vec!["x"; 1_001].join(", ");
-    let noisy = job("noisy", &format!("withItems: [{items}], notify: [{{url: 'http://dead/'}}]"));
+    let noisy = job("noisy", "notify: [{url: 'http://dead/'}]");
     let mut harness = Harness::new(&[defaults(), noisy, job("other", "priority: 0")]);
-    harness.offer.commands = 2_000;
-    harness.fail_over();
-    harness.run("noisy");
-    harness.run("other");
-    for launch in std::mem::take(&mut harness.running) {
-        harness.scheduler.report(launch.token, Failed, String::new(), harness.now);
+    for name in ["noisy"; 1_001].into_iter().chain(["other"]) {
+        harness.run(name);
+        harness.end(name, Failed);
     }
     let sent = deliver(&mut harness);
     assert_eq!((sent.len(), &*sent[1_000]), (1_001, "http://all/ Failed other: Failed|"));
@@ -210,18 +206,15 @@ fn a_recovery_without_a_detail_has_a_cause() {
 #[test]
 fn equal_secret_names_in_two_namespaces_have_separate_backlogs() {
     let notify = "notify: [{urlFrom: {secretKeyRef: {name: chat, key: url}}}]";
-    let noisy = job("noisy", &format!("withItems: [{}], {notify}", vec!["x"; 1_001].join(", ")));
-    let mut harness = Harness::new(&[noisy, job("other, namespace: shop", notify)]);
-    harness.offer.commands = 2_000;
-    harness.fail_over();
-    harness.run("noisy");
-    harness.run("shop/other");
-    for launch in std::mem::take(&mut harness.running) {
-        harness.scheduler.report(launch.token, Failed, String::new(), harness.now);
+    let mut harness = Harness::new(&[job("noisy", notify), job("other, namespace: shop", notify)]);
+    // The other job has more notifications than a full backlog reserves for it.
+    for name in ["noisy"; 1_001].into_iter().chain(["shop/other"; 10]) {
+        harness.run(name);
+        harness.end(name, Failed);
     }
     let pending = harness.scheduler.state().notifications().pending();
     let last = pending.values().next_back().expect("notifications");
-    assert_eq!((pending.len(), &*last.incident.job), (1_001, "shop/other"));
+    assert_eq!((pending.len(), &*last.incident.job), (1_010, "shop/other"));
 }
 
 #[test]

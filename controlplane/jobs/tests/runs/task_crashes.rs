@@ -62,6 +62,9 @@ fn each_committed_task_succeeds_once_or_stays_as_failed() {
                 None => assert!(bodies.insert(&task.body) && ids.insert(&task.id), "{task:?}"),
             }
         }
+        let mut active = world.scheduler.run_list(None);
+        active.retain(|run| !["Succeeded", "Failed", "Unknown"].contains(&&*run.state));
+        assert!(active.is_empty(), "seed {seed}: {:?}", active.last_chunk::<3>());
         let succeeded = world.disk.iter().filter_map(|change| match change {
             Change::End { run, ending: Ending::Succeeded, .. } => Some(run.0),
             _ => None,
