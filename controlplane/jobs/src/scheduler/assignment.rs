@@ -411,7 +411,8 @@ impl Scheduler {
             Some(graph) => graph.step_spec(spec),
             None => spec,
         };
-        let spec = limit_check(&self.model, id, with_parameters(&self.model, id, spec), now);
+        let spec = with_parameters(&self.model, &mut self.inputs_cache, id, spec);
+        let spec = limit_check(&self.model, id, spec, now);
         let step = self.step_context(id, &spec).map_err(|error| error.to_string());
         let secrets =
             SecretValues::resolve(&spec, self.model.jobs.context()).map_err(|it| it.to_string());

@@ -59,10 +59,14 @@ pub(super) enum OutputsTooLarge {
     Lists,
 }
 
-/// The most recently built contents of `CORELANE_INPUTS`, keyed by job and root run of the
-/// dependency graph. All items of a step share them.
+/// What the dependencies of a step have produced, keyed by job and root run of the dependency
+/// graph. All items of a step share it. Only the most recent step is kept.
 #[derive(Default)]
-pub(super) struct InputsCache(Option<(InputsKey, Result<Arc<str>, InputsTooLarge>)>);
+pub(super) struct InputsCache {
+    /// The contents of `CORELANE_INPUTS`.
+    file: Option<(InputsKey, Result<Arc<str>, InputsTooLarge>)>,
+    values: Option<(InputsKey, Variables)>,
+}
 
 type InputsKey = (JobName, RunId);
 
@@ -104,14 +108,28 @@ pub(super) fn listed_items(
 }
 
 impl InputsCache {
-    /// Drops the cached contents of `CORELANE_INPUTS` if they may include the outputs of this run,
-    /// which is about to change.
+    /// Drops what may include the outputs of this run, which is about to change.
     pub(super) fn invalidate_inputs(&mut self, model: &Model, id: RunId) {
-        if let Some(((job, first), _)) = &self.0
-            && model.state.run(id).is_none_or(|run| run.graph(id) == *first && run.job != *job)
-        {
-            self.0 = None;
-        }
+        let is_affected = |(job, first): &InputsKey| {
+            model.state.run(id).is_none_or(|run| run.graph(id) == *first && run.job != *job)
+        };
+        self.file.take_if(|(key, _)| is_affected(key));
+        self.values.take_if(|(key, _)| is_affected(key));
+    }
+
+    /// The output values of a step's dependencies. Later runs override earlier ones.
+    pub(super) fn values(&mut self, model: &Model, spec: &JobSpec, first: RunId) -> &Variables {
+        let key = (spec.name.clone(), first);
+        self.values.take_if(|(cached, _)| *cached != key);
+        let (_, values) = self.values.get_or_insert_with(|| {
+            let runs = spec
+                .depends_on
+                .iter()
+                .flat_map(|job| model.index.step_runs(&model.state, job, first));
+            let results = runs.filter_map(|id| model.state.run(id)?.result.as_deref());
+            (key, results.flat_map(|result| result.values.clone()).collect())
+        });
+        values
     }
 
     /// Builds the contents of `CORELANE_INPUTS`: a JSON array with one entry for each item of the
@@ -123,7 +141,7 @@ impl InputsCache {
         first: RunId,
     ) -> Result<Arc<str>, InputsTooLarge> {
         let key = (spec.name.clone(), first);
-        if let Some((_, inputs)) = self.0.as_ref().filter(|(cached, _)| *cached == key) {
+        if let Some((_, inputs)) = self.file.as_ref().filter(|(cached, _)| *cached == key) {
             return inputs.clone();
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -143,7 +161,7 @@ impl InputsCache {
         let inputs = (bytes <= MAX_INPUTS_BYTES)
             .then(|| format!("[{}]\n", entries.join(",")).into())
             .ok_or(InputsTooLarge);
-        self.0 = Some((key, inputs.clone()));
+        self.file = Some((key, inputs.clone()));
         inputs
     }
 }

@@ -10,7 +10,7 @@ use documents::schedule::{
 use documents::suggest::hint;
 use jiff::Timestamp;
 
-use super::fan_out::mentions_inputs;
+use super::fan_out::{InputsCache, mentions_inputs};
 use super::model::Model;
 use super::workspaces::can_use_workspace;
 use super::{RequestError, Scheduler};
@@ -76,23 +76,26 @@ pub(super) fn holds_parameters(model: &Model, id: RunId, run: &Run) -> bool {
 
 /// The parameters of a run. Later sources override earlier ones: the job's defaults, the
 /// defaults of the graph's root job, the request, and the values of the jobs in `dependsOn`.
-fn parameters_of(model: &Model, id: RunId, run: &Run, spec: &JobSpec) -> Variables {
+fn parameters_of(
+    model: &Model,
+    inputs: &mut InputsCache,
+    id: RunId,
+    run: &Run,
+    spec: &JobSpec,
+) -> Variables {
     let mut parameters = spec.parameters.clone();
     let mut requested = requested_parameters(model, id, run);
-    let mut passed = Vec::new();
+    let mut passed = None;
     if let Cause::After(id) = run.cause
         && let Some(first) = model.state.run(id)
     {
         parameters.extend(model.known(&first.job).iter().flat_map(|it| it.spec.parameters.clone()));
         requested = &first.parameters;
-        let dependencies = spec.depends_on.iter().filter(|_| !parameters.is_empty());
-        let runs = dependencies.flat_map(|job| model.index.step_runs(&model.state, job, id));
-        let results = runs.filter_map(|id| model.state.run(id)?.result.as_deref());
-        passed.extend(results.flat_map(|result| &result.values));
+        passed = (!parameters.is_empty()).then(|| inputs.values(model, spec, id));
     }
     // Only declared names count, so that a step cannot set LD_PRELOAD for the next one.
-    for (name, value) in requested.iter().chain(passed) {
-        if let Some(declared) = parameters.get_mut(name) {
+    for (name, declared) in &mut parameters {
+        if let Some(value) = passed.and_then(|values| values.get(name)).or(requested.get(name)) {
             declared.clone_from(value);
         }
     }
@@ -126,9 +129,17 @@ pub(super) fn allows_masked_outputs(model: &Model, id: RunId) -> bool {
 }
 
 /// The job as a run executes it: with its parameters as environment variables or headers.
-pub(super) fn with_parameters(model: &Model, id: RunId, spec: Arc<JobSpec>) -> Arc<JobSpec> {
-    let mut parameters =
-        model.state.run(id).map(|run| parameters_of(model, id, run, &spec)).unwrap_or_default();
+pub(super) fn with_parameters(
+    model: &Model,
+    inputs: &mut InputsCache,
+    id: RunId,
+    spec: Arc<JobSpec>,
+) -> Arc<JobSpec> {
+    let mut parameters = model
+        .state
+        .run(id)
+        .map(|run| parameters_of(model, inputs, id, run, &spec))
+        .unwrap_or_default();
     if parameters.is_empty() {
         return spec;
     }
