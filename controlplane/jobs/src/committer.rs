@@ -18,7 +18,7 @@ use super::scheduler_thread::LOG_TARGET;
 use super::state::{Change, State};
 
 /// Delay before a commit is retried on a full disk.
-const PAUSE: Duration = Duration::from_secs(1);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of changes from which a round is worth another thread.
 const MIN_BACKGROUND_CHANGES: usize = 200;
 /// Maximum time between two rounds that the scheduler waits for. Only after those does its state
@@ -148,7 +148,7 @@ impl<L: Log> Writer<L> {
             if self.shared.is_ending() {
                 return Err(LogError::Later(error));
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(DISK_FULL_RETRY_DELAY);
         }
         if is_reported {
             *lock(&self.shared.failure) = None;

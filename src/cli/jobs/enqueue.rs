@@ -23,7 +23,7 @@ pub(crate) struct EnqueueOptions {
     #[command(flatten)]
     task: TaskFlags,
     /// File with one task in JSON on each line; - for standard input, which is also read if it is a pipe or a
-    /// file and no flag describes a task.
+    /// file and no flag describes a task. Empty input enqueues nothing.
     #[arg(short = 'f', long, value_name = "FILE", conflicts_with = "TaskFlags")]
     file: Option<PathBuf>,
     #[command(flatten)]
@@ -88,14 +88,19 @@ fn tasks(flags: TaskFlags, file: Option<&Path>) -> Result<Vec<NewTask>, InputErr
     let mut input = Vec::new();
     match file {
         Some(path) if path != "-" => input = std::fs::read(path)?,
-        None if flags != TaskFlags::default() || !is_input_redirected() => {}
+        None if flags != TaskFlags::default() || !is_input_redirected() => {
+            let TaskFlags { id, body, param, delay, at } = flags;
+            return Ok(vec![NewTask {
+                id,
+                body,
+                parameters: param.into_iter().collect(),
+                delay,
+                at,
+            }]);
+        }
         _ => _ = io::stdin().read_to_end(&mut input)?,
     }
-    if file.is_some() || !input.is_empty() {
-        return parse(&input);
-    }
-    let TaskFlags { id, body, param, delay, at } = flags;
-    Ok(vec![NewTask { id, body, parameters: param.into_iter().collect(), delay, at }])
+    parse(input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&input))
 }
 
 fn is_input_redirected() -> bool {

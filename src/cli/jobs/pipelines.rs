@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use controlplane::api::Client;
-use jobs::{OutputPart, RunStatus};
+use jobs::{OutputPart, RunList, RunStatus};
 
+use super::commands::runs_of;
 use super::follow::{status_of, with_retries};
 use super::{Failure, client};
 
@@ -23,6 +24,9 @@ pub(super) fn wait(run: u64, client: &Client) -> Result<(), Failure> {
             first = root;
             continue;
         }
+        if status.pipeline.is_none() && status.state == "Succeeded" {
+            check_no_steps(first, client).map_err(Failure::without_result)?;
+        }
         let RunStatus { run, state, ended, detail, .. } = as_whole(status);
         if ended.is_some() {
             let text = format!("run {run}: {state}, {detail}");
@@ -37,6 +41,20 @@ pub(super) fn wait(run: u64, client: &Client) -> Result<(), Failure> {
         _ = client::read::<OutputPart>(client, &path);
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Fails if a run has later steps, which a scheduler of an earlier release does not sum up.
+fn check_no_steps(first: u64, client: &Client) -> Result<(), String> {
+    let path = format!("/api/v1/jobs/runs?graph={first}");
+    let runs = client::read::<RunList>(client, &path)
+        .map(|list| list.runs)
+        .or_else(|_| runs_of(None, client))?;
+    if runs.iter().any(|run| run.cause == format!("after {first}")) {
+        return Err(format!(
+            "the state of the pipeline of run {first} is unknown; upgrade the node that schedules jobs"
+        ));
+    }
+    Ok(())
 }
 
 /// Gives the first run of a pipeline the state of all its steps.

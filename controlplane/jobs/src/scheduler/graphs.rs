@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use documents::job_index::Jobs;
 use documents::schedule::{Dag, ItemSource, JobName, JobSpec, Node, NodeId, TriggerRule};
+use jiff::{SignedDuration, Timestamp};
 
 use super::workers::Demand;
 use super::workspaces::can_use_workspace;
@@ -124,6 +125,10 @@ impl Graph {
     }
 }
 
+/// How long new runs refer to a stored graph. A member that has just been upgraded lacks the earlier
+/// ones, and gets one within this time.
+const MAX_REFERENCE_AGE: SignedDuration = SignedDuration::from_secs(10);
+
 /// Finds the graph of a job or of a run.
 #[derive(Debug, Default)]
 pub(super) struct Graphs {
@@ -132,8 +137,9 @@ pub(super) struct Graphs {
     current: HashMap<JobName, Arc<Graph>>,
     /// The graphs that runs have kept, by the ID of their shape. Filled on demand.
     kept: RefCell<FastMap<u64, Option<Arc<Graph>>>>,
-    /// The latest run of each first job, to whose graph the next one can refer.
-    latest: HashMap<JobName, RunId>,
+    /// The latest run of each first job, to whose graph the next one can refer, and the time at which
+    /// that graph was last stored in full.
+    latest: HashMap<JobName, (RunId, Timestamp)>,
 }
 
 impl Graphs {
@@ -192,12 +198,19 @@ impl Graphs {
     }
 
     /// The graph for the record of `first`, a new run of the job `root`.
-    pub(super) fn keep(&mut self, state: &State, root: &JobName, first: RunId) -> Option<GraphRef> {
+    pub(super) fn keep(
+        &mut self,
+        state: &State,
+        root: &JobName,
+        first: RunId,
+        now: Timestamp,
+    ) -> Option<GraphRef> {
         let shape = self.of_job(root)?.shape.clone();
-        let is_same = |id: &RunId| {
-            state.run(*id).and_then(|it| it.shape()).is_some_and(|it| it.id == shape.id)
-        };
-        let earlier = self.latest.insert(root.clone(), first).filter(is_same);
-        Some(earlier.map_or(GraphRef::Shape(shape), GraphRef::SameAs))
+        let earlier = self.latest.get(root).copied().filter(|(id, stored)| {
+            now.duration_since(*stored).abs() < MAX_REFERENCE_AGE
+                && state.run(*id).and_then(|it| it.shape()).is_some_and(|it| it.id == shape.id)
+        });
+        self.latest.insert(root.clone(), (first, earlier.map_or(now, |(_, stored)| stored)));
+        Some(earlier.map_or(GraphRef::Shape(shape), |(id, _)| GraphRef::SameAs(id)))
     }
 }

@@ -85,6 +85,10 @@ fn parameters_of(
 ) -> Variables {
     let mut parameters = spec.parameters.clone();
     let mut requested = requested_parameters(model, id, run);
+    if run.task.is_some() {
+        // They were declared when the task was accepted.
+        parameters.extend(requested.clone());
+    }
     let mut passed = None;
     if let Cause::After(id) = run.cause
         && let Some(first) = model.state.run(id)

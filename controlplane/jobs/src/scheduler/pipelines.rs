@@ -73,6 +73,15 @@ impl Scheduler {
                 self.close_pipeline(first, now);
                 continue;
             };
+            // A run that has never begun has nothing to clean up.
+            if pipeline.root.is_pipeline_cancelled()
+                && pipeline.all_runs().all(|(_, it)| it.tries.is_none())
+            {
+                if !pipeline.has_active_runs() {
+                    self.close_pipeline(first, now);
+                }
+                continue;
+            }
             let next = is_followed.then(|| pipeline.next_after(ended.iter())).flatten();
             let NextSteps { starts, left_out, is_done } =
                 next.unwrap_or_else(|| pipeline.next_steps());
@@ -170,6 +179,9 @@ impl Scheduler {
     /// When the run is unknown or has not ended with all steps, or its job cannot start.
     pub fn repeat_pipeline(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
         self.settle(now);
+        if self.model.state.tasks().contains(id) {
+            return self.run_again(id, now);
+        }
         let first = self.model.state.run(id).ok_or(RequestError::UnknownRun(id))?.graph(id);
         let root = self.model.state.run(first).ok_or(RequestError::UnknownRun(first))?;
         let is_active = self.model.index.tally(&self.model.state, &root.job, first).active > 0

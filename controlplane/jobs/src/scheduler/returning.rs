@@ -38,7 +38,9 @@ impl GivenUp {
     fn index(&mut self, state: &State) -> &mut HashMap<FencingToken, RunId> {
         self.0.get_or_insert_with(|| {
             let runs = state.runs().filter(|(_, run)| is_given_up(run));
-            runs.filter_map(|(id, run)| Some((run.token?, id))).collect()
+            let tasks = state.tasks().lost().filter(|(_, run)| is_given_up(run));
+            let tasks = tasks.filter_map(|(id, run)| Some((run.token?, id)));
+            runs.filter_map(|(id, run)| Some((run.token?, id))).chain(tasks).collect()
         })
     }
 }

@@ -231,7 +231,9 @@ impl Scheduler {
     ) -> bool {
         let RunRequirements { demand, target, .. } = need;
         let was_offered = |path: &String| is_allowed_path(path, &self.workspaces.offered_volumes);
-        if demand.host_paths.iter().all(was_offered) || self.workers.is_incomplete {
+        // A new scheduler does not know the workers that are down, and would fail a whole backlog.
+        let is_task = self.model.state.run(id).is_some_and(|run| run.task.is_some());
+        if is_task || demand.host_paths.iter().all(was_offered) || self.workers.is_incomplete {
             return false;
         }
         let without_volumes = Demand { host_paths: Vec::new(), ..demand.clone() };

@@ -56,10 +56,11 @@ impl Row {
             NEW => Stage::New,
             STARTED => Stage::Started,
             PARKED => Stage::Parked(take_bytes(rest).into()),
-            _ => {
+            REMEMBERED => {
                 let at = take_number(rest);
                 return Some(Self::Remembered(rest.split_off(..16)?.try_into().ok()?, run, at));
             }
+            _ => return None,
         };
         Some(Self::Task(run, Task { packed: take_bytes(rest).into(), stage }))
     }

@@ -12,7 +12,7 @@ use super::ids::{RETENTION_MS, TaskIds, id_key};
 use super::request::Usage;
 use super::rows::{Row, Rows};
 use super::task::{Millis, Stage, Task, TaskInput, millis, pack_progress, timestamp};
-use crate::state::{Phase, Run, RunId, instant};
+use crate::state::{Ending, Phase, Run, RunId, instant};
 
 /// Maximum number of tasks or IDs that one change repeats or deletes. Applying it blocks Raft.
 pub(crate) const MAX_RUNS_PER_CHANGE: usize = 10_000;
@@ -131,6 +131,16 @@ impl Tasks {
 
     pub(crate) fn failed_of(&self, job: &str) -> Vec<RunId> {
         self.of(job).into_iter().flat_map(JobTasks::failed).map(|(run, _)| run).collect()
+    }
+
+    /// The failed tasks whose last attempt was lost, in the form of runs.
+    pub(crate) fn lost(&self) -> impl Iterator<Item = (RunId, Run)> {
+        self.jobs().flat_map(|(job, tasks)| {
+            tasks.failed().filter_map(move |(run, _)| {
+                let task = tasks.all.get(run)?;
+                (task.position()?.1 == Some(Ending::Unknown)).then(|| (run, task.run(job)))
+            })
+        })
     }
 
     pub(crate) fn input(&self, job: &str, run: RunId) -> Option<TaskInput> {

@@ -130,6 +130,7 @@ impl<'a> Container<'a> {
         }
         writeln!(file, "{}={OUTPUTS_PATH}/{}", step_outputs::VARIABLE, step_outputs::FILE_NAME)?;
         file.rewind()?;
+        command.arg("--rm");
         match input {
             Some(Input { body, env_file }) => {
                 command.args(["--interactive", "--env-file"]).arg(env_file).stdin(body)
@@ -240,7 +241,7 @@ fn run_arguments(
 ) -> Vec<OsString> {
     let limits = spec.limits;
     // The engine's log would store the output unmasked.
-    let fixed = ["--rm", "--stop-timeout=0", "--log-driver=none"];
+    let fixed = ["--stop-timeout=0", "--log-driver=none"];
     let options = [
         ("name", Some(container_name(tree))),
         ("volume", Some(format!("{}:{OUTPUTS_PATH}:z", outputs.display()))),

@@ -180,14 +180,24 @@ fn a_run_that_cannot_start_is_overdue_after_a_minute() {
     }
 }
 
+/// Starts one run of each of the jobs, and lets them fail in that order.
+fn fail_runs<'a>(harness: &mut Harness, jobs: impl Iterator<Item = &'a str>) {
+    harness.offer.commands = 2_000;
+    harness.fail_over();
+    for job in jobs {
+        harness.scheduler.run(job, harness.now).expect("a run");
+    }
+    harness.after(0);
+    for launch in std::mem::take(&mut harness.running) {
+        harness.scheduler.report(launch.token, Failed, String::new(), harness.now);
+    }
+}
+
 #[test]
 fn a_dead_webhook_leaves_room_for_others() {
-    let noisy = job("noisy", "notify: [{url: 'http://dead/'}]");
+    let noisy = job("noisy", "concurrencyPolicy: Allow, notify: [{url: 'http://dead/'}]");
     let mut harness = Harness::new(&[defaults(), noisy, job("other", "priority: 0")]);
-    for name in ["noisy"; 1_001].into_iter().chain(["other"]) {
-        harness.run(name);
-        harness.end(name, Failed);
-    }
+    fail_runs(&mut harness, ["noisy"; 1_001].into_iter().chain(["other"]));
     let sent = deliver(&mut harness);
     assert_eq!((sent.len(), &*sent[1_000]), (1_001, "http://all/ Failed other: Failed|"));
 }
@@ -205,13 +215,11 @@ fn a_recovery_without_a_detail_has_a_cause() {
 
 #[test]
 fn equal_secret_names_in_two_namespaces_have_separate_backlogs() {
-    let notify = "notify: [{urlFrom: {secretKeyRef: {name: chat, key: url}}}]";
+    let notify =
+        "concurrencyPolicy: Allow, notify: [{urlFrom: {secretKeyRef: {name: chat, key: url}}}]";
     let mut harness = Harness::new(&[job("noisy", notify), job("other, namespace: shop", notify)]);
     // The other job has more notifications than a full backlog reserves for it.
-    for name in ["noisy"; 1_001].into_iter().chain(["shop/other"; 10]) {
-        harness.run(name);
-        harness.end(name, Failed);
-    }
+    fail_runs(&mut harness, ["noisy"; 1_001].into_iter().chain(["shop/other"; 10]));
     let pending = harness.scheduler.state().notifications().pending();
     let last = pending.values().next_back().expect("notifications");
     assert_eq!((pending.len(), &*last.incident.job), (1_010, "shop/other"));
