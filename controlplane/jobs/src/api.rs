@@ -257,12 +257,18 @@ pub(super) fn act_once(
             Err(JobError { status: 422, message })
         }
         None => {
+            let is_for_tasks = matches!(
+                request,
+                JobRequest::Enqueue { .. } | JobRequest::RetryTasks(_) | JobRequest::PurgeTasks(_)
+            );
             let runs = act(scheduler, request, now)?;
+            let kept = if is_for_tasks { super::submissions::MAX_RUNS } else { usize::MAX };
             scheduler.remember(Submission {
                 key: key.into(),
                 checksum,
-                runs: runs.clone(),
+                runs: runs.iter().take(kept).copied().collect(),
                 at: now,
+                is_for_tasks,
             });
             Ok(runs)
         }

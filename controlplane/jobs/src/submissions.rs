@@ -12,7 +12,7 @@ use super::state::{RunId, instant};
 const RETENTION: SignedDuration = SignedDuration::from_hours(24);
 /// Maximum number of run IDs that are remembered over all idempotency keys. A request that affected
 /// no run counts as one.
-const MAX_RUNS: usize = 100_000;
+pub(super) const MAX_RUNS: usize = 100_000;
 
 /// A successful request that carried an idempotency key, and its response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +23,9 @@ pub struct Submission {
     pub(super) runs: Vec<RunId>,
     #[serde(with = "instant")]
     pub(super) at: Timestamp,
+    /// Requests about tasks have a limit of their own, so that they do not evict the keys of others.
+    #[serde(default, rename = "isForTasks", skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_for_tasks: bool,
 }
 
 impl Submission {
@@ -34,6 +37,12 @@ impl Submission {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Submissions {
     by_key: HashMap<Arc<str>, Arc<Submission>>,
+    /// Indexed by [`Submission::is_for_tasks`].
+    queues: [Queue; 2],
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Queue {
     oldest_first: VecDeque<Arc<Submission>>,
     weight: usize,
 }
@@ -44,23 +53,24 @@ impl Submissions {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Submission> {
-        self.oldest_first.iter().map(|submission| &**submission)
+        self.queues.iter().flat_map(|queue| &queue.oldest_first).map(|submission| &**submission)
     }
 
     /// Remembers a request with an idempotency key, and drops entries that are too old or exceed
     /// the limit.
     pub(super) fn insert(&mut self, new: Submission) {
-        self.weight += new.weight();
-        while let Some(oldest) = self.oldest_first.front()
-            && (self.weight > MAX_RUNS || new.at.duration_since(oldest.at) > RETENTION)
+        let queue = &mut self.queues[usize::from(new.is_for_tasks)];
+        queue.weight += new.weight();
+        while let Some(oldest) = queue.oldest_first.front()
+            && (queue.weight > MAX_RUNS || new.at.duration_since(oldest.at) > RETENTION)
         {
-            self.weight -= oldest.weight();
+            queue.weight -= oldest.weight();
             self.by_key.remove(&oldest.key);
-            self.oldest_first.pop_front();
+            queue.oldest_first.pop_front();
         }
         let new = Arc::new(new);
         self.by_key.insert(new.key.clone(), new.clone());
-        self.oldest_first.push_back(new);
+        queue.oldest_first.push_back(new);
     }
 }
 
@@ -73,7 +83,8 @@ mod tests {
         let mut all = Submissions::default();
         let mut keys_after = |key: &str, hour: i64, runs: usize| {
             let at = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(hour);
-            all.insert(Submission { key: key.into(), checksum: 0, runs: vec![RunId(1); runs], at });
+            let (runs, is_for_tasks) = (vec![RunId(1); runs], key == "task");
+            all.insert(Submission { key: key.into(), checksum: 0, runs, at, is_for_tasks });
             ["a", "b", "c", "d"]
                 .into_iter()
                 .filter(|key| all.get(key).is_some())
@@ -83,5 +94,6 @@ mod tests {
         assert_eq!(keys_after("b", 24, 1), "ab");
         assert_eq!(keys_after("c", 25, 0), "bc");
         assert_eq!(keys_after("d", 25, MAX_RUNS - 1), "cd");
+        assert_eq!(keys_after("task", 25, MAX_RUNS), "cd");
     }
 }

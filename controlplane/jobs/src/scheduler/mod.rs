@@ -443,6 +443,9 @@ impl Scheduler {
                 if let (Phase::Running, Some(token)) = (run.phase, run.token) {
                     self.effects.push(Effect::Stop(run.worker(), token));
                     self.slots.keep_slots(token, id, name.clone());
+                    if let Some(change) = pipelines::interrupt_step(&self.model.state, run) {
+                        self.record(change);
+                    }
                 }
                 self.readopted.remove(&id);
                 self.discard(id);

@@ -241,6 +241,9 @@ impl<'a> PipelineRun<'a> {
             (Ending::Failed, detail)
         } else if let Some(detail) = steps(|it| it.ended_as(Ending::Cancelled), "got cancelled") {
             (Ending::Cancelled, detail)
+        } else if let Some(job) = self.root.pipeline.as_ref().and_then(|it| it.interrupted.first())
+        {
+            (Ending::Cancelled, format!("{job} was deleted while it ran"))
         } else if let Some((_, run)) = self.all_runs().find(|(_, it)| it.detail.ends_with(REPLACED))
         {
             (Ending::Skipped, format!("{} was skipped: {}", run.job, run.detail))

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 
 use super::pipeline_run::{NextSteps, PipelineRun};
 use super::{RequestError, Scheduler};
-use crate::state::{Cause, Change, Ending, GraphRef, PipelineRecord, RunId, State};
+use crate::state::{Cause, Change, Ending, GraphRef, PipelineRecord, Run, RunId, State};
 use crate::tasks::TaskError;
 
 /// Above this number of steps, a dependency graph's run history is trimmed only when a run of the
@@ -56,6 +56,13 @@ pub(super) fn edit_pipeline(
     pipeline.graph = pipeline.graph.take().map(|_| GraphRef::SameAs(first));
     edit(pipeline);
     Some(Change::Run(first, run.into()))
+}
+
+/// The change that notes in a pipeline's record that a running step is deleted.
+pub(super) fn interrupt_step(state: &State, run: &Run) -> Option<Change> {
+    let Cause::After(first) = run.cause else { return None };
+    state.run(first)?.pipeline.as_ref().filter(|it| !it.interrupted.contains(&run.job))?;
+    edit_pipeline(state, first, |it| it.interrupted.push(run.job.clone()))
 }
 
 impl Scheduler {
@@ -109,8 +116,13 @@ impl Scheduler {
         if pipeline.graph.jobs.iter().any(|job| !self.model.jobs.contains(job) && !has_ended(job)) {
             let old = pipeline.graph.clone();
             let shape = self.model.graphs.of_job(&pipeline.root.job)?.continuing(&old, has_ended);
-            let graph = Some(GraphRef::Shape(shape.into()));
-            self.record(edit_pipeline(&self.model.state, first, |it| it.graph = graph)?);
+            let added = shape.steps.iter().filter(|step| old.step(&step.job).is_none());
+            let added: HashSet<u32> = added.map(|step| step.action).collect();
+            self.record(edit_pipeline(&self.model.state, first, |it| {
+                it.interrupted
+                    .retain(|job| old.step(job).is_none_or(|step| !added.contains(&step.action)));
+                it.graph = Some(GraphRef::Shape(shape.into()));
+            })?);
             self.remove_deleted(old.jobs.clone());
         }
         self.model.pipeline(first)

@@ -22,6 +22,9 @@ pub struct PipelineRecord {
     /// Whether only clean-up steps may still start.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_cancelled: bool,
+    /// The steps that were deleted while they ran, and have no successor under another name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) interrupted: Vec<JobName>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) end: Option<PipelineEnd>,
 }

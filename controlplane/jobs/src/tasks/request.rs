@@ -31,7 +31,7 @@ pub struct NewTask {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body: Option<String>,
     /// Values for parameters of the job.
-    #[serde(skip_serializing_if = "Variables::is_empty")]
+    #[serde(skip_serializing_if = "Variables::is_empty", deserialize_with = "null_as_empty")]
     pub parameters: Variables,
     /// The time before the task starts, such as 30s, 1h30m or 2d.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -39,6 +39,11 @@ pub struct NewTask {
     /// The earliest start in RFC 3339, instead of `delay`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
+}
+
+/// Go encodes a map without entries as `null`.
+fn null_as_empty<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Variables, D::Error> {
+    Option::deserialize(input).map(Option::unwrap_or_default)
 }
 
 /// Why a request about tasks has no effect. Tasks are numbered from 0.

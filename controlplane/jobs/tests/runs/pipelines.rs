@@ -228,3 +228,36 @@ fn a_time_that_has_just_passed_runs_once() {
         assert_eq!(harness.after(0), expected);
     }
 }
+
+#[test]
+fn a_pipeline_that_has_not_begun_is_cancelled_without_its_clean_up() {
+    let mut harness = Harness::new(&[
+        job("start", "maxActiveRuns: 1"),
+        job("clean", "dependsOn: [start], triggerRule: all_done"),
+    ]);
+    harness.run("start");
+    assert_eq!(harness.run("start"), "start");
+    assert_eq!(harness.scheduler.cancel_pipeline(RunId(2), harness.now), Ok(RunId(2)));
+    assert_eq!(harness.after(0), "start");
+    assert_eq!(state(&harness, "start"), "Cancelled: cancelled on request");
+}
+
+#[test]
+fn a_pipeline_does_not_succeed_without_a_step_that_was_deleted_while_it_ran() {
+    let [start, renamed, _] = shop("charge-cards", "mail");
+    for (documents, expected) in [
+        (start.clone(), "Cancelled: charge was deleted while it ran"),
+        (start + &renamed, "Succeeded: "),
+    ] {
+        let mut harness = Harness::new(&shop("charge", "mail"));
+        harness.run("start");
+        harness.end("start", Succeeded);
+        harness.apply(&[documents]);
+        harness.running.clear();
+        harness.fail_over();
+        if !harness.after(0).is_empty() {
+            harness.end("charge-cards", Succeeded);
+        }
+        assert_eq!(state(&harness, "start"), expected);
+    }
+}

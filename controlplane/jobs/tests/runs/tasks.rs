@@ -236,3 +236,24 @@ fn a_job_may_use_half_of_the_bytes() {
         assert_eq!(accepted.count(), 256, "{job}");
     }
 }
+
+#[test]
+fn a_new_scheduler_accepts_the_result_of_a_lost_task() {
+    let mut harness = Harness::new(&[job("a", "delivery: atMostOnce")]);
+    enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+    harness.after(0);
+    harness.scheduler.give_up(WORKER, harness.now);
+    assert_eq!(counts(&harness), [0, 0, 1]);
+    harness.fail_over(); // the worker returns with its attempt
+    harness.end("a", Succeeded);
+    assert_eq!(counts(&harness), [0; 3]);
+}
+
+#[test]
+fn a_task_keeps_a_parameter_that_its_job_has_dropped() {
+    let mut harness = Harness::new(&[job("a", "parameters: {TO: nobody}")]);
+    enqueue(&mut harness, "a", json!([{"parameters": {"TO": "ann"}}])).expect("room");
+    harness.apply(&[job("a", "")]);
+    harness.after(0);
+    assert!(format!("{:?}", harness.running[0].spec.action).contains(r#"("TO", "ann")"#));
+}
