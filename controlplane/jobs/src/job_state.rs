@@ -23,10 +23,11 @@ use super::light::Relay;
 use super::outbox::Outboxes;
 use super::protocol::{ASK, OUTPUT, OutputRequest, ProtocolError};
 use super::replication::member::Member;
-use super::results::JobResults;
-use super::scheduler::Counts;
+use super::results::{JobHealth, JobResults};
+use super::scheduler::{Counts, TaskMetrics};
 use super::scheduler_thread::Input;
 use super::service::ServiceOptions;
+use super::sessions::QueuedHeartbeats;
 use super::state::WorkerId;
 use super::worker::{OwnListeners, read_output};
 
@@ -53,6 +54,8 @@ pub struct JobMetrics {
     pub workers: usize,
     /// Cumulative event counters.
     pub counts: Counts,
+    /// The backlog of tasks.
+    pub tasks: TaskMetrics,
 }
 
 /// The job definitions of one configuration revision.
@@ -70,6 +73,7 @@ pub(super) struct JobState {
     scheduler: Mutex<Option<Sender<Input>>>,
     /// Bounds the queued heartbeats to [`MAX_QUEUED_HEARTBEATS`].
     pub(super) heartbeat_permits: Arc<Semaphore>,
+    pub(super) queued_heartbeats: Arc<QueuedHeartbeats>,
     pub(super) outboxes: Outboxes,
     pub(super) relay: Relay,
     /// Whether the job documents are loaded. Calls can arrive earlier.
@@ -82,6 +86,7 @@ pub(super) struct JobState {
     pub(super) results: Mutex<JobResults>,
     /// The jobs that no worker can run, each with the reason.
     pub(super) blocked: Mutex<BTreeMap<JobName, String>>,
+    pub(super) task_health: Mutex<JobHealth>,
     /// Why the scheduler on this node cannot commit changes.
     pub(super) failure: Mutex<Option<String>>,
     /// This node's membership in the Raft group `jobs`, set once it is part of a cluster.
@@ -109,6 +114,7 @@ impl JobState {
             documents: Mutex::default(),
             scheduler: Mutex::default(),
             heartbeat_permits: Arc::new(Semaphore::new(MAX_QUEUED_HEARTBEATS)),
+            queued_heartbeats: Arc::default(),
             outboxes: Outboxes::default(),
             relay: Relay::default(),
             has_started: AtomicBool::new(false),
@@ -117,6 +123,7 @@ impl JobState {
             paused: Mutex::default(),
             results: Mutex::default(),
             blocked: Mutex::default(),
+            task_health: Mutex::default(),
             failure: Mutex::default(),
             member: OnceLock::new(),
         }
@@ -191,6 +198,7 @@ impl JobState {
             self.show(JobMetrics::default());
             *lock(&self.results) = JobResults::default();
             lock(&self.blocked).clear();
+            *lock(&self.task_health) = JobHealth::default();
             *lock(&self.failure) = None;
         }
     }

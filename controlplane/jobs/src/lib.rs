@@ -13,10 +13,12 @@ mod api;
 mod backup;
 mod browse;
 mod calls;
+mod committer;
 mod finished_spans;
 mod import;
 mod job_record;
 mod job_state;
+mod leases;
 mod light;
 mod local_copy;
 mod notifications;
@@ -34,7 +36,9 @@ mod service;
 mod sessions;
 mod state;
 mod submissions;
+mod tasks;
 mod transport;
+mod unknown_fields;
 mod worker;
 
 pub use api::{
@@ -45,12 +49,13 @@ pub use calls::JobError;
 pub use finished_spans::FinishedSpans;
 pub use import::{ImportOptions, ImportSource, Imported, import, import_all};
 pub use job_state::JobMetrics;
+pub use leases::{LeaseChanges, Leases};
 pub use light::{
     LightWorker, LightWorkerError, LightWorkerOptions, StopHandle, WorkerGateway, WorkerToken,
     simulate_workers,
 };
 pub use notifications::{
-    Alert, Incident, Notification, NotificationChange, Notifications, SuccessWatch,
+    Alert, Incident, IncidentDetails, Notification, NotificationChange, Notifications, SuccessWatch,
 };
 pub use protocol::AttemptResult;
 pub use queries::JobQueries;
@@ -62,16 +67,22 @@ pub use run_result::RunResult;
 pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
     Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus, Lateness, Launch, Offer,
-    ParameterError, PoolStatus, RequestError, Rerun, RunFilter, RunStatus, Scheduler, StepContext,
-    UnknownJob, UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
+    ParameterError, PipelineStatus, PoolStatus, RequestError, Rerun, RunFilter, RunStatus,
+    Scheduler, StepContext, TaskCounts, TaskMetrics, UnknownJob, UnknownWorker, WorkerHello,
+    WorkerStatus, WorkspaceUse,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};
 pub use state::{
     AttemptHistory, Cause, Change, Destination, DroppedRun, Ending, FencingToken, JobRecord,
-    JobRuns, Part, Phase, Run, RunId, State, Wait, WorkerId,
+    JobRuns, Part, Phase, PipelineRecord, Run, RunId, State, Wait, WorkerId,
 };
 pub use submissions::Submission;
+pub use tasks::{
+    MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows, TaskChange, TaskError, TaskInput,
+    Tasks, check_tasks,
+};
+pub use unknown_fields::{UnknownField, check_fields};
 pub use worker::{
     LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine,
     memory_limit, reap, refused_user,

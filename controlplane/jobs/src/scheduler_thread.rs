@@ -11,26 +11,30 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::api::JobRequest;
 use super::calls::{AttemptList, JobError, Reply, SchedulerCall};
+use super::committer::{Committer, PendingReply, Round};
 use super::job_state::{JobMetrics, JobState, lock};
 use super::notifications::Notifier;
-use super::protocol::{Channel, Heartbeat, Order, ProtocolError};
+use super::protocol::{Channel, Heartbeat, ProtocolError};
 use super::replication::log::{Log, LogError};
-use super::results::RunEnd;
 use super::scheduler::listing::Listing;
-use super::scheduler::{Effect, EndedRun, RequestError, Scheduler};
-use super::sessions::Sessions;
+use super::scheduler::{RequestError, Scheduler, TaskMetrics};
+use super::sessions::{QueuedHeartbeat, Sessions};
 use super::state::{RunId, WorkerId};
+use super::tasks::NewTask;
 
 /// The `tracing` target of this module. It must stay stable, because users' log filters and JSON
 /// log consumers depend on it.
-const LOG_TARGET: &str = "controlplane::jobs::conductor";
+pub(super) const LOG_TARGET: &str = "controlplane::jobs::conductor";
 
 /// Maximum sleep, which bounds how late a clock step or a shutdown is noticed.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
-/// Delay before a commit is retried on a full disk.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Maximum sleep while runs wait for a worker to receive its earlier ones, or a commit is in flight.
+const RECEIPT_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of queued messages that the scheduler thread processes per commit.
 const BATCH: usize = 10_000;
+/// Size of new tasks from which further ones wait for the next commit. Large log entries delay the
+/// heartbeats of Raft.
+const MAX_TASK_BYTES_PER_COMMIT: usize = 1 << 20;
 /// Delay before the next commit, per change in the previous commit, so that a busy scheduler
 /// batches more. See [`batch_interval`].
 const INTERVAL_PER_CHANGE: Duration = Duration::from_micros(100);
@@ -55,6 +59,7 @@ pub(super) enum Input {
         heartbeat: Box<Heartbeat>,
         reply: oneshot::Sender<Result<Channel, ProtocolError>>,
         _permit: OwnedSemaphorePermit,
+        _queued: QueuedHeartbeat,
     },
     /// A query or request, with the channel for its response.
     Ask(SchedulerCall, oneshot::Sender<Reply>),
@@ -73,13 +78,10 @@ pub(super) enum End {
     Lost,
 }
 
-/// Sends a response. Called once the request's changes are committed.
-type PendingReply = Box<dyn FnOnce() + Send>;
-
 /// State of the scheduler thread.
 pub(super) struct SchedulerThread<L> {
     pub(super) scheduler: Scheduler,
-    log: L,
+    committer: Committer<L>,
     shared: Arc<JobState>,
     sessions: Sessions,
     notifier: Notifier,
@@ -88,58 +90,67 @@ pub(super) struct SchedulerThread<L> {
     /// API calls that a newly elected scheduler defers until the workers have sent their first
     /// heartbeats.
     early: Vec<(SchedulerCall, oneshot::Sender<Reply>)>,
+    /// Whether `early` has tasks that did not fit into the last commit.
+    has_deferred_tasks: bool,
     listings: Vec<Listing>,
     /// The number of runs that wait for a worker, and when they were counted.
     waiting: (usize, Instant),
+    /// The tasks, as counted at the same time.
+    tasks: TaskMetrics,
     /// When to search next for jobs that no worker can run.
     next_blocked_search: Instant,
 }
 
-impl<L: Log> SchedulerThread<L> {
+impl<L: Log + 'static> SchedulerThread<L> {
     pub(super) fn new(mut scheduler: Scheduler, log: L, shared: Arc<JobState>, epoch: u64) -> Self {
         let sessions = Sessions::new(&mut scheduler, shared.clone(), epoch);
         lock(&shared.results).restore(&scheduler);
         Self {
             scheduler,
-            log,
+            committer: Committer::new(log, shared.clone()),
             notifier: Notifier::new(shared.clone()),
             shared,
             sessions,
             began: Instant::now(),
             replies: Vec::new(),
             early: Vec::new(),
+            has_deferred_tasks: false,
             listings: Vec::new(),
             waiting: (0, Instant::now()),
+            tasks: TaskMetrics::default(),
             next_blocked_search: Instant::now() + SETTLED,
         }
     }
 
     /// Runs until the thread is closed or another node takes over.
     pub(super) fn run(mut self, queue: &Receiver<Input>) -> End {
+        match self.run_rounds(queue).and_then(|end| self.committer.finish().map(|()| end)) {
+            Ok(end) => end,
+            Err(LogError::Lost(reason)) => {
+                tracing::info!(target: LOG_TARGET, "another node schedules jobs from here on: {reason}");
+                End::Lost
+            }
+            Err(error) => {
+                tracing::error!(target: LOG_TARGET, "jobs are stopped: {error}");
+                *lock(&self.shared.failure) = Some(format!("jobs are stopped: {error}"));
+                discard_until_closed(queue)
+            }
+        }
+    }
+
+    fn run_rounds(&mut self, queue: &Receiver<Input>) -> Result<End, LogError> {
         loop {
-            let Some(now) = self.checked_time() else { return End::Lost };
+            let Some(now) = self.checked_time() else { return Ok(End::Lost) };
             let round_start = Instant::now();
             let is_ending = self.shared.is_ending();
-            if is_ending && self.log.hand_over() {
-                return End::Lost;
+            if is_ending && self.committer.hand_over()? {
+                return Ok(End::Lost);
             }
             let is_done = self.advance(is_ending, now);
-            let changes = match self.commit() {
-                Ok(changes) => changes,
-                Err(LogError::Lost(reason)) => {
-                    tracing::info!(target: LOG_TARGET, "another node schedules jobs from here on: {reason}");
-                    return End::Lost;
-                }
-                Err(error) => {
-                    tracing::error!(target: LOG_TARGET, "jobs are stopped: {error}");
-                    *lock(&self.shared.failure) = Some(format!("jobs are stopped: {error}"));
-                    return discard_until_closed(queue);
-                }
-            };
-            self.replies.drain(..).for_each(|response| response());
+            let changes = self.commit()?;
             let listings = std::mem::take(&mut self.listings).into_iter();
             self.listings = listings.filter_map(|it| it.advance(&self.scheduler, now)).collect();
-            let is_idle = is_done && self.listings.is_empty();
+            let is_idle = is_done && self.listings.is_empty() && !self.has_deferred_tasks;
             if is_idle {
                 std::thread::sleep(batch_interval(changes).saturating_sub(round_start.elapsed()));
             }
@@ -147,17 +158,22 @@ impl<L: Log> SchedulerThread<L> {
             let first = match queue.recv_timeout(wait) {
                 Ok(input) => Some(input),
                 Err(RecvTimeoutError::Timeout) => None,
-                Err(RecvTimeoutError::Disconnected) => return End::Closed,
+                Err(RecvTimeoutError::Disconnected) => return Ok(End::Closed),
             };
-            let Some(now) = self.checked_time() else { return End::Lost };
+            let Some(now) = self.checked_time() else { return Ok(End::Lost) };
             self.sessions.tick();
             for input in first.into_iter().chain(queue.try_iter()).take(BATCH) {
                 if matches!(input, Input::Close) {
                     // Commit the latest results, so that those attempts are not repeated.
-                    if let Err(error) = self.commit() {
+                    if let Err(error) = self.commit().and_then(|_| self.committer.finish()) {
                         tracing::error!(target: LOG_TARGET, "the latest ends of jobs are not stored: {error}");
                     }
-                    return End::Closed;
+                    return Ok(End::Closed);
+                }
+                // A new session must not get the orders that were meant for the last one.
+                if matches!(&input, Input::Heartbeat { heartbeat, .. } if heartbeat.channel.is_none())
+                {
+                    self.committer.finish()?;
                 }
                 self.take(input, now);
             }
@@ -174,6 +190,9 @@ impl<L: Log> SchedulerThread<L> {
             }
             // No other voter has taken over. The other workers keep getting runs while this node drains.
             self.scheduler.drain_own_worker(self.shared.worker());
+        }
+        for (worker, count) in self.shared.outboxes.take_receipts() {
+            self.scheduler.orders_received(worker, count);
         }
         self.scheduler.advance(now)
     }
@@ -208,6 +227,7 @@ impl<L: Log> SchedulerThread<L> {
     /// Responds to the API calls that were deferred while a newly elected scheduler gave its
     /// workers time to reconnect.
     fn answer_early(&mut self, now: Timestamp) {
+        self.has_deferred_tasks = false;
         // These clients have gone, or got an error because the scheduler is stalled.
         self.early.retain(|(_, reply)| !reply.is_closed());
         let is_early =
@@ -215,7 +235,16 @@ impl<L: Log> SchedulerThread<L> {
         if !self.scheduler.has_workers() && is_early() {
             return;
         }
+        let mut task_bytes = 0;
         for (call, reply) in std::mem::take(&mut self.early) {
+            if let Some(JobRequest::Enqueue { tasks, .. }) = call.request() {
+                if task_bytes > MAX_TASK_BYTES_PER_COMMIT {
+                    self.has_deferred_tasks = true;
+                    self.early.push((call, reply));
+                    continue;
+                }
+                task_bytes += tasks.iter().map(NewTask::size).sum::<usize>();
+            }
             if started_job(&call).is_some_and(|job| self.scheduler.awaits_workers(job)) {
                 self.early.push((call, reply));
                 continue;
@@ -234,22 +263,16 @@ impl<L: Log> SchedulerThread<L> {
         if is_ending {
             return DRAIN_INTERVAL;
         }
+        let max = if self.scheduler.awaits_receipts() || self.committer.is_busy() {
+            RECEIPT_INTERVAL
+        } else {
+            MAX_SLEEP
+        };
         let until = |at: Timestamp| at.duration_since(Timestamp::now()).max(SignedDuration::ZERO);
         let wait = self.scheduler.next_wakeup().map(until);
         let wait = wait.and_then(|wait| Duration::try_from(wait).ok());
         // Timers have millisecond resolution, and waking early costs another round.
-        wait.map_or(MAX_SLEEP, |wait| wait + Duration::from_micros(100)).min(MAX_SLEEP)
-    }
-
-    /// Logs the job runs that failed in the last commit, and counts all ended runs for the metrics.
-    fn report_ended_runs(&self) {
-        let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
-        for EndedRun { job, run, batch, ending, detail } in self.scheduler.ended_runs() {
-            results.record(job, &RunEnd { run: *run, batch: *batch, ending: *ending, detail }, now);
-            if ending.is_failure() {
-                tracing::warn!(target: LOG_TARGET, "run {} of job {job} ended as {ending:?}: {detail}", run.0);
-            }
-        }
+        wait.map_or(max, |wait| wait + Duration::from_micros(100)).min(max)
     }
 
     /// Periodically publishes the jobs that no worker can run, and hides the failures of
@@ -268,60 +291,31 @@ impl<L: Log> SchedulerThread<L> {
         *known = blocked;
     }
 
-    /// Commits the scheduler's changes, and only then sends the resulting instructions to workers.
-    /// Returns the number of changes.
+    /// Hands the output of a round to the committer. Returns the number of changes.
     fn commit(&mut self) -> Result<usize, LogError> {
-        if self.log.is_superseded() {
-            return Err(LogError::Lost("it has taken over".into()));
-        }
         let (changes, effects) = self.scheduler.take();
-        let mut is_reported = false;
-        while !changes.is_empty() {
-            match self.log.propose(&changes) {
-                Ok(()) => break,
-                Err(LogError::Later(error)) => {
-                    if !std::mem::replace(&mut is_reported, true) {
-                        let message = format!("jobs wait until their log can be written: {error}");
-                        tracing::error!(target: LOG_TARGET, "{message}");
-                        *lock(&self.shared.failure) = Some(message);
-                    }
-                    if self.shared.is_ending() {
-                        return Err(LogError::Later(error));
-                    }
-                    std::thread::sleep(PAUSE);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        if is_reported {
-            *lock(&self.shared.failure) = None;
-        }
-        self.report_ended_runs();
-        self.report_job_health();
-        self.notifier.send_new(self.scheduler.state().notifications());
-        self.shared.track_pauses(&changes);
-        self.log.share(self.scheduler.state(), &changes);
         let running = self.scheduler.running();
         let jobs = self.scheduler.state().job_count();
         let workers = self.scheduler.reachable();
         if self.waiting.1.elapsed() >= WAITING_INTERVAL {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());
+            self.tasks = self.scheduler.task_metrics();
+            *lock(&self.shared.task_health) = self.scheduler.task_health();
         }
         let (waiting, counts) = (self.waiting.0, *self.scheduler.counts());
-        self.shared.show(JobMetrics { jobs, running, waiting, workers, counts });
-        for effect in effects {
-            let (worker, order) = match effect {
-                Effect::Launch(worker, launch) => (worker, Order::Start(Arc::new(launch.into()))),
-                Effect::Stop(worker, token) => (worker, Order::Stop(token)),
-                Effect::Discard(worker, run) => (worker, Order::Discard(run)),
-                Effect::RemoveWorkspace(worker, run) => (worker, Order::RemoveWorkspace(run)),
-            };
-            self.shared.outboxes.push(worker, order);
+        let metrics = JobMetrics { jobs, running, waiting, workers, counts, tasks: self.tasks };
+        let (replies, ended_runs) =
+            (std::mem::take(&mut self.replies), self.scheduler.ended_runs().to_vec());
+        let count = changes.len();
+        self.committer.commit(
+            Round { changes, effects, replies, ended_runs, metrics },
+            self.scheduler.state(),
+        )?;
+        if !self.committer.is_busy() {
+            self.report_job_health();
+            self.notifier.send_new(self.scheduler.state().notifications());
         }
-        if let Err(error) = self.log.shorten(self.scheduler.state()) {
-            tracing::warn!(target: LOG_TARGET, "the log of jobs stays long: {error}");
-        }
-        Ok(changes.len())
+        Ok(count)
     }
 }
 
@@ -335,10 +329,7 @@ fn batch_interval(changes: usize) -> Duration {
 
 /// The name of the job that the request starts, if any.
 fn started_job(call: &SchedulerCall) -> Option<&str> {
-    let (SchedulerCall::Act(request) | SchedulerCall::ActOnce(_, request)) = call else {
-        return None;
-    };
-    match request {
+    match call.request()? {
         JobRequest::Run(job) | JobRequest::Start { job, .. } => Some(job),
         _ => None,
     }
@@ -384,15 +375,17 @@ pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Time
             Ok(serde_json::Value::Null)
         }
         SchedulerCall::Act(request) => {
-            let runs = super::api::act(scheduler, request, now).map_err(JobError::conflict)?;
+            let runs = super::api::act(scheduler, request, now)?;
             json(serde_json::to_value(runs))
         }
     }
 }
 
 fn attempt_list(scheduler: &Scheduler, id: RunId) -> Result<AttemptList, JobError> {
-    let run =
-        scheduler.state().run(id).ok_or_else(|| JobError::missing(RequestError::UnknownRun(id)))?;
+    let run = scheduler
+        .state()
+        .run_or_task(id)
+        .ok_or_else(|| JobError::missing(RequestError::UnknownRun(id)))?;
     let count = run.tries.map_or(0, |tries| tries.count);
     let workers = (1..=count).map(|attempt| (attempt, run.worker_of(attempt))).collect();
     let output_tail = run

@@ -1,12 +1,26 @@
 //! Decides which webhooks are notified when a job fails, is overdue or recovers.
 
+use documents::resources::listed::masked_variables;
 use documents::schedule::{JobEvent, JobName, Webhook};
 use jiff::Timestamp;
 
 use super::Scheduler;
+use super::model::Model;
 use super::status::state_name;
-use crate::notifications::{Alert, Incident, Notification, NotificationChange};
-use crate::state::{Cause, Change, Ending, Run, RunId};
+use crate::notifications::{Alert, Incident, IncidentDetails, Notification, NotificationChange};
+use crate::state::{Change, Ending, Run, RunId};
+
+/// Number of a step's failed items that are reported one by one. Further ones are only counted, for
+/// one notification at the end of the step.
+const MAX_REPORTED_ITEMS: u32 = 10;
+
+/// Number of a job's undelivered notifications from which a webhook gets no more about its tasks.
+/// Each has the number of all failed ones.
+const MAX_TASK_BACKLOG: usize = 10;
+
+fn notifies_once(model: &Model, root: &str) -> bool {
+    model.known(root).is_some_and(|known| known.spec.alerts.notifies_once)
+}
 
 impl Scheduler {
     /// Removes a notification that was delivered or abandoned.
@@ -15,38 +29,49 @@ impl Scheduler {
         self.record(Change::Notification(NotificationChange::Done(id)));
     }
 
-    /// Returns the webhooks to notify for a job: its own, else those of the root job of the run's
-    /// graph, else the namespace defaults.
-    pub(super) fn webhooks(&self, job: &str, run: Option<RunId>) -> Vec<Webhook> {
-        let own = |job: &str| self.known(job)?.spec.alerts.notify.clone();
-        let of_graph = || match self.state.run(run?)?.cause {
-            Cause::After(first) => own(&self.state.run(first)?.job),
-            _ => None,
-        };
-        let of_namespace = || Some(self.jobs.context().defaults(job)?.notify.clone());
-        own(job).or_else(of_graph).or_else(of_namespace).unwrap_or_default()
-    }
-
     /// Reports a run that has just ended, if it has failed or its job has recovered.
     pub(super) fn alert_ending(&mut self, id: RunId, output: &str, now: Timestamp) {
         let is_reported = self.readopted.remove(&id);
-        if self.state.run(id).and_then(Run::ending) == Some(Ending::Succeeded) {
+        if self.model.state.run(id).and_then(Run::ending) == Some(Ending::Succeeded) {
             self.alert_run_success(id, output, now);
         }
-        let Some(run) = self.state.run(id) else { return };
-        let alert = self.state.notifications().alert(&run.job);
+        let Some(run) = self.model.state.run(id) else { return };
+        let alert = self.model.state.notifications().alert(&run.job);
+        let items = self.model.index.tally(&self.model.state, &run.job, run.graph(id));
+        if items.failures() > MAX_REPORTED_ITEMS {
+            if items.has_ended() {
+                let (count, total) = (items.failures(), items.total());
+                let mut incident = incident(JobEvent::Failed, run.batch(id), run);
+                incident.cause = format!("{count} of {total} items have failed");
+                (incident.item, incident.ending) = (None, Some(Ending::Failed));
+                incident.details.count = Some(count as usize);
+                self.raise_for_step(incident, Alert { failed: true, ..alert }, now);
+            }
+            return;
+        }
+        let failed_tasks =
+            self.model.state.tasks().of(&run.job).map_or(0, |tasks| tasks.failed_count());
         let (event, next) = match run.ending() {
             Some(ending) if ending.is_failure() && !is_reported => {
                 (JobEvent::Failed, Alert { failed: true, ..alert })
             }
             Some(Ending::Succeeded)
-                if (alert != Alert::default() || self.has_recovered_late(&run.job))
-                    && self.has_batch_succeeded(id, run) =>
+                if failed_tasks == 0
+                    && (alert != Alert::default()
+                        || self.deadlines.has_recovered_late(&run.job))
+                    && self
+                        .model
+                        .index
+                        .tally(&self.model.state, &run.job, run.graph(id))
+                        .has_succeeded() =>
             {
                 // An overdue graph recovers with its last step.
-                let is_open = self.state.run(run.batch(id)).is_some_and(|it| it.open);
-                let overdue =
-                    if is_open { alert.overdue } else { self.is_overdue_after_success(id, now) };
+                let is_open = self.model.state.run(run.batch(id)).is_some_and(|it| it.open);
+                let overdue = if is_open {
+                    alert.overdue
+                } else {
+                    self.deadlines.is_overdue_after_success(&self.model, id, now)
+                };
                 let next = Alert { failed: false, overdue };
                 if next == alert {
                     return;
@@ -55,23 +80,63 @@ impl Scheduler {
             }
             _ => return,
         };
-        let Some(run) = self.state.run(id) else { return };
-        let incident = Incident { output: output.into(), ..incident(event, id, run) };
-        self.raise(incident, next, now);
+        let Some(run) = self.model.state.run(id) else { return };
+        let mut incident = Incident { output: output.into(), ..incident(event, id, run) };
+        if run.task.is_some() && event == JobEvent::Failed {
+            incident.details.count = Some(failed_tasks + 1);
+            let mut webhooks = self.model.webhooks(&run.job, None);
+            webhooks.retain(|it| {
+                self.model.state.notifications().backlog_of(&run.job, &it.url) < MAX_TASK_BACKLOG
+            });
+            return self.raise_to(incident, next, webhooks, now);
+        }
+        self.raise_for_step(incident, next, now);
+    }
+
+    /// Like [`Self::raise`], but leaves the event to the end of the pipeline if that has `notifyOnce`.
+    fn raise_for_step(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
+        let pipeline =
+            incident.run.and_then(|id| self.model.pipeline(id)).filter(|it| it.root.open);
+        let Some(root) =
+            pipeline.map(|it| it.root.job.clone()).filter(|it| notifies_once(&self.model, it))
+        else {
+            return self.raise(incident, alert, now);
+        };
+        if incident.job != root {
+            let own = self.model.known(&incident.job).and_then(|it| it.spec.alerts.notify.clone());
+            self.raise_to(incident, alert, own.unwrap_or_default(), now);
+        }
+    }
+
+    /// Reports a pipeline with `notifyOnce` that has just ended with a failed step.
+    pub(super) fn alert_graph_failure(&mut self, first: RunId, cause: String, now: Timestamp) {
+        let Some(pipeline) =
+            self.model.pipeline(first).filter(|it| notifies_once(&self.model, &it.root.job))
+        else {
+            return;
+        };
+        let mut failed =
+            pipeline.all_runs().filter(|(_, it)| it.ending().is_some_and(Ending::is_failure));
+        let mut incident = incident(JobEvent::Failed, first, pipeline.root);
+        let result = failed.next().and_then(|(_, run)| run.result.as_ref());
+        incident.output = result.map(|it| it.output.clone()).unwrap_or_default();
+        incident.details.count = Some(1 + failed.count());
+        (incident.cause, incident.item, incident.ending) = (cause, None, Some(Ending::Failed));
+        let alert = self.model.state.notifications().alert(&incident.job);
+        self.raise(incident, Alert { failed: true, ..alert }, now);
     }
 
     /// Sends the notifications for a dependency graph run that has just ended without a failure,
     /// and clears its `Overdue` alert unless it is still late. `first` is the root job's run.
     pub(super) fn alert_graph_success(&mut self, first: RunId, now: Timestamp) {
         self.alert_graph_end(first, now);
-        if self.is_overdue_after_success(first, now) {
-            return;
-        }
-        let Some(run) = self.state.run(first) else { return };
-        if self.state.notifications().alert(&run.job).overdue {
+        let is_overdue = self.deadlines.is_overdue_after_success(&self.model, first, now);
+        let Some(run) = self.model.state.run(first) else { return };
+        let alert = self.model.state.notifications().alert(&run.job);
+        if alert.overdue && !is_overdue || alert.failed && notifies_once(&self.model, &run.job) {
             let cause = "all steps have ended".into();
             let incident = Incident { cause, ..incident(JobEvent::Recovered, first, run) };
-            self.raise(incident, Alert::default(), now);
+            self.raise(incident, Alert { failed: false, overdue: is_overdue }, now);
         }
     }
 
@@ -83,37 +148,37 @@ impl Scheduler {
         scheduled: Timestamp,
         cause: String,
     ) {
-        let alert = self.state.notifications().alert(&job);
+        let alert = self.model.state.notifications().alert(&job);
         if !alert.overdue {
-            let item = run.and_then(|id| Some(self.state.run(id)?.part.as_ref()?.item.clone()));
+            let item =
+                run.and_then(|id| Some(self.model.state.run(id)?.part.as_ref()?.item.clone()));
             let (event, ending, output) = (JobEvent::Overdue, None, String::new());
-            let incident = Incident { event, job, run, item, scheduled, ending, cause, output };
+            let details = IncidentDetails::default();
+            let incident =
+                Incident { event, job, run, item, scheduled, ending, cause, output, details };
             self.raise(incident, Alert { overdue: true, ..alert }, self.clock);
         }
-    }
-
-    /// Whether all runs that `withItems` or `everyNode` created together with this run have
-    /// succeeded. Skipped runs, such as those of cordoned workers, count as successes.
-    pub(super) fn has_batch_succeeded(&self, id: RunId, run: &Run) -> bool {
-        let batch = run.batch(id);
-        run.part.is_none()
-            || self.state.runs_of(&run.job).all().all(|other| {
-                let other = self.state.run(other).filter(|it| it.batch(other) == batch);
-                other.is_none_or(|it| {
-                    matches!(it.ending(), Some(Ending::Succeeded | Ending::Skipped))
-                })
-            })
     }
 
     /// Sets the alert state of the affected job, and queues a notification for each webhook that
     /// subscribes to the event.
     fn raise(&mut self, incident: Incident, alert: Alert, now: Timestamp) {
+        let webhooks = self.model.webhooks(&incident.job, incident.run);
+        self.raise_to(incident, alert, webhooks, now);
+    }
+
+    fn raise_to(
+        &mut self,
+        incident: Incident,
+        alert: Alert,
+        webhooks: Vec<Webhook>,
+        now: Timestamp,
+    ) {
         let job = &incident.job;
-        let webhooks = self.webhooks(job, incident.run);
         // A failure is stored also without webhooks: its run can leave the history, and the next
         // scheduler must still report it.
         let alert = Alert { overdue: alert.overdue && !webhooks.is_empty(), ..alert };
-        if alert != self.state.notifications().alert(job) {
+        if alert != self.model.state.notifications().alert(job) {
             self.record(Change::Notification(NotificationChange::Alert(job.clone(), alert)));
         }
         self.post(&incident, webhooks, now);
@@ -125,12 +190,12 @@ impl Scheduler {
         for Webhook { url, options, .. } in
             webhooks.into_iter().filter(|it| it.events.contains(&incident.event))
         {
-            let pending = self.state.notifications().pending();
+            let pending = self.model.state.notifications().pending();
             let newest =
                 pending.keys().next_back().copied().unwrap_or(0).max(self.last_notification);
             let id = (newest + 1).max(now.as_microsecond().unsigned_abs());
             let notification = Notification { id, url, incident: incident.clone(), options };
-            if self.state.notifications().is_full(&notification) {
+            if self.model.state.notifications().is_full(&notification) {
                 tracing::error!(
                     "a notification for job {job} is dropped: too many are undelivered"
                 );
@@ -152,5 +217,10 @@ pub(super) fn incident(event: JobEvent, id: RunId, run: &Run) -> Incident {
         // A command that succeeds leaves no detail.
         cause: if run.detail.is_empty() { state_name(run) } else { run.detail.clone() },
         output: String::new(),
+        details: IncidentDetails {
+            count: None,
+            parameters: masked_variables(&run.parameters),
+            task: run.task.as_deref().filter(|id| !id.is_empty()).map(Into::into),
+        },
     }
 }

@@ -3,10 +3,15 @@
 use std::collections::HashSet;
 
 use documents::job_index::{Jobs, Outline};
+use documents::schedule::launch::ON_TIME;
 use documents::schedule::spread::spread;
-use documents::schedule::{ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, Launches};
-use jiff::Timestamp;
+use documents::schedule::{
+    ConcurrencyPolicy, Decision, Dropped, JobName, JobSpec, Launches, Schedule,
+};
+use jiff::{SignedDuration, Timestamp};
 
+use super::missed::waiting_capacity;
+use super::model::Model;
 use super::timetable::Cursor;
 use super::workers::Demand;
 use super::{BUDGET, Scheduler, kind};
@@ -40,6 +45,27 @@ fn next_of(outline: &Outline<'_>, name: &str, job: &JobRecord) -> Option<(usize,
     Some((outline.kind, next.saturating_add(outline.delay).unwrap_or(Timestamp::MAX)))
 }
 
+/// The time of an `@at` schedule, unless it is after `now`.
+pub(crate) fn passed_instant(
+    outline: &Outline<'_>,
+    name: &str,
+    now: Timestamp,
+) -> Option<Timestamp> {
+    // Most of a million jobs have cron fields, and need no second parse.
+    outline.schedule.as_ref().filter(|text| text.contains('@'))?;
+    match outline.read(name, now)? {
+        Schedule::At(at) if at <= now => Some(at),
+        _ => None,
+    }
+}
+
+/// Logs an error for a job whose document was stored by another version and cannot be parsed.
+fn complain(model: &Model, name: &str) {
+    if model.jobs.contains(name) {
+        tracing::error!("job {name} does not run: this version cannot read its document");
+    }
+}
+
 impl Scheduler {
     /// Registers a new or edited job. Returns the index of its timer queue (0 for commands, 1 for
     /// HTTP) and when to check next whether it is due.
@@ -49,13 +75,13 @@ impl Scheduler {
         before: &Jobs,
         now: Timestamp,
     ) -> Option<(usize, Timestamp)> {
-        self.known.get_mut().forget(name);
-        let Some(outline) = self.jobs.outline(name) else {
-            self.complain(name);
+        self.model.known.get_mut().forget(name);
+        let Some(outline) = self.model.jobs.outline(name) else {
+            complain(&self.model, name);
             return None;
         };
         let expression = fingerprint(&source_of(&outline.zone, outline.schedule.as_deref()));
-        let (old, expects_success) = (self.state.job(name), outline.expects_success);
+        let (old, expects_success) = (self.model.state.job(name), outline.expects_success);
         if let Some(job) = old.as_ref().filter(|job| job.expression == expression) {
             let next = next_of(&outline, name, job);
             self.set_success_watch(name, expects_success, now);
@@ -63,6 +89,22 @@ impl Scheduler {
         }
         // Sub-millisecond precision takes more memory and affects no decision.
         let since = Timestamp::from_millisecond(now.as_millisecond()).unwrap_or(now);
+        let has_run = |at: Timestamp| {
+            let mut runs =
+                self.model.state.runs_of(name).all().filter_map(|id| self.model.state.run(id));
+            runs.any(|run| run.scheduled == at)
+                || old.as_ref().is_some_and(|it| it.done.around(at).is_some())
+        };
+        let since = match passed_instant(&outline, name, now).filter(|at| !has_run(*at)) {
+            Some(at) if now.duration_since(at) <= ON_TIME => {
+                at.saturating_sub(SignedDuration::from_millis(1)).unwrap_or(since)
+            }
+            Some(at) => {
+                tracing::warn!("job {name} never runs: {at} has passed");
+                since
+            }
+            None => since,
+        };
         let new = JobRecord::new(since, expression);
         let next = next_of(&outline, name, &new);
         self.record(match old.and_then(|old| with_earlier_schedules(new, old, name, before)) {
@@ -77,23 +119,16 @@ impl Scheduler {
     /// never sees the old document.
     pub(super) fn store_schedule(&mut self, spec: &JobSpec) {
         if let Some(mut record) =
-            self.state.job(&spec.name).filter(|it| it.schedules.source.is_empty())
+            self.model.state.job(&spec.name).filter(|it| it.schedules.source.is_empty())
         {
             record.schedules.source = source_of(&spec.zone, spec.schedule.as_deref());
             self.record(Change::Job(spec.name.clone(), record));
         }
     }
 
-    /// Logs an error for a job whose document was stored by another version and cannot be parsed.
-    fn complain(&self, name: &str) {
-        if self.jobs.contains(name) {
-            tracing::error!("job {name} does not run: this version cannot read its document");
-        }
-    }
-
     /// Makes the next [`Scheduler::advance`] check whether a job is due.
     pub(super) fn recheck(&mut self, name: &str) {
-        let Some(kind) = self.known(name).map(|known| kind(&known.spec)) else { return };
+        let Some(kind) = self.model.known(name).map(|known| kind(&known.spec)) else { return };
         self.timetables[kind].insert(self.clock, name);
     }
 
@@ -157,8 +192,9 @@ impl Scheduler {
     #[must_use]
     pub fn waiting_for_workers(&self) -> usize {
         let is_due = |name: &JobName| {
-            let job = self.state.job(name).filter(|job| !job.paused);
-            let next = job.and_then(|job| next_check(&self.jobs, name, Some(&job), self.clock));
+            let job = self.model.state.job(name).filter(|job| !job.paused);
+            let next =
+                job.and_then(|job| next_check(&self.model.jobs, name, Some(&job), self.clock));
             next.is_some_and(|(_, at)| at <= self.clock)
         };
         let blocked = (0..).zip(&self.timetables).filter(|(kind, _)| !self.workers.can(*kind));
@@ -176,15 +212,15 @@ impl Scheduler {
         left: &mut usize,
         decisions: &mut Vec<(JobName, Decision)>,
     ) {
-        let Some(job) = self.state.job(&name).filter(|job| !job.paused) else { return };
+        let Some(job) = self.model.state.job(&name).filter(|job| !job.paused) else { return };
         // Timetable entries may be early. Check that before the expensive parse of the document.
-        if !self.known.get_mut().has(&name)
-            && let Some((kind, at)) = next_check(&self.jobs, &name, Some(&job), now)
+        if !self.model.known.get_mut().has(&name)
+            && let Some((kind, at)) = next_check(&self.model.jobs, &name, Some(&job), now)
             && at > now
         {
             return self.timetables[kind].insert(at, &name);
         }
-        let Some(known) = self.known(&name) else { return self.complain(&name) };
+        let Some(known) = self.model.known(&name) else { return complain(&self.model, &name) };
         if known.spec.suspended {
             return;
         }
@@ -192,12 +228,12 @@ impl Scheduler {
         if kind(spec) != own {
             return self.timetables[kind(spec)].insert(now, &name);
         }
-        let active = self.regular_run_count(&name) as u32;
+        let active = self.model.index.regular_run_count(&self.model.state, &name) as u32;
         if self.awaits_restart(spec, active) {
             return;
         }
         let mut launches = Launches::resume(job.decided, active);
-        let mut room = self.waiting_capacity(&name, spec.policy.missed);
+        let mut room = waiting_capacity(&self.model, &name, spec.policy.missed);
         loop {
             match launches.decide(schedule, &spec.zone, &spec.policy, now) {
                 Decision::WaitUntil(at) => {
@@ -205,7 +241,7 @@ impl Scheduler {
                     return self.timetables[own].insert(at, &name);
                 }
                 Decision::WaitForEnd => {
-                    self.watch_due_job(&name, now);
+                    self.deadlines.watch_due_job(&self.model, &name, now);
                     self.held.insert(name);
                     return;
                 }

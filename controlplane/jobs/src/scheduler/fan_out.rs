@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use documents::schedule::pipeline::{ListError, append_items};
-use documents::schedule::{Action, ItemSource, JobName, JobSpec, Variables};
+use documents::schedule::{Action, JobName, JobSpec, Variables};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::Scheduler;
+use super::model::Model;
+use super::pipeline_run::PipelineRun;
 use super::status::state_name;
 use super::workspaces::WorkspaceUse;
 use crate::protocol::{MAX_LISTS_BYTES, MAX_OUTPUTS_BYTES};
@@ -57,9 +59,16 @@ pub(super) enum OutputsTooLarge {
     Lists,
 }
 
-/// The most recently built contents of `CORELANE_INPUTS`, keyed by job and root run of the
-/// dependency graph. All items of a step share them.
-pub(super) type InputsCache = Option<((JobName, RunId), Result<Arc<str>, InputsTooLarge>)>;
+/// What the dependencies of a step have produced, keyed by job and root run of the dependency
+/// graph. All items of a step share it. Only the most recent step is kept.
+#[derive(Default)]
+pub(super) struct InputsCache {
+    /// The contents of `CORELANE_INPUTS`.
+    file: Option<(InputsKey, Result<Arc<str>, InputsTooLarge>)>,
+    values: Option<(InputsKey, Variables)>,
+}
+
+type InputsKey = (JobName, RunId);
 
 /// Whether the command line of a dependent job names `CORELANE_INPUTS`. A script file may read the
 /// variable too, but then cannot be told from one that predates it.
@@ -69,158 +78,76 @@ pub(super) fn mentions_inputs(spec: &JobSpec) -> bool {
         && command.argv.iter().chain(&command.args).any(|word| word.contains(INPUTS_VARIABLE))
 }
 
-impl Scheduler {
-    /// The `withItemsFrom` items of a step, in the dependency graph run whose root run is `first`.
-    /// If the source step has items itself, their lists are concatenated. An error holds the
-    /// outcome and the message to record for the step.
-    pub(super) fn listed_items(
-        &self,
-        spec: &JobSpec,
-        ItemSource { job, value }: &ItemSource,
-        first: RunId,
-    ) -> Result<Vec<String>, (Ending, String)> {
-        let runs = self.runs_in_item_order(job, first);
-        let lists = runs.filter(|run| run.ending() == Some(Ending::Succeeded));
-        let mut lists = lists.map(|run| run.result.as_ref()?.values.get(value)).peekable();
-        let (mut items, is_for_http) = (Vec::new(), matches!(spec.action, Action::Http(_)));
-        let has_lists = lists.peek().map(drop).ok_or(ListError::Missing);
-        let appended = has_lists.and_then(|()| {
-            lists.try_for_each(|it| {
-                append_items(it.ok_or(ListError::Missing)?, is_for_http, &mut items)
-            })
-        });
-        let describe = |problem: &dyn std::fmt::Display| {
-            format!("the list {value} of {job} {problem} (withItemsFrom)")
+/// The `withItemsFrom` items of a step. If the source step has items itself, their lists are
+/// concatenated. An error holds the outcome and the message to record for the step.
+pub(super) fn listed_items(
+    pipeline: &PipelineRun<'_>,
+    spec: &JobSpec,
+    (job, value): &(JobName, String),
+) -> Result<Vec<String>, (Ending, String)> {
+    let describe = |problem: &dyn std::fmt::Display| {
+        format!("the list {value} of {job} {problem} (withItemsFrom)")
+    };
+    let source = pipeline.tally(job);
+    if source.has_ended() && source.ended_as(Ending::Skipped) == source.total() {
+        return Err((Ending::Skipped, describe(&"was skipped")));
+    }
+    let lists = pipeline.runs(job).filter(|(_, run)| run.ending() == Some(Ending::Succeeded));
+    let mut lists = lists.map(|(_, run)| run.result.as_ref()?.values.get(value)).peekable();
+    let (mut items, is_for_http) = (Vec::new(), matches!(spec.action, Action::Http(_)));
+    let has_lists = lists.peek().map(drop).ok_or(ListError::Missing);
+    let appended = has_lists.and_then(|()| {
+        lists
+            .try_for_each(|it| append_items(it.ok_or(ListError::Missing)?, is_for_http, &mut items))
+    });
+    match appended {
+        Err(error) => Err((Ending::Failed, describe(&error))),
+        Ok(()) if items.is_empty() => Err((Ending::Skipped, describe(&"is empty"))),
+        Ok(()) => Ok(items),
+    }
+}
+
+impl InputsCache {
+    /// Drops what may include the outputs of this run, which is about to change.
+    pub(super) fn invalidate_inputs(&mut self, model: &Model, id: RunId) {
+        let is_affected = |(job, first): &InputsKey| {
+            model.state.run(id).is_none_or(|run| run.graph(id) == *first && run.job != *job)
         };
-        match appended {
-            Err(error) => Err((Ending::Failed, describe(&error))),
-            Ok(()) if items.is_empty() => Err((Ending::Skipped, describe(&"is empty"))),
-            Ok(()) => Ok(items),
-        }
+        self.file.take_if(|(key, _)| is_affected(key));
+        self.values.take_if(|(key, _)| is_affected(key));
     }
 
-    /// Creates a single run for a step whose `withItemsFrom` list is empty or unusable, and ends it
-    /// at once.
-    pub(super) fn end_without_items(
-        &mut self,
-        job: &JobName,
-        (scheduled, cause): (Timestamp, Cause),
-        (ending, detail): (Ending, String),
-        now: Timestamp,
-    ) -> RunId {
-        let (run, job) = (self.state.next_run(), job.clone());
-        self.record(Change::Create {
-            run,
-            job,
-            scheduled,
-            cause,
-            open: false,
-            part: None,
-            after: None,
+    /// The output values of a step's dependencies. Later runs override earlier ones.
+    pub(super) fn values(&mut self, model: &Model, spec: &JobSpec, first: RunId) -> &Variables {
+        let key = (spec.name.clone(), first);
+        self.values.take_if(|(cached, _)| *cached != key);
+        let (_, values) = self.values.get_or_insert_with(|| {
+            let runs = spec
+                .depends_on
+                .iter()
+                .flat_map(|job| model.index.step_runs(&model.state, job, first));
+            let results = runs.filter_map(|id| model.state.run(id)?.result.as_deref());
+            (key, results.flat_map(|result| result.values.clone()).collect())
         });
-        self.end(run, ending, detail, now);
-        run
-    }
-
-    /// The step whose invalid `withItemsFrom` list made this run fail. Only rerunning that step can
-    /// fix the list.
-    pub(super) fn source_of_invalid_list(&self, id: RunId) -> Option<JobName> {
-        let run = self.state.run(id)?;
-        let has_failed = run.part.is_none() && run.ending() == Some(Ending::Failed);
-        let known = has_failed.then(|| self.known(&run.job))??;
-        Some(known.spec.pipeline.items_from.as_ref()?.job.clone())
-    }
-
-    /// The step from which `job` takes its items in the graph run `first`, if that step has
-    /// succeeded and its list is not stored.
-    pub(super) fn source_of_missing_list(&self, job: &JobName, first: RunId) -> Option<JobName> {
-        let source = self.known(job)?.spec.pipeline.items_from.clone()?;
-        let is_missing = self.runs_in_item_order(&source.job, first).any(|run| {
-            run.ending() == Some(Ending::Succeeded)
-                && run.result.as_ref().is_none_or(|it| !it.values.contains_key(&source.value))
-        });
-        is_missing.then_some(source.job)
-    }
-
-    /// The keys of a run's output values that later steps use as `withItemsFrom` lists.
-    pub(super) fn list_keys(&self, id: RunId) -> &[String] {
-        let keys = || self.graph_of(id)?.lists.get(&self.state.run(id)?.job);
-        keys().map_or(&[], Vec::as_slice)
-    }
-
-    /// Checks the size of a run's reported output values. The `withItemsFrom` lists from all runs
-    /// of one step share one limit.
-    pub(super) fn check_outputs(
-        &self,
-        id: RunId,
-        values: &Variables,
-    ) -> Result<(), OutputsTooLarge> {
-        let keys = self.list_keys(id);
-        let size = |values: &Variables, is_list: bool| {
-            let selected = values.iter().filter(|(key, _)| keys.contains(key) == is_list);
-            selected.map(|(key, value)| key.len() + value.len()).sum::<usize>()
-        };
-        if size(values, false) > MAX_OUTPUTS_BYTES {
-            return Err(OutputsTooLarge::Values);
-        }
-        let own = size(values, true);
-        let Some(run) = self.state.run(id).filter(|_| own > MAX_OUTPUTS_BYTES) else {
-            return Ok(());
-        };
-        let results =
-            self.runs_in_item_order(&run.job, run.graph(id)).filter_map(|it| it.result.as_ref());
-        let stored: usize = results.map(|result| size(&result.values, true)).sum();
-        if own + stored > MAX_LISTS_BYTES { Err(OutputsTooLarge::Lists) } else { Ok(()) }
-    }
-
-    /// Drops the cached contents of `CORELANE_INPUTS` if they may include the outputs of this run,
-    /// which is about to change.
-    pub(super) fn invalidate_inputs(&mut self, id: RunId) {
-        if let Some(((job, first), _)) = &self.inputs_cache
-            && self.state.run(id).is_none_or(|run| run.graph(id) == *first && run.job != *job)
-        {
-            self.inputs_cache = None;
-        }
-    }
-
-    /// The context for the next attempt of a run.
-    pub(super) fn step_context(
-        &mut self,
-        id: RunId,
-        spec: &JobSpec,
-    ) -> Result<StepContext, InputsTooLarge> {
-        let mut context =
-            StepContext { is_check: spec.check_interval().is_some(), ..StepContext::default() };
-        if matches!(spec.action, Action::Http(_)) {
-            return Ok(context);
-        }
-        if let Some(Cause::After(first)) = self.state.run(id).map(|run| run.cause) {
-            context.inputs = match self.inputs(spec, first) {
-                // Graphs without `withItemsFrom` may predate the file, and must not fail through it.
-                Err(InputsTooLarge) if !self.depends_on_listed_items(spec) => None,
-                inputs => Some(inputs?),
-            };
-        }
-        (context.lists, context.workspace) = (self.list_keys(id).into(), self.workspace_use(id));
-        Ok(context)
-    }
-
-    fn depends_on_listed_items(&self, spec: &JobSpec) -> bool {
-        let mut dependencies = spec.depends_on.iter().filter_map(|job| self.known(job));
-        dependencies.any(|known| known.spec.pipeline.items_from.is_some())
+        values
     }
 
     /// Builds the contents of `CORELANE_INPUTS`: a JSON array with one entry for each item of the
     /// job's dependencies, except the dependency named in its `withItemsFrom`.
-    fn inputs(&mut self, spec: &JobSpec, first: RunId) -> Result<Arc<str>, InputsTooLarge> {
+    fn inputs(
+        &mut self,
+        model: &Model,
+        spec: &JobSpec,
+        first: RunId,
+    ) -> Result<Arc<str>, InputsTooLarge> {
         let key = (spec.name.clone(), first);
-        if let Some((_, inputs)) = self.inputs_cache.as_ref().filter(|(cached, _)| *cached == key) {
+        if let Some((_, inputs)) = self.file.as_ref().filter(|(cached, _)| *cached == key) {
             return inputs.clone();
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let source = spec.pipeline.items_from.as_ref().map(|source| &source.job);
         let dependencies = spec.depends_on.iter().filter(|job| Some(*job) != source);
-        for run in dependencies.flat_map(|job| self.runs_in_item_order(job, first)) {
+        for run in dependencies.flat_map(|job| runs_in_item_order(model, job, first)) {
             let Some(part) = &run.part else { continue };
             let values = run.result.as_ref().map_or(json!({}), |result| json!(result.values));
             let entry = json!({"job": run.job, "item": part.item, "state": state_name(run), "values": values});
@@ -234,17 +161,95 @@ impl Scheduler {
         let inputs = (bytes <= MAX_INPUTS_BYTES)
             .then(|| format!("[{}]\n", entries.join(",")).into())
             .ok_or(InputsTooLarge);
-        self.inputs_cache = Some((key, inputs.clone()));
+        self.file = Some((key, inputs.clone()));
         inputs
     }
+}
 
-    fn runs_in_item_order(
-        &self,
+/// Checks the size of a run's reported output values. The `withItemsFrom` lists from all runs
+/// of one step share one limit.
+pub(super) fn check_outputs(
+    model: &Model,
+    id: RunId,
+    values: &Variables,
+) -> Result<(), OutputsTooLarge> {
+    let keys = model.graphs.list_keys(&model.state, id);
+    let size = |values: &Variables, is_list: bool| {
+        let selected = values.iter().filter(|(key, _)| keys.contains(key) == is_list);
+        selected.map(|(key, value)| key.len() + value.len()).sum::<usize>()
+    };
+    if size(values, false) > MAX_OUTPUTS_BYTES {
+        return Err(OutputsTooLarge::Values);
+    }
+    let own = size(values, true);
+    let Some(run) = model.state.run(id).filter(|_| own > MAX_OUTPUTS_BYTES) else {
+        return Ok(());
+    };
+    let results =
+        runs_in_item_order(model, &run.job, run.graph(id)).filter_map(|it| it.result.as_ref());
+    let stored: usize = results.map(|result| size(&result.values, true)).sum();
+    if own + stored > MAX_LISTS_BYTES { Err(OutputsTooLarge::Lists) } else { Ok(()) }
+}
+
+fn depends_on_listed_items(model: &Model, spec: &JobSpec) -> bool {
+    let mut dependencies = spec.depends_on.iter().filter_map(|job| model.known(job));
+    dependencies.any(|known| known.spec.pipeline.items_from.is_some())
+}
+
+fn runs_in_item_order<'a>(
+    model: &'a Model,
+    job: &JobName,
+    first: RunId,
+) -> impl Iterator<Item = &'a Run> + use<'a> {
+    let runs = model.index.step_runs(&model.state, job, first);
+    runs.into_iter().filter_map(|id| model.state.run(id))
+}
+
+impl Scheduler {
+    /// Creates a single run for a step that does not start, and ends it at once.
+    pub(super) fn end_without_items(
+        &mut self,
         job: &JobName,
-        first: RunId,
-    ) -> impl Iterator<Item = &Run> + use<'_> {
-        let mut runs = self.runs_in_graph(job, first);
-        runs.sort_unstable();
-        runs.into_iter().filter_map(|id| self.state.run(id))
+        (scheduled, cause): (Timestamp, Cause),
+        (ending, detail): (Ending, String),
+        now: Timestamp,
+    ) -> RunId {
+        let (run, job) = (self.model.state.next_run(), job.clone());
+        self.record(Change::Create {
+            run,
+            job,
+            scheduled,
+            cause,
+            open: false,
+            part: None,
+            after: None,
+        });
+        self.end(run, ending, detail, now);
+        run
+    }
+
+    /// The context for the next attempt of a run.
+    pub(super) fn step_context(
+        &mut self,
+        id: RunId,
+        spec: &JobSpec,
+    ) -> Result<StepContext, InputsTooLarge> {
+        let mut context =
+            StepContext { is_check: spec.check_interval().is_some(), ..StepContext::default() };
+        if matches!(spec.action, Action::Http(_)) {
+            return Ok(context);
+        }
+        if let Some(Cause::After(first)) = self.model.state.run(id).map(|run| run.cause) {
+            context.inputs = match self.inputs_cache.inputs(&self.model, spec, first) {
+                // Graphs without `withItemsFrom` may predate the file, and must not fail through it.
+                Err(InputsTooLarge) if !depends_on_listed_items(&self.model, spec) => None,
+                inputs => Some(inputs?),
+            };
+        }
+        (context.lists, context.workspace) = (
+            self.model.graphs.list_keys(&self.model.state, id),
+            self.workspaces.workspace_use(&self.model, id),
+        );
+        Ok(context)
     }
 }

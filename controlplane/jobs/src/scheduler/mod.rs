@@ -26,8 +26,11 @@ mod job_search;
 mod lifecycle;
 pub(super) mod listing;
 mod missed;
+mod model;
 mod overdue;
 mod parameters;
+mod pipeline_run;
+mod pipelines;
 mod queue;
 mod ranking;
 mod request_error;
@@ -35,61 +38,71 @@ mod requests;
 mod restore;
 mod retention;
 mod returning;
+mod run_index;
 mod run_pages;
 mod sensors;
 mod spec_cache;
 pub(super) mod standby;
 mod status;
 mod successes;
+mod task_queue;
+mod task_status;
+mod tasks;
 pub(super) mod timetable;
 mod watched;
 mod workers;
 mod workspaces;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::sync::Arc;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use documents::job_index::Jobs;
 use documents::resources::JobDifference;
 use documents::schedule::{Decision, JobName};
 use jiff::{SignedDuration, Timestamp};
 
+use self::assignment::Reported;
 pub use self::assignment::{UnknownWorker, WorkerHello};
 use self::attempts::Attempts;
 pub use self::backfills::Rerun;
 pub use self::concurrency::PoolStatus;
-use self::concurrency::{Slots, StoppingAttempt};
+use self::concurrency::Slots;
 pub use self::counts::{Counts, Lateness};
-pub(super) use self::due::next_check;
+pub(super) use self::due::{next_check, passed_instant};
 pub use self::effects::{Effect, EndedRun, Launch};
 use self::fan_out::InputsCache;
 pub use self::fan_out::StepContext;
 use self::fleet::Fleet;
-use self::graphs::{Graph, GraphProgress};
+use self::graphs::Graphs;
 pub(crate) use self::job_search::{FoundJobs, JobOrder};
 pub use self::job_search::{JobCursor, JobSearch};
+use self::model::Model;
 use self::overdue::Deadlines;
 pub use self::parameters::ParameterError;
+pub use self::pipeline_run::PipelineStatus;
+use self::pipelines::GraphProgress;
 use self::queue::{RunQueue, Turn};
 pub use self::request_error::{RequestError, UnknownJob};
 use self::restore::PendingPauses;
 pub(super) use self::restore::{Restore, token_floor};
 use self::retention::Expiries;
 use self::returning::GivenUp;
+use self::run_index::Entry;
+pub(super) use self::run_pages::MAX_LISTED_TASKS;
 pub use self::run_pages::RunFilter;
 use self::sensors::Waiters;
-use self::spec_cache::SharedKnownJobs;
 pub(super) use self::status::NO_SCHEDULER;
 pub use self::status::{JobStatus, RunStatus, WorkerStatus};
+use self::task_queue::TaskQueue;
+pub use self::task_status::{TaskCounts, TaskMetrics};
 use self::watched::Watched;
 pub use self::workers::Offer;
 use self::workers::kind;
 pub use self::workspaces::WorkspaceUse;
+use self::workspaces::Workspaces;
 use super::FastMap;
-use super::run_result::RunResult;
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
-use super::state::{Cause, Change, DroppedRun, FencingToken, Phase, RunId, State, WorkerId};
+use super::state::{Cause, Change, DroppedRun, Phase, RunId, State, WorkerId};
 
 /// Maximum number of scheduling decisions per pass of the scheduler, so that requests and
 /// heartbeats are not starved.
@@ -102,11 +115,7 @@ const BACK: SignedDuration = SignedDuration::from_secs(1);
 
 /// The job scheduler: a deterministic state machine that produces changes and effects.
 pub struct Scheduler {
-    state: State,
-    jobs: Jobs,
-    known: SharedKnownJobs,
-    /// Dependency graphs, keyed by their root job.
-    graphs: HashMap<JobName, Arc<Graph>>,
+    model: Model,
     /// Timer queues with the next due times of command jobs and of HTTP jobs. They are separate
     /// because one kind may have no worker.
     timetables: [Timetable; 2],
@@ -127,36 +136,22 @@ pub struct Scheduler {
     /// Runs that were running when this scheduler took over, by worker, for workers that have not
     /// connected yet.
     unconfirmed: HashMap<WorkerId, Vec<RunId>>,
-    /// The number of running attempts by job and, within a job, by group of runs created together
-    /// for `withItems` or `everyNode`. A group is identified by its first run.
-    running: FastMap<JobName, BTreeMap<RunId, usize>>,
     /// Jobs with newly ended runs, whose history must still be trimmed and whose next run queued.
     /// This is done once per job, since thousands of runs may end together.
     ended_jobs: BTreeSet<JobName>,
     graph_progress: GraphProgress,
     inputs_cache: InputsCache,
     waiters: Waiters,
-    /// The worker that holds each workspace directory, by the root run of the dependency graph run
-    /// that uses it.
-    workspaces: BTreeMap<RunId, WorkerId>,
-    /// The workers that have shut down while holding workspaces, each with its deadline to
-    /// reconnect.
-    restarting: HashMap<WorkerId, Timestamp>,
-    /// The volume paths that any worker has allowed containers to mount since this scheduler
-    /// started.
-    offered_volumes: Vec<String>,
-    /// The active runs that backfills have created, including those of dependent steps, by job.
-    backfills: FastMap<JobName, BTreeSet<RunId>>,
+    workspaces: Workspaces,
     slots: Slots,
-    stopping: Vec<StoppingAttempt>,
     /// Runs that were reported as failed when their worker was declared lost, and that were
     /// reinstated when it returned.
     readopted: HashSet<RunId>,
     deadlines: Deadlines,
     expiries: Expiries,
-    /// The result that a worker has just reported for an attempt, with the attempt's fencing token.
-    /// Held here while the report is processed.
-    reported: Option<(FencingToken, RunResult)>,
+    task_queue: TaskQueue,
+    /// The result that a worker has just reported, while it is processed.
+    reported: Option<Reported>,
     /// The highest ID of a webhook notification that was delivered or abandoned.
     last_notification: u64,
     watched: Watched,
@@ -173,7 +168,7 @@ pub struct Scheduler {
 
 impl std::fmt::Debug for Scheduler {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Scheduler({} jobs, {} attempts)", self.jobs.len(), self.attempts.len())
+        write!(f, "Scheduler({} jobs, {} attempts)", self.model.jobs.len(), self.attempts.len())
     }
 }
 
@@ -183,10 +178,10 @@ impl Scheduler {
     #[must_use]
     pub fn new(state: State, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) -> Self {
         let (mut scheduler, jobs) = (Self::without_jobs(state, now), jobs.into());
-        let gone = scheduler.state.jobs().filter(|name| !jobs.contains(name));
+        let gone = scheduler.model.state.jobs().filter(|name| !jobs.contains(name));
         let gone: Vec<JobName> = gone.map(Into::into).collect();
         scheduler.set_jobs(jobs, revision, now);
-        gone.into_iter().for_each(|name| scheduler.remove(name));
+        scheduler.remove_deleted(gone);
         scheduler
     }
 
@@ -198,8 +193,8 @@ impl Scheduler {
             return Self::new(state, jobs, revision, now);
         }
         let mut scheduler = Self::without_jobs(state, now);
-        (scheduler.jobs, scheduler.timetables) = (jobs, timetables);
-        scheduler.graphs = graphs::link(&scheduler.jobs.in_graphs());
+        (scheduler.model.jobs, scheduler.timetables) = (jobs, timetables);
+        scheduler.model.graphs = Graphs::new(&scheduler.model.jobs);
         scheduler.requeue_waiting();
         scheduler.expiries.restart_sweep();
         scheduler
@@ -207,26 +202,20 @@ impl Scheduler {
 
     /// Creates a read-only scheduler that serves queries from a copy of the state.
     pub(super) fn for_reading(state: State, jobs: Jobs, now: Timestamp) -> Self {
-        Self { jobs, is_copy: true, ..Self::without_jobs(state, now) }
+        let mut scheduler = Self { is_copy: true, ..Self::without_jobs(state, now) };
+        (scheduler.model.graphs, scheduler.model.jobs) = (Graphs::new(&jobs), jobs);
+        scheduler
     }
 
     fn without_jobs(state: State, now: Timestamp) -> Self {
         let mut unconfirmed: HashMap<WorkerId, Vec<RunId>> = HashMap::new();
-        let mut running: FastMap<JobName, BTreeMap<RunId, usize>> = FastMap::default();
         for (id, run) in state.runs().filter(|(_, run)| run.phase == Phase::Running) {
             unconfirmed.entry(run.worker()).or_default().push(id);
-            let batches: &mut BTreeMap<_, _> = running.entry(run.job.clone()).or_default();
-            *batches.entry(run.batch(id)).or_default() += 1;
         }
-        let workspaces = state.runs().filter_map(|(id, run)| Some((id, run.workspace?))).collect();
-        let active = state.runs().filter(|(_, run)| run.ending().is_none());
-        let active: Vec<RunId> = active.map(|(id, _)| id).collect();
-        let mut scheduler = Self {
-            state,
-            jobs: Jobs::default(),
+        Self {
+            workspaces: Workspaces::new(&state, now),
+            model: Model::new(state),
             is_copy: false,
-            known: SharedKnownJobs::default(),
-            graphs: HashMap::new(),
             timetables: Default::default(),
             held: HashSet::new(),
             workers: Fleet::default(),
@@ -236,20 +225,15 @@ impl Scheduler {
             turns: FastMap::default(),
             attempts: Attempts::default(),
             unconfirmed,
-            running,
             ended_jobs: BTreeSet::new(),
             graph_progress: GraphProgress::default(),
-            inputs_cache: None,
+            inputs_cache: InputsCache::default(),
             waiters: Waiters::default(),
-            workspaces,
-            restarting: HashMap::new(),
-            offered_volumes: Vec::new(),
-            backfills: FastMap::default(),
             slots: Slots::default(),
-            stopping: Vec::new(),
             readopted: HashSet::new(),
             deadlines: Deadlines::default(),
             expiries: Expiries::default(),
+            task_queue: TaskQueue::default(),
             reported: None,
             last_notification: 0,
             watched: Watched::default(),
@@ -259,20 +243,18 @@ impl Scheduler {
             effects: Vec::new(),
             counts: Counts::default(),
             ended_runs: Default::default(),
-        };
-        active.into_iter().for_each(|id| scheduler.index_backfill(id));
-        scheduler
+        }
     }
 
     /// Replaces the set of jobs. Runs of deleted jobs are stopped and dropped.
     pub fn set_jobs(&mut self, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) {
         let jobs = jobs.into();
-        let before = std::mem::replace(&mut self.jobs, jobs.clone());
+        let before = std::mem::replace(&mut self.model.jobs, jobs.clone());
         let mut has_changed = !jobs.context().has_settings_of(before.context());
         if has_changed || before.is_empty() {
             self.expiries.restart_sweep();
         }
-        let mut checks = [Vec::new(), Vec::new()];
+        let (mut checks, mut deleted) = ([Vec::new(), Vec::new()], Vec::new());
         jobs.compare(&before, |name, difference| {
             has_changed = true;
             match difference {
@@ -280,24 +262,24 @@ impl Scheduler {
                     let next = self.set_job(name, &before, now).into_iter();
                     next.for_each(|(kind, at)| checks[kind].push((at, name)));
                     if !before.is_empty() {
-                        self.review_history(name);
+                        self.expiries.review_history(&self.model, name, now);
                     }
                 }
-                JobDifference::Removed => self.remove(name.into()),
+                JobDifference::Removed => deleted.push(name.into()),
             }
         });
+        self.remove_deleted(deleted);
         let tables = self.timetables.iter_mut().zip(checks);
         tables.for_each(|(table, checks)| table.insert_all(checks));
         self.apply_pending_pauses(now);
         // Recorded last, so that a successor that sees this revision also has records of all its
         // jobs.
-        if self.state.documents() != revision {
+        if self.model.state.documents() != revision {
             self.record(Change::Documents(revision));
         }
         // Most configuration changes do not affect jobs.
         if has_changed {
-            self.graphs = graphs::link(&self.jobs.in_graphs());
-            self.graph_progress.followed.clear();
+            self.model.graphs = Graphs::new(&self.model.jobs);
             self.requeue_waiting();
         }
     }
@@ -311,7 +293,7 @@ impl Scheduler {
         }
         self.settle(now);
         self.unwatch(before, now);
-        self.known.get_mut().age(now);
+        self.model.known.get_mut().age(now);
         let (mut decisions, all) = self.due(now);
         // Runs that are due together get their IDs in name order, on every node alike.
         decisions.sort_by(|(a, _), (b, _)| a.cmp(b));
@@ -320,10 +302,12 @@ impl Scheduler {
         }
         self.expire_waiters(now);
         self.settle(now);
+        self.task_queue.begin_pass();
         self.launch_within_limits(now);
+        self.expire_task_ids(now, tasks::ID_EXPIRY_DELAY);
         self.check_deadlines(now);
         self.expire_history(now);
-        all
+        all && self.task_queue.has_budget()
     }
 
     /// Applies a decision about a due job. Returns the run that it creates, if any.
@@ -361,13 +345,13 @@ impl Scheduler {
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let waiting = self.later.first().map(|(at, _)| *at);
-        waiting.into_iter().chain(self.next_check()).min()
+        waiting.into_iter().chain(self.next_check()).chain(self.task_queue.next_wakeup()).min()
     }
 
     /// The current job state, including changes that have not been committed yet.
     #[must_use]
     pub fn state(&self) -> &State {
-        &self.state
+        &self.model.state
     }
 
     /// The number of running attempts.
@@ -384,81 +368,97 @@ impl Scheduler {
 
     fn record(&mut self, change: Change) {
         let run = change.run();
-        let before = run.and_then(|run| self.running_batch(run));
+        let before = run.and_then(|run| Entry::of(&self.model.state, run));
         match &change {
-            Change::Remove(job) => _ = (self.running.remove(job), self.backfills.remove(job)),
+            Change::Remove(job) => {
+                for id in self.model.state.runs_of(job).all() {
+                    Entry::of(&self.model.state, id)
+                        .iter()
+                        .for_each(|it| self.model.index.remove(id, it));
+                }
+            }
             Change::Open(first, _) | Change::Forget(first) => {
-                self.graph_progress.followed.remove(first);
+                self.graph_progress.forget(*first);
                 if !matches!(change, Change::Open(_, true)) {
-                    self.release_graph(*first);
+                    self.slots.release_graph(&self.model, *first);
                 }
             }
             Change::Drop(job, dropped) => self.alert_dropped(job, *dropped),
             _ => {}
         }
-        if let Change::End { run, .. } | Change::Forget(run) = change {
-            self.unindex_backfill(run);
-        }
-        run.into_iter().for_each(|run| self.invalidate_inputs(run));
-        self.state.apply(change.clone());
-        if let Change::Create { run, .. } | Change::Retry { run, .. } | Change::Run(run, _) = change
-        {
-            self.index_backfill(run);
-        }
-        let after = run.and_then(|run| self.running_batch(run));
-        if before != after {
-            if let Some((run, (job, _))) = run.zip(after.as_ref().or(before.as_ref())) {
-                self.count_attempt(run, job, after.is_some());
+        run.into_iter().for_each(|run| self.inputs_cache.invalidate_inputs(&self.model, run));
+        self.model.state.apply(change.clone());
+        let after = run.and_then(|run| Entry::of(&self.model.state, run));
+        if let Some(run) = run.filter(|_| before != after) {
+            before.iter().for_each(|entry| self.model.index.remove(run, entry));
+            after.iter().for_each(|entry| self.model.index.insert(run, entry));
+            if let Some(entry) = before.as_ref().filter(|entry| entry.is_queued_task) {
+                self.task_queue.wake(&entry.job, self.clock);
             }
-            before.into_iter().for_each(|(job, batch)| self.count_running(job, batch, false));
-            after.into_iter().for_each(|(job, batch)| self.count_running(job, batch, true));
+            match (before.filter(|it| it.is_running), after.filter(|it| it.is_running)) {
+                (None, Some(started)) => {
+                    self.slots.count_attempt(&self.model, run, &started.job, true)
+                }
+                (Some(ended), None) => {
+                    self.slots.count_attempt(&self.model, run, &ended.job, false);
+                    // An older run that became active during this attempt goes before its retry.
+                    if self.model.waits(run) && !self.may_start(run) {
+                        self.ended_jobs.insert(ended.job);
+                    }
+                }
+                _ => {}
+            }
         }
-        if let Some(run) = run.filter(|run| !self.waits(*run)) {
+        if let Some(run) = run.filter(|run| !self.model.waits(*run)) {
             self.turns.remove(&run);
         }
         self.changes.push(change);
     }
 
-    fn waits(&self, id: RunId) -> bool {
-        self.state.run(id).is_some_and(|run| matches!(run.phase, Phase::Waiting(_)))
-    }
-
-    /// For a run that is currently running: its job, and the first of the runs created together
-    /// with it for `withItems` or `everyNode`.
-    fn running_batch(&self, id: RunId) -> Option<(JobName, RunId)> {
-        let run = self.state.run(id).filter(|run| run.phase == Phase::Running)?;
-        Some((run.job.clone(), run.batch(id)))
-    }
-
-    fn count_running(&mut self, job: JobName, batch: RunId, is_more: bool) {
-        let batches = self.running.entry(job.clone()).or_default();
-        let count = batches.entry(batch).or_default();
-        *count = if is_more { *count + 1 } else { count.saturating_sub(1) };
-        if *count == 0 {
-            batches.remove(&batch);
-        }
-        if batches.is_empty() {
-            self.running.remove(&job);
-        }
-    }
-
-    fn remove(&mut self, name: JobName) {
-        self.known.get_mut().forget(&name);
-        self.held.remove(&name);
-        let runs: Vec<RunId> = self.state.runs_of(&name).all().collect();
-        for run in runs {
-            if let Some((Phase::Running, Some(token), worker)) =
-                self.state.run(run).map(|run| (run.phase, run.token, run.worker()))
-            {
-                self.effects.push(Effect::Stop(worker, token));
-                self.keep_slots(token, run, name.clone());
+    /// Removes those of the jobs that have no document any more, and ends their runs. A step that
+    /// has ended stays, with its values, until the pipelines that contain it end too.
+    fn remove_deleted(&mut self, mut names: Vec<JobName>) {
+        names.reverse();
+        while let Some(name) = names.pop() {
+            if self.model.jobs.contains(&name) {
+                continue;
             }
-            self.readopted.remove(&run);
-            self.discard(run);
-            self.turns.remove(&run);
-        }
-        if self.state.job(&name).is_some() {
-            self.record(Change::Remove(name));
+            self.model.known.get_mut().forget(&name);
+            self.held.remove(&name);
+            let is_kept = |id: &RunId| {
+                self.model.pipeline(*id).is_some_and(|it| {
+                    it.root.open
+                        && it.root.shape().is_some()
+                        && self.model.jobs.contains(&it.root.job)
+                        && it.graph.step(&name).is_some()
+                        && it.tally(&name).has_ended()
+                })
+            };
+            let (kept, runs): (Vec<_>, Vec<_>) =
+                self.model.state.runs_of(&name).all().partition(is_kept);
+            for &id in &runs {
+                let Some(run) = self.model.state.run(id) else { continue };
+                let steps = run.shape().filter(|_| run.open).into_iter().flat_map(|it| &it.steps);
+                names.extend(steps.skip(1).map(|step| step.job.clone()));
+                if let (Phase::Running, Some(token)) = (run.phase, run.token) {
+                    self.effects.push(Effect::Stop(run.worker(), token));
+                    self.slots.keep_slots(token, id, name.clone());
+                    if let Some(change) = pipelines::interrupt_step(&self.model.state, run) {
+                        self.record(change);
+                    }
+                }
+                self.readopted.remove(&id);
+                self.discard(id);
+                self.turns.remove(&id);
+            }
+            if !kept.is_empty() {
+                runs.into_iter().for_each(|id| self.record(Change::Forget(id)));
+            } else if self.model.state.job(&name).is_some() {
+                if let Some(tasks) = self.model.state.tasks().of(&name) {
+                    tracing::warn!("job {name} is deleted, and with it {}", tasks.usage());
+                }
+                self.record(Change::Remove(name));
+            }
         }
     }
 }

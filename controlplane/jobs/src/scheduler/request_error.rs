@@ -7,6 +7,7 @@ use super::assignment::UnknownWorker;
 use super::parameters::ParameterError;
 use super::status::NO_WORKER;
 use crate::state::{Ending, RunId};
+use crate::tasks::TaskError;
 
 /// A request names a job that does not exist.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,6 +29,8 @@ pub enum RequestError {
     UnknownRun(RunId),
     #[error(transparent)]
     Parameter(#[from] ParameterError),
+    #[error(transparent)]
+    Task(#[from] TaskError),
     #[error("{job} needs the JobPool {pool}, which does not exist")]
     MissingPool { job: JobName, pool: JobName },
     #[error("{0} is a command, and {NO_WORKER}")]
@@ -38,6 +41,13 @@ pub enum RequestError {
     NeedsWorkspace { job: JobName, root: JobName },
     #[error("run {} has not ended", .0.0)]
     StillActive(RunId),
+    #[error(
+        "run {} of {job} comes after a failed step and is still running; wait for it, or cancel it",
+        run.0
+    )]
+    LaterStepRuns { run: RunId, job: JobName },
+    #[error("the pipeline of run {} has ended already", .0.0)]
+    PipelineEnded(RunId),
     #[error("run {} has ended already: {ending:?}", run.0)]
     AlreadyEnded { run: RunId, ending: Ending },
     #[error("run {} has succeeded; `corelane job run {job}` starts another", run.0)]

@@ -9,9 +9,12 @@ use documents::schedule::{ConcurrencyPolicy, Dropped, JobSpec, MissedRuns, Varia
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::Scheduler;
 use super::missed::is_new;
+use super::parameters::requested_parameters;
+use super::run_pages::MAX_LISTED_TASKS;
+use super::sensors::missing_run_reason;
 use super::workers::{Offer, kind};
+use super::{PipelineStatus, Scheduler, TaskCounts};
 use crate::state::{Cause, Ending, JobRecord, Phase, Run, RunId, WorkerId};
 
 /// A backward clock step above this size is reported in a job's status.
@@ -50,6 +53,9 @@ pub struct JobStatus {
     /// The parameters with their defaults. Values whose names look like secrets are masked.
     #[serde(default, skip_serializing_if = "Variables::is_empty")]
     pub parameters: Variables,
+    /// The numbers of the job's tasks, if it has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tasks: Option<TaskCounts>,
 }
 
 /// The status of a run.
@@ -63,7 +69,7 @@ pub struct RunStatus {
     pub job: String,
     /// The scheduled time, or the time of the request.
     pub scheduled: String,
-    /// `schedule`, `request`, `backfill` or `after N`, the first run of its graph.
+    /// `schedule`, `request`, `backfill`, `task` or `after N`, the first run of its graph.
     pub cause: String,
     /// `Waiting`, `Running`, `Ending`, `Succeeded`, `Failed`, `TimedOut`, `Cancelled`, `Unknown`, `Skipped` or
     /// `UpstreamFailed`.
@@ -95,6 +101,12 @@ pub struct RunStatus {
     /// The values that the run passes to its dependents, masked in the same way.
     #[serde(default, skip_serializing_if = "Variables::is_empty")]
     pub values: Variables,
+    /// For a run of a pipeline's first job: the state of all steps together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pipeline: Option<PipelineStatus>,
+    /// The `id` of a task that was enqueued with one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<String>,
 }
 
 /// The status of a worker.
@@ -133,26 +145,36 @@ impl Scheduler {
     /// Up to `max` jobs in name order, starting after the job `after`.
     #[must_use]
     pub fn job_list(&self, after: Option<&str>, max: usize, now: Timestamp) -> Vec<JobStatus> {
-        let names = self.jobs.names_after(after.unwrap_or_default());
+        let names = self.model.jobs.names_after(after.unwrap_or_default());
         names.filter_map(|name| self.job_status(name, now)).take(max).collect()
     }
 
-    /// The runs of one job, or of all jobs if `job` is `None`, newest first.
+    /// The runs of one job, or of all jobs if `job` is `None`, newest first. Of the tasks that are no
+    /// runs at present, only the newest are included.
     #[must_use]
     pub fn run_list(&self, job: Option<&str>) -> Vec<RunStatus> {
-        let Some(job) = job.map(|job| job.strip_prefix("default/").unwrap_or(job)) else {
-            return self.state.runs().rev().map(|(id, run)| self.run_status(id, run)).collect();
+        let job = job.map(|job| job.strip_prefix("default/").unwrap_or(job));
+        let mut runs: Vec<RunStatus> = match job {
+            None => self.model.state.runs().map(|(id, run)| self.run_status(id, run)).collect(),
+            Some(job) => {
+                let runs = self.model.state.runs_of(job).all();
+                runs.filter_map(|id| Some(self.run_status(id, self.model.state.run(id)?))).collect()
+            }
         };
-        let mut runs: Vec<RunId> = self.state.runs_of(job).all().collect();
-        runs.sort_unstable_by_key(|id| Reverse(*id));
-        let runs = runs.into_iter().filter_map(|id| Some((id, self.state.run(id)?)));
-        runs.map(|(id, run)| self.run_status(id, run)).collect()
+        let tasks = self
+            .model
+            .state
+            .tasks()
+            .parked_before(RunId(u64::MAX), |name, _| job.is_none_or(|it| it == &**name));
+        runs.extend(tasks.take(MAX_LISTED_TASKS).map(|(id, run)| self.run_status(id, &run)));
+        runs.sort_unstable_by_key(|run| Reverse(run.run));
+        runs
     }
 
     /// The status of all workers.
     #[must_use]
     pub fn worker_list(&self) -> Vec<WorkerStatus> {
-        let drained = self.state.drained();
+        let drained = self.model.state.drained();
         let silent = self.unconfirmed.keys().chain(drained);
         // A light worker that is gone may never return. It stays closed if it does.
         let silent = silent.filter(|id| !id.is_light() || self.unconfirmed.contains_key(id));
@@ -163,7 +185,8 @@ impl Scheduler {
             let worker = self.workers.get(id).cloned();
             let state = match &worker {
                 None => "Silent",
-                Some(_) if self.state.is_cordoned(id) => "Cordoned",
+                Some(worker) if worker.is_silent => "Silent",
+                Some(_) if self.model.state.is_cordoned(id) => "Cordoned",
                 Some(_) if drained.contains(&id) => "Drained",
                 Some(worker) if worker.is_closed => "Ending",
                 Some(_) => "Ready",
@@ -183,7 +206,7 @@ impl Scheduler {
 
     pub(super) fn job_status(&self, name: &str, now: Timestamp) -> Option<JobStatus> {
         let (known, job, runs) =
-            (self.read(name)?, self.state.job(name)?, self.state.runs_of(name));
+            (self.model.read(name)?, self.model.state.job(name)?, self.model.state.runs_of(name));
         let spec = &known.spec;
         let next = known.schedule.and_then(|it| it.next(&spec.zone, job.decided.max(now)));
         let next = next.map(|at| at.saturating_add(spec.policy.delay).unwrap_or(at));
@@ -195,10 +218,10 @@ impl Scheduler {
             () if is_due && next.is_none() => "Finished",
             () => "Scheduled",
         };
-        let last = runs.all().max().and_then(|id| Some((id, self.state.run(id)?)));
+        let last = runs.all().max().and_then(|id| Some((id, self.model.state.run(id)?)));
         let mut last_items = BTreeMap::new();
         if let Some((id, run)) = last.filter(|(_, run)| run.part.is_some()) {
-            let all = runs.all().filter_map(|other| Some((other, self.state.run(other)?)));
+            let all = runs.all().filter_map(|other| Some((other, self.model.state.run(other)?)));
             for (_, item) in all.filter(|(other, it)| it.batch(*other) == run.batch(id)) {
                 *last_items.entry(state_name(item)).or_default() += 1;
             }
@@ -215,6 +238,12 @@ impl Scheduler {
             last_items,
             reason: self.reason(spec, &job),
             parameters: masked_variables(&spec.parameters),
+            tasks: self
+                .model
+                .state
+                .tasks()
+                .of(name)
+                .map(|it| TaskCounts::of(name, it, &self.model.index)),
         })
     }
 
@@ -224,7 +253,7 @@ impl Scheduler {
 
     /// Explains why the job's runs do not start, or why the latest one was dropped.
     pub(super) fn reason(&self, spec: &JobSpec, job: &JobRecord) -> Option<String> {
-        let (name, runs) = (&spec.name, self.state.runs_of(&spec.name));
+        let (name, runs) = (&spec.name, self.model.state.runs_of(&spec.name));
         if !self.workers.can(kind(spec)) {
             return Some(self.no_worker_reason().into());
         }
@@ -234,7 +263,7 @@ impl Scheduler {
         if spec.suspended {
             return Some("its document says suspend: true; change it to false".into());
         }
-        let waiting = runs.active.iter().filter_map(|id| Some((*id, self.state.run(*id)?)));
+        let waiting = runs.active.iter().filter_map(|id| Some((*id, self.model.state.run(*id)?)));
         let mut waiting = waiting.filter(|(_, run)| matches!(run.phase, Phase::Waiting(_)));
         if let Some((id, run)) = waiting.next() {
             let later = match spec.policy.missed {
@@ -263,13 +292,13 @@ impl Scheduler {
             ));
         }
         let upstream = spec.depends_on.iter().filter_map(|on| {
-            let active = self.state.runs_of(on).active.first()?;
+            let active = self.model.state.runs_of(on).active.first()?;
             Some(format!("run {} of {on} has not ended", active.0))
         });
         if let Some(reason) = upstream.into_iter().next() {
             return Some(reason);
         }
-        let started = runs.all().filter_map(|id| self.state.run(id));
+        let started = runs.all().filter_map(|id| self.model.state.run(id));
         let latest = started.map(|run| run.scheduled).max();
         let dropped = job.dropped.filter(|dropped| latest.is_none_or(|run| run < dropped.at))?;
         let at = whole_seconds(dropped.at);
@@ -288,13 +317,14 @@ impl Scheduler {
     }
 
     pub(super) fn waiting_reason(&self, id: RunId, run: &Run) -> String {
-        let Some((known, job)) = self.known(&run.job).zip(self.state.job(&run.job)) else {
+        let Some((known, job)) = self.model.known(&run.job).zip(self.model.state.job(&run.job))
+        else {
             return String::new();
         };
         let spec = &known.spec;
-        let batch = |id: RunId| self.state.run(id).map(|run| run.batch(id));
-        let running = self.running.get(&run.job).and_then(|batches| batches.keys().next().copied());
-        let mut ahead = self.next_in_turn(&run.job).into_iter().chain(running);
+        let batch = |id: RunId| self.model.state.run(id).map(|run| run.batch(id));
+        let running = self.model.index.running_batches(&run.job).next();
+        let mut ahead = self.slots.next_in_turn(&self.model, &run.job).into_iter().chain(running);
         let first = ahead.find(|other| batch(*other).or(Some(*other)) != batch(id));
         if let Some(first) = first
             && spec.policy.concurrency != ConcurrencyPolicy::Allow
@@ -302,13 +332,16 @@ impl Scheduler {
             let policy = spec.policy.concurrency;
             return format!("run {} is active (concurrencyPolicy: {policy:?})", first.0);
         }
-        if let Some(stopping) = self.stopping_run(&run.job).filter(|_| !self.has_turn(id, run)) {
+        if let Some(stopping) =
+            self.slots.stopping_run(&run.job).filter(|_| !self.slots.has_turn(&self.model, id, run))
+        {
             return format!("run {} of the deleted job has not ended yet", stopping.0);
         }
-        if matches!(run.cause, Cause::After(_)) && (job.paused || spec.suspended) {
+        if run.obeys_pauses() && (job.paused || spec.suspended) {
             return "the job is paused or suspended".into();
         }
-        if let Some(reason) = self.missing_run_reason(run, spec).or_else(|| self.restart_reason(id))
+        if let Some(reason) = missing_run_reason(&self.model, run, spec)
+            .or_else(|| self.workspaces.restart_reason(&self.model, id))
         {
             return reason;
         }
@@ -326,10 +359,18 @@ impl Scheduler {
                 let at = whole_seconds(at);
                 format!("try {} comes at {at}: {}", run.failures + 1, run.detail)
             }
+            Phase::Waiting(at) if at > self.clock && run.task.is_some() => {
+                format!("it is due at {}", whole_seconds(at))
+            }
             _ => {
-                let reason =
-                    self.workers.why_full(&self.need(id, run, spec), spec.placement.priority);
-                self.no_slot_reason(id, run).or(reason).unwrap_or_else(|| "it starts now".into())
+                let reason = self.workers.why_full(
+                    &self.workspaces.need(&self.model, id, run, spec),
+                    spec.placement.priority,
+                );
+                self.slots
+                    .no_slot_reason(&self.model, id, run)
+                    .or(reason)
+                    .unwrap_or_else(|| "it starts now".into())
             }
         }
     }
@@ -342,6 +383,7 @@ impl Scheduler {
             Phase::Ended(_, at) => (Some(at), run.detail.clone()),
         };
         let cause = match run.cause {
+            _ if run.task.is_some() => "task".into(),
             Cause::Schedule => "schedule".into(),
             Cause::Request => "request".into(),
             Cause::Backfill => "backfill".into(),
@@ -349,7 +391,7 @@ impl Scheduler {
         };
         let late = run.tries.filter(|_| run.cause == Cause::Schedule);
         let late = late.map(|tries| {
-            let delay = self.jobs.outline(&run.job).map(|job| job.delay).unwrap_or_default();
+            let delay = self.model.jobs.outline(&run.job).map(|job| job.delay).unwrap_or_default();
             tries
                 .first
                 .duration_since(run.scheduled)
@@ -372,8 +414,14 @@ impl Scheduler {
             detail,
             node: Some(run.worker().0).filter(|node| *node > 0),
             item: run.part.as_ref().map(|part| part.item.clone()),
-            parameters: masked_variables(self.requested_parameters(id, run)),
+            parameters: masked_variables(requested_parameters(&self.model, id, run)),
             values: run.result.as_ref().map(|it| masked_variables(&it.values)).unwrap_or_default(),
+            pipeline: self
+                .model
+                .pipeline(id)
+                .filter(|it| it.root.job == run.job)
+                .map(|it| it.status()),
+            task: run.task.as_deref().filter(|id| !id.is_empty()).map(Into::into),
         }
     }
 }

@@ -8,9 +8,13 @@ use jiff::Timestamp;
 use super::run::{
     AttemptHistory, Cause, Destination, Ending, FencingToken, KEPT_CHECKS, Part, Phase, Run, RunId,
 };
-use super::{Change, JobRecord, JobRuns, State};
+use super::{Change, GraphRef, JobRecord, JobRuns, State};
 use crate::finished_spans::Span;
 use crate::run_result::RunResult;
+use crate::tasks::TaskChange;
+
+/// Maximum length of a job's lists of runs that two states share. The next change copies them.
+const MAX_SHARED_RUNS: usize = 32;
 
 impl State {
     /// Applies one change.
@@ -45,12 +49,22 @@ impl State {
                 self.with_run(run, |run| run.detail = detail);
                 self.set_result(run, result);
                 self.enter(run, Phase::Ended(ending, at));
+                if let Some(task) =
+                    self.runs.get(&run).filter(|it| it.task.is_some() && !ending.is_failure())
+                {
+                    self.tasks.delete(&task.job, run, at);
+                }
             }
             Change::Parameters(run, values) => self.with_run(run, |run| run.parameters = values),
             Change::Notification(change) => self.notifications.apply(change),
             Change::Submission(submission) => self.submissions.insert(submission),
             Change::Open(run, open) => {
-                self.with_run(run, |run| run.open = open);
+                self.with_run(run, |run| {
+                    run.open = open;
+                    if let Some(pipeline) = run.pipeline.as_mut().filter(|_| open) {
+                        (pipeline.is_cancelled, pipeline.end) = (false, None);
+                    }
+                });
                 self.evict_lists();
             }
             Change::Wait(run, wait) => self.with_run(run, |run| {
@@ -73,12 +87,45 @@ impl State {
             }
             Change::Counters(run, token) => (self.last_run, self.last_token) = (run, token),
             Change::Job(name, record) => self.jobs.insert(&name, &record.pack()),
-            Change::Run(id, mut run) => {
-                let result = run.result.take();
-                self.add(id, run);
-                self.set_result(id, result);
-            }
+            Change::Run(id, run) => self.store_run(id, *run),
+            Change::Task(change) => self.change_tasks(change),
         }
+    }
+
+    fn change_tasks(&mut self, change: TaskChange) {
+        match change {
+            TaskChange::Add { rows } => {
+                self.last_run =
+                    self.tasks.add(&rows).map_or(self.last_run, |run| run.max(self.last_run));
+            }
+            TaskChange::Start(job, id) => {
+                self.tasks.start(&job, id).into_iter().for_each(|run| self.add(id, run))
+            }
+            TaskChange::Park(id) => {
+                if let Some(run) = self.runs.get(&id).filter(|run| run.task.is_some()) {
+                    self.tasks.park(id, run);
+                    self.forget(id);
+                }
+            }
+            TaskChange::Repeat(job, runs, at) => {
+                runs.into_iter().for_each(|run| self.tasks.repeat(&job, run, at))
+            }
+            TaskChange::Delete(job, runs, at) => {
+                runs.into_iter().for_each(|run| self.tasks.delete(&job, run, at))
+            }
+            TaskChange::ExpireIds(now) => self.tasks.expire_ids(now),
+        }
+    }
+
+    fn store_run(&mut self, id: RunId, mut run: Run) {
+        if let Some(pipeline) = &mut run.pipeline
+            && let Some(GraphRef::SameAs(other)) = pipeline.graph
+        {
+            pipeline.graph = self.run(other).and_then(Run::shape).cloned().map(GraphRef::Shape);
+        }
+        let result = run.result.take();
+        self.add(id, run);
+        self.set_result(id, result);
     }
 
     /// Stores the result of a run, and drops the oldest output if there is too much.
@@ -126,6 +173,7 @@ impl State {
             self.lists.set(run, 0);
         }
         self.notifications.remove(job);
+        self.tasks.remove_job(job);
     }
 
     fn forget(&mut self, id: RunId) {
@@ -228,6 +276,11 @@ impl State {
         self.jobs.share(&equal.jobs);
     }
 
+    /// Like [`Self::share_jobs`], for the table of tasks.
+    pub(crate) fn share_tasks(&mut self, equal: &Self) {
+        self.tasks = equal.tasks.clone();
+    }
+
     /// Replaces the runs that `changes` ended with shared references to those in `equal`, a state
     /// with the same contents, to save memory. Active runs are not shared, since their next change
     /// would copy them.
@@ -244,7 +297,9 @@ impl State {
         debug_assert_eq!(own, theirs, "both states have applied the same changes");
         own.clone_from(theirs);
         let job = &theirs.job;
-        if let Some((own, theirs)) = self.job_runs.get_mut(job).zip(equal.job_runs.get(job)) {
+        if let Some((own, theirs)) = self.job_runs.get_mut(job).zip(equal.job_runs.get(job))
+            && theirs.active.len() + theirs.ended.len() <= MAX_SHARED_RUNS
+        {
             own.clone_from(theirs);
         }
     }
