@@ -5,10 +5,13 @@ use std::sync::Arc;
 use documents::schedule::{Action, CommandSpec};
 use tokio::sync::oneshot;
 
-use super::command::CommandAttempt;
+use super::account::Account;
+use super::command::{CommandAttempt, StartError};
 use super::mask::Masker;
 use super::output::{Output, OutputFile};
 use super::step_outputs::{OutputsFile, StepOutputs};
+use super::volumes::create_workspace_volumes;
+use super::workspaces::Workspace;
 use super::{Context, output_path, request};
 use crate::protocol::{Assignment, AttemptResult};
 use crate::state::Ending;
@@ -24,28 +27,36 @@ pub(super) async fn run(
     let (token, masker) = (assignment.token, Masker::new(assignment.secrets.masked()));
     let path = output_path(&context.directory, assignment.run, assignment.attempt);
     let file_path = path.clone();
-    let file = tokio::select! {
+    let open_workspace = workspace_opener(&assignment, &context);
+    let create_files = move || (OutputFile::create(&file_path), open_workspace());
+    let files = tokio::select! {
         biased;
         _ = &mut stopped => return AttemptResult::new(token, Ending::Cancelled, ""),
-        file = context.disk.submit(move || OutputFile::create(&file_path)) => file,
+        files = context.disk.submit(create_files) => files,
         () = context.disk.stalled(), if may_decline => {
             tracing::warn!("the disk is stalled: a job is left to other workers");
             let result = AttemptResult::new(token, Ending::Unknown, "its worker's disk is stalled");
             return AttemptResult { is_declined: true, ..result };
         }
     };
-    let mut output = match file.map_err(std::io::Error::other).flatten() {
+    let (file, workspace) =
+        files.unwrap_or_else(|error| (Err(std::io::Error::other(error)), Ok(None)));
+    let mut output = match file {
         Ok(file) => Output::new(context.disk.clone(), file, context.output_limit, masker.clone()),
         Err(error) => {
             let detail = format!("{}: {error}", path.display());
             return AttemptResult::new(token, Ending::Failed, detail);
         }
     };
-    let mut result = match &assignment.action {
-        Action::Command(spec) => {
-            run_command(&assignment, spec, &context, stopped, &mut output, &masker).await
+    let mut result = match (&assignment.action, workspace) {
+        (_, Err(error)) => AttemptResult::new(token, Ending::Failed, error.to_string()),
+        (Action::Command(spec), Ok(workspace)) => {
+            let command = (spec, workspace.as_ref());
+            run_command(&assignment, command, &context, stopped, &mut output, &masker).await
         }
-        Action::Http(spec) => request::run(&assignment, spec, &context, stopped, &mut output).await,
+        (Action::Http(spec), _) => {
+            request::run(&assignment, spec, &context, stopped, &mut output).await
+        }
     };
     result.detail = masker.mask(&result.detail);
     (result.output_tail, result.tail_offset) = output.finish();
@@ -53,9 +64,33 @@ pub(super) async fn run(
     result
 }
 
+/// Returns the file operation that prepares the attempt's workspace, if it has one.
+fn workspace_opener(
+    assignment: &Assignment,
+    context: &Arc<Context>,
+) -> impl FnOnce() -> Result<Option<Workspace>, StartError> + use<> {
+    let wanted = match (assignment.step.workspace, &assignment.action) {
+        (Some(wanted), Action::Command(spec)) => Some((wanted, spec.clone(), context.clone())),
+        _ => None,
+    };
+    move || {
+        let Some((wanted, spec, context)) = wanted else { return Ok(None) };
+        let workspace = context.workspaces.open(wanted)?;
+        if spec.image.is_some() {
+            create_workspace_volumes(&workspace, &spec.volumes)?;
+        } else if let Ok(account) = Account::find(spec.user.as_deref())
+            && !account.is_own()
+            && account.rejection().is_none()
+        {
+            workspace.give_to(account.uid)?;
+        }
+        Ok(Some(workspace))
+    }
+}
+
 async fn run_command(
     assignment: &Assignment,
-    spec: &CommandSpec,
+    (spec, workspace): (&CommandSpec, Option<&Workspace>),
     context: &Context,
     stopped: oneshot::Receiver<()>,
     output: &mut Output,
@@ -66,7 +101,7 @@ async fn run_command(
         Ok(file) => file,
         Err(error) => return AttemptResult::new(token, Ending::Failed, error.to_string()),
     };
-    let command = CommandAttempt { assignment, spec, context, outputs_file: &file };
+    let command = CommandAttempt { assignment, spec, context, outputs_file: &file, workspace };
     let (ending, detail) = command.run(stopped, output).await;
     match file.read(masker, &assignment.step.lists) {
         Ok(StepOutputs { values, masked }) => AttemptResult {

@@ -73,6 +73,7 @@ pub(super) struct CommandAttempt<'a> {
     pub(super) spec: &'a CommandSpec,
     pub(super) context: &'a Context,
     pub(super) outputs_file: &'a OutputsFile,
+    pub(super) workspace: Option<&'a Workspace>,
 }
 
 /// The state that all processes of one attempt share, since they run one after the other.
@@ -122,29 +123,22 @@ impl CommandAttempt<'_> {
         Ok(Some(file))
     }
 
-    fn workspace(&self) -> Result<Option<Workspace>, WorkspaceError> {
-        self.assignment.step.workspace.map(|it| self.context.workspaces.open(it)).transpose()
-    }
-
     /// The paths of the attempt's `CORELANE_INPUTS` file and workspace directory, each with the
     /// name of its environment variable.
-    fn pipeline_paths(
-        &self,
-        workspace: Option<&Workspace>,
-    ) -> io::Result<Vec<(&'static str, PathBuf)>> {
-        let mut paths = Vec::from_iter(workspace.map(|it| (workspaces::VARIABLE, it.path())));
+    fn pipeline_paths(&self) -> io::Result<Vec<(&'static str, PathBuf)>> {
+        let mut paths = Vec::from_iter(self.workspace.map(|it| (workspaces::VARIABLE, it.path())));
         if let Some(inputs) = &self.assignment.step.inputs {
             paths.push((step_outputs::INPUTS_VARIABLE, self.outputs_file.write_inputs(inputs)?));
         }
         Ok(paths)
     }
 
-    fn volume_mounts(&self, workspace: Option<&Workspace>) -> Result<Vec<Mount>, VolumeError> {
+    fn volume_mounts(&self) -> Result<Vec<Mount>, VolumeError> {
         let sources = VolumeSources {
             allowed: &self.context.allowed_volumes,
             secrets: &self.assignment.secrets.files,
             outputs_file: self.outputs_file,
-            workspace,
+            workspace: self.workspace,
         };
         self.spec.volumes.iter().enumerate().map(|(index, it)| sources.mount(index, it)).collect()
     }
@@ -172,9 +166,8 @@ impl CommandAttempt<'_> {
         supervision: &mut Supervision<'_>,
     ) -> Result<(Ending, String), StartError> {
         let engine = self.context.engine.as_deref().ok_or(StartError::NoEngine)?;
-        let (mut variables, workspace) = (self.variables(), self.workspace()?);
-        let mut mounts = self.volume_mounts(workspace.as_ref())?;
-        for (variable, source) in self.pipeline_paths(workspace.as_ref())? {
+        let (mut variables, mut mounts) = (self.variables(), self.volume_mounts()?);
+        for (variable, source) in self.pipeline_paths()? {
             // CORELANE_INPUTS becomes /corelane-inputs.
             let target = format!("/{}", variable.to_ascii_lowercase().replace('_', "-"));
             variables.insert(variable.into(), target.clone());
@@ -282,11 +275,9 @@ impl CommandAttempt<'_> {
         if let Some(reason) = account.rejection() {
             return Err(StartError::Account(reason));
         }
-        let workspace = self.workspace()?;
-        let paths = self.pipeline_paths(workspace.as_ref())?;
+        let paths = self.pipeline_paths()?;
         if !account.is_own() {
             self.outputs_file.give_to(account.uid)?;
-            workspace.iter().try_for_each(|workspace| workspace.give_to(account.uid))?;
         }
         let variables = self.variables();
         let path = variables.get("PATH").cloned().or_else(|| std::env::var("PATH").ok());

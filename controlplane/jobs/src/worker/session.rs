@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::Worker;
 use crate::protocol::{AttemptResult, Channel, Heartbeat, Order, Poll, ProtocolError};
 use crate::scheduler::Offer;
+use crate::state::RunId;
 
 const MAX_RESULTS_PER_HEARTBEAT: usize = 5_000;
 /// Maximum total size of the result texts in one heartbeat. JSON can make them six times as long.
@@ -104,12 +105,25 @@ impl<T: Transport> Worker<T> {
         }
     }
 
+    /// Lists the workspaces, so that the scheduler removes unused ones. If their disk hangs, that is
+    /// left to the next session.
+    async fn list_workspaces(&self) -> Vec<RunId> {
+        const TIMEOUT: Duration = Duration::from_secs(2);
+        if self.context.disk.is_stalled() {
+            return Vec::new();
+        }
+        let context = self.context.clone();
+        let list = tokio::task::spawn_blocking(move || context.workspaces.list());
+        timeout(TIMEOUT, list).await.ok().and_then(Result::ok).unwrap_or_default()
+    }
+
     /// Sends one heartbeat, and drops the results that it has delivered.
     async fn send_heartbeat(
         &self,
         channel: Option<Channel>,
         is_exiting: bool,
     ) -> Result<Channel, ProtocolError> {
+        let workspaces = if channel.is_none() { self.list_workspaces().await } else { Vec::new() };
         let results = next_batch(&self.results.borrow());
         let count = results.len();
         let chunks = self.chunks.borrow().len().min(MAX_CHUNKS_PER_HEARTBEAT);
@@ -124,6 +138,7 @@ impl<T: Transport> Worker<T> {
             results,
             output: self.chunks.borrow_mut().drain(..chunks).collect(),
             timeout: Some(self.transport.timeout()),
+            workspaces,
             ..Heartbeat::default()
         };
         if channel.is_none() {
@@ -131,7 +146,6 @@ impl<T: Transport> Worker<T> {
             heartbeat.attempts.extend(self.results.borrow().iter().map(|result| result.token));
             heartbeat.stored_runs.extend(self.stored.borrow().iter().map(|(run, _)| *run));
             heartbeat.stored_runs.dedup();
-            heartbeat.workspaces = self.context.workspaces.list();
         }
         let sent = Instant::now();
         let channel = self.transport.heartbeat(heartbeat).await?;

@@ -87,7 +87,7 @@ impl VolumeSources<'_> {
             VolumeSource::Workspace(name) => {
                 let workspace =
                     self.workspace.ok_or_else(|| VolumeError::NoWorkspace(target.clone()))?;
-                (workspace.subdirectory(name).map_err(failed)?, volume.is_read_only)
+                (workspace.volume_path(name), volume.is_read_only)
             }
         };
         let is_own = volume.host_path().is_none();
@@ -95,6 +95,20 @@ impl VolumeSources<'_> {
             !is_own && source.parent().is_some_and(|parent| is_allowed(parent, self.allowed));
         Ok(Mount { source, target, is_read_only, is_own, is_replaceable })
     }
+}
+
+/// Creates the directories of the volumes with `workspacePath`.
+pub(super) fn create_workspace_volumes(
+    workspace: &Workspace,
+    volumes: &[Volume],
+) -> Result<(), VolumeError> {
+    for volume in volumes {
+        if let VolumeSource::Workspace(name) = &volume.source {
+            let failed = |source| VolumeError::Io { volume: volume.mount_path.clone(), source };
+            workspace.subdirectory(name).map_err(failed)?;
+        }
+    }
+    Ok(())
 }
 
 /// Checks that each replaceable volume of a created container is the file or directory at its

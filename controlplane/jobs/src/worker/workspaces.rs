@@ -138,10 +138,15 @@ impl Workspace {
         allow_traversal(&self.directory, user).or_else(|_| chown(&self.directory, Some(user), None))
     }
 
+    /// The path of a volume's subdirectory.
+    pub(super) fn volume_path(&self, name: &str) -> PathBuf {
+        self.directory.join(format!("volume-{name}"))
+    }
+
     /// Creates a volume's subdirectory in the workspace. Fails if an earlier step has put a symlink
     /// there.
     pub(super) fn subdirectory(&self, name: &str) -> io::Result<PathBuf> {
-        let path = self.directory.join(format!("volume-{name}"));
+        let path = self.volume_path(name);
         create_directory(&path, 0o777)?;
         let is_directory = fs::symlink_metadata(&path)?.is_dir();
         is_directory.then_some(path).ok_or_else(|| io::ErrorKind::NotADirectory.into())
