@@ -133,10 +133,15 @@ impl Feed {
         cx.now.since(self.progress_at) >= timeout.after(Nanos(outstanding * NANOS_PER_BYTE))
     }
 
+    /// Whether the follower sends acknowledgements, and reports no failure in them.
+    pub(super) fn is_responsive(&self, now: Nanos) -> bool {
+        self.ack.health.can_replicate() && !self.is_silent(now)
+    }
+
     /// Whether the follower is still sending acknowledgements and its replication is making
     /// progress.
     pub(super) fn is_working(&self, cx: &Context) -> bool {
-        self.ack.health.can_replicate() && !self.is_silent(cx.now) && !self.is_stuck(cx)
+        self.is_responsive(cx.now) && !self.is_stuck(cx)
     }
 
     /// Whether the follower is so close to the log's end that waiting for its acknowledgements

@@ -5,9 +5,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::Context;
+use super::delay::has_stalled;
 use super::message::FailureDomain;
 use super::millis;
 use crate::link::MemberId;
+use crate::replica_map::SlowNodes;
 use crate::time::Nanos;
 
 /// How long a member may be absent before a spare replaces it. Long enough that a restart does not
@@ -38,7 +40,15 @@ impl Membership {
     pub(super) fn wanted(&mut self, cx: &Context) -> BTreeSet<MemberId> {
         let (set, nodes) = (&cx.view.set, &cx.view.nodes);
         let status = |node: MemberId| cx.peers.status(node, cx.now);
-        let is_fit = |node: &MemberId| status(*node).is_some_and(|it| it.health.can_replicate());
+        // A stalled replica that is still in sync is one of the last two copies.
+        let is_out_for_its_disk = |node: MemberId| {
+            cx.view.spec.slow_nodes == SlowNodes::Avoid
+                && !set.in_sync.contains_key(&node)
+                && has_stalled(cx, node)
+        };
+        let is_fit = |node: &MemberId| {
+            status(*node).is_some_and(|it| it.health.can_replicate()) && !is_out_for_its_disk(*node)
+        };
         self.last_fit.extend(nodes.iter().copied().filter(is_fit).map(|node| (node, cx.now)));
         let is_absent = |node: &MemberId| {
             cx.now.since(*self.last_fit.get(node).unwrap_or(&self.since)) >= REPLACE_AFTER

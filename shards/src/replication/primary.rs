@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::context::{Action, Context, StoreMode};
-use super::delay::{DISK_STALL_TIME, Delays, MIN_COPIES, is_stalled};
+use super::delay::{DISK_STALL_TIME, Delays, MIN_COPIES, has_hung, is_stalled};
 use super::feed::Feed;
 use super::log::{BACKLOG_BYTES, Block, Log, LogPosition, Offset};
 use super::membership::Membership;
@@ -439,7 +439,12 @@ impl Primary {
         let mut listed: Vec<_> = self.in_sync(cx).collect();
         listed.sort_by_key(|(_, feed)| feed.is_none_or(|feed| feed.is_silent(cx.now)));
         for (node, feed) in listed {
-            let is_only_slow = members.contains(&node) && feed.is_some_and(|it| it.is_working(cx));
+            // A replica that waits for its disk has failed only once writes would wait for it, too.
+            let waits_for_disk = |feed: &Feed| {
+                feed.is_responsive(cx.now) && has_hung(cx, node) && !self.gate(cx).is_behind
+            };
+            let is_only_slow = members.contains(&node)
+                && feed.is_some_and(|feed| feed.is_working(cx) || waits_for_disk(feed));
             let min = if is_only_slow { min.max(MIN_COPIES) } else { min };
             let is_pending = !self.feeds.contains_key(&node) && !self.membership.is_settled(cx.now);
             if is_pending || in_sync.len() < min {

@@ -60,8 +60,13 @@ pub(super) fn may_be_stalled(cx: &Context, node: MemberId) -> bool {
 }
 
 /// Like [`is_stalled`], but also for a stall that has just ended.
-pub(super) fn has_stalled(cx: &Context, node: MemberId) -> bool {
+pub(in crate::replication) fn has_stalled(cx: &Context, node: MemberId) -> bool {
     latency_of(cx, node).is_some_and(|disk| exceeds_a_peer(cx, node, disk.recent))
+}
+
+/// Like [`has_stalled`], whatever the other disks do.
+pub(in crate::replication) fn has_hung(cx: &Context, node: MemberId) -> bool {
+    latency_of(cx, node).is_some_and(|disk| disk.recent >= DISK_STALL_TIME)
 }
 
 /// Whether this node's disk hangs, and another replica with a better one could take over.

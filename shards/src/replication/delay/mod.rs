@@ -22,7 +22,7 @@ use crate::link::MemberId;
 use crate::replica_map::SlowNodes;
 use crate::time::Nanos;
 pub use disk::{DISK_STALL_TIME, DiskLatency};
-pub(super) use disk::{is_stalled, should_yield_takeover};
+pub(super) use disk::{has_hung, has_stalled, is_stalled, should_yield_takeover};
 use pace::{Pace, SAMPLE_INTERVAL};
 use timeline::Timeline;
 
@@ -102,7 +102,7 @@ impl Delays {
             let silence = cx.now.since(feed.ack.heartbeat.after(HEARTBEAT_INTERVAL));
             let delay = age.max(pace.round_trip).max(silence.since(SAMPLE_INTERVAL));
             let is_slow = |latency: Nanos| delay > MIN_SLOW_DELAY && latency.max(delay) > limit;
-            let is_fast = !latency.is_none_or(is_slow) && !disk::has_stalled(cx, node);
+            let is_fast = !latency.is_none_or(is_slow) && !has_stalled(cx, node);
             let has_left = pace.sample_probation(is_fast, is_listed, cx.now);
             cx.counters.slow_removals += u64::from(has_left);
             return;

@@ -169,6 +169,29 @@ fn with_one_replica_delay_is_only_reported() {
 }
 
 #[test]
+fn the_only_replica_stays_with_a_stalled_disk_until_writes_would_wait_for_it() {
+    let mut world = World::healthy(1, Acknowledge::Primary, true);
+    world.slow_down_disk(1, HANGS, FOREVER);
+    world.run_for(true, 300);
+    world.assert_stable(false, 10);
+    assert_eq!((world.in_sync(), world.reported()), (vec![0, 1], vec![1]));
+    world.run_until(true, |world| world.in_sync() == [0]);
+}
+
+#[test]
+fn a_spare_replaces_a_replica_whose_disk_stays_stalled() {
+    let mut world = World { always: true, ..World::formed(2, Acknowledge::Replicas, 4) };
+    world.run_for(true, 1_000);
+    let stalled = world.in_sync()[2];
+    world.slow_down_disk(stalled as usize, HANGS, FOREVER);
+    world.run_until(true, |world| world.in_sync().len() == 2);
+    world.assert_stable(true, 25);
+    world.run_until(true, |world| world.in_sync().len() == 3);
+    assert!(!world.map().sets[0].has(stalled));
+    world.assert_stable(true, 10);
+}
+
+#[test]
 fn a_setting_turns_handovers_and_removals_off() {
     let mut world = World::healthy(2, Acknowledge::Replicas, true);
     let mut map = world.map().clone();
