@@ -18,23 +18,38 @@ const MEMORY: f64 = 60.0;
 pub(super) struct Baseline {
     /// The mean latency without a queue and without outliers. 0 before the first window.
     pub(super) idle: f64,
-    /// The lowest recent value of `idle`, which includes the short queues of a busy Service.
+    /// The lowest recent value of `idle`, which includes the short queues of a busy Service, or a
+    /// bound from the fastest recent window.
     pub(super) min_idle: f64,
     /// The highest recent throughput.
     pub(super) peak_throughput: f64,
     /// The usual number of requests in flight.
     pub(super) in_flight: f64,
     /// The recent sums of the fields of [`Window`] with these names.
+    duration: f64,
     responses: f64,
     rises: f64,
     rise_squares: f64,
 }
 
 impl Baseline {
-    pub(super) fn fields(&mut self) -> [&mut f64; 7] {
-        let Self { idle, min_idle, peak_throughput, in_flight, responses, rises, rise_squares } =
-            self;
-        [idle, min_idle, peak_throughput, in_flight, responses, rises, rise_squares]
+    pub(super) fn fields(&mut self) -> [&mut f64; 8] {
+        let Self {
+            idle,
+            min_idle,
+            peak_throughput,
+            in_flight,
+            duration,
+            responses,
+            rises,
+            rise_squares,
+        } = self;
+        [idle, min_idle, peak_throughput, in_flight, duration, responses, rises, rise_squares]
+    }
+
+    /// The mean number of responses a second in about the last minute.
+    pub(super) fn rate(&self) -> f64 {
+        self.responses / self.duration.max(1e-6)
     }
 
     pub(super) fn slow_latency(&self) -> f64 {
@@ -50,7 +65,8 @@ impl Baseline {
         let decay = (-window.duration / MEMORY).exp();
         self.peak_throughput = window.throughput().max(decay * self.peak_throughput);
         let risen = if self.min_idle == 0.0 { self.idle } else { self.min_idle / decay };
-        self.min_idle = risen.min(self.idle);
+        self.min_idle = risen.min(self.idle).min(1.5 * window.latency);
+        self.duration = decay * self.duration + window.duration;
         self.responses = decay * self.responses + window.responses;
         self.rises = decay * self.rises + window.rises;
         self.rise_squares = decay * self.rise_squares + window.rise_squares;

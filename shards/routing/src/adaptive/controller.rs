@@ -18,7 +18,7 @@ use super::window::{Bounds, Window};
 /// The lowest limit outside of probes.
 pub(super) const MIN_LIMIT: f64 = 3.0;
 /// The number of words that hold a [`Controller`].
-pub(super) const WORDS: usize = 26;
+pub(super) const WORDS: usize = 29;
 /// The time over which a Service must be fast, with few rejections, to lose its limit.
 const RECENT_TIME: f64 = 1.0;
 /// The time between probes, which is a multiple for very slow Services.

@@ -25,6 +25,8 @@ const STANDING_TIME: f64 = 2.0;
 const STANDING_LATENCY: f64 = 1.4;
 /// The length below which such a queue may be a few slow requests of a quiet Service.
 const MIN_STANDING_BACKLOG: f64 = 6.0;
+/// The number of windows with hardly any response after which they are no single pause.
+const MAX_STALLS: f64 = 4.0;
 
 /// The outcome of a window in an [`Episode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +47,10 @@ pub(super) struct Episode {
     base_in_flight: f64,
     /// The highest recent number of further requests in flight.
     max_backlog: f64,
+    /// The responses since the backlog was at its highest.
+    responses_since_max: f64,
+    /// The number of windows in a row with hardly any response.
+    stalls: f64,
     /// The backlog at the end of the first window.
     first_backlog: f64,
     responses: f64,
@@ -68,12 +74,14 @@ impl Episode {
         }
     }
 
-    pub(super) fn fields(&mut self) -> [&mut f64; 9] {
+    pub(super) fn fields(&mut self) -> [&mut f64; 11] {
         [
             &mut self.start,
             &mut self.drained,
             &mut self.base_in_flight,
             &mut self.max_backlog,
+            &mut self.responses_since_max,
+            &mut self.stalls,
             &mut self.first_backlog,
             &mut self.responses,
             &mut self.recent_usual,
@@ -82,21 +90,31 @@ impl Episode {
         ]
     }
 
-    pub(super) fn judge(&mut self, window: &Window, baseline: &Baseline) -> Verdict {
-        let (duration, backlog) = (window.end - self.start, window.in_flight - self.base_in_flight);
+    fn record(&mut self, window: &Window, baseline: &Baseline) {
+        let backlog = window.in_flight - self.base_in_flight;
         let decay = (-2.0 * window.duration / STANDING_TIME).exp();
         self.responses += window.responses;
         self.recent_usual = decay * self.recent_usual + window.usual;
         self.recent_responses = decay * self.recent_responses + window.responses;
         self.max_backlog =
             backlog.max(self.max_backlog * (-window.duration / MAX_QUEUE_TIME).exp());
+        self.responses_since_max = match backlog < self.max_backlog {
+            true => self.responses_since_max + window.responses,
+            false => 0.0,
+        };
+        let is_stall = window.throughput() < baseline.rate() / 4.0;
+        self.stalls = if is_stall { self.stalls + 1.0 } else { 0.0 };
         if backlog < self.max_backlog / 2.0 {
             self.drained = window.end;
         }
         let excess = backlog + HEADROOM * self.responses;
         self.deviation =
             self.deviation.max(excess / (self.responses + backlog / 2.0).max(1.0).sqrt());
+    }
 
+    pub(super) fn judge(&mut self, window: &Window, baseline: &Baseline) -> Verdict {
+        let (duration, backlog) = (window.end - self.start, window.in_flight - self.base_in_flight);
+        self.record(window, baseline);
         let throughput = self.responses / duration;
         let is_known_rate = throughput + backlog / duration <= 1.15 * baseline.peak_throughput;
         let variability = match is_known_rate {
@@ -107,7 +125,9 @@ impl Episode {
         let is_significant = self.deviation > SIGNIFICANCE * variance.sqrt()
             || window.end - self.drained >= MAX_QUEUE_TIME
             || backlog > MAX_BACKLOG_TIME * throughput.max(baseline.peak_throughput / 2.0);
-        let is_draining = backlog < 0.8 * self.max_backlog;
+        // After a pause, a long queue shrinks for seconds before it has lost a fifth.
+        let is_draining = backlog < 0.8 * self.max_backlog
+            || is_known_rate && self.max_backlog - backlog > 0.1 * self.responses_since_max;
 
         let growth = (backlog - self.first_backlog) / self.responses;
         let is_steep = duration >= GROWTH_TIME / 3.0 && growth > 2.0;
@@ -122,7 +142,9 @@ impl Episode {
             && !has_usual
             && window.latency > STANDING_LATENCY * baseline.target_latency();
         // Slow requests that occupy the workers show in the variability only once they end.
-        let is_blocked = is_known_rate && window.parked > 0.0 && duration < 2.0 * STANDING_TIME;
+        let is_blocked = is_known_rate
+            && (window.parked > 0.0 && duration < 2.0 * STANDING_TIME
+                || (1.0..MAX_STALLS).contains(&self.stalls));
         // The Service may also have become slower, which only a probe shows.
         let is_lasting = duration >= MAX_QUEUE_TIME / 2.0 && baseline.variability() < 4.0;
         if is_significant && !is_draining && !is_blocked && (is_growing || is_standing)

@@ -78,6 +78,15 @@ fn little_is_rejected_below_the_capacity() {
 }
 
 #[test]
+fn slow_requests_that_hold_the_only_worker_are_no_overload() {
+    for (slow, load) in [((0.1, 100.0), 0.85), ((0.002, 500.0), 0.6)] {
+        let periods = [Period { slow, ..Period::new(60, (1, 20.0), load) }];
+        let rejected = (0..10).map(|seed| Simulation::run(seed, &periods).rejected(0..60));
+        assert!(rejected.sum::<f64>() / 10.0 < 0.01, "{slow:?}");
+    }
+}
+
+#[test]
 fn long_polls_and_a_sudden_load_are_not_a_queue() {
     for bypass in [(0.02, 10_000.0), (0.3, 2_000.0)] {
         for_each(
