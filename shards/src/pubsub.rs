@@ -59,6 +59,8 @@ pub struct Publication {
     pub channel: Arc<[u8]>,
     /// The message payload.
     pub payload: Arc<[u8]>,
+    /// Whether the node itself has published the message, as a keyspace notification.
+    pub is_key_event: bool,
     /// For a keyspace notification, the shard that owns the key. Where each shard has its own Redis
     /// Cluster port, only clients of that shard's port get the notification. `None` reaches all ports.
     pub key_owner: Option<ShardId>,
@@ -203,7 +205,13 @@ mod tests {
 
     fn publication(topic: Topic, channel: &str) -> Publication {
         let channel = channel.as_bytes().into();
-        Publication { topic, channel, payload: b"hi"[..].into(), key_owner: None }
+        Publication {
+            topic,
+            channel,
+            payload: b"hi"[..].into(),
+            is_key_event: false,
+            key_owner: None,
+        }
     }
 
     #[test]

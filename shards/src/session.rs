@@ -18,6 +18,9 @@ use crate::time::Now;
 
 /// The client name that Corelane's Redis proxy sets on its upstream connections to a primary.
 pub const PROXY_LINK_NAME: &[u8] = b"corelane-resp-proxy";
+/// The client name of such a connection that subscribes only to get key events. PUBLISH reaches all
+/// replica sets, so the proxy's client gets its messages through another connection.
+pub const KEY_EVENT_LINK_NAME: &[u8] = b"corelane-resp-proxy-key-events";
 
 /// Whether a client wants replies (CLIENT REPLY).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

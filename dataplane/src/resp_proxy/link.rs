@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use shards::reply::{Protocol, Reply};
-use shards::session::PROXY_LINK_NAME;
+use shards::session::{KEY_EVENT_LINK_NAME, PROXY_LINK_NAME};
 use shards::time::Nanos;
 
 use super::frames::{is_error, put_request};
@@ -64,6 +64,10 @@ pub(super) enum LinkRole {
 }
 
 impl LinkRole {
+    fn has_only_key_events(&self) -> bool {
+        matches!(self, Self::Subscriptions { only_key_events: true, .. })
+    }
+
     pub(super) fn client_kind(&self) -> ClientKind {
         match self {
             Self::Definitions => ClientKind::Definitions,
@@ -249,7 +253,9 @@ impl Link {
         };
         self.output.extend(login);
         let version = if is_resp3 { b"3" } else { b"2" };
-        put_request(&mut self.output.queued, &[b"HELLO", version, b"SETNAME", PROXY_LINK_NAME]);
+        let name =
+            if self.role.has_only_key_events() { KEY_EVENT_LINK_NAME } else { PROXY_LINK_NAME };
+        put_request(&mut self.output.queued, &[b"HELLO", version, b"SETNAME", name]);
         self.await_login_replies(2);
     }
 
@@ -286,10 +292,9 @@ impl Link {
                 }
                 (LinkPhase::LoggingIn(_), _) => return Err(RequestFailure::Denied),
                 (_, Some(client)) if frame[0] == b'>' => {
-                    // PUBLISH reaches all sets, so the first one delivers the other messages.
-                    let is_filtered =
-                        matches!(self.role, LinkRole::Subscriptions { only_key_events: true, .. });
-                    if !is_filtered || super::subscriptions::is_key_event(frame) {
+                    // A primary of an older release also sends the messages of PUBLISH.
+                    if !self.role.has_only_key_events() || super::subscriptions::is_key_event(frame)
+                    {
                         deliver(Delivery::Push(client, frame));
                     }
                 }

@@ -279,8 +279,13 @@ impl Shard {
         while let Some((channel, payload)) = take_string(&mut rest).zip(take_string(&mut rest)) {
             if !self.subscriptions.is_empty() {
                 let (channel, payload) = (channel.into(), payload.into());
-                let message =
-                    Publication { topic: Topic::Channel, channel, payload, key_owner: None };
+                let message = Publication {
+                    topic: Topic::Channel,
+                    channel,
+                    payload,
+                    is_key_event: false,
+                    key_owner: None,
+                };
                 self.effects.publish.push((message, vec![self.id]));
             }
         }

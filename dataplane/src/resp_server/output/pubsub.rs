@@ -7,7 +7,7 @@
 
 use shards::pubsub::{Publication, Subscriber};
 use shards::reply::{Protocol, Reply};
-use shards::session::ServerMode;
+use shards::session::{KEY_EVENT_LINK_NAME, ServerMode};
 use shards::store::{Blob, BlobSource};
 
 use crate::conn::{Pool, SendList, Table};
@@ -75,7 +75,10 @@ impl Pushes<'_> {
             for subscriber in subscribers.range(own(0)..=own(u64::MAX)) {
                 let conn = conns.get(key_of(subscriber.connection));
                 let Some(conn) = conn.filter(|conn| conn.closing.is_none()) else { continue };
-                if is_foreign_key && conn.session.mode == ServerMode::Cluster {
+                if is_foreign_key && conn.session.mode == ServerMode::Cluster
+                    || !publication.is_key_event
+                        && conn.session.labels().name == KEY_EVENT_LINK_NAME
+                {
                     continue;
                 }
                 let protocol = conn.session.protocol;

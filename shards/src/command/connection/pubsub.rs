@@ -168,7 +168,10 @@ pub(crate) fn publish_message(
         return 0;
     }
     let (channel, payload) = (channel.into(), payload.into());
-    queue_publication(shard, Publication { topic, channel, payload, key_owner: None })
+    queue_publication(
+        shard,
+        Publication { topic, channel, payload, is_key_event: false, key_owner: None },
+    )
 }
 
 /// Publishes a keyspace notification about `key`.
@@ -179,7 +182,7 @@ pub(crate) fn publish_key_event(shard: &mut Shard, key: &[u8], channel: &[u8], p
             .then(|| shard.port_partition().home(slot_of(key)));
         queue_publication(
             shard,
-            Publication { topic: Topic::Channel, channel, payload, key_owner },
+            Publication { topic: Topic::Channel, channel, payload, is_key_event: true, key_owner },
         );
     }
 }

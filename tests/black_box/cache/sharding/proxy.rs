@@ -193,8 +193,10 @@ fn check_delivery(publisher: &mut Client, command: &str, subscriber: &mut Client
 fn check_key_events(client: &mut Client, subscriber: &mut Client, round: &str) {
     let names: Vec<_> = (10..40).map(|n| format!("{round}{n}")).collect();
     assert_eq!(client.call("CONFIG SET notify-keyspace-events En"), Value::ok());
-    assert_eq!(client.call(&format!("PUBLISH news {}", names[0])), Value::Int(1));
-    names[1..].iter().for_each(|key| assert_eq!(client.call(&format!("SET {key} 1")), Value::ok()));
+    for (channel, name) in ["news", "__keyspace@0__:a"].iter().zip(&names) {
+        assert_eq!(client.call(&format!("PUBLISH {channel} {name}")), Value::Int(1));
+    }
+    names[2..].iter().for_each(|key| assert_eq!(client.call(&format!("SET {key} 1")), Value::ok()));
     let payloads = std::iter::repeat_with(|| subscriber.reply().items()[3].text());
     let mut payloads: Vec<_> = payloads.take(names.len()).collect();
     payloads.sort();
