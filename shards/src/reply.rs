@@ -144,7 +144,7 @@ impl Reply {
     }
 
     /// The text of the error that begins at `mark`, and all bytes after it.
-    pub(crate) fn error_since(&self, mark: Mark) -> Option<&[u8]> {
+    pub fn error_since(&self, mark: Mark) -> Option<&[u8]> {
         self.bytes.get(mark.bytes..)?.strip_prefix(b"-")
     }
 

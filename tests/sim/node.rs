@@ -201,6 +201,11 @@ impl Node {
         self.shards.iter().map(|shard| shard.control.shard_stats.moved_connections.get()).sum()
     }
 
+    /// Makes reads behave as on a node with replicas.
+    pub fn order_reads(&mut self) {
+        self.shards.iter_mut().for_each(|shard| shard.server.order_reads());
+    }
+
     /// Gives the node certificates for its TLS listeners.
     pub fn secure(&mut self, configs: &Publisher<TlsConfigs>) {
         for shard in &mut self.shards {
@@ -339,6 +344,12 @@ impl Node {
     pub fn causes(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         let all = self.shards.iter().flat_map(|shard| shard.control.protocols.http_errors.all());
         all.map(|(cause, _, count)| (cause, count)).filter(|(_, count)| *count > 0)
+    }
+
+    /// The number of groups of reads that have run again.
+    pub fn repeated_entries(&self) -> u64 {
+        let mesh = self.shards.iter().filter_map(|shard| shard.mesh.as_ref());
+        mesh.map(|mesh| mesh.repeated_entries.get()).sum()
     }
 
     /// The number of cross-shard wake-ups.

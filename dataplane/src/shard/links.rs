@@ -108,6 +108,8 @@ pub struct ShardLinkStats {
     pub batches: Counter,
     /// Entries appended to the operation log.
     pub entries: Counter,
+    /// Entries of reads that run again, because a write has overtaken them.
+    pub repeated_entries: Counter,
     /// Wake-ups of sleeping shards.
     pub doorbells: Counter,
     /// Requests that had to wait because all batches to their shard were in flight.

@@ -131,6 +131,7 @@ impl ShardMember {
         let before = shard.replication.take().map(|it| (it.batch_ends, it.end, it.published));
         let (batch_ends, end, published) = before.unwrap_or((0, end, Vec::new()));
         let confirmed = &self.port.shared.confirmed_by_replicas;
+        shard.orders_reads = topology.as_ref().is_some_and(|it| !it.replicas.is_empty());
         shard.replication = topology.map(|topology| ShardReplication {
             topology,
             confirmed: confirmed.clone(),

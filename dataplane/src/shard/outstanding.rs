@@ -76,6 +76,11 @@ impl<D: Driver> EventLoop<D> {
         true
     }
 
+    /// Keeps reads of several shards in the order of the journal, as a node with replicas does.
+    pub fn order_reads(&mut self) {
+        self.shard.orders_reads = true;
+    }
+
     /// Injects failures into the next `requests` allocations. Returns how many earlier injected
     /// failures were still pending.
     pub fn refuse_memory(&self, requests: u32) -> u32 {

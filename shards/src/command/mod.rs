@@ -287,6 +287,13 @@ impl<'a> Context<'a> {
         self.args.key(number, &self.shard.hasher)
     }
 
+    /// The time from which TTLs count, and which clients are told. Keys expire by `now`, which is
+    /// earlier if the command has waited.
+    #[inline]
+    fn start_time(&self) -> Now {
+        self.shard.waited.after(self.now)
+    }
+
     /// Number of databases that this client may use.
     fn databases(&self) -> u8 {
         databases(self.shard, self.session)
@@ -674,6 +681,15 @@ pub fn run_local(
 pub fn refuse_exec(shard: &mut Shard, session: &Session, now: Now) -> Option<CommandError> {
     let queue = session.transaction.iter().flat_map(|transaction| &transaction.queue);
     transaction::rejection(shard, queue.map(|(spec, _)| *spec), |shard| shard.has_room(now))
+}
+
+/// Counts the error of a command in a transaction over several shards.
+pub fn count_error_in_transaction(shard: &Shard, spec: &'static CommandSpec, error: &[u8]) {
+    // A script that has run has counted its own error.
+    if spec.request_policy != RequestPolicy::Script || error.starts_with(b"NOSCRIPT") {
+        shard.stats.count_error(error);
+    }
+    shard.stats.failed_calls.of(spec).add(1);
 }
 
 /// Adds a completed multi-shard operation to the command statistics.

@@ -231,7 +231,7 @@ pub(super) fn eval(c: &mut Context<'_>) -> Done {
         let mark = c.reply.mark();
         run.finish(c.reply);
         c.shard.count_errors_of_scripts();
-        if c.reply.is_error_since(mark) {
+        if c.counted && c.reply.is_error_since(mark) {
             c.shard.stats.failed_calls.of(c.spec).add(1);
         }
         return Ok(());

@@ -16,6 +16,7 @@ use crate::ids::{ClientId, DbId, ShardId};
 use crate::latency::Spikes;
 use crate::limit::Limiter;
 use crate::memory_budget::MemoryBudget;
+use crate::multi_shard::WaitTime;
 use crate::partition::Partition;
 use crate::pause::SharedPause;
 use crate::persistence::JournalProgress;
@@ -118,6 +119,11 @@ pub struct Shard {
     /// Whether the running transaction passed the `maxmemory` check. Scripts in the transaction
     /// reuse this result.
     pub(crate) transaction_has_room: bool,
+    /// How long the running command has waited since the time at which it sees the keys.
+    pub waited: WaitTime,
+    /// Whether reads of several shards must agree with the order of the journal, because replicas
+    /// show that order to their readers.
+    pub orders_reads: bool,
     /// Counter values at the last CONFIG RESETSTAT, which INFO subtracts.
     pub(super) baseline: Baseline,
     pub(super) hasher: Hasher,
@@ -168,6 +174,8 @@ impl Shard {
             large: [usize::MAX; 2],
             measured: Measured::default(),
             transaction_has_room: true,
+            waited: WaitTime::default(),
+            orders_reads: false,
             baseline: Baseline::default(),
             hasher,
         };

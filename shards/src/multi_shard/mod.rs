@@ -35,6 +35,7 @@ mod tests;
 mod transfer;
 
 pub use group::{Atomicity, Destination, Group, Part, PartState, Progress};
+pub use isolation::WaitTime;
 pub use participant::{Granted, Participant, Refused, RunningTask};
 pub use reservations::ReservationId;
 pub use sub_command::{ClientInfo, Started, SubCommand, SubReply, Visitor, Work};
@@ -96,20 +97,24 @@ pub struct TaskReply<R = SubReply> {
     pub changes: Records,
     /// The operation's wall clock after this task, in microseconds since 1970.
     pub wall_us: u64,
+    /// The wall clock at which the task has got its lock.
+    pub started_us: u64,
 }
 
 impl<R> TaskReply<R> {
     /// Converts the replies, to pass them between threads.
     pub fn map<T>(self, convert: impl FnMut(R) -> T) -> TaskReply<T> {
-        let Self { replies, changes, wall_us } = self;
-        TaskReply { replies: replies.into_iter().map(convert).collect(), changes, wall_us }
+        let Self { replies, changes, wall_us, started_us } = self;
+        let replies = replies.into_iter().map(convert).collect();
+        TaskReply { replies, changes, wall_us, started_us }
     }
 }
 
 impl TaskReply {
     /// The reply to a task that did not run, because a long-running script has locked its slots.
     pub fn busy(error: &'static str) -> Self {
-        Self { replies: vec![SubReply::Busy(error)], changes: Records::default(), wall_us: 0 }
+        let replies = vec![SubReply::Busy(error)];
+        Self { replies, changes: Records::default(), wall_us: 0, started_us: 0 }
     }
 }
 
@@ -372,6 +377,7 @@ impl MultiShardOp {
             is_atomic: !locks.is_empty(),
             is_frozen: false,
             wall_us: 0,
+            started_us: 0,
             no_room: start.scripts.is_some_and(|scripts| scripts.no_room),
         };
         Self {
@@ -436,12 +442,18 @@ impl MultiShardOp {
         self.isolation.clock(now)
     }
 
+    /// How long the operation has waited for its locks.
+    pub fn waited(&self) -> WaitTime {
+        self.isolation.waited()
+    }
+
     /// Processes a shard's reply to its task.
     pub fn task_reply(&mut self, shard: ShardId, sub_reply: TaskReply) -> Step {
         if self.phase == Phase::Refused {
             return Step::Go(Vec::new());
         }
-        let TaskReply { replies, mut changes, wall_us } = sub_reply;
+        let TaskReply { replies, mut changes, wall_us, started_us } = sub_reply;
+        self.isolation.started_us = self.isolation.started_us.max(started_us);
         self.isolation.wall_us = self.isolation.wall_us.max(wall_us);
         self.changes.append(&mut changes);
         let Some(at) = self.pending.iter().position(|owed| owed.shard == shard) else {

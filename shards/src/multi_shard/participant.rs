@@ -22,7 +22,7 @@ use crate::session::Session;
 use crate::store::EntryCopy;
 use crate::time::{Nanos, Now};
 
-use super::isolation::Isolation;
+use super::isolation::{Isolation, WaitTime};
 use super::reservations::{ReservationId, Reservations};
 use super::{
     Atomicity, ClientInfo, Part, PartState, ShardTask, Started, SubCommand, SubReply, TaskReply,
@@ -407,6 +407,13 @@ impl RunningTask {
         self.isolation.clock(now)
     }
 
+    /// Reads the wall clock if the task has just got its lock.
+    pub fn record_grant(&mut self, read_clock: impl FnOnce() -> Now) {
+        if self.held.is_some() {
+            self.isolation.started_us = read_clock().wall_us;
+        }
+    }
+
     /// Whether the task is a WATCH, which takes no lock but removes expired keys.
     pub fn is_watch(&self) -> bool {
         let first = self.left.as_slice().first().map(|part| &part.work);
@@ -434,7 +441,9 @@ impl RunningTask {
             }
         }
         shard.transaction_has_room = !self.isolation.no_room;
+        shard.waited = self.isolation.waited();
         let done = self.run_recorded(shard, session, node, self.isolation.clock(now));
+        shard.waited = WaitTime::default();
         if done && self.release && self.isolation.is_atomic {
             shard.store.pins.unpin(self.op);
         }
@@ -443,7 +452,8 @@ impl RunningTask {
 
     /// Converts a finished task into its reply to the coordinator.
     pub fn into_answer(self) -> TaskReply {
-        TaskReply { replies: self.replies, changes: self.changes, wall_us: self.isolation.wall_us }
+        let Isolation { wall_us, started_us, .. } = self.isolation;
+        TaskReply { replies: self.replies, changes: self.changes, wall_us, started_us }
     }
 
     fn run_recorded(

@@ -7,9 +7,10 @@
 //!
 //! A key with a TTL may expire or be evicted between any two operations, and then stays away.
 //!
-//! Reads without locks have no place in the journal. So with `everysec`, one from the last second may
-//! have seen a lost write, and missed a concurrent one that has survived. Such a read must still be
-//! strictly serializable, but does not decide which writes survive. With `always` there is none.
+//! `everysec` may lose the operations of the last second, and with a write also the reads that have seen
+//! it. Such a read may have missed a concurrent write to another shard that has survived. So the reply
+//! of a lost read of several keys need only fit the order without the crash. No reply is exempt with
+//! `always`, before the crash's place in the order, or if reads keep the order of the journal.
 //!
 //! The search is that of Wing and Gong, with Lowe's memory of the states that have failed.
 
@@ -51,6 +52,8 @@ pub struct History {
     pub operations: Vec<Operation>,
     /// Operations that had their reply at this time must survive.
     pub durable_until: Nanos,
+    /// Whether reads keep the order of the journal, as on a node with replicas.
+    pub orders_reads: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,27 +73,26 @@ impl History {
         let is_durable =
             |it: &Operation| it.outcome.as_ref().is_some_and(|it| it.time <= self.durable_until);
         let after = self.set_of(|_, it| is_durable(it));
-        steps.push(Step { command: &read_all, reply: Some(&reply), after });
+        steps.push(Step { command: &read_all, reply: Some(&reply), after, may_be_lost: false });
         match Search::run(&steps, self.initial) {
             Some(true) => Verdict::Valid,
             None => Verdict::Undecided,
             Some(false) => match Search::run(&steps[..steps.len() - 1], self.initial) {
                 Some(false) => Verdict::NotSerializable,
-                _ => self.check_without_lost_reads(steps),
+                _ if self.orders_reads => Verdict::WrongRecovery,
+                _ => self.check_with_lost_reads(steps),
             },
         }
     }
 
-    /// Checks the recovered keys, the last of `steps`, without the reads of several keys that were
-    /// not durable.
-    fn check_without_lost_reads(&self, mut steps: Vec<Step<'_>>) -> Verdict {
-        for (step, operation) in steps.iter_mut().zip(&self.operations) {
-            let is_lost = operation.outcome.as_ref().is_some_and(|it| it.time > self.durable_until);
-            let has_no_lock = matches!(
+    /// Checks the recovered keys, the last of `steps`, and lets the crash lose reads of several keys.
+    fn check_with_lost_reads(&self, mut steps: Vec<Step<'_>>) -> Verdict {
+        for step in &mut steps {
+            let has_several_keys = matches!(
                 step.command,
                 Command::Mget(_) | Command::Exists(_) | Command::Transaction(_)
             );
-            step.reply.take_if(|_| is_lost && has_no_lock && step.command.is_read());
+            step.may_be_lost = has_several_keys && step.command.is_read();
         }
         match Search::run(&steps, self.initial) {
             Some(true) => Verdict::Valid,
@@ -120,6 +122,7 @@ impl History {
             command: &it.command,
             reply: it.outcome.as_ref().map(|it| &it.reply),
             after,
+            may_be_lost: false,
         })
         .collect()
     }
@@ -143,6 +146,8 @@ struct Step<'a> {
     command: &'a Command,
     reply: Option<&'a Reply>,
     after: Set,
+    /// Whether the reply does not count once the recovered keys, the last step, have been read.
+    may_be_lost: bool,
 }
 
 struct Search<'a> {
@@ -170,14 +175,16 @@ impl<'a> Search<'a> {
         if self.visited.len() > MAX_STATES {
             return None;
         }
-        let mut choices = Vec::new();
+        let (mut choices, has_crashed) = (Vec::new(), done >> (self.steps.len() - 1) == 1);
         for (index, step) in self.steps.iter().enumerate() {
             if done >> index & 1 == 1 || step.after & !done != 0 {
                 continue;
             }
             let mut next = state;
             let reply = step.command.apply(&mut next);
-            if step.reply.is_none_or(|expected| *expected == reply) {
+            if step.reply.is_none_or(|expected| *expected == reply)
+                || step.may_be_lost && has_crashed
+            {
                 // A read that fits now loses nothing by going first.
                 if step.command.is_read() {
                     return self.extend(done | 1 << index, state);

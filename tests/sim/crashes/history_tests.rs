@@ -32,7 +32,8 @@ fn mset(text: &str) -> Command {
 
 fn check(operations: &[Operation], durable_until: u64, recovered: &[&str]) -> Verdict {
     let (operations, durable_until) = (operations.to_vec(), Nanos(durable_until));
-    History { initial: State::default(), operations, durable_until }.check(&state(recovered))
+    History { initial: State::default(), operations, durable_until, orders_reads: false }
+        .check(&state(recovered))
 }
 
 #[test]
@@ -89,6 +90,20 @@ fn only_a_durable_read_orders_concurrent_writes_for_a_crash() {
         [&writes[..], &[operation(2, Command::Mget(vec![0, 1]), (2, 3), &["a"])]].concat();
     assert_eq!(check(&history, 0, &["", "b"]), Verdict::Valid);
     assert_eq!(check(&history, 3, &["", "b"]), Verdict::WrongRecovery);
+    let (initial, durable_until) = Default::default();
+    let ordered = History { initial, operations: history, durable_until, orders_reads: true };
+    assert_eq!(ordered.check(&state(&["", "b"])), Verdict::WrongRecovery);
+}
+
+#[test]
+fn a_write_does_not_survive_without_one_that_an_earlier_read_has_seen() {
+    let history = [
+        operation(0, set(0, "a"), (1, 9), &[]),
+        operation(1, Command::Mget(vec![0, 1]), (2, 3), &["a"]),
+        operation(2, set(1, "b"), (4, 5), &[]),
+    ];
+    assert_eq!(check(&history, 0, &["a", ""]), Verdict::Valid);
+    assert_eq!(check(&history, 0, &["", "b"]), Verdict::WrongRecovery);
 }
 
 #[test]

@@ -25,6 +25,8 @@ pub struct Plan {
     pub shards: u16,
     pub key_shards: KeyShards,
     pub durability: Durability,
+    /// Whether reads keep the order of the journal, as on a node with replicas.
+    pub orders_reads: bool,
     /// The number of batches between two shards.
     pub batches: usize,
     pub rates: FaultRates,
@@ -70,6 +72,7 @@ impl Plan {
             shards,
             key_shards,
             durability: *rng.pick(&[Durability::Always, Durability::Everysec]),
+            orders_reads: rng.chance(50),
             batches: *rng.pick(&[1, 2, 8]),
             rates,
             depths: (0..rng.between(2, 5)).map(|_| *rng.pick(&[1, 1, 2, 4])).collect(),

@@ -71,6 +71,9 @@ impl Process {
     ) -> Result<Self, StartError> {
         let mut node =
             Node::new(plan.shards, plan.batches, plan.settings(), plan.rates, identity.seed, None);
+        if plan.orders_reads {
+            node.order_reads();
+        }
         let behind_us = wall_us.saturating_sub(node.net.borrow().now().wall_us);
         node.net.borrow_mut().shift_wall_clock(behind_us as i64);
         let storage = InlineStorage::start(&disk, identity, rng.draw(), &mut node)?;
@@ -142,7 +145,9 @@ impl Process {
             client.transfer(&mut net, shared.trace.steps + 1, &mut self.operations)?;
         }
         let durable_until = net.now().mono.since(self.plan.loss_window());
-        Ok(History { initial, operations: std::mem::take(&mut self.operations), durable_until })
+        let (operations, orders_reads) =
+            (std::mem::take(&mut self.operations), self.plan.orders_reads);
+        Ok(History { initial, operations, durable_until, orders_reads })
     }
 
     pub fn now(&self) -> Now {

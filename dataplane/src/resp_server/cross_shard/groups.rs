@@ -170,7 +170,16 @@ impl RespServer {
         let (cross, mesh) = (self.cross.as_mut()?, cx.mesh.as_mut()?);
         let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
         let session = &mut cross.remote_session;
-        let releases = part.step(cx.shard, session, &mut view, &mut mesh.packer(), cx.now);
+        let mut now = cx.now;
+        if cx.shard.partition.key_shards() > 1 {
+            now.wall_us = cx.driver.now().wall_us; // the turn may have begun long ago
+        }
+        let stats = part.is_repeated.then(|| {
+            let discarded = cross.discarded_stats.get_or_insert_default().clone();
+            std::mem::replace(&mut cx.shard.stats, discarded)
+        });
+        let releases = part.step(cx.shard, session, &mut view, &mut mesh.packer(), now);
+        stats.into_iter().for_each(|stats| cx.shard.stats = stats);
         let (op, state) = (part.op, part.state);
         if let Some(position) = part.position {
             cx.end_fragment(position, part.parts);
@@ -267,7 +276,7 @@ fn take_back<D>(
             }
         }
         Progress::Done => {
-            let mut group = cross.outgoing.finish(op)?;
+            let mut group = cross.outgoing.finish(op, cx.mesh.as_ref()?)?;
             group.journal(cx.shard.store.recorder.as_deref_mut());
             group.holders().for_each(|home| cross.notify(cx, home, GroupMessage::Release(op)));
             return Some(group);

@@ -19,6 +19,7 @@ use shards::multi_shard::{
 use shards::reply::Reply;
 use shards::reply_queue::Seq;
 use shards::session::Session;
+use shards::stats::ShardStats;
 use shards::store::KeyHash;
 use shards::time::{Nanos, Now};
 
@@ -50,6 +51,8 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) operations: BTreeMap<u64, Box<StartedOperation>>,
     /// The groups and lock requests of this shard's clients.
     pub(in crate::resp_server) outgoing: Outgoing,
+    /// Receives the statistics of parts that run a second time.
+    pub(super) discarded_stats: Option<Arc<ShardStats>>,
     /// Messages about groups that this shard has sent to itself.
     pub(in crate::resp_server) own_messages: VecDeque<GroupMessage>,
     /// When the shard next checks whether it still has to announce scripts or locks in the log.
@@ -117,6 +120,7 @@ impl CrossShard {
             reads: ReadQueues::default(),
             operations: BTreeMap::new(),
             outgoing: Outgoing::default(),
+            discarded_stats: None,
             own_messages: VecDeque::new(),
             claim_review: None,
             own_scripts: OwnScripts::default(),

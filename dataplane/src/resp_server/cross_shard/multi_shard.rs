@@ -4,14 +4,14 @@
 
 #![forbid(unsafe_code)]
 
-use shards::command::{ConnStats, count_operation, run_local};
+use shards::command::{ConnStats, count_error_in_transaction, count_operation, run_local};
 use shards::effects::{Effects, Slow};
 use shards::fault;
 use shards::ids::{ShardId, SlotId};
 
 use shards::lock_table::{OpId, SlotSet};
 use shards::multi_shard::{
-    Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, TaskReply,
+    Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, TaskReply, WaitTime,
 };
 use shards::reply::Reply;
 
@@ -196,6 +196,9 @@ impl RespServer {
         if let Some(limit) = cross.home.oldest_waiting_time().filter(|_| running.is_watch()) {
             now.wall_us = now.wall_us.min(limit);
         }
+        if cx.shard.partition.key_shards() > 1 {
+            running.record_grant(|| cx.driver.now());
+        }
         let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
         self.requests += running.commands();
         if !running.step(cx.shard, &mut cross.remote_session, &mut view, now) {
@@ -271,6 +274,13 @@ impl RespServer {
             return;
         }
         count_operation(cx.shard, &specs, &outcome.reply);
+        for &(index, mark) in &outcome.failed {
+            // The first of `specs` is EXEC.
+            let failure = specs.get(index + 1).zip(outcome.reply.error_since(mark));
+            failure
+                .into_iter()
+                .for_each(|(it, error)| count_error_in_transaction(cx.shard, it, error));
+        }
         if let Some(timer) = timer {
             timer.stop(cx.shard, cx.driver.monotonic(), &outcome.reply, cx.now);
         }
@@ -320,9 +330,12 @@ impl RespServer {
         };
         let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
         let (shard, now) = (&mut *cx.shard, operation.clock(cx.now));
-        operation.finish(&mut |spec, args, reply| {
+        shard.waited = operation.waited();
+        let outcome = operation.finish(&mut |spec, args, reply| {
             run_local(shard, session, &mut view, spec, args, now, reply)
-        })
+        });
+        shard.waited = WaitTime::default();
+        outcome
     }
 
     /// Forwards SLOWLOG entries: first to the client's shard, which adds the client's address and

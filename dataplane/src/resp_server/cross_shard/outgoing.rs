@@ -71,11 +71,13 @@ fn yields_to_waiters(
         && !node[0].long_scripts.any()
 }
 
-/// What a group needs of the log. `may_reserve` tells whether the journal takes writes.
-fn intent_of(group: &Group, shard: &Shard, may_reserve: bool) -> Intent {
+/// What a group needs of the log. `may_reserve` tells whether the journal takes writes, and
+/// `expects_writes` whether reads are likely to be overtaken.
+fn intent_of(group: &Group, shard: &Shard, may_reserve: bool, expects_writes: bool) -> Intent {
     match (group.is_in_journal_order(shard), group.writes()) {
         _ if shard.partition.key_shards() == 1 => Intent::Plain,
-        (true, true) if may_reserve => Intent::Position,
+        (true, false) if !expects_writes && group.may_repeat(shard) => Intent::LocksIfClosed,
+        (true, _) if may_reserve => Intent::Position,
         (true, _) => Intent::Locks,
         (false, true) if group.homes().len() > 1 => Intent::LocksIfClaimed,
         (false, _) => Intent::Plain,
@@ -89,7 +91,10 @@ pub(in crate::resp_server) struct Outgoing {
     lanes: [Lane; 2],
     groups: VecDeque<Queued<Box<Group>>>,
     locks: Vec<Queued<Tasks>>,
-    away: HashMap<u64, Box<Group>, rapidhash::fast::RandomState>,
+    /// Each with whether it consists of reads that must be in the order of the journal.
+    away: HashMap<u64, (Box<Group>, bool), rapidhash::fast::RandomState>,
+    /// Whether the last such reads were overtaken by a write.
+    expects_writes: bool,
     #[expect(clippy::vec_box, reason = "a group stays in its box")]
     spare: Vec<Box<Group>>,
 }
@@ -152,10 +157,11 @@ impl Outgoing {
         while let Some(Queued { work, reservations, blocker }) = self.groups.get_mut(index)
             && mesh.log.has_room()
         {
-            let intent = intent_of(work, shard, may_reserve);
+            let intent = intent_of(work, shard, may_reserve, self.expects_writes);
             if yields_to_waiters(reservations, work.homes().iter().copied(), node)
                 || node[0].long_scripts.holds_back_slots(blocker, work.slots())
-                || intent == Intent::Position && mesh.log.is_draining()
+                || matches!(intent, Intent::Position | Intent::LocksIfClosed)
+                    && mesh.log.is_draining()
             {
                 index += 1;
                 continue;
@@ -171,7 +177,8 @@ impl Outgoing {
             self.lanes[usize::from(group.writes())]
                 .recent
                 .push((number, now.after(MAX_GROUP_DELAY)));
-            self.away.insert(number, group);
+            let is_ordered_read = !group.writes() && intent != Intent::Plain;
+            self.away.insert(number, (group, is_ordered_read));
             mesh.stats.entries.add(1);
             has_appended = true;
         }
@@ -209,13 +216,21 @@ impl Outgoing {
 
     /// The group `op`, while it is away.
     pub(in crate::resp_server) fn get_mut(&mut self, op: OpId) -> Option<&mut Group> {
-        self.away.get_mut(&op.number).map(Box::as_mut)
+        self.away.get_mut(&op.number).map(|(group, _)| &mut **group)
     }
 
-    /// Removes the group `op`, whose parts have all returned.
-    pub(in crate::resp_server) fn finish(&mut self, op: OpId) -> Option<Box<Group>> {
-        let group = self.away.remove(&op.number)?;
+    /// Removes the group `op`, whose parts have all returned. Returns `None` if it has to run again.
+    pub(in crate::resp_server) fn finish(&mut self, op: OpId, mesh: &Mesh) -> Option<Box<Group>> {
+        let (mut group, is_ordered_read) = self.away.remove(&op.number)?;
         self.lanes[usize::from(group.writes())].recent.retain(|(number, _)| *number != op.number);
+        if is_ordered_read {
+            self.expects_writes = group.is_overtaken();
+            if self.expects_writes && group.rewind(mesh.unpacker()) {
+                mesh.stats.repeated_entries.add(1);
+                self.groups.push_front(Queued::new(group));
+                return None;
+            }
+        }
         Some(group)
     }
 
@@ -236,7 +251,8 @@ impl Outgoing {
     /// The lowest number of an unfinished group.
     pub(in crate::resp_server) fn oldest(&self) -> Option<u64> {
         let open = self.lanes.iter().flat_map(|lane| &lane.open);
-        let groups = open.chain(self.groups.iter().map(|it| &it.work)).chain(self.away.values());
+        let away = self.away.values().map(|(group, _)| group);
+        let groups = open.chain(self.groups.iter().map(|it| &it.work)).chain(away);
         groups.map(|group| group.id().number).min()
     }
 

@@ -14,6 +14,7 @@ use shards::effects::Unsubscribed;
 use shards::fault;
 use shards::ids::{ClientId, ShardId};
 use shards::lock_table::OpId;
+use shards::multi_shard::WaitTime;
 use shards::reply::Reply;
 use shards::store::{Blob, EntryHint};
 
@@ -281,7 +282,12 @@ impl RespServer {
                 cross.lock_queue.next(&cross.home, client, &mut grant, &cx.shard.store.pins)
         {
             cx.now.wall_us = wall_us.unwrap_or(now.wall_us);
-            if let Some(reply) = self.run_one_waiting(cx, client, &waiting) {
+            if cx.shard.partition.key_shards() > 1 {
+                cx.shard.waited = WaitTime::between(cx.now.wall_us, cx.driver.now().wall_us);
+            }
+            let reply = self.run_one_waiting(cx, client, &waiting);
+            cx.shard.waited = WaitTime::default();
+            if let Some(reply) = reply {
                 self.replies().answer_blocked(cx, client, waiting.reply_to, reply);
             }
             self.blocking().serve_under_lock(cx, grant.holder.map_or(Holder::None, Holder::Ending));

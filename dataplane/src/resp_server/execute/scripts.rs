@@ -16,7 +16,7 @@ use shards::command::{ConnStats, each_slot, is_function_call, needs_whole_shard,
 use shards::ids::ClientId;
 
 use shards::lock_table::{LockRequest, OpId, SlotSet};
-use shards::multi_shard::{Refused, TaskReply};
+use shards::multi_shard::{Refused, TaskReply, WaitTime};
 use shards::reply::{Mark, Reply};
 use shards::script::ScriptRun;
 use shards::slow_log::{SlowCommand, TruncatedArgs};
@@ -44,6 +44,7 @@ pub(in crate::resp_server) struct RunningScript {
     slots: Option<LockRequest>,
     /// When the script began. Its commands see this wall clock time for the whole run.
     since: Now,
+    waited: WaitTime,
     busy: bool,
 }
 
@@ -87,8 +88,9 @@ impl RespServer {
             }
         }
         self.stats.long_scripts.add(1);
-        let (since, busy) = (now, false);
-        let script = RunningScript { client, reply_to, command, run, op, slots, since, busy };
+        let (since, waited, busy) = (now, cx.shard.waited, false);
+        let script =
+            RunningScript { client, reply_to, command, run, op, slots, since, waited, busy };
         self.scripts.push_back(script);
     }
 
@@ -115,7 +117,9 @@ impl RespServer {
             let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
             let began = cx.driver.monotonic();
             let now = Now { mono: cx.now.mono, ..script.since };
+            cx.shard.waited = script.waited;
             let done = resume_script(cx.shard, session, &mut node, &mut script.run, now);
+            cx.shard.waited = WaitTime::default();
             script.command.spent.0 += cx.driver.monotonic().since(began).0;
             if done {
                 self.end_script(cx, script);

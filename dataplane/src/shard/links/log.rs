@@ -132,7 +132,8 @@ impl OperationLog {
     pub(crate) fn pop(&mut self) -> Option<(Stamp, Box<Part>)> {
         let (stamp, mut part) = self.reader.pop()?;
         self.positions.admit(stamp);
-        part.position = stamp.position().map(Position);
+        let is_overtaken = stamp.number <= self.positions.overtaken;
+        part.stamp(stamp.position().map(Position), stamp.counts_as_lock(), is_overtaken);
         Some((stamp, part))
     }
 

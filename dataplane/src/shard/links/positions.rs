@@ -58,6 +58,8 @@ pub(super) struct Positions {
     pub(super) appender: Appender,
     /// Positions that this shard has taken in vain, and must fill with empty batches.
     pub(super) unused: VecDeque<Position>,
+    /// The number of the last entry that was unread when this shard took a position.
+    pub(super) overtaken: u64,
     /// Number of locks on this shard that the gate counts.
     locks: u64,
     /// The time until which this shard keeps the gate closed, if it does.
@@ -67,7 +69,7 @@ pub(super) struct Positions {
 impl Positions {
     pub(super) fn new(gate: Gate) -> Self {
         let appender = Appender { gate, counter: Arc::default() };
-        Self { appender, unused: VecDeque::new(), locks: 0, closed_until: None }
+        Self { appender, unused: VecDeque::new(), overtaken: 0, locks: 0, closed_until: None }
     }
 
     #[inline]
@@ -108,6 +110,9 @@ impl OperationLog {
         {
             self.positions.unused.push_back(position);
             return None;
+        }
+        if let Some(last) = self.reader.unread().last() {
+            self.positions.overtaken = last.number;
         }
         Some(position)
     }

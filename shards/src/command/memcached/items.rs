@@ -112,7 +112,7 @@ impl Context<'_> {
             0 => Expiry::Never,
             ..0 => Expiry::At(UnixMs(0)),
             1..=MAX_RELATIVE_SECONDS => {
-                Expiry::At(UnixMs(self.now.unix_ms().0 + exptime as u64 * 1_000))
+                Expiry::At(UnixMs(self.start_time().unix_ms().0 + exptime as u64 * 1_000))
             }
             _ => Expiry::At(UnixMs(exptime as u64 * 1_000)),
         }

@@ -150,8 +150,9 @@ pub(crate) fn module_list(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn time(c: &mut Context<'_>) -> Done {
+    let now = c.start_time();
     c.reply.array(2);
-    c.reply.text(c.now.unix_seconds());
-    c.reply.text(c.now.wall_us % 1_000_000);
+    c.reply.text(now.unix_seconds());
+    c.reply.text(now.wall_us % 1_000_000);
     Ok(())
 }

@@ -60,7 +60,7 @@ pub(crate) fn restore(c: &mut Context<'_>) -> Done {
         }
         n += 1;
     }
-    let (key, db, now) = (c.key(1), c.session.db, c.now.unix_ms());
+    let (key, db, now) = (c.key(1), c.session.db, c.start_time().unix_ms());
     let is_free = replaces || c.shard.store.entry(db, key, c.now).is_none();
     require(is_free, "BUSYKEY Target key name already exists.")?;
     let ttl = c.integer(2)?;

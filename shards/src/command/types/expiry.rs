@@ -68,7 +68,7 @@ pub(crate) fn parse_expiry(
 /// Converts an expiry to Unix milliseconds, if they fit 63 bits.
 pub(crate) fn absolute(c: &Context<'_>, value: i64, seconds: bool, relative: bool) -> Option<i64> {
     let ms = if seconds { value.checked_mul(1_000)? } else { value };
-    if relative { ms.checked_add(c.now.unix_ms().0 as i64) } else { Some(ms) }
+    if relative { ms.checked_add(c.start_time().unix_ms().0 as i64) } else { Some(ms) }
 }
 
 /// The NX, XX, GT and LT options of EXPIRE.
@@ -160,7 +160,7 @@ pub(crate) fn pexpireat(c: &mut Context<'_>) -> Done {
 /// TTL, and otherwise `show(expiry, now)`.
 fn ttl_generic(c: &mut Context<'_>, show: fn(i64, i64) -> i64) -> Done {
     let entry = c.shard.store.entry(c.session.db, c.key(1), c.now);
-    let now = c.now.unix_ms().0 as i64;
+    let now = c.start_time().unix_ms().0 as i64;
     c.count_lookup(c.key(1), entry.is_some());
     c.reply.integer(match entry.map(|entry| entry.expiry) {
         None => -2,

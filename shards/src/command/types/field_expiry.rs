@@ -121,7 +121,7 @@ fn ttl_generic(c: &mut Context<'_>, show: fn(i64, i64) -> i64) -> Done {
         return Err(CommandError::Syntax);
     }
     let fields = fields(c, 2, 1, CommandError::Syntax)?;
-    let (args, now) = (c.args, c.now.unix_ms().0 as i64);
+    let (args, now) = (c.args, c.start_time().unix_ms().0 as i64);
     let (hash, reply) = c.read::<Hash>(c.key(1))?;
     reply.array(fields.len());
     for n in fields {

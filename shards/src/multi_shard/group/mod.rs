@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod part;
+mod repetition;
 mod replies;
 
 pub use part::{Atomicity, Part, PartState};
@@ -182,8 +183,12 @@ impl Group {
 
     /// The slots of all keys, in any order and with repetitions, until the parts are taken.
     pub fn slots(&self) -> impl Iterator<Item = SlotId> {
-        let parts = self.homes.iter().filter_map(|home| self.parts[usize::from(home.0)].as_ref());
-        parts.flat_map(|part| part.slots())
+        self.present_parts().flat_map(|part| part.slots())
+    }
+
+    /// The parts with requests that are not away.
+    fn present_parts(&self) -> impl Iterator<Item = &Part> {
+        self.homes.iter().filter_map(|home| self.parts[usize::from(home.0)].as_deref())
     }
 
     /// Whether further operations should go into the next group.
@@ -309,10 +314,9 @@ impl Group {
 
     /// Whether the group needs one place in the journal for all its parts.
     pub fn is_in_journal_order(&self, shard: &Shard) -> bool {
-        // With replicas, reads need one, too. Otherwise a replica could apply a write that they have
-        // missed on one shard before one that they have seen on another.
-        let has_replicas = || shard.replication.iter().any(|it| !it.topology.replicas.is_empty());
-        self.homes.len() > 1 && shard.store.recorder.is_some() && (self.writes || has_replicas())
+        self.homes.len() > 1
+            && shard.store.recorder.is_some()
+            && (self.writes || shard.orders_reads)
     }
 
     /// Closes the group. Its parts must then enter the log as one entry: [`Self::take_parts`].
@@ -358,7 +362,12 @@ impl Group {
                 }
             }
             _ if self.away > 0 => Progress::Waits,
-            PartState::Locked if self.refusal.is_none() => Progress::Due,
+            PartState::Locked if self.refusal.is_none() => {
+                let started_us = self.present_parts().map(|part| part.started_us).max();
+                let parts = self.parts.iter_mut().flatten();
+                parts.for_each(|part| part.started_us = started_us.unwrap_or(0));
+                Progress::Due
+            }
             _ => Progress::Done,
         }
     }
@@ -373,8 +382,8 @@ impl Group {
 
     /// The shards on which a finished group may still have a lock.
     pub fn holders(&self) -> impl Iterator<Item = ShardId> {
-        let parts = self.homes.iter().filter_map(|home| self.parts[usize::from(home.0)].as_ref());
-        parts.filter(|it| matches!(it.state, PartState::Held | PartState::Due)).map(|it| it.home())
+        let is_holder = |part: &&Part| matches!(part.state, PartState::Held | PartState::Due);
+        self.present_parts().filter(is_holder).map(Part::home)
     }
 
     /// Empties a finished group for reuse. Returns `false` if it is too large to keep.

@@ -17,7 +17,7 @@ use crate::command::{Args, CommandSpec, NodeApi, Shard, Span, dispatch, resolve,
 use crate::ids::{ClientId, DbId, ShardId, SlotId};
 use crate::journal::{Position, Recorder, Records};
 use crate::lock_table::{LockRequest, OpId, SlotSet};
-use crate::multi_shard::isolation::MAX_EVICTIONS;
+use crate::multi_shard::isolation::{MAX_EVICTIONS, WaitTime};
 use crate::multi_shard::participant::Stopwatch;
 use crate::multi_shard::{FromThread, SendTask, ToThread};
 use crate::reply::{Protocol, Reply};
@@ -100,6 +100,8 @@ pub struct Part {
     pub atomicity: Atomicity,
     /// The time of the entry, which all requests see, in microseconds since 1970.
     pub wall_us: u64,
+    /// The wall clock when nothing was ahead of the part any more, or of any part if they all lock.
+    pub(super) started_us: u64,
     /// Whether the part has asked for the lock of its slots.
     pub(in crate::multi_shard) has_lock: bool,
     pub(super) writes: bool,
@@ -108,6 +110,10 @@ pub struct Part {
     /// The journal position of the group, if the log has given it one. Each part's shard then
     /// journals its own records, and none takes a lock.
     pub position: Option<Position>,
+    /// Whether the part has seen changes that got their journal position after its entry.
+    pub(super) is_overtaken: bool,
+    /// Whether the part has run before, so that its shard has already counted the requests.
+    pub is_repeated: bool,
     /// Number of the group's parts.
     pub parts: u16,
     changes: Records,
@@ -133,6 +139,13 @@ impl Part {
     /// The shard that runs the part.
     pub fn home(&self) -> ShardId {
         ShardId(self.home)
+    }
+
+    /// Records what the log has decided for the part's entry. `is_overtaken` tells whether the
+    /// shard has taken a journal position since the entry was appended.
+    pub fn stamp(&mut self, position: Option<Position>, has_locks: bool, is_overtaken: bool) {
+        (self.position, self.is_overtaken) = (position, is_overtaken);
+        self.returns_records &= self.writes || has_locks;
     }
 
     /// Moves the part's records to the open batch of `recorder`.
@@ -250,7 +263,7 @@ impl Part {
     }
 
     /// Takes the next step, when nothing is ahead of the part on its shard. It must then return to
-    /// its coordinator. Returns whether its lock is to be released.
+    /// its coordinator. `now` is the current time. Returns whether its lock is to be released.
     pub fn step(
         &mut self,
         shard: &mut Shard,
@@ -260,6 +273,10 @@ impl Part {
         now: Now,
     ) -> bool {
         let has_entry_time = shard.partition.key_shards() > 1;
+        if self.state == PartState::Unread {
+            self.started_us = if has_entry_time { now.wall_us } else { 0 };
+            self.is_overtaken |= shard.store.recorder.as_ref().is_some_and(|it| it.is_open());
+        }
         let now = if has_entry_time { Now { wall_us: self.wall_us, ..now } } else { now };
         let lock = self.locked_slots.clone().filter(|_| self.has_lock).map(LockRequest::Slots);
         if self.state == PartState::Unread && self.atomicity == Atomicity::Locked {
@@ -301,7 +318,12 @@ impl Part {
         let mut reply = Reply { bytes: std::mem::take(&mut self.replies), ..Reply::default() };
         let (mut hints, mut stopwatch) = ([EntryHint::default(); CHUNK], Stopwatch::default());
         let (mut blobs, mut spans_start, mut requester) = (Vec::new(), 0, None);
+        let waited = WaitTime::between(now.wall_us, self.started_us);
+        // The pieces of a transaction must set the same deadlines on all shards.
+        let is_start_shared = self.parts == 1 || self.atomicity == Atomicity::Locked;
+        let waited_by_piece = if is_start_shared { waited } else { WaitTime::default() };
         for (n, head) in self.heads.iter().enumerate() {
+            shard.waited = if head.is_piece { waited_by_piece } else { waited };
             if n % CHUNK == 0 {
                 self.prefetch(n, shard, &mut hints);
             }
@@ -336,6 +358,7 @@ impl Part {
             }
             self.ends.push(reply.bytes.len());
         }
+        shard.waited = WaitTime::default();
         stopwatch.turn_to(None, shard, node);
         self.replies = reply.bytes;
         self.lent.extend(reply.blobs.into_iter().map(|(at, it)| (at, packer.exports.export(it))));
@@ -378,6 +401,19 @@ impl Part {
         }
     }
 
+    /// Whether the part's requests stay intact when it runs.
+    pub(super) fn is_repeatable(&self) -> bool {
+        self.scripts.is_empty()
+    }
+
+    /// Drops the replies, so that the part can run again.
+    pub(super) fn rewind(&mut self, unpacker: FromThread<'_>) {
+        self.lent.drain(..).for_each(|(_, lent)| drop(Blob::imported(lent, unpacker.releases)));
+        self.replies.clear();
+        self.ends.clear();
+        (self.state, self.has_lock, self.is_repeated) = (PartState::Unread, false, true);
+    }
+
     /// Empties the part for reuse. Returns `false` if its buffers are too large to keep.
     pub(super) fn reset(&mut self) -> bool {
         debug_assert!(self.lent.is_empty() && self.changes.is_empty(), "all was taken out");
@@ -391,7 +427,7 @@ impl Part {
         self.replies.clear();
         self.ends.clear();
         (self.state, self.has_lock, self.taken) = (PartState::Unread, false, 0);
-        self.position = None;
+        (self.position, self.is_overtaken, self.is_repeated) = (None, false, false);
         let heads = self.heads.capacity() * size_of::<Head>();
         let spans = self.spans.capacity() * size_of::<Span>();
         let sizes = [self.bytes.capacity(), self.replies.capacity(), self.changes.capacity()];

@@ -82,7 +82,11 @@ impl Group {
             }
             Shape::Transaction { commands } => {
                 out.array(commands as usize);
-                (0..commands).for_each(|_| self.write_reply(shard, unpacker, out));
+                for _ in 0..commands {
+                    let (spec, mark) = (self.commands[self.cursor.command].spec, out.mark());
+                    self.write_reply(shard, unpacker, out);
+                    count_error(shard, spec, out, mark);
+                }
             }
             Shape::EachKey { keys, .. } if spec.request_policy == RequestPolicy::Values => {
                 out.array(keys as usize);

@@ -222,3 +222,18 @@ fn all_parts_see_the_time_of_their_entry() {
         assert_eq!(shards.replies(), expected);
     }
 }
+
+#[test]
+fn a_ttl_counts_from_the_end_of_a_wait() {
+    for has_scripts in [false, true] {
+        let mut shards = Shards::new(2);
+        let parts =
+            shards.depart(&["SET a 1 PX 100", "SET b 1 PX 100"].map(|it| (words(it), true)));
+        if shards.admit(parts, NOW.wall_us - 1_000_000, has_scripts) == Progress::Due {
+            let parts: Vec<_> = shards.group.take_parts().collect();
+            parts.into_iter().for_each(|part| _ = shards.step(part));
+        }
+        shards.replies();
+        assert_eq!(["PTTL a", "PTTL b"].map(|line| shards.call(line)), [":100\r\n"; 2]);
+    }
+}

@@ -28,6 +28,8 @@ pub enum Intent {
     Plain,
     /// Locks if a reader has a claim.
     LocksIfClaimed,
+    /// Locks unless the gate is open.
+    LocksIfClosed,
     /// Locks.
     Locks,
     /// A position if the gate is open, and otherwise locks.
@@ -36,7 +38,8 @@ pub enum Intent {
 
 impl Intent {
     /// All intents, indexed by `intent as usize`.
-    pub const ALL: [Self; 4] = [Self::Plain, Self::LocksIfClaimed, Self::Locks, Self::Position];
+    pub const ALL: [Self; 5] =
+        [Self::Plain, Self::LocksIfClaimed, Self::LocksIfClosed, Self::Locks, Self::Position];
 }
 
 impl Stamp {
@@ -86,11 +89,13 @@ impl Gate {
             reserving.fetch_add(1, AcqRel);
         }
         writer.append_tagged(items, read_clock, |is_claimed, count| {
+            let is_open = || !is_claimed && locks.load(Acquire) == 0;
             tag = match intent {
                 _ if tag == LOCKS => LOCKS,
                 Intent::Plain => 0,
                 Intent::LocksIfClaimed if !is_claimed => 0,
-                Intent::Position if !is_claimed && locks.load(Acquire) == 0 => take_position(),
+                Intent::LocksIfClosed if is_open() => 0,
+                Intent::Position if is_open() => take_position(),
                 _ => {
                     locks.fetch_add(count as u64, AcqRel);
                     LOCKS

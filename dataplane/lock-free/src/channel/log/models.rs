@@ -171,3 +171,23 @@ fn an_entry_precedes_the_closing_of_the_gate_or_takes_locks() {
         assert!(read(&mut readers[0]).iter().all(|(stamp, _)| stamp.counts_as_lock()));
     });
 }
+
+/// The second reader stands for a shard that has run the entry's read, and then writes.
+#[test]
+fn a_position_that_follows_a_write_behind_an_entry_finds_that_entry() {
+    model(|| {
+        let ((mut writers, mut readers), gate) = (log(1, 2, 1), Gate::default());
+        let counter = Arc::new(AtomicU64::new(0));
+        let (shared, mut other) = ((gate.clone(), counter.clone()), readers.remove(1));
+        let writing = thread::spawn(move || {
+            let items = [0, 1].map(|reader| (reader, Box::new(1))).into_iter();
+            shared.0.append(&mut writers[0], (Intent::LocksIfClosed, items), || 0, || 0);
+            assert_eq!(read(&mut other).len(), 1);
+            shared.1.fetch_add(1, AcqRel)
+        });
+        let own = counter.fetch_add(1, AcqRel);
+        gate.settle(&mut readers[0]);
+        let is_found = readers[0].unread().count() == 1;
+        assert!(own < writing.join().unwrap() || is_found);
+    });
+}

@@ -202,7 +202,7 @@ fn trim_limit(c: &Context<'_>, limit: Option<usize>) -> usize {
 
 pub(crate) fn xadd(c: &mut Context<'_>) -> Done {
     let Options { trim, creates, id, producer, fields } = parse_options(c, true)?;
-    let (key, args, now) = (c.key(1), c.args, c.now.unix_ms().0);
+    let (key, args, now) = (c.key(1), c.args, c.start_time().unix_ms().0);
     if fields == args.len() || !(args.len() - fields).is_multiple_of(2) {
         return Err(c.wrong_number());
     }

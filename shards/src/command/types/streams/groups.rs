@@ -101,7 +101,7 @@ pub(crate) fn create_consumer(c: &mut Context<'_>) -> Done {
     super::check_name(c.args.at(4))?;
     let is_new = pending_of_consumer(c)?.is_none();
     if is_new {
-        let activity = Activity { seen_at: c.now.unix_ms().0, active_at: None };
+        let activity = Activity { seen_at: c.start_time().unix_ms().0, active_at: None };
         apply(c, GroupOp::SetConsumer(c.args.at(4), activity), "xgroup-createconsumer")?;
     }
     c.reply.integer(is_new.into());

@@ -30,7 +30,7 @@ fn reply_position(reply: &mut Reply, stream: &Stream, group: &ConsumerGroup) {
 }
 
 pub(crate) fn consumers(c: &mut Context<'_>) -> Done {
-    let (key, name, now) = (c.key(2), c.args.at(3), c.now.unix_ms().0);
+    let (key, name, now) = (c.key(2), c.args.at(3), c.start_time().unix_ms().0);
     let (stream, reply) = c.stream(key)?;
     let group = stream.ok_or(CommandError::NoSuchKey)?.groups.get(name);
     let group = group.ok_or_else(|| no_group(key.bytes, name))?;

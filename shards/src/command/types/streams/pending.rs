@@ -100,7 +100,7 @@ fn reply_summary(reply: &mut Reply, group: &ConsumerGroup) {
 
 pub(crate) fn xpending(c: &mut Context<'_>) -> Done {
     let query = (c.args.len() > 3).then(|| PendingQuery::parse(c)).transpose()?;
-    let (key, name, now) = (c.key(1), c.args.at(2), c.now.unix_ms().0);
+    let (key, name, now) = (c.key(1), c.args.at(2), c.start_time().unix_ms().0);
     let (stream, reply) = c.stream(key)?;
     let group = stream.and_then(|stream| stream.groups.get(name));
     let group = group.ok_or_else(|| no_key_or_group(key.bytes, name, ""))?;
@@ -130,7 +130,7 @@ enum Outcome {
 
 impl<'a> Claim<'a> {
     fn new(c: &Context<'a>, min_idle: i64) -> Self {
-        let now = c.now.unix_ms().0;
+        let now = c.start_time().unix_ms().0;
         let caller = Caller { group: c.args.at(2), consumer: c.args.at(3), now };
         let min_idle = min_idle.max(0) as u64;
         Self {

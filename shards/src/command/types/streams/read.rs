@@ -280,7 +280,7 @@ impl<'a> Request<'a> {
 
 /// XREAD and XREADGROUP.
 pub(crate) fn xread(c: &mut Context<'_>) -> Done {
-    let request = Request::parse(c.spec, c.args, c.now)?;
+    let request = Request::parse(c.spec, c.args, c.start_time())?;
     let starts =
         request.keys.clone().map(|n| request.start(c, n)).collect::<Result<Vec<_>, _>>()?;
     let (mark, mut found) = (c.reply.mark(), 0);
