@@ -95,7 +95,7 @@ impl CrossShard {
         mesh.log.review_claim(now, || {
             !suspended.is_empty()
                 || self.lock_queue.has_script()
-                || self.operations.values().any(|started| started.operation.has_script())
+                || self.operations.values().any(|started| started.may_run_script())
         });
         mesh.log.review_gate(now, self.home.is_idle(), || {
             self.operations.values().any(|started| started.operation.has_locks())

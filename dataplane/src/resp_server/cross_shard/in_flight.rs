@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use shards::command::{BUSY, FUNCTION_BUSY};
-use shards::command::{CommandSpec, OperationTap, OperationTimer, OwnedArgs, Shard};
+use shards::command::{CommandSpec, OperationTap, OperationTimer, OwnedArgs, RequestPolicy, Shard};
 use shards::fault;
 use shards::ids::{ClientId, DbId, ShardId, SlotId};
 
@@ -285,6 +285,13 @@ pub(in crate::resp_server) struct StartedOperation {
     pub(in crate::resp_server) timer: Option<OperationTimer>,
     /// The operation's commands for `corelane tap`, if a tap was active when it began.
     pub(in crate::resp_server) tap: Option<Box<OperationTap>>,
+}
+
+impl StartedOperation {
+    /// Whether a script of the operation may be running, on this shard or whole on its home.
+    pub(super) fn may_run_script(&self) -> bool {
+        self.specs.iter().any(|spec| spec.request_policy == RequestPolicy::Script)
+    }
 }
 
 /// A command batch from another shard, with the replies produced so far.

@@ -304,9 +304,8 @@ impl<D: Driver> RequestContext<'_, D> {
                 command_target(self.shard, &self.conn.session, spec, &request.args, first)
             }
         };
-        if spec.request_policy == RequestPolicy::Script
-            && target == CommandTarget::Shard(me)
-            && !command::is_one_step_script(self.shard, spec, &request.args)
+        if target == CommandTarget::Shard(me)
+            && self.runs_long_script(spec, &request.args)
             && !self.announce_script()
         {
             self.conn.make_runnable(&mut self.cross.runnable);
@@ -330,6 +329,20 @@ impl<D: Driver> RequestContext<'_, D> {
                 self.refuse_busy(spec, &request.args)
             }
             CommandTarget::MultiShard => self.begin(spec, &request.args),
+        }
+    }
+
+    /// Whether a request is a script that is not brief, or the EXEC of a transaction with one.
+    #[inline]
+    fn runs_long_script(&self, spec: &'static CommandSpec, args: &Args<'_>) -> bool {
+        let is_long = |spec: &'static CommandSpec, args: &Args<'_>| {
+            spec.request_policy == RequestPolicy::Script
+                && !command::is_one_step_script(self.shard, spec, args)
+        };
+        let mut queue = self.conn.session.transaction.iter().flat_map(|it| &it.queue);
+        match spec.request_policy {
+            RequestPolicy::Exec => queue.any(|(spec, args)| is_long(spec, &args.as_args())),
+            _ => is_long(spec, args),
         }
     }
 
@@ -550,6 +563,7 @@ impl<D: Driver> RequestContext<'_, D> {
         if !matches!(refused, Some(Some(_))) && self.join_group(spec, args, silent) {
             return Routed::Operation;
         }
+        let has_long_script = is_exec && self.runs_long_script(spec, args);
         let runs_scripts = is_exec || spec.request_policy == RequestPolicy::Script;
         let tap = OperationTap::start(self.shard, &self.conn.session, (spec, args), self.now);
         let start = OpStart {
@@ -583,7 +597,7 @@ impl<D: Driver> RequestContext<'_, D> {
                 MultiShardOp::from_command(start, &mut self.conn.session, spec, &args);
             (operation, step, Vec::new())
         };
-        if operation.has_script() {
+        if operation.has_script() || has_long_script {
             self.announce_script(); // its locks follow the announcement in the log
         }
         specs.extend(operation.commands());
