@@ -432,6 +432,9 @@ impl Stores {
         let is_single = self.partition.is_single();
         let share = 2 * GATHER_BYTES / usize::from(self.partition.key_shards());
         let mut push = |shard: u16, bytes: &[u8]| {
+            if bytes.is_empty() {
+                return;
+            }
             let buffer = self.channels[usize::from(shard)].to_apply.records();
             buffer.reserve_once(share);
             buffer.push_encoded(bytes);
@@ -440,6 +443,8 @@ impl Stores {
             push(0, records);
         }
         let (mut tracked, mut has_untracked) = (self.reads.tracked_records(now), false);
+        // Consecutive records for the same shards are copied together.
+        let (mut run, mut run_shards) = (records, 0..=0);
         // The shards find malformed records, too.
         while !records.is_empty() && (tracked > 0 || !is_single) {
             let before = records;
@@ -455,8 +460,15 @@ impl Stores {
                     record.slots()
                 }
             };
-            let bytes = &before[..before.len() - records.len()];
-            self.partition.receivers(&slots).filter(|_| !is_single).for_each(|it| push(it, bytes));
+            let receivers = self.partition.receivers(&slots);
+            if receivers != run_shards {
+                let bytes = &run[..run.len() - before.len()];
+                std::mem::replace(&mut run_shards, receivers).for_each(|it| push(it, bytes));
+                run = before;
+            }
+        }
+        if !is_single {
+            run_shards.for_each(|shard| push(shard, &run[..run.len() - records.len()]));
         }
         if has_untracked || !records.is_empty() {
             self.reads.gate.record_untracked_change(position);

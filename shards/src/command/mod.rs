@@ -649,6 +649,30 @@ pub(crate) fn run_piece(
     }
 }
 
+/// Replies with the value of one key of an MGET over several shards, which the client's shard has
+/// admitted and counts.
+#[inline]
+pub(crate) fn read_piece(
+    shard: &mut Shard,
+    session: &Session,
+    key: Key<'_>,
+    now: Now,
+    reply: &mut Reply,
+) {
+    let Ok(found) = shard.store.get(session.db, key, now, !session.no_touch) else {
+        return reply.null();
+    };
+    let is_hit = found.is_some();
+    reply.value_or_null(found);
+    shard.stats.count_lookup(is_hit);
+    if !is_hit {
+        if shard.settings.notify.has(EventClass::KeyMiss) {
+            events::notify_missing(shard, session.db, key);
+        }
+        shard.notify_changes(); // the key may have expired
+    }
+}
+
 /// Whether [`admit`] would accept the command. Evicts keys if it needs room.
 pub fn is_admissible(shard: &mut Shard, spec: &'static CommandSpec, now: Now) -> bool {
     (shard.availability == Availability::Open || shard.availability.rejection(spec).is_none())

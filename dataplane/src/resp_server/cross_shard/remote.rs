@@ -22,7 +22,7 @@ use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_
 use super::lock_queue::{Grant, RemoteConn, WaitingCommand};
 use crate::driver::{ConnKey, Driver};
 use crate::resp_server::blocking::reservations::Holder;
-use crate::resp_server::execute::batch::{Batch, BatchEntry, Source};
+use crate::resp_server::execute::batch::{BatchEntry, Source};
 use crate::resp_server::output::export::send_dump_chunk;
 use crate::resp_server::output::pubsub::number_of;
 use crate::resp_server::replica::queue::QueuedRead;
@@ -91,9 +91,29 @@ impl RespServer {
         Ok(())
     }
 
-    /// Executes one request that another shard has forwarded. `place` is the index of its command
-    /// batch in `remote_batches`.
-    pub(in crate::resp_server) fn execute_remote<D: Driver>(
+    /// Executes the leading requests of one command batch, stopping after any that affects other
+    /// clients. `place` is the batch's index in `remote_batches`. Returns how many were executed.
+    #[inline(never)]
+    pub(in crate::resp_server) fn execute_remote_run<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        place: u32,
+        entries: &[BatchEntry],
+    ) -> usize {
+        let mut done = 0;
+        for entry in entries.iter().take_while(|entry| entry.origin == entries[0].origin) {
+            self.execute_remote(cx, place, entry);
+            done += 1;
+            if cx.shard.collect_effects() {
+                break;
+            }
+        }
+        done
+    }
+
+    /// Executes one request that another shard has forwarded.
+    #[inline(always)]
+    fn execute_remote<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         place: u32,
@@ -329,21 +349,5 @@ impl RespServer {
             return None;
         }
         Some(reply)
-    }
-
-    /// Executes `entry` if it came from another shard. Returns `false` for a local request.
-    pub(in crate::resp_server) fn execute_if_remote<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        batch: &Batch,
-        entry: &BatchEntry,
-    ) -> bool {
-        match batch.origins[entry.origin as usize].source {
-            Source::Remote(place) => {
-                self.execute_remote(cx, place, entry);
-                true
-            }
-            _ => false,
-        }
     }
 }

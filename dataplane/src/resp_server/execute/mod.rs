@@ -20,7 +20,7 @@ use super::blocking::reservations::Holder;
 use super::conn::{Conn, Gate, Reason};
 use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
-use batch::{Batch, BatchEntry, CHUNK};
+use batch::{Batch, BatchEntry, CHUNK, Source};
 use node_view::traffic;
 
 fn chunk_of(queue: &mut [BatchEntry], n: usize) -> &mut [BatchEntry] {
@@ -210,10 +210,10 @@ impl RespServer {
         entries: &[BatchEntry],
         max: usize,
     ) -> usize {
-        if self.execute_if_remote(cx, batch, &entries[0]) {
-            return 1;
-        }
         let number = entries[0].origin;
+        if let Source::Remote(place) = batch.origins[number as usize].source {
+            return self.execute_remote_run(cx, place, &entries[..max]);
+        }
         let key = batch.origins[number as usize].conn;
         let Some(mut conn) = self.replies().take_client(key) else { return 1 };
         // Moved out of the connection, since the requests may borrow from this buffer.

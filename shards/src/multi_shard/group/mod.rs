@@ -278,11 +278,12 @@ impl Group {
         self.may_wake_clients |=
             self.writes && matches!(command.0.group, List | Scripting | SortedSet | Stream);
         let part = self.part_for_request(home);
-        let (request, before) = (part.len() as u32, part.transferred_bytes());
-        part.push(requester_of(session), command, first, is_piece);
-        self.other_bytes += part.transferred_bytes() - before;
-        let blobs = command.1.blobs().iter();
-        self.long_arguments.extend(blobs.map(|(n, blob)| (home, request, *n, blob.clone())));
+        let request = part.len() as u32;
+        let added_bytes = part.push(requester_of(session), command, first, is_piece);
+        self.other_bytes += added_bytes;
+        for (index, blob) in command.1.blobs() {
+            self.long_arguments.push((home, request, *index, blob.clone()));
+        }
     }
 
     fn push_keys(
@@ -293,16 +294,15 @@ impl Group {
     ) -> Shape {
         let (requester, step) = (requester_of(session), spec.keys.step as usize);
         for n in (1..args.len()).step_by(step) {
-            let at = args.key(n, shard.hasher()).at;
-            let words = (n..n + step).map(|n| args.at(n));
-            self.part_for_request(shard.partition.home(at.slot))
-                .push_key(requester, spec, at, words);
+            let (key, value) = (args.key(n, shard.hasher()), (step > 1).then(|| args.at(n + 1)));
+            self.part_for_request(shard.partition.home(key.at.slot))
+                .push_key(requester, spec, key, value);
         }
         let keys = ((args.len() - 1) / step) as u32;
         Shape::EachKey { keys, spans_end: self.copied_spans.len() as u32 }
     }
 
-    #[inline]
+    #[inline(always)]
     fn part_for_request(&mut self, home: ShardId) -> &mut Part {
         self.order.push(home);
         let part = self.parts[usize::from(home.0)].get_or_insert_default();

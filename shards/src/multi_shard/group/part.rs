@@ -13,7 +13,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::command::{Args, CommandSpec, NodeApi, Shard, Span, dispatch, resolve, run_piece};
+use crate::command::{
+    Args, CommandSpec, NodeApi, RequestPolicy, Shard, Span, dispatch, read_piece, resolve,
+    run_piece,
+};
 use crate::ids::{ClientId, DbId, ShardId, SlotId};
 use crate::journal::{Position, Recorder, Records};
 use crate::lock_table::{LockRequest, OpId, SlotSet};
@@ -24,7 +27,7 @@ use crate::reply::{Protocol, Reply};
 use crate::script::Script;
 use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
-use crate::store::{Blob, EntryHint, ExportedBlob, KeyHash, SendBlob};
+use crate::store::{Blob, EntryHint, ExportedBlob, Key, KeyHash, SendBlob};
 use crate::time::Now;
 
 /// Number of requests whose keys are prefetched together.
@@ -84,6 +87,8 @@ struct Head {
     has_key: bool,
     /// Whether the request belongs to a command or transaction that the coordinator has admitted.
     is_piece: bool,
+    /// Whether the request is one key of an MGET. The key is then its only argument.
+    is_value: bool,
 }
 
 /// The item of a log entry for one shard.
@@ -121,6 +126,7 @@ pub struct Part {
     /// The scripts of the requests. The part may overtake the message that announces a new one.
     scripts: Vec<Arc<Script>>,
     heads: Vec<Head>,
+    commands: u64,
     requesters: Vec<Requester>,
     bytes: Vec<u8>,
     spans: Vec<Span>,
@@ -168,8 +174,7 @@ impl Part {
 
     /// Number of requests, of which those of one command or transaction count as one.
     pub fn commands(&self) -> u64 {
-        let continues = |a: &Head, b: &Head| a.is_piece && b.is_piece && a.requester == b.requester;
-        self.heads.chunk_by(continues).count() as u64
+        self.commands
     }
 
     /// Size of the requests or replies that the next shard reads.
@@ -183,20 +188,23 @@ impl Part {
         }
     }
 
-    /// Adds a request whose keys all belong to this part. The caller passes its large arguments.
+    /// Adds a request whose keys all belong to this part, and returns its size. The caller passes its
+    /// large arguments.
+    #[inline]
     pub(super) fn push(
         &mut self,
         requester: Requester,
         (spec, args): (&'static CommandSpec, &Args<'_>),
         first: Option<KeyHash>,
         is_piece: bool,
-    ) {
-        let keys = resolve(spec, args).keys;
+    ) -> usize {
+        let (keys, before) = (resolve(spec, args).keys, self.bytes.len());
         if first.is_none() || !keys.is_single() {
             self.other_slots.extend(keys.of(args).map(|n| slot_of(args.at(n))));
         }
         args.append_to(&mut self.bytes, &mut self.spans);
-        self.push_head(requester, spec, first, is_piece);
+        self.push_head(requester, spec, first, (is_piece, false));
+        size_of::<Head>() + args.len() * size_of::<Span>() + self.bytes.len() - before
     }
 
     /// Ensures that the part's shard knows `script`.
@@ -206,21 +214,28 @@ impl Part {
         }
     }
 
-    /// Adds the command `spec` for one key. `words` are the key and its value, if any.
+    /// Adds the command `spec` for one key, with its value if it takes one.
     #[inline]
-    pub(super) fn push_key<'a>(
+    pub(super) fn push_key(
         &mut self,
         requester: Requester,
         spec: &'static CommandSpec,
-        at: KeyHash,
-        words: impl Iterator<Item = &'a [u8]>,
+        key: Key<'_>,
+        value: Option<&[u8]>,
     ) {
-        self.spans.push(Span { start: 0, len: 0 }); // the name is in the head
-        for word in words {
-            self.spans.push(Span { start: self.bytes.len() as u32, len: word.len() as u32 });
-            self.bytes.extend_from_slice(word);
+        let is_value = spec.request_policy == RequestPolicy::Values;
+        if !is_value {
+            self.spans.push(Span { start: 0, len: 0 }); // the name is in the head
         }
-        self.push_head(requester, spec, Some(at), true);
+        self.push_word(key.bytes);
+        value.into_iter().for_each(|value| self.push_word(value));
+        self.push_head(requester, spec, Some(key.at), (true, is_value));
+    }
+
+    #[inline(always)]
+    fn push_word(&mut self, word: &[u8]) {
+        self.spans.push(Span { start: self.bytes.len() as u32, len: word.len() as u32 });
+        self.bytes.extend_from_slice(word);
     }
 
     #[inline]
@@ -229,11 +244,15 @@ impl Part {
         requester: Requester,
         spec: &'static CommandSpec,
         first: Option<KeyHash>,
-        is_piece: bool,
+        (is_piece, is_value): (bool, bool),
     ) {
-        if self.requesters.last() != Some(&requester) {
+        let is_new_requester = self.requesters.last() != Some(&requester);
+        if is_new_requester {
             self.requesters.push(requester);
         }
+        let continues =
+            is_piece && !is_new_requester && self.heads.last().is_some_and(|it| it.is_piece);
+        self.commands += u64::from(!continues);
         self.heads.push(Head {
             spec,
             at: first.unwrap_or_default(),
@@ -241,6 +260,7 @@ impl Part {
             requester: (self.requesters.len() - 1) as u16,
             has_key: first.is_some(),
             is_piece,
+            is_value,
         });
     }
 
@@ -323,7 +343,6 @@ impl Part {
         let is_start_shared = self.parts == 1 || self.atomicity == Atomicity::Locked;
         let waited_by_piece = if is_start_shared { waited } else { WaitTime::default() };
         for (n, head) in self.heads.iter().enumerate() {
-            shard.waited = if head.is_piece { waited_by_piece } else { waited };
             if n % CHUNK == 0 {
                 self.prefetch(n, shard, &mut hints);
             }
@@ -333,19 +352,27 @@ impl Part {
                 (session.mode, session.stands_for) = (mode, Some((self.op.shard, connection)));
                 reply.protocol = protocol;
             }
+            let spans = &self.spans[spans_start..head.spans_end as usize];
+            spans_start = head.spans_end as usize;
+            // The requests of a pipeline are timed one by one.
+            stopwatch.turn_to(head.is_piece.then_some(head.spec), shard, node);
+            if head.is_value {
+                let bytes = &self.bytes[spans[0].start as usize..][..spans[0].len as usize];
+                let key = Key { bytes, at: head.at, hint: hints[n % CHUNK] };
+                read_piece(shard, session, key, now, &mut reply);
+                self.ends.push(reply.bytes.len());
+                continue;
+            }
+            shard.waited = if head.is_piece { waited_by_piece } else { waited };
             blobs.clear();
             while self.long_arguments.front().is_some_and(|(request, ..)| *request as usize == n) {
                 let long = self.long_arguments.pop_front();
                 blobs.extend(long.map(|(_, index, blob)| (index, packer.blobs.adopt(blob))));
             }
-            let spans = &self.spans[spans_start..head.spans_end as usize];
-            spans_start = head.spans_end as usize;
             let mut args = Args::new(&self.bytes, spans, &blobs);
             if head.has_key {
                 args = args.with_key(head.spec.keys.first as u32, head.at, hints[n % CHUNK]);
             }
-            // The requests of a pipeline are timed one by one.
-            stopwatch.turn_to(head.is_piece.then_some(head.spec), shard, node);
             if head.is_piece {
                 run_piece(shard, session, node, head.spec, &args, now, &mut reply);
             } else {
@@ -388,15 +415,15 @@ impl Part {
         (start, &self.replies[start..self.ends[self.taken - 1]])
     }
 
-    /// Appends the next reply to `out`, without its first `skip` bytes.
+    /// Appends the next reply to `out`.
     #[inline]
-    pub(super) fn copy_reply(&mut self, skip: usize, unpacker: FromThread<'_>, out: &mut Reply) {
+    pub(super) fn copy_reply(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
         let (offset, (start, reply)) = (out.bytes.len(), self.take_reply());
-        out.bytes.extend_from_slice(&reply[skip..]);
+        out.bytes.extend_from_slice(reply);
         let end = start + reply.len();
         while self.lent.front().is_some_and(|(at, _)| *at < end) {
             let borrow =
-                |(at, lent)| (at - start - skip + offset, Blob::imported(lent, unpacker.releases));
+                |(at, lent)| (at - start + offset, Blob::imported(lent, unpacker.releases));
             out.blobs.extend(self.lent.pop_front().map(borrow));
         }
     }
@@ -420,6 +447,7 @@ impl Part {
         self.long_arguments.clear();
         self.scripts.clear();
         self.heads.clear();
+        self.commands = 0;
         self.requesters.clear();
         self.bytes.clear();
         self.spans.clear();

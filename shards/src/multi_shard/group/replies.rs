@@ -9,9 +9,6 @@ use crate::reply::{Mark, Reply};
 use crate::session::Session;
 use crate::time::{Nanos, Now};
 
-/// The start of MGET's reply for one key.
-const ARRAY_OF_ONE: &[u8] = b"*1\r\n";
-
 /// How much of a group has been replied to: indexes in its lists.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Cursor {
@@ -78,7 +75,7 @@ impl Group {
         }
         match shape {
             Shape::Forwarded | Shape::Whole => {
-                self.next_part().into_iter().for_each(|part| part.copy_reply(0, unpacker, out));
+                self.next_part().into_iter().for_each(|part| part.copy_reply(unpacker, out));
             }
             Shape::Transaction { commands } => {
                 out.array(commands as usize);
@@ -92,7 +89,7 @@ impl Group {
                 out.array(keys as usize);
                 for _ in 0..keys {
                     let Some(part) = self.next_part() else { continue };
-                    part.copy_reply(ARRAY_OF_ONE.len(), unpacker, out);
+                    part.copy_reply(unpacker, out);
                 }
             }
             Shape::EachKey { keys, .. } => self.write_total(spec, keys, out),
