@@ -24,7 +24,7 @@ pub fn first_line(text: &str) -> &str {
 }
 
 /// Formats a word so that [`words`] reads it back: in quotes, unless it needs none.
-pub(crate) fn quoted(word: &[u8]) -> String {
+pub fn quoted(word: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"'\\".contains(byte);
     let escape = |byte: &u8| match is_plain(byte) || *byte == b' ' {
         true => char::from(*byte).to_string(),

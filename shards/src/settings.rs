@@ -158,6 +158,8 @@ pub struct Settings {
     pub process_nonce: u32,
     /// The directives of `corelane redis-server`; `None` for `corelane serve`.
     pub redis_server: Option<RedisServer>,
+    /// Whether SHUTDOWN NOSAVE ends the node, so that a busy script does not delay its exit.
+    pub abandons_scripts: bool,
     /// The settings of the memcached port.
     pub memcached: MemcachedSettings,
     /// Maximum number of rate limit buckets on the node; fixed while the node runs.
@@ -244,6 +246,7 @@ impl Default for Settings {
             proxied: BTreeSet::new(),
             process_nonce: 0,
             redis_server: None,
+            abandons_scripts: false,
             memcached: MemcachedSettings::default(),
             limit_buckets: limit::DEFAULT_BUCKETS,
             key_shards: 0,

@@ -54,6 +54,7 @@ pub(crate) fn prepare(args: &[OsString]) -> Result<ControlFlow<ExitCode, ServeOp
         return print_text(&text).map(|()| ControlFlow::Break(ExitCode::SUCCESS));
     }
     let Translation { flags, setup, detachment, ignored } = Directives::read(args)?.translate()?;
+    setup.rename_commands();
     let command =
         ServeOptions::augment_args(clap::Command::new("redis-server").no_binary_name(true));
     let parsed =

@@ -139,8 +139,7 @@ fn serve(
     dataplane::trim::trim_heap(); // parsing needs far more memory than the result
     let journal = keys.load(inherited, &shards, &mut storage, &replication)?;
     let server = options.redis_server.as_deref();
-    let pid_file =
-        server.map(|server| server.start(&shards, shards.snapshots.clone())).transpose()?;
+    let redis_server = server.map(|server| server.start(&shards, &storage)).transpose()?;
     // Before the jobs start, because in a cluster the leader decides where they run.
     control.plane.start()?;
     jobs.service.begin(control.jobs, control.revision)?;
@@ -182,7 +181,7 @@ fn serve(
         program,
     };
     let outcome = node.run(&requests);
-    drop(pid_file);
+    drop(redis_server);
     drop((access_log, traces)); // writes the last lines and spans
     outcome
 }

@@ -188,6 +188,11 @@ impl RespServer {
 
     /// Closes all idle connections, while draining.
     pub(super) fn close_idle_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if cx.shard.settings.abandons_scripts
+            && self.cross.as_ref().is_some_and(|it| !it.busy.is_empty())
+        {
+            cx.node[0].skips_drain.store(true, std::sync::atomic::Ordering::Release);
+        }
         let is_draining = cx.drains_proxy_links();
         let is_open = |conn: &&Conn| conn.closing.is_none() && !(is_draining && conn.can_drain());
         let keys: Vec<ConnKey> = self.conns.iter().filter(is_open).map(|conn| conn.key).collect();

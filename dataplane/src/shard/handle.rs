@@ -72,6 +72,8 @@ pub struct ShardHandle {
     drain_limit: OnceLock<Nanos>,
     /// Whether idle HTTP/1 clients get time for one more request at shutdown.
     pub(super) has_keep_alive_grace: AtomicBool,
+    /// Whether the shutdown waits for no client. Used only on the first shard's handle.
+    pub(crate) skips_drain: AtomicBool,
     /// The node's clients, by protocol. Used only on the first shard's handle.
     clients: [ClientCounter; Owner::COUNT],
     /// The node's CLIENT PAUSE state. Used only on the first shard's handle.

@@ -20,6 +20,7 @@ use std::sync::Arc;
 pub use check::{Denial, Reason, Request};
 pub(crate) use log::AclLog;
 pub use log::LogEntry;
+pub use selector::is_unsupported_command;
 pub(crate) use selector::{Selector, categories, is_in_category};
 pub use user::User;
 pub(crate) use user::hex;

@@ -28,7 +28,7 @@ const UNSUPPORTED_MODULES: [&str; 5] = ["cf.", "topk.", "tdigest.", "ft.", "ts."
 /// Commands of Valkey that Corelane lacks. Rules may name them, so that existing users carry over.
 #[rustfmt::skip]
 const UNSUPPORTED_COMMANDS: &[&str] = &[
-    "debug", "failover", "migrate", "pfdebug", "pfselftest", "psync", "restore-asking",
+    "debug", "failover", "migrate", "pfdebug", "pfselftest", "restore-asking",
     "module|load", "module|loadex", "module|unload", "cluster|addslots", "cluster|addslotsrange",
     "cluster|bumpepoch", "cluster|cancelslotmigrations", "cluster|delslots",
     "cluster|delslotsrange", "cluster|failover", "cluster|flushslot", "cluster|flushslots",
@@ -36,6 +36,11 @@ const UNSUPPORTED_COMMANDS: &[&str] = &[
     "cluster|replicate", "cluster|reset", "cluster|saveconfig", "cluster|set-config-epoch",
     "cluster|setslot", "cluster|slot-stats", "cluster|syncslots",
 ];
+
+/// Whether Redis has a command with this name that Corelane lacks.
+pub fn is_unsupported_command(name: &[u8]) -> bool {
+    is_unsupported(&name.to_ascii_lowercase(), false)
+}
 
 /// Whether an ACL rule names a Redis command that Corelane lacks. If the rule allows the command
 /// (`is_allowed`), the form `command|first-arg` also counts.

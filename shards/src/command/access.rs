@@ -225,7 +225,7 @@ pub fn caller_of(shard: &Shard, session: &Session) -> Option<Caller> {
 /// Whether a client may run the command `name` without arguments.
 pub(super) fn may_run(shard: &Shard, session: &Session, name: &[u8]) -> bool {
     let args = super::OwnedArgs::of(&[name]);
-    super::lookup(name).is_some_and(|spec| !is_denied(shard, session, spec, &args.as_args()))
+    super::builtin(name).is_some_and(|spec| !is_denied(shard, session, spec, &args.as_args()))
 }
 
 /// Checks a client's command against its user's ACL rules. Within MULTI, the check uses the

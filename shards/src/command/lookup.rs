@@ -83,8 +83,8 @@ const fn fill() -> [u16; SIZE] {
     table
 }
 
-/// Finds a top-level command by name, ignoring case.
-pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
+/// Finds a top-level command by its own name, ignoring case and `rename-command`.
+pub fn builtin(name: &[u8]) -> Option<&'static CommandSpec> {
     find(name).filter(|spec| !spec.is_subcommand)
 }
 

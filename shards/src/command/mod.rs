@@ -28,6 +28,7 @@ mod observers;
 mod operation_tap;
 mod policy;
 mod redirect;
+mod renames;
 mod replica;
 mod sampled_stats;
 mod scripting;
@@ -69,8 +70,8 @@ pub use handover::Handover;
 pub use incremental::{IncrementalOp, STEP_ENTRIES};
 pub use key_browser::{KeyInfo, KeyQuery, KeyReport, ValuePreview};
 pub use key_search::KeySearch;
+pub use lookup::builtin;
 pub(crate) use lookup::find as find_command;
-pub use lookup::lookup;
 pub use memcached::{Frame, Framer};
 pub use observers::{Observers, observe_routed};
 pub(crate) use observers::{cacheable_keys, quote_command};
@@ -81,6 +82,7 @@ pub use policy::{
     needs_whole_shard, resolve,
 };
 pub use redirect::{ClusterNode, script_redirect};
+pub use renames::{RenameError, Renames, lookup};
 pub use replica::{
     ReadTarget, execute_read, home_of_read, read_target, reads_from_replica, relayed_form,
 };

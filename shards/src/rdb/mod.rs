@@ -35,7 +35,7 @@ pub use read::{RdbError, RdbReader};
 pub(crate) use sketch::put_sketch;
 pub use sketch::sketch_payload;
 pub(crate) use stream::put_stream;
-pub use write::{Envelope, RdbWriter};
+pub use write::{Dialect, Envelope, RdbWriter};
 pub(crate) use write::{put_length, put_string};
 
 use crate::json::Json;

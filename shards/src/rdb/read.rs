@@ -94,6 +94,7 @@ pub struct RdbReader<R> {
     db: u32,
     stream_db: u32,
     libraries: Vec<Vec<u8>>,
+    module_bytes: u64,
     /// Remaining bytes of memory that decoded strings may use.
     pub(super) budget: usize,
     /// Maximum decompressed length. A string that claims to be longer counts as corrupt.
@@ -132,6 +133,7 @@ impl<R: Read> RdbReader<R> {
             db: 0,
             stream_db: 0,
             libraries: Vec::new(),
+            module_bytes: 0,
             budget: usize::MAX,
             max_decompressed_bytes,
         }
@@ -145,6 +147,11 @@ impl<R: Read> RdbReader<R> {
     /// The database that is selected in the replication stream after this file (`repl-stream-db`).
     pub fn stream_db(&self) -> u32 {
         self.stream_db
+    }
+
+    /// The size of the skipped data that modules keep beside the keys, such as search indexes.
+    pub fn module_bytes(&self) -> u64 {
+        self.module_bytes
     }
 
     /// Takes the source code of the Redis Functions libraries that have been read so far.
@@ -207,7 +214,9 @@ impl<R: Read> RdbReader<R> {
                 }
                 mark::MODULE_DATA => {
                     self.skip_lengths(3)?;
+                    let start = self.at;
                     self.skip_module()?;
+                    self.module_bytes += self.at - start;
                 }
                 mark::EXPIRES_S => {
                     let seconds = u32::from_le_bytes(self.array()?);

@@ -1,7 +1,7 @@
 //! Writes RDB files that all supported servers can load.
 //!
 //! The version is that of Redis 7.0, which later releases and Valkey read. Files with hash field
-//! TTLs need Valkey 9's version.
+//! TTLs need the version of Valkey 9 or of Redis 7.4, and neither reads the other's.
 
 #![forbid(unsafe_code)]
 
@@ -13,6 +13,35 @@ use super::{Digest, Entry, Field, SUM, Value, kind, mark, put_sketch, put_stream
 
 const REDIS_7: &[u8; 9] = b"REDIS0010";
 const VALKEY_9: &[u8; 9] = b"VALKEY080";
+const REDIS_7_4: &[u8; 9] = b"REDIS0012";
+
+/// The server whose encoding of hash field TTLs a file has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Dialect {
+    /// Redis from 7.4.
+    Redis,
+    /// Valkey from 9.
+    #[default]
+    Valkey,
+}
+
+impl Dialect {
+    /// The server that has written the file whose first bytes are `head`, if they tell.
+    pub fn of_writer(head: &[u8]) -> Option<Self> {
+        let has = |text: &[u8]| head.windows(text.len()).any(|it| it == text);
+        if head.starts_with(b"VALKEY") || head.starts_with(b"REDIS") && has(b"valkey-ver") {
+            return Some(Self::Valkey);
+        }
+        let is_redis =
+            head.starts_with(REDIS_7_4) || head.starts_with(b"REDIS") && has(b"redis-ver");
+        is_redis.then_some(Self::Redis)
+    }
+
+    /// The header of a file with hash field TTLs.
+    fn head(self) -> &'static [u8; 9] {
+        if self == Self::Redis { REDIS_7_4 } else { VALKEY_9 }
+    }
+}
 
 /// Writes the header and the final checksum of an RDB file around entries that have been encoded
 /// elsewhere.
@@ -47,6 +76,7 @@ pub struct RdbWriter<W: Write + Seek> {
     sums: [Digest; 2],
     db: Option<u32>,
     fields_expire: bool,
+    dialect: Dialect,
 }
 
 impl<W: Write + Seek> RdbWriter<W> {
@@ -55,14 +85,22 @@ impl<W: Write + Seek> RdbWriter<W> {
     /// # Errors
     /// If writing fails.
     pub fn new(out: W) -> io::Result<Self> {
-        let sums = [REDIS_7, VALKEY_9].map(|head| {
+        Self::in_dialect(out, Dialect::default())
+    }
+
+    /// Begins a file whose hash field TTLs are for this server.
+    ///
+    /// # Errors
+    /// If writing fails.
+    pub fn in_dialect(out: W, dialect: Dialect) -> io::Result<Self> {
+        let sums = [REDIS_7, dialect.head()].map(|head| {
             let mut sum = SUM.digest();
             sum.update(head);
             sum
         });
         let mut out = BufWriter::with_capacity(1 << 20, out);
         out.write_all(REDIS_7)?;
-        Ok(Self { out, sums, db: None, fields_expire: false })
+        Ok(Self { out, sums, db: None, fields_expire: false, dialect })
     }
 
     /// Adds a key. Values of unsupported types are skipped.
@@ -76,7 +114,10 @@ impl<W: Write + Seek> RdbWriter<W> {
             Value::List(_) => kind::LIST,
             Value::Set(_) => kind::SET,
             Value::SortedSet(_) => kind::SORTED_SET,
-            Value::Hash(fields) if expire(fields) => kind::HASH_EXPIRING,
+            Value::Hash(fields) if expire(fields) => match self.dialect {
+                Dialect::Redis => kind::HASH_EXPIRING_REDIS,
+                Dialect::Valkey => kind::HASH_EXPIRING,
+            },
             Value::Hash(_) => kind::HASH,
             Value::Stream(_) => kind::STREAM_2,
             Value::Sketch(..) | Value::Json(_) => kind::MODULE,
@@ -143,6 +184,9 @@ impl<W: Write + Seek> RdbWriter<W> {
     fn hash(&mut self, fields: &[Field]) -> io::Result<()> {
         let expire = expire(fields);
         self.fields_expire |= expire;
+        if expire && self.dialect == Dialect::Redis {
+            return self.hash_of_redis(fields);
+        }
         self.length(fields.len())?;
         for (field, value, expires) in fields {
             self.string(field)?;
@@ -154,19 +198,30 @@ impl<W: Write + Seek> RdbWriter<W> {
         Ok(())
     }
 
+    /// Writes each expiry time relative to the earliest one, plus 1. A field without one has 0.
+    fn hash_of_redis(&mut self, fields: &[Field]) -> io::Result<()> {
+        let first = fields.iter().filter_map(|(.., expires)| *expires).min().map_or(0, |at| at.0);
+        self.put(&first.to_le_bytes())?;
+        self.length(fields.len())?;
+        fields.iter().try_for_each(|(field, value, expires)| {
+            self.length(expires.map_or(0, |at| at.0 - first + 1) as usize)?;
+            self.string(field)?;
+            self.string(value)
+        })
+    }
+
     /// Writes the trailer and returns the underlying file.
     ///
     /// # Errors
     /// If writing fails. The file is then unusable.
     pub fn finish(mut self) -> io::Result<W> {
         self.put(&[mark::END])?;
-        let [redis, valkey] = self.sums.map(Digest::finalize);
-        let sum = if self.fields_expire { valkey } else { redis };
+        let sum = self.sums.map(Digest::finalize)[usize::from(self.fields_expire)];
         self.out.write_all(&sum.to_le_bytes())?;
         let mut file = self.out.into_inner().map_err(io::IntoInnerError::into_error)?;
         if self.fields_expire {
             file.seek(SeekFrom::Start(0))?;
-            file.write_all(VALKEY_9)?;
+            file.write_all(self.dialect.head())?;
         }
         Ok(file)
     }

@@ -42,6 +42,9 @@ pub(super) const POLICIES: [(&str, EvictionPolicy); 8] = [
     ("volatile-ttl", EvictionPolicy::VolatileTtl),
 ];
 
+const NO_PRIMARY: &str =
+    "Accepted and discarded, since no node logs in to a primary with a password.";
+
 fn memory(value: &[u8]) -> Result<u64, Rejection> {
     let text = std::str::from_utf8(value).ok();
     text.and_then(parse_bytes).ok_or("argument must be a memory value")
@@ -489,6 +492,8 @@ pub const PARAMETERS: &[Parameter] = &[
         "Old name of `list-max-listpack-size`."
     ),
     busy!("lua-time-limit", "Old name of `busy-reply-threshold`."),
+    settable("masterauth", |_| Vec::new(), |_, _| Ok(()), NO_PRIMARY),
+    settable("masteruser", |_| Vec::new(), |_, _| Ok(()), NO_PRIMARY),
     settable(
         "maxclients",
         |s| s.maxclients.to_string().into(),
@@ -777,7 +782,7 @@ fn set_appendfsync(settings: &mut Settings, value: &[u8]) -> Result<(), Rejectio
         b"always" => Durability::Always,
         b"everysec" => Durability::Everysec,
         b"no" if settings.durability == Durability::None => return Ok(()),
-        b"no" => return Err("the journal is synced every second at least"),
+        b"no" => Durability::Everysec, // the journal is synced every second at least
         _ => return Err("argument(s) must be one of the following: everysec, always, no"),
     };
     if settings.durability == Durability::None {
@@ -831,9 +836,7 @@ fn set_output_limit(settings: &mut Settings, value: &[u8]) -> Result<(), Rejecti
         match class[0].to_ascii_lowercase().as_str() {
             "normal" => normal = OutputLimit { hard, soft, soft_seconds },
             "pubsub" => pubsub = OutputLimit { hard, soft, soft_seconds },
-            "replica" | "slave" => {
-                return Err("this server has clients of classes normal and pubsub only.");
-            }
+            "replica" | "slave" => {} // no client is a replica
             _ => return Err("Invalid client class specified in buffer limit configuration."),
         }
     }

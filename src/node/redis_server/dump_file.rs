@@ -2,8 +2,8 @@
 //!
 //! It reads a point-in-time RDB file from its own node with SYNC, so clients are served meanwhile.
 
+use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -13,11 +13,13 @@ use dataplane::driver::Waker;
 use dataplane::publish::Publisher;
 use dataplane::shard::{RunState, ShardHandle};
 use rustix::process::{Signal, getpid, kill_process};
-use shards::command::{COMMANDS, Flags, RequestPolicy};
+use shards::command::{COMMANDS, CommandSpec, Flags, Renames, RequestPolicy};
 use shards::persistence::Persistence;
+use shards::rdb::{Dialect, RdbReader, RdbWriter};
 use shards::settings::{DumpFile, Settings};
 
-use super::originals;
+use super::stored_copies::StoredCopies;
+use crate::node::random::random_hex;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::now;
 
@@ -29,8 +31,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Length of the random delimiter before and after the RDB file in the reply to SYNC.
 const MARK_BYTES: usize = 40;
 
+/// The names by which the node calls its own commands, in spite of `rename-command`.
+#[derive(Clone, Debug)]
+pub(super) struct OwnCommands {
+    client: Vec<u8>,
+    sync: Vec<u8>,
+}
+
+impl OwnCommands {
+    pub(super) fn new(renames: &mut Renames) -> Result<Self, String> {
+        let client = renames.internal_name("client", random_hex()?.as_bytes());
+        Ok(Self { client, sync: renames.internal_name("sync", random_hex()?.as_bytes()) })
+    }
+}
+
 struct DumpWriter {
-    path: PathBuf,
+    copies: StoredCopies,
+    commands: OwnCommands,
+    dialect: Dialect,
     state: Arc<DumpFile>,
     /// The state of the data directory's snapshots, if it has any. Each save of the RDB file also
     /// takes a snapshot.
@@ -41,15 +59,23 @@ struct DumpWriter {
 }
 
 pub(super) fn start(
-    path: PathBuf,
+    copies: StoredCopies,
+    commands: OwnCommands,
     state: Arc<DumpFile>,
-    snapshots: Option<Arc<Persistence>>,
     shards: &ShardThreads,
 ) -> io::Result<()> {
     state.saves_at_exit.store(true, Ordering::Release);
     let (wakers, settings) = (shards.wakers.clone(), shards.settings.clone());
-    let writer =
-        DumpWriter { path, state, snapshots, shards: shards.handles.clone(), wakers, settings };
+    let writer = DumpWriter {
+        dialect: copies.dialect(),
+        copies,
+        commands,
+        state,
+        snapshots: shards.snapshots.clone(),
+        shards: shards.handles.clone(),
+        wakers,
+        settings,
+    };
     std::thread::Builder::new().name("storage-dump".into()).spawn(move || writer.run()).map(drop)
 }
 
@@ -72,10 +98,14 @@ impl DumpWriter {
         let (saves, thread) = (&self.state.saves, std::thread::current());
         saves.wake_by(Box::new(move || thread.unpark()));
         let (mut saved_at, mut saved_writes) = (Instant::now(), 0);
+        let (mut saved_flushes, mut upkeep) = (0, Upkeep::default());
         loop {
-            let writes = self.write_commands();
+            upkeep.run(&self.copies, self.is_appendonly());
+            let (writes, flushes) = (self.calls(may_write), self.calls(|it| it.name == "flushall"));
             if self.state.shuts_down.load(Ordering::Acquire)
                 || self.is_at_save_point(saved_at.elapsed(), writes - saved_writes)
+                // As in Redis, the file must not keep what FLUSHALL has deleted.
+                || flushes > saved_flushes && !self.settings.subscribe().get().save.is_empty()
             {
                 saves.ask();
             }
@@ -84,22 +114,30 @@ impl DumpWriter {
                 continue;
             }
             saves.begin(now());
+            saved_flushes = flushes;
             let shuts_down = self.state.shuts_down.swap(false, Ordering::AcqRel);
             // A write that is acknowledged during the last save would be missing from the file.
-            let paused = if shuts_down { self.call("CLIENT PAUSE 86400000 WRITE") } else { Ok(()) };
+            let paused = if shuts_down { self.call_client("PAUSE 86400000 WRITE") } else { Ok(()) };
             let saved = paused.and_then(|()| self.save());
             match &saved {
                 Ok(()) => saved_writes = writes,
-                Err(error) => tracing::error!("cannot write {}: {error}", self.path.display()),
+                Err(error) => {
+                    tracing::error!("cannot write {}: {error}", self.copies.dump.path().display())
+                }
             }
             if shuts_down && saved.is_ok() {
                 self.state.saves_at_exit.store(false, Ordering::Release);
+                if self.is_appendonly()
+                    && let Err(error) = self.copies.hand_back()
+                {
+                    tracing::warn!("Redis cannot start from the append-only files: {error}");
+                }
             }
             // A failed save cancels SHUTDOWN, but not a signal: the journal has all keys.
             let exits = shuts_down && !self.state.saves_at_exit.load(Ordering::Acquire);
             if shuts_down
                 && !exits
-                && let Err(error) = self.call("CLIENT UNPAUSE")
+                && let Err(error) = self.call_client("UNPAUSE")
             {
                 tracing::error!("writes stay paused until CLIENT UNPAUSE: {error}");
             }
@@ -121,21 +159,28 @@ impl DumpWriter {
         }
     }
 
-    /// Runs a command whose reply is `OK` on this node.
-    fn call(&self, command: &str) -> io::Result<()> {
-        let mut socket = self.shards[0].connect_for_backup(&self.wakers[0])?;
-        socket.write_all(format!("{command}\r\n").as_bytes())?;
-        let mut reply = String::new();
-        BufReader::new(socket).read_line(&mut reply)?;
-        if reply == "+OK\r\n" { Ok(()) } else { Err(io::Error::other(reply.trim_end())) }
+    fn is_appendonly(&self) -> bool {
+        self.settings.subscribe().get().redis_server.as_ref().is_some_and(|it| it.appendonly)
     }
 
-    /// The number of commands so far that may have changed keys.
-    fn write_commands(&self) -> u64 {
-        let writes = COMMANDS.iter().filter(|spec| {
-            spec.flags.has(Flags::WRITE) || spec.request_policy == RequestPolicy::Script
-        });
-        writes
+    /// Sends a command to this node, and returns the first line of its reply, and the rest.
+    fn call(&self, name: &[u8], args: &str) -> io::Result<(String, impl BufRead + use<>)> {
+        let mut socket = self.shards[0].connect_for_backup(&self.wakers[0])?;
+        socket.write_all(format!("{} {args}\r\n", shards::config_text::quoted(name)).as_bytes())?;
+        let (mut reply, mut line) = (BufReader::with_capacity(1 << 20, socket), String::new());
+        reply.read_line(&mut line)?;
+        Ok((line.trim_end().into(), reply))
+    }
+
+    fn call_client(&self, args: &str) -> io::Result<()> {
+        let (reply, _) = self.call(&self.commands.client, args)?;
+        if reply == "+OK" { Ok(()) } else { Err(io::Error::other(reply)) }
+    }
+
+    /// The number of calls so far of the selected commands.
+    fn calls(&self, is_selected: fn(&CommandSpec) -> bool) -> u64 {
+        let specs = COMMANDS.iter().filter(|spec| is_selected(spec));
+        specs
             .flat_map(|spec| self.shards.iter().map(move |it| it.shard_stats.calls.of(spec).get()))
             .sum()
     }
@@ -161,31 +206,75 @@ impl DumpWriter {
     }
 
     fn write_file(&self) -> io::Result<()> {
-        let temporary = self.path.with_file_name(format!("temp-{}.rdb", std::process::id()));
-        let new = AtomicFile::create_at(temporary, &self.path, 0o666)?;
-        let mut socket = self.shards[0].connect_for_backup(&self.wakers[0])?;
-        socket.write_all(b"*1\r\n$4\r\nSYNC\r\n")?;
-        let (mut reply, mut head) = (BufReader::with_capacity(1 << 20, socket), String::new());
-        reply.read_line(&mut head)?;
-        let mark = head
-            .trim_end()
-            .strip_prefix("$EOF:")
-            .ok_or_else(|| io::Error::other(head.trim_end()))?;
-        // The last bytes are held back, because they are the mark if the connection ends.
-        let mut pending = Vec::new();
-        while reply.by_ref().take(1 << 20).read_to_end(&mut pending)? > 0 {
-            let complete = pending.len().saturating_sub(MARK_BYTES);
-            new.file().write_all(&pending[..complete])?;
-            pending.drain(..complete);
+        let (dump, path) = (&self.copies.dump, self.copies.dump.path());
+        let temporary = path.with_file_name(format!("temp-{}.rdb", std::process::id()));
+        let new = AtomicFile::create_at(temporary.clone(), path, 0o666)?;
+        let (line, mut reply) = self.call(&self.commands.sync, "")?;
+        let mark = line.strip_prefix("$EOF:").ok_or_else(|| io::Error::other(&*line))?;
+        let mut head = [0; 9];
+        reply.read_exact(&mut head)?;
+        let export = head.as_slice().chain(reply);
+        match Dialect::of_writer(&head).is_some_and(|it| it != self.dialect) {
+            true => convert(export, self.dialect, new.file())?,
+            false => copy(export, mark, new.file())?,
         }
-        if pending != mark.as_bytes() {
-            return Err(io::Error::other("the node has aborted the export"));
+        if let Some(copy) = dump.keep_original()? {
+            tracing::info!("the previous {} stays as {}", path.display(), copy.display());
         }
-        if let Some(copy) = originals::keep(&self.path)? {
-            tracing::info!("the previous {} stays as {}", self.path.display(), copy.display());
-        }
+        // Whichever file a crash leaves, the next start must not take it for a backup.
+        dump.claim(&[path, &temporary])?;
         new.commit()?;
-        originals::mark_known(&self.path);
-        Ok(())
+        dump.claim(&[path])
     }
+}
+
+/// The work on the other copies of the keys that the server needs each second.
+#[derive(Default)]
+struct Upkeep {
+    /// The last value of `appendonly`, which CONFIG SET can change.
+    appendonly: Option<bool>,
+    has_failed: bool,
+}
+
+impl Upkeep {
+    fn run(&mut self, copies: &StoredCopies, appendonly: bool) {
+        let result = match self.appendonly == Some(appendonly) {
+            true => copies.update_inventory(),
+            false => copies.take_over(appendonly).map(|()| self.appendonly = Some(appendonly)),
+        };
+        if let Some(error) = result.as_ref().err().filter(|_| !self.has_failed) {
+            tracing::warn!("{error}");
+        }
+        self.has_failed = result.is_err();
+    }
+}
+
+fn may_write(spec: &CommandSpec) -> bool {
+    spec.flags.has(Flags::WRITE) || spec.request_policy == RequestPolicy::Script
+}
+
+/// Copies the reply to SYNC, which ends with `mark`.
+fn copy(mut export: impl Read, mark: &str, mut file: &File) -> io::Result<()> {
+    // The last bytes are held back, because they are the mark if the connection ends.
+    let mut pending = Vec::new();
+    while export.by_ref().take(1 << 20).read_to_end(&mut pending)? > 0 {
+        let complete = pending.len().saturating_sub(MARK_BYTES);
+        file.write_all(&pending[..complete])?;
+        pending.drain(..complete);
+    }
+    if pending != mark.as_bytes() {
+        return Err(io::Error::other("the node has aborted the export"));
+    }
+    Ok(())
+}
+
+/// Writes the RDB data in the reply to SYNC in another dialect.
+fn convert(export: impl Read, dialect: Dialect, file: &File) -> io::Result<()> {
+    let mut reader = RdbReader::new(export).map_err(io::Error::other)?;
+    let mut writer = RdbWriter::in_dialect(file, dialect)?;
+    while let Some(entry) = reader.next_entry().map_err(io::Error::other)? {
+        writer.add(&entry)?;
+    }
+    reader.take_libraries().iter().try_for_each(|code| writer.add_library(code))?;
+    writer.finish().map(drop)
 }

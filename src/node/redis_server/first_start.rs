@@ -1,29 +1,32 @@
-//! Loads `dump.rdb` or the append-only files of Redis into a node that has no keys of its own.
+//! Loads `dump.rdb` or the append-only files of Redis into a node, at its first start or for a
+//! restore.
 //!
 //! The files are read into one shard without an event loop. Its keys become the first snapshot of the
-//! data directory, so an interrupted start leaves nothing behind. The files are never changed.
+//! data directory, so a damaged file changes nothing.
 
-use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use ::transfer::restore::words::is;
 use dataplane::shard::UpgradePhase;
 use dataplane::storage::bulk::Bulk;
-use dataplane::storage::directory::{JOURNAL, has_keys};
 use dataplane::storage::disk::RealDisk;
 use dataplane::storage::loading::LoadRouter;
-use dataplane::storage::{rebuild, text_file, transfer};
+use dataplane::storage::{rebuild, transfer};
 use rustix::fs::{MemfdFlags, memfd_create};
 use shards::rdb::RdbReader;
-use shards::rdb::aof::{AofError, CommandReader, parse_manifest};
+use shards::rdb::aof::{AofError, CommandReader};
 
+use super::RedisServerSetup;
 use super::offline_shard::OfflineShard;
-use super::{DataFiles, RedisServerSetup, originals};
+use super::source::Format;
+use super::stored_copies::CopyError;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::{NodeStorage, now};
+
+/// Redis 8 writes a few bytes for its modules even if they have no data.
+const MAX_EMPTY_MODULE_BYTES: u64 = 32;
 
 /// Keys loaded from Redis' files for a node without a journal, kept in a file until its shards run.
 pub(crate) struct PendingKeys(File, LoadRouter);
@@ -41,90 +44,58 @@ impl PendingKeys {
     }
 }
 
-/// Reads the files of Redis, unless the data directory has been used before.
+/// Reads the files of Redis if they have the newest keys.
 ///
 /// # Errors
-/// If a file is damaged, or has something that the node would lose.
+/// If a file is damaged or has something that the node would lose, or if it is unclear which keys
+/// are meant.
 pub(crate) fn prepare(
     setup: &RedisServerSetup,
     storage: &mut NodeStorage,
     shards: &[std::sync::Arc<dataplane::shard::ShardHandle>],
 ) -> Result<Option<PendingKeys>, String> {
-    let (files, directory) = (&setup.files, storage.keys.as_ref().map(|keys| keys.directory()));
-    if let Some(path) = directory.map(|it| it.path()).filter(|path| is_used(path)) {
-        if originals::is_foreign(&files.dump) {
-            let (dump, path) = (files.dump.display(), path.display());
-            tracing::warn!(
-                "{dump} has been replaced, and is not read; to restore it, stop the server and remove {path}"
-            );
+    let (copies, appendonly) = (setup.copies(storage), setup.shared.appendonly);
+    let (text, mut pending) = (|error: CopyError| error.to_string(), None);
+    if !appendonly {
+        copies.warn_of_unread_aof();
+    }
+    if let Some(files) = copies.select(appendonly).map_err(text)? {
+        let mut shard = OfflineShard::new(storage.seed);
+        for path in &files.paths {
+            let allows_truncation =
+                setup.files.aof.allows_truncation && files.paths.last() == Some(path);
+            read(path, files.format == Format::Dump, allows_truncation, &mut shard)
+                .map_err(|reason| format!("{}: {reason}", path.display()))?;
+            tracing::info!("loaded {}", path.display());
         }
+        copies.make_room(&files).map_err(text)?;
+        pending = store(&shard, storage, shards)
+            .map_err(|error| format!("cannot store the keys of Redis: {error}"))?;
+    }
+    copies.take_over(appendonly).map_err(text)?;
+    Ok(pending)
+}
+
+/// Makes the keys of `shard` the first snapshot, or returns them if the node has no journal.
+fn store(
+    shard: &OfflineShard,
+    storage: &mut NodeStorage,
+    shards: &[std::sync::Arc<dataplane::shard::ShardHandle>],
+) -> std::io::Result<Option<PendingKeys>> {
+    if let Some(keys) = &storage.keys {
+        rebuild::write_snapshot(
+            &Bulk::plain(RealDisk),
+            keys.directory(),
+            &shard.shard.store,
+            now(),
+        )?;
         return Ok(None);
     }
-    let (mut shard, paths) =
-        (OfflineShard::new(storage.seed), files.to_load(setup.shared.appendonly)?);
-    for path in &paths {
-        let allows_truncation = files.allows_truncation && paths.last() == Some(path);
-        read(path, *path == files.dump, allows_truncation, &mut shard)
-            .map_err(|reason| format!("{}: {reason}", path.display()))?;
-        tracing::info!("loaded {}", path.display());
-    }
-    let failed = |error| format!("cannot store the keys of Redis: {error}");
-    match directory {
-        _ if paths.is_empty() => Ok(None),
-        Some(directory) => {
-            originals::keep(&files.dump).map_err(failed)?;
-            rebuild::write_snapshot(&Bulk::plain(RealDisk), directory, &shard.shard.store, now())
-                .map_err(failed)?;
-            Ok(None)
-        }
-        None => {
-            let file = File::from(
-                memfd_create("keys", MemfdFlags::CLOEXEC).map_err(|it| failed(it.into()))?,
-            );
-            transfer::export(&shard.shard, &file).map_err(failed)?;
-            // Shards import keys only in this phase, in which clients wait in the backlog.
-            shards.iter().for_each(|shard| shard.upgrade.set_phase(UpgradePhase::Standby));
-            Ok(storage.prepare_import(shards.len()).map(|homes| PendingKeys(file, homes)))
-        }
-    }
-}
-
-/// Whether a data directory has been used before: it has a snapshot or a journal segment.
-fn is_used(directory: &Path) -> bool {
-    let mut segments = fs::read_dir(directory.join(JOURNAL)).into_iter().flatten().flatten();
-    has_keys(directory) || segments.any(|file| file.path().extension().is_none())
-}
-
-impl DataFiles {
-    /// The files from which to load keys, in order. As in Redis, `appendonly` selects the
-    /// append-only files or the RDB file.
-    fn to_load(&self, appendonly: bool) -> Result<Vec<PathBuf>, String> {
-        let failed = |path: &Path, reason: String| format!("{}: {reason}", path.display());
-        let exists =
-            |path: &Path| path.try_exists().map_err(|error| failed(path, error.to_string()));
-        match [&self.manifest, &self.single_aof].into_iter().find(|path| exists(path) != Ok(false))
-        {
-            Some(path) if !appendonly => {
-                tracing::warn!("{} is not read, because appendonly is no", path.display())
-            }
-            Some(path) if *path == self.single_aof => return Ok(vec![path.clone()]),
-            Some(path) => {
-                let names = text_file::read(path)
-                    .map_err(AofError::Io)
-                    .and_then(|text| parse_manifest(&text));
-                let names = names.map_err(|error| failed(path, error.to_string()))?;
-                if names.is_empty() {
-                    return Err(failed(path, "the manifest names no file".into()));
-                }
-                return Ok(names
-                    .iter()
-                    .map(|name| path.with_file_name(OsStr::from_bytes(name)))
-                    .collect());
-            }
-            None => {}
-        }
-        Ok(Vec::from_iter(exists(&self.dump)?.then(|| self.dump.clone())))
-    }
+    let file = File::from(memfd_create("keys", MemfdFlags::CLOEXEC)?);
+    transfer::export(&shard.shard, &file)?;
+    // Shards import keys only in this phase, in which clients wait in the backlog.
+    shards.iter().for_each(|shard| shard.upgrade.set_phase(UpgradePhase::Standby));
+    Ok(storage.prepare_import(shards.len()).map(|homes| PendingKeys(file, homes)))
 }
 
 /// Reads RDB data, or an append-only file that may begin with RDB data.
@@ -153,6 +124,12 @@ fn read(
         }
         for code in reader.take_libraries() {
             shard.execute(&[b"FUNCTION".to_vec(), b"LOAD".to_vec(), code])?;
+        }
+        if reader.module_bytes() > MAX_EMPTY_MODULE_BYTES {
+            tracing::warn!(
+                "{} has search indexes or other data of modules, which are not loaded",
+                path.display()
+            );
         }
         position = reader.position();
     }

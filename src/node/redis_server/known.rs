@@ -16,7 +16,7 @@ const IGNORED: &str = "always-show-logo aof_rewrite_cpulist availability_zone bg
     enable-debug-command enable-module-command enable-protected-configs events-per-io-thread \
     extended-redis-compatibility gopher-enabled hide-user-data-from-log ignore-warnings import-mode \
     jemalloc-bg-thread lazyexpire-nested-arbitrary-keys loading-process-events-interval-bytes \
-    loadmodule locale-collate lookahead masterauth masteruser max-new-connections-per-cycle \
+    loadmodule locale-collate lookahead max-new-connections-per-cycle \
     max-new-tls-connections-per-cycle maxmemory-clients mptcp proc-title-template \
     propagation-error-behavior req-res-logfile sanitize-dump-payload server-cpulist server_cpulist \
     set-proc-title slaveof slowlog-entry-max-argc slowlog-entry-max-string-len \
@@ -24,7 +24,7 @@ const IGNORED: &str = "always-show-logo aof_rewrite_cpulist availability_zone bg
     tls-auth-clients-user tls-auto-reload-interval tls-client-cert-file tls-client-key-file \
     tls-client-key-file-pass tls-cluster tls-dh-params-file tls-prefer-server-ciphers \
     tls-replication tls-ca-cert-dir tls-ciphers tls-ciphersuites tls-key-file-pass tls-protocols \
-    key-load-delay unixsocketgroup use-exit-on-panic watchdog-period acl-user-default rename-command";
+    key-load-delay unixsocketgroup use-exit-on-panic watchdog-period acl-user-default";
 
 /// Whether Redis or Valkey has a directive of this name that Corelane does not implement.
 pub(super) fn is_ignored(name: &str) -> bool {
@@ -36,10 +36,6 @@ pub(super) fn is_ignored(name: &str) -> bool {
 pub(super) fn rejection(directive: &Directive, has_tls: bool) -> Option<&'static str> {
     let value = directive.text().to_lowercase();
     Some(match (&*directive.name, &*value) {
-        ("rename-command", _) => {
-            "commands cannot be renamed, so this one would stay available; deny it with an ACL rule, \
-             as in `user default on >PASSWORD ~* &* +@all -flushall`"
-        }
         ("replicaof" | "slaveof", value) if value != "no one" => {
             "this node cannot be a replica of Redis, and would serve no copy of its keys; copy them \
              with `corelane import --follow`, or replicate with `corelane serve`"

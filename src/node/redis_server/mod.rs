@@ -2,30 +2,38 @@
 //!
 //! ```text
 //! redis.conf, --DIRECTIVE --> directives --> translate --> flags of `serve`, and RedisServerSetup
-//! dump.rdb, append-only files --> first_start --> the first snapshot of the data directory
+//! dump.rdb, append-only files --> stored_copies selects --> first_start --> the first snapshot
 //! SAVE, BGSAVE, save points --> dump_file --> dbfilename
 //! ```
 
+mod append_only;
 pub(crate) mod directives;
 pub(crate) mod dump_file;
+mod dump_history;
+mod files;
 pub(crate) mod first_start;
+mod inventory;
 mod known;
 mod offline_shard;
-mod originals;
 pub(crate) mod process;
+mod source;
+mod stored_copies;
 pub(crate) mod translate;
 
-use std::io::Write;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 
-use shards::persistence::Persistence;
+use shards::command::Renames;
+use shards::persistence::Durability;
 use shards::settings::lasting::Values;
 use shards::settings::{RedisServer, Settings};
 
 use crate::node::startup::shard_threads::ShardThreads;
+use crate::node::startup::storage::NodeStorage;
+use append_only::AppendOnlyFiles;
+use dump_file::OwnCommands;
 use process::PidFile;
+use stored_copies::StoredCopies;
 
 /// The save points of Redis if the configuration has none.
 const DEFAULT_SAVE: &str = "3600 1 300 100 60 10000";
@@ -41,6 +49,8 @@ pub(crate) struct RedisServerSetup {
     pub(crate) socket_mode: Option<u32>,
     pid_file: Option<PathBuf>,
     files: DataFiles,
+    renames: Renames,
+    own_commands: OwnCommands,
     requirepass: Vec<u8>,
     availability_zone: Vec<u8>,
     /// Parameters from the configuration file.
@@ -54,12 +64,21 @@ pub(crate) struct RedisServerSetup {
 #[derive(Debug)]
 struct DataFiles {
     dump: PathBuf,
-    /// The manifest of a multi-part append-only file (Redis 7).
-    manifest: PathBuf,
-    /// The path of the single append-only file that Redis used before version 7.
-    single_aof: PathBuf,
-    /// Whether the last append-only file may end within a command (`aof-load-truncated`).
-    allows_truncation: bool,
+    aof: AppendOnlyFiles,
+}
+
+/// What a server cleans up when it exits.
+pub(crate) struct RunningServer {
+    _pid_file: Option<PidFile>,
+    copies: StoredCopies,
+}
+
+impl Drop for RunningServer {
+    fn drop(&mut self) {
+        if let Err(error) = self.copies.update_inventory() {
+            tracing::warn!("{error}");
+        }
+    }
 }
 
 impl RedisServerSetup {
@@ -73,21 +92,35 @@ impl RedisServerSetup {
         settings.apply_sources(self.document.clone());
     }
 
+    /// Applies `rename-command` to this process. Call this before the shards start.
+    pub(crate) fn rename_commands(&self) {
+        self.renames.clone().install();
+    }
+
+    fn copies(&self, storage: &NodeStorage) -> StoredCopies {
+        let has_journal = storage.durability != Durability::None;
+        StoredCopies::new(&self.files, storage.path.as_deref().filter(|_| has_journal))
+    }
+
     /// Starts the thread that writes `dbfilename`, and announces that the keys are loaded.
-    /// `snapshots` is the state of the node's own snapshots, if it has a journal.
     ///
     /// # Errors
     /// If the thread cannot be started.
     pub(crate) fn start(
         &self,
         shards: &ShardThreads,
-        snapshots: Option<Arc<Persistence>>,
-    ) -> Result<Option<PidFile>, String> {
-        dump_file::start(self.files.dump.clone(), self.shared.dump_file.clone(), snapshots, shards)
-            .map_err(|error| format!("cannot start a thread: {error}"))?;
+        storage: &NodeStorage,
+    ) -> Result<RunningServer, String> {
+        let copies = self.copies(storage);
+        dump_file::start(
+            copies.clone(),
+            self.own_commands.clone(),
+            self.shared.dump_file.clone(),
+            shards,
+        )
+        .map_err(|error| format!("cannot start a thread: {error}"))?;
         let pid_file = self.pid_file.clone().and_then(PidFile::write);
-        // Test containers and scripts wait for this line of Redis. A closed stderr is no error.
-        let _ = writeln!(std::io::stderr(), "Ready to accept connections tcp");
-        Ok(pid_file)
+        process::announce_readiness();
+        Ok(RunningServer { _pid_file: pid_file, copies })
     }
 }

@@ -1,8 +1,8 @@
 //! A shard without an event loop or clients, which executes the keys and commands of Redis' files.
 
 use shards::command::{
-    CommandError, ConnStats, Flow, Group, NodeApi, NodeInfo, OwnedArgs, Shard, dispatch, lookup,
-    resolve,
+    CommandError, ConnStats, Flow, Group, NodeApi, NodeInfo, OwnedArgs, Shard, builtin, dispatch,
+    lookup, resolve,
 };
 use shards::ids::{ClientId, DbId};
 use shards::rdb::{Entry, Value};
@@ -82,7 +82,7 @@ impl OfflineShard {
     /// Executes a command, and fails if its reply is an error.
     pub(super) fn execute(&mut self, command: &[Vec<u8>]) -> Result<(), String> {
         let owned = OwnedArgs::of(&Vec::from_iter(command.iter().map(Vec::as_slice)));
-        let (args, spec) = (owned.as_args(), lookup(&command[0]));
+        let (args, spec) = (owned.as_args(), lookup(&command[0]).or(builtin(&command[0])));
         // Consumer groups store the current time.
         let of_stream =
             spec.map(|spec| resolve(spec, &args)).filter(|it| it.group == Group::Stream);

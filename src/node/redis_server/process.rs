@@ -3,11 +3,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Seek, Write};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{MemfdFlags, fstat, memfd_create};
 
 /// Set in the environment of a process whose standard streams are already redirected.
 const DETACHED_VARIABLE: &str = "CORELANE_DETACHED";
@@ -81,6 +82,17 @@ impl Detachment {
         );
         eprintln!("{}", lines.join("\n"));
         Ok(ExitCode::FAILURE)
+    }
+}
+
+/// Prints the line of Redis for which test containers and scripts wait. Redis prints it to standard
+/// output, and `logfile` is standard error. A closed stream is no error.
+pub(super) fn announce_readiness() {
+    const LINE: &str = "Ready to accept connections tcp";
+    let identity = |stream: BorrowedFd<'_>| fstat(stream).ok().map(|it| (it.st_dev, it.st_ino));
+    let _ = writeln!(io::stderr(), "{LINE}");
+    if identity(io::stdout().as_fd()) != identity(io::stderr().as_fd()) {
+        let _ = writeln!(io::stdout(), "{LINE}");
     }
 }
 

@@ -9,10 +9,13 @@ use std::sync::Arc;
 use dataplane::storage::directory::DirectoryError;
 use dataplane::storage::text_file;
 use shards::acl::file::ConfiguredUsers;
+use shards::command::{RenameError, Renames};
 use shards::settings::lasting::{SettingError, Values, add_value};
 use shards::settings::{RedisServer, Settings, UNUSED};
 
+use super::append_only::AppendOnlyFiles;
 use super::directives::{Directive, Directives, Origin};
+use super::dump_file::OwnCommands;
 use super::process::Detachment;
 use super::{DataFiles, RedisServerSetup, known};
 use crate::node::startup::{data_dir, storage};
@@ -25,7 +28,7 @@ const OWN_SWITCHES: [&str; 2] = ["memcached-no-auth", "memcached-flush-all"];
 /// Redis directives that are translated individually, each by its own code.
 const READ_BY_NAME: &str = "aclfile aof-load-truncated appenddirname appendfilename appendonly \
     availability-zone bind daemonize dbfilename logfile loglevel pidfile port protected-mode \
-    requirepass supervised tls-auth-clients tls-ca-cert-file tls-cert-file tls-key-file tls-port \
+    rename-command requirepass supervised tls-auth-clients tls-ca-cert-file tls-cert-file tls-key-file tls-port \
     unixsocket unixsocketperm user";
 /// Directives that CONFIG GET reports as they were given, with their defaults.
 const REPORTED: [(&str, &str); 10] = [
@@ -70,9 +73,7 @@ impl Parameters {
 
     fn add(&mut self, directive: &Directive) -> Result<(), String> {
         let (name, mut value) = (&*directive.name, directive.text());
-        let class = value.split(' ').next().unwrap_or_default().to_lowercase();
         match name {
-            "client-output-buffer-limit" if matches!(&*class, "replica" | "slave") => return Ok(()),
             "replicaof" | "slaveof" => return Ok(()), // all values but `no one` have been rejected
             "proto-max-bulk-len"
                 if crate::node::options::bytes(&value.to_lowercase())
@@ -83,6 +84,10 @@ impl Parameters {
             }
             // The journal is synced every second at least, which is safer.
             "appendfsync" if value.eq_ignore_ascii_case("no") => value = "everysec".into(),
+            "masterauth" | "masteruser" => {
+                self.ignored.insert(name.into());
+                return Ok(());
+            }
             "databases" if value.parse::<u32>().is_ok_and(|count| count > u8::MAX.into()) => {
                 self.ignored.insert("databases above 255".into());
                 value = u8::MAX.to_string();
@@ -129,7 +134,7 @@ impl Directives {
             |name: &str, value: OsString| flags.extend([format!("--{name}").into(), value]);
         flag("durability", if has_journal { "everysec" } else { "none" }.into());
         if has_journal {
-            flag("data-dir", self.data_dir(&files.dump)?.into());
+            flag("data-dir", self.data_dir(&files, appendonly)?.into());
         }
         flag("log-level", self.log_level()?.into());
         for directive in OWN_FLAGS.split(' ').filter_map(|name| self.last(name)) {
@@ -147,7 +152,10 @@ impl Directives {
                 self.last(name).map(Directive::value).transpose()?.unwrap_or_default().to_vec(),
             )
         };
+        let mut renames = self.renames()?;
         let mut setup = RedisServerSetup {
+            own_commands: OwnCommands::new(&mut renames)?,
+            renames,
             addresses,
             bind,
             socket_mode: self.socket_mode()?,
@@ -161,6 +169,21 @@ impl Directives {
         };
         setup.shared.users = Arc::new(self.users(&setup)?);
         Ok(Translation { flags, setup, detachment: self.detachment()?, ignored })
+    }
+
+    fn renames(&self) -> Result<Renames, String> {
+        let mut renames = Renames::default();
+        for directive in self.list.iter().filter(|it| it.name == "rename-command") {
+            let [old, new] = &directive.args[..] else {
+                return Err(directive.error("expected a command and its new name, or \"\""));
+            };
+            match renames.add(old, new) {
+                // Redis has commands that Corelane lacks, such as DEBUG. They are disabled anyway.
+                Err(RenameError::Unknown) if shards::acl::is_unsupported_command(old) => {}
+                added => added.map_err(|error| directive.error(error))?,
+            }
+        }
+        Ok(renames)
     }
 
     fn last(&self, name: &str) -> Option<&Directive> {
@@ -296,23 +319,35 @@ impl Directives {
         let parts = self.dir.join(name("appenddirname", "appendonlydir")?);
         Ok(DataFiles {
             dump: self.dir.join(name("dbfilename", "dump.rdb")?),
-            manifest: parts.join(aof).with_added_extension("manifest"),
-            single_aof: self.dir.join(aof),
-            allows_truncation: self.is_yes("aof-load-truncated", true)?,
+            aof: AppendOnlyFiles {
+                manifest: parts.join(aof).with_added_extension("manifest"),
+                single: self.dir.join(aof),
+                allows_truncation: self.is_yes("aof-load-truncated", true)?,
+            },
         })
     }
 
     /// The data directory, which is named after the Redis data files. If a running server on
     /// another port uses the same files, this server gets a separate directory, and reuses it on
     /// later starts.
-    fn data_dir(&self, dump: &Path) -> Result<PathBuf, String> {
+    fn data_dir(&self, files: &DataFiles, appendonly: bool) -> Result<PathBuf, String> {
         let port = self.port("port", 6379)?;
         let mut shared =
-            self.dir.join(data_dir::DEFAULT).join(dump.file_name().unwrap_or_default());
+            self.dir.join(data_dir::DEFAULT).join(files.dump.file_name().unwrap_or_default());
         for (name, default) in REPORTED.into_iter().filter(|(name, _)| name.starts_with("append")) {
             if let Some(directive) = self.last(name).filter(|it| it.text() != default) {
                 shared.add_extension(directive.path()?);
             }
+        }
+        // With `appendonly yes`, Redis keeps its keys when `dbfilename` changes.
+        let owner = files.aof.owner().filter(|_| appendonly && !shared.exists());
+        if let Some(dir) = owner.map(|it| shared.with_file_name(it)).filter(|it| it.exists())
+            && !matches!(
+                storage::open_directory(&dir, "a starting server"),
+                Err(DirectoryError::InUse { .. })
+            )
+        {
+            return Ok(dir);
         }
         let has_own_port = |owner: &str| {
             let mut numbers =

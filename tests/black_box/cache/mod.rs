@@ -16,6 +16,7 @@ mod memcached;
 mod memory_limit;
 mod newer_commands;
 mod rebalance;
+mod redis_restore;
 mod redis_server;
 pub(crate) mod replication;
 pub(crate) mod sharding;

@@ -12,12 +12,12 @@ use support::node::{binary, shards};
 use support::peer::free_address;
 use support::{Client, Value, eventually, tools};
 
-const LIMIT: Duration = Duration::from_secs(20);
+pub(super) const LIMIT: Duration = Duration::from_secs(20);
 
 /// A server that runs in a temporary directory, and a client connected to it.
-struct Server {
-    client: Client,
-    process: Daemon,
+pub(super) struct Server {
+    pub(super) client: Client,
+    pub(super) process: Daemon,
     address: SocketAddr,
 }
 
@@ -34,20 +34,20 @@ impl Server {
         Self { client, process, address }
     }
 
-    fn corelane(dir: &Folder, args: &[&str]) -> Self {
+    pub(super) fn corelane(dir: &Folder, args: &[&str]) -> Self {
         let mut command = Command::new(binary());
         command.arg("redis-server").args(args).args(["--shards", &shards()]);
         Self::start(command, dir, free_address())
     }
 
-    fn valkey(dir: &Folder, args: &[&str]) -> Self {
+    pub(super) fn valkey(dir: &Folder, args: &[&str]) -> Self {
         let mut command = Command::new(tools::valkey_server());
         command.args(args);
         Self::start(command, dir, free_address())
     }
 
     #[track_caller]
-    fn run(&mut self, lines: &[&str]) {
+    pub(super) fn run(&mut self, lines: &[&str]) {
         lines.iter().for_each(|line| assert!(!self.client.call(line).is_error(), "{line}"));
     }
 }
@@ -77,7 +77,7 @@ fn a_configuration_with_includes_and_users_works_under_the_name_of_redis() {
 fn errors_name_the_file_and_the_line() {
     let dir = Folder::new();
     for line in [
-        "rename-command FLUSHALL \"\"",
+        "rename-command FLUSHALL GET",
         "maxmemory lots",
         "nonsense 1",
         "dir \"open",
@@ -92,6 +92,37 @@ fn errors_name_the_file_and_the_line() {
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && error.contains("redis.conf:3"), "{line}: {error}");
     }
+}
+
+#[test]
+fn renamed_commands_are_gone_for_clients_and_scripts() {
+    let dir = Folder::new();
+    let renames = ["FLUSHALL \"\"", "get Read", "DEBUG \"\"", "SYNC \"\"", "CLIENT c"];
+    dir.write("redis.conf", &renames.map(|it| format!("rename-command {it}\n")).concat());
+    let mut server = protected(&dir, &["redis.conf"]);
+    wait_until_loaded(&mut server);
+    server.run(&["SET key 1"]);
+    assert_eq!(server.client.call("READ key").text(), "1");
+    for line in ["FLUSHALL", "GET key", "SYNC", "EVAL redis.call('flushall') 0"] {
+        assert!(server.client.call(line).text().contains("nknown command"), "{line}");
+    }
+    assert!(server.client.call("PSYNC ? -1").text().starts_with("NOMASTERLINK"));
+    server.client.send(b"SHUTDOWN\r\n");
+    eventually("the server exits", LIMIT, || server.process.has_exited());
+    assert_eq!(Server::valkey(&dir, &[]).client.call("GET key").text(), "1");
+}
+
+#[test]
+fn shutdown_nosave_does_not_wait_for_a_busy_script() {
+    let dir = Folder::new();
+    let flags = ["--busy-reply-threshold", "10", "--drain-timeout", "3600"];
+    let mut server = protected(&dir, &flags);
+    wait_until_loaded(&mut server);
+    let mut looping = Client::connect(server.address);
+    looping.send(b"EVAL \"redis.call('set', KEYS[1], 1) while true do end\" 1 key\r\n");
+    eventually("the script is busy", LIMIT, || server.client.call("GET key").is_error());
+    server.client.send(b"SHUTDOWN NOSAVE\r\n");
+    eventually("the server exits", LIMIT, || server.process.has_exited());
 }
 
 #[test]
@@ -229,7 +260,7 @@ fn logins(server: &Server, credentials: &str) -> (bool, bool) {
 }
 
 /// Starts a server with a password, and waits until it has loaded its stored users.
-fn protected(dir: &Folder, args: &[&str]) -> Server {
+pub(super) fn protected(dir: &Folder, args: &[&str]) -> Server {
     let server = Server::corelane(dir, args);
     eventually("the start is complete", LIMIT, || {
         fs::read_to_string(dir.path("log")).is_ok_and(|log| log.contains("Ready to accept"))

@@ -1,4 +1,4 @@
-//! SYNC, REPLCONF and CL.EXPORT: commands that read all keys as an RDB file.
+//! SYNC, PSYNC, REPLCONF and CL.EXPORT: commands that read all keys as an RDB file.
 //!
 //! They only check their arguments. The server does the transfer, because it involves all shards.
 
@@ -28,6 +28,14 @@ fn begin(c: &mut Context<'_>, framing: ExportFraming) -> Done {
 
 pub(crate) fn sync(c: &mut Context<'_>) -> Done {
     begin(c, ExportFraming::Stream)
+}
+
+/// After any other error, a replica falls back to SYNC. It would drop its keys, load a file that no
+/// changes follow, and begin again at once.
+pub(crate) fn psync(_: &mut Context<'_>) -> Done {
+    Err(CommandError::Text(
+        "NOMASTERLINK Corelane sends no changes to Redis replicas; copy its keys with `redis-cli --rdb`",
+    ))
 }
 
 pub(crate) fn next_chunk(c: &mut Context<'_>) -> Done {

@@ -7,11 +7,12 @@ use crate::command::{KeySearch, KeySpec};
 use crate::glob;
 use crate::reply::Reply;
 
-use crate::command::lookup::{find, lookup};
+use crate::command::lookup::find;
 use crate::command::spec::{CommandSpec, Flags};
 use crate::command::syntax::{self, ArgKind, ArgSyntax};
 use crate::command::table::COMMANDS;
 use crate::command::{CommandError, Context};
+use crate::command::{builtin, lookup};
 
 type Done = Result<(), CommandError>;
 
@@ -343,7 +344,7 @@ pub(crate) fn getkeysandflags(c: &mut Context<'_>) -> Done {
 
 /// The HELP subcommand of a container: lists each subcommand with its summary.
 pub(crate) fn help(c: &mut Context<'_>) -> Done {
-    let parent = c.spec.parent().and_then(|name| lookup(name.as_bytes()));
+    let parent = c.spec.parent().and_then(|name| builtin(name.as_bytes()));
     let Some(parent) = parent else { return Err(CommandError::Syntax) };
     let title = parent.name.to_uppercase();
     let mut lines =

@@ -106,6 +106,11 @@ pub(crate) fn shutdown(c: &mut Context<'_>) -> Done {
     if save == Some(true) && !force {
         check_stored(c)?;
     }
+    if save == Some(false) {
+        let abandon = &mut |old: &Settings| Ok(Settings { abandons_scripts: true, ..old.clone() });
+        let settings = c.node.change_settings(abandon)?;
+        c.shard.set_settings(settings);
+    }
     c.node.shut_down();
     c.flow = Flow::Close;
     Ok(())

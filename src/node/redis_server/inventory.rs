@@ -1,0 +1,123 @@
+//! The inventory of a data directory, which shows whether an archive was unpacked over it.
+//!
+//! `redis-server.json` lists the journal's segments and the snapshots. Each new version of it also
+//! renames the empty file `redis-server.mark-N`. An archive overwrites the first file and adds its own
+//! mark, so two marks mean a restore, and the list then tells the archive's files from later ones.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use dataplane::storage::directory::{JOURNAL, SNAPSHOTS};
+use serde::{Deserialize, Serialize};
+
+use super::files::{if_exists, unused_name, write_synced};
+
+const FILE: &str = "redis-server.json";
+const MARK_PREFIX: &str = "redis-server.mark-";
+/// The file with a data directory's ID and hash seed.
+const IDENTITY: &str = "node";
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(super) struct Inventory {
+    /// The segments and snapshots, as paths below the data directory.
+    files: BTreeSet<String>,
+    /// Whether the last start left append-only files of Redis unread, because of `appendonly no`.
+    pub(super) has_unread_aof: bool,
+    /// Whether the keys came from Redis and not from Valkey, if either has written the files.
+    pub(super) is_from_redis: Option<bool>,
+}
+
+impl Inventory {
+    /// `None` for a directory that is new, or that only an earlier release has used.
+    pub(super) fn read(directory: &Path) -> io::Result<Option<Self>> {
+        let text = if_exists(fs::read(directory.join(FILE)))?;
+        text.map(|text| serde_json::from_slice(&text).map_err(io::Error::other)).transpose()
+    }
+
+    /// Lists the directory's files again, and stores the inventory if that or `edit` has changed it.
+    pub(super) fn update(directory: &Path, edit: impl FnOnce(&mut Self)) -> io::Result<Self> {
+        // In an upgrade, two processes use the directory.
+        let lock = File::open(directory)?;
+        lock.lock()?;
+        let (old, mut marks) = (Self::read(directory)?, marks(directory)?);
+        let mut new = Self { files: data_files(directory)?, ..old.clone().unwrap_or_default() };
+        edit(&mut new);
+        if old.as_ref() != Some(&new) || marks.len() != 1 {
+            write_synced(&directory.join(FILE), &serde_json::to_vec(&new)?)?;
+            let mark = directory.join(format!("{MARK_PREFIX}{:016x}", fastrand::u64(..)));
+            match marks.pop() {
+                Some(old) => fs::rename(old, mark)?,
+                None => drop(File::create(mark)?),
+            }
+            marks.into_iter().try_for_each(fs::remove_file)?;
+            lock.sync_all()?;
+        }
+        Ok(new)
+    }
+
+    /// Whether the directory has files that were deleted before this inventory was taken. An archive
+    /// of an earlier release brings them back without a mark.
+    pub(super) fn has_older_files(&self, directory: &Path) -> io::Result<bool> {
+        let is_older = |file: &String| {
+            let dir = Path::new(file).parent();
+            self.files.range(file.clone()..).next().is_some_and(|it| Path::new(it).parent() == dir)
+        };
+        Ok(data_files(directory)?.difference(&self.files).any(is_older))
+    }
+
+    /// Moves the files that this inventory does not list to a new directory, and returns it.
+    pub(super) fn move_others_aside(&self, directory: &Path) -> io::Result<Option<PathBuf>> {
+        let others = &data_files(directory)? - &self.files;
+        if others.is_empty() {
+            return Ok(None);
+        }
+        let aside = unused_name(&directory.with_added_extension("replaced"));
+        fs::create_dir(&aside)?;
+        fs::set_permissions(&aside, fs::metadata(directory)?.permissions())?;
+        fs::copy(directory.join(IDENTITY), aside.join(IDENTITY))?;
+        for dir in [JOURNAL, SNAPSHOTS] {
+            fs::create_dir(aside.join(dir))?;
+        }
+        for file in others {
+            fs::rename(directory.join(&file), aside.join(&file))?;
+        }
+        for dir in [JOURNAL, SNAPSHOTS] {
+            File::open(aside.join(dir))?.sync_all()?;
+            File::open(directory.join(dir))?.sync_all()?;
+        }
+        Ok(Some(aside))
+    }
+}
+
+/// Whether a data directory has a snapshot or a journal segment.
+pub(super) fn is_used(directory: &Path) -> io::Result<bool> {
+    Ok(!data_files(directory)?.is_empty())
+}
+
+/// Whether an archive of a data directory was unpacked over it since the last start.
+pub(super) fn is_unpacked(directory: &Path) -> io::Result<bool> {
+    Ok(marks(directory)?.len() > 1)
+}
+
+fn marks(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let marks = names(directory)?.into_iter().filter(|name| name.starts_with(MARK_PREFIX));
+    Ok(marks.map(|name| directory.join(name)).collect())
+}
+
+fn data_files(directory: &Path) -> io::Result<BTreeSet<String>> {
+    let mut files = BTreeSet::new();
+    for dir in [JOURNAL, SNAPSHOTS] {
+        let complete = names(&directory.join(dir))?.into_iter();
+        let complete = complete.filter(|name| name.parse::<u64>().is_ok());
+        files.extend(complete.map(|name| format!("{dir}/{name}")));
+    }
+    Ok(files)
+}
+
+fn names(dir: &Path) -> io::Result<Vec<String>> {
+    let entries = if_exists(fs::read_dir(dir))?.into_iter().flatten();
+    entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+}
