@@ -158,7 +158,7 @@ pub struct Settings {
     pub process_nonce: u32,
     /// The directives of `corelane redis-server`; `None` for `corelane serve`.
     pub redis_server: Option<RedisServer>,
-    /// Whether SHUTDOWN NOSAVE ends the node, so that a busy script does not delay its exit.
+    /// Set by SHUTDOWN NOSAVE, so that a busy script does not delay its exit.
     pub abandons_scripts: bool,
     /// The settings of the memcached port.
     pub memcached: MemcachedSettings,

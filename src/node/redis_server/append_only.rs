@@ -25,8 +25,8 @@ const SINGLE_GUARD: &[u8] = b"Corelane has newer keys: start it, and run SHUTDOW
 
 /// What is in the place of the append-only files.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Found {
-    Nothing,
+pub(super) enum AofState {
+    Missing,
     Guard,
     /// The base file that a shutdown has left for Redis, which has not started since.
     HandedBack(PathBuf),
@@ -53,19 +53,19 @@ impl AppendOnlyFiles {
         (Path::new(name).file_name() == Some(name.as_ref())).then(|| name.into())
     }
 
-    pub(super) fn find(&self) -> io::Result<Found> {
+    pub(super) fn state(&self) -> io::Result<AofState> {
         let manifest = if_exists(text_file::read(&self.manifest))?;
         let is_own = manifest.as_ref().is_some_and(|it| it.starts_with(SIGNATURE.as_bytes()));
         let is_guard = manifest.as_ref().is_some_and(|it| it.ends_with(GUARD.as_bytes()));
         let files = manifest.as_deref().map(|text| self.listed_files(text)).transpose()?;
         Ok(match files {
             // Redis writes a manifest of its own when it opens the files.
-            Some(files) if !is_own => Found::Files(files),
-            _ if self.has_single_file()? => Found::Files(vec![self.single.clone()]),
-            None => Found::Nothing,
-            Some(_) if is_guard => Found::Guard,
-            Some(files) if files == [self.own_base()] => Found::HandedBack(self.own_base()),
-            Some(files) => Found::Files(files),
+            Some(files) if !is_own => AofState::Files(files),
+            _ if self.has_single_file()? => AofState::Files(vec![self.single.clone()]),
+            None => AofState::Missing,
+            Some(_) if is_guard => AofState::Guard,
+            Some(files) if files == [self.own_base()] => AofState::HandedBack(self.own_base()),
+            Some(files) => AofState::Files(files),
         })
     }
 
@@ -85,6 +85,12 @@ impl AppendOnlyFiles {
         Ok(head != SINGLE_GUARD)
     }
 
+    /// The directory or the single file, for messages.
+    pub(super) fn location(&self) -> PathBuf {
+        let dir = self.manifest.parent().filter(|_| self.manifest.exists());
+        dir.unwrap_or(&self.single).into()
+    }
+
     fn own_base(&self) -> PathBuf {
         self.manifest.with_extension("corelane.base.rdb")
     }
@@ -92,13 +98,16 @@ impl AppendOnlyFiles {
     /// Replaces the files with a guard for the data directory `directory`. Those of Redis stay under
     /// another name, which is returned.
     pub(super) fn guard(&self, directory: &Path) -> io::Result<Option<PathBuf>> {
-        let (found, has_single_file) = (self.find()?, self.has_single_file()?);
-        let mut originals = match found {
-            Found::Guard => return Ok(None),
-            Found::Files(files) if files != [self.single.clone()] => {
+        let is_owner = self.owner().is_some_and(|name| directory.ends_with(name));
+        let has_single_file = self.has_single_file()?;
+        let mut originals = match self.state() {
+            Ok(AofState::Guard) if is_owner => return Ok(None),
+            Ok(AofState::Files(files)) if files != [self.single.clone()] => {
                 [files, vec![self.manifest.clone()]].concat()
             }
-            _ => Vec::new(),
+            Ok(_) => Vec::new(),
+            // The files of a damaged manifest stay where they are.
+            Err(_) => vec![self.manifest.clone()],
         };
         originals.extend(has_single_file.then(|| self.single.clone()));
         let name = self.single.file_name().unwrap_or_default();
@@ -120,12 +129,19 @@ impl AppendOnlyFiles {
         Ok((!originals.is_empty()).then_some(kept))
     }
 
-    /// Makes `dump`, which has all keys, the base of append-only files for Redis.
-    pub(super) fn hand_back(&self, directory: &Path, dump: &Path) -> io::Result<()> {
+    /// Makes `dump`, which has all keys, the base of append-only files for Redis. `record` gets the
+    /// base file before the manifest names it.
+    pub(super) fn hand_back(
+        &self,
+        directory: &Path,
+        dump: &Path,
+        record: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> io::Result<()> {
         self.guard(directory)?;
         let base = self.own_base();
         if_exists(fs::remove_file(&base))?;
         link_or_copy(dump, &base)?;
+        record(&base)?;
         let name = shards::config_text::quoted(base.file_name().unwrap_or_default().as_bytes());
         self.write_manifest(directory, &format!("file {name} seq 1 type b\n"))
     }

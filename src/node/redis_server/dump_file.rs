@@ -98,9 +98,9 @@ impl DumpWriter {
         let (saves, thread) = (&self.state.saves, std::thread::current());
         saves.wake_by(Box::new(move || thread.unpark()));
         let (mut saved_at, mut saved_writes) = (Instant::now(), 0);
-        let (mut saved_flushes, mut upkeep) = (0, Upkeep::default());
+        let (mut saved_flushes, mut maintenance) = (0, CopyMaintenance::default());
         loop {
-            upkeep.run(&self.copies, self.is_appendonly());
+            maintenance.run(&self.copies, self.is_appendonly());
             let (writes, flushes) = (self.calls(may_write), self.calls(|it| it.name == "flushall"));
             if self.state.shuts_down.load(Ordering::Acquire)
                 || self.is_at_save_point(saved_at.elapsed(), writes - saved_writes)
@@ -218,25 +218,19 @@ impl DumpWriter {
             true => convert(export, self.dialect, new.file())?,
             false => copy(export, mark, new.file())?,
         }
-        if let Some(copy) = dump.keep_original()? {
-            tracing::info!("the previous {} stays as {}", path.display(), copy.display());
-        }
-        // Whichever file a crash leaves, the next start must not take it for a backup.
-        dump.claim(&[path, &temporary])?;
-        new.commit()?;
-        dump.claim(&[path])
+        dump.replace(new, &temporary)
     }
 }
 
 /// The work on the other copies of the keys that the server needs each second.
 #[derive(Default)]
-struct Upkeep {
+struct CopyMaintenance {
     /// The last value of `appendonly`, which CONFIG SET can change.
     appendonly: Option<bool>,
     has_failed: bool,
 }
 
-impl Upkeep {
+impl CopyMaintenance {
     fn run(&mut self, copies: &StoredCopies, appendonly: bool) {
         let result = match self.appendonly == Some(appendonly) {
             true => copies.update_inventory(),

@@ -9,27 +9,16 @@ use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use atomic_file::AtomicFile;
 use sha2::{Digest, Sha256};
 use shards::rdb::Dialect;
 
 use super::files::{if_exists, link_or_copy, write_synced};
+use super::source::FileState;
 use crate::node::startup::data_dir;
 
 /// The owner of a file that a server without a journal has written.
 const NO_DIRECTORY: &str = "/";
-
-/// Where the keys of an RDB file come from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// There is no such file.
-    Missing,
-    /// This server has loaded or written it, so its data directory is at least as new.
-    Own,
-    /// An earlier release has loaded or written it.
-    EarlierRelease,
-    /// Redis, a backup, or a server with another data directory.
-    Foreign,
-}
 
 /// The RDB file of one server.
 #[derive(Clone, Debug)]
@@ -54,26 +43,57 @@ impl DumpHistory {
         self.path.with_file_name(data_dir::DEFAULT).join(name).with_added_extension(extension)
     }
 
-    /// The recorded owner of the RDB data in `file`: `Some(None)` if an earlier release recorded it.
-    fn owner_of(&self, print: &str) -> io::Result<Option<Option<String>>> {
+    /// The owner that was recorded with a fingerprint; empty if an earlier release recorded it.
+    fn owner_of(&self, fingerprint: &str) -> io::Result<Option<String>> {
         let known = if_exists(fs::read_to_string(self.companion("known")))?.unwrap_or_default();
         let mut lines = known.lines().map(|line| line.split_once(' ').unwrap_or((line, "")));
-        let owner = lines.find(|(known, _)| *known == print).map(|(_, owner)| owner);
-        Ok(owner.map(|owner| (!owner.is_empty()).then(|| owner.into())))
+        Ok(lines.find(|(known, _)| *known == fingerprint).map(|(_, owner)| owner.into()))
     }
 
-    /// The origin of `file`, which is the RDB file or a copy of it.
-    pub(super) fn origin_of(&self, file: &Path) -> io::Result<Origin> {
-        let Some(print) = if_exists(fingerprint(file))? else { return Ok(Origin::Missing) };
-        Ok(match self.owner_of(&print)? {
-            Some(Some(owner)) if without_port(&owner) == without_port(&self.owner) => Origin::Own,
-            Some(None) => Origin::EarlierRelease,
-            _ => Origin::Foreign,
+    pub(super) fn state(&self) -> io::Result<FileState> {
+        let Some(current) = if_exists(fingerprint(&self.path))? else {
+            return Ok(FileState::Missing);
+        };
+        let is_own = |owner: String| owner.is_empty() || is_same_server(&owner, &self.owner);
+        Ok(if self.owner_of(&current)?.is_some_and(is_own) {
+            FileState::Own
+        } else {
+            FileState::Foreign
         })
     }
 
+    /// Records the RDB file as this server's, so that no later start takes it for a backup.
+    pub(super) fn adopt(&self) -> io::Result<()> {
+        let _lock = self.lock()?;
+        if self.state()? == FileState::Foreign {
+            self.keep_original()?;
+            self.claim(&[&self.path])?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the RDB file with `new`, which is at `temporary`.
+    pub(super) fn replace(&self, new: AtomicFile, temporary: &Path) -> io::Result<()> {
+        let _lock = self.lock()?;
+        if let Some(copy) = self.keep_original()? {
+            tracing::info!("the previous {} stays as {}", self.path.display(), copy.display());
+        }
+        // A crash can leave either file.
+        self.claim(&[&self.path, temporary])?;
+        new.commit()?;
+        self.claim(&[&self.path])
+    }
+
+    /// Excludes servers on other ports, which share the RDB file.
+    fn lock(&self) -> io::Result<File> {
+        let dir = self.path.with_file_name(data_dir::DEFAULT);
+        fs::create_dir_all(&dir)?;
+        let dir = File::open(dir)?;
+        dir.lock().map(|()| dir)
+    }
+
     /// Records `files` as this server's, in the place of all earlier ones.
-    pub(super) fn claim(&self, files: &[&Path]) -> io::Result<()> {
+    fn claim(&self, files: &[&Path]) -> io::Result<()> {
         let mut text = String::new();
         for file in files {
             text.extend(if_exists(fingerprint(file))?.map(|it| format!("{it} {}\n", self.owner)));
@@ -83,14 +103,14 @@ impl DumpHistory {
 
     /// Keeps the RDB file under a second name, unless it is missing or Corelane has loaded or
     /// written it. Returns that name.
-    pub(super) fn keep_original(&self) -> io::Result<Option<PathBuf>> {
-        let Some(print) = if_exists(fingerprint(&self.path))? else { return Ok(None) };
-        if self.owner_of(&print)?.is_some() {
+    fn keep_original(&self) -> io::Result<Option<PathBuf>> {
+        let Some(current) = if_exists(fingerprint(&self.path))? else { return Ok(None) };
+        if self.owner_of(&current)?.is_some() {
             return Ok(None);
         }
         let first = self.companion("original");
-        let is_taken = if_exists(fingerprint(&first))?.is_some_and(|other| other != print);
-        let copy = if is_taken { self.companion(&print) } else { first };
+        let is_taken = if_exists(fingerprint(&first))?.is_some_and(|other| other != current);
+        let copy = if is_taken { self.companion(&current) } else { first };
         if !copy.exists() {
             link_or_copy(&self.path, &copy)?;
         }
@@ -103,14 +123,19 @@ impl DumpHistory {
     }
 }
 
-/// Servers that differ only in their port share the RDB file, and each has its own journal.
+/// Whether two data directories differ at most in their port. Such servers share the RDB file, and
+/// each has its own journal.
+pub(super) fn is_same_server(directory: &str, other: &str) -> bool {
+    without_port(directory) == without_port(other)
+}
+
 fn without_port(directory: &str) -> &str {
     let name = directory.rsplit_once('.').filter(|(_, port)| port.parse::<u16>().is_ok());
     name.map_or(directory, |(name, _)| name)
 }
 
 /// Identifies the content of an RDB file by its length and its checksum.
-fn fingerprint(dump: &Path) -> io::Result<String> {
+pub(super) fn fingerprint(dump: &Path) -> io::Result<String> {
     let (file, mut checksum) = (File::open(dump)?, [0; 8]);
     let len = file.metadata()?.len();
     file.read_exact_at(&mut checksum[..len.min(8) as usize], len.saturating_sub(8))?;

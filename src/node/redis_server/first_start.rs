@@ -56,8 +56,8 @@ pub(crate) fn prepare(
 ) -> Result<Option<PendingKeys>, String> {
     let (copies, appendonly) = (setup.copies(storage), setup.shared.appendonly);
     let (text, mut pending) = (|error: CopyError| error.to_string(), None);
-    if !appendonly {
-        copies.warn_of_unread_aof();
+    if let Some(path) = copies.unread_aof().filter(|_| !appendonly) {
+        tracing::warn!("{} is not read, because appendonly is no", path.display());
     }
     if let Some(files) = copies.select(appendonly).map_err(text)? {
         let mut shard = OfflineShard::new(storage.seed);
@@ -72,7 +72,11 @@ pub(crate) fn prepare(
         pending = store(&shard, storage, shards)
             .map_err(|error| format!("cannot store the keys of Redis: {error}"))?;
     }
-    copies.take_over(appendonly).map_err(text)?;
+    match copies.take_over(appendonly) {
+        // Earlier releases started without writing to these files. The dump thread tries again.
+        Err(_) if copies.lacks_inventory() => {}
+        result => result.map_err(text)?,
+    }
     Ok(pending)
 }
 

@@ -19,13 +19,26 @@ const MARK_PREFIX: &str = "redis-server.mark-";
 /// The file with a data directory's ID and hash seed.
 const IDENTITY: &str = "node";
 
+/// What the last server with this data directory did with the append-only files.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum AofUse {
+    /// It ran with `appendonly no`.
+    #[default]
+    Off,
+    /// The same, beside files of Redis.
+    Unread,
+    Guarded,
+    /// It left a base file with this fingerprint for Redis.
+    HandedBack(String),
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct Inventory {
     /// The segments and snapshots, as paths below the data directory.
     files: BTreeSet<String>,
-    /// Whether the last start left append-only files of Redis unread, because of `appendonly no`.
-    pub(super) has_unread_aof: bool,
+    pub(super) aof: AofUse,
     /// Whether the keys came from Redis and not from Valkey, if either has written the files.
     pub(super) is_from_redis: Option<bool>,
 }
@@ -38,7 +51,7 @@ impl Inventory {
     }
 
     /// Lists the directory's files again, and stores the inventory if that or `edit` has changed it.
-    pub(super) fn update(directory: &Path, edit: impl FnOnce(&mut Self)) -> io::Result<Self> {
+    pub(super) fn update(directory: &Path, edit: impl FnOnce(&mut Self)) -> io::Result<()> {
         // In an upgrade, two processes use the directory.
         let lock = File::open(directory)?;
         lock.lock()?;
@@ -55,7 +68,7 @@ impl Inventory {
             marks.into_iter().try_for_each(fs::remove_file)?;
             lock.sync_all()?;
         }
-        Ok(new)
+        Ok(())
     }
 
     /// Whether the directory has files that were deleted before this inventory was taken. An archive
@@ -74,6 +87,8 @@ impl Inventory {
         if others.is_empty() {
             return Ok(None);
         }
+        // A link may lead to another disk, to which no file can be renamed.
+        let directory = &fs::canonicalize(directory)?;
         let aside = unused_name(&directory.with_added_extension("replaced"));
         fs::create_dir(&aside)?;
         fs::set_permissions(&aside, fs::metadata(directory)?.permissions())?;

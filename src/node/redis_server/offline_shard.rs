@@ -75,14 +75,18 @@ impl OfflineShard {
     }
 
     /// Executes a command of an append-only file.
-    pub(super) fn replay(&mut self, command: Words) -> Result<(), String> {
+    pub(super) fn replay(&mut self, mut command: Words) -> Result<(), String> {
+        // Redis writes the names that `rename-command` gives.
+        if let Some(spec) = lookup(&command[0]) {
+            command[0] = spec.name.into();
+        }
         client_commands(command).iter().try_for_each(|command| self.execute(command))
     }
 
     /// Executes a command, and fails if its reply is an error.
     pub(super) fn execute(&mut self, command: &[Vec<u8>]) -> Result<(), String> {
         let owned = OwnedArgs::of(&Vec::from_iter(command.iter().map(Vec::as_slice)));
-        let (args, spec) = (owned.as_args(), lookup(&command[0]).or(builtin(&command[0])));
+        let (args, spec) = (owned.as_args(), builtin(&command[0]));
         // Consumer groups store the current time.
         let of_stream =
             spec.map(|spec| resolve(spec, &args)).filter(|it| it.group == Group::Stream);

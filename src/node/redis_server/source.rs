@@ -5,11 +5,13 @@
 pub(super) enum Directory {
     /// There is none, or it has never had a journal.
     Unused,
-    /// Only an earlier release has used it, so nothing tells whether Redis has run since.
+    /// Only an earlier release has used it, so nothing shows whether Redis has run since.
     EarlierRelease,
     Used,
-    /// An archive of it was unpacked over it.
+    /// An archive with an inventory was unpacked over it.
     Unpacked,
+    /// An archive of an earlier release was unpacked over it, so its files cannot be told apart.
+    Mixed,
 }
 
 /// The state of the RDB file, or of the append-only files.
@@ -20,8 +22,8 @@ pub(super) enum FileState {
     Own,
     /// Another program has put it there since the last start.
     Foreign,
-    /// It was there at the last start, and was not read.
-    Unread,
+    /// Its keys were never in the data directory, and nothing shows which are newer.
+    Unrelated,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +42,8 @@ pub(super) enum Source {
     Files(Format),
     /// These files and the data directory differ, and either could be meant.
     Ambiguous(Format),
+    /// No copy can be trusted.
+    None,
 }
 
 pub(super) fn choose(
@@ -48,30 +52,31 @@ pub(super) fn choose(
     aof: FileState,
     dump: FileState,
 ) -> Source {
-    let reads_aof = appendonly && matches!(aof, FileState::Foreign | FileState::Unread);
+    let aof = if appendonly { aof } else { FileState::Missing };
     let has_dump = dump != FileState::Missing;
-    match directory {
-        Directory::EarlierRelease => Source::Directory,
-        Directory::Used if reads_aof && aof == FileState::Unread => {
-            Source::Ambiguous(Format::AppendOnly)
-        }
-        _ if reads_aof => Source::Files(Format::AppendOnly),
-        Directory::Unused if has_dump => Source::Files(Format::Dump),
+    match (directory, aof) {
+        (Directory::EarlierRelease, _) => Source::Directory,
         // The journal in the archive of a running server can be incomplete, unlike its dump.
-        Directory::Unpacked if has_dump && !appendonly => Source::Files(Format::Dump),
-        Directory::Unpacked => Source::Archive,
-        Directory::Used if dump == FileState::Foreign => match (appendonly, aof) {
-            (true, FileState::Own) => Source::Ambiguous(Format::Dump),
-            _ => Source::Files(Format::Dump),
-        },
-        Directory::Unused | Directory::Used => Source::Directory,
+        (Directory::Unpacked | Directory::Mixed, _) if has_dump && !appendonly => {
+            Source::Files(Format::Dump)
+        }
+        (Directory::Mixed, _) => Source::None,
+        (_, FileState::Unrelated) => Source::Ambiguous(Format::AppendOnly),
+        (_, FileState::Foreign) => Source::Files(Format::AppendOnly),
+        (Directory::Unpacked, _) => Source::Archive,
+        (Directory::Unused, _) if has_dump => Source::Files(Format::Dump),
+        (Directory::Used, FileState::Own) if dump == FileState::Foreign => {
+            Source::Ambiguous(Format::Dump)
+        }
+        (Directory::Used, _) if dump == FileState::Foreign => Source::Files(Format::Dump),
+        (Directory::Unused | Directory::Used, _) => Source::Directory,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Directory::{EarlierRelease, Unpacked, Unused, Used};
-    use super::FileState::{Foreign, Missing, Own, Unread};
+    use super::Directory::{EarlierRelease, Mixed, Unpacked, Unused, Used};
+    use super::FileState::{Foreign, Missing, Own, Unrelated};
     use super::Format::{AppendOnly, Dump};
     use super::*;
 
@@ -87,9 +92,11 @@ mod tests {
             ("a restored dump", (Used, false, Own, Foreign), Source::Files(Dump)),
             ("the same, without other files", (Used, true, Missing, Foreign), Source::Files(Dump)),
             ("the same, beside a guard", (Used, true, Own, Foreign), Source::Ambiguous(Dump)),
-            ("appendonly is turned on", (Used, true, Unread, Own), Source::Ambiguous(AppendOnly)),
+            ("appendonly is new", (Used, true, Unrelated, Own), Source::Ambiguous(AppendOnly)),
             ("an archive", (Unpacked, false, Missing, Own), Source::Files(Dump)),
             ("an archive with a journal", (Unpacked, true, Own, Foreign), Source::Archive),
+            ("an old archive", (Mixed, false, Foreign, Own), Source::Files(Dump)),
+            ("an old archive with a journal", (Mixed, true, Foreign, Own), Source::None),
             ("an upgrade", (EarlierRelease, true, Foreign, Foreign), Source::Directory),
         ] {
             assert_eq!(choose(directory, appendonly, aof, dump), source, "{situation}");

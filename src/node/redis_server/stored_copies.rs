@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use shards::rdb::Dialect;
 
 use super::DataFiles;
-use super::append_only::{AppendOnlyFiles, Found};
-use super::dump_history::{DumpHistory, Origin, dialect_of};
-use super::inventory::{Inventory, is_unpacked, is_used};
+use super::append_only::{AofState, AppendOnlyFiles};
+use super::dump_history::{DumpHistory, dialect_of, fingerprint, is_same_server};
+use super::inventory::{AofUse, Inventory, is_unpacked, is_used};
 use super::source::{Directory, FileState, Format, Source, choose};
 
 /// Why a start cannot decide on its keys.
@@ -18,12 +18,22 @@ pub(super) enum CopyError {
     #[error("{}: {error}", path.display())]
     Io { path: PathBuf, error: io::Error },
     #[error(
-        "cannot tell which keys are meant: those in {}, or those in {}; move the unwanted one away, \
-         and start again",
-        directory.display(),
-        file.display()
+        "cannot tell which keys are meant: those in {own}, or those in {other}. To keep the first, \
+         move {other} away; to load the second, move {obstacle} away",
+        own = own.display(), other = other.display(), obstacle = obstacle.display()
     )]
-    Ambiguous { directory: PathBuf, file: PathBuf },
+    Ambiguous { own: PathBuf, other: PathBuf, obstacle: PathBuf },
+    #[error(
+        "{} has the files of an archive beside newer ones; move it away, and unpack the archive again",
+        .0.display()
+    )]
+    Mixed(PathBuf),
+}
+
+impl CopyError {
+    fn ambiguous(own: &Path, other: PathBuf) -> Self {
+        Self::Ambiguous { own: own.into(), other, obstacle: own.into() }
+    }
 }
 
 fn at(path: &Path) -> impl FnOnce(io::Error) -> CopyError {
@@ -53,60 +63,49 @@ impl StoredCopies {
     /// Returns the files that replace the keys of the data directory, if any. Otherwise makes that
     /// directory ready to load.
     pub(super) fn select(&self, appendonly: bool) -> Result<Option<FilesToLoad>, CopyError> {
-        let dir = self.directory.as_deref();
-        let (state, inventory) = match dir {
-            Some(dir) => directory_state(dir).map_err(at(dir))?,
-            None => (Directory::Unused, Inventory::default()),
+        let dump_path = self.dump.path();
+        let dump = FilesToLoad { format: Format::Dump, paths: vec![dump_path.into()] };
+        let Some(dir) = self.directory.as_deref() else {
+            return Ok(dump_path.try_exists().map_err(at(dump_path))?.then_some(dump));
         };
-        let state_of = |file: &Path| self.file_state(file, &inventory).map_err(at(file));
-        let dump = state_of(self.dump.path())?;
-        let (aof, aof_paths) =
-            match self.find_aof(appendonly && state != Directory::EarlierRelease)? {
-                Found::Nothing => (FileState::Missing, Vec::new()),
-                Found::HandedBack(base)
-                    if state == Directory::Unused || state_of(&base)? == FileState::Foreign =>
-                {
-                    (FileState::Foreign, vec![base])
-                }
-                Found::Guard | Found::HandedBack(_) => (FileState::Own, Vec::new()),
-                Found::Files(files) if inventory.has_unread_aof => (FileState::Unread, files),
-                Found::Files(files) => (FileState::Foreign, files),
-            };
-        let paths_of = |format| match format {
-            Format::Dump => vec![self.dump.path().to_owned()],
-            Format::AppendOnly => aof_paths.clone(),
-        };
-        let ambiguous = |directory: &Path, format| CopyError::Ambiguous {
-            directory: directory.into(),
-            file: match paths_of(format).remove(0) {
-                file if file.parent() == self.aof.manifest.parent() => {
-                    file.parent().unwrap_or(&file).into()
-                }
-                file => file,
-            },
-        };
-        match (choose(state, appendonly, aof, dump), dir) {
-            (Source::Files(format), _) => {
-                let may_have_successor = format == Format::AppendOnly && state == Directory::Unused;
-                match dir.filter(|_| may_have_successor).and_then(|it| self.earlier_successor(it)) {
-                    Some(other) => Err(ambiguous(&other, format)),
-                    None => Ok(Some(FilesToLoad { format, paths: paths_of(format) })),
-                }
+        let (state, inventory) = directory_state(dir).map_err(at(dir))?;
+        if state == Directory::EarlierRelease {
+            if self.dump.state().is_ok_and(|it| it == FileState::Foreign) {
+                let (dump, dir) = (dump_path.display(), dir.display());
+                tracing::warn!(
+                    "{dump} has been replaced, and is not read; to restore it, stop the server and remove {dir}"
+                );
             }
-            (Source::Ambiguous(format), Some(dir)) => Err(ambiguous(dir, format)),
-            (Source::Archive, Some(dir)) => move_aside(&inventory, dir).map(|()| None),
-            _ => {
-                if state == Directory::Unused && appendonly && aof == FileState::Own {
+            return Ok(None);
+        }
+        let (aof, paths) = match appendonly {
+            true => self.aof_state(dir, state, &inventory).map_err(at(&self.aof.manifest))?,
+            false => (FileState::Missing, Vec::new()),
+        };
+        match choose(state, appendonly, aof, self.dump.state().map_err(at(dump_path))?) {
+            Source::Files(Format::Dump) => Ok(Some(dump)),
+            Source::Files(format) => match self.earlier_successor(dir) {
+                Some(other) if state == Directory::Unused => {
+                    Err(CopyError::ambiguous(&other, self.aof.location()))
+                }
+                _ => Ok(Some(FilesToLoad { format, paths })),
+            },
+            Source::Ambiguous(Format::Dump) => Err(CopyError::Ambiguous {
+                own: dir.into(),
+                other: dump_path.into(),
+                obstacle: self.aof.location(),
+            }),
+            Source::Ambiguous(Format::AppendOnly) => Err(CopyError::ambiguous(
+                dir,
+                self.other_owner(dir).unwrap_or_else(|| self.aof.location()),
+            )),
+            Source::None => Err(CopyError::Mixed(dir.into())),
+            Source::Archive => move_aside(&inventory, dir).map(|()| None),
+            Source::Directory => {
+                if state == Directory::Unused && aof == FileState::Own {
                     let manifest = self.aof.manifest.display();
                     tracing::warn!(
-                        "the server starts empty: the data directory that {manifest} names is gone"
-                    );
-                }
-                if dump == FileState::Foreign {
-                    let (dump, dir) =
-                        (self.dump.path().display(), dir.unwrap_or(Path::new("")).display());
-                    tracing::warn!(
-                        "{dump} has been replaced, and is not read; to restore it, stop the server and remove {dir}"
+                        "the server starts empty: {manifest} only refers to a data directory"
                     );
                 }
                 Ok(None)
@@ -114,23 +113,40 @@ impl StoredCopies {
         }
     }
 
-    /// Like [`AppendOnlyFiles::find`], but damaged files are an error only if they are needed.
-    fn find_aof(&self, is_needed: bool) -> Result<Found, CopyError> {
-        match self.aof.find() {
-            Err(_) if !is_needed => Ok(Found::Files(vec![self.aof.manifest.clone()])),
-            found => found.map_err(at(&self.aof.manifest)),
-        }
+    /// The state of the append-only files for the data directory `dir`, and the files to load.
+    fn aof_state(
+        &self,
+        dir: &Path,
+        state: Directory,
+        inventory: &Inventory,
+    ) -> io::Result<(FileState, Vec<PathBuf>)> {
+        let is_used = state != Directory::Unused;
+        let is_owner = self.aof.owner().is_some_and(|name| dir.ends_with(name));
+        Ok(match self.aof.state()? {
+            AofState::Missing => (FileState::Missing, Vec::new()),
+            AofState::Files(files) if is_used && inventory.aof == AofUse::Unread => {
+                (FileState::Unrelated, files)
+            }
+            AofState::Files(files) => (FileState::Foreign, files),
+            // Servers that have all run with `appendonly yes` share the manifest, and keep their keys.
+            _ if is_used && inventory.aof == AofUse::Off && self.other_owner(dir).is_some() => {
+                (FileState::Unrelated, Vec::new())
+            }
+            AofState::HandedBack(base)
+                if !is_used
+                    || is_owner && inventory.aof != AofUse::HandedBack(fingerprint(&base)?) =>
+            {
+                (FileState::Foreign, vec![base])
+            }
+            AofState::Guard | AofState::HandedBack(_) => (FileState::Own, Vec::new()),
+        })
     }
 
-    fn file_state(&self, file: &Path, inventory: &Inventory) -> io::Result<FileState> {
-        Ok(match (self.dump.origin_of(file)?, &self.directory) {
-            (Origin::Missing, _) => FileState::Missing,
-            (Origin::EarlierRelease, Some(dir)) if inventory.has_older_files(dir)? => {
-                FileState::Foreign
-            }
-            (Origin::Own | Origin::EarlierRelease, _) => FileState::Own,
-            (Origin::Foreign, _) => FileState::Foreign,
-        })
+    /// The data directory of another `dbfilename` that has taken the place of the append-only files.
+    fn other_owner(&self, dir: &Path) -> Option<PathBuf> {
+        let own = dir.file_name()?.to_string_lossy();
+        let other = dir.with_file_name(self.aof.owner().filter(|it| !is_same_server(it, &own))?);
+        is_used(&other).ok()?.then_some(other)
     }
 
     /// A data directory of an earlier release that may have continued the append-only files under
@@ -155,50 +171,57 @@ impl StoredCopies {
         // Without an inventory, an interrupted start would look like one of an earlier release.
         let dialect = dialect_of(&files.paths[0]);
         let updated = Inventory::update(dir, |it| {
-            it.has_unread_aof = false;
+            it.aof = AofUse::Off;
             it.is_from_redis = dialect.map(|it| it == Dialect::Redis).or(it.is_from_redis);
         });
-        updated.map(drop).map_err(at(dir))
+        updated.map_err(at(dir))
     }
 
     /// Records that the data directory has the newest keys. Call this before a client can write.
     pub(super) fn take_over(&self, appendonly: bool) -> Result<(), CopyError> {
         let Some(dir) = &self.directory else { return Ok(()) };
-        let dump = self.dump.path();
-        if self.dump.origin_of(dump).map_err(at(dump))? == Origin::Foreign {
-            self.dump.keep_original().and_then(|_| self.dump.claim(&[dump])).map_err(at(dump))?;
-        }
-        let found = self.find_aof(false)?;
-        let has_unread_aof = !appendonly && matches!(found, Found::Files(_));
-        if appendonly || matches!(found, Found::HandedBack(_)) {
+        self.dump.adopt().map_err(at(self.dump.path()))?;
+        let is_owner = self.aof.owner().is_some_and(|name| dir.ends_with(name));
+        if appendonly || is_owner && matches!(self.aof.state(), Ok(AofState::HandedBack(_))) {
             let kept = self.aof.guard(dir).map_err(at(&self.aof.manifest))?;
             kept.inspect(|it| {
                 tracing::info!("the append-only files of Redis stay in {}", it.display())
             });
         }
-        Inventory::update(dir, |it| it.has_unread_aof = has_unread_aof).map(drop).map_err(at(dir))
+        let aof = match appendonly {
+            true => AofUse::Guarded,
+            false if self.unread_aof().is_some() => AofUse::Unread,
+            false => AofUse::Off,
+        };
+        Inventory::update(dir, |it| it.aof = aof).map_err(at(dir))
     }
 
-    /// Logs a warning if there are append-only files of Redis, which `appendonly no` ignores.
-    pub(super) fn warn_of_unread_aof(&self) {
-        if let Ok(Found::Files(_)) = self.find_aof(false) {
-            let path = [&self.aof.manifest, &self.aof.single].into_iter().find(|it| it.exists());
-            path.inspect(|it| {
-                tracing::warn!("{} is not read, because appendonly is no", it.display())
-            });
-        }
+    /// Whether the next start will keep the data directory's keys without looking at other copies.
+    pub(super) fn lacks_inventory(&self) -> bool {
+        self.directory.as_ref().is_none_or(|dir| matches!(Inventory::read(dir), Ok(None)))
+    }
+
+    /// The place of append-only files that Redis has written, if there are any.
+    pub(super) fn unread_aof(&self) -> Option<PathBuf> {
+        matches!(self.aof.state(), Ok(AofState::Files(_)) | Err(_)).then(|| self.aof.location())
     }
 
     /// Lists the journal's new files and snapshots in the inventory.
     pub(super) fn update_inventory(&self) -> Result<(), CopyError> {
-        let Some(dir) = &self.directory else { return Ok(()) };
-        Inventory::update(dir, |_| ()).map(drop).map_err(at(dir))
+        let Some(dir) = self.directory.as_ref().filter(|_| !self.lacks_inventory()) else {
+            return Ok(());
+        };
+        Inventory::update(dir, |_| ()).map_err(at(dir))
     }
 
     /// Leaves append-only files for Redis that consist of the RDB file, which must have all keys.
     pub(super) fn hand_back(&self) -> Result<(), CopyError> {
         let Some(dir) = &self.directory else { return Ok(()) };
-        self.aof.hand_back(dir, self.dump.path()).map_err(at(&self.aof.manifest))
+        let record = |base: &Path| {
+            let aof = AofUse::HandedBack(fingerprint(base)?);
+            Inventory::update(dir, |it| it.aof = aof)
+        };
+        self.aof.hand_back(dir, self.dump.path(), record).map_err(at(&self.aof.manifest))
     }
 
     /// The dialect in which to write the RDB file: that of the files that were read.
@@ -214,10 +237,11 @@ impl StoredCopies {
 
 fn directory_state(dir: &Path) -> io::Result<(Directory, Inventory)> {
     let inventory = Inventory::read(dir)?;
-    let state = match inventory {
+    let state = match &inventory {
         _ if !is_used(dir)? => Directory::Unused,
         None => Directory::EarlierRelease,
         Some(_) if is_unpacked(dir)? => Directory::Unpacked,
+        Some(inventory) if inventory.has_older_files(dir)? => Directory::Mixed,
         Some(_) => Directory::Used,
     };
     Ok((state, inventory.unwrap_or_default()))

@@ -16,6 +16,7 @@ use shards::settings::{RedisServer, Settings, UNUSED};
 use super::append_only::AppendOnlyFiles;
 use super::directives::{Directive, Directives, Origin};
 use super::dump_file::OwnCommands;
+use super::inventory::is_used;
 use super::process::Detachment;
 use super::{DataFiles, RedisServerSetup, known};
 use crate::node::startup::{data_dir, storage};
@@ -82,8 +83,6 @@ impl Parameters {
                 self.ignored.insert("proto-max-bulk-len above 512mb".into());
                 value = "512mb".into();
             }
-            // The journal is synced every second at least, which is safer.
-            "appendfsync" if value.eq_ignore_ascii_case("no") => value = "everysec".into(),
             "masterauth" | "masteruser" => {
                 self.ignored.insert(name.into());
                 return Ok(());
@@ -340,8 +339,9 @@ impl Directives {
             }
         }
         // With `appendonly yes`, Redis keeps its keys when `dbfilename` changes.
-        let owner = files.aof.owner().filter(|_| appendonly && !shared.exists());
-        if let Some(dir) = owner.map(|it| shared.with_file_name(it)).filter(|it| it.exists())
+        let owner = files.aof.owner().filter(|_| appendonly && !is_used(&shared).unwrap_or(true));
+        if let Some(dir) =
+            owner.map(|it| shared.with_file_name(it)).filter(|it| *it != shared && it.exists())
             && !matches!(
                 storage::open_directory(&dir, "a starting server"),
                 Err(DirectoryError::InUse { .. })

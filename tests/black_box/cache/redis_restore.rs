@@ -25,7 +25,7 @@ impl Server {
 }
 
 /// The output of a server that refuses to start.
-fn refusal(mut command: Command, dir: &Folder, args: &[&str]) -> String {
+fn startup_error(mut command: Command, dir: &Folder, args: &[&str]) -> String {
     command.args(args).args(["--bind", "127.0.0.1", "--port", &free_address().port().to_string()]);
     let output = tools::run(command.current_dir(dir.path("")), LIMIT);
     assert!(!output.status.success());
@@ -43,7 +43,7 @@ fn both_servers_take_turns_with_append_only_files() {
     let dir = Folder::new();
     Server::valkey(&dir, &AOF).stop_after(&["SET key 1"], "NOSAVE");
     protected(&dir, &AOF).stop_after(&["INCR key"], "NOSAVE");
-    let error = refusal(Command::new(tools::valkey_server()), &dir, &AOF);
+    let error = startup_error(Command::new(tools::valkey_server()), &dir, &AOF);
     assert!(error.contains("corelane-has-newer-keys"), "{error}");
     protected(&dir, &[&AOF[..], &["--dbfilename", "shop.rdb"]].concat())
         .stop_after(&["INCR key"], "NOSAVE");
@@ -64,7 +64,7 @@ fn a_replaced_dump_is_restored_and_a_missing_or_damaged_one_changes_nothing() {
     fs::write(dir.path(dump), &backup[..backup.len() - 9]).expect("a file");
     let mut command = Command::new(binary());
     command.arg("redis-server");
-    assert!(refusal(command, &dir, &[]).contains(dump));
+    assert!(startup_error(command, &dir, &[]).contains(dump));
     fs::remove_file(dir.path(dump)).expect("a file");
     assert_eq!(protected(&dir, &[]).value(), "bad");
     fs::write(dir.path(dump), &backup).expect("a file");
@@ -101,8 +101,22 @@ fn a_dump_that_appendonly_would_hide_stops_the_start() {
     Server::valkey(&dir, &[]).stop_after(&["INCR key"], "SAVE");
     let mut command = Command::new(binary());
     command.arg("redis-server");
-    let error = refusal(command, &dir, &AOF);
+    let error = startup_error(command, &dir, &AOF);
     assert!(error.contains("corelane-data/dump.rdb, or those in"), "{error}");
     fs::remove_dir_all(dir.path("appendonlydir")).expect("a directory");
     assert_eq!(protected(&dir, &AOF).value(), "2");
+}
+
+#[test]
+fn another_dbfilename_never_brings_back_the_keys_of_a_trial() {
+    let (dir, shop) = (Folder::new(), ["--dbfilename", "shop.rdb"]);
+    protected(&dir, &shop).stop_after(&["SET key trial"], "SAVE");
+    protected(&dir, &AOF).stop_after(&["SET key real"], "SAVE");
+    let (flags, mut command) = ([&AOF[..], &shop].concat(), Command::new(binary()));
+    command.arg("redis-server");
+    let error = startup_error(command, &dir, &flags);
+    assert!(error.contains("corelane-data/shop.rdb, or those in"), "{error}");
+    fs::remove_dir_all(dir.path("corelane-data/shop.rdb")).expect("a directory");
+    assert_eq!(protected(&dir, &flags).value(), "real");
+    assert!(!dir.path("corelane-data/dump.rdb.replaced").exists());
 }
