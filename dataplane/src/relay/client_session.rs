@@ -1,40 +1,15 @@
 //! Follows the state that a relayed client's commands leave on the primary, as far as reads on the
 //! replica depend on it. No I/O.
 
-use shards::command::{Args, CommandSpec, Flags, Group, lookup, resolve};
+use shards::command::{Args, CommandSpec, Flags, Group, RelayRoute, lookup, resolve};
 
 /// Maximum total size of the commands that the replica's session must repeat.
 const MAX_SETUP_BYTES: usize = 4 << 10;
 
-/// Commands that the primary serves with one reply, whatever their group and flags suggest.
-const SINGLE_REPLY_COMMANDS: &[&str] = &[
-    "ping",
-    "echo",
-    "info",
-    "role",
-    "time",
-    "dbsize",
-    "wait",
-    "publish",
-    "spublish",
-    "touch",
-    "sentinel",
-    "config|get",
-    "memory|usage",
-    "acl|whoami",
-    "client|id",
-    "client|info",
-    "client|getname",
-    "client|setname",
-    "client|setinfo",
-];
-
 /// How the relay treats a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestKind {
-    /// A read that the replica may serve.
-    Read,
-    /// A command for the primary that has one reply.
+    /// A command that has one reply.
     Command,
     /// A command for the primary whose success [`ClientSession`] assumes.
     SessionChange,
@@ -71,7 +46,7 @@ impl ClientSession {
         self.is_readonly
             && !self.is_in_multi
             && !self.is_watching
-            && kind_of(spec) == RequestKind::Read
+            && spec.relay_route == RelayRoute::Read
     }
 
     /// Records that `request`, a call of `spec`, goes to the primary.
@@ -97,27 +72,12 @@ impl ClientSession {
                 let is_ended = name == "exec" && self.is_in_multi;
                 self.is_in_multi = !is_ended && (self.is_in_multi || name == "multi");
                 self.is_watching = !is_ended && (self.is_watching || name == "watch");
-                return kind_of(spec);
+                return match spec.relay_route {
+                    RelayRoute::Read | RelayRoute::Primary => RequestKind::Command,
+                    RelayRoute::Opaque => RequestKind::Opaque,
+                };
             }
         }
         RequestKind::SessionChange
-    }
-}
-
-fn kind_of(spec: &CommandSpec) -> RequestKind {
-    let has_single_reply =
-        SINGLE_REPLY_COMMANDS.contains(&spec.name) || spec.name.starts_with("command");
-    match spec.group {
-        // A container is what remains of an unknown subcommand, with which clients probe.
-        _ if has_single_reply || spec.flags.has(Flags::CONTAINER) => RequestKind::Command,
-        Group::Scripting | Group::Transactions | Group::Limits | Group::Cluster => {
-            RequestKind::Command
-        }
-        Group::PubSub | Group::Memcached => RequestKind::Opaque,
-        _ if spec.flags.has(Flags::WRITE) => RequestKind::Command,
-        Group::Server | Group::Connection => RequestKind::Opaque,
-        _ if !spec.flags.has(Flags::READONLY) => RequestKind::Opaque,
-        _ if spec.keys.is_none() || spec.flags.has(Flags::BLOCKING) => RequestKind::Command,
-        _ => RequestKind::Read,
     }
 }

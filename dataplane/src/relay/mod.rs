@@ -14,7 +14,10 @@
 mod client_session;
 mod incoming;
 mod pipe;
+pub(crate) mod primary_link;
 mod read_splitter;
+mod reply_reader;
+pub(crate) mod send_buffer;
 mod split_client;
 
 use std::collections::VecDeque;

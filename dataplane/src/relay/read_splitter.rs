@@ -12,9 +12,9 @@ use std::collections::VecDeque;
 
 use shards::command::{Args, CommandSpec, Span};
 
-use super::ACCEPTED;
 use super::client_session::{ClientSession, RequestKind, command_of, may_write};
-use crate::resp::{Parser, ParserLimits, ReplyCounter, ReplyScanner, Step};
+use super::reply_reader::{InvalidReply, ReplyReader};
+use crate::resp::{Parser, ParserLimits, ReplyCounter, Step};
 
 /// Number of requests after which a client that has not sent READONLY is no longer parsed.
 const MAX_REQUESTS_BEFORE_READONLY: u64 = 1_024;
@@ -75,16 +75,19 @@ struct ReplicaRequests {
     /// Number of outstanding replies to the commands that set up the session.
     setup_replies: usize,
     has_current_session: bool,
-    is_accepted: bool,
-    /// The beginning of an incomplete reply.
-    partial: Vec<u8>,
-    scanner: ReplyScanner,
+    reader: ReplyReader,
 }
 
 /// The replica cannot serve a client now. The caller must call [`ReadSplitter::abandon_replica`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the replica has rejected a request")]
 pub(super) struct ReplicaRejection;
+
+impl From<InvalidReply> for ReplicaRejection {
+    fn from(_: InvalidReply) -> Self {
+        Self
+    }
+}
 
 #[derive(Default)]
 pub(super) struct ReadSplitter {
@@ -123,7 +126,7 @@ impl ReadSplitter {
 
     /// The size so far of the reply that the replica is sending; `None` if it owes no reply.
     pub(super) fn partial_reply_bytes(&self) -> Option<usize> {
-        (!self.replica.reads.is_empty()).then_some(self.replica.partial.len())
+        (!self.replica.reads.is_empty()).then_some(self.replica.reader.partial_len())
     }
 
     /// Returns the bytes for the primary, which gets all further requests. They include the reads
@@ -159,36 +162,25 @@ impl ReadSplitter {
     /// Passes the replica's complete replies to the client.
     pub(super) fn receive_from_replica(
         &mut self,
-        mut bytes: &[u8],
+        bytes: &[u8],
         out: &mut SplitOutput,
     ) -> Result<(), ReplicaRejection> {
-        let replica = &mut self.replica;
-        if !std::mem::replace(&mut replica.is_accepted, true) {
-            bytes = bytes.strip_prefix(&[ACCEPTED]).ok_or(ReplicaRejection)?;
-        }
-        replica.partial.extend_from_slice(bytes);
-        let (mut start, mut replied_bytes) = (0, 0);
-        let outcome = loop {
-            let reply = match replica.scanner.advance(&replica.partial[start..]) {
-                Ok(Some(len)) => &replica.partial[start..start + len],
-                Ok(None) => break Ok(()),
-                Err(_) => break Err(ReplicaRejection),
-            };
-            start += reply.len();
+        let ReplicaRequests { reader, reads, read_bytes, setup_replies, .. } = &mut self.replica;
+        let mut replied_bytes = 0;
+        let outcome = reader.receive(bytes, |reply| {
             // The primary decides about other errors. It may have newer users, for example.
             let is_about_data = reply.starts_with(b"-WRONGTYPE") || reply.starts_with(b"-ERR");
-            if matches!(reply[0], b'-' | b'!') && (replica.setup_replies > 0 || !is_about_data) {
-                break Err(ReplicaRejection);
-            } else if replica.setup_replies > 0 {
-                replica.setup_replies -= 1;
+            if matches!(reply[0], b'-' | b'!') && (*setup_replies > 0 || !is_about_data) {
+                return Err(ReplicaRejection);
+            } else if *setup_replies > 0 {
+                *setup_replies -= 1;
             } else if reply[0] != b'>' {
-                let Some(len) = replica.reads.pop_front() else { break Err(ReplicaRejection) };
-                replied_bytes += len;
+                replied_bytes += reads.pop_front().ok_or(ReplicaRejection)?;
                 out.client.extend_from_slice(reply);
             }
-        };
-        replica.read_bytes -= replied_bytes;
-        discard_front(&mut replica.partial, start);
+            Ok(())
+        });
+        *read_bytes -= replied_bytes;
         discard_front(&mut self.input, replied_bytes);
         outcome
     }

@@ -10,13 +10,13 @@ use super::link::{LinkRole, Requester};
 use super::links::Links;
 use super::lost_writes::WriteFence;
 use super::merge::Merge;
-use super::output::SendBuffer;
 use super::plan::Planner;
 use super::round::{LinkKind, RETRY_INTERVAL, Round, RoundError};
 use super::routes::{Node, Routes};
 use super::session::Session;
 use crate::conn::{Keyed, LINGER};
 use crate::driver::{ConnKey, Driver};
+use crate::relay::send_buffer::SendBuffer;
 use crate::shard::Context;
 
 /// Size of a client's unsent replies above which the Redis proxy stops running its commands.

@@ -3,8 +3,8 @@
 use shards::command::{Args, Span};
 use shards::settings::Settings;
 
-use super::output::recycle;
 use super::plan::{PlanOutcome, Planner};
+use crate::relay::send_buffer::recycle;
 use crate::resp::{Parser, ParserLimits, Step};
 
 #[derive(Default)]

@@ -1,28 +1,18 @@
-//! One pipelined connection to a primary, which sees it as a relayed client.
-//!
-//! ```text
-//! Connecting --TLS--> Accepting --'+'--> LoggingIn --replies to AUTH, HELLO--> Ready
-//! ```
-//! Requests are sent only in `Ready`, so none can run as the wrong user.
+//! A link of the proxy port to a primary: its purpose, its login, and the recipients of its replies.
 
-use std::collections::VecDeque;
 use std::rc::Rc;
 
 use shards::reply::{Protocol, Reply};
 use shards::session::{KEY_EVENT_LINK_NAME, PROXY_LINK_NAME};
 use shards::time::Nanos;
 
-use super::frames::{is_error, put_request};
-use super::output::{SendBuffer, recycle};
+use super::frames::put_request;
 use super::routes::Node;
+use super::subscriptions::is_key_event;
 use crate::conn::Keyed;
-use crate::driver::{ConnKey, Driver};
-use crate::relay::{ACCEPTED, ClientKind, LINK_DRAINED};
-use crate::resp::ReplyScanner;
-
-/// Maximum size of one reply from a primary to the Redis proxy. A larger one closes the connection
-/// to that primary.
-const MAX_REPLY_BYTES: usize = 1 << 30;
+use crate::driver::ConnKey;
+use crate::relay::ClientKind;
+use crate::relay::primary_link::{LinkError, Login, PrimaryLink, Received};
 
 /// The credentials and RESP version of a proxy connection to a primary. Clients share a connection
 /// only if these are equal.
@@ -68,6 +58,19 @@ impl LinkRole {
         matches!(self, Self::Subscriptions { only_key_events: true, .. })
     }
 
+    fn login(&self) -> Login {
+        let (login, is_resp3) = match self {
+            Self::Commands(identity) => (&identity.login, identity.is_resp3),
+            Self::Subscriptions { login, .. } => (login, true),
+            Self::Logins | Self::Definitions => return Login::default(),
+        };
+        let version = if is_resp3 { b"3" } else { b"2" };
+        let name = if self.has_only_key_events() { KEY_EVENT_LINK_NAME } else { PROXY_LINK_NAME };
+        let mut commands = Reply { bytes: login.to_vec(), ..Reply::default() };
+        put_request(&mut commands, &[b"HELLO", version, b"SETNAME", name]);
+        Login { commands: commands.bytes, replies: 2 }
+    }
+
     pub(super) fn client_kind(&self) -> ClientKind {
         match self {
             Self::Definitions => ClientKind::Definitions,
@@ -107,15 +110,6 @@ pub(super) enum Delivery<'a> {
     Push(ConnKey, &'a [u8]),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LinkPhase {
-    Connecting,
-    Accepting,
-    /// The connection waits for this many more replies to its login commands (AUTH and HELLO).
-    LoggingIn(usize),
-    Ready,
-}
-
 pub(super) struct Link {
     pub(super) key: ConnKey,
     pub(super) node: Node,
@@ -128,22 +122,7 @@ pub(super) struct Link {
     /// When the node at the other end was first seen to be no longer a reachable primary; `None`
     /// while it is one.
     pub(super) obsolete_since: Option<Nanos>,
-    pub(super) output: SendBuffer,
-    phase: LinkPhase,
-    /// Encoded requests that are held back until the connection has logged in to the primary.
-    early_requests: Vec<u8>,
-    /// The originators of the requests that await replies on this connection, oldest first, each
-    /// with its number of outstanding replies.
-    pending: VecDeque<(Requester, usize)>,
-    /// Number of entries at the end of `pending` that the primary cannot execute, since they have
-    /// not been handed to the driver, or the primary has drained the connection.
-    unsent: usize,
-    /// The first error reply so far to the oldest pending request, which may consist of several
-    /// commands.
-    first_error: Vec<u8>,
-    /// The bytes received so far of an incomplete RESP reply or push.
-    partial: Vec<u8>,
-    scanner: ReplyScanner,
+    pub(super) requests: PrimaryLink<Requester>,
 }
 
 impl Keyed for Link {
@@ -160,26 +139,9 @@ impl Link {
         owner: Option<ConnKey>,
         now: Nanos,
     ) -> Self {
-        Self {
-            key,
-            node,
-            role,
-            owner,
-            last_used: now,
-            obsolete_since: None,
-            output: SendBuffer::default(),
-            phase: if node == Node::Local { LinkPhase::Accepting } else { LinkPhase::Connecting },
-            early_requests: Vec::new(),
-            pending: VecDeque::new(),
-            unsent: 0,
-            first_error: Vec::new(),
-            partial: Vec::new(),
-            scanner: ReplyScanner::default(),
-        }
-    }
-
-    pub(super) fn is_ready(&self) -> bool {
-        self.phase == LinkPhase::Ready
+        let has_subscriptions = owner.is_some() && matches!(role, LinkRole::Subscriptions { .. });
+        let requests = PrimaryLink::new(role.login(), has_subscriptions);
+        Self { key, node, role, owner, last_used: now, obsolete_since: None, requests }
     }
 
     /// The proxy client whose Pub/Sub subscriptions this connection to a primary carries, if any.
@@ -188,144 +150,29 @@ impl Link {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.pending.is_empty() && self.subscriber().is_none()
-    }
-
-    /// Called when the TLS handshake with the primary completes. Queues the header that opens a
-    /// relayed connection, leaving its client addresses empty.
-    pub(super) fn connected(&mut self) {
-        self.phase = LinkPhase::Accepting;
-        self.output.extend(b" ");
-        self.output.extend(self.role.client_kind().suffix().as_bytes());
-    }
-
-    /// Queues the encoded `commands` for the primary, which will send `replies` replies to them.
-    /// Returns whether the caller must schedule a flush.
-    #[inline]
-    pub(super) fn send(&mut self, commands: &[u8], replies: usize, requester: Requester) -> bool {
-        match self.phase {
-            LinkPhase::Ready => self.output.extend(commands),
-            _ => self.early_requests.extend_from_slice(commands),
-        }
-        self.pending.push_back((requester, replies));
-        self.unsent += 1;
-        self.unsent == 1
-    }
-
-    pub(super) fn flush(&mut self, driver: &mut impl Driver, now: Nanos) {
-        if self.output.flush(driver, self.key) && self.is_ready() {
-            (self.unsent, self.last_used) = (0, now);
-        }
+        !self.requests.has_pending() && self.subscriber().is_none()
     }
 
     /// Handles bytes received from the primary, passing each complete reply or push to `deliver`.
     /// After an error the connection must be closed.
     pub(super) fn receive(
         &mut self,
-        mut bytes: &[u8],
+        bytes: &[u8],
         deliver: &mut impl FnMut(Delivery<'_>),
     ) -> Result<(), RequestFailure> {
-        if self.phase == LinkPhase::Accepting {
-            bytes = bytes.strip_prefix(&[ACCEPTED]).ok_or(RequestFailure::NotSent)?;
-            self.log_in();
-        }
-        if self.partial.is_empty() {
-            let used = self.deliver_frames(bytes, deliver)?;
-            self.partial.extend_from_slice(&bytes[used..]);
-            return Ok(());
-        }
-        let mut input = std::mem::take(&mut self.partial);
-        input.extend_from_slice(bytes);
-        let used = self.deliver_frames(&input, deliver)?;
-        input.drain(..used);
-        if input.is_empty() {
-            recycle(&mut input);
-        }
-        self.partial = input;
-        if self.partial.len() > MAX_REPLY_BYTES { Err(RequestFailure::NotSent) } else { Ok(()) }
-    }
-
-    fn log_in(&mut self) {
-        let (login, is_resp3) = match &self.role {
-            LinkRole::Commands(identity) => (&identity.login, identity.is_resp3),
-            LinkRole::Subscriptions { login, .. } => (login, true),
-            LinkRole::Logins | LinkRole::Definitions => return self.await_login_replies(0),
-        };
-        self.output.extend(login);
-        let version = if is_resp3 { b"3" } else { b"2" };
-        let name =
-            if self.role.has_only_key_events() { KEY_EVENT_LINK_NAME } else { PROXY_LINK_NAME };
-        put_request(&mut self.output.queued, &[b"HELLO", version, b"SETNAME", name]);
-        self.await_login_replies(2);
-    }
-
-    fn await_login_replies(&mut self, count: usize) {
-        self.phase = if count == 0 { LinkPhase::Ready } else { LinkPhase::LoggingIn(count) };
-        if count == 0 {
-            self.output.extend(&std::mem::take(&mut self.early_requests));
-        }
-    }
-
-    /// Processes the complete RESP replies and pushes at the start of `input`, and returns the
-    /// number of bytes consumed.
-    fn deliver_frames(
-        &mut self,
-        input: &[u8],
-        deliver: &mut impl FnMut(Delivery<'_>),
-    ) -> Result<usize, RequestFailure> {
-        let mut used = 0;
-        while let Some(len) =
-            self.scanner.advance(&input[used..]).map_err(|_| RequestFailure::NotSent)?
-        {
-            let frame = &input[used..used + len];
-            used += len;
-            if frame == LINK_DRAINED {
-                self.unsent = self.pending.len();
-                return Err(RequestFailure::NotSent);
+        let (subscriber, only_key_events) = (self.subscriber(), self.role.has_only_key_events());
+        let received = self.requests.receive(bytes, |frame| match (frame, subscriber) {
+            (Received::Reply(requester, reply), _) => deliver(Delivery::Reply(requester, reply)),
+            // A primary of an older release also sends the messages of PUBLISH.
+            (Received::Push(push), Some(client)) if !only_key_events || is_key_event(push) => {
+                deliver(Delivery::Push(client, push));
             }
-            match (self.phase, self.subscriber()) {
-                (LinkPhase::LoggingIn(count), _) if is_logged_in(frame) => {
-                    self.await_login_replies(count - 1)
-                }
-                (LinkPhase::LoggingIn(_), _) if frame.starts_with(b"-LOADING") => {
-                    return Err(RequestFailure::NotSent);
-                }
-                (LinkPhase::LoggingIn(_), _) => return Err(RequestFailure::Denied),
-                (_, Some(client)) if frame[0] == b'>' => {
-                    // A primary of an older release also sends the messages of PUBLISH.
-                    if !self.role.has_only_key_events() || super::subscriptions::is_key_event(frame)
-                    {
-                        deliver(Delivery::Push(client, frame));
-                    }
-                }
-                _ => self.deliver_reply(frame, deliver).ok_or(RequestFailure::NotSent)?,
-            }
-        }
-        Ok(used)
-    }
-
-    /// Matches a reply from the primary to the oldest pending request, and calls `deliver` once
-    /// that request has all its replies. Returns `None` if no request is pending.
-    #[inline]
-    fn deliver_reply(
-        &mut self,
-        frame: &[u8],
-        deliver: &mut impl FnMut(Delivery<'_>),
-    ) -> Option<()> {
-        // SUBSCRIBE has a reply only if it fails, so errors are not counted.
-        let is_counted = !is_error(frame) || self.subscriber().is_none();
-        let (requester, missing) = self.pending.front_mut()?;
-        *missing -= usize::from(is_counted);
-        if *missing > 0 {
-            if is_error(frame) && self.first_error.is_empty() {
-                self.first_error.extend_from_slice(frame);
-            }
-            return Some(());
-        }
-        let reply = if self.first_error.is_empty() { frame } else { &self.first_error };
-        deliver(Delivery::Reply(*requester, reply));
-        self.first_error.clear();
-        self.pending.pop_front().map(drop)
+            (Received::Push(_), _) => {}
+        });
+        received.map_err(|error| match error {
+            LinkError::Broken => RequestFailure::NotSent,
+            LinkError::Denied => RequestFailure::Denied,
+        })
     }
 
     /// Consumes a closed connection to a primary, and returns the failure of each pending request:
@@ -334,47 +181,10 @@ impl Link {
         self,
         cause: RequestFailure,
     ) -> impl Iterator<Item = (Requester, RequestFailure)> {
-        let (sent, node) = (self.pending.len().saturating_sub(self.unsent), self.node);
-        let failure = move |index| if index < sent { RequestFailure::Lost(node) } else { cause };
-        let requesters = self.pending.into_iter().enumerate();
-        requesters.map(move |(index, (requester, _))| (requester, failure(index)))
-    }
-}
-
-/// Whether the reply to a login request (AUTH or PING) shows that the connection is authenticated.
-/// NOPERM and BUSY errors count as success, since they are only returned after the authentication
-/// check.
-pub(super) fn is_logged_in(reply: &[u8]) -> bool {
-    !is_error(reply) || reply.starts_with(b"-NOPERM") || reply.starts_with(b"-BUSY")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Sends a write, a transaction and another write, receives `input`, and closes the link.
-    /// Returns the number of replies, and the failures of the other requests.
-    fn outcomes(input: &[u8]) -> (usize, Vec<RequestFailure>) {
-        let key = ConnKey { index: 0, generation: 0 };
-        let mut link = Link::new(key, Node::Local, LinkRole::Logins, None, Nanos(0));
-        link.receive(&[ACCEPTED], &mut |_| {}).unwrap();
-        for (index, replies) in [1, 3, 1].into_iter().enumerate() {
-            link.send(b"", replies, Requester::Client(key, index));
-        }
-        link.unsent = 0;
-        let mut replies = 0;
-        let _ = input.chunks(3).try_for_each(|bytes| link.receive(bytes, &mut |_| replies += 1));
-        (replies, link.into_failures(RequestFailure::NotSent).map(|(_, it)| it).collect())
-    }
-
-    #[test]
-    fn only_a_drained_link_leaves_no_request_in_doubt() {
-        let (lost, begun) = (RequestFailure::Lost(Node::Local), &b":1\r\n+OK\r\n+QUEUED\r\n"[..]);
-        assert_eq!(outcomes(begun), (1, vec![lost; 2]));
-        assert_eq!(
-            outcomes(&[begun, LINK_DRAINED].concat()),
-            (1, vec![RequestFailure::NotSent; 2])
-        );
-        assert_eq!(outcomes(&[begun, b"-DRAINED\r\n"].concat()), (2, vec![lost]));
+        let lost = RequestFailure::Lost(self.node);
+        let unanswered = self.requests.into_unanswered();
+        unanswered.map(move |(requester, may_have_run)| {
+            (requester, if may_have_run { lost } else { cause })
+        })
     }
 }

@@ -3,6 +3,7 @@
 
 use std::fmt::Write;
 
+use shards::command::Combine;
 use shards::reply::Reply;
 
 use super::frames::{is_error, string};
@@ -38,6 +39,19 @@ pub(super) enum Merge {
     /// The replies decide a change to the client's session, as for AUTH, WATCH or SUBSCRIBE, which
     /// also produces the client's reply.
     Session(Box<SessionEffect>),
+}
+
+impl From<Combine> for Merge {
+    fn from(how: Combine) -> Self {
+        match how {
+            Combine::First => Self::First,
+            Combine::Any => Self::Any,
+            Combine::Sum => Self::Sum,
+            Combine::Minimum => Self::Minimum,
+            Combine::Concatenate => Self::Concatenate,
+            Combine::Info => Self::Info,
+        }
+    }
 }
 
 impl Merge {

@@ -18,7 +18,6 @@ mod link;
 mod links;
 mod lost_writes;
 mod merge;
-mod output;
 mod plan;
 mod round;
 mod routes;
@@ -157,11 +156,12 @@ impl RespProxy {
         };
         let handled = match event {
             Event::Received(_, buffer) => link.receive(cx.driver.bytes(buffer), &mut deliver),
-            Event::Connected(_) => {
-                cx.authenticate_link(key).map(|_| link.connected()).ok_or(RequestFailure::NotSent)
-            }
+            Event::Connected(_) => cx
+                .authenticate_link(key)
+                .map(|_| link.requests.connected(link.role.client_kind()))
+                .ok_or(RequestFailure::NotSent),
             Event::Sent(_, payload) => {
-                link.output.sent(payload);
+                link.requests.sent(payload);
                 Ok(())
             }
             _ => Err(RequestFailure::NotSent),
@@ -181,7 +181,7 @@ impl RespProxy {
         cause: RequestFailure,
     ) {
         let Some(link) = self.links.close(cx.driver, key) else { return };
-        if !link.is_ready() && cause != RequestFailure::Denied {
+        if !link.requests.is_ready() && cause != RequestFailure::Denied {
             self.links.avoid(link.node, cx.now.mono);
         }
         if let Some(client) = link.subscriber() {

@@ -1,7 +1,9 @@
 //! Translates a proxy client's pipelined commands into a batch (`Round`) of requests to primaries.
 //! No I/O.
 
-use shards::command::{Args, CommandSpec, Flags, Group, RequestPolicy, lookup, resolve};
+use shards::command::{
+    Args, CommandSpec, Flags, Group, HelloError, ProxyRoute, RequestPolicy, lookup, resolve,
+};
 use shards::ids::SlotId;
 use shards::number;
 use shards::reply::Reply;
@@ -35,76 +37,10 @@ pub(super) enum Rejection {
          allowed in this context"
     )]
     Subscribed(&'static str),
+    #[error(transparent)]
+    Hello(HelloError),
     #[error("{0}")]
     Other(&'static str),
-}
-
-/// How the proxy handles a command.
-#[derive(Debug)]
-pub(super) enum CommandHandling {
-    /// The command is forwarded to the primary that owns its keys.
-    Keyed,
-    /// The command has no keys, and goes to one primary.
-    Keyless(Target),
-    /// The command goes to all primaries.
-    Broadcast(Merge, LinkKind),
-    Scan,
-    Transaction,
-    Subscription,
-    /// The command reads or changes the state of the client's connection, as AUTH, PING and CLIENT
-    /// SETNAME do, and the proxy replies itself.
-    Connection,
-    Unsupported,
-}
-
-impl CommandHandling {
-    #[inline]
-    pub(super) fn of(spec: &CommandSpec, args: &Args<'_>) -> Self {
-        match spec.group {
-            Group::Transactions => Self::Transaction,
-            Group::PubSub if spec.flags.has(Flags::NOSCRIPT) => Self::Subscription,
-            Group::Memcached => Self::Unsupported,
-            _ if spec.keys.is_none() => Self::without_keys(spec),
-            _ if spec.keys.is_single() || spec.keys.of(args).next().is_some() => Self::Keyed,
-            _ => Self::Keyless(Target::Set(0)),
-        }
-    }
-
-    fn without_keys(spec: &CommandSpec) -> Self {
-        let broadcast = |merge| Self::Broadcast(merge, LinkKind::Shared);
-        match spec.name {
-            "auth" | "hello" | "reset" | "quit" | "ping" | "echo" | "select" | "readonly"
-            | "readwrite" | "client|id" | "client|setname" | "client|getname"
-            | "client|setinfo" => Self::Connection,
-            "scan" => Self::Scan,
-            "dbsize" => broadcast(Merge::Sum),
-            "keys" | "pubsub|shardchannels" => broadcast(Merge::Concatenate),
-            "randomkey" => broadcast(Merge::Any),
-            "info" => broadcast(Merge::Info),
-            "script|exists" => broadcast(Merge::Minimum),
-            "flushall" | "flushdb" | "script|load" | "script|flush" | "function|load"
-            | "function|delete" | "function|flush" | "function|restore" | "acl|setuser"
-            | "acl|deluser" | "config|set" | "config|resetstat" | "config|rewrite" => {
-                broadcast(Merge::First)
-            }
-            // A shared link would wait for the script that is to be killed.
-            "script|kill" | "function|kill" => Self::Broadcast(Merge::Any, LinkKind::Private),
-            "wait" => Self::Broadcast(Merge::Minimum, LinkKind::Private),
-            // Subscribers are on the first set, so these commands count them.
-            "publish" | "pubsub|channels" | "pubsub|numsub" | "pubsub|numpat" => {
-                Self::Keyless(Target::Set(0))
-            }
-            "time" | "lolwut" | "role" | "config|get" | "script|show" | "function|list"
-            | "function|dump" | "function|stats" | "acl|whoami" | "acl|list" | "acl|users"
-            | "acl|getuser" | "acl|cat" | "acl|genpass" | "acl|dryrun" => {
-                Self::Keyless(Target::AnyPrimary)
-            }
-            name if name.starts_with("command") || name.ends_with("|help") => {
-                Self::Keyless(Target::AnyPrimary)
-            }
-            _ => Self::Unsupported,
-        }
-    }
 }
 
 /// The class of a proxied command. Only commands of one class are forwarded together in a batch
@@ -165,22 +101,27 @@ impl Planner<'_> {
         if self.session.transaction.is_open() && !spec.flags.has(Flags::IMMEDIATE) {
             return self.queue(spec, args);
         }
-        match CommandHandling::of(spec, args) {
-            CommandHandling::Keyed => self.plan_keyed(spec, args),
-            CommandHandling::Keyless(target) => {
-                let is_repeatable = target == Target::AnyPrimary;
-                let dispatch = Dispatch { is_repeatable, ..Dispatch::to(target) };
+        match spec.proxy_route {
+            ProxyRoute::Keys if has_keys(spec, args) => self.plan_keyed(spec, args),
+            ProxyRoute::Keys | ProxyRoute::FirstSet => {
+                Ok(self.forward(Concurrency::Keyless, Dispatch::to(Target::Set(0)), args))
+            }
+            ProxyRoute::AnyPrimary => {
+                let dispatch = Dispatch { is_repeatable: true, ..Dispatch::to(Target::AnyPrimary) };
                 Ok(self.forward(Concurrency::Keyless, dispatch, args))
             }
-            CommandHandling::Broadcast(merge, lane) => Ok(self.broadcast(spec, args, merge, lane)),
-            CommandHandling::Scan => self.scan(args),
-            CommandHandling::Transaction => self.plan_transaction(spec, args),
-            CommandHandling::Subscription => self.plan_subscription(spec, args),
-            CommandHandling::Connection => self.plan_connection(spec, args),
-            CommandHandling::Unsupported if spec.group == Group::Cluster => {
+            ProxyRoute::All(how) => Ok(self.broadcast(spec, args, how.into(), LinkKind::Shared)),
+            ProxyRoute::AllUnshared(how) => {
+                Ok(self.broadcast(spec, args, how.into(), LinkKind::Private))
+            }
+            ProxyRoute::Scan => self.scan(args),
+            ProxyRoute::Transaction => self.plan_transaction(spec, args),
+            ProxyRoute::Subscription => self.plan_subscription(spec, args),
+            ProxyRoute::Connection => self.plan_connection(spec, args),
+            ProxyRoute::Unsupported if spec.group == Group::Cluster => {
                 Err(Rejection::Other("ERR This instance has cluster support disabled"))
             }
-            CommandHandling::Unsupported => Err(Rejection::Unsupported(spec.name)),
+            ProxyRoute::Unsupported => Err(Rejection::Unsupported(spec.name)),
         }
     }
 
@@ -357,6 +298,12 @@ impl Planner<'_> {
             args.from(2).for_each(|arg| out.bulk(arg));
         }))
     }
+}
+
+/// Whether a call has keys. Those of a script, for example, are optional.
+#[inline]
+fn has_keys(spec: &CommandSpec, args: &Args<'_>) -> bool {
+    spec.keys.is_single() || spec.keys.of(args).next().is_some()
 }
 
 #[inline]

@@ -18,9 +18,9 @@ use super::frames::is_error;
 use super::link::RequestFailure;
 use super::lost_writes::{LostWrites, WriteFence};
 use super::merge::Merge;
-use super::output::recycle;
 use super::routes::{Node, Target};
 use crate::driver::ConnKey;
+use crate::relay::send_buffer::recycle;
 
 const MAX_COMMANDS: usize = 1_024;
 const MAX_REQUEST_BYTES: usize = 1 << 20;

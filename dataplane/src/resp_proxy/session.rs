@@ -4,14 +4,13 @@
 //! All credentials are checked by a primary, since this node may be a spare that holds no ACL
 //! users.
 
-use shards::command::{Args, CommandSpec, REDIS_VERSION};
+use shards::command::{Args, CommandSpec, Hello, HelloError, REDIS_VERSION};
 use shards::ids::{ClientId, SlotId};
-use shards::number;
 use shards::pubsub::Topic;
-use shards::reply::Reply;
+use shards::reply::{Protocol, Reply};
 
 use super::frames::{is_error, put_request};
-use super::link::{LinkIdentity, is_logged_in};
+use super::link::LinkIdentity;
 use super::merge::Merge;
 use super::plan::{Concurrency, PlanOutcome, Planner, Rejection};
 use super::round::{Dispatch, LinkKind, Replies};
@@ -19,6 +18,7 @@ use super::routes::Target;
 use super::subscriptions::Subscriptions;
 use super::transaction::TransactionState;
 use crate::driver::ConnKey;
+use crate::relay::primary_link::is_logged_in;
 use crate::resp::ParserLimits;
 
 const SYNTAX_ERROR: Rejection = Rejection::Other("ERR syntax error");
@@ -259,27 +259,15 @@ impl Planner<'_> {
     }
 
     fn hello(&mut self, args: &Args<'_>) -> Result<PlanOutcome, Rejection> {
-        let is_resp3 = match args.get(1).map(number::integer) {
-            None => self.session.identity.is_resp3,
-            Some(Some(version @ 2..=3)) => version == 3,
-            Some(Some(_)) => return Err(Rejection::Other("NOPROTO unsupported protocol version")),
-            Some(None) => {
-                let text = "ERR Protocol version is not an integer or out of range";
-                return Err(Rejection::Other(text));
-            }
-        };
-        let (mut credentials, mut name, mut index) = (None, None, 2);
-        while let Some(word) = args.get(index) {
-            if word.eq_ignore_ascii_case(b"auth") && index + 2 < args.len() {
-                credentials = Some(self.identity_for(args.from(index + 1).take(2), is_resp3)?);
-                index += 3;
-            } else if word.eq_ignore_ascii_case(b"setname") && index + 1 < args.len() {
-                name = Some(client_name(args.at(index + 1))?);
-                index += 2;
-            } else {
-                return Err(SYNTAX_ERROR);
-            }
-        }
+        let hello = Hello::parse(args.from(1)).map_err(|error| match error {
+            HelloError::Option(_) => SYNTAX_ERROR,
+            error => Rejection::Hello(error),
+        })?;
+        let is_resp3 =
+            hello.protocol.map_or(self.session.identity.is_resp3, |it| it == Protocol::Resp3);
+        let identity = |(user, password)| self.identity_for([user, password].into_iter(), is_resp3);
+        let credentials = hello.credentials.map(identity).transpose()?;
+        let name = hello.name.map(client_name).transpose()?;
         let current = LinkIdentity { is_resp3, ..self.session.identity.clone() };
         let login =
             Login { identity: credentials.clone().unwrap_or(current), name, is_hello: true };

@@ -3,13 +3,13 @@
 //! The proxy queues the commands itself, because their keys determine which primary must run the
 //! transaction. EXEC sends the whole transaction as one request.
 
-use shards::command::{Args, CommandSpec, Flags};
+use shards::command::{Args, CommandSpec, Flags, ProxyRoute};
 use shards::ids::SlotId;
 use shards::reply::Reply;
 
 use super::frames::put_request;
 use super::merge::Merge;
-use super::plan::{CommandHandling, Concurrency, PlanOutcome, Planner, Rejection, put_args};
+use super::plan::{Concurrency, PlanOutcome, Planner, Rejection, put_args};
 use super::round::{Dispatch, LinkKind};
 use super::routes::Target;
 use super::session::SessionEffect;
@@ -75,8 +75,8 @@ impl Planner<'_> {
         spec: &'static CommandSpec,
         args: &Args<'_>,
     ) -> Result<PlanOutcome, Rejection> {
-        let is_allowed = match CommandHandling::of(spec, args) {
-            CommandHandling::Keyed | CommandHandling::Keyless(_) => {
+        let is_allowed = match spec.proxy_route {
+            ProxyRoute::Keys | ProxyRoute::FirstSet | ProxyRoute::AnyPrimary => {
                 !spec.flags.has(Flags::NO_MULTI)
             }
             _ if spec.name == "select" => args.at(1) == b"0",

@@ -4,6 +4,7 @@
 
 #![forbid(unsafe_code)]
 
+use super::forwarding::{ProxyRoute, RelayRoute};
 use super::key_search::KeySearch;
 use super::policy::{RequestPolicy, ResponsePolicy};
 use super::{Args, COMMANDS, CommandError, Context};
@@ -317,6 +318,10 @@ pub struct CommandSpec {
     pub is_subcommand: bool,
     /// How the command is routed on a node with several shards.
     pub request_policy: RequestPolicy,
+    /// Where the proxy port sends the command.
+    pub proxy_route: ProxyRoute,
+    /// How a replica treats the command of a relayed client.
+    pub relay_route: RelayRoute,
     pub(super) handler: Handler,
 }
 

@@ -28,6 +28,7 @@ mod streams;
 mod strings;
 mod transactions;
 
+use super::forwarding::{ProxyRoute, RelayRoute, default_routes};
 use super::policy::RequestPolicy;
 use super::spec::{CommandSpec, Flags, Group, Handler, KeySpec};
 
@@ -67,6 +68,8 @@ const fn command(
         tips: &[],
         is_subcommand,
         request_policy: RequestPolicy::Connection,
+        proxy_route: ProxyRoute::Keys,
+        relay_route: RelayRoute::Opaque,
         handler,
     }
 }
@@ -85,7 +88,12 @@ impl CommandSpec {
         // anyway.
         let is_quick = flags.has(Flags::FAST) || matches!(group, Group::String);
         let flags = if is_quick { flags } else { flags.and(Flags::TIMED) };
-        Self { group, flags, keys, request_policy, ..self }
+        let (proxy_route, relay_route) = default_routes(group, flags, keys);
+        Self { group, flags, keys, request_policy, proxy_route, relay_route, ..self }
+    }
+
+    const fn forward(self, proxy_route: ProxyRoute, relay_route: RelayRoute) -> Self {
+        Self { proxy_route, relay_route, ..self }
     }
 
     const fn request_policy(self, request_policy: RequestPolicy) -> Self {
@@ -155,6 +163,9 @@ pub static COMMANDS: &[CommandSpec] = &{
         let mut at = 0;
         while at < GROUPS[group].len() {
             all[n] = GROUPS[group][at];
+            let is_routed =
+                !all[n].keys.is_none() || !matches!(all[n].proxy_route, ProxyRoute::Keys);
+            assert!(is_routed, "a command without keys needs `.forward(..)` in its row");
             (n, at) = (n + 1, at + 1);
         }
         group += 1;

@@ -2,6 +2,8 @@
 
 #![forbid(unsafe_code)]
 
+use ::sha1::{Digest, Sha1};
+
 use crate::swar::ONES;
 
 /// The SHA-1 digest of a script's source.
@@ -9,49 +11,7 @@ pub type Sha = [u8; 20];
 
 /// Computes the SHA-1 digest of `bytes`.
 pub(super) fn digest(bytes: &[u8]) -> Sha {
-    let mut state = [0x6745_2301, 0xEFCD_AB89, 0x98BA_DCFE, 0x1032_5476, 0xC3D2_E1F0];
-    let mut blocks = bytes.chunks_exact(64);
-    for block in &mut blocks {
-        compress(&mut state, block);
-    }
-    // Padding: the remaining bytes, a one bit, zeroes, and the length in bits.
-    let rest = blocks.remainder();
-    let mut last = [0; 128];
-    last[..rest.len()].copy_from_slice(rest);
-    last[rest.len()] = 0x80;
-    let len = if rest.len() < 56 { 64 } else { 128 };
-    last[len - 8..len].copy_from_slice(&(bytes.len() as u64 * 8).to_be_bytes());
-    last[..len].chunks_exact(64).for_each(|block| compress(&mut state, block));
-    let mut digest = [0; 20];
-    for (place, word) in digest.chunks_exact_mut(4).zip(state) {
-        place.copy_from_slice(&word.to_be_bytes());
-    }
-    digest
-}
-
-fn compress(state: &mut [u32; 5], block: &[u8]) {
-    let mut words = [0_u32; 80];
-    for (word, bytes) in words.iter_mut().zip(block.chunks_exact(4)) {
-        *word = bytes.iter().fold(0, |word, byte| word << 8 | u32::from(*byte));
-    }
-    for n in 16..80 {
-        words[n] = (words[n - 3] ^ words[n - 8] ^ words[n - 14] ^ words[n - 16]).rotate_left(1);
-    }
-    let [mut a, mut b, mut c, mut d, mut e] = *state;
-    for (n, word) in words.into_iter().enumerate() {
-        let (mixed, constant) = match n {
-            0..20 => (b & c | !b & d, 0x5A82_7999),
-            20..40 => (b ^ c ^ d, 0x6ED9_EBA1),
-            40..60 => (b & c | b & d | c & d, 0x8F1B_BCDC),
-            _ => (b ^ c ^ d, 0xCA62_C1D6_u32),
-        };
-        let next = a.rotate_left(5).wrapping_add(mixed).wrapping_add(e);
-        let next = next.wrapping_add(constant).wrapping_add(word);
-        (e, d, c, b, a) = (d, c, b.rotate_left(30), a, next);
-    }
-    for (sum, part) in state.iter_mut().zip([a, b, c, d, e]) {
-        *sum = sum.wrapping_add(part);
-    }
+    Sha1::digest(bytes).into()
 }
 
 /// Formats a digest as 40 lower-case hexadecimal digits.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dataplane::replication::ReplicaSetView;
 use sha2::{Digest, Sha256};
-use shards::command::{Args, REDIS_VERSION};
+use shards::command::{Args, Hello, HelloError, REDIS_VERSION};
 use shards::replication::Successor;
 use shards::reply::{Protocol, Reply};
 
@@ -150,24 +150,19 @@ impl Client {
     }
 
     async fn hello(&mut self, sentinel: &Sentinel, args: &[&[u8]]) -> Done {
-        let (protocol, mut options) = match args {
-            [] => (self.reply.protocol, args),
-            [b"2", options @ ..] => (Protocol::Resp2, options),
-            [b"3", options @ ..] => (Protocol::Resp3, options),
-            _ => return Err(SentinelError::Protocol),
-        };
-        while let [option, rest @ ..] = options {
-            options = match (&*lowercase(option), rest) {
-                ("auth", [user, password, rest @ ..]) => {
-                    self.login(sentinel, user, password).await.map(|()| rest)?
-                }
-                ("setname", [name, rest @ ..]) if name.len() <= MAX_NAME_BYTES => {
-                    self.name = name.to_vec();
-                    rest
-                }
-                _ => return Err(SentinelError::Arguments("hello".into())),
-            };
+        let invalid = || SentinelError::Arguments("hello".into());
+        let hello = Hello::parse(args.iter().copied()).map_err(|error| match error {
+            HelloError::Option(_) => invalid(),
+            _ => SentinelError::Protocol,
+        })?;
+        if let Some((user, password)) = hello.credentials {
+            self.login(sentinel, user, password).await?;
         }
+        if let Some(name) = hello.name {
+            self.name =
+                (name.len() <= MAX_NAME_BYTES).then(|| name.to_vec()).ok_or_else(invalid)?;
+        }
+        let protocol = hello.protocol.unwrap_or(self.reply.protocol);
         self.is_authenticated.then_some(()).ok_or(SentinelError::Unauthenticated)?;
         let reply = &mut self.reply;
         reply.protocol = protocol;

@@ -8,7 +8,6 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use shards::command::Shard;
@@ -21,9 +20,9 @@ use shards::time::Nanos;
 
 use super::ReplicaReads;
 use super::queue::QueuedRead;
-use crate::driver::{ConnKey, Driver, Event, Payload};
-use crate::relay::{ACCEPTED, ClientKind, PREFACE};
-use crate::resp::ReplyScanner;
+use crate::driver::{ConnKey, Driver, Event};
+use crate::relay::primary_link::{Login, PrimaryLink, Received};
+use crate::relay::{ClientKind, PREFACE};
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::shard::{Context, Owner};
 
@@ -43,6 +42,7 @@ fn target(shard: &Shard) -> Option<LinkTarget> {
 }
 
 /// The recipient of a reply that a replica expects from the primary.
+#[derive(Clone, Copy)]
 enum ReplyReceiver {
     Client(RemoteConn),
     /// The reply is to an internal request that switches the connection's database or RESP version.
@@ -54,7 +54,7 @@ enum ReplyReceiver {
 /// A replica's link to the primary, over which it forwards the reads that it cannot serve.
 #[derive(Default)]
 pub(in crate::resp_server) struct Primary {
-    pub(super) link: Option<Box<PrimaryLink>>,
+    pub(super) link: Option<Box<ReadLink>>,
     next_dial: Nanos,
 }
 
@@ -71,30 +71,25 @@ impl Primary {
     }
 }
 
-pub(super) struct PrimaryLink {
+pub(super) struct ReadLink {
     key: ConnKey,
     target: LinkTarget,
-    is_accepted: bool,
     /// The time by which the primary must send more data, while the connection is opening or
     /// replies are outstanding.
     deadline: Nanos,
-    output: Reply,
-    is_sending: bool,
-    input: Vec<u8>,
-    scanner: ReplyScanner,
-    receivers: VecDeque<ReplyReceiver>,
+    requests: PrimaryLink<ReplyReceiver>,
     db: DbId,
     protocol: Protocol,
 }
 
-impl PrimaryLink {
+impl ReadLink {
     pub(super) fn is_open(&self) -> bool {
-        self.is_accepted
+        self.requests.is_ready()
     }
 
     /// Queues a read for the primary, in its client's database and protocol version.
     pub(super) fn relay(&mut self, client: RemoteConn, read: &QueuedRead, now: Nanos) {
-        if self.receivers.is_empty() {
+        if !self.requests.has_pending() {
             self.deadline = now.after(REPLY_TIMEOUT);
         }
         if std::mem::replace(&mut self.db, read.db) != read.db {
@@ -117,37 +112,24 @@ impl PrimaryLink {
     }
 
     fn request(&mut self, words: &[&[u8]], receiver: ReplyReceiver) {
-        self.output.array(words.len());
-        words.iter().for_each(|word| self.output.bulk(word));
-        self.receivers.push_back(receiver);
+        let mut command = Reply::default();
+        command.array(words.len());
+        words.iter().for_each(|word| command.bulk(word));
+        self.requests.send(&command.bytes, 1, receiver);
     }
 
     /// Handles bytes received from the primary, and returns the complete replies, each with its
     /// client. Returns `None` if the connection must be closed.
-    fn receive(&mut self, mut bytes: &[u8], password: &[u8]) -> Option<Vec<(RemoteConn, Reply)>> {
-        if !self.is_accepted {
-            bytes = bytes.strip_prefix(&[ACCEPTED])?;
-            self.is_accepted = true;
-            if !password.is_empty() {
-                self.request(&[b"auth", password], ReplyReceiver::Nobody);
+    fn receive(&mut self, bytes: &[u8]) -> Option<Vec<(RemoteConn, Reply)>> {
+        let (mut replies, mut has_failed) = (Vec::new(), false);
+        let received = self.requests.receive(bytes, |frame| match frame {
+            Received::Reply(ReplyReceiver::Client(client), bytes) => {
+                replies.push((client, Reply { bytes: bytes.to_vec(), ..Reply::default() }));
             }
-        }
-        self.input.extend_from_slice(bytes);
-        let (mut replies, mut start) = (Vec::new(), 0);
-        while let Some(len) = self.scanner.advance(&self.input[start..]).ok()? {
-            let bytes = &self.input[start..][..len];
-            match self.receivers.pop_front()? {
-                ReplyReceiver::Client(client) => {
-                    replies.push((client, Reply { bytes: bytes.to_vec(), ..Reply::default() }))
-                }
-                ReplyReceiver::Link if bytes.starts_with(b"-") => return None,
-                ReplyReceiver::Link | ReplyReceiver::Nobody => {}
-            }
-            start += len;
-        }
-        self.input.drain(..start);
-        self.input.shrink_to(2 * self.input.len() + (16 << 10));
-        Some(replies)
+            Received::Reply(ReplyReceiver::Link, [b'-', ..]) => has_failed = true,
+            _ => {}
+        });
+        (received.is_ok() && !has_failed).then_some(replies)
     }
 }
 
@@ -157,26 +139,26 @@ impl ReplicaReads<'_> {
         let Some(target) = target(cx.shard).filter(|_| is_due) else { return };
         self.primary.next_dial = cx.now.mono.after(REDIAL_INTERVAL);
         let Ok(key) = cx.dial_link(target.0, PREFACE, Owner::Resp) else { return };
-        self.primary.link = Some(Box::new(PrimaryLink {
+        let mut link = ReadLink {
             key,
             target,
-            is_accepted: false,
             deadline: cx.now.mono.after(OPEN_TIMEOUT),
-            output: Reply::default(),
-            is_sending: false,
-            input: Vec::new(),
-            scanner: ReplyScanner::default(),
-            receivers: VecDeque::new(),
+            requests: PrimaryLink::new(Login::default(), false),
             db: DbId(0),
             protocol: Protocol::Resp2,
-        }));
+        };
+        // This login may fail, since the primary does not check the reads of an in-sync replica.
+        if !cx.shard.settings.requirepass.is_empty() {
+            link.request(&[b"auth", &cx.shard.settings.requirepass], ReplyReceiver::Nobody);
+        }
+        self.primary.link = Some(Box::new(link));
     }
 
     /// Closes the replica's connection for forwarded reads if the primary has changed, or if the
     /// connection has timed out.
     pub(super) fn check_primary_link<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let is_usable = |link: &PrimaryLink| {
-            let is_idle = link.is_accepted && link.receivers.is_empty();
+        let is_usable = |link: &ReadLink| {
+            let is_idle = link.is_open() && !link.requests.has_pending();
             target(cx.shard) == Some(link.target) && (is_idle || cx.now.mono < link.deadline)
         };
         if !self.primary.link.as_deref().is_some_and(is_usable) {
@@ -191,10 +173,7 @@ impl ReplicaReads<'_> {
 
     pub(super) fn flush_primary_link<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(link) = &mut self.primary.link else { return };
-        if !link.is_sending && !link.output.is_empty() {
-            let payload = Payload::new(std::mem::take(&mut link.output.bytes), Vec::new());
-            link.is_sending = cx.driver.send(link.key, payload).is_none();
-        }
+        link.requests.flush(cx.driver, link.key);
     }
 
     /// Handles an I/O event of the connection over which this replica forwards reads to the
@@ -210,13 +189,12 @@ impl ReplicaReads<'_> {
             Event::Connected(key) if cx.authenticate_link(key).is_some() => {
                 let (_, _, is_in_sync) = link.target;
                 let kind = if is_in_sync { ClientKind::ReplicaReads } else { ClientKind::Redis };
-                link.output.bytes = format!(" {}", kind.suffix()).into_bytes();
+                link.requests.connected(kind);
             }
-            Event::Sent(..) => link.is_sending = false,
+            Event::Sent(_, payload) => link.requests.sent(payload),
             Event::Received(_, buffer) => {
                 link.deadline = cx.now.mono.after(REPLY_TIMEOUT);
-                let password = &cx.shard.settings.requirepass;
-                let Some(replies) = link.receive(cx.driver.bytes(buffer), password) else {
+                let Some(replies) = link.receive(cx.driver.bytes(buffer)) else {
                     return self.close_primary_link(cx);
                 };
                 for (client, reply) in replies {

@@ -8,6 +8,7 @@ use crate::reply::{Protocol, Reply};
 use crate::session::{ReplyMode, Session};
 
 use super::client::valid_name;
+use super::hello::Hello;
 use super::{pubsub, transaction};
 use crate::command::access::authenticate;
 use crate::command::server::replication::followed_primary;
@@ -82,34 +83,12 @@ pub(crate) fn auth(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn hello(c: &mut Context<'_>) -> Done {
-    let protocol = match c.args.get(1).map(number::integer) {
-        None => c.session.protocol,
-        Some(None) => {
-            return Err(CommandError::Text(
-                "ERR Protocol version is not an integer or out of range",
-            ));
-        }
-        Some(Some(2)) => Protocol::Resp2,
-        Some(Some(3)) => Protocol::Resp3,
-        Some(Some(_)) => return Err(CommandError::Text("NOPROTO unsupported protocol version")),
-    };
-    let (mut credentials, mut name, mut n) = (None, None, 2);
-    while let Some(word) = c.args.get(n) {
-        if word.eq_ignore_ascii_case(b"auth") && n + 2 < c.args.len() {
-            credentials = Some((c.args.at(n + 1), c.args.at(n + 2)));
-            n += 3;
-        } else if word.eq_ignore_ascii_case(b"setname") && n + 1 < c.args.len() {
-            name = Some(valid_name(
-                c.args.at(n + 1),
-                "ERR Client names cannot contain spaces, newlines or special characters.",
-            )?);
-            n += 2;
-        } else {
-            let text =
-                format!("ERR Syntax error in HELLO option '{}'", String::from_utf8_lossy(word));
-            return Err(CommandError::Other(text));
-        }
-    }
+    let args = *c.args;
+    let Hello { protocol, credentials, name } =
+        Hello::parse(args.from(1)).map_err(|error| CommandError::Other(error.to_string()))?;
+    let protocol = protocol.unwrap_or(c.session.protocol);
+    let invalid = "ERR Client names cannot contain spaces, newlines or special characters.";
+    let name = name.map(|name| valid_name(name, invalid)).transpose()?;
     if let Some((user, password)) = credentials {
         authenticate(c, user, password)?;
     }

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 use super::{SECOND_KEY, command};
+use crate::command::forwarding::{ProxyRoute, RelayRoute};
 use crate::command::server::introspect;
 use crate::command::spec::Handler;
 use crate::command::types::json::{documents, edits, reads};
@@ -56,6 +57,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("1.0.0", "Depends on the subcommand", "Inspects JSON documents."),
     command("json.debug|help", 2, "", introspect::help)
         .is(Group::Json, &[Flags::LOADING, Flags::STALE], KeySpec::NONE)
+        .forward(ProxyRoute::AnyPrimary, RelayRoute::Opaque)
         .doc("1.0.0", "O(1)", "Returns the subcommands."),
     command("json.debug|memory", -3, "<key> [ <path> ]", reads::memory)
         .is(Group::Json, READ, SECOND_KEY)

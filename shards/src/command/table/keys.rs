@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use super::{SECOND_KEY, command};
+use crate::command::forwarding::{Combine, ProxyRoute, RelayRoute};
 use crate::command::policy::{RequestPolicy, ResponsePolicy};
 use crate::command::server::introspect;
 use crate::command::spec::{CommandSpec, Flags, Group, KeySpec};
@@ -58,6 +59,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("7.0.0", "O(1)", "Returns the expiry time of a key in milliseconds since 1970."),
     command("keys", 2, "<pattern>", keys::keys)
         .is(Group::Generic, &[Flags::READONLY, Flags::DANGEROUS, Flags::INCREMENTAL, Flags::KEYSPACE], KeySpec::NONE)
+        .forward(ProxyRoute::All(Combine::Concatenate), RelayRoute::Primary)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::Arrays))
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"])
         .doc("1.0.0", "O(N) in the number of keys of the database", "Returns all keys that match a pattern."),
@@ -83,6 +85,7 @@ pub(super) const ALL: &[CommandSpec] = &[
             counts it."),
     command("object|help", 2, "", introspect::help)
         .is(Group::Generic, &[Flags::LOADING, Flags::STALE, Flags::KEYSPACE], KeySpec::NONE)
+        .forward(ProxyRoute::AnyPrimary, RelayRoute::Opaque)
         .doc("6.2.0", "O(1)", "Returns the subcommands."),
     command("object|idletime", 3, "<key>", keys::object_idletime)
         .is(Group::Generic, &[Flags::READONLY, Flags::KEYSPACE], SECOND_KEY)
@@ -105,6 +108,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("2.6.0", "O(1)", "Returns the remaining lifetime of a key in milliseconds."),
     command("randomkey", 1, "", keys::randomkey)
         .is(Group::Generic, &[Flags::READONLY, Flags::KEYSPACE], KeySpec::NONE)
+        .forward(ProxyRoute::All(Combine::Any), RelayRoute::Primary)
         .request_policy(RequestPolicy::AllShards(ResponsePolicy::RandomKey))
         .tips(&["request_policy:all_shards", "response_policy:special", "nondeterministic_output"])
         .doc("1.0.0", "O(1)", "Returns a random key of the database."),
@@ -122,12 +126,14 @@ pub(super) const ALL: &[CommandSpec] = &[
             name."),
     command("scan", -2, "<cursor> [ MATCH <pattern> ] [ COUNT <count> ] [ TYPE <type> ]", keys::scan)
         .is(Group::Generic, &[Flags::READONLY, Flags::INCREMENTAL, Flags::KEYSPACE], KeySpec::NONE)
+        .forward(ProxyRoute::Scan, RelayRoute::Primary)
         .request_policy(RequestPolicy::Cursor)
         .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"])
         .doc("2.8.0", "O(1) a call, O(N) for all keys", "Returns some keys and the cursor of the \
             next call."),
     command("touch", -2, "<key> ...", keys::touch)
         .is(Group::Generic, &[Flags::READONLY, Flags::FAST, Flags::KEYSPACE], KeySpec::ALL)
+        .forward(ProxyRoute::Keys, RelayRoute::Primary)
         .request_policy(RequestPolicy::Sum)
         .key_access(&["RO"])
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])

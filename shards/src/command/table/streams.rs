@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use super::{SECOND_KEY, command};
+use crate::command::forwarding::{ProxyRoute, RelayRoute};
 use crate::command::policy::RequestPolicy;
 use crate::command::server::introspect;
 use crate::command::spec::{CommandSpec, Flags, Group, KeySpec};
@@ -63,6 +64,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("5.0.0", "O(N) in the number of entries pending", "Removes a consumer group."),
     command("xgroup|help", 2, "", introspect::help)
         .is(Group::Stream, &[Flags::LOADING, Flags::STALE], KeySpec::NONE)
+        .forward(ProxyRoute::AnyPrimary, RelayRoute::Opaque)
         .doc("5.0.0", "O(1)", "Returns the subcommands."),
     command("xgroup|setid", -5, "<key> <group> ( <id> | $ ) [ ENTRIESREAD <entries-read> ]", groups::setid)
         .is(Group::Stream, &[Flags::WRITE], SECOND_KEY)
@@ -81,6 +83,7 @@ pub(super) const ALL: &[CommandSpec] = &[
         .doc("5.0.0", "O(N) in the number of groups", "Returns the consumer groups."),
     command("xinfo|help", 2, "", introspect::help)
         .is(Group::Stream, &[Flags::LOADING, Flags::STALE], KeySpec::NONE)
+        .forward(ProxyRoute::AnyPrimary, RelayRoute::Opaque)
         .doc("5.0.0", "O(1)", "Returns the subcommands."),
     command("xinfo|stream", -3, "<key> [ FULL [ COUNT <count> ] ]", info::stream)
         .is(Group::Stream, &[Flags::READONLY], SECOND_KEY)

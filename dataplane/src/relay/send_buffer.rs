@@ -1,4 +1,4 @@
-//! The send buffer of a Redis proxy connection, to a client or to a primary.
+//! The send buffer of a link to a primary, or of a client of the proxy port.
 
 use shards::reply::Reply;
 
@@ -8,7 +8,7 @@ use crate::driver::{ConnKey, Driver, Payload};
 const KEPT_BYTES: usize = 64 << 10;
 
 /// Empties a buffer, and frees it if it has grown large.
-pub(super) fn recycle<T>(buffer: &mut Vec<T>) {
+pub(crate) fn recycle<T>(buffer: &mut Vec<T>) {
     buffer.clear();
     if buffer.capacity() * size_of::<T>() > KEPT_BYTES {
         *buffer = Vec::new();
@@ -16,9 +16,9 @@ pub(super) fn recycle<T>(buffer: &mut Vec<T>) {
 }
 
 #[derive(Default)]
-pub(super) struct SendBuffer {
+pub(crate) struct SendBuffer {
     /// Bytes that have not been handed to the driver.
-    pub(super) queued: Reply,
+    pub(crate) queued: Reply,
     spare: Vec<u8>,
     /// Length of the payload that the driver is sending.
     in_flight: usize,
@@ -26,16 +26,16 @@ pub(super) struct SendBuffer {
 
 impl SendBuffer {
     /// Bytes that are queued or being sent.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.queued.bytes.len() + self.in_flight
     }
 
-    pub(super) fn extend(&mut self, bytes: &[u8]) {
+    pub(crate) fn extend(&mut self, bytes: &[u8]) {
         self.queued.bytes.extend_from_slice(bytes);
     }
 
     /// Hands the queued bytes to the driver, unless a send is in flight. Returns whether it did.
-    pub(super) fn flush(&mut self, driver: &mut impl Driver, key: ConnKey) -> bool {
+    pub(crate) fn flush(&mut self, driver: &mut impl Driver, key: ConnKey) -> bool {
         if self.in_flight > 0 || self.queued.bytes.is_empty() {
             return false;
         }
@@ -47,7 +47,7 @@ impl SendBuffer {
         true
     }
 
-    pub(super) fn sent(&mut self, payload: Payload) {
+    pub(crate) fn sent(&mut self, payload: Payload) {
         (self.in_flight, self.spare) = (0, payload.into_buffer());
         recycle(&mut self.spare);
     }
