@@ -123,7 +123,7 @@ impl Directives {
     /// # Errors
     /// One line that names the file and line, or the flag.
     pub(crate) fn translate(&self) -> Result<Translation, String> {
-        let parameters = self.parameters()?;
+        let (parameters, mut renames) = (self.parameters()?, self.renames()?);
         let appendonly = self.is_yes("appendonly", false)?;
         let has_journal = appendonly || parameters.get("save").is_none_or(|it| !it.is_empty());
         let (addresses, bind) = self.addresses()?;
@@ -151,7 +151,6 @@ impl Directives {
                 self.last(name).map(Directive::value).transpose()?.unwrap_or_default().to_vec(),
             )
         };
-        let mut renames = self.renames()?;
         let mut setup = RedisServerSetup {
             own_commands: OwnCommands::new(&mut renames)?,
             renames,
