@@ -117,6 +117,7 @@ fn another_dbfilename_never_brings_back_the_keys_of_a_trial() {
     let error = startup_error(command, &dir, &flags);
     assert!(error.contains("corelane-data/shop.rdb, or those in"), "{error}");
     fs::remove_dir_all(dir.path("corelane-data/shop.rdb")).expect("a directory");
+    fs::remove_file(dir.path("shop.rdb")).expect("a file");
     assert_eq!(protected(&dir, &flags).value(), "real");
     assert!(!dir.path("corelane-data/dump.rdb.replaced").exists());
 }
