@@ -132,10 +132,6 @@ impl Outbox {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.control.is_empty() && self.bulk.is_empty()
-    }
-
     /// Whether the send queue is over its limit, because the peer has stopped reading.
     pub(super) fn is_overfull(&self) -> bool {
         self.control.len() > MAX_FRAME_BYTES
