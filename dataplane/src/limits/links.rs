@@ -80,7 +80,7 @@ impl Stream {
 }
 
 pub(super) struct Links {
-    links: Connections<Stream>,
+    connections: Connections<Stream>,
     /// The links that this node has dialed.
     outgoing: BTreeMap<MemberId, ConnKey>,
     /// The frames for members to which there is no link yet.
@@ -95,7 +95,7 @@ impl Links {
     pub(super) fn new() -> io::Result<Self> {
         let (outgoing, waiting) = Default::default();
         Ok(Self {
-            links: Connections::with_epoll()?,
+            connections: Connections::with_epoll()?,
             outgoing,
             waiting,
             guests: 0,
@@ -104,11 +104,11 @@ impl Links {
     }
 
     pub(super) fn waker(&self) -> Waker {
-        self.links.driver().waker()
+        self.connections.driver().waker()
     }
 
     pub(super) fn now(&self) -> Now {
-        self.links.driver().now()
+        self.connections.driver().now()
     }
 
     pub(super) fn accept(&mut self, directory: &PeerDirectory, link: IncomingLink, now: Nanos) {
@@ -116,7 +116,7 @@ impl Links {
         if is_guest || link.preface == PREFACE {
             self.guests += u64::from(is_guest);
             let stream = Stream { guest: is_guest.then_some(self.guests), ..Stream::default() };
-            self.links.accept(directory, link.socket, stream, now);
+            self.connections.accept(directory, link.socket, stream, now);
         }
     }
 
@@ -126,20 +126,21 @@ impl Links {
     pub(super) fn become_guest(&mut self) {
         self.preface = GUEST_PREFACE;
         self.waiting.clear();
-        self.links.select(|_| true).into_iter().for_each(|key| _ = self.close(key));
+        self.outgoing.clear();
+        self.connections.reset();
     }
 
     /// Queues frames for a member, or for a guest on the link that it has dialed.
     pub(super) fn send(&mut self, to: Peer, frames: &[u8]) {
         match to {
             Peer::Member(member) => {
-                match self.outgoing.get(&member).and_then(|key| self.links.get_mut(*key)) {
+                match self.outgoing.get(&member).and_then(|key| self.connections.get_mut(*key)) {
                     Some(link) => link.state.push(frames),
                     None => self.waiting.entry(member).or_default().push(frames),
                 }
             }
             Peer::Guest(guest) => {
-                let link = self.links.iter_mut().find(|link| link.state.guest == Some(guest));
+                let link = self.connections.iter_mut().find(|link| link.state.guest == Some(guest));
                 link.into_iter().for_each(|link| link.state.push(frames));
             }
             Peer::Shard(_) | Peer::Delegate | Peer::Cluster(_) | Peer::Caller => {}
@@ -148,23 +149,23 @@ impl Links {
 
     /// When [`Self::flush`] has to be called again.
     pub(super) fn next_deadline(&self, now: Nanos) -> Option<Nanos> {
-        let has_links = self.links.iter().next().is_some() || !self.waiting.is_empty();
+        let has_links = self.connections.iter().next().is_some() || !self.waiting.is_empty();
         has_links.then_some(now.after(REDIAL_INTERVAL))
     }
 
     /// Closes dead connections to other nodes, opens missing ones, and sends the queued rate limit
     /// messages.
     pub(super) fn flush(&mut self, directory: &PeerDirectory, router: &mut Router, now: Nanos) {
-        self.links
+        self.connections
             .expired(directory, IDLE_TIMEOUT, now)
             .into_iter()
             .for_each(|key| _ = self.close(key));
-        let Self { links, outgoing, waiting, preface, .. } = self;
+        let Self { connections, outgoing, waiting, preface, .. } = self;
         waiting.retain(|member, stream| {
             if stream.unsent.is_empty() || !directory.members.contains_key(member) {
                 return false;
             }
-            match links.dial(directory, *member, *preface, now) {
+            match connections.dial(directory, *member, *preface, now) {
                 Ok(key) => {
                     links
                         .get_mut(key)
@@ -177,7 +178,7 @@ impl Links {
             }
             false
         });
-        links.flush(Stream::take_unsent);
+        connections.flush(Stream::take_unsent);
     }
 
     /// Waits for the network or a wake-up, and passes frames and failures to the router.
@@ -187,9 +188,9 @@ impl Links {
         directory: &PeerDirectory,
         router: &mut Router,
     ) -> io::Result<()> {
-        self.links.turn(wait)?;
-        let now = self.links.driver().monotonic();
-        while let Some((key, activity)) = self.links.next_activity(directory, now) {
+        self.connections.turn(wait)?;
+        let now = self.connections.driver().monotonic();
+        while let Some((key, activity)) = self.connections.next_activity(directory, now) {
             let is_open = match activity {
                 Activity::Received(member, stream, bytes) => {
                     let (outgoing, guest) = (self.outgoing.get(&member).copied(), stream.guest);
@@ -197,16 +198,17 @@ impl Links {
                     let from = guest.map_or(Peer::Member(member), Peer::Guest);
                     let is_valid =
                         is_expected && stream.receive((from, bytes), router, now).is_ok();
-                    // The link to a member receives nothing, so the one from it shows that it lives.
-                    if let Some(link) =
-                        outgoing.filter(|_| guest.is_none()).and_then(|it| self.links.get_mut(it))
+                    // An outgoing link receives nothing, so the incoming link proves the member alive.
+                    if let Some(link) = outgoing
+                        .filter(|_| guest.is_none())
+                        .and_then(|it| self.connections.get_mut(it))
                     {
                         link.last_contact = now;
                     }
                     is_valid
                 }
                 Activity::Failed => false,
-                Activity::Established(_) | Activity::None => true,
+                Activity::Established(_) | Activity::Ignored => true,
             };
             if !is_open && let Some(member) = self.close(key) {
                 router.link_failed(member, now);
@@ -218,7 +220,7 @@ impl Links {
     /// Closes a link, and returns the member to which this node has dialed it, if it has.
     fn close(&mut self, key: ConnKey) -> Option<MemberId> {
         let member =
-            self.links.close(key)?.peer.filter(|it| self.outgoing.get(it) == Some(&key))?;
+            self.connections.close(key)?.peer.filter(|it| self.outgoing.get(it) == Some(&key))?;
         self.outgoing.remove(&member).map(|_| member)
     }
 }

@@ -41,7 +41,7 @@ pub(crate) enum Activity<'a, L> {
     /// The link has failed. The caller must close it.
     Failed,
     /// Nothing that concerns the protocol.
-    None,
+    Ignored,
 }
 
 /// Why [`Connections::dial`] has opened no link.
@@ -131,6 +131,12 @@ impl<L, D: Driver> Connections<L, D> {
         self.next_dial.insert(to, until);
     }
 
+    /// Closes all links, and lets the next dial of each member begin at once.
+    pub(crate) fn reset(&mut self) {
+        self.table.drain().for_each(|(key, _)| self.driver.close(key));
+        self.next_dial.clear();
+    }
+
     fn insert(&mut self, key: ConnKey, peer: Option<MemberId>, state: L, now: Nanos) {
         let buffer = Some(Vec::new());
         self.table.insert(
@@ -195,7 +201,7 @@ impl<L, D: Driver> Connections<L, D> {
     ) -> Option<(ConnKey, Activity<'_, L>)> {
         let event = self.events.pop()?;
         let key = event.conn()?;
-        let Some(link) = self.table.get_mut(&key) else { return Some((key, Activity::None)) };
+        let Some(link) = self.table.get_mut(&key) else { return Some((key, Activity::Ignored)) };
         let activity = match (event, link.peer) {
             (Event::Connected(_), dialled) => match directory.authenticate(&self.driver, key) {
                 Some(peer) if dialled.is_none_or(|it| it == peer) => {
@@ -206,7 +212,7 @@ impl<L, D: Driver> Connections<L, D> {
             },
             (Event::Sent(_, payload), _) => {
                 link.buffer = Some(payload.into_buffer());
-                Activity::None
+                Activity::Ignored
             }
             (Event::Received(_, buffer), Some(peer)) if link.is_established => {
                 link.last_contact = now;

@@ -100,6 +100,11 @@ impl<R: Copy> PrimaryLink<R> {
         self.reader.is_accepted() && self.login.replies == 0
     }
 
+    /// The size so far of the reply that the primary is sending.
+    pub(crate) fn partial_len(&self) -> usize {
+        self.reader.partial_len()
+    }
+
     pub(crate) fn has_pending(&self) -> bool {
         !self.pending.requests.is_empty()
     }
@@ -174,7 +179,7 @@ impl<R: Copy> PrimaryLink<R> {
 
     /// Consumes a closed link, and returns the requester of each request without a reply, with
     /// whether the primary may have executed it.
-    pub(crate) fn into_unanswered(self) -> impl Iterator<Item = (R, bool)> {
+    pub(crate) fn into_pending(self) -> impl Iterator<Item = (R, bool)> {
         let Pending { requests, unsent, .. } = self.pending;
         let sent = requests.len().saturating_sub(unsent);
         requests

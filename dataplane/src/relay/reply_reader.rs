@@ -1,13 +1,12 @@
 //! Splits what a server sends on a relayed connection into the acceptance byte and complete replies.
 
 use super::ACCEPTED;
-use super::send_buffer::recycle;
 use crate::resp::ReplyScanner;
 
-/// Maximum size of one reply. A larger one closes the connection.
-const MAX_REPLY_BYTES: usize = 1 << 30;
+/// Capacity that the buffer of an incomplete reply keeps beyond twice its length.
+const SPARE_BYTES: usize = 16 << 10;
 
-/// The server has refused the connection, or has sent something else than replies.
+/// The server has rejected the connection, or has sent something else than replies.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the server has sent no valid reply")]
 pub(crate) struct InvalidReply;
@@ -52,11 +51,10 @@ impl ReplyReader {
         }
         if !is_buffered {
             self.partial.extend_from_slice(&bytes[used..]);
-        } else if used == self.partial.len() {
-            recycle(&mut self.partial);
-        } else {
+        } else if used > 0 {
             self.partial.drain(..used);
+            self.partial.shrink_to(2 * self.partial.len() + SPARE_BYTES);
         }
-        if self.partial.len() > MAX_REPLY_BYTES { Err(InvalidReply.into()) } else { Ok(()) }
+        Ok(())
     }
 }

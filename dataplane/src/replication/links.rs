@@ -40,7 +40,7 @@ struct Link {
 }
 
 pub(super) struct Links {
-    links: Connections<Link>,
+    connections: Connections<Link>,
     established: BTreeMap<MemberId, ConnKey>,
     /// The time of each member's last message, on any link.
     last_message: BTreeMap<MemberId, Nanos>,
@@ -54,7 +54,7 @@ pub(super) struct Links {
 impl Links {
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self {
-            links: Connections::with_epoll()?,
+            connections: Connections::with_epoll()?,
             established: BTreeMap::new(),
             last_message: BTreeMap::new(),
             rejected: BTreeMap::new(),
@@ -64,7 +64,7 @@ impl Links {
     }
 
     pub(super) fn waker(&self) -> Waker {
-        self.links.driver().waker()
+        self.connections.driver().waker()
     }
 
     /// Sets this node's replication handshake message. If the ID of the replica map (the cache's
@@ -76,7 +76,7 @@ impl Links {
         if hello.as_ref().map(|it| it.map_id) != self.hello.as_ref().map(|it| it.map_id) {
             self.close_where(|_| true);
         }
-        for link in self.links.iter_mut().filter(|link| link.is_established()) {
+        for link in self.connections.iter_mut().filter(|link| link.is_established()) {
             hello.iter().for_each(|hello| link.state.outbox.add_hello(hello));
         }
         self.hello = hello;
@@ -84,7 +84,7 @@ impl Links {
 
     /// The connected nodes, each with its handshake message.
     pub(super) fn peers(&self) -> impl Iterator<Item = (MemberId, &Hello)> {
-        let hello = |key| self.links.get(key)?.state.hello.as_ref();
+        let hello = |key| self.connections.get(key)?.state.hello.as_ref();
         self.established.iter().filter_map(move |(node, key)| Some((*node, hello(*key)?)))
     }
 
@@ -108,14 +108,14 @@ impl Links {
 
     pub(super) fn accept(&mut self, directory: &PeerDirectory, link: IncomingLink, now: Nanos) {
         if link.preface == PREFACE {
-            self.links.accept(directory, link.socket, Link::default(), now);
+            self.connections.accept(directory, link.socket, Link::default(), now);
         }
     }
 
     /// Opens the missing replication connections, and closes those that have timed out, have an
     /// overfull send queue, or lead to nodes that have left the cluster.
     pub(super) fn maintain(&mut self, directory: &PeerDirectory, now: Nanos) {
-        self.links
+        self.connections
             .expired(directory, SILENCE_TIMEOUT, now)
             .into_iter()
             .for_each(|key| self.close(key));
@@ -123,19 +123,19 @@ impl Links {
         self.last_message.retain(|node, _| directory.members.contains_key(node));
         let higher = directory.members.keys().filter(|node| **node > directory.me);
         for &node in higher.filter(|_| self.hello.is_some()) {
-            if self.links.iter().all(|link| link.peer != Some(node)) {
+            if self.connections.iter().all(|link| link.peer != Some(node)) {
                 // The next call tries again.
-                let _ = self.links.dial(directory, node, PREFACE, now);
+                let _ = self.connections.dial(directory, node, PREFACE, now);
             }
         }
     }
 
     fn close_where(&mut self, is_doomed: impl Fn(&Connection<Link>) -> bool) {
-        self.links.select(is_doomed).into_iter().for_each(|key| self.close(key));
+        self.connections.select(is_doomed).into_iter().for_each(|key| self.close(key));
     }
 
     fn close(&mut self, key: ConnKey) {
-        let Some(link) = self.links.close(key) else { return };
+        let Some(link) = self.connections.close(key) else { return };
         if let Some(peer) = link.peer.filter(|peer| self.established.get(peer) == Some(&key)) {
             self.established.remove(&peer);
             self.events.push(LinkEvent::Reset(peer));
@@ -147,14 +147,15 @@ impl Links {
     }
 
     pub(super) fn send(&mut self, to: MemberId, message: Message) {
-        if let Some(link) = self.established.get(&to).and_then(|key| self.links.get_mut(*key)) {
+        if let Some(link) = self.established.get(&to).and_then(|key| self.connections.get_mut(*key))
+        {
             link.state.outbox.add(message);
         }
     }
 
     /// Hands queued frames to the kernel.
     pub(super) fn flush(&mut self) {
-        self.links.flush(|link, bytes| link.outbox.fill(bytes));
+        self.connections.flush(|link, bytes| link.outbox.fill(bytes));
     }
 
     /// Waits for network I/O or a wake-up, and appends the resulting replication connection events
@@ -163,7 +164,9 @@ impl Links {
         // A poll reads one buffer of each link. The protocol has no use for a part of a message.
         for _ in 0..MAX_POLLS {
             let has_received = self.poll(std::mem::replace(&mut wait, Wait::Poll), directory)?;
-            if !has_received || !self.links.iter().any(|link| link.state.inbox.is_amid_message()) {
+            if !has_received
+                || !self.connections.iter().any(|link| link.state.inbox.is_amid_message())
+            {
                 break;
             }
         }
@@ -172,9 +175,9 @@ impl Links {
 
     /// Handles the events of one poll, and returns whether any link has received bytes.
     fn poll(&mut self, wait: Wait, directory: &PeerDirectory) -> io::Result<bool> {
-        self.links.turn(wait)?;
+        self.connections.turn(wait)?;
         let (now, mut has_received) = (lease_clock(), false);
-        while let Some((key, activity)) = self.links.next_activity(directory, now) {
+        while let Some((key, activity)) = self.connections.next_activity(directory, now) {
             let handled = match activity {
                 Activity::Established(link) => {
                     let greeted = self.hello.as_ref().map(|hello| link.outbox.add_hello(hello));
@@ -191,7 +194,7 @@ impl Links {
                     })
                 }
                 Activity::Failed => None,
-                Activity::None => Some(()),
+                Activity::Ignored => Some(()),
             };
             if handled.is_none() {
                 self.close(key);
@@ -222,7 +225,7 @@ impl Links {
         if self.established.get(&peer) != Some(&key) {
             if !own.has_same_password(&hello) {
                 self.rejected.insert(peer, now);
-                self.links.delay_dial(peer, now.after(REJECTION_INTERVAL));
+                self.connections.delay_dial(peer, now.after(REJECTION_INTERVAL));
                 return None;
             }
             self.rejected.remove(&peer);
@@ -231,7 +234,7 @@ impl Links {
             }
             self.events.push(LinkEvent::Reset(peer));
         }
-        self.links.get_mut(key)?.state.hello = Some(hello);
+        self.connections.get_mut(key)?.state.hello = Some(hello);
         Some(())
     }
 }

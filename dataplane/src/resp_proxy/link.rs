@@ -14,6 +14,10 @@ use crate::driver::ConnKey;
 use crate::relay::ClientKind;
 use crate::relay::primary_link::{LinkError, Login, PrimaryLink, Received};
 
+/// Maximum size of one reply from a primary to the Redis proxy. A larger one closes the connection
+/// to that primary.
+const MAX_REPLY_BYTES: usize = 1 << 30;
+
 /// The credentials and RESP version of a proxy connection to a primary. Clients share a connection
 /// only if these are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,7 +126,7 @@ pub(super) struct Link {
     /// When the node at the other end was first seen to be no longer a reachable primary; `None`
     /// while it is one.
     pub(super) obsolete_since: Option<Nanos>,
-    pub(super) requests: PrimaryLink<Requester>,
+    pub(super) pipeline: PrimaryLink<Requester>,
 }
 
 impl Keyed for Link {
@@ -140,8 +144,8 @@ impl Link {
         now: Nanos,
     ) -> Self {
         let has_subscriptions = owner.is_some() && matches!(role, LinkRole::Subscriptions { .. });
-        let requests = PrimaryLink::new(role.login(), has_subscriptions);
-        Self { key, node, role, owner, last_used: now, obsolete_since: None, requests }
+        let pipeline = PrimaryLink::new(role.login(), has_subscriptions);
+        Self { key, node, role, owner, last_used: now, obsolete_since: None, pipeline }
     }
 
     /// The proxy client whose Pub/Sub subscriptions this connection to a primary carries, if any.
@@ -150,7 +154,7 @@ impl Link {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        !self.requests.has_pending() && self.subscriber().is_none()
+        !self.pipeline.has_pending() && self.subscriber().is_none()
     }
 
     /// Handles bytes received from the primary, passing each complete reply or push to `deliver`.
@@ -161,7 +165,7 @@ impl Link {
         deliver: &mut impl FnMut(Delivery<'_>),
     ) -> Result<(), RequestFailure> {
         let (subscriber, only_key_events) = (self.subscriber(), self.role.has_only_key_events());
-        let received = self.requests.receive(bytes, |frame| match (frame, subscriber) {
+        let received = self.pipeline.receive(bytes, |frame| match (frame, subscriber) {
             (Received::Reply(requester, reply), _) => deliver(Delivery::Reply(requester, reply)),
             // A primary of an older release also sends the messages of PUBLISH.
             (Received::Push(push), Some(client)) if !only_key_events || is_key_event(push) => {
@@ -169,10 +173,11 @@ impl Link {
             }
             (Received::Push(_), _) => {}
         });
-        received.map_err(|error| match error {
-            LinkError::Broken => RequestFailure::NotSent,
-            LinkError::Denied => RequestFailure::Denied,
-        })
+        match received {
+            Ok(()) if self.pipeline.partial_len() <= MAX_REPLY_BYTES => Ok(()),
+            Ok(()) | Err(LinkError::Broken) => Err(RequestFailure::NotSent),
+            Err(LinkError::Denied) => Err(RequestFailure::Denied),
+        }
     }
 
     /// Consumes a closed connection to a primary, and returns the failure of each pending request:
@@ -182,8 +187,8 @@ impl Link {
         cause: RequestFailure,
     ) -> impl Iterator<Item = (Requester, RequestFailure)> {
         let lost = RequestFailure::Lost(self.node);
-        let unanswered = self.requests.into_unanswered();
-        unanswered.map(move |(requester, may_have_run)| {
+        let pending = self.pipeline.into_pending();
+        pending.map(move |(requester, may_have_run)| {
             (requester, if may_have_run { lost } else { cause })
         })
     }

@@ -122,7 +122,7 @@ impl Links {
         requester: Requester,
     ) -> bool {
         let Some(link) = self.table.get(key) else { return false };
-        if link.requests.send(commands, replies, requester) {
+        if link.pipeline.send(commands, replies, requester) {
             self.dirty.push(key);
         }
         true
@@ -131,7 +131,7 @@ impl Links {
     pub(super) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for key in self.dirty.drain(..) {
             if let Some(link) = self.table.get(key)
-                && link.requests.flush(cx.driver, key)
+                && link.pipeline.flush(cx.driver, key)
             {
                 link.last_used = cx.now.mono;
             }
@@ -165,7 +165,7 @@ impl Links {
             let timeout =
                 if routes.has_replaced(link.node) { OBSOLETE_TIMEOUT } else { UNREACHABLE_TIMEOUT };
             if link.obsolete_since.is_some_and(|since| now.since(since) >= timeout)
-                || !link.requests.is_ready() && age >= CONNECT_TIMEOUT
+                || !link.pipeline.is_ready() && age >= CONNECT_TIMEOUT
                 || link.is_idle() && age >= IDLE_TIMEOUT
             {
                 expired.push(link.key);

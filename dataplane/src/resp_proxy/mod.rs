@@ -158,10 +158,10 @@ impl RespProxy {
             Event::Received(_, buffer) => link.receive(cx.driver.bytes(buffer), &mut deliver),
             Event::Connected(_) => cx
                 .authenticate_link(key)
-                .map(|_| link.requests.connected(link.role.client_kind()))
+                .map(|_| link.pipeline.connected(link.role.client_kind()))
                 .ok_or(RequestFailure::NotSent),
             Event::Sent(_, payload) => {
-                link.requests.sent(payload);
+                link.pipeline.sent(payload);
                 Ok(())
             }
             _ => Err(RequestFailure::NotSent),
@@ -181,7 +181,7 @@ impl RespProxy {
         cause: RequestFailure,
     ) {
         let Some(link) = self.links.close(cx.driver, key) else { return };
-        if !link.requests.is_ready() && cause != RequestFailure::Denied {
+        if !link.pipeline.is_ready() && cause != RequestFailure::Denied {
             self.links.avoid(link.node, cx.now.mono);
         }
         if let Some(client) = link.subscriber() {

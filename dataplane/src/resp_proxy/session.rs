@@ -260,7 +260,7 @@ impl Planner<'_> {
 
     fn hello(&mut self, args: &Args<'_>) -> Result<PlanOutcome, Rejection> {
         let hello = Hello::parse(args.from(1)).map_err(|error| match error {
-            HelloError::Option(_) => SYNTAX_ERROR,
+            HelloError::InvalidOption(_) => SYNTAX_ERROR,
             error => Rejection::Hello(error),
         })?;
         let is_resp3 =

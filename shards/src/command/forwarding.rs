@@ -58,8 +58,8 @@ pub enum RelayRoute {
     Opaque,
 }
 
-/// The routes that follow from a command's keys and flags. Those of a command without keys, other
-/// than a container, follow from nothing, and the table does not compile until its row names them.
+/// The routes that follow from a command's keys and flags. The table rejects
+/// [`ProxyRoute::Keys`] for a command without keys, so most such rows must name their routes.
 pub(super) const fn default_routes(
     group: Group,
     flags: Flags,

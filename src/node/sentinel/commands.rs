@@ -152,7 +152,7 @@ impl Client {
     async fn hello(&mut self, sentinel: &Sentinel, args: &[&[u8]]) -> Done {
         let invalid = || SentinelError::Arguments("hello".into());
         let hello = Hello::parse(args.iter().copied()).map_err(|error| match error {
-            HelloError::Option(_) => invalid(),
+            HelloError::InvalidOption(_) => invalid(),
             _ => SentinelError::Protocol,
         })?;
         if let Some((user, password)) = hello.credentials {

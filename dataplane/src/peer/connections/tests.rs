@@ -101,7 +101,7 @@ impl Node {
                     counters.received += bytes.len();
                 }
                 Activity::Failed => drop(self.links.close(key)),
-                Activity::Established(_) | Activity::None => {}
+                Activity::Established(_) | Activity::Ignored => {}
             }
         }
         for key in self.links.expired(&self.directory, TIMEOUT, now) {

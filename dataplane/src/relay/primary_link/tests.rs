@@ -84,7 +84,7 @@ impl World {
         self.driver.close(key);
         // Requests that are still on the wire may arrive after the client has given up.
         (0..100).for_each(|_| self.step_primary(&mut primary, wire));
-        for (number, may_have_run) in link.into_unanswered() {
+        for (number, may_have_run) in link.into_pending() {
             match may_have_run {
                 true => assert!(self.in_doubt.insert(number)),
                 false => self.waiting.push_back(number),
@@ -161,7 +161,7 @@ fn only_a_drained_link_leaves_no_request_in_doubt() {
         [1, 3, 1].into_iter().for_each(|replies| _ = link.send(b"", replies, ()));
         link.pending.unsent = 0;
         let _ = input.chunks(3).try_for_each(|bytes| link.receive(bytes, |_| replies += 1));
-        (replies, link.into_unanswered().map(|((), may_have_run)| may_have_run).collect::<Vec<_>>())
+        (replies, link.into_pending().map(|((), may_have_run)| may_have_run).collect::<Vec<_>>())
     };
     let begun = &b":1\r\n+OK\r\n+QUEUED\r\n"[..];
     assert_eq!(outcomes(begun), (1, vec![true; 2]));

@@ -22,6 +22,7 @@ use super::ReplicaReads;
 use super::queue::QueuedRead;
 use crate::driver::{ConnKey, Driver, Event};
 use crate::relay::primary_link::{Login, PrimaryLink, Received};
+use crate::relay::send_buffer::recycle;
 use crate::relay::{ClientKind, PREFACE};
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::shard::{Context, Owner};
@@ -77,19 +78,21 @@ pub(super) struct ReadLink {
     /// The time by which the primary must send more data, while the connection is opening or
     /// replies are outstanding.
     deadline: Nanos,
-    requests: PrimaryLink<ReplyReceiver>,
+    pipeline: PrimaryLink<ReplyReceiver>,
+    /// A buffer in which to encode a command.
+    command: Reply,
     db: DbId,
     protocol: Protocol,
 }
 
 impl ReadLink {
     pub(super) fn is_open(&self) -> bool {
-        self.requests.is_ready()
+        self.pipeline.is_ready()
     }
 
     /// Queues a read for the primary, in its client's database and protocol version.
     pub(super) fn relay(&mut self, client: RemoteConn, read: &QueuedRead, now: Nanos) {
-        if !self.requests.has_pending() {
+        if !self.pipeline.has_pending() {
             self.deadline = now.after(REPLY_TIMEOUT);
         }
         if std::mem::replace(&mut self.db, read.db) != read.db {
@@ -112,17 +115,17 @@ impl ReadLink {
     }
 
     fn request(&mut self, words: &[&[u8]], receiver: ReplyReceiver) {
-        let mut command = Reply::default();
-        command.array(words.len());
-        words.iter().for_each(|word| command.bulk(word));
-        self.requests.send(&command.bytes, 1, receiver);
+        self.command.array(words.len());
+        words.iter().for_each(|word| self.command.bulk(word));
+        self.pipeline.send(&self.command.bytes, 1, receiver);
+        recycle(&mut self.command.bytes);
     }
 
     /// Handles bytes received from the primary, and returns the complete replies, each with its
     /// client. Returns `None` if the connection must be closed.
     fn receive(&mut self, bytes: &[u8]) -> Option<Vec<(RemoteConn, Reply)>> {
         let (mut replies, mut has_failed) = (Vec::new(), false);
-        let received = self.requests.receive(bytes, |frame| match frame {
+        let received = self.pipeline.receive(bytes, |frame| match frame {
             Received::Reply(ReplyReceiver::Client(client), bytes) => {
                 replies.push((client, Reply { bytes: bytes.to_vec(), ..Reply::default() }));
             }
@@ -143,7 +146,8 @@ impl ReplicaReads<'_> {
             key,
             target,
             deadline: cx.now.mono.after(OPEN_TIMEOUT),
-            requests: PrimaryLink::new(Login::default(), false),
+            pipeline: PrimaryLink::new(Login::default(), false),
+            command: Reply::default(),
             db: DbId(0),
             protocol: Protocol::Resp2,
         };
@@ -158,7 +162,7 @@ impl ReplicaReads<'_> {
     /// connection has timed out.
     pub(super) fn check_primary_link<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let is_usable = |link: &ReadLink| {
-            let is_idle = link.is_open() && !link.requests.has_pending();
+            let is_idle = link.is_open() && !link.pipeline.has_pending();
             target(cx.shard) == Some(link.target) && (is_idle || cx.now.mono < link.deadline)
         };
         if !self.primary.link.as_deref().is_some_and(is_usable) {
@@ -173,7 +177,7 @@ impl ReplicaReads<'_> {
 
     pub(super) fn flush_primary_link<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(link) = &mut self.primary.link else { return };
-        link.requests.flush(cx.driver, link.key);
+        link.pipeline.flush(cx.driver, link.key);
     }
 
     /// Handles an I/O event of the connection over which this replica forwards reads to the
@@ -189,9 +193,9 @@ impl ReplicaReads<'_> {
             Event::Connected(key) if cx.authenticate_link(key).is_some() => {
                 let (_, _, is_in_sync) = link.target;
                 let kind = if is_in_sync { ClientKind::ReplicaReads } else { ClientKind::Redis };
-                link.requests.connected(kind);
+                link.pipeline.connected(kind);
             }
-            Event::Sent(_, payload) => link.requests.sent(payload),
+            Event::Sent(_, payload) => link.pipeline.sent(payload),
             Event::Received(_, buffer) => {
                 link.deadline = cx.now.mono.after(REPLY_TIMEOUT);
                 let Some(replies) = link.receive(cx.driver.bytes(buffer)) else {

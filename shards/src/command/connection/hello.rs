@@ -16,7 +16,7 @@ pub enum HelloError {
     UnsupportedVersion,
     /// This option is unknown, or lacks its values.
     #[error("ERR Syntax error in HELLO option '{0}'")]
-    Option(String),
+    InvalidOption(String),
 }
 
 /// A HELLO request.
@@ -45,7 +45,7 @@ impl<'a> Hello<'a> {
         };
         let mut hello = Self { protocol, ..Self::default() };
         while let Some(option) = args.next() {
-            let invalid = || HelloError::Option(String::from_utf8_lossy(option).into());
+            let invalid = || HelloError::InvalidOption(String::from_utf8_lossy(option).into());
             if option.eq_ignore_ascii_case(b"auth") {
                 hello.credentials = Some(args.next().zip(args.next()).ok_or_else(invalid)?);
             } else if option.eq_ignore_ascii_case(b"setname") {
