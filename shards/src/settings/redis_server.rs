@@ -42,6 +42,8 @@ pub struct DumpFile {
     /// Whether SIGTERM must write the RDB file before exiting, if `save` points are configured.
     /// False until the keys are loaded, and again after the final save or SHUTDOWN NOSAVE.
     pub saves_at_exit: AtomicBool,
+    /// Whether the node exits without save points, and only leaves append-only files for Redis.
+    pub hands_back: AtomicBool,
 }
 
 /// Compares by identity, because the save status changes independently of the settings that are

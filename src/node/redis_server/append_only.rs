@@ -129,19 +129,16 @@ impl AppendOnlyFiles {
         Ok((!originals.is_empty()).then_some(kept))
     }
 
-    /// Makes `dump`, which has all keys, the base of append-only files for Redis. `record` gets the
-    /// base file before the manifest names it.
+    /// Replaces the guard with files for Redis. `write_base` must create an RDB file with all keys.
     pub(super) fn hand_back(
         &self,
         directory: &Path,
-        dump: &Path,
-        record: impl FnOnce(&Path) -> io::Result<()>,
+        write_base: impl FnOnce(&Path) -> io::Result<()>,
     ) -> io::Result<()> {
         self.guard(directory)?;
         let base = self.own_base();
         if_exists(fs::remove_file(&base))?;
-        link_or_copy(dump, &base)?;
-        record(&base)?;
+        write_base(&base)?;
         let name = shards::config_text::quoted(base.file_name().unwrap_or_default().as_bytes());
         self.write_manifest(directory, &format!("file {name} seq 1 type b\n"))
     }

@@ -4,6 +4,7 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use shards::persistence::Persistence;
 use shards::rdb::{Dialect, RdbReader, RdbWriter};
 use shards::settings::{DumpFile, Settings};
 
+use super::files::link_or_copy;
 use super::stored_copies::StoredCopies;
 use crate::node::random::random_hex;
 use crate::node::startup::shard_threads::ShardThreads;
@@ -30,6 +32,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Length of the random delimiter before and after the RDB file in the reply to SYNC.
 const MARK_BYTES: usize = 40;
+const PAUSE_WRITES: &str = "PAUSE 86400000 WRITE";
+/// Maximum memory of the keys that a shutdown without save points writes for Redis. More would take
+/// longer than supervisors expect of such a server.
+const MAX_HANDED_BACK_BYTES: u64 = 1 << 30;
 
 /// The names by which the node calls its own commands, in spite of `rename-command`.
 #[derive(Clone, Debug)]
@@ -79,14 +85,16 @@ pub(super) fn start(
     std::thread::Builder::new().name("storage-dump".into()).spawn(move || writer.run()).map(drop)
 }
 
-/// Starts the final RDB save at shutdown, as Redis does if `save` rules are configured. Returns
-/// whether a save was started, in which case the node exits after it.
+/// Starts the last save at shutdown: that of the RDB file if there are save points, as in Redis, or
+/// else that of the append-only files. Returns whether it did, in which case the node exits after it.
 pub(crate) fn save_before_exit(settings: &Settings) -> bool {
     let Some(server) = &settings.redis_server else { return false };
-    let state = &server.dump_file;
-    let saves = state.saves_at_exit.swap(false, Ordering::AcqRel) && !settings.save.is_empty();
+    let (state, has_save_points) = (&server.dump_file, !settings.save.is_empty());
+    let saves =
+        state.saves_at_exit.swap(false, Ordering::AcqRel) && (has_save_points || server.appendonly);
     if saves {
         tracing::info!("saving the keys before the exit");
+        state.hands_back.store(!has_save_points, Ordering::Release);
         state.shuts_down.store(true, Ordering::Release);
         state.saves.ask();
     }
@@ -113,11 +121,14 @@ impl DumpWriter {
                 std::thread::park_timeout(CHECK_INTERVAL);
                 continue;
             }
+            if self.state.hands_back.load(Ordering::Acquire) {
+                return self.exit(self.hand_back_without_dump());
+            }
             saves.begin(now());
             saved_flushes = flushes;
             let shuts_down = self.state.shuts_down.swap(false, Ordering::AcqRel);
             // A write that is acknowledged during the last save would be missing from the file.
-            let paused = if shuts_down { self.call_client("PAUSE 86400000 WRITE") } else { Ok(()) };
+            let paused = if shuts_down { self.call_client(PAUSE_WRITES) } else { Ok(()) };
             let saved = paused.and_then(|()| self.save());
             match &saved {
                 Ok(()) => saved_writes = writes,
@@ -128,7 +139,8 @@ impl DumpWriter {
             if shuts_down && saved.is_ok() {
                 self.state.saves_at_exit.store(false, Ordering::Release);
                 if self.is_appendonly()
-                    && let Err(error) = self.copies.hand_back()
+                    && let Err(error) =
+                        self.copies.hand_back(|base| link_or_copy(self.copies.dump.path(), base))
                 {
                     tracing::warn!("Redis cannot start from the append-only files: {error}");
                 }
@@ -141,12 +153,34 @@ impl DumpWriter {
             {
                 tracing::error!("writes stay paused until CLIENT UNPAUSE: {error}");
             }
+            // A backup script may copy the directory as soon as SAVE has replied.
+            maintenance.run(&self.copies, self.is_appendonly());
             saves.end(saved.is_ok().then_some(0), now());
             saved_at = Instant::now();
             if exits {
                 return self.exit(saved.is_ok());
             }
         }
+    }
+
+    /// Writes all keys as append-only files for Redis, and returns whether it did.
+    fn hand_back_without_dump(&self) -> bool {
+        let used: u64 = self.shards.iter().map(|it| it.shard_stats.memory_used_bytes.get()).sum();
+        if used > MAX_HANDED_BACK_BYTES {
+            tracing::info!(
+                "the keys are too many to save now; SHUTDOWN SAVE leaves files for Redis"
+            );
+            return false;
+        }
+        let write = |base: &Path| {
+            self.call_client(PAUSE_WRITES)?;
+            let new = AtomicFile::create(base, 0o666)?;
+            self.export(new.file())?;
+            new.commit().map(drop)
+        };
+        let warn =
+            |error: &_| tracing::warn!("Redis cannot start from the append-only files: {error}");
+        self.copies.hand_back(write).inspect_err(warn).is_ok()
     }
 
     fn exit(&self, has_saved: bool) {
@@ -209,16 +243,20 @@ impl DumpWriter {
         let (dump, path) = (&self.copies.dump, self.copies.dump.path());
         let temporary = path.with_file_name(format!("temp-{}.rdb", std::process::id()));
         let new = AtomicFile::create_at(temporary.clone(), path, 0o666)?;
+        self.export(new.file())?;
+        dump.replace(new, &temporary)
+    }
+
+    fn export(&self, file: &File) -> io::Result<()> {
         let (line, mut reply) = self.call(&self.commands.sync, "")?;
         let mark = line.strip_prefix("$EOF:").ok_or_else(|| io::Error::other(&*line))?;
         let mut head = [0; 9];
         reply.read_exact(&mut head)?;
         let export = head.as_slice().chain(reply);
         match Dialect::of_writer(&head).is_some_and(|it| it != self.dialect) {
-            true => convert(export, self.dialect, new.file())?,
-            false => copy(export, mark, new.file())?,
+            true => convert(export, self.dialect, file),
+            false => copy(export, mark, file),
         }
-        dump.replace(new, &temporary)
     }
 }
 

@@ -103,7 +103,7 @@ impl DumpHistory {
 
     /// Keeps the RDB file under a second name, unless it is missing or Corelane has loaded or
     /// written it. Returns that name.
-    fn keep_original(&self) -> io::Result<Option<PathBuf>> {
+    pub(super) fn keep_original(&self) -> io::Result<Option<PathBuf>> {
         let Some(current) = if_exists(fingerprint(&self.path))? else { return Ok(None) };
         if self.owner_of(&current)?.is_some() {
             return Ok(None);

@@ -1,8 +1,8 @@
 //! The inventory of a data directory, which shows whether an archive was unpacked over it.
 //!
-//! `redis-server.json` lists the journal's segments and the snapshots. Each new version of it also
-//! renames the empty file `redis-server.mark-N`. An archive overwrites the first file and adds its own
-//! mark, so two marks mean a restore, and the list then tells the archive's files from later ones.
+//! `redis-server.json` lists the journal's segments, the snapshots, and the *marks*: empty files, of
+//! which each new version of the list adds one. An archive overwrites the list and leaves the newer
+//! marks, so a mark that is not listed means a restore. The list then names the archive's files.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -16,6 +16,8 @@ use super::files::{if_exists, unused_name, write_synced};
 
 const FILE: &str = "redis-server.json";
 const MARK_PREFIX: &str = "redis-server.mark-";
+/// Number of marks that stay. Deleting the last one at once could fail a backup that copies it.
+const KEPT_MARKS: usize = 4;
 /// The file with a data directory's ID and hash seed.
 const IDENTITY: &str = "node";
 
@@ -38,6 +40,8 @@ pub(super) enum AofUse {
 pub(super) struct Inventory {
     /// The segments and snapshots, as paths below the data directory.
     files: BTreeSet<String>,
+    /// The names of the marks, the oldest first.
+    marks: Vec<String>,
     pub(super) aof: AofUse,
     /// Whether the keys came from Redis and not from Valkey, if either has written the files.
     pub(super) is_from_redis: Option<bool>,
@@ -55,20 +59,32 @@ impl Inventory {
         // In an upgrade, two processes use the directory.
         let lock = File::open(directory)?;
         lock.lock()?;
-        let (old, mut marks) = (Self::read(directory)?, marks(directory)?);
+        let old = Self::read(directory)?;
         let mut new = Self { files: data_files(directory)?, ..old.clone().unwrap_or_default() };
         edit(&mut new);
-        if old.as_ref() != Some(&new) || marks.len() != 1 {
+        if old.as_ref() != Some(&new) || new.is_unpacked(directory)? {
+            let mark = format!("{MARK_PREFIX}{:016x}", fastrand::u64(..));
+            new.marks.push(mark.clone());
+            new.marks.drain(..new.marks.len().saturating_sub(KEPT_MARKS));
+            // In this order, a crash leaves no mark that the list lacks.
+            new.unlisted_marks(directory)?
+                .try_for_each(|name| fs::remove_file(directory.join(name)))?;
+            lock.sync_all()?;
             write_synced(&directory.join(FILE), &serde_json::to_vec(&new)?)?;
-            let mark = directory.join(format!("{MARK_PREFIX}{:016x}", fastrand::u64(..)));
-            match marks.pop() {
-                Some(old) => fs::rename(old, mark)?,
-                None => drop(File::create(mark)?),
-            }
-            marks.into_iter().try_for_each(fs::remove_file)?;
+            File::create(directory.join(mark))?;
             lock.sync_all()?;
         }
         Ok(())
+    }
+
+    /// Whether this inventory comes from an archive that was unpacked over the directory.
+    pub(super) fn is_unpacked(&self, directory: &Path) -> io::Result<bool> {
+        Ok(self.unlisted_marks(directory)?.next().is_some())
+    }
+
+    fn unlisted_marks(&self, directory: &Path) -> io::Result<impl Iterator<Item = String>> {
+        let names = names(directory)?.into_iter();
+        Ok(names.filter(|name| name.starts_with(MARK_PREFIX) && !self.marks.contains(name)))
     }
 
     /// Whether the directory has files that were deleted before this inventory was taken. An archive
@@ -110,16 +126,6 @@ impl Inventory {
 /// Whether a data directory has a snapshot or a journal segment.
 pub(super) fn is_used(directory: &Path) -> io::Result<bool> {
     Ok(!data_files(directory)?.is_empty())
-}
-
-/// Whether an archive of a data directory was unpacked over it since the last start.
-pub(super) fn is_unpacked(directory: &Path) -> io::Result<bool> {
-    Ok(marks(directory)?.len() > 1)
-}
-
-fn marks(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let marks = names(directory)?.into_iter().filter(|name| name.starts_with(MARK_PREFIX));
-    Ok(marks.map(|name| directory.join(name)).collect())
 }
 
 fn data_files(directory: &Path) -> io::Result<BTreeSet<String>> {

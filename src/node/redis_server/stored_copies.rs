@@ -9,7 +9,7 @@ use shards::rdb::Dialect;
 use super::DataFiles;
 use super::append_only::{AofState, AppendOnlyFiles};
 use super::dump_history::{DumpHistory, dialect_of, fingerprint, is_same_server};
-use super::inventory::{AofUse, Inventory, is_unpacked, is_used};
+use super::inventory::{AofUse, Inventory, is_used};
 use super::source::{Directory, FileState, Format, Source, choose};
 
 /// Why a start cannot decide on its keys.
@@ -28,6 +28,12 @@ pub(super) enum CopyError {
         .0.display()
     )]
     Mixed(PathBuf),
+    #[error(
+        "{} has no keys, and the data directory that has them is missing from corelane-data; restore \
+         that, or remove this directory to start from the RDB file, which may be older",
+        .0.display()
+    )]
+    OnlyGuard(PathBuf),
 }
 
 impl CopyError {
@@ -71,9 +77,13 @@ impl StoredCopies {
         let (state, inventory) = directory_state(dir).map_err(at(dir))?;
         if state == Directory::EarlierRelease {
             if self.dump.state().is_ok_and(|it| it == FileState::Foreign) {
-                let (dump, dir) = (dump_path.display(), dir.display());
+                // The next save replaces the file.
+                let kept = self.dump.keep_original().ok().flatten();
+                let (kept, dump) =
+                    (kept.as_deref().unwrap_or(dump_path).display(), dump_path.display());
                 tracing::warn!(
-                    "{dump} has been replaced, and is not read; to restore it, stop the server and remove {dir}"
+                    "{dump} has been replaced, and is not read; to restore it, stop the server, move {} away, and copy {kept} there",
+                    dir.display()
                 );
             }
             return Ok(None);
@@ -82,6 +92,14 @@ impl StoredCopies {
             true => self.aof_state(dir, state, &inventory).map_err(at(&self.aof.manifest))?,
             false => (FileState::Missing, Vec::new()),
         };
+        // A first start that was interrupted has left an inventory.
+        if aof == FileState::Own
+            && state == Directory::Unused
+            && self.lacks_inventory()
+            && !self.has_living_owner(dir)
+        {
+            return Err(CopyError::OnlyGuard(self.aof.location()));
+        }
         match choose(state, appendonly, aof, self.dump.state().map_err(at(dump_path))?) {
             Source::Files(Format::Dump) => Ok(Some(dump)),
             Source::Files(format) => match self.earlier_successor(dir) {
@@ -101,15 +119,7 @@ impl StoredCopies {
             )),
             Source::None => Err(CopyError::Mixed(dir.into())),
             Source::Archive => move_aside(&inventory, dir).map(|()| None),
-            Source::Directory => {
-                if state == Directory::Unused && aof == FileState::Own {
-                    let manifest = self.aof.manifest.display();
-                    tracing::warn!(
-                        "the server starts empty: {manifest} only refers to a data directory"
-                    );
-                }
-                Ok(None)
-            }
+            Source::Directory => Ok(None),
         }
     }
 
@@ -140,6 +150,10 @@ impl StoredCopies {
             }
             AofState::Guard | AofState::HandedBack(_) => (FileState::Own, Vec::new()),
         })
+    }
+
+    fn has_living_owner(&self, dir: &Path) -> bool {
+        self.aof.owner().is_some_and(|name| is_used(&dir.with_file_name(name)).unwrap_or(true))
     }
 
     /// The data directory of another `dbfilename` that has taken the place of the append-only files.
@@ -180,6 +194,9 @@ impl StoredCopies {
     /// Records that the data directory has the newest keys. Call this before a client can write.
     pub(super) fn take_over(&self, appendonly: bool) -> Result<(), CopyError> {
         let Some(dir) = &self.directory else { return Ok(()) };
+        if !is_used(dir).map_err(at(dir))? {
+            Inventory::update(dir, |_| ()).map_err(at(dir))?;
+        }
         self.dump.adopt().map_err(at(self.dump.path()))?;
         let is_owner = self.aof.owner().is_some_and(|name| dir.ends_with(name));
         if appendonly || is_owner && matches!(self.aof.state(), Ok(AofState::HandedBack(_))) {
@@ -214,14 +231,18 @@ impl StoredCopies {
         Inventory::update(dir, |_| ()).map_err(at(dir))
     }
 
-    /// Leaves append-only files for Redis that consist of the RDB file, which must have all keys.
-    pub(super) fn hand_back(&self) -> Result<(), CopyError> {
+    /// Leaves append-only files for Redis. `write_base` must create an RDB file with all keys.
+    pub(super) fn hand_back(
+        &self,
+        write_base: impl FnOnce(&Path) -> io::Result<()>,
+    ) -> Result<(), CopyError> {
         let Some(dir) = &self.directory else { return Ok(()) };
-        let record = |base: &Path| {
+        let write_and_record = |base: &Path| {
+            write_base(base)?;
             let aof = AofUse::HandedBack(fingerprint(base)?);
             Inventory::update(dir, |it| it.aof = aof)
         };
-        self.aof.hand_back(dir, self.dump.path(), record).map_err(at(&self.aof.manifest))
+        self.aof.hand_back(dir, write_and_record).map_err(at(&self.aof.manifest))
     }
 
     /// The dialect in which to write the RDB file: that of the files that were read.
@@ -240,7 +261,7 @@ fn directory_state(dir: &Path) -> io::Result<(Directory, Inventory)> {
     let state = match &inventory {
         _ if !is_used(dir)? => Directory::Unused,
         None => Directory::EarlierRelease,
-        Some(_) if is_unpacked(dir)? => Directory::Unpacked,
+        Some(inventory) if inventory.is_unpacked(dir)? => Directory::Unpacked,
         Some(inventory) if inventory.has_older_files(dir)? => Directory::Mixed,
         Some(_) => Directory::Used,
     };

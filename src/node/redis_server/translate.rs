@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use dataplane::storage::directory::DirectoryError;
 use dataplane::storage::text_file;
+use rustix::fs::{Access, access};
 use shards::acl::file::ConfiguredUsers;
 use shards::command::{RenameError, Renames};
 use shards::settings::lasting::{SettingError, Values, add_value};
@@ -330,6 +331,14 @@ impl Directives {
     /// later starts.
     fn data_dir(&self, files: &DataFiles, appendonly: bool) -> Result<PathBuf, String> {
         let port = self.port("port", 6379)?;
+        if !self.dir.join(data_dir::DEFAULT).exists()
+            && let Err(error) = access(&self.dir, Access::WRITE_OK)
+        {
+            return Err(format!(
+                "dir {}: {error}; choose another one, or store nothing with `save \"\"` and `appendonly no`",
+                self.dir.display()
+            ));
+        }
         let mut shared =
             self.dir.join(data_dir::DEFAULT).join(files.dump.file_name().unwrap_or_default());
         for (name, default) in REPORTED.into_iter().filter(|(name, _)| name.starts_with("append")) {

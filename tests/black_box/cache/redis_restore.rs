@@ -47,7 +47,8 @@ fn both_servers_take_turns_with_append_only_files() {
     assert!(error.contains("corelane-has-newer-keys"), "{error}");
     protected(&dir, &[&AOF[..], &["--dbfilename", "shop.rdb"]].concat())
         .stop_after(&["INCR key"], "NOSAVE");
-    protected(&dir, &AOF).stop_after(&["INCR key"], "SAVE");
+    protected(&dir, &AOF).stop_after(&["INCR key"], "");
+    assert!(!dir.path("dump.rdb").exists(), "there are no save points");
     Server::valkey(&dir, &AOF).stop_after(&["INCR key"], "NOSAVE");
     assert_eq!(protected(&dir, &AOF).value(), "5");
     for kept in ["appendonly.aof.original/appendonlydir", "dump.rdb.replaced/journal"] {
@@ -120,4 +121,16 @@ fn another_dbfilename_never_brings_back_the_keys_of_a_trial() {
     fs::remove_file(dir.path("shop.rdb")).expect("a file");
     assert_eq!(protected(&dir, &flags).value(), "real");
     assert!(!dir.path("corelane-data/dump.rdb.replaced").exists());
+}
+
+#[test]
+fn files_that_were_copied_from_a_running_server_stop_the_start() {
+    let dir = Folder::new();
+    protected(&dir, &AOF).run(&["SET key old", "SAVE", "SET key new"]);
+    fs::remove_dir_all(dir.path("corelane-data")).expect("a directory");
+    let mut command = Command::new(binary());
+    command.arg("redis-server");
+    assert!(startup_error(command, &dir, &AOF).contains("appendonlydir has no keys"));
+    fs::remove_dir_all(dir.path("appendonlydir")).expect("a directory");
+    assert_eq!(protected(&dir, &AOF).value(), "old");
 }

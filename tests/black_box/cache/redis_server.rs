@@ -192,6 +192,9 @@ fn a_server_without_a_journal_loads_and_writes_its_dump() {
 /// Removes the data directory, as the restore of a backup does.
 fn remove_data(dir: &Folder) {
     fs::remove_dir_all(dir.path("corelane-data")).expect("a data directory");
+    if dir.path("appendonlydir").exists() {
+        fs::remove_dir_all(dir.path("appendonlydir")).expect("a directory");
+    }
 }
 
 #[test]
