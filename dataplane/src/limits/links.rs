@@ -167,7 +167,7 @@ impl Links {
             }
             match connections.dial(directory, *member, *preface, now) {
                 Ok(key) => {
-                    links
+                    connections
                         .get_mut(key)
                         .into_iter()
                         .for_each(|link| link.state = std::mem::take(stream));
