@@ -11,7 +11,7 @@ const DOS_END: char = '\u{1a}';
 ///
 /// # Errors
 /// The bytes are invalid in the detected encoding.
-pub(crate) fn decode(bytes: Vec<u8>) -> Result<String, String> {
+pub fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let text = match bytes[..] {
         [0xff, 0xfe, 0, 0, ..] | [(1..), 0, 0, 0, ..] => utf32(&bytes, u32::from_le_bytes),
         [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, (1..), ..] => utf32(&bytes, u32::from_be_bytes),

@@ -6,7 +6,7 @@
 
 pub mod compile;
 pub mod configuration;
-mod encoding;
+pub mod encoding;
 mod example;
 mod job_compression;
 pub mod job_context;

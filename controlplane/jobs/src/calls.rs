@@ -23,6 +23,8 @@ pub(super) enum SchedulerCall {
     Search(JobSearch),
     Workers,
     Pools,
+    /// Counts the tasks that are lost when these jobs are deleted.
+    TasksToLose(Vec<String>),
     /// Lists the attempts of a run and their workers.
     #[serde(rename = "tries")]
     Attempts(RunId),
@@ -52,6 +54,7 @@ impl SchedulerCall {
             | Self::Search(_)
             | Self::Workers
             | Self::Pools
+            | Self::TasksToLose(_)
             | Self::Attempts(_)
             | Self::ActOnce(..)
             | Self::Restore(_) => true,

@@ -22,12 +22,12 @@ use super::calls::{JobError, Reply, SchedulerCall};
 use super::light::Relay;
 use super::outbox::Outboxes;
 use super::protocol::{ASK, OUTPUT, OutputRequest, ProtocolError};
+use super::queued_heartbeats::QueuedHeartbeats;
 use super::replication::member::Member;
 use super::results::{JobHealth, JobResults};
 use super::scheduler::{Counts, TaskMetrics};
 use super::scheduler_thread::Input;
 use super::service::ServiceOptions;
-use super::sessions::QueuedHeartbeats;
 use super::state::WorkerId;
 use super::worker::{OwnListeners, read_output};
 
@@ -86,7 +86,8 @@ pub(super) struct JobState {
     pub(super) results: Mutex<JobResults>,
     /// The jobs that no worker can run, each with the reason.
     pub(super) blocked: Mutex<BTreeMap<JobName, String>>,
-    pub(super) task_health: Mutex<JobHealth>,
+    /// The problems of tasks and workers, which the scheduler thread publishes.
+    pub(super) health: Mutex<JobHealth>,
     /// Why the scheduler on this node cannot commit changes.
     pub(super) failure: Mutex<Option<String>>,
     /// This node's membership in the Raft group `jobs`, set once it is part of a cluster.
@@ -123,7 +124,7 @@ impl JobState {
             paused: Mutex::default(),
             results: Mutex::default(),
             blocked: Mutex::default(),
-            task_health: Mutex::default(),
+            health: Mutex::default(),
             failure: Mutex::default(),
             member: OnceLock::new(),
         }
@@ -198,7 +199,7 @@ impl JobState {
             self.show(JobMetrics::default());
             *lock(&self.results) = JobResults::default();
             lock(&self.blocked).clear();
-            *lock(&self.task_health) = JobHealth::default();
+            *lock(&self.health) = JobHealth::default();
             *lock(&self.failure) = None;
         }
     }

@@ -71,6 +71,11 @@ impl Leases {
         self.leases.contains_key(&worker)
     }
 
+    /// The number of silent workers that keep their runs only because of an outage.
+    pub(super) fn extended(&self) -> usize {
+        self.leases.values().filter(|lease| lease.is_extended).count()
+    }
+
     /// Extends and ends leases. `is_queued` tells whether a heartbeat of a worker has arrived and
     /// waits for the scheduler, which is no fault of the worker.
     pub fn check(&mut self, now: Duration, is_queued: impl Fn(WorkerId) -> bool) -> LeaseChanges {

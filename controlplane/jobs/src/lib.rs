@@ -25,6 +25,7 @@ mod notifications;
 mod outbox;
 mod protocol;
 mod queries;
+mod queued_heartbeats;
 mod replication;
 mod results;
 mod run_result;
@@ -79,8 +80,8 @@ pub use state::{
 };
 pub use submissions::Submission;
 pub use tasks::{
-    MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows, TaskChange, TaskError, TaskInput,
-    Tasks, check_tasks,
+    InvalidTask, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows, TaskChange,
+    TaskError, TaskInput, Tasks, check_tasks,
 };
 pub use unknown_fields::{UnknownField, check_fields};
 pub use worker::{

@@ -35,6 +35,7 @@ pub(super) const HAND_OVER: u8 = 5;
 pub(super) const RELAY_SUBMIT: u8 = 16;
 pub(super) const RELAY_COLLECT: u8 = 17;
 pub(super) const LIGHT_OUTPUT: u8 = 18;
+pub(super) const RELAY_ALIVE: u8 = 21;
 
 /// How long a scheduler keeps responding to workers after a Raft majority last confirmed its
 /// leadership.

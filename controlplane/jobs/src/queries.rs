@@ -107,6 +107,14 @@ impl JobQueries {
         Ok(blocked::without_worker(&workers, names.iter().filter_map(|name| jobs.get(name))))
     }
 
+    /// The number of tasks that are lost with each of these jobs, which were just deleted or would be.
+    pub async fn tasks_to_lose(
+        &self,
+        names: Vec<String>,
+    ) -> Result<Vec<(String, usize)>, JobError> {
+        self.ask(SchedulerCall::TasksToLose(names)).await
+    }
+
     /// Returns those of the named jobs whose `@at` has passed too long ago to run, each with that time.
     pub fn expired(&self, names: &[String]) -> Vec<(String, Timestamp)> {
         let (jobs, now) = (self.0.documents().jobs, Timestamp::now());

@@ -15,10 +15,12 @@ use super::committer::{Committer, PendingReply, Round};
 use super::job_state::{JobMetrics, JobState, lock};
 use super::notifications::Notifier;
 use super::protocol::{Channel, Heartbeat, ProtocolError};
+use super::queued_heartbeats::QueuedHeartbeat;
 use super::replication::log::{Log, LogError};
+use super::results::JobHealth;
 use super::scheduler::listing::Listing;
 use super::scheduler::{RequestError, Scheduler, TaskMetrics};
-use super::sessions::{QueuedHeartbeat, Sessions};
+use super::sessions::Sessions;
 use super::state::{RunId, WorkerId};
 use super::tasks::NewTask;
 
@@ -146,8 +148,14 @@ impl<L: Log + 'static> SchedulerThread<L> {
             if is_ending && self.committer.hand_over()? {
                 return Ok(End::Lost);
             }
+            let member = self.shared.member.get();
+            self.scheduler.set_old_members(member.is_some_and(|it| (it.has_old_members)()));
             let is_done = self.advance(is_ending, now);
             let changes = self.commit()?;
+            if !self.listings.is_empty() {
+                // A listing must not show changes that a failover could undo.
+                self.committer.finish()?;
+            }
             let listings = std::mem::take(&mut self.listings).into_iter();
             self.listings = listings.filter_map(|it| it.advance(&self.scheduler, now)).collect();
             let is_idle = is_done && self.listings.is_empty() && !self.has_deferred_tasks;
@@ -300,7 +308,9 @@ impl<L: Log + 'static> SchedulerThread<L> {
         if self.waiting.1.elapsed() >= WAITING_INTERVAL {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());
             self.tasks = self.scheduler.task_metrics();
-            *lock(&self.shared.task_health) = self.scheduler.task_health();
+            let silent_workers = self.sessions.awaited_workers();
+            *lock(&self.shared.health) =
+                JobHealth { silent_workers, ..self.scheduler.task_health() };
         }
         let (waiting, counts) = (self.waiting.0, *self.scheduler.counts());
         let metrics = JobMetrics { jobs, running, waiting, workers, counts, tasks: self.tasks };
@@ -355,6 +365,9 @@ pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Time
         }
         SchedulerCall::Workers => json(serde_json::to_value(scheduler.worker_list())),
         SchedulerCall::Pools => json(serde_json::to_value(scheduler.pool_list())),
+        SchedulerCall::TasksToLose(jobs) => {
+            json(serde_json::to_value(scheduler.tasks_to_lose(jobs)))
+        }
         SchedulerCall::RunPage(filter) => {
             json(serde_json::to_value(scheduler.run_page(&filter).map_err(JobError::missing)?))
         }

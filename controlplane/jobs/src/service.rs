@@ -114,6 +114,8 @@ pub struct Membership {
     pub is_removed: raft::IsRemoved,
     /// Whether this node bootstraps the group if it does not exist.
     pub is_founder: Box<dyn Fn() -> bool + Send>,
+    /// Whether a member is known to run a release without records of pipelines.
+    pub has_old_members: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl std::fmt::Debug for JobService {
@@ -270,7 +272,8 @@ impl JobService {
     /// # Errors
     /// If the stored state cannot be read.
     pub fn belong(&self, membership: Membership) -> Result<Services, String> {
-        let Membership { settings, config, endpoint, is_removed, is_founder } = membership;
+        let Membership { settings, config, endpoint, is_removed, is_founder, has_old_members } =
+            membership;
         let directory = self.directory()?.to_owned();
         let runtime = start_runtime("jobs-group").map_err(|error| format!("no thread: {error}"))?;
         let (node, machine) = (settings.node, JobsMachine::default());
@@ -286,8 +289,16 @@ impl JobService {
         let opened = LogFile::open(&directory, self.shared.options.random);
         let identity = opened.map_err(|error| format!("jobs: {error}"))?.0.identity().to_owned();
         let clocks = Default::default();
-        let member =
-            Member { node, group: group.clone(), runtime, machine, config, endpoint, clocks };
+        let member = Member {
+            node,
+            group: group.clone(),
+            runtime,
+            machine,
+            config,
+            endpoint,
+            clocks,
+            has_old_members,
+        };
         let member = Arc::new(member);
         if self.shared.member.set(member.clone()).is_err() {
             return Err("this node belongs to a cluster already".into());

@@ -1,14 +1,14 @@
 //! The scheduler's side of heartbeats: it opens worker sessions, takes results, and expires silent
 //! workers.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use net::instance_guard::{InstanceGuard, Verdict};
 
 use super::FastMap;
-use super::job_state::{JobState, lock};
+use super::job_state::JobState;
 use super::leases::{LeaseChanges, Leases};
 use super::protocol::{Channel, Heartbeat, ProtocolError};
 use super::scheduler::{Scheduler, WorkerHello};
@@ -49,29 +49,6 @@ pub(super) struct Sessions {
     /// absent.
     absent: FastMap<WorkerId, Duration>,
     next_cordon_check: Duration,
-}
-
-/// Counts the heartbeats of each worker that have reached this node and wait for the scheduler.
-#[derive(Default)]
-pub(super) struct QueuedHeartbeats(Mutex<FastMap<WorkerId, u32>>);
-
-/// Keeps a worker's lease from expiring for as long as its heartbeat is queued.
-pub(super) struct QueuedHeartbeat(Arc<QueuedHeartbeats>, WorkerId);
-
-impl QueuedHeartbeats {
-    pub(super) fn add(self: &Arc<Self>, worker: WorkerId) -> QueuedHeartbeat {
-        *lock(&self.0).entry(worker).or_default() += 1;
-        QueuedHeartbeat(self.clone(), worker)
-    }
-}
-
-impl Drop for QueuedHeartbeat {
-    fn drop(&mut self) {
-        let mut queued = lock(&self.0.0);
-        if let Some(count) = queued.remove(&self.1).filter(|count| *count > 1) {
-            queued.insert(self.1, count - 1);
-        }
-    }
 }
 
 impl Sessions {
@@ -136,6 +113,11 @@ impl Sessions {
             scheduler.leave(worker, now);
         }
         Ok(channel)
+    }
+
+    /// The number of silent workers that keep their runs only because of an outage.
+    pub(super) fn awaited_workers(&self) -> usize {
+        self.leases.extended()
     }
 
     fn open(
@@ -207,7 +189,8 @@ impl Sessions {
         if uptime >= self.next_cordon_check {
             self.expire_cordons(scheduler);
         }
-        let is_queued = |worker| lock(&self.shared.queued_heartbeats.0).contains_key(&worker);
+        let waiting = self.shared.queued_heartbeats.take_waiting();
+        let is_queued = |worker| waiting.contains(&worker);
         let LeaseChanges { extended, expired } = self.leases.check(uptime, is_queued);
         if !extended.is_empty() {
             let count = extended.len();

@@ -10,6 +10,7 @@ use axum::response::Response;
 use axum::routing::get;
 use documents::resources::{MAX_FILE, find_kind, unknown_kind};
 
+use super::job_warnings;
 use super::routes::{QueryPairs, Refused, Routes, json_text, rejection, response};
 use crate::admin::Role;
 use crate::api::{
@@ -72,22 +73,22 @@ fn add_configuration_routes(routes: Routes) -> Routes {
             |control, by, request| {
                 let mut written = control.apply(by, request)?;
                 if !request.dry_run {
-                    super::job_warnings::add(control, &mut written);
+                    job_warnings::add(control, &mut written);
                 }
-                Ok(written)
+                Ok(job_warnings::with_lost_tasks(control, written))
             },
         )
         .change(
             "/api/v1/delete",
             "Delete a document.",
             |request: &DeleteRequest| request.dry_run,
-            |it, by, request| it.delete(by, request),
+            |it, by, request| Ok(job_warnings::with_lost_tasks(it, it.delete(by, request)?)),
         )
         .change(
             "/api/v1/rollback",
             "Go back to a revision.",
             |request: &RollbackRequest| request.dry_run,
-            |it, by, request| it.rollback(by, request),
+            |it, by, request| Ok(job_warnings::with_lost_tasks(it, it.rollback(by, request)?)),
         )
 }
 

@@ -47,6 +47,10 @@ pub(crate) const JOB_OPTIONS: Feature = Feature { name: "this option of jobs", l
 pub(crate) const JOB_PIPELINES: Feature =
     Feature { name: "this option of job pipelines", level: 4 };
 
+/// The feature level from which a pipeline's run is stored with its graph. Using it does not raise
+/// the cluster's level, since the user has asked for nothing new, and older nodes ignore the field.
+pub(super) const PIPELINE_RECORDS: u32 = 5;
+
 const ROUTE_SYNTAX: Feature = Feature {
     name: "a filter for a forwarding header, a repeated header match, or RE2-only syntax",
     level: 2,
@@ -454,6 +458,13 @@ impl Member {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Whether a member has last reported a feature level below `level`.
+    pub(super) fn has_member_below(&self, level: u32) -> bool {
+        let known = lock(&self.levels.0).clone();
+        let mut old = known.iter().filter(|(_, known)| **known < level);
+        old.any(|(node, _)| self.group.status().members.contains_key(node))
     }
 
     /// Checks that all members run a release that supports `feature`, without yet barring older

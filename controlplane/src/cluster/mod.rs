@@ -221,6 +221,7 @@ impl Cluster {
         let is_removed: raft::IsRemoved =
             Arc::new(move |node| state.borrow().removed.contains(&node));
         group.reject_removed(is_removed.clone());
+        let weak_member = Arc::downgrade(&member);
         let mut services = jobs.belong(Membership {
             settings: of_jobs,
             config: group.clone(),
@@ -230,6 +231,11 @@ impl Cluster {
             is_founder: Box::new(move || {
                 let removed = &replicated.borrow().removed;
                 (FIRST_NODE..).find(|node| !removed.contains(node)) == Some(own)
+            }),
+            has_old_members: Box::new(move || {
+                weak_member
+                    .upgrade()
+                    .is_some_and(|it| it.has_member_below(features::PIPELINE_RECORDS))
             }),
         })?;
         services.insert(NODES, member.clone());

@@ -426,9 +426,10 @@ fn error_message(error: CallError) -> String {
 }
 
 /// Prints the result of a write with [`report`], along with warnings about its effect on
-/// replication.
+/// replication and tasks.
 fn report_with_warnings(written: &Written, dry_run: bool) -> Result<(), String> {
-    for warning in written.warnings.iter().filter(|it| it.file.starts_with("Keyspace")) {
+    let is_effect = |it: &&Fault| it.file.starts_with("Keyspace") || it.file.starts_with("job ");
+    for warning in written.warnings.iter().filter(is_effect) {
         eprintln!("warning: {}: {}", warning.file, warning.text);
     }
     report(written, dry_run)

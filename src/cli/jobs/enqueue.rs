@@ -5,7 +5,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use jobs::{JobRequest, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, check_tasks};
+use jobs::{InvalidTask, JobRequest, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask};
 
 use super::client;
 use super::commands::{Server, parameter};
@@ -22,9 +22,9 @@ pub(crate) struct EnqueueOptions {
     job: String,
     #[command(flatten)]
     task: TaskFlags,
-    /// File with one task in JSON on each line; - for standard input, which is also read if it is a pipe or a
-    /// file and no flag describes a task. Empty input enqueues nothing.
-    #[arg(short = 'f', long, value_name = "FILE", conflicts_with = "TaskFlags")]
+    /// File with one task in JSON on each line; - for standard input. --delay, --at and --param are defaults
+    /// for these tasks. Without --id, a body or --param, a pipe or file on standard input is read, too.
+    #[arg(short = 'f', long, value_name = "FILE", conflicts_with_all = ["id", "body", "body_file"])]
     file: Option<PathBuf>,
     #[command(flatten)]
     namespace: Namespace,
@@ -32,7 +32,7 @@ pub(crate) struct EnqueueOptions {
     server: Server,
 }
 
-#[derive(Debug, Default, PartialEq, Args)]
+#[derive(Debug, Args)]
 struct TaskFlags {
     /// A repeated ID of the same job starts nothing.
     #[arg(long)]
@@ -40,6 +40,9 @@ struct TaskFlags {
     /// Body of the HTTP request, or standard input of the command.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     body: Option<String>,
+    /// File with the body; - for standard input.
+    #[arg(long, value_name = "FILE", conflicts_with = "body")]
+    body_file: Option<PathBuf>,
     /// Set a parameter of the job. Can be repeated.
     #[arg(long, value_name = "NAME=VALUE", value_parser = parameter)]
     param: Vec<(String, String)>,
@@ -57,8 +60,16 @@ enum InputError {
     Io(#[from] io::Error),
     #[error("expected a task on each line, as in {{\"body\": \"hello\"}}: {0}")]
     Json(#[from] serde_json::Error),
+    #[error("cannot read the tasks: {0}")]
+    Encoding(String),
+    #[error(
+        "standard input is empty; pass `-f -` to enqueue nothing then, or `--body ''` for one task"
+    )]
+    Empty,
+    #[error("the body is not text in UTF-8; encode it, or pass it by reference")]
+    BinaryBody,
     #[error("task {number} of the input: {reason}")]
-    Invalid { number: usize, reason: String },
+    Invalid { number: usize, reason: InvalidTask },
 }
 
 /// Enqueues the tasks, and prints their numbers in order.
@@ -85,22 +96,45 @@ pub(super) fn run(options: EnqueueOptions) -> Result<(), String> {
 }
 
 fn tasks(flags: TaskFlags, file: Option<&Path>) -> Result<Vec<NewTask>, InputError> {
-    let mut input = Vec::new();
-    match file {
-        Some(path) if path != "-" => input = std::fs::read(path)?,
-        None if flags != TaskFlags::default() || !is_input_redirected() => {
-            let TaskFlags { id, body, param, delay, at } = flags;
-            return Ok(vec![NewTask {
-                id,
-                body,
-                parameters: param.into_iter().collect(),
-                delay,
-                at,
-            }]);
+    let TaskFlags { id, body, body_file, param, delay, at } = flags;
+    let body = match body_file {
+        Some(path) => Some(String::from_utf8(read(&path)?).map_err(|_| InputError::BinaryBody)?),
+        None => body,
+    };
+    let own = NewTask { id, body, parameters: param.into_iter().collect(), delay, at };
+    // These flags suit a shell loop, whose input must stay unread.
+    let is_single = own.id.is_some() || own.body.is_some() || !own.parameters.is_empty();
+    let path = match file {
+        Some(path) => path,
+        None if !is_input_redirected() => return Ok(vec![own]),
+        None if is_single => {
+            if own.body.is_none() && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|n| n > 0) {
+                eprintln!("corelane: note: standard input is not read; see --body-file and --file");
+            }
+            return Ok(vec![own]);
         }
-        _ => _ = io::stdin().read_to_end(&mut input)?,
+        None => Path::new("-"),
+    };
+    let mut tasks =
+        parse(&documents::encoding::decode(read(path)?).map_err(InputError::Encoding)?)?;
+    let now = jiff::Timestamp::now();
+    for (number, task) in (1..).zip(&mut tasks) {
+        add_defaults(task, &own);
+        task.check(now).map_err(|reason| InputError::Invalid { number, reason })?;
     }
-    parse(input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&input))
+    if tasks.is_empty() && file.is_none() {
+        return Err(InputError::Empty);
+    }
+    Ok(tasks)
+}
+
+/// Reads a file, or standard input for `-`.
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    if path != "-" {
+        return std::fs::read(path);
+    }
+    let mut input = Vec::new();
+    io::stdin().read_to_end(&mut input).map(|_| input)
 }
 
 fn is_input_redirected() -> bool {
@@ -108,24 +142,21 @@ fn is_input_redirected() -> bool {
         .is_ok_and(|input| input.is_file() || input.file_type().is_fifo())
 }
 
-/// Parses a sequence of JSON objects, or one array. All are checked before the first is sent.
-fn parse(input: &[u8]) -> Result<Vec<NewTask>, InputError> {
-    let tasks: Vec<NewTask> = match input.trim_ascii_start().first() {
-        Some(b'[') => serde_json::from_slice(input)?,
-        _ => serde_json::Deserializer::from_slice(input).into_iter().collect::<Result<_, _>>()?,
-    };
-    let now = jiff::Timestamp::now();
-    for (number, task) in (1..).zip(tasks.chunks(1)) {
-        check_tasks(task, now).map_err(|error| {
-            let reason = error
-                .to_string()
-                .trim_start_matches("tasks[0]")
-                .trim_start_matches(['.', ':', ' '])
-                .into();
-            InputError::Invalid { number, reason }
-        })?;
+/// Parses a sequence of JSON objects, or one array.
+fn parse(input: &str) -> serde_json::Result<Vec<NewTask>> {
+    match input.trim_start().starts_with('[') {
+        true => serde_json::from_str(input),
+        false => serde_json::Deserializer::from_str(input).into_iter().collect(),
     }
-    Ok(tasks)
+}
+
+fn add_defaults(task: &mut NewTask, defaults: &NewTask) {
+    if task.delay.is_none() && task.at.is_none() {
+        (task.delay, task.at) = (defaults.delay.clone(), defaults.at.clone());
+    }
+    for (name, value) in &defaults.parameters {
+        task.parameters.entry(name.clone()).or_insert_with(|| value.clone());
+    }
 }
 
 /// The number of tasks that fit into one request; at least one.

@@ -1,8 +1,10 @@
 //! Carries the requests of all `corelane worker` processes connected to a node to the scheduler,
-//! over two connections.
+//! over three connections.
 //!
-//! A *link* submits batches of requests on one connection, and collects the responses on the other,
-//! in any order. If either fails, all pending requests fail, and their workers start new sessions.
+//! A *link* submits batches of requests on one connection, and collects the responses on another,
+//! in any order. The third only lists the workers whose heartbeats are pending, so that a backlog
+//! of results costs no lease. If one fails, all pending requests fail, and their workers start new
+//! sessions.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -10,16 +12,17 @@ use std::io;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use raft::peer::Peer;
+use raft::peer::{Peer, rejection_message};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::gateway::BUSY_AFTER;
-use crate::job_state::{JobState, RETRY_DELAY, SchedulerLocation, call, lock};
+use crate::job_state::{JobState, LONG, RETRY_DELAY, SchedulerLocation, call, lock};
 use crate::protocol::{
-    Channel, Heartbeat, Order, Poll, ProtocolError, RELAY_COLLECT, RELAY_SUBMIT,
+    Channel, Heartbeat, Order, Poll, ProtocolError, RELAY_ALIVE, RELAY_COLLECT, RELAY_SUBMIT,
 };
+use crate::queued_heartbeats::QueuedHeartbeats;
 use crate::state::WorkerId;
 
 /// How long requests wait for an election before their workers are sent to another node.
@@ -27,7 +30,10 @@ const ELECTION_WAIT: Duration = Duration::from_secs(3);
 /// How long the scheduler's node holds a long poll for responses to relayed worker requests while
 /// none is ready.
 const COLLECT_WAIT: Duration = Duration::from_secs(1);
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const ALIVE_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout of [`RELAY_ALIVE`], which detects an unreachable scheduler. The calls with batches may
+/// take much longer, since a scheduler that is only busy must keep its workers.
+const ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a poll for responses after which the scheduler's node forgets another node's relay
 /// of worker requests.
 const LINK_EXPIRY: Duration = Duration::from_secs(30);
@@ -116,6 +122,8 @@ impl JobState {
             tokio::spawn(run_links(self.clone(), receiver));
             sender
         });
+        let _queued =
+            matches!(request, Request::Heartbeat(_)).then(|| self.queued_heartbeats.add(worker));
         let (reply, outcome) = oneshot::channel();
         let _ = queue.send(Queued { worker, request, reply });
         outcome.await.unwrap_or(Err(ProtocolError::SchedulerChanged))
@@ -197,10 +205,14 @@ async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queu
         let lead = state.lead();
         if let Some(lead) = &lead
             && let Some(peers) = state.peer(lead).zip(state.peer(lead))
+            && let Some(peer) = state.peer(lead)
         {
             tokio::select! {
                 Err(error) = run_link(peers, &mut queue, &mut last_contact) => {
                     tracing::debug!(%error, "the relay for workers has lost the scheduler");
+                }
+                Err(error) = report_alive(peer, &state.queued_heartbeats) => {
+                    tracing::debug!(%error, "the relay for workers cannot reach the scheduler");
                 }
                 () = state.lead_changed(lead) => {}
             }
@@ -220,6 +232,17 @@ async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queu
     }
 }
 
+/// Tells the scheduler's node whose heartbeats wait in this relay, until that node is unreachable.
+async fn report_alive(mut peer: Peer, queued: &QueuedHeartbeats) -> io::Result<Infallible> {
+    loop {
+        match call::<()>(&mut peer, RELAY_ALIVE, &queued.workers(), ALIVE_TIMEOUT).await {
+            // Older releases reject the call, which shows that they are reachable, too.
+            Err(error) if rejection_message(&error).is_none() => return Err(error),
+            _ => sleep(ALIVE_INTERVAL).await,
+        }
+    }
+}
+
 async fn run_link(
     (mut submits, mut collects): (Peer, Peer),
     queue: &mut mpsc::UnboundedReceiver<Queued>,
@@ -229,8 +252,7 @@ async fn run_link(
     let pending: Mutex<HashMap<u64, oneshot::Sender<Outcome>>> = Mutex::default();
     let mut collect = async |sequence| -> io::Result<()> {
         let request = Collect { link, sequence };
-        let batch: Vec<Completion> =
-            call(&mut collects, RELAY_COLLECT, &request, CALL_TIMEOUT).await?;
+        let batch: Vec<Completion> = call(&mut collects, RELAY_COLLECT, &request, LONG).await?;
         *last_contact = Instant::now();
         for (id, outcome) in batch {
             if let Some(reply) = lock(&pending).remove(&id) {
@@ -256,8 +278,7 @@ async fn run_link(
                 lock(&pending).insert(id, queued.reply);
                 requests.push((id, queued.worker, queued.request));
             }
-            call::<()>(&mut submits, RELAY_SUBMIT, &Submit { link, requests }, CALL_TIMEOUT)
-                .await?;
+            call::<()>(&mut submits, RELAY_SUBMIT, &Submit { link, requests }, LONG).await?;
         }
         Err(io::ErrorKind::BrokenPipe.into())
     };

@@ -19,8 +19,8 @@ use super::clocks::{CLOCK, VoterClocks};
 use super::group::JobsMachine;
 use crate::job_state::{JobState, SchedulerLocation};
 use crate::protocol::{
-    ASK, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_COLLECT,
-    RELAY_SUBMIT,
+    ASK, HAND_OVER, HEARTBEAT, LIGHT_OUTPUT, OUTPUT, POLL, ProtocolError, RELAY_ALIVE,
+    RELAY_COLLECT, RELAY_SUBMIT,
 };
 use crate::state::WorkerId;
 use crate::worker::read_output;
@@ -45,6 +45,7 @@ pub(crate) struct Member {
     pub(crate) config: Arc<Group>,
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) clocks: VoterClocks,
+    pub(crate) has_old_members: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Member {
@@ -170,6 +171,10 @@ impl JobState {
             POLL => respond(self.outboxes.poll(worker, read(body)?).await),
             RELAY_SUBMIT => respond(self.submit_relayed(read(body)?)),
             RELAY_COLLECT => respond(self.collect_relayed(read(body)?).await),
+            RELAY_ALIVE => {
+                self.queued_heartbeats.add_remote(read(body)?);
+                written(&())
+            }
             LIGHT_OUTPUT => written(&self.request_output(read(body)?).await),
             CLOCK => written(&jiff::Timestamp::now().as_millisecond()),
             ASK => written(&self.answer_other(read(body)?).await?),

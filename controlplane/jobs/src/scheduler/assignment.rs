@@ -91,10 +91,9 @@ impl Scheduler {
         self.readopt(id, attempts, now);
         let stale = attempts.iter().filter(|token| self.attempts.get(**token).is_none());
         self.effects.extend(stale.map(|token| Effect::Stop(id, *token)));
-        let gone = hello.stored_runs.iter().filter(|run| {
-            self.model.state.run(**run).is_none() && !self.model.state.tasks().contains(**run)
-        });
-        self.effects.extend(gone.map(|run| Effect::Discard(id, *run)));
+        let unknown = hello.stored_runs.iter().filter(|run| self.model.state.run(**run).is_none());
+        let gone = self.model.state.tasks().exclude(unknown.copied().collect());
+        self.effects.extend(gone.into_iter().map(|run| Effect::Discard(id, run)));
         let unused = hello.workspaces.iter().filter(|run| !self.workspaces.is_on(**run, id));
         self.effects.extend(unused.map(|run| Effect::RemoveWorkspace(id, *run)));
         self.update_offer(id, &hello.offer, hello.is_draining);

@@ -82,6 +82,7 @@ impl Scheduler {
         }
         self.split_for_workers(first);
         if open
+            && !self.model.has_old_members
             && let Some(graph) = self.model.graphs.keep(&self.model.state, job, first, now)
             && let Some(change) =
                 edit_pipeline(&self.model.state, first, |it| it.graph = Some(graph))

@@ -268,6 +268,9 @@ impl Scheduler {
                 JobDifference::Removed => deleted.push(name.into()),
             }
         });
+        if !deleted.is_empty() {
+            self.task_queue.deleted.clear();
+        }
         self.remove_deleted(deleted);
         let tables = self.timetables.iter_mut().zip(checks);
         tables.for_each(|(table, checks)| table.insert_all(checks));
@@ -392,7 +395,7 @@ impl Scheduler {
         if let Some(run) = run.filter(|_| before != after) {
             before.iter().for_each(|entry| self.model.index.remove(run, entry));
             after.iter().for_each(|entry| self.model.index.insert(run, entry));
-            if let Some(entry) = before.as_ref().filter(|entry| entry.is_queued_task) {
+            if let Some(entry) = before.as_ref().filter(|entry| entry.task_ready_at.is_some()) {
                 self.task_queue.wake(&entry.job, self.clock);
             }
             match (before.filter(|it| it.is_running), after.filter(|it| it.is_running)) {
@@ -456,6 +459,7 @@ impl Scheduler {
             } else if self.model.state.job(&name).is_some() {
                 if let Some(tasks) = self.model.state.tasks().of(&name) {
                     tracing::warn!("job {name} is deleted, and with it {}", tasks.usage());
+                    self.task_queue.deleted.insert(name.clone(), tasks.usage().tasks);
                 }
                 self.record(Change::Remove(name));
             }

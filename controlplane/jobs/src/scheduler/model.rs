@@ -25,13 +25,15 @@ pub(super) struct Model {
     pub(super) jobs: Jobs,
     pub(super) known: SharedKnownJobs,
     pub(super) graphs: Graphs,
+    /// Whether a member runs a release that would drop the records of pipelines.
+    pub(super) has_old_members: bool,
 }
 
 impl Model {
     /// A model without documents.
     pub(super) fn new(state: State) -> Self {
         let (jobs, known, graphs) = Default::default();
-        Self { index: RunIndex::new(&state), state, jobs, known, graphs }
+        Self { index: RunIndex::new(&state), state, jobs, known, graphs, has_old_members: false }
     }
 
     /// The parsed job, from the cache if possible.

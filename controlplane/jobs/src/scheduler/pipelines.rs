@@ -66,6 +66,12 @@ pub(super) fn interrupt_step(state: &State, run: &Run) -> Option<Change> {
 }
 
 impl Scheduler {
+    /// While a member runs a release without records of pipelines, new runs follow the documents, as
+    /// they would if that member took over.
+    pub fn set_old_members(&mut self, has_old_members: bool) {
+        self.model.has_old_members = has_old_members;
+    }
+
     /// Starts or skips the dependents of all steps that have ended. Returns the jobs whose run
     /// history is trimmed only when their whole dependency graph run ends.
     pub(super) fn follow_graphs(&mut self, now: Timestamp) -> BTreeSet<JobName> {
@@ -137,8 +143,9 @@ impl Scheduler {
             .map(|it| (it.end(now), it.graph));
         self.record(Change::Open(first, false));
         let Some((end, graph)) = ended else { return };
-        if let Some(change) =
-            edit_pipeline(&self.model.state, first, |it| it.end = Some(end.clone()))
+        if !self.model.has_old_members
+            && let Some(change) =
+                edit_pipeline(&self.model.state, first, |it| it.end = Some(end.clone()))
         {
             self.record(change);
         }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use documents::schedule::{JobName, Step, Upstream};
+use jiff::Timestamp;
 
 use crate::FastMap;
 use crate::state::{Cause, Ending, Phase, Run, RunId, State};
@@ -13,8 +14,8 @@ use crate::state::{Cause, Ending, Phase, Run, RunId, State};
 pub(super) struct Entry {
     pub(super) job: JobName,
     pub(super) is_running: bool,
-    /// Whether it is the waiting run of a task.
-    pub(super) is_queued_task: bool,
+    /// For the waiting run of a task: the end of its backoff.
+    pub(super) task_ready_at: Option<Timestamp>,
     batch: RunId,
     /// The first run of the graph; `None` for a run that is neither a step nor an item.
     graph: Option<RunId>,
@@ -29,7 +30,13 @@ impl Entry {
         Some(Self {
             job: run.job.clone(),
             is_running: run.phase == Phase::Running,
-            is_queued_task: run.task.is_some() && matches!(run.phase, Phase::Waiting(_)),
+            task_ready_at: match run.phase {
+                // A new task is ready even if the clock was set back since it became due.
+                Phase::Waiting(at) if run.task.is_some() => {
+                    Some(run.tries.map_or(Timestamp::MIN, |_| at))
+                }
+                _ => None,
+            },
             batch: run.batch(id),
             graph: is_grouped.then(|| run.graph(id)),
             ending: run.ending(),
@@ -105,7 +112,8 @@ pub(super) struct RunIndex {
     running: FastMap<JobName, BTreeMap<RunId, usize>>,
     /// The active runs of backfills, including those of dependent steps.
     backfills: FastMap<JobName, BTreeSet<RunId>>,
-    queued_tasks: FastMap<JobName, BTreeSet<RunId>>,
+    /// The tasks that wait as runs, by the end of their backoff.
+    queued_tasks: FastMap<JobName, BTreeSet<(Timestamp, RunId)>>,
 }
 
 impl RunIndex {
@@ -127,8 +135,8 @@ impl RunIndex {
         if entry.is_running {
             *self.running.entry(job()).or_default().entry(entry.batch).or_default() += 1;
         }
-        if entry.is_queued_task {
-            self.queued_tasks.entry(job()).or_default().insert(id);
+        if let Some(at) = entry.task_ready_at {
+            self.queued_tasks.entry(job()).or_default().insert((at, id));
         }
         if entry.is_backfill && entry.ending.is_none() {
             self.backfills.entry(job()).or_default().insert(id);
@@ -156,10 +164,9 @@ impl RunIndex {
                 self.running.remove(job);
             }
         }
-        for by_job in [&mut self.backfills, &mut self.queued_tasks] {
-            if by_job.get_mut(job).is_some_and(|runs| runs.remove(&id) && runs.is_empty()) {
-                by_job.remove(job);
-            }
+        remove_from(&mut self.backfills, job, &id);
+        if let Some(at) = entry.task_ready_at {
+            remove_from(&mut self.queued_tasks, job, &(at, id));
         }
     }
 
@@ -190,7 +197,13 @@ impl RunIndex {
 
     /// The tasks of a job that wait as runs.
     pub(super) fn queued_tasks(&self, job: &str) -> impl Iterator<Item = RunId> {
-        self.queued_tasks.get(job).into_iter().flatten().copied()
+        self.queued_tasks.get(job).into_iter().flatten().map(|(_, id)| *id)
+    }
+
+    /// The number of [`Self::queued_tasks`] that are not in a backoff, up to `max`.
+    pub(super) fn ready_task_count(&self, job: &str, now: Timestamp, max: usize) -> usize {
+        let queued = self.queued_tasks.get(job).into_iter().flatten();
+        queued.take(max).take_while(|(at, _)| *at <= now).count()
     }
 
     pub(super) fn backfills(&self, job: &str) -> Option<&BTreeSet<RunId>> {
@@ -200,6 +213,12 @@ impl RunIndex {
     /// The number of a job's active runs that belong to no backfill.
     pub(super) fn regular_run_count(&self, state: &State, job: &str) -> usize {
         state.runs_of(job).active.len().saturating_sub(self.backfills(job).map_or(0, BTreeSet::len))
+    }
+}
+
+fn remove_from<T: Ord>(by_job: &mut FastMap<JobName, BTreeSet<T>>, job: &JobName, item: &T) {
+    if by_job.get_mut(job).is_some_and(|items| items.remove(item) && items.is_empty()) {
+        by_job.remove(job);
     }
 }
 

@@ -3,6 +3,8 @@
 //! Each job has a few runs queued for its tasks, which wait for limits and workers like any other.
 //! Whenever one leaves the queue, the next task takes its place.
 
+use std::collections::BTreeMap;
+
 use documents::schedule::JobName;
 use jiff::Timestamp;
 
@@ -11,8 +13,8 @@ use super::retention::JobTimers;
 use crate::state::RunId;
 use crate::tasks::{JobTasks, MAX_RUNS_PER_CHANGE, Tasks};
 
-/// Maximum number of a job's tasks that wait as runs.
-const MAX_QUEUED: usize = 16;
+/// Maximum number of a job's tasks that wait as runs, beside lost attempts in their backoff.
+pub(super) const MAX_QUEUED: usize = 16;
 
 pub(super) enum TaskStep {
     Start(RunId),
@@ -25,6 +27,8 @@ pub(super) struct TaskQueue {
     timers: JobTimers,
     /// The number of steps that this pass of the scheduler may still take.
     budget: usize,
+    /// The number of tasks that each job lost in the latest change of the documents.
+    pub(super) deleted: BTreeMap<JobName, usize>,
 }
 
 impl TaskQueue {
@@ -55,15 +59,16 @@ impl TaskQueue {
         self.has_budget().then(|| self.timers.pop_due(now)).flatten()
     }
 
-    /// The next step for the tasks of a job. Without one, sets the job's timer. `queued` is the
-    /// number of its tasks that wait as runs, or `None` if the job is paused.
+    /// The next step for the tasks of a job. Without one, sets the job's timer. `has_room`
+    /// tells whether a further task may become a run.
     pub(super) fn next_step(
         &mut self,
-        (job, tasks): (&JobName, &JobTasks),
-        queued: Option<usize>,
+        job: &JobName,
+        tasks: &JobTasks,
+        has_room: bool,
         now: Timestamp,
     ) -> Option<TaskStep> {
-        let next = tasks.next(now).filter(|_| queued.is_some_and(|count| count < MAX_QUEUED));
+        let next = tasks.next(now).filter(|_| has_room);
         let expiry = tasks.failed().next().map(|(_, at)| at);
         let at = next.map(|(_, due)| due).into_iter().chain(expiry).min()?;
         if at > now || !self.has_budget() {

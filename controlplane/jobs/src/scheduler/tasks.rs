@@ -4,7 +4,7 @@ use documents::schedule::JobName;
 use jiff::{SignedDuration, Timestamp};
 
 use super::parameters::check_parameters;
-use super::task_queue::TaskStep;
+use super::task_queue::{MAX_QUEUED, TaskStep};
 use super::task_status::task_health;
 use super::{Effect, RequestError, Scheduler, TaskMetrics, UnknownJob};
 use crate::results::JobHealth;
@@ -97,8 +97,9 @@ impl Scheduler {
             let is_open = self.model.known(&job).is_some_and(|known| !known.spec.suspended)
                 && self.model.state.job(&job).is_some_and(|record| !record.paused);
             while let Some(tasks) = self.model.state.tasks().of(&job) {
-                let queued = is_open.then(|| self.model.index.queued_tasks(&job).count());
-                match self.task_queue.next_step((&job, tasks), queued, now) {
+                let has_room = is_open
+                    && self.model.index.ready_task_count(&job, now, MAX_QUEUED) < MAX_QUEUED;
+                match self.task_queue.next_step(&job, tasks, has_room, now) {
                     Some(TaskStep::Start(id)) => {
                         self.record(Change::Task(TaskChange::Start(job.clone(), id)));
                         self.enqueue(id);
@@ -136,6 +137,17 @@ impl Scheduler {
         {
             self.record(Change::Task(TaskChange::ExpireIds(now)));
         }
+    }
+
+    /// The number of tasks that are lost with each of these jobs, whether or not the scheduler has
+    /// deleted it yet. Jobs without tasks are left out.
+    #[must_use]
+    pub fn tasks_to_lose(&self, jobs: Vec<String>) -> Vec<(String, usize)> {
+        let count = |job: &str| match self.model.jobs.contains(job) {
+            true => Some(self.model.state.tasks().of(job)?.usage().tasks),
+            false => self.task_queue.deleted.get(job).copied(),
+        };
+        jobs.into_iter().filter_map(|job| count(&job).map(|count| (job, count))).collect()
     }
 
     /// The numbers and the age of all tasks.

@@ -18,7 +18,7 @@ mod task;
 
 pub(crate) use self::request::{Admission, Usage};
 pub use self::request::{
-    MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, TaskError, check_tasks,
+    InvalidTask, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, TaskError, check_tasks,
 };
 pub use self::rows::Rows;
 pub(crate) use self::table::{JobTasks, MAX_RUNS_PER_CHANGE};

@@ -46,24 +46,30 @@ fn null_as_empty<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Variables
     Option::deserialize(input).map(Option::unwrap_or_default)
 }
 
+/// The invalid field of a task.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum InvalidTask {
+    #[error("body: expected at most {MAX_BODY_BYTES} bytes; pass large data by reference")]
+    BodyTooLarge,
+    #[error("id: expected 1 to {MAX_ID_BYTES} bytes")]
+    Id,
+    #[error("delay: expected a duration that ends before the year 9999, as in 30s, 1h30m or 2d")]
+    Delay,
+    #[error("at: expected a time in RFC 3339 before the year 9999, as in 2027-01-01T00:00:00Z")]
+    Time,
+    #[error("at: expected delay or at, not both")]
+    DelayAndTime,
+}
+
 /// Why a request about tasks has no effect. Tasks are numbered from 0.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum TaskError {
     #[error("a request may have {MAX_TASKS_PER_REQUEST} tasks, not {0}")]
     TooManyInRequest(usize),
-    #[error(
-        "tasks[{0}].body: expected at most {MAX_BODY_BYTES} bytes; pass large data by reference"
-    )]
-    BodyTooLarge(usize),
-    #[error("tasks[{0}].id: expected 1 to {MAX_ID_BYTES} bytes")]
-    InvalidId(usize),
-    #[error("tasks[{0}].delay: expected a duration, as in 30s, 1h30m or 2d")]
-    InvalidDelay(usize),
-    #[error("tasks[{0}].at: expected a time in RFC 3339, as in 2027-01-01T00:00:00Z")]
-    InvalidTime(usize),
-    #[error("tasks[{0}]: expected delay or at, not both")]
-    DelayAndTime(usize),
+    #[error("tasks[{0}].{1}")]
+    Invalid(usize, InvalidTask),
     #[error("{job} takes no tasks, since it has {setting}")]
     UnsuitableJob { job: JobName, setting: &'static str },
     #[error("{job} may have {} tasks with {} MiB (maxTasks, maxTaskMebibytes), and has {used}", max.tasks, max.bytes >> 20)]
@@ -79,12 +85,9 @@ impl TaskError {
     #[must_use]
     pub fn status(&self) -> u16 {
         match self {
-            Self::InvalidId(_)
-            | Self::InvalidDelay(_)
-            | Self::InvalidTime(_)
-            | Self::DelayAndTime(_) => 400,
             Self::UnsuitableJob { .. } | Self::Deleted(_) => 409,
-            Self::TooManyInRequest(_) | Self::BodyTooLarge(_) => 413,
+            Self::TooManyInRequest(_) | Self::Invalid(_, InvalidTask::BodyTooLarge) => 413,
+            Self::Invalid(..) => 400,
             Self::JobFull { .. } | Self::TableFull(_) => 429,
         }
     }
@@ -131,19 +134,22 @@ impl NewTask {
         16 + self.id.iter().chain(&self.body).chain(parameters).map(String::len).sum::<usize>()
     }
 
-    /// Checks the task with this index, and returns its delay.
-    fn check(&self, index: usize, now: Timestamp) -> Result<Millis, TaskError> {
+    /// Checks the sizes and the times, and returns the delay in milliseconds.
+    ///
+    /// # Errors
+    /// For the first invalid field.
+    pub fn check(&self, now: Timestamp) -> Result<Millis, InvalidTask> {
         if self.body.as_ref().is_some_and(|body| body.len() > MAX_BODY_BYTES) {
-            return Err(TaskError::BodyTooLarge(index));
+            return Err(InvalidTask::BodyTooLarge);
         }
         if self.id.as_ref().is_some_and(|id| !(1..=MAX_ID_BYTES).contains(&id.len())) {
-            return Err(TaskError::InvalidId(index));
+            return Err(InvalidTask::Id);
         }
         let due = match (&self.delay, &self.at) {
             (None, None) => now,
-            (Some(delay), None) => after(delay, now).ok_or(TaskError::InvalidDelay(index))?,
-            (None, Some(at)) => at.parse().map_err(|_| TaskError::InvalidTime(index))?,
-            (Some(_), Some(_)) => return Err(TaskError::DelayAndTime(index)),
+            (Some(delay), None) => after(delay, now).ok_or(InvalidTask::Delay)?,
+            (None, Some(at)) => at.parse().map_err(|_| InvalidTask::Time)?,
+            (Some(_), Some(_)) => return Err(InvalidTask::DelayAndTime),
         };
         Ok(if due > now { millis_not_before(due) - millis(now) } else { 0 })
     }
@@ -160,7 +166,9 @@ fn after(delay: &str, now: Timestamp) -> Option<Timestamp> {
 /// # Errors
 /// For the first invalid task.
 pub fn check_tasks(tasks: &[NewTask], now: Timestamp) -> Result<(), TaskError> {
-    tasks.iter().enumerate().try_for_each(|(index, task)| task.check(index, now).map(drop))?;
+    tasks.iter().enumerate().try_for_each(|(index, task)| {
+        task.check(now).map_err(|it| TaskError::Invalid(index, it)).map(drop)
+    })?;
     if tasks.len() > MAX_TASKS_PER_REQUEST {
         Err(TaskError::TooManyInRequest(tasks.len()))
     } else {
@@ -192,8 +200,10 @@ impl Admission {
         let (mut runs, mut rows, mut added) = (Vec::new(), Vec::new(), Usage::default());
         let mut own_ids = HashMap::new();
         for (index, task) in tasks.iter().enumerate() {
-            let (id, delay) =
-                (task.id.as_deref().unwrap_or_default().as_bytes(), task.check(index, now)?);
+            let (id, delay) = (
+                task.id.as_deref().unwrap_or_default().as_bytes(),
+                task.check(now).map_err(|it| TaskError::Invalid(index, it))?,
+            );
             let new = RunId(next.0 + rows.len() as u64);
             let first = id_key(job, id).map(|key| {
                 table.ids.get(key).unwrap_or_else(|| *own_ids.entry(key).or_insert(new))

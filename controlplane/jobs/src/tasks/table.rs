@@ -1,6 +1,6 @@
 //! The replicated table of all tasks, and the records that change it. Clones share nearly all memory.
 
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::time::Duration;
 
 use documents::schedule::JobName;
@@ -149,6 +149,18 @@ impl Tasks {
 
     pub(crate) fn contains(&self, run: RunId) -> bool {
         self.by_job.values().any(|tasks| tasks.all.get(run).is_some())
+    }
+
+    /// Returns those of `runs` that are no tasks. Reads at most each task once.
+    pub(crate) fn exclude(&self, mut runs: BTreeSet<RunId>) -> BTreeSet<RunId> {
+        for JobTasks { all, .. } in self.by_job.values() {
+            if all.len() < runs.len() {
+                all.iter().for_each(|(run, _)| _ = runs.remove(run));
+            } else {
+                runs.retain(|run| all.get(*run).is_none());
+            }
+        }
+        runs
     }
 
     /// A waiting or failed task that is no run at present, in the form of one.

@@ -261,3 +261,17 @@ fn a_pipeline_does_not_succeed_without_a_step_that_was_deleted_while_it_ran() {
         assert_eq!(state(&harness, "start"), expected);
     }
 }
+
+#[test]
+fn no_pipeline_is_recorded_while_a_member_would_drop_it() {
+    for has_old_members in [true, false] {
+        let mut harness = Harness::new(&shop("charge", "mail"));
+        harness.scheduler.set_old_members(has_old_members);
+        harness.run("start");
+        ["start", "charge", "mail"].into_iter().for_each(|job| _ = harness.end(job, Succeeded));
+        assert_eq!(state(&harness, "start"), "Succeeded: ");
+        let records: Vec<_> = harness.scheduler.state().snapshot().collect();
+        let stored = serde_json::to_string(&records).expect("JSON");
+        assert_eq!(stored.contains("\"pipeline\""), !has_old_members);
+    }
+}

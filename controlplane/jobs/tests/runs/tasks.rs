@@ -257,3 +257,32 @@ fn a_task_keeps_a_parameter_that_its_job_has_dropped() {
     harness.after(0);
     assert!(format!("{:?}", harness.running[0].spec.action).contains(r#"("TO", "ann")"#));
 }
+
+#[test]
+fn lost_attempts_in_their_backoff_hold_up_no_other_task() {
+    let mut harness = Harness::new(&[job("a", "")]);
+    enqueue(&mut harness, "a", empty_tasks(20)).expect("room");
+    for _ in 0..3 {
+        harness.after(0);
+        harness.running.clear();
+        harness.scheduler.give_up(WORKER, harness.now);
+        let hello = WorkerHello { offer: harness.offer.clone(), ..WorkerHello::default() };
+        harness.scheduler.join(WORKER, &hello, harness.now);
+    }
+    enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+    harness.after(0);
+    assert_eq!(running(&harness), [21]);
+    harness.after(60);
+    assert_eq!(counts(&harness), [0, 21, 0]);
+}
+
+#[test]
+fn the_tasks_of_a_deleted_job_are_counted_before_and_after() {
+    let mut harness = Harness::new(&[job("a", ""), job("b", "")]);
+    enqueue(&mut harness, "a", json!(vec![json!({"delay": "1h"}); 3])).expect("room");
+    for documents in [&[job("a", ""), job("b", "")][..], &[]] {
+        harness.apply(documents);
+        let lost = harness.scheduler.tasks_to_lose(vec!["a".into(), "b".into()]);
+        assert_eq!(lost, [("a".into(), 3)]);
+    }
+}

@@ -54,6 +54,10 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     let near_limit =
         |(subject, usage)| kinds::JOB_TASKS_HIGH.problem(subject, format!("has {usage}"));
     problems.extend(health.jobs.task_limits.iter().map(near_limit));
+    if health.jobs.silent_workers > 0 {
+        let cause = format!("waits for {} silent workers", health.jobs.silent_workers);
+        problems.push(kinds::JOB_WORKERS_SILENT.problem("The scheduler", cause));
+    }
     problems
 }
 
