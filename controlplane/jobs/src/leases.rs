@@ -72,7 +72,7 @@ impl Leases {
     }
 
     /// The number of silent workers that keep their runs only because of an outage.
-    pub(super) fn extended(&self) -> usize {
+    pub(super) fn silent_workers(&self) -> usize {
         self.leases.values().filter(|lease| lease.is_extended).count()
     }
 

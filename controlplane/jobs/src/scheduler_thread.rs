@@ -308,7 +308,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
         if self.waiting.1.elapsed() >= WAITING_INTERVAL {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());
             self.tasks = self.scheduler.task_metrics();
-            let silent_workers = self.sessions.awaited_workers();
+            let silent_workers = self.sessions.silent_workers();
             *lock(&self.shared.health) =
                 JobHealth { silent_workers, ..self.scheduler.task_health() };
         }

@@ -116,8 +116,8 @@ impl Sessions {
     }
 
     /// The number of silent workers that keep their runs only because of an outage.
-    pub(super) fn awaited_workers(&self) -> usize {
-        self.leases.extended()
+    pub(super) fn silent_workers(&self) -> usize {
+        self.leases.silent_workers()
     }
 
     fn open(

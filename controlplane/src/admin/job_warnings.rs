@@ -58,7 +58,7 @@ pub(super) fn with_lost_tasks(control: &ControlPlane, mut written: Written) -> W
     }
     let queries = JobQueries::new(control.jobs());
     let count = async { tokio::time::timeout(TIMEOUT, queries.tasks_to_lose(names)).await };
-    // Without a response, the scheduler's log has the warning.
+    // A scheduler that is slow must not delay the write. It logs the tasks that it deletes.
     if let Ok(Ok(lost)) = Handle::current().block_on(count) {
         let describe = |(job, count): (String, usize)| {
             warning(

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use jobs::{InvalidTask, JobRequest, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::client;
 use super::commands::{Server, parameter};
@@ -14,6 +15,8 @@ use crate::stdout::print_text;
 
 /// Room in a request for the name of the job and the JSON around the tasks.
 const ENVELOPE_BYTES: usize = 1 << 10;
+/// How long a pipe that is not read may take to show whether it has data.
+const INPUT_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
 /// Flags of `corelane job enqueue`.
 #[derive(Debug, Args)]
@@ -23,7 +26,7 @@ pub(crate) struct EnqueueOptions {
     #[command(flatten)]
     task: TaskFlags,
     /// File with one task in JSON on each line; - for standard input. --delay, --at and --param are defaults
-    /// for these tasks. Without --id, a body or --param, a pipe or file on standard input is read, too.
+    /// for these tasks. If no flag describes a task, a pipe or file on standard input is read, too.
     #[arg(short = 'f', long, value_name = "FILE", conflicts_with_all = ["id", "body", "body_file"])]
     file: Option<PathBuf>,
     #[command(flatten)]
@@ -66,6 +69,8 @@ enum InputError {
         "standard input is empty; pass `-f -` to enqueue nothing then, or `--body ''` for one task"
     )]
     Empty,
+    #[error("standard input has data; pass `-f -` to enqueue its tasks with this time")]
+    Unread,
     #[error("the body is not text in UTF-8; encode it, or pass it by reference")]
     BinaryBody,
     #[error("task {number} of the input: {reason}")]
@@ -102,18 +107,22 @@ fn tasks(flags: TaskFlags, file: Option<&Path>) -> Result<Vec<NewTask>, InputErr
         None => body,
     };
     let own = NewTask { id, body, parameters: param.into_iter().collect(), delay, at };
-    // These flags suit a shell loop, whose input must stay unread.
-    let is_single = own.id.is_some() || own.body.is_some() || !own.parameters.is_empty();
+    let has_content = own.id.is_some() || own.body.is_some() || !own.parameters.is_empty();
     let path = match file {
         Some(path) => path,
         None if !is_input_redirected() => return Ok(vec![own]),
-        None if is_single => {
-            if own.body.is_none() && rustix::io::ioctl_fionread(io::stdin()).is_ok_and(|n| n > 0) {
-                eprintln!("corelane: note: standard input is not read; see --body-file and --file");
+        None if !has_content && own.delay.is_none() && own.at.is_none() => Path::new("-"),
+        // The input may be that of a shell loop, or a pipe that never ends, so it stays unread.
+        None => {
+            match pending_input().filter(|_| own.body.is_none()) {
+                Some(1..) if !has_content => return Err(InputError::Unread),
+                Some(_) => eprintln!(
+                    "corelane: note: standard input is not read without `-f -` or `--body-file -`"
+                ),
+                None => {}
             }
             return Ok(vec![own]);
         }
-        None => Path::new("-"),
     };
     let mut tasks =
         parse(&documents::encoding::decode(read(path)?).map_err(InputError::Encoding)?)?;
@@ -135,6 +144,13 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     }
     let mut input = Vec::new();
     io::stdin().read_to_end(&mut input).map(|_| input)
+}
+
+/// The number of bytes that standard input has at present, or `None` if it has ended without any.
+fn pending_input() -> Option<u64> {
+    let stdin = io::stdin();
+    let is_ready = poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&INPUT_WAIT)) == Ok(1);
+    rustix::io::ioctl_fionread(&stdin).ok().filter(|bytes| *bytes > 0 || !is_ready)
 }
 
 fn is_input_redirected() -> bool {

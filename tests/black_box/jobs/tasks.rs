@@ -58,7 +58,8 @@ fn tasks_survive_a_crash_and_failed_ones_are_repeated() {
     done.sort();
     assert_eq!(done, ["ann $(id)", "nobody b"]);
 
-    let delayed = run_with(node.admin, &["job", "enqueue", "mail", "--delay", "1d"], "{}\n{}\n");
+    let delayed =
+        run_with(node.admin, &["job", "enqueue", "mail", "--delay", "1d", "-f", "-"], "{}\n{}\n");
     assert_eq!(delayed.out, "run 3\nrun 4\n");
     eventually("both wait", SOON, || node.metric("corelane_job_task_backlog") == 2.0);
     // The warning is left out if the scheduler is slow to respond.

@@ -232,7 +232,7 @@ async fn run_links(state: Arc<JobState>, mut queue: mpsc::UnboundedReceiver<Queu
     }
 }
 
-/// Tells the scheduler's node whose heartbeats wait in this relay, until that node is unreachable.
+/// Reports to the scheduler's node whose heartbeats wait in this relay, until that node is unreachable.
 async fn report_alive(mut peer: Peer, queued: &QueuedHeartbeats) -> io::Result<Infallible> {
     loop {
         match call::<()>(&mut peer, RELAY_ALIVE, &queued.workers(), ALIVE_TIMEOUT).await {

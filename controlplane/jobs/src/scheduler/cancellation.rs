@@ -70,8 +70,9 @@ impl Scheduler {
         }
         for first in firsts {
             self.record(Change::Open(first, false));
-            if let Some(change) =
-                edit_pipeline(&self.model.state, first, |it| it.is_cancelled = true)
+            if !self.model.has_old_members
+                && let Some(change) =
+                    edit_pipeline(&self.model.state, first, |it| it.is_cancelled = true)
             {
                 self.record(change);
             }

@@ -269,7 +269,7 @@ impl Scheduler {
             }
         });
         if !deleted.is_empty() {
-            self.task_queue.deleted.clear();
+            self.task_queue.deleted_counts.clear();
         }
         self.remove_deleted(deleted);
         let tables = self.timetables.iter_mut().zip(checks);
@@ -459,7 +459,7 @@ impl Scheduler {
             } else if self.model.state.job(&name).is_some() {
                 if let Some(tasks) = self.model.state.tasks().of(&name) {
                     tracing::warn!("job {name} is deleted, and with it {}", tasks.usage());
-                    self.task_queue.deleted.insert(name.clone(), tasks.usage().tasks);
+                    self.task_queue.deleted_counts.insert(name.clone(), tasks.usage().tasks);
                 }
                 self.record(Change::Remove(name));
             }

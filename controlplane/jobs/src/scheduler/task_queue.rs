@@ -28,7 +28,7 @@ pub(super) struct TaskQueue {
     /// The number of steps that this pass of the scheduler may still take.
     budget: usize,
     /// The number of tasks that each job lost in the latest change of the documents.
-    pub(super) deleted: BTreeMap<JobName, usize>,
+    pub(super) deleted_counts: BTreeMap<JobName, usize>,
 }
 
 impl TaskQueue {
@@ -60,7 +60,7 @@ impl TaskQueue {
     }
 
     /// The next step for the tasks of a job. Without one, sets the job's timer. `has_room`
-    /// tells whether a further task may become a run.
+    /// is whether a further task may become a run.
     pub(super) fn next_step(
         &mut self,
         job: &JobName,

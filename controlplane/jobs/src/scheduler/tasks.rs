@@ -145,7 +145,7 @@ impl Scheduler {
     pub fn tasks_to_lose(&self, jobs: Vec<String>) -> Vec<(String, usize)> {
         let count = |job: &str| match self.model.jobs.contains(job) {
             true => Some(self.model.state.tasks().of(job)?.usage().tasks),
-            false => self.task_queue.deleted.get(job).copied(),
+            false => self.task_queue.deleted_counts.get(job).copied(),
         };
         jobs.into_iter().filter_map(|job| count(&job).map(|count| (job, count))).collect()
     }
