@@ -367,6 +367,11 @@ impl Node {
         )
     }
 
+    /// The number of writes rejected for lack of memory.
+    pub fn rejected_writes(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.control.shard_stats.refused_out_of_memory.get()).sum()
+    }
+
     /// The number of writes rejected and keys evicted for lack of memory.
     pub fn short_of_memory(&self) -> u64 {
         let stats = self.shards.iter().map(|shard| &shard.control.shard_stats);

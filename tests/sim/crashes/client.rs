@@ -13,6 +13,8 @@ pub struct Client {
     pub link: usize,
     /// Maximum number of operations without a reply.
     depth: usize,
+    /// The number of OOM errors that have arrived.
+    pub oom_errors: u64,
     unsent: Vec<u8>,
     received: Vec<u8>,
     /// The operations without a reply: their index in the history, and their outstanding requests.
@@ -22,7 +24,14 @@ pub struct Client {
 impl Client {
     pub fn connect(net: &mut Net, depth: usize) -> Self {
         let link = net.connect().expect("the node listens");
-        Self { link, depth, unsent: Vec::new(), received: Vec::new(), pending: VecDeque::new() }
+        Self {
+            oom_errors: 0,
+            link,
+            depth,
+            unsent: Vec::new(),
+            received: Vec::new(),
+            pending: VecDeque::new(),
+        }
     }
 
     pub fn waits(&self) -> bool {
@@ -65,6 +74,7 @@ impl Client {
             self.received.drain(..len);
             let reply = Reply::from(&value);
             let is_out_of_memory = matches!(&reply, Reply::Status(it) if it.contains("OOM") || it.contains("EXECABORT"));
+            self.oom_errors += u64::from(matches!(&reply, Reply::Status(it) if it.contains("OOM")));
             match self.pending.pop_front() {
                 Some((index, 1)) if is_out_of_memory => {
                     let reply = Command::Rejected.apply(&mut State::default());

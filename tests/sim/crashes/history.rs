@@ -47,6 +47,7 @@ pub struct Outcome {
 }
 
 /// The operations from a node's start to its crash, in the order in which they were sent.
+#[derive(Default)]
 pub struct History {
     pub initial: State,
     pub operations: Vec<Operation>,
@@ -54,6 +55,8 @@ pub struct History {
     pub durable_until: Nanos,
     /// Whether reads keep the order of the journal, as on a node with replicas.
     pub orders_reads: bool,
+    /// Whether the crash has lost an OOM error, so that a write without a reply may have had no effect.
+    pub has_unseen_rejections: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +76,13 @@ impl History {
         let is_durable =
             |it: &Operation| it.outcome.as_ref().is_some_and(|it| it.time <= self.durable_until);
         let after = self.set_of(|_, it| is_durable(it));
-        steps.push(Step { command: &read_all, reply: Some(&reply), after, may_be_lost: false });
+        steps.push(Step {
+            command: &read_all,
+            reply: Some(&reply),
+            after,
+            may_be_lost: false,
+            may_be_rejected: false,
+        });
         match Search::run(&steps, self.initial) {
             Some(true) => Verdict::Valid,
             None => Verdict::Undecided,
@@ -123,6 +132,7 @@ impl History {
             reply: it.outcome.as_ref().map(|it| &it.reply),
             after,
             may_be_lost: false,
+            may_be_rejected: it.outcome.is_none() && self.has_unseen_rejections,
         })
         .collect()
     }
@@ -148,6 +158,7 @@ struct Step<'a> {
     after: Set,
     /// Whether the reply does not count once the recovered keys, the last step, have been read.
     may_be_lost: bool,
+    may_be_rejected: bool,
 }
 
 struct Search<'a> {
@@ -190,6 +201,7 @@ impl<'a> Search<'a> {
                     return self.extend(done | 1 << index, state);
                 }
                 choices.push((done | 1 << index, next));
+                choices.extend(step.may_be_rejected.then_some((done | 1 << index, state)));
             }
         }
         for key in (0..state.len()).filter(|key| state[*key].is_some_and(|it| it.is_volatile)) {

@@ -32,8 +32,7 @@ fn mset(text: &str) -> Command {
 
 fn check(operations: &[Operation], durable_until: u64, recovered: &[&str]) -> Verdict {
     let (operations, durable_until) = (operations.to_vec(), Nanos(durable_until));
-    History { initial: State::default(), operations, durable_until, orders_reads: false }
-        .check(&state(recovered))
+    History { operations, durable_until, ..History::default() }.check(&state(recovered))
 }
 
 #[test]
@@ -90,8 +89,7 @@ fn only_a_durable_read_orders_concurrent_writes_for_a_crash() {
         [&writes[..], &[operation(2, Command::Mget(vec![0, 1]), (2, 3), &["a"])]].concat();
     assert_eq!(check(&history, 0, &["", "b"]), Verdict::Valid);
     assert_eq!(check(&history, 3, &["", "b"]), Verdict::WrongRecovery);
-    let (initial, durable_until) = Default::default();
-    let ordered = History { initial, operations: history, durable_until, orders_reads: true };
+    let ordered = History { operations: history, orders_reads: true, ..History::default() };
     assert_eq!(ordered.check(&state(&["", "b"])), Verdict::WrongRecovery);
 }
 
@@ -104,6 +102,15 @@ fn a_write_does_not_survive_without_one_that_an_earlier_read_has_seen() {
     ];
     assert_eq!(check(&history, 0, &["a", ""]), Verdict::Valid);
     assert_eq!(check(&history, 0, &["", "b"]), Verdict::WrongRecovery);
+}
+
+#[test]
+fn a_pipeline_survives_with_a_gap_only_if_a_write_was_rejected() {
+    let unanswered = |command| Operation { outcome: None, ..operation(0, command, (1, 1), &[]) };
+    let operations = vec![unanswered(set(0, "a")), unanswered(set(1, "b"))];
+    assert_eq!(check(&operations, 9, &["", "b"]), Verdict::WrongRecovery);
+    let history = History { operations, has_unseen_rejections: true, ..History::default() };
+    assert_eq!(history.check(&state(&["", "b"])), Verdict::Valid);
 }
 
 #[test]

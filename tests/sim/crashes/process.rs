@@ -147,7 +147,9 @@ impl Process {
         let durable_until = net.now().mono.since(self.plan.loss_window());
         let (operations, orders_reads) =
             (std::mem::take(&mut self.operations), self.plan.orders_reads);
-        Ok(History { initial, operations, durable_until, orders_reads })
+        let oom_errors = self.clients.iter().map(|client| client.oom_errors).sum();
+        let has_unseen_rejections = self.node.rejected_writes() > oom_errors;
+        Ok(History { initial, operations, durable_until, orders_reads, has_unseen_rejections })
     }
 
     pub fn now(&self) -> Now {
