@@ -19,6 +19,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::limit;
 use crate::notify::EventClasses;
 use crate::persistence::Durability;
+use crate::replication::BacklogSize;
 use crate::store::{EvictionPolicy, Packing};
 use parameters::POLICIES;
 pub(crate) use parameters::percentiles;
@@ -175,6 +176,8 @@ pub struct Settings {
     pub connection_shards: u16,
     /// When changes are synced to disk; fixed while the node runs.
     pub durability: Durability,
+    /// Size of the replication backlog.
+    pub backlog_size: BacklogSize,
     /// The value of `save`, which is accepted for compatibility and has no effect.
     pub save: String,
     /// The node's availability zone, for clients that prefer a nearby node.
@@ -251,6 +254,7 @@ impl Default for Settings {
             cycles_key_shards: false,
             connection_shards: 0,
             durability: Durability::None,
+            backlog_size: BacklogSize::default(),
             save: String::new(),
             availability_zone: Vec::new(),
             port: 6379,

@@ -311,6 +311,7 @@ impl Service {
             disk: self.node.disk.latency(),
             domain: self.domain,
             capacity: self.node.stores.capacity(self.memory_limit()),
+            backlog_size: self.settings.get().backlog_size,
             ..local
         };
         // The successor of a handover must hear of the last CONFIG SET before it is named.

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::backlog_size::BacklogSize;
 use super::delay::DiskLatency;
 use super::log::{Block, History, Log, LogPosition, Offset};
 use super::message::{Body, Capacity, FailureDomain, Health, Message, Successor};
@@ -108,6 +109,8 @@ pub struct LocalState {
     pub domain: FailureDomain,
     /// The node's memory use and limit.
     pub capacity: Capacity,
+    /// The setting `repl-backlog-size`.
+    pub backlog_size: BacklogSize,
     /// The hash slot assignment (which slots to serve, pause and delete) that all shards have
     /// applied; `None` while they are switching to a new one.
     pub slots: Option<SlotPlan>,
@@ -197,6 +200,11 @@ impl Context {
     /// incomplete, or left over from another replica set.
     pub(super) fn position(&self) -> Option<LogPosition> {
         self.log.position().filter(|position| set_id(position.epoch) == self.view.set.id())
+    }
+
+    /// The maximum memory of the backlog.
+    pub(super) fn backlog_limit(&self) -> u64 {
+        self.local.backlog_size.limit(self.local.capacity.used)
     }
 
     pub(super) fn health(&self) -> Health {

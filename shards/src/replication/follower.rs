@@ -72,7 +72,7 @@ impl Follower {
         } else if cx.log.is_complete {
             cx.apply(block);
         }
-        cx.log.trim(Offset::MAX);
+        cx.log.trim(cx.backlog_limit(), Offset::MAX);
     }
 
     fn begin_resync(&mut self, cx: &mut Context, start: ResyncStart) {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use crate::journal::BatchHead;
 use crate::replica_map::Epoch;
 
-/// Maximum memory of the replication backlog. A replica that is further behind needs a full resync.
-pub const BACKLOG_BYTES: u64 = if cfg!(test) { 32 << 10 } else { 64 << 20 };
+/// Maximum number of blocks that one trim frees, so that a lowered limit delays no heartbeat.
+const MAX_TRIMMED_BLOCKS: usize = 4_096;
 /// Memory overhead of one block of consecutive batches in the backlog.
 const BLOCK_OVERHEAD: u64 = 128;
 /// Number of blocks at the end of the backlog that a search tries first.
@@ -179,11 +179,12 @@ impl Log {
         begins_epoch
     }
 
-    /// Shrinks the replication backlog to [`BACKLOG_BYTES`] by dropping its oldest data, but keeps
+    /// Shrinks the replication backlog towards `max_bytes` by dropping its oldest data, but keeps
     /// everything after the offset `needed_after`.
-    pub(super) fn trim(&mut self, needed_after: Offset) {
-        while self.backlog.len() > 1
-            && self.backlog_bytes() > BACKLOG_BYTES
+    pub(super) fn trim(&mut self, max_bytes: u64, needed_after: Offset) {
+        let min_blocks = self.backlog.len().saturating_sub(MAX_TRIMMED_BLOCKS).max(1);
+        while self.backlog.len() > min_blocks
+            && self.backlog_bytes() > max_bytes
             && self.backlog.front().is_some_and(|(_, block)| block.last() <= needed_after)
         {
             self.backlog.pop_front();

@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+mod backlog_size;
 mod checkpoint;
 mod context;
 mod delay;
@@ -34,10 +35,11 @@ mod spare;
 mod topology;
 mod wire;
 
+pub use backlog_size::BacklogSize;
 pub use checkpoint::{Anchor, CHECKPOINT_BYTES, Checkpoint};
 pub use context::{Action, ClusterView, LocalState, NodeIdentity, StoreMode};
 pub use delay::{DISK_STALL_TIME, DiskLatency, ReplicaDelay};
-pub use log::{BACKLOG_BYTES, Block, History, LogPosition, Offset};
+pub use log::{Block, History, LogPosition, Offset};
 pub use message::{Body, Capacity, FailureDomain, Health, Message, ResyncChunk, Successor};
 pub use moves::{MoveObstacle, MoveProgress, SlotPlan};
 pub use primary::Gate;

@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::backlog_size::BACKLOG_BYTES;
 use super::context::{Action, Context, StoreMode};
 use super::delay::{DISK_STALL_TIME, Delays, MIN_COPIES, is_stalled};
 use super::feed::Feed;
-use super::log::{BACKLOG_BYTES, Block, Log, LogPosition, Offset};
+use super::log::{Block, Log, LogPosition, Offset};
 use super::membership::Membership;
 use super::message::{Body, Health, Heartbeat, ResyncChunk, Successor};
 use super::{CLIENT_TIMEOUT, FAILOVER_TIMEOUT, HEARTBEAT_INTERVAL, Mutant, millis};
@@ -235,7 +236,7 @@ impl Primary {
         }
         self.send_heartbeats(cx);
         let needed = self.awaited(cx).flatten().filter_map(|feed| feed.confirmed).min();
-        cx.log.trim(needed.unwrap_or(Offset::MAX));
+        cx.log.trim(cx.backlog_limit(), needed.unwrap_or(Offset::MAX));
     }
 
     /// Grants the in-sync replicas leases to serve reads of the hash slots in `stripes`, and

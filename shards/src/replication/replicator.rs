@@ -87,6 +87,8 @@ pub struct Progress {
     pub resync_percent: Option<u8>,
     /// Memory used by the replication backlog, in bytes.
     pub backlog_bytes: u64,
+    /// Maximum memory of the replication backlog, in bytes.
+    pub backlog_limit: u64,
     /// How far this node's wall clock is ahead of the majority's; `None` while the skew is within
     /// the limit.
     pub clock_skew_ms: Option<i64>,
@@ -514,6 +516,7 @@ impl Replicator {
             lag: primary_end.map_or(0, |end| end.saturating_sub(cx.log.end())),
             resync_percent: follower.and_then(Follower::resync_percent),
             backlog_bytes: cx.log.backlog_bytes(),
+            backlog_limit: cx.backlog_limit(),
             clock_skew_ms: cx.peers.clock_skew_ms,
             counters: cx.counters,
             moving: self.mover.progress(),

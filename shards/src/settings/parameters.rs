@@ -574,7 +574,15 @@ pub const PARAMETERS: &[Parameter] = &[
         summary: "Maximum length of an argument in bytes.",
     },
     unused!("rdbcompression"),
-    unused!("repl-backlog-size"),
+    settable(
+        "repl-backlog-size",
+        |s| s.backlog_size.0.to_string().into(),
+        |s, value| {
+            s.backlog_size.0 = memory(value)?;
+            Ok(())
+        },
+        "Memory of the replication backlog, at least 1 MiB. The default and 0 select a sixteenth of the keys' memory, and at least 64 MiB.",
+    ),
     fixed(
         "replicaof",
         |_| Vec::new(),

@@ -41,7 +41,7 @@ const fn switch(name: &'static str, default: bool) -> Unused {
 }
 
 /// All parameters without an effect, sorted by name.
-pub const UNUSED: [Unused; 21] = [
+pub const UNUSED: [Unused; 20] = [
     bytes("active-defrag-ignore-bytes", 100 << 20),
     number("active-expire-effort", 1, 10),
     switch("activedefrag", false),
@@ -62,7 +62,6 @@ pub const UNUSED: [Unused; 21] = [
     switch("no-appendfsync-on-rewrite", false),
     number("prefetch-batch-max-size", 16, 128),
     switch("rdbcompression", true),
-    bytes("repl-backlog-size", 10 << 20),
 ];
 
 /// The index of the named parameter in [`UNUSED`].

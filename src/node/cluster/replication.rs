@@ -219,7 +219,7 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
 /// Writes the replication metrics. All values are 0 while the cache is not replicated.
 pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) {
     type Read = fn(&ReplicationStatus) -> u64;
-    const METRICS: [(&str, &str, Read); 18] = [
+    const METRICS: [(&str, &str, Read); 19] = [
         (
             "epoch",
             "Epoch of the replicated cache. It rises with each failover and handover.",
@@ -242,6 +242,9 @@ pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) 
             it.progress.resync_percent.unwrap_or(0).into()
         }),
         ("backlog_bytes", "Memory of the backlog.", |it| it.progress.backlog_bytes),
+        ("backlog_limit_bytes", "Maximum memory of the backlog (`repl-backlog-size`).", |it| {
+            it.progress.backlog_limit
+        }),
         ("problems", "Replication problems of this node, as `corelane status` lists them.", |it| {
             it.problems.len() as u64
         }),

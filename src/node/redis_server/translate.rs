@@ -101,7 +101,8 @@ impl Parameters {
             Origin::CommandLine => &mut self.flags,
             Origin::File { .. } => &mut self.document,
         };
-        let is_unused = UNUSED.iter().any(|it| it.name() == name) || name == "list-compress-depth";
+        let is_unused = UNUSED.iter().any(|it| it.name() == name)
+            || ["list-compress-depth", "repl-backlog-size"].contains(&name);
         match add_value(values, name, value.as_bytes()) {
             Ok(()) if !is_unused => {}
             _ if is_unused || name == "maxmemory-clients" => drop(self.ignored.insert(name.into())),

@@ -123,7 +123,7 @@ pub(super) fn info(c: &Context<'_>, out: &mut String) {
     line("master_repl_offset", &own_offset(c.shard));
     line("repl_backlog_active", &u8::from(topology.is_some()));
     let Some(Topology { progress, acknowledge, .. }) = topology else { return };
-    line("repl_backlog_size", &crate::replication::BACKLOG_BYTES);
+    line("repl_backlog_size", &progress.backlog_limit);
     line("repl_backlog_histlen", &progress.backlog_bytes);
     line("corelane_epoch", &progress.epoch);
     line(
