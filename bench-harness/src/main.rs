@@ -20,6 +20,7 @@ mod engine;
 mod files;
 mod floor;
 mod interrupt;
+mod large;
 mod machine;
 mod options;
 mod pauses;
@@ -77,6 +78,10 @@ enum Command {
     Peers(commands::peers::PeersOptions),
     /// Measure Corelane at 1 to N shards beside Valkey and memcached, and draw the curves.
     Scaling(Box<commands::scaling::ScalingOptions>),
+    /// Measure a node with very many keys beside Valkey: expiry, snapshots, restarts and upgrades.
+    Large(commands::large::LargeOptions),
+    /// Measure a full resync and a move of slots with very many keys, beside Valkey.
+    LargeCluster(commands::large::LargeClusterOptions),
     /// Count the instructions, allocations and driver operations of Corelane's requests, and compare them.
     Counts(commands::counts::CountsOptions),
     /// Check the accuracy on this machine with servers of known delay.
@@ -102,6 +107,8 @@ impl Command {
             Command::Floor(options) => options.run().map(|never| match never {}),
             Command::Peers(options) => options.run(),
             Command::Scaling(options) => options.run(),
+            Command::Large(options) => options.run(),
+            Command::LargeCluster(options) => options.run(),
             Command::Counts(options) => options.run().map_err(|error| error.to_string()),
             Command::Accuracy(options) => commands::accuracy::run(&options),
             Command::Profile(options) => options.run(),

@@ -22,7 +22,7 @@ use crate::pauses::Repeat;
 use crate::plan::Plan;
 use session::Session;
 
-pub(crate) use process::{cpu_time, kill_descendants};
+pub(crate) use process::{cpu_time, free_port, kill_descendants};
 pub(crate) use setup::Setup;
 pub(crate) use statistics::{Ratio, median, round_order};
 pub(crate) use sweep::sweep;
