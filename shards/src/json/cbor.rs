@@ -3,7 +3,7 @@
 //! The decoder takes definite lengths only. It also reads the little-endian typed arrays of RFC 8746,
 //! which Redis writes for arrays of numbers.
 
-use super::{Json, MAX_DEPTH, Members};
+use super::{Json, MAX_DEPTH};
 use crate::journal::Bytes;
 
 const UNSIGNED: u8 = 0;
@@ -16,6 +16,8 @@ const TAG: u8 = 6;
 const SIMPLE: u8 = 7;
 /// The CBOR tag that Redis uses for an array of bfloat16 numbers.
 const BFLOAT_ARRAY: u64 = 0x1_0000;
+/// Maximum number of items that are reserved for an announced length.
+const MAX_RESERVED_ITEMS: u64 = 64;
 
 fn put_head(out: &mut Vec<u8>, major: u8, argument: u64) {
     let (info, len) = match argument {
@@ -93,26 +95,34 @@ fn decode_nested(input: &mut Bytes<'_>, depth: usize) -> Option<Json> {
         (SIMPLE, 27, bits) => float(f64::from_bits(bits))?,
         _ if depth == MAX_DEPTH => return None,
         (ARRAY, _, len) => {
-            let mut items: Vec<_> =
-                (0..len).map(|_| decode_nested(input, depth + 1)).collect::<Option<_>>()?;
-            items.shrink_to_fit();
-            Json::Array(items)
+            Json::Array(decode_each(input, len, |input| decode_nested(input, depth + 1))?.into())
         }
         (MAP, _, len) => {
-            let mut members = Members::default();
-            for _ in 0..len {
+            let member = |input: &mut Bytes<'_>| {
                 let Json::String(name) = decode_nested(input, MAX_DEPTH)? else { return None };
-                members.insert(name.into(), decode_nested(input, depth + 1)?);
-            }
-            members.shrink_to_fit();
-            Json::Object(Box::new(members))
+                Some((name, decode_nested(input, depth + 1)?))
+            };
+            Json::Object(decode_each(input, len, member)?.into())
         }
         (TAG, _, tag) => {
             let (BYTES, _, len) = take_head(input)? else { return None };
-            Json::Array(typed_array(tag, input.take(len.try_into().ok()?)?)?)
+            Json::Array(typed_array(tag, input.take(len.try_into().ok()?)?)?.into())
         }
         _ => return None,
     })
+}
+
+/// Decodes `len` items. A small container is allocated once, and a large one as its items arrive.
+fn decode_each<T>(
+    input: &mut Bytes<'_>,
+    len: u64,
+    mut decode: impl FnMut(&mut Bytes<'_>) -> Option<T>,
+) -> Option<Vec<T>> {
+    let mut items = Vec::with_capacity(len.min(MAX_RESERVED_ITEMS) as usize);
+    for _ in 0..len {
+        items.push(decode(input)?);
+    }
+    Some(items)
 }
 
 fn float(number: f64) -> Option<Json> {

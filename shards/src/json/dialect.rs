@@ -1,7 +1,7 @@
 //! Rewrites the JSONPath dialect of Redis into RFC 9535 syntax.
 //!
-//! Redis also accepts any name after a dot (`$.first-name`), a dot before a bracket (`$.[0]`), and
-//! `VALUE =~ PATTERN` in filters.
+//! Redis also accepts any name after a dot (`$.first-name`), a dot before a bracket (`$.[0]`),
+//! `VALUE =~ PATTERN` in filters, and comparisons of queries that select several values.
 
 use super::JsonError;
 
@@ -77,4 +77,57 @@ pub(super) fn to_standard(mut path: &str) -> Result<String, JsonError> {
         path = &path[len..];
     }
     Ok(out)
+}
+
+/// The length of the query at the start of `text`, which `to_standard` has written, and whether it may
+/// select several values.
+fn query_extent(text: &str) -> (usize, bool) {
+    let (mut depth, mut quote, mut is_escaped, mut is_plural) = (0, None, false, false);
+    for (at, byte) in text.bytes().enumerate().skip(1) {
+        match (quote, byte) {
+            (Some(open), _) => {
+                quote = quote.filter(|_| byte != open || is_escaped);
+                is_escaped = byte == b'\\' && !is_escaped;
+            }
+            (None, b'[') => depth += 1,
+            (None, b']') if depth > 0 => depth -= 1,
+            (None, b'.' | b'*') => is_plural = true,
+            (None, _) if depth == 0 => return (at, is_plural),
+            (None, b'\'' | b'"') => quote = Some(byte),
+            (None, _) => is_plural |= matches!(byte, b'?' | b':' | b','),
+        }
+    }
+    (text.len(), is_plural)
+}
+
+/// Puts each compared query that may select several values into `value(value(...))`, because RFC 9535
+/// compares only single values. `path` is the result of `to_standard`.
+pub(super) fn wrap_plural_operands(path: &str) -> String {
+    let (mut out, mut quote, mut is_escaped) = (String::new(), None, false);
+    // The ends of the wrapped queries, which may contain others.
+    let mut ends = Vec::new();
+    for (at, next) in path.char_indices() {
+        if ends.pop_if(|end| *end == at).is_some() {
+            out += "))";
+        }
+        match (quote, next) {
+            (Some(open), _) => {
+                quote = quote.filter(|_| next != open || is_escaped);
+                is_escaped = next == '\\' && !is_escaped;
+            }
+            (None, '\'' | '"') => quote = Some(next),
+            (None, '@' | '$') => {
+                let (len, is_plural) = query_extent(&path[at..]);
+                let is_compared = out.trim_end().ends_with(['=', '<', '>'])
+                    || path[at + len..].trim_start().starts_with(['=', '!', '<', '>']);
+                if is_plural && is_compared {
+                    out += "value(value(";
+                    ends.push(at + len);
+                }
+            }
+            _ => {}
+        }
+        out.push(next);
+    }
+    out
 }

@@ -25,7 +25,7 @@ type Operand<'j> = Option<Cow<'j, Json>>;
 fn order(left: &Json, right: &Json) -> Option<Ordering> {
     match (left, right) {
         (Json::Integer(left), Json::Integer(right)) => Some(left.cmp(right)),
-        (Json::String(left), Json::String(right)) => Some(left.cmp(right)),
+        (Json::String(left), Json::String(right)) => Some(left.bytes().cmp(right.bytes())),
         _ => match left.as_f64().zip(right.as_f64()) {
             Some((left, right)) => left.partial_cmp(&right),
             None => (left == right).then_some(Ordering::Equal),
@@ -47,7 +47,7 @@ fn literal(literal: &Literal) -> Json {
     match literal {
         Literal::Int(number) => Json::Integer(*number),
         Literal::Float(number) => Json::Float(*number),
-        Literal::String(text) => Json::String(text.clone()),
+        Literal::String(text) => Json::String(text.as_str().into()),
         Literal::Bool(value) => Json::Bool(*value),
         Literal::Null => Json::Null,
     }
@@ -88,14 +88,35 @@ impl<'j> Selection<'j> {
             Comparison::Lt(left, right) => (left, right, Ordering::is_lt),
             Comparison::Lte(left, right) => (left, right, Ordering::is_le),
         };
-        let pair = self.operand(left, current)?.zip(self.operand(right, current)?);
-        if let Some((left, _)) =
-            pair.as_ref().filter(|(left, right)| left.type_name() == right.type_name())
-        {
-            self.spend(left.content_bytes() / 64)?;
+        let is_negated = matches!(comparison, Comparison::Ne(..));
+        let (lefts, rights) = (self.operands(left, current)?, self.operands(right, current)?);
+        if lefts.is_empty() || rights.is_empty() {
+            return Ok(is_negated);
         }
-        let is_accepted = pair.and_then(|(left, right)| order(&left, &right)).is_some_and(accepts);
-        Ok(is_accepted != matches!(comparison, Comparison::Ne(..)))
+        for (left, right) in lefts.iter().flat_map(|left| rights.iter().map(move |it| (left, it))) {
+            let is_same_type = left.type_name() == right.type_name();
+            self.spend(1 + if is_same_type { left.content_bytes() / 64 } else { 0 })?;
+            if order(left, right).is_some_and(accepts) != is_negated {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The values of one side of a comparison. There are several for a query with a wildcard, which
+    /// `dialect` has put into `value(value(...))`.
+    fn operands(
+        &mut self,
+        operand: &Comparable,
+        current: &'j Json,
+    ) -> Result<Vec<Cow<'j, Json>>, JsonError> {
+        if let Comparable::Function(TestFunction::Value(FnArg::Test(outer))) = operand
+            && let Test::Function(inner) = &**outer
+            && let TestFunction::Value(FnArg::Test(query)) = &**inner
+        {
+            return self.nodes(query, current);
+        }
+        self.operand(operand, current).map(Vec::from_iter)
     }
 
     fn operand(

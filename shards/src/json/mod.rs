@@ -6,18 +6,22 @@
 
 pub(crate) mod cbor;
 mod dialect;
+mod elements;
 mod filter;
+mod members;
 mod path;
 mod select;
+mod string;
 #[cfg(test)]
 mod tests;
 mod text;
 
-use indexmap::IndexMap;
-
+pub use elements::Elements;
+pub use members::Members;
 pub use path::Path;
 pub(crate) use path::{Step, follow};
 pub use select::Match;
+pub use string::JsonString;
 pub use text::Style;
 pub(crate) use text::TextWriter;
 
@@ -28,13 +32,6 @@ pub const MAX_DEPTH: usize = 127;
 pub const MAX_BYTES: usize = 128 << 20;
 /// Maximum length of the text that one command returns.
 pub const MAX_TEXT_BYTES: usize = 512 << 20;
-
-/// Memory of an empty JSON object.
-const OBJECT_BYTES: usize = size_of::<Members>() + 64;
-const MEMBER_BYTES: usize = size_of::<(u64, Box<str>, Json)>() + 16;
-
-/// The members of an object, in the order of their insertion.
-pub type Members = IndexMap<Box<str>, Json, rapidhash::fast::RandomState>;
 
 /// The address of a value in a JSON document: the index of each element or member on the way from
 /// the root.
@@ -55,12 +52,14 @@ pub enum Json {
     /// A finite number that is not a 64-bit integer.
     Float(f64),
     /// A string.
-    String(String),
+    String(JsonString),
     /// An array.
-    Array(Vec<Json>),
+    Array(Elements),
     /// An object.
-    Object(Box<Members>),
+    Object(Members),
 }
+
+const _: () = assert!(size_of::<Json>() == 24, "each element of an array has this size");
 
 /// Why a text, a path or a change is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,12 +81,6 @@ pub enum JsonError {
 /// Memory of a heap allocation, with the allocator's overhead.
 pub(crate) fn allocation(len: usize) -> usize {
     if len == 0 { 0 } else { (len + 8).next_multiple_of(16).max(32) }
-}
-
-/// The memory that a member called `name` adds to a JSON object, excluding the heap memory of its
-/// value.
-pub(crate) fn member_bytes(name: &str) -> usize {
-    MEMBER_BYTES + allocation(name.len())
 }
 
 impl Json {
@@ -117,20 +110,25 @@ impl Json {
     pub(crate) fn child(&self, position: usize) -> Option<&Self> {
         match self {
             Self::Array(items) => items.get(position),
-            Self::Object(members) => members.get_index(position).map(|(_, value)| value),
+            Self::Object(members) => members.value(position),
             _ => None,
         }
     }
 
     /// The elements of an array, or the values of an object.
     pub(crate) fn children(&self) -> impl Iterator<Item = &Self> {
-        (0..).map_while(|position| self.child(position))
+        let (items, members) = match self {
+            Self::Array(items) => (&**items, None),
+            Self::Object(members) => (&[][..], Some(members)),
+            _ => (&[][..], None),
+        };
+        items.iter().chain(members.into_iter().flat_map(Members::iter).map(|(_, value)| value))
     }
 
     pub(crate) fn at_mut(&mut self, location: &[u32]) -> Option<&mut Self> {
         location.iter().try_fold(self, |value, position| match value {
             Self::Array(items) => items.get_mut(*position as usize),
-            Self::Object(members) => members.get_index_mut(*position as usize).map(|it| it.1),
+            Self::Object(members) => members.value_mut(*position as usize),
             _ => None,
         })
     }
@@ -147,17 +145,22 @@ impl Json {
 
     /// Estimated heap memory of the value.
     pub fn content_bytes(&self) -> usize {
-        self.own_bytes() + self.children().map(Self::content_bytes).sum::<usize>()
+        let inner_bytes = match self {
+            Self::Array(items) => items.iter().map(Self::content_bytes).sum(),
+            Self::Object(members) => {
+                members.iter().map(|(name, value)| name.heap_bytes() + value.content_bytes()).sum()
+            }
+            _ => 0,
+        };
+        self.own_bytes() + inner_bytes
     }
 
-    /// Heap memory of the value, without the content of its children.
-    fn own_bytes(&self) -> usize {
+    /// Heap memory of the value, without that of its children and their names.
+    pub(crate) fn own_bytes(&self) -> usize {
         match self {
-            Self::String(text) => allocation(text.len()),
-            Self::Array(items) => size_of_val(items.as_slice()),
-            Self::Object(members) => {
-                OBJECT_BYTES + members.keys().map(|it| member_bytes(it)).sum::<usize>()
-            }
+            Self::String(text) => text.heap_bytes(),
+            Self::Array(items) => Elements::heap_bytes_for(items.len()),
+            Self::Object(members) => Members::heap_bytes_for(members.len()),
             _ => 0,
         }
     }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use jsonpath_rust::parser::model::{Segment, Selector};
 use jsonpath_rust::parser::parse_json_path;
 
-use super::dialect::{name_len, to_standard};
+use super::dialect::{name_len, to_standard, wrap_plural_operands};
 use super::select::{Match, Selection, position_of};
 use super::{Json, JsonError, Location};
 
@@ -61,7 +61,8 @@ impl<'a> Path<'a> {
             }
             None => {
                 let root = if steps.starts_with(['.', '[']) { "$" } else { "$." };
-                let query = parse_json_path(&to_standard(&[root, steps].concat())?);
+                let query =
+                    parse_json_path(&wrap_plural_operands(&to_standard(&[root, steps].concat())?));
                 let segments = query.map_err(|_| JsonError::Path("invalid syntax"))?.segments;
                 static_steps(&segments).map_or(Form::Query(segments), Form::Static)
             }

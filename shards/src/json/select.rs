@@ -5,8 +5,10 @@ use regex::Regex;
 
 use super::{Json, JsonError, Location};
 
-/// The base work budget of a JSONPath query, in steps. Each byte of the document adds one step.
+/// The base work budget of a JSONPath query, in steps.
 const BASE_BUDGET: usize = 1 << 20;
+/// The steps that each byte of the document's memory adds to that budget.
+const STEPS_PER_BYTE: usize = 3;
 /// Steps of a JSONPath query's work budget that each match costs for its memory, in addition to its
 /// depth in the document.
 const MATCH_COST: usize = 4;
@@ -31,7 +33,7 @@ pub(super) struct Selection<'j> {
 /// The position of the member with a name (`Ok`), or of the element with an index (`Err`).
 pub(super) fn position_of(value: &Json, step: Result<&str, i64>) -> Option<usize> {
     match (value, step) {
-        (Json::Object(members), Ok(name)) => members.get_index_of(name),
+        (Json::Object(members), Ok(name)) => members.find(name).map(|(position, _)| position),
         (Json::Array(items), Err(index)) => {
             let index = if index < 0 { index.checked_add(items.len() as i64)? } else { index };
             usize::try_from(index).ok().filter(|index| *index < items.len())
@@ -61,7 +63,7 @@ fn slice(len: usize, start: Option<i64>, end: Option<i64>, step: i64) -> Vec<usi
 
 impl<'j> Selection<'j> {
     pub(super) fn new(root: &'j Json, bytes: usize) -> Self {
-        Self { root, budget: BASE_BUDGET + bytes, patterns: Vec::new() }
+        Self { root, budget: BASE_BUDGET + STEPS_PER_BYTE * bytes, patterns: Vec::new() }
     }
 
     pub(super) fn spend(&mut self, steps: usize) -> Result<(), JsonError> {

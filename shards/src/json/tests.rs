@@ -51,6 +51,10 @@ fn paths_have_the_syntax_of_redis() {
         ("$['$x','a.b']", "1 2"),
         ("$.l[?(@.p>1.6 || @.n=='x')].n", r#""Bar""#),
         (r#"$.l[?(@.n =~ "(?i)^b" && @.p == 3.0)].p"#, "3"),
+        (r#"$[?(@[*].n == "Bar")][0].p"#, "1.5"),
+        ("$[?(2 < @..p && @[0:2].p != 3)][2]", "4"),
+        ("$[?(@[?(@.* == 'foo')].p == 1.5)][2]", "4"),
+        (r#"$[?(@[*].n == "@[*]==")]"#, ""),
         ("$.l[?@.n].*", r#""foo" 1.5 "Bar" 3"#),
     ] {
         let found = Path::parse(path.as_bytes()).unwrap().select(&document, 0).unwrap();
@@ -63,4 +67,19 @@ fn paths_have_the_syntax_of_redis() {
     assert!(
         ["", "$.", "$[", "$.a b", "$[?(@.a"].iter().all(|it| Path::parse(it.as_bytes()).is_err())
     );
+}
+
+#[test]
+fn a_repeated_name_keeps_its_position_and_gets_the_last_value() {
+    for others in [0, 31, 40] {
+        let others: String = (0..others).map(|n| format!(r#""{n}":0,"#)).collect();
+        let parsed = Json::parse(format!(r#"{{"a":1,{others}"b":2,"a":3}}"#).as_bytes()).unwrap();
+        assert_eq!(text(&parsed), format!(r#"{{"a":3,{others}"b":2}}"#));
+    }
+}
+
+#[test]
+fn a_record_allocates_only_its_containers() {
+    let record = br#"{"id":1,"name":"user 1","address":{"city":"Oslo"},"tags":["a","b"]}"#;
+    assert_eq!(Json::parse(record).unwrap().content_bytes(), 208 + 64 + 64);
 }

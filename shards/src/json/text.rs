@@ -4,7 +4,8 @@ use std::fmt;
 
 use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 
-use super::{Json, JsonError, MAX_BYTES, MAX_TEXT_BYTES, Members, member_bytes};
+use super::members::Member;
+use super::{Json, JsonError, JsonString, MAX_BYTES, MAX_TEXT_BYTES};
 
 /// The white space of JSON.GET's options INDENT, NEWLINE and SPACE.
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,6 +19,7 @@ pub struct Style<'a> {
 }
 
 /// Builds a value from the events of `serde_json`.
+#[derive(Default)]
 struct Builder<'a> {
     /// The JSON text after the last parsed float, from which the next float is parsed again for
     /// exactness.
@@ -26,6 +28,10 @@ struct Builder<'a> {
     /// skipped to find the next float in the text.
     integers: usize,
     bytes: usize,
+    /// The children so far of all open arrays and objects. Each container is allocated once, when its
+    /// size is known.
+    items: Vec<Json>,
+    members: Vec<Member>,
 }
 
 impl Builder<'_> {
@@ -46,6 +52,11 @@ impl Builder<'_> {
             (token, self.rest) = self.rest[start..].split_at(len);
         }
         str::from_utf8(token).ok()?.parse().ok().filter(|number: &f64| number.is_finite())
+    }
+
+    /// Counts a finished array or object, of which `charged` bytes have been counted already.
+    fn finish<E: de::Error>(&mut self, container: Json, charged: usize) -> Result<Json, E> {
+        self.charge(container.own_bytes().saturating_sub(charged)).map(|()| container)
     }
 
     fn charge<E: de::Error>(&mut self, bytes: usize) -> Result<(), E> {
@@ -92,29 +103,31 @@ impl<'de> Visitor<'de> for &mut Builder<'_> {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Json, E> {
-        self.charge(super::allocation(text.len()))?;
+        self.charge(JsonString::heap_bytes_for(text.len()))?;
         Ok(Json::String(text.into()))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut input: A) -> Result<Json, A::Error> {
-        let mut items = Vec::new();
+        let start = self.items.len();
         while let Some(item) = input.next_element_seed(&mut *self)? {
             self.charge(size_of::<Json>())?;
-            items.push(item);
+            self.items.push(item);
         }
-        items.shrink_to_fit();
-        Ok(Json::Array(items))
+        let items = self.items.split_off(start);
+        let charged = size_of_val(&*items);
+        self.finish(Json::Array(items.into()), charged)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut input: A) -> Result<Json, A::Error> {
-        let mut members = Members::default();
-        self.charge(super::OBJECT_BYTES)?;
-        while let Some(name) = input.next_key::<Box<str>>()? {
-            self.charge(member_bytes(&name))?;
-            members.insert(name, input.next_value_seed(&mut *self)?);
+        let start = self.members.len();
+        while let Some(name) = input.next_key::<JsonString>()? {
+            self.charge(size_of::<Member>() + name.heap_bytes())?;
+            let value = input.next_value_seed(&mut *self)?;
+            self.members.push((name, value));
         }
-        members.shrink_to_fit();
-        Ok(Json::Object(Box::new(members)))
+        let members = self.members.split_off(start);
+        let charged = size_of_val(&*members);
+        self.finish(Json::Object(members.into()), charged)
     }
 }
 
@@ -125,7 +138,7 @@ impl Json {
     /// If the text is not JSON, or exceeds a limit.
     pub fn parse(text: &[u8]) -> Result<Self, JsonError> {
         let mut input = serde_json::Deserializer::from_slice(text);
-        let value = (&mut Builder { rest: text, integers: 0, bytes: 0 }).deserialize(&mut input);
+        let value = (&mut Builder { rest: text, ..Builder::default() }).deserialize(&mut input);
         value
             .and_then(|value| input.end().map(|()| value))
             .map_err(|error| JsonError::Syntax(error.to_string()))
@@ -160,8 +173,8 @@ impl<'a> TextWriter<'a> {
             Json::Integer(number) => self.scalar(number),
             Json::Unsigned(number) => self.scalar(number),
             Json::Float(number) => self.scalar(number),
-            Json::String(text) => self.scalar(text),
-            Json::Array(items) => self.array(items),
+            Json::String(text) => self.scalar(&**text),
+            Json::Array(items) => self.array(items.iter()),
             Json::Object(members) => {
                 self.object(members.iter().map(|(name, value)| (&**name, value)), Self::value)
             }

@@ -8,7 +8,7 @@ use super::collections::{Change, View};
 use super::field_names::FieldNames;
 use super::object::{Collection, Kind, in_object};
 use crate::journal::{Bytes, Part, put_string, take_string};
-use crate::json::{Json, MAX_DEPTH, allocation, cbor, member_bytes};
+use crate::json::{Json, JsonString, MAX_DEPTH, allocation, cbor};
 
 /// Number of JSON values freed in one incremental step.
 const FREED_PER_STEP: usize = 256;
@@ -86,8 +86,8 @@ impl<'a> Edit<'a> {
             3 => Self::Insert(text(items)?, cbor::decode(items)?),
             4 => {
                 let range = items.u32()? as usize..items.u32()? as usize;
-                let Json::Array(new) = cbor::decode(items)? else { return None };
-                Self::Splice(range, new)
+                let Json::Array(mut new) = cbor::decode(items)? else { return None };
+                Self::Splice(range, new.edit(std::mem::take))
             }
             5 => Self::Append(text(items)?),
             6 => {
@@ -108,72 +108,67 @@ impl<'a> Edit<'a> {
     }
 }
 
-fn elements_bytes(items: &[Json]) -> usize {
-    size_of_val(items) + items.iter().map(Json::content_bytes).sum::<usize>()
+fn content_bytes(items: &[Json]) -> usize {
+    items.iter().map(Json::content_bytes).sum()
 }
 
-/// Removes several children of an array or object in one pass, and returns the freed bytes.
+/// Removes the children of an array or object at ascending positions, and returns the memory of
+/// their content and names.
 fn remove_children(parent: &mut Json, positions: &[u32]) -> Option<usize> {
-    let (mut positions, mut next, mut freed) = (positions.iter().peekable(), 0, 0);
-    let mut keeps = |own_bytes: usize, value: &Json| {
-        next += 1;
-        let is_removed = positions.next_if(|position| **position == next - 1).is_some();
-        freed += if is_removed { own_bytes + value.content_bytes() } else { 0 };
-        !is_removed
-    };
     match parent {
         Json::Array(items) => {
-            items.retain(|item| keeps(size_of::<Json>(), item));
-            items.shrink_to(2 * items.len());
+            let (mut positions, mut next, mut freed) = (positions.iter().peekable(), 0, 0);
+            let keeps = |item: &Json| {
+                next += 1;
+                let is_removed = positions.next_if(|position| **position == next - 1).is_some();
+                freed += if is_removed { item.content_bytes() } else { 0 };
+                !is_removed
+            };
+            items.edit(|items| items.retain(keeps));
+            Some(freed)
         }
         Json::Object(members) => {
-            members.retain(|name, value| keeps(member_bytes(name), value));
-            members.shrink_to(2 * members.len());
+            // In this order, each hole is the last one so far.
+            let positions = positions.iter().zip(0..).filter_map(|(it, gone)| it.checked_sub(gone));
+            let removed = positions.filter_map(|position| members.remove(position as usize));
+            Some(removed.map(|(name, value)| name.heap_bytes() + value.content_bytes()).sum())
         }
-        _ => return None,
+        _ => None,
     }
-    Some(freed)
 }
 
 /// Applies an edit within `root`, and returns the bytes that it has added and freed.
 fn apply(root: &mut Json, location: &[u32], edit: Edit<'_>) -> Option<(usize, usize)> {
     if let (Edit::Remove, Some((position, parent))) = (&edit, location.split_last()) {
-        let position = *position as usize;
-        return match root.at_mut(parent)? {
-            Json::Object(members) => {
-                let (name, value) = members.shift_remove_index(position)?;
-                members.shrink_to(2 * members.len());
-                Some((0, member_bytes(&name) + value.content_bytes()))
-            }
-            _ => apply(root, parent, Edit::Splice(position..position + 1, Vec::new())),
-        };
+        root.at_mut(location)?;
+        return apply(root, parent, Edit::RemoveChildren(vec![*position]));
     }
-    Some(match (root.at_mut(location)?, edit) {
-        (old, Edit::Set(new)) => (new.content_bytes(), std::mem::replace(old, new).content_bytes()),
+    let target = root.at_mut(location)?;
+    let own_bytes = target.own_bytes();
+    let (added, freed) = match (&mut *target, edit) {
+        (old, Edit::Set(new)) => {
+            return Some((new.content_bytes(), std::mem::replace(old, new).content_bytes()));
+        }
         (Json::Object(members), Edit::Insert(name, value)) => {
-            let added = member_bytes(name) + value.content_bytes();
-            (
-                added,
-                members
-                    .insert(name.into(), value)
-                    .map_or(0, |old| member_bytes(name) + old.content_bytes()),
-            )
+            let added = value.content_bytes();
+            match members.insert(name, value) {
+                Some(old) => (added, old.content_bytes()),
+                None => (added + JsonString::heap_bytes_for(name.len()), 0),
+            }
         }
         (Json::Array(items), Edit::Splice(range, new)) => {
-            let change = (elements_bytes(&new), elements_bytes(items.get(range.clone())?));
-            items.splice(range, new);
-            if items.capacity() > 4 * items.len() {
-                items.shrink_to(2 * items.len());
-            }
+            let change = (content_bytes(&new), content_bytes(items.get(range.clone())?));
+            items.edit(|items| drop(items.splice(range, new)));
             change
         }
         (parent, Edit::RemoveChildren(positions)) => (0, remove_children(parent, &positions)?),
         (Json::String(text), Edit::Append(tail)) => {
             text.push_str(tail);
-            (allocation(text.len()), allocation(text.len() - tail.len()))
+            (0, 0)
         }
         _ => return None,
-    })
+    };
+    Some((added + target.own_bytes(), freed + own_bytes))
 }
 
 impl Document {
@@ -205,18 +200,32 @@ impl Document {
     }
 }
 
+/// The number of values within `value`; `None` if that exceeds `max`.
+fn count_values(value: &Json, max: usize) -> Option<usize> {
+    value.children().try_fold(0, |count: usize, child| {
+        Some(count + 1 + count_values(child, max.checked_sub(count + 1)?)?)
+    })
+}
+
 /// Drops up to `budget` of the last values within `value`. Returns whether it has no children left.
 fn free_children(value: &mut Json, budget: &mut usize) -> bool {
+    // Removing the children of a small value one by one would shrink it each time.
+    if let Some(count) = count_values(value, *budget) {
+        (*value, *budget) = (Json::Null, *budget - count);
+        return true;
+    }
     while *budget > 0 {
         let last = match value {
             Json::Array(items) => items.last_mut(),
-            Json::Object(members) => members.last_mut().map(|(_, value)| value),
+            Json::Object(members) => {
+                members.len().checked_sub(1).and_then(|it| members.value_mut(it))
+            }
             _ => None,
         };
         match (last.map(|last| free_children(last, budget)), &mut *value) {
             (None, _) => return true,
-            (Some(true), Json::Array(items)) => drop(items.pop()),
-            (Some(true), Json::Object(members)) => drop(members.pop()),
+            (Some(true), Json::Array(items)) => drop(items.edit(Vec::pop)),
+            (Some(true), Json::Object(members)) => drop(members.remove(members.len() - 1)),
             _ => {}
         }
         *budget = budget.saturating_sub(1);
@@ -295,5 +304,33 @@ impl Change<'_, Document> {
             self.edit(&location, edit)?;
         }
         Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edits_keep_the_count_of_memory_exact_and_freeing_ends() {
+        let long = "a name that is too long to be stored inline";
+        let value = || Json::parse(format!(r#"["{long}",{{"{long}":[1]}}]"#).as_bytes()).unwrap();
+        let mut document = Document::new(Json::parse(br#"{"o":{},"a":[],"s":""}"#).unwrap());
+        let mut edit = |location: &[u32], edit: Edit<'_>| {
+            document.apply(location, edit).unwrap();
+            assert_eq!(document.content_bytes, document.root().content_bytes());
+        };
+        for n in 0..300 {
+            edit(&[0], Edit::Insert(&format!("{}{}", &long[n % 2 * 40..], n % 250), value()));
+            edit(&[1], Edit::Splice(0..0, vec![value()]));
+            edit(&[2], Edit::Append("é"));
+        }
+        for parent in [0, 1].into_iter().cycle().take(120) {
+            edit(&[parent], Edit::RemoveChildren(vec![0, 3]));
+            edit(&[parent, 1], Edit::Remove);
+            edit(&[parent, 0], Edit::Set(Json::Null));
+        }
+        let steps = (0..100).take_while(|_| document.free_step()).count();
+        assert!((1..10).contains(&steps), "{steps}");
     }
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use super::{Done, Plan, no_path, outermost};
 use crate::command::types::options::is;
 use crate::command::{CommandError, Context};
-use crate::json::{Json, JsonError, Location, Match, Path, Step, Style, TextWriter, follow};
+use crate::json::{
+    Elements, Json, JsonError, Location, Match, Members, Path, Step, Style, TextWriter, follow,
+};
 use crate::store::{Document, Edit, Key};
 
 const NOT_AT_ROOT: CommandError = CommandError::Text("ERR new objects must be created at the root");
@@ -23,19 +25,29 @@ fn write_matches(
     }
 }
 
+/// Whether a word after FORMAT is that option's value. Otherwise both are legacy paths.
+fn is_format(word: &[u8]) -> bool {
+    ["string", "expand", "expand1"].iter().any(|name| is(word, name))
+}
+
 pub(crate) fn get(c: &mut Context<'_>) -> Done {
     let (mut style, mut paths, mut args) = (Style::default(), Vec::new(), c.args.from(2));
+    let mut format = &b"string"[..];
     while let Some(word) = args.next() {
         let option = match word {
             _ if is(word, "indent") => &mut style.indent,
             _ if is(word, "newline") => &mut style.newline,
             _ if is(word, "space") => &mut style.space,
+            _ if is(word, "format") && args.clone().next().is_some_and(is_format) => &mut format,
             _ => {
                 paths.extend((!is(word, "noescape")).then(|| Path::parse(word)).transpose()?);
                 continue;
             }
         };
         *option = args.next().ok_or_else(|| c.wrong_number())?;
+    }
+    if !is(format, "string") {
+        return Err(CommandError::Text("ERR only FORMAT STRING is supported"));
     }
     if paths.is_empty() {
         paths.push(Path::parse(b".")?);
@@ -186,7 +198,7 @@ pub(crate) fn mset(c: &mut Context<'_>) -> Done {
 fn without_nulls(patch: &Json) -> Json {
     let Json::Object(members) = patch else { return patch.clone() };
     let kept = members.iter().filter(|(_, value)| **value != Json::Null);
-    Json::Object(Box::new(kept.map(|(name, value)| (name.clone(), without_nulls(value))).collect()))
+    Json::Object(Vec::from_iter(kept.map(|(name, it)| (name.clone(), without_nulls(it)))).into())
 }
 
 fn plan_merge<'p>(
@@ -197,8 +209,8 @@ fn plan_merge<'p>(
     let Match { location, value } = target;
     match (value, patch) {
         (Json::Object(members), Json::Object(patches)) => {
-            patches.iter().try_for_each(|(name, patch)| match members.get_full(name) {
-                Some((position, _, value)) => plan_merge(
+            patches.iter().try_for_each(|(name, patch)| match members.find(name) {
+                Some((position, value)) => plan_merge(
                     plan,
                     Match { location: [&location[..], &[position as u32]].concat(), value },
                     patch,
@@ -217,8 +229,10 @@ pub(crate) fn merge(c: &mut Context<'_>) -> Done {
     let document = c.document(key)?.0;
     let matches = document.map_or(Ok(Vec::new()), |it| it.select(&path).map(outermost))?;
     if matches.is_empty() {
-        let mut plan = plan_set(document, &path, without_nulls(&patch), None)?;
-        if document.is_none() || patch != Json::Null || plan.edits.pop().is_none() {
+        // As in RedisJSON, a new document or member keeps its nulls.
+        let is_null = patch == Json::Null;
+        let mut plan = plan_set(document, &path, patch, None)?;
+        if document.is_none() || !is_null || plan.edits.pop().is_none() {
             return reply_if_edited(c, key, plan);
         }
     } else {
@@ -256,9 +270,11 @@ pub(crate) fn del(c: &mut Context<'_>) -> Done {
 pub(crate) fn clear(c: &mut Context<'_>) -> Done {
     c.document(c.key(1))?.0.ok_or(super::NO_KEY)?;
     edit_outermost(c, |value| match value {
-        Json::Array(items) if !items.is_empty() => Some(Edit::Set(Json::Array(Vec::new()))),
+        Json::Array(items) if !items.is_empty() => {
+            Some(Edit::Set(Json::Array(Elements::default())))
+        }
         Json::Object(members) if !members.is_empty() => {
-            Some(Edit::Set(Json::Object(Box::default())))
+            Some(Edit::Set(Json::Object(Members::default())))
         }
         _ => value.as_f64().filter(|number| *number != 0.0).map(|_| Edit::Set(Json::Integer(0))),
     })

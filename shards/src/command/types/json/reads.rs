@@ -115,7 +115,7 @@ pub(crate) fn objkeys(c: &mut Context<'_>) -> Done {
     describe_key(c, fallback, |reply, value| {
         let Json::Object(members) = value else { return false };
         reply.array(members.len());
-        members.keys().for_each(|name| reply.bulk(name.as_bytes()));
+        members.iter().for_each(|(name, _)| reply.bulk(name.as_bytes()));
         true
     })
 }
