@@ -33,6 +33,9 @@ use crate::store::{KeyHash, NextTick, Store};
 const PAUSE_NS_PER_KEY: u64 = 1_000;
 /// The pause divided by the lead. All slots may be due at once, and their scans must end in time.
 const PAUSE_PER_LEAD: u64 = 4;
+/// The further budget for hints that are checked early. A stale hint may need two checks, and their
+/// number must fall while writes add new ones.
+const EARLY_CHECKS_PER_HINT: usize = 2;
 /// How often the [`Pace`] follows the clock and the number of keys while nothing is due.
 const PACE_INTERVAL_MS: u64 = 16;
 
@@ -231,12 +234,17 @@ impl Store {
         self.active_expiry.pace.advance(now, keys);
         let lead_ms = self.active_expiry.pace.lead_ms;
         let (mut next, mut has_scans, mut is_behind) = (None, false, false);
-        let databases = self.dbs.len();
+        let (databases, mut early_checks) = (self.dbs.len(), EARLY_CHECKS_PER_HINT * hints);
         for number in (self.active_expiry.first..databases).chain(0..self.active_expiry.first) {
             let db = DbId(number as u8);
             let Some(mut index) = self.active_expiry.of(db).take() else { continue };
             has_scans |= !self.continue_scans(db, &mut index, &mut entries);
+            index.limit_hints(|| self.expires(db) + self.with_expiring_fields(db));
+            if index.has_suspect_hints() {
+                self.check_hints(db, &mut index, &mut early_checks);
+            }
             self.check_hints(db, &mut index, &mut hints);
+            has_scans |= now != UnixMs(0) && index.has_suspect_hints();
             is_behind |= now != UnixMs(0) && index.is_behind(now);
             next = next.into_iter().chain(index.next(lead_ms)).min();
             *self.active_expiry.of(db) = Some(index);

@@ -106,14 +106,24 @@ impl ExpiryIndex {
         self.list(slot);
     }
 
-    /// Takes the first hint that is due at `now`. Returns its key, unless the next hint is the same.
+    /// Takes the first hint that is due at `now`, or one that is checked early. Returns its key, unless
+    /// the next hint is the same.
     pub(super) fn pop_hint(&mut self, now: UnixMs) -> Option<Option<KeyHash>> {
-        self.hints.first().filter(|hint| hint.time() <= now)?;
-        let hint = self.hints.pop()?;
+        let (hint, is_repeated) = self.hints.pop(now)?;
         let slot = hint.key().slot;
         self.slots[usize::from(slot.get())].hints -= 1;
         self.unlist_if_idle(slot);
-        Some((self.hints.first() != Some(hint)).then(|| hint.key()))
+        Some((!is_repeated).then(|| hint.key()))
+    }
+
+    /// Limits the hints to about twice those that `expiring_keys` need.
+    pub(super) fn limit_hints(&mut self, expiring_keys: impl FnOnce() -> usize) {
+        self.hints.limit(expiring_keys);
+    }
+
+    /// Whether hints wait for an early check.
+    pub(super) fn has_suspect_hints(&self) -> bool {
+        self.hints.has_suspects()
     }
 
     /// Stops counting the hints of a flushed database as used memory.

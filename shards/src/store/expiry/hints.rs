@@ -2,6 +2,8 @@
 //!
 //! A hint has a time and a key's hash, and no pointer, since compaction moves entries. It is never
 //! cancelled: when it is due, the key is looked up, and its real deadline decides.
+//! Keys that are deleted and set again leave stale hints. When there are too many, all hints are
+//! checked early, which drops the stale ones.
 
 #![forbid(unsafe_code)]
 
@@ -19,6 +21,9 @@ use crate::time::UnixMs;
 
 /// Number of unused places that the queue returns to the allocator at once.
 const SHRINK_STEP: usize = STEP_BYTES / size_of::<Hint>();
+
+/// Number of hints beyond twice the needed ones from which all are checked: 0.8 MB.
+const MAX_SPARE_HINTS: usize = if cfg!(test) { 1 << 10 } else { 1 << 16 };
 
 /// A time at which a key is checked for expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,12 +54,18 @@ impl Hint {
 /// The hints of one database. They count as used memory.
 pub(super) struct HintQueue {
     heap: BinaryHeap<Reverse<Hint>>,
+    /// The hints that are checked before they are due.
+    suspects: BinaryHeap<Reverse<Hint>>,
     memory: Rc<Memory>,
 }
 
 impl HintQueue {
     pub(super) fn new(memory: Rc<Memory>) -> Self {
-        Self { heap: BinaryHeap::new(), memory }
+        Self { heap: BinaryHeap::new(), suspects: BinaryHeap::new(), memory }
+    }
+
+    fn len(&self) -> usize {
+        self.heap.len() + self.suspects.len()
     }
 
     pub(super) fn push(&mut self, hint: Hint) {
@@ -63,34 +74,54 @@ impl HintQueue {
     }
 
     pub(super) fn first(&self) -> Option<Hint> {
-        self.heap.peek().map(|hint| hint.0)
+        self.heap.peek().max(self.suspects.peek()).map(|hint| hint.0)
     }
 
-    pub(super) fn pop(&mut self) -> Option<Hint> {
-        let Reverse(hint) = self.heap.pop()?;
-        self.memory.shrink(size_of::<Hint>());
-        if self.heap.capacity() > 2 * (self.heap.len() + SHRINK_STEP) {
-            self.heap.shrink_to(self.heap.capacity() - SHRINK_STEP);
+    /// Begins an early check of all hints, if there are far more than the `expiring_keys` need.
+    pub(super) fn limit(&mut self, expiring_keys: impl FnOnce() -> usize) {
+        let excess = self.heap.len().saturating_sub(MAX_SPARE_HINTS);
+        if self.suspects.is_empty() && excess > 0 && excess > 2 * expiring_keys() {
+            self.suspects = std::mem::take(&mut self.heap);
         }
-        Some(hint)
+    }
+
+    pub(super) fn has_suspects(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
+    /// Takes the first hint that is due at `now`, or else one to check early. Also returns whether
+    /// the next one is the same.
+    pub(super) fn pop(&mut self, now: UnixMs) -> Option<(Hint, bool)> {
+        let first = self.heap.peek().filter(|hint| hint.0.time() <= now);
+        let heap = if first > self.suspects.peek() { &mut self.heap } else { &mut self.suspects };
+        let hint = heap.pop()?;
+        let is_repeated = heap.peek() == Some(&hint);
+        if heap.capacity() > 2 * (heap.len() + SHRINK_STEP) {
+            heap.shrink_to(heap.capacity() - SHRINK_STEP);
+        }
+        self.memory.shrink(size_of::<Hint>());
+        Some((hint.0, is_repeated))
     }
 
     /// Removes the hints of `slots`, and visits each of them.
     pub(super) fn take(&mut self, slots: &SlotRange, mut visit: impl FnMut(Hint)) {
-        let len = self.heap.len();
-        self.heap.retain(|&Reverse(hint)| {
-            let is_taken = slots.contains(&hint.key().slot);
-            if is_taken {
-                visit(hint);
-            }
-            !is_taken
-        });
-        self.memory.shrink((len - self.heap.len()) * size_of::<Hint>());
+        let len = self.len();
+        for heap in [&mut self.heap, &mut self.suspects] {
+            heap.retain(|&Reverse(hint)| {
+                let is_taken = slots.contains(&hint.key().slot);
+                if is_taken {
+                    visit(hint);
+                }
+                !is_taken
+            });
+        }
+        self.memory.shrink((len - self.len()) * size_of::<Hint>());
     }
 
     pub(super) fn clear(&mut self) {
-        self.memory.shrink(self.heap.len() * size_of::<Hint>());
+        self.memory.shrink(self.len() * size_of::<Hint>());
         self.heap.clear();
+        self.suspects.clear();
     }
 }
 
