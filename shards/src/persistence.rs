@@ -4,6 +4,8 @@
 
 #![forbid(unsafe_code)]
 
+mod loading;
+
 use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,6 +14,7 @@ use crate::journal::Position;
 use crate::time::UnixMs;
 
 pub use base::durability::Durability;
+pub use loading::{LoadProgress, LoadState};
 
 /// The value of the snapshot state's flag bits when no snapshot is requested or running.
 const IDLE: u64 = 0;
@@ -67,6 +70,11 @@ pub struct Persistence {
     /// End time of the last successful snapshot.
     saved_ms: AtomicU64,
     wake: OnceLock<Wake>,
+    /// Whether another process is reading the journal; see [`Self::keep_journal`].
+    keeps_journal: AtomicBool,
+    has_lost_journal: AtomicBool,
+    /// The progress of loading the stored keys at startup.
+    pub loading: LoadState,
 }
 
 impl std::fmt::Debug for Persistence {
@@ -111,6 +119,28 @@ impl Persistence {
     /// Wakes the snapshot thread. If that has not started yet, it checks the state when it does.
     fn wake(&self) {
         self.wake.get().into_iter().for_each(|wake| wake());
+    }
+
+    /// Records that writes are accepted although the journal has ended.
+    pub fn lose_journal(&self) {
+        if !self.has_lost_journal() {
+            self.has_lost_journal.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the journal lacks accepted writes, so that an RDB file that is saved now is newer.
+    pub fn has_lost_journal(&self) -> bool {
+        self.has_lost_journal.load(Ordering::Relaxed)
+    }
+
+    /// Suspends or resumes automatic snapshots and the removal of the journal's segments.
+    pub fn keep_journal(&self, keeps: bool) {
+        self.keeps_journal.store(keeps, Ordering::SeqCst);
+    }
+
+    /// Whether automatic snapshots and the removal of the journal's segments are suspended.
+    pub fn keeps_journal(&self) -> bool {
+        self.keeps_journal.load(Ordering::SeqCst)
     }
 
     /// Whether a snapshot has been requested and has not started.

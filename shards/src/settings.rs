@@ -180,6 +180,8 @@ pub struct Settings {
     pub backlog_size: BacklogSize,
     /// The value of `save`, which is accepted for compatibility and has no effect.
     pub save: String,
+    /// The value of `stop-writes-on-bgsave-error`; see [`Self::is_journal_optional`].
+    pub stops_writes_on_save_error: bool,
     /// The node's availability zone, for clients that prefer a nearby node.
     pub availability_zone: Vec<u8>,
     /// Port of the RESP listener; fixed while the node runs.
@@ -256,6 +258,7 @@ impl Default for Settings {
             durability: Durability::None,
             backlog_size: BacklogSize::default(),
             save: String::new(),
+            stops_writes_on_save_error: true,
             availability_zone: Vec::new(),
             port: 6379,
             bind: "127.0.0.1".into(),
@@ -269,6 +272,14 @@ impl Settings {
     /// runtime, this is always 0, so that all shards help to load the keys.
     pub fn initial_key_shards(&self) -> u16 {
         if self.has_dynamic_key_shards { 0 } else { self.key_shards }
+    }
+
+    /// Whether writes go on without the journal when that cannot store them. As in Redis, they never do
+    /// with `appendonly yes`, which `corelane serve` implies.
+    #[inline]
+    pub fn is_journal_optional(&self) -> bool {
+        !self.stops_writes_on_save_error
+            && self.redis_server.as_ref().is_some_and(|it| !it.appendonly)
     }
 
     /// The policy as `maxmemory-policy` names it.

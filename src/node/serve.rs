@@ -29,12 +29,12 @@ use crate::node::sentinel;
 use crate::node::signals::EarlyHangup;
 use crate::node::startup::announce::Announcement;
 use crate::node::startup::control_setup::{ConfigSetup, Control, NodeServices};
-use crate::node::startup::data_dir;
 use crate::node::startup::prepare::Prepared;
 use crate::node::startup::proxy_setup::ProxySetups;
 use crate::node::startup::shard_threads::{ShardSetup, ShardThreads};
 use crate::node::startup::sockets::Addresses;
 use crate::node::startup::storage::{Journal, NodeStorage, StorageOptions};
+use crate::node::startup::{data_dir, early_start};
 use crate::node::upgrade::requests::Requests;
 use crate::node::upgrade::{Inheritance, RunningNode};
 
@@ -45,7 +45,7 @@ const LOG_TARGET: &str = "corelane::serve";
 /// # Errors
 /// Returns a one-line message that says what is wrong and what to do.
 pub(crate) fn run(options: &ServeOptions, log: &Log, early: &EarlyHangup) -> Result<(), String> {
-    let mut inherited = Inheritance::receive()
+    let mut inherited = Inheritance::receive(options)
         .map_err(|error| format!("cannot take over from the previous process: {error}"))?;
     serve(options, log, early, &mut inherited)
         .inspect_err(|reason| inherited.report_failure(reason))
@@ -82,7 +82,7 @@ fn serve(
     let tracers = tracers.into_iter().map(|sender| TraceSetup { sender, percent }).collect();
     let mut storage = open_storage(options, inherited, &shards, &control.config, &addresses)?;
     shards.handles[0].response_cache.set_limit(options.proxy_cache_memory as usize);
-    let keys = KeySources::prepare(options, inherited, &shards, &mut storage)?;
+    let keys = KeySources::prepare(options, inherited, &mut shards, &mut storage)?;
     if addresses.resp.is_some() {
         scheduler::check_memory_limit(shards.settings.maxmemory);
     }
@@ -137,13 +137,21 @@ fn serve(
         tracing::warn!(target: LOG_TARGET, "no cluster ports: {reason}");
     }
     dataplane::trim::trim_heap(); // parsing needs far more memory than the result
-    let journal = keys.load(inherited, &shards, &mut storage, &replication)?;
+    inherited.hold_mesh_gateway(&mesh);
+    let is_member = storage.path.as_deref().is_some_and(data_dir::is_of_cluster);
+    let start_control = || {
+        control.plane.start()?;
+        jobs.service.begin(control.jobs.clone(), control.revision)
+    };
+    let load = || keys.load(inherited, &shards, &mut storage, &replication);
+    let (journal, has_started) = early_start::load(is_member, load, start_control)?;
     let server = options.redis_server.as_deref();
     let pid_file =
         server.map(|server| server.start(&shards, shards.snapshots.clone())).transpose()?;
     // Before the jobs start, because in a cluster the leader decides where they run.
-    control.plane.start()?;
-    jobs.service.begin(control.jobs, control.revision)?;
+    if !has_started {
+        start_control()?;
+    }
     // Before the node is announced, since this needs a thread.
     requests.watch(&mut shards)?;
     inherited.take_over(&shards, &mesh, &control.orders, &limits, &served);
@@ -213,10 +221,14 @@ struct KeySources {
 impl KeySources {
     fn prepare(
         options: &ServeOptions,
-        inherited: &Inheritance,
-        shards: &ShardSetup,
+        inherited: &mut Inheritance,
+        shards: &mut ShardSetup,
         storage: &mut NodeStorage,
     ) -> Result<Self, String> {
+        if let Some(preload) = inherited.take_preload() {
+            storage.continue_loading(preload.journal)?;
+            shards.preloaded = preload.threads;
+        }
         let predecessor = inherited.stand_by(&shards.handles, storage);
         let redis_files = match options.redis_server.as_deref() {
             Some(server) if !inherited.has_predecessor() => {
@@ -246,6 +258,7 @@ impl KeySources {
         self.predecessor.map_or(Ok(()), |homes| inherited.load_keys(homes))?;
         self.redis_files.map_or(Ok(()), |keys| keys.load(shards))?;
         keyspace::show_loaded_databases(&shards.settings, (&shards.handles, &shards.wakers))?;
+        replication.finish_loading();
         Ok(journal)
     }
 }

@@ -16,7 +16,7 @@ use crate::node::config::reload::{ConfigStats, Reload};
 use crate::node::redis_server::dump_file::save_before_exit;
 use crate::node::trim::{self, MemoryTrimmer};
 use crate::node::upgrade::SharedSocket;
-use crate::node::upgrade::requests::Requester;
+use crate::node::upgrade::requests::{Client, Requester};
 
 const LOG_TARGET: &str = "corelane::signals";
 
@@ -264,7 +264,7 @@ fn follow_signals(
     let mut ending = false;
     for signal in signals.forever() {
         if signal == SIGUSR2 {
-            upgrades.request(None);
+            upgrades.request(Client::default());
             continue;
         }
         if signal == SIGHUP && ending {

@@ -18,6 +18,7 @@ pub mod daemon;
 pub mod dns_server;
 pub mod format;
 pub mod hanging_sync;
+pub mod held_file;
 pub mod held_port;
 pub mod http;
 pub mod http_client;

@@ -36,6 +36,12 @@ pub trait DataPlane: LinkHandler {
     /// Asks the primary of this node's replica set to hand over to `successor`, or to any replica.
     fn request_failover(&self, successor: Option<NodeId>);
 
+    /// The bytes of its stored keys that this node has read; `None` unless it is loading them.
+    fn loaded_bytes(&self) -> Option<u64>;
+
+    /// Reports that a replica of this primary is loading its keys, so that no spare replaces it.
+    fn keep_replica(&self, node: NodeId);
+
     /// Whether this node has replicated a change that older releases cannot read.
     fn has_new_records(&self) -> bool;
 
@@ -120,6 +126,8 @@ pub(super) fn start(runtime: &Handle, member: &Arc<Member>, data_plane: Arc<dyn 
     let (resolved, addresses) = watch::channel(Resolved::new());
     runtime.spawn(resolve(member.clone(), resolved));
     runtime.spawn(require_new_records(member.clone(), data_plane.clone()));
+    let loading_replicas = super::loading_replicas::watch(member.clone(), data_plane.clone());
+    runtime.spawn(member.endpoint.until_closed(loading_replicas));
     runtime.spawn(publish(member.clone(), data_plane, addresses));
 }
 

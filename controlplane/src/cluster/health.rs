@@ -46,6 +46,8 @@ pub struct NodeHealth {
     pub reload_errors: Vec<String>,
     /// The write or sync of the journal that hangs, if one does.
     pub disk_stall: Option<DiskStall>,
+    /// The share of its stored keys that the node has read, in percent, while it loads them.
+    pub loaded_percent: Option<u8>,
     /// What the node's host lacks; empty unless the caller has asked for it.
     pub host_warnings: Vec<HostWarning>,
 }

@@ -42,6 +42,7 @@ pub(super) const LOCATE: u8 = 11;
 pub(super) const FEATURE_LEVEL: u8 = 32;
 pub(super) const CACHE_REPORT: u8 = 33;
 pub(super) const CACHE_STATUS: u8 = 34;
+pub(super) const LOADED_BYTES: u8 = 45;
 pub(super) const FAILOVER: u8 = 39;
 pub(super) const RENEW_LEASES: u8 = 40;
 pub(super) const ACME_VERSION: u8 = 56;
@@ -514,6 +515,7 @@ impl Member {
             ACME_VERSION => written(&self.served_acme.get()),
             CACHE_REPORT => written(&self.cache_report().await),
             CACHE_STATUS => written(&self.cache_status()),
+            LOADED_BYTES => written(&self.own.data_plane.as_ref().and_then(|it| it.loaded_bytes())),
             RENEW_LEASES => written(&self.renew_leases(&read::<Vec<u64>>(body)?)?),
             _ => Err(unknown_call(call)),
         }

@@ -23,6 +23,7 @@ mod join;
 mod keys;
 mod leave;
 mod light;
+mod loading_replicas;
 mod machine;
 mod member;
 mod member_reports;

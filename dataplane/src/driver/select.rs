@@ -68,24 +68,19 @@ pub enum OpenDriver {
 /// # Errors
 /// A message for the operator, if the requested driver is unavailable.
 pub fn open(preference: DriverPreference) -> Result<(OpenDriver, DriverChoice), String> {
-    open_for_node(preference, 1)
+    open_for_shard(preference, 0)
 }
 
-/// Opens the driver of one of a node's `shards`.
+/// Opens the driver of a node's shard with this number.
 ///
 /// # Errors
 /// As for [`open`].
-pub fn open_for_node(
+pub fn open_for_shard(
     preference: DriverPreference,
-    shards: usize,
+    shard: usize,
 ) -> Result<(OpenDriver, DriverChoice), String> {
-    /// Up to this many shards, all are likely to be used, and their buffers take only 24 MiB.
-    const MAX_PREFAULTED_SHARDS: usize = 4;
-    let pages = if shards <= MAX_PREFAULTED_SHARDS {
-        BufferPages::Prefaulted
-    } else {
-        BufferPages::OnDemand
-    };
+    // The first shard gets the first clients. The others may never get any.
+    let pages = if shard == 0 { BufferPages::Prefaulted } else { BufferPages::OnDemand };
     let epoll = |reason: String| match Epoll::new() {
         Ok(driver) => Ok((
             OpenDriver::Epoll(Box::new(driver)),

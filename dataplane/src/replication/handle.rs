@@ -111,6 +111,8 @@ pub struct ShareStatus {
 pub(super) struct Mailbox {
     pub(super) update: Option<ClusterUpdate>,
     pub(super) links: Vec<IncomingLink>,
+    /// The nodes that have reported to be loading their stored keys.
+    pub(super) loading_nodes: BTreeSet<MemberId>,
     pub(super) is_closing: bool,
     is_closed: bool,
     pub(super) status: Option<ReplicationStatus>,
@@ -126,6 +128,9 @@ struct Thread {
     setup: Option<ReplicationSetup>,
     journal: Option<JournalPort>,
     running: Option<JoinHandle<()>>,
+    /// Whether the node's keys have been loaded. Until then the latest update waits in `deferred`.
+    has_keys: bool,
+    deferred: Option<ClusterUpdate>,
 }
 
 /// The node's handle on replication.
@@ -158,8 +163,8 @@ impl Replication {
         Box::new(move || shared.wake_thread())
     }
 
-    /// Sets the replication thread's handle for writing to the journal. Call this before the first
-    /// `update`.
+    /// Sets the replication thread's handle for writing to the journal. Call this before
+    /// [`Self::finish_loading`].
     pub fn set_journal(&self, port: JournalPort) {
         lock(&self.thread).journal = Some(port);
     }
@@ -172,7 +177,33 @@ impl Replication {
 
     /// Passes an update from the control plane to the thread, starting it when first needed.
     pub fn update(&self, update: ClusterUpdate) {
+        self.deliver(&mut lock(&self.thread), update);
+    }
+
+    /// Lets updates take effect. A node that has not loaded all its keys must not report its log.
+    pub fn finish_loading(&self) {
         let mut thread = lock(&self.thread);
+        thread.has_keys = true;
+        if let Some(update) = thread.deferred.take() {
+            self.deliver(&mut thread, update);
+        }
+    }
+
+    /// Whether [`Self::finish_loading`] has yet to be called.
+    pub fn is_loading(&self) -> bool {
+        !lock(&self.thread).has_keys
+    }
+
+    /// Reports that `node` is loading its stored keys, so that no spare should replace it yet.
+    pub fn keep_member(&self, node: MemberId) {
+        lock(&self.mailbox).loading_nodes.insert(node);
+    }
+
+    fn deliver(&self, thread: &mut Thread, update: ClusterUpdate) {
+        if !thread.has_keys {
+            thread.deferred = Some(update);
+            return;
+        }
         let is_needed =
             |setup: &mut ReplicationSetup| update.map.is_some() || setup.ports.starts_as_replica;
         if let Some(setup) = thread.setup.take_if(is_needed) {

@@ -438,6 +438,9 @@ impl Service {
         let before = {
             let mut mailbox = lock(&self.mailbox);
             mailbox.replica_set = replica_set;
+            for node in std::mem::take(&mut mailbox.loading_nodes) {
+                self.session.iter_mut().for_each(|it| it.replicator.keep_member(node, now));
+            }
             std::mem::replace(&mut mailbox.status, status.clone())
         };
         let Some(status) = status else { return };

@@ -396,8 +396,15 @@ impl<D: Driver> EventLoop<D> {
         // A failed journal rejects writes immediately, so writers need not wait for it.
         self.commit.behind =
             port.state() == JournalState::Open && port.is_behind(self.commit.behind);
+        let is_optional = self.shard.settings.is_journal_optional();
+        port.set_optional(is_optional);
         self.shard.availability = match port.state() {
             JournalState::Open => Availability::Open,
+            JournalState::Full if is_optional => Availability::Open,
+            JournalState::Failed if is_optional => {
+                self.shard.persistence.lose_journal();
+                Availability::Open
+            }
             JournalState::Full => Availability::NoWrites(
                 "MISCONF The disk is full, so changes cannot be stored: writes are taken again \
                  when there is room",

@@ -53,6 +53,7 @@ use shards::command::{NodeInfo, Shard};
 use shards::memory_budget::MemoryBudget;
 use shards::partition::Partition;
 use shards::settings::Settings;
+use shards::store::Store;
 use shards::time::{Nanos, Now};
 
 pub use accept::Listener;
@@ -148,6 +149,11 @@ impl<D: Driver> EventLoop<D> {
     /// # Errors
     /// When the driver cannot watch a listener.
     pub fn new(driver: D, setup: Setup) -> io::Result<Self> {
+        Self::with_store(driver, setup, None)
+    }
+
+    /// Like [`Self::new`], with a store into which this thread has already loaded keys, if any.
+    fn with_store(driver: D, setup: Setup, store: Option<Store>) -> io::Result<Self> {
         let handle = setup.control;
         let mut driver = Tls::new(driver, handle.tls_stats.clone());
         let now = driver.now();
@@ -155,7 +161,7 @@ impl<D: Driver> EventLoop<D> {
         let settings = setup.settings.subscribe();
         let mut shard = Shard::new(settings.get().clone(), setup.seed, handle.shard_stats.clone());
         shard.pause = setup.node[0].pause.clone();
-        let blobs = shard.store.blobs();
+        let blobs = store.as_ref().unwrap_or(&shard.store).blobs();
         let mesh = setup.mesh.map(|endpoint| Mesh::new(endpoint, blobs.clone()));
         if let Some(mesh) = &mesh {
             let partition = Partition::new(setup.node.len() as u16);
@@ -165,6 +171,9 @@ impl<D: Driver> EventLoop<D> {
             shard = shard.in_node(mesh.me(), partition);
             shard = shard.within(setup.budget);
             mesh.wake_by(driver.waker());
+        }
+        if let Some(store) = store {
+            shard.adopt_store(store);
         }
         let load_monitor = LoadMonitor::start(&shard, &setup.node, now.mono);
         let mut acceptor = Acceptor::new(setup.node.len());

@@ -6,6 +6,8 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
+use shards::store::Store;
+
 use super::{EventLoop, Listener, Setup, ShardStorage};
 use crate::driver::epoll::Epoll;
 use crate::driver::select::OpenDriver;
@@ -44,13 +46,23 @@ impl ShardRunner {
     /// # Errors
     /// When the driver rejects a listener.
     pub fn new(driver: OpenDriver, setup: Setup) -> io::Result<Self> {
+        Self::with_store(driver, setup, None)
+    }
+
+    /// Like [`Self::new`], with a store into which this thread has already loaded keys, if any.
+    ///
+    /// # Errors
+    /// When the driver rejects a listener.
+    pub fn with_store(driver: OpenDriver, setup: Setup, store: Option<Store>) -> io::Result<Self> {
         let (waker, event_loop) = match driver {
-            OpenDriver::Uring(driver) => {
-                (driver.waker(), AnyLoop::Uring(Box::new(EventLoop::new(*driver, setup)?)))
-            }
-            OpenDriver::Epoll(driver) => {
-                (driver.waker(), AnyLoop::Epoll(Box::new(EventLoop::new(*driver, setup)?)))
-            }
+            OpenDriver::Uring(driver) => (
+                driver.waker(),
+                AnyLoop::Uring(Box::new(EventLoop::with_store(*driver, setup, store)?)),
+            ),
+            OpenDriver::Epoll(driver) => (
+                driver.waker(),
+                AnyLoop::Epoll(Box::new(EventLoop::with_store(*driver, setup, store)?)),
+            ),
         };
         Ok(Self { event_loop, waker })
     }

@@ -49,11 +49,16 @@ impl<D: Disk> Bulk<D> {
     /// # Errors
     /// Returns the I/O error if the file cannot be opened.
     pub fn reader(&self, path: &Path) -> io::Result<BlockReader<D>> {
+        self.reader_from(path, 0)
+    }
+
+    /// Like [`Self::reader`], from the offset `start`, which must be that of a block.
+    pub(super) fn reader_from(&self, path: &Path, start: u64) -> io::Result<BlockReader<D>> {
         let file = self.disk.open(path)?;
         let len = file.size()?;
         let ring = self.ring.as_ref().map(|ring| ring.open(path));
         let (pieces, depth) = (VecDeque::new(), DEPTH);
-        Ok(BlockReader { file, ring, len, requested: 0, depth, pieces, current: None })
+        Ok(BlockReader { file, ring, len, requested: start, depth, pieces, current: None })
     }
 
     /// Creates a file for sequential writing.
@@ -95,6 +100,11 @@ impl<D: Disk> BlockReader<D> {
     /// Whether the file is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
+    }
+
+    /// Halves the reads in flight and their memory, for one of many readers.
+    pub(super) fn share_disk(&mut self) {
+        self.depth = DEPTH / 2;
     }
 
     /// Starts reading the whole file in the background, if there is an executor.

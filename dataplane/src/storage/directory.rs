@@ -210,6 +210,16 @@ impl DataDirectory {
     }
 }
 
+/// Reads the identity of a data directory that another process has locked.
+///
+/// # Errors
+/// Fails if the identity file is missing or unreadable.
+pub fn identity_of(path: &Path) -> Result<Identity, DirectoryError> {
+    read_identity(path)?
+        .ok_or_else(|| DirectoryError::NoIdentity { path: path.into() })?
+        .map_err(|error| DirectoryError::Identity { path: path.into(), error })
+}
+
 /// Whether a data directory seems to hold keys. Works even while another process uses it.
 pub fn has_keys(path: &Path) -> bool {
     headers::has_keys(&RealDisk, path)

@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,7 +22,7 @@ use shards::journal::{
 };
 use shards::partition::Partition;
 use shards::snapshot::{ChunkHead, Positions};
-use shards::store::Store;
+use shards::store::{ScanCursor, Store};
 use shards::time::Now;
 
 use super::port::Wake;
@@ -38,8 +39,8 @@ const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// A message from the recovery thread to a shard.
 enum LoadItem {
-    /// Records from a snapshot.
-    Chunk(Vec<u8>),
+    /// Records from a snapshot, and the cursors of their chunk.
+    Chunk(Range<ScanCursor>, Vec<u8>),
     /// Marks the end of the snapshot. Holds the journal position at which each snapshot chunk was
     /// taken, so that the shard can skip journal records that the snapshot already includes.
     Known(Arc<Positions>),
@@ -50,6 +51,8 @@ enum LoadItem {
     TakeSource(CrossShardTransfer, flume::Sender<Option<TransferredValue>>),
     /// The value that a RENAME or COPY passes to this shard, which responds once it is stored.
     StoreValue(TransferredValue, flume::Sender<()>),
+    /// Asks the shard to respond once it has loaded the earlier items.
+    Barrier(flume::Sender<()>),
     /// All records have been sent.
     End,
 }
@@ -110,7 +113,9 @@ impl LoadPort {
         };
         store.set_filling(true);
         let loaded = match *chunk {
-            LoadItem::Chunk(records) => self.loader.chunk(store, &records, now),
+            LoadItem::Chunk(range, records) => {
+                self.loader.chunk_of_range(store, &range, &records, now)
+            }
             LoadItem::Batches(batches) => {
                 let mut each = batches.iter();
                 each.try_for_each(|(at, records)| self.loader.batch(store, at, records, now))
@@ -126,6 +131,10 @@ impl LoadPort {
             }),
             LoadItem::Known(known) => {
                 self.loader.after_snapshot(known);
+                Ok(())
+            }
+            LoadItem::Barrier(response) => {
+                let _ = response.send(()); // fails only if recovery has stopped
                 Ok(())
             }
             LoadItem::End => {
@@ -206,22 +215,27 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         (Self { after_send, partition, lanes, shared, batches }, ports)
     }
 
+    /// The number of shards that get keys.
+    pub(super) fn key_shards(&self) -> u16 {
+        self.partition.key_shards()
+    }
+
     /// Sends a chunk of a snapshot to the shards that own its slots.
     pub(super) fn chunk(&mut self, head: &ChunkHead, records: &[u8]) -> Result<(), Stopped> {
         if records.is_empty() {
             return Ok(());
         }
         // The first chunk has the catalog, which every shard needs.
-        let end = if head.from.0 == 0 { shards::store::ScanCursor::END } else { head.to };
-        let last = shards::store::ScanCursor(end.0 - 1);
-        let slot = |at: shards::store::ScanCursor| at.slot().unwrap_or(SlotId::LAST);
+        let end = if head.from.0 == 0 { ScanCursor::END } else { head.to };
+        let last = ScanCursor(end.0 - 1);
+        let slot = |at: ScanCursor| at.slot().unwrap_or(SlotId::LAST);
         let homes = self.partition.receivers(&(slot(head.from)..=slot(last)));
         let mut rest = records;
         while !rest.is_empty() {
             let (chunk, after) = split_records(rest, CHUNK_BYTES);
             for shard in homes.clone() {
                 // Each shard skips the slots that it does not own.
-                self.send(ShardId(shard), LoadItem::Chunk(chunk.to_vec()))?;
+                self.send(ShardId(shard), LoadItem::Chunk(head.from..head.to, chunk.to_vec()))?;
             }
             rest = after;
         }
@@ -302,10 +316,22 @@ impl<F: FnMut(ShardId)> LoadRouter<F> {
         }
     }
 
+    fn flush(&mut self) -> Result<(), Stopped> {
+        let mut batches: Vec<_> = self.batches.iter_mut().map(std::mem::take).collect();
+        self.each(|shard| LoadItem::Batches(std::mem::take(&mut batches[usize::from(shard.0)])))
+    }
+
+    /// Flushes the buffered batches, and waits until the shards have loaded all that was sent.
+    pub(super) fn drain(&mut self) -> Result<(), Stopped> {
+        self.flush()?;
+        let (response, responses) = flume::unbounded();
+        self.each(|_| LoadItem::Barrier(response.clone()))?;
+        (0..self.partition.shards()).try_for_each(|_| self.receive(&responses))
+    }
+
     /// Flushes the buffered batches, and waits until all shards have finished loading.
     pub(super) fn end(&mut self) -> Result<(), Stopped> {
-        let mut batches = std::mem::take(&mut self.batches).into_iter();
-        self.each(|_| LoadItem::Batches(batches.next().unwrap_or_default()))?;
+        self.flush()?;
         self.each(|_| LoadItem::End)?;
         while self.shared.done.load(Ordering::Acquire) < self.partition.shards() {
             self.check()?;

@@ -535,6 +535,14 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
 
     fn is_full(&mut self) {
         match self.shared.state() {
+            JournalState::Open | JournalState::Full
+                if self.shared.is_optional.load(Ordering::Relaxed) =>
+            {
+                tracing::error!(
+                    "the disk is full: until a restart, only saves of the RDB file store keys"
+                );
+                return self.shared.set_state(JournalState::Failed);
+            }
             JournalState::Open => {
                 tracing::error!("the disk is full: writes are refused until there is room");
             }

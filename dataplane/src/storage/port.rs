@@ -77,6 +77,8 @@ pub(super) struct Shared {
     pub(super) closing: AtomicBool,
     /// Whether replies wait for the disk, so that each write is synced at once.
     pub(super) always: AtomicBool,
+    /// See [`JournalPort::set_optional`].
+    pub(super) is_optional: AtomicBool,
     /// Whether each write is synced at once although no reply waits, as during a slot move.
     pub(super) is_eager: AtomicBool,
     /// Whether the journal bypasses the page cache even if no reply waits for the disk.
@@ -118,6 +120,7 @@ impl Shared {
             wanted_bytes: AtomicU64::new(0),
             closing: AtomicBool::new(false),
             always: AtomicBool::new(false),
+            is_optional: AtomicBool::new(false),
             is_eager: AtomicBool::new(false),
             is_direct: AtomicBool::new(false),
             timers,
@@ -275,6 +278,14 @@ impl JournalPort {
         if self.always != Some(always) {
             self.always = Some(always);
             self.shared.set_always(always);
+        }
+    }
+
+    /// Sets whether a full disk ends the journal for good, because writes must go on without it.
+    #[inline]
+    pub fn set_optional(&self, is_optional: bool) {
+        if self.shared.is_optional.load(Ordering::Relaxed) != is_optional {
+            self.shared.is_optional.store(is_optional, Ordering::Relaxed);
         }
     }
 

@@ -6,6 +6,10 @@
 
 #![forbid(unsafe_code)]
 
+mod follow;
+mod sections;
+
+use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,7 +29,8 @@ use super::disk::{Aligned, Disk, DiskFile};
 use super::headers::{self, SegmentHead};
 use super::loading::{LoadRouter, Stopped};
 use super::segments::{Closed, LogEnd, LogLocation};
-use super::snapshot_file::{ChunkError, ChunkReader, path as snapshot_path, snapshots};
+use super::snapshot_file::{ChunkError, path as snapshot_path, snapshots};
+pub use follow::JournalFollower;
 
 /// How recovery handles corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -183,22 +188,31 @@ impl<'a, D: Disk> Recovery<'a, D> {
         homes: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<Recovered, RecoverError> {
         let segments = self.segments()?;
-        let newest = snapshots(self.bulk.disk(), &self.root.join(SNAPSHOTS));
-        let newest = newest.map_err(self.io(&self.root.join(SNAPSHOTS)))?.last().copied();
-        let mut known = Arc::new(Positions::default());
-        let mut needed = Position(0);
-        if let Some(number) = newest {
-            self.found.next_snapshot = number + 1;
-            let path = snapshot_path(&self.root.join(SNAPSHOTS), number);
-            self.seen.total += self.len(&path)?;
-            let (positions, end) = self.snapshot(number, homes)?;
-            (known, needed) = (Arc::new(positions), end);
-            homes.known(&known)?;
-        }
+        let (known, needed) = self.newest_snapshot(homes)?;
         self.journal(&segments, known.earliest(), needed, homes)?;
         homes.end()?;
         self.found.bytes = self.seen.read;
         Ok(self.found)
+    }
+
+    /// Loads the newest snapshot, if there is one; see [`Self::snapshot`].
+    fn newest_snapshot(
+        &mut self,
+        homes: &mut LoadRouter<impl FnMut(ShardId)>,
+    ) -> Result<(Arc<Positions>, Position), RecoverError> {
+        let dir = self.root.join(SNAPSHOTS);
+        let Some(&number) = snapshots(self.bulk.disk(), &dir).map_err(self.io(&dir))?.last() else {
+            return Ok(Default::default());
+        };
+        self.found.next_snapshot = number + 1;
+        let path = snapshot_path(&dir, number);
+        let len = self.len(&path)?;
+        self.seen.total += len;
+        let (positions, end) = self.snapshot(&path, homes)?;
+        self.advance(len);
+        let known = Arc::new(positions);
+        homes.known(&known)?;
+        Ok((known, end))
     }
 
     fn io(&self, path: &Path) -> impl Fn(io::Error) -> RecoverError + use<D> {
@@ -278,34 +292,26 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// taken, and the position up to which the journal must be replayed for a consistent state.
     fn snapshot(
         &mut self,
-        number: u64,
+        path: &Path,
         homes: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<(Positions, Position), RecoverError> {
-        let path = snapshot_path(&self.root.join(SNAPSHOTS), number);
-        let salt = match self.header(&path, FileKind::Snapshot)? {
+        let salt = match self.header(path, FileKind::Snapshot)? {
             Some(header) => Salt::new(header.salt),
-            None => headers::of_snapshot(self.bulk.disk(), &path)
-                .map_err(self.io(&path))?
+            None => headers::of_snapshot(self.bulk.disk(), path)
+                .map_err(self.io(path))?
                 .unwrap_or(Salt::new(0)),
         };
-        let file = self.bulk.reader(&path).map_err(self.io(&path))?;
-        let before = self.seen.read;
-        let end_of_file = before + file.len();
-        let mut chunks = ChunkReader::new(file, salt).map_err(self.io(&path))?;
-        let mut heads: Vec<ChunkHead> = Vec::new();
+        let count = if self.on_damage == OnDamage::Refuse { homes.key_shards() } else { 1 };
+        let sections = sections::open(self.bulk, path, salt, count).map_err(self.io(path))?;
+        let mut sections = VecDeque::from(sections);
+        let (mut heads, mut last) = (Vec::<ChunkHead>::new(), None);
         let (hasher, mut keys) = (Hasher::new(self.identity.seed), Vec::new());
-        let end = loop {
-            let at = chunks.offset;
-            match chunks.next() {
+        while let Some(mut section) = sections.pop_front() {
+            let at = section.chunks.offset;
+            let has_more = match section.chunks.next() {
                 Ok((head, _)) if head.kind == ChunkKind::End => {
-                    if head.from.0 != heads.len() as u64 {
-                        self.damage(
-                            &path,
-                            at,
-                            "the number of chunks differs from the recorded total",
-                        )?;
-                    }
-                    break head.position;
+                    last = Some((at, head));
+                    false
                 }
                 Ok((head, records)) => {
                     homes.chunk(&head, records)?;
@@ -314,18 +320,22 @@ impl<'a, D: Disk> Recovery<'a, D> {
                         keys.extend(places(&hasher, &head, records).map_err(LoadError::from)?);
                     }
                     heads.push(head);
+                    true
                 }
-                Err(ChunkError::Io(error)) => return Err(self.io(&path)(error)),
+                Err(ChunkError::Io(error)) => return Err(self.io(path)(error)),
                 Err(ChunkError::Damaged) => {
-                    self.damage(&path, at, "a chunk does not match its checksum")?;
-                    if !chunks.skip_damage().map_err(self.io(&path))? {
-                        break Position(0);
-                    }
+                    self.damage(path, at, "a chunk does not match its checksum")?;
+                    section.chunks.skip_damage().map_err(self.io(path))?
                 }
+            };
+            self.advance(self.seen.read + (section.chunks.offset - at));
+            if has_more && !section.is_done() {
+                sections.push_back(section);
             }
-            self.advance(before + chunks.offset);
-        };
-        self.advance(end_of_file);
+        }
+        if let Some((at, _)) = last.filter(|(_, head)| head.from.0 != heads.len() as u64) {
+            self.damage(path, at, "the number of chunks differs from the recorded total")?;
+        }
         let positions = match self.on_damage {
             OnDamage::Skip { has_seed: true } => Positions::patched(heads),
             OnDamage::Skip { has_seed: false } => {
@@ -336,11 +346,11 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 Ok(positions) => positions,
                 Err(error) => {
                     let what = error.to_string();
-                    return Err(RecoverError::Damaged { path, at: 0, what });
+                    return Err(RecoverError::Damaged { path: path.to_owned(), at: 0, what });
                 }
             },
         };
-        Ok((positions, end))
+        Ok((positions, last.map_or(Position(0), |(_, head)| head.position)))
     }
 
     /// Replays the journal after position `known`, up to which the snapshot covers all changes. The
@@ -356,7 +366,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let early = |segment: &Segment| segment.head.first_position <= known.next();
         let from = segments.iter().rposition(early).unwrap_or(0);
         let mut replay = Replay::new(known.next());
-        let mut ahead = None;
+        let (mut ahead, mut bytes) = (None, Vec::new());
         for (at, segment) in segments.iter().enumerate() {
             let first = segment.head.first_position;
             let next = segments.get(at + 1);
@@ -383,7 +393,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 Some(file) => file,
                 None => self.bulk.reader(&segment.path).map_err(self.io(&segment.path))?,
             };
-            let bytes = self.read_whole(&segment.path, file)?;
+            self.read_whole(&segment.path, file, &mut bytes)?;
             // Read the next segment ahead while the shards load this one.
             if let Some(next) = next {
                 let file = self.bulk.reader(&next.path).map_err(self.io(&next.path))?;
@@ -475,13 +485,15 @@ impl<'a, D: Disk> Recovery<'a, D> {
         &mut self,
         path: &Path,
         mut file: BlockReader<D>,
-    ) -> Result<Vec<u8>, RecoverError> {
-        let mut bytes = Vec::with_capacity(file.len() as usize);
+        bytes: &mut Vec<u8>,
+    ) -> Result<(), RecoverError> {
+        bytes.clear();
+        bytes.reserve(file.len() as usize);
         while let Some(piece) = file.next_piece().map_err(self.io(path))? {
             bytes.extend_from_slice(piece);
         }
         self.advance(self.seen.read + bytes.len() as u64);
-        Ok(bytes)
+        Ok(())
     }
 }
 

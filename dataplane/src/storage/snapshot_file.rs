@@ -250,8 +250,35 @@ impl<D: Disk> ChunkReader<D> {
         Ok(reader)
     }
 
+    /// Starts at the first intact chunk in the next `max_bytes` of a file that is being read from
+    /// `offset`. `None` if no chunk begins there.
+    pub(super) fn find(
+        file: BlockReader<D>,
+        salt: Salt,
+        offset: u64,
+        max_bytes: u64,
+    ) -> io::Result<Option<Self>> {
+        let mut reader = Self { file, salt, buffer: Vec::new(), at: 0, offset };
+        while reader.offset < offset + max_bytes && reader.fill(CHUNK_HEAD_BYTES)? {
+            match reader.peek() {
+                Ok(_) => return Ok(Some(reader)),
+                Err(ChunkError::Damaged) => reader.skip(1),
+                Err(ChunkError::Io(error)) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
     /// The next chunk and its records.
     pub(super) fn next(&mut self) -> Result<(ChunkHead, &[u8]), ChunkError> {
+        let head = self.peek()?;
+        let (at, len) = (self.at + CHUNK_HEAD_BYTES, head.len as usize);
+        self.skip(CHUNK_HEAD_BYTES + len);
+        Ok((head, &self.buffer[at..at + len]))
+    }
+
+    /// Buffers and verifies the next chunk.
+    fn peek(&mut self) -> Result<ChunkHead, ChunkError> {
         if !self.fill(CHUNK_HEAD_BYTES)? {
             return Err(ChunkError::Damaged);
         }
@@ -266,8 +293,7 @@ impl<D: Disk> ChunkReader<D> {
         if !sound {
             return Err(ChunkError::Damaged);
         }
-        self.skip(CHUNK_HEAD_BYTES + len);
-        Ok((head, &self.buffer[at..at + len]))
+        Ok(head)
     }
 
     /// Skips to the next valid chunk header. Returns `false` if there is none.

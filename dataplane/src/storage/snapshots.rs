@@ -195,6 +195,11 @@ impl Snapshots {
             .unzip();
         (Self { lanes, started, persistence }, ports)
     }
+
+    /// Returns the node-wide state of snapshot requests and their results.
+    pub fn persistence(&self) -> Arc<Persistence> {
+        self.persistence.clone()
+    }
 }
 
 /// Location and numbering of a node's snapshots.

@@ -3,6 +3,8 @@
 //!
 //! `STORAGE_SEEDS=0..5000 cargo test -p dataplane --test storage seeds -- --nocapture`
 
+mod loading;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

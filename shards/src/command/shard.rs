@@ -186,6 +186,14 @@ impl Shard {
         Self { id, partition, limiter, ..self }
     }
 
+    /// Replaces the empty store with one that has been loaded for this shard's slots, with the same
+    /// seed.
+    pub fn adopt_store(&mut self, mut store: Store) {
+        store.set_stats(self.stats.clone());
+        self.store = store;
+        self.apply_settings();
+    }
+
     /// Makes this shard share the node's memory limit.
     pub fn within(self, budget: Arc<MemoryBudget>) -> Self {
         Self { budget: Some(budget), ..self }

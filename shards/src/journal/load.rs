@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::ids::{DbId, SlotId};
@@ -25,6 +26,9 @@ use super::{Part, Position, Record, RecordError};
 /// Number of records decoded and prefetched together: about the number of cache misses that a CPU
 /// can overlap.
 const AHEAD: usize = 16;
+
+/// Minimum number of keys in a part of a slot from which the size of the slot is estimated.
+const MIN_SAMPLE_KEYS: usize = 4;
 
 /// Error from applying records to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,6 +112,35 @@ impl Loader {
             }
         }
         self.load(store, records, None, now)
+    }
+
+    /// Like [`Self::chunk`], for records from the cursors `range`, which may be a part of one slot.
+    ///
+    /// # Errors
+    /// Fails at the first record that cannot be applied.
+    pub fn chunk_of_range(
+        &self,
+        store: &mut Store,
+        range: &Range<ScanCursor>,
+        records: &[u8],
+        now: Now,
+    ) -> Result<(), LoadError> {
+        let width = range.end.0.saturating_sub(range.start.0);
+        let slot_width = ScanCursor::within(SlotId::FIRST, 1, 1).0;
+        // A large collection has a range of its own, which says nothing about the other keys.
+        let is_part = |slot: &SlotId| {
+            (2..slot_width).contains(&width) && range.end <= ScanCursor::within(*slot, 1, 1)
+        };
+        let Some(slot) = range.start.slot().filter(|slot| self.owns(*slot) && is_part(slot)) else {
+            return self.chunk(store, records, now);
+        };
+        for (db, _, keys) in SlotRuns(records).filter(|(.., keys)| *keys >= MIN_SAMPLE_KEYS) {
+            let db = known_database(store, db)?;
+            store.estimate_keys(db, slot, (keys as u64 * slot_width / width) as usize);
+        }
+        let loaded = self.load(store, records, None, now);
+        (0..store.databases()).for_each(|db| store.estimate_keys(DbId(db), slot, 0));
+        loaded
     }
 
     /// Loads a batch of the journal.

@@ -22,16 +22,23 @@ pub(super) struct Membership {
     since: Nanos,
     /// When each node was last healthy enough to be a replica.
     last_fit: BTreeMap<MemberId, Nanos>,
+    /// When each node was last known to be loading its stored keys.
+    last_loading: BTreeMap<MemberId, Nanos>,
 }
 
 impl Membership {
     pub(super) fn new(now: Nanos) -> Self {
-        Self { since: now, last_fit: BTreeMap::new() }
+        Self { since: now, last_fit: BTreeMap::new(), last_loading: BTreeMap::new() }
     }
 
     /// Whether all reachable nodes have had time to report to this primary.
     pub(super) fn is_settled(&self, now: Nanos) -> bool {
         now.since(self.since) >= DISCOVERY
+    }
+
+    /// Restarts the time after which a spare replaces `node`, which is loading its keys.
+    pub(super) fn keep(&mut self, node: MemberId, now: Nanos) {
+        self.last_loading.insert(node, now);
     }
 
     /// The members that the replica set should have.
@@ -41,7 +48,8 @@ impl Membership {
         let is_fit = |node: &MemberId| status(*node).is_some_and(|it| it.health.can_replicate());
         self.last_fit.extend(nodes.iter().copied().filter(is_fit).map(|node| (node, cx.now)));
         let is_absent = |node: &MemberId| {
-            cx.now.since(*self.last_fit.get(node).unwrap_or(&self.since)) >= REPLACE_AFTER
+            let last_seen = self.last_fit.get(node).max(self.last_loading.get(node));
+            cx.now.since(*last_seen.unwrap_or(&self.since)) >= REPLACE_AFTER
         };
         let replicas = set.members.intersection(nodes).copied().filter(|node| *node != cx.me);
         let (draining, replicas): (Vec<_>, Vec<_>) =

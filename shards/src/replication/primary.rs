@@ -70,7 +70,7 @@ pub(super) struct Primary {
     /// no longer commit.
     proposed: BTreeSet<(MemberId, Incarnation)>,
     proposed_version: u64,
-    membership: Membership,
+    pub(super) membership: Membership,
     wanted_members: BTreeSet<MemberId>,
     next_membership_check: Nanos,
     last_heartbeat: Option<Heartbeat>,

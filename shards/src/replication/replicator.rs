@@ -234,6 +234,13 @@ impl Replicator {
         }
     }
 
+    /// Reports that `node` is loading its stored keys, so that no spare should replace it yet.
+    pub fn keep_member(&mut self, node: MemberId, now: Nanos) {
+        if let State::Primary(primary) = &mut self.state {
+            primary.membership.keep(node, now);
+        }
+    }
+
     /// Reports that the link to `peer` has broken or is new, so messages may have been lost.
     pub fn link_reset(&mut self, peer: MemberId) {
         self.next_status = self.cx.now;

@@ -650,6 +650,15 @@ pub const PARAMETERS: &[Parameter] = &[
         "Maximum number of entries in a block of a stream."
     ),
     settable(
+        "stop-writes-on-bgsave-error",
+        |s| yes_or_no(s.stops_writes_on_save_error).into(),
+        |s, value| {
+            s.stops_writes_on_save_error = is_yes(value)?;
+            Ok(())
+        },
+        "With `no`, `corelane redis-server` without `appendonly` accepts writes when its disk is full or fails. The journal then ends until a restart.",
+    ),
+    settable(
         "tcp-keepalive",
         |s| s.tcp_keepalive.to_string().into(),
         |s, value| {

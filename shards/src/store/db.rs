@@ -184,6 +184,11 @@ impl Db {
         self.index.expect(&mut self.slab, slot, keys);
     }
 
+    /// Sizes the index for a slot that is being loaded, and will have about `keys` keys. 0 ends that.
+    pub(super) fn estimate_keys(&mut self, slot: SlotId, keys: usize) {
+        self.index.estimate(slot, keys);
+    }
+
     fn key_at(&self, ptr: SlabPtr) -> &[u8] {
         self.key_of(Entry::read(&self.slab, ptr)).bytes()
     }

@@ -350,6 +350,17 @@ impl Store {
         self.db_mut(db, slot).expect_keys(slot, keys);
     }
 
+    /// Sizes the index for a slot that is being loaded, and will have about `keys` keys. 0 ends that.
+    pub(crate) fn estimate_keys(&mut self, db: DbId, slot: SlotId, keys: usize) {
+        self.db_mut(db, slot).estimate_keys(slot, keys);
+    }
+
+    /// Makes the store count in `stats` from now on.
+    pub(crate) fn set_stats(&mut self, stats: Arc<ShardStats>) {
+        stats.databases.set(self.databases().into());
+        self.stats = stats;
+    }
+
     /// Enables bulk-load mode, in which slab pages are prefaulted whole although parts may stay
     /// unused.
     pub fn set_filling(&mut self, filling: bool) {

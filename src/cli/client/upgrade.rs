@@ -1,6 +1,6 @@
 //! `corelane upgrade`: asks a node on this machine to replace its process, and waits for the outcome.
 
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Write};
 use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,12 +10,18 @@ use controlplane::api::{CallError, Process};
 use rustix::net::sockopt::socket_peercred;
 
 use super::Server;
-use crate::node::upgrade::requests::{REQUEST, Response, WARNINGS_REQUEST, socket_address};
+use crate::node::upgrade::requests::{
+    REQUEST, REQUEST_WITH_NOTICES, Response, WARNINGS_REQUEST, socket_address,
+};
 use crate::stdout::print_text;
 
 /// Exit status for a node that needs a restart instead. The Debian package depends on it.
 const UNSUPPORTED: u8 = 3;
 const WARNINGS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Size of the keys from which clients notice that they are loaded.
+const NOTICEABLE_KEY_BYTES: u64 = 16 << 20;
+const OLD_NODE_NOTICE: &str = "Redis clients wait until the keys are loaded again, since the running \
+    release cannot serve while the new one loads them";
 
 /// Flags of `corelane upgrade`.
 #[derive(Debug, Args)]
@@ -53,24 +59,58 @@ pub(crate) fn upgrade(options: &UpgradeOptions) -> ExitCode {
 
 fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
     let old = options.pid.map_or_else(|| pid_of(&options.server), Ok)?;
-    let mut stream = connect(old).map_err(|_| RequestError::NoSocket(old))?;
-    // A node that rejects the user responds without reading the request.
-    let _ = stream.write_all(REQUEST);
-    let mut line = String::new();
-    BufReader::new(stream).read_line(&mut line).map_err(|_| RequestError::NoResponse)?;
-    match serde_json::from_str(&line).map_err(|_| RequestError::NoResponse)? {
-        Response::Upgraded { pid } => {
-            // The old process may be of a release that knows no warnings, so the new one is asked.
-            for warning in warnings_of(pid).unwrap_or_default() {
-                eprintln!("warning: {warning}");
-            }
-            print_text(&format!(
-                "upgraded: process {pid} serves; process {old} ends with its last request\n"
-            ))
-            .map_err(RequestError::Failed)
-        }
-        Response::Failed { reason } => Err(RequestError::Failed(reason)),
+    let stream = connect(old).map_err(|_| RequestError::NoSocket(old))?;
+    let mut notes = String::new();
+    let outcome = request(stream, REQUEST_WITH_NOTICES, &mut notes).unwrap_or_else(|| {
+        print_note(OLD_NODE_NOTICE);
+        let outcome = connect(old).ok().and_then(|stream| request(stream, REQUEST, &mut notes));
+        outcome.unwrap_or(Err(RequestError::NoResponse))
+    });
+    let pid = outcome.inspect_err(|_| eprint!("{notes}"))?;
+    // The old process may be of a release that knows no warnings, so the new one is asked.
+    for warning in warnings_of(pid).unwrap_or_default() {
+        eprintln!("warning: {warning}");
     }
+    print_text(&format!(
+        "{notes}upgraded: process {pid} serves; process {old} ends with its last request\n"
+    ))
+    .map_err(RequestError::Failed)
+}
+
+/// Sends a request, and returns the PID of the new process; `None` if the node does not know the
+/// request.
+///
+/// Scripts expect output on either stdout or stderr, depending on the outcome. A notice about a short
+/// pause therefore waits in `notes`, unless a person reads it.
+fn request(
+    mut stream: UnixStream,
+    request: &[u8],
+    notes: &mut String,
+) -> Option<Result<u32, RequestError>> {
+    // A node that rejects the user responds without reading the request.
+    let _ = stream.write_all(request);
+    let mut is_accepted = false;
+    for line in BufReader::new(stream).lines().map_while(Result::ok) {
+        is_accepted = true;
+        match serde_json::from_str(&line) {
+            Ok(Response::Upgraded { pid }) => return Some(Ok(pid)),
+            Ok(Response::Failed { reason }) => return Some(Err(RequestError::Failed(reason))),
+            Ok(Response::Notice { text, key_bytes }) => {
+                match key_bytes >= NOTICEABLE_KEY_BYTES || io::stdout().is_terminal() {
+                    true => print_note(&text),
+                    false => notes.push_str(&format!("note: {text}\n")),
+                }
+            }
+            // A later release may send further kinds of lines.
+            Ok(Response::Accepted) | Err(_) => {}
+        }
+    }
+    is_accepted.then_some(Err(RequestError::NoResponse))
+}
+
+fn print_note(text: &str) {
+    // The upgrade goes on, and printing its outcome reports the error.
+    let _ = print_text(&format!("note: {text}\n"));
 }
 
 /// A node's warnings about its routes. An earlier release closes the connection instead.

@@ -137,6 +137,15 @@ impl DataPlane for ClusterBridge {
         self.replication.request_failover(successor.map_or(Successor::Any, Successor::Node));
     }
 
+    fn loaded_bytes(&self) -> Option<u64> {
+        let read_bytes = || self.stats.load_progress().map_or(0, |it| it.read_bytes);
+        self.replication.is_loading().then(read_bytes)
+    }
+
+    fn keep_replica(&self, node: u64) {
+        self.replication.keep_member(node);
+    }
+
     fn has_new_records(&self) -> bool {
         self.replication.has_new_records()
     }
@@ -146,6 +155,10 @@ impl DataPlane for ClusterBridge {
     }
 
     fn cache_report(&self) -> Option<CacheReport> {
+        // A node that seems empty would not become the first primary, and would lose its keys.
+        if self.replication.is_loading() {
+            return None;
+        }
         let (handles, wakers) = &self.shards;
         let (mut has_keys, mut has_other_databases) = (false, false);
         for shard in handles.iter().zip(wakers) {

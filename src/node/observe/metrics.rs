@@ -22,6 +22,7 @@ use dataplane::telemetry::Stages;
 use hdrhistogram::Histogram;
 use jobs::{Ending, JobMetrics, JobService, Lateness, TaskMetrics};
 use net::dns::NameStats;
+use shards::persistence::LoadProgress;
 
 use crate::node::cluster::replication;
 use crate::node::config::reload::ConfigStats;
@@ -143,6 +144,7 @@ impl Source for NodeView {
         show_jobs(&mut page, &self.jobs.metrics());
         replication::show_metrics(&mut page, self.replication.status().as_ref());
         show_journal(&mut page, self.journal.delay());
+        show_loading(&mut page, self.source.load_progress());
         let shards = ShardGroups::new(self.node.len(), self.sums_shards);
         shards.show_counts(&mut page, &self.node);
         let served = self.served.subscribe();
@@ -187,6 +189,18 @@ fn show_journal(page: &mut Page, delay: JournalDelay) {
     let help = "1 while a write or sync of the journal has been running for 2 s, otherwise 0.";
     family(page, "journal_stalled", false, help);
     page.sample("", &[], u8::from(delay.is_stalled()));
+}
+
+fn show_loading(page: &mut Page, progress: Option<LoadProgress>) {
+    let LoadProgress { read_bytes, total_bytes, .. } = progress.unwrap_or_default();
+    for (name, help, value) in [
+        ("loading", "1 while the node loads its stored keys.", progress.is_some().into()),
+        ("loading_read_bytes", "While it loads: bytes that it has read.", read_bytes),
+        ("loading_total_bytes", "While it loads: bytes of its snapshot and journal.", total_bytes),
+    ] {
+        family(page, name, false, help);
+        page.sample("", &[], value);
+    }
 }
 
 fn show_resources(page: &mut Page, Resources { cache, process, disk, .. }: Resources) {

@@ -22,7 +22,7 @@ use dataplane::shard::ShardHandle;
 use dataplane::telemetry::Stages;
 use hdrhistogram::Histogram;
 use jobs::JobService;
-use shards::persistence::Persistence;
+use shards::persistence::{LoadProgress, Persistence};
 use shards::settings::Settings;
 use shards::store::EvictionPolicy;
 
@@ -159,6 +159,11 @@ impl NodeStatsSource {
         stats
     }
 
+    /// How far the stored keys have been read; `None` unless they are being loaded.
+    pub(crate) fn load_progress(&self) -> Option<LoadProgress> {
+        self.snapshots.as_ref()?.loading.get()
+    }
+
     pub(super) fn resources(&self) -> Resources {
         let settings = self.settings.subscribe();
         let used = self.shards.iter().map(|(shard, _)| shard.shard_stats.memory_used_bytes.get());
@@ -241,6 +246,7 @@ impl StatsSource for NodeStatsSource {
             jobs: self.jobs.health(MAX_NAMED),
             reload_errors: self.config.reload_errors(),
             disk_stall: self.journal.stall(),
+            loaded_percent: self.load_progress().map(|it| it.percent() as u8),
             host_warnings: Vec::new(),
         }
     }

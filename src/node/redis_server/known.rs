@@ -20,7 +20,7 @@ const IGNORED: &str = "always-show-logo aof_rewrite_cpulist availability_zone bg
     max-new-tls-connections-per-cycle maxmemory-clients mptcp proc-title-template \
     propagation-error-behavior req-res-logfile sanitize-dump-payload server-cpulist server_cpulist \
     set-proc-title slaveof slowlog-entry-max-argc slowlog-entry-max-string-len \
-    slot-migration-max-failover-repl-bytes socket-mark-id stop-writes-on-bgsave-error tcp-backlog \
+    slot-migration-max-failover-repl-bytes socket-mark-id tcp-backlog \
     tls-auth-clients-user tls-auto-reload-interval tls-client-cert-file tls-client-key-file \
     tls-client-key-file-pass tls-cluster tls-dh-params-file tls-prefer-server-ciphers \
     tls-replication tls-ca-cert-dir tls-ciphers tls-ciphersuites tls-key-file-pass tls-protocols \

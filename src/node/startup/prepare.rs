@@ -59,7 +59,7 @@ impl Prepared {
         let orders = signals::orders(stats.clone());
         let renamed = orders.0.clone();
         let mut names = Names::new(options.dns.clone(), Box::new(move || renamed.follow_names()));
-        let cores = cores::choose(options)?;
+        let cores = inherited.preloaded_cores().map_or_else(|| cores::choose(options), Ok)?;
         settings.has_dynamic_key_shards = cores.len() > 1 && options.key_shards.fixed().is_none();
         let max_connections = node_settings::limit_clients(&mut settings, cores.len())?;
         // Serve as much of an applied configuration as possible: a restart may be unattended.
@@ -97,6 +97,7 @@ impl Prepared {
             peers,
             replication: Vec::new(),
             limits: Vec::new(),
+            preloaded: Vec::new(),
             driver: options.driver,
             spin: Nanos(u64::from(options.spin) * 1_000),
             handles: cores.iter().map(|_| Arc::default()).collect(),

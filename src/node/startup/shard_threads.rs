@@ -23,11 +23,13 @@ use shards::memory_budget::MemoryBudget;
 use shards::persistence::Persistence;
 use shards::session::ServerMode;
 use shards::settings::Settings;
+use shards::store::Store;
 use shards::time::Nanos;
 
 use crate::node::observe::logging::{self, Log, ShardLogs};
 use crate::node::options::DriverFlag;
 use crate::node::startup::cores::Placement;
+use crate::node::startup::preload::LoadingThread;
 use crate::node::startup::proxy_setup::ProxySetups;
 use crate::node::startup::storage::NodeStorage;
 
@@ -66,6 +68,8 @@ pub(crate) struct ShardSetup {
     /// Each shard's channel to the replication thread. Empty until replication has been set up
     /// during startup.
     pub(crate) replication: Vec<ReplicationPort>,
+    /// The threads that have loaded the keys during an upgrade, and become the shards. Usually empty.
+    pub(crate) preloaded: Vec<LoadingThread>,
 }
 
 /// The running shard threads.
@@ -108,7 +112,7 @@ impl ShardSetup {
     /// # Errors
     /// Returns a one-line error message for the operator.
     pub(crate) fn start(
-        self,
+        mut self,
         proxies: ProxySetups,
         storage: &mut NodeStorage,
         log: &Log,
@@ -123,21 +127,19 @@ impl ShardSetup {
         };
         let mesh = links.iter().map(|links| links.stats.clone()).collect();
         let snapshots = storage.shards.first().map(|shard| shard.snapshots.persistence());
+        let mut preloaded = std::mem::take(&mut self.preloaded).into_iter();
         let setups = self.threads(settings.clone(), links, proxies, storage);
         let (mut threads, mut wakers) = (Vec::new(), Vec::new());
         let mut first: Option<DriverChoice> = None;
-        let shards = setups.len();
         let setups = setups.into_iter().zip(log_senders).zip(cores);
         for (n, ((setup, log), placement)) in setups.enumerate() {
             let wanted = first.as_ref().map_or(preferred, |first| like(first, preferred));
             let (started, start) = mpsc::channel();
-            let thread = std::thread::Builder::new()
-                .name(format!("shard-{n}"))
-                .spawn(move || {
-                    logging::send_by(log);
-                    run_thread((wanted, shards), setup, placement, &started)
-                })
-                .map_err(|error| format!("cannot start a thread: {error}"))?;
+            let thread = spawn(n, preloaded.next(), setup, move |setup, store| {
+                logging::send_by(log);
+                run_thread((wanted, n), (setup, store), placement, &started)
+            })
+            .map_err(|error| format!("cannot start a thread: {error}"))?;
             let (waker, choice) =
                 start.recv().map_err(|_| "a shard has ended before it began")??;
             if wanted == DriverPreference::Auto && choice.kind == DriverKind::Epoll {
@@ -236,6 +238,23 @@ impl ShardThreads {
     }
 }
 
+/// Runs `main` on the thread of shard `number`, which exists already if it has `preloaded` its keys.
+fn spawn(
+    number: usize,
+    preloaded: Option<LoadingThread>,
+    mut setup: ThreadSetup,
+    main: impl FnOnce(ThreadSetup, Option<Store>) -> Result<(), String> + Send + 'static,
+) -> std::io::Result<JoinHandle<Result<(), String>>> {
+    let Some(thread) = preloaded else {
+        let thread = std::thread::Builder::new().name(format!("shard-{number}"));
+        return thread.spawn(move || main(setup, None));
+    };
+    Ok(thread.run(move |store, load| {
+        setup.storage = setup.storage.map(|storage| ShardStorage { load, ..storage });
+        main(setup, Some(store))
+    }))
+}
+
 fn join(threads: Vec<JoinHandle<Result<(), String>>>) -> Result<(), String> {
     let mut outcome = Ok(());
     for thread in threads {
@@ -264,8 +283,8 @@ fn like(first: &DriverChoice, preferred: DriverPreference) -> DriverPreference {
 
 /// The main function of a shard thread.
 fn run_thread(
-    (preferred, shards): (DriverPreference, usize),
-    mut setup: ThreadSetup,
+    (preferred, number): (DriverPreference, usize),
+    (mut setup, store): (ThreadSetup, Option<Store>),
     placement: Placement,
     started: &mpsc::Sender<Started>,
 ) -> Result<(), String> {
@@ -274,7 +293,7 @@ fn run_thread(
     {
         tracing::warn!(target: LOG_TARGET, "the shard could not be pinned to core {}; it runs unpinned", core.id);
     }
-    let (opened, choice) = match select::open_for_node(preferred, shards) {
+    let (opened, choice) = match select::open_for_shard(preferred, number) {
         Ok(opened) => opened,
         Err(reason) => {
             let text = match preferred {
@@ -287,7 +306,7 @@ fn run_thread(
         }
     };
     setup.shard.node_info.driver = choice.kind.name();
-    let opened = ShardRunner::new(opened, setup.shard).and_then(|mut server| {
+    let opened = ShardRunner::with_store(opened, setup.shard, store).and_then(|mut server| {
         server.with_tls(&setup.certificates, setup.tls_listeners)?;
         Ok(server)
     });

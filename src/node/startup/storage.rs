@@ -27,14 +27,16 @@ use dataplane::storage::ring::Ring;
 use dataplane::storage::segments::LogError;
 use dataplane::storage::snapshots::{self, SnapshotHandle, SnapshotLocation, Snapshots};
 use rustix::io::Errno;
+use shards::journal::Position;
 use shards::partition::Partition;
-use shards::persistence::Durability;
+use shards::persistence::{Durability, LoadProgress, Persistence};
 use shards::replication::DISK_STALL_TIME;
 use shards::time::{Nanos, UnixMs};
 
 use crate::node::options::{JournalWrites, ServeOptions};
 use crate::node::random::random;
 use crate::node::startup::data_dir;
+use crate::node::startup::preload::PreloadedJournal;
 
 const LOG_TARGET: &str = "corelane::storage";
 
@@ -74,6 +76,8 @@ pub(crate) struct NodeStorage {
 pub(crate) struct StoredKeys {
     directory: DataDirectory,
     homes: LoadRouter,
+    /// The rest of the journal, if the shards have loaded the other keys during an upgrade.
+    preloaded: Option<Box<PreloadedJournal>>,
     journals: Vec<Sender<JournalPort>>,
     wakers: Wakers,
     snapshots: Snapshots,
@@ -106,6 +110,11 @@ impl JournalView {
     /// How far the disk is behind. All is 0 without a journal.
     pub(crate) fn delay(&self) -> JournalDelay {
         self.journal.get().map(JournalHandle::delay).unwrap_or_default()
+    }
+
+    /// The position up to which the journal is durable.
+    pub(crate) fn written(&self) -> Option<Position> {
+        self.journal.get().map(JournalHandle::written)
     }
 
     /// The write or sync that hangs, if one does.
@@ -215,6 +224,17 @@ impl NodeStorage {
         Ok(storage)
     }
 
+    /// Continues the loading that has begun during an upgrade.
+    ///
+    /// # Errors
+    /// If the node has not opened the data directory that the keys are from.
+    pub(crate) fn continue_loading(&mut self, journal: PreloadedJournal) -> Result<(), String> {
+        let keys = self.keys.as_mut().filter(|keys| keys.directory.identity() == journal.identity);
+        keys.ok_or("the data directory differs from that of the previous process")?.preloaded =
+            Some(Box::new(journal));
+        Ok(())
+    }
+
     /// Returns a router that sends inherited keys to the shards, for an upgrade without a journal.
     pub(crate) fn prepare_import(&mut self, shards: usize) -> Option<LoadRouter> {
         // Shards poll while they import, so they need no wake-ups.
@@ -295,7 +315,10 @@ impl StoredKeys {
                 (sender, ShardStorage { load, journal, attached, snapshots })
             })
             .unzip();
-        (Self { directory, homes, journals, wakers, snapshots, always, writes }, shards)
+        (
+            Self { directory, homes, preloaded: None, journals, wakers, snapshots, always, writes },
+            shards,
+        )
     }
 
     /// Loads all keys into the running shards and starts the journal. Returns `None` if the node is
@@ -316,17 +339,20 @@ impl StoredKeys {
         }
         let (path, identity) = (self.directory.path().to_owned(), self.directory.identity());
         let began = Instant::now();
-        let mut message = began;
-        let mut progress = |Progress { read, total }: Progress| {
-            if message.elapsed() >= PROGRESS_INTERVAL {
-                message = Instant::now();
-                tracing::info!(target: LOG_TARGET, "loading keys: {} of {} MB", read >> 20, total >> 20);
+        let persistence = self.snapshots.persistence();
+        let (bulk, recovered) = match self.preloaded.take() {
+            Some(journal) => (journal.bulk.clone(), journal.finish()),
+            None => {
+                let (bulk, mut progress) = (bulk(), progress_reporter(&persistence));
+                progress(Progress::default());
+                let recovery =
+                    Recovery::new(&bulk, &path, identity, OnDamage::Refuse, &mut progress);
+                let recovered = recovery.run(&mut self.homes);
+                (bulk, recovered)
             }
         };
-        let bulk = bulk();
-        let refuse = OnDamage::Refuse;
-        let recovery = Recovery::new(&bulk, &path, identity, refuse, &mut progress);
-        let found = match recovery.run(&mut self.homes) {
+        persistence.loading.set(None);
+        let found = match recovered {
             Ok(found) => found,
             Err(RecoverError::Stopped) => return Ok(None),
             Err(error) => {
@@ -388,6 +414,19 @@ impl Journal {
     }
 }
 
+/// Returns a function that publishes the progress of loading in `persistence` and in the log.
+pub(crate) fn progress_reporter(persistence: &Persistence) -> impl FnMut(Progress) {
+    let (started, mut logged) = (now(), Instant::now());
+    move |Progress { read, total }| {
+        let progress = LoadProgress { started, read_bytes: read, total_bytes: total };
+        persistence.loading.set(Some(progress));
+        if logged.elapsed() >= PROGRESS_INTERVAL {
+            logged = Instant::now();
+            tracing::info!(target: LOG_TARGET, "loading keys: {} of {} MB", read >> 20, total >> 20);
+        }
+    }
+}
+
 fn announce(path: &Path, found: &Recovered, took: Duration) {
     if found.torn {
         tracing::warn!(
@@ -410,7 +449,7 @@ fn announce(path: &Path, found: &Recovered, took: Duration) {
 }
 
 /// Creates the bulk file reader, with io_uring if it is available.
-fn bulk() -> Bulk<RealDisk> {
+pub(crate) fn bulk() -> Bulk<RealDisk> {
     match Ring::start() {
         Ok((ring, _)) => Bulk::through(RealDisk, ring),
         Err(error) => {

@@ -6,7 +6,9 @@ use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -65,6 +67,18 @@ pub(super) struct Offer {
     /// The endpoints that fail their health checks; `None` if there are too many for one message.
     #[serde(default)]
     pub(super) failing_endpoints: Option<Vec<String>>,
+    /// The position at which the old process has closed its journal, for a new one that follows it.
+    #[serde(default)]
+    pub(super) journal_end: Option<u64>,
+}
+
+/// Asks the new process to load the keys while the old one serves.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct PreloadRequest {
+    pub(super) data_dir: PathBuf,
+    /// `lfu-log-factor` and `lfu-decay-time`, if the eviction policy counts the uses of keys.
+    pub(super) lfu: Option<(u32, u32)>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -85,8 +99,21 @@ pub(super) enum Message {
     Invalidations,
     /// The old process's final message, which carries its state and starts the new process.
     Start(Offer),
+    /// The old process's first message, if the check has shown that the new one understands it.
+    Preload(PreloadRequest),
+    /// The new process has loaded the keys, and follows the journal until the next message.
+    #[serde(rename_all = "camelCase")]
+    Preloaded {
+        /// `false` if the journal grows faster than the new process reads it.
+        has_caught_up: bool,
+    },
     /// The new process has accepted flags and configuration.
-    Checked,
+    #[serde(rename_all = "camelCase")]
+    Checked {
+        /// Whether the new binary understands [`Self::Preload`].
+        #[serde(default)]
+        can_preload: bool,
+    },
     /// The new process accepts connections.
     Ready {
         pid: u32,
@@ -113,6 +140,13 @@ impl Channel {
         let data = [IoSlice::new(&bytes)];
         retry_on_intr(|| sendmsg(&self.0, &data, &mut control, SendFlags::NOSIGNAL))?;
         Ok(())
+    }
+
+    /// Waits up to `timeout` for a message or the end of the channel, and returns whether one came.
+    pub(super) fn poll(&self, timeout: Duration) -> bool {
+        let timeout = Timespec::try_from(timeout).unwrap_or_default();
+        poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&timeout))
+            .is_ok_and(|count| count > 0)
     }
 
     /// Waits for a message. Fails with `UnexpectedEof` if the other end is closed.
@@ -147,6 +181,7 @@ mod tests {
             "hasJournal": true, "seed": 18446744073709551615, "hasMesh": false, "later": 1}"#;
         assert!(matches!(read(start), Message::Start(Offer { seed: u64::MAX, .. })));
         assert!(matches!(read(r#"{"type": "ready", "pid": 7}"#), Message::Ready { pid: 7 }));
+        assert!(matches!(read(r#"{"type": "checked"}"#), Message::Checked { can_preload: false }));
         assert!(matches!(read(r#"{"type": "later", "field": 1}"#), Message::Unknown));
     }
 }

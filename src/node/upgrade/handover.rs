@@ -20,8 +20,9 @@ use sd_notify::NotifyState;
 use shards::settings::Settings;
 
 use super::channel::{Offer, Purpose, SharedSocket};
-use super::requests::{Event, Requests, respond};
-use super::successor::{Launch, MemoryFiles, memory_file};
+use super::preloading::Preloaded;
+use super::requests::{Client, Event, Requests};
+use super::successor::{Launch, MemoryFiles, Successor, memory_file};
 use super::{StartError, UpgradeError};
 use crate::node::cluster::mesh::MeshInbox;
 use crate::node::cluster::scheduler::Jobs;
@@ -71,21 +72,21 @@ impl RunningNode {
     pub(crate) fn run(mut self, requests: &Requests) -> Result<(), String> {
         let mut outcome = Ok(());
         while let Ok(event) = requests.events.recv() {
-            let client = match event {
+            let mut client = match event {
                 Event::Upgrade(client) => client,
                 Event::ShardsEnded(ended) => {
                     outcome = outcome.and(ended);
                     break;
                 }
             };
-            let upgraded = self.upgrade();
+            let upgraded = self.upgrade(&mut client);
             match &upgraded {
                 Ok(pid) => tracing::info!("upgrade: process {pid} serves, and this one drains"),
                 Err(error @ UpgradeError::NoSuccessor { .. }) => outcome = Err(error.to_string()),
                 Err(error) => tracing::error!("upgrade: {error}"),
             }
             requests.requester.is_busy.store(self.is_stopping(), Ordering::Release);
-            respond(client, &upgraded);
+            client.respond(&upgraded);
         }
         self.kubernetes.iter().for_each(Controller::close);
         self.mesh.close();
@@ -102,17 +103,29 @@ impl RunningNode {
     }
 
     /// Performs an upgrade and returns the PID of the new process.
-    fn upgrade(&mut self) -> Result<u32, UpgradeError> {
+    fn upgrade(&mut self, client: &mut Client) -> Result<u32, UpgradeError> {
         self.check_preconditions()?;
         let program = self.program.clone();
         tracing::info!("upgrade: checking {}", program.display());
         let offer = self.offer(Purpose::Check);
         let sockets = [self.sockets.clone(), self.orders.listeners()].concat();
-        if let Err(cause) = self.launch(offer, &sockets, &MemoryFiles::default()) {
-            return Err(UpgradeError::Rejected { program, cause });
-        }
+        let can_preload = match self.launch(offer, &sockets, &MemoryFiles::default(), None) {
+            Ok(check) => check.can_preload,
+            Err(cause) => return Err(UpgradeError::Rejected { program, cause }),
+        };
+        drop(sockets); // a reload may close listeners while the keys load
         self.check_disk()?;
         self.check_preconditions()?;
+        let preloaded = self.preload(can_preload, client)?;
+        if preloaded.is_some() {
+            self.check_disk()?;
+            self.check_preconditions()?;
+        }
+        self.hand_over(preloaded)
+    }
+
+    /// Passes the node to a new process, and returns its PID.
+    fn hand_over(&mut self, preloaded: Option<Preloaded>) -> Result<u32, UpgradeError> {
         let quotas = Arc::new(memory_file("quotas")?);
         let issuer_keys = Some(super::issuer_keys::export(self.served.subscribe().get())?);
         let mut files = MemoryFiles {
@@ -130,17 +143,27 @@ impl RunningNode {
         if export_error.is_some() {
             files.keys.clear();
         }
-        let (offer, rollback) = (self.offer(Purpose::Upgrade), self.offer(Purpose::Rollback));
+        let (mut offer, rollback) = (self.offer(Purpose::Upgrade), self.offer(Purpose::Rollback));
         let sockets = self.release_data_directory(quotas);
         let loss = export_error.or(self.storage.journal.failure().map(str::to_owned));
-        let outcome = match self.launch(offer, &sockets, &files) {
-            Ok(pid) => Ok((pid, None)),
+        offer.journal_end = self.storage.journal.written().map(|position| position.0);
+        // Only a full recovery finds the end of a failed journal.
+        let preloaded = preloaded.filter(|_| loss.is_none()).and_then(Preloaded::into_successor);
+        // Beside a preloaded process, freeing the keys can wait until that serves.
+        if preloaded.is_none() {
+            set_phase(&self.shards, UpgradePhase::DropKeys);
+        }
+        let outcome = match self.launch(offer, &sockets, &files, preloaded) {
+            Ok(successor) => Ok((successor.pid, None)),
             Err(StartError::Interrupted) => Err(UpgradeError::ShuttingDown),
-            Err(new) => match self.launch(rollback, &sockets, &files) {
-                Ok(pid) => Ok((pid, Some(new))),
-                Err(StartError::Interrupted) => Err(UpgradeError::ShuttingDown),
-                Err(previous) => Err(UpgradeError::NoSuccessor { new, previous }),
-            },
+            Err(new) => {
+                set_phase(&self.shards, UpgradePhase::DropKeys);
+                match self.launch(rollback, &sockets, &files, None) {
+                    Ok(successor) => Ok((successor.pid, Some(new))),
+                    Err(StartError::Interrupted) => Err(UpgradeError::ShuttingDown),
+                    Err(previous) => Err(UpgradeError::NoSuccessor { new, previous }),
+                }
+            }
         };
         if let Ok((pid, _)) = &outcome {
             self.retire(*pid);
@@ -150,12 +173,14 @@ impl RunningNode {
         }
         match (outcome?, loss) {
             ((pid, _), Some(cause)) => Err(UpgradeError::KeysLost { pid, cause }),
-            ((pid, Some(cause)), None) => Err(UpgradeError::RolledBack { program, pid, cause }),
+            ((pid, Some(cause)), None) => {
+                Err(UpgradeError::RolledBack { program: self.program.clone(), pid, cause })
+            }
             ((pid, None), None) => Ok(pid),
         }
     }
 
-    fn offer(&self, purpose: Purpose) -> Offer {
+    pub(super) fn offer(&self, purpose: Purpose) -> Offer {
         let configured = self.configured.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let current = self.shards.settings.subscribe().get().clone();
         let failing: Vec<_> = self.served.subscribe().get().failing_endpoints().collect();
@@ -168,6 +193,7 @@ impl RunningNode {
             settings: super::settings::changes(&configured, &current),
             replaced_settings: super::settings::changes(&current, &configured),
             failing_endpoints: (failing.len() <= MAX_FAILING_ENDPOINTS).then_some(failing),
+            journal_end: None,
         }
     }
 
@@ -176,8 +202,9 @@ impl RunningNode {
         offer: Offer,
         sockets: &[SharedSocket],
         files: &MemoryFiles,
-    ) -> Result<u32, StartError> {
-        Launch { offer, sockets, files, is_interrupted: &|| self.is_stopping() }.run()
+        preloaded: Option<Successor>,
+    ) -> Result<Successor, StartError> {
+        Launch { offer, sockets, files, is_interrupted: &|| self.is_stopping() }.run(preloaded)
     }
 
     /// Creates one memfd per shard for passing its keys to the new process, unless the journal or
@@ -221,7 +248,6 @@ impl RunningNode {
         self.limits.detach(quotas);
         self.journal.take().into_iter().for_each(Journal::close);
         self.storage.without_keys = None;
-        set_phase(&self.shards, UpgradePhase::DropKeys);
         sockets
     }
 

@@ -17,14 +17,18 @@ use dataplane::storage::loading::LoadRouter;
 use dataplane::storage::transfer;
 use rustix::net::sockopt::socket_peercred;
 use sd_notify::NotifyState;
+use shards::journal::Position;
 use shards::persistence::Durability;
 use shards::settings::Settings;
 
 use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSocket};
 use super::handover::set_phase;
-use super::program;
+use super::{catch_up, program};
 use crate::node::cluster::mesh::MeshInbox;
+use crate::node::options::ServeOptions;
 use crate::node::signals::Orders;
+use crate::node::startup::cores::Placement;
+use crate::node::startup::preload::Preload;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::NodeStorage;
 
@@ -47,11 +51,13 @@ pub(crate) struct Inheritance {
     quotas: Option<Arc<File>>,
     issuer_keys: Option<File>,
     invalidations: Option<File>,
+    /// The keys that this process has loaded while the previous one served.
+    preload: Option<Preload>,
 }
 
 impl Inheritance {
     /// Receives sockets and keys, if an upgrade has started this process.
-    pub(crate) fn receive() -> io::Result<Self> {
+    pub(crate) fn receive(options: &ServeOptions) -> io::Result<Self> {
         let mut inherited = Self::default();
         let Some(channel) = channel_to_parent() else { return Ok(inherited) };
         loop {
@@ -66,7 +72,18 @@ impl Inheritance {
                 (Message::Listener { .. } | Message::Keys, None) => {
                     return Err(io::Error::other("too few file descriptors; raise `ulimit -n`"));
                 }
+                (Message::Preload(request), _) => {
+                    let preload = catch_up::preload(options, &request, &channel).map_err(|error| {
+                        // The old process also notices the exit.
+                        let _ = channel.send(&failure(&error.to_string()), None);
+                        io::Error::other(error)
+                    });
+                    inherited.preload = Some(preload?);
+                }
                 (Message::Start(offer), _) => {
+                    if let Some(preload) = &mut inherited.preload {
+                        preload.journal.end = Position(offer.journal_end.unwrap_or(0));
+                    }
                     if offer.purpose == Purpose::Rollback {
                         // `ps` would show the name `exe`.
                         let _ = rustix::thread::set_name(c"corelane");
@@ -80,6 +97,15 @@ impl Inheritance {
 
     fn offer(&self) -> Option<&Offer> {
         self.predecessor.as_ref().map(|(_, offer)| offer)
+    }
+
+    /// The placement of the shards, if they have begun to load the keys.
+    pub(crate) fn preloaded_cores(&self) -> Option<Vec<Placement>> {
+        self.preload.as_ref().map(|preload| preload.cores.clone())
+    }
+
+    pub(crate) fn take_preload(&mut self) -> Option<Preload> {
+        self.preload.take()
     }
 
     /// Whether this process is the dry run of an upgrade, which only validates flags and
@@ -159,6 +185,13 @@ impl Inheritance {
         storage.prepare_import(shards.len())
     }
 
+    /// Like [`Self::stand_by`], for the mesh gateway.
+    pub(crate) fn hold_mesh_gateway(&self, mesh: &MeshInbox) {
+        if self.has_predecessor() {
+            mesh.set_upgrade_phase(UpgradePhase::Standby);
+        }
+    }
+
     pub(crate) fn load_keys(&mut self, homes: LoadRouter) -> Result<(), String> {
         transfer::import(std::mem::take(&mut self.keys), homes)
             .map_err(|error| format!("cannot load the keys of the previous process: {error}"))
@@ -175,7 +208,6 @@ impl Inheritance {
         served: &Publisher<ActiveConfig>,
     ) {
         let Some(offer) = self.offer() else { return };
-        mesh.set_upgrade_phase(UpgradePhase::Standby);
         if offer.has_mesh {
             let deadline = Instant::now() + MESH_TIMEOUT;
             while mesh.latest().is_none() && Instant::now() < deadline {
@@ -203,7 +235,7 @@ impl Inheritance {
     }
 
     pub(crate) fn report_checked(&self) {
-        self.report(&Message::Checked);
+        self.report(&Message::Checked { can_preload: true });
     }
 
     /// Tells the old process, or else the service manager, that the node is ready. Closes the
@@ -219,7 +251,7 @@ impl Inheritance {
     }
 
     pub(crate) fn report_failure(&self, reason: &str) {
-        self.report(&Message::Failed { reason: reason.chars().take(MAX_REASON_CHARS).collect() });
+        self.report(&failure(reason));
     }
 
     fn report(&self, message: &Message) {
@@ -229,6 +261,10 @@ impl Inheritance {
             tracing::warn!(%error, "the previous process does not listen");
         }
     }
+}
+
+fn failure(reason: &str) -> Message {
+    Message::Failed { reason: reason.chars().take(MAX_REASON_CHARS).collect() }
 }
 
 /// Returns standard input as the channel to the old process of an upgrade, if its peer is the

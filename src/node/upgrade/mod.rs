@@ -3,17 +3,20 @@
 //! ```text
 //! old process                          new binary
 //! starts a check ---- listeners -----> reads flags and configuration, and exits
+//! serves ---------- data directory --> loads the keys, and follows the journal
 //! ends jobs, releases cache and Raft
 //! starts the node --- listeners, keys -> starts as after a restart
 //! drains <------------------- ready --- accepts
 //! ```
 //! The old process proxies until the new one is ready. docs/internals/upgrade.md has the details.
 
+mod catch_up;
 mod channel;
 mod handover;
 mod inheritance;
 mod issuer_keys;
 mod preconditions;
+mod preloading;
 mod program;
 pub(crate) mod requests;
 mod settings;
@@ -79,6 +82,8 @@ pub(crate) enum StartError {
     Exited { status: std::process::ExitStatus, output: String },
     #[error("it has not become ready within {0} s; it may not support upgrades")]
     Timeout(u64),
+    #[error("the memory has no room for a second copy of the keys")]
+    OutOfMemory,
     #[error("the node is shutting down")]
     Interrupted,
 }

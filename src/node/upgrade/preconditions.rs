@@ -89,14 +89,25 @@ impl RunningNode {
         true
     }
 
-    fn has_room_for_keys(&self) -> bool {
-        let used = || self.shards.handles.iter().map(|it| it.shard_stats.memory_used_bytes.get());
-        let resident = proc_bytes("/proc/self/status", "RssAnon:").unwrap_or(0);
-        let in_group = jobs::memory_limit().map(|it| it.saturating_sub(resident));
-        let mut free = proc_bytes("/proc/meminfo", "MemAvailable:").into_iter().chain(in_group);
-        let max_file = rlimit(Resource::Fsize).current.unwrap_or(u64::MAX);
-        free.all(|free| used().sum::<u64>() < free) && used().all(|bytes| bytes < max_file)
+    /// The memory of the keys on all shards.
+    pub(super) fn key_bytes(&self) -> u64 {
+        self.shards.handles.iter().map(|it| it.shard_stats.memory_used_bytes.get()).sum()
     }
+
+    fn has_room_for_keys(&self) -> bool {
+        let mut used = self.shards.handles.iter().map(|it| it.shard_stats.memory_used_bytes.get());
+        let max_file = rlimit(Resource::Fsize).current.unwrap_or(u64::MAX);
+        self.key_bytes() < free_memory(None) && used.all(|bytes| bytes < max_file)
+    }
+}
+
+/// The memory that the machine and the cgroup have left beside this process and its `successor`.
+pub(super) fn free_memory(successor: Option<u32>) -> u64 {
+    let resident = |pid: u32| proc_bytes(&format!("/proc/{pid}/status"), "RssAnon:");
+    let used: u64 = successor.into_iter().chain([std::process::id()]).filter_map(resident).sum();
+    let in_group = jobs::memory_limit().map(|limit| limit.saturating_sub(used));
+    let free = proc_bytes("/proc/meminfo", "MemAvailable:").into_iter().chain(in_group);
+    free.min().unwrap_or(u64::MAX)
 }
 
 /// Reads the line `field` of a `/proc` file, such as `MemAvailable:  1024 kB`, in bytes.

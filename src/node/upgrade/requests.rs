@@ -19,24 +19,45 @@ use crate::node::startup::shard_threads::ShardThreads;
 
 /// The bytes that `corelane upgrade` sends to the node's upgrade socket to request an upgrade.
 pub(crate) const REQUEST: &[u8; 8] = b"upgrade\n";
+/// Like [`REQUEST`], from a client that also reads [`Response::Accepted`] and [`Response::Notice`].
+/// An earlier release closes the connection instead.
+pub(crate) const REQUEST_WITH_NOTICES: &[u8; 8] = b"notices\n";
 /// The bytes with which `corelane upgrade` asks the new process for the routes that it treats
 /// differently from earlier releases. The response is a JSON list of messages.
 pub(crate) const WARNINGS_REQUEST: &[u8; 8] = b"warning\n";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The node's JSON response to an upgrade request.
+/// A line of the node's JSON response to an upgrade request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Response {
-    Upgraded { pid: u32 },
-    Failed { reason: String },
+    /// The node has understood [`REQUEST_WITH_NOTICES`].
+    Accepted,
+    /// Clients will wait for keys, which use `key_bytes` of memory.
+    #[serde(rename_all = "camelCase")]
+    Notice {
+        text: String,
+        key_bytes: u64,
+    },
+    Upgraded {
+        pid: u32,
+    },
+    Failed {
+        reason: String,
+    },
+}
+
+/// The sender of an upgrade request. By default that is a signal, which gets no response.
+#[derive(Default)]
+pub(crate) struct Client {
+    stream: Option<UnixStream>,
+    reads_notices: bool,
 }
 
 /// An event for the main thread of a running node.
 pub(super) enum Event {
-    /// An upgrade request from the given client, or from a signal if `None`.
-    Upgrade(Option<UnixStream>),
+    Upgrade(Client),
     ShardsEnded(Result<(), String>),
 }
 
@@ -84,10 +105,10 @@ impl Requests {
 
 impl Requester {
     /// Requests an upgrade, whose outcome goes to `client` and to the log.
-    pub(crate) fn request(&self, client: Option<UnixStream>) {
+    pub(crate) fn request(&self, client: Client) {
         if self.is_busy.swap(true, Ordering::AcqRel) {
             tracing::warn!("{}", UpgradeError::InProgress);
-            return respond(client, &Err(UpgradeError::InProgress));
+            return client.respond(&Err(UpgradeError::InProgress));
         }
         // Without a receiver the process is ending, and the client sees its connection closed.
         let _ = self.events.send(Event::Upgrade(client));
@@ -101,15 +122,21 @@ impl Requester {
             };
             let own = rustix::process::geteuid();
             if !socket_peercred(&client).is_ok_and(|peer| peer.uid == own || peer.uid.is_root()) {
-                respond(Some(client), &Err(UpgradeError::Forbidden));
+                Client { stream: Some(client), reads_notices: false }
+                    .respond(&Err(UpgradeError::Forbidden));
                 continue;
             }
             let mut request = [0; REQUEST.len()];
             let read = client
                 .set_read_timeout(Some(REQUEST_TIMEOUT))
                 .and_then(|()| client.read_exact(&mut request));
-            if read.is_ok() && request == *REQUEST {
-                self.request(Some(client));
+            let reads_notices = request == *REQUEST_WITH_NOTICES;
+            if read.is_ok() && (reads_notices || request == *REQUEST) {
+                let mut client = Client { stream: Some(client), reads_notices };
+                if reads_notices {
+                    client.send(&Response::Accepted);
+                }
+                self.request(client);
             } else if read.is_ok() && request == *WARNINGS_REQUEST {
                 let warnings = documents::rewrite_warnings(served.subscribe().get().config());
                 let _ = client.set_write_timeout(Some(REQUEST_TIMEOUT));
@@ -119,12 +146,23 @@ impl Requester {
     }
 }
 
-pub(super) fn respond(client: Option<UnixStream>, outcome: &Result<u32, UpgradeError>) {
-    let response = match outcome {
-        Ok(pid) => Response::Upgraded { pid: *pid },
-        Err(error) => Response::Failed { reason: error.to_string() },
-    };
-    if let (Some(mut client), Ok(line)) = (client, serde_json::to_string(&response)) {
-        let _ = client.write_all((line + "\n").as_bytes()); // the client may have left
+impl Client {
+    pub(super) fn notify(&mut self, text: String, key_bytes: u64) {
+        if self.reads_notices {
+            self.send(&Response::Notice { text, key_bytes });
+        }
+    }
+
+    pub(super) fn respond(mut self, outcome: &Result<u32, UpgradeError>) {
+        self.send(&match outcome {
+            Ok(pid) => Response::Upgraded { pid: *pid },
+            Err(error) => Response::Failed { reason: error.to_string() },
+        });
+    }
+
+    fn send(&mut self, response: &Response) {
+        if let (Some(stream), Ok(line)) = (&mut self.stream, serde_json::to_string(response)) {
+            let _ = stream.write_all((line + "\n").as_bytes()); // the client may have left
+        }
     }
 }

@@ -14,7 +14,9 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
-use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSocket};
+use super::channel::{
+    Channel, Message, Offer, PARENT_VARIABLE, PreloadRequest, Purpose, SharedSocket,
+};
 use super::{StartError, program};
 
 /// Timeout of the check in which the new binary reads the flags and the configuration.
@@ -36,12 +38,16 @@ pub(super) struct Launch<'a> {
 }
 
 /// A child process, which is killed on drop unless it has become ready.
-struct Successor {
+pub(super) struct Successor {
     child: Child,
+    /// The ID of the node's process. It differs from the child's if the binary is a script that forks.
+    pub(super) pid: u32,
     channel: Channel,
     /// The captured standard error of a process that only checks the configuration.
     output: Option<File>,
     is_ready: bool,
+    /// Whether the binary can load the keys while this process serves, as its check has reported.
+    pub(super) can_preload: bool,
 }
 
 /// The memfds with the state that an upgrade passes to the new process.
@@ -59,10 +65,10 @@ pub(super) fn memory_file(name: &str) -> io::Result<File> {
 }
 
 impl Launch<'_> {
-    /// Starts the new process with this process's flags, and waits until it has passed the check or
-    /// become ready. Returns its PID.
-    pub(super) fn run(&self) -> Result<u32, StartError> {
-        let mut successor = Successor::spawn(&self.offer)?;
+    /// Starts the new process with this process's flags, unless it is `preloaded`. Waits until it has
+    /// passed the check or become ready.
+    pub(super) fn run(&self, preloaded: Option<Successor>) -> Result<Successor, StartError> {
+        let mut successor = preloaded.map_or_else(|| Successor::spawn(&self.offer), Ok)?;
         // If the process has ended, its exit status says more than the failed send.
         let sent = self.send(&successor.channel);
         if sent.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
@@ -71,16 +77,17 @@ impl Launch<'_> {
         let (began, mut timeout) = (Instant::now(), CHECK_TIMEOUT);
         loop {
             match successor.next_message()? {
-                Some(Message::Checked) if self.offer.purpose == Purpose::Check => {
-                    return Ok(successor.child.id());
-                }
-                Some(Message::Checked) if self.offer.purpose == Purpose::Rollback => {
-                    timeout = Duration::MAX
-                }
-                Some(Message::Checked) => timeout = START_TIMEOUT,
+                Some(Message::Checked { can_preload }) => match self.offer.purpose {
+                    Purpose::Check => {
+                        successor.can_preload = can_preload;
+                        return Ok(successor);
+                    }
+                    Purpose::Upgrade => timeout = START_TIMEOUT,
+                    Purpose::Rollback => timeout = Duration::MAX,
+                },
                 Some(Message::Ready { pid }) => {
-                    successor.is_ready = true;
-                    return Ok(pid);
+                    (successor.is_ready, successor.pid) = (true, pid);
+                    return Ok(successor);
                 }
                 Some(Message::Failed { reason }) => return Err(StartError::Reported(reason)),
                 _ if (self.is_interrupted)() => return Err(StartError::Interrupted),
@@ -113,6 +120,34 @@ impl Launch<'_> {
 }
 
 impl Successor {
+    /// Starts the new process, and waits until it has loaded the keys. Also returns whether it has
+    /// caught up with the journal. `check` is called with its PID meanwhile, and may abort it.
+    pub(super) fn preload(
+        offer: &Offer,
+        request: PreloadRequest,
+        mut check: impl FnMut(u32) -> Result<(), StartError>,
+    ) -> Result<(Self, bool), StartError> {
+        let (mut successor, began) = (Self::spawn(offer)?, Instant::now());
+        // If the process has ended, its exit status says more than the failed send.
+        let _ = successor.channel.send(&Message::Preload(request), None);
+        while began.elapsed() < START_TIMEOUT {
+            match successor.next_message()? {
+                Some(Message::Preloaded { has_caught_up }) => {
+                    return Ok((successor, has_caught_up));
+                }
+                Some(Message::Failed { reason }) => return Err(StartError::Reported(reason)),
+                _ => check(successor.pid)?,
+            }
+        }
+        Err(StartError::Timeout(START_TIMEOUT.as_secs()))
+    }
+
+    /// Whether a process that has loaded the keys still follows the journal. It would report a
+    /// failure or close its channel.
+    pub(super) fn is_following(&self) -> bool {
+        !self.channel.poll(Duration::ZERO)
+    }
+
     fn spawn(offer: &Offer) -> io::Result<Self> {
         let (own, other) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
@@ -128,7 +163,15 @@ impl Successor {
         if let Some(output) = &output {
             command.stdout(Stdio::null()).stderr(output.try_clone()?);
         }
-        Ok(Self { child: command.spawn()?, channel: Channel(own), output, is_ready: false })
+        let child = command.spawn()?;
+        Ok(Self {
+            pid: child.id(),
+            child,
+            channel: Channel(own),
+            output,
+            is_ready: false,
+            can_preload: false,
+        })
     }
 
     /// Waits briefly for a message from the upgrade's new process. Fails if that process has exited

@@ -1,11 +1,17 @@
 //! A few keys can be overwritten without end on a volume that is smaller than the usual journal.
 
+use std::process::Command;
 use std::time::Duration;
 
-use support::node::fresh_dir;
+use support::daemon::Daemon;
+use support::http_node::Folder;
+use support::node::{binary, fresh_dir, shards};
+use support::peer::free_address;
 use support::resp::Value;
 use support::small_disk::SmallDisk;
-use support::{Node, Options, eventually};
+use support::{Client, Node, Options, eventually};
+
+const SOON: Duration = Duration::from_secs(30);
 
 #[test]
 fn snapshots_begin_before_the_journal_fills_the_disk() {
@@ -21,6 +27,26 @@ fn snapshots_begin_before_the_journal_fills_the_disk() {
         }
         let has_room =
             || rustix::fs::statvfs(&dir).is_ok_and(|it| it.f_bavail * it.f_frsize > 20 << 20);
-        eventually("the journal is truncated", Duration::from_secs(30), has_room);
+        eventually("the journal is truncated", SOON, has_room);
     }
+}
+
+#[test]
+fn redis_server_can_go_on_with_a_full_disk() {
+    let (dir, logs, address) = (fresh_dir(), Folder::new(), free_address());
+    let disk = SmallDisk::new(&dir, 20);
+    let mut command = Command::new(binary());
+    command.args(["redis-server", "--port", &address.port().to_string(), "--shards", &shards()]);
+    let _server = Daemon::start(command.current_dir(&dir), logs.path("log"), &[address]);
+    let (mut client, value) = (Client::connect(address), "v".repeat(100_000));
+    let is_stored = |client: &mut Client| !client.command(&["SET", "page", &value]).is_error();
+    eventually("the server has started", SOON, || is_stored(&mut client));
+    disk.fill();
+    eventually("writes are rejected", SOON, || (0..20).any(|_| !is_stored(&mut client)));
+
+    assert_eq!(client.call("CONFIG SET stop-writes-on-bgsave-error no"), Value::ok());
+    eventually("writes are accepted", SOON, || is_stored(&mut client));
+    assert!((0..1_000).all(|_| is_stored(&mut client)), "more than the journal would buffer");
+    disk.free();
+    assert_eq!(client.call("SAVE"), Value::ok());
 }

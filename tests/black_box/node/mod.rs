@@ -22,3 +22,4 @@ pub(crate) mod scaling;
 pub(crate) mod startup;
 mod thread_failures;
 pub(crate) mod upgrade;
+mod upgrade_preload;

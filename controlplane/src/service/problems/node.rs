@@ -39,7 +39,10 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     if health.has_snapshot_failed {
         problems.push(kinds::SNAPSHOT_FAILED.problem(subject, "its last snapshot has failed"));
     }
-    if health.jobs.loading {
+    if let Some(percent) = health.loaded_percent {
+        let cause = format!("is still loading its keys: {percent} %");
+        problems.push(kinds::STARTING.problem(subject, cause));
+    } else if health.jobs.loading {
         problems.push(kinds::STARTING.problem(subject, "is still loading its keys or its jobs"));
     }
     let jobs = [

@@ -139,7 +139,13 @@ impl<D: Disk> SnapshotTaker<D> {
     }
 
     fn is_due(&self) -> bool {
-        self.snapshots.persistence.is_requested() || self.disk_use().needs_snapshot()
+        self.snapshots.persistence.is_requested()
+            || self.disk_use().needs_snapshot() && !self.keeps_journal()
+    }
+
+    /// Whether another process is reading the journal. A disk that is nearly full takes precedence.
+    fn keeps_journal(&self) -> bool {
+        self.snapshots.persistence.keeps_journal() && !self.disk_use().is_tight()
     }
 
     pub(super) fn disk_use(&self) -> DiskUse {
@@ -181,7 +187,10 @@ impl<D: Disk> SnapshotTaker<D> {
         let failed = |state| io::Error::other(format!("cannot sync the journal: {state:?}"));
         let (earliest, entries) = (file.earliest, file.entries);
         file.publish(synced.map_err(failed)?)?;
-        self.journal.remove_until(earliest);
+        // Checked last: a reader that starts later finds the new snapshot.
+        if !self.keeps_journal() {
+            self.journal.remove_until(earliest);
+        }
         self.snapshot_bytes = bytes;
         Ok(entries)
     }

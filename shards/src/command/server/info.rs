@@ -248,6 +248,13 @@ fn persistence(c: &Context<'_>, out: &mut String) {
     let seconds = |seconds: Option<u64>| seconds.map_or("-1".into(), |n| n.to_string());
     let unsaved = c.shard.store.recorder.as_ref().map_or(0, |recorder| recorder.unsaved(node));
     line(out, "loading", u8::from(availability == Availability::Loading));
+    if let Some(progress) = node.loading.get() {
+        line(out, "loading_start_time", progress.started.0 / 1_000);
+        line(out, "loading_total_bytes", progress.total_bytes);
+        line(out, "loading_loaded_bytes", progress.read_bytes);
+        line(out, "loading_loaded_perc", format_args!("{:.2}", progress.percent()));
+        line(out, "loading_eta_seconds", progress.remaining_seconds(c.now.unix_ms()));
+    }
     line(out, "rdb_changes_since_last_save", unsaved);
     let saves = c.shard.saves();
     line(out, "rdb_bgsave_in_progress", u8::from(saves.is_busy()));

@@ -34,6 +34,9 @@ use slot_counts::SlotCounts;
 /// buckets, each a small hash table, hold 70 million keys.
 const MAX_DEPTH: u32 = 16;
 
+/// Maximum number of keys in one leaf.
+const MAX_WORDS: usize = MAX_LINES * leaf::FULL_WORDS;
+
 /// Number of leaves that are checked for a sparse page whenever one leaf grows.
 const REPACKED_PER_GROWTH: usize = 4;
 
@@ -98,6 +101,8 @@ pub(super) struct Index {
     heads: Box<[LeafHead]>,
     tables: Vec<Option<Table>>,
     counts: SlotCounts,
+    /// The slot that is being loaded, and its estimated number of keys; see [`Index::estimate`].
+    estimate: Option<(SlotId, usize)>,
     /// The position in `heads` at which [`Index::repack_leaves`] continues.
     next_repacked: usize,
     /// Bytes of the per-slot headers and hash directories. The hash tables themselves are in the
@@ -133,6 +138,7 @@ impl Index {
             heads: Box::default(),
             tables: Vec::new(),
             counts: SlotCounts::new(),
+            estimate: None,
             next_repacked: 0,
             bytes: 0,
             memory,
@@ -305,6 +311,14 @@ impl Index {
         }
     }
 
+    /// Makes the leaves of `slot` grow at once to their share of `words` keys. 0 ends that.
+    ///
+    /// A snapshot delivers the keys of a slot in the order of their tags. In a leaf that is sized
+    /// for the keys so far, all of them would have the same few home lines.
+    pub(super) fn estimate(&mut self, slot: SlotId, words: usize) {
+        self.estimate = (words > 0).then_some((slot, words.min(MAX_WORDS << MAX_DEPTH)));
+    }
+
     /// Removes the index entry that a lookup has found.
     pub(super) fn remove(&mut self, slab: &mut Slab, at: KeyHash, found: IndexHit) {
         let (head, bits) = self.head_mut(at.slot, at.tag());
@@ -354,13 +368,16 @@ impl Index {
     /// more key fits.
     fn make_room(&mut self, slab: &mut Slab, slot: SlotId, tag: Tag) -> Result<(), OutOfMemory> {
         loop {
+            let estimate = self.estimate;
             let (head, bits) = self.head_mut(slot, tag);
             let (lines, words) = (usize::from(head.lines), usize::from(head.words));
             if words < lines * leaf::FULL_WORDS {
                 return Ok(());
             }
-            if lines < MAX_LINES {
-                rebuild(slab, head, bits, leaf::lines_for(words))?;
+            let estimate = estimate.filter(|(loaded, _)| *loaded == slot);
+            let expected = estimate.map_or(0, |(_, words)| words >> (TAG_BITS - bits));
+            if lines < MAX_LINES && expected <= MAX_WORDS {
+                rebuild(slab, head, bits, leaf::lines_for(words.max(expected)))?;
                 self.repack_leaves(slab);
                 return Ok(());
             }
@@ -391,23 +408,8 @@ impl Index {
         let bits = TAG_BITS - depth - 1;
         let mut low = SubLeaf { head: LeafHead::default(), depth: depth + 1 };
         let mut high = SubLeaf { head: LeafHead::default(), depth: depth + 1 };
-        for half in [&mut low.head, &mut high.head] {
-            half.lines = MAX_LINES as u16;
-            half.leaf = slab.allocate(class_of(MAX_LINES))?.bits();
-            slab.lines_mut(SlabPtr::from_bits(half.leaf), MAX_LINES).fill([0; LINE_WORDS]);
-        }
-        let lines = slab.lines(SlabPtr::from_bits(old.leaf), old.lines.into()).to_vec();
-        for word in lines.iter().flat_map(leaf::words) {
-            let upper = word.tag().0 >> bits & 1 == 1;
-            let half = if upper { &mut high.head } else { &mut low.head };
-            let into = slab.lines_mut(SlabPtr::from_bits(half.leaf), half.lines.into());
-            leaf::insert(into, bits, word);
-            half.words += 1;
-        }
-        slab.free(SlabPtr::from_bits(old.leaf), class_of(old.lines.into()));
-        for half in [&mut low.head, &mut high.head] {
-            // Shrink the half-full leaves. Without memory they keep their size.
-            let _ = rebuild(slab, half, bits, leaf::lines_for(half.words.into()));
+        if old.lines != 0 {
+            [low.head, high.head] = split_leaf(slab, old, bits)?;
         }
         let before = table.bytes();
         table.adopt(tag, low, high);
@@ -528,14 +530,38 @@ impl Table {
         let old = self.numbers[(tag.0 >> (TAG_BITS - self.depth)) as usize];
         let new = self.leaves.len() as u32;
         let shift = self.depth - low.depth;
-        for (i, number) in self.numbers.iter_mut().enumerate() {
-            if *number == old && i >> shift & 1 == 1 {
-                *number = new;
-            }
-        }
+        let upper_half = ((tag.0 >> (TAG_BITS - low.depth) | 1) as usize) << shift;
+        self.numbers[upper_half..upper_half + (1 << shift)].fill(new);
         self.leaves[old as usize] = low;
         self.leaves.push(high);
     }
+}
+
+/// Replaces a leaf with one for the tags whose bit number `bits` is 0, and one for the others.
+fn split_leaf(slab: &mut Slab, old: LeafHead, bits: u32) -> Result<[LeafHead; 2], OutOfMemory> {
+    let mut halves = [LeafHead::default(); 2];
+    for half in &mut halves {
+        half.lines = MAX_LINES as u16;
+        half.leaf = slab.allocate(class_of(MAX_LINES))?.bits();
+        slab.lines_mut(SlabPtr::from_bits(half.leaf), MAX_LINES).fill([0; LINE_WORDS]);
+    }
+    let lines = slab.lines(SlabPtr::from_bits(old.leaf), old.lines.into()).to_vec();
+    for word in lines.iter().flat_map(leaf::words) {
+        let half = &mut halves[(word.tag().0 >> bits & 1) as usize];
+        leaf::insert(slab.lines_mut(SlabPtr::from_bits(half.leaf), MAX_LINES), bits, word);
+        half.words += 1;
+    }
+    slab.free(SlabPtr::from_bits(old.leaf), class_of(old.lines.into()));
+    for half in &mut halves {
+        if half.words == 0 {
+            slab.free(SlabPtr::from_bits(half.leaf), class_of(MAX_LINES));
+            *half = LeafHead::default();
+        } else {
+            // Shrink the half-full leaves. Without memory they keep their size.
+            let _ = rebuild(slab, half, bits, leaf::lines_for(half.words.into()));
+        }
+    }
+    Ok(halves)
 }
 
 fn class_of(lines: usize) -> SizeClass {
@@ -566,3 +592,6 @@ fn rebuild(
     head.removed = 0;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

@@ -8,6 +8,7 @@ mod definitions;
 mod failover;
 mod following;
 pub(crate) mod history;
+mod loading;
 mod readonly;
 mod replica_reads;
 mod set_up;

@@ -85,6 +85,23 @@ fn a_node_that_leaves_its_set_drops_its_copy() {
 }
 
 #[test]
+fn a_spare_replaces_a_replica_only_once_that_is_no_longer_loading() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 4);
+    let set = world.map().sets[0].clone();
+    let replica = *set.members.iter().find(|node| **node != set.primary).unwrap();
+    world.crash_for_good(replica as usize);
+    for _ in 0..8 {
+        world.run_for(false, 5_000);
+        let now = world.now(set.primary as usize).mono;
+        let primary = world.machines[set.primary as usize].process.as_mut().unwrap();
+        primary.replicator.keep_member(replica, now);
+    }
+    assert_eq!(world.map().sets[0].members, set.members);
+    world.run_for(false, 15_000);
+    world.run_until(false, |world| !world.map().sets[0].members.contains(&replica));
+}
+
+#[test]
 fn an_outdated_map_after_a_restart_drops_no_copy() {
     let mut world = World::formed(2, Acknowledge::Replicas, 3);
     world.machines[2].disk.synced = world.machines[2].disk.journal.len();
