@@ -184,7 +184,7 @@ impl<'j> Selection<'j> {
                         TestFunction::Search(..),
                     ) => self.search(text, pattern)?,
                     (Some(Json::String(text)), Some(Json::String(pattern)), _) => {
-                        self.search(text, &format!("^(?:{pattern})$"))?
+                        self.search(text, &format!("^(?:{})$", &**pattern))?
                     }
                     _ => false,
                 }))

@@ -140,6 +140,27 @@ fn hints_follow_their_database_and_their_slots() {
 }
 
 #[test]
+fn locks_that_are_released_early_leave_a_bounded_number_of_hints() {
+    let mut store = fill(empty_store());
+    let used = store.memory_used();
+    set_until(&mut store, "{a}kept", START + 30);
+    for n in 0..40_000_u64 {
+        let name = format!("{{a}}lock{}", n % 50);
+        store.remove(DB, store.hasher().key(name.as_bytes()), at_ms(START));
+        set_until(&mut store, &name, START + 20 + n % 20);
+        if n % 100 == 0 {
+            store.tick(at_ms(START), 256);
+        }
+    }
+    assert!(store.memory_used() - used < 64 << 10, "{}", store.memory_used() - used);
+    settle(&mut store, START + 29);
+    let kept = store.hasher().key(b"{a}kept");
+    assert!(store.peek_entry(DB, kept, at_ms(START)).is_some());
+    settle(&mut store, START + 39);
+    assert_eq!(store.len(DB), LASTING);
+}
+
+#[test]
 fn a_flush_releases_the_hints() {
     let mut store = fill(empty_store());
     set_until(&mut store, "soon", START + 5);
@@ -166,25 +187,4 @@ fn replicas_and_hidden_slots_collect_no_hints_and_expire_their_keys_later() {
         settle(&mut store, START + 100);
         assert_eq!(store.len(DB), LASTING);
     }
-}
-
-#[test]
-fn locks_that_are_released_early_leave_a_bounded_number_of_hints() {
-    let mut store = fill(empty_store());
-    let used = store.memory_used();
-    set_until(&mut store, "{a}kept", START + 30);
-    for n in 0..40_000_u64 {
-        let name = format!("{{a}}lock{}", n % 50);
-        store.remove(DB, store.hasher().key(name.as_bytes()), at_ms(START));
-        set_until(&mut store, &name, START + 20 + n % 20);
-        if n % 100 == 0 {
-            store.tick(at_ms(START), 256);
-        }
-    }
-    assert!(store.memory_used() - used < 64 << 10, "{}", store.memory_used() - used);
-    settle(&mut store, START + 29);
-    let kept = store.hasher().key(b"{a}kept");
-    assert!(store.peek_entry(DB, kept, at_ms(START)).is_some());
-    settle(&mut store, START + 39);
-    assert_eq!(store.len(DB), LASTING);
 }

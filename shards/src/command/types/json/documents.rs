@@ -31,14 +31,15 @@ fn is_format(word: &[u8]) -> bool {
 }
 
 pub(crate) fn get(c: &mut Context<'_>) -> Done {
-    let (mut style, mut paths, mut args) = (Style::default(), Vec::new(), c.args.from(2));
+    let (mut style, mut paths, mut args) =
+        (Style::default(), Vec::new(), c.args.from(2).peekable());
     let mut format = &b"string"[..];
     while let Some(word) = args.next() {
         let option = match word {
             _ if is(word, "indent") => &mut style.indent,
             _ if is(word, "newline") => &mut style.newline,
             _ if is(word, "space") => &mut style.space,
-            _ if is(word, "format") && args.clone().next().is_some_and(is_format) => &mut format,
+            _ if is(word, "format") && args.peek().is_some_and(|it| is_format(it)) => &mut format,
             _ => {
                 paths.extend((!is(word, "noescape")).then(|| Path::parse(word)).transpose()?);
                 continue;
