@@ -92,7 +92,8 @@ impl Session {
         counts: &[u64],
         mut measure: impl FnMut((&Subject, &Machine), u64, &mut Table) -> Result<(), LargeError>,
     ) -> Result<(), String> {
-        let mut table = Table::default();
+        // First, since the runs restrict this thread to some of the cores.
+        let (mut table, machine_name) = (Table::default(), machine::name());
         let subjects = || std::iter::once(&self.corelane).chain(&self.peer);
         let mut runs = counts.iter().flat_map(|keys| subjects().map(move |it| (it, *keys)));
         let outcome = runs.try_for_each(|(subject, keys)| {
@@ -100,7 +101,7 @@ impl Session {
             measure((subject, &self.machine), keys, &mut table)
                 .map_err(|error| format!("{}: {error}", subject.name))
         });
-        outln!("{}\n\n{}", machine::name(), table.markdown());
+        outln!("{machine_name}\n\n{}", table.markdown());
         outcome
     }
 
