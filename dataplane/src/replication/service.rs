@@ -311,6 +311,7 @@ impl Service {
             disk: self.node.disk.latency(),
             domain: self.domain,
             capacity: self.node.stores.capacity(self.memory_limit()),
+            backlog_size: self.settings.get().backlog_size,
             ..local
         };
         // The successor of a handover must hear of the last CONFIG SET before it is named.
@@ -437,6 +438,9 @@ impl Service {
         let before = {
             let mut mailbox = lock(&self.mailbox);
             mailbox.replica_set = replica_set;
+            for node in std::mem::take(&mut mailbox.loading_nodes) {
+                self.session.iter_mut().for_each(|it| it.replicator.keep_member(node, now));
+            }
             std::mem::replace(&mut mailbox.status, status.clone())
         };
         let Some(status) = status else { return };

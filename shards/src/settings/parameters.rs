@@ -579,7 +579,15 @@ pub const PARAMETERS: &[Parameter] = &[
         summary: "Maximum length of an argument in bytes.",
     },
     unused!("rdbcompression"),
-    unused!("repl-backlog-size"),
+    settable(
+        "repl-backlog-size",
+        |s| s.backlog_size.0.to_string().into(),
+        |s, value| {
+            s.backlog_size.0 = memory(value)?;
+            Ok(())
+        },
+        "Memory of the replication backlog, at least 1 MiB. The default and 0 select a sixteenth of the keys' memory, and at least 64 MiB.",
+    ),
     fixed(
         "replicaof",
         |_| Vec::new(),
@@ -645,6 +653,15 @@ pub const PARAMETERS: &[Parameter] = &[
         stream_node_entries,
         entries,
         "Maximum number of entries in a block of a stream."
+    ),
+    settable(
+        "stop-writes-on-bgsave-error",
+        |s| yes_or_no(s.stops_writes_on_save_error).into(),
+        |s, value| {
+            s.stops_writes_on_save_error = is_yes(value)?;
+            Ok(())
+        },
+        "With `no`, `corelane redis-server` without `appendonly` accepts writes when its disk is full or fails. The journal then ends until a restart.",
     ),
     settable(
         "tcp-keepalive",
