@@ -140,6 +140,7 @@ fn serve(
     inherited.hold_mesh_gateway(&mesh);
     let is_member = storage.path.as_deref().is_some_and(data_dir::is_of_cluster);
     let start_control = || {
+        // Before the jobs start, because in a cluster the leader decides where they run.
         control.plane.start()?;
         jobs.service.begin(control.jobs.clone(), control.revision)
     };
@@ -147,7 +148,6 @@ fn serve(
     let (journal, has_started) = early_start::load(is_member, load, start_control)?;
     let server = options.redis_server.as_deref();
     let redis_server = server.map(|server| server.start(&shards, &storage)).transpose()?;
-    // Before the jobs start, because in a cluster the leader decides where they run.
     if !has_started {
         start_control()?;
     }

@@ -799,7 +799,9 @@ fn set_appendfsync(settings: &mut Settings, value: &[u8]) -> Result<(), Rejectio
         b"always" => Durability::Always,
         b"everysec" => Durability::Everysec,
         b"no" if settings.durability == Durability::None => return Ok(()),
-        b"no" => Durability::Everysec, // the journal is synced every second at least
+        // Scripts for Redis expect OK, and a sync each second is safer than what they ask for.
+        b"no" if settings.redis_server.is_some() => Durability::Everysec,
+        b"no" => return Err("the journal is synced every second at least"),
         _ => return Err("argument(s) must be one of the following: everysec, always, no"),
     };
     if settings.durability == Durability::None {

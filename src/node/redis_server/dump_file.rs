@@ -139,8 +139,9 @@ impl DumpWriter {
             if shuts_down && saved.is_ok() {
                 self.state.saves_at_exit.store(false, Ordering::Release);
                 if self.is_appendonly()
-                    && let Err(error) =
-                        self.copies.hand_back(|base| link_or_copy(self.copies.dump.path(), base))
+                    && let Err(error) = self.copies.hand_back(self.has_lost_journal(), |base| {
+                        link_or_copy(self.copies.dump.path(), base)
+                    })
                 {
                     tracing::warn!("Redis cannot start from the append-only files: {error}");
                 }
@@ -180,7 +181,7 @@ impl DumpWriter {
         };
         let warn =
             |error: &_| tracing::warn!("Redis cannot start from the append-only files: {error}");
-        self.copies.hand_back(write).inspect_err(warn).is_ok()
+        self.copies.hand_back(self.has_lost_journal(), write).inspect_err(warn).is_ok()
     }
 
     fn exit(&self, has_saved: bool) {
@@ -191,6 +192,11 @@ impl DumpWriter {
         } else {
             let _ = kill_process(getpid(), Signal::TERM);
         }
+    }
+
+    /// Whether the journal lacks writes, after a full disk with `stop-writes-on-bgsave-error no`.
+    fn has_lost_journal(&self) -> bool {
+        self.snapshots.as_ref().is_some_and(|it| it.has_lost_journal())
     }
 
     fn is_appendonly(&self) -> bool {
@@ -244,7 +250,8 @@ impl DumpWriter {
         let temporary = path.with_file_name(format!("temp-{}.rdb", std::process::id()));
         let new = AtomicFile::create_at(temporary.clone(), path, 0o666)?;
         self.export(new.file())?;
-        dump.replace(new, &temporary)
+        dump.replace(new, &temporary)?;
+        if self.has_lost_journal() { dump.disown() } else { Ok(()) }
     }
 
     fn export(&self, file: &File) -> io::Result<()> {

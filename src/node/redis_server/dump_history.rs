@@ -84,6 +84,12 @@ impl DumpHistory {
         self.claim(&[&self.path])
     }
 
+    /// Makes the next start load the RDB file, as if another program had written it.
+    pub(super) fn disown(&self) -> io::Result<()> {
+        let _lock = self.lock()?;
+        self.claim(&[])
+    }
+
     /// Excludes servers on other ports, which share the RDB file.
     fn lock(&self) -> io::Result<File> {
         let dir = self.path.with_file_name(data_dir::DEFAULT);

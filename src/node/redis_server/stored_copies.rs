@@ -232,14 +232,17 @@ impl StoredCopies {
     }
 
     /// Leaves append-only files for Redis. `write_base` must create an RDB file with all keys.
+    /// If it `is_newer` than the data directory, Corelane's next start loads it, too.
     pub(super) fn hand_back(
         &self,
+        is_newer: bool,
         write_base: impl FnOnce(&Path) -> io::Result<()>,
     ) -> Result<(), CopyError> {
         let Some(dir) = &self.directory else { return Ok(()) };
         let write_and_record = |base: &Path| {
             write_base(base)?;
-            let aof = AofUse::HandedBack(fingerprint(base)?);
+            let aof =
+                if is_newer { AofUse::Guarded } else { AofUse::HandedBack(fingerprint(base)?) };
             Inventory::update(dir, |it| it.aof = aof)
         };
         self.aof.hand_back(dir, write_and_record).map_err(at(&self.aof.manifest))

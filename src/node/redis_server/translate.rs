@@ -84,6 +84,8 @@ impl Parameters {
                 self.ignored.insert("proto-max-bulk-len above 512mb".into());
                 value = "512mb".into();
             }
+            // The journal is synced every second at least, which is safer.
+            "appendfsync" if value.eq_ignore_ascii_case("no") => value = "everysec".into(),
             "masterauth" | "masteruser" => {
                 self.ignored.insert(name.into());
                 return Ok(());
