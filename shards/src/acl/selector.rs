@@ -28,7 +28,7 @@ const UNSUPPORTED_MODULES: [&str; 5] = ["cf.", "topk.", "tdigest.", "ft.", "ts."
 /// Commands of Valkey that Corelane lacks. Rules may name them, so that existing users carry over.
 #[rustfmt::skip]
 const UNSUPPORTED_COMMANDS: &[&str] = &[
-    "debug", "failover", "migrate", "pfdebug", "pfselftest", "restore-asking",
+    "debug", "failover", "migrate", "pfdebug", "pfselftest", "psync", "restore-asking",
     "module|load", "module|loadex", "module|unload", "cluster|addslots", "cluster|addslotsrange",
     "cluster|bumpepoch", "cluster|cancelslotmigrations", "cluster|delslots",
     "cluster|delslotsrange", "cluster|failover", "cluster|flushslot", "cluster|flushslots",

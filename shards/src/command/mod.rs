@@ -788,7 +788,9 @@ fn refuse_unknown(
     }
     shard.stats.refused_unknown.add(1);
     let mut text = b"ERR ".to_vec();
-    if session.authenticated {
+    if session.authenticated && args.at(0).eq_ignore_ascii_case(b"psync") {
+        text = server::export::NO_PSYNC.to_vec();
+    } else if session.authenticated {
         let name = args.at(0);
         text.extend_from_slice(b"unknown command '");
         text.extend_from_slice(&name[..name.len().min(MAX_DISPLAYED)]);

@@ -1,4 +1,4 @@
-//! SYNC, PSYNC, REPLCONF and CL.EXPORT: commands that read all keys as an RDB file.
+//! SYNC, REPLCONF and CL.EXPORT: commands that read all keys as an RDB file.
 //!
 //! They only check their arguments. The server does the transfer, because it involves all shards.
 
@@ -8,6 +8,11 @@ use crate::command::{CommandError, Context, Flow};
 use crate::session::ReplyMode;
 
 type Done = Result<(), CommandError>;
+
+/// The error for PSYNC, which Corelane lacks. After any other, a Redis replica falls back to SYNC: it
+/// would drop its keys, load a file that no changes follow, and begin again at once.
+pub(crate) const NO_PSYNC: &[u8] =
+    b"NOMASTERLINK Corelane sends no changes to Redis replicas; copy its keys with `redis-cli --rdb`";
 
 /// How an RDB file is sent to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,14 +33,6 @@ fn begin(c: &mut Context<'_>, framing: ExportFraming) -> Done {
 
 pub(crate) fn sync(c: &mut Context<'_>) -> Done {
     begin(c, ExportFraming::Stream)
-}
-
-/// After any other error, a replica falls back to SYNC. It would drop its keys, load a file that no
-/// changes follow, and begin again at once.
-pub(crate) fn psync(_: &mut Context<'_>) -> Done {
-    Err(CommandError::Text(
-        "NOMASTERLINK Corelane sends no changes to Redis replicas; copy its keys with `redis-cli --rdb`",
-    ))
 }
 
 pub(crate) fn next_chunk(c: &mut Context<'_>) -> Done {

@@ -260,10 +260,6 @@ pub(super) const ALL: &[CommandSpec] = &[
         .forward(ProxyRoute::Unsupported, RelayRoute::Opaque)
         .tips(&["nondeterministic_output_order"])
         .doc("4.0.0", "O(1)", "Returns an empty list, because there are no modules."),
-    command("psync", -3, "<replicationid> <offset>", export::psync)
-        .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::NO_MULTI], KeySpec::NONE)
-        .forward(ProxyRoute::Unsupported, RelayRoute::Opaque)
-        .doc("2.8.0", "O(1)", "Refuses a Redis replica, which then keeps its keys and tries again later."),
     command("replconf", -1, "[ <option> <value> ... ]", export::replconf)
         .is(Group::Server, &[Flags::ADMIN, Flags::NOSCRIPT, Flags::LOADING, Flags::STALE, Flags::ALLOW_BUSY], KeySpec::NONE)
         .forward(ProxyRoute::Unsupported, RelayRoute::Opaque)
