@@ -89,8 +89,12 @@ impl Connection {
     pub(super) fn call_with(&mut self, arguments: &[&[u8]]) -> Result<Reply> {
         let mut out = Vec::new();
         request(&mut out, arguments);
-        self.0.get_mut().write_all(&out)?;
+        self.send(&out)?;
         self.read()
+    }
+
+    pub(super) fn send(&mut self, requests: &[u8]) -> Result<()> {
+        Ok(self.0.get_mut().write_all(requests)?)
     }
 
     pub(super) fn read(&mut self) -> Result<Reply> {
@@ -116,7 +120,7 @@ impl Connection {
             let batch = first..numbers.end.min(first + PIPELINE);
             out.clear();
             batch.clone().for_each(|number| write(&mut out, number));
-            self.0.get_mut().write_all(&out)?;
+            self.send(&out)?;
             for _ in 0..std::mem::replace(&mut unread, batch.end - batch.start) {
                 line.clear();
                 self.0.read_until(b'\n', &mut line)?;

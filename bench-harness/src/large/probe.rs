@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 
 use super::connection::{Connection, key};
 use super::{LargeError, Result};
+use crate::clients::redis::request;
 use crate::interrupt::Interrupt;
 
 const GET_INTERVAL: Duration = Duration::from_micros(200);
+const MAX_PIPELINE: u32 = 1_000;
 const WRITE_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a client runs before and after the work.
 const MARGIN: Duration = Duration::from_millis(100);
@@ -49,12 +51,19 @@ pub(super) fn with_get_latency<T>(
 ) -> Result<(T, Duration)> {
     let client = |is_done: &AtomicBool| {
         let (mut connection, mut latencies) = (Connection::open(port)?, Vec::new());
-        let mut due = Instant::now();
+        let (mut due, mut requests) = (Instant::now(), Vec::new());
         while !is_done.load(Ordering::Relaxed) {
-            due += GET_INTERVAL;
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            connection.call_with(&[b"GET", &key(fastrand::u64(..keys))])?;
-            latencies.push(due.elapsed());
+            // All requests that are due go out together, so that a stall delays no later ones.
+            let count = (due.elapsed().div_duration_f64(GET_INTERVAL) as u32).min(MAX_PIPELINE) + 1;
+            requests.clear();
+            (0..count).for_each(|_| request(&mut requests, &[b"GET", &key(fastrand::u64(..keys))]));
+            connection.send(&requests)?;
+            for _ in 0..count {
+                connection.read()?;
+                latencies.push(due.elapsed());
+                due += GET_INTERVAL;
+            }
         }
         Ok(quantile(latencies, 0.9999))
     };
