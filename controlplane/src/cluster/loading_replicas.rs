@@ -20,9 +20,9 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The furthest that each replica has got since it was last seen running, and when it got there.
 #[derive(Default)]
-struct Loads(BTreeMap<NodeId, (u64, Instant)>);
+struct LoadProgressByNode(BTreeMap<NodeId, (u64, Instant)>);
 
-impl Loads {
+impl LoadProgressByNode {
     /// Records a node's loaded bytes, which are `None` if it is not loading. Returns whether its
     /// primary should wait for it.
     fn record(&mut self, node: NodeId, loaded_bytes: Option<u64>, now: Instant) -> bool {
@@ -40,7 +40,7 @@ impl Loads {
 
 /// Polls the replicas of this node, whenever it is a primary. Older releases reject the call.
 pub(super) async fn watch(member: Arc<Member>, data_plane: Arc<dyn DataPlane>) {
-    let mut loads = Loads::default();
+    let mut loads = LoadProgressByNode::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let sets = member.replica_map().map(|map| map.sets).unwrap_or_default();
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn a_node_that_gets_no_further_is_given_up() {
-        let (mut loads, start) = (Loads::default(), Instant::now());
+        let (mut loads, start) = (LoadProgressByNode::default(), Instant::now());
         let mut record =
             |bytes, timeouts: u32| loads.record(2, bytes, start + timeouts * PROGRESS_TIMEOUT);
         assert!(record(Some(10), 0) && record(Some(20), 1));

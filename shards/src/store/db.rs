@@ -184,7 +184,8 @@ impl Db {
         self.index.expect(&mut self.slab, slot, keys);
     }
 
-    /// Sizes the index for a slot that is being loaded, and will have about `keys` keys. 0 ends that.
+    /// Sizes the index for a slot that is being loaded, and will have about `keys` keys. With
+    /// 0, the index grows on demand again.
     pub(super) fn estimate_keys(&mut self, slot: SlotId, keys: usize) {
         self.index.estimate(slot, keys);
     }

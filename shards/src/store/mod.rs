@@ -350,7 +350,8 @@ impl Store {
         self.db_mut(db, slot).expect_keys(slot, keys);
     }
 
-    /// Sizes the index for a slot that is being loaded, and will have about `keys` keys. 0 ends that.
+    /// Sizes the index for a slot that is being loaded, and will have about `keys` keys. With
+    /// 0, the index grows on demand again.
     pub(crate) fn estimate_keys(&mut self, db: DbId, slot: SlotId, keys: usize) {
         self.db_mut(db, slot).estimate_keys(slot, keys);
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs `load`. If the node `is_member` of a cluster and that takes long, runs `start` meanwhile.
-/// Also returns whether it has.
+/// Also returns whether `start` has run.
 ///
 /// # Errors
 /// The error of either function.

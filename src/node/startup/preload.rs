@@ -6,7 +6,7 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::mpsc::{self, RecvTimeoutError, TryRecvError};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -140,7 +140,7 @@ impl LoadingThread {
         mut port: LoadPort,
         new_store: impl FnOnce() -> Store + Send + 'static,
     ) -> io::Result<Self> {
-        let (main, mains) = mpsc::channel::<ShardMain>();
+        let (main, receiver) = mpsc::channel::<ShardMain>();
         let load = move || {
             if let Placement::Pinned(core) = placement {
                 // For memory near that core. The shard repeats this, and reports a failure.
@@ -149,18 +149,12 @@ impl LoadingThread {
             let mut store = new_store();
             loop {
                 // The router reports errors.
-                let main = match port.step(&mut store, clock::now()) {
-                    Ok(LoadStep::Loaded) => {
-                        mains.try_recv().map_err(|it| it == TryRecvError::Empty)
-                    }
-                    _ => mains
-                        .recv_timeout(POLL_INTERVAL)
-                        .map_err(|it| it == RecvTimeoutError::Timeout),
-                };
-                match main {
+                let has_loaded = port.step(&mut store, clock::now()) == Ok(LoadStep::Loaded);
+                match receiver.recv_timeout(if has_loaded { Duration::ZERO } else { POLL_INTERVAL })
+                {
                     Ok(main) => return main(store, port),
-                    Err(is_pending) if is_pending => {}
-                    Err(_) => return Ok(()),
+                    Err(RecvTimeoutError::Timeout) => {}
+                    Err(RecvTimeoutError::Disconnected) => return Ok(()),
                 }
             }
         };

@@ -121,11 +121,15 @@ impl RunningNode {
             self.check_disk()?;
             self.check_preconditions()?;
         }
-        self.hand_over(preloaded)
+        self.hand_over(preloaded, client)
     }
 
     /// Passes the node to a new process, and returns its PID.
-    fn hand_over(&mut self, preloaded: Option<Preloaded>) -> Result<u32, UpgradeError> {
+    fn hand_over(
+        &mut self,
+        preloaded: Option<Preloaded>,
+        client: &mut Client,
+    ) -> Result<u32, UpgradeError> {
         let quotas = Arc::new(memory_file("quotas")?);
         let issuer_keys = Some(super::issuer_keys::export(self.served.subscribe().get())?);
         let mut files = MemoryFiles {
@@ -139,6 +143,7 @@ impl RunningNode {
         self.jobs.close_for_upgrade();
         self.wait_for_scripts(None);
         self.plane.step_down();
+        let preloaded = preloaded.and_then(|it| self.if_following(it, client));
         let export_error = self.release_cache()?;
         if export_error.is_some() {
             files.keys.clear();
@@ -148,7 +153,9 @@ impl RunningNode {
         let loss = export_error.or(self.storage.journal.failure().map(str::to_owned));
         offer.journal_end = self.storage.journal.written().map(|position| position.0);
         // Only a full recovery finds the end of a failed journal.
-        let preloaded = preloaded.filter(|_| loss.is_none()).and_then(Preloaded::into_successor);
+        let preloaded = preloaded.filter(|_| loss.is_none());
+        let preloaded =
+            preloaded.and_then(|it| self.if_following(it, client)).map(|it| it.successor);
         // Beside a preloaded process, freeing the keys can wait until that serves.
         if preloaded.is_none() {
             set_phase(&self.shards, UpgradePhase::DropKeys);

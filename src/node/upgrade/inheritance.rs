@@ -185,7 +185,7 @@ impl Inheritance {
         storage.prepare_import(shards.len())
     }
 
-    /// Like [`Self::stand_by`], for the mesh gateway.
+    /// In the new process of an upgrade, keeps the mesh gateway from accepting connections yet.
     pub(crate) fn hold_mesh_gateway(&self, mesh: &MeshInbox) {
         if self.has_predecessor() {
             mesh.set_upgrade_phase(UpgradePhase::Standby);

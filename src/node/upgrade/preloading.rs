@@ -11,8 +11,8 @@ use super::requests::Client;
 use super::successor::Successor;
 use super::{RunningNode, StartError, UpgradeError};
 
-/// The second copy of the keys needs this fraction of their memory in addition, for the writes that
-/// arrive while it loads.
+/// For each this many bytes of keys, one more must be free for the writes that arrive while the second
+/// copy loads.
 const KEY_BYTES_PER_RESERVED_BYTE: u64 = 8;
 /// Free memory below which the new process is ended, before the kernel ends the larger old one.
 const MIN_FREE_BYTES: u64 = 32 << 20;
@@ -32,11 +32,13 @@ enum PauseReason {
     Failed(StartError),
     #[error("the journal grows faster than the new process reads it")]
     Behind,
+    #[error("the new process has ended after it had loaded them")]
+    Ended,
 }
 
 /// A new process that has loaded the keys, and follows the journal.
 pub(super) struct Preloaded {
-    successor: Successor,
+    pub(super) successor: Successor,
     _journal: KeptJournal,
 }
 
@@ -56,17 +58,6 @@ impl Drop for KeptJournal {
     }
 }
 
-impl Preloaded {
-    /// The process, unless it has failed since. Call this after the journal is closed.
-    pub(super) fn into_successor(self) -> Option<Successor> {
-        let successor = Some(self.successor).filter(Successor::is_following);
-        if successor.is_none() {
-            tracing::warn!("upgrade: the new process has lost the journal, and starts again");
-        }
-        successor
-    }
-}
-
 impl RunningNode {
     /// Lets a new process load the keys while this one serves. If clients will have to wait for keys
     /// after all, notifies `client` and the log first.
@@ -83,10 +74,27 @@ impl RunningNode {
             }
             Err(reason) => (None, reason),
         };
+        self.announce_pause(&reason, client);
+        Ok(preloaded)
+    }
+
+    /// Returns `preloaded` unless its process has ended, which is then announced.
+    pub(super) fn if_following(
+        &self,
+        preloaded: Preloaded,
+        client: &mut Client,
+    ) -> Option<Preloaded> {
+        let preloaded = Some(preloaded).filter(|it| it.successor.is_following());
+        if preloaded.is_none() {
+            self.announce_pause(&PauseReason::Ended, client);
+        }
+        preloaded
+    }
+
+    fn announce_pause(&self, reason: &PauseReason, client: &mut Client) {
         let notice = format!("Redis clients wait until the keys are loaded again, since {reason}");
         tracing::info!("upgrade: {notice}");
         client.notify(notice, self.key_bytes());
-        Ok(preloaded)
     }
 
     fn try_preload(&self, is_supported: bool) -> Result<(Preloaded, bool), PauseReason> {

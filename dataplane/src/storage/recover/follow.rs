@@ -37,17 +37,17 @@ struct OpenSegment<F> {
 pub struct JournalFollower<D: Disk> {
     disk: D,
     root: PathBuf,
-    place: LogLocation,
+    location: LogLocation,
     segment: OpenSegment<D::File>,
     /// The number of the first segment that was read, and the position of its first batch.
     first: (u64, Position),
     /// The position up to which the journal must be read for the snapshot to be consistent.
-    needed: Position,
+    snapshot_end: Position,
     replay: Replay,
     /// The number of the first frame that has not been replayed.
     next_frame: u64,
     window: Aligned,
-    found: Recovered,
+    recovered: Recovered,
 }
 
 impl<D: Disk> Recovery<'_, D> {
@@ -58,28 +58,28 @@ impl<D: Disk> Recovery<'_, D> {
     /// Fails at the first file or record that cannot be read or applied.
     pub fn follow(
         mut self,
-        homes: &mut LoadRouter<impl FnMut(ShardId)>,
+        router: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<JournalFollower<D>, RecoverError> {
-        let (known, needed) = self.newest_snapshot(homes)?;
-        let (disk, place, wanted) =
+        let (known, snapshot_end) = self.newest_snapshot(router)?;
+        let (disk, location, first_needed) =
             (self.bulk.disk().clone(), self.place(), known.earliest().next());
         // From the end, since the writer may still be removing obsolete segments.
-        let segments = segment_numbers(&disk, &place)?.into_iter().rev();
-        let mut segments = segments.filter_map(|it| open_segment(&disk, &place, it).transpose());
+        let segments = segment_numbers(&disk, &location)?.into_iter().rev();
+        let mut segments = segments.filter_map(|it| open_segment(&disk, &location, it).transpose());
         let segment = segments
-            .find(|segment| !matches!(segment, Ok(it) if it.head.first_position > wanted))
-            .ok_or_else(|| damaged(&place.dir, 0, "earlier segments are missing"))??;
+            .find(|segment| !matches!(segment, Ok(it) if it.head.first_position > first_needed))
+            .ok_or_else(|| damaged(&location.dir, 0, "earlier segments are missing"))??;
         Ok(JournalFollower {
             first: (segment.number, segment.head.first_position),
             replay: Replay::new(segment.head.first_position),
             next_frame: segment.frame,
             root: self.root.to_owned(),
             window: Aligned::new(WINDOW_BYTES),
-            found: Recovered { bytes: self.seen.read, ..self.found },
+            recovered: Recovered { bytes: self.seen.read, ..self.found },
             disk,
-            place,
+            location,
             segment,
-            needed,
+            snapshot_end,
         })
     }
 }
@@ -87,7 +87,7 @@ impl<D: Disk> Recovery<'_, D> {
 impl<D: Disk> JournalFollower<D> {
     /// Bytes of the snapshot and the journal that have been read.
     pub fn read_bytes(&self) -> u64 {
-        self.found.bytes
+        self.recovered.bytes
     }
 
     /// Sends the next frames to the shards. If there are none for now, waits until the shards have
@@ -97,10 +97,10 @@ impl<D: Disk> JournalFollower<D> {
     /// Fails if the journal is damaged, or a record cannot be applied.
     pub fn step(
         &mut self,
-        homes: &mut LoadRouter<impl FnMut(ShardId)>,
+        router: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<bool, RecoverError> {
         // First, since a segment gets its name only after the previous one is complete.
-        let next = open_segment(&self.disk, &self.place, self.segment.number + 1)?;
+        let next = open_segment(&self.disk, &self.location, self.segment.number + 1)?;
         let has_more = match next {
             Some(next) if next.frame <= self.next_frame => {
                 self.enter(next)?;
@@ -108,16 +108,17 @@ impl<D: Disk> JournalFollower<D> {
             }
             Some(next) => {
                 let before = self.segment.offset;
-                self.read_frames(Some(next.frame), homes)?;
+                self.read_frames(Some(next.frame), router)?;
                 if self.segment.offset == before {
                     return Err(self.damaged("a synced frame is unreadable"));
                 }
                 true
             }
-            None => self.read_frames(None, homes)?,
+            None => self.read_frames(None, router)?,
         };
         if !has_more {
-            homes.drain()?;
+            self.check_next_segment()?;
+            router.drain()?;
         }
         Ok(has_more)
     }
@@ -127,7 +128,7 @@ impl<D: Disk> JournalFollower<D> {
     fn read_frames(
         &mut self,
         end: Option<u64>,
-        homes: &mut LoadRouter<impl FnMut(ShardId)>,
+        router: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<bool, RecoverError> {
         let (len, start) = (self.read_window()?, self.segment.offset);
         let segment = &mut self.segment;
@@ -136,14 +137,14 @@ impl<D: Disk> JournalFollower<D> {
             if head.sequence == self.next_frame {
                 let mut sent = Ok(());
                 let replayed = self.replay.frame(&head, payload, &mut |at, records| {
-                    self.found.batches += 1;
-                    sent = sent.and_then(|()| homes.batch(at, records));
+                    self.recovered.batches += 1;
+                    sent = sent.and_then(|()| router.batch(at, records));
                 });
-                let path = || self.place.segment(segment.number);
+                let path = || self.location.segment(segment.number);
                 replayed.map_err(|gap| damaged(&path(), segment.offset, &gap.to_string()))?;
                 sent?;
                 self.next_frame += 1;
-                self.found.bytes += head.frame_bytes() as u64;
+                self.recovered.bytes += head.frame_bytes() as u64;
             }
             segment.frame += 1;
             segment.offset += head.frame_bytes() as u64;
@@ -166,12 +167,23 @@ impl<D: Disk> JournalFollower<D> {
             ErrorKind::UnexpectedEof => file.read_all_at(&mut self.window, *offset),
             _ => Err(error),
         });
-        read.map_err(|error| RecoverError::Io { path: self.place.segment(*number), error })
+        read.map_err(|error| RecoverError::Io { path: self.location.segment(*number), error })
+    }
+
+    /// Fails if the next segment has been removed, which a writer with a nearly full disk does.
+    fn check_next_segment(&self) -> Result<(), RecoverError> {
+        let next = self.segment.number + 1;
+        let has_later = segment_numbers(&self.disk, &self.location)?.iter().any(|it| *it > next);
+        // A listing can miss a file that is renamed meanwhile.
+        match has_later && open_segment(&self.disk, &self.location, next)?.is_none() {
+            true => Err(self.damaged("the next segment is missing")),
+            false => Ok(()),
+        }
     }
 
     fn enter(&mut self, next: OpenSegment<D::File>) -> Result<(), RecoverError> {
         let next_position = next.head.first_position;
-        self.found.closed.push(Closed { number: self.segment.number, next_position });
+        self.recovered.closed.push(Closed { number: self.segment.number, next_position });
         self.segment = next;
         if self.segment.frame < self.next_frame {
             return Ok(());
@@ -180,7 +192,7 @@ impl<D: Disk> JournalFollower<D> {
     }
 
     fn damaged(&self, reason: &str) -> RecoverError {
-        damaged(&self.place.segment(self.segment.number), self.segment.offset, reason)
+        damaged(&self.location.segment(self.segment.number), self.segment.offset, reason)
     }
 
     /// Loads the rest, after the writer has closed its journal at the position `end`.
@@ -190,21 +202,21 @@ impl<D: Disk> JournalFollower<D> {
     pub fn finish(
         mut self,
         end: Position,
-        homes: &mut LoadRouter<impl FnMut(ShardId)>,
+        router: &mut LoadRouter<impl FnMut(ShardId)>,
     ) -> Result<Recovered, RecoverError> {
-        while self.step(homes)? {}
-        let (position, end) = (self.replay.next(), end.max(self.needed));
+        while self.step(router)? {}
+        let (position, end) = (self.replay.next(), end.max(self.snapshot_end));
         if position <= end {
             let last = position.previous().0;
             return Err(self.damaged(&format!("it ends at batch {last} instead of {}", end.0)));
         }
-        homes.end()?;
+        router.end()?;
         let (numbers, (first, first_position)) =
-            (segment_numbers(&self.disk, &self.place)?, self.first);
+            (segment_numbers(&self.disk, &self.location)?, self.first);
         let obsolete = numbers.iter().filter(|number| **number < first);
         let closed = obsolete
             .map(|&number| Closed { number, next_position: first_position })
-            .chain(self.found.closed.into_iter().filter(|it| numbers.contains(&it.number)))
+            .chain(self.recovered.closed.into_iter().filter(|it| numbers.contains(&it.number)))
             .chain([Closed { number: self.segment.number, next_position: position }]);
         let path = self.root.join(SNAPSHOTS);
         let stored =
@@ -213,7 +225,7 @@ impl<D: Disk> JournalFollower<D> {
             end: LogEnd { segment: self.segment.number + 1, frame: self.next_frame, position },
             closed: closed.collect(),
             next_snapshot: stored.last().map_or(1, |number| number + 1),
-            ..self.found
+            ..self.recovered
         })
     }
 }
@@ -222,19 +234,19 @@ fn damaged(path: &Path, at: u64, reason: &str) -> RecoverError {
     RecoverError::Damaged { path: path.to_owned(), at, what: reason.to_owned() }
 }
 
-fn segment_numbers(disk: &impl Disk, place: &LogLocation) -> Result<Vec<u64>, RecoverError> {
-    let names = disk.list(&place.dir);
-    let names = names.map_err(|error| RecoverError::Io { path: place.dir.clone(), error })?;
+fn segment_numbers(disk: &impl Disk, location: &LogLocation) -> Result<Vec<u64>, RecoverError> {
+    let names = disk.list(&location.dir);
+    let names = names.map_err(|error| RecoverError::Io { path: location.dir.clone(), error })?;
     Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
 /// Opens a segment at its first frame; `None` if it does not exist.
 fn open_segment<D: Disk>(
     disk: &D,
-    place: &LogLocation,
+    location: &LogLocation,
     number: u64,
 ) -> Result<Option<OpenSegment<D::File>>, RecoverError> {
-    let (path, mut block) = (place.segment(number), Aligned::new(BLOCK_BYTES));
+    let (path, mut block) = (location.segment(number), Aligned::new(BLOCK_BYTES));
     let opened = disk.open(&path).and_then(|file| Ok((file.read_all_at(&mut block, 0)?, file)));
     let (len, file) = match opened {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -242,7 +254,7 @@ fn open_segment<D: Disk>(
         Ok(opened) => opened,
     };
     let head: SegmentHead = match FileHeader::decode(&block[..len], FileKind::Journal) {
-        Ok(header) if header.node == place.node => header.into(),
+        Ok(header) if header.node == location.node => header.into(),
         Ok(_) => return Err(RecoverError::Foreign { path }),
         Err(error) => return Err(RecoverError::Header { path, error }),
     };

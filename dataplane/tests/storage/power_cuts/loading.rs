@@ -98,6 +98,23 @@ fn following_a_journal_equals_a_restart() {
 }
 
 #[test]
+fn a_follower_notices_a_removed_segment() {
+    let (mut world, shards) = (World::new(1), Shards::default());
+    let (bulk, root, mut router) = (Bulk::plain(world.disk.clone()), root(), shards.router(1));
+    let mut follower = Recovery::new(&bulk, &root, IDENTITY, OnDamage::Refuse, &mut |_| ())
+        .follow(&mut router)
+        .expect("a sound directory");
+    for _ in 0..2 {
+        world.write().and_then(|()| world.sync()).expect("a sound disk");
+        world.power_cut();
+    }
+    world.disk.remove(&root.join("journal/0000000002")).expect("the second segment");
+    let mut steps = std::iter::repeat_with(|| follower.step(&mut router));
+    let last = steps.find(|step| !matches!(step, Ok(true)));
+    assert!(matches!(last, Some(Err(RecoverError::Damaged { .. }))), "{last:?}");
+}
+
+#[test]
 fn a_follower_notices_a_missing_end() {
     let (world, shards) = (closed(), Shards::default());
     let (bulk, root, mut router) = (Bulk::plain(world.disk.clone()), root(), shards.router(1));

@@ -311,7 +311,8 @@ impl Index {
         }
     }
 
-    /// Makes the leaves of `slot` grow at once to their share of `words` keys. 0 ends that.
+    /// Makes the leaves of `slot` grow at once to their share of `words` keys. With 0, they grow
+    /// on demand again.
     ///
     /// A snapshot delivers the keys of a slot in the order of their tags. In a leaf that is sized
     /// for the keys so far, all of them would have the same few home lines.

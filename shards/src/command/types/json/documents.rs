@@ -230,7 +230,7 @@ pub(crate) fn merge(c: &mut Context<'_>) -> Done {
     let document = c.document(key)?.0;
     let matches = document.map_or(Ok(Vec::new()), |it| it.select(&path).map(outermost))?;
     if matches.is_empty() {
-        // As in RedisJSON, a new document or member keeps its nulls.
+        // As in RedisJSON, a value for a missing key or path keeps its nulls.
         let is_null = patch == Json::Null;
         let mut plan = plan_set(document, &path, patch, None)?;
         if document.is_none() || !is_null || plan.edits.pop().is_none() {
