@@ -69,6 +69,12 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: 'Node {{ $labels.replica }} of {{ $labels.job }} is a slow replica. Check its disk, CPU and network.'
+  - alert: CorelaneStandbyLags
+    expr: max by (job, peer) (corelane_standby_lag_seconds) > 30
+    for: 2m
+    labels: {severity: warning}
+    annotations:
+      summary: 'The standby copy between {{ $labels.job }} and {{ $labels.peer }} is over 30 s old. `corelane status` has the reason.'
   - alert: CorelaneReloadRejected
     expr: sum by (job, instance) (increase(corelane_config_reloads_total{outcome="refused"}[15m])) > 0
     labels: {severity: warning}

@@ -42,5 +42,6 @@ pub mod tracking;
 pub mod watch;
 
 pub use base::{
-    ids, link, partition, replica_map, rng, slot, slot_map, stripes, swar, time, timer_wheel,
+    ids, link, pairing, partition, replica_map, rng, slot, slot_map, stripes, swar, time,
+    timer_wheel,
 };

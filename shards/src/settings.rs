@@ -178,6 +178,8 @@ pub struct Settings {
     pub durability: Durability,
     /// Size of the replication backlog.
     pub backlog_size: BacklogSize,
+    /// Maximum bytes in flight from a source cluster to its standby.
+    pub standby_window: u64,
     /// The value of `save`, which is accepted for compatibility and has no effect.
     pub save: String,
     /// The node's availability zone, for clients that prefer a nearby node.
@@ -255,6 +257,7 @@ impl Default for Settings {
             connection_shards: 0,
             durability: Durability::None,
             backlog_size: BacklogSize::default(),
+            standby_window: 8 << 20,
             save: String::new(),
             availability_zone: Vec::new(),
             port: 6379,

@@ -122,6 +122,12 @@ fn add_cluster_routes(routes: Routes) -> Routes {
             |it, by, request| it.revoke(by, request),
         )
         .write(
+            "/api/v1/cluster/switchover",
+            "Make this standby the source of the cache.",
+            Role::Admin,
+            |it, by, request| it.switch_over(by, request),
+        )
+        .write(
             "/api/v1/cluster/export",
             "Describe this cluster to others.",
             Role::Admin,

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::pairing::{Pairing, PairingProposal};
 use base::replica_map::{Proposal, ReplicaMap};
 use raft::NodeId;
 use raft::peer::{LinkHandler, LinkTls};
@@ -25,7 +26,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const NEW_RECORDS: Feature = Feature { name: "this kind of value in a replicated cache", level: 4 };
 
 /// The data plane's side of a cluster. The binary implements it without blocking.
-pub trait DataPlane: LinkHandler {
+pub trait DataPlane: LinkHandler + super::StandbyPlane {
     /// Passes the current cluster state to the data plane. Called after each applied Raft command,
     /// and once a second.
     fn update(&self, cluster: &ClusterState);
@@ -111,6 +112,10 @@ pub struct ClusterState {
     /// Proposes a change to the placement of the cache's primaries and replicas, without waiting
     /// for the result.
     pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,
+    /// The pairing with a standby or source cluster, as committed together with `replica_map`.
+    pub pairing: Option<Pairing>,
+    /// Proposes a change of the pairing, without waiting for the result.
+    pub propose_pairing: Arc<dyn Fn(PairingProposal) + Send + Sync>,
 }
 
 type Resolved = HashMap<String, SocketAddr>;
@@ -170,7 +175,7 @@ async fn first_reachable(candidates: &[SocketAddr]) -> Option<SocketAddr> {
 
 /// Whether this node is in contact with a Raft leader. A known leader is not enough: a non-voter
 /// holds no election, so it keeps naming a leader that it cannot reach.
-fn has_leader(member: &Member) -> bool {
+pub(super) fn has_leader(member: &Member) -> bool {
     member.group.status().leader.is_some() && member.group.leaderless_for() < LEADER_TIMEOUT
 }
 
@@ -180,12 +185,12 @@ async fn publish(
     resolved: watch::Receiver<Resolved>,
 ) {
     let (mut replicated, propose) = (member.replicated.clone(), proposer(&member));
-    let me = member.id();
+    let (me, propose_pairing) = (member.id(), super::standby::proposer(&member));
     loop {
-        let (revision, replica_map) = {
+        let (revision, replica_map, pairing) = {
             let state = replicated.borrow_and_update();
             let revision = state.knows_node(me).then(|| state.configuration.revision());
-            (revision, state.replica_map.clone())
+            (revision, state.replica_map.clone(), state.pairing.clone())
         };
         let peer_address = |(node, address): (NodeId, String)| {
             let socket = address.parse().ok().or_else(|| resolved.borrow().get(&address).copied());
@@ -204,6 +209,8 @@ async fn publish(
                 revision,
                 replica_map,
                 propose,
+                pairing,
+                propose_pairing: propose_pairing.clone(),
             });
         }
         if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, replicated.changed()).await {

@@ -81,6 +81,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         is_used: |document| document["spec"].get("settings").is_some(),
     },
     DocumentFeature {
+        feature: Feature { name: "spec.cluster.standbyOf of a Keyspace", level: 5 },
+        kind: "Keyspace",
+        is_used: |document| document["spec"]["cluster"].get("standbyOf").is_some(),
+    },
+    DocumentFeature {
         feature: Feature { name: "spec.cluster.slowNodes of a Keyspace", level: 5 },
         kind: "Keyspace",
         is_used: |document| document["spec"]["cluster"].get("slowNodes").is_some(),

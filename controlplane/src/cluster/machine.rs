@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use base::pairing::{Pairing, PairingProposal};
 use base::replica_map::{Proposal, ReplicaMap, ReplicaSet};
 use documents::configuration::{
     AuditEntry, Change, ConfigState, LoadedConfiguration, Secret, Stale,
@@ -41,6 +42,8 @@ pub(super) enum Command {
     /// A compare-and-swap of the replica map, which places the cache's primaries and replicas on
     /// nodes.
     Place(Proposal),
+    /// A compare-and-swap of the pairing with a standby or source cluster.
+    Pair(PairingProposal),
     /// A change to the tokens of workers and sidecars, or to the registered service instances.
     Mesh(MeshCommand),
     /// A change of the certificates and challenges of `--acme`.
@@ -81,6 +84,9 @@ pub(super) struct Replicated {
     /// The placement of the cache's primaries and replicas, while the cache is replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) replica_map: Option<ReplicaMap>,
+    /// The pairing with a standby or source cluster, if there has ever been one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) pairing: Option<Pairing>,
     /// The tokens of workers and sidecars, and the registered service instances.
     #[serde(default, skip_serializing_if = "MeshState::is_unused")]
     pub(super) mesh: Arc<MeshState>,
@@ -91,9 +97,11 @@ pub(super) struct Replicated {
 
 impl Replicated {
     fn write(&mut self, change: Change, first_set: Option<ReplicaSet>) -> Response {
+        let at_ms = change.at_ms;
         match Arc::make_mut(&mut self.configuration).write(change) {
             Ok(revision) => {
                 placement::follow_spec(&mut self.replica_map, &self.configuration, first_set);
+                placement::follow_standby_of(&mut self.pairing, &self.configuration, at_ms);
                 Response::Revision(revision)
             }
             Err(Stale) => Response::Stale,
@@ -161,6 +169,11 @@ impl ConfigMachine {
             }
             Command::Place(proposal) => {
                 let is_done = state.replica_map.as_mut().is_some_and(|map| map.commit(proposal));
+                if is_done { Response::Done } else { Response::Stale }
+            }
+            Command::Pair(proposal) => {
+                let map = state.replica_map.as_ref();
+                let is_done = map.is_some_and(|map| proposal.commit(&mut state.pairing, map));
                 if is_done { Response::Done } else { Response::Stale }
             }
             // Idempotent, because an interrupted bootstrap is repeated.

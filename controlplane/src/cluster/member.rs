@@ -498,6 +498,7 @@ impl Member {
             ISSUE => written(&self.issue(&read(body)?)?),
             PING => written(&()),
             FAILOVER => read(body).map(|it| self.request_failover(it)).and_then(|()| written(&())),
+            super::standby::SWITCHOVER => written(&self.switch_over_here(read(body)?).await),
             stats::STATS => written(&self.stats().await),
             stats::SLOW_COMMANDS => written(&self.slow_commands().await),
             stats::EDGES => written(&self.edges().await),

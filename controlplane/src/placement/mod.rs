@@ -4,6 +4,7 @@
 //! The map begins with the revision that adds `spec.cluster` to the Keyspace, and ends with the one
 //! that removes it. In between, only the nodes' data planes change it.
 
+mod pairing;
 mod rebalancing;
 mod status;
 mod topology;
@@ -13,6 +14,8 @@ use documents::configuration::{Change, ConfigState, DocumentChange};
 use documents::resources::Key;
 use serde_json::Value;
 
+pub use pairing::{PairingRole, PairingStatus};
+pub(crate) use pairing::{check_pairing, follow_standby_of};
 pub(crate) use rebalancing::{check_rebalancing, check_removal, describe_plan};
 pub use status::{CacheMove, CacheReport, CacheRole, CacheShare, CacheStatus, SlowReplica};
 pub(crate) use topology::{TopologyError, check_topology, first_set, fit_spec};

@@ -61,6 +61,9 @@ pub struct CacheStatus {
     /// The RDB file with the keys that the node had before it became a replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub saved_keys: Option<String>,
+    /// The cluster's pairing with a standby or source cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pairing: Option<super::PairingStatus>,
 }
 
 /// A replica that is slow, or has been and has not proved its speed since.

@@ -49,6 +49,16 @@ pub(crate) enum TopologyError {
          wait until `corelane status` shows one primary"
     )]
     Sharded,
+    #[error(
+        "cannot have `standbyOf` while the cache is sharded; apply `primaries: 1` first, and wait until \
+         `corelane status` shows one primary"
+    )]
+    ShardedStandby,
+    #[error(
+        "cannot have several primaries: a sharded cache can neither have nor be a standby, and this one \
+         is paired with {0}. Remove `standbyOf` first"
+    )]
+    Paired(String),
 }
 
 pub(crate) fn check_topology(spec: ClusterSpec, group: &GroupStatus) -> Result<(), TopologyError> {

@@ -2,11 +2,11 @@
 
 use base::replica_map::{Acknowledge, ClusterSpec};
 use documents::configuration::plan::PlanError;
-use documents::configuration::{ConfigState, DocumentChange};
+use documents::configuration::{ConfigState, DocumentChange, Writer};
 
 use super::{ControlPlane, WriteError};
 use crate::api::Fault;
-use crate::cluster::ReplicationPlan;
+use crate::cluster::{NOT_A_STANDBY, ReplicationPlan, SwitchoverRequest, SwitchoverResult};
 use crate::placement::{self, TopologyError};
 
 pub(super) fn warning(text: &str) -> Fault {
@@ -62,7 +62,15 @@ impl ControlPlane {
         state: &ConfigState,
         changes: &[DocumentChange],
     ) -> Result<ReplicationPlan, WriteError> {
+        let cluster = self.cluster.get();
+        let pairing = cluster.and_then(|it| it.pairing());
+        let paired = placement::check_pairing(
+            changes,
+            pairing.as_ref(),
+            cluster.is_some_and(|it| it.is_sharded()),
+        );
         let planned = match spec {
+            _ if paired.is_err() => paired.map(|()| ReplicationPlan::default()),
             Some(spec) => self.cluster()?.ok_or(TopologyError::Alone).and_then(|it| {
                 it.plan_replication(spec, placement::changed_maxmemory(state, changes))
             }),
@@ -75,6 +83,22 @@ impl ControlPlane {
         };
         planned
             .map_err(|error| WriteError::Refused(format!("Keyspace default: spec.cluster {error}")))
+    }
+
+    /// Makes this cluster the source of its pairing.
+    pub(crate) fn switch_over(
+        &self,
+        writer: &Writer,
+        request: &SwitchoverRequest,
+    ) -> Result<SwitchoverResult, WriteError> {
+        let cluster = self.cluster()?.ok_or_else(|| WriteError::Refused(NOT_A_STANDBY.into()))?;
+        let result = cluster.switch_over(*request)?;
+        let what = if request.force { "cluster switchover --force" } else { "cluster switchover" };
+        // The roles have changed, so the caller must get the result in any case.
+        if let Err(error) = self.record(cluster, writer, what) {
+            tracing::warn!(?error, "the audit log lacks a switchover");
+        }
+        Ok(result)
     }
 
     /// Waits until newly written cache replication settings (`spec.cluster`) are in effect, so that

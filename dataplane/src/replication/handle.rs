@@ -7,13 +7,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use shards::link::MemberId;
+use shards::pairing::{Pairing, PairingProposal};
 use shards::replica_map::{Incarnation, Proposal, ReplicaMap};
+use shards::replication::standby::PairStatus;
 use shards::replication::{Capacity, Endpoint, Progress, ReplicaDelay, Successor};
 use shards::settings::Settings;
 
 use super::port::{Shared, ThreadPorts};
 use super::replica_set::ReplicaSetView;
 use super::service::Service;
+use super::standby::StandbyLink;
 use crate::driver::Waker;
 use crate::peer::{IncomingLink, PeerDirectory};
 use crate::publish::Publisher;
@@ -62,6 +65,10 @@ pub struct ClusterUpdate {
     pub requires_new_records: bool,
     /// Sends a proposal to Raft without waiting.
     pub propose: Arc<dyn Fn(Proposal) + Send + Sync>,
+    /// The pairing with a standby or source cluster, as committed together with `map`.
+    pub pairing: Option<Pairing>,
+    /// Sends a change of the pairing to Raft without waiting.
+    pub propose_pairing: Arc<dyn Fn(PairingProposal) + Send + Sync>,
 }
 
 /// The replication status of this node.
@@ -85,6 +92,8 @@ pub struct ReplicationStatus {
     pub problems: Vec<String>,
     /// The file with the keys that the node had before it replicated.
     pub saved_keys: Option<PathBuf>,
+    /// The pairing with a standby or source cluster.
+    pub pairing: Option<PairStatus>,
 }
 
 /// A node's replica set in a sharded cache, and the hash slots that this set owns.
@@ -130,6 +139,8 @@ struct Thread {
 
 /// The node's handle on replication.
 pub struct Replication {
+    /// The node's end of the calls between a standby cluster and its source.
+    pub standby: Arc<StandbyLink>,
     shared: Arc<Shared>,
     incarnation: Incarnation,
     settings: Publisher<Settings>,
@@ -149,7 +160,8 @@ impl Replication {
         let (shared, incarnation) = (setup.ports.shared.clone(), setup.incarnation);
         let settings = setup.settings.clone();
         let thread = Mutex::new(Thread { setup: Some(setup), ..Thread::default() });
-        Self { shared, incarnation, settings, mailbox: Arc::default(), thread }
+        let standby = StandbyLink::new(shared.clone());
+        Self { standby, shared, incarnation, settings, mailbox: Arc::default(), thread }
     }
 
     /// A waker with which the journal wakes the replication thread.
@@ -177,8 +189,11 @@ impl Replication {
             |setup: &mut ReplicationSetup| update.map.is_some() || setup.ports.starts_as_replica;
         if let Some(setup) = thread.setup.take_if(is_needed) {
             let (journal, mailbox) = (thread.journal.take(), self.mailbox.clone());
+            let standby = self.standby.clone();
             let run = move || {
-                if let Err(error) = Service::new(setup, journal, mailbox).and_then(Service::run) {
+                if let Err(error) =
+                    Service::new(setup, journal, mailbox, standby).and_then(Service::run)
+                {
                     fatal::exit(format_args!("replication has failed: {error}"));
                 }
             };

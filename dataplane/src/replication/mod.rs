@@ -24,12 +24,14 @@ mod report;
 mod service;
 mod session;
 mod slots;
+mod standby;
 mod stores;
 
 pub use disk::{CHECKPOINT_FILE, read_checkpoint, write_checkpoint};
 pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus, ShareStatus};
 pub use port::{ReplicationPort, ThreadPorts};
 pub use replica_set::{ReplicaSetNode, ReplicaSetView};
+pub use standby::{Completion, SourceDialer, StandbyLink};
 
 use rustix::time::{ClockId, clock_gettime};
 use shards::time::Nanos;

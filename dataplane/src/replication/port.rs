@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use shards::journal::{Batches, Position};
 use shards::link::MemberId;
 use shards::replica_map::Epoch;
+use shards::replication::standby::LocalCatalog;
 use shards::replication::{
     ClusterTopology, ConfirmedPositions, FailoverRequest, ReadGate, ResyncChunk, SlotPlan,
     Topology, Upstream,
@@ -35,6 +36,16 @@ pub(crate) enum Mode {
     Fencing,
     /// The shard is a replica: only the replication thread changes the store.
     Replica,
+    /// The shard is part of the primary of a standby cluster, or of a sealed source: only the
+    /// replication thread changes the store, but clients read, and the changes go to the replicas.
+    Standby,
+}
+
+impl Mode {
+    /// Whether the shard is part of a primary that serves clients.
+    pub(crate) fn is_primary(self) -> bool {
+        matches!(self, Self::Primary | Self::Standby)
+    }
 }
 
 /// Where Redis clients are served.
@@ -107,6 +118,8 @@ pub(crate) enum Command {
     Walk(Option<(u64, StripeSet)>),
     /// Start (`true`) or stop (`false`) a dump of the store for a backup.
     Dump(bool),
+    /// Asks for the entries of the catalog that a standby does not copy.
+    ReadCatalog(Arc<OnceLock<LocalCatalog>>),
 }
 
 /// A replication command in transit to a shard. Until it is executed, keys are not redistributed
@@ -196,6 +209,8 @@ pub(crate) struct Shared {
     /// Whether a shard has accepted a write whose write-ahead log record type nodes of older
     /// releases cannot read.
     pub(crate) has_new_records: Arc<AtomicBool>,
+    /// Whether this primary of a standby has had an incomplete copy for some time.
+    pub(crate) has_partial_copy: AtomicBool,
     /// Whether a client that this node relays has ever sent READONLY.
     pub(crate) has_readonly_clients: AtomicBool,
     /// On a node without a write-ahead log, the replication stream position of the latest batch of
@@ -286,6 +301,7 @@ impl ThreadPorts {
             confirmed_by_replicas: Arc::default(),
             failover: Arc::default(),
             has_new_records: Arc::default(),
+            has_partial_copy: AtomicBool::new(false),
             has_readonly_clients: AtomicBool::new(false),
             last_batch: AtomicU64::new(0),
             shards: (0..shards).map(|_| ShardFlags::default()).collect(),

@@ -104,7 +104,8 @@ pub(super) fn status(
         in_sync: set.map_or(0, |set| set.in_sync.len()),
         replica_delays: session.replicator.replica_delays(),
         problems,
-        saved_keys: session.saved_keys.clone(),
+        saved_keys: session.standby.saved_keys().or_else(|| session.saved_keys.clone()),
+        pairing: session.standby.pair.status(now),
     }
 }
 
@@ -144,6 +145,7 @@ pub(super) fn log_changes(before: Option<&ReplicationStatus>, now: &ReplicationS
         );
     }
     log_slow_replicas(before, now);
+    super::standby::log_changes(before.and_then(|it| it.pairing.as_ref()), now.pairing.as_ref());
     // The details after a colon may change from moment to moment.
     let subject = |problem: &str| problem.split(':').next().map(str::to_owned);
     let is_new = |problem: &&String| {

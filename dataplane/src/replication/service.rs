@@ -24,6 +24,7 @@ use super::replica_set::KnownEndpoints;
 use super::report;
 use super::session::{GATHER_TIME, Resources, Session};
 use super::slots::SlotControl;
+use super::standby::{Standby, StandbyLink};
 use super::stores::Stores;
 use crate::driver::Wait;
 use crate::peer::PeerDirectory;
@@ -47,6 +48,7 @@ const DISCOVERY_TIME: Nanos = millis(2_000);
 pub(super) struct Service {
     node: Resources,
     session: Option<Session>,
+    standby_link: Arc<StandbyLink>,
     mailbox: Arc<Mutex<Mailbox>>,
     shards: Arc<[Arc<ShardHandle>]>,
     settings: Subscriber<Settings>,
@@ -87,6 +89,7 @@ impl Service {
         setup: ReplicationSetup,
         journal: Option<JournalPort>,
         mailbox: Arc<Mutex<Mailbox>>,
+        standby_link: Arc<StandbyLink>,
     ) -> io::Result<Self> {
         let (ports, (shards, wakers)) = (setup.ports, setup.shards);
         let links = Links::new()?;
@@ -111,6 +114,7 @@ impl Service {
                 data_dir: setup.data_dir,
             },
             session: None,
+            standby_link,
             mailbox,
             shards,
             settings: setup.settings.subscribe(),
@@ -233,7 +237,7 @@ impl Service {
         (self.hello.map_id, self.hello.first_password) = (map.id, settings.requirepass.clone());
         let (map_id, is_known) = (map.id, stored.is_some());
         let session = self.session.insert(Session::new(
-            replicator,
+            (replicator, Standby::new(self.standby_link.clone(), self.incarnation ^ map_id)),
             update,
             &self.node.data_dir,
             map_id,
@@ -321,6 +325,7 @@ impl Service {
         session.replicator.tick(local, now);
         session.act(&mut self.node, is_stalled, now);
         self.node.links.flush();
+        session.tick_standby(&mut self.node, self.settings.get(), now);
         if session
             .gathered_since
             .is_some_and(|since| always || now.mono.since(since) >= GATHER_TIME)
@@ -374,7 +379,7 @@ impl Service {
     }
 
     fn direct_shards(&mut self, session: &mut Session, now: Nanos) {
-        let mode = session.next_mode(&mut self.node);
+        let mode = session.next_mode(&mut self.node, now);
         let is_sharded = session.cluster.map.as_ref().is_some_and(|map| map.is_sharded());
         let route = match session.replicator.serving_primary() {
             _ if is_sharded && session.replicator.role() != Role::Primary => {
@@ -383,7 +388,7 @@ impl Service {
                 if mode == Mode::Replica && knows_all { Route::Redirect } else { Route::Wait }
             }
             Some((node, epoch)) if node != session.cluster.me => Route::Remote(node, epoch),
-            Some(_) if mode == Mode::Primary => Route::Local,
+            Some(_) if session.admits_clients(&self.node, mode, now) => Route::Local,
             _ => Route::Wait,
         };
         let slots =
@@ -397,7 +402,7 @@ impl Service {
             || !self.node.stores.has_upstream(upstream.as_ref())
         {
             let topology = report::topology(session, &self.node.links, &self.hello.endpoint, now);
-            let topology = topology.filter(|_| mode == Mode::Primary).map(Arc::new);
+            let topology = topology.filter(|_| mode.is_primary()).map(Arc::new);
             self.node.stores.direct(
                 mode,
                 route,

@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 
 use shards::journal::{Position, split_records};
 use shards::replica_map::{MapChange, Proposal};
+use shards::replication::standby::Access;
 use shards::replication::{
     Action, Anchor, Checkpoint, GateLease, LocalState, Offset, Replicator, StoreMode, join_ranges,
     millis,
 };
+use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 
 use super::backup::Backup;
@@ -16,9 +18,11 @@ use super::disk::Disk;
 use super::failover::PendingFailover;
 use super::gathering::Gathering;
 use super::handle::ClusterUpdate;
+use super::lease_clock;
 use super::links::Links;
-use super::port::Mode;
+use super::port::{Mode, Route};
 use super::slots::SlotControl;
+use super::standby::Standby;
 use super::stores::{Output, Stores};
 
 /// Bytes of replicated writes that a replica buffers before it passes them to the shards and the
@@ -47,6 +51,7 @@ pub(super) struct Resources {
 
 pub(super) struct Session {
     pub(super) replicator: Replicator,
+    pub(super) standby: Standby,
     pub(super) cluster: ClusterUpdate,
     pub(super) checkpoint: Checkpoint,
     /// Number of hash slots, across the whole cache, that still have to migrate to another replica
@@ -71,7 +76,7 @@ pub(super) struct Session {
 
 /// Candidate paths for the backup of the keys that a node had before it joined the replicated
 /// cache. An existing file is never replaced.
-fn backup_paths(data_dir: &Path, map_id: u64) -> impl Iterator<Item = PathBuf> {
+pub(super) fn backup_paths(data_dir: &Path, map_id: u64) -> impl Iterator<Item = PathBuf> {
     let suffixes = std::iter::once(String::new()).chain((2_u64..).map(|n| format!("-{n}")));
     suffixes.map(move |suffix| data_dir.join(format!("before-replication-{map_id}{suffix}.rdb")))
 }
@@ -95,14 +100,16 @@ impl Session {
     /// Creates a replication session. `stored` is the node's replication checkpoint, if it is from
     /// the same replicated cache.
     pub(super) fn new(
-        replicator: Replicator,
+        (replicator, mut standby): (Replicator, Standby),
         cluster: ClusterUpdate,
         data_dir: &Path,
         map_id: u64,
         stored: Option<Checkpoint>,
     ) -> Self {
+        standby.pair.set_pairing(cluster.pairing.clone(), lease_clock());
         Self {
             replicator,
+            standby,
             unbalanced_slots: unbalanced_slots(&cluster),
             cluster,
             has_own_keys: stored.is_none(),
@@ -119,7 +126,16 @@ impl Session {
     }
 
     pub(super) fn set_cluster(&mut self, cluster: ClusterUpdate) {
+        self.standby.pair.set_pairing(cluster.pairing.clone(), lease_clock());
         (self.unbalanced_slots, self.cluster) = (unbalanced_slots(&cluster), cluster);
+    }
+
+    pub(super) fn tick_standby(&mut self, node: &mut Resources, settings: &Settings, now: Now) {
+        if let Err(error) =
+            self.standby.tick(node, (&self.replicator, &self.cluster), settings, now)
+        {
+            self.fail(format!("it cannot read the source's changes: {error}"), now.mono);
+        }
     }
 
     /// How much longer this primary leaves new writes with its shards; see [`Gathering`].
@@ -129,20 +145,27 @@ impl Session {
 
     /// Passes the shards' new writes and key chunks to the replication state machine.
     pub(super) fn collect(&mut self, node: &mut Resources, now: Nanos) {
+        let mut position = node.stores.next_batch.unwrap_or(Position(0));
         let (outputs, has_discarded) = node.stores.collect();
         for output in outputs {
             match output {
                 Output::Batches(bytes, count) => {
+                    let bytes = self.standby.restore_batches(position, bytes);
+                    position.0 += count;
                     self.gathering.record(bytes.len(), count, now);
                     self.replicator.append(bytes, count);
                 }
-                Output::Chunk(chunk) => self.replicator.add_chunk(chunk),
-                Output::Published(messages) => self.replicator.publish(messages),
-                Output::Dump(chunk) => {
-                    if let Some(backup) = &self.backup {
-                        backup.add(chunk);
+                Output::Chunk(chunk) => {
+                    let view = self.replicator.primary_view();
+                    if let Some(chunk) = self.standby.pair.add_chunk(view.as_ref(), chunk) {
+                        self.replicator.add_chunk(chunk);
                     }
                 }
+                Output::Published(messages) => self.replicator.publish(messages),
+                Output::Dump(chunk) => match &self.backup {
+                    Some(backup) => backup.add(chunk),
+                    None => self.standby.add_dump(chunk),
+                },
             }
         }
         if node.stores.take_failure() {
@@ -164,16 +187,22 @@ impl Session {
 
     /// The replication mode that the shards must enter next on their way to the one that the
     /// replication state machine wants.
-    pub(super) fn next_mode(&mut self, node: &mut Resources) -> Mode {
+    pub(super) fn next_mode(&mut self, node: &mut Resources, now: Nanos) -> Mode {
         let (stores, end) = (&mut node.stores, node.disk.end());
         let is_drained = stores.is_settled()
             && stores.next_batch.is_none_or(|next| next == node.disk.end().next());
+        let takes_writes = self.standby.pair.access(now) == Access::ReadWrite;
+        let primary = if takes_writes { Mode::Primary } else { Mode::Standby };
         match (self.replicator.wanted_mode(), stores.mode()) {
             (StoreMode::Primary, Mode::Replica) => {
                 stores.next_batch = self.checkpoint.anchor().map(|_| end.next());
-                Mode::Primary
+                primary
             }
-            (StoreMode::Primary, _) => Mode::Primary,
+            (StoreMode::Primary, Mode::Standalone) if takes_writes => primary,
+            (StoreMode::Primary, Mode::Fencing) if is_drained => primary,
+            // No command may see some shards that take writes, and others that do not.
+            (StoreMode::Primary, mode) if mode != primary => Mode::Fencing,
+            (StoreMode::Primary, _) => primary,
             (StoreMode::Replica, Mode::Fencing) if is_drained => {
                 stores.next_batch = None;
                 Mode::Replica
@@ -183,12 +212,20 @@ impl Session {
         }
     }
 
+    /// Whether this node, which is the primary, serves clients while its shards are told to be in `mode`.
+    pub(super) fn admits_clients(&self, node: &Resources, mode: Mode, now: Nanos) -> bool {
+        let stores = &node.stores;
+        let is_reached =
+            stores.route() == Route::Local || stores.mode() == mode && stores.is_settled();
+        mode.is_primary() && is_reached && self.standby.pair.access(now) != Access::Held
+    }
+
     /// The replication mode that all shards have actually reached, which the replication state
     /// machine may rely on. `None` during a transition.
     fn reached_mode(&mut self, node: &mut Resources, now: Nanos) -> Option<StoreMode> {
         match node.stores.mode() {
             _ if !node.stores.is_settled() => None,
-            Mode::Primary => Some(StoreMode::Primary),
+            Mode::Primary | Mode::Standby => Some(StoreMode::Primary),
             Mode::Replica if self.has_own_keys => {
                 self.save_own_keys(node, now);
                 None
@@ -317,7 +354,7 @@ impl Session {
                 Action::Anchor(offset, history) => {
                     let position = node.disk.end();
                     node.stores.next_batch =
-                        (node.stores.mode() == Mode::Primary).then_some(position.next());
+                        node.stores.mode().is_primary().then_some(position.next());
                     self.checkpoint.copy = Some((Anchor { position, offset }, history));
                     self.save_checkpoint(node);
                 }

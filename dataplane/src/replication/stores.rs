@@ -2,11 +2,12 @@
 //! produce or apply, and their key scans for resyncs.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::{Arc, OnceLock};
 
 use shards::journal::{BatchHead, Batches, Position, Record, RecordError};
 use shards::partition::Partition;
+use shards::replication::standby::LocalCatalog;
 use shards::replication::{Capacity, GateLease, ResyncChunk, Topology, Upstream, millis};
 use shards::store::{DumpChunk, DumpError};
 use shards::stripes::StripeSet;
@@ -506,6 +507,13 @@ impl Stores {
 
     pub(super) fn walk(&mut self, walk: Option<(u64, StripeSet)>) {
         self.broadcast(|| Command::Walk(walk));
+    }
+
+    /// Asks the first shard for its catalog, after all batches so far.
+    pub(super) fn read_catalog(&mut self) -> Arc<OnceLock<LocalCatalog>> {
+        let result = Arc::<OnceLock<_>>::default();
+        self.channels[0].send(Command::ReadCatalog(result.clone()), None);
+        result
     }
 
     pub(super) fn dump(&mut self, is_on: bool) {

@@ -301,7 +301,7 @@ impl<D: Driver> Context<'_, D> {
         };
         self.commit.take_snapshot(self.shard, end);
         let member = self.commit.member.as_mut().filter(|_| is_replicated);
-        let held = member.and_then(|member| member.step_walk(self.shard, end));
+        let held = member.and_then(|it| it.step_walk(self.shard, it.applied.unwrap_or(end)));
         match self.commit.snapshot {
             Some(SnapshotStep::Held(slot)) => Some(slot),
             _ => held,

@@ -8,9 +8,10 @@ use std::sync::atomic::{Ordering, fence};
 
 use shards::command::Shard;
 use shards::ids::{ClientId, DbId, SlotId};
-use shards::journal::{Batches, Loader, Position, Recorder, SlotRange, WholeValues};
+use shards::journal::{BatchHead, Batches, Loader, Position, Recorder, SlotRange, WholeValues};
 use shards::replication::{ResyncChunk, ShardReplica, ShardReplication};
 use shards::snapshot::{Chunk, Walk};
+use shards::store::Store;
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
 
@@ -59,6 +60,8 @@ pub(super) struct ShardMember {
     /// On a replica, the replication stream position of the last batch of writes applied to the
     /// store.
     pub(super) applied: Option<Position>,
+    /// On a standby, the batches that wait until no command holds a slot.
+    pub(super) deferred: Option<Batches>,
     /// Batches of writes that have not been sent to the replication thread yet.
     buffer: Option<Box<StreamBuffer>>,
     walk: Option<OutgoingWalk>,
@@ -84,6 +87,7 @@ impl ShardMember {
             route,
             unsettled: None,
             applied: None,
+            deferred: None,
             buffer: None,
             walk: None,
             is_dumping: false,
@@ -121,7 +125,10 @@ impl ShardMember {
             self.unsettled.filter(|_| mode == self.mode).map_or(now.mono, |(_, since)| since);
         self.unsettled = Some((generation, since));
         (self.mode, self.route, self.applied) =
-            (mode, route, (mode == Mode::Replica).then_some(end));
+            (mode, route, matches!(mode, Mode::Replica | Mode::Standby).then_some(end));
+        // While a standby is fenced, commands from other shards may still arrive.
+        shard.store.keeps_expired =
+            mode == Mode::Standby || mode == Mode::Fencing && shard.store.keeps_expired;
         if route != Route::Local && !keeps_clients {
             self.gated.clear();
         }
@@ -166,9 +173,13 @@ impl ShardMember {
         // A snapshot that is amid a large collection must see its changes, which only the recorder shows.
         let idle_recorder = store.recorder.take_if(|recorder| !recorder.is_following());
         let mark = store.recorder.as_mut().map(|recorder| recorder.mark());
-        let applied = shard.without_key_events(|store| {
+        let load = |store: &mut Store| {
             batches.iter().try_for_each(|(at, records)| loader.batch(store, at, records, now))
-        });
+        };
+        let applied = match self.mode {
+            Mode::Standby => shard.with_invalidations(load),
+            _ => shard.without_key_events(load),
+        };
         let store = &mut shard.store;
         match store.recorder.as_mut().zip(mark) {
             Some((recorder, mark)) => recorder.discard_open(mark),
@@ -200,6 +211,18 @@ impl ShardMember {
         recorder.last_batch(&mut |piece| buffer.bytes.extend_from_slice(piece));
         buffer.marks.push((position, buffer.bytes.len()));
         buffer.fragments.push(recorder.last_fragments());
+    }
+
+    /// On a standby, streams an empty fragment for each of the applied `batches`, as all `shards` do.
+    pub(super) fn report_applied(&mut self, batches: &Batches, shards: u16) {
+        let empty = &mut self.port.empty_buffers;
+        let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
+        for mark in batches.marks() {
+            buffer.bytes.extend_from_slice(&BatchHead(0).encode());
+            buffer.marks.push((mark.position, buffer.bytes.len()));
+            buffer.fragments.push(shards);
+        }
+        self.flush();
     }
 
     /// Moves the shard's PUBLISH messages into the next buffer for the replication thread, unless
@@ -238,7 +261,7 @@ impl ShardMember {
     /// have confirmed all writes up to `end`, the stream position when the reply was built.
     pub(super) fn is_open_for(&self, end: Position) -> bool {
         let shared = &*self.port.shared;
-        matches!(self.mode, Mode::Standalone | Mode::Replica)
+        matches!(self.mode, Mode::Standalone | Mode::Replica | Mode::Standby)
             || self.route != Route::Local && self.slots.is_routing()
             || end.0 < shared.first_unconfirmed.load(Ordering::Acquire)
                 && lease_clock().0 < shared.lease_until.load(Ordering::Acquire)
@@ -290,7 +313,7 @@ impl ShardMember {
 
     /// Whether replication has unfinished work that depends on which hash slots this shard owns.
     pub(super) fn depends_on_slots(&self) -> bool {
-        matches!(self.mode, Mode::Fencing | Mode::Replica)
+        matches!(self.mode, Mode::Fencing | Mode::Replica | Mode::Standby)
             || self.unsettled.is_some()
             || self.walk.is_some()
             || self.is_dumping
@@ -359,7 +382,7 @@ impl ShardMember {
         let wait = self.slots.wait(wait);
         let is_free =
             self.walk.as_ref().is_none_or(|walk| !walk.is_held) && !self.port.buffers.is_full();
-        if !self.port.commands.is_empty() || self.may_walk() && is_free {
+        if !self.port.commands.is_empty() && self.deferred.is_none() || self.may_walk() && is_free {
             Wait::Poll
         } else if self.buffer.is_some() || self.unsettled.is_some() || self.may_walk() {
             wait.at_most(RETRY_NS)

@@ -42,6 +42,7 @@ mod scaler;
 mod shutdown;
 mod slots;
 mod spin;
+mod standby;
 mod turn;
 mod upgrade;
 

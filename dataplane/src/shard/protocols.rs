@@ -670,6 +670,12 @@ impl Protocols {
         self.resp.wait_for_slot(slot);
     }
 
+    /// Returns `true` if a command holds a slot. The deferred batches of a standby are then applied
+    /// once all slots are free.
+    pub(super) fn wait_for_all_slots(&mut self) -> bool {
+        self.resp.wait_for_all_slots()
+    }
+
     /// Updates the gauges at the end of an event loop iteration.
     pub(super) fn end_turn(&mut self, started: Nanos, ended: Nanos) {
         if self.resp.requests() > 0 {

@@ -4,9 +4,10 @@
 
 use std::sync::atomic::{Ordering, fence};
 
-use shards::command::{Availability, READ_ONLY};
+use shards::command::{Availability, READ_ONLY, STANDBY_READ_ONLY};
 use shards::journal::Position;
 use shards::replication::millis;
+use shards::replication::standby::LocalCatalog;
 use shards::time::Nanos;
 
 use super::member::ShardMember;
@@ -46,7 +47,10 @@ impl<D: Driver> EventLoop<D> {
         // During a change of the key shards, a command may be meant for the new ones.
         let budget = if self.protocols.is_rebalancing() { 0 } else { COMMANDS_PER_TURN };
         for _ in 0..budget {
-            let Some(member) = &mut self.commit.member else { return };
+            let Some(member) = self.commit.member.as_mut().filter(|it| it.deferred.is_none())
+            else {
+                break;
+            };
             let (route, mut keeps_clients, mut has_lost_node) = (member.route, None, false);
             let was_replica = self.shard.replica.is_some();
             let Some(PinnedCommand { command, _pin }) =
@@ -67,6 +71,14 @@ impl<D: Driver> EventLoop<D> {
                     has_lost_node = silent.any(|node| before.is_none_or(|it| !it.contains(node)));
                     keeps_clients =
                         Some(member.direct(directive, &mut self.shard, has_journal, self.now));
+                }
+                Command::Apply(batches) if member.mode == Mode::Standby => {
+                    self.apply_as_standby(batches);
+                    continue;
+                }
+                Command::ReadCatalog(result) => {
+                    let _ = result.set(LocalCatalog::read(&self.shard.store.catalog));
+                    member.port.shared.notify_thread();
                 }
                 Command::Apply(batches) => member.apply(&batches, &mut self.shard, self.now),
                 Command::Import(records) => member.import(&records, &mut self.shard, self.now),
@@ -99,6 +111,12 @@ impl<D: Driver> EventLoop<D> {
         member.refresh_reads(&mut self.shard);
         if self.shard.replica.is_some() {
             self.shard.availability = Availability::NoWrites(READ_ONLY);
+        } else if self.shard.store.keeps_expired {
+            self.shard.availability =
+                match member.port.shared.has_partial_copy.load(Ordering::Relaxed) {
+                    true => Availability::Loading,
+                    false => Availability::NoWrites(STANDBY_READ_ONLY),
+                };
         } else if member.mode == Mode::Replica {
             // The node has no clients, but this also stops eviction.
             self.shard.availability = Availability::Loading;
@@ -129,7 +147,7 @@ impl<D: Driver> EventLoop<D> {
         self.commit
             .member
             .as_ref()
-            .is_some_and(|it| matches!(it.mode, Mode::Fencing | Mode::Replica))
+            .is_some_and(|it| matches!(it.mode, Mode::Fencing | Mode::Replica | Mode::Standby))
     }
 }
 
@@ -188,7 +206,7 @@ impl<D: Driver> Context<'_, D> {
     #[inline]
     pub(crate) fn drains_proxy_links(&self) -> bool {
         self.commit.member.as_ref().is_some_and(|member| {
-            member.mode == Mode::Primary
+            member.mode.is_primary()
                 && (member.port.shared.drains_proxy_links.load(Ordering::Acquire)
                     || self.node[0].is_leaving() && self.has_successor())
         })
@@ -205,7 +223,7 @@ impl<D: Driver> Context<'_, D> {
 
     /// Whether this node is the primary of a replicated cache.
     pub(crate) fn is_primary(&self) -> bool {
-        self.commit.member.as_ref().is_some_and(|member| member.mode == Mode::Primary)
+        self.commit.member.as_ref().is_some_and(|member| member.mode.is_primary())
     }
 
     /// Whether this node may journal changes of its own, instead of following a primary.

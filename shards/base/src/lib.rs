@@ -6,6 +6,7 @@ pub mod durability;
 pub mod file;
 pub mod ids;
 pub mod link;
+pub mod pairing;
 pub mod partition;
 pub mod rate;
 pub mod replica_map;

@@ -108,7 +108,7 @@ impl Shard {
     /// for eviction to catch up; otherwise `None`.
     pub fn eviction_backlog(&self) -> Option<u64> {
         let (limit, policy) = (self.settings.maxmemory, self.settings.policy);
-        if limit == 0 || policy == EvictionPolicy::NoEviction || self.replica.is_some() {
+        if limit == 0 || policy == EvictionPolicy::NoEviction || self.follows_writer() {
             return None;
         }
         let used = self.node_memory_estimate();
@@ -141,7 +141,7 @@ impl Shard {
     fn evict_step(&mut self, now: Now) -> Step {
         self.publish_memory_usage();
         // A replica follows its primary, even beyond its own limit.
-        if self.node_memory_estimate() <= self.settings.maxmemory || self.replica.is_some() {
+        if self.node_memory_estimate() <= self.settings.maxmemory || self.follows_writer() {
             return Step::Fits;
         }
         if let Some(step) = self.expiry_step(now) {

@@ -35,6 +35,7 @@ mod server;
 mod shard;
 mod sharded;
 mod spec;
+mod standby;
 mod syntax;
 mod table;
 mod tapping;
@@ -89,6 +90,7 @@ pub use scripting::{
     script_context,
 };
 pub(crate) use scripting::{changes_scripts, reach_of, refused_script, script_of, unknown_script};
+pub(crate) use server::definitions::SCRIPT as STORED_SCRIPT_PREFIX;
 pub use server::definitions::{DefinitionVersions, SharedDefinitions};
 pub use server::export::ExportFraming;
 pub(crate) use server::info::joined as joined_info;
@@ -96,6 +98,7 @@ pub(crate) use server::memory::joined_memory;
 pub use shard::{STARTUP_BYTES, Shard};
 pub use sharded::{Admission, ImportError, READ_ONLY, admission};
 pub use spec::{CommandSpec, Flags, Group, KeySpec};
+pub use standby::STANDBY_READ_ONLY;
 pub use table::COMMANDS;
 pub(crate) use table::memcached::redis_equivalents;
 pub use throttle::{throttle_cost, throttle_reply};

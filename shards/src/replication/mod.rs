@@ -32,6 +32,7 @@ mod routing;
 #[cfg(test)]
 mod simulation;
 mod spare;
+pub mod standby;
 mod topology;
 mod wire;
 

@@ -11,6 +11,7 @@ use super::feed::Feed;
 use super::log::{Block, Log, LogPosition, Offset};
 use super::membership::Membership;
 use super::message::{Body, Health, Heartbeat, ResyncChunk, Successor};
+use super::standby::PrimaryView;
 use super::{CLIENT_TIMEOUT, FAILOVER_TIMEOUT, HEARTBEAT_INTERVAL, Mutant, millis};
 use crate::journal::BatchHead;
 use crate::link::MemberId;
@@ -147,6 +148,22 @@ impl Primary {
     /// Whether all replicas that are in sync, or may become so, have the batches up to `offset`.
     pub(super) fn is_replicated(&self, cx: &Context, offset: Offset) -> bool {
         self.awaited(cx).all(|feed| feed.and_then(|feed| feed.confirmed) >= Some(offset))
+    }
+
+    /// The state that the standby protocol needs, once this primary's epoch has begun.
+    pub(super) fn view<'a>(&self, cx: &'a Context) -> Option<PrimaryView<'a>> {
+        let (gate, end) = (self.gate(cx), Some(cx.log.end()));
+        let confirmed = self.awaited(cx).map(|feed| feed.and_then(|feed| feed.confirmed));
+        matches!(self.phase, Phase::Active(_)).then(|| PrimaryView {
+            log: &cx.log,
+            epoch: self.epoch,
+            seed: cx.seed,
+            databases: cx.databases,
+            committed: confirmed.fold(end, Option::min),
+            has_lease: gate.lease_until > cx.now,
+            is_behind: gate.is_behind,
+            is_resyncing: self.is_resyncing(),
+        })
     }
 
     /// Whether the primary's handover to a successor has timed out.

@@ -15,6 +15,7 @@ use super::peers::{Peers, STATUS_INTERVAL};
 use super::primary::{Gate, Primary};
 use super::read_lease::ReadLease;
 use super::spare::Spare;
+use super::standby::PrimaryView;
 use super::topology::IncompatibleNode;
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation, epoch_number, set_id};
@@ -382,6 +383,12 @@ impl Replicator {
                 Gate { is_behind: gate.is_behind || self.mover.is_behind(), ..gate }
             }
         }
+    }
+
+    /// The state that the standby protocol needs; `None` unless this node is an active primary.
+    pub fn primary_view(&self) -> Option<PrimaryView<'_>> {
+        let State::Primary(primary) = &self.state else { return None };
+        primary.view(&self.cx)
     }
 
     /// The lease under which this replica may serve reads. The caller must pass it to the shards

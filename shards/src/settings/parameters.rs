@@ -637,6 +637,16 @@ pub const PARAMETERS: &[Parameter] = &[
         "Microseconds from which on SLOWLOG shows a command. 0 is all commands, -1 none."
     ),
     slowlog_len!("slowlog-max-len", "Number of commands that SLOWLOG keeps."),
+    settable(
+        "standby-window-size",
+        |s| s.standby_window.to_string().into(),
+        |s, value| {
+            let bytes = Some(memory(value)?).filter(|bytes| (256 << 10..=60 << 20).contains(bytes));
+            s.standby_window = bytes.ok_or("argument must be between 256kb and 60mb")?;
+            Ok(())
+        },
+        "Maximum bytes that a source cluster sends to its standby in one round trip. The lower value of the two clusters counts.",
+    ),
     packing!(
         "stream-node-max-bytes",
         stream_node_bytes,

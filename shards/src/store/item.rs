@@ -116,7 +116,9 @@ impl Store {
         now: Now,
         is_fetch: bool,
     ) -> Option<Item<'_>> {
-        self.expire_if_due(db, key, now);
+        if self.expire_if_due(db, key, now) {
+            return None;
+        }
         self.db_mut(db, key.at.slot).item(key, now, is_fetch)
     }
 

@@ -40,6 +40,7 @@ pub use key::{EntryHint, Hasher, Key, KeyHash};
 pub(crate) use key_changes::{ChangeKind, KeyChange};
 pub use memory::blob::{Blob, BlobBuilder, SendBlob};
 pub use memory::remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
+pub(crate) use persist::catalog::STANDBY_CURSOR;
 pub use persist::catalog::{Catalog, Section};
 pub use persist::dump::{DumpChunk, DumpError};
 pub(crate) use persist::export::StoredCollection;
@@ -209,6 +210,9 @@ pub struct Store {
     own_slots: SlotRange,
     /// The slots that this node does not serve, whose keys are not listed, expired or evicted.
     hidden: StripeSet,
+    /// Whether expired keys only appear to be missing. On a standby, a change that is still on its
+    /// way from the source may need them.
+    pub keeps_expired: bool,
     /// The last CAS token that this store has issued.
     last_cas: u64,
 }
@@ -245,6 +249,7 @@ impl Store {
             parts: Vec::new(),
             own_slots: SlotId::FIRST..=SlotId::LAST,
             hidden: StripeSet::EMPTY,
+            keeps_expired: false,
             last_cas: 0,
         }
     }
@@ -317,7 +322,9 @@ impl Store {
         now: Now,
         touch: bool,
     ) -> Result<Option<Value<'_>>, WrongKind> {
-        self.expire_if_due(db, key, now);
+        if self.expire_if_due(db, key, now) {
+            return Ok(None);
+        }
         self.db_mut(db, key.at.slot).get(key, now, touch)
     }
 
@@ -334,7 +341,9 @@ impl Store {
 
     /// Returns a key's metadata, without counting as a use.
     pub fn entry(&mut self, db: DbId, key: Key<'_>, now: Now) -> Option<EntryInfo> {
-        self.expire_if_due(db, key, now);
+        if self.expire_if_due(db, key, now) {
+            return None;
+        }
         self.db(db, key.at.slot).info(key, now)
     }
 
@@ -487,11 +496,16 @@ impl Store {
         (part.expires() != 0 || part.parts_expire) && part.is_due(key, now.unix_ms())
     }
 
-    /// Lazy expiry: removes the key if it has expired, or else its expired hash fields.
-    fn expire_if_due(&mut self, db: DbId, key: Key<'_>, now: Now) {
+    /// Lazy expiry: removes the key if it has expired, or else its expired hash fields. Returns `true`
+    /// if the key has expired but stays ([`Self::keeps_expired`]), so that a read must not find it.
+    fn expire_if_due(&mut self, db: DbId, key: Key<'_>, now: Now) -> bool {
         let expiring = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
         if (expiring.expires() != 0 || expiring.parts_expire) && !self.hidden.contains(key.at.slot)
         {
+            if self.keeps_expired {
+                let expiry = expiring.info(key, now).and_then(|info| info.expiry);
+                return expiry.is_some_and(|at| at <= now.unix_ms());
+            }
             let due = expiring.remove_if_due(key, &self.hasher, now.unix_ms());
             if due != Due::Nothing {
                 self.note_expired(db, key.at, due);
@@ -499,6 +513,7 @@ impl Store {
                 self.notify_expired(db, key, due);
             }
         }
+        false
     }
 
     /// Counts an expired key or expired hash fields in the statistics, and marks the key as changed

@@ -112,7 +112,9 @@ impl Store {
         lift: TransferMode,
         now: Now,
     ) -> Result<Option<MovedEntry>, OutOfMemory> {
-        self.expire_if_due(db, key, now);
+        if self.expire_if_due(db, key, now) {
+            return Ok(None);
+        }
         if lift == TransferMode::Take {
             self.save_for_dumps(db, key);
         }

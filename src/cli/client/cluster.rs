@@ -7,7 +7,7 @@ use controlplane::api::{Management, MembersRequest, Written};
 use controlplane::placement::REPLICATION_DROPPED;
 use controlplane::{Backup, LeaveOutcome, leave_cluster};
 
-use super::{Server, error_message, report, status, token};
+use super::{Server, error_message, report, standby, status, token};
 use crate::cli::salvage;
 use crate::cli::transfer::backup::{CacheAccess, backup_all, restore_all};
 use crate::stdout::print_text;
@@ -46,6 +46,9 @@ enum ClusterCommand {
         #[command(flatten)]
         server: Server,
     },
+    /// Make this standby cluster the source of the cache, and the source its standby, without losing a write.
+    /// Redis clients must reconnect.
+    Switchover(standby::SwitchoverOptions),
     /// Replace the CA that signs the certificates of the nodes. A second call prints the nodes for which the
     /// change waits.
     Rotate {
@@ -105,6 +108,7 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Token(options) => return token::token(options),
         ClusterCommand::Export(options) => return token::export(options),
         ClusterCommand::Revoke(options) => return token::revoke(options),
+        ClusterCommand::Switchover(options) => return standby::switchover(options),
         ClusterCommand::Rotate { server } => (Management::Rotate, server),
         ClusterCommand::Backup(options) => return backup(options),
         ClusterCommand::Restore { backup, replace } => return restore(backup, *replace),

@@ -9,6 +9,7 @@ mod limit;
 mod purge;
 mod server;
 mod show;
+mod standby;
 mod tap;
 mod token;
 mod upgrade;

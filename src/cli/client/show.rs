@@ -146,6 +146,7 @@ pub(super) fn status(status: &Status) -> String {
     }));
     text + &table(&rows)
         + &cache(&status.nodes)
+        + &super::standby::describe(&status.nodes)
         + &status.placement.map(placement).unwrap_or_default()
         + &host_warnings(status)
         + &problems(status.problems.as_deref().unwrap_or_default())

@@ -53,7 +53,7 @@ pub(super) struct RevokeOptions {
     name: String,
     #[command(flatten)]
     namespace: Namespace,
-    /// End only this right of the tokens of cluster/NAME: `limits`.
+    /// End only this right of the tokens of cluster/NAME: `limits` or `keys`.
     #[arg(long, value_name = "RIGHT", value_delimiter = ',')]
     share: Vec<Right>,
     #[command(flatten)]
@@ -63,10 +63,10 @@ pub(super) struct RevokeOptions {
 /// Flags of `corelane cluster export`.
 #[derive(Debug, Args)]
 pub(super) struct ExportOptions {
-    /// Name of this cluster in the others, for `failover` and `sharedWith`. `cluster revoke cluster/NAME` ends the document's
+    /// Name of this cluster in the others, for `failover`, `sharedWith` and `standbyOf`. `cluster revoke cluster/NAME` ends the document's
     /// token.
     name: String,
-    /// Give the token this right: `limits`. The document is then a secret.
+    /// Give the token this right: `limits`, or `keys` for a standby. The document is then a secret.
     #[arg(long, value_name = "RIGHT", value_delimiter = ',')]
     share: Vec<Right>,
     #[command(flatten)]

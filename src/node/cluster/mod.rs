@@ -7,3 +7,4 @@ pub(crate) mod peers;
 pub(crate) mod ports;
 pub(crate) mod replication;
 pub(crate) mod scheduler;
+mod standby;

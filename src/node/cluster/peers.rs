@@ -78,6 +78,8 @@ impl DataPlane for ClusterBridge {
                 has_leader: cluster.has_leader,
                 requires_new_records: cluster.requires_new_records,
                 propose: cluster.propose.clone(),
+                pairing: cluster.pairing.clone(),
+                propose_pairing: cluster.propose_pairing.clone(),
             });
             self.is_forming.store(false, Ordering::Relaxed);
         }

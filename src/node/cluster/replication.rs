@@ -213,6 +213,7 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
         problems: status.problems,
         slow_replicas: slow.collect(),
         saved_keys: status.saved_keys.map(|path| data_dir::absolute(&path).display().to_string()),
+        pairing: status.pairing.map(super::standby::pairing_status),
     }
 }
 
@@ -299,6 +300,7 @@ pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) 
         page.sample("", &[], status.map_or(0, read));
     }
     show_replica_delays(page, status.map_or(&[], |status| &status.replica_delays));
+    super::standby::show_metrics(page, status.and_then(|status| status.pairing.as_ref()));
 }
 
 fn show_replica_delays(page: &mut Page, replicas: &[ReplicaDelay]) {

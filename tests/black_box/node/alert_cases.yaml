@@ -153,3 +153,13 @@ tests:
     exp_alerts:
     - exp_labels: {job: c, replica: '3', severity: warning}
       exp_annotations: {summary: 'Node 3 of c is a slow replica. Check its disk, CPU and network.'}
+- interval: 1m
+  input_series:
+  - {series: 'corelane_standby_lag_seconds{job="c",instance="a",peer="east"}', values: '0.1x9 60+60x30'}
+  alert_rule_test:
+  - {alertname: CorelaneStandbyLags, eval_time: 9m}
+  - alertname: CorelaneStandbyLags
+    eval_time: 15m
+    exp_alerts:
+    - exp_labels: {job: c, peer: east, severity: warning}
+      exp_annotations: {summary: 'The standby copy between c and east is over 30 s old. `corelane status` has the reason.'}

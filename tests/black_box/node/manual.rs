@@ -127,6 +127,16 @@ fn documented_commands_work() {
         ("docs/proxy/proxy.md", &["hello from the backend"]),
         ("docs/proxy/rate-limits.md", &["RateLimit: \"per-client\";r=4", "0\n5\n4\n-1\n"]),
         ("docs/cluster/replication.md", &["hello\n", "primary  0-16383"]),
+        (
+            "docs/cluster/regions.md",
+            &[
+                "READONLY",
+                "standby of east",
+                "may be lost",
+                "east/before-replication-",
+                "no write was lost\n24\n",
+            ],
+        ),
         ("docs/cluster/sharding.md", &["move 2688 slots", "hello\n"]),
         ("docs/cluster/resp-proxy.md", &["OK\n1\n2\n"]),
         ("docs/cluster/backup.md", &["1 key restored\nhello\n"]),

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use crate::light_member::Right;
 use crate::resources::model::{ClusterRef, Id, Model, Service, ServiceRef};
-use crate::resources::{Diagnostic, DocumentIndex};
+use crate::resources::{Diagnostic, DocumentIndex, Spanned};
 
 pub(super) fn check(model: &Model, known: &DocumentIndex, faults: &mut Vec<Diagnostic>) {
     let references = (model.routes.iter().flat_map(|it| &it.services))
@@ -22,22 +22,30 @@ pub(super) fn check(model: &Model, known: &DocumentIndex, faults: &mut Vec<Diagn
     }
     check_remotes(model, known, faults);
     let shared = model.policies.iter().flat_map(|policy| &policy.clusters);
-    faults.extend(shared.filter_map(|reference| check_sharing(reference, model, known)));
+    faults.extend(
+        shared.filter_map(|reference| check_sharing(reference, Right::Limits, model, known)),
+    );
+    if let Some((value, location)) = model.keyspace.as_ref().and_then(|it| it.standby_of.clone()) {
+        let name = Spanned { value, location };
+        let reference = ClusterRef { path: "spec.cluster.standbyOf".into(), name };
+        faults.extend(check_sharing(&reference, Right::Keys, model, known));
+    }
 }
 
 fn check_sharing(
     reference: &ClusterRef,
+    right: Right,
     model: &Model,
     known: &DocumentIndex,
 ) -> Option<Diagnostic> {
     let ClusterRef { path, name } = reference;
     let id = Id { namespace: "default".into(), name: name.value.clone() };
     let remedy =
-        format!("apply the output of `corelane cluster export {} --share limits`", id.name);
+        format!("apply the output of `corelane cluster export {} --share {right}`", id.name);
     let text = match model.remote_clusters.iter().find(|remote| remote.id == id) {
-        Some(remote) if remote.rights.contains(&Right::Limits) => return None,
+        Some(remote) if remote.rights.contains(&right) => return None,
         Some(_) => {
-            format!("{path}: RemoteCluster {} lacks the right to share limits; {remedy}", id.name)
+            format!("{path}: RemoteCluster {} lacks the right to share {right}; {remedy}", id.name)
         }
         None if known.has("RemoteCluster", &id) => return None,
         None => {

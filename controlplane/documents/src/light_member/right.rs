@@ -14,11 +14,13 @@ use serde::{Deserialize, Serialize};
 pub enum Right {
     /// Spend, read and reset the limits that have `sharedWith`.
     Limits,
+    /// Read all keys, users and functions of the cache, as its standby.
+    Keys,
 }
 
 /// Error for a string that is not a [`Right`].
 #[derive(Debug, thiserror::Error)]
-#[error("expected limits")]
+#[error("expected limits or keys")]
 pub struct InvalidRight;
 
 impl FromStr for Right {
@@ -27,6 +29,7 @@ impl FromStr for Right {
     fn from_str(text: &str) -> Result<Self, InvalidRight> {
         match text {
             "limits" => Ok(Self::Limits),
+            "keys" => Ok(Self::Keys),
             _ => Err(InvalidRight),
         }
     }
@@ -36,6 +39,7 @@ impl fmt::Display for Right {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Limits => "limits",
+            Self::Keys => "keys",
         })
     }
 }

@@ -27,6 +27,11 @@ pub const EXPORTS: u8 = 32;
 /// The RPC code with which another cluster exchanges the buckets of shared limits. It needs the
 /// right `limits`.
 pub const SHARE_LIMITS: u8 = 33;
+/// The RPC code with which another cluster asks for this cluster's standby pairing with it. It needs
+/// the right `keys`.
+pub const PAIRING: u8 = 34;
+/// The RPC code with which a standby fetches the changes of the cache. It needs the right `keys`.
+pub const PULL_KEYS: u8 = 35;
 /// The RPC code of a worker's heartbeat, which renews its lease and delivers the results of job
 /// attempts.
 pub const WORKER_HEARTBEAT: u8 = 64;

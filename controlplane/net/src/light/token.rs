@@ -98,6 +98,11 @@ impl RoleToken {
         &self.claims.name
     }
 
+    /// Whether the token claims a right, which may have been revoked.
+    pub fn claims_right(&self, right: Right) -> bool {
+        self.claims.rights.contains_key(&right)
+    }
+
     pub(super) fn nodes(&self) -> &[String] {
         &self.claims.nodes
     }

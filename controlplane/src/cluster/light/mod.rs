@@ -19,6 +19,7 @@ mod server;
 mod session;
 mod shared_limits;
 mod sidecars;
+mod standby;
 mod state;
 
 pub(crate) use admin::RoleError;
@@ -26,4 +27,5 @@ pub use admin::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, Role
 pub(super) use leases::Leases;
 pub(super) use server::start;
 pub use shared_limits::{CallCompletion, RemoteLimits};
+pub use standby::{PullCompletion, RemoteKeys};
 pub(super) use state::{MeshCommand, MeshState};

@@ -151,7 +151,7 @@ impl LightServer {
                 self.register_gateway(address).await;
             }
         };
-        tokio::join!(self.feed(&**data_plane), register);
+        tokio::join!(self.feed(&**data_plane), register, self.link_standby(&**data_plane));
     }
 
     async fn follow_state(&self) {

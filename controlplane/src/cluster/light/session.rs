@@ -51,6 +51,8 @@ impl Session<'_> {
             (Role::Service, calls::DEREGISTER) => encode(&self.deregister().await),
             (Role::Cluster, calls::EXPORTS) => encode(&self.exports()?),
             (Role::Cluster, calls::SHARE_LIMITS) => self.share_limits(body).await,
+            (Role::Cluster, calls::PAIRING) => encode(&self.pairing(body)?),
+            (Role::Cluster, calls::PULL_KEYS) => self.pull_keys(body).await,
             (Role::Worker(scope), calls::WORKER_HEARTBEAT | calls::WORKER_POLL) => {
                 self.worker_call(scope, call, body).await
             }

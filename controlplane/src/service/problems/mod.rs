@@ -236,6 +236,8 @@ impl Observations {
 fn cache_faults(cache: &CacheStatus) -> Vec<(kinds::Kind, String)> {
     let mut faults: Vec<_> =
         cache.problems.iter().map(|it| (kinds::REPLICATION, it.clone())).collect();
+    let standby = cache.pairing.as_ref().and_then(|pairing| pairing.problem.clone());
+    faults.extend(standby.map(|problem| (kinds::REPLICATION, problem)));
     if cache.primary.is_none() {
         faults.push((kinds::CACHE_UNAVAILABLE, "no node serves its Redis clients".into()));
     } else if cache.role == CacheRole::Replica && !cache.in_sync {

@@ -93,6 +93,8 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) busy: Vec<BusyScript>,
     /// The lock request with which a snapshot waits for a hash slot, if any.
     pub(in crate::resp_server) snapshot: Option<OpId>,
+    /// The lock request with which the batches of a standby wait for all slots, if any.
+    pub(in crate::resp_server) standby: Option<OpId>,
     /// Connections whose queued requests can continue.
     pub(in crate::resp_server) runnable: Vec<ConnKey>,
     /// Connections that wait to forward commands because too many command batches to another shard
@@ -135,6 +137,7 @@ impl CrossShard {
             scripts: Vec::new(),
             busy: Vec::new(),
             snapshot: None,
+            standby: None,
 
             runnable: Vec::new(),
             needs_credit: Vec::new(),

@@ -163,6 +163,12 @@ impl RespServer {
                 Some(Granted::Part(part)) => self.step_part(cx, part),
                 // The script is already running.
                 Some(Granted::Command(op)) if self.is_script(op) => None,
+                Some(Granted::Command(op))
+                    if self.cross.as_ref().is_some_and(|it| it.standby == Some(op)) =>
+                {
+                    cx.apply_deferred();
+                    Some(op)
+                }
                 Some(Granted::Command(op)) => {
                     let snapshot = self.cross.as_mut().map(|cross| &mut cross.snapshot);
                     if snapshot
@@ -230,6 +236,20 @@ impl RespServer {
         } else {
             cross.snapshot = Some(op);
         }
+    }
+
+    /// Requests the lock of all slots for the batches of a standby, unless no slot is locked.
+    pub(crate) fn wait_for_all_slots(&mut self) -> bool {
+        let Some(cross) = self.cross.as_mut().filter(|cross| !cross.home.is_idle()) else {
+            return false;
+        };
+        let op = cross.next_op();
+        let is_free = cross.home.lock_all(op);
+        if is_free {
+            cross.home.release(op);
+        }
+        cross.standby = (!is_free).then_some(op);
+        !is_free
     }
 
     /// Runs one step each of up to `LONG_STEPS` long-running parts of multi-shard operations.

@@ -38,7 +38,7 @@ impl RespServer {
             let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
             cx.shard.follow_stored_settings(&mut node, may_write, is_replica);
         }
-        let has_new_users = cx.shard.replica.is_some() && cx.shard.store.catalog.has_changes();
+        let has_new_users = cx.shard.follows_writer() && cx.shard.store.catalog.has_changes();
         let closes_all = cx.shard.follow_catalog();
         if cx.shard.has_unstored_password && cx.takes_writes() {
             cx.shard.store_restored_password();

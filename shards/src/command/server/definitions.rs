@@ -20,7 +20,7 @@ use crate::session::Session;
 use crate::store::Section;
 
 /// Prefix of the names under which scripts from SCRIPT LOAD are stored in [`Section::Setting`].
-const SCRIPT: &[u8] = b"script ";
+pub(crate) const SCRIPT: &[u8] = b"script ";
 const STAMP: &[u8] = b"stamp ";
 
 /// Number of cached scripts above which SCRIPT LOAD no longer stores new ones for replication.

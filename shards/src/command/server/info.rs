@@ -263,7 +263,7 @@ fn persistence(c: &Context<'_>, out: &mut String) {
     line(out, "aof_last_rewrite_time_sec", seconds(node.last_duration()));
     line(out, "aof_current_rewrite_time_sec", seconds(node.running_for(c.now.unix_ms())));
     line(out, "aof_last_bgrewrite_status", status(node.has_failed()));
-    let refused = matches!(availability, Availability::NoWrites(_)) && c.shard.replica.is_none();
+    let refused = matches!(availability, Availability::NoWrites(_)) && !c.shard.follows_writer();
     line(out, "aof_last_write_status", status(refused));
 }
 

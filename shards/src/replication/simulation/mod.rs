@@ -20,7 +20,7 @@ thread_local! {
 }
 
 /// The seeds to run: `default`, unless a range such as `SIM_SEEDS=0..1000` is set.
-fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
+pub(super) fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let Ok(text) = std::env::var("SIM_SEEDS") else { return default };
     let (first, end) = text.split_once("..").expect("SIM_SEEDS=FIRST..END");
     first.parse().unwrap()..end.parse().unwrap()

@@ -167,3 +167,17 @@ fn replicas_and_hidden_slots_collect_no_hints_and_expire_their_keys_later() {
         assert_eq!(store.len(DB), LASTING);
     }
 }
+
+#[test]
+fn a_standby_hides_an_expired_key_until_the_source_decides() {
+    let mut store = empty_store();
+    store.keeps_expired = true;
+    let (key, later) = (store.hasher().key(b"key"), at_ms(START + 20));
+    let expiry = Expiry::At(UnixMs(START + 10));
+    store.set(DB, key, NewValue::Bytes(b"value"), expiry, at_ms(START)).unwrap();
+    assert!(matches!(store.get(DB, key, later, true), Ok(None)));
+    assert!(store.entry(DB, key, later).is_none());
+    // The source has removed the expiry in time. Its records are applied with a clock of 0.
+    assert!(store.set_expiry(DB, key, None, at_ms(0)).unwrap());
+    assert!(store.entry(DB, key, later).is_some());
+}

@@ -174,6 +174,7 @@ impl Store {
                 met = Met::Key(seen.key().to_owned());
             }
         });
+        due.retain(|_| !self.keeps_expired);
         for (at, ptr) in due {
             self.expire_at(db, at, ptr, unix);
         }

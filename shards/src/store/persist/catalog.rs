@@ -31,6 +31,9 @@ impl Section {
     }
 }
 
+/// The name in [`Section::Setting`] of a standby's position in the log of its source.
+pub(crate) const STANDBY_CURSOR: &[u8] = b"standby cursor";
+
 /// The kind and name of a node-wide definition, such as an ACL user or function library.
 type DefinitionId = (Section, Box<[u8]>);
 
@@ -66,6 +69,10 @@ impl Catalog {
             self.definitions.insert(id.clone(), body.into());
         }
         if section == Section::Setting {
+            // The cursor changes with each batch, and the command layer does not use it.
+            if name == STANDBY_CURSOR {
+                return;
+            }
             self.changed_settings.insert(name.into());
         }
         self.changed.insert(id);

@@ -73,7 +73,9 @@ impl Store {
         now: Now,
         touch: bool,
     ) -> Result<Option<View<'_, T>>, WrongKind> {
-        self.expire_if_due(db, key, now);
+        if self.expire_if_due(db, key, now) {
+            return Ok(None);
+        }
         let content = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
         let Some(ptr) = content.locate(key) else { return Ok(None) };
         let header = Header::read(&content.slab, ptr);

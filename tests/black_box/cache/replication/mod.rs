@@ -13,6 +13,7 @@ mod replica_reads;
 mod set_up;
 mod shared_keys;
 mod slow_nodes;
+mod standby;
 mod switching;
 mod transitions;
 mod upgrade;

@@ -2,6 +2,7 @@
 
 use base::replica_map::MAX_REPLICAS;
 
+use crate::resources::formats::NAME;
 use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};
 
 const CLUSTER: FieldType = FieldType::Object(&[
@@ -31,6 +32,13 @@ const CLUSTER: FieldType = FieldType::Object(&[
         one_of(&["avoid", "report"]),
         "With `avoid`, a primary whose disk is stalled hands over, and a slow replica leaves the \
          in-sync set. With `report`, they only appear in `status` and the metrics.",
+    ),
+    optional(
+        "standbyOf",
+        FieldType::Text(&NAME),
+        "A RemoteCluster whose keys, users and functions this cache copies asynchronously. The field \
+         only starts the pairing; `corelane cluster switchover` changes the roles. Removing it unlinks \
+         the clusters, and keeps the keys. Needs `primaries: 1`.",
     ),
 ]);
 

@@ -20,6 +20,8 @@ pub struct Keyspace {
     /// The cache's replication settings (`spec.cluster`). They are applied through Raft as a
     /// placement of replicas, not together with the other settings.
     pub cluster: Option<ClusterSpec>,
+    /// The RemoteCluster that `spec.cluster.standbyOf` names, and where.
+    pub standby_of: Option<(String, SourceLocation)>,
     /// Parameters of CONFIG SET. The node validates them, because it defines the parameters.
     pub settings: Vec<KeyspaceSetting>,
 }
@@ -71,7 +73,10 @@ pub(super) fn read(
     };
     let settings =
         spec.get("settings").into_iter().flat_map(Node::entries).filter_map(setting).collect();
-    Some(Keyspace { maxmemory, eviction, durability, cluster, settings })
+    let source =
+        spec.get("cluster").and_then(|cluster| reader.is_valid(reader.text(cluster, "standbyOf")));
+    let standby_of = source.map(|name| (name.value, name.location));
+    Some(Keyspace { maxmemory, eviction, durability, cluster, standby_of, settings })
 }
 
 fn read_cluster(cluster: &Node) -> Result<ClusterSpec, &'static str> {
@@ -93,6 +98,8 @@ fn read_cluster(cluster: &Node) -> Result<ClusterSpec, &'static str> {
         Err(
             "spec.cluster: `replicas: 0` needs `acknowledge: primary`, since no replica could acknowledge",
         )
+    } else if spec.primaries > 1 && cluster.get("standbyOf").is_some() {
+        Err("spec.cluster: a sharded cache cannot be a standby; `standbyOf` needs `primaries: 1`")
     } else {
         Ok(spec)
     }

@@ -1,0 +1,200 @@
+//! Hosts the standby protocol of `shards::replication::standby` on the replication thread.
+//!
+//! On the primary of a standby, the shards are in [`Mode::Standby`]: this thread is the only writer.
+
+mod link;
+mod saver;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+
+use shards::journal::{Position, RecordError};
+use shards::pairing::{PairRole, PairingProposal};
+use shards::persistence::Durability;
+use shards::replication::standby::{
+    LocalCatalog, LocalKeys, Pair, PairStatus, StandbyAction, Switched, SwitchoverError,
+};
+use shards::replication::{Replicator, millis};
+use shards::settings::Settings;
+use shards::store::{DumpChunk, DumpError};
+use shards::stripes::StripeSet;
+use shards::time::{Nanos, Now};
+
+use super::handle::ClusterUpdate;
+use super::port::{Mode, Route};
+use super::session::Resources;
+use link::Event;
+pub use link::{Completion, SourceDialer, StandbyLink};
+use saver::Saver;
+use writer::Writer;
+
+/// How long a full resync may last before reads get LOADING instead of misses.
+const LOADING_GRACE: Nanos = millis(2_000);
+
+/// The standby protocol of one replication session.
+pub(super) struct Standby {
+    pub(super) pair: Pair,
+    link: Arc<StandbyLink>,
+    writer: Writer,
+    saver: Saver,
+    /// The requests of a standby that await their responses, by ID.
+    calls: BTreeMap<u64, Completion<Vec<u8>>>,
+    last_call: u64,
+    /// Where the first shard puts its catalog.
+    catalog: Option<Arc<OnceLock<LocalCatalog>>>,
+    switchover: Option<Completion<Result<Switched, SwitchoverError>>>,
+    partial_since: Option<Nanos>,
+}
+
+impl Drop for Standby {
+    fn drop(&mut self) {
+        self.link.set_open(false);
+    }
+}
+
+impl Standby {
+    pub(super) fn new(link: Arc<StandbyLink>, random: u64) -> Self {
+        link.set_open(true);
+        Self {
+            pair: Pair::new(random),
+            link,
+            writer: Writer::default(),
+            saver: Saver::default(),
+            calls: BTreeMap::new(),
+            last_call: 0,
+            catalog: None,
+            switchover: None,
+            partial_since: None,
+        }
+    }
+
+    /// Completes the batches that the shards have streamed, from the position `first` on.
+    pub(super) fn restore_batches(&mut self, first: Position, streamed: Vec<u8>) -> Vec<u8> {
+        self.writer.restore(first, streamed)
+    }
+
+    pub(super) fn add_dump(&self, chunk: Result<DumpChunk, DumpError>) {
+        self.saver.add(chunk);
+    }
+
+    /// The RDB file with the keys from before the last full resync.
+    pub(super) fn saved_keys(&self) -> Option<PathBuf> {
+        self.saver.last_file.clone()
+    }
+
+    /// Advances the protocol. Call this after the replicator's actions have been performed.
+    pub(super) fn tick(
+        &mut self,
+        node: &mut Resources,
+        (replicator, cluster): (&Replicator, &ClusterUpdate),
+        settings: &Settings,
+        now: Now,
+    ) -> Result<(), RecordError> {
+        let map_id = cluster.map.as_ref().map_or(0, |map| map.id);
+        self.receive(node, map_id, now.mono);
+        let keys = local_keys(node, settings);
+        for action in self.pair.tick(replicator.primary_view().as_ref(), keys, now) {
+            match action {
+                StandbyAction::Propose(next) => {
+                    let epoch = replicator.epoch();
+                    (cluster.propose_pairing)(PairingProposal { map_id, epoch, next });
+                }
+                StandbyAction::ReadCatalog => self.catalog = Some(node.stores.read_catalog()),
+                StandbyAction::Save(keys) => self.saver.request(keys),
+                StandbyAction::Write(batch) => self.writer.write(node, &batch, now.mono)?,
+                StandbyAction::Pull(call, request) => {
+                    let source = cluster.pairing.as_ref().map_or("", |it| &it.peer);
+                    self.link.pull(source, call, request);
+                }
+                StandbyAction::Respond(call, response) => {
+                    if let Some((respond, response)) = self.calls.remove(&call).zip(response) {
+                        respond(response);
+                    }
+                }
+                StandbyAction::Walk(id) => node.stores.walk(id.map(|id| (id, StripeSet::ALL))),
+                StandbyAction::Finish(result) => {
+                    if let Some(complete) = self.switchover.take() {
+                        complete(result);
+                    }
+                }
+            }
+        }
+        if self.pair.wants_chunks(keys.window) || self.saver.wants_chunks() {
+            node.stores.grant_chunks();
+        }
+        self.partial_since =
+            self.pair.has_partial_copy().then(|| self.partial_since.unwrap_or(now.mono));
+        let is_loading = self.partial_since.is_some_and(|it| now.mono.since(it) >= LOADING_GRACE);
+        if node.stores.shared.has_partial_copy.load(Ordering::Relaxed) != is_loading {
+            node.stores.shared.has_partial_copy.store(is_loading, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, node: &mut Resources, map_id: u64, now: Nanos) {
+        for event in self.link.take_events() {
+            match event {
+                Event::Peer(name, report) => self.pair.record_peer(name, report, now),
+                Event::Request(request, respond) => {
+                    self.last_call += 1;
+                    self.calls.insert(self.last_call, respond);
+                    self.pair.serve(self.last_call, &request, now);
+                }
+                Event::Response(call, result) => self.pair.set_response(call, result, now),
+                Event::Switchover(is_forced, complete) => {
+                    match self.pair.switch_over(is_forced, now) {
+                        Ok(()) => self.switchover = Some(complete),
+                        Err(error) => complete(Err(error)),
+                    }
+                }
+            }
+        }
+        if let Some(catalog) = self.catalog.as_ref().and_then(|it| it.get().cloned()) {
+            self.catalog = None;
+            self.pair.set_catalog(catalog);
+        }
+        if let Some(result) = self.saver.poll(node, map_id) {
+            self.pair.set_saved(result.map_err(|error| error.to_string()), now);
+        }
+    }
+}
+
+fn local_keys(node: &Resources, settings: &Settings) -> LocalKeys {
+    let (stores, end) = (&node.stores, node.disk.end());
+    let has_reached = |mode| stores.mode() == mode && stores.is_settled();
+    let is_durable = settings.durability != Durability::Always || node.disk.written() >= end;
+    LocalKeys {
+        is_read_only: has_reached(Mode::Standby),
+        takes_writes: stores.route() == Route::Local && has_reached(Mode::Primary),
+        is_flushed: stores.next_batch == Some(end.next()) && is_durable,
+        is_congested: node.disk.is_congested()
+            || node.disk.fault().is_some()
+            || stores.is_congested(),
+        window: settings.standby_window,
+    }
+}
+
+/// Logs a change of the cluster's role, and a new kind of problem.
+pub(super) fn log_changes(before: Option<&PairStatus>, now: Option<&PairStatus>) {
+    let Some(PairStatus { peer, role, generation, problem, .. }) = now else {
+        return before
+            .iter()
+            .for_each(|it| tracing::info!("this cluster is unlinked from {}", it.peer));
+    };
+    if before.is_none_or(|before| (before.role, before.generation) != (*role, *generation)) {
+        let role = match role {
+            PairRole::Source | PairRole::Ended => "the source of",
+            PairRole::Sealed(_) => "sealed for a switchover to",
+            PairRole::Standby => "the standby of",
+            PairRole::Draining(_) => "taking over from",
+        };
+        tracing::info!(generation, "this cluster is {role} {peer}");
+    }
+    let old = before.and_then(|before| before.problem.as_ref()).map(std::mem::discriminant);
+    if let Some(problem) = problem.as_ref().filter(|it| old != Some(std::mem::discriminant(it))) {
+        tracing::warn!("cluster {peer} {problem}");
+    }
+}

@@ -1,0 +1,60 @@
+//! `corelane cluster switchover`, and the line of `corelane status` about a standby.
+
+use clap::Args;
+use controlplane::cluster::{NodeStatus, SwitchoverRequest, SwitchoverResult};
+use controlplane::placement::{PairingRole, PairingStatus};
+
+use super::{Server, error_message};
+use crate::stdout::print_text;
+
+/// Flags of `corelane cluster switchover`.
+#[derive(Debug, Args)]
+pub(super) struct SwitchoverOptions {
+    /// Proceed even if the source is unreachable. Its writes that the standby lacks are lost.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+fn seconds(millis: u64) -> String {
+    format!("{:.2} s", millis as f64 / 1e3)
+}
+
+pub(super) fn switchover(
+    SwitchoverOptions { force, server }: &SwitchoverOptions,
+) -> Result<(), String> {
+    let request = SwitchoverRequest { force: *force };
+    let SwitchoverResult { old_source: old, generation, lost_ms } =
+        server.client()?.post("/api/v1/cluster/switchover", &request).map_err(error_message)?;
+    let outcome = match lost_ms {
+        None => format!("{old} is its standby, and no write was lost"),
+        Some(lag) => format!(
+            "writes that {old} acknowledged in the last {} may be lost, and so are those that it accepts \
+             until it reaches this cluster. It then saves its keys as an RDB file, and becomes the standby",
+            seconds(lag)
+        ),
+    };
+    print_text(&format!("this cluster is the source, in generation {generation}\n{outcome}\n"))
+}
+
+/// Describes the cluster's pairing as the cache's primary reports it, or else as another node does.
+pub(super) fn describe(nodes: &[NodeStatus]) -> String {
+    let pairings = nodes.iter().filter_map(|node| node.cache.as_ref()?.pairing.as_ref());
+    let Some(PairingStatus { peer, role, generation, lag_ms, resync_percent, .. }) =
+        pairings.max_by_key(|pairing| (pairing.generation, pairing.lag_ms.is_some()))
+    else {
+        return String::new();
+    };
+    let role = match role {
+        PairingRole::Source => format!("source of the standby {peer}"),
+        PairingRole::Sealed => format!("source, sealed for a switchover to {peer}"),
+        PairingRole::Standby => format!("standby of {peer}"),
+    };
+    let state = match (resync_percent, lag_ms) {
+        (Some(percent), _) => format!("full resync, {percent} %"),
+        (None, Some(lag)) => format!("lag {}", seconds(*lag)),
+        (None, None) => "no primary".into(),
+    };
+    format!("\n{role}: generation {generation}, {state}\n")
+}

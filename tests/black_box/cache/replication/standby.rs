@@ -1,0 +1,124 @@
+//! A standby cluster on real nodes. The simulation in `shards` covers the faults of the protocol.
+
+use rustix::process::Signal;
+use support::commands::{apply_soon, must_soon, run_with};
+use support::http_node::Folder;
+use support::{Client, Node, Options, Value, eventually, resp};
+
+use super::{Cluster, SOON, apply_until, call, isolated, try_call};
+
+const ALONE: &str = "replicas: 0, acknowledge: primary";
+
+fn start_east(dir: &Folder) -> Node {
+    let directory = dir.path("east").display().to_string();
+    Node::start_with(
+        Options::default().arg("--data-dir").arg(directory).arg("--peer=127.0.0.1:7911"),
+    )
+}
+
+fn link(from: &Node, name: &str, to: &Node, flags: &[&str]) {
+    apply_soon(to.admin, &must_soon(from.admin, &[&["cluster", "export", name], flags].concat()));
+}
+
+#[track_caller]
+fn await_status(node: &Node, text: &str) {
+    eventually(text, SOON, || run_with(node.admin, &["status"], "").out.contains(text));
+}
+
+#[track_caller]
+fn await_value(node: &Node, key: &str, value: &str) {
+    let expected = Some(Value::Bulk(value.into()));
+    eventually(key, SOON, || try_call(node.resp, &format!("GET {key}")) == expected);
+}
+
+#[track_caller]
+fn await_read_only(node: &Node) {
+    eventually("writes get READONLY", SOON, || {
+        let Ok(mut client) = Client::try_connect(node.resp) else { return false };
+        let sent = std::io::Write::write_all(&mut client.stream, &resp::request(&["DEL", "none"]));
+        sent.is_ok() && format!("{:?}", client.try_reply()).contains("READONLY")
+    });
+}
+
+/// Repeats a switchover, which fails without harm on a busy machine, until `node` is the source.
+#[track_caller]
+fn switch_over(node: &Node) {
+    eventually("the switchover succeeds", 3 * SOON, || {
+        let output = run_with(node.admin, &["cluster", "switchover"], "");
+        output.out.contains("no write was lost") || output.err.contains("is the source;")
+    });
+}
+
+#[test]
+fn a_standby_follows_through_a_failover_and_takes_over_without_a_loss() {
+    isolated(|| {
+        let dir = Folder::new();
+        let (east, mut west) = (start_east(&dir), Cluster::start(|_, options| options));
+        link(&east, "east", west.node(0), &["--share", "keys"]);
+        link(west.node(0), "west", &east, &["--share", "keys"]);
+        apply_until(&east, ALONE, |output| output.good);
+        let library = "#!lua name=lib\nredis.register_function{function_name='one', \
+                       callback=function() return 1 end, flags={'no-writes'}}";
+        call(&east, "MSET a 1 b 2 c 3");
+        call(&east, "ACL SETUSER ann on >secret ~* +@read");
+        assert!(!east.client().command(&["FUNCTION", "LOAD", library]).is_error());
+        call(west.node(0), "SET own 1");
+        west.replicate("standbyOf: east");
+
+        await_status(west.node(1), "standby of east: generation 1, lag");
+        await_value(west.node(1), "c", "3");
+        await_read_only(west.node(2));
+        assert_eq!(call(west.node(0), "EXISTS a b own").int(), 2);
+        assert_eq!(call(west.node(0), "FCALL_RO one 0").int(), 1);
+        call(west.node(0), "AUTH ann secret");
+
+        let primary = west.wait_until_in_sync();
+        west.stop(primary, Signal::KILL);
+        call(&east, "SET after failover");
+        west.restart(primary);
+        await_value(west.node(primary), "after", "failover");
+        west.wait_until_in_sync();
+
+        call(&east, "SET last write");
+        switch_over(west.node(1));
+        assert_eq!(call(west.node(2), "GET last"), Value::Bulk("write".into()));
+        await_read_only(&east);
+        apply_until(west.node(0), "standbyOf: east, slowNodes: report", |output| output.good);
+        call(west.node(2), "SET from west");
+        await_value(&east, "from", "west");
+
+        apply_until(west.node(0), "slowNodes: report", |output| output.good);
+        call(&east, "SET unlinked 1");
+        assert_eq!(call(&east, "EXISTS a after from").int(), 3);
+    });
+}
+
+#[test]
+fn a_standby_needs_the_right_and_resumes_with_a_new_token() {
+    isolated(|| {
+        let dir = Folder::new();
+        let (east, west) =
+            (start_east(&dir), crate::control::control_plane::start(&dir, "west", &[]));
+        link(&east, "east", &west, &[]);
+        link(&west, "west", &east, &["--share", "keys"]);
+        apply_until(&east, ALONE, |output| output.good);
+        let sharded = "primaries: 2, standbyOf: east";
+        apply_until(&west, sharded, |output| {
+            output.err.contains("a sharded cache cannot be a standby")
+        });
+        let standby = format!("{ALONE}, standbyOf: east");
+        apply_until(&west, &standby, |output| !output.good && output.err.contains("--share keys"));
+
+        link(&east, "east", &west, &["--share", "keys"]);
+        apply_until(&west, &standby, |output| output.good);
+        call(&east, "SET mark 1");
+        await_value(&west, "mark", "1");
+
+        must_soon(east.admin, &["cluster", "revoke", "cluster/east", "--share", "keys"]);
+        call(&east, "SET mark 2");
+        await_status(&west, "lacks the right to share keys");
+        await_value(&west, "mark", "1");
+        link(&east, "east", &west, &["--share", "keys"]);
+        await_value(&west, "mark", "2");
+    });
+}
