@@ -41,6 +41,8 @@ pub struct Pair {
     peers: Peers,
     /// When this process first knew of a pairing.
     paired_since: Option<Nanos>,
+    /// When the current generation became known. No problem is reported at once.
+    term_since: Nanos,
     primary: Option<Leadership>,
     switchover: Option<Switchover>,
     last_id: u64,
@@ -55,6 +57,9 @@ impl Pair {
 
     /// Sets the pairing that is committed together with the replicator's view.
     pub fn set_pairing(&mut self, pairing: Option<Pairing>, now: Nanos) {
+        if pairing.as_ref().map(term_of) != self.pairing.as_ref().map(term_of) {
+            self.term_since = now;
+        }
         self.pairing = pairing;
         self.paired_since = self.paired_since.or(self.live().map(|_| now));
     }
@@ -248,8 +253,10 @@ impl Pair {
         let receiver = primary.and_then(|primary| primary.receiver.as_ref());
         let lag = primary.map(|primary| match (receiver, primary.sender.last_contact()) {
             (Some(receiver), _) => receiver.lag.lag(now),
-            (None, Some((at, lag))) if own.role.is_source() => lag.after(now.since(at)),
-            (None, _) => now.since(primary.since),
+            (None, Some((at, lag))) if own.role.is_source() && at >= self.term_since => {
+                lag.after(now.since(at))
+            }
+            (None, _) => now.since(primary.since.max(self.term_since)),
         });
         let is_incomplete = primary.is_some()
             && own.role.is_standby()
@@ -268,7 +275,8 @@ impl Pair {
 
     fn problem(&self, own: &Pairing, primary: &Leadership, now: Nanos) -> Option<PairProblem> {
         let is_long_ago = |at: Option<Nanos>| {
-            now.since(at.max(Some(primary.since)).unwrap_or(now)) >= SILENCE_TIMEOUT
+            now.since(at.unwrap_or_default().max(primary.since).max(self.term_since))
+                >= SILENCE_TIMEOUT
         };
         let peer = self.peers.get(&own.peer);
         let heard_at = peer.and_then(|peer| peer.heard_at);
@@ -282,7 +290,8 @@ impl Pair {
         let is_linked =
             !peer?.is_unpaired && self.peers.counterpart(own).is_some_and(Pairing::is_live);
         match &primary.receiver {
-            _ if own.generation == 0 => Some(PairProblem::NotAccepted),
+            _ if !is_linked && !is_long_ago(None) => None,
+            _ if own.generation == 0 => is_long_ago(None).then_some(PairProblem::NotAccepted),
             _ if !is_linked => Some(PairProblem::Unlinked),
             Some(receiver) => receiver.problem.clone(),
             None => is_long_ago(primary.sender.last_contact().map(|(at, _)| at))
