@@ -1,9 +1,11 @@
 //! Tests of a rate limit that two clusters enforce together, and of the right that this needs.
 
 use support::commands::{apply, apply_soon, must, run_with};
+use support::http_client::HttpClient;
 use support::http_node::Folder;
+use support::http_server::Upstream;
 use support::sidecar::LIMIT;
-use support::{Node, eventually};
+use support::{Node, eventually, http_peers};
 
 use super::{await_status, cluster, instance, try_get};
 
@@ -63,4 +65,27 @@ fn two_clusters_share_a_quota_while_they_have_the_right() {
     await_explanation(&east, "--share limits");
     let admitted = (0..QUOTA).filter(|_| throttle(&east, "b", 1).0).count();
     assert_eq!((admitted as i64, throttle(&west, "b", 0).1), (QUOTA / 2, QUOTA));
+}
+
+#[test]
+fn envoy_spends_a_shared_quota_through_the_rate_limit_service() {
+    let (dir, backend) = (Folder::new(), Upstream::start());
+    let (east, west) = (cluster(&dir, "east", &["--rls=127.0.0.1:0"]), cluster(&dir, "west", &[]));
+    for (from, name, to) in [(&west, "west", &east), (&east, "east", &west)] {
+        apply_soon(to.admin, &must(from.admin, &["cluster", "export", name, "--share", "limits"]));
+        apply_soon(to.admin, &policy(name, "").replace("quota", "per-user"));
+    }
+    let output = east.output();
+    let rls = output.lines().find_map(|line| line.strip_prefix("rls listening on "));
+    let envoy = http_peers::envoy(backend.addr, rls.and_then(|address| address.parse().ok()));
+    let left = |node: &Node, cost| {
+        node.client().call(&format!("CL.THROTTLE per-user:ann 0 1 1 {cost}")).items()[2].int()
+    };
+    assert_eq!(left(&west, 3), QUOTA - 3);
+    eventually("east knows the usage", LIMIT, || left(&east, 0) == QUOTA - 3);
+    let mut client = HttpClient::connect(envoy.addr);
+    eventually("Envoy spends the rest", LIMIT, || {
+        client.send("GET /bytes/2 HTTP/1.1\r\nHost: a\r\nx-user: ann\r\n\r\n");
+        client.response().status == 429 && left(&west, 0) == 0
+    });
 }

@@ -170,6 +170,19 @@ impl State {
         }
     }
 
+    /// Tokens of the previous window that a sliding window frees within `time`.
+    pub(super) fn freed_within(&self, time: Nanos, terms: Terms<'_>) -> u64 {
+        match self {
+            Self::Window { current, previous, .. }
+                if terms.rule.algorithm == Algorithm::SlidingWindow =>
+            {
+                let freed = u128::from(*previous) * u128::from(time.0) / u128::from(terms.period());
+                u128::from(self.used(terms).saturating_sub(*current)).min(freed) as u64
+            }
+            _ => 0,
+        }
+    }
+
     /// Tokens in use, rounded up. Can exceed the burst, because `charge` counts tokens
     /// unconditionally.
     pub(super) fn used(&self, terms: Terms<'_>) -> u64 {

@@ -4,11 +4,13 @@
 use super::{Coordinator, REPORT_INTERVAL};
 use crate::limit::managed::mail::Peer;
 use crate::limit::managed::protocol::{Message, Operation, Outcome};
-use crate::limit::{Quota, Verdict};
+use crate::limit::{Algorithm, Quota, Verdict};
 use crate::time::{Nanos, Now};
 
 /// How long a request waits for confirmations.
 const MAX_WAIT: Nanos = Nanos::SECOND;
+/// A typical time in which another region confirms a token.
+const CONFIRMATION_TIME: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
 /// Maximum number of requests that wait at one shard. Further ones are rejected.
 const MAX_WAITING: usize = 1_024;
 
@@ -82,7 +84,14 @@ impl<T: Copy> Coordinator<T> {
         if is_new {
             self.store.queue_share(name);
         }
-        let free = u64::from(level.remaining).saturating_sub(withheld.reserve);
+        // A sliding window never ends, so under overload its reserve would be missing all the time.
+        // Tokens that are about to slide out stand in for it. The current window's own count still
+        // has its whole reserve, so the bound of each window holds.
+        let is_credited = partners.may_wait && rule.algorithm == Algorithm::SlidingWindow;
+        let credit =
+            is_credited.then(|| self.store.freed_within(rule, name, CONFIRMATION_TIME, now));
+        let reserve = withheld.reserve.saturating_sub(credit.flatten().unwrap_or(0));
+        let free = u64::from(level.remaining).saturating_sub(reserve);
         if let Some(spare) = free.checked_sub(needed.into()) {
             // Leased tokens count as spent, so they need a reserve, too.
             let spare = spare / (partners.counted.len() as u64 + 1);

@@ -157,9 +157,8 @@ fn overloaded_clusters_admit_the_limit_together() {
             let mut regions = Regions::new(1, sizes, &shared(algorithm, RATE, 1_000));
             regions.run(2_000, load);
             let shares = regions.shares(4, load);
-            // A sliding window never ends, so its reserve is missing all the time.
-            let least: u64 = if algorithm == SlidingWindow { 80 } else { *expected.start() };
-            if !(least..=*expected.end()).contains(&shares.iter().sum::<u64>())
+            println!("{algorithm:?}, {load:?}: {shares:?}");
+            if !expected.contains(&shares.iter().sum::<u64>())
                 || shares.iter().any(|share| *share < 3)
             {
                 failures.push(format!("{algorithm:?}, {load:?}: {shares:?}"));

@@ -106,6 +106,20 @@ impl Store {
         Withheld { reserve, waiting: share.waiting }
     }
 
+    /// Tokens that a sliding window frees within `time`; 0 for other algorithms.
+    pub(in crate::limit::managed) fn freed_within(
+        &self,
+        rule: &LimitRule,
+        name: &[u8],
+        time: Nanos,
+        now: Now,
+    ) -> Option<u64> {
+        let terms = self.terms(rule, rule.quota_of(name)?, now);
+        let mut state = self.buckets.get(self.buckets.find(name)?)?.1.entry.state.clone();
+        state.advance(terms);
+        Some(state.freed_within(time, terms))
+    }
+
     /// Records an operation of this cluster that has taken `tokens`, or else returned some, and
     /// queues the bucket for the other clusters.
     pub(in crate::limit::managed) fn count_shared(
