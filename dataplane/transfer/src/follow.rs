@@ -35,6 +35,13 @@ pub fn follow(
         return Err("--follow copies all databases; remove the number from the URL".into());
     }
     let mut server = Server::connect(address)?;
+    if server.is_corelane()? {
+        return Err(format!(
+            "--follow needs a Redis or Valkey source, and {} is a Corelane node. To follow it, make this \
+             cluster its standby with spec.cluster.standbyOf of the Keyspace, or import without --follow",
+            address.name()
+        ));
+    }
     if server.is_in_cluster()? {
         eprintln!(
             "warning: {} is part of a cluster; run one import for each of its primaries",

@@ -45,6 +45,10 @@ impl Server {
         Ok(self.info("cluster")?.number("cluster_enabled") != 0)
     }
 
+    pub(super) fn is_corelane(&mut self) -> Result<bool, String> {
+        Ok(self.info("server")?.0.lines().any(|line| line == "server_name:corelane"))
+    }
+
     /// Whether the server is a node of a Corelane cache with several primaries.
     pub fn is_sharded(&mut self) -> Result<bool, String> {
         Ok(self.info("cluster")?.number("corelane_sharded") != 0)

@@ -121,6 +121,15 @@ fn a_source_that_forbids_replication_is_named() {
     assert!(!output.status.success() && error.contains("rejects PSYNC: NOPERM"), "{error}");
 }
 
+#[test]
+fn a_corelane_source_is_pointed_to_a_standby() {
+    let node = Node::start_with(Options::default());
+    let (source, target) = (format!("redis://{}", node.resp), Node::start_with(Options::default()));
+    let output = corelane(&["import", "--follow", &source, "--to", &target.resp.to_string()]);
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("standbyOf"), "{error}");
+}
+
 #[track_caller]
 fn run_all(client: &mut Client, commands: &[&str]) {
     for command in commands {

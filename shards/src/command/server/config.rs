@@ -124,7 +124,9 @@ pub(crate) fn config_resetstat(c: &mut Context<'_>) -> Done {
 pub(crate) fn replicaof(c: &mut Context<'_>) -> Done {
     let is = |at: usize, word: &str| c.args.at(at).eq_ignore_ascii_case(word.as_bytes());
     if !(is(1, "no") && is(2, "one")) {
-        return Err(CommandError::Text("ERR Replication is not supported, only REPLICAOF NO ONE"));
+        return Err(CommandError::Text(
+            "ERR REPLICAOF accepts only NO ONE; spec.cluster of the Keyspace sets up replicas and a standby",
+        ));
     }
     if c.shard.replica.is_some() {
         return Err(CommandError::Text(
