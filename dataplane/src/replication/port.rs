@@ -9,8 +9,8 @@ use shards::link::MemberId;
 use shards::replica_map::Epoch;
 use shards::replication::standby::LocalCatalog;
 use shards::replication::{
-    ClusterTopology, ConfirmedPositions, FailoverRequest, ReadGate, ResyncChunk, SlotPlan,
-    Topology, Upstream,
+    ChangeTable, ClusterTopology, ConfirmedPositions, FailoverRequest, ReadGate, ResyncChunk,
+    SlotPlan, Topology, Upstream,
 };
 use shards::store::{DumpChunk, DumpError};
 use shards::stripes::StripeSet;
@@ -205,6 +205,7 @@ pub(crate) struct Shared {
     /// Whether the primary is about to hand over, and waits for the links of proxy ports to end.
     pub(crate) drains_proxy_links: AtomicBool,
     pub(crate) confirmed_by_replicas: Arc<ConfirmedPositions>,
+    pub(crate) changes: ChangeTable,
     pub(crate) failover: Arc<FailoverRequest>,
     /// Whether a shard has accepted a write whose write-ahead log record type nodes of older
     /// releases cannot read.
@@ -299,6 +300,7 @@ impl ThreadPorts {
             is_behind: AtomicBool::new(false),
             drains_proxy_links: AtomicBool::new(false),
             confirmed_by_replicas: Arc::default(),
+            changes: ChangeTable::default(),
             failover: Arc::default(),
             has_new_records: Arc::default(),
             has_partial_copy: AtomicBool::new(false),

@@ -17,12 +17,19 @@ const TRACKING_TIME: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// waits for unrelated writes only if the primary is busy.
 const IDLE_TRACKED_RECORDS: usize = 4;
 
+/// Round trip from which a replica is distant, and the time for which it must stay so. A busy
+/// replica nearby answers some heartbeats in time.
+const DISTANT_ROUND_TRIP: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
+const DISTANT_TIME: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
+
 #[derive(Default)]
 pub(super) struct ReadControl {
     pub(super) gate: Arc<ReadGate>,
     lease: GateLease,
     demand_until: Nanos,
     tracking_until: Nanos,
+    /// When this node last had no distant replica to wait for.
+    near_at: Nanos,
 }
 
 impl ReadControl {
@@ -38,6 +45,14 @@ impl ReadControl {
             self.gate.set_lease(old, lease);
         }
         old != lease
+    }
+
+    /// Whether this primary should record the changes of keys, given the `round_trip` of its replies.
+    pub(super) fn has_distant_replica(&mut self, round_trip: Nanos, now: Nanos) -> bool {
+        if round_trip < DISTANT_ROUND_TRIP {
+            self.near_at = now;
+        }
+        now.since(self.near_at) >= DISTANT_TIME
     }
 
     /// Number of records in a batch for which the changed key is recorded. Decoding all of them

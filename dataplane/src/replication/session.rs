@@ -145,12 +145,19 @@ impl Session {
 
     /// Passes the shards' new writes and key chunks to the replication state machine.
     pub(super) fn collect(&mut self, node: &mut Resources, now: Nanos) {
+        let round_trip = self.replicator.confirmation_round_trip();
+        let records_changes = node.stores.reads.has_distant_replica(round_trip, now);
+        node.stores.shared.changes.set_recording(records_changes);
         let mut position = node.stores.next_batch.unwrap_or(Position(0));
         let (outputs, has_discarded) = node.stores.collect();
         for output in outputs {
             match output {
                 Output::Batches(bytes, count) => {
                     let bytes = self.standby.restore_batches(position, bytes);
+                    if records_changes {
+                        node.stores.shared.changes.record(position, &bytes);
+                        node.stores.wake_gated_shards();
+                    }
                     position.0 += count;
                     self.gathering.record(bytes.len(), count, now);
                     self.replicator.append(bytes, count);

@@ -101,6 +101,8 @@ pub(super) struct Conn {
     /// queued for execution or executed.
     pub(super) consumed: usize,
     pub(super) send: SendState,
+    /// The keys that the unsent replies depend on.
+    pub(super) reads: shards::replication::ReadSet,
     /// Whether execution is suspended until the client reads some of its replies.
     pub(super) over_output_limit: bool,
     pub(super) stall: OutputStall,
@@ -153,6 +155,7 @@ impl Conn {
             queued: VecDeque::new(),
             consumed: 0,
             send: SendState::default(),
+            reads: Default::default(),
             over_output_limit: false,
             stall: OutputStall::default(),
             export: None,

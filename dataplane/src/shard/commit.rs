@@ -26,6 +26,7 @@ use shards::fault;
 use shards::ids::SlotId;
 use shards::journal::{Position, Recorder};
 use shards::persistence::Durability;
+use shards::replication::ReadSet;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 
@@ -161,7 +162,11 @@ impl Commit {
     }
 
     fn holds_no_replies(&self) -> bool {
-        self.held.is_empty() && self.member.as_ref().is_none_or(|member| member.gated.is_empty())
+        self.held.is_empty()
+            && self
+                .member
+                .as_ref()
+                .is_none_or(|it| it.gated.is_empty() && it.gated_reads.is_empty())
     }
 
     /// The write-ahead log position of the node's latest batch of key changes.
@@ -311,7 +316,12 @@ impl<D: Driver> Context<'_, D> {
     /// Sends a reply, or holds it until the preceding changes are durable and replicated. Returns
     /// the payload if the send completed synchronously.
     #[inline]
-    pub(crate) fn send_reply(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {
+    pub(crate) fn send_reply(
+        &mut self,
+        key: ConnKey,
+        payload: Payload,
+        reads: &ReadSet,
+    ) -> Option<Payload> {
         if self.commit.is_replicated() || replies_wait(&self.commit.held, &self.shard.settings) {
             // A replica's replies reflect only committed changes.
             if self.shard.replica.is_some() && self.commit.holds_no_replies() {
@@ -321,7 +331,12 @@ impl<D: Driver> Context<'_, D> {
             if let Some(member) = &mut self.commit.member
                 && !(member.gated.is_empty() && member.is_open_for(end))
             {
-                member.gated.push_back((end, key, payload));
+                match reads {
+                    ReadSet::Keys(..) => {
+                        member.gated_reads.push_back((*reads, (end, key, payload)))
+                    }
+                    _ => member.gated.push_back((end, key, payload)),
+                }
                 return None;
             }
             if self.commit.awaits_disk(end, &self.shard.settings) {
@@ -330,6 +345,12 @@ impl<D: Driver> Context<'_, D> {
             }
         }
         self.driver.send(key, payload)
+    }
+
+    /// Whether connections must record the keys that they read, for [`Self::send_reply`].
+    #[inline]
+    pub(crate) fn needs_read_sets(&self) -> bool {
+        self.commit.member.as_ref().is_some_and(|it| it.port.shared.changes.needs_read_sets())
     }
 
     /// The next held reply that may now be sent, because its changes are durable and replicated.

@@ -9,7 +9,7 @@ use std::sync::atomic::{Ordering, fence};
 use shards::command::Shard;
 use shards::ids::{ClientId, DbId, SlotId};
 use shards::journal::{BatchHead, Batches, Loader, Position, Recorder, SlotRange, WholeValues};
-use shards::replication::{ResyncChunk, ShardReplica, ShardReplication};
+use shards::replication::{ReadSet, ResyncChunk, ShardReplica, ShardReplication};
 use shards::snapshot::{Chunk, Walk};
 use shards::store::Store;
 use shards::stripes::StripeSet;
@@ -71,6 +71,8 @@ pub(super) struct ShardMember {
     /// destination keys at different times.
     whole_values: Option<WholeValues>,
     pub(super) gated: VecDeque<HeldReply>,
+    /// Replies to reads that wait until the changes before them are recorded by key.
+    pub(super) gated_reads: VecDeque<(ReadSet, HeldReply)>,
     pub(super) slots: ShardSlots,
 }
 
@@ -93,6 +95,7 @@ impl ShardMember {
             is_dumping: false,
             whole_values: None,
             gated,
+            gated_reads: VecDeque::new(),
             slots: ShardSlots::default(),
         }
     }
@@ -131,6 +134,7 @@ impl ShardMember {
             mode == Mode::Standby || mode == Mode::Fencing && shard.store.keeps_expired;
         if route != Route::Local && !keeps_clients {
             self.gated.clear();
+            self.gated_reads.clear();
         }
         shard.replica = upstream.map(|(upstream, gate)| {
             Box::new(ShardReplica { upstream, gate, applied: end, now: Nanos(u64::MAX) })
@@ -267,7 +271,23 @@ impl ShardMember {
                 && lease_clock().0 < shared.lease_until.load(Ordering::Acquire)
     }
 
+    /// The last change that the first of `gated_reads` depends on, once that is known.
+    fn first_read_change(&self) -> Option<Position> {
+        let (reads, (end, ..)) = self.gated_reads.front()?;
+        let changes = &self.port.shared.changes;
+        let is_due = || self.is_open_for(*end) || !changes.is_recording();
+        changes.last_change(reads, *end).or_else(|| is_due().then_some(*end))
+    }
+
     pub(super) fn next_released(&mut self) -> Option<HeldReply> {
+        while let Some(change) = self.first_read_change()
+            && let Some((_, reply)) = self.gated_reads.pop_front()
+        {
+            if self.is_open_for(change) {
+                return Some(reply);
+            }
+            self.gated.push_back(reply);
+        }
         self.gated.front().filter(|(end, ..)| self.is_open_for(*end))?;
         self.gated.pop_front()
     }
@@ -275,10 +295,13 @@ impl ShardMember {
     /// Announces that the shard is about to sleep. Returns `true` if a held reply can already be
     /// sent.
     pub(super) fn must_not_park(&self) -> bool {
-        let Some((end, ..)) = self.gated.front() else { return false };
+        if self.gated.is_empty() && self.gated_reads.is_empty() {
+            return false;
+        }
         self.port.flags().awaits_gate.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        self.is_open_for(*end)
+        self.gated.front().is_some_and(|(end, ..)| self.is_open_for(*end))
+            || self.first_read_change().is_some()
     }
 
     pub(super) fn set_walk(&mut self, walk: Option<(u64, StripeSet)>, shard: &mut Shard) {

@@ -2,7 +2,7 @@
 //! takes over when the primary fails.
 
 use super::context::{Action, Context, StoreMode};
-use super::delay::should_yield_takeover;
+use super::delay::{is_stalled, should_yield_takeover};
 use super::log::{Block, Log, LogPosition, Offset};
 use super::message::{
     Ack, Body, Health, Heartbeat, LeaseRequest, ResyncChunk, ResyncProgress, ResyncStart,
@@ -119,9 +119,9 @@ impl Follower {
         if silence < FAILOVER_TIMEOUT || !is_ready || !cx.may_propose() {
             return;
         }
-        // Healthy replicas get a head start.
+        // Healthy replicas in the primary's zone get a head start.
         let may_take_over = match cx.health() {
-            Health::Good if !should_yield_takeover(cx) => true,
+            Health::Good if !should_yield_takeover(cx) && !has_nearer_replica(cx) => true,
             Health::Good | Health::ClockSkewed | Health::Faulted => {
                 silence.0 >= 3 * FAILOVER_TIMEOUT.0
             }
@@ -181,6 +181,21 @@ impl Follower {
     pub(super) fn resync_percent(&self) -> Option<u8> {
         self.resync.as_ref().map(IncomingResync::percent)
     }
+}
+
+/// Whether this node is outside the primary's zone, and a replica in that zone could take over.
+fn has_nearer_replica(cx: &Context) -> bool {
+    let set = &cx.view.set;
+    let Some(zone) = cx.peers.last_zone(set.primary).filter(|zone| *zone != cx.local.domain.zone)
+    else {
+        return false;
+    };
+    set.in_sync.iter().filter(|(node, _)| **node != set.primary).any(|(&node, &incarnation)| {
+        cx.peers.status(node, cx.now).is_some_and(|status| {
+            (status.domain.zone, status.incarnation, status.health)
+                == (zone, incarnation, Health::Good)
+        }) && !is_stalled(cx, node)
+    })
 }
 
 /// Sends a newly elected primary the part of the replication log that follows its position `after`,

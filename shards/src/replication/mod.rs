@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod backlog_size;
+mod change_table;
 mod checkpoint;
 mod context;
 mod delay;
@@ -37,6 +38,7 @@ mod topology;
 mod wire;
 
 pub use backlog_size::BacklogSize;
+pub use change_table::{ChangeTable, ReadSet};
 pub use checkpoint::{Anchor, CHECKPOINT_BYTES, Checkpoint};
 pub use context::{Action, ClusterView, LocalState, NodeIdentity, StoreMode};
 pub use delay::{DISK_STALL_TIME, DiskLatency, ReplicaDelay};

@@ -54,6 +54,11 @@ impl Peers {
         Some(&peer.status)
     }
 
+    /// The zone that `node` last reported, even if it is no longer reachable.
+    pub(super) fn last_zone(&self, node: MemberId) -> Option<u64> {
+        self.peers.get(&node).map(|peer| peer.status.domain.zone)
+    }
+
     /// Whether `node` last reported an older release, which cannot read all journal record types of
     /// this one. `None` if it has not reported to this process.
     pub(super) fn is_old(&self, node: MemberId) -> Option<bool> {

@@ -571,6 +571,7 @@ impl Primary {
                 !to.allows(node),
                 has_no_better_disk,
                 self.delays.is_avoided(cx, node),
+                cx.zone_of(node) != Some(cx.local.domain.zone),
             )
         };
         let best = self.successors(cx).map(|(node, feed)| rank(node, feed)).min();

@@ -18,7 +18,7 @@ use super::spare::Spare;
 use super::standby::PrimaryView;
 use super::topology::IncompatibleNode;
 use crate::link::MemberId;
-use crate::replica_map::{Epoch, Incarnation, epoch_number, set_id};
+use crate::replica_map::{Acknowledge, Epoch, Incarnation, epoch_number, set_id};
 use crate::time::{Nanos, Now};
 
 /// Minimum gap between ticks that counts as a pause of this process. Such a pause must not count as
@@ -494,6 +494,16 @@ impl Replicator {
         match &self.state {
             State::Primary(primary) => primary.delays.report(&primary.feeds, self.cx.now),
             State::Follower(_) => Vec::new(),
+        }
+    }
+
+    /// The round trip to the most distant replica that replies wait for; 0 if there is none.
+    pub fn confirmation_round_trip(&self) -> Nanos {
+        match &self.state {
+            State::Primary(primary) if self.cx.view.spec.acknowledge == Acknowledge::Replicas => {
+                primary.delays.longest_round_trip(&self.cx)
+            }
+            _ => Nanos(0),
         }
     }
 

@@ -7,6 +7,7 @@ pub(super) mod eviction;
 pub(super) mod node_view;
 pub(super) mod pause;
 pub(super) mod prefetch;
+mod read_sets;
 pub(super) mod scripts;
 pub(super) mod slots;
 pub(super) mod throttle;
@@ -47,6 +48,9 @@ impl RespServer {
             for large in batch.large_requests.drain(..) {
                 cx.shard.log_slow(Slow::Command(Box::new(large)));
             }
+        }
+        if cx.needs_read_sets() {
+            self.record_reads(cx, &batch);
         }
         let mut queue = std::mem::take(&mut batch.entries);
         if queue.len() > 1 {

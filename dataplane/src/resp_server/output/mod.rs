@@ -64,7 +64,7 @@ impl RespServer {
         conn.sent += payload.left() as u64;
         self.stats.sends.add(1);
         self.stats.sent_bytes.add(payload.left() as u64);
-        let left = cx.send_reply(key, payload);
+        let left = cx.send_reply(key, payload, &conn.take_reads());
         let at_once = left.is_some();
         if let Some(payload) = left {
             self.sent(cx, key, payload);

@@ -127,6 +127,12 @@ impl Delays {
         is_live.then(|| self.age(feed, now).max(pace.confirmation).max(pace.round_trip))
     }
 
+    /// The round trip of the last heartbeat to the most distant in-sync replica.
+    pub(super) fn longest_round_trip(&self, cx: &Context) -> Nanos {
+        let paces = cx.view.set.in_sync.keys().filter_map(|node| self.replicas.get(node));
+        paces.map(|pace| pace.round_trip).max().unwrap_or_default()
+    }
+
     /// Whether the primary should do without the replica on `node` where it can.
     pub(super) fn is_avoided(&self, cx: &Context, node: MemberId) -> bool {
         cx.view.spec.slow_nodes == SlowNodes::Avoid

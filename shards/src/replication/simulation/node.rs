@@ -11,8 +11,8 @@ use crate::journal::{
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation};
 use crate::replication::{
-    Action, Anchor, Checkpoint, ClusterView, DiskLatency, GateLease, Health, LocalState,
-    NodeIdentity, Offset, Replicator, ResyncChunk, SlotPlan, StoreMode, Successor,
+    Action, Anchor, Checkpoint, ClusterView, DiskLatency, FailureDomain, GateLease, Health,
+    LocalState, NodeIdentity, Offset, Replicator, ResyncChunk, SlotPlan, StoreMode, Successor,
 };
 use crate::slot::slot_of;
 use crate::snapshot::{Chunk, Walk};
@@ -44,6 +44,7 @@ pub(super) struct Process {
     pub(super) replicator: Replicator,
     pub(super) health: Health,
     pub(super) disk_latency: DiskLatency,
+    pub(super) domain: FailureDomain,
     /// The next primary that the simulated operator has requested through this node, if any.
     pub(super) successor: Option<Successor>,
     pub(super) reads: Reads,
@@ -88,6 +89,7 @@ impl Process {
             ),
             health: Health::Good,
             disk_latency: DiskLatency::default(),
+            domain: FailureDomain::default(),
             successor: None,
             reads: Reads::default(),
             is_proxied: false,
@@ -282,6 +284,7 @@ impl Process {
             durable: offset(disk.synced),
             health: self.health,
             disk: self.disk_latency,
+            domain: self.domain,
             slots: reached.map(|(plan, _)| plan),
             is_clean: true,
             has_waiting_reads: self.reads.has_waiters(),

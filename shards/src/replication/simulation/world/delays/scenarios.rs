@@ -65,6 +65,24 @@ fn a_primary_with_a_stalled_disk_hands_over_and_returns_as_a_replica() {
 }
 
 #[test]
+fn a_replica_in_the_zone_of_the_primary_takes_over() {
+    for (far, is_crash) in [(1, false), (1, true), (2, false), (2, true)] {
+        let mut world = World::healthy(2, Acknowledge::Replicas, false);
+        world.machines[far].process.as_mut().unwrap().domain.zone = 1;
+        world.run_for(true, 1_000);
+        match world.machines[0].process.as_mut().filter(|_| !is_crash) {
+            Some(process) => {
+                process.health = crate::replication::Health::Leaving;
+                world.machines[0].unhealthy_until = FOREVER;
+            }
+            None => world.crash_for_good(0),
+        }
+        assert!(world.time_until(|world| world.map().sets[0].primary != 0) < 1_500);
+        assert_eq!(world.map().sets[0].primary, 3 - far as u64);
+    }
+}
+
+#[test]
 fn a_stalled_primary_resigns_if_its_proposals_do_not_reach_raft() {
     let mut world = World::healthy(2, Acknowledge::Replicas, true);
     world.slow_down_disk(0, HANGS, FOREVER);
