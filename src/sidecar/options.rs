@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Args;
-use controlplane::mesh::{LocalPort, PROBES_VARIABLE, ProbeTable, SidecarSpec, Upstream};
+use controlplane::mesh::{LocalPort, PROBES_VARIABLE, ProbeTable, SidecarSpec, Upstream, is_zone};
 use documents::light_member::Role;
 use net::light::LightJoin;
 use net::otlp::Collector;
@@ -38,6 +38,10 @@ pub(crate) struct SidecarOptions {
     /// address, or for 0.0.0.0 the address that the nodes see.
     #[arg(long, value_name = "IP[:PORT]", value_parser = advertised)]
     pub(super) advertise: Option<SocketAddr>,
+    /// Availability zone of the program. With `preferZone` in a Service's TrafficPolicy, its callers use the
+    /// instances of their own zone. Default: none.
+    #[arg(long, value_name = "NAME", value_parser = zone)]
+    zone: Option<String>,
     /// Address for /readyz and /metrics. Default: 127.0.0.1:15020, or none if the port is taken. `off`: none.
     #[arg(long, value_name = "ADDRESS", value_parser = listen_as_in("127.0.0.1:15020"))]
     pub(super) admin: Option<Listen>,
@@ -120,6 +124,7 @@ impl SidecarOptions {
             upstreams: self.upstream.clone(),
             is_transparent: self.transparent,
             token_file: self.service_account_token.clone(),
+            zone: self.zone.clone().unwrap_or_default(),
         };
         Ok((join, spec))
     }
@@ -130,6 +135,12 @@ impl SidecarOptions {
 pub(super) fn probes_from_environment() -> Result<ProbeTable, OptionsError> {
     let Ok(json) = std::env::var(PROBES_VARIABLE) else { return Ok(ProbeTable::new()) };
     Ok(serde_json::from_str(&json)?)
+}
+
+fn zone(text: &str) -> Result<String, &'static str> {
+    is_zone(text)
+        .then(|| text.to_owned())
+        .ok_or("expected at most 253 bytes without control characters")
 }
 
 /// Parses `--advertise`. Port 0 means the port of `--inbound`.

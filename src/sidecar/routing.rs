@@ -114,7 +114,7 @@ impl Routing {
         let (tls, _) =
             MeshTls::follow(&mut self.tls, snapshot).map_err(|error| error.to_string())?;
         let view = &snapshot.view;
-        let mut endpoints = tls.endpoints(&view.backends());
+        let mut endpoints = tls.endpoints(&view.backends_for(&self.spec.zone));
         if let Some(own) = &view.pod {
             pod::complete_endpoints(&mut endpoints, &plan, (view, own), &mut self.affinities);
         }

@@ -222,7 +222,12 @@ impl Sidecar {
         };
         let ports =
             self.routing.spec.ports.iter().map(|it| (it.service_port, it.protocol)).collect();
-        self.agent.register(Instance { address, ports, ready });
+        self.agent.register(Instance {
+            address,
+            ports,
+            ready,
+            zone: self.routing.spec.zone.clone(),
+        });
         self.status.set_unready(match (ready, self.registered) {
             (false, _) => Some("the program fails its health check"),
             (true, Some(true)) => None,

@@ -127,7 +127,16 @@ impl MeshTls {
         let groups = |backend: &MeshBackend| {
             let instances = backend.instances.as_ref().map(|it| group(backend, &local, it));
             let gateways = backend.failover.as_ref().map(|(domain, it)| group(backend, domain, it));
-            (backend.service.backend(backend.port), instances.into_iter().chain(gateways).collect())
+            let far =
+                instances.as_ref().filter(|it| it.tls.is_some() && !backend.spill_over.is_empty());
+            let far = far.map(|near| EndpointGroup {
+                addresses: backend.spill_over.clone(),
+                tls: near.tls.clone(),
+                tunnel: None,
+                is_reserve: true,
+            });
+            let groups = instances.into_iter().chain(far).chain(gateways);
+            (backend.service.backend(backend.port), groups.collect())
         };
         backends.iter().map(groups).collect()
     }

@@ -45,6 +45,11 @@ pub(super) fn render(control: &ControlPlane) -> String {
     for (task, has_failed) in control.failed_tasks() {
         page.sample("", &[("task", task)], u8::from(has_failed));
     }
+    let help = "On the leader, 1 for each RemoteCluster that responds, and 0 for one that is down.";
+    page.family("corelane_remote_cluster_up", "gauge", help);
+    for cluster in control.linked_clusters() {
+        page.sample("", &[("peer", &cluster.name)], u8::from(cluster.error.is_none()));
+    }
     let results = control.jobs().results();
     let help =
         "When a run of each job last succeeded, or 0. At most 1,000 jobs, failing ones first.";

@@ -220,6 +220,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         kind: "TrafficPolicy",
         is_used: |policy| has_any(&policy["spec"]["circuitBreaker"], &["adaptiveConcurrency"]),
     },
+    DocumentFeature {
+        feature: Feature { name: "preferZone of a TrafficPolicy", level: 5 },
+        kind: "TrafficPolicy",
+        is_used: |policy| has_any(&policy["spec"], &["preferZone"]),
+    },
     identity_feature("AuthPolicy"),
     identity_feature("AccessPolicy"),
     identity_feature("RateLimitPolicy"),

@@ -110,6 +110,8 @@ pub(super) struct Member {
     /// The programs that renew their certificates on this node.
     pub(super) programs: Mutex<RenewingPrograms>,
     pub(super) traffic: Mutex<super::edges::TrafficReports>,
+    /// On the leader, the state of each RemoteCluster.
+    pub(super) linked: Mutex<Vec<super::LinkedCluster>>,
     /// A random ID of this process.
     pub(super) instance: u64,
     pub(super) levels: KnownLevels,
@@ -302,7 +304,11 @@ impl Member {
         if !reports.is_here(self.id()) {
             reports.receive(self.id(), own, now_ms());
         }
-        reports.describe(status, self.replicated.borrow().feature_level)
+        let mut nodes = reports.describe(status, self.replicated.borrow().feature_level);
+        if let Some(leader) = nodes.iter_mut().find(|node| node.name == self.id().to_string()) {
+            leader.linked_clusters = lock(&self.linked).clone();
+        }
+        nodes
     }
 
     /// Learns from the outcome of a call whether this node was removed, and logs that once.

@@ -69,7 +69,7 @@ pub use join::Join;
 pub(crate) use join::{check_join, join};
 pub(crate) use leave::{forget_cluster, keep_jobs, newest_in_log};
 pub(crate) use light::RoleError;
-pub use light::{CallCompletion, PullCompletion, RemoteKeys, RemoteLimits};
+pub use light::{CallCompletion, LinkedCluster, PullCompletion, RemoteKeys, RemoteLimits};
 pub use light::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
 use machine::{Command, ConfigMachine, Response};
 pub(crate) use member::ClusterError;
@@ -214,6 +214,7 @@ impl Cluster {
             saved: Mutex::new(saved.clone()),
             is_removed: AtomicBool::new(false),
             programs: Mutex::default(),
+            linked: Mutex::default(),
             traffic: Mutex::default(),
             instance: random().max(1),
             levels: features::KnownLevels::default(),

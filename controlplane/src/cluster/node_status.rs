@@ -40,6 +40,9 @@ pub struct NodeStatus {
     /// Whether `cache` is missing although the cache is replicated, as during the node's start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cache_pending: bool,
+    /// On the leader, which polls them, the RemoteClusters.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub linked_clusters: Vec<super::LinkedCluster>,
 }
 
 impl NodeStatus {

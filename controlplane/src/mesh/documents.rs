@@ -37,6 +37,7 @@ pub(crate) struct ServiceDocuments {
     /// The Services that this Service's routes send requests to.
     pub(crate) backends: BTreeSet<MemberName>,
     pub(crate) failover: Vec<String>,
+    pub(crate) min_zone_instances: Option<usize>,
     pub(crate) is_exported: bool,
     /// Names of the limits that target the Service.
     pub(crate) limits: Vec<String>,
@@ -202,7 +203,11 @@ impl DocumentIndex {
             service
                 .failover
                 .extend(items(&spec["failover"]).filter_map(Value::as_str).map(String::from));
-            Arc::make_mut(&mut service.for_callers).push(document.clone());
+            if let Some(preference) = spec.get("preferZone") {
+                let min = preference["minInstances"].as_u64().unwrap_or(1);
+                service.min_zone_instances = Some(min as usize);
+            }
+            Arc::make_mut(&mut service.for_callers).push(without_zone_preference(document, json));
             Arc::make_mut(&mut service.for_callers).extend_from_slice(&extensions);
             let mirrors = filters().map(|it| &it["requestMirror"]["backendRef"]);
             let backends = backends().chain(mirrors);
@@ -222,6 +227,17 @@ fn without_sharing(policy: &ViewDocument, json: &Value) -> ViewDocument {
     for limit in limits.filter_map(Value::as_object_mut) {
         limit.retain(|field, _| field != "sharedWith" && field != "giveUpAfter");
     }
+    ViewDocument { text: json.to_string().into(), ..policy.clone() }
+}
+
+/// Removes `preferZone` from a TrafficPolicy. Sidecars get it with the instances, and those of older
+/// releases would reject the field.
+fn without_zone_preference(policy: &ViewDocument, json: &Value) -> ViewDocument {
+    if json["spec"].get("preferZone").is_none() {
+        return policy.clone();
+    }
+    let mut json = json.clone();
+    json["spec"].as_object_mut().map(|spec| spec.remove("preferZone"));
     ViewDocument { text: json.to_string().into(), ..policy.clone() }
 }
 

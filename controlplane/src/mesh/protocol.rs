@@ -58,6 +58,7 @@ mod tests {
             address: ([127, 0, 0, 1], 1).into(),
             ports: [(80, protocol)].into(),
             ready: true,
+            zone: String::new(),
         };
         let service = ServiceView {
             documents: Arc::new(vec![document]),
@@ -70,6 +71,7 @@ mod tests {
             upstreams: vec!["0=api".parse().unwrap()],
             is_transparent: false,
             token_file: None,
+            zone: String::new(),
         };
         let services = [(spec.name.clone(), Arc::new(service))].into();
         Plan::of_sidecar(&spec, &View { services, ..View::default() }).unwrap()

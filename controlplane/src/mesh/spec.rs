@@ -43,6 +43,8 @@ pub struct SidecarSpec {
     pub is_transparent: bool,
     /// In a Kubernetes pod: the file with the token of its service account.
     pub token_file: Option<PathBuf>,
+    /// The sidecar's `--zone`; empty if it has none.
+    pub zone: String,
 }
 
 /// The value of a flag is malformed.
@@ -132,6 +134,7 @@ mod tests {
             upstreams,
             is_transparent: false,
             token_file: None,
+            zone: String::new(),
         };
         let services = spec.upstreams.iter().map(|it| (spec.service_of(it).to_string(), it.port));
         assert!(services.eq([("shop/api".into(), None), ("db".into(), Some(5432))]));

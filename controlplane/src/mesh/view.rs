@@ -38,6 +38,9 @@ pub struct Instance {
     pub ports: BTreeMap<u16, AppProtocol>,
     /// Whether the program passes its health check.
     pub ready: bool,
+    /// The `--zone` of the sidecar; empty if it has none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
 }
 
 /// A configuration document, as sent to sidecars in a mesh view.
@@ -63,6 +66,9 @@ pub struct ServiceView {
     pub virtual_ip: Option<IpAddr>,
     /// The failover clusters from the Service's TrafficPolicy.
     pub failover: Vec<String>,
+    /// `preferZone.minInstances` of the Service's TrafficPolicy, if callers prefer their zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_zone_instances: Option<usize>,
     /// Whether the Service has a ServiceExport.
     pub is_exported: bool,
     /// In Kubernetes: the service accounts of the Service's pods. If empty, instances use the

@@ -75,6 +75,11 @@ impl ControlPlane {
         Ok(document)
     }
 
+    /// The state of each RemoteCluster, if this node is the leader.
+    pub(crate) fn linked_clusters(&self) -> Vec<crate::cluster::LinkedCluster> {
+        self.cluster.get().map(Cluster::linked_clusters).unwrap_or_default()
+    }
+
     pub(crate) fn instances(&self) -> InstanceList {
         let injected = self.service_graph.get().map(|graph| graph.instances());
         injected.or_else(|| self.cluster.get().map(Cluster::instances)).unwrap_or_default()

@@ -205,5 +205,17 @@ fn document_with_status(stored: &Stored, nodes: &[NodeStatus], serving: usize) -
             "message": message,
         },
     ]});
+    let mut linked = nodes.iter().flat_map(|node| &node.linked_clusters);
+    if document["kind"] == "RemoteCluster"
+        && let Some(cluster) = linked.find(|it| document["metadata"]["name"] == *it.name)
+        && let Some(conditions) = document["status"]["conditions"].as_array_mut()
+    {
+        let (is_up, message) =
+            (cluster.error.is_none(), cluster.error.as_deref().unwrap_or_default());
+        let reason = if is_up { "Reachable" } else { "Unreachable" };
+        conditions.push(
+            json!({"type": "Reachable", "status": is(is_up), "reason": reason, "message": message}),
+        );
+    }
     document
 }

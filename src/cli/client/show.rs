@@ -37,6 +37,11 @@ pub(super) fn action(action: Action) -> &'static str {
     }
 }
 
+fn unreachable_mark(item: &Item) -> &'static str {
+    let mut conditions = item.document["status"]["conditions"].as_array().into_iter().flatten();
+    if conditions.any(|it| it["reason"] == "Unreachable") { ", unreachable" } else { "" }
+}
+
 /// Formats documents as the table of `get -o table`.
 pub(super) fn documents(items: &[Item]) -> String {
     if items.is_empty() {
@@ -50,7 +55,7 @@ pub(super) fn documents(items: &[Item]) -> String {
             item.key.name.clone(),
             // Documents from files have no revision.
             if item.revision > 0 { item.revision.to_string() } else { "-".into() },
-            format!("{}/{}", item.programmed.0, item.programmed.1),
+            format!("{}/{}{}", item.programmed.0, item.programmed.1, unreachable_mark(item)),
             age(item.changed_at_ms),
         ]
     }));

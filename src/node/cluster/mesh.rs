@@ -129,6 +129,8 @@ impl MeshInbox {
 /// The mesh instances that the node's routes can reach.
 pub(crate) struct NodeMesh {
     inbox: Arc<MeshInbox>,
+    /// The node's `--zone`.
+    zone: String,
     tls: Option<MeshTls>,
     /// The snapshot of the service mesh's instances that the mesh gateway and the routes currently
     /// use.
@@ -146,8 +148,9 @@ pub(crate) fn passthrough_inputs(ports: &[u16]) -> MeshInputs {
 }
 
 impl NodeMesh {
-    pub(crate) fn new(inbox: Arc<MeshInbox>) -> Self {
-        Self { inbox, tls: None, served: None, backends: Some(Vec::new()) }
+    pub(crate) fn new(inbox: Arc<MeshInbox>, zone: &[u8]) -> Self {
+        let zone = String::from_utf8_lossy(zone).into_owned();
+        Self { inbox, zone, tls: None, served: None, backends: Some(Vec::new()) }
     }
 
     /// Builds the mesh settings (backends and their TLS) for a new proxy configuration.
@@ -169,7 +172,8 @@ impl NodeMesh {
     /// Returns the mesh backends that routes use. Changes to other services need no new proxy
     /// configuration.
     fn routed_backends(&self, config: &CompiledConfig) -> Vec<MeshBackend> {
-        let mut backends = self.served.as_ref().map(|it| it.view.backends()).unwrap_or_default();
+        let mut backends =
+            self.served.as_ref().map(|it| it.view.backends_for(&self.zone)).unwrap_or_default();
         if backends.is_empty() {
             return backends;
         }

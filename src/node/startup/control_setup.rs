@@ -250,7 +250,7 @@ impl ConfigSetup {
             settings: shards.settings.clone(),
             configured: node.configured.clone(),
             listeners: self.listeners,
-            mesh: NodeMesh::new(mesh.clone()),
+            mesh: NodeMesh::new(mesh.clone(), &shards.settings.subscribe().get().availability_zone),
             names: self.names,
             inputs: self.inputs,
             taken: self.ports,

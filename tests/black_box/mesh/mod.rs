@@ -6,6 +6,7 @@ mod machines;
 mod policies;
 mod shared_limits;
 mod traffic;
+mod zones;
 
 use std::io;
 use std::net::SocketAddr;

@@ -59,6 +59,7 @@ const LATE_LABELS: &[(&str, &str)] = &[
     ("corelane_replication_replica_delay_seconds", "`replica`: the number of a node"),
     ("corelane_replication_replica_slow", "`replica`: the number of a node"),
     ("corelane_command_calls_total", "`command`"),
+    ("corelane_remote_cluster_up", "`peer`: the other cluster"),
     ("corelane_standby_lag_seconds", "`peer`: the other cluster"),
     ("corelane_standby_generation", "`peer`: the other cluster"),
     ("corelane_standby_role", "`peer`; `role`: `sealed`, `source`, `standby`"),

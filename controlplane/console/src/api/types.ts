@@ -37,6 +37,22 @@ export interface NodeStatus {
   clockOffsetMs?: number;
   certifiedUntilMs?: number;
   cache?: CacheStatus;
+  linkedClusters?: LinkedCluster[];
+}
+
+export interface LinkedCluster {
+  name: string;
+  trustDomain: string;
+  share: string[];
+  error?: string;
+}
+
+export interface Pairing {
+  peer: string;
+  role: "source" | "sealed" | "standby";
+  generation: number;
+  lagMs?: number;
+  resyncPercent?: number;
 }
 
 export interface CacheStatus {
@@ -51,6 +67,7 @@ export interface CacheStatus {
   limitBytes: number;
   resyncPercent?: number;
   problems?: string[];
+  pairing?: Pairing;
 }
 
 export interface ClusterStats {

@@ -8,6 +8,7 @@ import { bytes, duration, millis, nodeLabel, orUnknown, percent, plural, rate, U
 import type { Cluster } from "../model/cluster";
 import { detailsOf, isDown } from "../model/problems";
 import { Link } from "../router";
+import { LinkedClusters } from "./linked-clusters";
 
 const MAX_PROBLEMS = 8;
 /** A shard above this load has no reserve. */
@@ -145,6 +146,7 @@ export function Overview({ cluster }: { cluster: Cluster }) {
           ))}
         </Table>
       </Card>
+      <LinkedClusters nodes={nodes} />
     </>
   );
 }

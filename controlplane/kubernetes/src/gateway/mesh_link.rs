@@ -69,6 +69,7 @@ pub(crate) async fn join_mesh(client: ApiClient, access: MeshAccess, events: flu
         addresses: vec![address],
     };
     let spec = SidecarSpec {
+        zone: String::new(),
         name: service,
         ports: Vec::new(),
         upstreams: Vec::new(),

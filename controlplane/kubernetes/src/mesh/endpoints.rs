@@ -95,8 +95,12 @@ impl<'s> EndpointIndex<'s> {
         if has_hints || placement.is_node_local {
             placement.sites = sites.into_iter().map(|(ip, site)| (ip, site.clone())).collect();
         }
-        let instance =
-            |(ip, ports)| Instance { address: (ip, INBOUND_PORT).into(), ports, ready: true };
+        let instance = |(ip, ports)| Instance {
+            address: (ip, INBOUND_PORT).into(),
+            ports,
+            ready: true,
+            zone: String::new(),
+        };
         ServiceView {
             documents: Arc::new(documents),
             instances: meshed.into_iter().map(instance).collect(),

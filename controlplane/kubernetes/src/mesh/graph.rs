@@ -75,6 +75,7 @@ impl ServiceGraph for Graph {
                 let peer = peers.and_then(|peers| peers.content.get(&instance.address.ip()));
                 let identity = peer.map(|it| &it.identity).or(service.identities.first());
                 InstanceStatus {
+                    zone: String::new(),
                     service: name.clone(),
                     identity: identity.unwrap_or(name).spiffe_id(&self.server.trust_domain),
                     address: instance.address,

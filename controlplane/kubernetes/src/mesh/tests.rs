@@ -109,6 +109,7 @@ impl Cluster {
 
     fn plan(&self, pod: &str) -> Plan {
         let spec = SidecarSpec {
+            zone: String::new(),
             name: "shop/default".parse().unwrap(),
             ports: Vec::new(),
             upstreams: Vec::new(),

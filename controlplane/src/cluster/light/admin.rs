@@ -85,6 +85,9 @@ pub struct InstanceStatus {
     pub ports: BTreeMap<u16, AppProtocol>,
     /// Whether the instance's program passes the health check.
     pub ready: bool,
+    /// The `--zone` of the instance's sidecar, if it has one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
 }
 
 /// Why a token is not created or revoked.
@@ -227,6 +230,7 @@ impl Cluster {
                 address: instance.address,
                 ports: instance.ports,
                 ready: instance.ready,
+                zone: instance.zone,
             }));
         }
         InstanceList { items }

@@ -90,6 +90,7 @@ impl Catalog {
                 instances,
                 virtual_ip: state.and_then(|it| it.virtual_ip).map(Into::into),
                 failover: own.map(|it| it.failover.clone()).unwrap_or_default(),
+                min_zone_instances: own.and_then(|it| it.min_zone_instances),
                 is_exported: own.is_some_and(|it| it.is_exported),
                 identities: BTreeSet::new(),
             };
@@ -240,7 +241,8 @@ mod tests {
 
     fn with_instance(catalog: &Catalog, service: &str, port: u16) -> Catalog {
         let address = ([10, 0, 0, 1], port).into();
-        let instance = Some(Instance { address, ports: BTreeMap::new(), ready: true });
+        let instance =
+            Some(Instance { address, ports: BTreeMap::new(), ready: true, zone: String::new() });
         let registration = Registration::new(name(service), port.into(), instance);
         let mut mesh = MeshState::clone(&catalog.mesh);
         mesh.apply(MeshCommand::Register(vec![registration]));
@@ -283,7 +285,8 @@ mod tests {
         };
         let register = |port: u16| {
             let (address, ports) = (([10, 0, 0, 1], port).into(), [(80, Default::default())]);
-            let instance = Instance { address, ports: ports.into(), ready: true };
+            let instance =
+                Instance { address, ports: ports.into(), ready: true, zone: String::new() };
             Registration::new(name("api"), port.into(), Some(instance))
         };
         assert_eq!(endpoints_after(register(1)), [1]);

@@ -143,7 +143,8 @@ mod tests {
     fn mesh() -> MeshState {
         let register = |id: u16| {
             let address = ([10, 0, 0, 1], id).into();
-            let instance = Instance { address, ports: Default::default(), ready: true };
+            let instance =
+                Instance { address, ports: Default::default(), ready: true, zone: String::new() };
             Registration::new("api".parse().unwrap(), id.into(), Some(instance))
         };
         let mut mesh = MeshState::default();

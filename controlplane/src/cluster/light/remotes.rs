@@ -2,7 +2,7 @@
 //! Services, authenticating with a token as sidecars do.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use documents::configuration::DocumentChange;
 use documents::light_member::{MemberName, Right, Role};
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::admin::RoleError;
 use super::server::LightServer;
 use super::session::Session;
-use super::{MeshCommand, RoleTokenRequest};
+use super::{LinkedCluster, MeshCommand, RoleTokenRequest};
 use crate::cluster::machine::Command;
 use crate::cluster::member::lock;
 use crate::cluster::{Cluster, workload};
@@ -31,6 +31,8 @@ struct Remote {
     client: LightClient,
     /// The last error that was logged.
     error: Option<LightError>,
+    /// The time of the last poll that succeeded, or of the first one.
+    reached: Instant,
 }
 
 impl Remote {
@@ -41,7 +43,7 @@ impl Remote {
         };
         let client = LightClient::new(&join);
         client.set_nodes(spec.addresses.clone());
-        Some(Self { spec: spec.clone(), client, error: None })
+        Some(Self { spec: spec.clone(), client, error: None, reached: Instant::now() })
     }
 
     /// Polls the remote cluster for its CAs, gateways and exported Services. Returns `None` if the
@@ -56,6 +58,9 @@ impl Remote {
             tracing::warn!("cannot get the exports of RemoteCluster {name}: {error}");
         }
         self.error = response.as_ref().err().cloned();
+        if response.is_ok() {
+            self.reached = Instant::now();
+        }
         match response {
             Err(LightError::Rejected(_)) => {
                 Some(RemoteView { exports: BTreeMap::new(), ..last?.clone() })
@@ -88,6 +93,7 @@ impl LightServer {
             let (specs, known) = (catalog.remote_specs(), &catalog.mesh.remotes);
             if !self.member.leads(&self.member.group.status()) {
                 remotes.clear();
+                lock(&self.member.linked).clear();
                 continue;
             }
             remotes.retain(|name, remote| specs.get(name) == Some(&remote.spec));
@@ -109,6 +115,10 @@ impl LightServer {
                     .commit_with_retry(&Command::Mesh(MeshCommand::Remote(name, view)))
                     .await;
             }
+            let describe = |(name, it): (&String, &Remote)| {
+                LinkedCluster::new(name, &it.spec, it.error.as_ref(), it.reached)
+            };
+            *lock(&self.member.linked) = remotes.iter().map(describe).collect();
         }
     }
 }
@@ -126,6 +136,11 @@ impl Session<'_> {
 }
 
 impl Cluster {
+    /// The state of each RemoteCluster, if this node is the leader.
+    pub(crate) fn linked_clusters(&self) -> Vec<LinkedCluster> {
+        lock(&self.member.linked).clone()
+    }
+
     /// Builds the RemoteCluster document that other clusters apply to connect to this one.
     pub(crate) fn export(
         &self,

@@ -12,7 +12,7 @@ use super::session::Session;
 use super::state::Registration;
 use crate::cluster::CertificateRequest;
 use crate::cluster::member::{Member, lock};
-use crate::mesh::{Instance, LimitCall, Poll, Signed, Update};
+use crate::mesh::{Instance, LimitCall, Poll, Signed, Update, is_zone};
 
 /// Maximum number of ports of one instance.
 const MAX_PORTS: usize = 64;
@@ -70,6 +70,11 @@ impl Session<'_> {
         {
             let text = format!("an instance needs 1 to {MAX_PORTS} ports, none of which is 0");
             return Err(LightError::Failed(text));
+        }
+        if !is_zone(&instance.zone) {
+            return Err(LightError::Failed(
+                "the zone is too long, or has control characters".into(),
+            ));
         }
         if instance.address.ip().is_unspecified() {
             instance.address.set_ip(self.from);

@@ -62,6 +62,8 @@ kinds! {
     CLOCK_SKEW "clock_skew" Warning: "Synchronize the clocks of all nodes with NTP.";
     REPLICATION "replication" Warning: "Wait before you stop another node. If it lasts, start the missing node or read its log.";
     REPLICA_SLOW "replica_slow" Warning: "Check the node's disk, CPU and network. The warning ends when it has kept up for 5 to 60 s.";
+    REMOTE_CLUSTER_DOWN "remote_cluster_down" Warning: "Start that cluster, or repair the network or the token. If it is gone for good, delete its RemoteCluster.";
+    STANDBY "standby" Warning: "Correct the cause that is named. Until then the standby's copy gets older.";
     MEMORY_HIGH "memory_high" Warning: "Delete keys or choose an eviction policy, or raise the limit that is named.";
     DISK_LOW "disk_low" Warning: "Free disk space or enlarge the volume. Writes fail when it is full.";
     SNAPSHOT_FAILED "snapshot_failed" Warning: "Correct the cause in the node's log, and run `BGSAVE`. Until then the journal grows.";

@@ -93,6 +93,7 @@ impl Observations {
         let mut problems = self.cluster_problems();
         problems.extend(self.slow_replicas());
         problems.extend(self.mesh_problems());
+        problems.extend(self.unreachable_clusters());
         for status in &self.status.nodes {
             let subject = match status.name.parse::<u64>() {
                 Ok(number) => format!("Node {number}"),
@@ -210,6 +211,16 @@ impl Observations {
         })
     }
 
+    fn unreachable_clusters(&self) -> impl Iterator<Item = Problem> {
+        self.status.nodes.iter().flat_map(|node| &node.linked_clusters).filter_map(|cluster| {
+            let cause = format!("cannot be reached: {}", cluster.error.as_ref()?);
+            Some(
+                kinds::REMOTE_CLUSTER_DOWN
+                    .problem(format!("RemoteCluster {}", cluster.name), cause),
+            )
+        })
+    }
+
     fn mesh_problems(&self) -> Vec<Problem> {
         let mut services = BTreeMap::<String, (usize, usize)>::new();
         for instance in &self.instances {
@@ -237,7 +248,7 @@ fn cache_faults(cache: &CacheStatus) -> Vec<(kinds::Kind, String)> {
     let mut faults: Vec<_> =
         cache.problems.iter().map(|it| (kinds::REPLICATION, it.clone())).collect();
     let standby = cache.pairing.as_ref().and_then(|pairing| pairing.problem.clone());
-    faults.extend(standby.map(|problem| (kinds::REPLICATION, problem)));
+    faults.extend(standby.map(|problem| (kinds::STANDBY, problem)));
     if cache.primary.is_none() {
         faults.push((kinds::CACHE_UNAVAILABLE, "no node serves its Redis clients".into()));
     } else if cache.role == CacheRole::Replica && !cache.in_sync {

@@ -120,5 +120,7 @@ fn a_standby_needs_the_right_and_resumes_with_a_new_token() {
         await_value(&west, "mark", "1");
         link(&east, "east", &west, &["--share", "keys"]);
         await_value(&west, "mark", "2");
+        drop(east);
+        await_status(&west, "RemoteCluster east");
     });
 }

@@ -150,6 +150,13 @@ static FAULTS: &[Field] = &[
     ),
 ];
 
+static PREFER_ZONE: &[Field] = &[with_default(
+    "minInstances",
+    "1",
+    FieldType::Whole { least: 1, max: 10_000 },
+    "With fewer ready instances in its zone, a caller uses those of all zones.",
+)];
+
 pub(super) static KIND: Kind = Kind {
     name: "TrafficPolicy",
     api: "corelane.dev/v1",
@@ -196,6 +203,12 @@ pub(super) static KIND: Kind = Kind {
                 "Property of a request that selects the endpoint if the Service has the annotation \
                  corelane.dev/balance: consistent-hash. One of client.address (the default), \
                  header:NAME, path and route.",
+            ),
+            optional(
+                "preferZone",
+                FieldType::Object(PREFER_ZONE),
+                "Sidecars and nodes call the instances that have their own --zone, and the others only \
+                 while none of those works. Outside Kubernetes only.",
             ),
             optional(
                 "failover",
