@@ -85,6 +85,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         is_used: |document| document["spec"].get("settings").is_some(),
     },
     DocumentFeature {
+        feature: Feature { name: "spec.cluster.standbyOf of a Keyspace", level: 5 },
+        kind: "Keyspace",
+        is_used: |document| document["spec"]["cluster"].get("standbyOf").is_some(),
+    },
+    DocumentFeature {
         feature: Feature { name: "spec.cluster.slowNodes of a Keyspace", level: 5 },
         kind: "Keyspace",
         is_used: |document| document["spec"]["cluster"].get("slowNodes").is_some(),
@@ -218,6 +223,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         feature: Feature { name: "adaptive concurrency", level: 5 },
         kind: "TrafficPolicy",
         is_used: |policy| has_any(&policy["spec"]["circuitBreaker"], &["adaptiveConcurrency"]),
+    },
+    DocumentFeature {
+        feature: Feature { name: "preferZone of a TrafficPolicy", level: 5 },
+        kind: "TrafficPolicy",
+        is_used: |policy| has_any(&policy["spec"], &["preferZone"]),
     },
     identity_feature("AuthPolicy"),
     identity_feature("AccessPolicy"),

@@ -111,6 +111,8 @@ pub(super) struct Member {
     /// The programs that renew their certificates on this node.
     pub(super) programs: Mutex<RenewingPrograms>,
     pub(super) traffic: Mutex<super::edges::TrafficReports>,
+    /// On the leader, the state of each RemoteCluster.
+    pub(super) linked: Mutex<Vec<super::LinkedCluster>>,
     /// A random ID of this process.
     pub(super) instance: u64,
     pub(super) levels: KnownLevels,
@@ -303,7 +305,11 @@ impl Member {
         if !reports.is_here(self.id()) {
             reports.receive(self.id(), own, now_ms());
         }
-        reports.describe(status, self.replicated.borrow().feature_level)
+        let mut nodes = reports.describe(status, self.replicated.borrow().feature_level);
+        if let Some(leader) = nodes.iter_mut().find(|node| node.name == self.id().to_string()) {
+            leader.linked_clusters = lock(&self.linked).clone();
+        }
+        nodes
     }
 
     /// Learns from the outcome of a call whether this node was removed, and logs that once.
@@ -499,6 +505,7 @@ impl Member {
             ISSUE => written(&self.issue(&read(body)?)?),
             PING => written(&()),
             FAILOVER => read(body).map(|it| self.request_failover(it)).and_then(|()| written(&())),
+            super::standby::SWITCHOVER => written(&self.switch_over_here(read(body)?).await),
             stats::STATS => written(&self.stats().await),
             stats::SLOW_COMMANDS => written(&self.slow_commands().await),
             stats::EDGES => written(&self.edges().await),

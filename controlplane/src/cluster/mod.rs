@@ -35,6 +35,7 @@ mod relocation;
 mod renewing_programs;
 mod replication;
 mod rotation;
+mod standby;
 pub mod stats;
 pub(crate) mod tap;
 mod tasks;
@@ -69,7 +70,7 @@ pub use join::Join;
 pub(crate) use join::{check_join, join};
 pub(crate) use leave::{forget_cluster, keep_jobs, newest_in_log};
 pub(crate) use light::RoleError;
-pub use light::{CallCompletion, RemoteLimits};
+pub use light::{CallCompletion, LinkedCluster, PullCompletion, RemoteKeys, RemoteLimits};
 pub use light::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
 use machine::{Command, ConfigMachine, Response};
 pub(crate) use member::ClusterError;
@@ -82,6 +83,8 @@ pub(crate) use peer_port::advertised;
 pub use purge::{PurgeFailure, PurgeRequest};
 pub use renewing_programs::POLL_INTERVAL;
 pub(crate) use replication::ReplicationPlan;
+pub(crate) use standby::NOT_A_STANDBY;
+pub use standby::{StandbyPlane, SwitchoverCompletion, SwitchoverRequest, SwitchoverResult};
 pub use stats::ByNode;
 pub(crate) use stats::{NodeStats, SlowCommand, StatsSource, gateway_edges};
 pub use workload::{
@@ -212,6 +215,7 @@ impl Cluster {
             saved: Mutex::new(saved.clone()),
             is_removed: AtomicBool::new(false),
             programs: Mutex::default(),
+            linked: Mutex::default(),
             traffic: Mutex::default(),
             instance: random().max(1),
             levels: features::KnownLevels::default(),

@@ -8,9 +8,10 @@ use std::sync::atomic::{Ordering, fence};
 
 use shards::command::Shard;
 use shards::ids::{ClientId, DbId, SlotId};
-use shards::journal::{Batches, Loader, Position, Recorder, SlotRange, WholeValues};
-use shards::replication::{ResyncChunk, ShardReplica, ShardReplication};
+use shards::journal::{BatchHead, Batches, Loader, Position, Recorder, SlotRange, WholeValues};
+use shards::replication::{ReadSet, ResyncChunk, ShardReplica, ShardReplication};
 use shards::snapshot::{Chunk, Walk};
+use shards::store::Store;
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
 
@@ -59,6 +60,8 @@ pub(super) struct ShardMember {
     /// On a replica, the replication stream position of the last batch of writes applied to the
     /// store.
     pub(super) applied: Option<Position>,
+    /// On a standby, the batches that wait until no command holds a slot.
+    pub(super) deferred: Option<Batches>,
     /// Batches of writes that have not been sent to the replication thread yet.
     buffer: Option<Box<StreamBuffer>>,
     walk: Option<OutgoingWalk>,
@@ -68,6 +71,8 @@ pub(super) struct ShardMember {
     /// destination keys at different times.
     whole_values: Option<WholeValues>,
     pub(super) gated: VecDeque<HeldReply>,
+    /// Replies to reads that wait until the changes before them are recorded by key.
+    pub(super) gated_reads: VecDeque<(ReadSet, HeldReply)>,
     pub(super) slots: ShardSlots,
 }
 
@@ -84,11 +89,13 @@ impl ShardMember {
             route,
             unsettled: None,
             applied: None,
+            deferred: None,
             buffer: None,
             walk: None,
             is_dumping: false,
             whole_values: None,
             gated,
+            gated_reads: VecDeque::new(),
             slots: ShardSlots::default(),
         }
     }
@@ -121,9 +128,13 @@ impl ShardMember {
             self.unsettled.filter(|_| mode == self.mode).map_or(now.mono, |(_, since)| since);
         self.unsettled = Some((generation, since));
         (self.mode, self.route, self.applied) =
-            (mode, route, (mode == Mode::Replica).then_some(end));
+            (mode, route, matches!(mode, Mode::Replica | Mode::Standby).then_some(end));
+        // While a standby is fenced, commands from other shards may still arrive.
+        shard.store.keeps_expired =
+            mode == Mode::Standby || mode == Mode::Fencing && shard.store.keeps_expired;
         if route != Route::Local && !keeps_clients {
             self.gated.clear();
+            self.gated_reads.clear();
         }
         shard.replica = upstream.map(|(upstream, gate)| {
             Box::new(ShardReplica { upstream, gate, applied: end, now: Nanos(u64::MAX) })
@@ -167,9 +178,13 @@ impl ShardMember {
         // A snapshot that is amid a large collection must see its changes, which only the recorder shows.
         let idle_recorder = store.recorder.take_if(|recorder| !recorder.is_following());
         let mark = store.recorder.as_mut().map(|recorder| recorder.mark());
-        let applied = shard.without_key_events(|store| {
+        let load = |store: &mut Store| {
             batches.iter().try_for_each(|(at, records)| loader.batch(store, at, records, now))
-        });
+        };
+        let applied = match self.mode {
+            Mode::Standby => shard.with_invalidations(load),
+            _ => shard.without_key_events(load),
+        };
         let store = &mut shard.store;
         match store.recorder.as_mut().zip(mark) {
             Some((recorder, mark)) => recorder.discard_open(mark),
@@ -201,6 +216,18 @@ impl ShardMember {
         recorder.last_batch(&mut |piece| buffer.bytes.extend_from_slice(piece));
         buffer.marks.push((position, buffer.bytes.len()));
         buffer.fragments.push(recorder.last_fragments());
+    }
+
+    /// On a standby, streams an empty fragment for each of the applied `batches`, as all `shards` do.
+    pub(super) fn report_applied(&mut self, batches: &Batches, shards: u16) {
+        let empty = &mut self.port.empty_buffers;
+        let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
+        for mark in batches.marks() {
+            buffer.bytes.extend_from_slice(&BatchHead(0).encode());
+            buffer.marks.push((mark.position, buffer.bytes.len()));
+            buffer.fragments.push(shards);
+        }
+        self.flush();
     }
 
     /// Moves the shard's PUBLISH messages into the next buffer for the replication thread, unless
@@ -239,13 +266,29 @@ impl ShardMember {
     /// have confirmed all writes up to `end`, the stream position when the reply was built.
     pub(super) fn is_open_for(&self, end: Position) -> bool {
         let shared = &*self.port.shared;
-        matches!(self.mode, Mode::Standalone | Mode::Replica)
+        matches!(self.mode, Mode::Standalone | Mode::Replica | Mode::Standby)
             || self.route != Route::Local && self.slots.is_routing()
             || end.0 < shared.first_unconfirmed.load(Ordering::Acquire)
                 && lease_clock().0 < shared.lease_until.load(Ordering::Acquire)
     }
 
+    /// The last change that the first of `gated_reads` depends on, once that is known.
+    fn first_read_change(&self) -> Option<Position> {
+        let (reads, (end, ..)) = self.gated_reads.front()?;
+        let changes = &self.port.shared.changes;
+        let is_due = || self.is_open_for(*end) || !changes.is_recording();
+        changes.last_change(reads, *end).or_else(|| is_due().then_some(*end))
+    }
+
     pub(super) fn next_released(&mut self) -> Option<HeldReply> {
+        while let Some(change) = self.first_read_change()
+            && let Some((_, reply)) = self.gated_reads.pop_front()
+        {
+            if self.is_open_for(change) {
+                return Some(reply);
+            }
+            self.gated.push_back(reply);
+        }
         self.gated.front().filter(|(end, ..)| self.is_open_for(*end))?;
         self.gated.pop_front()
     }
@@ -253,10 +296,13 @@ impl ShardMember {
     /// Announces that the shard is about to sleep. Returns `true` if a held reply can already be
     /// sent.
     pub(super) fn must_not_park(&self) -> bool {
-        let Some((end, ..)) = self.gated.front() else { return false };
+        if self.gated.is_empty() && self.gated_reads.is_empty() {
+            return false;
+        }
         self.port.flags().awaits_gate.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
-        self.is_open_for(*end)
+        self.gated.front().is_some_and(|(end, ..)| self.is_open_for(*end))
+            || self.first_read_change().is_some()
     }
 
     pub(super) fn set_walk(&mut self, walk: Option<(u64, StripeSet)>, shard: &mut Shard) {
@@ -291,7 +337,7 @@ impl ShardMember {
 
     /// Whether replication has unfinished work that depends on which hash slots this shard owns.
     pub(super) fn depends_on_slots(&self) -> bool {
-        matches!(self.mode, Mode::Fencing | Mode::Replica)
+        matches!(self.mode, Mode::Fencing | Mode::Replica | Mode::Standby)
             || self.unsettled.is_some()
             || self.walk.is_some()
             || self.is_dumping
@@ -360,7 +406,7 @@ impl ShardMember {
         let wait = self.slots.wait(wait);
         let is_free =
             self.walk.as_ref().is_none_or(|walk| !walk.is_held) && !self.port.buffers.is_full();
-        if !self.port.commands.is_empty() || self.may_walk() && is_free {
+        if !self.port.commands.is_empty() && self.deferred.is_none() || self.may_walk() && is_free {
             Wait::Poll
         } else if self.buffer.is_some() || self.unsettled.is_some() || self.may_walk() {
             wait.at_most(RETRY_NS)

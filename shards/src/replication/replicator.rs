@@ -15,9 +15,10 @@ use super::peers::{Peers, STATUS_INTERVAL};
 use super::primary::{Gate, Primary};
 use super::read_lease::ReadLease;
 use super::spare::Spare;
+use super::standby::PrimaryView;
 use super::topology::IncompatibleNode;
 use crate::link::MemberId;
-use crate::replica_map::{Epoch, Incarnation, epoch_number, set_id};
+use crate::replica_map::{Acknowledge, Epoch, Incarnation, epoch_number, set_id};
 use crate::time::{Nanos, Now};
 
 /// Minimum gap between ticks that counts as a pause of this process. Such a pause must not count as
@@ -391,6 +392,12 @@ impl Replicator {
         }
     }
 
+    /// The state that the standby protocol needs; `None` unless this node is an active primary.
+    pub fn primary_view(&self) -> Option<PrimaryView<'_>> {
+        let State::Primary(primary) = &self.state else { return None };
+        primary.view(&self.cx)
+    }
+
     /// The lease under which this replica may serve reads. The caller must pass it to the shards
     /// together with [`Replicator::gate`], before it sends messages, because the next
     /// acknowledgement tells the primary that revoked slots are no longer read.
@@ -494,6 +501,16 @@ impl Replicator {
         match &self.state {
             State::Primary(primary) => primary.delays.report(&primary.feeds, self.cx.now),
             State::Follower(_) => Vec::new(),
+        }
+    }
+
+    /// The round trip to the most distant replica that replies wait for; 0 if there is none.
+    pub fn confirmation_round_trip(&self) -> Nanos {
+        match &self.state {
+            State::Primary(primary) if self.cx.view.spec.acknowledge == Acknowledge::Replicas => {
+                primary.delays.longest_round_trip(&self.cx)
+            }
+            _ => Nanos(0),
         }
     }
 
