@@ -38,7 +38,7 @@ pub(crate) struct ServeOptions {
     pub(crate) cluster_key_events: ClusterKeyEvents,
     /// Address for HTTP clients. Default: 127.0.0.1:8080, or none if the port is taken and no route
     /// needs it. Gateways listen on the same host with ports of their own. `off`: Gateways only, on
-    /// 127.0.0.1.
+    /// 127.0.0.1. With the port of a Gateway's TLS listener: Gateways only, on that host.
     #[arg(long, help_heading = PROXY, value_name = "ADDRESS", overrides_with = "http", value_parser = listen_as_in("127.0.0.1:8080"))]
     pub(crate) http: Option<Listen>,
     /// Address of Envoy's rate-limit service v3 (gRPC without TLS), which uses the limits of

@@ -1,4 +1,126 @@
-//! The syntax of nginx's variables and sizes, which Ingress annotations and the converter share.
+//! The syntax of nginx's words, variables, sizes and times, which Ingress annotations and the
+//! converter share.
+
+use routing::config::template::Variable;
+
+/// Splits a configuration into words, which keep their quotes, and leaves out comments. `;`, `{` and
+/// `}` are words of their own.
+pub fn words(text: &str) -> Vec<&str> {
+    let (mut all, mut rest) = (Vec::new(), text);
+    while let Some(word) = next_word(&mut rest) {
+        all.push(word);
+    }
+    all
+}
+
+/// Takes the first of the [`words`] from `rest`. An unclosed quote is a word of its own, so that it
+/// hides no directive.
+pub fn next_word<'t>(rest: &mut &'t str) -> Option<&'t str> {
+    loop {
+        let text = rest.trim_start();
+        let len = match text.chars().next()? {
+            '#' => text.find('\n').unwrap_or(text.len()),
+            ';' | '{' | '}' => 1,
+            _ => word_len(text),
+        };
+        *rest = &text[len..];
+        if !text.starts_with('#') {
+            return Some(&text[..len]);
+        }
+    }
+}
+
+fn word_len(text: &str) -> usize {
+    let quote = text.chars().next().filter(|it| matches!(it, '"' | '\''));
+    let mut symbols = text.char_indices().skip(quote.is_some().into());
+    while let Some((at, symbol)) = symbols.next() {
+        match symbol {
+            '\\' => drop(symbols.next()),
+            _ if Some(symbol) == quote => return at + 1,
+            _ if quote.is_some() => {}
+            // The brace of `${name}` opens no block.
+            '{' if text[..at].ends_with('$') => {}
+            _ if symbol.is_whitespace() || symbol == ';' || symbol == '{' => return at,
+            _ => {}
+        }
+    }
+    if quote.is_some() { 1 } else { text.len() }
+}
+
+/// A word without its enclosing quotes.
+pub fn unquoted(word: &str) -> &str {
+    let inner = |quote| word.strip_prefix(quote)?.strip_suffix(quote);
+    inner('"').or_else(|| inner('\'')).unwrap_or(word)
+}
+
+/// The value of a word: without its quotes, and with its escapes replaced.
+pub fn value(word: &str) -> String {
+    let (mut value, mut symbols) = (String::new(), unquoted(word).chars());
+    while let Some(symbol) = symbols.next() {
+        match (symbol, if symbol == '\\' { symbols.next() } else { None }) {
+            (_, Some(plain @ ('"' | '\'' | '\\'))) => value.push(plain),
+            (_, Some('t')) => value.push('\t'),
+            (_, Some('r')) => value.push('\r'),
+            (_, Some('n')) => value.push('\n'),
+            (_, other) => value.extend([symbol].into_iter().chain(other)),
+        }
+    }
+    value
+}
+
+/// The variable of templates that stands for one of nginx.
+pub fn variable(name: &str) -> Option<Variable> {
+    Some(match name {
+        "scheme" => Variable::Scheme,
+        "host" => Variable::Host,
+        "server_port" => Variable::Port,
+        "remote_addr" => Variable::ClientAddress,
+        "request_method" => Variable::Method,
+        "request_id" => Variable::RequestId,
+        "request_uri" => Variable::RequestUri,
+        "uri" | "document_uri" => Variable::Path,
+        "args" | "query_string" => Variable::Query,
+        "content_type" => Variable::Header("content-type".into()),
+        _ => match name.split_once('_').filter(|(_, rest)| !rest.is_empty())? {
+            ("http", header) => Variable::Header(header_name(header)),
+            ("arg", parameter) => Variable::QueryParameter(parameter.into()),
+            _ => return None,
+        },
+    })
+}
+
+/// The header that the end of a variable such as `$http_user_agent` names.
+pub fn header_name(suffix: &str) -> String {
+    suffix.replace('_', "-").to_ascii_lowercase()
+}
+
+/// Parses a time such as `90` or `1h30m` into milliseconds.
+pub fn milliseconds(text: &str) -> Option<u64> {
+    const SECOND: u64 = 1_000;
+    const DAY: u64 = 86_400 * SECOND;
+    let units = [
+        ("ms", 1),
+        ("s", SECOND),
+        ("m", 60 * SECOND),
+        ("h", 3_600 * SECOND),
+        ("d", DAY),
+        ("w", 7 * DAY),
+        ("M", 30 * DAY),
+        ("y", 365 * DAY),
+        ("", SECOND),
+    ];
+    let (mut rest, mut total) = (text, 0_u64);
+    loop {
+        let (number, after) =
+            rest.split_at(rest.find(|it: char| !it.is_ascii_digit()).unwrap_or(rest.len()));
+        let (unit, factor) = units.into_iter().find(|(unit, _)| after.starts_with(unit))?;
+        total = total.checked_add(factor.checked_mul(number.parse().ok()?)?)?;
+        rest = after[unit.len()..].trim_start();
+        if rest.is_empty() {
+            return Some(total);
+        }
+    }
+}
 
 /// Splits the text after a dollar sign into the variable's name and the rest. The name of a capture
 /// group is one digit.

@@ -62,6 +62,8 @@ const FILTER_OPTIONS: Feature = Feature { name: "this filter, or an option of it
 const MATCH_SELECTORS: Feature =
     Feature { name: "a header match whose name begins with a colon", level: 5 };
 
+const WEB_OPTIONS: Feature =
+    Feature { name: "header rules, body buffering and options of static files", level: 5 };
 const REROUTES: Feature = Feature { name: "routing a request again", level: 5 };
 
 /// A version-gated feature, and the kind of configuration document that can use it.
@@ -211,6 +213,21 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     },
     DocumentFeature { feature: REROUTES, kind: "HTTPFilter", is_used: |it| reroutes(&it["spec"]) },
     DocumentFeature {
+        feature: WEB_OPTIONS,
+        kind: "HTTPRoute",
+        is_used: |route| route_filters(route).any(has_web_options),
+    },
+    DocumentFeature {
+        feature: WEB_OPTIONS,
+        kind: "HTTPFilter",
+        is_used: |filter| has_web_options(&filter["spec"]),
+    },
+    DocumentFeature {
+        feature: Feature { name: "request headers for forward authentication", level: 5 },
+        kind: "AuthPolicy",
+        is_used: |policy| has_any(&policy["spec"]["forward"], &["requestHeaders"]),
+    },
+    DocumentFeature {
         feature: Feature { name: "adaptive concurrency", level: 5 },
         kind: "TrafficPolicy",
         is_used: |policy| has_any(&policy["spec"]["circuitBreaker"], &["adaptiveConcurrency"]),
@@ -346,6 +363,15 @@ fn has_filter_options(route: &Value) -> bool {
 
 fn has_cache_options(filter: &Value) -> bool {
     has_any(&filter["cache"], &["ignoreRemovedHeaders", "shareSMaxAge"])
+}
+
+fn has_web_options(filter: &Value) -> bool {
+    const OF_FILES: [&str; 6] =
+        ["followLinks", "hide", "precompressed", "mediaTypes", "defaultMediaType", "directoryStatus"];
+    has_any(filter, &["headerRules"])
+        || has_any(&filter["requestOptions"], &["bufferBody", "ownPoliciesOnly"])
+        || has_any(&filter["staticFiles"], &OF_FILES)
+        || has_any(&filter["cache"], &["defaultTTLStatuses"])
 }
 
 fn reroutes(filter: &Value) -> bool {

@@ -105,6 +105,31 @@ impl ClientWriter<'_> {
         }
     }
 
+    /// Sends `100 Continue`.
+    pub(super) fn write_continue(&mut self, to: Downstream) {
+        const HEAD: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
+        match to {
+            Downstream::Http1(key) => {
+                if let Some(client) = self.h1.clients.get(key) {
+                    client.output(self.io).extend_from_slice(HEAD);
+                }
+            }
+            Downstream::Http2(key, stream) => {
+                if let Some((codec, out)) = self.h2.writer(self.io, key, HEAD.len()) {
+                    codec.send_response(out, stream, HEAD, false);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Lets an HTTP/2 client send more of its body.
+    pub(super) fn grant_credit(&mut self, to: Downstream) {
+        if let Downstream::Http2(key, stream) = to {
+            self.h2.grant_credit(self.io, key, stream);
+        }
+    }
+
     /// The number of response bytes that are buffered for a client and not yet sent.
     pub(super) fn unsent_bytes(&self, to: Downstream) -> usize {
         Backlog::of_client(to, self.h1, self.h2, self.io).bytes
@@ -218,6 +243,10 @@ impl HttpProxy {
     pub(super) fn resume_downstream(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         match exchange.downstream {
+            // The buffered start of the body comes first.
+            Downstream::Http1(_) if exchange.request.early_body.is_pending() && !exchange.is_buffering() => {
+                self.h2.resumed.push(id)
+            }
             Downstream::Http1(key) => {
                 if let Some(client) =
                     self.h1.clients.get(key).filter(|it| it.is_paused || it.has_input())

@@ -6,6 +6,7 @@ use shards::time::Nanos;
 
 use super::HttpProxy;
 use super::body_stream::{BodyStream, Source};
+use super::buffering::BufferedBody;
 use super::buffers::Buffers;
 use super::cache::ShardCache;
 use super::exchange::{Exchange, ExchangeId, FOREVER, Wait};
@@ -260,6 +261,8 @@ impl HttpProxy {
         let exchange = self.exchanges.get(id)?;
         let Filtering { plan, backend, state, stream, .. } =
             exchange.routing.filters.as_deref_mut()?;
+        // The backend has taken the body, or does not want it.
+        state.buffered.iter_mut().for_each(BufferedBody::release);
         if is_opaque {
             if is_redirect {
                 self.scratch.fields.omit(bytes, ACCEL_REDIRECT);
@@ -267,6 +270,10 @@ impl HttpProxy {
             if let Some(reroute) = &mut exchange.routing.reroute {
                 reroute.adjust_response(&mut state.response, head.status, FinalResponse::Backend);
             }
+            let (origin, services) =
+                (Origin::Backend(&self.scratch.fields, bytes), &mut self.filters.services);
+            let mut cx = ResponseContext { status: head.status, origin, length: None, state, services };
+            plan.edit_response(*backend, &mut cx, self.now);
             return Some(head);
         }
         let mut cx = ResponseContext {
@@ -288,6 +295,9 @@ impl HttpProxy {
                 (head.status, head.reason, exchange.response.status) = (status, None, status);
             }
         }
+        let status = std::mem::replace(&mut cx.status, head.status);
+        plan.edit_response(*backend, &mut cx, self.now);
+        cx.status = status;
         if let Some(page) = page {
             self.responder(id)?.write_filter_response(Some(Source::whole(page)));
             return None;

@@ -20,6 +20,7 @@ mod auth;
 mod backend;
 pub(crate) mod batching;
 mod body_stream;
+mod buffering;
 mod buffers;
 mod cache;
 mod date;
@@ -153,6 +154,7 @@ pub struct HttpProxy {
     pub(crate) cache: ShardCache,
     mirrors: mirrored_requests::Mirrors,
     reroutes: reroute::Reroutes,
+    bodies: buffering::BodyBuffers,
     auth: auth::AuthRuntime,
     subrequests: subrequest::Subrequests,
     scratch: Scratch,
@@ -184,6 +186,7 @@ impl HttpProxy {
         let limits = HeadLimits::default();
         let log = AccessLog::new(setup.log, MAX_LINE_AGE);
         let auth = auth::AuthRuntime::new(setup.seed, cache.shard_count());
+        let bodies = buffering::BodyBuffers::new(cache.shard_count());
         Self {
             exchanges: Exchanges::new(now.mono),
             h1: h1::Connections::default(),
@@ -199,6 +202,7 @@ impl HttpProxy {
             cache,
             mirrors: mirrored_requests::Mirrors::default(),
             reroutes: reroute::Reroutes::default(),
+            bodies,
             auth,
             subrequests: subrequest::Subrequests::default(),
             scratch: Scratch::new(&limits),
@@ -290,6 +294,9 @@ impl HttpProxy {
         self.admit_pending(cx);
         self.fire_timers(cx);
         self.resume_h1_clients(cx);
+        while let Some(id) = self.bodies.next_ready() {
+            self.resume_request(cx, id, Wait::Buffered, Resume::Start);
+        }
         self.resume_h2_requests(cx);
         if self.cache.has_work() {
             self.advance_cache(cx);
@@ -336,6 +343,7 @@ impl HttpProxy {
             || !self.h2.resumed.is_empty()
             || self.streams.has_ready()
             || self.cache.is_busy()
+            || self.bodies.has_ready()
             || self.reroutes.has_planned()
             || self.has_file_completions()
             || self.has_verified_credentials()

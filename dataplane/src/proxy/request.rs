@@ -5,6 +5,8 @@ use std::rc::Rc;
 use shards::fault;
 
 use super::backend::share::SHARE_TIMEOUT;
+use super::buffering::BodyBuffers;
+use super::downstream::ClientWriter;
 use super::error::ProxyError;
 use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo, Wait};
 use super::input::{BodyData, Located};
@@ -54,6 +56,8 @@ impl HttpProxy {
             is_large: head.len > LARGE_HEAD_BYTES,
             expects_continue: head.expects_continue,
             accepts_trailers: head.accepts_trailers,
+            is_buffered: false,
+            buffered_len: None,
         };
         let client_id = fields.all(KnownHeader::XRequestId).next().map(|span| span.of(bytes));
         if let Some(client_id) = client_id.filter(|id| request_id::is_kept(id)) {
@@ -162,6 +166,10 @@ impl HttpProxy {
         self.io.buffers.fill(&mut exchange.routing.held_head);
         exchange.routing.held_head.extend_from_slice(head);
         exchange.routing.wait = Some(wait);
+        if exchange.is_buffering() {
+            let (h1, h2, io) = (&mut self.h1, &mut self.h2, &mut self.io);
+            BodyBuffers::invite(exchange, &mut ClientWriter { h1, h2, io });
+        }
         self.arm_exchange(id);
     }
 

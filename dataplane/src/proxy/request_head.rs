@@ -4,7 +4,7 @@
 
 use super::HttpProxy;
 use super::backend::target::AddressText;
-use super::exchange::{Exchange, ExchangeId, Upstream};
+use super::exchange::{Exchange, ExchangeId, HeadInfo, Upstream};
 use super::filter::{FilterState, RequestEdits};
 use super::mesh::{self, Direction};
 use super::observe::traces;
@@ -39,7 +39,7 @@ impl HttpProxy {
         let authority = edits.map(|it| &it.authority[..]).filter(|it| !it.is_empty());
         let authority = authority.or(address.as_ref().map(AddressText::get));
         let is_chunked = exchange.request.head.is_chunked && !destination.target.is_http2;
-        let changed = changed_head(head, edits, is_chunked);
+        let changed = changed_head(head, edits, &exchange.request.head, is_chunked);
         let head = changed.as_ref().unwrap_or(head);
         let (peer, request) = (&exchange.peer, &exchange.request);
         let rewrite = RequestRewrite {
@@ -120,10 +120,11 @@ impl Exchange {
 fn changed_head(
     head: &RequestHead,
     edits: Option<&RequestEdits>,
+    info: &HeadInfo,
     is_chunked: bool,
 ) -> Option<RequestHead> {
     let is_rewritten = edits.is_some_and(|edits| !edits.target.is_empty());
-    if !is_rewritten && !is_chunked {
+    if !is_rewritten && !is_chunked && !info.is_buffered && info.buffered_len.is_none() {
         return None;
     }
     Some(RequestHead {
@@ -132,7 +133,12 @@ fn changed_head(
             true => http::Target { form: Form::Origin, query: None, ..head.target },
             false => head.target,
         },
-        body: if is_chunked { Framing::Chunked } else { head.body },
+        body: match info.buffered_len {
+            Some(len) => Framing::Length(len.into()),
+            None if is_chunked => Framing::Chunked,
+            None => head.body,
+        },
+        expects_continue: head.expects_continue && !info.is_buffered,
         ..*head
     })
 }

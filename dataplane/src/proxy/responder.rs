@@ -111,6 +111,8 @@ impl Responder<'_> {
             exchange.response.status =
                 reroute.adjust_response(&mut cx.state.response, cx.status, origin);
         }
+        cx.status = exchange.response.status;
+        plan.edit_response(*backend, &mut cx, self.now);
         if is_error && page.is_none() {
             return false;
         }

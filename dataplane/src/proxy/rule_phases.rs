@@ -14,6 +14,7 @@ use shards::time::Now;
 use super::auth::Authenticator;
 use super::backend::selection::EndpointSelector;
 use super::backend::target::Target;
+use super::buffering::BodyBuffers;
 use super::cache::ShardCache;
 use super::error::ProxyError;
 use super::exchange::{Exchange, Wait};
@@ -69,6 +70,7 @@ pub(super) struct RulePhases<'a> {
     auth: Authenticator<'a>,
     limits: LimitCheck<'a>,
     filters: &'a mut FilterRuntime,
+    bodies: &'a mut BodyBuffers,
     cache: &'a mut ShardCache,
     endpoints: EndpointSelector<'a>,
 }
@@ -99,6 +101,7 @@ impl HttpProxy {
             auth: Authenticator::new(&mut self.auth, &mut self.subrequests, is_logged),
             limits: LimitCheck::new(Buckets::of(shard), &mut self.limit_checks),
             filters: &mut self.filters,
+            bodies: &mut self.bodies,
             cache: &mut self.cache,
             endpoints: EndpointSelector::new(&mut self.backends, &mut self.pending_requests),
         })
@@ -122,6 +125,7 @@ impl RulePhases<'_> {
         self.cx.check_body_length()?;
         self.charge_limits(client_target, Stage::All)?;
         self.run_filters()?;
+        self.bodies.begin(&mut self.cx)?;
         self.cache.consult(&mut self.cx)?;
         let target = self.endpoints.select(&mut self.cx)?;
         adaptive_concurrency::admit(&mut self.cx, target.backend)?;

@@ -110,7 +110,7 @@ impl HttpProxy {
             let last_activity = deadlines.last_progress.max(client.last_read);
             at = at.min(last_activity.after(self.h1.half_closed_timeout(exchange)));
         }
-        if let Some(Wait::Delay(until) | Wait::Backoff(until)) = exchange.routing.wait {
+        if let Some(Wait::Delay(until) | Wait::Backoff(until) | Wait::Body(until)) = exchange.routing.wait {
             at = at.min(until);
         }
         self.exchanges.set_timer(id, at.min(deadlines.request));
@@ -137,6 +137,9 @@ impl HttpProxy {
             }
             Some(Wait::Backoff(until)) if until <= self.now.mono => {
                 return self.backoff_ended(cx, id);
+            }
+            Some(Wait::Body(until)) if until <= self.now.mono => {
+                return self.abort_exchange(cx, id, ProxyError::SlowBody);
             }
             _ => {}
         }
@@ -226,7 +229,8 @@ impl HttpProxy {
         }
         if owes_body {
             if deadlines.body_checked_at.after(self.settings.body_timeout) <= now {
-                if exchange.request.body_bytes - deadlines.body_checked_bytes < MIN_BODY_BYTES {
+                let received = exchange.received_body_bytes();
+                if received.saturating_sub(deadlines.body_checked_bytes) < MIN_BODY_BYTES {
                     return Some(ProxyError::SlowBody);
                 }
                 exchange.restart_body_check(now);

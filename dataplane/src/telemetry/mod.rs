@@ -220,6 +220,9 @@ counts! {
     counter mirrors_dropped ["http_mirrored_requests", "outcome" = "dropped"]: "Copies of requests for a RequestMirror filter, by outcome.";
     counter compressed ["http_compressed_responses", "outcome" = "compressed"]: "Responses that a Compression filter has selected, by outcome. They are skipped while all encoders of the shard are in use.";
     counter not_compressed ["http_compressed_responses", "outcome" = "skipped"]: "Responses that a Compression filter has selected, by outcome. They are skipped while all encoders of the shard are in use.";
+    counter bodies_buffered ["http_buffered_bodies", "outcome" = "buffered"]: "Request bodies of rules with bufferBody, by outcome. They are streamed if they exceed maxSize or the memory for all of them.";
+    counter bodies_too_long ["http_buffered_bodies", "outcome" = "too_long"]: "Request bodies of rules with bufferBody, by outcome. They are streamed if they exceed maxSize or the memory for all of them.";
+    counter bodies_without_memory ["http_buffered_bodies", "outcome" = "no_memory"]: "Request bodies of rules with bufferBody, by outcome. They are streamed if they exceed maxSize or the memory for all of them.";
     counter rls_ok ["rls_descriptors", "result" = "ok"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_over_limit ["rls_descriptors", "result" = "over_limit"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_unknown ["rls_descriptors", "result" = "unknown"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";

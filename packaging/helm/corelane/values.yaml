@@ -63,6 +63,8 @@ gateway:
     default: false
     # Further classes to serve, such as nginx once its own controller is gone.
     extraClasses: []
+    # Sets and removes the headers that ingress-nginx does by default, such as HSTS.
+    nginxHeaders: false
   # Listeners use this host. The port itself is for HTTP. '[::]:8080' adds IPv6.
   listen: 0.0.0.0:8080
   # Threads of the proxy in each pod.

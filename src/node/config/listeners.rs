@@ -104,7 +104,12 @@ impl Listeners {
         let mut listeners = Self::default().follow(http, https, loaded)?;
         listeners.bind(taken, on_fault)?;
         let mut missing = None;
-        if http != Some(Listen::Off) && !listeners.has_default() {
+        // The address of a Gateway's TLS port only names the host.
+        let is_of_gateway = |one: &Listener| one.is_tls && http == Some(Listen::At(one.address));
+        if http != Some(Listen::Off)
+            && !listeners.has_default()
+            && !listeners.0.iter().any(is_of_gateway)
+        {
             // After the Gateways, so that port 0 cannot take one of their ports.
             listeners.want(default_of(http), true, (Protocol::Http, false))?;
             match listeners.bind(taken, OnFault::Refuse) {

@@ -9,12 +9,16 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use documents::compile::common_hostname;
 use documents::resources::model::Id;
 use routing::config::{Protocol, input};
+use rustls::client::verify_server_name;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
 
 use super::Settings;
 use super::listener::{ServerTls, Transport};
 use super::listeners::Listeners;
 use crate::kind::Kind;
-use crate::objects::{Content, Ingress, Object};
+use crate::objects::{Content, Ingress, IngressTls, Object};
 use crate::status::Problem;
 use crate::store::Resolver;
 
@@ -162,6 +166,7 @@ impl<'s> SharedListeners<'s> {
                 claims.check_listeners(HTTP_PORT, host).unwrap_or_else(|it| ingress.warn(it));
             }
             let entries = spec.tls.iter().flat_map(|tls| tls.hosts.iter().map(move |it| (tls, it)));
+            let entries = entries.chain(unlisted_hosts((id, spec), resolver));
             for (tls, host) in entries.map(|(tls, host)| (tls, host.as_deref())) {
                 let mut add = || {
                     claims.check_routes(&id.namespace, host)?;
@@ -270,15 +275,45 @@ fn covers(hosts: &HashSet<Option<&str>>, host: Option<&str>) -> bool {
     hosts.contains(&host) || wildcard.is_some_and(|it| hosts.contains(&Some(&*it)))
 }
 
+/// The certificate and the key in a Secret. As with ingress-nginx, its type can also be Opaque.
+fn pem_files<'s>(resolver: &Resolver<'s>, secret: &Id) -> Option<(&'s [u8], &'s [u8])> {
+    let object = [Kind::Secret, Kind::OpaqueSecret].into_iter().find_map(|it| resolver.get(it, secret));
+    match &object?.content {
+        Content::KeyPair { certificate, key } | Content::Credentials(_, Some([certificate, key])) => {
+            Some((certificate, key))
+        }
+        _ => None,
+    }
+}
+
+/// The hosts of an Ingress that `spec.tls` omits, each with the first entry whose certificate covers it.
+fn unlisted_hosts<'s>(
+    (id, spec): (&Id, &'s Ingress),
+    resolver: &Resolver<'s>,
+) -> Vec<(&'s IngressTls, &'s Option<String>)> {
+    let is_listed = |host: &&Option<String>| spec.tls.iter().any(|tls| tls.hosts.contains(host));
+    let is_valid_for = |tls: &IngressTls, host: &str| {
+        let secret = Id { namespace: id.namespace.clone(), name: tls.secret.clone()? };
+        let leaf = CertificateDer::from_pem_slice(pem_files(resolver, &secret)?.0).ok()?;
+        // Only a wildcard in the certificate covers every label.
+        let name = ServerName::try_from(host.replace('*', "any-label")).ok()?;
+        verify_server_name(&ParsedCertificate::try_from(&leaf).ok()?, &name).ok()
+    };
+    let with_entry = |host: &'s Option<String>| {
+        let name = host.as_deref()?;
+        Some((spec.tls.iter().find(|tls| is_valid_for(tls, name).is_some())?, host))
+    };
+    spec.hosts.iter().filter(|host| !is_listed(host)).filter_map(with_entry).collect()
+}
+
 fn key_pair<'s>(
     resolver: &Resolver<'s>,
     settings: &Settings,
     secret: Id,
 ) -> Result<ServerTls<'s>, Problem> {
     let invalid = |message: String| Problem::new("InvalidCertificateRef", message);
-    let content = resolver.get(Kind::Secret, &secret).map(|object| &object.content);
-    let Some(Content::KeyPair { certificate, key }) = content else {
-        return Err(invalid(format!("there is no Secret {secret} of type kubernetes.io/tls")));
+    let Some((certificate, key)) = pem_files(resolver, &secret) else {
+        return Err(invalid(format!("there is no Secret {secret} with tls.crt and tls.key")));
     };
     (settings.options.proxy.check_key_pair(certificate, key))
         .map_err(|error| invalid(format!("Secret {secret}: {error}")))?;

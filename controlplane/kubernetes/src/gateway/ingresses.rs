@@ -10,7 +10,7 @@ use routing::config::extension_filters::DirectResponse;
 use routing::config::filters::{Filter, Filters, PathChange, Redirect};
 use routing::config::input::{self, Match, Path, Rule};
 
-use super::Settings;
+use super::{Settings, ingress_headers};
 use super::ingress_hosts::{Claims, IngressState, SharedListeners, closed_hosts, denied_hosts};
 use super::listeners::Listeners;
 use super::routes::Routes;
@@ -50,6 +50,7 @@ pub(super) fn add_ingresses<'s>(
     let shared =
         SharedListeners::open(&mut ingresses, (&claims, routes.resolver, settings), listeners);
     let mut layout = IngressLayout::new(routes, shared, &ingresses, &claims);
+    layout.has_nginx_headers = settings.options.has_nginx_headers;
     for ingress in &mut ingresses {
         match ingress.spec.canary {
             Some(_) => layout.check_canary(ingress),
@@ -67,6 +68,7 @@ pub(super) fn add_ingresses<'s>(
 struct IngressLayout<'r, 'a, 's> {
     routes: &'r mut Routes<'a, 's>,
     listeners: SharedListeners<'s>,
+    has_nginx_headers: bool,
     /// Hosts that have a regex path, excluding hosts that Gateway API routes also serve.
     hosts_with_patterns: HashSet<Option<&'s str>>,
     /// The largest [`IngressPath::growth`] of each host.
@@ -100,6 +102,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         let mut layout = Self {
             routes,
             listeners,
+            has_nginx_headers: false,
             hosts_with_patterns: HashSet::new(),
             max_growths: HashMap::new(),
             closed_hosts: closed_hosts(ingresses, claims),
@@ -244,8 +247,11 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         rules: HostRules,
     ) {
         let (http, https) = (self.listeners.http, self.listeners.https(host));
-        for (listener, rules) in [(http, rules.http), (https, rules.https)] {
+        for (listener, mut rules, is_https) in [(http, rules.http, false), (https, rules.https, true)] {
             let Some(listener) = listener else { continue };
+            if self.has_nginx_headers {
+                rules.iter_mut().for_each(|rule| ingress_headers::add_defaults(rule, is_https));
+            }
             let route = input::Route {
                 name: ingress.object.id.to_string(),
                 created_us: Some(created_us),
@@ -382,6 +388,9 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             TargetPort::Number(number) => port.port == *number,
             TargetPort::Name(name) => port.name == *name,
         });
+        // As with ingress-nginx, the Ingress may also name the `targetPort`.
+        let mut targets = service.model.ports.iter().zip(&service.targets);
+        let port = port.or_else(|| targets.find(|(_, it)| *it == wanted).map(|(port, _)| port));
         let port = port.ok_or_else(|| missing(format!("Service {id} has no such TCP port")))?;
         let position = self.routes.backends.add_port(service, port, spec.transport);
         let message = || format!("Service {id} needs a valid BackendTLSPolicy");

@@ -7,6 +7,7 @@
 
 mod auth_services;
 mod backends;
+mod ingress_headers;
 mod ingress_hosts;
 #[cfg(test)]
 mod ingress_tests;
@@ -144,6 +145,8 @@ pub struct GatewayOptions {
     pub only: Vec<Id>,
     /// The classes of the Ingresses to serve. Without any, Ingresses are not watched.
     pub ingress_classes: Vec<String>,
+    /// Whether Ingresses get the default headers of ingress-nginx.
+    pub has_nginx_headers: bool,
     /// The ports of `--http` and `--https`, each with whether it has TLS.
     pub fixed_ports: Vec<(u16, bool)>,
     /// Access to the mesh control plane, for calling meshed pods over mutual TLS.

@@ -72,6 +72,7 @@ impl Fixture {
             fixed_ports: vec![(8080, false)],
             mesh: None,
             ingress_classes: vec!["corelane".into()],
+            has_nginx_headers: false,
         };
         let gateways = Gateways::new(options, None, "ns".into(), book.clone());
         let mut new = Self {

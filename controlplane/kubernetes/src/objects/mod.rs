@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub(super) use gateway::{Gateway, GatewayClass, Listener, NamespaceScope};
-pub(super) use ingress::{BackendTransport, HttpsRedirect, Ingress, IngressPath};
+pub(super) use ingress::{BackendTransport, HttpsRedirect, Ingress, IngressPath, IngressTls};
 pub(super) use pod::{Pod, has_sidecar};
 pub(super) use policy::{Policy, PolicyRules, Scope, Target};
 pub(super) use route::{Route, RouteRules};
@@ -80,8 +80,8 @@ pub(super) enum Content {
         certificate: Vec<u8>,
         key: Vec<u8>,
     },
-    /// The hashes of the values of an opaque Secret.
-    Credentials(Arc<Credentials>),
+    /// The hashes of the values of an opaque Secret, and its `tls.crt` and `tls.key` if it has both.
+    Credentials(Arc<Credentials>, Option<[Vec<u8>; 2]>),
     /// `ca.crt` of a ConfigMap.
     Authorities(String),
     Pod(Box<Pod>),
@@ -263,7 +263,9 @@ fn read_credentials(data: &Value) -> Content {
     let decode =
         |(name, value): (&String, &Value)| Some((name.clone(), STANDARD.decode(text(value)).ok()?));
     let entries = data.as_object().into_iter().flatten().filter_map(decode).collect();
-    Content::Credentials(Credentials::read(&entries).into())
+    let field = |name: &str| STANDARD.decode(data[name].as_str()?).ok();
+    let key_pair = field("tls.crt").zip(field("tls.key")).map(<[_; 2]>::from);
+    Content::Credentials(Credentials::read(&entries).into(), key_pair)
 }
 
 fn read_filter(spec: &Value, reader: &mut DocumentReader<'_>) -> Content {

@@ -27,6 +27,7 @@ pub(crate) struct Service {
     pub(crate) addresses: Vec<String>,
 }
 
+#[derive(PartialEq, Eq)]
 pub(crate) enum TargetPort {
     Number(u16),
     /// The name of a container's port.

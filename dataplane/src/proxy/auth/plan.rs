@@ -63,10 +63,11 @@ impl RuleAuth {
         logged_claims.sort();
         logged_claims.dedup();
         let template_headers = filters.all().flat_map(|filter| match filter {
-            Filter::HeaderTemplate(headers) => &headers.request[..],
-            _ => &[],
+            Filter::HeaderTemplate(it) => it.request.iter().map(|(name, _)| name.clone()).collect(),
+            Filter::HeaderRules(it) => it.request.iter().map(|rule| rule.name.clone()).collect(),
+            _ => Vec::new(),
         });
-        let template_headers: Vec<_> = template_headers.map(|(name, _)| name.clone()).collect();
+        let template_headers: Vec<_> = template_headers.collect();
         let forwards = filters.auth.iter().filter_map(|auth| auth.forward.as_ref());
         let identity_headers = forwards
             .flat_map(|it| it.response_headers.iter().chain(&it.consumer_header))

@@ -8,7 +8,7 @@ use routing::config::auth::Forward;
 use super::url::write_url;
 use crate::http::KnownHeader;
 use crate::http::write::is_same_name;
-use crate::proxy::filter::push_line;
+use crate::proxy::filter::{Syntax, push_line, remove_lines, render};
 use crate::proxy::mesh::{self, Direction};
 use crate::proxy::peer::Peer;
 use crate::proxy::views::ClientRequest;
@@ -44,6 +44,7 @@ pub(super) fn write_subrequest(
     (peer, target): (&Peer, RequestTarget<'_>),
 ) {
     let ClientRequest { bytes, head, fields, .. } = *request;
+    let start = out.len();
     let (verb, length) =
         if forward.is_post { ("POST ", "Content-Length: 0\r\n") } else { ("GET ", "") };
     [verb, &forward.target].iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
@@ -96,5 +97,25 @@ pub(super) fn write_subrequest(
     } else {
         write_target(out);
     }
+    write_own_headers(out, start, forward, request);
     out.extend_from_slice(b"\r\n");
+}
+
+/// Puts the policy's `requestHeaders` in place of those in the head that begins at `start`.
+fn write_own_headers(out: &mut Vec<u8>, start: usize, forward: &Forward, request: &ClientRequest<'_>) {
+    for (name, template) in &forward.request_headers {
+        remove_lines(out, start, 0, |other| is_same_name(other, name.as_bytes()));
+        let (line, is_host) = (out.len(), name.eq_ignore_ascii_case("host"));
+        [name, ": "].iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+        let (value, syntax) = (out.len(), if is_host { Syntax::Authority } else { Syntax::HeaderValue });
+        render(template, (request, syntax), |_| b"", out);
+        if out.len() == value && is_host {
+            out.extend_from_slice(forward.host.as_bytes());
+        }
+        if out.len() == value {
+            out.truncate(line);
+        } else {
+            out.extend_from_slice(b"\r\n");
+        }
+    }
 }

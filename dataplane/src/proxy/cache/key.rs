@@ -64,7 +64,12 @@ fn request_variables(filters: &Filters) -> Vec<Variable> {
     });
     let variable =
         |part: &Part| if let Part::Variable(it) = part { Some(it.clone()) } else { None };
-    templates.flat_map(|template| &template.0).filter_map(variable).collect()
+    let rules = filters.all().flat_map(|filter| match filter {
+        Filter::HeaderRules(it) => &it.request[..],
+        _ => &[],
+    });
+    let of_rules = rules.flat_map(|rule| rule.variables());
+    templates.flat_map(|template| &template.0).filter_map(variable).chain(of_rules).collect()
 }
 
 /// The parts of a URL that the cache uses.

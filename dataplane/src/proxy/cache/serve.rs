@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use shards::time::Nanos;
+use shards::time::{Nanos, Now};
 
 use super::body::Body;
 use super::conditions;
@@ -61,7 +61,7 @@ impl HttpProxy {
 fn respond(to: &mut Responder<'_>) -> Option<()> {
     let (exchange, now) = (&mut *to.exchange, to.now.mono);
     let entry = exchange.cache_state()?.entry.take()?;
-    let reply = exchange.prepare_reply(&entry, to.services, &to.cache.shared.memory)?;
+    let reply = exchange.prepare_reply(&entry, to.services, &to.cache.shared.memory, to.now)?;
     exchange.deadlines.attempt = now.after(FOREVER);
     exchange.holdings.release_backend();
     exchange.routing.wait = None;
@@ -134,6 +134,7 @@ impl Exchange {
         entry: &Entry,
         services: &mut Services,
         memory: &Arc<Memory>,
+        now: Now,
     ) -> Option<Reply> {
         let Filtering { plan, backend, state, .. } = self.routing.filters.as_deref_mut()?;
         let (object, is_get) = (&*entry.object, self.request.head.method == Method::Get);
@@ -162,9 +163,11 @@ impl Exchange {
             body,
             encoder: None,
         };
+        let (origin, length) = (Origin::Cache(object.headers()), reply.len);
+        let mut cx = ResponseContext { status: reply.status, origin, length, state, services };
+        plan.edit_response(*backend, &mut cx, now);
         if let Some(compression) = plan.compression(*backend) {
-            let origin = Origin::Cache(object.headers());
-            let mut cx = ResponseContext { status, origin, length: reply.len, state, services };
+            cx.status = status;
             if let Some(encoding) = compression.negotiate(&mut cx) {
                 if let Some(stored) = entry.read_encoded(encoding) {
                     Compression::mark_encoded(&mut cx, encoding);

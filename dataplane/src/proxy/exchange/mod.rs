@@ -112,16 +112,36 @@ pub(super) struct HeadInfo {
     pub(super) is_large: bool,
     pub(super) expects_continue: bool,
     pub(super) accepts_trailers: bool,
+    /// Whether the proxy has asked for the body itself, so that no backend must.
+    pub(super) is_buffered: bool,
+    /// The length of a chunked body that was read whole, and is sent with `Content-Length`.
+    pub(super) buffered_len: Option<u32>,
 }
 
 /// The part of an HTTP/2 request body that arrived before the request could be forwarded. The
 /// stream's flow-control window bounds it. For an HTTP/1 client, such bytes stay in the
-/// connection's input buffer instead.
+/// connection's input buffer instead, unless its rule buffers bodies.
 #[derive(Debug, Default)]
 pub(super) struct EarlyBody {
     pub(super) data: Vec<u8>,
     pub(super) trailers: Vec<u8>,
     pub(super) has_ended: bool,
+}
+
+impl EarlyBody {
+    /// Appends `data`. `trailers` is `Some`, possibly empty, if the body ends here.
+    pub(super) fn push(&mut self, buffers: &mut Buffers, data: &[u8], trailers: Option<&[u8]>) {
+        buffers.fill(&mut self.data);
+        self.data.extend_from_slice(data);
+        self.trailers.extend_from_slice(trailers.unwrap_or_default());
+        self.has_ended = trailers.is_some();
+    }
+
+    /// Whether data or the body's end have yet to be forwarded.
+    #[inline]
+    pub(super) fn is_pending(&self) -> bool {
+        self.has_ended || !self.data.is_empty()
+    }
 }
 
 /// A request's progress through routing, rate limits and filters.
@@ -162,6 +182,10 @@ pub(super) enum Wait {
     Filter,
     /// Waiting for the shard that owns the URL's cache entries, or for another request's response.
     Cache,
+    /// Waiting for the client's body, which must arrive by this time.
+    Body(Nanos),
+    /// Waiting for its part of the turn, after the body has ended or has reached a limit.
+    Buffered,
     /// Waiting for the planned step to the next rule. The head is not in `held_head` yet.
     Reroute,
     /// Waiting for the retry backoff to end. Meanwhile the request is kept in the retry buffer, not
@@ -291,7 +315,18 @@ impl Exchange {
         let Request { head, body_bytes, is_complete, .. } = &self.request;
         let awaits_continue =
             head.expects_continue && *body_bytes == 0 && !self.response.has_continued;
-        !is_complete && !awaits_continue && !self.is_waiting()
+        !is_complete && !awaits_continue && (!self.is_waiting() || self.is_buffering())
+    }
+
+    /// Whether the body is being read before a backend is chosen.
+    #[inline]
+    pub(super) fn is_buffering(&self) -> bool {
+        matches!(self.routing.wait, Some(Wait::Body(_)))
+    }
+
+    /// The bytes of the body that have arrived, whether or not they were forwarded.
+    pub(super) fn received_body_bytes(&self) -> u64 {
+        self.request.body_bytes + self.request.early_body.data.len() as u64
     }
 
     /// Pauses the attempt timeout while the proxy waits for more of the request body.
@@ -306,7 +341,7 @@ impl Exchange {
     /// rate.
     pub(super) fn restart_body_check(&mut self, now: Nanos) {
         (self.deadlines.body_checked_at, self.deadlines.body_checked_bytes) =
-            (now, self.request.body_bytes);
+            (now, self.received_body_bytes());
     }
 }
 

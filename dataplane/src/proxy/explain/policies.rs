@@ -6,7 +6,7 @@ use routing::config::{PortId, RuleId};
 use super::Walk;
 use crate::proxy::ProxyError;
 use crate::proxy::auth::{Attempt, AuthPlan, Method, Outcome, Rejection};
-use crate::proxy::policy::judged_paths::{JudgedPath, JudgedPaths, Scope};
+use crate::proxy::policy::judged_paths::{JudgedPath, JudgedPaths};
 
 pub(super) const DEPENDS_ON_CONSUMER: &str =
     "depends on the consumer that the service names; the rest assumes that it passes";
@@ -154,7 +154,7 @@ impl Walk<'_> {
         self.judge_paths(
             (port, rule),
             PathSource::Rewrite { is_literal: self.history.trail.is_path_literal() },
-            |paths, check| paths.of_other_path(path, Scope::All, &mut Vec::new(), check),
+            |paths, check| paths.of_rewritten_path(path, &mut Vec::new(), check),
         )
     }
 

@@ -11,7 +11,6 @@ use crate::proxy::auth::RuleAuth;
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::filter::{Filter, FilterState, RequestContext, Services, Verdict};
 use crate::proxy::observe::request_id::Random;
-use crate::proxy::policy::judged_paths::Scope;
 use crate::proxy::views::{ClientRequest, RequestTarget};
 
 /// The progress of a request through the filters of its rule.
@@ -118,7 +117,7 @@ impl Walk<'_> {
         self.judge_paths(
             (run.port, run.rule),
             PathSource::Rewrite { is_literal: run.state.request.is_literal_path },
-            |paths, check| paths.of_other_path(target.path, Scope::All, &mut Vec::new(), check),
+            |paths, check| paths.of_rewritten_path(target.path, &mut Vec::new(), check),
         )?;
         let policies = self.served.auth(run.rule).into_iter().flat_map(|auth| &auth.policies);
         for config in policies.map(|policy| &policy.config) {

@@ -1,5 +1,8 @@
 //! Media types of files, by their extension.
 
+/// The media type of a file whose extension is not known.
+pub(in crate::proxy) const UNKNOWN_TYPE: &str = "application/octet-stream";
+
 /// Each media type with its extensions.
 const TYPES: &[(&str, &[&str])] = &[
     ("text/html; charset=utf-8", &["html", "htm"]),
@@ -69,5 +72,5 @@ pub(in crate::proxy) fn media_type(path: &[u8]) -> &'static str {
         path.iter().rposition(|byte| *byte == b'.').map_or(&[][..], |at| &path[at + 1..]);
     let is_same = |other: &&str| other.as_bytes().eq_ignore_ascii_case(extension);
     let found = TYPES.iter().find(|(_, extensions)| extensions.iter().any(is_same));
-    found.map_or("application/octet-stream", |(media_type, _)| media_type)
+    found.map_or(UNKNOWN_TYPE, |(media_type, _)| media_type)
 }

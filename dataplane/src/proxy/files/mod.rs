@@ -5,6 +5,7 @@
 
 mod beneath;
 mod changes;
+mod links;
 mod media_types;
 mod open;
 mod open_file;
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use routing::config::extension_filters::Encoding;
 use shards::time::Nanos;
 
-pub(super) use media_types::media_type;
+pub(super) use media_types::{UNKNOWN_TYPE, media_type};
 pub(super) use open::{Root, extension, read_page};
 pub(super) use open_file::OpenFile;
 

@@ -1,6 +1,7 @@
 //! Finds and opens the files below a root. Everything here blocks, and must not run on a shard.
 //!
-//! Each name is resolved by [`beneath`], so no link or race can leave the root.
+//! Each name is resolved by [`beneath`], so no link or race can leave the root, except for the
+//! targets that [`links`] allows.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -12,14 +13,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use routing::config::extension_filters::Encoding;
+use routing::config::extension_filters::{Encoding, FileAccess};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::{Asset, Content, Lookup, OpenFile, Representation, beneath, media_type};
+use super::{Asset, Content, Lookup, OpenFile, Representation, beneath, links, media_type};
 use crate::path_policy::{PathError, PathPolicy};
 use crate::proxy::date::imf_fixdate;
 use crate::proxy::error::ProxyError;
+use crate::proxy::filter::matches_wildcard;
 
 /// Files up to this size are read into memory. For larger ones, the descriptor is kept.
 const MAX_MEMORY_BYTES: u64 = 64 << 10;
@@ -38,24 +40,35 @@ pub(in crate::proxy) struct Root {
     pub(super) id: u64,
     path: PathBuf,
     index: Vec<String>,
+    precompressed: Vec<Encoding>,
+    access: FileAccess,
     policy: Arc<PathPolicy>,
 }
 
 impl Root {
     pub(in crate::proxy) fn new(
         path: PathBuf,
-        index: Vec<String>,
+        access: FileAccess,
         policy: Arc<PathPolicy>,
     ) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
-        Self { id: NEXT_ID.fetch_add(1, Ordering::Relaxed), path, index, policy }
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        Self { id, path, index: Vec::new(), precompressed: Vec::new(), access, policy }
+    }
+
+    /// Makes lookups also find the index files of directories, and precompressed files.
+    pub(in crate::proxy) fn serving(self, index: Vec<String>, precompressed: Vec<Encoding>) -> Self {
+        Self { index, precompressed, ..self }
     }
 
     /// Finds a static file, or the index file of a directory. The root directory is reopened each
     /// time, since it may be a symlink that each deployment repoints.
     pub(super) fn look_up(&self, name: &[u8]) -> Result<Asset, Lookup> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = rustix::fs::open(&self.path, flags, Mode::empty()).map_err(failure)?;
+        let root = match rustix::fs::open(&self.path, flags, Mode::empty()) {
+            Err(Errno::NOTDIR) if name.is_empty() => return self.open_root_as_file(),
+            opened => opened.map_err(failure)?,
+        };
         match self.open_asset(&root, name, None) {
             Err(Lookup::Directory) => {}
             other => return other,
@@ -71,6 +84,20 @@ impl Root {
         Err(Lookup::Directory)
     }
 
+    fn open_root_as_file(&self) -> Result<Asset, Lookup> {
+        let file = rustix::fs::open(&self.path, READ_FLAGS, Mode::empty()).map_err(failure)?;
+        let (identity, encoded) = (self.read(file.into(), &self.path, None)?, Vec::new());
+        let media_type = media_type(self.path.as_os_str().as_bytes());
+        Ok(Asset { media_type, index: None, identity, encoded })
+    }
+
+    fn is_hidden(&self, name: &[u8]) -> bool {
+        self.access.hidden.iter().any(|hidden| match hidden.strip_prefix('/') {
+            Some(path) => Path::new(OsStr::from_bytes(name)).starts_with(path),
+            None => name.split(|it| *it == b'/').any(|it| matches_wildcard(hidden.as_bytes(), it)),
+        })
+    }
+
     fn open_asset(
         &self,
         root: &OwnedFd,
@@ -81,7 +108,7 @@ impl Root {
         let sibling = |encoding: Encoding| {
             self.open_file(root, &[name, extension(encoding)].concat(), Some(encoding)).ok()
         };
-        let encoded = Encoding::ALL.into_iter().filter_map(sibling).collect();
+        let encoded = self.precompressed.iter().copied().filter_map(sibling).collect();
         Ok(Asset { media_type: media_type(name), index: index.cloned(), identity, encoded })
     }
 
@@ -91,10 +118,25 @@ impl Root {
         name: &[u8],
         encoding: Option<Encoding>,
     ) -> Result<Representation, Lookup> {
+        if self.is_hidden(name) {
+            return Err(Lookup::Hidden);
+        }
         let name = if name.is_empty() { b"." } else { name };
-        let file = File::from(beneath::open(root.as_fd(), name, READ_FLAGS).map_err(failure)?);
-        let name = OsStr::from_bytes(name);
-        self.policy.check_open(&file, &self.path.join(name)).map_err(|reason| match reason {
+        let (path, targets) = (self.path.join(OsStr::from_bytes(name)), &self.access.link_targets);
+        let file = match beneath::open(root.as_fd(), name, READ_FLAGS) {
+            Err(Errno::XDEV) if !targets.is_empty() => links::open(&path, targets, READ_FLAGS),
+            opened => opened,
+        };
+        self.read(file.map_err(failure)?.into(), &path, encoding)
+    }
+
+    fn read(
+        &self,
+        file: File,
+        path: &Path,
+        encoding: Option<Encoding>,
+    ) -> Result<Representation, Lookup> {
+        self.policy.check_open(&file, path).map_err(|reason| match reason {
             PathError::NotAllowed => Lookup::Failed(ProxyError::PathNotAllowed),
             PathError::Protected => Lookup::Hidden,
         })?;
@@ -112,10 +154,15 @@ impl Root {
         };
         let modified_seconds = metadata.mtime().max(0) as u64;
         let suffix = encoding.map_or_else(String::new, |it| format!("-{}", it.name()));
+        // Reproducible builds give all files the same time, so it does not tell their versions apart.
+        let version = match modified_seconds {
+            0 | 1 => format!("{:x}.{:x}", metadata.ctime(), metadata.ctime_nsec()),
+            _ => format!("{modified_seconds:x}.{:x}", metadata.mtime_nsec()),
+        };
         Ok(Representation {
             encoding,
             len,
-            etag: format!("\"{modified_seconds:x}.{:x}-{len:x}{suffix}\"", metadata.mtime_nsec()),
+            etag: format!("\"{version}-{len:x}{suffix}\""),
             modified_seconds,
             last_modified: imf_fixdate(modified_seconds),
             content,

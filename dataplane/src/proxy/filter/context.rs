@@ -6,9 +6,10 @@ use shards::time::Now;
 
 use super::compression::{self, EncoderPool};
 use super::edits::{HeaderEdits, RequestEdits};
-use super::{reroute, static_files};
+use super::{header_rules, reroute, static_files};
 use crate::http::Fields;
 use crate::proxy::auth::RuleAuth;
+use crate::proxy::buffering::BufferedBody;
 use crate::proxy::cache::{self, Lines};
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::files::Files;
@@ -71,6 +72,8 @@ pub(in crate::proxy) struct FilterState {
     /// directory's index file.
     pub(in crate::proxy) file_path: Vec<u8>,
     pub(in crate::proxy) reroute: reroute::State,
+    pub(in crate::proxy) buffered: Option<BufferedBody>,
+    pub(super) header_rules: header_rules::State,
     pub(super) compression: compression::State,
 }
 
@@ -115,13 +118,16 @@ impl FilterState {
             files,
             file_path: _,
             reroute,
+            buffered,
+            header_rules,
             compression,
         } = self;
         request.clear();
         response.clear();
         cache.reset();
         reroute.reset();
-        (*mirror, *session, *files, *compression) = Default::default();
+        header_rules.reset();
+        (*mirror, *session, *files, *buffered, *compression) = Default::default();
     }
 }
 

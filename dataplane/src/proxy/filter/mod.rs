@@ -5,7 +5,7 @@
 //! `filtering` calls the hooks in this order:
 //!
 //! ```text
-//! prepare --> on_request --> backend --> replace_response --> on_response --> BodyFilter
+//! prepare --> on_request --> backend --> replace_response --> edit_response --> on_response --> BodyFilter
 //!               |    ^ |                       ^
 //!               Wait-/ \--Respond, Fail--------/
 //! ```
@@ -16,12 +16,14 @@
 #![forbid(unsafe_code)]
 
 pub(super) mod compression;
+mod conditions;
 mod context;
 mod cors;
 mod direct_response;
 mod edits;
 mod error_pages;
 mod faults;
+mod header_rules;
 mod headers;
 mod mirror;
 mod plan;
@@ -44,6 +46,7 @@ pub(crate) use plan::FilterPlan;
 pub(super) use plan::{Filtering, PlanInputs};
 pub(super) use rewrite::normal_form;
 pub(super) use static_files::{Selection, parse_range, push_content_range};
+pub(super) use template::{Syntax, render};
 
 use super::body_stream::Source;
 use super::cache::CacheRule;
@@ -64,6 +67,7 @@ pub(super) enum Filter {
     ErrorPages(error_pages::ErrorPages),
     ErrorRoutes(reroute::ErrorRoutes),
     Fault(faults::Fault),
+    HeaderRules(header_rules::HeaderRules),
     HeaderTemplate(headers::HeaderTemplate),
     Mirror(mirror::Mirror),
     Redirect(redirect::Redirect),
@@ -138,6 +142,7 @@ impl Filter {
             Config::ErrorRoutes(it) => Ok(Self::ErrorRoutes(reroute::ErrorRoutes(it))),
             Config::Reroute(it) => reroute::Reroute::new(it).map(Self::Reroute),
             Config::TryFiles(it) => reroute::TryFiles::new(it, inputs).map(Self::TryFiles),
+            Config::HeaderRules(it) => header_rules::HeaderRules::new(it).map(Self::HeaderRules),
             Config::HeaderTemplate(it) => Ok(Self::HeaderTemplate(headers::HeaderTemplate(it))),
             Config::Mirror(backend, share) => Ok(Self::Mirror(mirror::Mirror { backend, share })),
             Config::Redirect(it) => Ok(Self::Redirect(redirect::Redirect(it))),
@@ -164,6 +169,7 @@ impl Filter {
             Self::Compression(it) => it.prepare(cx),
             Self::Cors(it) => it.prepare(cx),
             Self::ErrorRoutes(it) => it.prepare(cx),
+            Self::HeaderRules(it) => it.prepare(cx),
             Self::HeaderTemplate(it) => it.prepare(cx),
             Self::ResponseHeaders(it) => it.apply(&mut cx.state.response),
             _ => {}
@@ -179,6 +185,7 @@ impl Filter {
             Self::DirectResponse(it) => it.on_request(cx),
             Self::DropUnderscores => headers::drop_underscores(cx),
             Self::Fault(it) => it.on_request(cx),
+            Self::HeaderRules(it) => it.on_request(cx),
             Self::HeaderTemplate(it) => it.on_request(cx),
             Self::Mirror(it) => it.on_request(cx),
             Self::Redirect(it) => it.on_request(cx),
@@ -197,6 +204,13 @@ impl Filter {
         match self {
             Self::ErrorPages(it) => it.replace_response(cx),
             _ => None,
+        }
+    }
+
+    /// Changes the headers of any response, once its status is final. `now` is in seconds since 1970.
+    fn edit_response(&self, cx: &mut ResponseContext<'_>, now: u64) {
+        if let Self::HeaderRules(it) = self {
+            it.edit_response(cx, now);
         }
     }
 
@@ -262,7 +276,7 @@ impl BodyFilter {
 }
 
 /// Whether `text` matches `pattern`, in which one `*` stands for at least one byte. Ignores case.
-fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
+pub(super) fn matches_wildcard(pattern: &[u8], text: &[u8]) -> bool {
     let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {
         return pattern.eq_ignore_ascii_case(text);
     };

@@ -5,9 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use routing::config::access::Access;
-use routing::config::extension_filters::RequestOptions;
+use routing::config::extension_filters::{FileAccess, RequestOptions};
 use routing::config::filters::{self as config, Filters, RuleRetry};
 use routing::config::{BackendId, RuleView};
+use shards::time::Now;
 
 use super::compression::Compression;
 use super::reroute::ErrorRoutes;
@@ -19,6 +20,7 @@ use crate::proxy::backend::members::Members;
 use crate::proxy::body_stream::BodyStream;
 use crate::proxy::cache::CacheRule;
 use crate::proxy::error::ProxyError;
+use crate::proxy::files::Root;
 use crate::proxy::policy::session::{SessionKey, SessionPlan};
 
 /// The precomputed filters and policies of one rule.
@@ -91,6 +93,13 @@ impl PlanInputs<'_> {
             self.report(format_args!("cannot serve {path}: {reason}"));
             ProxyError::PathNotAllowed
         })
+    }
+
+    /// Builds the root of a StaticFiles or TryFiles filter, if the path policy allows its paths.
+    pub(super) fn root(&mut self, path: &str, access: &FileAccess) -> Result<Root, ProxyError> {
+        self.check_path(path)?;
+        access.link_targets.iter().try_for_each(|target| self.check_path(target))?;
+        Ok(Root::new(path.into(), access.clone(), self.paths.clone()))
     }
 
     pub(super) fn report(&mut self, problem: std::fmt::Arguments<'_>) {
@@ -220,6 +229,19 @@ impl FilterPlan {
         cx: &mut ResponseContext<'_>,
     ) -> Option<Arc<[u8]>> {
         self.chain(backend).find_map(|filter| filter.replace_response(cx))
+    }
+
+    /// Applies the HeaderRules to a response whose status is final.
+    #[inline]
+    pub(in crate::proxy) fn edit_response(
+        &self,
+        backend: Option<usize>,
+        cx: &mut ResponseContext<'_>,
+        now: Now,
+    ) {
+        if !cx.state.header_rules.is_empty() {
+            self.chain(backend).for_each(|filter| filter.edit_response(cx, now.unix_seconds()));
+        }
     }
 
     /// Runs the filters' response hooks, stopping at the first one that returns a body filter.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use routing::config::reroute_filters::{self as config, ErrorRoute, Otherwise, RerouteTarget};
 use routing::route::rewrite::{CapturePattern, Captures, SearchCache};
 
+use super::conditions::Conditions;
 use super::edits::push_query;
 use super::rewrite::normalize;
 use super::static_files::file_name;
@@ -23,6 +24,7 @@ const INVALID_TARGET: &[u8] = b"!";
 #[derive(Debug)]
 pub(in crate::proxy) struct Reroute {
     pattern: Option<CapturePattern>,
+    when: Conditions,
     target: RerouteTarget,
 }
 
@@ -31,6 +33,7 @@ pub(in crate::proxy) struct Reroute {
 pub(in crate::proxy) struct TryFiles {
     root: Arc<Root>,
     pattern: Option<CapturePattern>,
+    when: Conditions,
     config: config::TryFiles,
 }
 
@@ -65,12 +68,23 @@ fn compile(pattern: Option<&String>) -> Result<Option<CapturePattern>, ProxyErro
 
 impl Reroute {
     pub(super) fn new(config: config::Reroute) -> Result<Self, ProxyError> {
-        Ok(Self { pattern: compile(config.pattern.as_ref())?, target: config.target })
+        let (pattern, when) = (compile(config.pattern.as_ref())?, Conditions::new(&config.when)?);
+        Ok(Self { pattern, when, target: config.target })
     }
 
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
+        if !holds(&self.when, cx) {
+            return Verdict::Continue;
+        }
         reroute(&self.target, self.pattern.as_ref(), cx)
     }
+}
+
+/// Tests conditions, in which the path and the query are those of the backend's view.
+fn holds(when: &Conditions, cx: &mut RequestContext<'_>) -> bool {
+    let RequestTarget { path, query } = BackendRequest::new(&cx.request, &cx.state.request).target();
+    let request = ClientRequest { path, query, ..cx.request };
+    when.test_request(&request, &mut cx.services.search, &mut cx.services.scratch[0]).is_some()
 }
 
 fn reroute(
@@ -101,9 +115,9 @@ impl TryFiles {
         config: config::TryFiles,
         inputs: &mut PlanInputs<'_>,
     ) -> Result<Self, ProxyError> {
-        inputs.check_path(&config.root)?;
-        let root = Root::new(config.root.clone().into(), Vec::new(), inputs.paths.clone());
-        Ok(Self { root: root.into(), pattern: compile(config.pattern.as_ref())?, config })
+        let root = inputs.root(&config.root, &config.access)?.into();
+        let (pattern, when) = (compile(config.pattern.as_ref())?, Conditions::new(&config.when)?);
+        Ok(Self { root, pattern, when, config })
     }
 
     /// Whether the filter may route a request again.
@@ -112,6 +126,9 @@ impl TryFiles {
     }
 
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
+        if !holds(&self.when, cx) {
+            return Verdict::Continue;
+        }
         self.try_candidates(cx).unwrap_or_else(|| match &self.config.otherwise {
             None => Verdict::Continue,
             Some(Otherwise::Status(404)) => Verdict::Fail(ProxyError::NoFile),
@@ -162,7 +179,7 @@ impl TryFiles {
                 }
                 Some(_) => continue,
             }
-            if path == variables.request.path && !self.config.reroutes {
+            if self.config.keeps_path || path == variables.request.path && !self.config.reroutes {
                 return Some(Verdict::Continue);
             }
             push_query(path, variables.request.query);

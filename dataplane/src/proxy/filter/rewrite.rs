@@ -5,7 +5,7 @@ use routing::route::rewrite::CapturePattern;
 
 use super::edits::push_query;
 use super::redirect::local_path;
-use super::template::{Syntax, end_authority, lacks_identity, render, render_added_query};
+use super::template::{Syntax, end_authority, ends_with_uri, lacks_identity, render, render_added_query, render_path};
 use super::{RequestContext, Verdict, push_line};
 use crate::http;
 use crate::proxy::error::ProxyError;
@@ -70,7 +70,7 @@ impl RegexRewrite {
             (&mut cx.services.scratch, config.replacement.is_url());
         target.clear();
         target.extend_from_slice(if is_url { b"" } else { &path[..matched.start] });
-        render(&config.replacement, (request, Syntax::Path), group, target);
+        render_path(&config.replacement, request, group, target);
         if is_url {
             end_authority(target, &path[matched.end..]);
         }
@@ -93,7 +93,10 @@ impl RegexRewrite {
         if config.redirect.is_none() && !normalize(target, normalized) {
             return Verdict::Fail(ProxyError::BadRewrite);
         }
-        let mut own_query = own_query.filter(|_| config.keeps_query);
+        let mut own_query = match ends_with_uri(&config.replacement) {
+            true => request.uri.query,
+            false => own_query.filter(|_| config.keeps_query),
+        };
         let added_query = normalized;
         added_query.clear();
         if let Some(query) = &config.query {

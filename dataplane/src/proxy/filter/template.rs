@@ -7,12 +7,12 @@ use routing::route::query;
 use super::edits::push_query;
 use crate::http::write::{Scheme, decimal};
 use crate::proxy::auth::RuleAuth;
-use crate::proxy::views::ClientRequest;
+use crate::proxy::views::{ClientRequest, RequestTarget};
 
 /// The part of a message into which a template is rendered. Determines which bytes of its variables
 /// are percent-encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Syntax {
+pub(in crate::proxy) enum Syntax {
     HeaderValue,
     Authority,
     Path,
@@ -23,18 +23,53 @@ pub(super) enum Syntax {
 
 /// Renders a template into `out`, taking its variables from the request. `group` returns the text
 /// of a regex capture group in the path.
-pub(super) fn render<'g>(
+pub(in crate::proxy) fn render<'g>(
     template: &Template,
     (request, syntax): (&ClientRequest<'_>, Syntax),
     group: impl Fn(u8) -> &'g [u8],
     out: &mut Vec<u8>,
 ) {
-    for part in &template.0 {
+    let is_url = syntax != Syntax::HeaderValue && template.is_url();
+    write_parts((&template.0, is_url), (request, syntax), group, out);
+}
+
+/// Like [`render`], for a part of a template that is no URL.
+pub(super) fn render_parts<'g>(
+    parts: &[Part],
+    context: (&ClientRequest<'_>, Syntax),
+    group: impl Fn(u8) -> &'g [u8],
+    out: &mut Vec<u8>,
+) {
+    write_parts((parts, false), context, group, out);
+}
+
+/// Renders the replacement of a path. A `${request.uri}` at its end gives only the client's path.
+pub(super) fn render_path<'g>(
+    template: &Template,
+    request: &ClientRequest<'_>,
+    group: impl Fn(u8) -> &'g [u8],
+    out: &mut Vec<u8>,
+) {
+    let uri = RequestTarget { query: request.uri.query.filter(|_| !ends_with_uri(template)), ..request.uri };
+    render(template, (&ClientRequest { uri, ..*request }, Syntax::Path), group, out);
+}
+
+pub(super) fn ends_with_uri(template: &Template) -> bool {
+    matches!(template.0.last(), Some(Part::Variable(Variable::RequestUri)))
+}
+
+fn write_parts<'g>(
+    (parts, is_url): (&[Part], bool),
+    (request, syntax): (&ClientRequest<'_>, Syntax),
+    group: impl Fn(u8) -> &'g [u8],
+    out: &mut Vec<u8>,
+) {
+    for part in parts {
         let mut writer = Writer { out, syntax, is_encoded: true };
         match part {
             Part::Text(text) => writer.out.extend_from_slice(text.as_bytes()),
             Part::Group(number) => {
-                if template.is_url() {
+                if is_url {
                     end_authority(writer.out, group(*number));
                 }
                 writer.write(group(*number));

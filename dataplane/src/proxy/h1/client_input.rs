@@ -177,8 +177,11 @@ impl HttpProxy {
         input: BodyData<'_>,
     ) -> Result<usize, ProxyError> {
         let mut at = 0;
-        if self.exchanges.peek(id).is_none_or(|exchange| exchange.is_waiting()) {
-            return Ok(0);
+        let Some(exchange) = self.exchanges.get(id) else { return Ok(0) };
+        if exchange.is_waiting() || exchange.request.early_body.is_pending() {
+            let Some(client) = self.h1.clients.get(key) else { return Ok(0) };
+            let (source, shard) = ((&mut client.body, input.bytes), (&mut self.io.buffers, &*self.stats));
+            return self.bodies.read((id, exchange), source, shard);
         }
         while !self.request_backlog(id).is_full
             && let Some(client) = self.h1.clients.get(key)

@@ -42,7 +42,8 @@ impl HttpProxy {
         let is_open = backend.state == State::Busy(id) && !backend.has_send_failed;
         let is_copied = exchange.attempt.replay.is_kept()
             || exchange.routing.mirror.is_some()
-            || exchange.keeps_body();
+            || exchange.keeps_body()
+            || exchange.request.early_body.is_pending();
         (is_open && !is_copied).then_some(key)
     }
 

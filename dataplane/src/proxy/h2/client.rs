@@ -141,10 +141,15 @@ impl HttpProxy {
         if !is_waiting && early.data.is_empty() {
             return self.forward_stream_body(id, data, trailers);
         }
-        self.io.buffers.fill(&mut early.data);
-        early.data.extend_from_slice(data);
-        early.trailers.extend_from_slice(trailers.unwrap_or_default());
-        early.has_ended = trailers.is_some();
+        early.push(&mut self.io.buffers, data, trailers);
+        if exchange.is_buffering() {
+            self.bodies.received((id, exchange), &self.stats)?;
+        }
+        if let Downstream::Http2(key, stream) = exchange.downstream
+            && exchange.is_buffering()
+        {
+            self.h2.grant_credit(&mut self.io, key, stream);
+        }
         Ok(())
     }
 
@@ -188,11 +193,20 @@ impl HttpProxy {
                 continue;
             }
             let mut early = std::mem::take(&mut exchange.request.early_body);
+            let is_http1 = matches!(exchange.downstream, Downstream::Http1(_));
+            if exchange.attempt.upstream.is_none() && exchange.request.head.is_buffered {
+                // The client has sent this part in full, so it does not count as discarded.
+                exchange.request.body_bytes += early.data.len() as u64;
+                early.data.clear();
+            }
             let trailers = early.has_ended.then_some(&early.trailers[..]);
             if let Err(error) = self.forward_stream_body(id, &early.data, trailers) {
                 self.abort_exchange(cx, id, error);
             }
             self.io.buffers.put(&mut early.data);
+            if is_http1 {
+                self.resume_downstream(id);
+            }
         }
     }
 

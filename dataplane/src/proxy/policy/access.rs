@@ -57,8 +57,7 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
             paths.of_request(preserved, alias, |path| enforcer.enforce(path))?;
             if let Some(is_literal) = is_unmatched_literal.filter(|_| stage == Stage::All) {
                 (enforcer.is_rewritten, enforcer.may_be_internal) = (true, is_literal);
-                paths
-                    .of_other_path(routed.path, Scope::All, alias, |path| enforcer.enforce(path))?;
+                paths.of_rewritten_path(routed.path, alias, |path| enforcer.enforce(path))?;
             }
             Ok(())
         })
@@ -70,7 +69,7 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         self.judge(Stage::All, true, |paths, alias, enforcer| {
             let filters = enforcer.exchange.routing.filters.as_ref();
             enforcer.may_be_internal = filters.is_some_and(|it| it.state.request.is_literal_path);
-            paths.of_other_path(path, Scope::All, alias, |path| enforcer.enforce(path))
+            paths.of_rewritten_path(path, alias, |path| enforcer.enforce(path))
         })
     }
 

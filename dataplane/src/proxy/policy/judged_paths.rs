@@ -101,6 +101,24 @@ impl JudgedPaths<'_> {
         })
     }
 
+    /// Checks the result of a rewrite. With `ownPoliciesOnly`, other rules have no say.
+    pub(in crate::proxy) fn of_rewritten_path(
+        &self,
+        path: &[u8],
+        alias: &mut Vec<u8>,
+        mut check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
+    ) -> Result<(), ProxyError> {
+        if !self.served.options(self.rule).is_some_and(|it| it.has_own_policies_only) {
+            return self.of_other_path(path, Scope::All, alias, check);
+        }
+        let (rule, scope, original) = (self.rule, Scope::All, path);
+        check(JudgedPath { rule, scope, path, original })?;
+        Alias::of(path).iter().try_for_each(|reading| {
+            reading.write(path, alias);
+            check(JudgedPath { rule, scope, path: alias, original })
+        })
+    }
+
     /// The rule that the request would match with another path.
     fn rule_of(&self, path: &[u8]) -> Option<RuleId> {
         let request = route::Request { path, ..self.request };

@@ -124,6 +124,7 @@ impl Exchange {
         // The new head has no `Content-Type`.
         request.head.is_grpc = false;
         (request.head.is_chunked, request.head.expects_continue) = (false, false);
+        request.head.buffered_len = None;
         (request.head.wants_upgrade, request.head.is_websocket) = (false, false);
         (request.early_body, request.is_credit_withheld) = (EarlyBody::default(), false);
         if !std::mem::replace(&mut request.is_complete, true)

@@ -47,6 +47,9 @@ spec:
         {{- range prepend (dig "ingress" "extraClasses" list $gateway) $name }}
         - --ingress-class={{ . }}
         {{- end }}
+        {{- if dig "ingress" "nginxHeaders" false $gateway }}
+        - --ingress-nginx-headers
+        {{- end }}
         {{- end }}
         {{- if $joinsMesh }}
         - --join-mesh={{ $name }}-mesh.{{ .Release.Namespace }}.svc:15012

@@ -7,6 +7,8 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::template::Template;
+
 /// One compiled AuthPolicy. Without any method it denies all requests.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Auth {
@@ -85,6 +87,8 @@ pub struct Forward {
     pub target: String,
     /// The rest of the subrequest's path and query.
     pub target_rest: Vec<UrlPart>,
+    /// Headers of the subrequest that replace the client's and the usual ones.
+    pub request_headers: Vec<(String, Template)>,
     /// The headers that are copied from the authentication service's response to the original
     /// request.
     pub response_headers: Vec<String>,

@@ -39,6 +39,8 @@ impl Encoding {
 pub struct Cache {
     /// The freshness lifetime of responses without an explicit one, in milliseconds.
     pub default_ttl_ms: Option<u64>,
+    /// The statuses that get `default_ttl_ms`. Empty for all that can be stored by default.
+    pub default_ttl_statuses: Vec<u16>,
     /// Maximum length of a stored body.
     pub max_object_bytes: u64,
     /// The query parameters that are not part of the cache key.
@@ -67,6 +69,7 @@ impl Default for Cache {
     fn default() -> Self {
         Self {
             default_ttl_ms: None,
+            default_ttl_statuses: Vec::new(),
             max_object_bytes: 16 << 20,
             ignored_query: IgnoredQuery::Names(Vec::new()),
             ignores_removed_headers: false,
@@ -179,6 +182,29 @@ pub struct RequestOptions {
     pub visibility: Visibility,
     /// Whether a backend's response with `X-Accel-Redirect` routes the request again.
     pub follows_accel_redirect: bool,
+    /// Whether the results of the rule's rewrites are exempt from the policies of other rules.
+    pub has_own_policies_only: bool,
+    /// If set, request bodies are read before a backend is chosen.
+    pub buffering: Option<BodyBuffering>,
+}
+
+/// The limits for reading a request body in advance.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BodyBuffering {
+    /// Longer bodies are streamed.
+    pub max_bytes: u64,
+    /// The time in which the client must send the body, in nanoseconds.
+    pub timeout_ns: u64,
+}
+
+/// Exceptions to the rule that a root has exactly the files below it.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct FileAccess {
+    /// The directories and files to which symbolic links below the root may lead.
+    pub link_targets: Vec<String>,
+    /// Files that are never served: paths below the root, which begin with a slash, and names with
+    /// at most one `*`.
+    pub hidden: Vec<String>,
 }
 
 /// Serves the files of a directory.
@@ -197,6 +223,17 @@ pub struct StaticFiles {
     pub continues: bool,
     /// The value of `Cache-Control`.
     pub cache_control: Option<String>,
+    /// The files that count beyond, or not among, those below the root.
+    pub access: FileAccess,
+    /// The encodings whose precompressed files are used.
+    pub precompressed: Vec<Encoding>,
+    /// Each extension with its media type, in place of the built-in table.
+    pub media_types: Option<Vec<(String, String)>>,
+    /// The media type for other extensions.
+    pub default_media_type: Option<String>,
+    /// The status for a directory without an index file. If set, a directory's path without the
+    /// trailing slash is always redirected.
+    pub directory_status: Option<u16>,
 }
 
 impl StaticFiles {
@@ -210,6 +247,11 @@ impl StaticFiles {
             fallback: None,
             continues: false,
             cache_control: None,
+            access: FileAccess::default(),
+            precompressed: Encoding::ALL.into(),
+            media_types: None,
+            default_media_type: None,
+            directory_status: None,
         }
     }
 }

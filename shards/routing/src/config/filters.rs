@@ -13,6 +13,7 @@ use super::extension_filters::{
     Cache, Compression, DirectResponse, ErrorPages, HeaderTemplate, RegexRewrite, RequestOptions,
     StaticFiles,
 };
+use super::header_rules::HeaderRules;
 use super::reroute_filters::{ErrorRoutes, Reroute, TryFiles};
 
 /// The filters and policies of one rule.
@@ -77,6 +78,8 @@ pub enum Filter {
     TryFiles(TryFiles),
     /// Routes the request again after an error.
     ErrorRoutes(ErrorRoutes),
+    /// Changes headers depending on conditions.
+    HeaderRules(HeaderRules),
 }
 
 impl Filters {

@@ -20,6 +20,7 @@ mod compiled;
 pub mod extension_filters;
 pub mod filters;
 pub(crate) mod hash_table;
+pub mod header_rules;
 pub mod input;
 mod key;
 pub mod limits;

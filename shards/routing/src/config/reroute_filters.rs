@@ -5,7 +5,9 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::extension_filters::FileAccess;
 use super::filters::{Filter, Filters};
+use super::header_rules::Condition;
 use super::template::{Part, Template, Variable};
 
 /// Which requests can reach a rule.
@@ -36,6 +38,8 @@ pub struct RerouteTarget {
 pub struct Reroute {
     /// A regular expression that must be found in the path, and whose groups `target` may use.
     pub pattern: Option<String>,
+    /// Further conditions, which must all hold.
+    pub when: Vec<Condition>,
     /// Where the request goes.
     pub target: RerouteTarget,
 }
@@ -50,6 +54,12 @@ pub struct TryFiles {
     pub strip_prefix: String,
     /// A regular expression that must be found in the path, and whose groups the templates may use.
     pub pattern: Option<String>,
+    /// Further conditions, without which the filter does nothing.
+    pub when: Vec<Condition>,
+    /// The files that count beyond, or not among, those below the root.
+    pub access: FileAccess,
+    /// Whether the request keeps its path if a candidate exists.
+    pub keeps_path: bool,
     /// The paths to try, in order.
     pub candidates: Vec<Candidate>,
     /// Whether the request is routed again with the path that exists, instead of keeping its rule.

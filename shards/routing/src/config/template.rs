@@ -118,6 +118,24 @@ impl Template {
         self.0.iter().all(|part| matches!(part, Part::Text(_)))
     }
 
+    /// A template without variables.
+    #[must_use]
+    pub fn literal(text: &str) -> Self {
+        let mut template = Self::default();
+        template.push_text(text);
+        template
+    }
+
+    /// The text of a template without variables.
+    #[must_use]
+    pub fn constant(&self) -> Option<&str> {
+        match &self.0[..] {
+            [] => Some(""),
+            [Part::Text(text)] => Some(text),
+            _ => None,
+        }
+    }
+
     fn push_text(&mut self, text: &str) {
         match self.0.last_mut() {
             Some(Part::Text(last)) => last.push_str(text),
@@ -154,6 +172,44 @@ fn reference(name: &str, pattern: Option<&CapturePattern>) -> Result<Part, Templ
         }
         _ => return Err(TemplateError::UnknownVariable(name.into())),
     }))
+}
+
+impl fmt::Display for Variable {
+    /// Writes the name that stands between `${` and `}`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Claim(name) => return write!(f, "claim:{name}"),
+            Self::Header(name) => return write!(f, "header:{name}"),
+            Self::QueryParameter(name) => return write!(f, "query:{name}"),
+            Self::ClientAddress => "client.address",
+            Self::ClientIdentity => "client.identity",
+            Self::Consumer => "client.consumer",
+            Self::Query => "query",
+            Self::Method => "method",
+            Self::Path => "path",
+            Self::Route => "route",
+            Self::Host => "host",
+            Self::Port => "port",
+            Self::Scheme => "scheme",
+            Self::RequestId => "request.id",
+            Self::Search => "search",
+            Self::RequestUri => "request.uri",
+        })
+    }
+}
+
+impl FromIterator<Part> for Template {
+    /// Joins adjacent texts, and leaves out empty ones.
+    fn from_iter<I: IntoIterator<Item = Part>>(parts: I) -> Self {
+        let mut template = Self::default();
+        for part in parts {
+            match part {
+                Part::Text(text) => template.push_text(&text),
+                other => template.0.push(other),
+            }
+        }
+        template
+    }
 }
 
 impl fmt::Display for TemplateError {

@@ -1,5 +1,6 @@
 //! The schema of AuthPolicy.
 
+use super::extension_filters::TEMPLATES;
 use super::policy_target::TARGET;
 use crate::resources::formats::{ANY, DURATION, HEADER, NAME};
 use crate::resources::schema::{
@@ -102,6 +103,11 @@ static FORWARD: FieldType = FieldType::Object(&[
         "url",
         FieldType::Text(&ANY),
         "URL that gets a GET with the headers of each request, with http://, https:// or h2c://.",
+    ),
+    optional(
+        "requestHeaders",
+        FieldType::List { of: &TEMPLATES, least: 0 },
+        "Headers for the service, which replace the client's and the usual ones. They may include Host.",
     ),
     optional(
         "responseHeaders",

@@ -1,5 +1,6 @@
 //! The schemas of the filters that Corelane adds to those of the Gateway API, and of HTTPFilter.
 
+use super::header_rules::HEADER_RULES;
 use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
 use crate::resources::formats::{ANY, BODY, DURATION, HEADER, HEADER_VALUE, ROUTED_PATH};
 use crate::resources::schema::{
@@ -31,12 +32,12 @@ static REPLACEMENT: Format = Format {
     },
 };
 
-static TEMPLATE: Format = Format {
+pub(super) static TEMPLATE: Format = Format {
     expect: "a text of at most 4096 bytes without control characters, as in ${scheme}://${host}",
     accepts: |text| text.len() <= 4_096 && !text.contains(char::is_control),
 };
 
-static TEMPLATES: FieldType = FieldType::Object(&[
+pub(super) static TEMPLATES: FieldType = FieldType::Object(&[
     required("name", FieldType::Text(&HEADER), "Name of the header."),
     required(
         "value",
@@ -69,6 +70,11 @@ static CACHE_FIELDS: &[Field] = &[
         "defaultTTL",
         FieldType::Text(&DURATION),
         "Lifetime of responses that name none. Without it, they are not stored. It never applies to a request with a cookie.",
+    ),
+    optional(
+        "defaultTTLStatuses",
+        FieldType::List { of: &FieldType::Whole { least: 200, max: 410 }, least: 1 },
+        "Limits defaultTTL to these of the statuses 200, 203, 204, 300, 301, 308, 404 and 410.",
     ),
     with_default("maxObjectSize", "16mb", FieldType::Bytes, "Longer bodies are not stored."),
     with_default(
@@ -205,6 +211,16 @@ pub(super) const REGEX_REWRITE: Field = optional(
     "Changes the path with a regular expression. The request keeps its rule.",
 );
 
+static BUFFER_BODY_FIELDS: &[Field] = &[
+    with_default("maxSize", "1mb", FieldType::Bytes, "Longer bodies are streamed."),
+    with_default(
+        "timeout",
+        "5m",
+        FieldType::Text(&DURATION),
+        "Time in which the client must send the body. Then it gets 408.",
+    ),
+];
+
 static REQUEST_OPTIONS_FIELDS: &[Field] = &[
     optional(
         "maxBodySize",
@@ -240,6 +256,17 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         FieldType::Bool,
         "Whether a response of the rule's backends with X-Accel-Redirect routes the request again.",
     ),
+    with_default(
+        "ownPoliciesOnly",
+        "false",
+        FieldType::Bool,
+        "Whether the results of the rule's rewrites are exempt from the policies of other rules.",
+    ),
+    optional(
+        "bufferBody",
+        FieldType::Object(BUFFER_BODY_FIELDS),
+        "Reads a request's body into memory before a backend is chosen. gRPC calls and upgrades are never buffered.",
+    ),
 ];
 
 pub(super) const REQUEST_OPTIONS: Field = optional(
@@ -253,6 +280,23 @@ pub(super) const FILE_ROOT: Field = required(
     FieldType::Text(&FILE_PATH),
     "Directory with the files. Applied documents need --allow-path for it.",
 );
+
+static LINK_TARGET: FieldType = FieldType::Text(&FILE_PATH);
+
+pub(super) const FOLLOW_LINKS: Field = optional(
+    "followLinks",
+    FieldType::List { of: &LINK_TARGET, least: 1 },
+    "Directories and files to which symbolic links below the root may lead. Applied documents need --allow-path for them.",
+);
+
+static MEDIA_TYPES: FieldType = FieldType::Object(&[
+    required("type", FieldType::Text(&HEADER_VALUE), "Value of Content-Type."),
+    required(
+        "extensions",
+        FieldType::List { of: &FieldType::Text(&ANY), least: 1 },
+        "Extensions of the request's path, without the dot.",
+    ),
+]);
 
 static STATIC_FILES_FIELDS: &[Field] = &[
     FILE_ROOT,
@@ -279,6 +323,32 @@ static STATIC_FILES_FIELDS: &[Field] = &[
         "Whether the rule's backends get the requests for missing files, upgrades, and methods other than GET and HEAD.",
     ),
     optional("cacheControl", FieldType::Text(&HEADER_VALUE), "Value of Cache-Control."),
+    FOLLOW_LINKS,
+    optional(
+        "hide",
+        FieldType::List { of: &FieldType::Text(&FILE_PATH), least: 1 },
+        "Files and directories that are never served: paths below the root as in /Caddyfile, and names with at most one *.",
+    ),
+    optional(
+        "precompressed",
+        FieldType::List { of: &one_of(&["zstd", "br", "gzip"]), least: 0 },
+        "Encodings whose precompressed files are used; by default all.",
+    ),
+    optional(
+        "mediaTypes",
+        FieldType::List { of: &MEDIA_TYPES, least: 0 },
+        "Replaces the built-in table of media types.",
+    ),
+    optional(
+        "defaultMediaType",
+        FieldType::Text(&HEADER_VALUE),
+        "Content-Type for other extensions; by default application/octet-stream.",
+    ),
+    optional(
+        "directoryStatus",
+        FieldType::Whole { least: 400, max: 599 },
+        "Status for a directory without an index file; by default 404. With it, a directory's path always gets its trailing slash first.",
+    ),
 ];
 
 pub(super) const STATIC_FILES: Field = optional(
@@ -304,6 +374,7 @@ pub(super) static KIND: Kind = Kind {
                     "DirectResponse",
                     "ErrorPages",
                     "ErrorRoutes",
+                    "HeaderRules",
                     "HeaderTemplate",
                     "RegexRewrite",
                     "RequestOptions",
@@ -318,6 +389,7 @@ pub(super) static KIND: Kind = Kind {
             DIRECT_RESPONSE,
             ERROR_PAGES,
             ERROR_ROUTES,
+            HEADER_RULES,
             HEADER_TEMPLATE,
             REGEX_REWRITE,
             REQUEST_OPTIONS,

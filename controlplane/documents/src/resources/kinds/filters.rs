@@ -4,6 +4,7 @@ use super::extension_filters::{
     CACHE, COMPRESSION, DIRECT_RESPONSE, ERROR_PAGES, HEADER_TEMPLATE, REGEX_REWRITE,
     REQUEST_OPTIONS, STATIC_FILES,
 };
+use super::header_rules::HEADER_RULES;
 use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
 use crate::resources::formats::{
     HEADER, HEADER_VALUE, HOSTNAME, NAME, ORIGIN, REPLACED_PATH, REPLACED_PREFIX,
@@ -204,6 +205,7 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
                 "DirectResponse",
                 "ErrorPages",
                 "ErrorRoutes",
+                "HeaderRules",
                 "HeaderTemplate",
                 "RegexRewrite",
                 "RequestOptions",
@@ -247,6 +249,7 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
     DIRECT_RESPONSE,
     ERROR_PAGES,
     ERROR_ROUTES,
+    HEADER_RULES,
     HEADER_TEMPLATE,
     REGEX_REWRITE,
     REQUEST_OPTIONS,

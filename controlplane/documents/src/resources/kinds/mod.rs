@@ -7,6 +7,7 @@ mod extension_filters;
 mod filters;
 mod gateway;
 mod grpc_route;
+mod header_rules;
 mod http_route;
 mod job_pipeline;
 mod job_settings;

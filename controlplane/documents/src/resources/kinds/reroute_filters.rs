@@ -1,6 +1,7 @@
 //! The schemas of the filters that route a request again.
 
-use super::extension_filters::FILE_ROOT;
+use super::extension_filters::{FILE_ROOT, FOLLOW_LINKS};
+use super::header_rules::WHEN;
 use crate::resources::formats::{ANY, ROUTED_PATH, SECTION};
 use crate::resources::schema::{Field, FieldType, Format, optional, required, with_default};
 
@@ -30,7 +31,7 @@ const PATTERN: Field = optional(
     "Regular expression (RE2 syntax) that is searched for in the path, with $1 for its first group. Without a match, the filter does nothing.",
 );
 
-static REROUTE_FIELDS: &[Field] = &[PATTERN, PATH, RULE];
+static REROUTE_FIELDS: &[Field] = &[PATTERN, WHEN, PATH, RULE];
 
 pub(super) const REROUTE: Field = optional(
     "reroute",
@@ -55,7 +56,9 @@ static TRY_FILES_FIELDS: &[Field] = &[
         FieldType::Text(&ROUTED_PATH),
         "Beginning of each path that is not part of the file's name.",
     ),
+    FOLLOW_LINKS,
     PATTERN,
+    WHEN,
     required(
         "paths",
         FieldType::List { of: &FieldType::Text(&NEW_PATH), least: 1 },
@@ -66,6 +69,12 @@ static TRY_FILES_FIELDS: &[Field] = &[
         "false",
         FieldType::Bool,
         "Whether the request is routed again with the path that exists, instead of keeping its rule.",
+    ),
+    with_default(
+        "keepPath",
+        "false",
+        FieldType::Bool,
+        "Whether the request continues unchanged if a path exists.",
     ),
     optional(
         "otherwise",

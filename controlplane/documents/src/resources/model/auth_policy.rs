@@ -4,6 +4,7 @@ use base::time::Nanos;
 use http::Uri;
 use routing::config::auth::{AcceptedIssuer, ApiKey, Auth, Basic, Forward, Issuer, Jwt};
 
+use super::extension_filters::templates;
 use super::filters::is_true;
 use super::policy::{gateways, targets};
 use super::{GatewayRef, Id, ModelReader, ServiceRef, Spanned, TargetRef, mesh};
@@ -218,6 +219,7 @@ fn read_forward(node: &Node, reader: &mut ModelReader<'_>) -> Option<Forward> {
     let consumer_header = text(node, "consumerHeader").map(String::from).or(parsed.consumer_header);
     Some(Forward {
         consumer_header,
+        request_headers: templates("spec.forward", node, "requestHeaders", reader),
         timeout_ns: timeout.0,
         passes_cookies: is_true(node, "passCookies"),
         is_client_path_only: is_true(node, "clientPathOnly"),

@@ -1,7 +1,8 @@
 //! The filters that Corelane adds to those of the Gateway API, and HTTPFilter.
 
+use base::time::Nanos;
 use routing::config::extension_filters::{
-    Cache, Compression, DirectResponse, Encoding, ErrorPage, ErrorPages, HeaderTemplate,
+    BodyBuffering, Cache, Compression, DirectResponse, Encoding, ErrorPage, ErrorPages, FileAccess, HeaderTemplate,
     IgnoredQuery, PageSource, RegexRewrite, RequestOptions, StaticFiles,
 };
 use routing::config::filters::Filter;
@@ -11,9 +12,14 @@ use routing::config::template::Template;
 use routing::route::rewrite::CapturePattern;
 
 use super::filters::{self, check_name, is_true, redirect_status, statuses, text, texts};
-use super::{Id, ModelReader, Value, reroute_filters};
+use super::{Id, ModelReader, Value, header_rules, reroute_filters};
 use crate::resources::formats::{bytes, duration};
 use crate::resources::tree::{Node, shortened};
+
+const DEFAULT_BUFFER_BYTES: u64 = 1 << 20;
+/// A body is copied to its backend in one step, which must stay short.
+const MAX_BUFFER_BYTES: u64 = 16 << 20;
+const DEFAULT_BUFFER_TIMEOUT: Nanos = Nanos(300 * Nanos::SECOND.0);
 
 /// An HTTPFilter document: a filter that routes refer to with an ExtensionRef.
 #[derive(Clone, Debug)]
@@ -51,6 +57,7 @@ pub(super) fn read(
             response: templates(path, node, "response", reader),
             added_response: templates(path, node, "addResponse", reader),
         }),
+        "headerRules" => Filter::HeaderRules(header_rules::read(path, node, reader)),
         "regexRewrite" => Filter::RegexRewrite(regex_rewrite(path, node, reader)?),
         "requestOptions" => Filter::RequestOptions(RequestOptions {
             max_body_bytes: size(node, "maxBodySize").map(|it| if it == 0 { u64::MAX } else { it }),
@@ -63,6 +70,8 @@ pub(super) fn read(
                 _ => Visibility::Public,
             },
             follows_accel_redirect: is_true(node, "accelRedirect"),
+            has_own_policies_only: is_true(node, "ownPoliciesOnly"),
+            buffering: node.get("bufferBody").map(|it| buffering(path, it, reader)),
         }),
         "reroute" => Filter::Reroute(reroute_filters::reroute(path, node, reader)?),
         "tryFiles" => Filter::TryFiles(reroute_filters::try_files(path, node, reader)?),
@@ -75,6 +84,18 @@ pub(super) fn read(
 fn size(node: &Node, field: &str) -> Option<u64> {
     let node = node.get(field)?;
     node.text().map_or_else(|| node.whole(), bytes)
+}
+
+fn buffering(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> BodyBuffering {
+    let max_bytes = size(node, "maxSize").unwrap_or(DEFAULT_BUFFER_BYTES);
+    let timeout = text(node, "timeout").and_then(|it| duration(&it));
+    if !(1..=MAX_BUFFER_BYTES).contains(&max_bytes) {
+        reader.error(node.at, format!("{path}.bufferBody.maxSize: expected 1 byte to 16mb"));
+    }
+    if timeout == Some(Nanos(0)) {
+        reader.error(node.at, format!("{path}.bufferBody.timeout: expected more than 0"));
+    }
+    BodyBuffering { max_bytes, timeout_ns: timeout.unwrap_or(DEFAULT_BUFFER_TIMEOUT).0 }
 }
 
 fn cache(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Cache {
@@ -92,6 +113,7 @@ fn cache(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Cache {
     let default_ttl = text(node, "defaultTTL").and_then(|it| duration(&it));
     Cache {
         default_ttl_ms: default_ttl.map(|it| it.0 / 1_000_000).filter(|ms| *ms > 0),
+        default_ttl_statuses: statuses(node, "defaultTTLStatuses"),
         max_object_bytes: size(node, "maxObjectSize").unwrap_or(cache.max_object_bytes),
         ignores_removed_headers: is_true(node, "ignoreRemovedHeaders"),
         shares_s_maxage: is_true(node, "shareSMaxAge"),
@@ -99,10 +121,13 @@ fn cache(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Cache {
     }
 }
 
-fn compression(node: &Node) -> Compression {
-    let default = Compression::default();
+fn encodings(node: &Node, field: &str) -> Vec<Encoding> {
     let named = |name: &String| Encoding::ALL.into_iter().find(|it| it.name() == name);
-    let encodings: Vec<_> = texts(node, "encodings").iter().filter_map(named).collect();
+    texts(node, field).iter().filter_map(named).collect()
+}
+
+fn compression(node: &Node) -> Compression {
+    let (default, encodings) = (Compression::default(), encodings(node, "encodings"));
     Compression {
         encodings: if encodings.is_empty() { default.encodings } else { encodings },
         min_bytes: size(node, "minSize").unwrap_or(default.min_bytes),
@@ -136,7 +161,7 @@ fn error_pages(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> ErrorPa
     ErrorPages { pages, replaces_backend_errors: is_true(node, "backendErrors") }
 }
 
-fn templates(
+pub(super) fn templates(
     path: &str,
     node: &Node,
     field: &str,
@@ -148,7 +173,7 @@ fn templates(
         let (Some(name), Some(value)) = (text(header, "name"), header.get("value")) else {
             continue;
         };
-        if !(field == "request" && name.eq_ignore_ascii_case("host")) {
+        if !(field.starts_with("request") && name.eq_ignore_ascii_case("host")) {
             check_name(&format!("{path}.name"), header, &name, reader);
         }
         let source = value.text().unwrap_or_default();
@@ -218,7 +243,19 @@ fn static_files(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option
             ),
         }
     }
+    if node.get("precompressed").is_some() {
+        files.precompressed = encodings(node, "precompressed");
+    }
+    let media_type = |entry: &Node| {
+        let name = text(entry, "type").unwrap_or_default();
+        texts(entry, "extensions").into_iter().map(move |extension| (extension, name.clone()))
+    };
     Some(StaticFiles {
+        access: file_access(node),
+        media_types: (node.get("mediaTypes"))
+            .map(|list| list.items().iter().flat_map(media_type).collect()),
+        default_media_type: text(node, "defaultMediaType"),
+        directory_status: reader.number(node, "directoryStatus").map(|it| it.value as u16),
         strip_prefix: text(node, "stripPrefix")
             .and_then(|it| normal_prefix(&it))
             .unwrap_or_default(),
@@ -227,6 +264,10 @@ fn static_files(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option
         cache_control: text(node, "cacheControl"),
         ..files
     })
+}
+
+pub(super) fn file_access(node: &Node) -> FileAccess {
+    FileAccess { link_targets: texts(node, "followLinks"), hidden: texts(node, "hide") }
 }
 
 /// Normalizes a path prefix and strips its trailing slashes, as [`StaticFiles::strip_prefix`]

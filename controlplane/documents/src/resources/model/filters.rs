@@ -10,7 +10,7 @@ use super::{BackendRef, ModelReader, RouteKind, Spanned, Value, http_route};
 use crate::resources::tree::Node;
 
 /// Each filter type, and the field that holds its settings.
-const FIELDS: [(&str, &str); 18] = [
+const FIELDS: [(&str, &str); 19] = [
     ("RequestMirror", "requestMirror"),
     ("RequestHeaderModifier", "requestHeaderModifier"),
     ("ResponseHeaderModifier", "responseHeaderModifier"),
@@ -22,6 +22,7 @@ const FIELDS: [(&str, &str); 18] = [
     ("Compression", "compression"),
     ("DirectResponse", "directResponse"),
     ("ErrorPages", "errorPages"),
+    ("HeaderRules", "headerRules"),
     ("HeaderTemplate", "headerTemplate"),
     ("RegexRewrite", "regexRewrite"),
     ("RequestOptions", "requestOptions"),

@@ -11,6 +11,7 @@ mod extension_filters;
 mod filters;
 mod gateway;
 mod grpc_route;
+mod header_rules;
 mod http_route;
 mod job_pipeline;
 mod job_secrets;

@@ -7,8 +7,9 @@ use routing::config::template::Template;
 use routing::route::rewrite::CapturePattern;
 
 use super::ModelReader;
-use super::extension_filters::{nginx_variable, normal_prefix};
+use super::extension_filters::{file_access, nginx_variable, normal_prefix};
 use super::filters::{is_true, statuses, text};
+use super::header_rules::{Side, conditions};
 use crate::resources::tree::{Node, shortened};
 
 /// Reads the fields of one filter, whose templates may use the groups of its `pattern`.
@@ -19,10 +20,16 @@ struct Fields<'r, 'm> {
 
 pub(super) fn reroute(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option<Reroute> {
     let target = Fields::new(path, node, reader)?.target(path, node)?;
-    Some(Reroute { pattern: text(node, "pattern"), target })
+    let when = conditions(path, node, Side::Request, reader)?;
+    Some(Reroute { pattern: text(node, "pattern"), when, target })
 }
 
 pub(super) fn try_files(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option<TryFiles> {
+    let (reroutes, keeps_path) = (is_true(node, "reroute"), is_true(node, "keepPath"));
+    if reroutes && keeps_path {
+        reader.error(node.at, format!("{path}.keepPath: not with reroute"));
+    }
+    let when = conditions(path, node, Side::Request, reader)?;
     let mut fields = Fields::new(path, node, reader)?;
     let paths = node.get("paths").map_or(&[][..], Node::items).iter().enumerate();
     let candidates =
@@ -37,7 +44,10 @@ pub(super) fn try_files(path: &str, node: &Node, reader: &mut ModelReader<'_>) -
             .unwrap_or_default(),
         pattern: text(node, "pattern"),
         candidates,
-        reroutes: is_true(node, "reroute"),
+        when,
+        access: file_access(node),
+        keeps_path,
+        reroutes,
     })
 }
 

@@ -1,6 +1,7 @@
 //! The source ranges of an Ingress. An unsupported access restriction denies all requests, since
 //! ignoring it would publish what its owner has protected.
 
+use documents::nginx;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use documents::resources::model::Id;
@@ -146,9 +147,9 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
 
 /// Whether a directive or block of a snippet may reject requests.
 fn may_reject(statement: &str) -> bool {
-    let words = snippets::words(statement);
+    let words = nginx::words(statement);
     let directives = words.split(|word| matches!(*word, ";" | "{" | "}"));
-    let is_harmless = |name: &&str| HARMLESS_DIRECTIVES.contains(&snippets::unquoted(name));
+    let is_harmless = |name: &&str| HARMLESS_DIRECTIVES.contains(&nginx::unquoted(name));
     let others = directives.filter(|words| !words.first().is_some_and(is_harmless));
     others.flatten().any(|word| has_restricting_word(word))
 }

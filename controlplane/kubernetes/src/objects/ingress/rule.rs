@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::annotations::{Annotations, NGINX};
 use super::snippets::{self, Return, SNIPPETS};
-use super::variables::{host_template, redirect_replacement};
+use super::variables::{host_template, redirect_replacement, rewrite_replacement};
 use super::{encoded, escape, snippet_headers};
 use crate::objects::Invalid;
 
@@ -36,9 +36,10 @@ pub(super) fn route_rule(
         let missing = (1..=9)
             .filter(|n| compiled.as_ref().and_then(|it| it.group(&format!("{n}"))).is_none());
         let target = missing.fold(target.to_owned(), |it, n| it.replace(&format!("${n}"), ""));
-        let start = encoded::translate(start);
+        let (start, is_url) = (encoded::translate(start), target.contains("://"));
+        let target = rewrite_replacement(&target);
         let mut rewrite = json!({"pattern": format!("(?is)^(?:{start}).*"), "replacement": target});
-        if target.contains("://") {
+        if is_url {
             rewrite["redirect"] = 302.into();
         }
         filters.push(filter("RegexRewrite", "regexRewrite", rewrite));

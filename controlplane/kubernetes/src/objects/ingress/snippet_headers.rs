@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use documents::nginx::split_variable;
+use documents::nginx::{self, split_variable};
 use documents::resources::formats::{HEADER, HEADER_VALUE};
 use documents::resources::model::FRAMING_HEADERS;
+use routing::config::template::Variable;
 use serde_json::{Value, json};
 
 use super::annotations::Annotations;
 use super::rule::filter;
 use super::snippets::{self, SNIPPETS};
+use super::variables::variable;
 
 /// The changes to the headers of an Ingress path.
 #[derive(Default)]
@@ -80,8 +82,7 @@ impl HeaderEdits {
 
     /// Applies a statement of the snippet `annotation`. `None` unless it is served as written.
     fn apply(&mut self, annotation: &str, statement: &str) -> Option<()> {
-        let words = snippets::words(statement).into_iter().map(snippets::unquoted);
-        let words: Vec<_> = words.map(|it| it.replace("\\\"", "\"").replace("\\'", "'")).collect();
+        let words: Vec<_> = nginx::words(statement).into_iter().map(nginx::value).collect();
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         // A location has headers of its own, so it inherits none from the server.
         let is_in_location = annotation == "configuration-snippet";
@@ -158,20 +159,9 @@ fn template(value: &str) -> Option<String> {
     let mut pieces = value.trim().split('$');
     let mut template = pieces.next().unwrap_or_default().to_owned();
     for (name, text) in pieces.map(split_variable) {
-        let variable = match name {
-            "scheme" | "pass_access_scheme" => "scheme".into(),
-            "host" => "host".into(),
-            "best_http_host" => "header:host".into(),
-            "server_port" | "pass_port" => "port".into(),
-            "remote_addr" => "client.address".into(),
-            "request_uri" => "request.uri".into(),
-            "request_method" => "method".into(),
-            "request_id" | "req_id" => "request.id".into(),
-            _ => {
-                let header = name.strip_prefix("http_").filter(|it| (HEADER.accepts)(it))?;
-                format!("header:{}", header.replace('_', "-").to_ascii_lowercase())
-            }
-        };
+        // These would be decoded in nginx, or not, unlike in a template.
+        let is_exact = |it: &Variable| !matches!(it, Variable::Path | Variable::QueryParameter(_));
+        let variable = variable(name).filter(is_exact)?;
         template += &format!("${{{variable}}}{text}");
     }
     (template.is_empty() || (HEADER_VALUE.accepts)(&template)).then_some(template)

@@ -1,4 +1,6 @@
-//! Splits a snippet of nginx configuration into statements and words, and finds its redirects.
+//! Splits a snippet of nginx configuration into statements, and finds its redirects.
+
+use documents::nginx::{unquoted, words};
 
 /// The annotations with snippets, in the order in which nginx runs them.
 pub(super) const SNIPPETS: [&str; 2] = ["server-snippet", "configuration-snippet"];
@@ -44,45 +46,6 @@ pub(super) fn statements(snippet: &str) -> Vec<String> {
     all.push(current.join(" "));
     all.retain(|statement| !statement.is_empty());
     all
-}
-
-/// Splits a snippet into words, which keep their quotes. `;`, `{` and `}` are words of their own.
-pub(super) fn words(snippet: &str) -> Vec<&str> {
-    let (mut all, mut rest) = (Vec::new(), snippet.trim_start());
-    while let Some(first) = rest.chars().next() {
-        let len = match first {
-            '#' => rest.find('\n').unwrap_or(rest.len()),
-            ';' | '{' | '}' => 1,
-            _ => word_len(rest),
-        };
-        all.extend((first != '#').then(|| &rest[..len]));
-        rest = rest[len..].trim_start();
-    }
-    all
-}
-
-/// The length of the word at the start of `text`. An unclosed quote is a word of its own, so that
-/// it hides no directive.
-fn word_len(text: &str) -> usize {
-    let quote = text.chars().next().filter(|it| matches!(it, '"' | '\''));
-    let mut symbols = text.char_indices().skip(quote.is_some().into());
-    while let Some((at, symbol)) = symbols.next() {
-        match symbol {
-            '\\' => drop(symbols.next()),
-            _ if Some(symbol) == quote => return at + 1,
-            _ if quote.is_some() => {}
-            '{' if text[..at].ends_with('$') => {}
-            _ if symbol.is_whitespace() || symbol == ';' || symbol == '{' => return at,
-            _ => {}
-        }
-    }
-    if quote.is_some() { 1 } else { text.len() }
-}
-
-/// A word without its enclosing quotes.
-pub(super) fn unquoted(word: &str) -> &str {
-    let inner = |quote| word.strip_prefix(quote)?.strip_suffix(quote);
-    inner('"').or_else(|| inner('\'')).unwrap_or(word)
 }
 
 #[cfg(test)]

@@ -1,9 +1,34 @@
 //! Translates the variables of nginx in the values of annotations.
 
-use documents::nginx::split_variable;
+use documents::nginx::{self, split_variable};
+use documents::resources::formats::HEADER;
 use routing::config::auth::UrlPart;
+use routing::config::template::Variable;
 
 const HOST_VARIABLES: [&str; 3] = ["host", "http_host", "best_http_host"];
+
+/// The variable of templates that stands for one of nginx or ingress-nginx.
+pub(super) fn variable(name: &str) -> Option<Variable> {
+    let variable = nginx::variable(match name {
+        "pass_access_scheme" => "scheme",
+        "best_http_host" => "http_host",
+        "pass_port" => "server_port",
+        "req_id" => "request_id",
+        other => other,
+    });
+    variable.filter(|it| !matches!(it, Variable::Header(name) if !(HEADER.accepts)(name)))
+}
+
+/// Translates the variables of `rewrite-target`. Groups and unknown variables stay as they are.
+pub(super) fn rewrite_replacement(target: &str) -> String {
+    let mut pieces = target.split('$');
+    let start = pieces.next().unwrap_or_default().to_owned();
+    pieces.fold(start, |mut replacement, piece| {
+        let (name, text) = split_variable(piece);
+        replacement += &variable(name).map_or_else(|| format!("${piece}"), |it| format!("${{{it}}}{text}"));
+        replacement
+    })
+}
 
 /// Splits a URL at its variables. The error names an unknown variable or an invalid character.
 pub(super) fn url_parts(url: &str) -> Result<Vec<UrlPart>, String> {

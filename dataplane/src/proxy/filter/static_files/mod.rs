@@ -15,7 +15,7 @@ use crate::http::Method;
 use crate::http::write::decimal;
 use crate::proxy::body_stream::Source;
 use crate::proxy::error::ProxyError;
-use crate::proxy::files::{Asset, Lookup, Root, extension};
+use crate::proxy::files::{Asset, Lookup, Root, UNKNOWN_TYPE, extension};
 use crate::proxy::views::BackendRequest;
 pub(in crate::proxy) use conditions::{Selection, parse_range};
 
@@ -43,9 +43,8 @@ impl StaticFiles {
         config: config::StaticFiles,
         inputs: &mut PlanInputs<'_>,
     ) -> Result<Self, ProxyError> {
-        inputs.check_path(&config.root)?;
-        let root =
-            Root::new(config.root.clone().into(), config.index.clone(), inputs.paths.clone());
+        let root = inputs.root(&config.root, &config.access)?;
+        let root = root.serving(config.index.clone(), config.precompressed.clone());
         Ok(Self { root: root.into(), config })
     }
 
@@ -70,7 +69,9 @@ impl StaticFiles {
         // Relative links in an index file only work below the directory's URL.
         let lacks_slash = !is_fallback && !cx.request.path.ends_with(b"/");
         let has_alternative = self.config.continues || self.config.fallback.is_some();
-        let redirects = lacks_slash && !has_alternative && !self.config.index.is_empty();
+        let directory_status = self.config.directory_status.filter(|_| !has_alternative);
+        let has_page = !self.config.index.is_empty() || directory_status.is_some();
+        let redirects = lacks_slash && !has_alternative && has_page;
         match lookup {
             Lookup::File(asset) if asset.index.is_some() && lacks_slash => {
                 redirect_to_directory(cx)
@@ -80,7 +81,7 @@ impl StaticFiles {
                 cx.state.files = State { lookup, is_fallback, is_checked: true };
                 Verdict::CheckFile
             }
-            Lookup::File(asset) => self.respond(cx, &asset),
+            Lookup::File(asset) => self.respond(cx, &asset, is_fallback),
             Lookup::Directory if redirects => redirect_to_directory(cx),
             Lookup::Directory | Lookup::Missing
                 if self.config.fallback.is_some() && !is_fallback =>
@@ -90,6 +91,10 @@ impl StaticFiles {
             }
             Lookup::Failed(error) => Verdict::Fail(error),
             _ if self.config.continues => Verdict::Continue,
+            Lookup::Directory => match directory_status {
+                None | Some(404) => Verdict::Fail(ProxyError::NoFile),
+                Some(status) => Verdict::Respond(status, None),
+            },
             _ => Verdict::Fail(ProxyError::NoFile),
         }
     }
@@ -110,7 +115,22 @@ impl StaticFiles {
         cx.services.files.look_up(&self.root, name, cx.exchange, cx.now.mono)
     }
 
-    fn respond(&self, cx: &mut RequestContext<'_>, asset: &Asset) -> Verdict {
+    /// The `Content-Type` of a file that was requested as `path`.
+    fn media_type<'s>(&'s self, asset: &'s Asset, path: &[u8]) -> &'s str {
+        let name = asset.index.as_ref().map_or(path, String::as_bytes);
+        let extension = name.iter().rposition(|byte| *byte == b'.').map(|at| &name[at + 1..]);
+        let has_extension = |own: &str| extension.is_some_and(|it| it.eq_ignore_ascii_case(own.as_bytes()));
+        let known = match &self.config.media_types {
+            Some(types) => types.iter().find(|(own, _)| has_extension(own)).map(|(_, it)| &**it),
+            None => Some(asset.media_type).filter(|it| *it != UNKNOWN_TYPE),
+        };
+        known.or(self.config.default_media_type.as_deref()).unwrap_or(UNKNOWN_TYPE)
+    }
+
+    fn respond(&self, cx: &mut RequestContext<'_>, asset: &Asset, is_fallback: bool) -> Verdict {
+        let path = BackendRequest::new(&cx.request, &cx.state.request).target().path;
+        let fallback = self.config.fallback.as_ref().filter(|_| is_fallback);
+        let media_type = self.media_type(asset, fallback.map_or(path, String::as_bytes));
         let (request, headers) = (&cx.request, &mut cx.state.response);
         let mut file = &asset.identity;
         if !asset.encoded.is_empty() {
@@ -136,7 +156,7 @@ impl StaticFiles {
             headers.add_default("Cache-Control", value.as_bytes());
         }
         let Some(range) = range else { return Verdict::Respond(status, None) };
-        headers.add_default("Content-Type", asset.media_type.as_bytes());
+        headers.add_default("Content-Type", media_type.as_bytes());
         match file.encoding {
             Some(encoding) => headers.set("Content-Encoding", encoding.name().as_bytes()),
             None => headers.add_default("Accept-Ranges", b"bytes"),
