@@ -3,9 +3,13 @@
 //! The rules of each branch cover all requests that reach it. Listing the rules of the conditional
 //! branch before those of the other is therefore enough, and no matcher needs a negation.
 
-use super::model::{AccessList, Action, Handler, Matcher, PathChange, Rule};
+use super::continuations::{Continuations, conditions};
+use super::model::{AccessList, Action, Handler, Matcher, Rule};
+use super::path_change::PathChange;
 use super::path_set::PathSet;
 use super::report::{Directive, Report, Unsupported, unsupported};
+use super::steps::TryFiles;
+use super::text::When;
 use super::trust::Trust;
 
 /// The methods that the field `method` of a route can match.
@@ -19,10 +23,10 @@ pub(super) enum Condition {
     /// The client address is in one of the listed networks. Without trusted proxies, it is the
     /// address of the connection's peer.
     Client(Vec<String>, Option<Trust>),
-    /// The requested file exists. A directory counts only if `or_directory` is set.
-    FileExists {
-        or_directory: bool,
-    },
+    /// One of the paths of this filter exists.
+    FileExists(TryFiles),
+    /// A test that only a filter can make.
+    Filter(When),
     Not(Box<Condition>),
     All(Vec<Condition>),
 }
@@ -107,12 +111,12 @@ impl Condition {
         }
     }
 
-    /// Whether this condition tests the client address or a file's existence. No route matcher can
-    /// express those, so the rules of both branches must be merged instead.
+    /// Whether this condition cannot be a route's match, and so needs the complete rules of both
+    /// branches.
     pub(super) fn compares_branches(&self) -> bool {
         match self {
             Self::Constant(_) | Self::Request(_) => false,
-            Self::Client(..) | Self::FileExists { .. } => true,
+            Self::Client(..) | Self::FileExists(_) | Self::Filter(_) => true,
             Self::Not(inner) => inner.compares_branches(),
             Self::All(all) => all.iter().any(Self::compares_branches),
         }
@@ -168,36 +172,38 @@ impl Condition {
 
     pub(super) fn branch(
         &self,
-        within: &Matcher,
+        (named, within): (&Continuations, &Matcher),
         then: Branch<'_>,
         otherwise: Branch<'_>,
     ) -> Rules {
+        let by_filter =
+            |when| Ok(named.choose(vec![(when, then(within)?), (Vec::new(), otherwise(within)?)]));
         match self {
             Self::Constant(true) => then(within),
             Self::Constant(false) => otherwise(within),
-            Self::Not(inner) => inner.branch(within, otherwise, then),
+            Self::Not(inner) => inner.branch((named, within), otherwise, then),
             Self::All(all) => match &all[..] {
                 [] => then(within),
                 [first, rest @ ..] => {
                     let rest = Self::All(rest.into());
                     first.branch(
-                        within,
-                        &|narrower| rest.branch(narrower, then, otherwise),
+                        (named, within),
+                        &|narrower| rest.branch((named, narrower), then, otherwise),
                         otherwise,
                     )
                 }
             },
             Self::Request(matcher) if within.is_subset(matcher) => then(within),
-            Self::Request(matcher) => match within.and(matcher)? {
-                Some(both) => Ok([then(&both)?, otherwise(within)?].concat()),
-                None => otherwise(within),
+            Self::Request(matcher) => match within.and(matcher) {
+                Ok(Some(both)) => Ok([then(&both)?, otherwise(within)?].concat()),
+                Ok(None) => otherwise(within),
+                Err(_) => by_filter(conditions(matcher)),
             },
             Self::Client(networks, trust) => {
                 by_client((networks, trust.as_ref()), then(within)?, otherwise(within)?)
             }
-            Self::FileExists { or_directory } => {
-                by_file(&then(within)?, &otherwise(within)?, *or_directory)
-            }
+            Self::FileExists(test) => Ok(named.by_file(test, then(within)?, otherwise(within)?)),
+            Self::Filter(when) => by_filter(vec![when.clone()]),
         }
     }
 }
@@ -208,12 +214,12 @@ impl Condition {
 pub(super) fn branch(
     (report, directive): (&Report, &Directive),
     condition: Result<Condition, Unsupported>,
-    within: &Matcher,
+    (named, within): (&Continuations, &Matcher),
     then: &dyn Fn(&Matcher) -> Vec<Rule>,
     otherwise: &dyn Fn(&Matcher) -> Vec<Rule>,
 ) -> Vec<Rule> {
-    let rules =
-        condition.and_then(|it| it.branch(within, &|it| Ok(then(it)), &|it| Ok(otherwise(it))));
+    let rules = condition
+        .and_then(|it| it.branch((named, within), &|it| Ok(then(it)), &|it| Ok(otherwise(it))));
     rules.unwrap_or_else(|reason| {
         let (with, without) = (then(within), otherwise(within));
         if with.iter().any(|rule| rule.action.is_guard() && !without.contains(rule)) {
@@ -233,7 +239,11 @@ fn by_client(
     inside: Vec<Rule>,
     outside: Vec<Rule>,
 ) -> Rules {
-    let rejects = |rules: &[Rule]| rules.iter().all(|rule| rule.action.handler.is_rejection());
+    let rejects = |rules: &[Rule]| rules.iter().all(|rule| rule.action.is_rejection());
+    let is_anonymous = |it: &Rule| it.action.is_rejection() && it.action.auth.is_empty();
+    let has_auth = inside.iter().chain(&outside).any(|it| !it.action.auth.is_empty());
+    let precedes_auth =
+        has_auth && [&inside, &outside].iter().any(|it| it.iter().all(is_anonymous));
     let (allows, mut rules) = match (rejects(&inside), rejects(&outside)) {
         _ if inside == outside => return Ok(inside),
         (true, _) => (false, outside),
@@ -242,66 +252,7 @@ fn by_client(
     };
     let listed = networks.iter().map(|network| (allows, Some(network.clone())));
     let entries = listed.chain(allows.then_some((false, None))).collect();
-    let list = AccessList { entries, trust: trust.cloned() };
+    let list = AccessList { entries, trust: trust.cloned(), precedes_auth };
     rules.iter_mut().for_each(|rule| rule.action.access.push(list.clone()));
     Ok(rules)
-}
-
-/// Merges the two branches of a test for a file's existence, by combining each rule for existing
-/// files with each overlapping rule for missing ones.
-fn by_file(existing: &[Rule], missing: &[Rule], or_directory: bool) -> Rules {
-    let mut rules: Vec<Rule> = Vec::new();
-    for other in missing {
-        for rule in existing {
-            let Some(matcher) = other.matcher.and(&rule.matcher)? else { continue };
-            if rules.iter().any(|earlier| matcher.is_subset(&earlier.matcher)) {
-                continue;
-            }
-            let action = match rule.action == other.action {
-                true => rule.action.clone(),
-                false if or_directory => or_else(rule.action.clone(), &other.action)?,
-                false => or_else(rule.action.clone().without_index(), &other.action)?,
-            };
-            rules.push(Rule { matcher, action });
-        }
-    }
-    Ok(rules)
-}
-
-/// Combines the file server `action` with the action `missing`, which handles the requests whose
-/// file does not exist.
-pub(super) fn or_else(mut action: Action, missing: &Action) -> Result<Action, Unsupported> {
-    let Handler::Files(files) = &mut action.handler else {
-        return unsupported("a test for a file must lead to that file");
-    };
-    match (&missing.handler, &missing.path) {
-        (Handler::Respond { status: 404, .. }, _) => {}
-        (Handler::Files(other), PathChange::Constant(path)) if other.root == files.root => {
-            files.fallback = Some(path.clone());
-        }
-        (Handler::Proxy(backend), path) if *path == action.path => {
-            files.next = Some(backend.clone());
-            action.request_headers.clone_from(&missing.request_headers);
-            action.drops_underscore_headers = missing.drops_underscore_headers;
-            (action.max_body_bytes, action.intercepts_errors) =
-                (missing.max_body_bytes, missing.intercepts_errors);
-            action.limits.extend(
-                missing
-                    .limits
-                    .iter()
-                    .filter(|it| !action.limits.contains(it))
-                    .cloned()
-                    .collect::<Vec<_>>(),
-            );
-        }
-        _ => {
-            return unsupported(
-                "a missing file can lead to another file of the root, or to a backend with the same path",
-            );
-        }
-    }
-    let added: Vec<_> =
-        missing.access.iter().filter(|it| !action.access.contains(it)).cloned().collect();
-    action.access.extend(added);
-    Ok(action)
 }

@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use routing::config::access::Network;
-
-use super::filters::{filters, list, map, quoted};
-use super::model::{AccessList, Conversion, Files, Handler, Limit, Matcher, Rule, Site};
+use super::filters::filters;
+use super::model::{Action, Conversion, Handler, Matcher, Rule, Site};
+use super::policies::Policies;
 use super::precedence::{PADDING, PathMatch, path_matches, simplified};
 use super::received::match_as_received;
 use super::services::Services;
-use super::trust::AddressSource;
+use super::yaml::{filled, list, map, quoted};
 
+/// A longer filter that several rules have becomes an HTTPFilter.
+const MAX_REPEATED_FILTER_BYTES: usize = 1_000;
 /// The default and the maximum of `responseTimeout` in a generated document, in seconds.
 const RESPONSE_TIMEOUTS: (u64, u64) = (60, 99_999);
 
@@ -22,13 +23,7 @@ struct Route<'a> {
     /// Hostnames of the route; empty for default sites.
     hosts: Vec<&'a str>,
     rules: &'a [Rule],
-}
-
-/// The `targetRefs` of each generated policy: the route rules that the policy applies to.
-#[derive(Default)]
-struct Policies<'a> {
-    access: Vec<(AccessList, Vec<String>)>,
-    limits: Vec<(&'a Limit, Vec<String>)>,
+    named: &'a [(String, Action)],
 }
 
 pub(super) fn write(mut conversion: Conversion) -> String {
@@ -54,6 +49,7 @@ pub(super) fn write(mut conversion: Conversion) -> String {
         let name = candidates.find(|it| names.insert(it.clone())).unwrap_or_default();
         write_route(&mut text, (&name, &route), &mut services, &mut policies);
     }
+    share_long_filters(&mut text);
     services.write(&mut text);
     policies.write(&mut text, conversion.flags.iter().any(|(name, _)| *name == "--trusted-proxy"));
     if conversion.response_timeout > RESPONSE_TIMEOUTS.0 {
@@ -65,6 +61,9 @@ pub(super) fn write(mut conversion: Conversion) -> String {
             "---\napiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {{name: default}}\nspec: {{responseTimeout: {seconds}s{tunnel}}}\n"
         );
     }
+    if conversion.has_endless_tunnels {
+        text += "---\napiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {name: default}\nspec: {tunnelTimeout: 365d}\n";
+    }
     let padding = match text.contains(PADDING) {
         true => format!(
             "# Of two regular expressions that match a path, the longer one wins. {PADDING} only adds length.\n"
@@ -74,12 +73,33 @@ pub(super) fn write(mut conversion: Conversion) -> String {
     format!("# flags: {}\n{padding}{text}", flags(&conversion).join(" "))
 }
 
+/// Replaces each long filter that occurs several times by a reference to an HTTPFilter.
+fn share_long_filters(text: &mut String) {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    for line in text.lines().filter(|it| it.len() > MAX_REPEATED_FILTER_BYTES) {
+        let is_shareable = |filter: &&str| !filter.contains("HeaderModifier:");
+        if let Some(filter) = line.strip_prefix("    - ").filter(is_shareable) {
+            *counts.entry(filter.into()).or_default() += 1;
+        }
+    }
+    for ((filter, _), n) in counts.iter().filter(|(_, count)| **count > 1).zip(1..) {
+        let reference =
+            format!("    - {{type: ExtensionRef, extensionRef: {{name: filter-{n}}}}}\n");
+        *text = text.replace(&format!("    - {filter}\n"), &reference);
+        let _ = write!(
+            text,
+            "---\napiVersion: corelane.dev/v1\nkind: HTTPFilter\nmetadata: {{name: filter-{n}}}\nspec: {filter}\n"
+        );
+    }
+}
+
 fn flags(conversion: &Conversion) -> Vec<String> {
     let at = |port| SocketAddr::new(conversion.bind.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port);
     let plain =
         conversion.sites.iter().filter(|it| it.certificate.is_none()).map(|it| it.port).min();
-    // The Gateway listens on the host of --http, which needs some port.
-    let http = conversion.acme.as_ref().map(|(_, http, _)| *http).or(plain).unwrap_or(0);
+    // The Gateway listens on the host of --http. With one of its TLS ports, no other port opens.
+    let any = plain.or(conversion.sites.iter().map(|it| it.port).min()).unwrap_or(0);
+    let http = conversion.acme.as_ref().map_or(any, |(_, http, _)| *http);
     let mut flags = vec![format!("--http {}", at(http))];
     if let Some((email, _, https)) = &conversion.acme {
         flags.extend(((http, *https) != (80, 443)).then(|| format!("--https {}", at(*https))));
@@ -144,25 +164,26 @@ fn routes(conversion: &Conversion) -> Vec<Route<'_>> {
             site.host.is_none()
                 || site.is_automatic
                 || has_wildcard
-                || default.is_none_or(|it| it.rules != site.rules)
+                || default.is_none_or(|it| (&it.rules, &it.named) != (&site.rules, &site.named))
         };
         let mut of_port: Vec<Route<'_>> = Vec::new();
-        for Site { host, rules, .. } in sites.iter().filter(is_needed) {
-            match of_port
-                .iter_mut()
-                .find(|it| it.rules == *rules && host.is_some() && !it.hosts.is_empty())
-            {
+        for Site { host, rules, named, .. } in sites.iter().filter(is_needed) {
+            match of_port.iter_mut().find(|it| {
+                it.rules == *rules && it.named == *named && host.is_some() && !it.hosts.is_empty()
+            }) {
                 Some(same) => same.hosts.extend(host.as_deref()),
                 None => of_port.push(Route {
                     ports: [port].into(),
                     hosts: host.as_deref().into_iter().collect(),
                     rules,
+                    named,
                 }),
             }
         }
         for route in of_port {
-            match routes.iter_mut().find(|it| (&it.hosts, it.rules) == (&route.hosts, route.rules))
-            {
+            match routes.iter_mut().find(|it| {
+                (&it.hosts, it.rules, it.named) == (&route.hosts, route.rules, route.named)
+            }) {
                 Some(same) => same.ports.extend(route.ports),
                 None => routes.push(route),
             }
@@ -187,27 +208,27 @@ fn write_route<'a>(
         let _ = writeln!(out, "  hostnames: {}", list(route.hosts.iter().map(|it| quoted(it))));
     }
     *out += "  rules:\n";
-    for ((Rule { matcher, action }, path), n) in
-        route.rules.iter().zip(path_matches(route.rules)).zip(1..)
-    {
-        let _ = writeln!(out, "  - matches: {}", matches(matcher, path));
-        // A policy also denies the spellings of a path that backends treat alike.
-        let denied = (action.handler == Handler::status(403))
-            .then(|| AccessList { entries: vec![(false, None)], trust: None });
-        let access: Vec<_> = denied.map_or_else(|| action.access.clone(), |all| vec![all]);
-        if !access.is_empty() || !action.limits.is_empty() {
-            let _ = writeln!(out, "    name: rule-{n}");
-        }
-        let target = format!("{{name: {name}, sectionName: rule-{n}}}");
-        access.into_iter().for_each(|list| attach(&mut policies.access, list, &target));
-        action.limits.iter().for_each(|limit| attach(&mut policies.limits, limit, &target));
-        let filters = filters(action);
+    let matched = route.rules.iter().zip(path_matches(route.rules)).zip(1..);
+    let matched = matched
+        .map(|((it, path), n)| (format!("rule-{n}"), Some(matches(&it.matcher, path)), &it.action));
+    let named = route.named.iter().map(|(name, action)| (quoted(name), None, action));
+    for (rule, matches, action) in matched.chain(named) {
+        let has_policies =
+            policies.attach(action, &format!("{{name: {name}, sectionName: {rule}}}"));
+        let _ = match &matches {
+            Some(matches) if has_policies => {
+                writeln!(out, "  - matches: {matches}\n    name: {rule}")
+            }
+            Some(matches) => writeln!(out, "  - matches: {matches}"),
+            None => writeln!(out, "  - name: {rule}"),
+        };
+        let filters = filters(action, matches.is_none());
         *out += if filters.is_empty() { "" } else { "    filters:\n" };
         filters.iter().for_each(|filter| *out += &format!("    - {filter}\n"));
-        if let Handler::Proxy(backend) | Handler::Files(Files { next: Some(backend), .. }) =
-            &action.handler
-        {
+        if let Handler::Proxy(backend) = &action.handler {
             let _ = writeln!(out, "    backendRefs: {}", services.references(backend));
+            *out +=
+                if action.options.has_no_timeout { "    timeouts: {request: 0s}\n" } else { "" };
         }
     }
 }
@@ -221,7 +242,7 @@ fn matches(matcher: &Matcher, path: PathMatch) -> String {
         }
     };
     let pairs = |pairs: &[(String, String)], kind: &str| {
-        list(pairs.iter().map(|(name, value)| {
+        filled(pairs.iter().map(|(name, value)| {
             format!("{{type: {kind}, name: {}, value: {}}}", quoted(name), quoted(value))
         }))
     };
@@ -229,8 +250,8 @@ fn matches(matcher: &Matcher, path: PathMatch) -> String {
         map([
             ("path", Some(path.clone())),
             ("method", method.cloned()),
-            ("headers", Some(pairs(&matcher.headers, "RegularExpression"))),
-            ("queryParams", Some(pairs(&matcher.query, "Exact"))),
+            ("headers", pairs(&matcher.headers, "RegularExpression")),
+            ("queryParams", pairs(&matcher.query, "Exact")),
         ])
     };
     list(
@@ -241,72 +262,4 @@ fn matches(matcher: &Matcher, path: PathMatch) -> String {
             .chain(matcher.methods.is_empty().then_some(None))
             .map(with_method),
     )
-}
-
-fn attach<P: PartialEq>(policies: &mut Vec<(P, Vec<String>)>, policy: P, target: &str) {
-    match policies.iter_mut().find(|(known, _)| *known == policy) {
-        Some((_, targets)) if targets.iter().any(|it| it == target) => {}
-        Some((_, targets)) => targets.push(target.into()),
-        None => policies.push((policy, vec![target.into()])),
-    }
-}
-
-/// Keeps IPv6 networks such as `::/0` from matching IPv4 clients, as they would in an AccessPolicy.
-fn with_separate_families(entries: &[(bool, Option<String>)]) -> Vec<(bool, Option<String>)> {
-    let end = entries.iter().position(|(_, network)| network.is_none()).unwrap_or(entries.len());
-    let (listed, default) = entries.split_at(end);
-    let is_v6 = |entry: &&(bool, Option<String>)| entry.1.iter().any(|it| it.contains(':'));
-    let has_v4 = |text: &String| {
-        text.parse::<Network>().is_ok_and(|it| it.has(Ipv4Addr::UNSPECIFIED.into()))
-    };
-    if !listed.iter().filter(is_v6).flat_map(|(_, network)| network).any(has_v4) {
-        return entries.into();
-    }
-    let (v6, v4): (Vec<_>, Vec<_>) = listed.iter().partition(is_v6);
-    let other_v4 = (default.first().is_none_or(|(allows, _)| *allows), Some("0.0.0.0/0".into()));
-    v4.into_iter().chain([&other_v4]).chain(v6).chain(default).cloned().collect()
-}
-
-impl Policies<'_> {
-    fn write(&self, out: &mut String, has_trusted_proxies: bool) {
-        let head = |kind: &str, name: String, targets: &[String]| {
-            let targets = list(targets.iter().cloned());
-            format!(
-                "---\napiVersion: corelane.dev/v1\nkind: {kind}\nmetadata: {{name: {name}}}\nspec:\n  targetRefs: {targets}\n"
-            )
-        };
-        let action = |allows: bool| if allows { "Allow" } else { "Deny" };
-        for ((access, targets), n) in self.access.iter().zip(1..) {
-            *out += &head("AccessPolicy", format!("access-{n}"), targets);
-            let is_forwarded =
-                (access.trust.as_ref()).is_some_and(|it| it.source != AddressSource::ProxyProtocol);
-            if has_trusted_proxies && !is_forwarded && !access.denies_all() {
-                *out += "  addressSource: Peer\n";
-            }
-            let rules = with_separate_families(&access.entries);
-            let listed = rules.iter().map_while(|(allows, network)| {
-                Some(format!(
-                    "{{action: {}, addresses: [{}]}}",
-                    action(*allows),
-                    quoted(network.as_ref()?)
-                ))
-            });
-            let default = rules
-                .iter()
-                .find(|(_, network)| network.is_none())
-                .is_none_or(|(allows, _)| *allows);
-            let _ =
-                write!(out, "  rules: {}\n  defaultAction: {}\n", list(listed), action(default));
-        }
-        for ((Limit { name, rate, period, burst, key }, targets), n) in self.limits.iter().zip(1..)
-        {
-            *out += &head("RateLimitPolicy", format!("limit-{n}"), targets);
-            let name: String = name.chars().filter(char::is_ascii_alphanumeric).take(50).collect();
-            let key = list(key.as_deref().map(quoted));
-            let _ = writeln!(
-                out,
-                "  limits: [{{name: {name}-{n}, rate: {rate}, period: {period}, burst: {burst}, key: {key}}}]"
-            );
-        }
-    }
 }

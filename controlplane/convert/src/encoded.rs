@@ -68,7 +68,11 @@ pub(super) fn translate(regex: &str, unit: Unit) -> Result<String, Unsupported> 
 
 /// Rewrites each token of `regex`. With `keeps_wildcards`, those such as `.*` stay as they are,
 /// although they can also end in the middle of an escape.
-fn rewritten(regex: &str, unit: Unit, keeps_wildcards: bool) -> Result<String, Unsupported> {
+pub(super) fn rewritten(
+    regex: &str,
+    unit: Unit,
+    keeps_wildcards: bool,
+) -> Result<String, Unsupported> {
     let folds_case = unit == Unit::Char && regex.contains("(?i");
     let (mut out, mut rest) = (String::new(), regex);
     while !rest.is_empty() {

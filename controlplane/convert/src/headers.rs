@@ -1,83 +1,146 @@
 //! Adds header changes to an action, omitting changes that Corelane makes by default.
 
 use documents::resources::model::FRAMING_HEADERS;
+use routing::config::header_rules::{Case, HeaderAction, HeaderRule};
 
-use super::model::{Action, HeaderChange, Piece, Text};
+use super::model::{HeaderChange, Headers};
 use super::report::{Unsupported, unsupported};
+use super::text::{Choice, Input, Part, Template, Text, Variable, When};
 
-/// Headers that Corelane sets by default, each with the template variable that holds its value.
-/// The [`ADDRESS_HEADERS`] are not among them.
-const DEFAULTS: [(&str, &str); 2] =
-    [("x-forwarded-host", "header:host"), ("x-forwarded-proto", "scheme")];
 /// Headers that hold only the client's address by default, unless a trusted proxy has sent them.
 pub(super) const ADDRESS_HEADERS: [&str; 2] = ["x-forwarded-for", "x-real-ip"];
 
-fn check(name: &str, value: &Text) -> Result<(), Unsupported> {
+pub(super) fn check_name(name: &str) -> Result<(), Unsupported> {
     let is_token = !name.is_empty()
         && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"!#$%&'+-.^_`|~".contains(&it));
-    match value.0.strip_suffix(&[Piece::Query]).unwrap_or(&value.0) {
-        _ if !is_token => unsupported(format!("{name} is no name of a header")),
-        pieces if pieces.iter().any(|it| matches!(it, Piece::Capture(_) | Piece::Query)) => {
-            unsupported("a header cannot have the groups of a regular expression")
-        }
-        _ => Ok(()),
+    if is_token { Ok(()) } else { unsupported(format!("{name} is no name of a header")) }
+}
+
+/// The value of a choice that depends on no condition.
+pub(super) fn only_value(choice: &Choice) -> Option<&Template> {
+    match &choice[..] {
+        [(when, Text { template, source: None })] if when.is_empty() => Some(template),
+        _ => None,
     }
 }
 
-/// Sets a request header, or removes it if its value is empty.
-pub(super) fn request_header(
-    action: &mut Action,
+/// A rule for the `statuses`, or for all responses if there are none.
+pub(super) fn rule(
     name: &str,
-    value: Result<Text, Unsupported>,
-) -> Result<(), Unsupported> {
-    let lower = name.to_ascii_lowercase();
-    // Upgrades and keep-alive need no configuration.
-    if lower != "host" && FRAMING_HEADERS.contains(&&*lower) {
-        return Ok(());
-    }
-    let value = value?;
-    check(name, &value)?;
-    let is_default = value.is(&format!("header:{lower}"))
-        && !lower.starts_with("x-forwarded-")
-        && lower != "x-real-ip"
-        || DEFAULTS.iter().any(|(header, variable)| *header == lower && value.is(variable));
-    action.request_headers.retain(|it| !it.name().eq_ignore_ascii_case(name));
-    match value.constant() {
-        _ if is_default => {}
-        Some("") if lower != "host" => {
-            action.request_headers.push(HeaderChange::Remove(name.into()))
-        }
-        _ => action.request_headers.push(HeaderChange::Set(name.into(), value)),
-    }
-    Ok(())
+    action: HeaderAction,
+    statuses: &[u16],
+    choice: Choice,
+) -> HeaderRule {
+    let case = |(mut when, text): (Vec<When>, Text)| {
+        // The groups are those of the last condition.
+        when.retain(|it| Some(it) != text.source.as_ref());
+        when.extend(text.source);
+        Case { when, value: text.template }
+    };
+    let cases = choice.into_iter().map(case).collect();
+    HeaderRule { name: name.into(), action, statuses: statuses.into(), cases }
 }
 
-pub(super) fn response_header(
-    action: &mut Action,
-    change: HeaderChange,
-) -> Result<(), Unsupported> {
-    let name = change.name().to_ascii_lowercase();
-    match &change {
-        HeaderChange::Set(_, value) | HeaderChange::Add(_, value) => check(&name, value)?,
-        HeaderChange::Remove(_) => check(&name, &Text::default())?,
-    }
-    match &change {
-        // The proxy writes the right value, and adds no Via to a response.
-        _ if name == "content-length" || name == "connection" => return Ok(()),
-        _ if FRAMING_HEADERS.contains(&&*name) || name == "via" => {
-            return unsupported(format!("the proxy itself writes {name}"));
+/// Whether a request has the header `name` with this value without any filter.
+fn is_default(name: &str, value: &Template) -> bool {
+    let variable = match name {
+        "x-forwarded-host" => Variable::Header("host".into()),
+        "x-forwarded-proto" => Variable::Scheme,
+        _ if name.starts_with("x-forwarded-") || name == "x-real-ip" => return false,
+        _ => Variable::Header(name.into()),
+    };
+    value.0 == [Part::Variable(variable)]
+}
+
+/// Checks that a filter can change a response header. `false` if there is no need to.
+fn is_editable(name: &str) -> Result<bool, Unsupported> {
+    check_name(name)?;
+    match &*name.to_ascii_lowercase() {
+        // The proxy writes the right value.
+        "content-length" | "connection" => Ok(false),
+        lower if FRAMING_HEADERS.contains(&lower) || lower == "via" => {
+            unsupported(format!("the proxy itself writes {lower}"))
         }
-        HeaderChange::Add(_, value) if value.constant() == Some("") => return Ok(()),
-        HeaderChange::Add(..) => {}
-        _ => action.response_headers.retain(|it| !it.name().eq_ignore_ascii_case(&name)),
+        _ => Ok(true),
     }
-    action.response_headers.push(change);
-    Ok(())
+}
+
+impl Headers {
+    fn forget(&mut self, name: &str) {
+        self.changes.retain(|it| !it.name().eq_ignore_ascii_case(name));
+        self.rules.retain(|it| !it.name.eq_ignore_ascii_case(name));
+    }
+
+    /// Sets a request header, or removes it if its value is empty.
+    pub(super) fn set_in_request(
+        &mut self,
+        name: &str,
+        value: Result<Choice, Unsupported>,
+    ) -> Result<(), Unsupported> {
+        let lower = name.to_ascii_lowercase();
+        // Upgrades and keep-alive need no configuration.
+        if lower != "host" && FRAMING_HEADERS.contains(&&*lower) {
+            return Ok(());
+        }
+        check_name(name)?;
+        // The backend trusts this header, so the client's must not reach it in any case.
+        if value.is_err()
+            && lower != "host"
+            && !lower.starts_with("x-forwarded-")
+            && lower != "x-real-ip"
+        {
+            self.changes.push(HeaderChange::Remove(name.into()));
+        }
+        let choice = value?;
+        let mut conditions = choice.iter().flat_map(|(when, text)| when.iter().chain(&text.source));
+        if conditions.any(|it| matches!(it.input, Input::ResponseHeader(_))) {
+            return unsupported("a request header cannot depend on the response");
+        }
+        if lower == "host" && only_value(&choice).is_none() {
+            return unsupported("Host cannot depend on conditions");
+        }
+        self.forget(name);
+        match only_value(&choice) {
+            Some(value) if is_default(&lower, value) => {}
+            Some(value) if value.0.is_empty() && lower != "host" => {
+                self.changes.push(HeaderChange::Remove(name.into()));
+            }
+            Some(value) => self.changes.push(HeaderChange::Set(name.into(), value.clone())),
+            None => self.rules.push(rule(name, HeaderAction::Set, &[], choice)),
+        }
+        Ok(())
+    }
+
+    /// Changes a header of all responses.
+    pub(super) fn change_response(&mut self, change: HeaderChange) -> Result<(), Unsupported> {
+        match &change {
+            _ if !is_editable(change.name())? => return Ok(()),
+            HeaderChange::Add(_, value) if value.0.is_empty() => return Ok(()),
+            HeaderChange::Add(..) => {}
+            _ => self.forget(change.name()),
+        }
+        self.changes.push(change);
+        Ok(())
+    }
+
+    /// Changes a response header depending on conditions.
+    pub(super) fn add_response_rule(&mut self, rule: HeaderRule) -> Result<(), Unsupported> {
+        let is_empty = rule.action != HeaderAction::Replace
+            && rule.cases.iter().all(|case| case.value.0.is_empty());
+        if is_editable(&rule.name)? && !is_empty && !rule.cases.is_empty() {
+            self.rules.push(rule);
+        }
+        Ok(())
+    }
 }
 
 impl HeaderChange {
     pub(super) fn name(&self) -> &str {
         let (Self::Set(name, _) | Self::Add(name, _) | Self::Remove(name)) = self;
         name
+    }
+
+    pub(super) fn value(&self) -> Option<&Template> {
+        if let Self::Set(_, value) | Self::Add(_, value) = self { Some(value) } else { None }
     }
 }

@@ -8,20 +8,28 @@
 
 mod caddy;
 mod conditions;
+mod continuations;
 mod documents;
 mod encoded;
+mod file_root;
 mod filters;
+mod header_filters;
 mod headers;
 mod includes;
 mod model;
 mod nginx;
+mod path_change;
 mod path_set;
+mod policies;
 mod precedence;
 mod received;
 mod regex;
 mod report;
 mod services;
+mod steps;
+mod text;
 mod trust;
+mod yaml;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
@@ -151,7 +159,18 @@ fn restrict_to_address(
     }
     let entries =
         vec![(true, Some("127.0.0.0/8".into())), (true, Some("::1".into())), (false, None)];
-    let local = AccessList { entries, trust: None };
+    let local = AccessList { entries, trust: None, precedes_auth: true };
     rules.iter_mut().for_each(|rule| rule.action.access.push(local.clone()));
     Ok(())
+}
+
+/// The words of the configurations with this extension that the tests run in the original server.
+#[cfg(test)]
+fn compared_words(extension: &str) -> std::collections::BTreeSet<String> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/convert");
+    let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let files = files.filter(|path| path.extension().is_some_and(|it| it == extension));
+    let text: String = files.map(|path| std::fs::read_to_string(path).unwrap()).collect();
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+    lines.flat_map(|line| line.split([' ', '\t', ';'])).map(String::from).collect()
 }

@@ -4,9 +4,14 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::encoded::literal;
-use super::path_set::{PathSet, encode, escape};
+use routing::config::header_rules::HeaderRule;
+
+use super::file_root::FileRoot;
+use super::path_change::{PathChange, Redirect};
+use super::path_set::PathSet;
 use super::report::{Directive, Unsupported, unsupported};
+use super::steps::{ErrorRoutes, Step, Target};
+use super::text::{Template, tests_target, uses_target};
 use super::trust::Trust;
 
 /// A converted configuration.
@@ -24,6 +29,8 @@ pub(super) struct Conversion {
     pub(super) trusts: Vec<(Directive, Trust)>,
     /// Timeout for a backend's response, in seconds.
     pub(super) response_timeout: u64,
+    /// Whether a WebSocket may be silent for any time.
+    pub(super) has_endless_tunnels: bool,
 }
 
 /// The routing rules for one host on one port.
@@ -39,6 +46,8 @@ pub(super) struct Site {
     pub(super) is_automatic: bool,
     /// The site's rules in match order. The last rule matches all requests.
     pub(super) rules: Vec<Rule>,
+    /// The rules that are only reached by their names.
+    pub(super) named: Vec<(String, Action)>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -63,20 +72,65 @@ pub(super) struct Matcher {
 /// The handler, filters and policies that a rule applies to a request.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Action {
+    /// The filters that run before the handler, in order.
+    pub(super) steps: Vec<Step>,
     pub(super) handler: Handler,
-    pub(super) path: PathChange,
-    pub(super) request_headers: Vec<HeaderChange>,
-    pub(super) response_headers: Vec<HeaderChange>,
+    pub(super) request_headers: Headers,
+    pub(super) response_headers: Headers,
     pub(super) compression: Option<Compression>,
+    pub(super) cache: Option<Cache>,
+    pub(super) options: Options,
+    pub(super) errors: ErrorRoutes,
+    /// IP access lists, all of which must allow the client.
+    pub(super) access: Vec<AccessList>,
+    pub(super) auth: Vec<Auth>,
+    pub(super) limits: Vec<Limit>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Options {
     pub(super) max_body_bytes: Option<u64>,
     /// Whether backends get no request headers with an underscore in their name.
     pub(super) drops_underscore_headers: bool,
-    pub(super) error_pages: Vec<ErrorPage>,
-    /// Whether the error pages also replace the responses of backends.
-    pub(super) intercepts_errors: bool,
-    /// IP access lists, all of which must allow the client.
-    pub(super) access: Vec<AccessList>,
-    pub(super) limits: Vec<Limit>,
+    pub(super) follows_accel_redirect: bool,
+    pub(super) buffers_body: bool,
+    /// Whether the backend may be silent for any time.
+    pub(super) has_no_timeout: bool,
+    /// Whether only requests that were routed again reach the rule.
+    pub(super) is_internal: bool,
+}
+
+/// The changes to the headers of a request or a response.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Headers {
+    pub(super) changes: Vec<HeaderChange>,
+    /// The changes that depend on conditions. They follow the others.
+    pub(super) rules: Vec<HeaderRule>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Auth {
+    /// Passwords, as the lines of an htpasswd file.
+    Basic {
+        realm: String,
+        users: Vec<String>,
+    },
+    Forward(ForwardAuth),
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct ForwardAuth {
+    pub(super) url: String,
+    pub(super) request_headers: Vec<(String, Template)>,
+    /// The headers of the service's response that the request gets.
+    pub(super) response_headers: Vec<String>,
+    pub(super) passes_cookies: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Cache {
+    /// The lifetime in seconds of responses that name none, and the statuses that get it.
+    pub(super) default_ttl: Option<(u64, Vec<u16>)>,
 }
 
 /// Rules that allow or deny clients by their address.
@@ -87,23 +141,17 @@ pub(super) struct AccessList {
     pub(super) entries: Vec<(bool, Option<String>)>,
     /// The proxies that can name the client. `None` if the list checks the connection's peer.
     pub(super) trust: Option<Trust>,
+    /// Whether a denied client is not asked for credentials.
+    pub(super) precedes_auth: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Handler {
     Proxy(Backend),
     Files(Files),
-    Respond {
-        status: u16,
-        body: String,
-        content_type: Option<String>,
-    },
-    /// Redirects to `target`, whose captures refer to the groups of `pattern`.
-    Redirect {
-        status: u16,
-        target: Text,
-        pattern: Option<String>,
-    },
+    Respond { status: u16, body: String, content_type: Option<String> },
+    Redirect(Redirect),
+    Reroute(Target),
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -118,40 +166,21 @@ pub(super) struct Backend {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Files {
-    pub(super) root: String,
+    pub(super) root: FileRoot,
     pub(super) index: Vec<String>,
-    /// The path to serve instead of a missing file.
-    pub(super) fallback: Option<String>,
-    /// The backend that gets the requests whose file is missing.
-    pub(super) next: Option<Backend>,
-}
-
-/// A rewrite of the request path before it reaches the backend or the file server.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) enum PathChange {
-    #[default]
-    Unchanged,
-    /// Replaces the path prefix `from` with `to`.
-    Prefix {
-        from: String,
-        to: String,
-    },
-    Constant(String),
-    /// Rewrites the path with a regex for the whole path, and a replacement that may refer to its
-    /// capture groups.
-    Pattern(String, Text),
-    /// Replaces each occurrence of `old` by `new`, after the change `first`.
-    ReplaceAll {
-        first: Box<PathChange>,
-        old: String,
-        new: String,
-    },
+    pub(super) hidden: Vec<String>,
+    pub(super) precompressed: Vec<&'static str>,
+    /// Each extension with its media type. `None` for the built-in table.
+    pub(super) media_types: Option<Vec<(String, String)>>,
+    pub(super) default_media_type: Option<String>,
+    /// The status for a directory without an index file.
+    pub(super) directory_status: Option<u16>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum HeaderChange {
-    Set(String, Text),
-    Add(String, Text),
+    Set(String, Template),
+    Add(String, Template),
     Remove(String),
 }
 
@@ -161,18 +190,6 @@ pub(super) struct Compression {
     pub(super) min_bytes: u64,
     /// Media types to compress; empty for the default types.
     pub(super) types: Vec<String>,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct ErrorPage {
-    pub(super) statuses: Vec<u16>,
-    pub(super) content: Page,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Page {
-    File(String),
-    Body(String),
 }
 
 /// A token bucket rate limit.
@@ -185,67 +202,6 @@ pub(super) struct Limit {
     pub(super) key: Option<String>,
 }
 
-/// A string template of literals and variables. Adjacent literals are merged.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Text(pub(super) Vec<Piece>);
-
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Piece {
-    Literal(String),
-    /// A variable of header templates, such as `client.address`.
-    Variable(String),
-    Capture(usize),
-    /// The path of the request.
-    Path,
-    /// The request's query string including its `?`; empty if there is no query.
-    Query,
-}
-
-impl Text {
-    pub(super) fn literal(text: &str) -> Self {
-        [Piece::Literal(text.into())].into_iter().collect()
-    }
-
-    /// The text, if it has no variables.
-    pub(super) fn constant(&self) -> Option<&str> {
-        match &self.0[..] {
-            [] => Some(""),
-            [Piece::Literal(text)] => Some(text),
-            _ => None,
-        }
-    }
-
-    /// Converts this template into the key expression of a rate limit or of consistent hashing.
-    pub(super) fn as_key(&self) -> Result<String, Unsupported> {
-        match &self.0[..] {
-            [Piece::Variable(name)] if name == "client.address" || name.starts_with("header:") => {
-                Ok(name.clone())
-            }
-            [Piece::Path] | [Piece::Path, Piece::Query] => Ok("path".into()),
-            _ => unsupported("the key must be the client's address, a header or the path"),
-        }
-    }
-
-    /// Whether the text consists only of `variable`.
-    pub(super) fn is(&self, variable: &str) -> bool {
-        matches!(&self.0[..], [Piece::Variable(name)] if name == variable)
-    }
-}
-
-impl FromIterator<Piece> for Text {
-    fn from_iter<I: IntoIterator<Item = Piece>>(all: I) -> Self {
-        let mut pieces = Vec::new();
-        for piece in all {
-            match (pieces.last_mut(), piece) {
-                (_, Piece::Literal(more)) if more.is_empty() => {}
-                (Some(Piece::Literal(last)), Piece::Literal(more)) => last.push_str(&more),
-                (_, piece) => pieces.push(piece),
-            }
-        }
-        Self(pieces)
-    }
-}
-
 impl Default for Handler {
     fn default() -> Self {
         Self::status(404)
@@ -255,11 +211,6 @@ impl Default for Handler {
 impl Handler {
     pub(super) fn status(status: u16) -> Self {
         Self::Respond { status, body: String::new(), content_type: None }
-    }
-
-    /// Whether the handler rejects all requests.
-    pub(super) fn is_rejection(&self) -> bool {
-        matches!(self, Self::Respond { status: 400.., .. })
     }
 }
 
@@ -274,19 +225,55 @@ impl AccessList {
 }
 
 impl Action {
-    /// Whether the action may be an access rule: it rejects, redirects or checks addresses.
-    pub(super) fn is_guard(&self) -> bool {
-        self.handler.is_rejection()
-            || matches!(self.handler, Handler::Redirect { .. })
-            || !self.access.is_empty()
+    /// Whether the action rejects all requests.
+    pub(super) fn is_rejection(&self) -> bool {
+        matches!(self.handler, Handler::Respond { status: 400.., .. })
+            && !self.steps.iter().any(Step::may_leave)
     }
 
-    /// Makes a file server treat directories as missing files.
-    pub(super) fn without_index(mut self) -> Self {
-        if let Handler::Files(files) = &mut self.handler {
-            files.index = vec![String::new()];
-        }
-        self
+    /// Whether the action may be an access rule: it rejects, redirects or checks the caller.
+    pub(super) fn is_guard(&self) -> bool {
+        let leaves = matches!(
+            self.handler,
+            Handler::Respond { status: 400.., .. } | Handler::Redirect(_) | Handler::Reroute(_)
+        );
+        let jumps = self.steps.iter().any(|it| matches!(it, Step::Jump(..)));
+        leaves || jumps || !self.access.is_empty() || !self.auth.is_empty()
+    }
+
+    pub(super) fn has_policies(&self) -> bool {
+        !(self.access.is_empty() && self.auth.is_empty() && self.limits.is_empty())
+    }
+
+    /// Whether a part of the action reads the path or the query with which a request reaches the
+    /// rule, and would miss an earlier rewrite.
+    pub(super) fn uses_target(&self) -> bool {
+        let of_headers =
+            [&self.request_headers, &self.response_headers].into_iter().any(|headers| {
+                let mut cases = headers.rules.iter().flat_map(|rule| &rule.cases);
+                headers.changes.iter().filter_map(HeaderChange::value).any(uses_target)
+                    || cases
+                        .any(|case| uses_target(&case.value) || case.when.iter().any(tests_target))
+            });
+        let is_of_step = |step: &Step| matches!(step, Step::Rewrite(PathChange::Pattern { target, .. }) if uses_target(target));
+        let mut error_targets = self.errors.routes.iter().map(|route| &route.target);
+        of_headers
+            || self.steps.iter().any(is_of_step)
+            || matches!(&self.handler, Handler::Redirect(it) if it.target.uses_target())
+            || error_targets.any(|it| matches!(it, Target::Path(text) if text.uses_target()))
+    }
+
+    /// The names of the rules to which the action may hand a request.
+    pub(super) fn named_rules(&self) -> Vec<String> {
+        let own = if let Handler::Reroute(target) = &self.handler { target.rule() } else { None };
+        let of_errors = self.errors.routes.iter().filter_map(|route| route.target.rule());
+        self.steps
+            .iter()
+            .filter_map(Step::rule)
+            .chain(own)
+            .chain(of_errors)
+            .map(String::from)
+            .collect()
     }
 }
 
@@ -299,86 +286,11 @@ impl Backend {
     }
 }
 
-impl PathChange {
-    /// Builds the change that rewrites paths matching `pattern` to `target`.
-    pub(super) fn to(pattern: Option<&str>, target: &Text) -> Result<Self, Unsupported> {
-        let pieces = target.0.strip_suffix(&[Piece::Query]).unwrap_or(&target.0);
-        let is_plain = |piece: &Piece| matches!(piece, Piece::Literal(_) | Piece::Capture(_));
-        match (pieces, pattern) {
-            _ if pieces
-                .iter()
-                .any(|it| matches!(it, Piece::Literal(text) if text.contains('?'))) =>
-            {
-                unsupported("a rewrite cannot change the query")
-            }
-            ([Piece::Path], _) => Ok(Self::Unchanged),
-            ([Piece::Literal(to), Piece::Path], _) => {
-                Ok(Self::Prefix { from: String::new(), to: to.clone() })
-            }
-            ([Piece::Path, Piece::Literal(end)], _) => Ok(Self::Pattern(
-                "(.*)".into(),
-                Text(vec![Piece::Capture(1), Piece::Literal(end.clone())]),
-            )),
-            ([Piece::Literal(path)], _) if path.starts_with('/') => {
-                Ok(Self::Constant(path.clone()))
-            }
-            ([_, ..], Some(pattern)) if pieces.iter().all(is_plain) => {
-                Ok(Self::Pattern(pattern.into(), Text(pieces.into())))
-            }
-            _ => unsupported(
-                "the new path may only have text and the groups of a regular expression",
-            ),
-        }
-    }
-
-    /// Returns a set that contains every path that this rewrite can produce.
-    pub(super) fn results(&self) -> Result<PathSet, Unsupported> {
-        let part = |piece: &Piece| {
-            if let Piece::Literal(text) = piece { literal(&encode(text)) } else { ".*".into() }
-        };
-        match self {
-            Self::Unchanged | Self::ReplaceAll { .. } => Ok(PathSet::all()),
-            Self::Constant(path) => PathSet::exact(path),
-            Self::Prefix { to, .. } => PathSet::prefix(to),
-            Self::Pattern(_, target) => PathSet::pattern(target.0.iter().map(part).collect()),
-        }
-    }
-
-    /// A regex for the paths that this rewrite changes, if it leaves others as they are.
-    pub(super) fn changed_paths(&self) -> Option<String> {
-        match self {
-            Self::Unchanged | Self::Constant(_) => None,
-            Self::Prefix { from, .. } => Some(format!("(?i:{}.*)", literal(from))),
-            Self::Pattern(pattern, _) => Some(pattern.clone()),
-            Self::ReplaceAll { old, .. } => Some(format!(".*{}.*", escape(old))),
-        }
-    }
-
-    /// Composes this path change with `next`, which applies afterwards.
-    pub(super) fn then(&self, next: Self) -> Result<Self, Unsupported> {
-        Ok(match (self, next) {
-            (own, Self::Unchanged) => own.clone(),
-            (Self::Unchanged, next) | (_, next @ Self::Constant(_)) => next,
-            (own, Self::ReplaceAll { old, new, .. }) => {
-                Self::ReplaceAll { first: own.clone().into(), old, new }
-            }
-            (Self::Constant(path), Self::Prefix { from, to }) => Self::Constant(
-                path.strip_prefix(&from).map_or_else(|| path.clone(), |rest| to + rest),
-            ),
-            (Self::Prefix { from, to }, Self::Prefix { from: second, to: last })
-                if to.starts_with(&second) =>
-            {
-                Self::Prefix { from: from.clone(), to: last + &to[second.len()..] }
-            }
-            (Self::Prefix { from, to }, Self::Prefix { from: second, to: last })
-                if to.is_empty() =>
-            {
-                Self::Prefix { from: format!("{from}{second}"), to: last }
-            }
-            (Self::Prefix { from, to }, Self::Pattern(pattern, target)) if to.is_empty() => {
-                Self::Pattern(format!("(?i:{})(?:{pattern})", literal(from)), target)
-            }
-            _ => return unsupported("the path is already rewritten"),
-        })
+impl Auth {
+    /// Passwords, with the characters of `realm` that a header can have.
+    pub(super) fn basic(realm: &str, users: Vec<String>) -> Self {
+        let is_plain = |it: &char| matches!(it, ' '..='~') && !matches!(it, '"' | '\\');
+        let realm: String = realm.chars().filter(is_plain).take(256).collect();
+        Self::Basic { realm: if realm.is_empty() { "restricted".into() } else { realm }, users }
     }
 }

@@ -21,10 +21,15 @@ pub(super) enum PathMatch {
     Regex(String),
 }
 
-/// Removes the rules that no request reaches, and those that a later rule makes unnecessary.
+/// The rules of a site as its route needs them.
 pub(super) fn simplified(all: Vec<Rule>) -> Vec<Rule> {
+    without_needless(all.into_iter().map(with_aliases).collect())
+}
+
+/// Removes the rules that no request reaches, and those that a later rule makes unnecessary.
+pub(super) fn without_needless(all: Vec<Rule>) -> Vec<Rule> {
     let mut rules: Vec<Rule> = Vec::new();
-    for rule in all.into_iter().map(with_aliases) {
+    for rule in all {
         if !rules.iter().any(|earlier| rule.matcher.is_subset(&earlier.matcher)) {
             rules.push(rule);
         }
@@ -46,8 +51,9 @@ pub(super) fn simplified(all: Vec<Rule>) -> Vec<Rule> {
 /// `/a%2Fadmin`, which nginx and Caddy also reject. Not needed for status 403, where the generated
 /// AccessPolicy covers them.
 fn with_aliases(mut rule: Rule) -> Rule {
+    let is_rejection = rule.action.is_rejection();
     let (handler, path) = (&mut rule.action.handler, &mut rule.matcher.path);
-    if handler.is_rejection() && *handler != Handler::status(403) && *path != PathSet::all() {
+    if is_rejection && *handler != Handler::status(403) && *path != PathSet::all() {
         match PathSet::pattern(with_slash_aliases(&path.regex)) {
             Ok(widened) => *path = widened,
             Err(_) => *handler = Handler::status(403),

@@ -28,7 +28,7 @@ pub(super) fn match_as_received(Rule { matcher, action }: &mut Rule) {
 }
 
 /// Whether the proxy may drop the header before it matches routes.
-fn is_dropped(name: &str) -> bool {
+pub(super) fn is_dropped(name: &str) -> bool {
     name.starts_with("x-forwarded-")
         || matches!(name, "forwarded" | "x-real-ip")
         || FRAMING_HEADERS.contains(&name)
@@ -52,11 +52,16 @@ fn match_any_value(matcher: &mut Matcher) {
 /// A regex for the queries in which nginx's `$arg_NAME` is `value`. That is the first parameter
 /// with this name in any case, and it is not decoded.
 pub(super) fn first_argument(name: &str, value: &str) -> String {
+    first_argument_matching(name, &escape(value))
+}
+
+/// Like [`first_argument`], for the values of a `regex` that matches no ampersand.
+pub(super) fn first_argument_matching(name: &str, regex: &str) -> String {
     let other = format!("{name}=").chars().rev().fold(None, |rest: Option<String>, symbol| {
         let longer = rest.map(|rest| format!("|{symbol}{rest}")).unwrap_or_default();
         Some(format!("(?:[^&{symbol}][^&]*{longer})?"))
     });
-    format!("(?i:(?:{}&)*{name})={}(?:&.*)?", other.unwrap_or_default(), escape(value))
+    format!("(?i:(?:{}&)*{name})=(?:{regex})(?:&.*)?", other.unwrap_or_default())
 }
 
 /// Rejects methods that nginx cannot parse, such as `delete`, where a rule restricts a method. Some

@@ -103,7 +103,7 @@ pub(super) fn alternatives(regex: &str) -> Vec<String> {
 }
 
 /// Removes PCRE-only escapes.
-fn simplified(regex: &str) -> String {
+pub(super) fn simplified(regex: &str) -> String {
     let (mut out, mut chars) = (String::new(), regex.chars());
     while let Some(c) = chars.next() {
         match (c, if c == '\\' { chars.next() } else { None }) {
@@ -152,6 +152,15 @@ fn not_beginning_with(words: &[&str]) -> (String, String) {
     (format!("(?:{diverging})"), format!("(?:{shorter})"))
 }
 
+/// Splits `^(?!EXCLUDED)REST` into its two parts. `None` for other forms, and if both have
+/// groups, whose numbers would change.
+pub(super) fn split_leading_lookahead(regex: &str) -> Option<(&str, &str)> {
+    let inner = regex.strip_prefix("^(?!").filter(|_| !has_alternatives(regex))?;
+    let (end, ..) = structure(regex).into_iter().find(|(_, c, depth)| (*c, *depth) == (')', 0))?;
+    let (excluded, rest) = (&inner[..end - "^(?!".len()], &regex[end + 1..]);
+    (groups(excluded).count() == 0 || groups(rest).count() == 0).then_some((excluded, rest))
+}
+
 /// Makes each slash outside a class also match `//` and `%2F`.
 pub(super) fn with_slash_aliases(regex: &str) -> String {
     let mut widened = regex.to_owned();
@@ -178,7 +187,7 @@ pub(super) fn without_lookarounds(regex: &str) -> String {
 }
 
 /// The name of each capture group in `regex`; an empty string for an unnamed group.
-pub(super) fn groups(regex: &str) -> impl Iterator<Item = &str> {
+fn groups(regex: &str) -> impl Iterator<Item = &str> {
     let starts =
         structure(regex).into_iter().filter(|(_, c, _)| *c == '(').map(|(at, ..)| &regex[at + 1..]);
     starts.filter_map(|group| match group.strip_prefix('?') {
@@ -189,9 +198,12 @@ pub(super) fn groups(regex: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The number of the group `(?<name>...)` or `(?P<name>...)`.
-pub(super) fn group_number(regex: &str, name: &str) -> Option<usize> {
-    groups(regex).position(|its| its == name).map(|index| index + 1)
+/// The numbers and names of the capture groups in `regex`, each with the group's number.
+pub(super) fn group_names(regex: &str) -> Vec<(String, u8)> {
+    let names = groups(regex).zip(1..=u8::MAX);
+    let both =
+        names.flat_map(|(name, number)| [(number.to_string(), number), (name.into(), number)]);
+    both.filter(|(name, _)| !name.is_empty()).collect()
 }
 
 #[cfg(test)]
@@ -223,6 +235,7 @@ mod tests {
     #[test]
     fn groups_are_found() {
         assert_eq!(without_lookarounds(r"^/(?!(a|b)/)x(?<!\))y"), "^/xy");
-        assert_eq!(group_number(r"(a)(?:b)[(](?P<x>c)(?<rest>.*)", "rest"), Some(3));
+        let names = group_names(r"(a)(?:b)[(](?P<x>c)(?<rest>.*)");
+        assert_eq!(names.last(), Some(&("rest".into(), 3)));
     }
 }

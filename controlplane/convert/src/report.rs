@@ -53,6 +53,11 @@ impl Directive {
         self.args.first().map_or("", String::as_str)
     }
 
+    /// Whether an argument of this directive, or of one within it, passes `test`.
+    pub(super) fn any_argument(&self, test: &dyn Fn(&str) -> bool) -> bool {
+        self.args.iter().any(|it| test(it)) || self.block.iter().any(|it| it.any_argument(test))
+    }
+
     /// Returns the directives called `name` in this directive's block.
     pub(super) fn children<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Self> {
         self.block.iter().filter(move |child| child.name == name)

@@ -4,9 +4,9 @@
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use super::filters::{list, map, quoted};
 use super::model::Backend;
 use super::report::{Directive, Report};
+use super::yaml::{list, map, quoted};
 
 /// The backends for which a Service is generated. Each Service is named after its index in this
 /// list.

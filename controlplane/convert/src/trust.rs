@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use super::headers::ADDRESS_HEADERS;
 use super::model::{Action, Conversion, Handler, HeaderChange};
 use super::report::{Directive, Report};
+use super::text::{Part, Variable};
 
 /// The proxies that a part of the configuration trusts, and how they name the client.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,7 +36,10 @@ impl Conversion {
     }
 
     fn actions(&mut self) -> impl Iterator<Item = &mut Action> {
-        self.sites.iter_mut().flat_map(|site| &mut site.rules).map(|rule| &mut rule.action)
+        self.sites.iter_mut().flat_map(|site| {
+            let named = site.named.iter_mut().map(|(_, action)| action);
+            site.rules.iter_mut().map(|rule| &mut rule.action).chain(named)
+        })
     }
 
     /// Adds the flags for trusted proxies. The first access list that depends on them decides, and
@@ -49,9 +53,11 @@ impl Conversion {
             let is_default = |change: &HeaderChange| {
                 matches!(change, HeaderChange::Set(name, value)
                     if ADDRESS_HEADERS.iter().any(|it| name.eq_ignore_ascii_case(it))
-                        && value.is("client.address"))
+                        && value.0 == [Part::Variable(Variable::ClientAddress)])
             };
-            return self.actions().for_each(|it| it.request_headers.retain(|it| !is_default(it)));
+            return self
+                .actions()
+                .for_each(|it| it.request_headers.changes.retain(|it| !is_default(it)));
         };
         for (directive, trust) in &declared {
             let is_unused = trust.source == AddressSource::Unused;

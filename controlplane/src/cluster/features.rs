@@ -366,8 +366,14 @@ fn has_cache_options(filter: &Value) -> bool {
 }
 
 fn has_web_options(filter: &Value) -> bool {
-    const OF_FILES: [&str; 6] =
-        ["followLinks", "hide", "precompressed", "mediaTypes", "defaultMediaType", "directoryStatus"];
+    const OF_FILES: [&str; 6] = [
+        "followLinks",
+        "hide",
+        "precompressed",
+        "mediaTypes",
+        "defaultMediaType",
+        "directoryStatus",
+    ];
     has_any(filter, &["headerRules"])
         || has_any(&filter["requestOptions"], &["bufferBody", "ownPoliciesOnly"])
         || has_any(&filter["staticFiles"], &OF_FILES)

@@ -244,7 +244,9 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         match exchange.downstream {
             // The buffered start of the body comes first.
-            Downstream::Http1(_) if exchange.request.early_body.is_pending() && !exchange.is_buffering() => {
+            Downstream::Http1(_)
+                if exchange.request.early_body.is_pending() && !exchange.is_buffering() =>
+            {
                 self.h2.resumed.push(id)
             }
             Downstream::Http1(key) => {

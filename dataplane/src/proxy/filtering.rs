@@ -272,7 +272,8 @@ impl HttpProxy {
             }
             let (origin, services) =
                 (Origin::Backend(&self.scratch.fields, bytes), &mut self.filters.services);
-            let mut cx = ResponseContext { status: head.status, origin, length: None, state, services };
+            let mut cx =
+                ResponseContext { status: head.status, origin, length: None, state, services };
             plan.edit_response(*backend, &mut cx, self.now);
             return Some(head);
         }

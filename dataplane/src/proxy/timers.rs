@@ -110,7 +110,9 @@ impl HttpProxy {
             let last_activity = deadlines.last_progress.max(client.last_read);
             at = at.min(last_activity.after(self.h1.half_closed_timeout(exchange)));
         }
-        if let Some(Wait::Delay(until) | Wait::Backoff(until) | Wait::Body(until)) = exchange.routing.wait {
+        if let Some(Wait::Delay(until) | Wait::Backoff(until) | Wait::Body(until)) =
+            exchange.routing.wait
+        {
             at = at.min(until);
         }
         self.exchanges.set_timer(id, at.min(deadlines.request));

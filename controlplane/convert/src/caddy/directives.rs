@@ -1,13 +1,14 @@
 //! Evaluates the directives of a Caddy site in Caddy's order. Instead of single requests, it
 //! follows sets of requests, and splits them at each matcher.
 
-use super::error_pages::error_pages;
-use super::paths::uri_change;
+use super::paths::{path_change, reads_target};
 use super::{Address, Converter, order};
 use crate::conditions::branch;
-use crate::model::{Action, Handler, Matcher, PathChange, Rule};
-use crate::path_set::encode;
+use crate::model::{Action, Auth, Handler, Matcher, Rule};
+use crate::path_change::PathChange;
 use crate::report::{Directive, Unsupported};
+use crate::steps::Step as Filter;
+use crate::text::{Text, When};
 use crate::trust::Trust;
 
 /// Caddy's directive order. Plugin directives are assumed to come first.
@@ -66,14 +67,21 @@ pub(super) struct State<'a> {
     /// values for them are appended instead of replacing them.
     pub(super) early_headers: Vec<String>,
     pub(super) root: String,
-    /// The last file named by `try_files`, which is served if none of the earlier ones exists.
-    pub(super) fallback: Option<String>,
-    /// Whether `try_files` treats a directory as a missing file.
-    pub(super) skips_directories: bool,
-    /// The path regular expression whose capture groups the placeholders refer to.
-    pub(super) captures: Option<String>,
-    /// Whether a `uri` directive has changed the paths of only some of the requests, so that no
-    /// matcher can test the result.
+    /// The rewrite since the path that the current matcher describes.
+    pub(super) path: PathChange,
+    /// Whether any directive has changed the path or the query.
+    pub(super) is_rewritten: bool,
+    /// Regexes for the directories that a rewrite may have put in place of another name. Caddy does not
+    /// redirect to their trailing slash.
+    pub(super) directories: Vec<String>,
+    /// The test of the path whose capture groups the placeholders refer to.
+    pub(super) captures: Option<When>,
+    /// The placeholders of `map`, with their values.
+    pub(super) mapped: Vec<(String, Text)>,
+    /// The status of the error, within `handle_errors`.
+    pub(super) error: Option<u16>,
+    /// Whether a `uri` directive has changed the paths of only some of the requests, so that only a
+    /// filter can test the result.
     pub(super) is_path_unknown: bool,
     /// Whether a match of the current path matcher can lead to a rejection. It then also covers the
     /// other spellings of its paths.
@@ -116,7 +124,7 @@ pub(super) fn group(directive: &Directive) -> Option<&str> {
 
 /// A directive, and the block that it belongs to.
 #[derive(Clone, Copy)]
-struct Step<'a> {
+pub(super) struct Step<'a> {
     directive: &'a Directive,
     block: &'a Directive,
     /// Whether the directive runs exactly if the previous one of its block has run.
@@ -127,23 +135,22 @@ impl Converter<'_> {
     pub(super) fn site_rules(&self, address: &Address<'_>) -> Vec<Rule> {
         let site = address.block;
         let definitions = site.block.iter().filter(|it| it.name.starts_with('@')).collect();
-        let mut state = State {
+        let state = State {
             address,
             definitions,
             action: Action::default(),
             early_headers: Vec::new(),
             root: ".".into(),
-            fallback: None,
-            skips_directories: false,
+            path: PathChange::Unchanged,
+            is_rewritten: false,
+            directories: Vec::new(),
             captures: None,
+            mapped: Vec::new(),
+            error: None,
             is_path_unknown: false,
             is_guarding: false,
             trust: self.trust(address),
         };
-        for block in site.children("handle_errors") {
-            let pages = self.report.check(block, error_pages(block, &state));
-            state.action.error_pages.extend(pages.unwrap_or_default());
-        }
         self.steps.set(0);
         let Some(steps) = self.ordered(site, &state) else { return Matcher::all().reject(403) };
         let rules = self.run(&steps, &state, &Matcher::all());
@@ -159,7 +166,11 @@ impl Converter<'_> {
 
     /// Lists a block's directives in the order in which Caddy runs them. `None` if that order is not
     /// known and may decide about access.
-    fn ordered<'a>(&self, block: &'a Directive, state: &State<'a>) -> Option<Vec<Step<'a>>> {
+    pub(super) fn ordered<'a>(
+        &self,
+        block: &'a Directive,
+        state: &State<'a>,
+    ) -> Option<Vec<Step<'a>>> {
         let mut order = ORDER.to_vec();
         for (name, is_after, other) in &self.options.order {
             order.retain(|it| it != name);
@@ -203,17 +214,27 @@ impl Converter<'_> {
         mut state: State<'a>,
         within: &Matcher,
     ) -> Vec<Rule> {
+        match &*directive.name {
+            "try_files" => return self.run_try_files(directive, rest, state, within),
+            "map" => return self.run_map(directive, rest, &state, within),
+            _ => {}
+        }
         let apply = |mut state: State<'a>, within: &Matcher| match self
             .apply(directive, args, &mut state)
         {
-            Some(action) => within.rule(action),
+            Some(action) => within.rule(finished(action, &state)),
             None => self.run(rest, &state, within),
         };
-        let change = (directive.name == "uri").then(|| uri_change(args).ok()).flatten();
+        let change =
+            path_change(directive, &state).and_then(Result::ok).filter(|_| directive.name == "uri");
         if let Some(changed) = change.and_then(|it| it.changed_paths()) {
             let split = state.on_path(&changed).and_then(|condition| {
                 let unchanged = |it: &Matcher| Ok(self.run(rest, &state, it));
-                condition.branch(within, &|it| Ok(apply(state.clone(), it)), &unchanged)
+                condition.branch(
+                    (&self.named, within),
+                    &|it| Ok(apply(state.clone(), it)),
+                    &unchanged,
+                )
             });
             match split {
                 Ok(rules) => return rules,
@@ -223,13 +244,50 @@ impl Converter<'_> {
         apply(state, within)
     }
 
-    fn run<'a>(&self, steps: &[Step<'a>], state: &State<'a>, within: &Matcher) -> Vec<Rule> {
+    /// Runs `steps` after the rewrite so far and the `filter`, where they see the resulting path.
+    pub(super) fn run_after<'a>(
+        &self,
+        filter: Option<Filter>,
+        steps: &[Step<'a>],
+        mut state: State<'a>,
+        within: &Matcher,
+    ) -> Vec<Rule> {
+        let rewrite = Filter::Rewrite(std::mem::take(&mut state.path));
+        (state.is_path_unknown, state.captures) = (false, None);
+        let rules = self.run(steps, &state, &Matcher::all());
+        let filters: Vec<_> = [rewrite].into_iter().chain(filter).collect();
+        let mut action = self.named.collapse(rules);
+        // The service of `forward_auth` gets the path as it is at its place in the order.
+        if action.auth.len() > state.action.auth.len()
+            && action.auth.iter().any(|it| matches!(it, Auth::Forward(_)))
+        {
+            action = self.named.in_own_rule(action);
+        }
+        let may_end = filters.iter().any(Filter::may_leave);
+        let mut action = self.named.prepend(filters, action);
+        if state.action.uses_target() {
+            let text = "a header that is set before a rewrite may get the new path or query";
+            self.report.error(state.address.block, text);
+        }
+        if may_end && matches!(action.handler, Handler::Reroute(_)) {
+            action.errors = self.error_routes(&state, None);
+        }
+        within.rule(action)
+    }
+
+    pub(super) fn run<'a>(
+        &self,
+        steps: &[Step<'a>],
+        state: &State<'a>,
+        within: &Matcher,
+    ) -> Vec<Rule> {
         if self.steps.replace(self.steps.get() + 1) > MAX_STEPS {
             return within.reject(403);
         }
         let Some((&Step { directive, block, shares_matcher }, rest)) = steps.split_first() else {
             // Caddy answers a request that nothing has handled with an empty 200.
-            return within.rule(state.responding(Handler::status(200)));
+            return within
+                .rule(self.responding(state, Handler::status(state.error.unwrap_or(200))));
         };
         let mut next = state.clone();
         let (token, args) = split_matcher(directive);
@@ -238,8 +296,13 @@ impl Converter<'_> {
         let is_guarding =
             order::may_reject(directive) || merged.iter().any(|it| order::may_reject(it.directive));
         next.is_guarding = is_guarding;
-        let condition = next.condition(if shares_matcher { "*" } else { token });
+        let condition = next.condition(self, if shares_matcher { "*" } else { token });
         next.is_guarding = false;
+        if state.path != PathChange::Unchanged
+            && (condition.is_err() || next.needs_new_path(directive))
+        {
+            return self.run_after(None, steps, state.clone(), within);
+        }
         let own_group = group(directive).filter(|it| block.name != "route" || *it == "handle");
         let is_excluded = |other: &&Step<'a>| {
             std::ptr::eq(other.block, block)
@@ -248,28 +311,54 @@ impl Converter<'_> {
         };
         let after: Vec<_> = rest.iter().filter(|it| !is_excluded(it)).copied().collect();
         let then = |matcher: &Matcher| {
-            let mut next = next.clone();
             if !matches!(&*directive.name, "handle" | "handle_path" | "route") {
-                return self.run_directive((directive, &args), &after, next, matcher);
+                return self.run_directive((directive, &args), &after, next.clone(), matcher);
             }
             // Caddy does not run the block for these requests, so they must not reach its open parts.
             if is_guarding && token != "*" && state.lacks_first_slash(matcher) {
                 return matcher.reject(403);
             }
-            if directive.name == "handle_path" {
-                let from = encode(token.trim_end_matches('*').trim_end_matches('/'));
-                let path = self.report.check(
-                    directive,
-                    next.action.path.then(PathChange::Prefix { from, to: String::new() }),
-                );
-                let Some(path) = path else { return matcher.reject(501) };
-                next.action.path = path;
-            }
-            next.definitions.extend(directive.block.iter().filter(|it| it.name.starts_with('@')));
-            let Some(inner) = self.ordered(directive, &next) else { return matcher.reject(403) };
-            self.run(&[inner, after.clone()].concat(), &next, matcher)
+            self.run_block(directive, &after, next.clone(), matcher)
         };
         let otherwise = |matcher: &Matcher| self.run(unmatched, state, matcher);
-        branch((self.report, directive), condition, within, &then, &otherwise)
+        branch((self.report, directive), condition, (&self.named, within), &then, &otherwise)
     }
+
+    /// Runs the directives within `block`, and then `rest`.
+    pub(super) fn run_block<'a>(
+        &self,
+        block: &'a Directive,
+        rest: &[Step<'a>],
+        mut state: State<'a>,
+        within: &Matcher,
+    ) -> Vec<Rule> {
+        if let Some(change) = path_change(block, &state)
+            && self.report.check(block, change.and_then(|it| state.change_path(it))).is_none()
+        {
+            return within.reject(501);
+        }
+        state.definitions.extend(block.block.iter().filter(|it| it.name.starts_with('@')));
+        let Some(inner) = self.ordered(block, &state) else { return within.reject(403) };
+        self.run(&[&inner[..], rest].concat(), &state, within)
+    }
+}
+
+impl State<'_> {
+    /// Whether a directive reads the result of the rewrite so far, or makes another one that cannot be
+    /// combined with it.
+    fn needs_new_path(&self, directive: &Directive) -> bool {
+        let is_block = matches!(&*directive.name, "handle" | "handle_path" | "route");
+        let change = path_change(directive, self).and_then(Result::ok);
+        !is_block && reads_target(directive)
+            || change.is_some_and(|it| self.path.then(it).is_none())
+    }
+}
+
+/// Completes the action of a handler with the rewrite before it.
+fn finished(mut action: Action, state: &State<'_>) -> Action {
+    let uses_path = matches!(action.handler, Handler::Proxy(_) | Handler::Files(_));
+    if uses_path && state.path != PathChange::Unchanged {
+        action.steps.insert(0, Filter::Rewrite(state.path.clone()));
+    }
+    action
 }

@@ -1,14 +1,14 @@
 //! Converts individual Caddyfile directives.
 
 use super::Converter;
+use super::auth::basic_auth;
 use super::directives::State;
-use super::paths::{redirect, try_files, uri_change};
-use crate::headers::{request_header, response_header};
-use crate::model::{Action, Backend, Compression, Files, Handler, HeaderChange, PathChange, Text};
+use super::paths::{path_change, redirect};
+use crate::model::{Action, Backend, Compression, Handler, HeaderChange};
 use crate::report::{Directive, Unsupported, unsupported};
 
 /// Directives and options that only tune Caddy itself, and need no conversion.
-const TUNING: &str = "log log_skip skip_log log_append log_name tracing push precompressed flush_interval \
+pub(super) const TUNING: &str = "log log_skip skip_log log_append log_name tracing push flush_interval \
     lb_try_duration lb_try_interval lb_retries fail_duration max_fails unhealthy_status unhealthy_latency \
     unhealthy_request_count health_interval health_timeout health_status health_passes health_fails \
     buffer_requests buffer_responses max_buffer_size request_buffers response_buffers stream_timeout \
@@ -18,65 +18,31 @@ const TUNING: &str = "log log_skip skip_log log_append log_name tracing push pre
 
 /// Caddy directives that cannot be converted, but are known not to restrict access. Any other
 /// unknown directive is treated as a possible access rule.
-const HARMLESS: [&str; 7] = ["templates", "map", "vars", "method", "intercept", "fs", "cache"];
+const HARMLESS: [&str; 6] = ["templates", "vars", "method", "intercept", "fs", "cache"];
 
-impl State<'_> {
-    /// Completes the accumulated action with `handler`, a fixed response or a redirect.
-    pub(super) fn responding(&self, handler: Handler) -> Action {
-        Action {
-            handler,
-            response_headers: self.action.response_headers.clone(),
-            ..Action::default()
-        }
-    }
-
-    pub(super) fn change_path(&mut self, change: PathChange) -> Result<(), Unsupported> {
-        self.action.path = self.action.path.then(change)?;
-        Ok(())
-    }
-
-    /// Parses one line of `header`, `request_header`, `header_up` or `header_down` into a header
-    /// change.
-    fn header(&self, words: &[&str]) -> Result<HeaderChange, Unsupported> {
-        match *words {
-            [name] if name.starts_with('-') && !name.contains('*') => {
-                Ok(HeaderChange::Remove(name[1..].into()))
-            }
-            [name, value] if name.starts_with('+') => {
-                Ok(HeaderChange::Add(name[1..].into(), self.text(value)?))
-            }
-            [name, value] if !name.starts_with(['-', '?']) => Ok(HeaderChange::Set(
-                name.trim_start_matches('>').trim_end_matches(':').into(),
-                self.text(value)?,
-            )),
-            _ => unsupported("a header can only be set, added or removed by its name"),
-        }
-    }
-
-    fn request_header(&mut self, words: &[&str]) -> Result<(), Unsupported> {
-        match self.header(words)? {
-            HeaderChange::Set(name, value) | HeaderChange::Add(name, value) => {
-                request_header(&mut self.action, &name, Ok(value))
-            }
-            HeaderChange::Remove(name) => {
-                request_header(&mut self.action, &name, Ok(Text::default()))
-            }
-        }
-    }
-
-    /// Applies one line of Caddy's `header` directive. With `is_deferred`, the change also applies
-    /// to the headers that a backend sends.
-    fn response_header(&mut self, words: &[&str], is_deferred: bool) -> Result<(), Unsupported> {
-        let change = self.header(words)?;
-        if let HeaderChange::Set(name, _) = &change {
-            self.early_headers.retain(|it| !it.eq_ignore_ascii_case(name));
-            self.early_headers.extend((!is_deferred).then(|| name.to_ascii_lowercase()));
-        }
-        response_header(&mut self.action, change)
-    }
+/// Puts the address of the server at `url` in place of its placeholders in `words`.
+pub(super) fn with_upstream(words: &[&str], url: &str) -> Vec<String> {
+    let upstream = url.split_once("://").map_or("localhost", |(_, authority)| authority);
+    let names = ["{upstream_hostport}", "{http.reverse_proxy.upstream.hostport}"];
+    words
+        .iter()
+        .map(|word| names.iter().fold((*word).to_owned(), |it, name| it.replace(name, upstream)))
+        .collect()
 }
 
 impl Converter<'_> {
+    /// Completes the accumulated action with `handler`, a fixed response or a redirect.
+    pub(super) fn responding(&self, state: &State<'_>, handler: Handler) -> Action {
+        let Action { response_headers, auth, compression, .. } = state.action.clone();
+        // Such a handler is no error, but the authentication before it can fail.
+        let has_challenge = !auth.is_empty() && handler != Handler::status(401);
+        let errors =
+            if has_challenge { self.error_routes(state, Some(401)) } else { Default::default() };
+        let compression = compression
+            .filter(|_| matches!(&handler, Handler::Respond { body, .. } if !body.is_empty()));
+        Action { handler, response_headers, auth, errors, compression, ..Action::default() }
+    }
+
     /// Applies a directive to `state`. Returns the action if the directive answers the request.
     pub(super) fn apply(
         &self,
@@ -90,8 +56,17 @@ impl Converter<'_> {
             "reverse_proxy" => self.reverse_proxy(directive, args, state),
             "file_server" => self.file_server(directive, args, state),
             "respond" | "error" => self.respond(directive, args, state),
-            "redir" => redirect(args, state).map(|it| state.responding(it)),
+            "redir" => redirect(args, state).map(|it| self.responding(state, it)),
             "abort" => return failed(403),
+            "basic_auth" | "basicauth" | "forward_auth" => {
+                let result = match &*directive.name {
+                    "forward_auth" => self.forward_auth(directive, args, state),
+                    _ => basic_auth(directive, args, state),
+                };
+                let denying = |reason| Unsupported(format!("{reason}; its requests are denied"));
+                return failed(403)
+                    .filter(|_| self.report.check(directive, result.map_err(denying)).is_none());
+            }
             "php_fastcgi" | "metrics" | "acme_server" => {
                 unsupported("Corelane has no counterpart; its requests get 501")
             }
@@ -123,31 +98,11 @@ impl Converter<'_> {
     ) -> Option<Result<(), Unsupported>> {
         Some(match (&*directive.name, args) {
             ("root", [root]) => state.constant(root).map(|root| state.root = root),
-            ("rewrite", [target]) => {
-                let change = state
-                    .text(target)
-                    .and_then(|it| PathChange::to(state.captures.as_deref(), &it));
-                change.and_then(|it| state.change_path(it))
+            ("rewrite" | "uri", _) => {
+                path_change(directive, state)?.and_then(|it| state.change_path(it))
             }
-            ("uri", _) => uri_change(args).and_then(|it| state.change_path(it)),
-            ("try_files", _) => try_files(args, state),
             ("request_header", _) => state.request_header(args),
-            ("header", _) => {
-                // One such line defers the whole directive until the response is written.
-                let mut names =
-                    directive.block.iter().map(|it| &*it.name).chain(args.first().copied());
-                let is_deferred = names.any(|it| it == "defer" || it.starts_with(['-', '>', '?']));
-                for line in directive.block.iter().filter(|it| it.name != "defer") {
-                    self.report.check(
-                        line,
-                        state.response_header(
-                            &[vec![&*line.name], line.args()].concat(),
-                            is_deferred,
-                        ),
-                    );
-                }
-                if args.is_empty() { Ok(()) } else { state.response_header(args, is_deferred) }
-            }
+            ("header", _) => self.header(directive, args, state),
             ("encode", _) => {
                 let names: Vec<&str> = args
                     .iter()
@@ -175,7 +130,7 @@ impl Converter<'_> {
                 self.options(directive, |option| {
                     let bytes = documents::bytes(&decimal_units(option.first()))
                         .filter(|_| option.name == "max_size");
-                    state.action.max_body_bytes = Some(bytes.map_or_else(unknown, Ok)?);
+                    state.action.options.max_body_bytes = Some(bytes.map_or_else(unknown, Ok)?);
                     Ok(())
                 });
                 Ok(())
@@ -184,14 +139,14 @@ impl Converter<'_> {
                 self.report.tuning(directive);
                 Ok(())
             }
-            ("root" | "rewrite", _) => unsupported("wrong number of arguments"),
+            ("root", _) => unsupported("wrong number of arguments"),
             (name, _) if HARMLESS.contains(&name) => unknown(),
             _ => return None,
         })
     }
 
     /// Passes each option in a directive's block to `convert`, unless it only tunes Caddy.
-    fn options(
+    pub(super) fn options(
         &self,
         directive: &Directive,
         mut convert: impl FnMut(&Directive) -> Result<(), Unsupported>,
@@ -214,13 +169,8 @@ impl Converter<'_> {
         let Some((first, _)) = backend.servers.first().cloned() else {
             return unsupported("it has no fixed upstream");
         };
-        let upstream = first.split_once("://").map_or("localhost", |(_, authority)| authority);
         self.options(directive, |option| {
-            let value = |it: &String| {
-                it.replace("{upstream_hostport}", upstream)
-                    .replace("{http.reverse_proxy.upstream.hostport}", upstream)
-            };
-            let words: Vec<String> = option.args.iter().map(value).collect();
+            let words = with_upstream(&option.args(), &first);
             let words: Vec<&str> = words.iter().map(String::as_str).collect();
             match (&*option.name, &words[..]) {
                 ("to" | "transport", _) => {}
@@ -246,11 +196,12 @@ impl Converter<'_> {
             Ok(())
         });
         backend.report_losses(self.report, directive);
-        if state.fallback.is_some() {
-            self.report.error(directive, "try_files before a backend has no counterpart");
-        }
-        let mut action = Action { handler: Handler::Proxy(backend), ..state.action.clone() };
-        for change in &mut action.response_headers {
+        let errors = self.error_routes(state, None);
+        let mut action =
+            Action { handler: Handler::Proxy(backend), errors, ..state.action.clone() };
+        action.options.has_no_timeout = true;
+        self.output.borrow_mut().has_endless_tunnels = true;
+        for change in &mut action.response_headers.changes {
             if let HeaderChange::Set(name, value) = change
                 && state.early_headers.contains(&name.to_ascii_lowercase())
             {
@@ -261,7 +212,7 @@ impl Converter<'_> {
     }
 
     /// Collects the upstream addresses of a `reverse_proxy`, with the scheme of its `transport`.
-    fn upstreams(
+    pub(super) fn upstreams(
         &self,
         directive: &Directive,
         args: &[&str],
@@ -302,42 +253,6 @@ impl Converter<'_> {
         Ok(backend)
     }
 
-    fn file_server(
-        &self,
-        directive: &Directive,
-        args: &[&str],
-        state: &State<'_>,
-    ) -> Result<Action, Unsupported> {
-        if !args.is_empty() {
-            self.report.error(directive, "directories are not listed");
-        }
-        if let Some(hide) =
-            directive.children("hide").find(|it| !it.args.iter().all(|name| is_dot_file(name)))
-        {
-            self.report.error(
-                hide,
-                "only dot files are hidden, so all requests for these files are denied",
-            );
-            return Ok(Action { handler: Handler::status(403), ..Action::default() });
-        }
-        let mut files = Files {
-            root: state.root.clone(),
-            fallback: state.fallback.clone(),
-            ..Files::default()
-        };
-        self.options(directive, |option| {
-            match &*option.name {
-                "root" => files.root = state.constant(option.first())?,
-                "index" => files.index.clone_from(&option.args),
-                "hide" => {}
-                _ => return unknown(),
-            }
-            Ok(())
-        });
-        let action = Action { handler: Handler::Files(files), ..state.action.clone() };
-        Ok(if state.skips_directories { action.without_index() } else { action })
-    }
-
     fn respond(
         &self,
         directive: &Directive,
@@ -358,27 +273,22 @@ impl Converter<'_> {
             if matches!(&*option.name, "body" | "message") { Ok(()) } else { unknown() }
         });
         let (status, body) = (
-            status.unwrap_or(if is_error { 500 } else { 200 }),
+            status.unwrap_or(if is_error { 500 } else { state.error.unwrap_or(200) }),
             if is_error { String::new() } else { state.constant(body)? },
         );
         let is_json = serde_json::from_str::<serde_json::Value>(&body)
             .is_ok_and(|it| it.is_object() || it.is_array());
         let content_type = (!body.is_empty())
             .then(|| if is_json { "application/json" } else { "text/plain; charset=utf-8" }.into());
-        let error_pages = state.action.error_pages.iter().filter(|_| is_error).cloned().collect();
-        Ok(Action {
-            error_pages,
-            ..state.responding(Handler::Respond { status, body, content_type })
-        })
+        let mut action = self.responding(state, Handler::Respond { status, body, content_type });
+        if is_error {
+            action.errors.routes.extend(self.error_routes(state, Some(status)).routes);
+        }
+        Ok(action)
     }
 }
 
-fn is_dot_file(path: &str) -> bool {
-    let name = path.rsplit('/').next().unwrap_or(path);
-    name.starts_with('.') && !matches!(name, "." | "..")
-}
-
-fn unknown<T>() -> Result<T, Unsupported> {
+pub(super) fn unknown<T>() -> Result<T, Unsupported> {
     unsupported("Corelane has no counterpart")
 }
 

@@ -1,15 +1,18 @@
-//! Converts the request matchers and placeholders of a Caddyfile.
+//! Converts the request matchers of a Caddyfile.
 
 use super::directives::State;
+use super::{Converter, error_pages};
 use crate::conditions::Condition;
 use crate::encoded::{Unit, any_case, literal};
-use crate::model::{HeaderChange, Matcher, PathChange, Piece, Text};
+use crate::model::{Auth, HeaderChange, Matcher};
+use crate::path_change::PathChange;
 use crate::path_set::{PathSet, encode, escape};
 use crate::regex::{
-    anchored, for_path, group_number, has_end_anchor, has_start_anchor, with_slash_aliases,
-    without_first_slash,
+    anchored, for_path, has_end_anchor, has_start_anchor, with_slash_aliases, without_first_slash,
 };
 use crate::report::{Directive, Unsupported, unsupported};
+use crate::steps::{Found, TryFiles};
+use crate::text::{PATH, input, matching};
 use crate::{is_hostname, network};
 
 const PRIVATE_RANGES: [&str; 6] =
@@ -78,25 +81,30 @@ fn path_regex(path: &str) -> Result<String, Unsupported> {
 impl State<'_> {
     /// Converts a matcher token (`*`, a path or `@name`) into a condition, and records the capture
     /// groups of its regex.
-    pub(super) fn condition(&mut self, token: &str) -> Result<Condition, Unsupported> {
+    pub(super) fn condition(
+        &mut self,
+        converter: &Converter<'_>,
+        token: &str,
+    ) -> Result<Condition, Unsupported> {
         if !token.starts_with('@') {
             return self.paths(&[token]);
         }
         let definition = self.definitions.iter().rev().find(|it| it.name == token).copied();
         let definition =
             definition.ok_or_else(|| Unsupported(format!("there is no matcher {token}")))?;
-        self.matcher_set(definition, &definition.args())
+        self.matcher_set(converter, definition, &definition.args())
     }
 
     /// Converts the matchers in the block of `parent`, or the single matcher in `words`, into a
     /// condition.
     fn matcher_set(
         &mut self,
+        converter: &Converter<'_>,
         parent: &Directive,
         words: &[&str],
     ) -> Result<Condition, Unsupported> {
         if let Some((name, args)) = words.split_first() {
-            return self.matcher(parent, name, args);
+            return self.matcher(converter, parent, name, args);
         }
         // Matchers of one kind are alternatives.
         let mut kinds: Vec<(String, Vec<Condition>)> = Vec::new();
@@ -111,7 +119,7 @@ impl State<'_> {
                 }
                 name => name.into(),
             };
-            let condition = self.matcher(child, &child.name, &child.args())?;
+            let condition = self.matcher(converter, child, &child.name, &child.args())?;
             match kinds.iter_mut().find(|(its, _)| *its == kind) {
                 Some(_) if matches!(&*child.name, "path_regexp" | "header_regexp" | "protocol") => {
                     return unsupported(format!("{} is repeated", child.name));
@@ -129,6 +137,7 @@ impl State<'_> {
 
     fn matcher(
         &mut self,
+        converter: &Converter<'_>,
         directive: &Directive,
         name: &str,
         args: &[&str],
@@ -137,14 +146,15 @@ impl State<'_> {
             ("not", _) => {
                 // More spellings would make the negation reject fewer requests.
                 let was_guarding = std::mem::take(&mut self.is_guarding);
-                let inner = self.matcher_set(directive, args);
+                let inner = self.matcher_set(converter, directive, args);
                 self.is_guarding = was_guarding;
                 Ok(inner?.negated_if(true))
             }
             ("path", _) => self.paths(args),
             ("path_regexp", [.., regex]) => {
                 let regex = for_path(regex, false, Unit::Char)?;
-                self.captures = Some(regex.clone());
+                self.captures = Some(matching(input(PATH), &regex))
+                    .filter(|_| self.path == PathChange::Unchanged);
                 self.on_path(&regex)
             }
             ("method", [_, ..]) => {
@@ -171,6 +181,9 @@ impl State<'_> {
             }
             ("header", [name, value]) => self.on_header(name, wildcards(&self.constant(value)?)),
             ("header_regexp", [.., name, regex]) => self.on_header(name, anchored(regex, false)),
+            ("query", _) if self.path.changes_query() => {
+                unsupported("it tests a query that is rewritten")
+            }
             ("query", [_, ..]) => {
                 let pairs = args.iter().map(|it| it.split_once('=').unwrap_or((it, "")));
                 Ok(Condition::All(
@@ -181,10 +194,43 @@ impl State<'_> {
             }
             ("remote_ip", [_, ..]) => Ok(Condition::Client(networks(args)?, None)),
             ("client_ip", [_, ..]) => Ok(Condition::Client(networks(args)?, self.trust.clone()?)),
-            ("file", [] | ["{path}"] | ["{path}", "{path}/"]) if directive.block.is_empty() => {
-                Ok(Condition::FileExists { or_directory: args.len() == 2 })
+            ("file", _) => self.file_exists(converter, directive, args),
+            _ if self.error.is_some()
+                && (name == "expression" || name.contains("status_code}")) =>
+            {
+                let words =
+                    [name].into_iter().filter(|it| *it != "expression").chain(args.iter().copied());
+                let expression = words.collect::<Vec<_>>().join(" ");
+                error_pages::holds(&expression, self.error.unwrap_or_default())
+                    .map(Condition::Constant)
             }
             _ => unsupported(format!("the matcher {name} has no counterpart in this form")),
+        }
+    }
+
+    fn file_exists(
+        &self,
+        converter: &Converter<'_>,
+        matcher: &Directive,
+        args: &[&str],
+    ) -> Result<Condition, Unsupported> {
+        let (mut root, mut candidates) = (self.root.clone(), args.to_vec());
+        for option in &matcher.block {
+            match (&*option.name, option.first()) {
+                ("root", dir) => root = self.constant(dir)?,
+                ("try_files", _) => candidates.extend(option.args()),
+                ("try_policy", _) => {}
+                (name, _) => return unsupported(format!("the option {name} has no counterpart")),
+            }
+        }
+        match converter.file_test((matcher, &root), &candidates, self)? {
+            _ if self.path != PathChange::Unchanged => {
+                unsupported("it tests a path that is rewritten")
+            }
+            TryFiles { otherwise: Some(_), .. } => {
+                unsupported("a matcher cannot end with a status")
+            }
+            test => Ok(Condition::FileExists(TryFiles { found: Found::Continue, ..test })),
         }
     }
 
@@ -197,7 +243,7 @@ impl State<'_> {
         let on_any = |regexes: &[String]| self.on_path(&format!("(?i:{})", regexes.join("|")));
         let written = match paths {
             ["*" | "/*"] => return Ok(Condition::Constant(true)),
-            ["/"] if self.action.path == PathChange::Unchanged => {
+            ["/"] if self.path == PathChange::Unchanged => {
                 return PathSet::exact("/").map(Condition::path);
             }
             _ => on_any(&regexes)?,
@@ -215,7 +261,7 @@ impl State<'_> {
     /// Whether all paths of `matcher` have lost their first slash with a stripped prefix, as
     /// `/v1admin` has with `/v1`.
     pub(super) fn lacks_first_slash(&self, matcher: &Matcher) -> bool {
-        let PathChange::Prefix { from, to } = &self.action.path else { return false };
+        let PathChange::Prefix { from, to } = &self.path else { return false };
         let glued = PathSet::pattern(format!("(?i:{})[^/].*", literal(from)));
         to.is_empty() && glued.is_ok_and(|glued| matcher.path.is_subset(&glued))
     }
@@ -223,7 +269,7 @@ impl State<'_> {
     /// Builds a condition that tests the current request path against `regex`.
     pub(super) fn on_path(&self, regex: &str) -> Result<Condition, Unsupported> {
         let original = |regex: String| PathSet::pattern(regex).map(Condition::path);
-        match &self.action.path {
+        match &self.path {
             change @ PathChange::Constant(_) => Condition::path_after(change, regex),
             _ if self.is_path_unknown => unsupported("it tests a path that may be rewritten"),
             PathChange::Prefix { from, to } if to.is_empty() && !has_start_anchor(regex) => {
@@ -238,12 +284,8 @@ impl State<'_> {
                 let paths = rests.map(|rest| original(format!("(?i:{})(?:{rest})", literal(from))));
                 paths.collect::<Result<_, _>>().map(Condition::any)
             }
-            PathChange::Pattern(pattern, target)
-                if target.0 == [Piece::Capture(1)]
-                    && pattern.starts_with("(.*)")
-                    && !has_end_anchor(regex) =>
-            {
-                original(format!("(?:{regex}){}", &pattern["(.*)".len()..]))
+            PathChange::StripSuffix(suffix) if !has_end_anchor(regex) => {
+                original(format!("(?:{regex}){suffix}"))
             }
             change => Condition::path_after(change, regex),
         }
@@ -251,86 +293,17 @@ impl State<'_> {
 
     /// Builds a condition that tests a request header, as earlier directives have left it.
     fn on_header(&self, name: &str, regex: String) -> Result<Condition, Unsupported> {
-        match self.action.request_headers.iter().find(|it| it.name().eq_ignore_ascii_case(name)) {
+        let is_copied = |auth: &Auth| matches!(auth, Auth::Forward(it) if it.response_headers.iter().any(|it| it.eq_ignore_ascii_case(name)));
+        let headers = &self.action.request_headers;
+        if self.action.auth.iter().any(is_copied)
+            || headers.rules.iter().any(|it| it.name.eq_ignore_ascii_case(name))
+        {
+            return unsupported(format!("it tests {name}, which an earlier directive sets"));
+        }
+        match headers.changes.iter().find(|it| it.name().eq_ignore_ascii_case(name)) {
             None => Condition::has_header(name, regex),
             Some(HeaderChange::Remove(_)) => Ok(Condition::Constant(false)),
             Some(_) => unsupported(format!("it tests {name}, which request_header has changed")),
         }
-    }
-
-    /// Converts a Caddyfile argument into a template, in which its placeholders become variables.
-    pub(super) fn text(&self, argument: &str) -> Result<Text, Unsupported> {
-        let argument = argument.replace("?{query}", "{?query}");
-        let (mut pieces, mut rest) = (Vec::new(), argument.as_str());
-        let is_name = |name: &str| {
-            !name.is_empty()
-                && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-?$".contains(c))
-        };
-        while let Some((before, after)) = rest.split_once('{') {
-            pieces.push(Piece::Literal(before.into()));
-            // Other braces are text, as in JSON.
-            let placeholder = after.split_once('}').filter(|(name, _)| is_name(name));
-            pieces.extend(
-                placeholder.map_or(Ok(vec![Piece::Literal("{".into())]), |(name, _)| {
-                    self.placeholder(name)
-                })?,
-            );
-            rest = placeholder.map_or(after, |(_, rest)| rest);
-        }
-        pieces.push(Piece::Literal(rest.into()));
-        Ok(pieces.into_iter().collect())
-    }
-
-    /// Expands an argument to a constant string. Fails if the argument depends on the request.
-    pub(super) fn constant(&self, argument: &str) -> Result<String, Unsupported> {
-        let text = self.text(argument)?;
-        text.constant()
-            .map(String::from)
-            .ok_or_else(|| Unsupported(format!("{argument} depends on the request")))
-    }
-
-    fn placeholder(&self, name: &str) -> Result<Vec<Piece>, Unsupported> {
-        let variable = |name: &str| Piece::Variable(name.into());
-        let short = name.strip_prefix("http.request.").unwrap_or(name);
-        let piece = match (short, short.split_once('.')) {
-            ("uri", _) => return Ok(vec![Piece::Path, Piece::Query]),
-            ("path" | "uri.path", _) => Piece::Path,
-            ("?query", _) => Piece::Query,
-            ("host" | "scheme" | "method", _) => variable(short),
-            ("hostport", _) => variable("header:host"),
-            ("remote_host" | "remote.host" | "remote" | "client_ip" | "http.vars.client_ip", _) => {
-                variable("client.address")
-            }
-            ("uuid", _) => variable("request.id"),
-            ("port" | "server_port", _) => Piece::Literal(self.address.port.to_string()),
-            (_, Some(("header", name))) => {
-                variable(&format!("header:{}", name.to_ascii_lowercase()))
-            }
-            (_, Some(("query", name))) => variable(&format!("query:{name}")),
-            (_, Some(("env", name))) => {
-                Piece::Literal(std::env::var(name).or_else(|_| {
-                    unsupported(format!("the environment variable {name} is not set"))
-                })?)
-            }
-            _ if name.starts_with("re.") || name.starts_with("http.regexp.") => {
-                let group = name.rsplit('.').next().unwrap_or_default();
-                let number =
-                    group.parse().ok().or_else(|| group_number(self.captures.as_ref()?, group));
-                Piece::Capture(
-                    number.filter(|_| self.captures.is_some()).ok_or_else(|| {
-                        Unsupported(format!("{{{name}}} is no group of path_regexp"))
-                    })?,
-                )
-            }
-            _ => match name.strip_prefix('$') {
-                Some(name) => {
-                    return unsupported(format!("the environment variable {name} is not set"));
-                }
-                None => {
-                    return unsupported(format!("the placeholder {{{name}}} has no counterpart"));
-                }
-            },
-        };
-        Ok(vec![piece])
     }
 }

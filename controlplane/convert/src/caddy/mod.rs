@@ -1,21 +1,28 @@
 //! Converts a Caddyfile: its global options and sites, with their addresses and certificates.
 
+mod auth;
 mod directives;
 mod error_pages;
+mod files;
 mod handlers;
+mod headers;
 mod matchers;
 mod order;
 mod parse;
 mod paths;
+mod placeholders;
 mod real_ip;
 
 use std::cell::{Cell, RefCell};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::path::Path;
 
-use super::model::{Action, Conversion, Handler, Matcher, Piece, Rule, Site};
+use super::continuations::Continuations;
+use super::model::{Action, Conversion, Handler, Matcher, Rule, Site};
+use super::path_change::Redirect;
 use super::path_set::{PathSet, escape};
 use super::report::{Directive, Report, SyntaxError, Unsupported, unsupported};
+use super::text::{Part, REQUEST_URI, Text, Variable};
 use super::{common_address, is_hostname, restrict_to_address};
 
 /// Global options that only tune Caddy itself, and need no conversion.
@@ -52,6 +59,10 @@ struct Converter<'a> {
     /// can double the number of steps.
     steps: Cell<usize>,
     options: Options,
+    /// The Caddyfile.
+    path: &'a Path,
+    /// The named rules of the current site.
+    named: Continuations,
 }
 
 /// The global options that affect sites.
@@ -102,14 +113,22 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
         order: Vec::new(),
         servers: Vec::new(),
     };
-    let mut converter =
-        Converter { report, output: RefCell::default(), steps: Cell::new(0), options };
+    let (output, steps, named) = Default::default();
+    let mut converter = Converter { report, output, steps, options, path, named };
     global.iter().flatten().for_each(|option| converter.global_option(option));
     let addresses: Vec<_> = blocks.iter().flat_map(|block| converter.addresses(block)).collect();
     let bound: Vec<_> = addresses.iter().flat_map(|it| converter.bind(it.block)).collect();
     converter.output.borrow_mut().bind = common_address(&bound);
     converter.convert_sites(&addresses);
     Ok(converter.output.into_inner())
+}
+
+/// The address of a site without `bind`, which has both families if this machine has IPv6.
+fn any_address() -> IpAddr {
+    match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)) {
+        Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
+        Err(_) => Ipv4Addr::UNSPECIFIED.into(),
+    }
 }
 
 fn ip_addresses(directive: &Directive) -> Result<Vec<IpAddr>, Unsupported> {
@@ -166,7 +185,7 @@ impl Converter<'_> {
         let own = block.children("bind").flat_map(|it| {
             self.report.check(it, ip_addresses(it)).unwrap_or(vec![Ipv6Addr::LOCALHOST.into()])
         });
-        let all = [own.collect(), self.options.bind.clone(), vec![Ipv4Addr::UNSPECIFIED.into()]];
+        let all = [own.collect(), self.options.bind.clone(), vec![any_address()]];
         all.into_iter().find(|it| !it.is_empty()).unwrap_or_default()
     }
 
@@ -272,6 +291,9 @@ impl Converter<'_> {
             address.block.children("tls").flat_map(|it| &it.block).filter(|_| address.is_tls)
         {
             match &*option.name {
+                "protocols" if option.first() == "tls1.3" => {
+                    self.report.error(option, "Corelane accepts TLS 1.2 and 1.3")
+                }
                 "protocols" | "ciphers" | "curves" | "alpn" | "key_type" => {
                     self.report.tuning(option)
                 }
@@ -315,6 +337,7 @@ impl Converter<'_> {
 
     fn add_site(&self, address: &Address<'_>, port: u16, certificate: Option<(String, String)>) {
         let (host, rules) = (address.host.clone(), self.rules(address));
+        let named = self.named.take(&rules, Vec::new());
         let is_automatic = address.is_tls && matches!(self.certificate(address), Ok(None));
         let sites = &mut self.output.borrow_mut().sites;
         match sites.iter().find(|it| {
@@ -326,7 +349,7 @@ impl Converter<'_> {
                 address.block,
                 format!("port {port} has another site with this host, or with another protocol"),
             ),
-            None => sites.push(Site { port, certificate, host, is_automatic, rules }),
+            None => sites.push(Site { port, certificate, host, is_automatic, rules, named }),
         }
     }
 
@@ -352,7 +375,7 @@ impl Converter<'_> {
             let (replaced, kept): (Vec<_>, Vec<_>) =
                 std::mem::take(sites).into_iter().partition(is_replaced);
             *sites = kept;
-            let is_redirect = |it: &Rule| matches!(it.action.handler, Handler::Redirect { .. });
+            let is_redirect = |it: &Rule| matches!(it.action.handler, Handler::Redirect(_));
             let changed = replaced
                 .iter()
                 .filter(|it| !it.rules.iter().all(is_redirect))
@@ -413,18 +436,10 @@ impl Converter<'_> {
             } else {
                 format!(":{}", address.port)
             };
-            let target = [
-                Piece::Literal("https://".into()),
-                Piece::Variable("host".into()),
-                Piece::Literal(explicit),
-                Piece::Path,
-                Piece::Query,
-            ];
-            let handler = Handler::Redirect {
-                status: 308,
-                target: target.into_iter().collect(),
-                pattern: None,
-            };
+            let host = Part::Variable(Variable::Host);
+            let target =
+                Text::of([Part::Text("https://".into()), host, Part::Text(explicit), REQUEST_URI]);
+            let handler = Handler::Redirect(Redirect { status: 308, target, keeps_query: false });
             let rules = Matcher::all().rule(Action { handler, ..Action::default() });
             sites.push(Site {
                 port,
@@ -432,6 +447,7 @@ impl Converter<'_> {
                 host: address.host.clone(),
                 is_automatic: false,
                 rules,
+                named: Vec::new(),
             });
         }
     }

@@ -1,11 +1,13 @@
 //! Converts the directives of a Caddyfile that redirect a request or change its path.
 
-use super::directives::State;
-use crate::encoded::{Unit, literal, translate};
-use crate::model::{Handler, PathChange, Piece, Text};
+use super::directives::{State, split_matcher};
+use crate::encoded::{Unit, literal, rewritten};
+use crate::model::Handler;
+use crate::path_change::{PathChange, Redirect};
 use crate::path_set::{encode, escape};
-use crate::regex::group_number;
-use crate::report::{Unsupported, unsupported};
+use crate::regex::{group_names, simplified};
+use crate::report::{Directive, Unsupported, unsupported};
+use crate::text::{PATH, Part, SEARCH, Template};
 
 pub(super) fn redirect(args: &[&str], state: &State<'_>) -> Result<Handler, Unsupported> {
     let (target, status) = match *args {
@@ -14,90 +16,108 @@ pub(super) fn redirect(args: &[&str], state: &State<'_>) -> Result<Handler, Unsu
         [target, status] => (target, status.parse().unwrap_or(0)),
         _ => return unsupported("wrong number of arguments"),
     };
-    let target = state.text(target)?;
-    let uses_path = target.0.iter().any(|it| matches!(it, Piece::Path | Piece::Capture(_)));
-    match &state.action.path {
-        PathChange::Prefix { from, to }
-            if to.is_empty() && uses_path && state.captures.is_none() =>
-        {
-            let target = target
-                .0
-                .into_iter()
-                .map(|it| if it == Piece::Path { Piece::Capture(1) } else { it })
-                .collect();
-            Handler::Redirect {
-                status,
-                target,
-                pattern: Some(format!("(?i:{})(.*)", literal(from))),
+    Redirect::new(status, state.value(target)?, false).map(Handler::Redirect)
+}
+
+/// Whether a directive depends on the current path or query, apart from its matcher.
+pub(super) fn reads_target(directive: &Directive) -> bool {
+    let placeholders =
+        ["{path", "{uri", "{query", "{?query", "{http.request.uri", "{re.", "{http.regexp."];
+    directive.name == "forward_auth"
+        || directive.any_argument(&|argument| placeholders.iter().any(|it| argument.contains(it)))
+}
+
+/// The rewrite of a directive that changes the path. `None` for other directives.
+pub(super) fn path_change(
+    directive: &Directive,
+    state: &State<'_>,
+) -> Option<Result<PathChange, Unsupported>> {
+    let (token, args) = split_matcher(directive);
+    Some(match (&*directive.name, &args[..]) {
+        ("handle_path", _) => {
+            let from = encode(token.trim_end_matches('*').trim_end_matches('/'));
+            Ok(PathChange::Prefix { from, to: String::new() })
+        }
+        ("uri", _) => uri_change(&args),
+        ("rewrite", [target]) => state.text(target).and_then(|mut text| {
+            // A target without a path or without a query keeps that of the request.
+            if target.starts_with('?') {
+                text.template.0.insert(0, PATH);
             }
-            .checked()
+            PathChange::to(&text, !target.contains('?') && !text.parts().contains(&SEARCH))
+        }),
+        ("rewrite", _) => unsupported("wrong number of arguments"),
+        ("reverse_proxy", _) => return path_change(directive.children("rewrite").last()?, state),
+        _ => return None,
+    })
+}
+
+impl State<'_> {
+    pub(super) fn change_path(&mut self, change: PathChange) -> Result<(), Unsupported> {
+        match &change {
+            PathChange::Constant(path) => {
+                self.directories.push(escape(&encode(path.trim_end_matches('/'))))
+            }
+            PathChange::Pattern { target, .. }
+                if !matches!(target.0.last(), Some(Part::Group(_))) =>
+            {
+                self.directories.push(".*".into());
+            }
+            _ => {}
         }
-        path if uses_path && *path != PathChange::Unchanged => {
-            unsupported("it uses a path that is already rewritten")
-        }
-        _ => Handler::Redirect { status, target, pattern: state.captures.clone() }.checked(),
+        let both = self.path.then(change);
+        self.path = both.ok_or_else(|| Unsupported("the path is already rewritten".into()))?;
+        self.mapped.retain(|(_, value)| !value.uses_target());
+        (self.is_rewritten, self.captures) = (true, None);
+        Ok(())
     }
 }
 
-pub(super) fn uri_change(args: &[&str]) -> Result<PathChange, Unsupported> {
-    let between =
-        |text: &str| Text(vec![Piece::Capture(1), Piece::Literal(text.into()), Piece::Capture(2)]);
+/// Parses a replacement in the syntax of Go, whose groups are those of `regex`.
+pub(super) fn replacement(
+    text: &str,
+    regex: &str,
+    literal: impl Fn(&str) -> Result<Template, Unsupported>,
+) -> Result<Template, Unsupported> {
+    let (mut pieces, groups) = (text.split('$'), group_names(regex));
+    let mut parts = literal(pieces.next().unwrap_or_default())?.0;
+    for piece in pieces {
+        let end =
+            piece.find(|it: char| !it.is_ascii_alphanumeric() && it != '_').unwrap_or(piece.len());
+        let in_braces = piece.strip_prefix('{').and_then(|it| it.split_once('}'));
+        let (name, rest) = in_braces.unwrap_or(piece.split_at(end));
+        let group = groups.iter().find(|(own, _)| own == name).map(|(_, number)| *number);
+        let group = group.or((name == "0").then_some(0));
+        parts.push(Part::Group(group.ok_or_else(|| Unsupported(format!("${name} is no group")))?));
+        parts.extend(literal(rest)?.0);
+    }
+    Ok(parts.into_iter().collect())
+}
+
+fn uri_change(args: &[&str]) -> Result<PathChange, Unsupported> {
+    let pattern = |pattern, target| Ok(PathChange::Pattern { pattern, target, keeps_query: true });
+    let is_plain = !args.concat().contains(['{', '?']);
     match *args {
-        ["strip_prefix", prefix] => Ok(PathChange::Prefix {
+        ["strip_prefix", prefix] if is_plain => Ok(PathChange::Prefix {
             from: encode(&format!("/{}", prefix.trim_matches('/'))),
             to: String::new(),
         }),
-        ["strip_suffix", suffix] => Ok(PathChange::Pattern(
-            format!("(.*)(?i:{})", literal(&encode(suffix))),
-            Text(vec![Piece::Capture(1)]),
-        )),
-        ["replace", old, new] if !args.concat().contains(['{', '?']) => {
-            Ok(PathChange::ReplaceAll { first: Box::default(), old: old.into(), new: new.into() })
+        ["strip_suffix", suffix] if is_plain => {
+            Ok(PathChange::StripSuffix(format!("(?i:{})", literal(&encode(suffix)))))
         }
-        ["replace", old, new, "1"] if !args.concat().contains(['{', '?']) => {
-            Ok(PathChange::Pattern(format!("(.*?){}(.*)", escape(old)), between(new)))
+        ["replace", old, new] if is_plain => {
+            Ok(PathChange::ReplaceAll { old: old.into(), new: new.into() })
         }
-        ["path_regexp", regex, replacement] if regex.starts_with('^') => {
-            let mut parts = replacement.split('$');
-            let mut pieces = vec![Piece::Literal(parts.next().unwrap_or_default().into())];
-            for part in parts {
-                let (number, rest) = part
-                    .strip_prefix('{')
-                    .and_then(|it| it.split_once('}'))
-                    .or(part.split_at_checked(1))
-                    .unwrap_or_default();
-                pieces.extend([
-                    Piece::Capture(
-                        number.parse().or_else(|_| unsupported("groups must have numbers"))?,
-                    ),
-                    Piece::Literal(rest.into()),
-                ]);
-            }
-            // The rest of the path, after the match, stays.
-            let pattern = translate(&format!("(?:{})(?<rest>.*)", &regex[1..]), Unit::Char)?;
-            pieces.extend(group_number(&pattern, "rest").map(Piece::Capture));
-            Ok(PathChange::Pattern(pattern, pieces.into_iter().collect()))
+        ["replace", old, new, "1"] if is_plain => {
+            pattern(escape(&encode(old)), Template::literal(new))
+        }
+        ["path_regexp", regex, text] if regex.starts_with('^') || regex.ends_with('$') => {
+            let target = replacement(text, regex, |text| match text.contains(['{', '?']) {
+                true => unsupported("its replacement has a placeholder or a query"),
+                false => Ok(Template::literal(text)),
+            })?;
+            pattern(rewritten(&simplified(regex), Unit::Char, true)?, target)
         }
         _ => unsupported("this change of the URI has no counterpart"),
     }
-}
-
-/// Converts `try_files` by recording the fallback file for requests whose file does not exist.
-pub(super) fn try_files(args: &[&str], state: &mut State<'_>) -> Result<(), Unsupported> {
-    let is_own = |it: &&str| {
-        matches!(*it, "{path}" | "{path}/" | "{path}/index.html" | "{uri}" | "{uri}/" | "=404")
-    };
-    let (constant, others): (Vec<&str>, Vec<&str>) =
-        args.iter().filter(|it| !is_own(it)).partition(|it| !it.contains(['{', '=', '?']));
-    let file = constant.first().map(|it| format!("/{}", it.trim_start_matches('/')));
-    match file {
-        Some(file) if !args.first().is_some_and(is_own) && others.is_empty() => {
-            state.change_path(PathChange::Constant(file))?
-        }
-        file => {
-            state.skips_directories = file.is_some() && !args.iter().any(|it| it.contains("}/"));
-            state.fallback = file;
-        }
-    }
-    others.first().map_or(Ok(()), |other| unsupported(format!("{other} is not tried")))
 }

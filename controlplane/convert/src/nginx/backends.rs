@@ -3,20 +3,38 @@
 use super::Converter;
 use super::locations::{Kind, kind_of};
 use super::scope::{Scope, seconds};
-use crate::headers::request_header;
-use crate::model::{Action, Backend, Handler, HeaderChange, PathChange, Piece, Text};
-use crate::path_set::{PathSet, encode_decoded};
+use crate::model::{Action, Backend, Handler, HeaderChange, Options};
+use crate::path_change::PathChange;
+use crate::path_set::encode_decoded;
 use crate::report::{Directive, Unsupported, unsupported};
+use crate::steps::Step;
+use crate::text::{Part, REQUEST_URI, Template, Text, Variable};
+
+/// The default of `proxy_read_timeout`, in seconds.
+const READ_TIMEOUT: u64 = 60;
+
+/// Whether nginx may choose a location of `block` for another path than the client's.
+fn changes_paths(block: &Directive) -> bool {
+    let changes = |it: &Directive| match &*it.name {
+        "rewrite" | "internal" => true,
+        "try_files" | "error_page" => {
+            it.args.last().is_some_and(|last| !last.starts_with(['@', '=']))
+        }
+        _ => changes_paths(it),
+    };
+    block.block.iter().any(changes)
+}
 
 impl Converter<'_> {
+    /// `is_rewritten` says that a `rewrite` with `break` has matched.
     pub(super) fn proxy(
         &self,
         scope: &Scope<'_>,
         pass: &Directive,
-        path: &PathChange,
+        is_rewritten: bool,
     ) -> Result<Action, Unsupported> {
-        let mut target = scope.text(pass.first())?.0.into_iter();
-        let Some(Piece::Literal(start)) = target.next() else {
+        let mut target = scope.text_for_site(pass.first())?;
+        let Some(Part::Text(start)) = target.parts().first().cloned() else {
             return unsupported("the backend depends on the request");
         };
         let (scheme, address) = match (&*pass.name, start.split_once("://")) {
@@ -32,83 +50,71 @@ impl Converter<'_> {
         let (server, uri) = match address.strip_prefix("unix:").map(|socket| socket.find(':')) {
             Some(Some(end)) => (&address[..end + 5], &address[end + 6..]),
             Some(None) => (address, ""),
-            None => address.split_at(address.find('/').unwrap_or(address.len())),
+            None => address.split_at(address.find(['/', '?']).unwrap_or(address.len())),
         };
-        let uri: Text = [Piece::Literal(uri.into())].into_iter().chain(target).collect();
-        let path = self.backend_path(scope, pass, path, &uri)?;
-        let handler = Handler::Proxy(self.backend(scope, scheme, server)?);
-        let mut action = Action {
-            path,
-            intercepts_errors: scope.is_on("proxy_intercept_errors"),
-            drops_underscore_headers: !scope.is_on("underscores_in_headers")
-                && scope.setting("ignore_invalid_headers").is_none_or(|it| it.first() != "off"),
-            ..self.responding(scope, handler)
-        };
-        let own_host = if server.starts_with("unix:") {
+        target.template.0[0] = Part::Text(uri.into());
+        let uri = Text::joined([target])?;
+        let steps = vec![Step::Rewrite(backend_path(scope, pass, &uri, is_rewritten)?)];
+        let mut action =
+            self.responding(scope, Handler::Proxy(self.backend(scope, scheme, server)?));
+        let is_socket = server.starts_with("unix:");
+        let default_port = if scheme == "https" { ":443" } else { ":80" };
+        let own_host = if is_socket {
             "localhost"
         } else {
-            server.strip_suffix(":80").unwrap_or(server)
+            server.strip_suffix(default_port).unwrap_or(server)
         };
         self.proxy_headers(scope, pass, own_host, &mut action);
-        let keeps_redirects = scope.setting("proxy_redirect").is_some_and(|it| it.first() == "off");
-        if !keeps_redirects
-            && action
-                .request_headers
-                .contains(&HeaderChange::Set("Host".into(), Text::literal(own_host)))
-        {
-            self.report
-                .note(pass, format!("redirects of the backend to {own_host} are not rewritten"));
+        action.options = self.proxy_options(scope, pass, action.options);
+        if pass.name == "proxy_pass" {
+            let url = Some(pass.first()).filter(|it| !it.contains('$') && !is_socket);
+            self.edit_backend_response(scope, url, &mut action.response_headers);
+            action.errors.includes_backends = scope.is_on("proxy_intercept_errors");
+            action.cache = self.cache(scope);
         }
         if scheme == "https" {
             self.report
                 .note(pass, "the backend's certificate is verified; --upstream-ca adds its CA");
         }
+        Ok(Action { steps, ..action })
+    }
+
+    fn proxy_options(&self, scope: &Scope<'_>, pass: &Directive, options: Options) -> Options {
+        let is_http = pass.name == "proxy_pass";
         if let Some(timeout) = scope.setting("proxy_read_timeout") {
+            let own = self.report.check(timeout, seconds(timeout.first())).unwrap_or(READ_TIMEOUT);
+            if own != READ_TIMEOUT {
+                self.report.note(
+                    timeout,
+                    "all backends get the longest of these timeouts, and at least 60 s",
+                );
+            }
             let longest = &mut self.output.borrow_mut().response_timeout;
-            *longest =
-                self.report.check(timeout, seconds(timeout.first())).unwrap_or(0).max(*longest);
+            *longest = own.max(*longest);
         }
-        Ok(action)
+        let buffers_body = is_http && !scope.is_off("proxy_request_buffering");
+        if buffers_body && options.max_body_bytes.is_none_or(|limit| limit > 1 << 20) {
+            self.report
+                .note(pass, "request bodies are buffered in memory; those over 1 MiB are streamed");
+        } else if buffers_body {
+            self.report.note(
+                pass,
+                "request bodies are buffered in memory, and streamed while that is full",
+            );
+        }
+        let mut ignored =
+            scope.inherited(&["proxy_ignore_headers"]).into_iter().flat_map(Directive::args);
+        Options {
+            drops_underscore_headers: !scope.is_on("underscores_in_headers")
+                && !scope.is_off("ignore_invalid_headers"),
+            follows_accel_redirect: is_http
+                && !ignored.any(|it| it.eq_ignore_ascii_case("x-accel-redirect")),
+            buffers_body,
+            ..options
+        }
     }
 
-    /// Applies the URI of a `proxy_pass` to `path`, the result of the rewrites before it.
-    fn backend_path(
-        &self,
-        scope: &Scope<'_>,
-        pass: &Directive,
-        path: &PathChange,
-        uri: &Text,
-    ) -> Result<PathChange, Unsupported> {
-        let own = scope.levels.iter().rev().find(|level| level.name == "location");
-        Ok(match (uri.constant(), own.map(|own| kind_of(own))) {
-            (Some(""), _) => path.clone(),
-            _ if uri.0 == [Piece::Path, Piece::Query] && pass.first().contains("request_uri") => {
-                PathChange::Unchanged
-            }
-            (Some(uri), Some((Kind::Prefix | Kind::PrefixBeforeRegex | Kind::Exact, prefix)))
-                if !pass.first().contains('$') && !uri.contains('?') =>
-            {
-                // After `rewrite ... break`, nginx ignores the URI.
-                let is_kept = uri == prefix
-                    || *path != PathChange::Unchanged
-                        && !path.results()?.is_subset(&PathSet::prefix(prefix)?);
-                if is_kept {
-                    path.clone()
-                } else {
-                    path.then(PathChange::Prefix { from: encode_decoded(prefix), to: uri.into() })?
-                }
-            }
-            _ => {
-                if !uri.0.contains(&Piece::Query) {
-                    self.report
-                        .note(pass, "the backend also gets the query, which nginx drops here");
-                }
-                path.then(PathChange::to(scope.captures.as_deref(), uri)?)?
-            }
-        })
-    }
-
-    fn backend(
+    pub(super) fn backend(
         &self,
         scope: &Scope<'_>,
         scheme: &str,
@@ -160,7 +166,10 @@ impl Converter<'_> {
             level.children("include").any(|it| it.first().ends_with("proxy_params"))
         };
         if !scope.levels.iter().any(has_params) {
-            action.request_headers.push(HeaderChange::Set("Host".into(), Text::literal(own_host)));
+            action
+                .request_headers
+                .changes
+                .push(HeaderChange::Set("Host".into(), Template::literal(own_host)));
         }
         let name = if pass.name == "grpc_pass" { "grpc_set_header" } else { "proxy_set_header" };
         for directive in scope.inherited(&[name]) {
@@ -173,21 +182,52 @@ impl Converter<'_> {
             {
                 continue;
             }
-            let value = scope.text(&value.replace("$proxy_host", own_host));
-            let is_forwarding = name.to_ascii_lowercase().starts_with("x-forwarded-")
-                && scope.levels[0]
-                    .children("map")
-                    .any(|map| map.args.get(1) == directive.args.get(1));
-            if is_forwarding {
-                self.report.note(directive, "Corelane sets this header itself; --trusted-proxy keeps the value of a proxy in front");
-            } else {
-                self.report.check(directive, request_header(action, name, value));
+            let value = scope.choice(&value.replace("$proxy_host", own_host));
+            let is_copy = |text: &Text| match text.parts() {
+                [Part::Variable(Variable::Header(own))] => {
+                    own.eq_ignore_ascii_case(name) && own != "host"
+                }
+                _ => false,
+            };
+            // The header may come from an authentication service, and is then passed only if it is named.
+            if let Ok([(_, text)]) = value.as_deref()
+                && is_copy(text)
+            {
+                action
+                    .request_headers
+                    .changes
+                    .push(HeaderChange::Set(name.into(), text.template.clone()));
+                continue;
+            }
+            self.report.check(directive, action.request_headers.set_in_request(name, value));
+        }
+    }
+}
+
+/// The rewrite that the `uri` of a `proxy_pass` stands for.
+fn backend_path(
+    scope: &Scope<'_>,
+    pass: &Directive,
+    uri: &Text,
+    is_rewritten: bool,
+) -> Result<PathChange, Unsupported> {
+    Ok(match (uri.constant(), scope.location().map(kind_of)) {
+        (Some(""), _) => PathChange::Unchanged,
+        _ if uri.parts() == [REQUEST_URI] && !changes_paths(scope.server()) => {
+            PathChange::Unchanged
+        }
+        (Some(uri), Some((Kind::Prefix | Kind::PrefixBeforeRegex | Kind::Exact, prefix)))
+            if !pass.first().contains('$') =>
+        {
+            match uri {
+                // After `rewrite ... break`, nginx ignores the URI.
+                _ if is_rewritten || uri == prefix => PathChange::Unchanged,
+                _ if uri.contains('?') => {
+                    return unsupported("the path would be appended to its query");
+                }
+                _ => PathChange::Prefix { from: encode_decoded(prefix), to: uri.into() },
             }
         }
-        let hidden = scope
-            .inherited(&["proxy_hide_header"])
-            .into_iter()
-            .map(|it| HeaderChange::Remove(it.first().into()));
-        action.response_headers.splice(..0, hidden);
-    }
+        _ => PathChange::to(uri, false)?,
+    })
 }

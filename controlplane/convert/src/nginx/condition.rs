@@ -1,15 +1,20 @@
 //! Converts the condition of an `if`.
 
+use documents::nginx;
+
 use super::Converter;
+use super::maps::source_input;
 use super::scope::Scope;
 use crate::conditions::Condition;
 use crate::encoded::{Unit, translate};
-use crate::model::{PathChange, Piece};
+use crate::file_root::FileRoot;
 use crate::path_set::{PathSet, escape};
-use crate::received::first_argument;
+use crate::received::{first_argument, first_argument_matching};
 use crate::regex::{anchored, for_host_header};
 use crate::report::{Directive, Unsupported, unsupported};
-use crate::{is_hostname, network};
+use crate::steps::{Found, TryFiles};
+use crate::text::{Input, PATH, Part, QUERY, REQUEST_URI, Text, Variable, found_in, input};
+use crate::{absolute, is_hostname, network};
 
 /// The comparison of a variable in an `if`, without its negation.
 struct Comparison<'a> {
@@ -21,13 +26,12 @@ struct Comparison<'a> {
 }
 
 impl Converter<'_> {
-    /// Converts the condition of the `if` in `step`, for requests whose path has been changed by
-    /// `path`. If it matches the path against a regex, makes that regex's capture groups available
-    /// in `inner`, the scope of the `if` block.
+    /// Converts the condition of the `if` in `step`. The groups of its regex become available in
+    /// `inner`, the scope of the `if` block.
     pub(super) fn condition(
         &self,
         step: &Directive,
-        (scope, path): (&Scope<'_>, &PathChange),
+        scope: &Scope<'_>,
         inner: &mut Scope<'_>,
     ) -> Result<Condition, Unsupported> {
         let mut words = step.args();
@@ -40,18 +44,8 @@ impl Converter<'_> {
         }
         let words = words.strip_prefix(&[""]).unwrap_or(&words);
         let (variable, operator, value) = match *words {
-            [test @ ("-f" | "-e" | "!-f" | "!-e"), "$request_filename" | "$document_root$uri"] => {
-                let exists = match path {
-                    // The target of a rewrite is expected to exist.
-                    PathChange::Constant(_) => Condition::Constant(true),
-                    _ => Condition::FileExists { or_directory: test.ends_with('e') },
-                };
-                return Ok(exists.negated_if(test.starts_with('!')));
-            }
-            // A switch such as a maintenance page, which is normally absent.
-            [test @ ("-f" | "-e"), file] if !file.replace("$document_root", "").contains('$') => {
-                self.report.error(step, format!("{test} {file} is taken as false"));
-                return Ok(Condition::Constant(false));
+            [test @ ("-f" | "-d" | "-e" | "!-f" | "!-d" | "!-e"), file] => {
+                return Ok(self.file_exists(scope, test, file)?.negated_if(test.starts_with('!')));
             }
             [variable] => (variable, "!~", "^0?$"),
             [variable, operator] if variable.starts_with('$') => (variable, operator, ""),
@@ -63,71 +57,126 @@ impl Converter<'_> {
             "~" | "~*" => (anchored(value, operator.ends_with('*')), None),
             _ => return unsupported(format!("the operator {operator} has no counterpart")),
         };
+        let mut with_groups = inner.clone();
         let condition =
-            self.compare(Comparison { variable, regex, value }, (scope, path), inner)?;
+            self.compare(Comparison { variable, regex, value }, scope, &mut with_groups)?;
+        if operator.starts_with('~') {
+            *inner = with_groups;
+        }
         Ok(condition.negated_if(operator.starts_with('!')))
+    }
+
+    fn file_exists(
+        &self,
+        scope: &Scope<'_>,
+        test: &str,
+        file: &str,
+    ) -> Result<Condition, Unsupported> {
+        let endings: &[&str] = match test.trim_start_matches('!') {
+            "-f" => &[""],
+            "-d" => &["/"],
+            _ => &["", "/"],
+        };
+        let below = |name: &str| {
+            file.strip_prefix(&format!("${name}")).or(file.strip_prefix(&format!("${{{name}}}")))
+        };
+        let (root, path) =
+            match (scope.constant(file), below("request_filename"), below("document_root")) {
+                // The root is the file itself, which may then have any name.
+                (Ok(file), ..) => {
+                    let dir = absolute(self.dir, &file);
+                    (
+                        FileRoot { dir, strip_prefix: "/file".into(), link_targets: Vec::new() },
+                        Text::literal("/file"),
+                    )
+                }
+                (_, own, other) => match (self.root(scope)?, own, other) {
+                    (Some((root, None)), Some(rest), _) => {
+                        (root, scope.text(&format!("${{uri}}{rest}"))?)
+                    }
+                    (Some((root, None)), _, Some(rest)) => {
+                        (FileRoot { strip_prefix: String::new(), ..root }, scope.text(rest)?)
+                    }
+                    _ => return unsupported(format!("{file} is not below a root")),
+                },
+            };
+        let paths = endings.iter().map(|end| Text::joined([path.clone(), Text::literal(end)]));
+        let test = TryFiles::new(root, paths.collect::<Result<_, _>>()?)?;
+        Ok(Condition::FileExists(TryFiles { found: Found::Continue, ..test }))
     }
 
     fn compare(
         &self,
         Comparison { variable, regex, value }: Comparison<'_>,
-        (scope, path): (&Scope<'_>, &PathChange),
+        scope: &Scope<'_>,
         inner: &mut Scope<'_>,
     ) -> Result<Condition, Unsupported> {
         let name = variable.trim_matches(['$', '{', '}']);
-        let values = PathSet::pattern(regex.clone());
-        let constant = |text: &str| Ok(Condition::Constant(values.clone()?.contains(text)));
         let inexact = || unsupported(format!("a route cannot test {variable} in this way"));
-        match name {
-            _ if scope.variables.contains_key(name) => {}
-            "request_uri" => {
-                // Captures come from the path, so they cannot have a part of the query.
-                let has_query =
-                    regex.contains(r"\?") || regex.replace("?:", "").contains(['=', '&']);
-                inner.captures = (!has_query).then(|| regex.clone());
-                return Condition::has_header(":path", regex);
+        let text = match nginx::variable(name).filter(|_| !scope.variables.contains_key(name)) {
+            Some(header @ Variable::Header(_)) => Text::of([Part::Variable(header)]),
+            _ if matches!(name, "binary_remote_addr" | "proxy_add_x_forwarded_for") => {
+                return inexact();
             }
-            "args" | "query_string" if !scope.variables.contains_key("args") => {
-                return Condition::has_header(":query", regex);
-            }
-            "binary_remote_addr" | "proxy_add_x_forwarded_for" => return inexact(),
-            _ => {}
+            _ => scope.text_for_site(variable)?,
+        };
+        if let Some(text) = text.constant() {
+            return inner.match_constant(&format!("^(?:{regex})$"), text).map(Condition::Constant);
         }
-        match &scope.text(variable)?.0[..] {
-            [] => constant(""),
-            [Piece::Literal(text)] => constant(text),
-            [Piece::Path] => {
+        let source = source_input(&text)?;
+        inner.capture(source.clone(), &regex);
+        match (text.parts(), value) {
+            ([PATH], _) => {
                 let regex = translate(&regex, Unit::Byte)?;
-                inner.captures = Some(regex.clone());
-                Condition::path_after(path, &regex)
+                inner.capture(input(PATH), &regex);
+                PathSet::pattern(regex).map(Condition::path)
             }
-            [Piece::Variable(name)] => match (name.split_once(':').unwrap_or((name, "")), value) {
-                (("scheme", _), _) => constant(if scope.is_tls { "https" } else { "http" }),
-                (("method", _), _) => Condition::method(regex),
-                (("host", _), value) => match scope.host.filter(|host| !host.starts_with('*')) {
-                    Some(host) => constant(host),
-                    None if value.is_some_and(|it| is_own_site(scope, &it)) => {
-                        Ok(Condition::Constant(false))
+            ([REQUEST_URI], _) => Condition::has_header(":path", regex),
+            ([QUERY], _) => Condition::has_header(":query", regex),
+            ([Part::Variable(Variable::Method)], _) => Condition::method(regex),
+            ([Part::Variable(Variable::Host)], Some(host)) if is_own_site(scope, &host) => {
+                Ok(Condition::Constant(false))
+            }
+            ([Part::Variable(Variable::Host)], _) => {
+                Condition::header("host", for_host_header(&regex))
+            }
+            // These directives run before a location can replace the address.
+            ([Part::Variable(Variable::ClientAddress)], Some(address))
+                if !address.contains('/') =>
+            {
+                Ok(Condition::Client(vec![network(&address)?], self.trust(&scope.of_server())?))
+            }
+            ([Part::Variable(Variable::Header(header))], _) => {
+                header_condition(scope, header, &regex)
+            }
+            ([Part::Variable(Variable::QueryParameter(parameter))], value) => {
+                let unless = |regex| {
+                    Ok(Condition::has_header(":query", first_argument_matching(parameter, regex))?
+                        .negated_if(true))
+                };
+                match value {
+                    Some(value) if value.is_empty() => unless("[^&]+"),
+                    Some(value) if !value.contains('&') => {
+                        Condition::has_header(":query", first_argument(parameter, &value))
                     }
-                    None => Condition::header("host", for_host_header(&regex)),
-                },
-                // These directives run before a location can replace the address.
-                (("client.address", _), Some(address)) if !address.contains('/') => {
-                    Ok(Condition::Client(vec![network(&address)?], self.trust(&scope.of_server())?))
+                    None if regex == "0?" => unless("[^&0][^&]*|0[^&]+"),
+                    _ => inexact(),
                 }
-                (("header", header), _) => header_condition(scope, header, &regex),
-                (("query", parameter), Some(value))
-                    if !value.is_empty()
-                        && !value.contains('&')
-                        && !scope.variables.contains_key("args") =>
-                {
-                    Condition::has_header(":query", first_argument(parameter, &value))
-                }
-                _ => inexact(),
-            },
-            _ => inexact(),
+            }
+            (parts, _)
+                if parts.iter().any(is_inexact) || matches!(source, Input::ResponseHeader(_)) =>
+            {
+                inexact()
+            }
+            _ => found_in(source, format!("^(?:{regex})$")).map(Condition::Filter),
         }
     }
+}
+
+/// Whether a condition would see another value of this part than nginx, in another encoding or from
+/// another proxy.
+fn is_inexact(part: &Part) -> bool {
+    matches!(*part, PATH | Part::Variable(Variable::ClientAddress | Variable::QueryParameter(_)))
 }
 
 /// Whether `host` is a name of the server, so that its requests have rules of their own.

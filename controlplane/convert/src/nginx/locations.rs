@@ -5,10 +5,11 @@ use std::cmp::Reverse;
 use super::scope::Scope;
 use super::{Converter, audit};
 use crate::encoded::Unit;
-use crate::model::{Handler, Matcher, PathChange, Piece, Rule};
-use crate::path_set::{PathSet, encode, encode_decoded, escape};
+use crate::model::{Matcher, Rule};
+use crate::path_set::{PathSet, encode, encode_decoded};
 use crate::regex::{for_path, without_lookarounds};
-use crate::report::{Directive, Unsupported, unsupported};
+use crate::report::{Directive, Unsupported};
+use crate::text::{PATH, Text, input};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -53,6 +54,7 @@ pub(super) fn kind_of(location: &Directive) -> (Kind, &str) {
 
 fn is_restriction(directive: &Directive) -> bool {
     matches!(&*directive.name, "deny" | "internal" | "limit_except")
+        || matches!(&*directive.name, "auth_basic" | "auth_request") && directive.first() != "off"
         || directive.name == "return" && directive.first().starts_with('4')
         || audit::is_guard(directive, false)
 }
@@ -80,28 +82,35 @@ fn narrowed<'a>(
 
 impl Converter<'_> {
     /// Builds the rules of a server's locations, for the requests that remain after the server
-    /// block's own rewrite directives.
-    pub(super) fn location_rules(&self, server: &Scope<'_>, within: &Matcher) -> Vec<Rule> {
+    /// block's own rewrite directives. `is_internal` says that a rewrite has led to all of them.
+    pub(super) fn location_rules(
+        &self,
+        server: &Scope<'_>,
+        within: &Matcher,
+        is_internal: bool,
+    ) -> Vec<Rule> {
         let locations = self.locations(server);
-        let mut rules: Vec<_> =
-            locations.iter().flat_map(|it| self.slash_redirect(it, &locations, within)).collect();
+        let mut rules: Vec<_> = locations
+            .iter()
+            .flat_map(|it| self.slash_redirect(it, &locations, (within, is_internal)))
+            .collect();
         for (at, location) in locations.iter().enumerate() {
-            let own = location.scope.levels[location.scope.levels.len() - 1];
-            let Some(matcher) =
-                self.report.check(own, within.and(&Matcher::path(location.paths.clone())))
-            else {
-                rules.extend(within.reject(403));
+            let Ok(matcher) = within.and(&Matcher::path(location.paths.clone())) else {
+                let all = self.location_rules(server, &Matcher::all(), is_internal);
+                rules.extend(within.rule(self.named.collapse(all)));
                 break;
             };
             let is_reached = |it: &Matcher| {
                 !locations[..at].iter().any(|earlier| it.path.is_subset(&earlier.paths))
             };
             let Some(matcher) = matcher.filter(is_reached) else { continue };
-            rules.extend(match location.scope.setting("internal") {
-                _ if location.is_approximate => matcher.reject(403),
-                Some(_) => matcher.rule(self.responding(&location.scope, Handler::status(404))),
-                None => self.run_location(&location.scope, &matcher, &PathChange::Unchanged),
-            });
+            let mut own = match location.is_approximate {
+                true => matcher.reject(403),
+                false => self.run_location(&location.scope, &matcher),
+            };
+            let is_hidden = !is_internal && location.scope.setting("internal").is_some();
+            own.iter_mut().for_each(|rule| rule.action.options.is_internal = is_hidden);
+            rules.extend(own);
         }
         rules
     }
@@ -112,7 +121,7 @@ impl Converter<'_> {
         &self,
         location: &Location<'_>,
         all: &[Location<'_>],
-        within: &Matcher,
+        (within, is_internal): (&Matcher, bool),
     ) -> Vec<Rule> {
         let literal = |it: &Location<'_>| {
             let own = it.scope.levels.last().filter(|it| it.name == "location")?;
@@ -126,10 +135,12 @@ impl Converter<'_> {
                 !it.is_empty() && all.iter().all(|other| literal(other).as_deref() != Some(it))
             })?;
             let matcher = within.and(&Matcher::path(PathSet::exact(bare).ok()?)).ok()??;
-            let target = [Piece::Literal(encode(&path)), Piece::Query].into_iter().collect();
-            Some(matcher.rule(
-                self.responding(&location.scope, self.redirect(&location.scope, 301, target)),
-            ))
+            let handler =
+                self.redirect(&location.scope, 301, Text::literal(&encode(&path)), true).ok()?;
+            let mut action = self.responding(&location.scope, handler);
+            action.options.is_internal =
+                !is_internal && location.scope.setting("internal").is_some();
+            Some(matcher.rule(action))
         };
         redirect().unwrap_or_default()
     }
@@ -241,7 +252,9 @@ impl Converter<'_> {
             Kind::Regex { ignores_case } => {
                 let paths =
                     |regex: &str| PathSet::pattern(for_path(regex, ignores_case, Unit::Byte)?);
-                scope.captures = paths(text).ok().map(|it| it.regex);
+                if let Ok(paths) = paths(text) {
+                    scope.capture(input(PATH), &paths.regex);
+                }
                 (paths(text), paths(&without_lookarounds(text)).ok())
             }
             Kind::Exact => (PathSet::exact(&encode_decoded(text)), None),
@@ -265,50 +278,5 @@ impl Converter<'_> {
                 None
             }
         }
-    }
-
-    /// Whether nginx's internal redirect from a directory to its index file `name` can land in a
-    /// different location that proxies or restricts access, such as one for `*.php`.
-    pub(super) fn is_index_diverted(&self, scope: &Scope<'_>, name: &str) -> bool {
-        let files = PathSet::pattern(format!(".*/{}", escape(&encode(name))));
-        let (Ok(files), Ok(directories)) = (files, PathSet::pattern(".*/".into())) else {
-            return true;
-        };
-        let server = scope.of_server();
-        self.locations(&server).iter().any(|Location { scope, paths, .. }| {
-            let own = scope.levels[scope.levels.len() - 1];
-            let takes_only_file =
-                |dir: &str| paths.contains(format!("{dir}{name}")) && !paths.contains(dir);
-            own.name == "location"
-                && (restricts_access(own) || scope.own(|it| it.ends_with("_pass")).is_some())
-                && paths.overlaps(&files)
-                && (!paths.overlaps(&directories) || takes_only_file("/") || takes_only_file("/a/"))
-        })
-    }
-
-    /// Finds the single location that all requests reach after the path rewrite `change`.
-    pub(super) fn location_after<'a>(
-        &self,
-        scope: &Scope<'a>,
-        change: &PathChange,
-    ) -> Result<Scope<'a>, Unsupported> {
-        let paths = change.results()?;
-        let server = scope.of_server();
-        match self.locations(&server).into_iter().find(|it| it.paths.overlaps(&paths)) {
-            Some(first) if paths.is_subset(&first.paths) && !first.is_approximate => {
-                Ok(first.scope)
-            }
-            _ => unsupported("the new path can belong to several locations"),
-        }
-    }
-
-    /// Finds the named location `@name`.
-    pub(super) fn named_location<'a>(
-        scope: &Scope<'a>,
-        name: &str,
-    ) -> Result<Scope<'a>, Unsupported> {
-        let found = scope.server().children("location").find(|it| it.first() == name);
-        let found = found.ok_or_else(|| Unsupported(format!("there is no location {name}")))?;
-        Ok(Scope { levels: vec![scope.levels[0], scope.server(), found], ..scope.clone() })
     }
 }

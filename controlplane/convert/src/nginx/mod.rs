@@ -1,21 +1,28 @@
 //! Converts an nginx configuration: its servers, with their ports, names and certificates.
 
 mod audit;
+mod auth;
 mod backends;
+mod certbot;
 mod condition;
+mod files;
 mod handlers;
 mod locations;
+mod maps;
 mod parse;
 mod real_ip;
+mod redirects;
+mod responses;
 mod scope;
 mod script;
 mod settings;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
+use super::continuations::Continuations;
 use super::model::{Conversion, Matcher, Rule, Site};
 use super::path_set::{PathSet, escape};
 use super::received::reject_invalid_methods;
@@ -33,6 +40,11 @@ struct Converter<'a> {
     /// Number of evaluation steps spent on the current site. It is limited, because each condition
     /// can double the number of steps.
     steps: Cell<usize>,
+    /// Whether the file has an `http` block, so that no other file can change nginx's defaults.
+    is_whole: bool,
+    /// The named rules of the current site.
+    named: Continuations,
+    instances: RefCell<Vec<redirects::Instance>>,
 }
 
 /// A `listen` directive of a server.
@@ -46,7 +58,9 @@ struct Listen<'a> {
 }
 
 pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conversion, SyntaxError> {
-    let mut http = http_block(Line { file: path.into(), number: 1 }, parse::parse(path, text)?);
+    let all = parse::parse(path, text)?;
+    let is_whole = all.iter().any(|it| it.name == "http");
+    let mut http = http_block(Line { file: path.into(), number: 1 }, all);
     // At this level, a directory has further sites or modules, and no rules for these sites.
     let is_directory =
         |it: &mut Directive| it.name == "include" && includes::is_pattern(it.first());
@@ -58,7 +72,8 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     }
     audit::audit(&http, report);
     let dir = path.parent().unwrap_or(Path::new(""));
-    let converter = Converter { report, dir, output: RefCell::default(), steps: Cell::new(0) };
+    let (output, steps, named, instances) = Default::default();
+    let converter = Converter { report, dir, output, steps, is_whole, named, instances };
     let ports = converter.ports(&http);
     let addresses: Vec<IpAddr> = ports.values().flatten().map(|it| it.address).collect();
     converter.output.borrow_mut().bind = super::common_address(&addresses);
@@ -200,10 +215,7 @@ impl Converter<'_> {
                 is_tls,
                 has_proxy_protocol: listens.iter().any(|it| it.has_proxy_protocol),
                 host,
-                variables: HashMap::new(),
-                captures: None,
-                redirects: 0,
-                is_fallback: false,
+                variables: BTreeMap::new(),
             };
             let certificate = is_tls.then(|| {
                 self.certificate(&scope).or_else(|_| {
@@ -226,6 +238,9 @@ impl Converter<'_> {
                 );
                 rules = Matcher::all().reject(403);
             }
+            let entries = self.accel_targets(&scope);
+            let named = self.named.take(&rules, entries);
+            self.instances.take();
             let own: Vec<_> = listens
                 .iter()
                 .filter(|it| std::ptr::eq(it.server, *server))
@@ -246,6 +261,7 @@ impl Converter<'_> {
                 host: host.map(String::from),
                 is_automatic: false,
                 rules,
+                named,
             });
         }
     }
@@ -283,6 +299,7 @@ impl Converter<'_> {
         };
         others.iter().for_each(|it| self.report.note(it, "only the first certificate is used"));
         let path = |it: &Directive| Ok(absolute(self.dir, &scope.constant(it.first())?));
+        certbot::check(&path(certificate)?, certificate, self.report);
         Ok((path(certificate)?, path(key)?))
     }
 }

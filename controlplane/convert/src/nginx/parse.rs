@@ -1,9 +1,9 @@
 //! Parses the syntax of nginx, and follows `include`.
 
-use std::iter::Peekable;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::str::Chars;
+
+use documents::nginx::{next_word, value};
 
 use crate::includes::{self, MAX_DEPTH, MAX_DIRECTIVES};
 use crate::report::{Directive, Line, SyntaxError};
@@ -28,7 +28,7 @@ impl Includer<'_> {
         depth: usize,
     ) -> Result<Vec<Directive>, SyntaxError> {
         let line = Line { file: Rc::from(path), number: 1 };
-        self.block(&mut Lexer { chars: text.chars().peekable(), line }, depth, false)
+        self.block(&mut Lexer { rest: text, line }, depth, false)
     }
 
     fn block(
@@ -111,7 +111,7 @@ enum Token {
 }
 
 struct Lexer<'a> {
-    chars: Peekable<Chars<'a>>,
+    rest: &'a str,
     line: Line,
 }
 
@@ -120,65 +120,34 @@ impl Lexer<'_> {
         SyntaxError(self.line.clone(), text.into())
     }
 
-    fn next(&mut self) -> Option<char> {
-        self.chars.next().inspect(|c| self.line.number += usize::from(*c == '\n'))
-    }
-
     fn token(&mut self) -> Result<Token, SyntaxError> {
-        loop {
-            match self.next() {
-                None => return Ok(Token::End),
-                Some(';') => return Ok(Token::Semicolon),
-                Some('{') => return Ok(Token::Open),
-                Some('}') => return Ok(Token::Close),
-                Some('#') => while self.chars.next_if(|c| *c != '\n').is_some() {},
-                Some(c) if c.is_whitespace() => {}
-                Some(first) => return self.word(first),
-            }
-        }
-    }
-
-    fn word(&mut self, first: char) -> Result<Token, SyntaxError> {
-        let (start, quote) = (self.line.clone(), Some(first).filter(|c| matches!(c, '"' | '\'')));
-        let (mut word, mut current) =
-            (String::new(), if quote.is_some() { self.next() } else { Some(first) });
-        while current != quote {
-            match current
-                .ok_or_else(|| SyntaxError(start.clone(), "the quote is not closed".into()))?
-            {
-                '\\' => match self.next() {
-                    Some(c @ ('"' | '\'' | '\\')) => word.push(c),
-                    Some('t') => word.push('\t'),
-                    Some('r') => word.push('\r'),
-                    Some('n') => word.push('\n'),
-                    other => word.extend(['\\'].into_iter().chain(other)),
-                },
-                c => word.push(c),
-            }
-            // The brace of `${name}` opens no block.
-            let ends_word =
-                |c: &char| c.is_whitespace() || *c == ';' || *c == '{' && !word.ends_with('$');
-            current = if quote.is_none() && self.chars.peek().is_none_or(ends_word) {
-                None
-            } else {
-                self.next()
-            };
-        }
-        Ok(Token::Word(word, start.number))
+        let before = self.rest;
+        let word = next_word(&mut self.rest);
+        let end = if word.is_some() { before.len() - self.rest.len() } else { before.len() };
+        self.line.number += before[..end].matches('\n').count();
+        Ok(match word {
+            None => Token::End,
+            Some(";") => Token::Semicolon,
+            Some("{") => Token::Open,
+            Some("}") => Token::Close,
+            Some("\"" | "'") => return Err(self.error("the quote is not closed")),
+            Some(word) => Token::Word(value(word), self.line.number - word.matches('\n').count()),
+        })
     }
 
     /// Skips the body of a directive such as `content_by_lua_block`, which is not in nginx syntax,
     /// up to the matching closing brace.
     fn skip_block(&mut self) -> Result<(), SyntaxError> {
         let mut depth = 1;
-        while depth > 0 {
-            match self.next().ok_or_else(|| self.error("the file ends before a }"))? {
-                '{' => depth += 1,
-                '}' => depth -= 1,
-                _ => {}
+        for (at, symbol) in self.rest.char_indices() {
+            depth += i32::from(symbol == '{') - i32::from(symbol == '}');
+            self.line.number += usize::from(symbol == '\n');
+            if depth == 0 {
+                self.rest = &self.rest[at + 1..];
+                return Ok(());
             }
         }
-        Ok(())
+        Err(self.error("the file ends before a }"))
     }
 }
 

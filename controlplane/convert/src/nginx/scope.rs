@@ -1,12 +1,16 @@
 //! Resolves the directives and variables in scope at a point of an nginx configuration.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 use documents::nginx;
 
-use crate::model::{Piece, Text};
-use crate::regex::group_number;
+use crate::received::is_dropped;
+use crate::regex::group_names;
 use crate::report::{Directive, Unsupported, unsupported};
+use crate::text::{Input, Part, SEARCH, Text, Variable, When, matching};
+
+/// Variables by name, with `Err` for a value that cannot be converted.
+pub(super) type Variables = BTreeMap<String, Result<Text, Unsupported>>;
 
 /// A point in the nginx configuration, as reached by requests for one host and port.
 #[derive(Clone)]
@@ -19,15 +23,8 @@ pub(super) struct Scope<'a> {
     pub(super) has_proxy_protocol: bool,
     /// The request's hostname; `None` in the default server, for hosts that no server names.
     pub(super) host: Option<&'a str>,
-    /// Variables assigned by `set`, with `Err` for a value that cannot be converted.
-    pub(super) variables: HashMap<String, Result<Text, Unsupported>>,
-    /// The path regex whose capture groups `$1` and so on refer to.
-    pub(super) captures: Option<String>,
-    /// Number of internal redirects taken to reach this scope.
-    pub(super) redirects: usize,
-    /// Whether a fallback has led here. Its file is expected to exist, so that no further fallback
-    /// applies.
-    pub(super) is_fallback: bool,
+    /// The variables of `set`, the groups of regular expressions, and the results of maps.
+    pub(super) variables: Variables,
 }
 
 impl<'a> Scope<'a> {
@@ -72,78 +69,124 @@ impl<'a> Scope<'a> {
             .find_map(|level| level.block.iter().find(|it| is_wanted(&it.name)))
     }
 
+    /// The innermost block.
+    pub(super) fn block(&self) -> &'a Directive {
+        self.levels[self.levels.len() - 1]
+    }
+
+    /// The innermost location, if there is one.
+    pub(super) fn location(&self) -> Option<&'a Directive> {
+        self.levels.iter().rev().copied().find(|level| level.name == "location")
+    }
+
+    pub(super) fn is_off(&self, name: &str) -> bool {
+        self.setting(name).is_some_and(|it| it.first() == "off")
+    }
+
+    /// Forgets the numbered groups, as each test of a regular expression does.
+    pub(super) fn clear_groups(&mut self) {
+        self.variables.retain(|name, _| name.parse::<u8>().is_err());
+    }
+
+    /// Makes the groups of `regex` available, whose values `group` returns.
+    pub(super) fn set_groups(&mut self, regex: &str, group: impl Fn(u8) -> Text) {
+        self.clear_groups();
+        self.variables.extend(group_names(regex).into_iter().map(|(name, n)| (name, Ok(group(n)))));
+    }
+
+    /// Makes the groups of `regex` available, which matches all of `input`.
+    pub(super) fn capture(&mut self, input: Input, regex: &str) {
+        let source: When = matching(input, regex);
+        self.set_groups(regex, |number| Text::group(number, &source));
+    }
+
+    /// Invalidates the variables that hold a part of the path or query, after a rewrite.
+    pub(super) fn forget_target(&mut self) {
+        for (name, value) in &mut self.variables {
+            if value.as_ref().is_ok_and(Text::uses_target) {
+                *value = unsupported(format!("${name} has a part of the path before its rewrite"));
+            }
+        }
+    }
+
     /// Converts an nginx argument into a template, resolving its `$variables` in this scope.
     pub(super) fn text(&self, argument: &str) -> Result<Text, Unsupported> {
-        // `$args` alone cannot be converted, but in these forms it is the whole query.
-        let argument = [
-            "$is_args$args",
-            "$is_args$query_string",
-            "?$args",
-            "?$query_string",
-            "${is_args}${args}",
-        ]
-        .iter()
-        .fold(argument.to_owned(), |text, query| text.replace(query, "${?}"));
+        let argument = ["$is_args$args", "$is_args$query_string", "${is_args}${args}"]
+            .iter()
+            .filter(|_| !self.variables.contains_key("args"))
+            .fold(argument.to_owned(), |text, query| text.replace(query, "${?}"));
         let mut parts = argument.split('$');
-        let mut pieces = vec![Piece::Literal(parts.next().unwrap_or_default().into())];
-        for part in parts {
-            let (name, rest) = nginx::split_variable(part);
-            pieces.extend(self.variable(name)?);
-            pieces.push(Piece::Literal(rest.into()));
+        let mut texts = vec![Text::literal(parts.next().unwrap_or_default())];
+        for (name, rest) in parts.map(nginx::split_variable) {
+            texts.extend([self.variable(name)?, Text::literal(rest)]);
         }
-        Ok(pieces.into_iter().collect())
+        Text::joined(texts)
+    }
+
+    /// Like [`Self::text`], with the scheme and the host of the site in place of their variables.
+    pub(super) fn text_for_site(&self, argument: &str) -> Result<Text, Unsupported> {
+        let text = self.text(argument)?;
+        let known = |part: Part| match (&part, self.host.filter(|it| !it.starts_with('*'))) {
+            (Part::Variable(Variable::Host), Some(host)) => Part::Text(host.into()),
+            (Part::Variable(Variable::Scheme), _) => {
+                Part::Text(if self.is_tls { "https" } else { "http" }.into())
+            }
+            _ => part,
+        };
+        Ok(Text { source: text.source, ..Text::of(text.template.0.into_iter().map(known)) })
     }
 
     /// Expands an argument to a constant string. Fails if the argument depends on the request.
     pub(super) fn constant(&self, argument: &str) -> Result<String, Unsupported> {
-        let text = self.text(argument)?;
+        let text = self.text_for_site(argument)?;
         text.constant()
             .map(String::from)
             .ok_or_else(|| Unsupported(format!("{argument} depends on the request")))
     }
 
-    fn variable(&self, name: &str) -> Result<Vec<Piece>, Unsupported> {
+    fn variable(&self, name: &str) -> Result<Text, Unsupported> {
         if let Some(value) = self.variables.get(name) {
-            return Ok(value.clone()?.0);
+            return value.clone();
         }
-        let named_group = self
-            .captures
-            .as_ref()
-            .and_then(|regex| group_number(regex, name))
-            .filter(|_| !name.is_empty());
-        if let Some(group) = named_group.or(name.parse().ok()) {
-            return Ok(vec![Piece::Capture(group)]);
-        }
-        let variable = |name: &str| Piece::Variable(name.into());
-        let piece = match name {
-            "" => Piece::Literal("$".into()),
-            "?" => Piece::Query,
-            "request_uri" => return Ok(vec![Piece::Path, Piece::Query]),
-            "uri" | "document_uri" => Piece::Path,
-            "host" | "scheme" => variable(name),
-            "remote_addr" | "binary_remote_addr" | "proxy_add_x_forwarded_for" => {
-                variable("client.address")
+        let whole = |input| Ok(Text::group(0, &matching(input, ".*")));
+        let of_response = name.strip_prefix("sent_http_").or(name.strip_prefix("upstream_http_"));
+        if let Some(header) = of_response.map(nginx::header_name) {
+            let hides = |it: &&Directive| it.first().eq_ignore_ascii_case(&header);
+            if name.starts_with('u') && self.inherited(&["proxy_hide_header"]).iter().any(hides) {
+                return unsupported(format!("${name} is a header that is hidden"));
             }
-            "request_id" => variable("request.id"),
-            "request_method" => variable("method"),
-            "server_port" => Piece::Literal(self.port.to_string()),
-            "https" => Piece::Literal(if self.is_tls { "on" } else { "" }.into()),
-            "server_name" => {
+            return whole(Input::ResponseHeader(header));
+        }
+        Ok(match (name, nginx::variable(name)) {
+            ("", _) => Text::literal("$"),
+            ("?", _) => Text::of([SEARCH]),
+            ("binary_remote_addr" | "proxy_add_x_forwarded_for", _) => {
+                Text::of([Part::Variable(Variable::ClientAddress)])
+            }
+            ("server_port", _) => Text::literal(&self.port.to_string()),
+            ("https", _) => Text::literal(if self.is_tls { "on" } else { "" }),
+            ("server_name", _) => {
                 let first = self.server().children("server_name").next();
-                Piece::Literal(first.map_or("", Directive::first).trim_start_matches('.').into())
+                Text::literal(first.map_or("", Directive::first).trim_start_matches('.'))
             }
-            _ => match (name.strip_prefix("http_"), name.strip_prefix("arg_")) {
-                (Some(header), _) => {
-                    variable(&format!("header:{}", header.replace('_', "-").to_ascii_lowercase()))
-                }
-                (_, Some(parameter)) => variable(&format!("query:{parameter}")),
-                _ if self.is_set_elsewhere(self.server(), name) && !self.is_computed(name) => {
-                    return Ok(Vec::new());
-                }
-                _ => return unsupported(format!("the variable ${name} has no counterpart")),
+            ("document_root", _) => match self.inherited(&["root", "alias"]).pop() {
+                Some(root) if !root.first().contains("document_root") => self.text(root.first())?,
+                _ => return unsupported("there is no root"),
             },
-        };
-        Ok(vec![piece])
+            _ if self.is_computed(name) => {
+                return unsupported(format!("the variable ${name} has no counterpart here"));
+            }
+            // Templates do not see the headers that the proxy drops.
+            (_, Some(Variable::Header(header))) if header != "host" && is_dropped(&header) => {
+                return whole(Input::Header(header));
+            }
+            (_, Some(variable)) => Text::of([Part::Variable(variable)]),
+            _ if name.parse::<u8>().is_ok() => {
+                return unsupported(format!("${name} is no group of the last regular expression"));
+            }
+            _ if self.is_set_elsewhere(self.server(), name) => Text::default(),
+            _ => return unsupported(format!("the variable ${name} has no counterpart")),
+        })
     }
 
     /// Whether the variable `name` has a value even without a `set`, as one of `map` has.
@@ -152,7 +195,7 @@ impl<'a> Scope<'a> {
             matches!(&*it.name, "map" | "geo" | "split_clients")
                 && it.args.last().and_then(|last| last.strip_prefix('$')) == Some(name)
         };
-        name == "args" || self.levels[0].block.iter().any(defines)
+        self.levels[0].block.iter().any(defines)
     }
 
     /// Whether a `set` directive anywhere within `block` assigns the variable `name`. If the
@@ -170,30 +213,18 @@ pub(super) fn size(text: &str) -> Result<u64, Unsupported> {
 
 /// A time such as `90` or `1h30m`, rounded up to whole seconds.
 pub(super) fn seconds(text: &str) -> Result<u64, Unsupported> {
-    const SECOND: u64 = 1_000;
-    const DAY: u64 = 86_400 * SECOND;
-    let units = [
-        ("ms", 1),
-        ("s", SECOND),
-        ("m", 60 * SECOND),
-        ("h", 3_600 * SECOND),
-        ("d", DAY),
-        ("w", 7 * DAY),
-        ("M", 30 * DAY),
-        ("y", 365 * DAY),
-        ("", SECOND),
-    ];
-    let (mut rest, mut total) = (text.trim_start_matches('+'), 0_u64);
-    while !rest.is_empty() {
-        let (number, after) =
-            rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));
-        let (unit, factor) =
-            units.into_iter().find(|(unit, _)| after.starts_with(unit)).unwrap_or_default();
-        let number: u32 = number.parse().or_else(|_| unsupported(format!("{text} is no time")))?;
-        (rest, total) = (
-            after[unit.len()..].trim_start(),
-            total.saturating_add(factor.saturating_mul(number.into())),
-        );
-    }
-    Ok(total.div_ceil(SECOND))
+    let milliseconds = nginx::milliseconds(text.trim_start_matches('+'));
+    milliseconds
+        .map(|it| it.div_ceil(1_000))
+        .ok_or_else(|| Unsupported(format!("{text} is no time")))
+}
+
+/// The names of the variables in an argument.
+pub(super) fn variables_in(argument: &str) -> impl Iterator<Item = &str> {
+    argument.split('$').skip(1).map(|part| nginx::split_variable(part).0)
+}
+
+/// Whether a directive, or one within it, has the variable `name`.
+pub(super) fn mentions(directive: &Directive, name: &str) -> bool {
+    directive.any_argument(&|argument| variables_in(argument).any(|it| it == name))
 }

@@ -1,100 +1,119 @@
 //! Evaluates the directives of nginx's rewrite module: `if`, `set`, `return` and `rewrite`. Instead
 //! of single requests, it follows sets of requests, and splits them at each condition.
 
-use super::scope::Scope;
+use super::scope::{Scope, variables_in};
 use super::{Converter, audit};
 use crate::conditions::{Condition, branch};
 use crate::encoded::Unit;
-use crate::model::{Handler, Matcher, PathChange, Piece, Rule, Text};
+use crate::model::{Handler, Matcher, Rule};
+use crate::path_change::{PathChange, Redirect};
+use crate::path_set::Shape;
 use crate::regex::for_path;
 use crate::report::{Directive, Unsupported, unsupported};
+use crate::steps::Step;
+use crate::text::{Input, PATH, Part, REQUEST_URI, Text, input};
 
-/// Maximum number of evaluation steps for one site. Also stops rewrite loops.
-pub(super) const MAX_STEPS: usize = 20_000;
-/// nginx ends a request after this many internal redirects.
-const MAX_REDIRECTS: usize = 10;
+/// Maximum number of evaluation steps for one site.
+pub(super) const MAX_STEPS: usize = 50_000;
 
 /// The effect so far of an nginx server's or location's directives on a set of requests that all
 /// take the same branches.
 #[derive(Clone)]
-struct Run<'a> {
-    scope: Scope<'a>,
-    path: PathChange,
-    /// Whether a `rewrite` in a location has changed the path, so that the location is searched again.
-    is_rewritten: bool,
+pub(super) struct Run<'a> {
+    pub(super) scope: Scope<'a>,
+    /// The rewrite since the path that the current matcher describes.
+    pub(super) path: PathChange,
+    /// Whether any `rewrite` has matched.
+    pub(super) is_rewritten: bool,
+    /// Whether the location is searched again.
+    pub(super) leaves_location: bool,
 }
 
-fn steps(block: &Directive) -> impl Iterator<Item = &Directive> {
+type Finish<'f, 'a> = &'f dyn Fn(&Run<'a>, &Matcher) -> Vec<Rule>;
+
+pub(super) fn steps(block: &Directive) -> impl Iterator<Item = &Directive> {
     block
         .block
         .iter()
         .filter(|it| matches!(&*it.name, "if" | "set" | "return" | "rewrite" | "break"))
 }
 
-impl Converter<'_> {
-    pub(super) fn server_rules(&self, scope: &Scope<'_>) -> Vec<Rule> {
-        let run = Run { scope: scope.clone(), path: PathChange::Unchanged, is_rewritten: false };
-        self.run(
-            &steps(scope.server()).collect::<Vec<_>>(),
-            &run,
-            &Matcher::all(),
-            &|run, matcher| {
-                let scope = Scope { levels: run.scope.levels[..2].into(), ..run.scope.clone() };
-                match run.path {
-                    PathChange::Unchanged => self.location_rules(&scope, matcher),
-                    _ => self.search_again(scope.server(), &scope, matcher, &run.path),
-                }
-            },
-        )
+/// Whether the arguments of a directive have a variable that a rewrite changes.
+pub(super) fn reads_target(directive: &Directive) -> bool {
+    directive.args.iter().flat_map(|it| variables_in(it)).any(|name| {
+        matches!(name, "uri" | "document_uri" | "request_filename" | "args" | "query_string")
+            || name.starts_with("arg_")
+    })
+}
+
+impl<'a> Run<'a> {
+    fn new(scope: &Scope<'a>) -> Self {
+        let (scope, path) = (scope.clone(), PathChange::Unchanged);
+        Self { scope, path, is_rewritten: false, leaves_location: false }
     }
 
-    /// Builds the rules of an nginx location for the requests in `within`, whose path earlier
-    /// rewrites have changed by `path`.
-    pub(super) fn run_location(
-        &self,
-        scope: &Scope<'_>,
-        within: &Matcher,
-        path: &PathChange,
-    ) -> Vec<Rule> {
-        let own = scope.levels[scope.levels.len() - 1];
-        let all: Vec<_> = steps(own).filter(|_| own.name == "location").collect();
-        let run = Run { scope: scope.clone(), path: path.clone(), is_rewritten: false };
-        self.run(&all, &run, within, &|run, matcher| match run.is_rewritten {
-            true => self.search_again(own, &run.scope, matcher, &run.path),
-            false => self.handle(&run.scope, matcher, &run.path),
+    /// Whether a directive needs the result of the rewrite so far, and cannot be decided before it.
+    fn needs_new_path(&self, step: &Directive) -> bool {
+        let may_match = || {
+            let pattern = for_path(step.first(), false, Unit::Byte);
+            let condition = pattern.and_then(|it| Condition::path_after(&self.path, &it));
+            !matches!(condition, Ok(Condition::Constant(false)))
+        };
+        self.path != PathChange::Unchanged
+            && (reads_target(step)
+                || step.args.iter().any(|it| self.scope.open_map(it).is_some())
+                || step.name == "rewrite" && may_match())
+    }
+}
+
+impl Converter<'_> {
+    pub(super) fn server_rules(&self, scope: &Scope<'_>) -> Vec<Rule> {
+        let all: Vec<_> = steps(scope.server()).collect();
+        self.run(&all, &Run::new(scope), &Matcher::all(), &|run, matcher| {
+            let run = Run { scope: run.scope.of_server(), ..run.clone() };
+            match run.is_rewritten {
+                false => self.location_rules(&run.scope, matcher, false),
+                true => self.search_again(&run, matcher),
+            }
         })
     }
 
-    /// Performs an internal redirect: repeats the location search with a rewritten path.
-    pub(super) fn search_again(
-        &self,
-        cause: &Directive,
-        scope: &Scope<'_>,
-        within: &Matcher,
-        path: &PathChange,
-    ) -> Vec<Rule> {
-        self.redirect_internally(cause, self.location_after(scope, path), within, path)
+    /// Builds the rules of an nginx location for the requests in `within`.
+    pub(super) fn run_location(&self, scope: &Scope<'_>, within: &Matcher) -> Vec<Rule> {
+        let all: Vec<_> = steps(scope.block()).filter(|_| scope.location().is_some()).collect();
+        self.run(&all, &Run::new(scope), within, &|run, matcher| match run.path {
+            _ if run.leaves_location => self.search_again(run, matcher),
+            PathChange::Unchanged => self.handle(&run.scope, matcher, run.is_rewritten),
+            _ => {
+                let rules = self.handle(&run.scope, &Matcher::all(), true);
+                self.named.after(vec![Step::Rewrite(run.path.clone())], matcher, rules)
+            }
+        })
     }
 
-    pub(super) fn redirect_internally(
+    /// Builds the rules for each value of the maps in `argument` of the directive `at`.
+    pub(super) fn for_each_value<'a>(
         &self,
-        cause: &Directive,
-        target: Result<Scope<'_>, Unsupported>,
-        within: &Matcher,
-        path: &PathChange,
+        (scope, at): (&Scope<'a>, &Directive),
+        argument: &str,
+        rules: &dyn Fn(&Scope<'a>) -> Vec<Rule>,
     ) -> Vec<Rule> {
-        let target = target.and_then(|mut target| {
-            target.redirects += 1;
-            if target.redirects > MAX_REDIRECTS {
-                unsupported("the internal redirects form a loop")
-            } else {
-                Ok(target)
+        let bindings = scope.bindings(argument).and_then(|all| {
+            let mut conditions = all.iter().flat_map(|(when, _)| when);
+            match conditions.any(|it| matches!(it.input, Input::ResponseHeader(_))) {
+                true => unsupported("its map depends on the response"),
+                false => Ok(all),
             }
         });
-        match self.report.check(cause, target) {
-            Some(target) => self.run_location(&target, within, path),
-            None => within.reject(501),
-        }
+        let bindings = bindings.unwrap_or_else(|reason| {
+            let mut scope = scope.clone();
+            while let Some(map) = scope.open_map(argument) {
+                scope.variables.insert(map.args[1][1..].into(), Err(reason.clone()));
+            }
+            self.report.error(at, reason);
+            vec![(Vec::new(), scope)]
+        });
+        self.named.choose(bindings.into_iter().map(|(when, scope)| (when, rules(&scope))).collect())
     }
 
     fn run<'a>(
@@ -102,87 +121,120 @@ impl Converter<'_> {
         all: &[&'a Directive],
         run: &Run<'a>,
         within: &Matcher,
-        finish: &dyn Fn(&Run<'a>, &Matcher) -> Vec<Rule>,
+        finish: Finish<'_, 'a>,
     ) -> Vec<Rule> {
         if self.steps.replace(self.steps.get() + 1) > MAX_STEPS {
             return within.reject(403);
         }
         let Some((step, rest)) = all.split_first() else { return finish(run, within) };
-        let skip = |matcher: &Matcher| self.run(rest, run, matcher, finish);
+        if run.needs_new_path(step) {
+            let next = Run { path: PathChange::Unchanged, ..run.clone() };
+            let rules = self.run(all, &next, &Matcher::all(), finish);
+            return self.named.after(vec![Step::Rewrite(run.path.clone())], within, rules);
+        }
+        // The first argument of `set` is not read.
+        let arguments = step.args[usize::from(step.name == "set").min(step.args.len())..].join(" ");
+        if run.scope.open_map(&arguments).is_some() {
+            return self.for_each_value((&run.scope, step), &arguments, &|scope| {
+                self.run(all, &Run { scope: scope.clone(), ..run.clone() }, within, finish)
+            });
+        }
         let mut next = run.clone();
         match (step.name.as_str(), &step.args()[..]) {
-            ("break", _) => finish(&Run { is_rewritten: false, ..next }, within),
+            ("break", _) => finish(&Run { leaves_location: false, ..next }, within),
             ("return", args) => {
-                let handler = self.report.check(step, self.returned(&run.scope, args));
+                let handler = self.report.check(step, self.returned(&run.scope, within, args));
                 self.respond(&run.scope, within, handler.unwrap_or(Handler::status(501)))
             }
             ("set", [name, value]) => {
+                if matches!(*name, "$args" | "$limit_rate") {
+                    self.report.error(step, format!("{name} cannot be changed"));
+                }
                 next.scope
                     .variables
                     .insert(name.trim_start_matches('$').into(), run.scope.text(value));
                 self.run(rest, &next, within, finish)
             }
-            ("if", _) => {
-                // Of several `if` blocks that hold, only the last one gives its settings.
-                next.scope.levels.retain(|level| level.name != "if");
-                next.scope = next.scope.enter(step);
-                let condition = self.condition(step, (&run.scope, &run.path), &mut next.scope);
-                let inner: Vec<_> = steps(step).chain(rest.iter().copied()).collect();
-                branch(
-                    (self.report, step),
-                    condition,
-                    within,
-                    &|it| self.run(&inner, &next, it, finish),
-                    &skip,
-                )
-            }
-            ("rewrite", [regex, target, flag @ ..]) => {
-                let pattern = for_path(regex, false, Unit::Byte);
-                next.scope.captures = pattern.clone().ok();
-                let condition = pattern.and_then(|it| Condition::path_after(&run.path, &it));
-                let then = |matcher: &Matcher| {
-                    let rules = self.rewrite(
-                        next.clone(),
-                        (target, flag.first().copied()),
-                        rest,
-                        matcher,
-                        finish,
-                    );
-                    self.report.check(step, rules).unwrap_or_else(|| matcher.reject(501))
-                };
-                branch((self.report, step), condition, within, &then, &skip)
-            }
+            ("if", _) => self.run_if((step, rest), run, within, finish),
+            ("rewrite", [_, _, ..]) => self.run_rewrite((step, rest), run, within, finish),
             _ => {
                 self.report.error(step, "wrong number of arguments");
-                skip(within)
+                self.run(rest, run, within, finish)
             }
         }
+    }
+
+    fn run_if<'a>(
+        &self,
+        (step, rest): (&'a Directive, &[&'a Directive]),
+        run: &Run<'a>,
+        within: &Matcher,
+        finish: Finish<'_, 'a>,
+    ) -> Vec<Rule> {
+        let (mut next, mut skipped) = (run.clone(), run.clone());
+        if step.args.iter().any(|it| it.trim_start_matches('!').starts_with('~')) {
+            next.scope.clear_groups();
+            skipped.scope.clear_groups();
+        }
+        // Of several `if` blocks that hold, only the last one gives its settings.
+        next.scope.levels.retain(|level| level.name != "if");
+        next.scope = next.scope.enter(step);
+        let condition = self.condition(step, &run.scope, &mut next.scope);
+        let inner: Vec<_> = steps(step).chain(rest.iter().copied()).collect();
+        branch(
+            (self.report, step),
+            condition,
+            (&self.named, within),
+            &|it| self.run(&inner, &next, it, finish),
+            &|it| self.run(rest, &skipped, it, finish),
+        )
+    }
+
+    fn run_rewrite<'a>(
+        &self,
+        (step, rest): (&'a Directive, &[&'a Directive]),
+        run: &Run<'a>,
+        within: &Matcher,
+        finish: Finish<'_, 'a>,
+    ) -> Vec<Rule> {
+        let (mut next, mut skipped) = (run.clone(), run.clone());
+        skipped.scope.clear_groups();
+        let condition = for_path(step.first(), false, Unit::Byte).and_then(|pattern| {
+            next.scope.capture(input(PATH), &pattern);
+            Condition::path_after(&run.path, &pattern)
+        });
+        let then = |matcher: &Matcher| {
+            let rules = self.rewrite(next.clone(), (step, rest), matcher, finish);
+            self.report.check(step, rules).unwrap_or_else(|| matcher.reject(501))
+        };
+        let otherwise = |matcher: &Matcher| self.run(rest, &skipped, matcher, finish);
+        branch((self.report, step), condition, (&self.named, within), &then, &otherwise)
     }
 
     fn rewrite<'a>(
         &self,
         mut run: Run<'a>,
-        (target, flag): (&str, Option<&str>),
-        rest: &[&'a Directive],
+        (step, rest): (&Directive, &[&'a Directive]),
         within: &Matcher,
-        finish: &dyn Fn(&Run<'a>, &Matcher) -> Vec<Rule>,
+        finish: Finish<'_, 'a>,
     ) -> Result<Vec<Rule>, Unsupported> {
-        let is_url =
-            ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start));
-        let mut text = run.scope.text(target.strip_suffix('?').unwrap_or(target))?;
+        let (target, flag) = (&step.args[1], step.args.get(2).map(String::as_str));
+        let is_url = ["http://", "https://", "$scheme"].iter().any(|it| target.starts_with(it));
+        let text = run.scope.text(target.strip_suffix('?').unwrap_or(target))?;
+        let keeps_query = !target.ends_with('?');
         if is_url || matches!(flag, Some("permanent" | "redirect")) {
-            if !target.contains('?') && !text.0.contains(&Piece::Query) {
-                text.0.push(Piece::Query);
-            }
             let status = if flag == Some("permanent") { 301 } else { 302 };
-            return Ok(self.respond(
-                &run.scope,
-                within,
-                self.redirect(&run.scope, status, text).checked()?,
-            ));
+            // nginx would repeat the query that the variable has already.
+            let keeps_query = keeps_query && text.parts().last() != Some(&REQUEST_URI);
+            let handler = self.redirect(&run.scope, status, text, keeps_query)?;
+            return Ok(self.respond(&run.scope, within, handler));
         }
-        run.path = run.path.then(PathChange::to(run.scope.captures.as_deref(), &text)?)?;
-        run.is_rewritten = flag != Some("break");
+        if text.parts().contains(&REQUEST_URI) {
+            return unsupported("nginx takes the query in $request_uri for a part of the path");
+        }
+        run.path = PathChange::to(&text, keeps_query)?;
+        run.scope.forget_target();
+        (run.is_rewritten, run.leaves_location) = (true, flag != Some("break"));
         Ok(self.run(if flag.is_some() { &[] } else { rest }, &run, within, finish))
     }
 
@@ -194,7 +246,12 @@ impl Converter<'_> {
         }
     }
 
-    fn returned(&self, scope: &Scope<'_>, args: &[&str]) -> Result<Handler, Unsupported> {
+    fn returned(
+        &self,
+        scope: &Scope<'_>,
+        within: &Matcher,
+        args: &[&str],
+    ) -> Result<Handler, Unsupported> {
         let (status, text) = match args {
             [url] if url.parse::<u16>().is_err() => (302, *url),
             [status] | [status, _] => {
@@ -203,32 +260,43 @@ impl Converter<'_> {
             _ => return unsupported("wrong number of arguments"),
         };
         match status {
-            301..=303 | 307 | 308 => self.redirect(scope, status, scope.text(text)?).checked(),
+            301..=303 | 307 | 308 => self.redirect(scope, status, scope.text(text)?, false),
             // Closes the connection without a response.
             444 => Ok(Handler::status(403)),
             200..=599 => {
-                let content_type =
-                    scope.setting("default_type").map_or("text/plain", Directive::first);
-                let content_type = (!text.is_empty()).then(|| content_type.into());
+                let path =
+                    if let Shape::Exact(path) = &within.path.shape { path.as_str() } else { "" };
+                let content_type = (!text.is_empty()).then(|| self.media_type(scope, path));
                 Ok(Handler::Respond { status, body: scope.constant(text)?, content_type })
             }
             _ => unsupported("expected a status from 200 to 599"),
         }
     }
 
-    /// Builds a redirect handler. Like nginx, prepends the scheme, host and port if `target` is a
-    /// path.
-    pub(super) fn redirect(&self, scope: &Scope<'_>, status: u16, mut target: Text) -> Handler {
-        let is_off = |name| scope.setting(name).is_some_and(|it| it.first() == "off");
-        let is_path =
-            matches!(target.0.first(), Some(Piece::Literal(start)) if start.starts_with('/'));
-        if (is_path || target.0.first() == Some(&Piece::Path)) && !is_off("absolute_redirect") {
-            let has_port =
-                scope.port != if scope.is_tls { 443 } else { 80 } && !is_off("port_in_redirect");
-            let port = if has_port { format!(":{}", scope.port) } else { String::new() };
-            let origin = scope.text(&format!("$scheme://${{host}}{port}")).unwrap_or_default();
-            target = origin.0.into_iter().chain(target.0).collect();
-        }
-        Handler::Redirect { status, target, pattern: scope.captures.clone() }
+    /// Builds a redirect handler. With `keeps_query`, the request's query is appended.
+    pub(super) fn redirect(
+        &self,
+        scope: &Scope<'_>,
+        status: u16,
+        target: Text,
+        keeps_query: bool,
+    ) -> Result<Handler, Unsupported> {
+        Redirect::new(status, absolute_url(scope, target)?, keeps_query).map(Handler::Redirect)
     }
+}
+
+/// Like nginx, puts the scheme, host and port before a `target` that is a path.
+pub(super) fn absolute_url(scope: &Scope<'_>, target: Text) -> Result<Text, Unsupported> {
+    let is_path = match target.parts().first() {
+        Some(Part::Text(start)) => start.starts_with('/'),
+        first => matches!(first, Some(&PATH | &REQUEST_URI)),
+    };
+    if !is_path || scope.is_off("absolute_redirect") {
+        return Ok(target);
+    }
+    let has_port =
+        scope.port != if scope.is_tls { 443 } else { 80 } && !scope.is_off("port_in_redirect");
+    let host = if scope.is_on("server_name_in_redirect") { "${server_name}" } else { "${host}" };
+    let origin = format!("$scheme://{host}{}", if has_port { ":$server_port" } else { "" });
+    Text::joined([scope.text(&origin)?, target])
 }

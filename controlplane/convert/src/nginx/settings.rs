@@ -1,86 +1,85 @@
-//! Converts the inherited settings of nginx: response headers, compression, limits, error pages and access.
+//! Converts the inherited settings of nginx: compression, limits and the cache.
 
 use super::Converter;
-use super::scope::{Scope, seconds, size};
-use crate::headers::response_header;
-use crate::model::{
-    Action, Compression, ErrorPage, Handler, HeaderChange, Limit, Page, PathChange, Text,
-};
-use crate::report::{Directive, Unsupported, unsupported};
+use super::scope::{Scope, seconds, size, variables_in};
+use crate::model::{Action, Cache, Compression, Handler, Limit};
+use crate::report::{Directive, Unsupported};
+
+/// The default of `client_max_body_size`.
+const MAX_BODY_BYTES: u64 = 1 << 20;
+/// The statuses that a Cache filter stores without a lifetime of their own.
+const CACHEABLE: [u16; 8] = [200, 203, 204, 300, 301, 308, 404, 410];
 
 impl Converter<'_> {
     /// Builds the action for `handler`, with the settings that apply in `scope`.
     pub(super) fn responding(&self, scope: &Scope<'_>, handler: Handler) -> Action {
-        let mut action = Action { handler, ..Action::default() };
-        let pages = scope.inherited(&["error_page"]).into_iter();
-        action.error_pages =
-            pages.filter_map(|it| self.report.check(it, self.error_page(scope, it))?).collect();
-        self.response_headers(scope, &mut action);
-        if let Some(limit) = scope.setting("client_max_body_size") {
-            action.max_body_bytes =
-                self.report.check(limit, size(limit.first())).filter(|bytes| *bytes > 0);
+        let mut action = self.with_headers(scope, handler);
+        action.errors = self.error_routes(scope);
+        let is_served = matches!(action.handler, Handler::Proxy(_) | Handler::Files(_));
+        // nginx checks the length once it has chosen a location.
+        if is_served || scope.location().is_some() {
+            action.options.max_body_bytes = self.max_body_bytes(scope);
         }
         // Logs, limits and headers need the flags for trusted proxies, too. Only address lists
         // depend on the result.
         let _ = self.trust(scope);
-        if matches!(action.handler, Handler::Proxy(_) | Handler::Files(_)) {
-            action.compression = self.compression(scope);
-            let limits = scope.inherited(&["limit_req"]).into_iter();
-            action.limits =
-                limits.filter_map(|it| self.report.check(it, self.limit(scope, it))).collect();
-        }
+        action.compression = self.compression(scope).filter(|_| is_served);
         action
     }
 
-    fn response_headers(&self, scope: &Scope<'_>, action: &mut Action) {
-        let is_error = action.handler.is_rejection();
-        if let Some(expires) =
-            scope.setting("expires").filter(|it| it.first() != "off" && !is_error)
+    pub(super) fn max_body_bytes(&self, scope: &Scope<'_>) -> Option<u64> {
+        let Some(limit) = scope.setting("client_max_body_size") else {
+            return Some(MAX_BODY_BYTES);
+        };
+        self.report.check(limit, size(limit.first())).filter(|bytes| *bytes > 0)
+    }
+
+    pub(super) fn limits(&self, scope: &Scope<'_>) -> Vec<Limit> {
+        let limits = scope.inherited(&["limit_req"]).into_iter();
+        limits.filter_map(|it| self.report.check(it, self.limit(scope, it))).collect()
+    }
+
+    /// Converts `proxy_cache`. Where nginx would store or reuse fewer responses, none are stored.
+    pub(super) fn cache(&self, scope: &Scope<'_>) -> Option<Cache> {
+        let own = scope.setting("proxy_cache").filter(|it| it.first() != "off")?;
+        let is_of_url = |name: &str| {
+            let names = "scheme host http_host proxy_host server_name request_method request_uri uri is_args args";
+            names.split(' ').any(|it| it == name)
+        };
+        let key =
+            scope.setting("proxy_cache_key").filter(|it| !variables_in(it.first()).all(is_of_url));
+        // The filter never takes these requests from the cache.
+        let is_default = |it: &String| matches!(&**it, "$http_upgrade" | "$http_authorization");
+        let exceptions =
+            ["proxy_no_cache", "proxy_cache_bypass"].map(|it| scope.inherited(&[it])).concat();
+        if let Some(cause) =
+            key.or(exceptions.into_iter().find(|it| !it.args.iter().all(is_default)))
         {
-            let value = match expires.first() {
-                "epoch" => Ok("no-cache".into()),
-                "max" => Ok("max-age=315360000".into()),
-                past if past.starts_with('-') => Ok("no-cache".into()),
-                time => seconds(time).map(|seconds| format!("max-age={seconds}")),
-            };
-            let set =
-                |value: String| HeaderChange::Set("Cache-Control".into(), Text::literal(&value));
-            action.response_headers.extend(self.report.check(expires, value).map(set));
+            self.report
+                .error(cause, "the cache cannot tell requests apart in this way, so it is off");
+            return None;
         }
-        for directive in scope.inherited(&["add_header"]) {
-            let added = match directive.args()[..] {
-                [_, _] if is_error => continue,
-                [name, value] | [name, value, "always"] => {
-                    scope.text(value).map(|value| HeaderChange::Add(name.into(), value))
+        let mut lifetimes: Vec<(u16, u64)> = Vec::new();
+        for valid in scope.inherited(&["proxy_cache_valid"]) {
+            let Some((time, codes)) = valid.args.split_last() else { continue };
+            let Some(time) = self.report.check(valid, seconds(time)) else { continue };
+            let is_listed = |status: &u16| match codes {
+                [] => matches!(status, 200 | 301),
+                _ => codes.iter().any(|it| it == "any" || *it == status.to_string()),
+            };
+            for status in CACHEABLE.into_iter().filter(is_listed) {
+                if lifetimes.iter().all(|(known, _)| *known != status) {
+                    lifetimes.push((status, time));
                 }
-                _ => unsupported("wrong number of arguments"),
-            };
-            self.report.check(directive, added.and_then(|it| response_header(action, it)));
-        }
-        for directive in scope
-            .levels
-            .iter()
-            .flat_map(|level| &level.block)
-            .filter(|it| it.name.starts_with("more_"))
-        {
-            for argument in &directive.args {
-                let change = match (&*directive.name, argument.split_once(':')) {
-                    _ if argument.starts_with('-')
-                        || argument.contains('*') && !argument.contains(':') =>
-                    {
-                        unsupported("options and wildcards have no counterpart")
-                    }
-                    ("more_set_headers", Some((name, value))) => {
-                        scope.text(value.trim()).map(|it| HeaderChange::Set(name.trim().into(), it))
-                    }
-                    ("more_set_headers" | "more_clear_headers", _) => {
-                        Ok(HeaderChange::Remove(argument.trim_end_matches(':').into()))
-                    }
-                    _ => continue,
-                };
-                self.report.check(directive, change.and_then(|it| response_header(action, it)));
             }
         }
+        // The filter has one lifetime, and a status with a shorter one must not get it.
+        let default = lifetimes.iter().min_by_key(|(status, _)| *status).map(|(_, time)| *time);
+        let statuses = |ttl| lifetimes.iter().filter(|it| it.1 >= ttl).map(|it| it.0).collect();
+        let text = "the cache is in memory, and stores only what RFC 9111 allows; \
+            proxy_cache_valid does not apply to requests with cookies, and has one time";
+        self.report.note(own, text);
+        Some(Cache { default_ttl: default.filter(|it| *it > 0).map(|ttl| (ttl, statuses(ttl))) })
     }
 
     fn compression(&self, scope: &Scope<'_>) -> Option<Compression> {
@@ -133,46 +132,5 @@ impl Converter<'_> {
             "requests within the burst are not delayed, and those beyond it get 429",
         );
         Ok(Limit { name: name.into(), rate, period, burst, key })
-    }
-
-    /// Converts an nginx `error_page`. Returns `None` for a 404 fallback, which the file server's
-    /// rules handle, and for status 497, which is ignored.
-    fn error_page(
-        &self,
-        scope: &Scope<'_>,
-        directive: &Directive,
-    ) -> Result<Option<ErrorPage>, Unsupported> {
-        let args = directive.args();
-        let (target, statuses) = match &args[..] {
-            ["404", "=" | "=200", _] if !scope.is_on("proxy_intercept_errors") => return Ok(None),
-            ["497", ..] => {
-                self.report.note(directive, "plain HTTP on a TLS port gets 400");
-                return Ok(None);
-            }
-            [statuses @ .., target] => (
-                target,
-                statuses.iter().map(|it| it.parse().ok().filter(|it| (400..600).contains(it))),
-            ),
-            [] => return unsupported("wrong number of arguments"),
-        };
-        let statuses = statuses
-            .collect::<Option<_>>()
-            .ok_or_else(|| Unsupported("an error page keeps a status from 400 to 599".into()))?;
-        let path = PathChange::Constant(scope.constant(target)?);
-        let location = match target.chars().next() {
-            Some('@') => Self::named_location(scope, target)?,
-            Some('/') => self.location_after(scope, &path)?,
-            _ => return unsupported("an error page cannot redirect"),
-        };
-        if let Some([_, body]) = location.own(|name| name == "return").map(|it| &it.args[..]) {
-            return Ok(Some(ErrorPage { statuses, content: Page::Body(location.constant(body)?) }));
-        }
-        if target.starts_with('@') || location.own(|name| name.ends_with("_pass")).is_some() {
-            return unsupported("an error page must be a file or a fixed text");
-        }
-        match self.file_of(&location, &path)? {
-            Some(file) => Ok(Some(ErrorPage { statuses, content: Page::File(file) })),
-            None => unsupported("its location has no root"),
-        }
     }
 }

@@ -78,8 +78,10 @@ pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
         let view = config.rule(rewrite.rule);
         let (route, rule, filter) = (view.route(), view.name(), rewrite.filter);
         let is_exempt = filters.get(&rewrite.rule).is_some_and(|own| {
-            let is_set = |it: &Filter| matches!(it, Filter::RequestOptions(it) if it.has_own_policies_only);
-            own.list.iter().any(is_set) && own.access.iter().all(|it| it.rules.iter().all(|it| it.paths.is_empty()))
+            let is_set =
+                |it: &Filter| matches!(it, Filter::RequestOptions(it) if it.has_own_policies_only);
+            own.list.iter().any(is_set)
+                && own.access.iter().all(|it| it.rules.iter().all(|it| it.paths.is_empty()))
         });
         let access = rules.entered_path(rewrite, &protected).or_else(|| rules.denied_path(rewrite));
         let access = access.filter(|_| !is_exempt);

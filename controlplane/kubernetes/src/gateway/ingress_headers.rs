@@ -19,7 +19,8 @@ pub(super) fn add_defaults(rule: &mut Rule, is_https: bool) {
         ("X-Original-Forwarded-For", of(Variable::Header("x-forwarded-for".into()))),
         ("Proxy", Template::default()),
     ];
-    let request = request.into_iter().chain(has_password.then(|| ("Authorization", Template::default())));
+    let request =
+        request.into_iter().chain(has_password.then(|| ("Authorization", Template::default())));
     let response = is_https.then(|| ("Strict-Transport-Security".into(), Template::literal(HSTS)));
     let headers = HeaderTemplate {
         request: request.map(|(name, value)| (name.into(), value)).collect(),

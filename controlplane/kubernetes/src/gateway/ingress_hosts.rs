@@ -277,11 +277,11 @@ fn covers(hosts: &HashSet<Option<&str>>, host: Option<&str>) -> bool {
 
 /// The certificate and the key in a Secret. As with ingress-nginx, its type can also be Opaque.
 fn pem_files<'s>(resolver: &Resolver<'s>, secret: &Id) -> Option<(&'s [u8], &'s [u8])> {
-    let object = [Kind::Secret, Kind::OpaqueSecret].into_iter().find_map(|it| resolver.get(it, secret));
+    let object =
+        [Kind::Secret, Kind::OpaqueSecret].into_iter().find_map(|it| resolver.get(it, secret));
     match &object?.content {
-        Content::KeyPair { certificate, key } | Content::Credentials(_, Some([certificate, key])) => {
-            Some((certificate, key))
-        }
+        Content::KeyPair { certificate, key }
+        | Content::Credentials(_, Some([certificate, key])) => Some((certificate, key)),
         _ => None,
     }
 }

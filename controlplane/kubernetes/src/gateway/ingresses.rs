@@ -10,10 +10,10 @@ use routing::config::extension_filters::DirectResponse;
 use routing::config::filters::{Filter, Filters, PathChange, Redirect};
 use routing::config::input::{self, Match, Path, Rule};
 
-use super::{Settings, ingress_headers};
 use super::ingress_hosts::{Claims, IngressState, SharedListeners, closed_hosts, denied_hosts};
 use super::listeners::Listeners;
 use super::routes::Routes;
+use super::{Settings, ingress_headers};
 use crate::kind::Kind;
 use crate::objects::{Content, HttpsRedirect, Ingress, IngressPath, Object, TargetPort};
 use crate::status::{Problem, Report, Status};
@@ -247,7 +247,9 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         rules: HostRules,
     ) {
         let (http, https) = (self.listeners.http, self.listeners.https(host));
-        for (listener, mut rules, is_https) in [(http, rules.http, false), (https, rules.https, true)] {
+        for (listener, mut rules, is_https) in
+            [(http, rules.http, false), (https, rules.https, true)]
+        {
             let Some(listener) = listener else { continue };
             if self.has_nginx_headers {
                 rules.iter_mut().for_each(|rule| ingress_headers::add_defaults(rule, is_https));

@@ -102,12 +102,18 @@ pub(super) fn write_subrequest(
 }
 
 /// Puts the policy's `requestHeaders` in place of those in the head that begins at `start`.
-fn write_own_headers(out: &mut Vec<u8>, start: usize, forward: &Forward, request: &ClientRequest<'_>) {
+fn write_own_headers(
+    out: &mut Vec<u8>,
+    start: usize,
+    forward: &Forward,
+    request: &ClientRequest<'_>,
+) {
     for (name, template) in &forward.request_headers {
         remove_lines(out, start, 0, |other| is_same_name(other, name.as_bytes()));
         let (line, is_host) = (out.len(), name.eq_ignore_ascii_case("host"));
         [name, ": "].iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
-        let (value, syntax) = (out.len(), if is_host { Syntax::Authority } else { Syntax::HeaderValue });
+        let (value, syntax) =
+            (out.len(), if is_host { Syntax::Authority } else { Syntax::HeaderValue });
         render(template, (request, syntax), |_| b"", out);
         if out.len() == value && is_host {
             out.extend_from_slice(forward.host.as_bytes());

@@ -97,7 +97,8 @@ impl ShardCache {
         }
         let listed = &fetch.rule.config.default_ttl_statuses;
         // These two stand for the response that is stored, which had a listed status.
-        let has_default = listed.is_empty() || listed.contains(&status) || matches!(status, 206 | 304);
+        let has_default =
+            listed.is_empty() || listed.contains(&status) || matches!(status, 206 | 304);
         let default_ttl_ms = fetch.rule.config.default_ttl_ms.filter(|_| has_default);
         let arrival = Arrival {
             credentials: state.request.credentials,

@@ -57,7 +57,11 @@ impl Root {
     }
 
     /// Makes lookups also find the index files of directories, and precompressed files.
-    pub(in crate::proxy) fn serving(self, index: Vec<String>, precompressed: Vec<Encoding>) -> Self {
+    pub(in crate::proxy) fn serving(
+        self,
+        index: Vec<String>,
+        precompressed: Vec<Encoding>,
+    ) -> Self {
         Self { index, precompressed, ..self }
     }
 

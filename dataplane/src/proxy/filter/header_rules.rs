@@ -84,7 +84,12 @@ impl HeaderRules {
             });
             let Some((matched, template)) = found else { continue };
             value.clear();
-            render(template, (&cx.request, Syntax::HeaderValue), |n| matched.group(input, n), value);
+            render(
+                template,
+                (&cx.request, Syntax::HeaderValue),
+                |n| matched.group(input, n),
+                value,
+            );
             match value.trim_ascii() {
                 [] => cx.state.request.headers.remove(name),
                 value => cx.state.request.headers.set(name, value),
@@ -102,7 +107,9 @@ impl HeaderRules {
                 let (Some(matched), start) = (matched, values.len()) else { continue };
                 for part in &template.0 {
                     match part {
-                        Part::Group(n) if when.ends_with_response() => values.extend([GROUP_MARK, *n]),
+                        Part::Group(n) if when.ends_with_response() => {
+                            values.extend([GROUP_MARK, *n])
+                        }
                         _ => render_parts(
                             std::slice::from_ref(part),
                             (&cx.request, Syntax::HeaderValue),
@@ -128,7 +135,9 @@ impl HeaderRules {
         let mut rules = self.response.iter();
         for own in candidates.chunk_by(|a, b| a.rule == b.rule) {
             // Another filter of this type may have candidates, too.
-            let Some(at) = rules.clone().position(|rule| rule.id() == own[0].rule) else { continue };
+            let Some(at) = rules.clone().position(|rule| rule.id() == own[0].rule) else {
+                continue;
+            };
             let Some(rule) = rules.nth(at).filter(|it| it.applies_to(cx.status)) else { continue };
             let cases = own.iter().map(|it| (&rule.cases[it.case].0, &values[it.value.clone()]));
             match rule.action {
@@ -136,7 +145,8 @@ impl HeaderRules {
                 _ => rule.set(cases, cx, (&mut search, &mut input), (&mut lines[0], now)),
             }
         }
-        (cx.state.header_rules, cx.services.search, cx.services.scratch[0]) = (state, search, input);
+        (cx.state.header_rules, cx.services.search, cx.services.scratch[0]) =
+            (state, search, input);
     }
 }
 
@@ -164,7 +174,8 @@ impl Rule {
         (value, now): (&mut Vec<u8>, u64),
     ) {
         let read = |name: &str, out: &mut Vec<u8>| join_lines(cx, name, b", ", out);
-        let found = cases.find_map(|(when, text)| Some((when.test_response(read, search, input)?, text)));
+        let found =
+            cases.find_map(|(when, text)| Some((when.test_response(read, search, input)?, text)));
         let Some((matched, text)) = found else { return };
         value.clear();
         fill_groups(text, |n| matched.group(input, n), value);
@@ -199,9 +210,12 @@ impl Rule {
                 true => out.extend_from_slice(line),
                 false => join_lines(cx, name, b", ", out),
             };
-            let case = cases.clone().find(|(when, _)| when.test_response(read, search, input).is_some());
+            let case =
+                cases.clone().find(|(when, _)| when.test_response(read, search, input).is_some());
             let (mut end, start) = (0, new.len());
-            if let Some((pattern, text)) = case.and_then(|(it, text)| Some((it.last_pattern()?, text))) {
+            if let Some((pattern, text)) =
+                case.and_then(|(it, text)| Some((it.last_pattern()?, text)))
+            {
                 let mut next = pattern.find(line, search);
                 while let Some(found) = next.filter(|_| new.len() - start < MAX_VALUE_BYTES) {
                     new.extend_from_slice(&line[end..found.range(0).start]);

@@ -82,7 +82,8 @@ impl Reroute {
 
 /// Tests conditions, in which the path and the query are those of the backend's view.
 fn holds(when: &Conditions, cx: &mut RequestContext<'_>) -> bool {
-    let RequestTarget { path, query } = BackendRequest::new(&cx.request, &cx.state.request).target();
+    let RequestTarget { path, query } =
+        BackendRequest::new(&cx.request, &cx.state.request).target();
     let request = ClientRequest { path, query, ..cx.request };
     when.test_request(&request, &mut cx.services.search, &mut cx.services.scratch[0]).is_some()
 }

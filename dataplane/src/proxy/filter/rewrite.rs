@@ -5,7 +5,9 @@ use routing::route::rewrite::CapturePattern;
 
 use super::edits::push_query;
 use super::redirect::local_path;
-use super::template::{Syntax, end_authority, ends_with_uri, lacks_identity, render, render_added_query, render_path};
+use super::template::{
+    Syntax, end_authority, ends_with_uri, lacks_identity, render, render_added_query, render_path,
+};
 use super::{RequestContext, Verdict, push_line};
 use crate::http;
 use crate::proxy::error::ProxyError;

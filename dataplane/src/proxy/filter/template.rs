@@ -50,7 +50,10 @@ pub(super) fn render_path<'g>(
     group: impl Fn(u8) -> &'g [u8],
     out: &mut Vec<u8>,
 ) {
-    let uri = RequestTarget { query: request.uri.query.filter(|_| !ends_with_uri(template)), ..request.uri };
+    let uri = RequestTarget {
+        query: request.uri.query.filter(|_| !ends_with_uri(template)),
+        ..request.uri
+    };
     render(template, (&ClientRequest { uri, ..*request }, Syntax::Path), group, out);
 }
 

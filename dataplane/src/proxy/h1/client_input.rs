@@ -180,7 +180,8 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.get(id) else { return Ok(0) };
         if exchange.is_waiting() || exchange.request.early_body.is_pending() {
             let Some(client) = self.h1.clients.get(key) else { return Ok(0) };
-            let (source, shard) = ((&mut client.body, input.bytes), (&mut self.io.buffers, &*self.stats));
+            let (source, shard) =
+                ((&mut client.body, input.bytes), (&mut self.io.buffers, &*self.stats));
             return self.bodies.read((id, exchange), source, shard);
         }
         while !self.request_backlog(id).is_full

@@ -83,7 +83,11 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         self.judge(Stage::All, is_rewritten, |paths, alias, enforcer| {
             // The configuration names the index file of a directory.
             enforcer.may_be_internal = enforcer.routed.path.ends_with(b"/");
-            paths.of_other_path(path, Scope::NamingPath, alias, |path| enforcer.enforce(path))
+            match is_rewritten && paths.has_own_policies_only() {
+                true => paths.of_rewritten_path(path, alias, |path| enforcer.enforce(path)),
+                false => paths
+                    .of_other_path(path, Scope::NamingPath, alias, |path| enforcer.enforce(path)),
+            }
         })
     }
 

@@ -108,7 +108,7 @@ impl JudgedPaths<'_> {
         alias: &mut Vec<u8>,
         mut check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
-        if !self.served.options(self.rule).is_some_and(|it| it.has_own_policies_only) {
+        if !self.has_own_policies_only() {
             return self.of_other_path(path, Scope::All, alias, check);
         }
         let (rule, scope, original) = (self.rule, Scope::All, path);
@@ -117,6 +117,10 @@ impl JudgedPaths<'_> {
             reading.write(path, alias);
             check(JudgedPath { rule, scope, path: alias, original })
         })
+    }
+
+    pub(in crate::proxy) fn has_own_policies_only(&self) -> bool {
+        self.served.options(self.rule).is_some_and(|it| it.has_own_policies_only)
     }
 
     /// The rule that the request would match with another path.

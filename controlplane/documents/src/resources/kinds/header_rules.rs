@@ -25,8 +25,11 @@ static CONDITION: FieldType = FieldType::Object(&[
     with_default("not", "false", FieldType::Bool, "Whether the comparison must fail."),
 ]);
 
-pub(super) const WHEN: Field =
-    optional("when", FieldType::List { of: &CONDITION, least: 1 }, "Conditions that must all hold.");
+pub(super) const WHEN: Field = optional(
+    "when",
+    FieldType::List { of: &CONDITION, least: 1 },
+    "Conditions that must all hold.",
+);
 
 static CASE: FieldType = FieldType::Object(&[
     WHEN,

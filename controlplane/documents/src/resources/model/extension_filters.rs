@@ -2,8 +2,8 @@
 
 use base::time::Nanos;
 use routing::config::extension_filters::{
-    BodyBuffering, Cache, Compression, DirectResponse, Encoding, ErrorPage, ErrorPages, FileAccess, HeaderTemplate,
-    IgnoredQuery, PageSource, RegexRewrite, RequestOptions, StaticFiles,
+    BodyBuffering, Cache, Compression, DirectResponse, Encoding, ErrorPage, ErrorPages, FileAccess,
+    HeaderTemplate, IgnoredQuery, PageSource, RegexRewrite, RequestOptions, StaticFiles,
 };
 use routing::config::filters::Filter;
 use routing::config::reroute_filters::Visibility;

@@ -25,7 +25,8 @@ pub(super) fn rewrite_replacement(target: &str) -> String {
     let start = pieces.next().unwrap_or_default().to_owned();
     pieces.fold(start, |mut replacement, piece| {
         let (name, text) = split_variable(piece);
-        replacement += &variable(name).map_or_else(|| format!("${piece}"), |it| format!("${{{it}}}{text}"));
+        replacement +=
+            &variable(name).map_or_else(|| format!("${piece}"), |it| format!("${{{it}}}{text}"));
         replacement
     })
 }

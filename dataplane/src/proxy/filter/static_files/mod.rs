@@ -119,7 +119,8 @@ impl StaticFiles {
     fn media_type<'s>(&'s self, asset: &'s Asset, path: &[u8]) -> &'s str {
         let name = asset.index.as_ref().map_or(path, String::as_bytes);
         let extension = name.iter().rposition(|byte| *byte == b'.').map(|at| &name[at + 1..]);
-        let has_extension = |own: &str| extension.is_some_and(|it| it.eq_ignore_ascii_case(own.as_bytes()));
+        let has_extension =
+            |own: &str| extension.is_some_and(|it| it.eq_ignore_ascii_case(own.as_bytes()));
         let known = match &self.config.media_types {
             Some(types) => types.iter().find(|(own, _)| has_extension(own)).map(|(_, it)| &**it),
             None => Some(asset.media_type).filter(|it| *it != UNKNOWN_TYPE),
