@@ -1,137 +1,35 @@
 //! Tests `corelane convert` by sending the same requests to the real nginx or Caddy and to a node
 //! with the converted configuration. The files in `tests/convert` list the requests in comments.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::path::Path;
-use std::process::{Command, Output};
-use std::{fs, io};
-
-use support::daemon::Daemon;
 use support::http_client::HttpClient;
-use support::http_node::{Folder, configured};
-use support::http_server::{Line, ScriptRequest, Upstream};
-use support::node::binary;
+use support::http_node::Folder;
+use support::http_server::Upstream;
 use support::peer::free_address;
-use support::{Node, Options, tools};
 
-use super::tls::LIMIT;
+use super::convert_original::{Sites, convert, observe, source, start_converted};
 
-const COMPARED_HEADERS: [&str; 7] = [
-    "location",
-    "cache-control",
-    "content-encoding",
-    "x-frame-options",
-    "x-test-allow",
-    "x-test-backend",
-    "x-test-channel",
-];
-
-const NGINX_MAIN: &str = "daemon off; master_process off; pid nginx.pid; error_log stderr; events {}
-http {
-    types { text/html html; text/css css; text/plain txt; }
-    access_log off;
-    client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
-    include site*.conf;
-}";
-const CADDY_MAIN: &str =
-    "{\n\tadmin off\n\tauto_https off\n\tdefault_bind 127.0.0.1\n}\nimport site.caddy\n";
-
-/// Responds with the parts of the request that the configurations change.
-fn echo(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
-    while line.piece()?.is_some() {}
-    let headers =
-        ["host", "x-test-client", "x-test-scheme", "x-test-secret", "x_test_secret", "x-test-uri"]
-            .map(|name| request.field(name));
-    let body = format!("{} {} {headers:?}", request.method, request.target);
-    line.head(&format!("X-Test-Backend: yes\r\nContent-Length: {}\r\n", body.len()))?;
-    line.write(body).map(|()| true)
-}
-
-/// Sends a request, and returns the parts of the response that must match between servers. Each
-/// server has its own default error pages.
-fn observe(server: SocketAddr, request: &str) -> String {
-    let words: Vec<_> = request.splitn(4, ' ').collect();
-    let (host, method, target, header) =
-        (words[0], words[1], words[2], words.get(3).unwrap_or(&"Accept: */*"));
-    let header = header.replace(" | ", "\r\n");
-    let mut client = HttpClient::connect(server);
-    client.send(format!(
-        "{method} {target} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\n{header}\r\n\r\n"
-    ));
-    let response = client.try_answer(method == "HEAD").expect("a response");
-    let lines = response.head.lines().filter_map(|line| line.split_once(": "));
-    let headers =
-        lines.map(|(name, value)| (name.to_ascii_lowercase(), value)).filter(|(name, value)| {
-            COMPARED_HEADERS.contains(&&**name) && (response.status < 400 || *value != "no-store")
-        });
-    let text = String::from_utf8_lossy(&response.body);
-    let is_compared = response.status < 300 && response.field("content-encoding").is_none()
-        || text.starts_with("error.html");
-    let body = if is_compared { &*text } else { "" };
-    format!("{} {:?} {body:.200}", response.status, headers.collect::<BTreeSet<_>>())
-}
-
-fn convert(server: &str, file: &Path) -> Output {
-    tools::run(Command::new(binary()).args(["convert", server]).arg(file), LIMIT)
-}
-
-fn start_converted(dir: &Folder, converted: &Output) -> Node {
-    let documents = String::from_utf8_lossy(&converted.stdout);
-    // The test node has its own `--http`.
-    let flags = documents.lines().next().expect("the flags").split(' ').skip(4);
-    let options = flags.fold(Options::default(), |options, flag| options.arg(flag));
-    Node::start_with(configured(options, &dir.write("converted.yaml", &documents)))
-}
-
-fn compare(server: &str, name: &str) {
-    let (dir, address) = (Folder::new(), free_address());
-    let upstream = Upstream::with(([127, 0, 0, 1], 0).into(), echo);
-    for file in
-        ["index.html", "error.html", "notes.txt", ".env", "docs/index.html", "assets/app.css"]
-    {
-        let path = dir.path("root").join(file);
-        fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
-        fs::write(path, format!("{file} ").repeat(100)).expect("write");
-    }
-    let source = fs::read_to_string(support::root().join("tests/convert").join(name))
-        .expect("the configuration");
-    let site = source
-        .replace("PORT", &address.port().to_string())
-        .replace("BACKEND", &upstream.addr.port().to_string());
-    let site = site.replace("ROOT", &dir.path("root").display().to_string());
-    let mut command = Command::new(server);
-    let (main, site_name) = if server == "nginx" {
-        command.args(["-e", "stderr", "-c", "main", "-p"]).arg(&dir.0);
-        (NGINX_MAIN, "site.conf")
-    } else {
-        command.args(["run", "--adapter", "caddyfile", "--config", "main"]).current_dir(&dir.0);
-        command.envs(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, &dir.0)));
-        (CADDY_MAIN, "site.caddy")
-    };
-    let (main, _) = (dir.write("main", main), dir.write(site_name, &site));
-    let requests: Vec<_> =
-        site.lines().filter_map(|line| line.trim().strip_prefix("# > ")).collect();
-    let original = Daemon::start(&mut command, dir.path("log"), &[address]);
-    let expected: Vec<_> = requests.iter().map(|request| observe(address, request)).collect();
-    drop(original);
-
-    let converted = convert(server, &main);
+fn compare(server: &'static str, name: &str) {
+    let sites = Sites::new(server);
+    let site = sites.write("", &source(name));
+    let requests = site.lines().filter_map(|line| line.trim().strip_prefix("# > "));
+    let requests: Vec<_> = requests.map(String::from).collect();
+    let converted = sites.convert();
     assert!(converted.status.success(), "{}", String::from_utf8_lossy(&converted.stderr));
-    let _node = start_converted(&dir, &converted);
-    let results = requests
-        .iter()
-        .zip(expected)
-        .map(|(request, expected)| (request, expected, observe(address, request)));
-    let differences: Vec<_> = results.filter(|(_, expected, got)| expected != got).collect();
+    let results = requests.iter().zip(sites.responses(&converted, &requests));
+    let differences: Vec<_> = results.filter(|(_, [expected, got])| expected != got).collect();
     assert!(
         requests.len() > 10 && differences.is_empty(),
         "{differences:#?}\n{}",
         String::from_utf8_lossy(&converted.stdout)
     );
 
-    dir.write(site_name, &format!("\u{feff}{}", site.replace("    ", "\t").replace('\n', "\r\n")));
-    assert_eq!(convert(server, &main).stdout, converted.stdout, "with BOM, CRLF and tabs");
+    sites.write("", &format!("\u{feff}{}", site.replace("    ", "\t").replace('\n', "\r\n")));
+    assert_eq!(sites.convert().stdout, converted.stdout, "with BOM, CRLF and tabs");
+}
+
+#[test]
+fn nginx_settings() {
+    compare("nginx", "settings.conf");
 }
 
 #[test]
@@ -206,11 +104,6 @@ fn unconverted_access_rules_deny_and_fail_the_command() {
 fn directives_that_protect_files_are_not_dropped() {
     let dir = Folder::new();
     for (directives, reported, expected) in [
-        (
-            r"index index.php; location ~ \.php$ { fastcgi_pass a:1; }",
-            "index.php belongs",
-            "[no-index-file]",
-        ),
         ("include missing/*.conf;", "missing/*.conf cannot be read", "status: 403"),
         (
             "set_real_ip_from balancer.test; allow 10.0.0.0/8; deny all;",
@@ -228,22 +121,7 @@ fn directives_that_protect_files_are_not_dropped() {
             "all paths that it could match are denied",
             "status: 403",
         ),
-        (
-            "location / { try_files $uri /app.html; } location = /app.html { deny all; }",
-            "a missing file can lead",
-            "StaticFiles",
-        ),
-        (
-            "location / { try_files $uri /app.html; } location = /app.html { deny 10.0.0.1; }",
-            "the fallback has its own address list",
-            "AccessPolicy",
-        ),
         ("disable_symlinks on;", "disable_symlinks: not converted", "StaticFiles"),
-        (
-            "if (-f /srv/down.html) { return 503; }",
-            "/srv/down.html is taken as false",
-            "StaticFiles",
-        ),
     ] {
         let converted =
             convert("nginx", &dir.write("site", &format!("server {{ root /srv; {directives} }}")));

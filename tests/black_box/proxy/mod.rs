@@ -7,6 +7,8 @@ pub(crate) mod certificate_lifetime;
 mod compression;
 pub(crate) mod conversations;
 mod convert;
+mod convert_original;
+mod convert_random;
 pub(crate) mod costs;
 mod extension_filters;
 pub(crate) mod failing_backend;

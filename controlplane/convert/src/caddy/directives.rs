@@ -12,7 +12,7 @@ use crate::text::{Text, When};
 use crate::trust::Trust;
 
 /// Caddy's directive order. Plugin directives are assumed to come first.
-const ORDER: [&str; 33] = [
+pub(super) const ORDER: [&str; 33] = [
     "tracing",
     "map",
     "vars",

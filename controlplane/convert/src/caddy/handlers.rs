@@ -298,3 +298,19 @@ fn decimal_units(size: &str) -> String {
     let lower = size.to_ascii_lowercase();
     lower.strip_suffix('b').filter(|rest| !rest.ends_with('i')).unwrap_or(&lower).into()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::caddy::directives::ORDER;
+
+    #[test]
+    fn each_converted_directive_is_compared_with_caddy() {
+        // Caddy 2.6 only has `basicauth`, and `abort` sends no response.
+        let others = TUNING.split(' ').chain(HARMLESS).chain(["basic_auth", "abort"]);
+        let mut known = crate::compared_words("caddy");
+        known.extend(others.chain(["php_fastcgi", "metrics", "invoke"]).map(String::from));
+        let missing: Vec<_> = ORDER.iter().filter(|it| !known.contains(**it)).collect();
+        assert!(missing.is_empty(), "no file in tests/convert has {missing:?}");
+    }
+}

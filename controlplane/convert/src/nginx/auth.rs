@@ -110,6 +110,14 @@ impl Converter<'_> {
             };
             service.variables.insert(name.trim_start_matches('$').into(), service.text(value));
         }
+        // No root has this file, so the idiom always leads to the named location.
+        if let Some(["/dev/null", name]) =
+            service.own(|it| it == "try_files").map(Directive::args).as_deref()
+            && let Some(named) = service.server().children("location").find(|it| it.first() == *name)
+            && steps(named).next().is_none()
+        {
+            service = service.of_server().enter(named);
+        }
         let mut forward =
             ForwardAuth { url: self.service_url(&service, &uri)?, ..ForwardAuth::default() };
         for header in service.inherited(&["proxy_set_header"]) {

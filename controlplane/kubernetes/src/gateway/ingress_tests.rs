@@ -567,3 +567,17 @@ fn a_target_that_equals_the_path_is_no_rewrite() {
     fixture.ingress("api", &[], spec("shop.test", &["/api b"]));
     fixture.expect(&[("http://shop.test/API", "a"), ("http://shop.test/api", "b")]);
 }
+
+#[test]
+fn a_port_can_be_a_target_port_and_a_tls_secret_can_be_opaque() {
+    let mut fixture = fixture();
+    let ports = json!([{"port": 80, "targetPort": 8080}]);
+    fixture.apply(Kind::Service, "a", json!({"spec": {"ports": ports}}));
+    let data = json!({"tls.crt": "YQ==", "tls.key": "Yg=="});
+    fixture.apply(Kind::OpaqueSecret, "opaque", json!({"data": data}));
+    let mut shop = spec("shop.test", &["/ a"]);
+    shop["rules"][0]["http"]["paths"][0]["backend"]["service"]["port"] = json!({"number": 8080});
+    shop["tls"] = json!([{"hosts": ["shop.test"], "secretName": "opaque"}]);
+    assert!(fixture.ingress("shop", &[("rewrite-target", "/v1$uri")], shop).is_empty());
+    fixture.expect(&[("https://shop.test/", "a")]);
+}

@@ -1,0 +1,90 @@
+//! Compares random sites in nginx and Caddy with their conversion. The grammars are the files
+//! `tests/convert/random.*`. `CORELANE_SEED` is the first seed, and `CORELANE_SEEDS` their number.
+
+use std::collections::BTreeMap;
+
+use support::rng::Rng;
+use support::scripts::seed;
+
+use super::convert_original::{Sites, source};
+
+const SITES: usize = 20;
+const REQUESTS_PER_SITE: usize = 50;
+
+/// The lines of each section of a grammar.
+struct Grammar<'a>(BTreeMap<&'a str, Vec<&'a str>>);
+
+impl<'a> Grammar<'a> {
+    fn parse(text: &'a str) -> Self {
+        let (mut sections, mut name) = (BTreeMap::<_, Vec<_>>::new(), "");
+        for line in text.lines().filter(|line| !line.starts_with('#')) {
+            match line.strip_prefix("  ") {
+                Some("\"\"") => sections.entry(name).or_default().push(""),
+                Some(line) => sections.entry(name).or_default().push(line),
+                None => name = line.trim_end_matches(':'),
+            }
+        }
+        Self(sections)
+    }
+
+    fn expand(&self, text: &str, rng: &mut Rng) -> String {
+        let Some((before, rest)) = text.split_once("<<") else {
+            return text.replace(" \\n ", "\n");
+        };
+        let (name, after) = rest.split_once(">>").expect("the end of a name");
+        let counted = name.rsplit_once(' ').and_then(|(name, max)| Some((name, max.parse().ok()?)));
+        let (name, count) = counted.map_or((name, 1), |(name, max)| (name, rng.between(0, max)));
+        let mut unused = self.0[name].clone();
+        let mut line = |_| self.expand(unused.remove(rng.below(unused.len())), rng);
+        let lines: Vec<_> = (0..count).map(&mut line).collect();
+        [self.expand(before, rng), lines.join("\n"), self.expand(after, rng)].concat()
+    }
+}
+
+/// Removes from a response what the guide lists as general differences.
+fn without_listed_differences(response: &str, server: &str, origins: &[String]) -> String {
+    let response = origins.iter().fold(response.to_owned(), |it, origin| it.replace(origin, "\"/"));
+    match server {
+        "caddy" => response.replace("; charset=utf-8", "").replacen("308 ", "301 ", 1),
+        _ => response,
+    }
+}
+
+fn compare(server: &'static str, grammar: &Grammar<'_>, seed: u64) {
+    let (sites, mut rng) = (Sites::new(server), Rng::new(seed));
+    sites.write("-top", &grammar.expand("<<top>>\n# The end.\n", &mut rng));
+    let texts: Vec<_> = (0..SITES)
+        .map(|n| (n, grammar.expand("<<site>>\n", &mut rng).replace("HOST", &format!("s{n}.test"))))
+        .map(|(n, text)| sites.write(&n.to_string(), &text))
+        .collect();
+    let converted = sites.convert();
+    let report = String::from_utf8_lossy(&converted.stderr);
+    let errors = || report.lines().filter(|line| line.contains("not converted"));
+    let complete = (0..SITES).filter(|n| errors().all(|it| !it.contains(&format!("site{n}.conf"))));
+    let owners: Vec<_> = complete.flat_map(|n| [n; REQUESTS_PER_SITE]).collect();
+    assert!(owners.len() >= SITES * REQUESTS_PER_SITE / 2, "seed {seed}: {report}");
+    let request = |n| format!("s{n}.test {}", grammar.expand("<<request>>", &mut rng));
+    let requests: Vec<_> = owners.iter().map(request).collect();
+    let responses = sites.responses(&converted, &requests);
+    for ((n, request), responses) in owners.into_iter().zip(requests).zip(responses) {
+        let origins = [format!("\"http://s{n}.test:{}/", sites.address.port())];
+        let [expected, got] = responses.map(|it| without_listed_differences(&it, server, &origins));
+        assert_eq!(got, expected, "seed {seed}: {request}\n{}", texts[n]);
+    }
+}
+
+fn compare_seeds(server: &'static str, grammar: &str) {
+    let text = source(grammar) + &source("random.requests");
+    let count = std::env::var("CORELANE_SEEDS").map_or(2, |text| text.parse().expect("a number"));
+    (seed()..seed() + count).for_each(|seed| compare(server, &Grammar::parse(&text), seed));
+}
+
+#[test]
+fn random_nginx_sites() {
+    compare_seeds("nginx", "random.conf");
+}
+
+#[test]
+fn random_caddy_sites() {
+    compare_seeds("caddy", "random.caddy");
+}
