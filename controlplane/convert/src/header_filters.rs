@@ -22,6 +22,7 @@ pub(super) fn conditions(all: &[When]) -> Option<String> {
             Input::ResponseHeader(name) => ("responseHeader", Some(quoted(name))),
         };
         let test = match test {
+            Test::Equals(text) if text.is_empty() => ("pattern", Some(quoted("^$"))),
             Test::Equals(text) => ("equals", Some(quoted(text))),
             Test::Pattern(regex) => ("pattern", Some(quoted(regex))),
         };

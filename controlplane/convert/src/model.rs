@@ -287,6 +287,10 @@ impl Backend {
 }
 
 impl Auth {
+    pub(super) fn is_forward(&self) -> bool {
+        matches!(self, Self::Forward(_))
+    }
+
     /// Passwords, with the characters of `realm` that a header can have.
     pub(super) fn basic(realm: &str, users: Vec<String>) -> Self {
         let is_plain = |it: &char| matches!(it, ' '..='~') && !matches!(it, '"' | '\\');

@@ -79,14 +79,14 @@ pub(super) fn observe(server: SocketAddr, request: &str) -> String {
     client.send(format!("{method} {target} HTTP/1.1\r\n{head}\r\n\r\n{body}"));
     let response = client.try_answer(method == "HEAD").expect("a response");
     let text = String::from_utf8_lossy(&response.body);
-    let is_own = ["backend ", "text "].into_iter().chain(FILES.split_whitespace());
+    let is_own = FILES.split_whitespace().chain(["backend "]).any(|start| text.starts_with(start));
     let is_compared = response.field("content-encoding").is_none()
-        && (response.status < 300 || is_own.into_iter().any(|start| text.starts_with(start)));
+        && (response.status < 300 || is_own || text.starts_with("text "));
     let lines = response.head.lines().filter_map(|line| line.split_once(": "));
     let lines = lines.map(|(name, value)| (name.to_ascii_lowercase(), value));
     let headers: BTreeSet<_> = lines
         .filter(|(name, value)| match &**name {
-            "content-type" => is_compared && text.starts_with(['a', 'b', 'd', 'e', 'i', 'n']),
+            "content-type" => is_own && response.status / 100 != 3,
             _ if response.status >= 400 && *value == "no-store" => false,
             name => COMPARED_HEADERS.split_whitespace().any(|it| it == name),
         })
@@ -118,7 +118,8 @@ pub(super) struct Sites {
     server: &'static str,
     placeholders: Vec<(&'static str, String)>,
     _upstream: Upstream,
-    _authority: Authority,
+    authority: Authority,
+    tls_port: u16,
 }
 
 impl Sites {
@@ -134,10 +135,11 @@ impl Sites {
             .expect("a link");
         dir.write("main", if server == "nginx" { NGINX_MAIN } else { CADDY_MAIN });
         let [_, certificate, _, key] = authority.issue("site", "localhost").flags();
+        let tls_port = free_address().port();
         let text = |path: PathBuf| path.display().to_string();
         let placeholders = vec![
             ("PORT", address.port().to_string()),
-            ("SECURE", free_address().port().to_string()),
+            ("SECURE", tls_port.to_string()),
             ("CLOSED", free_address().port().to_string()),
             ("BACKEND", upstream.addr.port().to_string()),
             ("ROOT", text(dir.path("root"))),
@@ -145,7 +147,7 @@ impl Sites {
             ("CERTIFICATE", certificate),
             ("KEY", key),
         ];
-        Self { dir, address, server, placeholders, _upstream: upstream, _authority: authority }
+        Self { dir, address, server, placeholders, _upstream: upstream, authority, tls_port }
     }
 
     /// Writes the file `site{name}.conf` with the values of the placeholders, and returns its text.
@@ -160,6 +162,15 @@ impl Sites {
         convert(self.server, &self.dir.path("main"))
     }
 
+    fn get_over_tls(&self, path: &str) -> String {
+        let (mut curl, url) =
+            (Command::new("curl"), format!("https://localhost:{}", self.tls_port));
+        curl.args(["-sS4", "--noproxy", "*", "--cacert"]).arg(self.authority.file());
+        let output = tools::run(curl.arg(url + path), LIMIT);
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).into()
+    }
+
     /// The responses of the original server to `requests`, and those of a node with `converted`.
     pub(super) fn responses(&self, converted: &Output, requests: &[String]) -> Vec<[String; 2]> {
         let (mut command, dir) = (Command::new(self.server), &self.dir.0);
@@ -169,7 +180,11 @@ impl Sites {
             command.args(["run", "--adapter", "caddyfile", "--config", "main"]).current_dir(dir);
             command.envs(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, dir)));
         }
-        let observe_all = || requests.iter().map(|it| observe(self.address, it)).collect();
+        let observe = |request: &String| match request.strip_prefix("https ") {
+            Some(path) => self.get_over_tls(path),
+            None => observe(self.address, request),
+        };
+        let observe_all = || requests.iter().map(observe).collect();
         let original = Daemon::start(&mut command, self.dir.path("log"), &[self.address]);
         let expected: Vec<_> = observe_all();
         drop(original);

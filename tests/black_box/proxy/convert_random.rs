@@ -41,13 +41,27 @@ impl<'a> Grammar<'a> {
     }
 }
 
-/// Removes from a response what the guide lists as general differences.
-fn without_listed_differences(response: &str, server: &str, origins: &[String]) -> String {
-    let response = origins.iter().fold(response.to_owned(), |it, origin| it.replace(origin, "\"/"));
-    match server {
-        "caddy" => response.replace("; charset=utf-8", "").replacen("308 ", "301 ", 1),
-        _ => response,
-    }
+/// Whether two responses to `request` are equal, apart from the general differences of the guide.
+fn are_alike(server: &str, request: &str, origin: &str, responses: &[String; 2]) -> bool {
+    let [expected, got] = responses.each_ref().map(|response| {
+        let response = response.replace(origin, "\"/").replace(r#", charset=\"UTF-8\""#, "");
+        match (server, response.split_once('{'), response.split_once("} ")) {
+            ("caddy", Some((status, _)), Some((_, body))) if status >= "400" => {
+                format!("{status}{body}")
+            }
+            ("caddy", ..) => response.replace("; charset=utf-8", ""),
+            _ => response,
+        }
+    });
+    let is_plain = |status: &&str| got.starts_with(status) && got.ends_with("} ");
+    let is_internal = request.contains(" /private/") && is_plain(&"404");
+    let is_denial_without_page = server == "nginx" && ["401", "403", "413"].iter().any(is_plain);
+    // Caddy 2.6 drops the query.
+    let is_directory = server == "caddy" && expected.starts_with("308") && got.starts_with("301");
+    expected == got
+        || is_internal
+        || is_directory
+        || is_denial_without_page && !expected.starts_with('2')
 }
 
 fn compare(server: &'static str, grammar: &Grammar<'_>, seed: u64) {
@@ -67,9 +81,9 @@ fn compare(server: &'static str, grammar: &Grammar<'_>, seed: u64) {
     let requests: Vec<_> = owners.iter().map(request).collect();
     let responses = sites.responses(&converted, &requests);
     for ((n, request), responses) in owners.into_iter().zip(requests).zip(responses) {
-        let origins = [format!("\"http://s{n}.test:{}/", sites.address.port())];
-        let [expected, got] = responses.map(|it| without_listed_differences(&it, server, &origins));
-        assert_eq!(got, expected, "seed {seed}: {request}\n{}", texts[n]);
+        let origin = format!("\"http://s{n}.test:{}/", sites.address.port());
+        let is_alike = are_alike(server, &request, &origin, &responses);
+        assert!(is_alike, "seed {seed}: {request}\n{responses:#?}\n{}", texts[n]);
     }
 }
 

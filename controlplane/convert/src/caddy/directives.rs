@@ -258,9 +258,7 @@ impl Converter<'_> {
         let filters: Vec<_> = [rewrite].into_iter().chain(filter).collect();
         let mut action = self.named.collapse(rules);
         // The service of `forward_auth` gets the path as it is at its place in the order.
-        if action.auth.len() > state.action.auth.len()
-            && action.auth.iter().any(|it| matches!(it, Auth::Forward(_)))
-        {
+        if action.auth.len() > state.action.auth.len() && action.auth.iter().any(Auth::is_forward) {
             action = self.named.in_own_rule(action);
         }
         let may_end = filters.iter().any(Filter::may_leave);
@@ -270,6 +268,9 @@ impl Converter<'_> {
             self.report.error(state.address.block, text);
         }
         if may_end && matches!(action.handler, Handler::Reroute(_)) {
+            // The status of `try_files` must not tell strangers which files exist.
+            action.auth.clone_from(&state.action.auth);
+            action.response_headers.clone_from(&state.action.response_headers);
             action.errors = self.error_routes(&state, None);
         }
         within.rule(action)

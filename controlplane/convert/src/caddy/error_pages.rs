@@ -2,7 +2,7 @@
 
 use super::Converter;
 use super::directives::State;
-use crate::model::{Action, Handler, Matcher, Rule};
+use crate::model::{Action, Auth, Handler, Matcher, Rule};
 use crate::path_change::PathChange;
 use crate::report::{Directive, Unsupported};
 use crate::steps::{ErrorRoute, ErrorRoutes, ErrorStatus, Target};
@@ -19,7 +19,17 @@ impl Converter<'_> {
     pub(super) fn error_routes(&self, state: &State<'_>, only: Option<u16>) -> ErrorRoutes {
         let mut routes: Vec<ErrorRoute> = Vec::new();
         let statuses = only.as_ref().map_or(&OWN_ERRORS[..], std::slice::from_ref);
-        for status in statuses.iter().copied().filter(|it| *it >= 400 && state.error.is_none()) {
+        // The rejections of `forward_auth` are responses of its service, and no errors.
+        let is_rejection = |status| match status {
+            401 => state.action.auth.iter().all(Auth::is_forward),
+            403 => state.action.auth.iter().any(Auth::is_forward),
+            _ => false,
+        };
+        let is_error = |it: &u16| *it >= 400 && state.error.is_none();
+        for status in statuses.iter().copied().filter(is_error) {
+            if !state.action.auth.is_empty() && is_rejection(status) {
+                continue;
+            }
             let blocks = || state.address.block.children("handle_errors");
             let block = blocks()
                 .find(|it| takes(it, status))

@@ -11,6 +11,7 @@ use crate::model::{Action, Files, Handler, Matcher, Rule};
 use crate::path_set::{encode, escape};
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::steps::{Found, Step as Filter, Target, TryFiles};
+use crate::text::Part;
 
 /// Translates an argument of `hide` into entries of the field `hide`.
 fn hidden(pattern: &str, root: &str) -> Result<Vec<String>, Unsupported> {
@@ -74,13 +75,21 @@ impl Converter<'_> {
             _ => unknown(),
         });
         let test = self.file_test((directive, &state.root), &directive.args(), &state);
-        let Some(test) = self.report.check(directive, test) else { return within.reject(501) };
+        let Some(mut test) = self.report.check(directive, test) else { return within.reject(501) };
         let directories = test.other_directories().map(|path| match path.constant() {
             Some(path) => escape(&encode(path.trim_end_matches('/'))),
             None => ".*".into(),
         });
         state.directories.extend(directories);
         state.is_rewritten = true;
+        // The filter takes one slash from a directory, and later matchers must see one.
+        for path in &mut test.paths {
+            if let Some(Part::Text(end)) = path.0.last_mut()
+                && end.ends_with('/')
+            {
+                end.push('/');
+            }
+        }
         self.run_after(Some(Filter::TryFiles(test)), rest, state, within)
     }
 

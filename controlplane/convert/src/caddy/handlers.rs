@@ -6,6 +6,7 @@ use super::directives::State;
 use super::paths::{path_change, redirect};
 use crate::model::{Action, Backend, Compression, Handler, HeaderChange};
 use crate::report::{Directive, Unsupported, unsupported};
+use crate::steps::Target;
 
 /// Directives and options that only tune Caddy itself, and need no conversion.
 pub(super) const TUNING: &str = "log log_skip skip_log log_append log_name tracing push flush_interval \
@@ -280,11 +281,19 @@ impl Converter<'_> {
             .is_ok_and(|it| it.is_object() || it.is_array());
         let content_type = (!body.is_empty())
             .then(|| if is_json { "application/json" } else { "text/plain; charset=utf-8" }.into());
-        let mut action = self.responding(state, Handler::Respond { status, body, content_type });
-        if is_error {
-            action.errors.routes.extend(self.error_routes(state, Some(status)).routes);
+        let handler = Handler::Respond { status, body, content_type };
+        if !is_error {
+            return Ok(self.responding(state, handler));
         }
-        Ok(action)
+        // In a rule of its own, the error does not share its page with rejections.
+        let mut passed = state.clone();
+        passed.action.auth.clear();
+        let errors = self.error_routes(&passed, Some(status));
+        let action = Action { errors, ..self.responding(&passed, handler) };
+        Ok(match state.action.auth.is_empty() {
+            true => action,
+            false => self.responding(state, Handler::Reroute(Target::Rule(self.named.add(action)))),
+        })
     }
 }
 

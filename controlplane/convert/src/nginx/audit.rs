@@ -138,8 +138,9 @@ pub(super) fn audit(block: &Directive, report: &Report) {
                 "merge_slashes" | "proxy_pass_request_headers" | "proxy_pass_request_body",
                 ["on"],
             ) => report.tuning(directive),
-            ("proxy_pass_request_headers" | "proxy_pass_request_body", _) => {
-                report.error(directive, "backends get the whole request")
+            ("proxy_pass_request_headers", _) => report.error(directive, "backends get them"),
+            ("proxy_pass_request_body", _) => {
+                report.note(directive, "only the requests of auth_request have no body")
             }
             ("types" | "satisfy", _) => {}
             (name, _) if is_in(TUNING, name) => report.tuning(directive),

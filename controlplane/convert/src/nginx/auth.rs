@@ -113,7 +113,8 @@ impl Converter<'_> {
         // No root has this file, so the idiom always leads to the named location.
         if let Some(["/dev/null", name]) =
             service.own(|it| it == "try_files").map(Directive::args).as_deref()
-            && let Some(named) = service.server().children("location").find(|it| it.first() == *name)
+            && let Some(named) =
+                service.server().children("location").find(|it| it.first() == *name)
             && steps(named).next().is_none()
         {
             service = service.of_server().enter(named);

@@ -41,8 +41,8 @@ impl Converter<'_> {
         Ok(Some((FileRoot { strip_prefix, ..root }, rewrite)))
     }
 
-    /// The action of a location without another handler. `is_tried` says that `try_files` comes first.
-    pub(super) fn files(&self, scope: &Scope<'_>, is_tried: bool) -> Result<Action, Unsupported> {
+    /// The action of a location without another handler.
+    pub(super) fn files(&self, scope: &Scope<'_>) -> Result<Action, Unsupported> {
         let Some((root, rewrite)) = self.root(scope)? else {
             return Ok(self.responding(scope, Handler::status(404)));
         };
@@ -69,7 +69,7 @@ impl Converter<'_> {
                     .collect();
                 vec![Step::Rewrite(rewrite)]
             }
-            None => index_steps(&files.root, index, is_tried),
+            None => vec![index_step(&files.root, index)],
         };
         let mut action = Action { steps, ..self.responding(scope, Handler::Files(files)) };
         if scope.is_off("etag") {
@@ -117,27 +117,19 @@ impl Converter<'_> {
     }
 }
 
-/// The steps with which nginx looks for an index file, and for the file of a POST.
-fn index_steps(root: &FileRoot, mut index: Vec<String>, is_tried: bool) -> Vec<Step> {
-    let methods = |regex| vec![matching(input(Part::Variable(Variable::Method)), regex)];
+/// The step with which nginx looks for an index file.
+fn index_step(root: &FileRoot, mut index: Vec<String>) -> Step {
     let fixed =
         index.iter().position(|it| it.starts_with('/')).map(|at| index.split_off(at).remove(0));
     let otherwise = fixed.map(|path| Target::Path(Text::of([Part::Text(path), SEARCH])));
     // The filter needs a path, and that of a directory names no file.
     index.extend(index.is_empty().then(String::new));
-    let index = TryFiles {
+    Step::TryFiles(TryFiles {
         pattern: Some("/$".into()),
-        when: methods("GET|HEAD|POST"),
+        when: vec![matching(input(Part::Variable(Variable::Method)), "GET|HEAD|POST")],
         otherwise,
         ..TryFiles::of_path(root, &index, Found::Reroute)
-    };
-    // A missing file gets 404, which `error_page` may hand to a backend, and not 405.
-    let post = (!is_tried).then(|| TryFiles {
-        when: methods("POST"),
-        otherwise: Some(Target::Status(404)),
-        ..TryFiles::of_path(root, &[String::new(), "/".into()], Found::Continue)
-    });
-    [index].into_iter().chain(post).map(Step::TryFiles).collect()
+    })
 }
 
 /// Converts an `alias` into a root, the prefix that is no part of a file's name, and a rewrite.

@@ -6,7 +6,7 @@ use crate::conditions::{Condition, branch};
 use crate::model::{AccessList, Action, Handler, Matcher, Rule};
 use crate::path_set::escape;
 use crate::report::{Directive, Unsupported, unsupported};
-use crate::steps::{Step, Target, TryFiles};
+use crate::steps::{Found, Step, Target, TryFiles};
 use crate::text::{PATH, Part, Text};
 
 impl Converter<'_> {
@@ -95,7 +95,7 @@ impl Converter<'_> {
                 self.report.note(own, "empty_gif becomes the status 204");
                 (own, Ok(self.responding(scope, Handler::status(204))))
             }
-            None => (own, self.files(scope, tries.is_some())),
+            None => (own, self.files(scope)),
         };
         let failed = || Action { handler: Handler::status(501), ..Action::default() };
         let mut action = self.report.check(cause, action).unwrap_or_else(failed);
@@ -103,7 +103,11 @@ impl Converter<'_> {
         let redirects =
             matches!(&action.handler, Handler::Files(files) if files.directory_status.is_some());
         if let Some(tries) = tries {
-            let with_files = self.try_files(scope, tries, action, redirects);
+            // Without a URI of its own, `proxy_pass` sends the client's.
+            let keeps_path = cause.name == "proxy_pass"
+                && !is_rewritten
+                && !action.steps.iter().any(Step::changes_path);
+            let with_files = self.try_files((scope, tries), action, redirects, keeps_path);
             action = self.report.check(tries, with_files).unwrap_or_else(failed);
         }
         if is_rewritten && redirects { self.named.in_own_rule(action) } else { action }
@@ -112,10 +116,10 @@ impl Converter<'_> {
     /// Puts a `try_files` before the location's `handler`.
     fn try_files(
         &self,
-        scope: &Scope<'_>,
-        tries: &Directive,
+        (scope, tries): (&Scope<'_>, &Directive),
         mut handler: Action,
         redirects_directories: bool,
+        keeps_path: bool,
     ) -> Result<Action, Unsupported> {
         let args = tries.args();
         let [candidates @ .., last] = &args[..] else {
@@ -147,6 +151,11 @@ impl Converter<'_> {
         };
         let paths: Vec<_> = candidates.iter().map(path).collect::<Result<_, _>>()?;
         let mut test = TryFiles::new(root.clone(), paths.clone())?;
+        if keeps_path && test.paths.iter().any(|it| it.0 != [PATH]) {
+            test.found = Found::Continue;
+            let text = "the backend and $uri get the path as it was before this directive";
+            self.report.note(tries, text);
+        }
         if let Target::Path(target) = &otherwise {
             test.pattern =
                 Text::joined(paths.into_iter().chain([target.clone()]))?.path_pattern()?;

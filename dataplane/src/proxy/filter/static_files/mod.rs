@@ -54,9 +54,9 @@ impl StaticFiles {
         if self.config.continues && (!is_read || head.upgrade.is_some()) {
             return Verdict::Continue;
         }
-        if !is_read {
-            push_line(cx.extra_headers, "Allow", b"GET, HEAD");
-            return Verdict::Fail(ProxyError::FileMethod);
+        let is_looked_up = head.method == Method::Post && self.config.directory_status.is_some();
+        if !is_read && !is_looked_up {
+            return refuse_method(cx);
         }
         if cx.request.path.windows(2).any(|pair| pair == b"//") {
             return if self.config.continues { Verdict::Continue } else { merge_slashes(cx) };
@@ -76,6 +76,7 @@ impl StaticFiles {
             Lookup::File(asset) if asset.index.is_some() && lacks_slash => {
                 redirect_to_directory(cx)
             }
+            Lookup::File(_) if !is_read => refuse_method(cx),
             Lookup::File(asset) if !is_checked && !is_fallback && write_file_path(cx, &asset) => {
                 let lookup = Some(Lookup::File(asset));
                 cx.state.files = State { lookup, is_fallback, is_checked: true };
@@ -167,6 +168,11 @@ impl StaticFiles {
         }
         Verdict::Respond(status, Some(Source::Local(file.content.clone(), range)))
     }
+}
+
+fn refuse_method(cx: &mut RequestContext<'_>) -> Verdict {
+    push_line(cx.extra_headers, "Allow", b"GET, HEAD");
+    Verdict::Fail(ProxyError::FileMethod)
 }
 
 /// Converts a normalized request path to a file name below the root, keeping a trailing slash.
