@@ -4,6 +4,7 @@ use super::scope::Scope;
 use super::{Converter, audit};
 use crate::conditions::{Condition, branch};
 use crate::model::{AccessList, Action, Handler, Matcher, Rule};
+use crate::path_change::PathChange;
 use crate::path_set::escape;
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::steps::{Found, Step, Target, TryFiles};
@@ -110,7 +111,12 @@ impl Converter<'_> {
             let with_files = self.try_files((scope, tries), action, redirects, keeps_path);
             action = self.report.check(tries, with_files).unwrap_or_else(failed);
         }
-        if is_rewritten && redirects { self.named.in_own_rule(action) } else { action }
+        if !is_rewritten || !redirects {
+            return action;
+        }
+        // A target such as `$1/index.html` can repeat a slash, which files would redirect.
+        let merged = PathChange::ReplaceAll { old: "//".into(), new: "/".into() };
+        self.named.prepend(vec![Step::Rewrite(merged)], self.named.in_own_rule(action))
     }
 
     /// Puts a `try_files` before the location's `handler`.

@@ -5,10 +5,11 @@ use routing::route::rewrite::{CapturePattern, SearchCache};
 use super::scope::{Scope, variables_in};
 use crate::encoded::Unit;
 use crate::path_set::escape;
+use crate::received::first_argument;
 use crate::regex::{anchored, for_path, simplified, split_leading_lookahead};
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::text::{
-    Choice, Input, PATH, Part, Test, Text, Variable, When, found_in, input, matching,
+    Choice, Input, PATH, Part, QUERY, Test, Text, Variable, When, found_in, input, matching,
 };
 
 /// Maximum number of alternatives for one argument.
@@ -145,6 +146,14 @@ fn conditions(key: &Key, source: Input) -> Result<Vec<When>, Unsupported> {
         true => found_in(source.clone(), format!("^(?:{})$", for_path(regex, false, Unit::Byte)?)),
         false => found_in(source.clone(), regex.into()),
     };
+    // A template decodes a parameter, and needs the exact case of its name.
+    if let (Key::Text(text), Input::Text(template)) = (key, &source)
+        && let [Part::Variable(Variable::QueryParameter(name))] = &template.0[..]
+        && !text.is_empty()
+        && !text.contains('&')
+    {
+        return Ok(vec![found_in(input(QUERY), format!("(?i)^{}$", first_argument(name, text)))?]);
+    }
     Ok(match key {
         Key::Text(text)
             if is_path

@@ -63,7 +63,7 @@ impl JudgedPaths<'_> {
         for reading in Alias::of(original) {
             reading.write(original, alias);
             check(JudgedPath { rule, scope, path: alias, original })?;
-            if let Some(rule) = self.rule_of(alias).filter(|other| *other != rule) {
+            if let Some(rule) = self.rule_of(alias).filter(|it| *it != rule && !self.is_apart()) {
                 check(JudgedPath { rule, scope, path: alias, original })?;
             }
         }
@@ -121,6 +121,13 @@ impl JudgedPaths<'_> {
 
     pub(in crate::proxy) fn has_own_policies_only(&self) -> bool {
         self.served.options(self.rule).is_some_and(|it| it.has_own_policies_only)
+    }
+
+    /// Whether no other rule has a say about the path. The one that it matches has judged its aliases
+    /// before it handed the request on.
+    fn is_apart(&self) -> bool {
+        let options = self.served.options(self.rule);
+        options.is_some_and(|it| it.has_own_policies_only && it.visibility == Visibility::Named)
     }
 
     /// The rule that the request would match with another path.
