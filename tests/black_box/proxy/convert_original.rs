@@ -41,7 +41,8 @@ const CADDY_MAIN: &str =
 fn echo(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
     let mut received = 0;
     while let Some(piece) = line.piece()? {
-        received += piece.len();
+        // nginx keeps the body of a request that it turns into a GET.
+        received += if request.method == "GET" { 0 } else { piece.len() };
     }
     let path = request.target.split('?').next().unwrap_or_default();
     let (status, header) = match path.rsplit('/').next().unwrap_or_default() {

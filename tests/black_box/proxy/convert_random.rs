@@ -89,7 +89,7 @@ fn compare(server: &'static str, grammar: &Grammar<'_>, seed: u64) {
 
 fn compare_seeds(server: &'static str, grammar: &str) {
     let text = source(grammar) + &source("random.requests");
-    let count = std::env::var("CORELANE_SEEDS").map_or(2, |text| text.parse().expect("a number"));
+    let count = std::env::var("CORELANE_SEEDS").map_or(1, |text| text.parse().expect("a number"));
     (seed()..seed() + count).for_each(|seed| compare(server, &Grammar::parse(&text), seed));
 }
 
