@@ -19,29 +19,23 @@ impl Converter<'_> {
         within: &Matcher,
         is_rewritten: bool,
     ) -> Vec<Rule> {
-        if is_guarded(scope) {
-            return within.reject(403);
-        }
-        let allowed = |access: &Scope<'_>, matcher: &Matcher| {
-            self.with_policies((scope, access), matcher, is_rewritten)
-        };
+        self.with_policies((scope, scope), within, is_rewritten)
+    }
+
+    /// Builds the rules of a location for the requests in `within`.
+    pub(super) fn run_location(&self, scope: &Scope<'_>, within: &Matcher) -> Vec<Rule> {
         let Some(limit) = scope.own(|name| name == "limit_except") else {
-            return allowed(scope, within);
+            return self.run_steps(scope, within);
         };
         let mut methods: Vec<_> = limit.args.iter().map(|it| escape(&it.to_uppercase())).collect();
         methods.extend(methods.iter().any(|it| it == "GET").then(|| "HEAD".into()));
         let condition = Condition::method(methods.join("|"));
         let others = |matcher: &Matcher| match limit.block.iter().all(audit::is_access_rule) {
-            true => allowed(&scope.enter(limit), matcher),
+            true => self.with_policies((scope, &scope.enter(limit)), matcher, false),
             false => matcher.reject(403),
         };
-        branch(
-            (self.report, limit),
-            condition,
-            (&self.named, within),
-            &|it| allowed(scope, it),
-            &others,
-        )
+        let listed = |matcher: &Matcher| self.run_steps(scope, matcher);
+        branch((self.report, limit), condition, (&self.named, within), &listed, &others)
     }
 
     /// The rules of the handler in `scope`, behind the checks of the scope `access`.
@@ -51,6 +45,9 @@ impl Converter<'_> {
         within: &Matcher,
         is_rewritten: bool,
     ) -> Vec<Rule> {
+        if is_guarded(scope) {
+            return within.reject(403);
+        }
         // nginx does not run the rewrites and `try_files` of a location for the other methods.
         let is_limited = access.block().name == "limit_except";
         let mut scope = scope.clone();

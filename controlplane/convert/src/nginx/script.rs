@@ -78,8 +78,8 @@ impl Converter<'_> {
         })
     }
 
-    /// Builds the rules of an nginx location for the requests in `within`.
-    pub(super) fn run_location(&self, scope: &Scope<'_>, within: &Matcher) -> Vec<Rule> {
+    /// Runs the steps of a location, and then its handler, for the requests in `within`.
+    pub(super) fn run_steps(&self, scope: &Scope<'_>, within: &Matcher) -> Vec<Rule> {
         let all: Vec<_> = steps(scope.block()).filter(|_| scope.location().is_some()).collect();
         self.run(&all, &Run::new(scope), within, &|run, matcher| match run.path {
             _ if run.leaves_location => self.search_again(run, matcher),
