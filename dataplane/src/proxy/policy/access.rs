@@ -57,8 +57,7 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
             paths.of_request(preserved, alias, |path| enforcer.enforce(path))?;
             if let Some(is_literal) = is_unmatched_literal.filter(|_| stage == Stage::All) {
                 (enforcer.is_rewritten, enforcer.may_be_internal) = (true, is_literal);
-                paths
-                    .of_other_path(routed.path, Scope::All, alias, |path| enforcer.enforce(path))?;
+                paths.of_rewritten_path(routed.path, alias, |path| enforcer.enforce(path))?;
             }
             Ok(())
         })
@@ -70,7 +69,7 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         self.judge(Stage::All, true, |paths, alias, enforcer| {
             let filters = enforcer.exchange.routing.filters.as_ref();
             enforcer.may_be_internal = filters.is_some_and(|it| it.state.request.is_literal_path);
-            paths.of_other_path(path, Scope::All, alias, |path| enforcer.enforce(path))
+            paths.of_rewritten_path(path, alias, |path| enforcer.enforce(path))
         })
     }
 
@@ -84,7 +83,11 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         self.judge(Stage::All, is_rewritten, |paths, alias, enforcer| {
             // The configuration names the index file of a directory.
             enforcer.may_be_internal = enforcer.routed.path.ends_with(b"/");
-            paths.of_other_path(path, Scope::NamingPath, alias, |path| enforcer.enforce(path))
+            match is_rewritten && paths.has_own_policies_only() {
+                true => paths.of_rewritten_path(path, alias, |path| enforcer.enforce(path)),
+                false => paths
+                    .of_other_path(path, Scope::NamingPath, alias, |path| enforcer.enforce(path)),
+            }
         })
     }
 

@@ -63,7 +63,7 @@ impl JudgedPaths<'_> {
         for reading in Alias::of(original) {
             reading.write(original, alias);
             check(JudgedPath { rule, scope, path: alias, original })?;
-            if let Some(rule) = self.rule_of(alias).filter(|other| *other != rule) {
+            if let Some(rule) = self.rule_of(alias).filter(|it| *it != rule && !self.is_apart()) {
                 check(JudgedPath { rule, scope, path: alias, original })?;
             }
         }
@@ -99,6 +99,35 @@ impl JudgedPaths<'_> {
             reading.write(original, alias);
             check_rules(alias)
         })
+    }
+
+    /// Checks the result of a rewrite. With `ownPoliciesOnly`, other rules have no say.
+    pub(in crate::proxy) fn of_rewritten_path(
+        &self,
+        path: &[u8],
+        alias: &mut Vec<u8>,
+        mut check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
+    ) -> Result<(), ProxyError> {
+        if !self.has_own_policies_only() {
+            return self.of_other_path(path, Scope::All, alias, check);
+        }
+        let (rule, scope, original) = (self.rule, Scope::All, path);
+        check(JudgedPath { rule, scope, path, original })?;
+        Alias::of(path).iter().try_for_each(|reading| {
+            reading.write(path, alias);
+            check(JudgedPath { rule, scope, path: alias, original })
+        })
+    }
+
+    pub(in crate::proxy) fn has_own_policies_only(&self) -> bool {
+        self.served.options(self.rule).is_some_and(|it| it.has_own_policies_only)
+    }
+
+    /// Whether no other rule has a say about the path. The one that it matches has judged its aliases
+    /// before it handed the request on.
+    fn is_apart(&self) -> bool {
+        let options = self.served.options(self.rule);
+        options.is_some_and(|it| it.has_own_policies_only && it.visibility == Visibility::Named)
     }
 
     /// The rule that the request would match with another path.
