@@ -287,7 +287,7 @@ impl<'a> Context<'a> {
         self.args.key(number, &self.shard.hasher)
     }
 
-    /// The time from which TTLs count, and which clients are told. Keys expire by `now`, which is
+    /// The time from which TTLs count, and which TIME returns. Keys expire by `now`, which is
     /// earlier if the command has waited.
     #[inline]
     fn start_time(&self) -> Now {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::context::{Action, Context, StoreMode};
-use super::delay::{DISK_STALL_TIME, Delays, MIN_COPIES, has_hung, is_stalled};
+use super::delay::{DISK_STALL_TIME, Delays, MIN_COPIES, exceeds_stall_time, is_stalled};
 use super::feed::Feed;
 use super::log::{BACKLOG_BYTES, Block, Log, LogPosition, Offset};
 use super::membership::Membership;
@@ -441,7 +441,10 @@ impl Primary {
         for (node, feed) in listed {
             // A replica that waits for its disk has failed only once writes would wait for it, too.
             let waits_for_disk = |feed: &Feed| {
-                feed.is_responsive(cx.now) && has_hung(cx, node) && !self.gate(cx).is_behind
+                cx.view.spec.slow_nodes == SlowNodes::Avoid
+                    && feed.is_responsive(cx.now)
+                    && exceeds_stall_time(cx, node)
+                    && !self.gate(cx).is_behind
             };
             let is_only_slow = members.contains(&node)
                 && feed.is_some_and(|feed| feed.is_working(cx) || waits_for_disk(feed));

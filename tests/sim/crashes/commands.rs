@@ -30,6 +30,8 @@ pub struct Commands {
     pub locking_percent: usize,
     /// Whether some keys have a TTL, and so expire or are evicted.
     pub has_ttls: bool,
+    /// Whether there are only SETs of values that no other one contains, and MGETs of all strings.
+    only_sets_and_reads: bool,
 }
 
 impl Commands {
@@ -50,6 +52,19 @@ impl Commands {
             has_brief_scripts,
             locking_percent,
             has_ttls,
+            only_sets_and_reads: false,
+        }
+    }
+
+    pub fn sets_and_reads(rng: &mut Rng) -> Self {
+        Self {
+            large_percent: 0,
+            has_scripts: false,
+            has_brief_scripts: false,
+            locking_percent: 0,
+            has_ttls: false,
+            only_sets_and_reads: true,
+            ..Self::new(rng)
         }
     }
 
@@ -64,6 +79,14 @@ impl Commands {
 
     fn any(&mut self, rng: &mut Rng) -> Command {
         match rng.below(100) {
+            0..30 if self.only_sets_and_reads => Command::Mget((0..KEYS).collect()),
+            _ if self.only_sets_and_reads => {
+                self.texts += 1;
+                Command::Set(
+                    rng.below(KEYS),
+                    Text::new(format!("<value {}>", self.texts).as_bytes()),
+                )
+            }
             0..12 => Command::Transaction(self.several(rng)),
             12..15 => Command::Watched(self.several(rng)),
             15..18 => Command::Drain(rng.below(KEYS)),

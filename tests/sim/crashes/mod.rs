@@ -12,6 +12,7 @@ mod history_tests;
 mod model;
 mod plan;
 mod process;
+mod read_order;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -48,7 +49,6 @@ enum Situation {
     KeyShardChange,
     Expiry,
     Eviction,
-    RepeatedRead,
     /// Not required, but limited.
     Undecided,
 }
@@ -142,7 +142,6 @@ impl Machine {
             persistence.is_busy() && !persistence.is_requested(),
         );
         self.record(Situation::KeyShardChange, process.node.key_shard_changes() > 0);
-        self.record(Situation::RepeatedRead, process.node.repeated_entries() > 0);
         let (expired, evicted) = process.node.removed_keys();
         self.record(Situation::Expiry, expired > 0);
         self.record(Situation::Eviction, evicted > 0);

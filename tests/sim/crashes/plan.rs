@@ -37,6 +37,8 @@ pub struct Plan {
     pub crash: Crash,
     /// The average number of steps between two requests for a snapshot.
     pub snapshot_interval: usize,
+    /// The number of turns that a shard has in the middle of another one's.
+    pub preempting_turns: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,6 +81,7 @@ impl Plan {
             operations: rng.between(10, MAX_OPERATIONS - 30),
             crash,
             snapshot_interval: *rng.pick(&[100, 600, 100_000]),
+            preempting_turns: 1,
         }
     }
 

@@ -250,7 +250,11 @@ impl Process {
                     || commands.has_brief_scripts
                     || self.operations.len() <= 2;
                 if other != shard && !may_run_script && self.node.is_runnable(other) {
-                    self.node.step_preempted(shard, other, rng.below(4));
+                    self.node.step_preempted(
+                        shard,
+                        (other, self.plan.preempting_turns),
+                        rng.below(4),
+                    );
                 } else {
                     self.node.step(shard);
                 }

@@ -6,18 +6,20 @@ use std::rc::Rc;
 use super::{Node, State};
 
 impl Node {
-    /// Like [`Node::step`]. After `shard` has read its clock `reads` times, `other` has a whole turn.
-    /// No script may be running, since that turn would use its stack.
-    pub fn step_preempted(&mut self, shard: usize, other: usize, reads: usize) {
+    /// Like [`Node::step`]. After `shard` has read its clock `reads` times, `other` has whole `turns`.
+    /// No script may be running, since those turns would use its stack.
+    pub fn step_preempted(&mut self, shard: usize, (other, turns): (usize, usize), reads: usize) {
         let preempting = Rc::new(RefCell::new(self.shards.remove(other)));
         let (net, runner, left) = (self.net.clone(), preempting.clone(), Cell::new(reads));
         self.net.borrow_mut().preemption = Some(Rc::new(move || {
             if left.replace(left.get().wrapping_sub(1)) == 0 {
                 let mut runner = runner.borrow_mut();
-                if runner.state == State::Working {
+                for _ in 0..turns {
+                    if runner.state == State::Working {
+                        runner.step(&net);
+                    }
                     runner.step(&net);
                 }
-                runner.step(&net);
             }
         }));
         self.step(shard - usize::from(other < shard));

@@ -69,20 +69,22 @@ fn workspace_opener(
     assignment: &Assignment,
     context: &Arc<Context>,
 ) -> impl FnOnce() -> Result<Option<Workspace>, StartError> + use<> {
-    let wanted = match (assignment.step.workspace, &assignment.action) {
-        (Some(wanted), Action::Command(spec)) => Some((wanted, spec.clone(), context.clone())),
+    let step = match (assignment.step.workspace, &assignment.action) {
+        (Some(usage), Action::Command(spec)) => {
+            // A slow lookup of the user must not look like a stalled disk.
+            let account = spec.image.is_none().then(|| Account::find(spec.user.as_deref()));
+            Some((usage, account, spec.volumes.clone(), context.clone()))
+        }
         _ => None,
     };
     move || {
-        let Some((wanted, spec, context)) = wanted else { return Ok(None) };
-        let workspace = context.workspaces.open(wanted)?;
-        if spec.image.is_some() {
-            create_workspace_volumes(&workspace, &spec.volumes)?;
-        } else if let Ok(account) = Account::find(spec.user.as_deref())
-            && !account.is_own()
-            && account.rejection().is_none()
-        {
-            workspace.give_to(account.uid)?;
+        let Some((usage, account, volumes, context)) = step else { return Ok(None) };
+        let account = account.transpose().map_err(StartError::Account)?;
+        let workspace = context.workspaces.open(usage)?;
+        match account {
+            None => create_workspace_volumes(&workspace, &volumes)?,
+            Some(account) if account.is_own() || account.rejection().is_some() => {}
+            Some(account) => workspace.give_to(account.uid)?,
         }
         Ok(Some(workspace))
     }

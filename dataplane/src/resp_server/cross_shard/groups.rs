@@ -179,7 +179,9 @@ impl RespServer {
             std::mem::replace(&mut cx.shard.stats, discarded)
         });
         let releases = part.step(cx.shard, session, &mut view, &mut mesh.packer(), now);
-        stats.into_iter().for_each(|stats| cx.shard.stats = stats);
+        if let Some(stats) = stats {
+            cx.shard.stats = stats;
+        }
         let (op, state) = (part.op, part.state);
         if let Some(position) = part.position {
             cx.end_fragment(position, part.parts);

@@ -276,10 +276,9 @@ impl RespServer {
         count_operation(cx.shard, &specs, &outcome.reply);
         for &(index, mark) in &outcome.failed {
             // The first of `specs` is EXEC.
-            let failure = specs.get(index + 1).zip(outcome.reply.error_since(mark));
-            failure
-                .into_iter()
-                .for_each(|(it, error)| count_error_in_transaction(cx.shard, it, error));
+            if let Some((spec, error)) = specs.get(index + 1).zip(outcome.reply.error_since(mark)) {
+                count_error_in_transaction(cx.shard, spec, error);
+            }
         }
         if let Some(timer) = timer {
             timer.stop(cx.shard, cx.driver.monotonic(), &outcome.reply, cx.now);

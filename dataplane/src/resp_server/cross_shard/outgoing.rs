@@ -41,6 +41,13 @@ struct Lane {
     recent: Vec<(u64, Nanos)>,
 }
 
+/// A group whose parts have not all returned.
+struct Away {
+    group: Box<Group>,
+    /// Whether the group consists of reads that must be in the order of the journal.
+    is_ordered_read: bool,
+}
+
 /// Work that waits to be appended.
 struct Queued<T> {
     work: T,
@@ -91,9 +98,8 @@ pub(in crate::resp_server) struct Outgoing {
     lanes: [Lane; 2],
     groups: VecDeque<Queued<Box<Group>>>,
     locks: Vec<Queued<Tasks>>,
-    /// Each with whether it consists of reads that must be in the order of the journal.
-    away: HashMap<u64, (Box<Group>, bool), rapidhash::fast::RandomState>,
-    /// Whether the last such reads were overtaken by a write.
+    away: HashMap<u64, Away, rapidhash::fast::RandomState>,
+    /// Whether a write has overtaken the last reads that had to be in the order of the journal.
     expects_writes: bool,
     #[expect(clippy::vec_box, reason = "a group stays in its box")]
     spare: Vec<Box<Group>>,
@@ -178,7 +184,7 @@ impl Outgoing {
                 .recent
                 .push((number, now.after(MAX_GROUP_DELAY)));
             let is_ordered_read = !group.writes() && intent != Intent::Plain;
-            self.away.insert(number, (group, is_ordered_read));
+            self.away.insert(number, Away { group, is_ordered_read });
             mesh.stats.entries.add(1);
             has_appended = true;
         }
@@ -216,12 +222,12 @@ impl Outgoing {
 
     /// The group `op`, while it is away.
     pub(in crate::resp_server) fn get_mut(&mut self, op: OpId) -> Option<&mut Group> {
-        self.away.get_mut(&op.number).map(|(group, _)| &mut **group)
+        self.away.get_mut(&op.number).map(|away| &mut *away.group)
     }
 
     /// Removes the group `op`, whose parts have all returned. Returns `None` if it has to run again.
     pub(in crate::resp_server) fn finish(&mut self, op: OpId, mesh: &Mesh) -> Option<Box<Group>> {
-        let (mut group, is_ordered_read) = self.away.remove(&op.number)?;
+        let Away { mut group, is_ordered_read } = self.away.remove(&op.number)?;
         self.lanes[usize::from(group.writes())].recent.retain(|(number, _)| *number != op.number);
         if is_ordered_read {
             self.expects_writes = group.is_overtaken();
@@ -251,7 +257,7 @@ impl Outgoing {
     /// The lowest number of an unfinished group.
     pub(in crate::resp_server) fn oldest(&self) -> Option<u64> {
         let open = self.lanes.iter().flat_map(|lane| &lane.open);
-        let away = self.away.values().map(|(group, _)| group);
+        let away = self.away.values().map(|away| &away.group);
         let groups = open.chain(self.groups.iter().map(|it| &it.work)).chain(away);
         groups.map(|group| group.id().number).min()
     }

@@ -75,10 +75,9 @@ impl Pushes<'_> {
             for subscriber in subscribers.range(own(0)..=own(u64::MAX)) {
                 let conn = conns.get(key_of(subscriber.connection));
                 let Some(conn) = conn.filter(|conn| conn.closing.is_none()) else { continue };
-                if is_foreign_key && conn.session.mode == ServerMode::Cluster
-                    || !publication.is_key_event
-                        && conn.session.labels().name == KEY_EVENT_LINK_NAME
-                {
+                let is_unwanted =
+                    !publication.is_key_event && conn.session.labels().name == KEY_EVENT_LINK_NAME;
+                if is_unwanted || (is_foreign_key && conn.session.mode == ServerMode::Cluster) {
                     continue;
                 }
                 let protocol = conn.session.protocol;

@@ -132,7 +132,7 @@ impl OperationLog {
     pub(crate) fn pop(&mut self) -> Option<(Stamp, Box<Part>)> {
         let (stamp, mut part) = self.reader.pop()?;
         self.positions.admit(stamp);
-        let is_overtaken = stamp.number <= self.positions.overtaken;
+        let is_overtaken = stamp.number <= self.positions.last_overtaken_entry;
         part.stamp(stamp.position().map(Position), stamp.counts_as_lock(), is_overtaken);
         Some((stamp, part))
     }

@@ -59,7 +59,7 @@ pub(super) struct Positions {
     /// Positions that this shard has taken in vain, and must fill with empty batches.
     pub(super) unused: VecDeque<Position>,
     /// The number of the last entry that was unread when this shard took a position.
-    pub(super) overtaken: u64,
+    pub(super) last_overtaken_entry: u64,
     /// Number of locks on this shard that the gate counts.
     locks: u64,
     /// The time until which this shard keeps the gate closed, if it does.
@@ -69,7 +69,13 @@ pub(super) struct Positions {
 impl Positions {
     pub(super) fn new(gate: Gate) -> Self {
         let appender = Appender { gate, counter: Arc::default() };
-        Self { appender, unused: VecDeque::new(), overtaken: 0, locks: 0, closed_until: None }
+        Self {
+            appender,
+            unused: VecDeque::new(),
+            last_overtaken_entry: 0,
+            locks: 0,
+            closed_until: None,
+        }
     }
 
     #[inline]
@@ -112,7 +118,7 @@ impl OperationLog {
             return None;
         }
         if let Some(last) = self.reader.unread().last() {
-            self.positions.overtaken = last.number;
+            self.positions.last_overtaken_entry = last.number;
         }
         Some(position)
     }

@@ -13,6 +13,8 @@ const RISE_TIME: f64 = 30.0;
 const FALL_TIME: f64 = 3.0;
 /// The time for which the variability and the highest throughput are remembered.
 const MEMORY: f64 = 60.0;
+/// The highest multiple of any window's latency that [`Baseline::min_idle`] may be.
+const MAX_MIN_IDLE: f64 = 1.5;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Baseline {
@@ -65,7 +67,7 @@ impl Baseline {
         let decay = (-window.duration / MEMORY).exp();
         self.peak_throughput = window.throughput().max(decay * self.peak_throughput);
         let risen = if self.min_idle == 0.0 { self.idle } else { self.min_idle / decay };
-        self.min_idle = risen.min(self.idle).min(1.5 * window.latency);
+        self.min_idle = risen.min(self.idle).min(MAX_MIN_IDLE * window.latency);
         self.duration = decay * self.duration + window.duration;
         self.responses = decay * self.responses + window.responses;
         self.rises = decay * self.rises + window.rises;

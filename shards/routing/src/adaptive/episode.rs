@@ -27,6 +27,10 @@ const STANDING_LATENCY: f64 = 1.4;
 const MIN_STANDING_BACKLOG: f64 = 6.0;
 /// The number of windows with hardly any response after which they are no single pause.
 const MAX_STALLS: f64 = 4.0;
+/// The share of the usual rate below which a window has hardly any response.
+const STALL_RATE: f64 = 0.25;
+/// The number of requests by which a draining queue shrinks for each response.
+const MIN_DRAIN: f64 = 0.1;
 
 /// The outcome of a window in an [`Episode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +106,7 @@ impl Episode {
             true => self.responses_since_max + window.responses,
             false => 0.0,
         };
-        let is_stall = window.throughput() < baseline.rate() / 4.0;
+        let is_stall = window.throughput() < STALL_RATE * baseline.rate();
         self.stalls = if is_stall { self.stalls + 1.0 } else { 0.0 };
         if backlog < self.max_backlog / 2.0 {
             self.drained = window.end;
@@ -127,7 +131,7 @@ impl Episode {
             || backlog > MAX_BACKLOG_TIME * throughput.max(baseline.peak_throughput / 2.0);
         // After a pause, a long queue shrinks for seconds before it has lost a fifth.
         let is_draining = backlog < 0.8 * self.max_backlog
-            || is_known_rate && self.max_backlog - backlog > 0.1 * self.responses_since_max;
+            || is_known_rate && self.max_backlog - backlog > MIN_DRAIN * self.responses_since_max;
 
         let growth = (backlog - self.first_backlog) / self.responses;
         let is_steep = duration >= GROWTH_TIME / 3.0 && growth > 2.0;

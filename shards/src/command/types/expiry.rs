@@ -68,7 +68,10 @@ pub(crate) fn parse_expiry(
 /// Converts an expiry to Unix milliseconds, if they fit 63 bits.
 pub(crate) fn absolute(c: &Context<'_>, value: i64, seconds: bool, relative: bool) -> Option<i64> {
     let ms = if seconds { value.checked_mul(1_000)? } else { value };
-    if relative { ms.checked_add(c.start_time().unix_ms().0 as i64) } else { Some(ms) }
+    let start = c.start_time().unix_ms().0 as i64;
+    let at = if relative { ms.checked_add(start)? } else { ms };
+    // A deadline that passed while the command waited must also be due by the clock of its keys.
+    Some(if at <= start { at.min(c.now.unix_ms().0 as i64) } else { at })
 }
 
 /// The NX, XX, GT and LT options of EXPIRE.

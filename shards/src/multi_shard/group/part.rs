@@ -88,7 +88,7 @@ struct Head {
     /// Whether the request belongs to a command or transaction that the coordinator has admitted.
     is_piece: bool,
     /// Whether the request is one key of an MGET. The key is then its only argument.
-    is_value: bool,
+    is_mget_key: bool,
 }
 
 /// The item of a log entry for one shard.
@@ -147,7 +147,7 @@ impl Part {
         ShardId(self.home)
     }
 
-    /// Records what the log has decided for the part's entry. `is_overtaken` tells whether the
+    /// Records what the log has decided for the part's entry. `is_overtaken` is set if the
     /// shard has taken a journal position since the entry was appended.
     pub fn stamp(&mut self, position: Option<Position>, has_locks: bool, is_overtaken: bool) {
         (self.position, self.is_overtaken) = (position, is_overtaken);
@@ -223,13 +223,15 @@ impl Part {
         key: Key<'_>,
         value: Option<&[u8]>,
     ) {
-        let is_value = spec.request_policy == RequestPolicy::Values;
-        if !is_value {
+        let is_mget_key = spec.request_policy == RequestPolicy::Values;
+        if !is_mget_key {
             self.spans.push(Span { start: 0, len: 0 }); // the name is in the head
         }
         self.push_word(key.bytes);
-        value.into_iter().for_each(|value| self.push_word(value));
-        self.push_head(requester, spec, Some(key.at), (true, is_value));
+        if let Some(value) = value {
+            self.push_word(value);
+        }
+        self.push_head(requester, spec, Some(key.at), (true, is_mget_key));
     }
 
     #[inline(always)]
@@ -244,7 +246,7 @@ impl Part {
         requester: Requester,
         spec: &'static CommandSpec,
         first: Option<KeyHash>,
-        (is_piece, is_value): (bool, bool),
+        (is_piece, is_mget_key): (bool, bool),
     ) {
         let is_new_requester = self.requesters.last() != Some(&requester);
         if is_new_requester {
@@ -260,7 +262,7 @@ impl Part {
             requester: (self.requesters.len() - 1) as u16,
             has_key: first.is_some(),
             is_piece,
-            is_value,
+            is_mget_key,
         });
     }
 
@@ -356,7 +358,7 @@ impl Part {
             spans_start = head.spans_end as usize;
             // The requests of a pipeline are timed one by one.
             stopwatch.turn_to(head.is_piece.then_some(head.spec), shard, node);
-            if head.is_value {
+            if head.is_mget_key {
                 let bytes = &self.bytes[spans[0].start as usize..][..spans[0].len as usize];
                 let key = Key { bytes, at: head.at, hint: hints[n % CHUNK] };
                 read_piece(shard, session, key, now, &mut reply);
@@ -428,7 +430,7 @@ impl Part {
         }
     }
 
-    /// Whether the part's requests stay intact when it runs.
+    /// Whether the part brings no scripts, which its first run would consume.
     pub(super) fn is_repeatable(&self) -> bool {
         self.scripts.is_empty()
     }

@@ -13,7 +13,7 @@ use crate::multi_shard::FromThread;
 use crate::notify::EventClass;
 
 impl Group {
-    /// Whether the reads may first run without a position, since clients would not notice a second run.
+    /// Whether the reads may first run without a position, since a second run only touches their keys again.
     pub fn may_repeat(&self, shard: &Shard) -> bool {
         self.long_arguments.is_empty()
             && self.present_parts().all(|part| part.is_repeatable() && !part.is_repeated)

@@ -224,6 +224,15 @@ fn all_parts_see_the_time_of_their_entry() {
 }
 
 #[test]
+fn a_ttl_of_zero_deletes_at_once_after_a_wait() {
+    let mut shards = Shards::new(2);
+    let lines = ["SET a 1", "EXPIRE a 0", "EXISTS a", "HSET b f 1", "HEXPIRE b 0 FIELDS 1 f"];
+    let parts = shards.depart(&lines.map(|line| (words(line), false)));
+    shards.admit(parts, NOW.wall_us - 1_000_000, false);
+    assert_eq!(shards.replies(), b"+OK\r\n:1\r\n:0\r\n:1\r\n*1\r\n:2\r\n");
+}
+
+#[test]
 fn a_ttl_counts_from_the_end_of_a_wait() {
     for has_scripts in [false, true] {
         let mut shards = Shards::new(2);

@@ -64,8 +64,8 @@ pub(in crate::replication) fn has_stalled(cx: &Context, node: MemberId) -> bool 
     latency_of(cx, node).is_some_and(|disk| exceeds_a_peer(cx, node, disk.recent))
 }
 
-/// Like [`has_stalled`], whatever the other disks do.
-pub(in crate::replication) fn has_hung(cx: &Context, node: MemberId) -> bool {
+/// Whether a recent operation of the disk of `node` has taken [`DISK_STALL_TIME`].
+pub(in crate::replication) fn exceeds_stall_time(cx: &Context, node: MemberId) -> bool {
     latency_of(cx, node).is_some_and(|disk| disk.recent >= DISK_STALL_TIME)
 }
 

@@ -22,7 +22,7 @@ use crate::link::MemberId;
 use crate::replica_map::SlowNodes;
 use crate::time::Nanos;
 pub use disk::{DISK_STALL_TIME, DiskLatency};
-pub(super) use disk::{has_hung, has_stalled, is_stalled, should_yield_takeover};
+pub(super) use disk::{exceeds_stall_time, has_stalled, is_stalled, should_yield_takeover};
 use pace::{Pace, SAMPLE_INTERVAL};
 use timeline::Timeline;
 
