@@ -149,7 +149,8 @@ fn locks_that_are_released_early_leave_a_bounded_number_of_hints() {
         store.remove(DB, store.hasher().key(name.as_bytes()), at_ms(START));
         set_until(&mut store, &name, START + 20 + n % 20);
         if n % 100 == 0 {
-            store.tick(at_ms(START), 256);
+            // A tick would wait for the clock to advance.
+            store.expire_overdue(at_ms(START), 256);
         }
     }
     assert!(store.memory_used() - used < 64 << 10, "{}", store.memory_used() - used);
