@@ -48,7 +48,7 @@ pub struct SwitchoverResult {
     /// The new generation of the pairing.
     pub generation: u64,
     /// After a forced promotion, the age of the copy in milliseconds. Later writes of the old source
-    /// are missing. None if no write is lost.
+    /// are missing. None if no write is lost, and 0 if this cluster was a sealed source.
     pub lost_ms: Option<u64>,
 }
 
@@ -60,7 +60,7 @@ pub type SwitchoverCompletion = Box<dyn FnOnce(Result<SwitchoverResult, String>)
 pub trait StandbyPlane: Send + Sync {
     /// Sets the client with which a standby calls its source.
     fn link_source(&self, remotes: RemoteKeys);
-    /// Reports the pairing that the RemoteCluster `name` has with this cluster, or why it is unknown.
+    /// Reports the pairing that the RemoteCluster `name` has with this cluster, or the error.
     fn report_peer(&self, name: &str, report: Result<Option<Pairing>, String>);
     /// Serves a standby's request for changes.
     fn serve_standby(&self, request: Vec<u8>, respond: Box<dyn FnOnce(Vec<u8>) + Send>);

@@ -84,8 +84,6 @@ impl View {
                     Some([preferred, others]) => (Some(preferred), others),
                     None => (None, Vec::new()),
                 };
-                // Another zone of this cluster comes before another cluster.
-                let remote = remote.filter(|_| spill_over.is_empty());
                 MeshBackend {
                     service: name.clone(),
                     port: *port,

@@ -67,6 +67,13 @@ pub(crate) fn follow_standby_of(pairing: &mut Option<Pairing>, state: &ConfigSta
     }
 }
 
+/// The cluster that these changes unlink by removing `standbyOf`, if any.
+pub(crate) fn unlinked_peer(state: &ConfigState, changes: &[DocumentChange]) -> Option<String> {
+    let keyspace = changes.iter().find(|change| change.key.kind == KIND)?;
+    let is_removed = keyspace.text.as_ref().and_then(|text| standby_of(text)).is_none();
+    standby_of(&state.documents().get(&key())?.text).filter(|_| is_removed)
+}
+
 /// Rejects changes that would shard a paired cache, or pair one that `is_sharded`.
 pub(crate) fn check_pairing(
     changes: &[DocumentChange],

@@ -285,6 +285,7 @@ impl ControlPlane {
             documents.extend(unchanged.into_iter().map(as_before));
             let warnings = warnings.iter().map(Into::into).chain(refused_user(&changes));
             let warnings = warnings.chain(spec.and_then(replication::advice));
+            let warnings = warnings.chain(replication::unlink_warning(&state, &changes));
             let warnings = warnings.chain(replication::split_warning(&state, &changes)).collect();
             let revision = state.revision();
             let planned = Written { revision, documents, warnings, rebalancing: replication.steps };

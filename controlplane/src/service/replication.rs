@@ -38,6 +38,16 @@ pub(super) fn split_warning(state: &ConfigState, changes: &[DocumentChange]) -> 
     })
 }
 
+/// A warning for changes that remove `standbyOf`, also from a cluster that has become the source.
+pub(super) fn unlink_warning(state: &ConfigState, changes: &[DocumentChange]) -> Option<Fault> {
+    placement::unlinked_peer(state, changes).map(|peer| {
+        warning(&format!(
+            "without standbyOf this cluster is unlinked from {peer}, whatever their roles are: both \
+             keep their keys and take writes, and neither has a standby"
+        ))
+    })
+}
+
 /// Rejects a rollback that would end replication, because a second rollback could not undo that.
 pub(super) fn check_rollback(
     state: &ConfigState,

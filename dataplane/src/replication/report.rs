@@ -30,6 +30,7 @@ pub(super) fn topology(
         acknowledge: session.cluster.map.as_ref()?.spec.acknowledge,
         replicas: session.replicator.replicas().filter_map(replica).collect(),
         sentinels: links.peers().map(|(_, hello)| hello.endpoint.clone()).collect(),
+        paired_with: session.standby.pair.status(now).map(|it| (it.peer, it.problem.is_none())),
         silent_nodes: links.silent(now).collect(),
         incompatible_node: session
             .replicator

@@ -69,7 +69,8 @@ pub struct Lineage {
 pub struct Pairing {
     /// The ID that both clusters use: when `standbyOf` was applied, in Unix milliseconds.
     pub id: u64,
-    /// Incremented by each change, also from one pairing to the next, for compare-and-swap.
+    /// Incremented by each change, also from one pairing to the next, for compare-and-swap. It also
+    /// serves as the ID of a switchover attempt.
     pub version: u64,
     /// The name of the other cluster's RemoteCluster.
     pub peer: String,

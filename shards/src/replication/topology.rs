@@ -68,6 +68,8 @@ pub struct Topology {
     pub silent_nodes: Vec<MemberId>,
     /// A node of the cluster that may not be able to read all journal records of this release.
     pub incompatible_node: Option<IncompatibleNode>,
+    /// The other cluster of a standby pairing, and whether the link to it works.
+    pub paired_with: Option<(String, bool)>,
 }
 
 /// A node that keeps the primary from writing the journal records of newer releases.

@@ -29,6 +29,10 @@ pub(super) fn switchover(
         server.client()?.post("/api/v1/cluster/switchover", &request).map_err(error_message)?;
     let outcome = match lost_ms {
         None => format!("{old} is its standby, and no write was lost"),
+        Some(0) => format!(
+            "if {old} has taken over in the interrupted switchover, all its writes since then are lost. When \
+             it reaches this cluster, it saves its keys as an RDB file, and becomes the standby"
+        ),
         Some(lag) => format!(
             "writes that {old} acknowledged in the last {} may be lost, and so are those that it accepts \
              until it reaches this cluster. It then saves its keys as an RDB file, and becomes the standby",

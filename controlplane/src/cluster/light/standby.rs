@@ -24,10 +24,10 @@ const PAIRING_TIMEOUT: Duration = Duration::from_secs(2);
 const PULL_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often the cache's primary asks another cluster for its pairing.
 const PRIMARY_INTERVAL: Duration = Duration::from_millis(200);
-/// The same for the other nodes, which need it only when they take over.
+/// How often the other nodes ask for it. They need it only when they take over.
 const REPLICA_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of nodes of another cluster that are asked at once, so that a dead one delays nothing.
-const ASKED_NODES: usize = 3;
+const POLLED_NODES: usize = 3;
 
 /// Receives the response to a standby's request, or the reason why there is none.
 pub type PullCompletion = Box<dyn FnOnce(Result<Vec<u8>, String>) + Send>;
@@ -96,11 +96,11 @@ impl LightServer {
         loop {
             let specs = sharing(&catalog.borrow_and_update());
             let clients = specs.iter().flat_map(|(name, spec)| {
-                (0..ASKED_NODES).filter_map(move |node| Some((name, connect(spec, node)?)))
+                (0..POLLED_NODES).filter_map(move |node| Some((name, connect(spec, node)?)))
             });
             let polls =
                 join_all(clients.map(|(name, client)| self.poll_pairing(plane, name, client)));
-            let unknown = async {
+            let report_missing_token = async {
                 loop {
                     let pairing = self.member.pairing().filter(|it| !specs.contains_key(&it.peer));
                     pairing
@@ -110,7 +110,7 @@ impl LightServer {
                 }
             };
             tokio::select! {
-                _ = futures_util::future::join(polls, unknown) => {}
+                _ = futures_util::future::join(polls, report_missing_token) => {}
                 _ = catalog.wait_for(|catalog| sharing(catalog) != specs) => {}
             }
         }
@@ -148,7 +148,7 @@ impl Session<'_> {
         let request: PairingRequest = serde_json::from_slice(request)?;
         let is_caller = |spec: &RemoteSpec| spec.trust_domain == request.trust_domain;
         let (specs, pairing) = (catalog.remote_specs(), member.pairing());
-        let obstacle = match (&pairing, member.replica_map()) {
+        let reason = match (&pairing, member.replica_map()) {
             (Some(it), _) if specs.get(&it.peer).is_some_and(is_caller) => return Ok(pairing),
             _ if !specs.values().any(|spec| is_caller(spec) && shares_keys(spec)) => {
                 "it has no RemoteCluster for this cluster; apply the output of `corelane cluster \
@@ -159,7 +159,7 @@ impl Session<'_> {
             (_, Some(map)) if map.is_sharded() => "its cache is sharded, and cannot have a standby",
             _ => return Ok(None),
         };
-        Err(LightError::Failed(obstacle.into()))
+        Err(LightError::Failed(reason.into()))
     }
 
     /// Serves `PULL_KEYS`.

@@ -180,9 +180,14 @@ fn local_keys(node: &Resources, settings: &Settings) -> LocalKeys {
 /// Logs a change of the cluster's role, and a new kind of problem.
 pub(super) fn log_changes(before: Option<&PairStatus>, now: Option<&PairStatus>) {
     let Some(PairStatus { peer, role, generation, problem, .. }) = now else {
-        return before
-            .iter()
-            .for_each(|it| tracing::info!("this cluster is unlinked from {}", it.peer));
+        return match before {
+            Some(PairStatus { peer, resync_percent: Some(_), .. }) => tracing::warn!(
+                "this cluster is unlinked from {peer} during a full resync, and takes writes with an \
+                 incomplete copy; its earlier keys are in an RDB file in the data directory"
+            ),
+            Some(PairStatus { peer, .. }) => tracing::info!("this cluster is unlinked from {peer}"),
+            None => {}
+        };
     };
     if before.is_none_or(|before| (before.role, before.generation) != (*role, *generation)) {
         let role = match role {

@@ -133,6 +133,11 @@ pub(crate) fn replicaof(c: &mut Context<'_>) -> Done {
             "ERR A replica cannot promote itself; run `corelane cluster failover`",
         ));
     }
+    if c.shard.store.keeps_expired {
+        return Err(CommandError::Text(
+            "ERR A standby cannot promote itself; run `corelane cluster switchover`",
+        ));
+    }
     c.reply.ok();
     Ok(())
 }

@@ -49,6 +49,12 @@ pub(crate) fn followed_primary(shard: &Shard) -> Option<FollowedPrimary<'_>> {
             is_connected,
         });
     }
+    // Health checks look for the one master. The Redis address of the source cluster is unknown.
+    if shard.store.keeps_expired
+        && let Some((host, is_connected)) = topology(shard).and_then(|it| it.paired_with.as_ref())
+    {
+        return Some(FollowedPrimary { host, port: 0, is_connected: *is_connected });
+    }
     let node = shard.routing.as_ref().filter(|it| !it.is_primary)?.topology.followed_primary()?;
     let (host, port) = (&node.endpoint.host, node.endpoint.port);
     Some(FollowedPrimary { host, port, is_connected: node.is_connected })

@@ -18,13 +18,16 @@ pub(super) struct Cursor {
     pub(super) epoch: Epoch,
     /// `None` during a full resync.
     pub(super) position: Option<LogPosition>,
+    /// The source's epoch that the keys come from, also during a full resync.
+    pub(super) source_epoch: Epoch,
     /// The copy has all writes that the source had committed at this time.
     pub(super) current_at: UnixMs,
 }
 
 impl Cursor {
     pub(super) fn append_to(&self, batch: &mut Vec<u8>) {
-        let ([epoch, offset], term) = (position_words(self.position), self.term);
+        let ([_, offset], term, epoch) =
+            (position_words(self.position), self.term, self.source_epoch);
         let words = [term.pairing, term.generation, self.epoch, epoch, offset, self.current_at.0];
         let (section, body) = (Section::Setting, &encode_words(&words));
         Record::Defined { section, name: STANDBY_CURSOR, body }.encode(batch);
@@ -32,12 +35,10 @@ impl Cursor {
 
     fn decode(body: &[u8]) -> Option<Self> {
         let mut body = Bytes(body);
-        Some(Self {
-            term: Term { pairing: body.u64()?, generation: body.u64()? },
-            epoch: body.u64()?,
-            position: position_of(body.u64()?, body.u64()?),
-            current_at: UnixMs(body.u64()?),
-        })
+        let term = Term { pairing: body.u64()?, generation: body.u64()? };
+        let (epoch, source_epoch) = (body.u64()?, body.u64()?);
+        let position = position_of(source_epoch, body.u64()?);
+        Some(Self { term, epoch, position, source_epoch, current_at: UnixMs(body.u64()?) })
     }
 }
 
@@ -72,7 +73,7 @@ impl LocalCatalog {
     }
 }
 
-/// Appends those of the source's `records` to `batch` that a standby copies and that `is_wanted`.
+/// Appends the source's `records` to `batch`, except local ones and those that `is_wanted` rejects.
 ///
 /// Each record is decoded here, since one that the shards cannot read would ruin the copy.
 pub(super) fn copy_records(

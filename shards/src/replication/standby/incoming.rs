@@ -93,6 +93,7 @@ impl IncomingStream {
 
     fn end_batch(&mut self, writer: &mut BatchWriter<'_>) {
         writer.cursor.position = self.copy_position();
+        writer.cursor.source_epoch = self.position.map_or(0, |position| position.epoch);
         writer.cursor.append_to(&mut self.open);
         writer.batches.push(std::mem::take(&mut self.open));
     }

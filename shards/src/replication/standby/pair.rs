@@ -2,11 +2,11 @@
 
 use super::cursor::LocalCatalog;
 use super::peers::{PeerReport, Peers};
-use super::receiver::{Contents, Receiver};
+use super::receiver::Receiver;
 use super::sender::Sender;
 use super::status::{PairProblem, PairStatus};
 use super::switchover::{Step, Switchover, SwitchoverError};
-use super::wire::Pull;
+use super::wire::{Pull, Response};
 use super::{Access, LocalKeys, PrimaryView, StandbyAction, Tick, term_of};
 use crate::pairing::{PairRole, Pairing};
 use crate::replica_map::Epoch;
@@ -16,7 +16,7 @@ use crate::replication::millis;
 use crate::time::{Nanos, Now};
 
 /// How long a restarted source waits to learn whether its standby has been promoted.
-const ASK_TIMEOUT: Nanos = millis(2_000);
+const QUERY_TIMEOUT: Nanos = millis(2_000);
 /// Time after which a silent cluster is a problem, and its last report starts no pairing.
 const SILENCE_TIMEOUT: Nanos = millis(3_000);
 
@@ -77,10 +77,10 @@ impl Pair {
     pub fn access(&self, now: Nanos) -> Access {
         let Some(own) = self.live() else { return Access::ReadWrite };
         let is_superseded = self.peers.counterpart(own).is_some_and(|it| own.is_superseded_by(it));
-        let is_asking = self.peers.get(&own.peer).is_none_or(|peer| peer.heard_at.is_none())
-            && self.paired_since.is_some_and(|since| now.since(since) < ASK_TIMEOUT);
+        let awaits_peer = self.peers.get(&own.peer).is_none_or(|peer| peer.heard_at.is_none())
+            && self.paired_since.is_some_and(|since| now.since(since) < QUERY_TIMEOUT);
         match own.role {
-            PairRole::Source if is_asking => Access::Held,
+            PairRole::Source if awaits_peer => Access::Held,
             PairRole::Source if !is_superseded => Access::ReadWrite,
             _ => Access::ReadOnly,
         }
@@ -88,7 +88,13 @@ impl Pair {
 
     /// Queues a request of a standby. [`StandbyAction::Respond`] ends the `call`.
     pub fn serve(&mut self, call: u64, request: &[u8], now: Nanos) {
+        let term = self.live().map(term_of);
         let unserved = match self.primary.as_mut().zip(Pull::decode(request)) {
+            // Another cluster must not displace the request of the paired standby.
+            Some((_, pull)) if Some(pull.term) != term => {
+                let response = Some(Response::OtherTerm.encode());
+                return self.actions.push(StandbyAction::Respond(call, response));
+            }
             Some((primary, pull)) => primary.sender.receive(call, pull, now),
             None => Some(call),
         };
@@ -194,10 +200,7 @@ impl Pair {
         let receiver = primary.receiver.get_or_insert_with(|| Receiver::new(own, cx.now));
         catalog.into_iter().for_each(|catalog| receiver.set_catalog(cx, own, catalog));
         let is_frozen = primary.promotion.is_some()
-            || self
-                .switchover
-                .as_ref()
-                .is_some_and(|it| it.gives_up_on_source(receiver, cx.now.mono));
+            || self.switchover.as_ref().is_some_and(|it| it.should_force(receiver, cx.now.mono));
         if cx.keys.is_read_only && own.lineage.last == cx.view.epoch && !is_frozen {
             receiver.tick(cx);
         }
@@ -244,7 +247,7 @@ impl Pair {
     /// Whether this node is a standby's primary with an unfinished full resync.
     pub fn has_partial_copy(&self) -> bool {
         let receiver = self.primary.as_ref().and_then(|primary| primary.receiver.as_ref());
-        receiver.is_some_and(|receiver| receiver.contents == Contents::Partial)
+        receiver.is_some_and(|receiver| receiver.contents.is_partial())
     }
 
     /// The state of the pairing; `None` if the cluster is not linked.
@@ -274,27 +277,27 @@ impl Pair {
     }
 
     fn problem(&self, own: &Pairing, primary: &Leadership, now: Nanos) -> Option<PairProblem> {
-        let is_long_ago = |at: Option<Nanos>| {
+        let has_timed_out = |at: Option<Nanos>| {
             now.since(at.unwrap_or_default().max(primary.since).max(self.term_since))
                 >= SILENCE_TIMEOUT
         };
         let peer = self.peers.get(&own.peer);
         let heard_at = peer.and_then(|peer| peer.heard_at);
-        if heard_at.is_none() || is_long_ago(heard_at) {
+        if heard_at.is_none() || has_timed_out(heard_at) {
             return match (own.role, peer.and_then(|peer| peer.last_error.clone())) {
                 (PairRole::Sealed(_), _) => Some(PairProblem::Undecided),
                 (_, Some(error)) => Some(PairProblem::Unreachable(error)),
-                _ => is_long_ago(None).then(|| PairProblem::Unreachable("no response".into())),
+                _ => has_timed_out(None).then(|| PairProblem::Unreachable("no response".into())),
             };
         }
         let is_linked =
             !peer?.is_unpaired && self.peers.counterpart(own).is_some_and(Pairing::is_live);
         match &primary.receiver {
-            _ if !is_linked && !is_long_ago(None) => None,
-            _ if own.generation == 0 => is_long_ago(None).then_some(PairProblem::NotAccepted),
+            _ if !is_linked && !has_timed_out(None) => None,
+            _ if own.generation == 0 => has_timed_out(None).then_some(PairProblem::NotAccepted),
             _ if !is_linked => Some(PairProblem::Unlinked),
             Some(receiver) => receiver.problem.clone(),
-            None => is_long_ago(primary.sender.last_contact().map(|(at, _)| at))
+            None => has_timed_out(primary.sender.last_contact().map(|(at, _)| at))
                 .then_some(PairProblem::NotFollowing),
         }
     }

@@ -8,6 +8,7 @@ use super::status::PairProblem;
 use super::wire::{Pull, Response, SourceState, Term};
 use super::{SavedKeys, StandbyAction, Tick, term_of};
 use crate::pairing::Pairing;
+use crate::replica_map::Epoch;
 use crate::replication::log::LogPosition;
 use crate::replication::millis;
 use crate::time::{Nanos, Now};
@@ -21,19 +22,37 @@ const RETRY_DELAY: Nanos = millis(50);
 /// Delay after a rejection that only an operator or a long resync can end.
 const BLOCKED_DELAY: Nanos = millis(500);
 /// Delay after a failure to save the keys or to read the stream.
-const FAULT_DELAY: Nanos = millis(10_000);
+const ERROR_DELAY: Nanos = millis(10_000);
 
 /// What the keys of a standby are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Contents {
+pub(super) enum CopyState {
     /// The catalog has not been read yet.
     Unknown,
     /// Keys from before this term.
     Own,
-    /// An unfinished full resync.
-    Partial,
+    /// An unfinished full resync from this epoch of the source.
+    Partial(Epoch),
     /// A complete copy up to this position of the source's log.
     Copy(LogPosition),
+}
+
+impl CopyState {
+    fn of(cursor: &Cursor) -> Self {
+        cursor.position.map_or(Self::Partial(cursor.source_epoch), Self::Copy)
+    }
+
+    pub(super) fn is_partial(self) -> bool {
+        matches!(self, Self::Partial(_))
+    }
+
+    fn source_epoch(self) -> Option<Epoch> {
+        match self {
+            Self::Unknown | Self::Own => None,
+            Self::Partial(epoch) => Some(epoch),
+            Self::Copy(position) => Some(position.epoch),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -50,7 +69,7 @@ enum Activity {
 #[derive(Debug)]
 pub(super) struct Receiver {
     pub(super) term: Term,
-    pub(super) contents: Contents,
+    pub(super) contents: CopyState,
     pub(super) lag: LagMeter,
     pub(super) problem: Option<PairProblem>,
     /// The switchover attempt for which the copy has the source's last write.
@@ -68,7 +87,7 @@ impl Receiver {
     pub(super) fn new(pairing: &Pairing, now: Now) -> Self {
         Self {
             term: term_of(pairing),
-            contents: Contents::Unknown,
+            contents: CopyState::Unknown,
             lag: LagMeter::new(None, now),
             problem: None,
             drained_for: None,
@@ -81,7 +100,7 @@ impl Receiver {
     }
 
     pub(super) fn position(&self) -> Option<LogPosition> {
-        if let Contents::Copy(position) = self.contents { Some(position) } else { None }
+        if let CopyState::Copy(position) = self.contents { Some(position) } else { None }
     }
 
     pub(super) fn resync_percent(&self) -> Option<u8> {
@@ -98,9 +117,9 @@ impl Receiver {
         let cursor = catalog.cursor.filter(|cursor| cursor.term == self.term);
         self.contents = match cursor {
             // The keys have outlived their log, so a batch may be missing.
-            Some(cursor) if cursor.epoch < pairing.lineage.first => Contents::Own,
-            Some(cursor) => cursor.position.map_or(Contents::Partial, Contents::Copy),
-            None => handover.map_or(Contents::Own, |it| Contents::Copy(position(it.to))),
+            Some(cursor) if cursor.epoch < pairing.lineage.first => CopyState::Own,
+            Some(cursor) => CopyState::of(&cursor),
+            None => handover.map_or(CopyState::Own, |it| CopyState::Copy(position(it.to))),
         };
         self.lag = LagMeter::new(cursor.map(|cursor| cursor.current_at), cx.now);
         (self.settings, self.activity) = (catalog.settings, Activity::IdleUntil(cx.now.mono));
@@ -110,7 +129,7 @@ impl Receiver {
         if matches!(self.activity, Activity::Saving) {
             self.is_saved = result.is_ok();
             self.problem = result.err().map(PairProblem::CannotSave);
-            self.pause(if self.is_saved { Nanos(0) } else { FAULT_DELAY }, now);
+            self.pause(if self.is_saved { Nanos(0) } else { ERROR_DELAY }, now);
         }
     }
 
@@ -142,7 +161,7 @@ impl Receiver {
         if !matches!(self.activity, Activity::IdleUntil(until) if cx.now.mono >= until) {
             return;
         }
-        if self.contents == Contents::Unknown {
+        if self.contents == CopyState::Unknown {
             self.activity = Activity::ReadingCatalog;
             cx.actions.push(StandbyAction::ReadCatalog);
         } else if !cx.keys.is_congested && !cx.view.is_behind {
@@ -152,7 +171,7 @@ impl Receiver {
 
     fn pull(&mut self, cx: &mut Tick<'_>) {
         let (call, position) = (cx.next_id(), self.position());
-        let may_resync = self.is_saved || self.contents == Contents::Partial;
+        let may_resync = self.is_saved || self.contents.is_partial();
         // A late repeat of a session's first request could begin a different stream under its ID.
         self.stream.take_if(|stream| stream.received == 0);
         let stream =
@@ -164,6 +183,7 @@ impl Receiver {
             received: stream.received,
             max_bytes: self.max_bytes,
             position,
+            source_epoch: self.contents.source_epoch(),
             may_resync: stream.may_resync,
             lag: self.lag.lag(cx.now.mono),
         };
@@ -172,20 +192,20 @@ impl Receiver {
     }
 
     fn handle(&mut self, cx: &mut Tick<'_>, response: &[u8], sent: Nanos) {
-        let unreadable = |error| (Some(PairProblem::Unreadable(error)), FAULT_DELAY);
+        let unreadable = |error| (Some(PairProblem::Unreadable(error)), ERROR_DELAY);
         let (problem, delay) = match Response::decode(response) {
             Some((Response::Stream(state), bytes)) => match self.store(cx, bytes) {
                 Ok(()) => return self.record_progress(state, sent, cx.now.mono),
                 Err(error) => unreadable(error),
             },
             Some((Response::UnknownSession, _)) => (None, Nanos(0)),
-            Some((Response::NeedsResync, _))
-                if self.is_saved || self.contents == Contents::Partial =>
+            Some((Response::NeedsResync | Response::Diverged, _))
+                if self.is_saved || self.contents.is_partial() =>
             {
                 (None, BLOCKED_DELAY)
             }
-            Some((Response::NeedsResync, _)) => {
-                let is_own = self.contents == Contents::Own;
+            Some((reason @ (Response::NeedsResync | Response::Diverged), _)) => {
+                let is_own = self.contents == CopyState::Own || reason == Response::Diverged;
                 let keys = if is_own { SavedKeys::Own } else { SavedKeys::Copy };
                 (self.stream, self.activity) = (None, Activity::Saving);
                 self.lag.end_session();
@@ -204,14 +224,20 @@ impl Receiver {
     fn store(&mut self, cx: &mut Tick<'_>, bytes: &[u8]) -> Result<(), StreamError> {
         let (term, epoch, position) = (self.term, cx.view.epoch, self.position());
         let mut writer = BatchWriter {
-            cursor: Cursor { term, epoch, position, current_at: self.lag.current_at(cx.now) },
+            cursor: Cursor {
+                term,
+                epoch,
+                position,
+                source_epoch: 0,
+                current_at: self.lag.current_at(cx.now),
+            },
             settings: &self.settings,
             databases: cx.view.databases,
             batches: Vec::new(),
         };
         let result = self.stream.as_mut().ok_or(StreamError::Message)?.receive(bytes, &mut writer);
         if !writer.batches.is_empty() {
-            self.contents = writer.cursor.position.map_or(Contents::Partial, Contents::Copy);
+            self.contents = CopyState::of(&writer.cursor);
             (self.is_saved, self.drained_for) = (false, None);
             cx.has_written = true;
         }

@@ -141,10 +141,13 @@ fn begin(cx: &mut Tick<'_>, source: &Pairing, pull: Pull) -> Result<OutgoingStre
         Some(at) if log.contains(at) && log.can_resume(at.offset) => {
             Ok(OutgoingStream::resume(pull.session, at.offset))
         }
-        Some(at) if at.epoch < source.lineage.first => Err(Response::LostKeys),
+        _ if pull.source_epoch.is_some_and(|it| it < source.lineage.first) => {
+            Err(Response::LostKeys)
+        }
         _ if pull.may_resync && !cx.view.is_resyncing => {
             Ok(OutgoingStream::resync(pull.session, cx.next_id(), cx.view))
         }
+        Some(at) if !log.contains(at) => Err(Response::Diverged),
         _ => Err(Response::NeedsResync),
     }
 }

@@ -43,7 +43,7 @@ pub enum PairProblem {
     #[error(
         "has restarted without its keys, so this standby keeps its copy. `corelane cluster switchover \
          --force` makes the copy the original; to follow the source instead, remove standbyOf and apply \
-         it again"
+         it again. If a full resync was running, the last complete copy is in before-resync.rdb"
     )]
     SourceLostKeys,
     /// The keys cannot be saved before a full resync.

@@ -1,7 +1,7 @@
 //! One run of `corelane cluster switchover`, at the primary of the cluster that is to become the source.
 
 use super::Tick;
-use super::receiver::{Contents, Receiver};
+use super::receiver::{CopyState, Receiver};
 use super::status::PairProblem;
 use crate::pairing::{Handover, PairRole, Pairing};
 use crate::replication::millis;
@@ -11,7 +11,7 @@ use crate::time::Nanos;
 const MAX_LAG: Nanos = millis(1_000);
 /// Time for catching up and draining.
 const DRAIN_TIMEOUT: Nanos = millis(6_000);
-/// The same for a forced switchover, which then proceeds anyway.
+/// Time for which a forced switchover tries to drain the source, before it proceeds anyway.
 const FORCED_DRAIN_TIMEOUT: Nanos = millis(2_000);
 /// How long the result waits for the old source to become the standby.
 const CONFIRM_TIMEOUT: Nanos = millis(2_000);
@@ -25,7 +25,7 @@ pub struct Switched {
     pub peer: String,
     /// The new generation.
     pub generation: u64,
-    /// The copy's lag at a forced promotion; `None` if no write is lost.
+    /// The copy's lag at a forced promotion; `None` if no write is lost, and 0 for a sealed source.
     pub lost: Option<Nanos>,
 }
 
@@ -126,7 +126,7 @@ impl Switchover {
     }
 
     /// Whether the copy must stop changing, so that it can be promoted by force.
-    pub(super) fn gives_up_on_source(&self, receiver: &Receiver, now: Nanos) -> bool {
+    pub(super) fn should_force(&self, receiver: &Receiver, now: Nanos) -> bool {
         let is_late = now.since(self.started) >= FORCED_DRAIN_TIMEOUT;
         self.is_forced && receiver.position().is_some() && (is_late || !is_close(receiver, now))
     }
@@ -135,25 +135,27 @@ impl Switchover {
         let (name, now) = (|| own.peer.clone(), cx.now.mono);
         let is_drained = receiver.drained_for.map(PairRole::Draining) == Some(own.role);
         match receiver.contents {
-            Contents::Copy(from) if is_drained && cx.is_final() => {
+            CopyState::Copy(from) if is_drained && cx.is_final() => {
                 let to = cx.view.log.tail();
                 let handover =
                     Handover { from: (from.epoch, from.offset), to: (to.epoch, to.offset) };
                 self.promote(own.promote(Some(handover)), None, now)
             }
             _ if is_drained => Step::Wait,
-            _ if self.gives_up_on_source(receiver, now) => match cx.is_final() {
-                true => self.promote(own.promote(None), Some(receiver.lag.lag(now)), now),
+            _ if self.should_force(receiver, now) => match cx.is_final() {
+                true => {
+                    self.promote(own.promote(None), Some(receiver.lag.lag(now).max(millis(1))), now)
+                }
                 false => Step::Wait,
             },
             contents if now.since(self.started) >= DRAIN_TIMEOUT => {
                 Step::Finish(Err(match (contents, &receiver.problem) {
-                    (Contents::Copy(_), Some(it)) => SwitchoverError::Source(name(), it.clone()),
-                    (Contents::Copy(_), None) => SwitchoverError::TimedOut(name()),
+                    (CopyState::Copy(_), Some(it)) => SwitchoverError::Source(name(), it.clone()),
+                    (CopyState::Copy(_), None) => SwitchoverError::TimedOut(name()),
                     _ => SwitchoverError::Incomplete { peer: name(), problem: None },
                 }))
             }
-            Contents::Copy(_) if own.role == PairRole::Standby && is_close(receiver, now) => {
+            CopyState::Copy(_) if own.role == PairRole::Standby && is_close(receiver, now) => {
                 Step::Propose(own.with_role(PairRole::Draining(own.version + 1)))
             }
             _ => Step::Wait,

@@ -4,6 +4,7 @@
 //! after its length. A request names the offset to go on from, so a lost response is repeated.
 
 use crate::journal::Bytes;
+use crate::replica_map::Epoch;
 use crate::replication::log::{LogPosition, Offset};
 use crate::time::Nanos;
 
@@ -40,6 +41,8 @@ pub(super) struct Pull {
     pub(super) max_bytes: u64,
     /// The position in the source's log up to which the standby has a complete copy.
     pub(super) position: Option<LogPosition>,
+    /// The source's epoch that the standby last copied from, also in an unfinished full resync.
+    pub(super) source_epoch: Option<Epoch>,
     /// Whether the standby has saved what a full resync would destroy.
     pub(super) may_resync: bool,
     /// The standby's lag, for the status of the source.
@@ -50,7 +53,9 @@ impl Pull {
     pub(super) fn encode(&self) -> Vec<u8> {
         let ([epoch, offset], term) = (position_words(self.position), self.term);
         let stream = [term.pairing, term.generation, self.session, self.received, self.max_bytes];
-        encode_words(&[&stream[..], &[epoch, offset, self.may_resync.into(), self.lag.0]].concat())
+        let copy =
+            [epoch, offset, self.source_epoch.unwrap_or(0), self.may_resync.into(), self.lag.0];
+        encode_words(&[stream, copy].concat())
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
@@ -61,6 +66,7 @@ impl Pull {
             received: bytes.u64()?,
             max_bytes: bytes.u64()?,
             position: position_of(bytes.u64()?, bytes.u64()?),
+            source_epoch: Some(bytes.u64()?).filter(|epoch| *epoch != 0),
             may_resync: bytes.u64()? != 0,
             lag: Nanos(bytes.u64()?.min(MAX_OFFSET)),
         })
@@ -86,6 +92,8 @@ pub(super) enum Response {
     UnknownSession,
     /// The backlog does not continue the standby's copy.
     NeedsResync,
+    /// A full resync is needed, and the copy may have writes that the source has lost.
+    Diverged,
     /// The source has restarted without the keys that the standby has copied.
     LostKeys,
     /// The cluster is not the source of the request's term.
@@ -102,6 +110,7 @@ impl Response {
             Self::NeedsResync => encode_words(&[2]),
             Self::LostKeys => encode_words(&[3]),
             Self::OtherTerm => encode_words(&[4]),
+            Self::Diverged => encode_words(&[5]),
         }
     }
 
@@ -118,6 +127,7 @@ impl Response {
             2 => Self::NeedsResync,
             3 => Self::LostKeys,
             4 => Self::OtherTerm,
+            5 => Self::Diverged,
             _ => return None,
         };
         Some((head, bytes.0))

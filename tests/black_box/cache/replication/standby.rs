@@ -71,6 +71,7 @@ fn a_standby_follows_through_a_failover_and_takes_over_without_a_loss() {
         assert_eq!(call(west.node(0), "EXISTS a b own").int(), 2);
         assert_eq!(call(west.node(0), "FCALL_RO one 0").int(), 1);
         call(west.node(0), "AUTH ann secret");
+        assert_eq!(call(west.node(0), "ROLE").items()[0], Value::Bulk("slave".into()));
 
         let primary = west.wait_until_in_sync();
         west.stop(primary, Signal::KILL);

@@ -51,7 +51,7 @@ fn the_copy_is_exact_and_the_pairing_recovers_from_all_faults() {
         world.is_faulty = false;
         world.run(20_000);
         let bereft = (0..2).find(|it| world.problem(*it) == Some(PairProblem::SourceLostKeys));
-        bereft.into_iter().for_each(|standby| world.switch_over(standby, true));
+        bereft.into_iter().for_each(|standby| world.recover_from_empty_source(standby));
         assert!(world.settle().is_some(), "{:?}", world.clusters.each_ref().map(|it| it.pairing()));
         let run =
             [world.totals.resyncs, world.totals.lossless, world.totals.forced, world.totals.failed];
@@ -130,6 +130,22 @@ fn a_source_that_restarts_empty_does_not_wipe_its_standby() {
     world.switch_over(WEST, true);
     world.run(1_000);
     assert_eq!((world.settle(), world.clusters[EAST].keys()), (Some(WEST), keys));
+}
+
+#[test]
+fn writes_that_only_the_standby_has_are_kept_and_a_resync_notices_an_empty_source() {
+    let mut world = following();
+    world.settle();
+    let keys = world.clusters[WEST].keys();
+    world.lose_batches(EAST, 5);
+    while !world.clusters[WEST].pair.has_partial_copy() {
+        assert!(world.time < 60_000, "no full resync has begun");
+        world.step();
+    }
+    assert_eq!(world.saved[WEST].last(), Some(&(SavedKeys::Own, keys)));
+    world.lose_primary(EAST, Loss::Empty);
+    world.run(10_000);
+    assert_eq!(world.problem(WEST), Some(PairProblem::SourceLostKeys));
 }
 
 #[test]

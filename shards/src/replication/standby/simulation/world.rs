@@ -145,6 +145,24 @@ impl World {
         self.record_state(index);
     }
 
+    /// Restarts a cluster without its last `count` batches.
+    pub(super) fn lose_batches(&mut self, index: usize, count: Offset) {
+        let (now, cluster) = (self.now().mono, &mut self.clusters[index]);
+        cluster.replace_primary(Some(cluster.log.end() - count), false, now);
+        self.may_lose_writes = true;
+        self.record_state(index);
+    }
+
+    /// Promotes a standby with a complete copy. One with half a copy is linked again.
+    pub(super) fn recover_from_empty_source(&mut self, standby: usize) {
+        let cluster = &mut self.clusters[standby];
+        if !cluster.pair.has_partial_copy() {
+            return self.switch_over(standby, true);
+        }
+        let ended = cluster.pairing().map(|pairing| pairing.with_role(PairRole::Ended));
+        cluster.pairings.push(Pairing::declare(ended.as_ref(), Some(NAMES[1 - standby]), 0));
+    }
+
     fn record_state(&mut self, index: usize) {
         let cluster = &mut self.clusters[index];
         self.states[index].insert(cluster.log.tail(), cluster.keys());
