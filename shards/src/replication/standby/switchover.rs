@@ -57,8 +57,8 @@ pub enum SwitchoverError {
     Source(String, PairProblem),
     /// The source has not sealed, or the standby has not caught up.
     #[error(
-        "the source, {0}, has not sent its last writes in time. It must be reachable, and have a token \
-         of this cluster with --share keys. With --force the switchover proceeds, and may lose writes"
+        "the source, {0}, has not sent its last writes in time. It must be reachable, at most 1 s ahead, \
+         and have a token of this cluster with --share keys. With --force the switchover proceeds, and may lose writes"
     )]
     TimedOut(String),
     /// The outcome is unknown.

@@ -36,7 +36,8 @@ fn await_read_only(node: &Node) {
     eventually("writes get READONLY", SOON, || {
         let Ok(mut client) = Client::try_connect(node.resp) else { return false };
         let sent = std::io::Write::write_all(&mut client.stream, &resp::request(&["DEL", "none"]));
-        sent.is_ok() && format!("{:?}", client.try_reply()).contains("READONLY")
+        sent.is_ok()
+            && matches!(client.try_reply(), Ok(Some(Value::Error(text))) if text.starts_with(b"READONLY"))
     });
 }
 

@@ -77,7 +77,7 @@ impl World {
     /// East has keys, and west has keys of its own when it becomes the standby.
     pub(super) fn new(seed: u64) -> Self {
         let mut world = Self {
-            rng: Rng::new(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1),
+            rng: Rng::new(Rng::new(seed).draw()),
             time: 0,
             clusters: NAMES.map(|name| Cluster::new(name.as_bytes())),
             events: Vec::new(),
@@ -114,7 +114,8 @@ impl World {
         }
         (0..2).for_each(|index| self.turn(index));
         let writers = self.clusters.iter().filter(|it| it.access == Some(Access::ReadWrite));
-        let is_paired = |it: &&Cluster| it.pairings[it.knows].is_some();
+        // A new standby may still be writing its own keys, which it saves before it copies any.
+        let is_paired = |it: &&Cluster| it.pairing().is_some_and(|pairing| pairing.generation > 0);
         assert!(self.may_lose_writes || writers.filter(is_paired).count() < 2, "two sources");
     }
 
