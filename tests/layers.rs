@@ -98,7 +98,7 @@ const ALLOWED: [(&str, &[&str]); 24] = [
 // its own layer and earlier ones.
 
 const SHARDS: &[&str] = &[
-    "ids link partition replica_map rng slot slot_map stripes swar time timer_wheel",
+    "ids link pairing partition replica_map rng slot slot_map stripes swar time timer_wheel",
     "config_text counter fault glob lock_table notify number pause simd",
     "latency tap",
     "stats",
