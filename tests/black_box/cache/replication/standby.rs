@@ -36,7 +36,8 @@ fn await_read_only(node: &Node) {
     eventually("writes get READONLY", SOON, || {
         let Ok(mut client) = Client::try_connect(node.resp) else { return false };
         let sent = std::io::Write::write_all(&mut client.stream, &resp::request(&["DEL", "none"]));
-        sent.is_ok() && format!("{:?}", client.try_reply()).contains("READONLY")
+        sent.is_ok()
+            && matches!(client.try_reply(), Ok(Some(Value::Error(text))) if text.starts_with(b"READONLY"))
     });
 }
 
@@ -71,6 +72,7 @@ fn a_standby_follows_through_a_failover_and_takes_over_without_a_loss() {
         assert_eq!(call(west.node(0), "EXISTS a b own").int(), 2);
         assert_eq!(call(west.node(0), "FCALL_RO one 0").int(), 1);
         call(west.node(0), "AUTH ann secret");
+        assert_eq!(call(west.node(0), "ROLE").items()[0], Value::Bulk("slave".into()));
 
         let primary = west.wait_until_in_sync();
         west.stop(primary, Signal::KILL);
