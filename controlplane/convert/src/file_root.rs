@@ -33,6 +33,7 @@ impl FileRoot {
         let Links { targets, is_complete } = KNOWN.with_borrow_mut(|it| {
             it.entry(dir.clone()).or_insert_with(|| search(dir.as_ref())).clone()
         });
+        let link_targets: Vec<_> = targets.iter().map(|it| it.display().to_string()).collect();
         let text = match (is_complete, targets.len()) {
             (false, _) => {
                 format!("not all of {dir} could be searched for links; those that lead out of it")
@@ -41,7 +42,9 @@ impl FileRoot {
             (true, _) => format!("the targets of the links in {dir} are allowed; later ones"),
         };
         report.note(at, format!("{text} need followLinks"));
-        let link_targets = targets.iter().map(|it| it.display().to_string()).collect();
+        if !link_targets.is_empty() {
+            report.note(at, format!("links may lead to {}", link_targets.join(", ")));
+        }
         Self { dir, strip_prefix: String::new(), link_targets }
     }
 }

@@ -95,6 +95,10 @@ impl TryFiles {
         if let Some(path) = paths.iter().map(|it| syntax(&it.0, url_text)).find(is_invalid) {
             return unsupported(format!("'{path}' is not the path of a file"));
         }
+        let is_hidden = |name: &str| name.starts_with('.') && name != ".well-known";
+        if paths.iter().any(|it| syntax(&it.0, url_text).split('/').any(is_hidden)) {
+            return unsupported("a file whose name begins with a dot cannot be tested");
+        }
         Ok(Self { root, pattern, when: Vec::new(), paths, found: Found::Rewrite, otherwise: None })
     }
 

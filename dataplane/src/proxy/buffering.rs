@@ -40,7 +40,7 @@ pub(super) struct BodyBuffers {
 #[derive(Debug)]
 pub(super) struct BufferedBody {
     used_bytes: Rc<Cell<usize>>,
-    own_bytes: usize,
+    reserved_bytes: usize,
     /// The rule's limit for buffering.
     max_buffered_bytes: u64,
     /// The rule's limit for bodies.
@@ -49,8 +49,8 @@ pub(super) struct BufferedBody {
 
 impl BufferedBody {
     fn resize(&mut self, bytes: usize) {
-        self.used_bytes.set(self.used_bytes.get() - self.own_bytes + bytes);
-        self.own_bytes = bytes;
+        self.used_bytes.set(self.used_bytes.get() - self.reserved_bytes + bytes);
+        self.reserved_bytes = bytes;
     }
 
     pub(super) fn release(&mut self) {
@@ -87,7 +87,7 @@ impl BodyBuffers {
         }
         *slot = Some(BufferedBody {
             used_bytes: self.used_bytes.clone(),
-            own_bytes: 0,
+            reserved_bytes: 0,
             max_buffered_bytes: limits.max_bytes,
             max_body_bytes,
         });
@@ -95,7 +95,7 @@ impl BodyBuffers {
             cx.stats.bodies_too_long.add(1);
             return Ok(());
         }
-        if self.is_finished(cx.exchange, cx.stats)? {
+        if self.update(cx.exchange, cx.stats)? {
             return Ok(());
         }
         cx.apply_timeouts();
@@ -103,10 +103,10 @@ impl BodyBuffers {
         Err(Stop::Wait(Wait::Body(cx.now.mono.after(Nanos(limits.timeout_ns)))))
     }
 
-    /// Asks the client of a request that has begun to wait for its body.
-    pub(super) fn invite(exchange: &mut Exchange, client: &mut ClientWriter<'_>) {
+    /// Tells the client to send the body, once its request waits for it.
+    pub(super) fn request_body(exchange: &mut Exchange, client: &mut ClientWriter<'_>) {
         let head = &mut exchange.request.head;
-        head.is_buffered = true;
+        head.has_requested_body = true;
         if head.expects_continue
             && head.version != Version::Http10
             && !std::mem::replace(&mut exchange.response.has_continued, true)
@@ -145,14 +145,15 @@ impl BodyBuffers {
         (id, exchange): (ExchangeId, &mut Exchange),
         stats: &ProxyStats,
     ) -> Result<(), ProxyError> {
-        if self.is_finished(exchange, stats)? {
+        if self.update(exchange, stats)? {
             exchange.routing.wait = Some(Wait::Buffered);
             self.ready.push(id);
         }
         Ok(())
     }
 
-    fn is_finished(&self, exchange: &mut Exchange, stats: &ProxyStats) -> Result<bool, ProxyError> {
+    /// Accounts for the bytes so far. Returns whether buffering is over, and then counts its outcome.
+    fn update(&self, exchange: &mut Exchange, stats: &ProxyStats) -> Result<bool, ProxyError> {
         let Exchange { request, routing, .. } = exchange;
         let own = routing.filters.as_mut().and_then(|it| it.state.buffered.as_mut());
         let Some(own) = own else { return Ok(true) };
@@ -160,6 +161,8 @@ impl BodyBuffers {
         let len = data.len() as u64;
         own.resize(data.capacity());
         if len > own.max_body_bytes {
+            // The body counts as consumed, so that no error route reads it again.
+            request.body_bytes += len;
             return Err(ProxyError::BodyTooLarge);
         }
         let outcome = if *has_ended {

@@ -56,7 +56,7 @@ impl HttpProxy {
             is_large: head.len > LARGE_HEAD_BYTES,
             expects_continue: head.expects_continue,
             accepts_trailers: head.accepts_trailers,
-            is_buffered: false,
+            has_requested_body: false,
             buffered_len: None,
         };
         let client_id = fields.all(KnownHeader::XRequestId).next().map(|span| span.of(bytes));
@@ -168,7 +168,7 @@ impl HttpProxy {
         exchange.routing.wait = Some(wait);
         if exchange.is_buffering() {
             let (h1, h2, io) = (&mut self.h1, &mut self.h2, &mut self.io);
-            BodyBuffers::invite(exchange, &mut ClientWriter { h1, h2, io });
+            BodyBuffers::request_body(exchange, &mut ClientWriter { h1, h2, io });
         }
         self.arm_exchange(id);
     }

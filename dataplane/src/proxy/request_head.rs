@@ -124,7 +124,7 @@ fn changed_head(
     is_chunked: bool,
 ) -> Option<RequestHead> {
     let is_rewritten = edits.is_some_and(|edits| !edits.target.is_empty());
-    if !is_rewritten && !is_chunked && !info.is_buffered && info.buffered_len.is_none() {
+    if !is_rewritten && !is_chunked && !info.has_requested_body && info.buffered_len.is_none() {
         return None;
     }
     Some(RequestHead {
@@ -138,7 +138,7 @@ fn changed_head(
             None if is_chunked => Framing::Chunked,
             None => head.body,
         },
-        expects_continue: head.expects_continue && !info.is_buffered,
+        expects_continue: head.expects_continue && !info.has_requested_body,
         ..*head
     })
 }

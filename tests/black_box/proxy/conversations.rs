@@ -75,6 +75,7 @@ files!(
     access,
     bodiless,
     broken_off,
+    buffering,
     chunked,
     client_gone,
     filters,

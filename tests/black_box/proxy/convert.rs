@@ -121,6 +121,7 @@ fn directives_that_protect_files_are_not_dropped() {
             "all paths that it could match are denied",
             "status: 403",
         ),
+        ("if (-f $request_filename/.private) { return 403; }", "with a dot", "status: 403"),
         ("disable_symlinks on;", "disable_symlinks: not converted", "StaticFiles"),
     ] {
         let converted =

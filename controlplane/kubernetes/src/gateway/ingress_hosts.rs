@@ -154,6 +154,12 @@ impl<'s> SharedListeners<'s> {
         shared.is_https_of_gateway = has_default_certificate;
         // The oldest Ingress with rules for each host.
         let mut owners: HashMap<&str, &Id> = HashMap::new();
+        // A certificate that an Ingress names for a host precedes one that only covers it.
+        let mut listed: HashSet<(String, Option<String>)> = HashSet::new();
+        for it in ingresses.iter() {
+            let hosts = it.spec.tls.iter().flat_map(|tls| &tls.hosts);
+            listed.extend(hosts.map(|host| (it.object.id.namespace.clone(), host.clone())));
+        }
         for ingress in ingresses {
             let IngressState { object, spec, .. } = *ingress;
             let id = &object.id;
@@ -166,7 +172,9 @@ impl<'s> SharedListeners<'s> {
                 claims.check_listeners(HTTP_PORT, host).unwrap_or_else(|it| ingress.warn(it));
             }
             let entries = spec.tls.iter().flat_map(|tls| tls.hosts.iter().map(move |it| (tls, it)));
-            let entries = entries.chain(unlisted_hosts((id, spec), resolver));
+            let mut unlisted = unlisted_hosts((id, spec), resolver);
+            unlisted.retain(|(_, host)| !listed.contains(&(id.namespace.clone(), (*host).clone())));
+            let entries = entries.chain(unlisted);
             for (tls, host) in entries.map(|(tls, host)| (tls, host.as_deref())) {
                 let mut add = || {
                     claims.check_routes(&id.namespace, host)?;

@@ -116,7 +116,7 @@ pub(super) fn ask(
     let target =
         rewritten.unwrap_or(RequestTarget { path: routed.forwarded_path(), ..routed.target() });
     let request = cx.client_request();
-    write_subrequest(head, forward, &request, (routed.incoming.peer, target));
+    write_subrequest(head, forward, &request, (routed.incoming.peer, target), rewritten.is_some());
     let sign_in_url = forward.sign_in.as_ref().map(|parts| {
         let mut url = Vec::new();
         write_url(parts, &request, &mut url);

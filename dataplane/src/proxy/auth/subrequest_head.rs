@@ -42,6 +42,7 @@ pub(super) fn write_subrequest(
     forward: &Forward,
     request: &ClientRequest<'_>,
     (peer, target): (&Peer, RequestTarget<'_>),
+    is_rewritten: bool,
 ) {
     let ClientRequest { bytes, head, fields, .. } = *request;
     let start = out.len();
@@ -97,7 +98,10 @@ pub(super) fn write_subrequest(
     } else {
         write_target(out);
     }
-    write_own_headers(out, start, forward, request);
+    // After a rewrite, templates must describe the new URL, like the headers that they replace.
+    let rewritten =
+        ClientRequest { path: target.path, query: target.query, uri: target, ..*request };
+    write_own_headers(out, start, forward, if is_rewritten { &rewritten } else { request });
     out.extend_from_slice(b"\r\n");
 }
 

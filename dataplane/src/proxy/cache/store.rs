@@ -96,7 +96,7 @@ impl ShardCache {
             return (disposal, self.fail_fetch(state, fetch, now.mono));
         }
         let listed = &fetch.rule.config.default_ttl_statuses;
-        // These two stand for the response that is stored, which had a listed status.
+        // 206 and 304 refer to the response that is stored, which had a listed status.
         let has_default =
             listed.is_empty() || listed.contains(&status) || matches!(status, 206 | 304);
         let default_ttl_ms = fetch.rule.config.default_ttl_ms.filter(|_| has_default);

@@ -113,7 +113,7 @@ pub(super) struct HeadInfo {
     pub(super) expects_continue: bool,
     pub(super) accepts_trailers: bool,
     /// Whether the proxy has asked for the body itself, so that no backend must.
-    pub(super) is_buffered: bool,
+    pub(super) has_requested_body: bool,
     /// The length of a chunked body that was read whole, and is sent with `Content-Length`.
     pub(super) buffered_len: Option<u32>,
 }
@@ -184,7 +184,7 @@ pub(super) enum Wait {
     Cache,
     /// Waiting for the client's body, which must arrive by this time.
     Body(Nanos),
-    /// Waiting for its part of the turn, after the body has ended or has reached a limit.
+    /// Waiting to be resumed in this turn, after the body has ended or has reached a limit.
     Buffered,
     /// Waiting for the planned step to the next rule. The head is not in `held_head` yet.
     Reroute,

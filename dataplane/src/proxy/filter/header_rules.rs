@@ -157,7 +157,7 @@ impl Rule {
         Ok(Self { name, action, statuses, cases: cases.collect::<Result<_, ProxyError>>()? })
     }
 
-    /// Tells the rule from all others of a request's filters, which stay in place while it is open.
+    /// Identifies the rule among those of a request's filters, which stay in place while it is open.
     fn id(&self) -> usize {
         std::ptr::from_ref(self).addr()
     }

@@ -194,7 +194,7 @@ impl HttpProxy {
             }
             let mut early = std::mem::take(&mut exchange.request.early_body);
             let is_http1 = matches!(exchange.downstream, Downstream::Http1(_));
-            if exchange.attempt.upstream.is_none() && exchange.request.head.is_buffered {
+            if exchange.attempt.upstream.is_none() && exchange.request.head.has_requested_body {
                 // The client has sent this part in full, so it does not count as discarded.
                 exchange.request.body_bytes += early.data.len() as u64;
                 early.data.clear();

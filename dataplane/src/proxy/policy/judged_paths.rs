@@ -63,7 +63,9 @@ impl JudgedPaths<'_> {
         for reading in Alias::of(original) {
             reading.write(original, alias);
             check(JudgedPath { rule, scope, path: alias, original })?;
-            if let Some(rule) = self.rule_of(alias).filter(|it| *it != rule && !self.is_apart()) {
+            if let Some(rule) =
+                self.rule_of(alias).filter(|it| *it != rule && !self.skips_other_rules())
+            {
                 check(JudgedPath { rule, scope, path: alias, original })?;
             }
         }
@@ -101,7 +103,8 @@ impl JudgedPaths<'_> {
         })
     }
 
-    /// Checks the result of a rewrite. With `ownPoliciesOnly`, other rules have no say.
+    /// Checks the result of a rewrite. With `ownPoliciesOnly`, the policies of other rules do not
+    /// apply.
     pub(in crate::proxy) fn of_rewritten_path(
         &self,
         path: &[u8],
@@ -123,9 +126,9 @@ impl JudgedPaths<'_> {
         self.served.options(self.rule).is_some_and(|it| it.has_own_policies_only)
     }
 
-    /// Whether no other rule has a say about the path. The one that it matches has judged its aliases
-    /// before it handed the request on.
-    fn is_apart(&self) -> bool {
+    /// Whether the policies of other rules do not apply to the path's aliases. They have judged those
+    /// before the request was handed to this named rule.
+    fn skips_other_rules(&self) -> bool {
         let options = self.served.options(self.rule);
         options.is_some_and(|it| it.has_own_policies_only && it.visibility == Visibility::Named)
     }

@@ -217,9 +217,13 @@ fn read_forward(node: &Node, reader: &mut ModelReader<'_>) -> Option<Forward> {
     let parsed =
         parsed.map_err(|it| reader.error(url.at, format!("spec.forward.url: {it}"))).ok()?;
     let consumer_header = text(node, "consumerHeader").map(String::from).or(parsed.consumer_header);
+    let request_headers = templates("spec.forward", node, "requestHeaders", reader);
+    if request_headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("via")) {
+        reader.error(node.at, String::from("spec.forward.requestHeaders: Via detects loops"));
+    }
     Some(Forward {
         consumer_header,
-        request_headers: templates("spec.forward", node, "requestHeaders", reader),
+        request_headers,
         timeout_ns: timeout.0,
         passes_cookies: is_true(node, "passCookies"),
         is_client_path_only: is_true(node, "clientPathOnly"),

@@ -36,6 +36,11 @@ pub(super) fn read_document(
     reader: &mut ModelReader<'_>,
 ) -> Option<HttpFilter> {
     let filter = filters::filter("spec", document.get("spec")?, &[], reader)?;
+    // In Kubernetes, the authors of a route need not be those of its policies.
+    if matches!(&filter, Filter::RequestOptions(it) if it.has_own_policies_only) {
+        let text = "spec.requestOptions.ownPoliciesOnly: not in an HTTPFilter; use clientPathOnly";
+        reader.error(document.at, text);
+    }
     Some(HttpFilter { id, filter })
 }
 

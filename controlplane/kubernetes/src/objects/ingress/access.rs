@@ -1,9 +1,9 @@
 //! The source ranges of an Ingress. An unsupported access restriction denies all requests, since
 //! ignoring it would publish what its owner has protected.
 
-use documents::nginx;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use documents::nginx;
 use documents::resources::model::Id;
 use routing::config::access::{Access, AccessRule, Network};
 

@@ -54,9 +54,10 @@ impl StaticFiles {
         if self.config.continues && (!is_read || head.upgrade.is_some()) {
             return Verdict::Continue;
         }
-        let is_looked_up = head.method == Method::Post && self.config.directory_status.is_some();
-        if !is_read && !is_looked_up {
-            return refuse_method(cx);
+        let is_post_with_lookup =
+            head.method == Method::Post && self.config.directory_status.is_some();
+        if !is_read && !is_post_with_lookup {
+            return reject_method(cx);
         }
         if cx.request.path.windows(2).any(|pair| pair == b"//") {
             return if self.config.continues { Verdict::Continue } else { merge_slashes(cx) };
@@ -76,7 +77,7 @@ impl StaticFiles {
             Lookup::File(asset) if asset.index.is_some() && lacks_slash => {
                 redirect_to_directory(cx)
             }
-            Lookup::File(_) if !is_read => refuse_method(cx),
+            Lookup::File(_) if !is_read => reject_method(cx),
             Lookup::File(asset) if !is_checked && !is_fallback && write_file_path(cx, &asset) => {
                 let lookup = Some(Lookup::File(asset));
                 cx.state.files = State { lookup, is_fallback, is_checked: true };
@@ -170,7 +171,7 @@ impl StaticFiles {
     }
 }
 
-fn refuse_method(cx: &mut RequestContext<'_>) -> Verdict {
+fn reject_method(cx: &mut RequestContext<'_>) -> Verdict {
     push_line(cx.extra_headers, "Allow", b"GET, HEAD");
     Verdict::Fail(ProxyError::FileMethod)
 }
