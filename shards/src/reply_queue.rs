@@ -136,24 +136,9 @@ impl ReplyQueue {
         splice(ready, part.bytes, part.blobs);
         let closed = waiting.complete_first(ready);
         self.first = self.first.wrapping_add(closed);
-        waiting.awaited = waiting
-            .awaited
-            .map(|count| count.saturating_sub(closed))
-            .filter(|_| self.first != self.next);
         if waiting.pending.is_empty() && waiting.footprint() > RETAINED_BYTES {
             self.waiting = None;
         }
-    }
-
-    /// Whether the client's output should wait for pending replies, so that one send carries them
-    /// all. It waits only for those that were pending at the first call, so that a client which
-    /// never stops sending still gets its replies.
-    #[inline]
-    pub fn delays_output(&mut self) -> bool {
-        let pending = self.next.wrapping_sub(self.first);
-        let Some(waiting) = self.waiting.as_mut().filter(|_| pending > 0) else { return false };
-        waiting.awaited = Some(waiting.awaited.unwrap_or(pending)).filter(|count| *count > 0);
-        waiting.awaited.is_some()
     }
 
     /// Frees the buffers of an empty queue, as for an idle connection.
@@ -170,8 +155,6 @@ struct Waiting {
     pending: VecDeque<PendingReply>,
     encoded: EncodedReplies,
     early: EarlyReplies,
-    /// Number of leading pending replies for which the client's output waits, if it does.
-    awaited: Option<u32>,
 }
 
 #[derive(Debug)]

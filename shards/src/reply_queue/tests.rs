@@ -291,19 +291,3 @@ proptest! {
         prop_assert!(queue.waiting.is_none_or(|waiting| waiting.encoded.reply.blobs.is_empty()));
     }
 }
-
-#[test]
-fn output_waits_only_for_the_replies_that_were_pending_at_first() {
-    let (mut queue, mut ready) = (ReplyQueue::default(), Reply::default());
-    assert!(!queue.delays_output());
-    let first = [queue.reserve(), queue.reserve()];
-    assert!(queue.delays_output());
-    let later = queue.reserve();
-    let mut complete = |seq| {
-        queue.complete(seq, b"+".as_slice().into(), &mut ready);
-        queue.delays_output()
-    };
-    assert_eq!([first[0], first[1], later].map(&mut complete), [true, false, false]);
-    queue.reserve();
-    assert!(queue.delays_output());
-}

@@ -11,7 +11,7 @@ use shards::settings::OutputLimit;
 use shards::time::Nanos;
 
 use super::RespServer;
-use super::conn::{Conn, Reason};
+use super::conn::Reason;
 use super::timers::Timer;
 use crate::conn::LINGER;
 use crate::driver::{ConnKey, Driver, Payload};
@@ -21,8 +21,6 @@ use crate::shard::Context;
 const OUTPUT_PRESSURE_BYTES: usize = 128 << 20;
 /// The soft output limit of a client while the total exceeds `OUTPUT_PRESSURE_BYTES`.
 const SOFT_LIMIT_UNDER_PRESSURE: usize = 256 << 10;
-/// Size from which replies are sent although others are still on their way from other shards.
-const MAX_DELAYED_BYTES: usize = 16 << 10;
 
 /// A client above its output limit counts as stalled after reading nothing for this long.
 pub(super) const STALL_TIME: Nanos = Nanos(200 * Nanos::MILLISECOND.0);
@@ -37,17 +35,6 @@ pub(super) struct OutputStall {
     pub(super) last_progress: Nanos,
 }
 
-/// Whether a connection's replies wait for the rest of its pipeline. The shards reply in different
-/// turns, and a send costs as much as ten commands. A request that has to wait delays no reply.
-#[inline]
-fn awaits_other_shards(conn: &mut Conn) -> bool {
-    !conn.in_flight.is_empty()
-        && !conn.in_flight.has_deferred()
-        && !conn.gate.is_busy()
-        && conn.reply.len() < MAX_DELAYED_BYTES
-        && conn.order.delays_output()
-}
-
 impl RespServer {
     /// Hands all new replies to the kernel: one send per connection.
     pub(super) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
@@ -59,10 +46,7 @@ impl RespServer {
             if conn.reply.is_empty() {
                 // Silenced replies leave a buffer behind.
                 self.pool.put(std::mem::take(&mut conn.reply.bytes));
-            } else if conn.send.in_flight() == 0
-                && !(cx.shard.partition.key_shards() > 1 && awaits_other_shards(conn))
-                && self.send(cx, key)
-            {
+            } else if conn.send.in_flight() == 0 && self.send(cx, key) {
                 continue;
             }
             self.after_output(cx, key);

@@ -91,7 +91,6 @@ impl Replies<'_> {
     pub(in crate::resp_server) fn reply_deferred(&mut self, conn: ConnKey) {
         if let Some(conn) = self.conns.get(conn) {
             conn.in_flight.deferred();
-            conn.send.enlist(conn.key, self.dirty); // earlier replies may have waited for this one
         }
     }
 
