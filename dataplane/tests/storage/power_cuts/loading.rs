@@ -104,9 +104,13 @@ fn a_follower_notices_a_removed_segment() {
     let mut follower = Recovery::new(&bulk, &root, IDENTITY, OnDamage::Refuse, &mut |_| ())
         .follow(&mut router)
         .expect("a sound directory");
-    for _ in 0..2 {
+    // Each start begins a segment. A power cut would also close the follower's files.
+    for random in [2, 3] {
         world.write().and_then(|()| world.sync()).expect("a sound disk");
-        world.power_cut();
+        world.journal.close(NOW.unix_ms()).expect("a sound disk");
+        let (found, _) = restart(&world.disk).expect("a sound directory");
+        let (disk, now) = (world.disk.clone(), NOW.unix_ms());
+        world.journal = open_journal(disk, &root, IDENTITY, &found, random, now).expect("room");
     }
     world.disk.remove(&root.join("journal/0000000002")).expect("the second segment");
     let mut steps = std::iter::repeat_with(|| follower.step(&mut router));
