@@ -21,6 +21,9 @@ use crate::telemetry::{Latency, ProxyStats};
 
 /// Number of buffered bytes that counts as a burst, after which memory is returned to the system.
 const BURST_BYTES: usize = 16 << 20;
+/// Bytes of buffers that a full pool may free before the heap is trimmed. They stay resident until
+/// then, in addition to the pool.
+const MAX_UNTRIMMED_BYTES: usize = 2 << 20;
 /// After a burst of buffered output, pooled buffers are freed each time the unsent bytes have
 /// shrunk by this factor, down to [`BURST_LOW_BYTES`]. Freeing only once would miss the buffers
 /// that are still in use and return to the pool later.
@@ -66,7 +69,7 @@ impl Io {
         if self.pending > BURST_BYTES {
             self.next_burst_mark = BURST_BYTES / BURST_SHRINK_FACTOR;
         }
-        if self.buffers.take_dropped(BURST_BYTES) {
+        if self.buffers.take_dropped(MAX_UNTRIMMED_BYTES) {
             stats.bursts.add(1);
         }
         if self.pending < self.next_burst_mark {
