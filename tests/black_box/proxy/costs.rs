@@ -13,6 +13,9 @@ use support::http_node::{
 use support::http_server::{Upstream, resume};
 use support::{Node, Options, eventually};
 
+/// Ends a wait that hangs. A busy machine takes many seconds to serve a thousand clients.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Raises the file descriptor limit for many clients, then starts a backend and a proxy.
 fn staged(driver: &str) -> (Upstream, Node, usize) {
     allow_files(20_000);
@@ -33,7 +36,7 @@ fn stalled_uploads_cost_little(driver: &str) {
         let mut clients: Vec<HttpClient> =
             (0..CLIENTS).map(|_| HttpClient::connect(node.http[0])).collect();
         clients.iter_mut().for_each(|web| web.send(&part));
-        eventually("all have reached the server", Duration::from_secs(10), || {
+        eventually("all have reached the server", TIMEOUT, || {
             upstream.requests() > (CLIENTS * round) as u64
         });
         let each = node.anonymous_bytes().saturating_sub(before) / CLIENTS as u64;
@@ -41,7 +44,7 @@ fn stalled_uploads_cost_little(driver: &str) {
         assert!(each <= 64 << 10, "{each} bytes for a stalled upload that is passed on");
         assert_eq!(warm.get("/bytes/7").status, 200, "others are served");
         drop(clients);
-        all_but(&node, 1, Duration::from_secs(10));
+        all_but(&node, 1, TIMEOUT);
         memory_comes_back(&node, before + NO_BURST);
     }
     drop(warm);
@@ -56,7 +59,7 @@ const NO_BURST: u64 = 20 << 20;
 /// traffic bursts to the system at least every six seconds.
 #[track_caller]
 fn memory_comes_back(node: &Node, max: u64) {
-    let end = Instant::now() + Duration::from_secs(60);
+    let end = Instant::now() + TIMEOUT;
     while node.anonymous_bytes() > max {
         let now = node.anonymous_bytes();
         assert!(Instant::now() < end, "{now} bytes stay, not {max}");
@@ -124,7 +127,7 @@ fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usi
     for web in &clients {
         web.stream.set_nonblocking(true).expect("never to wait");
     }
-    eventually("every client is stopped", Duration::from_secs(10), || {
+    eventually("every client is stopped", TIMEOUT, || {
         for web in &mut clients {
             while web.stream.write(&part).is_ok() {}
         }
@@ -140,7 +143,7 @@ fn held_while_paused(node: &Node, warm: &mut HttpClient, before: u64, round: usi
     // Linux rate-limits challenge ACKs (RFC 5961 section 5, tcp_invalid_ratelimit). The minimum
     // body rate closes those connections once the backend has read the buffered data.
     let mut lost = 0;
-    eventually("clients whose end has come are gone", Duration::from_secs(10), || {
+    eventually("clients whose end has come are gone", TIMEOUT, || {
         lost = established(node.http[0]) - 1;
         counter(node, "corelane_http_connections", &["side=\"client\""]) == 1 + lost
     });
@@ -171,7 +174,7 @@ fn established(node: SocketAddr) -> u64 {
 fn settled(node: &Node) {
     let received = || counter(node, "corelane_http_received_bytes_total", &["side=\"upstream\""]);
     let mut last = 0;
-    eventually("only slow ones are left", Duration::from_secs(10), || {
+    eventually("only slow ones are left", TIMEOUT, || {
         std::thread::sleep(Duration::from_millis(100));
         let now = received();
         now - std::mem::replace(&mut last, now) < 4 << 20
@@ -259,7 +262,7 @@ fn nothing_is_leaked(driver: &str) {
                 web.reset_on_drop();
             }
         }
-        all_but(&node, 0, Duration::from_secs(10));
+        all_but(&node, 0, TIMEOUT);
         after.push(node.anonymous_bytes());
     }
     println!("{driver}: {after:?} bytes after each round");
@@ -323,7 +326,7 @@ fn survives_descriptor_exhaustion(driver: &str) {
     let (upstream, node, files) = with_few_files(driver);
     let askers: Vec<TcpStream> =
         (0..150).map(|_| TcpStream::connect(node.admin).expect("the kernel takes it")).collect();
-    eventually("the admin port accepts", Duration::from_secs(10), || open_files(&node) >= 100);
+    eventually("the admin port accepts", TIMEOUT, || open_files(&node) >= 100);
     let used = open_files(&node);
     assert!((100..140).contains(&used), "{used} are in use, which is all");
     drop(askers);
