@@ -76,6 +76,8 @@ pub enum RecoverError {
         /// Description of the corruption.
         what: String,
     },
+    /// The running node has removed a segment before its [`JournalFollower`] could read it.
+    Compacted,
     /// The files are intact, but a shard cannot apply their records.
     Load(LoadError),
     /// The node shut down during recovery.
@@ -92,6 +94,9 @@ impl fmt::Display for RecoverError {
             }
             Self::Damaged { path, at, what } => {
                 write!(f, "{} is damaged at byte {at}: {what}", path.display())
+            }
+            Self::Compacted => {
+                f.write_str("the node had to compact its journal for lack of disk space")
             }
             Self::Load(error) => error.fmt(f),
             Self::Stopped => f.write_str("the node shut down while loading its keys"),

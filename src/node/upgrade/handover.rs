@@ -5,7 +5,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use controlplane::ControlPlane;
 use controlplane::admin::AdminHandle;
@@ -31,6 +31,8 @@ use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::{Journal, NodeStorage};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Time after which the check of the new binary is repeated before the handover.
+const MAX_CHECK_AGE: Duration = Duration::from_secs(5);
 /// Maximum number of unhealthy endpoint addresses that an upgrade passes to the new process.
 const MAX_FAILING_ENDPOINTS: usize = 256;
 
@@ -105,23 +107,26 @@ impl RunningNode {
     /// Performs an upgrade and returns the PID of the new process.
     fn upgrade(&mut self, client: &mut Client) -> Result<u32, UpgradeError> {
         self.check_preconditions()?;
-        let program = self.program.clone();
-        tracing::info!("upgrade: checking {}", program.display());
-        let offer = self.offer(Purpose::Check);
-        let sockets = [self.sockets.clone(), self.orders.listeners()].concat();
-        let can_preload = match self.launch(offer, &sockets, &MemoryFiles::default(), None) {
-            Ok(check) => check.can_preload,
-            Err(cause) => return Err(UpgradeError::Rejected { program, cause }),
-        };
-        drop(sockets); // a reload may close listeners while the keys load
-        self.check_disk()?;
-        self.check_preconditions()?;
+        tracing::info!("upgrade: checking {}", self.program.display());
+        let (can_preload, checked_at) = (self.check_program()?.can_preload, Instant::now());
         let preloaded = self.preload(can_preload, client)?;
-        if preloaded.is_some() {
-            self.check_disk()?;
-            self.check_preconditions()?;
+        // Loading may take minutes, in which the files can become invalid for both binaries.
+        if preloaded.is_some() || checked_at.elapsed() > MAX_CHECK_AGE {
+            self.check_program()?;
         }
         self.hand_over(preloaded, client)
+    }
+
+    /// Lets the new binary read the flags and the configuration, and checks that the upgrade is
+    /// still possible afterwards.
+    fn check_program(&self) -> Result<Successor, UpgradeError> {
+        let sockets = [self.sockets.clone(), self.orders.listeners()].concat();
+        let check = self
+            .launch(self.offer(Purpose::Check), &sockets, &MemoryFiles::default(), None)
+            .map_err(|cause| UpgradeError::Rejected { program: self.program.clone(), cause })?;
+        self.check_disk()?;
+        self.check_preconditions()?;
+        Ok(check)
     }
 
     /// Passes the node to a new process, and returns its PID.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use support::commands::must;
+use support::commands::{must, refused};
 use support::held_file::HeldFile;
 use support::http_node::Folder;
 use support::upgrade::Installation;
@@ -78,4 +78,26 @@ fn a_pause_for_the_keys_is_announced() {
     let output = must(node.admin, &["upgrade"]);
     assert!(output.starts_with(NOTE) && output.contains("exit status: 9"), "{output}");
     assert_eq!(node.client().call("GET key").text(), "1");
+}
+
+#[test]
+fn a_configuration_that_breaks_during_the_load_aborts_the_upgrade() {
+    let (installation, dir) = (Installation::new(), Folder::new());
+    let config = dir.path("config.yaml");
+    std::fs::write(&config, "").expect("write");
+    let options = stored_in(&dir).arg("--config").arg(config.display().to_string());
+    let node = Node::start_with(installation.options(options));
+    let mut client = node.client();
+    run(&mut client, &["SET key 1", "SAVE"]);
+    let output = std::thread::scope(|scope| {
+        let mut snapshot = HeldFile::snapshot_in(&dir.path("data"));
+        let admin = node.admin;
+        let upgrade = scope.spawn(move || refused(admin, &["upgrade"]));
+        snapshot.wait_for_reader();
+        std::fs::write(&config, "unclosed: [").expect("write");
+        drop(snapshot);
+        upgrade.join().expect("the upgrade is rejected")
+    });
+    assert!(output.contains("config.yaml"), "{output}");
+    assert_eq!(client.call("GET key").text(), "1");
 }

@@ -176,7 +176,7 @@ impl<D: Disk> JournalFollower<D> {
         let has_later = segment_numbers(&self.disk, &self.location)?.iter().any(|it| *it > next);
         // A listing can miss a file that is renamed meanwhile.
         match has_later && open_segment(&self.disk, &self.location, next)?.is_none() {
-            true => Err(self.damaged("the next segment is missing")),
+            true => Err(RecoverError::Compacted),
             false => Ok(()),
         }
     }

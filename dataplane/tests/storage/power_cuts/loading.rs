@@ -115,7 +115,7 @@ fn a_follower_notices_a_removed_segment() {
     world.disk.remove(&root.join("journal/0000000002")).expect("the second segment");
     let mut steps = std::iter::repeat_with(|| follower.step(&mut router));
     let last = steps.find(|step| !matches!(step, Ok(true)));
-    assert!(matches!(last, Some(Err(RecoverError::Damaged { .. }))), "{last:?}");
+    assert!(matches!(last, Some(Err(RecoverError::Compacted))), "{last:?}");
 }
 
 #[test]
