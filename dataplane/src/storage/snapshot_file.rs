@@ -191,10 +191,20 @@ impl<D: Disk> FinishedSnapshot<D> {
     /// # Errors
     /// Returns the I/O error. The previous snapshot is removed only after this one is in place.
     pub fn publish(self, written: Position) -> io::Result<()> {
+        self.rename(written)?;
+        self.remove_older()
+    }
+
+    /// The first step of [`Self::publish`].
+    pub(super) fn rename(&self, written: Position) -> io::Result<()> {
         assert!(written >= self.end, "the journal must be durable up to the snapshot");
         let path = path(&self.dir, self.number);
         self.disk.rename(&unfinished(&path), &path)?;
-        self.disk.sync_dir(&self.dir)?;
+        self.disk.sync_dir(&self.dir)
+    }
+
+    /// The second step of [`Self::publish`].
+    pub(super) fn remove_older(&self) -> io::Result<()> {
         for older in snapshots(&self.disk, &self.dir)? {
             if older < self.number {
                 self.disk.remove(&self::path(&self.dir, older))?;

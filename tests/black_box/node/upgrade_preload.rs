@@ -30,7 +30,8 @@ fn the_old_process_serves_while_the_new_one_loads() {
         let admin = node.admin;
         let upgrade = scope.spawn(move || must(admin, &["upgrade"]));
         snapshot.wait_for_reader();
-        let changes = ["DEL removed", "RPUSH list c", "ACL SETUSER reader on nopass +get ~*"];
+        let changes =
+            ["DEL removed", "RPUSH list c", "SAVE", "ACL SETUSER reader on nopass +get ~*"];
         run(&mut client, &changes);
         run(&mut client, &["CONFIG SET maxmemory 77mb", "SELECT 5", "SET timed 1 EXAT 4000000000"]);
         drop(snapshot);

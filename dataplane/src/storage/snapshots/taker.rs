@@ -185,14 +185,14 @@ impl<D: Disk> SnapshotTaker<D> {
         synced: Result<Position, JournalState>,
     ) -> io::Result<u64> {
         let failed = |state| io::Error::other(format!("cannot sync the journal: {state:?}"));
-        let (earliest, entries) = (file.earliest, file.entries);
-        file.publish(synced.map_err(failed)?)?;
+        file.rename(synced.map_err(failed)?)?;
         // Checked last: a reader that starts later finds the new snapshot.
         if !self.keeps_journal() {
-            self.journal.remove_until(earliest);
+            file.remove_older()?;
+            self.journal.remove_until(file.earliest);
         }
         self.snapshot_bytes = bytes;
-        Ok(entries)
+        Ok(file.entries)
     }
 
     fn end(&self, stored: io::Result<u64>, now: UnixMs) -> (Phase<D>, Awaited) {
