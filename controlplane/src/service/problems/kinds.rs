@@ -47,7 +47,7 @@ kinds! {
     TASK_FAILED "task_failed" Critical: "Free disk space, or repair the disk and restart the node. Its log has the details.";
     DISK_STALLED "disk_stalled" Critical: "Check the device of the data directory, and other programs that use it.";
     CONFIG_REJECTED "config_rejected" Critical: "Correct the documents, or run `corelane rollback`.";
-    CACHE_UNAVAILABLE "cache_unavailable" Critical: "Start the stopped nodes that hold a copy of the cache.";
+    CACHE_UNAVAILABLE "cache_unavailable" Critical: "Start the stopped nodes that hold a copy of the cache, or wait for those that load their keys.";
     CACHE_FULL "cache_full" Critical: "Raise maxmemory, delete keys, or choose an eviction policy.";
     SCRIPT_BUSY "script_busy" Critical: "End the script with `SCRIPT KILL` or `FUNCTION KILL`. If it has written, restart the node.";
     CONNECTIONS_REFUSED "connections_refused" Critical: "Raise maxclients or the limit of open files, or close idle clients.";

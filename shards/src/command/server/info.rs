@@ -303,8 +303,10 @@ fn stats(c: &Context<'_>, out: &mut String) {
     line(out, "instantaneous_input_kbps", format_args!("{:.2}", input as f64 / 1024.0));
     line(out, "instantaneous_output_kbps", format_args!("{:.2}", output as f64 / 1024.0));
     line(out, "rejected_connections", refused);
-    line(out, "sync_full", 0);
-    line(out, "sync_partial_ok", 0);
+    let topology = super::replication::topology(c.shard);
+    let resyncs = topology.map(|it| it.progress.counters).unwrap_or_default();
+    line(out, "sync_full", resyncs.full_resyncs);
+    line(out, "sync_partial_ok", resyncs.partial_resyncs);
     line(out, "sync_partial_err", 0);
     line(out, "expired_keys", since(|stats| &stats.expired_keys));
     line(out, "expired_fields", since(|stats| &stats.expired_fields));

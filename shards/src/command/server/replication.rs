@@ -21,7 +21,7 @@ type Done = Result<(), CommandError>;
 /// The service name under which Sentinel clients find the cache. Equals the Keyspace's name.
 const SERVICE_NAME: &str = "default";
 
-fn topology(shard: &Shard) -> Option<&Topology> {
+pub(super) fn topology(shard: &Shard) -> Option<&Topology> {
     shard.replication.as_ref().map(|replication| &*replication.topology)
 }
 

@@ -49,5 +49,9 @@ fn a_loading_node_votes_shows_its_progress_and_resumes() {
             !log.contains("a full resync") || gauge(cluster.node(primary), "epoch") > 2,
             "{log}"
         );
+        eventually("INFO counts the resyncs", SOON, || {
+            let primary = cluster.node(cluster.wait_until_in_sync());
+            primary.info("sync_partial_ok") == gauge(primary, "partial_resyncs_total").to_string()
+        });
     });
 }
