@@ -13,8 +13,8 @@ use crate::ids::{DbId, SlotId};
 use crate::store::Document;
 use crate::store::types::stream::StreamOp;
 use crate::store::{
-    Bloom, Change, CountMin, End, Expiry, Hash, Key, Kind, List, Packing, Refused, Set, SortedSet,
-    Store, StoredCollection, Stream, export_sketch,
+    Bloom, Change, CountMin, End, Expiry, Hash, Key, Kind, List, Refused, Set, SortedSet, Store,
+    StoredCollection, Stream, export_sketch,
 };
 use crate::time::{Now, UnixMs};
 
@@ -255,7 +255,7 @@ pub(super) fn apply(
     fit: Fit,
     now: Now,
 ) -> Result<(), ApplyError> {
-    let (packing, items) = (Packing::default(), Bytes(items));
+    let (packing, items) = (store.replay_packing, Bytes(items));
     let fits = match part {
         Part::FieldsSet | Part::FieldsRemoved | Part::FieldsExpire => {
             store.change(db, key, &packing, now, |hash| change_hash(hash, part, items))?

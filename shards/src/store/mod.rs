@@ -213,6 +213,8 @@ pub struct Store {
     /// Whether expired keys only appear to be missing. On a standby, a change that is still on its
     /// way from the source may need them.
     pub keeps_expired: bool,
+    /// The limits of the compact encodings for loaded and replicated changes.
+    pub replay_packing: Packing,
     /// The last CAS token that this store has issued.
     last_cas: u64,
 }
@@ -250,6 +252,7 @@ impl Store {
             own_slots: SlotId::FIRST..=SlotId::LAST,
             hidden: StripeSet::EMPTY,
             keeps_expired: false,
+            replay_packing: Packing::default(),
             last_cas: 0,
         }
     }

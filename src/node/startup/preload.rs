@@ -22,7 +22,7 @@ use dataplane::storage::recover::{
 use shards::ids::ShardId;
 use shards::journal::Position;
 use shards::partition::Partition;
-use shards::store::{Store, StoreConfig, UseCounting};
+use shards::store::{Packing, Store, StoreConfig, UseCounting};
 
 use crate::node::options::ServeOptions;
 use crate::node::startup::cores::{self, Placement};
@@ -45,6 +45,14 @@ pub(crate) enum PreloadError {
     Directory(#[from] DirectoryError),
     #[error(transparent)]
     Recover(#[from] RecoverError),
+}
+
+/// The settings of the old process that affect how keys are stored.
+#[derive(Clone, Copy)]
+pub(crate) struct StoreSettings {
+    /// The LFU settings, if the eviction policy counts uses.
+    pub(crate) uses: Option<UseCounting>,
+    pub(crate) packing: Packing,
 }
 
 /// The stores that are being loaded, and the reader of the journal.
@@ -78,12 +86,11 @@ impl std::fmt::Debug for Preload {
 }
 
 impl Preload {
-    /// Loads the snapshot in the data directory `path`. `uses` are the LFU settings, if the eviction
-    /// policy counts uses.
+    /// Loads the snapshot in the data directory `path`.
     pub(crate) fn start(
         options: &ServeOptions,
         path: &Path,
-        uses: Option<UseCounting>,
+        settings: StoreSettings,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Self, PreloadError> {
         let (cores, identity) =
@@ -101,7 +108,8 @@ impl Preload {
                 let config =
                     StoreConfig { databases: 1, seed: identity.seed, stats: <_>::default() };
                 let mut store = Store::new(config);
-                store.count_uses(uses);
+                store.count_uses(settings.uses);
+                store.replay_packing = settings.packing;
                 if key_shards.is_none() && !partition.is_single() {
                     store.divide(partition, ShardId(shard));
                 }

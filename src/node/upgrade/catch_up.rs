@@ -8,7 +8,7 @@ use shards::store::UseCounting;
 
 use super::channel::{Channel, Message, PreloadRequest};
 use crate::node::options::ServeOptions;
-use crate::node::startup::preload::{Preload, PreloadError};
+use crate::node::startup::preload::{Preload, PreloadError, StoreSettings};
 use crate::node::startup::storage::progress_reporter;
 
 /// The new process has caught up when it reaches the journal's end within this time of having been
@@ -52,10 +52,11 @@ pub(super) fn preload(
     let _victim = OomVictim::new();
     let uses =
         request.lfu.map(|(log_factor, decay_minutes)| UseCounting { log_factor, decay_minutes });
+    let stores = StoreSettings { uses, packing: super::settings::decode_packing(&request.packing) };
     let (started, persistence) = (Instant::now(), Persistence::default());
     let mut report = progress_reporter(&persistence);
     let mut checked = started;
-    let mut preload = Preload::start(options, &request.data_dir, uses, &mut |progress| {
+    let mut preload = Preload::start(options, &request.data_dir, stores, &mut |progress| {
         report(progress);
         if checked.elapsed() >= POLL_INTERVAL {
             checked = Instant::now();

@@ -79,6 +79,9 @@ pub(super) struct PreloadRequest {
     pub(super) data_dir: PathBuf,
     /// `lfu-log-factor` and `lfu-decay-time`, if the eviction policy counts the uses of keys.
     pub(super) lfu: Option<(u32, u32)>,
+    /// The limits of the compact encodings that differ from their defaults.
+    #[serde(default)]
+    pub(super) packing: super::settings::Values,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

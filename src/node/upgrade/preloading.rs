@@ -111,8 +111,11 @@ impl RunningNode {
         let journal = KeptJournal::new(persistence);
         let settings = self.shards.settings.subscribe().get().clone();
         let lfu = (settings.lfu_log_factor, settings.lfu_decay_time);
-        let request =
-            PreloadRequest { data_dir, lfu: settings.policy.counts_uses().then_some(lfu) };
+        let request = PreloadRequest {
+            data_dir,
+            lfu: settings.policy.counts_uses().then_some(lfu),
+            packing: super::settings::encode_packing(settings.packing),
+        };
         tracing::info!("upgrade: the new process loads the keys, while this one serves");
         let check = |successor| match free_memory(Some(successor)) {
             _ if self.is_stopping() => Err(StartError::Interrupted),

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use shards::settings::{PARAMETERS, Settings, parameter};
+use shards::store::Packing;
 
 /// Values of CONFIG parameters by name.
 pub(super) type Values = BTreeMap<String, Vec<u8>>;
@@ -38,6 +39,18 @@ pub(super) fn apply(changes: &Values, replaced: &Values, settings: &mut Settings
             tracing::warn!("the value of CONFIG SET {name} is dropped: {reason}");
         }
     }
+}
+
+/// The parameters in which `packing` differs from the default.
+pub(super) fn encode_packing(packing: Packing) -> Values {
+    changes(&Settings::default(), &Settings { packing, ..Settings::default() })
+}
+
+/// The inverse of [`encode_packing`].
+pub(super) fn decode_packing(values: &Values) -> Packing {
+    let mut settings = Settings::default();
+    apply(values, &Values::new(), &mut settings);
+    settings.packing
 }
 
 #[cfg(test)]

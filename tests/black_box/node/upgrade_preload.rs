@@ -24,6 +24,8 @@ fn the_old_process_serves_while_the_new_one_loads() {
     let (installation, dir) = (Installation::new(), Folder::new());
     let node = Node::start_with(installation.options(stored_in(&dir)));
     let mut client = node.client();
+    let long_field = format!("HSET wide field {}", "x".repeat(200));
+    run(&mut client, &["CONFIG SET hash-max-listpack-value 300", &long_field]);
     run(&mut client, &["MSET kept 1 removed 1", "RPUSH list a", "SAVE", "RPUSH list b"]);
     let output = std::thread::scope(|scope| {
         let mut snapshot = HeldFile::snapshot_in(&dir.path("data"));
@@ -49,6 +51,7 @@ fn the_old_process_serves_while_the_new_one_loads() {
     };
     check(&node, 3);
     assert_eq!(node.info("maxmemory"), (77 << 20).to_string());
+    assert_eq!(node.client().call("OBJECT ENCODING wide").text(), "listpack");
 
     // The new process has continued the journal at its end.
     run(&mut node.client(), &["RPUSH list d", "WAITAOF 1 0 0"]);
