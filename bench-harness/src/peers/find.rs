@@ -18,7 +18,8 @@ impl Installed {
     /// # Errors
     /// Fails if the configuration files cannot be written.
     pub(crate) fn new(named: Vec<(String, PathBuf)>) -> Result<Self, String> {
-        let configs = std::env::temp_dir().join(format!("corelane-peers-{}", std::process::id()));
+        let name = format!("corelane-peers-{}-{:08x}", std::process::id(), fastrand::u32(..));
+        let configs = std::env::temp_dir().join(name);
         let failed = |error: std::io::Error| format!("{}: {error}", configs.display());
         fs::create_dir_all(&configs).map_err(failed)?;
         let files = super::configs::files(&configs);
