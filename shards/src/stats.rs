@@ -22,6 +22,8 @@ pub struct Baseline {
     pub accepted: u64,
     /// Rejected connections at the reset.
     pub refused: u64,
+    /// Full and partial resyncs at the reset.
+    pub resyncs: [u64; 2],
 }
 
 /// The definition of one counter or gauge of a shard, for metrics and INFO.

@@ -205,13 +205,22 @@ impl<D: Disk> FinishedSnapshot<D> {
 
     /// The second step of [`Self::publish`].
     pub(super) fn remove_older(&self) -> io::Result<()> {
-        for older in snapshots(&self.disk, &self.dir)? {
-            if older < self.number {
-                self.disk.remove(&self::path(&self.dir, older))?;
-            }
-        }
-        Ok(())
+        remove_before(&self.disk, &self.dir, self.number)
     }
+}
+
+/// Removes the published snapshots whose number is below `number`.
+fn remove_before<D: Disk>(disk: &D, dir: &Path, number: u64) -> io::Result<()> {
+    let mut older = snapshots(disk, dir)?.into_iter().filter(|older| *older < number);
+    older.try_for_each(|older| disk.remove(&path(dir, older)))
+}
+
+/// Removes all published snapshots but the newest.
+pub(super) fn remove_outdated<D: Disk>(disk: &D, dir: &Path) -> io::Result<()> {
+    let [_, .., newest] = snapshots(disk, dir)?[..] else { return Ok(()) };
+    // An earlier process may have ended before the name of the newest was durable.
+    disk.sync_dir(dir)?;
+    remove_before(disk, dir, newest)
 }
 
 /// Path of a snapshot.

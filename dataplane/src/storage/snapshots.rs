@@ -258,6 +258,7 @@ pub fn start<D: Disk + Sync>(
 fn run<D: Disk>(mut taker: SnapshotTaker<D>, requests: &flume::Receiver<Ask>, now: fn() -> UnixMs) {
     let mut awaited = Awaited::Request;
     loop {
+        taker.remove_outdated();
         let interval = || if taker.disk_use().is_tight() { TIGHT_LOOK } else { LOOK };
         match awaited {
             Awaited::Nothing => {}

@@ -52,6 +52,9 @@ fn the_old_process_serves_while_the_new_one_loads() {
     check(&node, 3);
     assert_eq!(node.info("maxmemory"), (77 << 20).to_string());
     assert_eq!(node.client().call("OBJECT ENCODING wide").text(), "listpack");
+    eventually("the snapshot that was loaded is removed", Duration::from_secs(60), || {
+        std::fs::read_dir(dir.path("data/snapshots")).expect("a directory").count() == 1
+    });
 
     // The new process has continued the journal at its end.
     run(&mut node.client(), &["RPUSH list d", "WAITAOF 1 0 0"]);

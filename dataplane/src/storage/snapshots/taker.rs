@@ -20,7 +20,7 @@ use crate::storage::directory::SNAPSHOTS;
 use crate::storage::disk::Disk;
 use crate::storage::log_thread::JournalHandle;
 use crate::storage::port::{JournalState, Wake};
-use crate::storage::snapshot_file::{FinishedSnapshot, SnapshotWriter};
+use crate::storage::snapshot_file::{FinishedSnapshot, SnapshotWriter, remove_outdated};
 
 const LOG_TARGET: &str = "dataplane::storage::snapshots";
 
@@ -49,6 +49,8 @@ pub struct SnapshotTaker<D: Disk> {
     journal_bytes: u64,
     /// Size of the latest stored snapshot.
     snapshot_bytes: u64,
+    /// Whether this process or an earlier one may have kept a snapshot beside a newer one.
+    may_have_outdated: bool,
 }
 
 enum Phase<D: Disk> {
@@ -82,7 +84,27 @@ impl<D: Disk> SnapshotTaker<D> {
         wakes: Vec<Wake>,
     ) -> Self {
         let (phase, journal_bytes, snapshot_bytes) = (Phase::Idle, 0, 0);
-        Self { snapshots, bulk, place, journal, wakes, phase, journal_bytes, snapshot_bytes }
+        Self {
+            snapshots,
+            bulk,
+            place,
+            journal,
+            wakes,
+            phase,
+            journal_bytes,
+            snapshot_bytes,
+            may_have_outdated: true,
+        }
+    }
+
+    /// Removes the snapshots that were kept for the new process of an upgrade, once that has ended.
+    pub(super) fn remove_outdated(&mut self) {
+        if !self.snapshots.persistence.keeps_journal()
+            && std::mem::take(&mut self.may_have_outdated)
+            && let Err(error) = remove_outdated(self.bulk.disk(), &self.place.root.join(SNAPSHOTS))
+        {
+            tracing::warn!(target: LOG_TARGET, %error, "cannot remove an outdated snapshot");
+        }
     }
 
     /// Whether [`Self::step`] would make progress now.
@@ -187,8 +209,12 @@ impl<D: Disk> SnapshotTaker<D> {
         let failed = |state| io::Error::other(format!("cannot sync the journal: {state:?}"));
         file.rename(synced.map_err(failed)?)?;
         // Checked last: a reader that starts later finds the new snapshot.
-        if !self.keeps_journal() {
+        if self.snapshots.persistence.keeps_journal() && self.disk_use().is_ample() {
+            self.may_have_outdated = true;
+        } else {
             file.remove_older()?;
+        }
+        if !self.keeps_journal() {
             self.journal.remove_until(file.earliest);
         }
         self.snapshot_bytes = bytes;

@@ -33,6 +33,12 @@ impl DiskUse {
         self.lacks_reserve_for(MIN_JOURNAL_BYTES)
     }
 
+    /// Whether another snapshot and the usual growth of the journal still fit.
+    pub(super) fn is_ample(self) -> bool {
+        let needed = self.snapshot + RESERVE_PER_GROWTH * MIN_JOURNAL_BYTES;
+        self.available.is_none_or(|bytes| bytes > needed)
+    }
+
     /// `false` also if another snapshot does not fit, since trying would only fill the disk.
     fn lacks_reserve_for(self, growth: u64) -> bool {
         let reserve = self.available.and_then(|bytes| bytes.checked_sub(self.snapshot));
@@ -65,5 +71,11 @@ mod tests {
             };
             assert_eq!(sizes.needs_snapshot(), is_due, "{sizes:?}");
         }
+    }
+
+    #[test]
+    fn a_disk_without_room_for_a_snapshot_is_not_ample() {
+        let with = |mib: u64| DiskUse { growth: 0, snapshot: 10 << 30, available: Some(mib << 20) };
+        assert_eq!([500, 10_500, 12_000].map(|mib| with(mib).is_ample()), [false, false, true]);
     }
 }

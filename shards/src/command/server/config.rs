@@ -109,6 +109,7 @@ pub(crate) fn config_resetstat(c: &mut Context<'_>) -> Done {
         stats: c.shard.stats.copy(),
         accepted: c.node.connections_accepted(),
         refused: c.node.connections_refused(),
+        resyncs: super::replication::resyncs(c.shard),
     };
     c.shard.reset_latencies();
     if c.counted {

@@ -303,10 +303,9 @@ fn stats(c: &Context<'_>, out: &mut String) {
     line(out, "instantaneous_input_kbps", format_args!("{:.2}", input as f64 / 1024.0));
     line(out, "instantaneous_output_kbps", format_args!("{:.2}", output as f64 / 1024.0));
     line(out, "rejected_connections", refused);
-    let topology = super::replication::topology(c.shard);
-    let resyncs = topology.map(|it| it.progress.counters).unwrap_or_default();
-    line(out, "sync_full", resyncs.full_resyncs);
-    line(out, "sync_partial_ok", resyncs.partial_resyncs);
+    let [full, partial] = super::replication::resyncs(c.shard);
+    line(out, "sync_full", full.saturating_sub(baseline.resyncs[0]));
+    line(out, "sync_partial_ok", partial.saturating_sub(baseline.resyncs[1]));
     line(out, "sync_partial_err", 0);
     line(out, "expired_keys", since(|stats| &stats.expired_keys));
     line(out, "expired_fields", since(|stats| &stats.expired_fields));

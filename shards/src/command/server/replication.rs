@@ -21,8 +21,14 @@ type Done = Result<(), CommandError>;
 /// The service name under which Sentinel clients find the cache. Equals the Keyspace's name.
 const SERVICE_NAME: &str = "default";
 
-pub(super) fn topology(shard: &Shard) -> Option<&Topology> {
+fn topology(shard: &Shard) -> Option<&Topology> {
     shard.replication.as_ref().map(|replication| &*replication.topology)
+}
+
+/// The full and the partial resyncs that this node has served, while it is a primary.
+pub(super) fn resyncs(shard: &Shard) -> [u64; 2] {
+    let counters = topology(shard).map(|it| it.progress.counters).unwrap_or_default();
+    [counters.full_resyncs, counters.partial_resyncs]
 }
 
 fn connected(topology: &Topology) -> impl Iterator<Item = &ReplicaInfo> {

@@ -51,7 +51,10 @@ fn a_loading_node_votes_shows_its_progress_and_resumes() {
         );
         eventually("INFO counts the resyncs", SOON, || {
             let primary = cluster.node(cluster.wait_until_in_sync());
-            primary.info("sync_partial_ok") == gauge(primary, "partial_resyncs_total").to_string()
+            let counts =
+                ["full", "partial"].map(|it| gauge(primary, &format!("{it}_resyncs_total")));
+            let shown = ["sync_full", "sync_partial_ok"].map(|field| primary.info(field));
+            counts != [0, 0] && shown == counts.map(|count| count.to_string())
         });
     });
 }
