@@ -24,7 +24,7 @@ use crate::store::{EvictionPolicy, Packing};
 use parameters::POLICIES;
 pub(crate) use parameters::percentiles;
 pub use parameters::{PARAMETERS, Parameter, Rejection, parameter};
-pub use redis_server::{DumpFile, RedisServer};
+pub use redis_server::{AofGuard, DumpFile, RedisServer};
 pub use unused::{UNUSED, Unused};
 
 /// Limits on a client's pending output (`client-output-buffer-limit`). 0 disables a limit.

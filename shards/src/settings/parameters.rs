@@ -740,10 +740,15 @@ fn appendonly(settings: &Settings) -> &'static str {
 fn set_appendonly(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
     match &mut settings.redis_server {
         Some(server) if settings.durability != Durability::None => {
-            server.appendonly = is_yes(value)?
+            server.appendonly = is_yes(value)?;
+            if server.appendonly && std::mem::take(&mut server.has_pending_fsync_always) {
+                settings.durability = Durability::Always;
+            }
         }
         Some(_) if is_yes(value)? => {
-            return Err("this node has no journal: start it with appendonly yes");
+            return Err(
+                "this node has no journal: run SHUTDOWN SAVE, and start it with appendonly yes",
+            );
         }
         _ => held(value, appendonly(settings))?,
     }
@@ -818,6 +823,9 @@ fn set_appendfsync(settings: &mut Settings, value: &[u8]) -> Result<(), Rejectio
         return Err("this node has no journal: start it with another --durability");
     }
     settings.durability = wanted;
+    if let Some(server) = &mut settings.redis_server {
+        server.has_pending_fsync_always = false;
+    }
     Ok(())
 }
 

@@ -1,9 +1,11 @@
 //! The settings that only a node of `corelane redis-server` has.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use crate::acl::file::ConfiguredUsers;
 use crate::persistence::Persistence;
@@ -16,6 +18,8 @@ pub struct RedisServer {
     /// The `appendonly` directive. Even if it is off, the node keeps its journal (write-ahead log)
     /// when `save` points are configured.
     pub appendonly: bool,
+    /// Whether `appendfsync always` is configured, and waits for `appendonly` to be turned on.
+    pub has_pending_fsync_always: bool,
     /// The path of the configuration file, or empty.
     pub config_file: String,
     /// The file that CONFIG REWRITE edits: `config_file` without links, if it is a regular file.
@@ -44,6 +48,17 @@ pub struct DumpFile {
     pub saves_at_exit: AtomicBool,
     /// Whether the node exits without save points, and only leaves append-only files for Redis.
     pub hands_back: AtomicBool,
+    /// Set once the keys are loaded.
+    pub aof_guard: OnceLock<Box<dyn AofGuard>>,
+}
+
+/// Keeps Redis from starting with append-only files that are missing or older than the journal.
+pub trait AofGuard: fmt::Debug + Send + Sync {
+    /// Replaces the append-only files with ones that stop Redis, and waits for the disk.
+    ///
+    /// # Errors
+    /// If the files cannot be replaced.
+    fn install(&self) -> Result<(), Box<dyn Error>>;
 }
 
 /// Compares by identity, because the save status changes independently of the settings that are

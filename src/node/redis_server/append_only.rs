@@ -23,7 +23,7 @@ const GUARD: &str = "file corelane-has-newer-keys--start-it-and-run-SHUTDOWN-SAV
 /// The guard for Redis before version 7, whose error does not quote it.
 const SINGLE_GUARD: &[u8] = b"Corelane has newer keys: start it, and run SHUTDOWN SAVE.\n";
 
-/// What is in the place of the append-only files.
+/// The content at the paths of the append-only files.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum AofState {
     Missing,

@@ -71,6 +71,7 @@ pub(super) fn start(
     shards: &ShardThreads,
 ) -> io::Result<()> {
     state.saves_at_exit.store(true, Ordering::Release);
+    state.aof_guard.get_or_init(|| Box::new(copies.clone()));
     let (wakers, settings) = (shards.wakers.clone(), shards.settings.clone());
     let writer = DumpWriter {
         dialect: copies.dialect(),

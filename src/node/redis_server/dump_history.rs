@@ -62,6 +62,18 @@ impl DumpHistory {
         })
     }
 
+    /// Whether the RDB file was written or created after Corelane recorded it. A restore of the same
+    /// content looks like a `touch` or a copied volume, so this only justifies a warning.
+    pub(super) fn is_touched(&self) -> bool {
+        let (Ok(dump), Ok(known)) = (self.path.metadata(), self.companion("known").metadata())
+        else {
+            return false;
+        };
+        let Ok(recorded) = known.modified() else { return false };
+        let recorded = known.created().map_or(recorded, |created| created.max(recorded));
+        [dump.modified(), dump.created()].into_iter().flatten().any(|time| time > recorded)
+    }
+
     /// Records the RDB file as this server's, so that no later start takes it for a backup.
     pub(super) fn adopt(&self) -> io::Result<()> {
         let _lock = self.lock()?;

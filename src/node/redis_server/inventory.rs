@@ -21,7 +21,7 @@ const KEPT_MARKS: usize = 4;
 /// The file with a data directory's ID and hash seed.
 const IDENTITY: &str = "node";
 
-/// What the last server with this data directory did with the append-only files.
+/// The use of the append-only files by the last server with this data directory.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum AofUse {
@@ -45,6 +45,8 @@ pub(super) struct Inventory {
     pub(super) aof: AofUse,
     /// Whether the keys came from Redis and not from Valkey, if either has written the files.
     pub(super) is_from_redis: Option<bool>,
+    /// The `dbfilename` of the last server with this data directory.
+    pub(super) dump_name: Option<String>,
 }
 
 impl Inventory {

@@ -67,7 +67,7 @@ struct DataFiles {
     aof: AppendOnlyFiles,
 }
 
-/// What a server cleans up when it exits.
+/// Removes the PID file and updates the inventory when the server exits.
 pub(crate) struct RunningServer {
     _pid_file: Option<PidFile>,
     copies: StoredCopies,

@@ -1,10 +1,13 @@
 //! Keeps the copies of a server's keys from contradicting each other: its data directory, the RDB
 //! file, and the append-only files.
 
+use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use shards::rdb::Dialect;
+use shards::settings::AofGuard;
 
 use super::DataFiles;
 use super::append_only::{AofState, AppendOnlyFiles};
@@ -93,14 +96,17 @@ impl StoredCopies {
             false => (FileState::Missing, Vec::new()),
         };
         // A first start that was interrupted has left an inventory.
-        if aof == FileState::Own
-            && state == Directory::Unused
-            && self.lacks_inventory()
-            && !self.has_living_owner(dir)
-        {
-            return Err(CopyError::OnlyGuard(self.aof.location()));
+        if aof == FileState::Own && state == Directory::Unused && self.lacks_inventory() {
+            let aof = self.aof.location();
+            let Some(owner) = self.living_owner(dir) else { return Err(CopyError::OnlyGuard(aof)) };
+            tracing::warn!(
+                "{} belongs to another server, whose keys stay in {} and are not loaded",
+                aof.display(),
+                owner.display()
+            );
         }
-        match choose(state, appendonly, aof, self.dump.state().map_err(at(dump_path))?) {
+        let dump_state = self.dump.state().map_err(at(dump_path))?;
+        match choose(state, appendonly, aof, dump_state) {
             Source::Files(Format::Dump) => Ok(Some(dump)),
             Source::Files(format) => match self.earlier_successor(dir) {
                 Some(other) if state == Directory::Unused => {
@@ -119,7 +125,16 @@ impl StoredCopies {
             )),
             Source::None => Err(CopyError::Mixed(dir.into())),
             Source::Archive => move_aside(&inventory, dir).map(|()| None),
-            Source::Directory => Ok(None),
+            Source::Directory => {
+                if dump_state == FileState::Own && !appendonly && self.dump.is_touched() {
+                    tracing::warn!(
+                        "{} is a copy of the last save, so the keys in {dir} stay, with any later writes; to go back to that save, stop the server, and move {dir} away",
+                        dump_path.display(),
+                        dir = dir.display()
+                    );
+                }
+                Ok(None)
+            }
         }
     }
 
@@ -152,8 +167,12 @@ impl StoredCopies {
         })
     }
 
-    fn has_living_owner(&self, dir: &Path) -> bool {
-        self.aof.owner().is_some_and(|name| is_used(&dir.with_file_name(name)).unwrap_or(true))
+    /// The data directory that the guard names, if it exists. A server that is starting has an
+    /// inventory before it has a journal.
+    fn living_owner(&self, dir: &Path) -> Option<PathBuf> {
+        let owner = dir.with_file_name(self.aof.owner()?);
+        let has_inventory = !matches!(Inventory::read(&owner), Ok(None));
+        (has_inventory || is_used(&owner).unwrap_or(true)).then_some(owner)
     }
 
     /// The data directory of another `dbfilename` that has taken the place of the append-only files.
@@ -200,17 +219,25 @@ impl StoredCopies {
         self.dump.adopt().map_err(at(self.dump.path()))?;
         let is_owner = self.aof.owner().is_some_and(|name| dir.ends_with(name));
         if appendonly || is_owner && matches!(self.aof.state(), Ok(AofState::HandedBack(_))) {
-            let kept = self.aof.guard(dir).map_err(at(&self.aof.manifest))?;
-            kept.inspect(|it| {
-                tracing::info!("the append-only files of Redis stay in {}", it.display())
-            });
+            self.guard_aof(dir)?;
         }
         let aof = match appendonly {
             true => AofUse::Guarded,
             false if self.unread_aof().is_some() => AofUse::Unread,
             false => AofUse::Off,
         };
-        Inventory::update(dir, |it| it.aof = aof).map_err(at(dir))
+        let dump_name = self.dump.path().file_name().map(|it| it.to_string_lossy().into_owned());
+        Inventory::update(dir, |it| (it.aof, it.dump_name) = (aof, dump_name)).map_err(at(dir))
+    }
+
+    fn guard_aof(&self, dir: &Path) -> Result<(), CopyError> {
+        // CONFIG SET calls this on a shard, beside the dump thread.
+        static WRITER: Mutex<()> = Mutex::new(());
+        let _writer = WRITER.lock();
+        if let Some(kept) = self.aof.guard(dir).map_err(at(&self.aof.manifest))? {
+            tracing::info!("the append-only files of Redis stay in {}", kept.display());
+        }
+        Ok(())
     }
 
     /// Whether the next start will keep the data directory's keys without looking at other copies.
@@ -256,6 +283,14 @@ impl StoredCopies {
             Some(false) => Dialect::Valkey,
             None => self.dump.dialect().unwrap_or_default(),
         }
+    }
+}
+
+impl AofGuard for StoredCopies {
+    fn install(&self) -> Result<(), Box<dyn Error>> {
+        let Some(dir) = &self.directory else { return Ok(()) };
+        self.guard_aof(dir)?;
+        Ok(Inventory::update(dir, |it| it.aof = AofUse::Guarded).map_err(at(dir))?)
     }
 }
 

@@ -17,7 +17,7 @@ use shards::settings::{RedisServer, Settings, UNUSED};
 use super::append_only::AppendOnlyFiles;
 use super::directives::{Directive, Directives, Origin};
 use super::dump_file::OwnCommands;
-use super::inventory::is_used;
+use super::inventory::{Inventory, is_used};
 use super::process::Detachment;
 use super::{DataFiles, RedisServerSetup, known};
 use crate::node::startup::{data_dir, storage};
@@ -147,7 +147,10 @@ impl Directives {
             flags.extend(self.is_yes(name, false)?.then(|| format!("--{name}").into()));
         }
         let Parameters { mut document, flags: mut values, ignored } = parameters;
+        let mut shared = self.shared(appendonly)?;
         if !appendonly {
+            shared.has_pending_fsync_always =
+                self.last("appendfsync").is_some_and(|it| it.text().eq_ignore_ascii_case("always"));
             [&mut document, &mut values].into_iter().for_each(|it| drop(it.remove("appendfsync")));
         }
         let bytes = |name| {
@@ -167,7 +170,7 @@ impl Directives {
             availability_zone: bytes("availability-zone")?,
             document,
             flags: values,
-            shared: self.shared(appendonly)?,
+            shared,
         };
         setup.shared.users = Arc::new(self.users(&setup)?);
         Ok(Translation { flags, setup, detachment: self.detachment()?, ignored })
@@ -370,7 +373,21 @@ impl Directives {
             Err(DirectoryError::InUse { by, .. }) => port != 0 && !has_own_port(&by),
             _ => false,
         };
-        Ok(if own.exists() || shared.exists() && is_taken() { own } else { shared })
+        if own.exists() {
+            return Ok(own);
+        }
+        if !shared.exists() || !is_taken() {
+            return Ok(shared);
+        }
+        let user = Inventory::read(&shared).ok().flatten().and_then(|it| it.dump_name);
+        match user.filter(|name| appendonly && !files.dump.ends_with(name)) {
+            Some(name) => Err(format!(
+                "the keys in {} are in use by the server with dbfilename {name}, which has the same \
+                 append-only files; give each server its own appendfilename",
+                shared.display()
+            )),
+            None => Ok(own),
+        }
     }
 
     fn shared(&self, appendonly: bool) -> Result<RedisServer, String> {

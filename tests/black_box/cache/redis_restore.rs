@@ -134,3 +134,40 @@ fn files_that_were_copied_from_a_running_server_stop_the_start() {
     fs::remove_dir_all(dir.path("appendonlydir")).expect("a directory");
     assert_eq!(protected(&dir, &AOF).value(), "old");
 }
+
+#[test]
+fn turning_appendonly_on_takes_effect_before_the_reply() {
+    let dir = Folder::new();
+    let mut server = protected(&dir, &["--appendfsync", "always"]);
+    server.run(&["CONFIG SET appendonly yes"]);
+    assert!(dir.path("appendonlydir/appendonly.aof.manifest").exists());
+    assert_eq!(server.client.call("CONFIG GET appendfsync").items()[1].text(), "always");
+    server.run(&["SET key 1"]);
+    drop(server);
+    let error = startup_error(Command::new(tools::valkey_server()), &dir, &AOF);
+    assert!(error.contains("corelane-has-newer-keys"), "{error}");
+    assert_eq!(protected(&dir, &AOF).value(), "1");
+}
+
+#[test]
+fn a_server_whose_keys_another_dbfilename_serves_does_not_start_empty() {
+    let dir = Folder::new();
+    protected(&dir, &AOF).stop_after(&["SET key 1"], "");
+    let mut shop = protected(&dir, &[&AOF[..], &["--dbfilename", "shop.rdb"]].concat());
+    assert_eq!(shop.value(), "1");
+    let mut command = Command::new(binary());
+    command.arg("redis-server");
+    let error = startup_error(command, &dir, &AOF);
+    assert!(error.contains("in use by the server with dbfilename shop.rdb"), "{error}");
+}
+
+#[test]
+fn a_copy_of_the_last_save_keeps_later_writes_with_a_warning() {
+    let dir = Folder::new();
+    protected(&dir, &[]).stop_after(&["SET key saved", "SAVE", "SET key later"], "NOSAVE");
+    let dump = fs::File::options().write(true).open(dir.path("dump.rdb")).expect("a dump");
+    dump.set_modified(std::time::SystemTime::now() + LIMIT).expect("a new time");
+    assert_eq!(protected(&dir, &[]).value(), "later");
+    let log = fs::read_to_string(dir.path("log")).expect("the log");
+    assert!(log.contains("is a copy of the last save"), "{log}");
+}

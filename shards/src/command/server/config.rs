@@ -3,9 +3,10 @@
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use crate::glob;
-use crate::settings::{PARAMETERS, Rejection, Settings, parameter};
+use crate::settings::{PARAMETERS, Settings, parameter};
 use crate::stats::Baseline;
 
 use crate::command::connection::handshake::REDIS_VERSION;
@@ -95,10 +96,20 @@ fn changed(args: &Args<'_>, old: &Settings, is_proxied: bool) -> Result<Settings
         }
     }
     settings.check(&seen).map_err(|(name, reason)| not_set(name, reason))?;
+    guard_append_only_files(old, &settings)?;
     Ok(settings)
 }
 
-fn not_set(name: &str, reason: Rejection) -> CommandError {
+/// Installs the guard before `appendonly yes` is acknowledged. After a crash without it, Redis would
+/// start empty, and the next start of Corelane would take Redis' files for the newer ones.
+fn guard_append_only_files(old: &Settings, new: &Settings) -> Done {
+    let was_off = old.redis_server.as_ref().is_some_and(|it| !it.appendonly);
+    let server = new.redis_server.as_ref().filter(|it| was_off && it.appendonly);
+    let Some(guard) = server.and_then(|it| it.dump_file.aof_guard.get()) else { return Ok(()) };
+    guard.install().map_err(|error| not_set("appendonly", error))
+}
+
+fn not_set(name: &str, reason: impl fmt::Display) -> CommandError {
     CommandError::Other(format!(
         "ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"
     ))
