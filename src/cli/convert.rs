@@ -11,7 +11,8 @@ use crate::stdout::print_text;
 /// # Errors
 /// If the file is invalid, or a directive that changes behaviour is not converted.
 pub(crate) fn run(options: &ConvertOptions) -> Result<(), String> {
-    let Conversion { documents, unconverted } = convert::run(options)?;
+    let Conversion { documents, unconverted } =
+        convert::run(options).map_err(|error| error.to_string())?;
     print_text(&documents)?;
     if let Err(faults) = documents::load_text("output", &documents, 1) {
         return Err(described(&faults));

@@ -10,7 +10,7 @@ use super::model::{Action, Cache, Compression, Files, Handler, HeaderChange, Hea
 use super::path_change::{ANY_PATH, PathChange};
 use super::path_set::{encode, escape};
 use super::steps::{ErrorRoute, ErrorRoutes, ErrorStatus, Found, Step, Target, TryFiles};
-use super::text::{Template, header_text, syntax, url_text};
+use super::text::{REQUEST_URI, Template, header_text, syntax, url_text};
 use super::yaml::{filled, filter, flag, list, map, numbers, quoted, texts};
 
 type Fields = Vec<(&'static str, Option<String>)>;
@@ -30,10 +30,12 @@ fn rewrite(change: &PathChange, redirect: Option<u16>) -> Option<String> {
             (pattern.clone(), syntax(&target.0, url_text) + if *keeps_query { "" } else { "?" })
         }
     };
+    let ends_with_request_uri = matches!(change, PathChange::Pattern { target, .. } if target.0.last() == Some(&REQUEST_URI));
     let settings = [
         ("pattern", Some(quoted(&pattern))),
         ("replacement", Some(quoted(&replacement))),
         ("all", flag(matches!(change, PathChange::ReplaceAll { .. }))),
+        ("splitRequestURI", flag(ends_with_request_uri)),
         ("redirect", redirect.map(|status| status.to_string())),
     ];
     filter("RegexRewrite", map(settings))
@@ -128,8 +130,8 @@ fn request_options(action: &Action, is_named: bool) -> Option<String> {
         ("maxBodySize", options.max_body_bytes.filter(|_| !is_named).map(|it| it.to_string())),
         // Both servers forward a path that they do not change as it was sent.
         ("preservePath", flag(has_backend && !is_rewritten)),
-        // Neither applies the access rules of another path after a rewrite.
-        ("ownPoliciesOnly", flag(is_rewritten || is_named)),
+        // As in the policies: a rewrite that keeps its location can lead to any path.
+        ("clientPathOnly", flag(options.is_internal && !is_named)),
         ("dropUnderscoreHeaders", flag(has_backend && options.drops_underscore_headers)),
         ("accelRedirect", flag(has_backend && options.follows_accel_redirect)),
         ("bufferBody", (has_backend && options.buffers_body).then(|| "{}".into())),

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod arguments;
 mod caddy;
 mod conditions;
 mod continuations;
@@ -37,6 +38,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 
 use model::{AccessList, Matcher, Rule};
+pub use report::SyntaxError;
 use report::{Report, Unsupported, unsupported};
 
 /// Arguments of `corelane convert`.
@@ -66,25 +68,39 @@ pub struct Conversion {
     pub unconverted: usize,
 }
 
+/// The reason why a file gives no documents at all.
+#[derive(Debug, thiserror::Error)]
+pub enum ConvertError {
+    /// The file cannot be read, for the reason in the second field.
+    #[error("{}: {}", .0.display(), .1)]
+    Unreadable(PathBuf, String),
+    /// The original server would reject the file, too.
+    #[error(transparent)]
+    Syntax(#[from] SyntaxError),
+    /// The file defines no site.
+    #[error("{}: there is no site to convert", .0.display())]
+    NoSite(PathBuf),
+}
+
 /// Converts a file, and prints everything that was not converted to standard error.
 ///
 /// # Errors
 /// If the file is invalid or has no site.
-pub fn run(ConvertOptions { server, file }: &ConvertOptions) -> Result<Conversion, String> {
-    let text = includes::read(file).map_err(|reason| format!("{}: {reason}", file.display()))?;
+pub fn run(ConvertOptions { server, file }: &ConvertOptions) -> Result<Conversion, ConvertError> {
+    let text =
+        includes::read(file).map_err(|reason| ConvertError::Unreadable(file.clone(), reason))?;
     let report = Report::default();
-    let converted = match server {
+    let mut converted = match server {
         Server::Nginx => nginx::convert(file, &text, &report),
         Server::Caddy => caddy::convert(file, &text, &report),
-    };
-    let mut converted = converted.map_err(|error| error.to_string())?;
+    }?;
     converted.settle_trust(&report);
     let (notes, errors) = (report.notes.take(), report.errors.take());
     for (line, text) in notes.iter().chain(&errors) {
         eprintln!("{line}: {text}");
     }
     if converted.sites.is_empty() {
-        return Err(format!("{}: there is no site to convert", file.display()));
+        return Err(ConvertError::NoSite(file.clone()));
     }
     Ok(Conversion { documents: documents::write(converted), unconverted: errors.len() })
 }
@@ -162,15 +178,4 @@ fn restrict_to_address(
     let local = AccessList { entries, trust: None, precedes_auth: true };
     rules.iter_mut().for_each(|rule| rule.action.access.push(local.clone()));
     Ok(())
-}
-
-/// The words of the configurations with this extension that the tests run in the original server.
-#[cfg(test)]
-fn compared_words(extension: &str) -> std::collections::BTreeSet<String> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/convert");
-    let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let files = files.filter(|path| path.extension().is_some_and(|it| it == extension));
-    let text: String = files.map(|path| std::fs::read_to_string(path).unwrap()).collect();
-    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-    lines.flat_map(|line| line.split([' ', '\t', ';'])).map(String::from).collect()
 }

@@ -10,6 +10,9 @@ use super::model::{AccessList, Action, Auth, ForwardAuth, Handler, Limit};
 use super::trust::AddressSource;
 use super::yaml::{filled, flag, list, map, quoted, texts};
 
+/// Neither nginx nor Caddy applies the access rules of another path to the result of a rewrite.
+const CLIENT_PATH_ONLY: &str = "  clientPathOnly: true\n";
+
 /// The `targetRefs` of each generated policy: the route rules that the policy applies to.
 #[derive(Default)]
 pub(super) struct Policies<'a> {
@@ -51,6 +54,7 @@ fn head(kind: &str, name: String, targets: &[String]) -> String {
 
 fn write_auth(out: &mut String, name: &str, auth: &Auth, targets: &[String]) {
     *out += &head("AuthPolicy", name.into(), targets);
+    *out += CLIENT_PATH_ONLY;
     let _ = match auth {
         Auth::Basic { realm, users } => write!(
             out,
@@ -96,6 +100,7 @@ impl<'a> Policies<'a> {
         let action = |allows: bool| if allows { "Allow" } else { "Deny" };
         for ((access, targets), n) in self.access.iter().zip(1..) {
             *out += &head("AccessPolicy", format!("access-{n}"), targets);
+            *out += CLIENT_PATH_ONLY;
             let is_forwarded =
                 (access.trust.as_ref()).is_some_and(|it| it.source != AddressSource::ProxyProtocol);
             if has_trusted_proxies && !is_forwarded && !access.denies_all() {

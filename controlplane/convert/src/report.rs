@@ -32,7 +32,7 @@ pub(super) fn unsupported<T>(reason: impl Into<String>) -> Result<T, Unsupported
 /// A syntax error for which nginx or Caddy would also reject the file.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}: {1}")]
-pub(super) struct SyntaxError(pub(super) Line, pub(super) String);
+pub struct SyntaxError(pub(super) Line, pub(super) String);
 
 /// An nginx or Caddy directive with its arguments and its block.
 #[derive(Clone, Debug)]
@@ -85,6 +85,15 @@ impl Report {
 
     pub(super) fn tuning(&self, at: &Directive) {
         self.note(at, "left out, since it only tunes the server");
+    }
+
+    /// Whether the line of the directive `at` has a message.
+    pub(super) fn mentions(&self, at: &Directive) -> bool {
+        let has_line = |all: &RefCell<BTreeSet<(Line, String)>>| {
+            let all = all.borrow();
+            all.range((at.line.clone(), String::new())..).next().is_some_and(|it| it.0 == at.line)
+        };
+        has_line(&self.errors) || has_line(&self.notes)
     }
 
     /// Reports the error in `result`, if any, at the directive `at`. Returns the value otherwise.

@@ -192,6 +192,7 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     }),
     gateway_feature("AuthPolicy", |policy| {
         has_any(&policy["spec"]["forward"], &["clientPathOnly", "passCookies"])
+            || has_any(&policy["spec"], &["clientPathOnly"])
             || has_any(&policy["spec"]["jwt"], &["issuers"])
     }),
     gateway_feature("RateLimitPolicy", |policy| {
@@ -389,7 +390,8 @@ fn has_web_options(filter: &Value) -> bool {
         "directoryStatus",
     ];
     has_any(filter, &["headerRules"])
-        || has_any(&filter["requestOptions"], &["bufferBody", "ownPoliciesOnly"])
+        || has_any(&filter["requestOptions"], &["bufferBody", "clientPathOnly"])
+        || has_any(&filter["regexRewrite"], &["splitRequestURI"])
         || has_any(&filter["staticFiles"], &OF_FILES)
         || has_any(&filter["cache"], &["defaultTTLStatuses"])
 }

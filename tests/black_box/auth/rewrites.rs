@@ -56,6 +56,40 @@ fn the_service_judges_both_paths() {
 }
 
 #[test]
+fn only_the_protector_of_a_path_can_let_rewrites_lead_to_it() {
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let url = backend.url();
+    let documents = |more: &str| {
+        let named = |name: &str, filters: &str| {
+            rule(&format!("/{name}"), filters, &url).replacen('{', &format!("{{name: {name}, "), 1)
+        };
+        let of_rule = |kind, name: &str, spec: &str| {
+            let target = format!("name: shop, sectionName: {name}}}");
+            policy(kind, &format!("{spec}{more}")).replace("name: shop}", &target)
+        };
+        let internal =
+            format!("{{type: RequestOptions, requestOptions: {{visibility: Internal{more}}}}}");
+        let own = "{type: RequestOptions, requestOptions: {clientPathOnly: true}}";
+        let rules = [
+            named("en", &format!("{own}, {}", regex("^/en(/.*)", "$1"))),
+            named("office", ""),
+            named("staff", ""),
+            named("files", &internal),
+        ];
+        routes(&rules.join(", "))
+            + &of_rule("AccessPolicy", "office", "rules: [{addresses: [10.0.0.0/8]}]")
+            + &of_rule("AuthPolicy", "staff", &format!("jwt: {{issuer: '{url}'}}"))
+    };
+    let rewritten = ["/en/office", "/en/staff", "/en/files"];
+    let node = start(&dir, Options::default(), &documents(""));
+    assert_eq!(statuses(&node, rewritten), [403, 403, 404]);
+    dir.write("a.yaml", &documents(", clientPathOnly: true"));
+    assert!(reload(&node));
+    assert_eq!(statuses(&node, rewritten), [200; 3]);
+    assert_eq!(statuses(&node, ["/office", "/staff", "/files"]), [403, 401, 404]);
+}
+
+#[test]
 fn the_service_judges_a_rewritten_query() {
     let service = Mock::start(|head| {
         let uri = http::header(head, "x-forwarded-uri").expect("a URI");
@@ -188,6 +222,11 @@ fn validate_names_the_routes_whose_rewrites_a_policy_judges() {
             &catch_all,
             of_rest("AuthPolicy", &format!("jwt: {{issuer: '{url}'}}")),
             Some("/v2, but AuthPolicy"),
+        ),
+        (
+            &catch_all,
+            of_rest("AuthPolicy", &format!("jwt: {{issuer: '{url}'}}, clientPathOnly: true")),
+            None,
         ),
         (&api, forward(""), Some("must also allow the new one")),
         (&api, forward(", clientPathOnly: true"), None),

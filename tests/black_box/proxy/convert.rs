@@ -33,6 +33,16 @@ fn nginx_settings() {
 }
 
 #[test]
+fn nginx_arguments() {
+    compare("nginx", "arguments.conf");
+}
+
+#[test]
+fn caddy_arguments() {
+    compare("caddy", "arguments.caddy");
+}
+
+#[test]
 fn nginx_application() {
     compare("nginx", "application.conf");
 }
@@ -97,6 +107,39 @@ fn unconverted_access_rules_deny_and_fail_the_command() {
             ["/", "/private/a"].map(|path| HttpClient::connect(address).get(path).status),
             [200, 403]
         );
+    }
+}
+
+#[test]
+fn no_argument_is_ignored_without_a_message() {
+    let dir = Folder::new();
+    for (server, directives, message) in [
+        ("nginx", "listen 80 reuseport;", "note: listen: reuseport is left out"),
+        ("nginx", "listen 80 udp;", "not converted: the argument udp"),
+        ("nginx", "listen [::]:80;", "note: listen: the site also accepts IPv4"),
+        ("nginx", "gzip_static always;", "not converted: the argument always"),
+        ("nginx", "error_page 304 /a;", "not converted: the status 304"),
+        (
+            "nginx",
+            "location / { proxy_pass http://a; proxy_cache b; proxy_ignore_headers Vary; }",
+            "not converted: the cache still obeys",
+        ),
+        ("caddy", "encode gzip lz4", "not converted: the argument lz4"),
+        ("caddy", "encode {\ngzip 9\n}", "note: gzip: 9 is left out"),
+        ("caddy", "header {\ndefer\nmatch status 200\n}", "match: not converted"),
+        ("caddy", "reverse_proxy a:1 {\nhealth_uri /up\n}", "note: health_uri: no test compares"),
+        (
+            "caddy",
+            "reverse_proxy a:1 b:1 {\nheader_up Host {upstream_hostport}\n}",
+            "not converted: all upstreams",
+        ),
+    ] {
+        let block = if server == "nginx" { "server" } else { ":80" };
+        let converted =
+            convert(server, &dir.write("site", &format!("{block} {{\n{directives}\n}}")));
+        let errors = String::from_utf8_lossy(&converted.stderr);
+        assert!(errors.contains(message), "{directives}: {errors}");
+        assert_eq!(converted.status.success(), message.starts_with("note"), "{errors}");
     }
 }
 

@@ -33,8 +33,6 @@ http {
     client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
     include site*.conf;
 }";
-const CADDY_MAIN: &str =
-    "{\n\tadmin off\n\tauto_https off\n\tdefault_bind 127.0.0.1\n}\nimport site*.conf\n";
 
 /// Responds with the parts of the request that the configurations change. The last segment of the
 /// path selects the status and further headers.
@@ -50,6 +48,7 @@ fn echo(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
         "fail" => (503, ""),
         "moved" => (302, "Location: http://app/v1/next\r\n"),
         "login" => (200, "Set-Cookie: id=1; Domain=backend.test; Path=/app/x\r\n"),
+        "session" => (200, "Set-Cookie: id=1; Secure; HttpOnly; SameSite=Strict\r\n"),
         "download" => (200, "X-Accel-Redirect: /private/page.html\r\n"),
         "check" if request.field("x-test-secret") == Some("a") => (200, "X-Test-User: ann\r\n"),
         "check" => (403, ""),
@@ -134,7 +133,10 @@ impl Sites {
         }
         std::os::unix::fs::symlink(dir.write("outside", "outside"), dir.path("root/link.txt"))
             .expect("a link");
-        dir.write("main", if server == "nginx" { NGINX_MAIN } else { CADDY_MAIN });
+        dir.write(
+            "main",
+            &if server == "nginx" { NGINX_MAIN.into() } else { source("main.caddy") },
+        );
         let [_, certificate, _, key] = authority.issue("site", "localhost").flags();
         let tls_port = free_address().port();
         let text = |path: PathBuf| path.display().to_string();

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::Converter;
 use super::directives::{State, Step};
-use super::handlers::unknown;
+use super::handlers::{encodings, unknown};
 use crate::absolute;
 use crate::file_root::FileRoot;
 use crate::model::{Action, Files, Handler, Matcher, Rule};
@@ -116,10 +116,7 @@ impl Converter<'_> {
                     files.index.clone_from(&option.args);
                 }
                 "precompressed" => {
-                    let is_listed =
-                        |it: &&str| option.args.is_empty() || option.args().contains(it);
-                    files.precompressed =
-                        ["zstd", "br", "gzip"].into_iter().filter(is_listed).collect();
+                    files.precompressed = encodings(option.args(), &["br", "zstd", "gzip"]);
                 }
                 "hide" => {}
                 _ => return unknown(),

@@ -21,6 +21,24 @@ pub(super) const TUNING: &str = "log log_skip skip_log log_append log_name traci
 /// unknown directive is treated as a possible access rule.
 const HARMLESS: [&str; 6] = ["templates", "vars", "method", "intercept", "fs", "cache"];
 
+const ENCODINGS: [&str; 3] = ["zstd", "br", "gzip"];
+
+/// The encodings among `names` in their order of preference, or `default` if there is none.
+pub(super) fn encodings<'n>(
+    names: impl IntoIterator<Item = &'n str>,
+    default: &[&'static str],
+) -> Vec<&'static str> {
+    let mut all = Vec::new();
+    for encoding in
+        names.into_iter().filter_map(|name| ENCODINGS.into_iter().find(|it| *it == name))
+    {
+        if !all.contains(&encoding) {
+            all.push(encoding);
+        }
+    }
+    if all.is_empty() { default.into() } else { all }
+}
+
 /// Puts the address of the server at `url` in place of its placeholders in `words`.
 pub(super) fn with_upstream(words: &[&str], url: &str) -> Vec<String> {
     let upstream = url.split_once("://").map_or("localhost", |(_, authority)| authority);
@@ -105,26 +123,7 @@ impl Converter<'_> {
             ("request_header", _) => state.request_header(args),
             ("header", _) => self.header(directive, args, state),
             ("encode", _) => {
-                let names: Vec<&str> = args
-                    .iter()
-                    .copied()
-                    .chain(directive.block.iter().map(|it| &*it.name))
-                    .collect();
-                let encodings = ["zstd", "br", "gzip"]
-                    .into_iter()
-                    .filter(|it| names.contains(it) || names.is_empty() && *it != "br");
-                let min_bytes = directive
-                    .children("minimum_length")
-                    .find_map(|it| it.first().parse().ok())
-                    .unwrap_or(512);
-                directive
-                    .children("match")
-                    .for_each(|it| self.report.note(it, "the default types are compressed"));
-                state.action.compression = Some(Compression {
-                    encodings: encodings.collect(),
-                    min_bytes,
-                    types: Vec::new(),
-                });
+                state.action.compression = Some(self.encode(directive, args));
                 Ok(())
             }
             ("request_body", _) => {
@@ -144,6 +143,21 @@ impl Converter<'_> {
             (name, _) if HARMLESS.contains(&name) => unknown(),
             _ => return None,
         })
+    }
+
+    fn encode(&self, directive: &Directive, args: &[&str]) -> Compression {
+        let mut min_bytes = 512;
+        self.options(directive, |option| {
+            match &*option.name {
+                "minimum_length" => min_bytes = option.first().parse().or_else(|_| unknown())?,
+                "match" => self.report.note(option, "the default types are compressed"),
+                name if !ENCODINGS.contains(&name) => return unknown(),
+                _ => {}
+            }
+            Ok(())
+        });
+        let names = args.iter().copied().chain(directive.block.iter().map(|it| &*it.name));
+        Compression { encodings: encodings(names, &["zstd", "gzip"]), min_bytes, types: Vec::new() }
     }
 
     /// Passes each option in a directive's block to `convert`, unless it only tunes Caddy.
@@ -172,6 +186,9 @@ impl Converter<'_> {
         };
         self.options(directive, |option| {
             let words = with_upstream(&option.args(), &first);
+            if words != option.args && backend.servers.len() > 1 {
+                self.report.error(option, "all upstreams get the address of the first one");
+            }
             let words: Vec<&str> = words.iter().map(String::as_str).collect();
             match (&*option.name, &words[..]) {
                 ("to" | "transport", _) => {}
@@ -225,10 +242,10 @@ impl Converter<'_> {
                 return unsupported("backends must speak HTTP; its requests get 501");
             }
             self.options(transport, |option| {
-                match (&*option.name, option.first()) {
-                    ("tls", _) => scheme = "https",
-                    ("versions", "h2c") => scheme = "h2c",
-                    ("versions", _) => {}
+                match &*option.name {
+                    "tls" => scheme = "https",
+                    "versions" if option.args().contains(&"h2c") => scheme = "h2c",
+                    "versions" => {}
                     _ => return unknown(),
                 }
                 Ok(())
@@ -316,10 +333,11 @@ mod tests {
     #[test]
     fn each_converted_directive_is_compared_with_caddy() {
         // Caddy 2.6 only has `basicauth`, and `abort` sends no response.
-        let others = TUNING.split(' ').chain(HARMLESS).chain(["basic_auth", "abort"]);
-        let mut known = crate::compared_words("caddy");
-        known.extend(others.chain(["php_fastcgi", "metrics", "invoke"]).map(String::from));
-        let missing: Vec<_> = ORDER.iter().filter(|it| !known.contains(**it)).collect();
+        let others = ["basic_auth", "abort", "php_fastcgi", "metrics", "invoke"];
+        let others: Vec<_> = TUNING.split(' ').chain(HARMLESS).chain(others).collect();
+        let compared = crate::arguments::Compared::read("caddy");
+        let missing: Vec<_> =
+            ORDER.iter().filter(|it| !others.contains(it) && !compared.has_word(it)).collect();
         assert!(missing.is_empty(), "no file in tests/convert has {missing:?}");
     }
 }

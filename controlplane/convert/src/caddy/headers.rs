@@ -47,6 +47,7 @@ impl State<'_> {
         let name = field.trim_start_matches(['+', '-', '?', '>']).trim_end_matches(':');
         let own = || Input::ResponseHeader(name.into());
         let (action, when, text) = match (field.chars().next(), values) {
+            _ if *field == "match" => return unsupported("the headers apply to all responses"),
             (Some('-'), []) if !name.contains('*') => {
                 return self
                     .action

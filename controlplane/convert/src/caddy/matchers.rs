@@ -160,18 +160,7 @@ impl State<'_> {
             ("method", [_, ..]) => {
                 Condition::method(args.iter().map(|it| escape(it)).collect::<Vec<_>>().join("|"))
             }
-            ("host", _) => {
-                let hosts = args.iter().map(|it| {
-                    it.to_ascii_lowercase().split('*').map(escape).collect::<Vec<_>>().join("[^.]+")
-                });
-                let hosts = PathSet::pattern(hosts.collect::<Vec<_>>().join("|"))?;
-                if let Some(other) = args.iter().find(|it| !is_hostname(&it.to_ascii_lowercase())) {
-                    return unsupported(format!("{other} is no DNS name"));
-                }
-                Ok(Condition::Constant(
-                    self.address.host.as_ref().is_some_and(|host| hosts.contains(host)),
-                ))
-            }
+            ("host", _) => self.hosts(args),
             ("protocol", [scheme @ ("http" | "https")]) => {
                 Ok(Condition::Constant(self.address.is_tls == (*scheme == "https")))
             }
@@ -181,17 +170,7 @@ impl State<'_> {
             }
             ("header", [name, value]) => self.on_header(name, wildcards(&self.constant(value)?)),
             ("header_regexp", [.., name, regex]) => self.on_header(name, anchored(regex, false)),
-            ("query", _) if self.path.changes_query() => {
-                unsupported("it tests a query that is rewritten")
-            }
-            ("query", [_, ..]) => {
-                let pairs = args.iter().map(|it| it.split_once('=').unwrap_or((it, "")));
-                Ok(Condition::All(
-                    pairs
-                        .map(|(name, value)| Condition::query(name, &self.constant(value)?))
-                        .collect::<Result<_, _>>()?,
-                ))
-            }
+            ("query", [_, ..]) => self.query(args),
             ("remote_ip", [_, ..]) => Ok(Condition::Client(networks(args)?, None)),
             ("client_ip", [_, ..]) => Ok(Condition::Client(networks(args)?, self.trust.clone()?)),
             ("file", _) => self.file_exists(converter, directive, args),
@@ -208,6 +187,25 @@ impl State<'_> {
         }
     }
 
+    fn hosts(&self, names: &[&str]) -> Result<Condition, Unsupported> {
+        let names: Vec<_> = names.iter().map(|it| it.to_ascii_lowercase()).collect();
+        if let Some(other) = names.iter().find(|it| !is_hostname(it)) {
+            return unsupported(format!("{other} is no DNS name"));
+        }
+        let regex = |name: &String| name.split('*').map(escape).collect::<Vec<_>>().join("[^.]+");
+        let hosts = PathSet::pattern(names.iter().map(regex).collect::<Vec<_>>().join("|"))?;
+        Ok(Condition::Constant(self.address.host.as_ref().is_some_and(|host| hosts.contains(host))))
+    }
+
+    fn query(&self, pairs: &[&str]) -> Result<Condition, Unsupported> {
+        if self.path.changes_query() {
+            return unsupported("it tests a query that is rewritten");
+        }
+        let pairs = pairs.iter().map(|it| it.split_once('=').unwrap_or((it, "")));
+        let all = pairs.map(|(name, value)| Condition::query(name, &self.constant(value)?));
+        all.collect::<Result<_, _>>().map(Condition::All)
+    }
+
     fn file_exists(
         &self,
         converter: &Converter<'_>,
@@ -219,7 +217,11 @@ impl State<'_> {
             match (&*option.name, option.first()) {
                 ("root", dir) => root = self.constant(dir)?,
                 ("try_files", _) => candidates.extend(option.args()),
-                ("try_policy", _) => {}
+                // These only choose among the files that exist.
+                (
+                    "try_policy",
+                    "first_exist" | "smallest_size" | "largest_size" | "most_recently_modified",
+                ) => {}
                 (name, _) => return unsupported(format!("the option {name} has no counterpart")),
             }
         }
@@ -280,8 +282,9 @@ impl State<'_> {
                     PathSet::pattern(it.clone()).is_ok_and(|it| !it.overlaps(&PathSet::all()))
                 });
                 let glued = (!glued.is_empty()).then(|| glued.join("|"));
-                let rests = [regex].into_iter().chain(glued.as_deref());
-                let paths = rests.map(|rest| original(format!("(?i:{})(?:{rest})", literal(from))));
+                let suffixes = [regex].into_iter().chain(glued.as_deref());
+                let paths =
+                    suffixes.map(|rest| original(format!("(?i:{})(?:{rest})", literal(from))));
                 paths.collect::<Result<_, _>>().map(Condition::any)
             }
             PathChange::StripSuffix(suffix) if !has_end_anchor(regex) => {

@@ -1,5 +1,6 @@
 //! Converts a Caddyfile: its global options and sites, with their addresses and certificates.
 
+mod audit;
 mod auth;
 mod directives;
 mod error_pages;
@@ -94,8 +95,7 @@ struct Address<'a> {
 
 pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conversion, SyntaxError> {
     let mut blocks = parse::parse(path, text)?;
-    let global =
-        blocks.first().is_some_and(|it| it.name.is_empty()).then(|| blocks.remove(0).block);
+    let global = blocks.first().is_some_and(|it| it.name.is_empty()).then(|| blocks.remove(0));
     // A single site needs no braces.
     if let [first, _, ..] = &blocks[..]
         && first.block.is_empty()
@@ -115,11 +115,13 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     };
     let (output, steps, named) = Default::default();
     let mut converter = Converter { report, output, steps, options, path, named };
-    global.iter().flatten().for_each(|option| converter.global_option(option));
+    global.iter().flat_map(|it| &it.block).for_each(|option| converter.global_option(option));
     let addresses: Vec<_> = blocks.iter().flat_map(|block| converter.addresses(block)).collect();
     let bound: Vec<_> = addresses.iter().flat_map(|it| converter.bind(it.block)).collect();
     converter.output.borrow_mut().bind = common_address(&bound);
     converter.convert_sites(&addresses);
+    let directives = blocks.iter().flat_map(|site| &site.block);
+    global.iter().chain(directives).for_each(|it| audit::audit(it, report));
     Ok(converter.output.into_inner())
 }
 
@@ -267,6 +269,11 @@ impl Converter<'_> {
         address: &Address<'a>,
     ) -> Result<Option<(String, String)>, (&'a Directive, &'static str)> {
         let tls = address.block.children("tls").last();
+        for earlier in address.block.children("tls").filter(|it| it.args.len() == 2) {
+            if tls.is_some_and(|last| !std::ptr::eq(last, earlier)) {
+                self.report.error(earlier, "only the last tls directive names the certificate");
+            }
+        }
         let is_public =
             address.host.as_ref().is_some_and(|it| it.contains('.') && !it.ends_with(".localhost"));
         match tls.map(Directive::args).as_deref() {

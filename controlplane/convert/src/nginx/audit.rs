@@ -1,6 +1,8 @@
 //! Reports each nginx directive that the converter does not handle, so that none is dropped
 //! silently.
 
+use super::arguments::ARGUMENTS;
+use crate::arguments::{self, is_in};
 use crate::report::{Directive, Report};
 
 /// Directives that are converted in `http`, `server` and `location`. A test compares each with nginx.
@@ -43,14 +45,6 @@ const PLACED: [(&str, &str); 5] = [
     ),
     ("if", "return rewrite set break *_pass"),
 ];
-
-/// Whether the directive `name` matches one of the whitespace-separated patterns in `list`.
-fn is_in(list: &str, name: &str) -> bool {
-    list.split(' ').any(|word| match word.split_once('*') {
-        Some((start, end)) => name.starts_with(start) && name.ends_with(end),
-        None => word == name,
-    })
-}
 
 /// Whether an nginx directive restricts access in a way that cannot be converted. With
 /// `precedes_return`, only directives count that nginx applies even to requests which a `return`
@@ -96,6 +90,10 @@ fn is_stock_include(path: &str) -> bool {
 pub(super) fn audit(block: &Directive, report: &Report) {
     let placed = PLACED.iter().find(|(name, _)| *name == block.name).map_or("", |(_, list)| list);
     for directive in &block.block {
+        // A backup server is reported as a whole.
+        if directive.name != "server" || !directive.args().contains(&"backup") {
+            arguments::audit(&ARGUMENTS, directive, &directive.args(), report);
+        }
         match (directive.name.as_str(), &directive.args()[..]) {
             ("include", [file]) if file.ends_with("proxy_params") => {
                 report.note(directive, "the file is missing; Debian's is assumed");
@@ -156,15 +154,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_converted_directive_is_compared_with_nginx() {
+    fn each_converted_directive_and_argument_is_compared_with_nginx() {
         let placed = PLACED.iter().flat_map(|(_, names)| names.split(' '));
         let names = INHERITED.split(' ').chain(placed).chain(["types", "satisfy", "proxy_pass"]);
         // The variables of these are reported where they are used, and empty_gif has a note.
         let is_reported =
             |name: &&str| is_in("geo split_clients empty_gif", name) || name.contains('*');
-        let compared = crate::compared_words("conf");
-        let missing: Vec<_> =
-            names.filter(|it| !is_reported(it) && !compared.contains(*it)).collect();
+        let compared = arguments::Compared::read("conf");
+        let mut missing = compared.missing(&ARGUMENTS);
+        missing.extend(
+            names.filter(|it| !is_reported(it) && !compared.has_word(it)).map(String::from),
+        );
         assert!(missing.is_empty(), "no file in tests/convert has {missing:?}");
     }
 }

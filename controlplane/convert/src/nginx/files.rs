@@ -63,10 +63,11 @@ impl Converter<'_> {
         let steps = match rewrite {
             // The index file of a directory matches the same regular expression.
             Some(rewrite) => {
-                files.index = index
-                    .into_iter()
-                    .filter(|it| !it.contains('/') && !it.starts_with('.'))
-                    .collect();
+                let is_name = |it: &String| !it.contains('/') && !it.starts_with('.');
+                if let Some(at) = scope.setting("index").filter(|_| !index.iter().all(is_name)) {
+                    self.report.error(at, "beside this alias, an index must be a plain name");
+                }
+                files.index = index.into_iter().filter(is_name).collect();
                 vec![Step::Rewrite(rewrite)]
             }
             None => vec![index_step(&files.root, index)],

@@ -1,5 +1,6 @@
 //! Converts an nginx configuration: its servers, with their ports, names and certificates.
 
+mod arguments;
 mod audit;
 mod auth;
 mod backends;
@@ -123,6 +124,10 @@ fn listen_address(text: &str) -> Result<(IpAddr, u16), Unsupported> {
         .ok_or_else(|| Unsupported(format!("expected an IP address and a port, not {text}")))
 }
 
+fn is_ipv6_only(server: &Directive) -> bool {
+    server.children("listen").all(|it| it.first().starts_with('['))
+}
+
 /// Denies the hosts that a server with access rules names in a form which routes lack, such as a
 /// regular expression. The default server would get their requests otherwise.
 fn deny_unconverted_names(server: &Directive) -> Vec<Rule> {
@@ -163,6 +168,12 @@ impl Converter<'_> {
                     self.report.note(listen, "left out; clients fall back from HTTP/3");
                     continue;
                 }
+                if listen.first().starts_with("[::]")
+                    && !has("ipv6only=off")
+                    && is_ipv6_only(server)
+                {
+                    self.report.note(listen, "the site also accepts IPv4 clients");
+                }
                 if has("proxy_protocol") {
                     self.report.note(
                         listen,
@@ -197,6 +208,32 @@ impl Converter<'_> {
             .or(listens.iter().find(is_public))
             .unwrap_or(&listens[0])
             .server;
+        for (host, server) in self.hosts(listens, default) {
+            let scope = Scope {
+                levels: vec![http, server],
+                port,
+                is_tls,
+                has_proxy_protocol: listens.iter().any(|it| it.has_proxy_protocol),
+                host: host.as_deref(),
+                variables: BTreeMap::new(),
+            };
+            let certificate = is_tls.then(|| {
+                self.certificate(&scope).or_else(|_| {
+                    self.certificate(&Scope { levels: vec![http, default], ..scope.clone() })
+                })
+            });
+            if let Some(certificate) = self.report.check(server, certificate.transpose()) {
+                self.add_site(&scope, listens, certificate);
+            }
+        }
+    }
+
+    /// Lists the hostnames of a port, each with its server. The last entry is the `default` server.
+    fn hosts<'a>(
+        &self,
+        listens: &[Listen<'a>],
+        default: &'a Directive,
+    ) -> Vec<(Option<String>, &'a Directive)> {
         let mut hosts: Vec<(Option<String>, &Directive)> = Vec::new();
         for Listen { server, .. } in listens {
             for name in self.names(server, std::ptr::eq(*server, default)) {
@@ -207,63 +244,36 @@ impl Converter<'_> {
             }
         }
         hosts.push((None, default));
-        for (host, server) in &hosts {
-            let host = host.as_deref();
-            let scope = Scope {
-                levels: vec![http, server],
-                port,
-                is_tls,
-                has_proxy_protocol: listens.iter().any(|it| it.has_proxy_protocol),
-                host,
-                variables: BTreeMap::new(),
-            };
-            let certificate = is_tls.then(|| {
-                self.certificate(&scope).or_else(|_| {
-                    self.certificate(&Scope { levels: vec![http, default], ..scope.clone() })
-                })
-            });
-            let Some(certificate) = self.report.check(server, certificate.transpose()) else {
-                continue;
-            };
-            self.steps.set(0);
-            let mut rules = reject_invalid_methods(self.server_rules(&scope));
-            if host.is_none() {
-                let others = listens.iter().filter(|it| !std::ptr::eq(it.server, default));
-                rules.splice(..0, others.flat_map(|it| deny_unconverted_names(it.server)));
-            }
-            if self.steps.get() > script::MAX_STEPS {
-                self.report.error(
-                    server,
-                    "its conditions have too many combinations; all its requests are denied",
-                );
-                rules = Matcher::all().reject(403);
-            }
-            let entries = self.accel_targets(&scope);
-            let named = self.named.take(&rules, entries);
-            self.instances.take();
-            let own: Vec<_> = listens
-                .iter()
-                .filter(|it| std::ptr::eq(it.server, *server))
-                .map(|it| it.address)
-                .collect();
-            let output = &mut *self.output.borrow_mut();
-            self.report.check(
-                server,
-                restrict_to_address(
-                    &mut rules,
-                    &own,
-                    output.bind.unwrap_or(Ipv6Addr::UNSPECIFIED.into()),
-                ),
-            );
-            output.sites.push(Site {
-                port,
-                certificate,
-                host: host.map(String::from),
-                is_automatic: false,
-                rules,
-                named,
-            });
+        hosts
+    }
+
+    fn add_site(
+        &self,
+        scope: &Scope<'_>,
+        listens: &[Listen<'_>],
+        certificate: Option<(String, String)>,
+    ) {
+        let server = scope.server();
+        let (own, others): (Vec<&Listen<'_>>, Vec<_>) =
+            listens.iter().partition(|it| std::ptr::eq(it.server, server));
+        self.steps.set(0);
+        let mut rules = reject_invalid_methods(self.server_rules(scope));
+        if scope.host.is_none() {
+            rules.splice(..0, others.iter().flat_map(|it| deny_unconverted_names(it.server)));
         }
+        if self.steps.get() > script::MAX_STEPS {
+            let reason = "its conditions have too many combinations; all its requests are denied";
+            self.report.error(server, reason);
+            rules = Matcher::all().reject(403);
+        }
+        let named = self.named.take(&rules, self.accel_targets(scope));
+        self.instances.take();
+        let output = &mut *self.output.borrow_mut();
+        let addresses: Vec<_> = own.iter().map(|it| it.address).collect();
+        let bind = output.bind.unwrap_or(Ipv6Addr::UNSPECIFIED.into());
+        self.report.check(server, restrict_to_address(&mut rules, &addresses, bind));
+        let (port, host) = (scope.port, scope.host.map(String::from));
+        output.sites.push(Site { port, certificate, host, is_automatic: false, rules, named });
     }
 
     /// Returns those names of an nginx server that are valid route hostnames. Other names are

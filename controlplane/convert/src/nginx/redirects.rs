@@ -226,6 +226,9 @@ impl Converter<'_> {
                 "the statuses 494 to 497 do not occur; plain HTTP on a TLS port gets 400",
             );
         }
+        if statuses.contains(&304) {
+            self.report.error(page, "the status 304 gets no page");
+        }
         statuses.retain(|it| (300..600).contains(it) && *it != 304);
         let mut status =
             match status.map(|it| if it.is_empty() { Ok(0) } else { number(it) }).transpose()? {

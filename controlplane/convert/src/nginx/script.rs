@@ -29,7 +29,16 @@ pub(super) struct Run<'a> {
     pub(super) leaves_location: bool,
 }
 
-type Finish<'f, 'a> = &'f dyn Fn(&Run<'a>, &Matcher) -> Vec<Rule>;
+/// Builds the rules for the requests that have passed the last step of a block.
+type AfterSteps<'f, 'a> = &'f dyn Fn(&Run<'a>, &Matcher) -> Vec<Rule>;
+
+/// The step that is being evaluated, and everything that follows it.
+#[derive(Clone, Copy)]
+struct Position<'p, 'a> {
+    step: &'a Directive,
+    rest: &'p [&'a Directive],
+    finish: AfterSteps<'p, 'a>,
+}
 
 pub(super) fn steps(block: &Directive) -> impl Iterator<Item = &Directive> {
     block
@@ -121,7 +130,7 @@ impl Converter<'_> {
         all: &[&'a Directive],
         run: &Run<'a>,
         within: &Matcher,
-        finish: Finish<'_, 'a>,
+        finish: AfterSteps<'_, 'a>,
     ) -> Vec<Rule> {
         if self.steps.replace(self.steps.get() + 1) > MAX_STEPS {
             return within.reject(403);
@@ -155,8 +164,10 @@ impl Converter<'_> {
                     .insert(name.trim_start_matches('$').into(), run.scope.text(value));
                 self.run(rest, &next, within, finish)
             }
-            ("if", _) => self.run_if((step, rest), run, within, finish),
-            ("rewrite", [_, _, ..]) => self.run_rewrite((step, rest), run, within, finish),
+            ("if", _) => self.run_if(Position { step, rest, finish }, run, within),
+            ("rewrite", [_, _, ..]) => {
+                self.run_rewrite(Position { step, rest, finish }, run, within)
+            }
             _ => {
                 self.report.error(step, "wrong number of arguments");
                 self.run(rest, run, within, finish)
@@ -164,13 +175,8 @@ impl Converter<'_> {
         }
     }
 
-    fn run_if<'a>(
-        &self,
-        (step, rest): (&'a Directive, &[&'a Directive]),
-        run: &Run<'a>,
-        within: &Matcher,
-        finish: Finish<'_, 'a>,
-    ) -> Vec<Rule> {
+    fn run_if<'a>(&self, at: Position<'_, 'a>, run: &Run<'a>, within: &Matcher) -> Vec<Rule> {
+        let Position { step, rest, finish } = at;
         let (mut next, mut skipped) = (run.clone(), run.clone());
         if step.args.iter().any(|it| it.trim_start_matches('!').starts_with('~')) {
             next.scope.clear_groups();
@@ -190,33 +196,26 @@ impl Converter<'_> {
         )
     }
 
-    fn run_rewrite<'a>(
-        &self,
-        (step, rest): (&'a Directive, &[&'a Directive]),
-        run: &Run<'a>,
-        within: &Matcher,
-        finish: Finish<'_, 'a>,
-    ) -> Vec<Rule> {
+    fn run_rewrite<'a>(&self, at: Position<'_, 'a>, run: &Run<'a>, within: &Matcher) -> Vec<Rule> {
         let (mut next, mut skipped) = (run.clone(), run.clone());
         skipped.scope.clear_groups();
-        let condition = for_path(step.first(), false, Unit::Byte).and_then(|pattern| {
+        let condition = for_path(at.step.first(), false, Unit::Byte).and_then(|pattern| {
             next.scope.capture(input(PATH), &pattern);
             Condition::path_after(&run.path, &pattern)
         });
         let then = |matcher: &Matcher| {
-            let rules = self.rewrite(next.clone(), (step, rest), matcher, finish);
-            self.report.check(step, rules).unwrap_or_else(|| matcher.reject(501))
+            let rules = self.rewrite(next.clone(), at, matcher);
+            self.report.check(at.step, rules).unwrap_or_else(|| matcher.reject(501))
         };
-        let otherwise = |matcher: &Matcher| self.run(rest, &skipped, matcher, finish);
-        branch((self.report, step), condition, (&self.named, within), &then, &otherwise)
+        let otherwise = |matcher: &Matcher| self.run(at.rest, &skipped, matcher, at.finish);
+        branch((self.report, at.step), condition, (&self.named, within), &then, &otherwise)
     }
 
     fn rewrite<'a>(
         &self,
         mut run: Run<'a>,
-        (step, rest): (&Directive, &[&'a Directive]),
+        Position { step, rest, finish }: Position<'_, 'a>,
         within: &Matcher,
-        finish: Finish<'_, 'a>,
     ) -> Result<Vec<Rule>, Unsupported> {
         let (target, flag) = (&step.args[1], step.args.get(2).map(String::as_str));
         let is_url = ["http://", "https://", "$scheme"].iter().any(|it| target.starts_with(it));

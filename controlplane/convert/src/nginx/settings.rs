@@ -59,10 +59,23 @@ impl Converter<'_> {
                 .error(cause, "the cache cannot tell requests apart in this way, so it is off");
             return None;
         }
+        for ignore in scope.inherited(&["proxy_ignore_headers"]) {
+            let mut names = ignore.args.iter().map(|it| it.to_ascii_lowercase());
+            if names.any(|it| !it.starts_with("x-accel-")) {
+                let reason = "the cache still obeys Cache-Control, Expires, Set-Cookie and Vary";
+                self.report.error(ignore, reason);
+            }
+        }
         let mut lifetimes: Vec<(u16, u64)> = Vec::new();
         for valid in scope.inherited(&["proxy_cache_valid"]) {
             let Some((time, codes)) = valid.args.split_last() else { continue };
             let Some(time) = self.report.check(valid, seconds(time)) else { continue };
+            let is_cacheable =
+                |code: &&String| code.parse().is_ok_and(|it| CACHEABLE.contains(&it));
+            for code in codes.iter().filter(|it| *it != "any" && !is_cacheable(it)) {
+                self.report
+                    .note(valid, format!("{code} is stored only with a lifetime of its own"));
+            }
             let is_listed = |status: &u16| match codes {
                 [] => matches!(status, 200 | 301),
                 _ => codes.iter().any(|it| it == "any" || *it == status.to_string()),
@@ -124,9 +137,12 @@ impl Converter<'_> {
             rate.ok_or_else(|| Unsupported("the zone has no valid rate".into()))?;
         let key = scope.text(zone.first())?;
         let key = if key.constant().is_some() { None } else { Some(key.as_key()?) };
-        let burst = option(directive, "burst=")
-            .and_then(|it| it.parse::<u16>().ok())
-            .map_or(1, |it| u32::from(it) + 1);
+        let burst =
+            option(directive, "burst=").unwrap_or("0").parse::<u16>().unwrap_or_else(|_| {
+                self.report.error(directive, format!("the burst is limited to {}", u16::MAX));
+                u16::MAX
+            });
+        let burst = u32::from(burst) + 1;
         self.report.note(
             directive,
             "requests within the burst are not delayed, and those beyond it get 429",

@@ -77,14 +77,7 @@ pub(super) fn bypasses(config: &CompiledConfig) -> Vec<Bypass> {
     let warn = |rewrite: &PathRewrite| {
         let view = config.rule(rewrite.rule);
         let (route, rule, filter) = (view.route(), view.name(), rewrite.filter);
-        let is_exempt = filters.get(&rewrite.rule).is_some_and(|own| {
-            let is_set =
-                |it: &Filter| matches!(it, Filter::RequestOptions(it) if it.has_own_policies_only);
-            own.list.iter().any(is_set)
-                && own.access.iter().all(|it| it.rules.iter().all(|it| it.paths.is_empty()))
-        });
         let access = rules.entered_path(rewrite, &protected).or_else(|| rules.denied_path(rewrite));
-        let access = access.filter(|_| !is_exempt);
         let checks = access.into_iter().chain(rules.forward_policy(rewrite.rule));
         checks.map(move |(policy, check)| Bypass {
             route: route.into(),
@@ -228,7 +221,8 @@ impl<'c> Rules<'c> {
     /// An AuthPolicy that the requests of `owner` must pass, but those of `rule` need not.
     fn missing_auth(&self, rule: RuleId, owner: RuleId) -> Option<&'c str> {
         let auth = |rule| self.filters.get(&rule).into_iter().flat_map(|it| &it.auth);
-        let mut required = auth(owner).filter(|it| !it.is_optional || it.forward.is_some());
+        let mut required = auth(owner)
+            .filter(|it| !it.is_client_path_only && (!it.is_optional || it.forward.is_some()));
         required.find(|it| auth(rule).all(|own| own.policy != it.policy)).map(|it| &*it.policy)
     }
 
@@ -299,7 +293,8 @@ impl fmt::Display for Bypass {
             Check::Auth(path) => write!(
                 f,
                 "leads to {path}, but AuthPolicy {policy} protects that path, so the rewritten \
-                 requests get 403 unless their rule has that policy, too"
+                 requests get 403 unless their rule has that policy, too, or the policy has \
+                 clientPathOnly: true"
             ),
             Check::Forward => write!(
                 f,

@@ -6,9 +6,10 @@ use documents::compile::lay_out_rule;
 use documents::resources::model::{Id, RouteKind};
 use routing::config::access::Access;
 use routing::config::auth::Auth;
-use routing::config::extension_filters::DirectResponse;
+use routing::config::extension_filters::{DirectResponse, RegexRewrite};
 use routing::config::filters::{Filter, Filters, PathChange, Redirect};
 use routing::config::input::{self, Match, Path, Rule};
+use routing::config::template::{Part, Template, Variable};
 
 use super::ingress_hosts::{Claims, IngressState, SharedListeners, closed_hosts, denied_hosts};
 use super::listeners::Listeners;
@@ -187,10 +188,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
                 );
             }
             if let Some(root) = &spec.app_root {
-                let path = Some(PathChange::Full(root.clone()));
-                let to_root = Redirect { https: None, path, status: 302, ..to_https() };
-                let matched = Match { path: Path::Exact("/".into()), ..Match::default() };
-                rules.http.insert(0, redirect(vec![matched], to_root));
+                rules.http.insert(0, app_root_redirect(root));
                 rules.https.insert(0, rules.http[0].clone());
             }
             self.add_host(ingress, host, object.created_us, rules);
@@ -417,4 +415,30 @@ fn to_https() -> Redirect {
 fn redirect(matches: Vec<Match>, redirect: Redirect) -> Rule {
     let filters = Some(Filters { list: vec![Filter::Redirect(redirect)], ..Filters::default() });
     Rule { matches, filters, ..Rule::default() }
+}
+
+/// The rule that redirects `/` to the `app-root`. Only a plain path gets the request's query.
+fn app_root_redirect(root: &str) -> Rule {
+    let matches = vec![Match { path: Path::Exact("/".into()), ..Match::default() }];
+    if !root.contains(['?', '#']) {
+        let path = Some(PathChange::Full(root.into()));
+        return redirect(matches, Redirect { https: None, path, status: 302, ..to_https() });
+    }
+    let [scheme, host] = [Variable::Scheme, Variable::Header("host".into())].map(Part::Variable);
+    let rewrite = RegexRewrite {
+        pattern: "^/$".into(),
+        replacement: Template(vec![
+            scheme,
+            Part::Text("://".into()),
+            host,
+            Part::Text(root.into()),
+        ]),
+        query: None,
+        keeps_query: false,
+        replaces_all: false,
+        splits_request_uri: false,
+        redirect: Some(302),
+    };
+    let filters = Filters { list: vec![Filter::RegexRewrite(rewrite)], ..Filters::default() };
+    Rule { matches, filters: Some(filters), ..Rule::default() }
 }

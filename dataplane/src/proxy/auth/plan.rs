@@ -132,11 +132,17 @@ impl RuleAuth {
 
     /// The first AuthPolicy of this rule that is not also in `passed`, the policies of the rule
     /// that the request was routed by. The request could evade such a policy. Optional policies
-    /// count only if they use forward authentication.
-    pub(in crate::proxy) fn first_missing_in(&self, passed: Option<&Self>) -> Option<&AuthPlan> {
+    /// count only if they use forward authentication, and those with `clientPathOnly` not if the
+    /// path `is_derived` from the client's.
+    pub(in crate::proxy) fn first_missing_in(
+        &self,
+        passed: Option<&Self>,
+        is_derived: bool,
+    ) -> Option<&AuthPlan> {
         self.policies.iter().find(|AuthPlan { config, .. }| {
             let mut passed = passed.iter().flat_map(|it| &it.policies);
             (!config.is_optional || config.forward.is_some())
+                && !(is_derived && config.is_client_path_only)
                 && passed.all(|other| other.config.policy != config.policy)
         })
     }

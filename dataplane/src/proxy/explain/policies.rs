@@ -170,9 +170,9 @@ impl Walk<'_> {
             (JudgedPaths { served, port, rule, request, headers }, String::new());
         let is_rewritten = source != PathSource::Client;
         let result = list(&paths, &mut |judged| {
-            let is_hidden = source != PathSource::Rewrite { is_literal: true }
-                && served.hides(judged.rule, rule);
-            let (error, reason) = match self.denial_of(rule, judged, is_rewritten) {
+            let is_hidden =
+                source != PathSource::Rewrite { is_literal: true } && served.hides(&judged, rule);
+            let (error, reason) = match self.denial_of(rule, judged) {
                 _ if is_hidden => (ProxyError::NoPath, "its rule is internal".into()),
                 Some(reason) => (ProxyError::Denied, reason),
                 None => return Ok(()),
@@ -189,17 +189,14 @@ impl Walk<'_> {
     }
 
     /// Why the policies of a path's rule deny it to a request of the rule `own`, if they do.
-    fn denial_of(&self, own: RuleId, judged: JudgedPath<'_>, is_rewritten: bool) -> Option<String> {
+    fn denial_of(&self, own: RuleId, judged: JudgedPath<'_>) -> Option<String> {
         let plan = self.served.rule_plans[judged.rule.0 as usize].filters.as_ref()?;
-        if let Some(evaded) = plan.auth.first_missing_in(self.served.auth(own)) {
+        if let Some(evaded) = plan.auth.first_missing_in(self.served.auth(own), judged.is_derived) {
             return Some(format!("AuthPolicy {} protects it", evaded.config.policy));
         }
         let is_preflight = self.is_exempt_preflight(own);
-        let applies = |access: &&Access| {
-            judged.concerns(access)
-                && !(is_rewritten && access.is_client_path_only
-                    || is_preflight && access.uses_identity())
-        };
+        let applies =
+            |access: &&Access| judged.concerns(access) && !(is_preflight && access.uses_identity());
         let policies = plan.access.iter().filter(applies);
         let mut decisions = policies.map(|it| self.decide_access(it, judged.path, judged.original));
         decisions.find(|(is_allowed, _)| !is_allowed).map(|(_, text)| text)

@@ -5,13 +5,11 @@ use routing::route::rewrite::CapturePattern;
 
 use super::edits::push_query;
 use super::redirect::local_path;
-use super::template::{
-    Syntax, end_authority, ends_with_uri, lacks_identity, render, render_added_query, render_path,
-};
+use super::template::{Syntax, end_authority, lacks_identity, render, render_added_query};
 use super::{RequestContext, Verdict, push_line};
 use crate::http;
 use crate::proxy::error::ProxyError;
-use crate::proxy::views::{BackendRequest, RequestTarget};
+use crate::proxy::views::{BackendRequest, ClientRequest, RequestTarget};
 
 /// Maximum path length when a rewrite replaces all matches, since each replacement can grow the
 /// path.
@@ -72,7 +70,9 @@ impl RegexRewrite {
             (&mut cx.services.scratch, config.replacement.is_url());
         target.clear();
         target.extend_from_slice(if is_url { b"" } else { &path[..matched.start] });
-        render_path(&config.replacement, request, group, target);
+        let query = request.uri.query.filter(|_| !config.splits_request_uri);
+        let for_path = ClientRequest { uri: RequestTarget { query, ..request.uri }, ..*request };
+        render(&config.replacement, (&for_path, Syntax::Path), group, target);
         if is_url {
             end_authority(target, &path[matched.end..]);
         }
@@ -95,7 +95,7 @@ impl RegexRewrite {
         if config.redirect.is_none() && !normalize(target, normalized) {
             return Verdict::Fail(ProxyError::BadRewrite);
         }
-        let mut own_query = match ends_with_uri(&config.replacement) {
+        let mut own_query = match config.splits_request_uri {
             true => request.uri.query,
             false => own_query.filter(|_| config.keeps_query),
         };

@@ -7,7 +7,7 @@ use routing::route::query;
 use super::edits::push_query;
 use crate::http::write::{Scheme, decimal};
 use crate::proxy::auth::RuleAuth;
-use crate::proxy::views::{ClientRequest, RequestTarget};
+use crate::proxy::views::ClientRequest;
 
 /// The part of a message into which a template is rendered. Determines which bytes of its variables
 /// are percent-encoded.
@@ -41,24 +41,6 @@ pub(super) fn render_parts<'g>(
     out: &mut Vec<u8>,
 ) {
     write_parts((parts, false), context, group, out);
-}
-
-/// Renders the replacement of a path. A `${request.uri}` at its end gives only the client's path.
-pub(super) fn render_path<'g>(
-    template: &Template,
-    request: &ClientRequest<'_>,
-    group: impl Fn(u8) -> &'g [u8],
-    out: &mut Vec<u8>,
-) {
-    let uri = RequestTarget {
-        query: request.uri.query.filter(|_| !ends_with_uri(template)),
-        ..request.uri
-    };
-    render(template, (&ClientRequest { uri, ..*request }, Syntax::Path), group, out);
-}
-
-pub(super) fn ends_with_uri(template: &Template) -> bool {
-    matches!(template.0.last(), Some(Part::Variable(Variable::RequestUri)))
 }
 
 fn write_parts<'g>(

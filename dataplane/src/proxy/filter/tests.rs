@@ -182,6 +182,7 @@ fn regular_expressions_rewrite_and_redirect() {
         ("^/old/(.*)$", "/new/$1", None, None, "/other?x=1", ""),
         ("^/api", "", None, None, "/api/a/api", "/a/api"),
         ("^/api", "", None, None, "/api", "/"),
+        ("^.*", "/v1${request.uri}", None, None, "/a?b=c", "/v1/a%3Fb=c?b=c"),
         (r"^/i/(?P<id>.+)", "/item", Some("id=${id}"), None, "/i/1&a=2?b", "/item?id=1%26a=2&b"),
         ("^/f(.*)", "/files/$1", None, None, "/f../secret", "BadRewrite"),
         ("^/f(.*)", "/files/$1", None, None, "/f..%2Fsecret", "BadRewrite"),
@@ -199,6 +200,7 @@ fn regular_expressions_rewrite_and_redirect() {
             query,
             keeps_query: true,
             replaces_all: false,
+            splits_request_uri: false,
             redirect,
         };
         let filter = Filter::RegexRewrite(rewrite::RegexRewrite::new(config).unwrap());

@@ -34,8 +34,6 @@ struct Enforcer<'a> {
     exchange: &'a mut Exchange,
     stats: &'a ProxyStats,
     stage: Stage,
-    /// Whether the path comes from a rewrite, which policies with `clientPathOnly` do not judge.
-    is_rewritten: bool,
     /// Whether the path may belong to an internal rule, because the client has not chosen it.
     may_be_internal: bool,
 }
@@ -50,13 +48,13 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     pub(in crate::proxy) fn check_request(self, stage: Stage) -> Result<(), ProxyError> {
         let unmatched = self.cx.exchange.trail().filter(|trail| trail.has_unmatched_path());
         let is_unmatched_literal = unmatched.map(Trail::is_path_literal);
-        self.judge(stage, false, |paths, alias, enforcer| {
+        self.judge(stage, |paths, alias, enforcer| {
             let routed = enforcer.routed;
             let preserved = Some(routed.forwarded_path())
                 .filter(|path| routed.incoming.peer.direction.is_none() && *path != routed.path);
             paths.of_request(preserved, alias, |path| enforcer.enforce(path))?;
             if let Some(is_literal) = is_unmatched_literal.filter(|_| stage == Stage::All) {
-                (enforcer.is_rewritten, enforcer.may_be_internal) = (true, is_literal);
+                enforcer.may_be_internal = is_literal;
                 paths.of_rewritten_path(routed.path, alias, |path| enforcer.enforce(path))?;
             }
             Ok(())
@@ -66,7 +64,7 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     /// Checks the AccessPolicies for the path in the backend's view. Rejects the request if the
     /// client could not have requested that path from the backend directly.
     pub(in crate::proxy) fn check_rewrite(self, path: &[u8]) -> Result<(), ProxyError> {
-        self.judge(Stage::All, true, |paths, alias, enforcer| {
+        self.judge(Stage::All, |paths, alias, enforcer| {
             let filters = enforcer.exchange.routing.filters.as_ref();
             enforcer.may_be_internal = filters.is_some_and(|it| it.state.request.is_literal_path);
             paths.of_rewritten_path(path, alias, |path| enforcer.enforce(path))
@@ -80,14 +78,12 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         path: &[u8],
         is_rewritten: bool,
     ) -> Result<(), ProxyError> {
-        self.judge(Stage::All, is_rewritten, |paths, alias, enforcer| {
+        self.judge(Stage::All, |paths, alias, enforcer| {
             // The configuration names the index file of a directory.
             enforcer.may_be_internal = enforcer.routed.path.ends_with(b"/");
-            match is_rewritten && paths.has_own_policies_only() {
-                true => paths.of_rewritten_path(path, alias, |path| enforcer.enforce(path)),
-                false => paths
-                    .of_other_path(path, Scope::NamingPath, alias, |path| enforcer.enforce(path)),
-            }
+            paths.of_other_path(path, Scope::NamingPath, alias, |judged| {
+                enforcer.enforce(JudgedPath { is_derived: is_rewritten, ..judged })
+            })
         })
     }
 
@@ -95,7 +91,6 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     fn judge(
         self,
         stage: Stage,
-        is_rewritten: bool,
         check: impl FnOnce(&JudgedPaths<'_>, &mut Vec<u8>, &mut Enforcer<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
         let (served, routed, stats) = (self.cx.served, self.cx.routed, self.cx.stats);
@@ -112,15 +107,8 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         let (port, rule) = (routed.port, routed.rule);
         let paths = JudgedPaths { served, port, rule, request: routed.query, headers };
         let exchange = &mut *self.cx.exchange;
-        let mut enforcer = Enforcer {
-            served,
-            routed,
-            exchange,
-            stats,
-            stage,
-            is_rewritten,
-            may_be_internal: false,
-        };
+        let mut enforcer =
+            Enforcer { served, routed, exchange, stats, stage, may_be_internal: false };
         let verdict = check(&paths, text, &mut enforcer);
         text.clear();
         self.cx.exchange.routing.reroute = reroute;
@@ -134,13 +122,13 @@ impl Enforcer<'_> {
         let (served, routed, exchange) = (self.served, self.routed, &mut *self.exchange);
         let Some(plan) = &served.rule_plans[rule.0 as usize].filters else { return Ok(()) };
         let method = routed.query.method;
-        if !self.may_be_internal && served.hides(rule, routed.rule) {
+        if !self.may_be_internal && served.hides(&judged, routed.rule) {
             return Err(ProxyError::NoPath);
         }
         // A path that belongs to another rule must not be a way around that rule's authentication.
         if rule != routed.rule
             && self.stage == Stage::All
-            && plan.auth.first_missing_in(served.auth(routed.rule)).is_some()
+            && plan.auth.first_missing_in(served.auth(routed.rule), judged.is_derived).is_some()
         {
             return Err(ProxyError::Denied);
         }
@@ -160,7 +148,6 @@ impl Enforcer<'_> {
             let caller = Caller { ip, ..caller };
             if !judged.concerns(access)
                 || !self.stage.includes(access.is_before_authentication)
-                || self.is_rewritten && access.is_client_path_only
                 || is_preflight && access.uses_identity()
                 || access.allows(&caller)
             {

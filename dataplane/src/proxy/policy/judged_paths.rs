@@ -27,10 +27,13 @@ pub(in crate::proxy) enum Scope {
 #[derive(Clone, Copy)]
 pub(in crate::proxy) struct JudgedPath<'p> {
     pub(in crate::proxy) rule: RuleId,
-    scope: Scope,
+    pub(super) scope: Scope,
     pub(in crate::proxy) path: &'p [u8],
     /// The path of which `path` is an alias, or else the same.
     pub(in crate::proxy) original: &'p [u8],
+    /// Whether the configuration, and not the client, has led the request to this path and rule.
+    /// `clientPathOnly` exempts such paths.
+    pub(in crate::proxy) is_derived: bool,
 }
 
 /// A request with its rule.
@@ -45,7 +48,8 @@ pub(in crate::proxy) struct JudgedPaths<'a> {
 impl JudgedPath<'_> {
     /// Whether a policy of the rule judges this path.
     pub(in crate::proxy) fn concerns(&self, access: &Access) -> bool {
-        self.scope == Scope::All || access.names_path(self.path)
+        !(self.is_derived && access.is_client_path_only)
+            && (self.scope == Scope::All || access.names_path(self.path))
     }
 }
 
@@ -59,19 +63,21 @@ impl JudgedPaths<'_> {
         mut check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
         let (rule, scope, original) = (self.rule, Scope::All, self.request.path);
-        check(JudgedPath { rule, scope, path: original, original })?;
+        let sent = JudgedPath { rule, scope, path: original, original, is_derived: false };
+        check(sent)?;
         for reading in Alias::of(original) {
             reading.write(original, alias);
-            check(JudgedPath { rule, scope, path: alias, original })?;
-            if let Some(rule) =
-                self.rule_of(alias).filter(|it| *it != rule && !self.skips_other_rules())
-            {
-                check(JudgedPath { rule, scope, path: alias, original })?;
+            check(JudgedPath { path: alias, ..sent })?;
+            if let Some(rule) = self.rule_of(alias).filter(|it| *it != rule) {
+                // The aliases were judged before the request was handed to a named rule.
+                check(JudgedPath { rule, path: alias, is_derived: self.is_named(), ..sent })?;
             }
         }
         let Some(path) = preserved.map(decode_unreserved) else { return Ok(()) };
-        check(JudgedPath { rule, scope, path: &path, original: &path })?;
-        self.of_other_path(&path, scope, alias, check)
+        check(JudgedPath { path: &path, original: &path, ..sent })?;
+        self.of_other_path(&path, scope, alias, |judged| {
+            check(JudgedPath { is_derived: judged.rule != rule && self.is_named(), ..judged })
+        })
     }
 
     /// Checks a path other than the one that the client sent, such as a rewritten one. If the
@@ -85,13 +91,12 @@ impl JudgedPaths<'_> {
     ) -> Result<(), ProxyError> {
         let own = self.rule;
         let mut check_rules = |path: &[u8]| {
-            check(JudgedPath { rule: own, scope: Scope::NamingPath, path, original })?;
+            let judged = |rule, scope| JudgedPath { rule, scope, path, original, is_derived: true };
+            check(judged(own, Scope::NamingPath))?;
             match self.rule_of(path) {
-                Some(rule) if rule == own => {
-                    check(JudgedPath { rule, scope: own_scope, path, original })
-                }
+                Some(rule) if rule == own => check(judged(rule, own_scope)),
                 Some(rule) if self.served.share_backend(own, rule) => {
-                    check(JudgedPath { rule, scope: Scope::All, path, original })
+                    check(judged(rule, Scope::All))
                 }
                 _ => Ok(()),
             }
@@ -103,34 +108,18 @@ impl JudgedPaths<'_> {
         })
     }
 
-    /// Checks the result of a rewrite. With `ownPoliciesOnly`, the policies of other rules do not
-    /// apply.
+    /// Checks the result of a rewrite.
     pub(in crate::proxy) fn of_rewritten_path(
         &self,
         path: &[u8],
         alias: &mut Vec<u8>,
-        mut check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
+        check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
-        if !self.has_own_policies_only() {
-            return self.of_other_path(path, Scope::All, alias, check);
-        }
-        let (rule, scope, original) = (self.rule, Scope::All, path);
-        check(JudgedPath { rule, scope, path, original })?;
-        Alias::of(path).iter().try_for_each(|reading| {
-            reading.write(path, alias);
-            check(JudgedPath { rule, scope, path: alias, original })
-        })
+        self.of_other_path(path, Scope::All, alias, check)
     }
 
-    pub(in crate::proxy) fn has_own_policies_only(&self) -> bool {
-        self.served.options(self.rule).is_some_and(|it| it.has_own_policies_only)
-    }
-
-    /// Whether the policies of other rules do not apply to the path's aliases. They have judged those
-    /// before the request was handed to this named rule.
-    fn skips_other_rules(&self) -> bool {
-        let options = self.served.options(self.rule);
-        options.is_some_and(|it| it.has_own_policies_only && it.visibility == Visibility::Named)
+    fn is_named(&self) -> bool {
+        self.served.options(self.rule).is_some_and(|it| it.visibility == Visibility::Named)
     }
 
     /// The rule that the request would match with another path.
@@ -154,11 +143,11 @@ fn decode_unreserved(mut path: &[u8]) -> Vec<u8> {
 }
 
 impl ActiveConfig {
-    /// Whether the paths of `rule` are internal, and hidden from the requests of the rule `from`.
-    pub(in crate::proxy) fn hides(&self, rule: RuleId, from: RuleId) -> bool {
-        let is_internal =
-            |rule| self.options(rule).is_some_and(|it| it.visibility == Visibility::Internal);
-        is_internal(rule) && !is_internal(from)
+    /// Whether a path belongs to an internal rule, and is hidden from the requests of the rule `from`.
+    pub(in crate::proxy) fn hides(&self, judged: &JudgedPath<'_>, from: RuleId) -> bool {
+        let internal = |rule| self.options(rule).filter(|it| it.visibility == Visibility::Internal);
+        internal(judged.rule).is_some_and(|it| !(judged.is_derived && it.is_client_path_only))
+            && internal(from).is_none()
     }
 
     /// Whether two rules may serve the same resources, so that one could be used to bypass the

@@ -16,6 +16,8 @@ pub struct Auth {
     pub policy: String,
     /// Whether requests without credentials pass anonymously.
     pub is_optional: bool,
+    /// Whether the rewrites of rules without this policy may lead to the paths that it protects.
+    pub is_client_path_only: bool,
     /// The settings of JWT bearer authentication.
     pub jwt: Option<Jwt>,
     /// The settings of API key authentication.

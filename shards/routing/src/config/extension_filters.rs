@@ -161,6 +161,9 @@ pub struct RegexRewrite {
     pub keeps_query: bool,
     /// Whether all matches are replaced, and not only the first one.
     pub replaces_all: bool,
+    /// Whether the replacement ends with a `${request.uri}` whose query becomes the new query,
+    /// instead of being encoded into the path.
+    pub splits_request_uri: bool,
     /// If set, the client is redirected to the rewritten URL with this status, instead of the
     /// request being forwarded.
     pub redirect: Option<u16>,
@@ -182,8 +185,8 @@ pub struct RequestOptions {
     pub visibility: Visibility,
     /// Whether a backend's response with `X-Accel-Redirect` routes the request again.
     pub follows_accel_redirect: bool,
-    /// Whether the results of the rule's rewrites are exempt from the policies of other rules.
-    pub has_own_policies_only: bool,
+    /// Whether the rewrites of other rules may lead to the paths of this rule, if it is internal.
+    pub is_client_path_only: bool,
     /// If set, request bodies are read before a backend is chosen.
     pub buffering: Option<BodyBuffering>,
 }

@@ -169,6 +169,12 @@ pub(super) static KIND: Kind = Kind {
                 FieldType::Bool,
                 "Lets requests without credentials pass anonymously. Wrong credentials are still rejected.",
             ),
+            with_default(
+                "clientPathOnly",
+                "false",
+                FieldType::Bool,
+                "Lets the rewrites of rules without this policy lead to the paths that it protects.",
+            ),
         ]),
         "The specification.",
     )],

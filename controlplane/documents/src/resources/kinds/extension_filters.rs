@@ -198,6 +198,12 @@ static REGEX_REWRITE_FIELDS: &[Field] = &[
         FieldType::Bool,
         "Whether all matches are replaced, and not only the first one.",
     ),
+    with_default(
+        "splitRequestURI",
+        "false",
+        FieldType::Bool,
+        "Whether the query of a ${request.uri} that ends the new path stays a query, and is not encoded into the path.",
+    ),
     optional(
         "redirect",
         FieldType::Whole { least: 301, max: 308 },
@@ -257,10 +263,10 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "Whether a response of the rule's backends with X-Accel-Redirect routes the request again.",
     ),
     with_default(
-        "ownPoliciesOnly",
+        "clientPathOnly",
         "false",
         FieldType::Bool,
-        "Whether the results of the rule's rewrites are exempt from the policies of other rules.",
+        "Whether the rewrites of other rules may lead to the paths of this rule, although it is Internal.",
     ),
     optional(
         "bufferBody",

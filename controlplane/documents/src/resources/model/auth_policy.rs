@@ -72,6 +72,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Aut
     let auth = Auth {
         policy: id.to_string(),
         is_optional: is_true(spec, "optional"),
+        is_client_path_only: is_true(spec, "clientPathOnly"),
         jwt: spec.get("jwt").and_then(|node| read_jwt(node, reader)),
         api_key: spec.get("apiKey").map(|node| {
             reject_reserved("spec.apiKey.header", node.get("header"), reader);

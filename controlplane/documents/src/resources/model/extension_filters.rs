@@ -8,7 +8,7 @@ use routing::config::extension_filters::{
 use routing::config::filters::Filter;
 use routing::config::reroute_filters::Visibility;
 use routing::config::route_path;
-use routing::config::template::Template;
+use routing::config::template::{Part, Template, Variable};
 use routing::route::rewrite::CapturePattern;
 
 use super::filters::{self, check_name, is_true, redirect_status, statuses, text, texts};
@@ -36,11 +36,6 @@ pub(super) fn read_document(
     reader: &mut ModelReader<'_>,
 ) -> Option<HttpFilter> {
     let filter = filters::filter("spec", document.get("spec")?, &[], reader)?;
-    // In Kubernetes, the authors of a route need not be those of its policies.
-    if matches!(&filter, Filter::RequestOptions(it) if it.has_own_policies_only) {
-        let text = "spec.requestOptions.ownPoliciesOnly: not in an HTTPFilter; use clientPathOnly";
-        reader.error(document.at, text);
-    }
     Some(HttpFilter { id, filter })
 }
 
@@ -75,7 +70,7 @@ pub(super) fn read(
                 _ => Visibility::Public,
             },
             follows_accel_redirect: is_true(node, "accelRedirect"),
-            has_own_policies_only: is_true(node, "ownPoliciesOnly"),
+            is_client_path_only: is_true(node, "clientPathOnly"),
             buffering: node.get("bufferBody").map(|it| buffering(path, it, reader)),
         }),
         "reroute" => Filter::Reroute(reroute_filters::reroute(path, node, reader)?),
@@ -229,8 +224,20 @@ fn regex_rewrite(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Optio
     if replaces_all && replacement.is_url() {
         fail("a URL cannot replace all matches".into());
     }
+    let splits_request_uri = is_true(node, "splitRequestURI");
+    if splits_request_uri && replacement.0.last() != Some(&Part::Variable(Variable::RequestUri)) {
+        fail("splitRequestURI needs ${request.uri} at the end of the path".into());
+    }
     let (pattern, keeps_query) = (pattern.text()?.to_owned(), kept.len() == whole.len());
-    Some(RegexRewrite { pattern, replacement, query, keeps_query, replaces_all, redirect })
+    Some(RegexRewrite {
+        pattern,
+        replacement,
+        query,
+        keeps_query,
+        replaces_all,
+        splits_request_uri,
+        redirect,
+    })
 }
 
 fn static_files(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option<StaticFiles> {

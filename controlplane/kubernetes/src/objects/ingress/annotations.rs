@@ -153,9 +153,15 @@ impl<'a> Annotations<'a> {
         names.filter(|name| (HOSTNAME.accepts)(name)).collect()
     }
 
+    /// The target of the redirect from `/`: a path, which may have a query and a fragment.
     pub(super) fn app_root(&self) -> Option<String> {
-        let is_valid = |path: &&str| *path != "/" && (REPLACED_PATH.accepts)(path);
-        self.parse("app-root", "a path", |path| Some(path).filter(is_valid).map(String::from))
+        let is_valid = |target: &&str| {
+            let (path, rest) = target.split_at(target.find(['?', '#']).unwrap_or(target.len()));
+            *target != "/"
+                && (REPLACED_PATH.accepts)(path)
+                && rest.bytes().all(|byte| byte.is_ascii_graphic() && !b"$\\".contains(&byte))
+        };
+        self.parse("app-root", "a path", |target| Some(target).filter(is_valid).map(String::from))
     }
 
     pub(super) fn transport(&self) -> BackendTransport {

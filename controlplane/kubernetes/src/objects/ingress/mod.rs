@@ -52,7 +52,7 @@ pub(crate) struct Ingress {
     /// The maximum silence of a backend, if an annotation sets one.
     pub(crate) response_timeout: Option<Nanos>,
     pub(crate) canary: Option<Canary>,
-    /// The path to which requests for `/` are redirected.
+    /// The path, with any query and fragment, to which requests for `/` are redirected.
     pub(crate) app_root: Option<String>,
     /// The problems of the Ingress, which are reported as Kubernetes Events.
     pub(crate) warnings: Vec<Problem>,

@@ -41,6 +41,9 @@ pub(super) fn route_rule(
         let mut rewrite = json!({"pattern": format!("(?is)^(?:{start}).*"), "replacement": target});
         if is_url {
             rewrite["redirect"] = 302.into();
+            if target.split('?').next().is_some_and(|it| it.ends_with("${request.uri}")) {
+                rewrite["splitRequestURI"] = true.into();
+            }
         }
         filters.push(filter("RegexRewrite", "regexRewrite", rewrite));
     }
