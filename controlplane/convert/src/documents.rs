@@ -47,7 +47,13 @@ pub(super) fn write(mut conversion: Conversion) -> String {
         let mut candidates =
             [base.to_owned()].into_iter().chain((2..).map(|n| format!("{base}-{n}")));
         let name = candidates.find(|it| names.insert(it.clone())).unwrap_or_default();
-        write_route(&mut text, (&name, &route), &mut services, &mut policies);
+        write_route(
+            &mut text,
+            (&name, &route),
+            conversion.keeps_escapes,
+            &mut services,
+            &mut policies,
+        );
     }
     share_long_filters(&mut text);
     services.write(&mut text);
@@ -195,6 +201,7 @@ fn routes(conversion: &Conversion) -> Vec<Route<'_>> {
 fn write_route<'a>(
     out: &mut String,
     (name, route): (&str, &Route<'a>),
+    keeps_escapes: bool,
     services: &mut Services,
     policies: &mut Policies<'a>,
 ) {
@@ -222,7 +229,7 @@ fn write_route<'a>(
             Some(matches) => writeln!(out, "  - matches: {matches}"),
             None => writeln!(out, "  - name: {rule}"),
         };
-        let filters = filters(action, matches.is_none());
+        let filters = filters(action, matches.is_none(), keeps_escapes);
         *out += if filters.is_empty() { "" } else { "    filters:\n" };
         filters.iter().for_each(|filter| *out += &format!("    - {filter}\n"));
         if let Handler::Proxy(backend) = &action.handler {

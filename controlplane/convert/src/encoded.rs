@@ -1,8 +1,7 @@
 //! Translates texts and regular expressions for decoded paths, which nginx and Caddy match, into
 //! regular expressions for the percent-encoded paths that routes match.
 //!
-//! Encoded and repeated slashes are not handled here: AccessPolicies and
-//! [`with_slash_aliases`](super::regex::with_slash_aliases) cover them.
+//! Encoded and repeated slashes are not handled here: each rule has `decodePath`.
 
 use std::cell::RefCell;
 use std::collections::HashMap;

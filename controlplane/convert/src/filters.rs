@@ -10,7 +10,7 @@ use super::model::{Action, Cache, Compression, Files, Handler, HeaderChange, Hea
 use super::path_change::{ANY_PATH, PathChange};
 use super::path_set::{encode, escape};
 use super::steps::{ErrorRoute, ErrorRoutes, ErrorStatus, Found, Step, Target, TryFiles};
-use super::text::{REQUEST_URI, Template, header_text, syntax, url_text};
+use super::text::{REQUEST_URI, Template, header_text, syntax, tests_target, url_text};
 use super::yaml::{filled, filter, flag, list, map, numbers, quoted, texts};
 
 type Fields = Vec<(&'static str, Option<String>)>;
@@ -120,7 +120,19 @@ fn static_files(files: &Files) -> Option<String> {
     filter("StaticFiles", map(root(&files.root).into_iter().chain(settings)))
 }
 
-fn request_options(action: &Action, is_named: bool) -> Option<String> {
+/// Both servers match decoded paths. With `keeps_escapes`, a backend must still get the escapes
+/// after a rewrite, unless a condition needs the decoded path.
+fn path_decoding(action: &Action, keeps_escapes: bool) -> &'static str {
+    let may_reach_backend = matches!(action.handler, Handler::Proxy(_) | Handler::Reroute(_));
+    let tests_path =
+        |step: &Step| matches!(step, Step::Jump(when, _) if when.iter().any(tests_target));
+    match keeps_escapes && may_reach_backend && !action.steps.iter().any(tests_path) {
+        true => "ForMatching",
+        false => "Always",
+    }
+}
+
+fn request_options(action: &Action, is_named: bool, keeps_escapes: bool) -> Option<String> {
     let (options, has_backend) = (&action.options, matches!(action.handler, Handler::Proxy(_)));
     let is_rewritten = action.steps.iter().any(Step::changes_path);
     let visibility =
@@ -128,6 +140,7 @@ fn request_options(action: &Action, is_named: bool) -> Option<String> {
     let settings = map([
         ("visibility", visibility.map(String::from)),
         ("maxBodySize", options.max_body_bytes.filter(|_| !is_named).map(|it| it.to_string())),
+        ("decodePath", Some(path_decoding(action, keeps_escapes).into())),
         // Both servers forward a path that they do not change as it was sent.
         ("preservePath", flag(has_backend && !is_rewritten)),
         // As in the policies: a rewrite that keeps its location can lead to any path.
@@ -148,10 +161,14 @@ fn compression(it: &Compression) -> Option<String> {
     filter("Compression", map(settings))
 }
 
-fn cache(Cache { default_ttl }: &Cache) -> Option<String> {
-    let Some((seconds, statuses)) = default_ttl else { return Some("{type: Cache}".into()) };
-    let ttl = format!("{}h{}s", (seconds / 3_600).min(99_999), seconds % 3_600);
-    filter("Cache", map([("defaultTTL", Some(ttl)), ("defaultTTLStatuses", numbers(statuses))]))
+fn cache(Cache { default_ttl, uncacheable_headers }: &Cache) -> Option<String> {
+    let ttl = |seconds: u64| format!("{}h{}s", (seconds / 3_600).min(99_999), seconds % 3_600);
+    let settings = map([
+        ("defaultTTL", default_ttl.as_ref().map(|(seconds, _)| ttl(*seconds))),
+        ("defaultTTLStatuses", default_ttl.as_ref().and_then(|(_, statuses)| numbers(statuses))),
+        ("uncacheableHeaders", texts(uncacheable_headers)),
+    ]);
+    filter("Cache", settings).or_else(|| Some("{type: Cache}".into()))
 }
 
 /// The filter of a handler. It may move changes to or from the headers of the response.
@@ -197,11 +214,11 @@ fn handler(handler: &Handler, response: &mut Headers) -> Option<String> {
 }
 
 /// The filters of an action, in the order in which they must run.
-pub(super) fn filters(action: &Action, is_named: bool) -> Vec<String> {
+pub(super) fn filters(action: &Action, is_named: bool, keeps_escapes: bool) -> Vec<String> {
     let (mut response, unchanged) = (action.response_headers.clone(), Headers::default());
     let has_backend = matches!(action.handler, Handler::Proxy(_));
     let last = handler(&action.handler, &mut response);
-    let mut all = vec![request_options(action, is_named)];
+    let mut all = vec![request_options(action, is_named, keeps_escapes)];
     let request = if has_backend { &action.request_headers } else { &unchanged };
     all.extend(header_filters::filters(request, &response));
     all.push(action.compression.as_ref().and_then(compression));

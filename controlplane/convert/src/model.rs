@@ -31,6 +31,8 @@ pub(super) struct Conversion {
     pub(super) response_timeout: u64,
     /// Whether a WebSocket may be silent for any time.
     pub(super) has_endless_tunnels: bool,
+    /// Whether rewrites keep the escapes of a path, as in Caddy. nginx decodes them.
+    pub(super) keeps_escapes: bool,
 }
 
 /// The routing rules for one host on one port.
@@ -131,6 +133,8 @@ pub(super) struct ForwardAuth {
 pub(super) struct Cache {
     /// The lifetime in seconds of responses that name none, and the statuses that get it.
     pub(super) default_ttl: Option<(u64, Vec<u16>)>,
+    /// The response headers that keep a response out of the cache.
+    pub(super) uncacheable_headers: Vec<&'static str>,
 }
 
 /// Rules that allow or deny clients by their address.

@@ -390,10 +390,10 @@ fn has_web_options(filter: &Value) -> bool {
         "directoryStatus",
     ];
     has_any(filter, &["headerRules"])
-        || has_any(&filter["requestOptions"], &["bufferBody", "clientPathOnly"])
+        || has_any(&filter["requestOptions"], &["bufferBody", "clientPathOnly", "decodePath"])
         || has_any(&filter["regexRewrite"], &["splitRequestURI"])
         || has_any(&filter["staticFiles"], &OF_FILES)
-        || has_any(&filter["cache"], &["defaultTTLStatuses"])
+        || has_any(&filter["cache"], &["defaultTTLStatuses", "uncacheableHeaders"])
 }
 
 fn reroutes(filter: &Value) -> bool {

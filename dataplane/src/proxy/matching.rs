@@ -108,14 +108,21 @@ impl Matcher<'_> {
     /// its listener has no routes.
     #[inline]
     pub(super) fn find_rule<'a>(
-        self,
+        mut self,
         &incoming: &Incoming<'a>,
         buffer: &'a mut Vec<u8>,
     ) -> Result<Option<Routed<'a>>, ProxyError> {
         let (Incoming { peer, bytes, head, .. }, served) = (incoming, self.served);
         let received = head.target.path(bytes);
         let checked = if self.is_lenient { http::path::validate(received) } else { Ok(()) };
-        let normalized = checked.and_then(|()| http::path::routable(received, buffer));
+        let is_decoded = served.may_decode(received, self.exchange.trail())
+            && checked.is_ok()
+            && peer.direction.is_none()
+            && self.decode_path(&incoming, buffer).map_err(ProxyError::Malformed)?;
+        let normalized = match is_decoded {
+            true => Ok(&buffer[..]),
+            false => checked.and_then(|()| http::path::routable(received, buffer)),
+        };
         let path = match normalized {
             Ok(path) => path,
             Err(_) if peer.direction.is_some() => received,
@@ -143,7 +150,16 @@ impl Matcher<'_> {
             None => (served.find_rule(port, &query, &headers))
                 .map_err(|reason| ProxyError::of_no_route(reason, &served.config))?,
         };
-        let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
+        let is_irregular = match is_decoded {
+            // Decoding alone does not change the spelling that the backend gets.
+            true => {
+                let text = &mut self.scratch.text;
+                let is_normal = http::path::routable(received, text).is_ok_and(|it| it == received);
+                text.clear();
+                !is_normal
+            }
+            false => normalized.is_err() || path.as_ptr() != received.as_ptr(),
+        };
         let is_preserved =
             || normalized.is_ok() && served.options(found.rule).is_some_and(|it| it.preserves_path);
         let is_path_normalized =
@@ -162,5 +178,29 @@ impl Matcher<'_> {
             rule: found.rule,
             is_rerouted,
         }))
+    }
+
+    /// Returns whether the request is handled under its decoded path, which is then in `buffer`.
+    #[cold]
+    fn decode_path(
+        &mut self,
+        &Incoming { peer, bytes, head, .. }: &Incoming<'_>,
+        buffer: &mut Vec<u8>,
+    ) -> Result<bool, http::ParseError> {
+        let (served, trail) = (self.served, self.exchange.trail());
+        let port = served.ports.get(usize::from(peer.listener)).copied().flatten();
+        let Some(port) = port else { return Ok(false) };
+        let Scratch { fields, text, .. } = &mut *self.scratch;
+        let client_target = trail.and_then(Trail::client_target);
+        let headers = Forwarded { bytes, head, fields, client_target };
+        let rule_of = |path: &[u8]| {
+            let query = head.target.query.map_or(&b""[..], |query| query.of(bytes));
+            let (host, method) = (head.host.of(bytes), head.name.of(bytes));
+            let request = route::Request { host, path, query, method };
+            served.rule_of(trail, port, &request, &headers)
+        };
+        let is_decoded = served.decode_path(head.target.path(bytes), rule_of, text, buffer);
+        text.clear();
+        is_decoded
     }
 }

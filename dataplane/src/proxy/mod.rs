@@ -25,6 +25,7 @@ mod buffers;
 mod cache;
 mod date;
 mod dead_peers;
+mod decoded_path;
 mod downstream;
 mod error;
 mod error_response;

@@ -131,6 +131,7 @@ fn redirects_as_a_snippet_says(api: &ApiServer) {
     });
     assert_eq!(location("moved.test/old/dav?a=1"), "http://moved.test/remote.php");
     assert_eq!(location("moved.test/old//dav"), "http://moved.test/remote.php");
+    assert_eq!(location("moved.test//old%2Fdav"), "http://moved.test/remote.php");
     add_ingress(api, "app", ("/", "a"), &["app-root=/#/home"]);
     await_result("app-root", "http://app.test/#/home", || location("app.test/?a=1"));
 }

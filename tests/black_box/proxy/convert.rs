@@ -121,9 +121,21 @@ fn no_argument_is_ignored_without_a_message() {
         ("nginx", "error_page 304 /a;", "not converted: the status 304"),
         (
             "nginx",
-            "location / { proxy_pass http://a; proxy_cache b; proxy_ignore_headers Vary; }",
-            "not converted: the cache still obeys",
+            "location / { proxy_pass http://a; proxy_cache b; proxy_ignore_headers Expires; }",
+            "not converted: the cache always obeys",
         ),
+        (
+            "nginx",
+            "location / { proxy_pass http://a; proxy_cache b; proxy_no_cache $http_authorization; }",
+            "proxy_no_cache: not converted",
+        ),
+        (
+            "nginx",
+            "location /a { internal; root /srv; add_header X-A $upstream_http_a; }",
+            "not converted: after X-Accel-Redirect",
+        ),
+        ("caddy", "request_header -X-*", "its requests are denied"),
+        ("caddy", "respond 200\n}\n:80/admin* {\nrespond 403", "its requests are denied"),
         ("caddy", "encode gzip lz4", "not converted: the argument lz4"),
         ("caddy", "encode {\ngzip 9\n}", "note: gzip: 9 is left out"),
         ("caddy", "header {\ndefer\nmatch status 200\n}", "match: not converted"),

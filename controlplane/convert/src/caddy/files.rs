@@ -1,6 +1,6 @@
 //! Converts `file_server`, `try_files` and the matcher `file`.
 
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 
 use super::Converter;
 use super::directives::{State, Step};
@@ -13,6 +13,18 @@ use crate::report::{Directive, Unsupported, unsupported};
 use crate::steps::{Found, Step as Filter, Target, TryFiles};
 use crate::text::Part;
 
+/// Makes `path` absolute, and resolves its `..` without following links, as Caddy does.
+fn cleaned(path: &str) -> PathBuf {
+    let mut cleaned = PathBuf::new();
+    for component in Path::new(&absolute(Path::new(""), path)).components() {
+        match component {
+            Component::ParentDir => _ = cleaned.pop(),
+            other => cleaned.push(other),
+        }
+    }
+    cleaned
+}
+
 /// Translates an argument of `hide` into entries of the field `hide`.
 fn hidden(pattern: &str, root: &str) -> Result<Vec<String>, Unsupported> {
     let stars = pattern.matches('*').count();
@@ -24,11 +36,8 @@ fn hidden(pattern: &str, root: &str) -> Result<Vec<String>, Unsupported> {
         let empty = Some(pattern.replace('*', "")).filter(|it| stars > 0 && !it.is_empty());
         return Ok([pattern.into()].into_iter().chain(empty).collect());
     }
-    let (file, root) = (absolute(Path::new(""), pattern), absolute(Path::new(""), root));
-    let below = Path::new(&file)
-        .strip_prefix(&root)
-        .ok()
-        .or(Path::new(&root).starts_with(&file).then_some(Path::new("")));
+    let (file, root) = (cleaned(pattern), cleaned(root));
+    let below = file.strip_prefix(&root).ok().or(root.starts_with(&file).then_some(Path::new("")));
     Ok(below.map(|path| format!("/{}", path.display())).into_iter().collect())
 }
 
@@ -158,9 +167,9 @@ fn index_steps(files: &Files, state: &State<'_>) -> Vec<Filter> {
         pattern: Some(format!("^(?:{})/?$", state.directories.join("|"))),
         ..TryFiles::of_path(&files.root, &index, Found::Rewrite)
     });
-    // Without a file, neither the method nor a missing slash matters.
+    // Without a file, neither the method nor a missing slash matters, and an error keeps its status.
     let existing = TryFiles {
-        otherwise: Some(Target::Status(404)),
+        otherwise: Some(Target::Status(state.error.unwrap_or(404))),
         ..TryFiles::of_path(&files.root, &[&[String::new()], &index[..]].concat(), Found::Continue)
     };
     rewritten.into_iter().chain([existing]).map(Filter::TryFiles).collect()

@@ -3,6 +3,7 @@
 use super::Converter;
 use super::auth::basic_auth;
 use super::directives::State;
+use super::headers::removes_by_wildcard;
 use super::paths::{path_change, redirect};
 use crate::model::{Action, Backend, Compression, Handler, HeaderChange};
 use crate::report::{Directive, Unsupported, unsupported};
@@ -71,6 +72,13 @@ impl Converter<'_> {
     ) -> Option<Action> {
         let failed =
             |status| Some(Action { handler: Handler::status(status), ..Action::default() });
+        let own = (directive.name == "request_header").then_some((directive, args.to_vec()));
+        let options = directive.children("header_up").map(|it| (it, it.args()));
+        let mut header_lines = own.into_iter().chain(options);
+        if let Some((line, _)) = header_lines.find(|(_, words)| removes_by_wildcard(words)) {
+            self.report.error(line, "headers can only be removed by name; its requests are denied");
+            return failed(403);
+        }
         let handled = match &*directive.name {
             "reverse_proxy" => self.reverse_proxy(directive, args, state),
             "file_server" => self.file_server(directive, args, state),

@@ -11,6 +11,12 @@ use crate::path_set::escape;
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::text::{Input, Part, Test, Text, Variable, When, found_in};
 
+/// Whether a line removes request headers by a wildcard. The backend may trust these, and they
+/// cannot be removed, so the requests are denied.
+pub(super) fn removes_by_wildcard(words: &[&str]) -> bool {
+    matches!(words, [name] if name.starts_with('-') && name.contains('*'))
+}
+
 impl State<'_> {
     /// Parses a line that sets or removes a request header. An empty value removes it.
     pub(super) fn request_header_line(
@@ -29,8 +35,20 @@ impl State<'_> {
     }
 
     pub(super) fn request_header(&mut self, words: &[impl AsRef<str>]) -> Result<(), Unsupported> {
-        let (name, value) = self.request_header_line(words)?;
-        self.action.request_headers.set_in_request(&name, Ok(vec![(Vec::new(), value)]))
+        match (self.request_header_line(words), words) {
+            (Ok((name, value)), _) => {
+                self.action.request_headers.set_in_request(&name, Ok(vec![(Vec::new(), value)]))
+            }
+            // The backend may trust the header, so the client's is removed.
+            (Err(reason), [name, _]) if !name.as_ref().starts_with(['-', '?', '+']) => {
+                let name = name.as_ref().trim_end_matches(':');
+                self.action
+                    .request_headers
+                    .set_in_request(name, Err(reason.clone()))
+                    .and(Err(reason))
+            }
+            (Err(reason), _) => Err(reason),
+        }
     }
 
     /// Applies one line of Caddy's `header` directive. With `is_deferred`, the change also applies

@@ -241,6 +241,9 @@ impl State<'_> {
         if let Some(path) = paths.iter().find(|it| it.contains('{')) {
             return unsupported(format!("{path} has a placeholder"));
         }
+        if let Some(path) = paths.iter().find(|it| it.contains("//")) {
+            return unsupported(format!("{path} has repeated slashes, which count as one"));
+        }
         let regexes = paths.iter().map(|it| path_regex(it)).collect::<Result<Vec<_>, _>>()?;
         let on_any = |regexes: &[String]| self.on_path(&format!("(?i:{})", regexes.join("|")));
         let written = match paths {

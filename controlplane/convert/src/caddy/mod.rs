@@ -116,13 +116,47 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     let (output, steps, named) = Default::default();
     let mut converter = Converter { report, output, steps, options, path, named };
     global.iter().flat_map(|it| &it.block).for_each(|option| converter.global_option(option));
+    deny_sites_with_paths(&mut blocks);
     let addresses: Vec<_> = blocks.iter().flat_map(|block| converter.addresses(block)).collect();
     let bound: Vec<_> = addresses.iter().flat_map(|it| converter.bind(it.block)).collect();
     converter.output.borrow_mut().bind = common_address(&bound);
+    converter.output.borrow_mut().keeps_escapes = true;
     converter.convert_sites(&addresses);
     let directives = blocks.iter().flat_map(|site| &site.block);
     global.iter().chain(directives).for_each(|it| audit::audit(it, report));
     Ok(converter.output.into_inner())
+}
+
+/// Makes each site deny the paths that another block names in its address, if that block may reject
+/// requests. Such a block is left out, so the site of its host would serve them.
+fn deny_sites_with_paths(blocks: &mut [Directive]) {
+    let addresses = |block: &Directive| -> Vec<(String, String)> {
+        let words = [&block.name].into_iter().chain(&block.args).flat_map(|it| it.split(','));
+        let split = |text: &str| {
+            let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
+            let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+            (host.split(':').next().unwrap_or_default().to_ascii_lowercase(), path.to_owned())
+        };
+        words.map(split).collect()
+    };
+    let guards = blocks.iter().filter(|block| block.block.iter().any(order::may_reject));
+    let guarded: Vec<_> = guards
+        .flat_map(|block| addresses(block).into_iter().map(|it| (it, block.line.clone())))
+        .filter(|((_, path), _)| path.len() > 1)
+        .collect();
+    for ((host, path), line) in guarded {
+        // Like any unknown directive, it runs first, is reported, and denies the paths that it matches.
+        let name = "site_path".into();
+        let denial = Directive { line, name, args: vec![path], block: Vec::new() };
+        let may_serve = |block: &&mut Directive| {
+            addresses(block)
+                .iter()
+                .any(|(own, _)| *own == host || own.is_empty() || own.contains('*'))
+        };
+        for site in blocks.iter_mut().filter(may_serve) {
+            site.block.insert(0, denial.clone());
+        }
+    }
 }
 
 /// The address of a site without `bind`, which has both families if this machine has IPv6.
@@ -221,7 +255,7 @@ impl Converter<'_> {
             || !matches!(scheme, None | Some("http" | "https"))
         {
             return unsupported(format!(
-                "{text} is no address without a path; set the environment variables that it has"
+                "{text} is no address without a path; use handle for a path, and set any environment variables"
             ));
         }
         if is_any && host.len() > 1 {

@@ -1,5 +1,7 @@
 //! Converts `auth_basic` and `auth_request`.
 
+use std::collections::BTreeSet;
+
 use documents::nginx::header_name;
 use documents::resources::model::FRAMING_HEADERS;
 
@@ -69,17 +71,21 @@ impl Converter<'_> {
         let path = absolute(self.dir, &scope.constant(file.first())?);
         let text =
             includes::read(path.as_ref()).or_else(|it| unsupported(format!("{path}: {it}")))?;
-        let mut users: Vec<String> = Vec::new();
+        let (mut users, mut names) = (Vec::new(), BTreeSet::new());
         for line in text.lines().filter(|it| !it.starts_with('#')) {
             let mut fields = line.trim_end().split(':');
             let (Some(name), Some(hash)) = (fields.next(), fields.next()) else { continue };
+            // nginx reads only the first line of a user, and takes blanks for a part of the name.
+            if !names.insert(name) || name != name.trim() {
+                continue;
+            }
             if !["$apr1$", "$2a$", "$2b$", "$2y$"].iter().any(|it| hash.starts_with(it)) {
                 let name = name.escape_debug();
                 self.report.error(
                     file,
                     format!("{name} is left out, since the hash is not bcrypt or apr1"),
                 );
-            } else if users.iter().all(|it| it.split(':').next() != Some(name)) {
+            } else {
                 users.push(format!("{name}:{hash}"));
             }
         }

@@ -180,6 +180,11 @@ impl Converter<'_> {
             // Corelane appends to this header by default.
             if name.eq_ignore_ascii_case("x-forwarded-for") && value == "$proxy_add_x_forwarded_for"
             {
+                if scope.inherited(&["set_real_ip_from"]).is_empty() {
+                    let text = "X-Forwarded-For and -Proto of a client are replaced; behind a load \
+                        balancer, name it with --trusted-proxy";
+                    self.report.note(directive, text);
+                }
                 continue;
             }
             let value = scope.choice(&value.replace("$proxy_host", own_host));

@@ -146,6 +146,12 @@ impl Converter<'_> {
         let server = scope.server();
         let own = server.children("location").find(|it| it.first() == name);
         let own = own.ok_or_else(|| Unsupported(format!("there is no location {name}")))?;
+        let limit = self.max_body_bytes(&scope.of_server().enter(own));
+        if scope.location().is_some() && limit != self.max_body_bytes(scope) {
+            let text =
+                "chunked bodies have the client_max_body_size of the location that leads here";
+            self.report.note(own, text);
+        }
         let is_inherited =
             |it: &&Directive| is_named(it) || it.name != "location" && it.name != "set";
         let readers: Vec<_> = server.block.iter().filter(is_inherited).collect();

@@ -5,7 +5,7 @@ use routing::config::header_rules::HeaderAction;
 
 use super::Converter;
 use super::locations::{Kind, kind_of};
-use super::scope::{Scope, seconds};
+use super::scope::{Scope, seconds, variables_in};
 use super::script::absolute_url;
 use crate::headers::{only_value, rule};
 use crate::model::{Action, Handler, HeaderChange, Headers};
@@ -63,6 +63,15 @@ impl Converter<'_> {
             self.report.check(directive, expires(scope, directive, headers));
         }
         for directive in scope.inherited(&["add_header"]) {
+            let is_of_backend =
+                |it: &String| variables_in(it).any(|it| it.starts_with("upstream_http_"));
+            if scope.setting("internal").is_some()
+                && matches!(action.handler, Handler::Files(_))
+                && directive.args.iter().any(is_of_backend)
+            {
+                let reason = "after X-Accel-Redirect, the headers of the first response are empty";
+                self.report.error(directive, reason);
+            }
             self.report.check(directive, add_header(scope, directive, &action.handler, headers));
         }
         if let Some(directive) = scope.setting("charset").filter(|it| it.first() != "off") {

@@ -49,7 +49,7 @@ impl Converter<'_> {
         let key =
             scope.setting("proxy_cache_key").filter(|it| !variables_in(it.first()).all(is_of_url));
         // The filter never takes these requests from the cache.
-        let is_default = |it: &String| matches!(&**it, "$http_upgrade" | "$http_authorization");
+        let is_default = |it: &String| it == "$http_upgrade";
         let exceptions =
             ["proxy_no_cache", "proxy_cache_bypass"].map(|it| scope.inherited(&[it])).concat();
         if let Some(cause) =
@@ -59,13 +59,20 @@ impl Converter<'_> {
                 .error(cause, "the cache cannot tell requests apart in this way, so it is off");
             return None;
         }
-        for ignore in scope.inherited(&["proxy_ignore_headers"]) {
-            let mut names = ignore.args.iter().map(|it| it.to_ascii_lowercase());
-            if names.any(|it| !it.starts_with("x-accel-")) {
-                let reason = "the cache still obeys Cache-Control, Expires, Set-Cookie and Vary";
-                self.report.error(ignore, reason);
-            }
+        let ignoring = |name: &str| {
+            let mut all = scope.inherited(&["proxy_ignore_headers"]).into_iter();
+            all.find(|it| it.args.iter().any(|it| it.eq_ignore_ascii_case(name)))
+        };
+        if let Some(cause) = ignoring("Cache-Control").or_else(|| ignoring("Expires")) {
+            self.report.error(cause, "the cache always obeys the backend's lifetime, so it is off");
+            return None;
         }
+        if let Some(cause) = ignoring("Set-Cookie").or_else(|| ignoring("Vary")) {
+            self.report
+                .note(cause, "the cache still obeys Vary, and needs `public` beside Set-Cookie");
+        }
+        let mut uncacheable_headers = vec!["Set-Cookie", "X-Accel-Expires"];
+        uncacheable_headers.retain(|name| ignoring(name).is_none());
         let mut lifetimes: Vec<(u16, u64)> = Vec::new();
         for valid in scope.inherited(&["proxy_cache_valid"]) {
             let Some((time, codes)) = valid.args.split_last() else { continue };
@@ -89,10 +96,11 @@ impl Converter<'_> {
         // The filter has one lifetime, and a status with a shorter one must not get it.
         let default = lifetimes.iter().min_by_key(|(status, _)| *status).map(|(_, time)| *time);
         let statuses = |ttl| lifetimes.iter().filter(|it| it.1 >= ttl).map(|it| it.0).collect();
-        let text = "the cache is in memory, and stores only what RFC 9111 allows; \
+        let text = "the cache is in memory, and stores only what RFC 9111 allows, and nothing with X-Accel-Expires; \
             proxy_cache_valid does not apply to requests with cookies, and has one time";
         self.report.note(own, text);
-        Some(Cache { default_ttl: default.filter(|it| *it > 0).map(|ttl| (ttl, statuses(ttl))) })
+        let default_ttl = default.filter(|it| *it > 0).map(|ttl| (ttl, statuses(ttl)));
+        Some(Cache { default_ttl, uncacheable_headers })
     }
 
     fn compression(&self, scope: &Scope<'_>) -> Option<Compression> {
@@ -142,6 +150,10 @@ impl Converter<'_> {
                 self.report.error(directive, format!("the burst is limited to {}", u16::MAX));
                 u16::MAX
             });
+        if key.as_ref().is_some_and(|it| it.starts_with("header:")) {
+            let reason = "requests without the zone's header share one bucket, instead of passing";
+            self.report.error(directive, reason);
+        }
         let burst = u32::from(burst) + 1;
         self.report.note(
             directive,

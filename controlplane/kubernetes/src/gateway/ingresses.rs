@@ -6,7 +6,7 @@ use documents::compile::lay_out_rule;
 use documents::resources::model::{Id, RouteKind};
 use routing::config::access::Access;
 use routing::config::auth::Auth;
-use routing::config::extension_filters::{DirectResponse, RegexRewrite};
+use routing::config::extension_filters::{DirectResponse, PathDecoding, RegexRewrite};
 use routing::config::filters::{Filter, Filters, PathChange, Redirect};
 use routing::config::input::{self, Match, Path, Rule};
 use routing::config::template::{Part, Template, Variable};
@@ -252,6 +252,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             if self.has_nginx_headers {
                 rules.iter_mut().for_each(|rule| ingress_headers::add_defaults(rule, is_https));
             }
+            rules.iter_mut().for_each(match_decoded_paths);
             let route = input::Route {
                 name: ingress.object.id.to_string(),
                 created_us: Some(created_us),
@@ -441,4 +442,23 @@ fn app_root_redirect(root: &str) -> Rule {
     };
     let filters = Filters { list: vec![Filter::RegexRewrite(rewrite)], ..Filters::default() };
     Rule { matches, filters: Some(filters), ..Rule::default() }
+}
+
+/// Makes `//admin/x` and `/admin%2Fx` reach the rule of `/admin`, as in ingress-nginx. A rule whose
+/// path has such a spelling itself keeps its requests.
+fn match_decoded_paths(rule: &mut Rule) {
+    let is_spelled = |Match { path, .. }: &Match| match path {
+        Path::Exact(text) | Path::Prefix(text) | Path::StringPrefix(text) => {
+            text.contains("//") || text.contains('%')
+        }
+        Path::Pattern(_) | Path::FallbackPattern(_) => false,
+    };
+    if rule.matches.iter().any(is_spelled) {
+        return;
+    }
+    let list = &mut rule.filters.get_or_insert_default().list;
+    match list.iter_mut().find(|it| matches!(it, Filter::RequestOptions(_))) {
+        Some(Filter::RequestOptions(options)) => options.path_decoding = PathDecoding::ForMatching,
+        _ => list.extend(Filters::decoding(PathDecoding::ForMatching).list),
+    }
 }

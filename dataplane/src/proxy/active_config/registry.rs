@@ -12,6 +12,7 @@ use std::sync::atomic::AtomicBool;
 
 use routing::balance::{self, Health, Maglev};
 use routing::breaker::Breaker;
+use routing::config::extension_filters::PathDecoding;
 use routing::config::limits::{Plan, refill_rate};
 use routing::config::reroute_filters::Visibility;
 use routing::config::{BackendId, BackendView, Balance, CompiledConfig, LimitId, RuleId};
@@ -310,6 +311,8 @@ impl EndpointRegistry {
         let rule_plans = rule_plans(&config, inputs, (&members, &endpoints), &mut path_errors);
         let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
         let has_caches = filters.clone().any(|it| it.has_cache);
+        let has_path_decoding =
+            filters.clone().any(|it| it.options.path_decoding != PathDecoding::Never);
         let has_access_policies = filters.any(|it| {
             !it.access.is_empty()
                 || !it.auth.policies.is_empty()
@@ -337,6 +340,7 @@ impl EndpointRegistry {
             places,
             rule_plans,
             has_access_policies,
+            has_path_decoding,
             has_caches,
             patterns,
             rates,

@@ -159,12 +159,15 @@ impl ShardCache {
         arrival: Arrival,
     ) -> Result<NewResponse, NotStored> {
         let new_head = || NewHead::new(headers.1, head, headers.0, date);
+        let mut uncacheable = fetch.rule.config.uncacheable_headers.iter();
+        let is_excluded = uncacheable.any(|name| headers.has(name.as_bytes()));
         let is_about_stored = head.status == 304 || fetch.is_head;
         if let Some(Entry { object, .. }) = state.entry.as_deref().filter(|_| is_about_stored) {
             let merged = new_head().applied_to(object);
             let freshness = match confirmation(head, headers, object) {
                 Confirmation::Same if object.is_live() => {
                     Freshness::of(merged.status, merged.headers(), arrival)
+                        .filter(|_| !is_excluded)
                         .ok_or(NotStored::Uncacheable)
                 }
                 Confirmation::Same | Confirmation::Changed => Err(NotStored::Outdated),
@@ -189,7 +192,9 @@ impl ShardCache {
         }
         let len = match head.body {
             _ if is_from_other_backend => return Err(NotStored::Inconclusive),
-            _ if is_replaced || head.status == 101 => return Err(NotStored::Uncacheable),
+            _ if is_replaced || is_excluded || head.status == 101 => {
+                return Err(NotStored::Uncacheable);
+            }
             // The end of an HTTP/1 connection does not show that the body is complete.
             Framing::UntilClose if head.version != Version::Http2 => {
                 return Err(NotStored::Uncacheable);

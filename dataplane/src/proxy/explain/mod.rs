@@ -107,7 +107,8 @@ impl ActiveConfig {
         let (mut history, mut head) = (History::default(), request.head.to_vec());
         loop {
             let (request, mut path) = (ExplainedRequest { head: &head, ..*request }, Vec::new());
-            let next_head = Walk::new(self, &request, &mut path, &mut history)?.run();
+            let mut decoded = Vec::new();
+            let next_head = Walk::new(self, &request, &mut path, &mut history)?.run(&mut decoded);
             let Some(next_head) = next_head else { return Ok(history.explanation) };
             head = next_head;
         }
@@ -149,8 +150,12 @@ impl<'a> Walk<'a> {
     }
 
     /// Takes the request through one rule. Returns its new head if it is routed again.
-    fn run(&mut self) -> Option<Vec<u8>> {
-        let matched = self.choose_listener().and_then(|port| Ok((port, self.match_rule(port)?)));
+    /// `decoded` receives the path for a rule with `decodePath`.
+    fn run(&mut self, decoded: &'a mut Vec<u8>) -> Option<Vec<u8>> {
+        let matched = self.choose_listener().and_then(|port| {
+            self.decode_path(port, decoded)?;
+            Ok((port, self.match_rule(port)?))
+        });
         let (port, rule) = matched.inspect_err(|error| self.fail(*error)).ok()?;
         let mut filters = FilterRun::new(port, rule);
         let mut end = self.run_phases(port, &mut filters);
@@ -234,6 +239,21 @@ impl<'a> Walk<'a> {
         };
         self.step("listener", format!("{address}{remark}"));
         Ok(*self.history.port.insert(port))
+    }
+
+    fn decode_path(&mut self, port: PortId, out: &'a mut Vec<u8>) -> Result<(), ProxyError> {
+        let (served, trail) = (self.served, Some(&self.history.trail));
+        let received = self.head.target.path(self.request.head);
+        let rule_of = |path: &[u8]| {
+            served.rule_of(trail, port, &route::Request { path, ..self.query }, &self.headers())
+        };
+        if served.may_decode(received, trail)
+            && (served.decode_path(received, rule_of, &mut Vec::new(), out))
+                .map_err(ProxyError::Malformed)?
+        {
+            self.query.path = out;
+        }
+        Ok(())
     }
 
     fn match_rule(&mut self, port: PortId) -> Result<RuleId, ProxyError> {

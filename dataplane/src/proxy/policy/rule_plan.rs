@@ -7,7 +7,8 @@
 
 use std::sync::Arc;
 
-use routing::config::extension_filters::RequestOptions;
+use routing::config::extension_filters::{PathDecoding, RequestOptions};
+use routing::config::filters::Filters;
 use routing::config::{BackendId, RuleId, Timeouts};
 use shards::time::Nanos;
 
@@ -98,7 +99,12 @@ impl ActiveConfig {
     /// first.
     fn shortcut(&self, rule: RuleId) -> Option<(PreselectedBackend, bool)> {
         let view = self.config.rule(rule);
-        let has_filters = self.rule_plans[rule.0 as usize].filters.is_some();
+        // Matching has applied `decodePath` already.
+        let only_decodes = |decoding| {
+            decoding != PathDecoding::Never
+                && view.filters().is_some_and(|it| it == Filters::decoding(decoding))
+        };
+        let has_filters = self.options(rule).is_some_and(|it| !only_decodes(it.path_decoding));
         let mut backends = view.weights().filter(|(weight, _)| *weight > 0);
         let (Some((_, Some(backend))), None) = (backends.next(), backends.next()) else {
             return None;

@@ -91,6 +91,7 @@ impl Exchange {
         let is_redirect = plan.is_accel_redirect(fields, bytes);
         let has_routes = plan.error_routes().is_some_and(|it| it.0.includes_backend_errors);
         let payload = if self.is_bare_upgrade() { Payload::Kept } else { Payload::Get };
+        let has_no_body = self.has_no_body();
         let is_error = has_routes && self.plan_error(head.status, None, true).is_some();
         let state = self.routing.reroute.as_mut()?;
         // A folded value would add a line.
@@ -103,7 +104,10 @@ impl Exchange {
         } else if is_redirect && !is_error {
             let mut lines = fields.named(bytes, ACCEL_REDIRECT).map(|value| value.of(bytes));
             let only = lines.next().filter(|_| lines.next().is_none());
-            state.trail.plan_accel_step(only.unwrap_or_default(), payload);
+            let value = only.unwrap_or_default();
+            // As in nginx, a named rule gets the method, unless the body is gone.
+            let keeps_method = value.starts_with(b"@") && has_no_body;
+            state.trail.plan_accel_step(value, if keeps_method { Payload::Kept } else { payload });
             state.keep_only_cookies();
             state.inherit(&[SET_COOKIE], values);
             state.inherit(&ACCEL_HEADERS, values);
@@ -114,9 +118,13 @@ impl Exchange {
 
     /// Whether the request is a GET without a body that asks for an upgrade, as WebSockets do.
     fn is_bare_upgrade(&self) -> bool {
-        let (request, head) = (&self.request, &self.request.head);
-        let has_no_body = request.is_complete && request.body_bytes == 0 && !head.is_chunked;
-        head.wants_upgrade && head.method == Method::Get && has_no_body
+        let head = &self.request.head;
+        head.wants_upgrade && head.method == Method::Get && self.has_no_body()
+    }
+
+    fn has_no_body(&self) -> bool {
+        let request = &self.request;
+        request.is_complete && request.body_bytes == 0 && !request.head.is_chunked
     }
 
     /// `may_be_received` says whether a backend may have received the body that was read so far.

@@ -5,6 +5,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::filters::{Filter, Filters};
 use super::reroute_filters::Visibility;
 use super::template::Template;
 
@@ -41,6 +42,8 @@ pub struct Cache {
     pub default_ttl_ms: Option<u64>,
     /// The statuses that get `default_ttl_ms`. Empty for all that can be stored by default.
     pub default_ttl_statuses: Vec<u16>,
+    /// The response headers that keep a response out of the cache.
+    pub uncacheable_headers: Vec<String>,
     /// Maximum length of a stored body.
     pub max_object_bytes: u64,
     /// The query parameters that are not part of the cache key.
@@ -70,6 +73,7 @@ impl Default for Cache {
         Self {
             default_ttl_ms: None,
             default_ttl_statuses: Vec::new(),
+            uncacheable_headers: Vec::new(),
             max_object_bytes: 16 << 20,
             ignored_query: IgnoredQuery::Names(Vec::new()),
             ignores_removed_headers: false,
@@ -177,6 +181,8 @@ pub struct RequestOptions {
     pub max_body_bytes: Option<u64>,
     /// Whether the backend gets the path as it was received, instead of its normal form.
     pub preserves_path: bool,
+    /// Whether the rule matches paths with delimiters decoded and repeated slashes merged.
+    pub path_decoding: PathDecoding,
     /// Whether request headers with an underscore in their name are removed.
     pub drops_underscore_headers: bool,
     /// The query parameters whose values are not logged.
@@ -189,6 +195,28 @@ pub struct RequestOptions {
     pub is_client_path_only: bool,
     /// If set, request bodies are read before a backend is chosen.
     pub buffering: Option<BodyBuffering>,
+}
+
+/// When a rule sees a path with its delimiters decoded and repeated slashes merged, such as `/a/b`
+/// for `//a%2Fb`.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PathDecoding {
+    /// The rule sees only the normal form of RFC 3986.
+    #[default]
+    Never,
+    /// Only if the request would not match this rule otherwise.
+    ForMatching,
+    /// For each request.
+    Always,
+}
+
+impl Filters {
+    /// The filters of a rule that only has `decodePath`.
+    #[must_use]
+    pub fn decoding(path_decoding: PathDecoding) -> Self {
+        let options = RequestOptions { path_decoding, ..RequestOptions::default() };
+        Self { list: vec![Filter::RequestOptions(options)], ..Self::default() }
+    }
 }
 
 /// The limits for reading a request body in advance.

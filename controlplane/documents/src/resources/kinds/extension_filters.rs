@@ -76,6 +76,11 @@ static CACHE_FIELDS: &[Field] = &[
         FieldType::List { of: &FieldType::Whole { least: 200, max: 410 }, least: 1 },
         "Limits defaultTTL to these of the statuses 200, 203, 204, 300, 301, 308, 404 and 410.",
     ),
+    optional(
+        "uncacheableHeaders",
+        FieldType::List { of: &FieldType::Text(&HEADER), least: 1 },
+        "A response with one of these headers is not stored.",
+    ),
     with_default("maxObjectSize", "16mb", FieldType::Bytes, "Longer bodies are not stored."),
     with_default(
         "ignoreQuery",
@@ -238,6 +243,12 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "false",
         FieldType::Bool,
         "Whether backends get the path as the client sent it. Routes and policies still use its normal form.",
+    ),
+    with_default(
+        "decodePath",
+        "Never",
+        one_of(&["Never", "ForMatching", "Always"]),
+        "Whether the rule also matches a path after decoding its delimiters and merging its slashes, as nginx does. With Always, its filters always see that form.",
     ),
     with_default(
         "dropUnderscoreHeaders",

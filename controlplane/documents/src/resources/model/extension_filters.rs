@@ -3,7 +3,8 @@
 use base::time::Nanos;
 use routing::config::extension_filters::{
     BodyBuffering, Cache, Compression, DirectResponse, Encoding, ErrorPage, ErrorPages, FileAccess,
-    HeaderTemplate, IgnoredQuery, PageSource, RegexRewrite, RequestOptions, StaticFiles,
+    HeaderTemplate, IgnoredQuery, PageSource, PathDecoding, RegexRewrite, RequestOptions,
+    StaticFiles,
 };
 use routing::config::filters::Filter;
 use routing::config::reroute_filters::Visibility;
@@ -62,6 +63,11 @@ pub(super) fn read(
         "requestOptions" => Filter::RequestOptions(RequestOptions {
             max_body_bytes: size(node, "maxBodySize").map(|it| if it == 0 { u64::MAX } else { it }),
             preserves_path: is_true(node, "preservePath"),
+            path_decoding: match node.get("decodePath").and_then(Node::text) {
+                Some("ForMatching") => PathDecoding::ForMatching,
+                Some("Always") => PathDecoding::Always,
+                _ => PathDecoding::Never,
+            },
             drops_underscore_headers: is_true(node, "dropUnderscoreHeaders"),
             redacted_query: texts(node, "redactQuery"),
             visibility: match node.get("visibility").and_then(Node::text) {
@@ -114,6 +120,7 @@ fn cache(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Cache {
     Cache {
         default_ttl_ms: default_ttl.map(|it| it.0 / 1_000_000).filter(|ms| *ms > 0),
         default_ttl_statuses: statuses(node, "defaultTTLStatuses"),
+        uncacheable_headers: texts(node, "uncacheableHeaders"),
         max_object_bytes: size(node, "maxObjectSize").unwrap_or(cache.max_object_bytes),
         ignores_removed_headers: is_true(node, "ignoreRemovedHeaders"),
         shares_s_maxage: is_true(node, "shareSMaxAge"),

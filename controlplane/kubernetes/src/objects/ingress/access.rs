@@ -150,8 +150,18 @@ fn may_reject(statement: &str) -> bool {
     let words = nginx::words(statement);
     let directives = words.split(|word| matches!(*word, ";" | "{" | "}"));
     let is_harmless = |name: &&str| HARMLESS_DIRECTIVES.contains(&nginx::unquoted(name));
-    let others = directives.filter(|words| !words.first().is_some_and(is_harmless));
-    others.flatten().any(|word| has_restricting_word(word))
+    let mut others = directives.filter(|words| !words.first().is_some_and(is_harmless));
+    others.any(|words| match words {
+        // A file may have an allowlist, and the backend may trust the headers that are cleared.
+        ["include" | "more_clear_input_headers", ..] => true,
+        ["try_files", args @ ..] if is_fixed_rejection(args) => true,
+        _ => words.iter().any(|word| has_restricting_word(word)),
+    })
+}
+
+/// Whether the arguments of `try_files` give a status from 400 to 499 whatever the request's path is.
+fn is_fixed_rejection(args: &[&str]) -> bool {
+    args.last().is_some_and(|it| it.starts_with("=4")) && args.iter().all(|it| !it.contains('$'))
 }
 
 /// Searches all of `text`, including quoted parts, which may be a script.
