@@ -90,6 +90,10 @@ impl RedisServerSetup {
         settings.sources.flags.clone_from(&self.flags);
         settings.sources.defaults.insert("save", DEFAULT_SAVE.into());
         settings.apply_sources(self.document.clone());
+        // Applying the default of `appendfsync` has cleared this.
+        if let Some(server) = &mut settings.redis_server {
+            server.has_pending_fsync_always = self.shared.has_pending_fsync_always;
+        }
     }
 
     /// Applies `rename-command` to this process. Call this before the shards start.

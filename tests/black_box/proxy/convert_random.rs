@@ -49,6 +49,10 @@ fn are_alike(server: &str, request: &str, origin: &str, responses: &[String; 2])
             ("caddy", Some((status, _)), Some((_, body))) if status >= "400" => {
                 format!("{status}{body}")
             }
+            // Caddy's rewrites tidy the slashes of a path, which Corelane passes on as sent.
+            ("caddy", ..) if request.contains("//") || request.contains("%2F") => {
+                response.replace("; charset=utf-8", "").replace("%2F", "/").replace("//", "/")
+            }
             ("caddy", ..) => response.replace("; charset=utf-8", ""),
             _ => response,
         }
