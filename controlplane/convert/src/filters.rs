@@ -124,8 +124,11 @@ fn static_files(files: &Files) -> Option<String> {
 /// after a rewrite, unless a condition needs the decoded path.
 fn path_decoding(action: &Action, keeps_escapes: bool) -> &'static str {
     let may_reach_backend = matches!(action.handler, Handler::Proxy(_) | Handler::Reroute(_));
-    let tests_path =
-        |step: &Step| matches!(step, Step::Jump(when, _) if when.iter().any(tests_target));
+    let tests_path = |step: &Step| match step {
+        Step::Jump(when, _) => when.iter().any(tests_target),
+        Step::TryFiles(_) => true,
+        Step::Rewrite(_) => false,
+    };
     match keeps_escapes && may_reach_backend && !action.steps.iter().any(tests_path) {
         true => "ForMatching",
         false => "Always",

@@ -6,6 +6,7 @@ use routing::config::{CompiledConfig, PortId};
 use routing::route::{self, Headers, NoRoute, RouteMatch};
 
 use super::ActiveConfig;
+use super::decoded_path::PathForm;
 use super::error::ProxyError;
 use super::exchange::Exchange;
 use super::phases::{Incoming, Routed};
@@ -115,13 +116,14 @@ impl Matcher<'_> {
         let (Incoming { peer, bytes, head, .. }, served) = (incoming, self.served);
         let received = head.target.path(bytes);
         let checked = if self.is_lenient { http::path::validate(received) } else { Ok(()) };
-        let is_decoded = served.may_decode(received, self.exchange.trail())
-            && checked.is_ok()
-            && peer.direction.is_none()
-            && self.decode_path(&incoming, buffer).map_err(ProxyError::Malformed)?;
-        let normalized = match is_decoded {
-            true => Ok(&buffer[..]),
-            false => checked.and_then(|()| http::path::routable(received, buffer)),
+        let may_decode = served.may_decode(received, self.exchange.trail());
+        let form = match may_decode && checked.is_ok() && peer.direction.is_none() {
+            true => self.decode_path(&incoming, buffer).map_err(ProxyError::Malformed)?,
+            false => PathForm::Normal,
+        };
+        let normalized = match form {
+            PathForm::Normal => checked.and_then(|()| http::path::routable(received, buffer)),
+            PathForm::Decoded | PathForm::Merged => Ok(&buffer[..]),
         };
         let path = match normalized {
             Ok(path) => path,
@@ -150,20 +152,16 @@ impl Matcher<'_> {
             None => (served.find_rule(port, &query, &headers))
                 .map_err(|reason| ProxyError::of_no_route(reason, &served.config))?,
         };
-        let is_irregular = match is_decoded {
-            // Decoding alone does not change the spelling that the backend gets.
-            true => {
-                let text = &mut self.scratch.text;
-                let is_normal = http::path::routable(received, text).is_ok_and(|it| it == received);
-                text.clear();
-                !is_normal
-            }
-            false => normalized.is_err() || path.as_ptr() != received.as_ptr(),
-        };
+        let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
         let is_preserved =
             || normalized.is_ok() && served.options(found.rule).is_some_and(|it| it.preserves_path);
-        let is_path_normalized =
-            is_irregular && !served.forwards_path_unchanged(peer, found) && !is_preserved();
+        let is_path_normalized = match form {
+            PathForm::Normal => {
+                is_irregular && !served.forwards_path_unchanged(peer, found) && !is_preserved()
+            }
+            PathForm::Decoded => false,
+            PathForm::Merged => true,
+        };
         self.exchange.routing.matched = Some((served.config.generation(), found.rule));
         self.exchange.record.set_route(served, found, (bytes, head), &mut self.scratch.text);
         if is_path_normalized {
@@ -180,16 +178,16 @@ impl Matcher<'_> {
         }))
     }
 
-    /// Returns whether the request is handled under its decoded path, which is then in `buffer`.
+    /// Chooses the form of the request's path. Unless that is the normal one, it is then in `buffer`.
     #[cold]
     fn decode_path(
         &mut self,
         &Incoming { peer, bytes, head, .. }: &Incoming<'_>,
         buffer: &mut Vec<u8>,
-    ) -> Result<bool, http::ParseError> {
+    ) -> Result<PathForm, http::ParseError> {
         let (served, trail) = (self.served, self.exchange.trail());
         let port = served.ports.get(usize::from(peer.listener)).copied().flatten();
-        let Some(port) = port else { return Ok(false) };
+        let Some(port) = port else { return Ok(PathForm::Normal) };
         let Scratch { fields, text, .. } = &mut *self.scratch;
         let client_target = trail.and_then(Trail::client_target);
         let headers = Forwarded { bytes, head, fields, client_target };
@@ -199,8 +197,8 @@ impl Matcher<'_> {
             let request = route::Request { host, path, query, method };
             served.rule_of(trail, port, &request, &headers)
         };
-        let is_decoded = served.decode_path(head.target.path(bytes), rule_of, text, buffer);
+        let form = served.decode_path(head.target.path(bytes), rule_of, text, buffer);
         text.clear();
-        is_decoded
+        form
     }
 }

@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Mutex, PoisonError};
 
 use shards::rdb::Dialect;
 use shards::settings::AofGuard;
@@ -128,7 +128,7 @@ impl StoredCopies {
             Source::Directory => {
                 if dump_state == FileState::Own && !appendonly && self.dump.is_touched() {
                     tracing::warn!(
-                        "{} is a copy of the last save, so the keys in {dir} stay, with any later writes; to go back to that save, stop the server, and move {dir} away",
+                        "{} has the content of the last save, so the keys in {dir} stay, with any later writes; to go back to that save, stop the server, and move {dir} away",
                         dump_path.display(),
                         dir = dir.display()
                     );
@@ -233,7 +233,7 @@ impl StoredCopies {
     fn guard_aof(&self, dir: &Path) -> Result<(), CopyError> {
         // CONFIG SET calls this on a shard, beside the dump thread.
         static WRITER: Mutex<()> = Mutex::new(());
-        let _writer = WRITER.lock();
+        let _writer = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(kept) = self.aof.guard(dir).map_err(at(&self.aof.manifest))? {
             tracing::info!("the append-only files of Redis stay in {}", kept.display());
         }

@@ -90,6 +90,26 @@ fn only_the_protector_of_a_path_can_let_rewrites_lead_to_it() {
 }
 
 #[test]
+fn a_decoded_path_selects_the_rule_and_the_backend_gets_a_spelling_that_has_passed() {
+    let (dir, backend) = (Folder::new(), Mock::echo());
+    let url = backend.url();
+    let decodes = "{type: RequestOptions, requestOptions: {decodePath: ForMatching}}";
+    let rest = rule("/", decodes, &url).replacen('{', "{name: rest, ", 1);
+    let routes = routes(&format!("{}, {rest}", rule("/api", decodes, &url)));
+    let node = start(&dir, Options::default(), &routes);
+    let target = |path: &str| {
+        let head = send(node.http[0], &format!("GET {path}"), &[]).text();
+        head.split(' ').nth(1).expect("a target").to_owned()
+    };
+    assert_eq!(target("//api/a%2fb"), "//api/a%2fb");
+    let auth = policy("AuthPolicy", &format!("jwt: {{issuer: '{url}'}}"));
+    dir.write("a.yaml", &(routes + &auth.replace("name: shop}", "name: shop, sectionName: rest}")));
+    assert!(reload(&node));
+    assert_eq!(target("//api/a"), "/api/a");
+    assert_eq!(statuses(&node, ["/api%2Fa", "//other"]), [403, 401]);
+}
+
+#[test]
 fn the_service_judges_a_rewritten_query() {
     let service = Mock::start(|head| {
         let uri = http::header(head, "x-forwarded-uri").expect("a URI");

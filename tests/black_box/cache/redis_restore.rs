@@ -169,5 +169,5 @@ fn a_copy_of_the_last_save_keeps_later_writes_with_a_warning() {
     dump.set_modified(std::time::SystemTime::now() + LIMIT).expect("a new time");
     assert_eq!(protected(&dir, &[]).value(), "later");
     let log = fs::read_to_string(dir.path("log")).expect("the log");
-    assert!(log.contains("is a copy of the last save"), "{log}");
+    assert!(log.contains("has the content of the last save"), "{log}");
 }

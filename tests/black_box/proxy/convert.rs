@@ -96,7 +96,8 @@ fn caddy_rewrites() {
 fn unconverted_access_rules_deny_and_fail_the_command() {
     let nginx = "server { listen 127.0.0.1:PORT; location / { return 200; }\nlocation /private { auth_request /check; root /srv; } }";
     let caddy = "http://:PORT {\n\tforward_auth /private* 127.0.0.1:9\n\trespond 200\n}";
-    for (server, text) in [("nginx", nginx), ("caddy", caddy)] {
+    let with_path = "\nhttp://:PORT/private* {\nredir /login\n}\nhttp://:PORT {\nrespond 200\n}";
+    for (server, text) in [("nginx", nginx), ("caddy", caddy), ("caddy", with_path)] {
         let (dir, address) = (Folder::new(), free_address());
         let converted =
             convert(server, &dir.write("site", &text.replace("PORT", &address.port().to_string())));
@@ -135,7 +136,6 @@ fn no_argument_is_ignored_without_a_message() {
             "not converted: after X-Accel-Redirect",
         ),
         ("caddy", "request_header -X-*", "its requests are denied"),
-        ("caddy", "respond 200\n}\n:80/admin* {\nrespond 403", "its requests are denied"),
         ("caddy", "encode gzip lz4", "not converted: the argument lz4"),
         ("caddy", "encode {\ngzip 9\n}", "note: gzip: 9 is left out"),
         ("caddy", "header {\ndefer\nmatch status 200\n}", "match: not converted"),
@@ -177,7 +177,7 @@ fn directives_that_protect_files_are_not_dropped() {
             "status: 403",
         ),
         ("if (-f $request_filename/.private) { return 403; }", "with a dot", "status: 403"),
-        ("disable_symlinks on;", "disable_symlinks: not converted", "StaticFiles"),
+        ("disable_symlinks on;", "disable_symlinks: not converted", "status: 403"),
     ] {
         let converted =
             convert("nginx", &dir.write("site", &format!("server {{ root /srv; {directives} }}")));

@@ -49,10 +49,6 @@ fn are_alike(server: &str, request: &str, origin: &str, responses: &[String; 2])
             ("caddy", Some((status, _)), Some((_, body))) if status >= "400" => {
                 format!("{status}{body}")
             }
-            // Caddy's rewrites tidy the slashes of a path, which Corelane passes on as sent.
-            ("caddy", ..) if request.contains("//") || request.contains("%2F") => {
-                response.replace("; charset=utf-8", "").replace("%2F", "/").replace("//", "/")
-            }
             ("caddy", ..) => response.replace("; charset=utf-8", ""),
             _ => response,
         }
@@ -91,18 +87,18 @@ fn compare(server: &'static str, grammar: &Grammar<'_>, seed: u64) {
     }
 }
 
-fn compare_seeds(server: &'static str, grammar: &str) {
-    let text = source(grammar) + &source("random.requests");
+fn compare_seeds(server: &'static str, grammar: &[&str]) {
+    let text: String = grammar.iter().map(|name| source(name)).collect();
     let count = std::env::var("CORELANE_SEEDS").map_or(1, |text| text.parse().expect("a number"));
     (seed()..seed() + count).for_each(|seed| compare(server, &Grammar::parse(&text), seed));
 }
 
 #[test]
 fn random_nginx_sites() {
-    compare_seeds("nginx", "random.conf");
+    compare_seeds("nginx", &["random.conf", "random.requests", "random.slashes"]);
 }
 
 #[test]
 fn random_caddy_sites() {
-    compare_seeds("caddy", "random.caddy");
+    compare_seeds("caddy", &["random.caddy", "random.requests"]);
 }

@@ -85,6 +85,8 @@ impl Converter<'_> {
             "respond" | "error" => self.respond(directive, args, state),
             "redir" => redirect(args, state).map(|it| self.responding(state, it)),
             "abort" => return failed(403),
+            // An address with a path, from `deny_sites_with_paths`.
+            name if name.contains('/') => return failed(403),
             "basic_auth" | "basicauth" | "forward_auth" => {
                 let result = match &*directive.name {
                     "forward_auth" => self.forward_auth(directive, args, state),

@@ -127,34 +127,53 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     Ok(converter.output.into_inner())
 }
 
-/// Makes each site deny the paths that another block names in its address, if that block may reject
-/// requests. Such a block is left out, so the site of its host would serve them.
-fn deny_sites_with_paths(blocks: &mut [Directive]) {
-    let addresses = |block: &Directive| -> Vec<(String, String)> {
+/// The unchecked parts of a site's address.
+struct AddressText {
+    text: String,
+    host: String,
+    /// Empty if the address names no port.
+    port: String,
+    path: String,
+}
+
+impl AddressText {
+    fn all(block: &Directive) -> Vec<Self> {
         let words = [&block.name].into_iter().chain(&block.args).flat_map(|it| it.split(','));
-        let split = |text: &str| {
-            let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
-            let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            (host.split(':').next().unwrap_or_default().to_ascii_lowercase(), path.to_owned())
+        words.filter(|it| !it.is_empty()).map(Self::new).collect()
+    }
+
+    fn new(text: &str) -> Self {
+        let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let with_port = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+        let (host, port) = with_port.unwrap_or((authority, ""));
+        let host = host.to_ascii_lowercase();
+        Self { text: text.into(), host, port: port.into(), path: path.into() }
+    }
+
+    /// Whether this site may get the requests for `other`, once that is left out.
+    fn may_cover(&self, other: &Self) -> bool {
+        let has_host = match self.host.strip_prefix('*') {
+            Some(suffix) => other.host.ends_with(suffix),
+            None => self.host.is_empty() || self.host == other.host,
         };
-        words.map(split).collect()
-    };
-    let guards = blocks.iter().filter(|block| block.block.iter().any(order::may_reject));
-    let guarded: Vec<_> = guards
-        .flat_map(|block| addresses(block).into_iter().map(|it| (it, block.line.clone())))
-        .filter(|((_, path), _)| path.len() > 1)
-        .collect();
-    for ((host, path), line) in guarded {
-        // Like any unknown directive, it runs first, is reported, and denies the paths that it matches.
-        let name = "site_path".into();
-        let denial = Directive { line, name, args: vec![path], block: Vec::new() };
-        let may_serve = |block: &&mut Directive| {
-            addresses(block)
-                .iter()
-                .any(|(own, _)| *own == host || own.is_empty() || own.contains('*'))
-        };
-        for site in blocks.iter_mut().filter(may_serve) {
-            site.block.insert(0, denial.clone());
+        has_host && (self.port == other.port || self.port.is_empty() || other.port.is_empty())
+    }
+}
+
+/// Makes each site deny the paths that another block has in its address. Such an address is left
+/// out, and Caddy never gives its requests to another site.
+fn deny_sites_with_paths(blocks: &mut [Directive]) {
+    let sites = blocks.iter().filter(|block| block.name != "import");
+    let addresses = sites.flat_map(AddressText::all);
+    for address in addresses.filter(|it| it.path.len() > 1).collect::<Vec<_>>() {
+        for site in blocks.iter_mut() {
+            if AddressText::all(site).iter().any(|own| own.may_cover(&address)) {
+                // The address becomes the name of a directive that runs first, and denies its path.
+                let (name, args) = (address.text.clone(), vec![address.path.clone()]);
+                let line = site.line.clone();
+                site.block.insert(0, Directive { line, name, args, block: Vec::new() });
+            }
         }
     }
 }
@@ -255,7 +274,8 @@ impl Converter<'_> {
             || !matches!(scheme, None | Some("http" | "https"))
         {
             return unsupported(format!(
-                "{text} is no address without a path; use handle for a path, and set any environment variables"
+                "{text} is no address without a path; set its environment variables, or use handle for \
+                 the path. Until then its requests are denied"
             ));
         }
         if is_any && host.len() > 1 {

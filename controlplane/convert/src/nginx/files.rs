@@ -46,6 +46,11 @@ impl Converter<'_> {
         let Some((root, rewrite)) = self.root(scope)? else {
             return Ok(self.responding(scope, Handler::status(404)));
         };
+        // A link within the root may lead to the files of a protected location.
+        if let Some(at) = scope.setting("disable_symlinks").filter(|it| it.first() != "off") {
+            self.report.error(at, "requests for its files are denied");
+            return Ok(self.responding(scope, Handler::status(403)));
+        }
         let listed = scope.inherited(&["index"]).into_iter().flat_map(Directive::args);
         let mut index: Vec<String> =
             listed.map(|it| scope.constant(it)).collect::<Result<_, _>>()?;

@@ -65,7 +65,9 @@ impl Converter<'_> {
         for directive in scope.inherited(&["add_header"]) {
             let is_of_backend =
                 |it: &String| variables_in(it).any(|it| it.starts_with("upstream_http_"));
-            if scope.setting("internal").is_some()
+            // Other locations only inherit the directive, which is then meant for their neighbours.
+            let is_own = scope.own(|name| name == "add_header").is_some();
+            if (scope.setting("internal").is_some() || is_own && scope.location().is_some())
                 && matches!(action.handler, Handler::Files(_))
                 && directive.args.iter().any(is_of_backend)
             {

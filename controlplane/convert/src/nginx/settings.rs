@@ -151,13 +151,13 @@ impl Converter<'_> {
                 u16::MAX
             });
         if key.as_ref().is_some_and(|it| it.starts_with("header:")) {
-            let reason = "requests without the zone's header share one bucket, instead of passing";
+            let reason = "the limit is kept, but also counts requests without the zone's header";
             self.report.error(directive, reason);
         }
         let burst = u32::from(burst) + 1;
         self.report.note(
             directive,
-            "requests within the burst are not delayed, and those beyond it get 429",
+            "requests within the burst are not delayed, and those beyond it get 429, also for error_page",
         );
         Ok(Limit { name: name.into(), rate, period, burst, key })
     }

@@ -369,6 +369,13 @@ fn an_unsupported_access_restriction_denies() {
         (("configuration-snippet", "include allow.conf;"), "403", Some("AccessDenied")),
         (("configuration-snippet", "more_clear_input_headers X-*;"), "403", Some("AccessDenied")),
         (("configuration-snippet", "try_files /no =404;"), "403", Some("AccessDenied")),
+        (("configuration-snippet", "rewrite ^/admin /404 break;"), "403", Some("AccessDenied")),
+        (("server-snippet", "location /metrics { root /srv; }"), "403", Some("AccessDenied")),
+        (
+            ("configuration-snippet", "rewrite ^/a$ /a/ redirect;"),
+            "a",
+            Some("UnsupportedAnnotation"),
+        ),
         (("proxy-body-size", "8m"), "a", None),
         (("affinity", "cookie"), "a", None),
         (("proxy-buffering", "off"), "a", Some("UnsupportedAnnotation")),

@@ -10,6 +10,7 @@ use routing::config::extension_filters::{DirectResponse, PathDecoding, RegexRewr
 use routing::config::filters::{Filter, Filters, PathChange, Redirect};
 use routing::config::input::{self, Match, Path, Rule};
 use routing::config::template::{Part, Template, Variable};
+use routing::route::aliases::has_decoded_form;
 
 use super::ingress_hosts::{Claims, IngressState, SharedListeners, closed_hosts, denied_hosts};
 use super::listeners::Listeners;
@@ -447,13 +448,13 @@ fn app_root_redirect(root: &str) -> Rule {
 /// Makes `//admin/x` and `/admin%2Fx` reach the rule of `/admin`, as in ingress-nginx. A rule whose
 /// path has such a spelling itself keeps its requests.
 fn match_decoded_paths(rule: &mut Rule) {
-    let is_spelled = |Match { path, .. }: &Match| match path {
+    let has_undecoded_path = |Match { path, .. }: &Match| match path {
         Path::Exact(text) | Path::Prefix(text) | Path::StringPrefix(text) => {
-            text.contains("//") || text.contains('%')
+            has_decoded_form(text.as_bytes())
         }
         Path::Pattern(_) | Path::FallbackPattern(_) => false,
     };
-    if rule.matches.iter().any(is_spelled) {
+    if rule.matches.iter().any(has_undecoded_path) {
         return;
     }
     let list = &mut rule.filters.get_or_insert_default().list;

@@ -19,6 +19,7 @@ use shards::limit::managed::Outcome;
 
 use self::reroutes::RuleEnd;
 use self::rewrites::FilterRun;
+use super::decoded_path::PathForm;
 use super::matching::Forwarded;
 use super::reroute::Trail;
 use super::views::RequestTarget;
@@ -74,6 +75,7 @@ struct Walk<'a> {
     head: RequestHead,
     fields: Fields,
     query: route::Request<'a>,
+    path_form: PathForm,
     client_address: Address,
     identity: Identity,
     /// The AuthPolicies whose forward authentication service would be asked.
@@ -141,6 +143,7 @@ impl<'a> Walk<'a> {
             head,
             fields,
             query,
+            path_form: PathForm::Normal,
             client_address: Address::of(request.client),
             identity: Identity::default(),
             asked_services: Vec::new(),
@@ -247,10 +250,11 @@ impl<'a> Walk<'a> {
         let rule_of = |path: &[u8]| {
             served.rule_of(trail, port, &route::Request { path, ..self.query }, &self.headers())
         };
-        if served.may_decode(received, trail)
-            && (served.decode_path(received, rule_of, &mut Vec::new(), out))
-                .map_err(ProxyError::Malformed)?
-        {
+        if served.may_decode(received, trail) {
+            let form = served.decode_path(received, rule_of, &mut Vec::new(), out);
+            self.path_form = form.map_err(ProxyError::Malformed)?;
+        }
+        if self.path_form != PathForm::Normal {
             self.query.path = out;
         }
         Ok(())

@@ -6,6 +6,7 @@ use routing::config::{PortId, RuleId};
 use super::Walk;
 use crate::proxy::ProxyError;
 use crate::proxy::auth::{Attempt, AuthPlan, Method, Outcome, Rejection};
+use crate::proxy::decoded_path::PathForm;
 use crate::proxy::policy::judged_paths::{JudgedPath, JudgedPaths};
 
 pub(super) const DEPENDS_ON_CONSUMER: &str =
@@ -143,7 +144,11 @@ impl Walk<'_> {
             is_allowed.then_some(()).ok_or(ProxyError::Denied)?;
         }
         let received = self.head.target.path(self.request.head);
-        let is_preserved = self.served.options(rule).is_some_and(|it| it.preserves_path);
+        let is_preserved = match self.path_form {
+            PathForm::Normal => self.served.options(rule).is_some_and(|it| it.preserves_path),
+            PathForm::Decoded => true,
+            PathForm::Merged => false,
+        };
         let preserved = Some(received).filter(|_| is_preserved && received != path);
         self.judge_paths((port, rule), PathSource::Client, |paths, check| {
             paths.of_request(preserved, &mut Vec::new(), check)

@@ -152,7 +152,7 @@ impl ActiveConfig {
 
     /// Whether two rules may serve the same resources, so that one could be used to bypass the
     /// other's policies: they share a backend or a backend's first endpoint, or both serve files.
-    fn share_backend(&self, one: RuleId, other: RuleId) -> bool {
+    pub(in crate::proxy) fn share_backend(&self, one: RuleId, other: RuleId) -> bool {
         let backends = |rule| self.config.rule(rule).backends().flatten();
         let addresses = |id| self.members(id).map(|place| self.endpoints[place as usize].address);
         let are_same =

@@ -38,9 +38,8 @@ impl Alias {
         let mut in_parameters = false;
         while let [first, ..] = path {
             let (byte, len) = match escaped(path) {
-                Some(b'/' | b'\\') => (b'/', 3),
-                Some(byte) if b"!$&'()*+,;=:@".contains(&byte) => (byte, 3),
-                _ => (*first, 1),
+                Some(b'\\') => (b'/', 3),
+                _ => escaped_delimiter(path).map_or((*first, 1), |byte| (byte, 3)),
             };
             path = &path[len..];
             let is_delimiter = len == 1 || self == Self::WithoutParameters;
@@ -53,6 +52,22 @@ impl Alias {
             }
         }
     }
+}
+
+/// Decodes a percent escape at the start of `path`, if it stands for a slash or another delimiter
+/// that a path may also contain unescaped.
+pub fn escaped_delimiter(path: &[u8]) -> Option<u8> {
+    escaped(path).filter(|byte| b"/!$&'()*+,;=:@".contains(byte))
+}
+
+/// Whether `path` contains an [`escaped_delimiter`].
+pub fn has_escaped_delimiter(path: &[u8]) -> bool {
+    path.windows(3).any(|three| escaped_delimiter(three).is_some())
+}
+
+/// Whether `path` changes if its delimiters are decoded and its repeated slashes merged.
+pub fn has_decoded_form(path: &[u8]) -> bool {
+    path.windows(2).any(|two| two == b"//") || has_escaped_delimiter(path)
 }
 
 /// Decodes a percent escape at the start of `path`.

@@ -10,7 +10,7 @@ use crate::settings::{PARAMETERS, Settings, parameter};
 use crate::stats::Baseline;
 
 use crate::command::connection::handshake::REDIS_VERSION;
-use crate::command::{Args, CommandError, Context};
+use crate::command::{Args, Availability, CommandError, Context};
 
 type Done = Result<(), CommandError>;
 
@@ -48,7 +48,11 @@ pub(crate) fn config_set(c: &mut Context<'_>) -> Done {
         ));
     }
     let is_proxied = c.session.is_proxy_link();
-    let settings = c.node.change_settings(&mut |old| changed(&args, old, is_proxied))?;
+    let is_loading = c.shard.availability == Availability::Loading;
+    let settings = c.node.change_settings(&mut |old| {
+        let new = changed(&args, old, is_proxied)?;
+        guard_append_only_files(old, &new, is_loading).map(|()| new)
+    })?;
     c.shard.set_settings(settings);
     c.reply.ok();
     Ok(())
@@ -96,15 +100,17 @@ fn changed(args: &Args<'_>, old: &Settings, is_proxied: bool) -> Result<Settings
         }
     }
     settings.check(&seen).map_err(|(name, reason)| not_set(name, reason))?;
-    guard_append_only_files(old, &settings)?;
     Ok(settings)
 }
 
 /// Installs the guard before `appendonly yes` is acknowledged. After a crash without it, Redis would
 /// start empty, and the next start of Corelane would take Redis' files for the newer ones.
-fn guard_append_only_files(old: &Settings, new: &Settings) -> Done {
+fn guard_append_only_files(old: &Settings, new: &Settings, is_loading: bool) -> Done {
     let was_off = old.redis_server.as_ref().is_some_and(|it| !it.appendonly);
     let server = new.redis_server.as_ref().filter(|it| was_off && it.appendonly);
+    if server.is_some() && is_loading {
+        return Err(not_set("appendonly", "the keys are still loading"));
+    }
     let Some(guard) = server.and_then(|it| it.dump_file.aof_guard.get()) else { return Ok(()) };
     guard.install().map_err(|error| not_set("appendonly", error))
 }
