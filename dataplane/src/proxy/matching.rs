@@ -6,6 +6,7 @@ use routing::config::{CompiledConfig, PortId};
 use routing::route::{self, Headers, NoRoute, RouteMatch};
 
 use super::ActiveConfig;
+use super::decoded_path::PathForm;
 use super::error::ProxyError;
 use super::exchange::Exchange;
 use super::phases::{Incoming, Routed};
@@ -108,14 +109,22 @@ impl Matcher<'_> {
     /// its listener has no routes.
     #[inline]
     pub(super) fn find_rule<'a>(
-        self,
+        mut self,
         &incoming: &Incoming<'a>,
         buffer: &'a mut Vec<u8>,
     ) -> Result<Option<Routed<'a>>, ProxyError> {
         let (Incoming { peer, bytes, head, .. }, served) = (incoming, self.served);
         let received = head.target.path(bytes);
         let checked = if self.is_lenient { http::path::validate(received) } else { Ok(()) };
-        let normalized = checked.and_then(|()| http::path::routable(received, buffer));
+        let may_decode = served.may_decode(received, self.exchange.trail());
+        let form = match may_decode && checked.is_ok() && peer.direction.is_none() {
+            true => self.decode_path(&incoming, buffer).map_err(ProxyError::Malformed)?,
+            false => PathForm::Normal,
+        };
+        let normalized = match form {
+            PathForm::Normal => checked.and_then(|()| http::path::routable(received, buffer)),
+            PathForm::Decoded | PathForm::Merged => Ok(&buffer[..]),
+        };
         let path = match normalized {
             Ok(path) => path,
             Err(_) if peer.direction.is_some() => received,
@@ -146,8 +155,13 @@ impl Matcher<'_> {
         let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
         let is_preserved =
             || normalized.is_ok() && served.options(found.rule).is_some_and(|it| it.preserves_path);
-        let is_path_normalized =
-            is_irregular && !served.forwards_path_unchanged(peer, found) && !is_preserved();
+        let is_path_normalized = match form {
+            PathForm::Normal => {
+                is_irregular && !served.forwards_path_unchanged(peer, found) && !is_preserved()
+            }
+            PathForm::Decoded => false,
+            PathForm::Merged => true,
+        };
         self.exchange.routing.matched = Some((served.config.generation(), found.rule));
         self.exchange.record.set_route(served, found, (bytes, head), &mut self.scratch.text);
         if is_path_normalized {
@@ -162,5 +176,29 @@ impl Matcher<'_> {
             rule: found.rule,
             is_rerouted,
         }))
+    }
+
+    /// Chooses the form of the request's path. Unless that is the normal one, it is then in `buffer`.
+    #[cold]
+    fn decode_path(
+        &mut self,
+        &Incoming { peer, bytes, head, .. }: &Incoming<'_>,
+        buffer: &mut Vec<u8>,
+    ) -> Result<PathForm, http::ParseError> {
+        let (served, trail) = (self.served, self.exchange.trail());
+        let port = served.ports.get(usize::from(peer.listener)).copied().flatten();
+        let Some(port) = port else { return Ok(PathForm::Normal) };
+        let Scratch { fields, text, .. } = &mut *self.scratch;
+        let client_target = trail.and_then(Trail::client_target);
+        let headers = Forwarded { bytes, head, fields, client_target };
+        let rule_of = |path: &[u8]| {
+            let query = head.target.query.map_or(&b""[..], |query| query.of(bytes));
+            let (host, method) = (head.host.of(bytes), head.name.of(bytes));
+            let request = route::Request { host, path, query, method };
+            served.rule_of(trail, port, &request, &headers)
+        };
+        let form = served.decode_path(head.target.path(bytes), rule_of, text, buffer);
+        text.clear();
+        form
     }
 }

@@ -67,7 +67,7 @@ struct DataFiles {
     aof: AppendOnlyFiles,
 }
 
-/// What a server cleans up when it exits.
+/// Removes the PID file and updates the inventory when the server exits.
 pub(crate) struct RunningServer {
     _pid_file: Option<PidFile>,
     copies: StoredCopies,
@@ -90,6 +90,10 @@ impl RedisServerSetup {
         settings.sources.flags.clone_from(&self.flags);
         settings.sources.defaults.insert("save", DEFAULT_SAVE.into());
         settings.apply_sources(self.document.clone());
+        // Applying the default of `appendfsync` has cleared this.
+        if let Some(server) = &mut settings.redis_server {
+            server.has_pending_fsync_always = self.shared.has_pending_fsync_always;
+        }
     }
 
     /// Applies `rename-command` to this process. Call this before the shards start.

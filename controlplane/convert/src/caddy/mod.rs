@@ -1,5 +1,6 @@
 //! Converts a Caddyfile: its global options and sites, with their addresses and certificates.
 
+mod audit;
 mod auth;
 mod directives;
 mod error_pages;
@@ -94,8 +95,7 @@ struct Address<'a> {
 
 pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conversion, SyntaxError> {
     let mut blocks = parse::parse(path, text)?;
-    let global =
-        blocks.first().is_some_and(|it| it.name.is_empty()).then(|| blocks.remove(0).block);
+    let global = blocks.first().is_some_and(|it| it.name.is_empty()).then(|| blocks.remove(0));
     // A single site needs no braces.
     if let [first, _, ..] = &blocks[..]
         && first.block.is_empty()
@@ -115,12 +115,67 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     };
     let (output, steps, named) = Default::default();
     let mut converter = Converter { report, output, steps, options, path, named };
-    global.iter().flatten().for_each(|option| converter.global_option(option));
+    global.iter().flat_map(|it| &it.block).for_each(|option| converter.global_option(option));
+    deny_sites_with_paths(&mut blocks);
     let addresses: Vec<_> = blocks.iter().flat_map(|block| converter.addresses(block)).collect();
     let bound: Vec<_> = addresses.iter().flat_map(|it| converter.bind(it.block)).collect();
     converter.output.borrow_mut().bind = common_address(&bound);
+    converter.output.borrow_mut().keeps_escapes = true;
     converter.convert_sites(&addresses);
+    let directives = blocks.iter().flat_map(|site| &site.block);
+    global.iter().chain(directives).for_each(|it| audit::audit(it, report));
     Ok(converter.output.into_inner())
+}
+
+/// The unchecked parts of a site's address.
+struct AddressText {
+    text: String,
+    host: String,
+    /// Empty if the address names no port.
+    port: String,
+    path: String,
+}
+
+impl AddressText {
+    fn all(block: &Directive) -> Vec<Self> {
+        let words = [&block.name].into_iter().chain(&block.args).flat_map(|it| it.split(','));
+        words.filter(|it| !it.is_empty()).map(Self::new).collect()
+    }
+
+    fn new(text: &str) -> Self {
+        let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let with_port = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+        let (host, port) = with_port.unwrap_or((authority, ""));
+        let host = host.to_ascii_lowercase();
+        Self { text: text.into(), host, port: port.into(), path: path.into() }
+    }
+
+    /// Whether this site may get the requests for `other`, once that is left out.
+    fn may_cover(&self, other: &Self) -> bool {
+        let has_host = match self.host.strip_prefix('*') {
+            Some(suffix) => other.host.ends_with(suffix),
+            None => self.host.is_empty() || self.host == other.host,
+        };
+        has_host && (self.port == other.port || self.port.is_empty() || other.port.is_empty())
+    }
+}
+
+/// Makes each site deny the paths that another block has in its address. Such an address is left
+/// out, and Caddy never gives its requests to another site.
+fn deny_sites_with_paths(blocks: &mut [Directive]) {
+    let sites = blocks.iter().filter(|block| block.name != "import");
+    let addresses = sites.flat_map(AddressText::all);
+    for address in addresses.filter(|it| it.path.len() > 1).collect::<Vec<_>>() {
+        for site in blocks.iter_mut() {
+            if AddressText::all(site).iter().any(|own| own.may_cover(&address)) {
+                // The address becomes the name of a directive that runs first, and denies its path.
+                let (name, args) = (address.text.clone(), vec![address.path.clone()]);
+                let line = site.line.clone();
+                site.block.insert(0, Directive { line, name, args, block: Vec::new() });
+            }
+        }
+    }
 }
 
 /// The address of a site without `bind`, which has both families if this machine has IPv6.
@@ -219,7 +274,8 @@ impl Converter<'_> {
             || !matches!(scheme, None | Some("http" | "https"))
         {
             return unsupported(format!(
-                "{text} is no address without a path; set the environment variables that it has"
+                "{text} is no address without a path; set its environment variables, or use handle for \
+                 the path. Until then its requests are denied"
             ));
         }
         if is_any && host.len() > 1 {
@@ -267,6 +323,11 @@ impl Converter<'_> {
         address: &Address<'a>,
     ) -> Result<Option<(String, String)>, (&'a Directive, &'static str)> {
         let tls = address.block.children("tls").last();
+        for earlier in address.block.children("tls").filter(|it| it.args.len() == 2) {
+            if tls.is_some_and(|last| !std::ptr::eq(last, earlier)) {
+                self.report.error(earlier, "only the last tls directive names the certificate");
+            }
+        }
         let is_public =
             address.host.as_ref().is_some_and(|it| it.contains('.') && !it.ends_with(".localhost"));
         match tls.map(Directive::args).as_deref() {

@@ -46,6 +46,11 @@ impl Converter<'_> {
         let Some((root, rewrite)) = self.root(scope)? else {
             return Ok(self.responding(scope, Handler::status(404)));
         };
+        // A link within the root may lead to the files of a protected location.
+        if let Some(at) = scope.setting("disable_symlinks").filter(|it| it.first() != "off") {
+            self.report.error(at, "requests for its files are denied");
+            return Ok(self.responding(scope, Handler::status(403)));
+        }
         let listed = scope.inherited(&["index"]).into_iter().flat_map(Directive::args);
         let mut index: Vec<String> =
             listed.map(|it| scope.constant(it)).collect::<Result<_, _>>()?;
@@ -63,10 +68,11 @@ impl Converter<'_> {
         let steps = match rewrite {
             // The index file of a directory matches the same regular expression.
             Some(rewrite) => {
-                files.index = index
-                    .into_iter()
-                    .filter(|it| !it.contains('/') && !it.starts_with('.'))
-                    .collect();
+                let is_name = |it: &String| !it.contains('/') && !it.starts_with('.');
+                if let Some(at) = scope.setting("index").filter(|_| !index.iter().all(is_name)) {
+                    self.report.error(at, "beside this alias, an index must be a plain name");
+                }
+                files.index = index.into_iter().filter(is_name).collect();
                 vec![Step::Rewrite(rewrite)]
             }
             None => vec![index_step(&files.root, index)],

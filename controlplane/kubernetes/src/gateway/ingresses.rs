@@ -6,9 +6,11 @@ use documents::compile::lay_out_rule;
 use documents::resources::model::{Id, RouteKind};
 use routing::config::access::Access;
 use routing::config::auth::Auth;
-use routing::config::extension_filters::DirectResponse;
+use routing::config::extension_filters::{DirectResponse, PathDecoding, RegexRewrite};
 use routing::config::filters::{Filter, Filters, PathChange, Redirect};
 use routing::config::input::{self, Match, Path, Rule};
+use routing::config::template::{Part, Template, Variable};
+use routing::route::aliases::has_decoded_form;
 
 use super::ingress_hosts::{Claims, IngressState, SharedListeners, closed_hosts, denied_hosts};
 use super::listeners::Listeners;
@@ -187,10 +189,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
                 );
             }
             if let Some(root) = &spec.app_root {
-                let path = Some(PathChange::Full(root.clone()));
-                let to_root = Redirect { https: None, path, status: 302, ..to_https() };
-                let matched = Match { path: Path::Exact("/".into()), ..Match::default() };
-                rules.http.insert(0, redirect(vec![matched], to_root));
+                rules.http.insert(0, app_root_redirect(root));
                 rules.https.insert(0, rules.http[0].clone());
             }
             self.add_host(ingress, host, object.created_us, rules);
@@ -254,6 +253,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             if self.has_nginx_headers {
                 rules.iter_mut().for_each(|rule| ingress_headers::add_defaults(rule, is_https));
             }
+            rules.iter_mut().for_each(match_decoded_paths);
             let route = input::Route {
                 name: ingress.object.id.to_string(),
                 created_us: Some(created_us),
@@ -417,4 +417,49 @@ fn to_https() -> Redirect {
 fn redirect(matches: Vec<Match>, redirect: Redirect) -> Rule {
     let filters = Some(Filters { list: vec![Filter::Redirect(redirect)], ..Filters::default() });
     Rule { matches, filters, ..Rule::default() }
+}
+
+/// The rule that redirects `/` to the `app-root`. Only a plain path gets the request's query.
+fn app_root_redirect(root: &str) -> Rule {
+    let matches = vec![Match { path: Path::Exact("/".into()), ..Match::default() }];
+    if !root.contains(['?', '#']) {
+        let path = Some(PathChange::Full(root.into()));
+        return redirect(matches, Redirect { https: None, path, status: 302, ..to_https() });
+    }
+    let [scheme, host] = [Variable::Scheme, Variable::Header("host".into())].map(Part::Variable);
+    let rewrite = RegexRewrite {
+        pattern: "^/$".into(),
+        replacement: Template(vec![
+            scheme,
+            Part::Text("://".into()),
+            host,
+            Part::Text(root.into()),
+        ]),
+        query: None,
+        keeps_query: false,
+        replaces_all: false,
+        splits_request_uri: false,
+        redirect: Some(302),
+    };
+    let filters = Filters { list: vec![Filter::RegexRewrite(rewrite)], ..Filters::default() };
+    Rule { matches, filters: Some(filters), ..Rule::default() }
+}
+
+/// Makes `//admin/x` and `/admin%2Fx` reach the rule of `/admin`, as in ingress-nginx. A rule whose
+/// path has such a spelling itself keeps its requests.
+fn match_decoded_paths(rule: &mut Rule) {
+    let has_undecoded_path = |Match { path, .. }: &Match| match path {
+        Path::Exact(text) | Path::Prefix(text) | Path::StringPrefix(text) => {
+            has_decoded_form(text.as_bytes())
+        }
+        Path::Pattern(_) | Path::FallbackPattern(_) => false,
+    };
+    if rule.matches.iter().any(has_undecoded_path) {
+        return;
+    }
+    let list = &mut rule.filters.get_or_insert_default().list;
+    match list.iter_mut().find(|it| matches!(it, Filter::RequestOptions(_))) {
+        Some(Filter::RequestOptions(options)) => options.path_decoding = PathDecoding::ForMatching,
+        _ => list.extend(Filters::decoding(PathDecoding::ForMatching).list),
+    }
 }

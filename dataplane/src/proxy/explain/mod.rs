@@ -19,6 +19,7 @@ use shards::limit::managed::Outcome;
 
 use self::reroutes::RuleEnd;
 use self::rewrites::FilterRun;
+use super::decoded_path::PathForm;
 use super::matching::Forwarded;
 use super::reroute::Trail;
 use super::views::RequestTarget;
@@ -74,6 +75,7 @@ struct Walk<'a> {
     head: RequestHead,
     fields: Fields,
     query: route::Request<'a>,
+    path_form: PathForm,
     client_address: Address,
     identity: Identity,
     /// The AuthPolicies whose forward authentication service would be asked.
@@ -107,7 +109,8 @@ impl ActiveConfig {
         let (mut history, mut head) = (History::default(), request.head.to_vec());
         loop {
             let (request, mut path) = (ExplainedRequest { head: &head, ..*request }, Vec::new());
-            let next_head = Walk::new(self, &request, &mut path, &mut history)?.run();
+            let mut decoded = Vec::new();
+            let next_head = Walk::new(self, &request, &mut path, &mut history)?.run(&mut decoded);
             let Some(next_head) = next_head else { return Ok(history.explanation) };
             head = next_head;
         }
@@ -140,6 +143,7 @@ impl<'a> Walk<'a> {
             head,
             fields,
             query,
+            path_form: PathForm::Normal,
             client_address: Address::of(request.client),
             identity: Identity::default(),
             asked_services: Vec::new(),
@@ -149,8 +153,12 @@ impl<'a> Walk<'a> {
     }
 
     /// Takes the request through one rule. Returns its new head if it is routed again.
-    fn run(&mut self) -> Option<Vec<u8>> {
-        let matched = self.choose_listener().and_then(|port| Ok((port, self.match_rule(port)?)));
+    /// `decoded` receives the path for a rule with `decodePath`.
+    fn run(&mut self, decoded: &'a mut Vec<u8>) -> Option<Vec<u8>> {
+        let matched = self.choose_listener().and_then(|port| {
+            self.decode_path(port, decoded)?;
+            Ok((port, self.match_rule(port)?))
+        });
         let (port, rule) = matched.inspect_err(|error| self.fail(*error)).ok()?;
         let mut filters = FilterRun::new(port, rule);
         let mut end = self.run_phases(port, &mut filters);
@@ -234,6 +242,22 @@ impl<'a> Walk<'a> {
         };
         self.step("listener", format!("{address}{remark}"));
         Ok(*self.history.port.insert(port))
+    }
+
+    fn decode_path(&mut self, port: PortId, out: &'a mut Vec<u8>) -> Result<(), ProxyError> {
+        let (served, trail) = (self.served, Some(&self.history.trail));
+        let received = self.head.target.path(self.request.head);
+        let rule_of = |path: &[u8]| {
+            served.rule_of(trail, port, &route::Request { path, ..self.query }, &self.headers())
+        };
+        if served.may_decode(received, trail) {
+            let form = served.decode_path(received, rule_of, &mut Vec::new(), out);
+            self.path_form = form.map_err(ProxyError::Malformed)?;
+        }
+        if self.path_form != PathForm::Normal {
+            self.query.path = out;
+        }
+        Ok(())
     }
 
     fn match_rule(&mut self, port: PortId) -> Result<RuleId, ProxyError> {

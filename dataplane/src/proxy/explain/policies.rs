@@ -6,6 +6,7 @@ use routing::config::{PortId, RuleId};
 use super::Walk;
 use crate::proxy::ProxyError;
 use crate::proxy::auth::{Attempt, AuthPlan, Method, Outcome, Rejection};
+use crate::proxy::decoded_path::PathForm;
 use crate::proxy::policy::judged_paths::{JudgedPath, JudgedPaths};
 
 pub(super) const DEPENDS_ON_CONSUMER: &str =
@@ -143,7 +144,11 @@ impl Walk<'_> {
             is_allowed.then_some(()).ok_or(ProxyError::Denied)?;
         }
         let received = self.head.target.path(self.request.head);
-        let is_preserved = self.served.options(rule).is_some_and(|it| it.preserves_path);
+        let is_preserved = match self.path_form {
+            PathForm::Normal => self.served.options(rule).is_some_and(|it| it.preserves_path),
+            PathForm::Decoded => true,
+            PathForm::Merged => false,
+        };
         let preserved = Some(received).filter(|_| is_preserved && received != path);
         self.judge_paths((port, rule), PathSource::Client, |paths, check| {
             paths.of_request(preserved, &mut Vec::new(), check)
@@ -170,9 +175,9 @@ impl Walk<'_> {
             (JudgedPaths { served, port, rule, request, headers }, String::new());
         let is_rewritten = source != PathSource::Client;
         let result = list(&paths, &mut |judged| {
-            let is_hidden = source != PathSource::Rewrite { is_literal: true }
-                && served.hides(judged.rule, rule);
-            let (error, reason) = match self.denial_of(rule, judged, is_rewritten) {
+            let is_hidden =
+                source != PathSource::Rewrite { is_literal: true } && served.hides(&judged, rule);
+            let (error, reason) = match self.denial_of(rule, judged) {
                 _ if is_hidden => (ProxyError::NoPath, "its rule is internal".into()),
                 Some(reason) => (ProxyError::Denied, reason),
                 None => return Ok(()),
@@ -189,17 +194,14 @@ impl Walk<'_> {
     }
 
     /// Why the policies of a path's rule deny it to a request of the rule `own`, if they do.
-    fn denial_of(&self, own: RuleId, judged: JudgedPath<'_>, is_rewritten: bool) -> Option<String> {
+    fn denial_of(&self, own: RuleId, judged: JudgedPath<'_>) -> Option<String> {
         let plan = self.served.rule_plans[judged.rule.0 as usize].filters.as_ref()?;
-        if let Some(evaded) = plan.auth.first_missing_in(self.served.auth(own)) {
+        if let Some(evaded) = plan.auth.first_missing_in(self.served.auth(own), judged.is_derived) {
             return Some(format!("AuthPolicy {} protects it", evaded.config.policy));
         }
         let is_preflight = self.is_exempt_preflight(own);
-        let applies = |access: &&Access| {
-            judged.concerns(access)
-                && !(is_rewritten && access.is_client_path_only
-                    || is_preflight && access.uses_identity())
-        };
+        let applies =
+            |access: &&Access| judged.concerns(access) && !(is_preflight && access.uses_identity());
         let policies = plan.access.iter().filter(applies);
         let mut decisions = policies.map(|it| self.decide_access(it, judged.path, judged.original));
         decisions.find(|(is_allowed, _)| !is_allowed).map(|(_, text)| text)

@@ -76,6 +76,11 @@ static CACHE_FIELDS: &[Field] = &[
         FieldType::List { of: &FieldType::Whole { least: 200, max: 410 }, least: 1 },
         "Limits defaultTTL to these of the statuses 200, 203, 204, 300, 301, 308, 404 and 410.",
     ),
+    optional(
+        "uncacheableHeaders",
+        FieldType::List { of: &FieldType::Text(&HEADER), least: 1 },
+        "A response with one of these headers is not stored.",
+    ),
     with_default("maxObjectSize", "16mb", FieldType::Bytes, "Longer bodies are not stored."),
     with_default(
         "ignoreQuery",
@@ -198,6 +203,12 @@ static REGEX_REWRITE_FIELDS: &[Field] = &[
         FieldType::Bool,
         "Whether all matches are replaced, and not only the first one.",
     ),
+    with_default(
+        "splitRequestURI",
+        "false",
+        FieldType::Bool,
+        "Whether the query of a ${request.uri} that ends the new path stays a query, and is not encoded into the path.",
+    ),
     optional(
         "redirect",
         FieldType::Whole { least: 301, max: 308 },
@@ -234,6 +245,12 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "Whether backends get the path as the client sent it. Routes and policies still use its normal form.",
     ),
     with_default(
+        "decodePath",
+        "Never",
+        one_of(&["Never", "ForMatching", "Always"]),
+        "Whether the rule also matches a path after decoding its delimiters and merging its slashes, as nginx does. With Always, its filters always see that form.",
+    ),
+    with_default(
         "dropUnderscoreHeaders",
         "false",
         FieldType::Bool,
@@ -257,10 +274,10 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "Whether a response of the rule's backends with X-Accel-Redirect routes the request again.",
     ),
     with_default(
-        "ownPoliciesOnly",
+        "clientPathOnly",
         "false",
         FieldType::Bool,
-        "Whether the results of the rule's rewrites are exempt from the policies of other rules.",
+        "Whether the rewrites of other rules may lead to the paths of this rule, although it is Internal.",
     ),
     optional(
         "bufferBody",

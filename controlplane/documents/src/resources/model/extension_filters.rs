@@ -3,12 +3,13 @@
 use base::time::Nanos;
 use routing::config::extension_filters::{
     BodyBuffering, Cache, Compression, DirectResponse, Encoding, ErrorPage, ErrorPages, FileAccess,
-    HeaderTemplate, IgnoredQuery, PageSource, RegexRewrite, RequestOptions, StaticFiles,
+    HeaderTemplate, IgnoredQuery, PageSource, PathDecoding, RegexRewrite, RequestOptions,
+    StaticFiles,
 };
 use routing::config::filters::Filter;
 use routing::config::reroute_filters::Visibility;
 use routing::config::route_path;
-use routing::config::template::Template;
+use routing::config::template::{Part, Template, Variable};
 use routing::route::rewrite::CapturePattern;
 
 use super::filters::{self, check_name, is_true, redirect_status, statuses, text, texts};
@@ -36,11 +37,6 @@ pub(super) fn read_document(
     reader: &mut ModelReader<'_>,
 ) -> Option<HttpFilter> {
     let filter = filters::filter("spec", document.get("spec")?, &[], reader)?;
-    // In Kubernetes, the authors of a route need not be those of its policies.
-    if matches!(&filter, Filter::RequestOptions(it) if it.has_own_policies_only) {
-        let text = "spec.requestOptions.ownPoliciesOnly: not in an HTTPFilter; use clientPathOnly";
-        reader.error(document.at, text);
-    }
     Some(HttpFilter { id, filter })
 }
 
@@ -67,6 +63,11 @@ pub(super) fn read(
         "requestOptions" => Filter::RequestOptions(RequestOptions {
             max_body_bytes: size(node, "maxBodySize").map(|it| if it == 0 { u64::MAX } else { it }),
             preserves_path: is_true(node, "preservePath"),
+            path_decoding: match node.get("decodePath").and_then(Node::text) {
+                Some("ForMatching") => PathDecoding::ForMatching,
+                Some("Always") => PathDecoding::Always,
+                _ => PathDecoding::Never,
+            },
             drops_underscore_headers: is_true(node, "dropUnderscoreHeaders"),
             redacted_query: texts(node, "redactQuery"),
             visibility: match node.get("visibility").and_then(Node::text) {
@@ -75,7 +76,7 @@ pub(super) fn read(
                 _ => Visibility::Public,
             },
             follows_accel_redirect: is_true(node, "accelRedirect"),
-            has_own_policies_only: is_true(node, "ownPoliciesOnly"),
+            is_client_path_only: is_true(node, "clientPathOnly"),
             buffering: node.get("bufferBody").map(|it| buffering(path, it, reader)),
         }),
         "reroute" => Filter::Reroute(reroute_filters::reroute(path, node, reader)?),
@@ -119,6 +120,7 @@ fn cache(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Cache {
     Cache {
         default_ttl_ms: default_ttl.map(|it| it.0 / 1_000_000).filter(|ms| *ms > 0),
         default_ttl_statuses: statuses(node, "defaultTTLStatuses"),
+        uncacheable_headers: texts(node, "uncacheableHeaders"),
         max_object_bytes: size(node, "maxObjectSize").unwrap_or(cache.max_object_bytes),
         ignores_removed_headers: is_true(node, "ignoreRemovedHeaders"),
         shares_s_maxage: is_true(node, "shareSMaxAge"),
@@ -229,8 +231,20 @@ fn regex_rewrite(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Optio
     if replaces_all && replacement.is_url() {
         fail("a URL cannot replace all matches".into());
     }
+    let splits_request_uri = is_true(node, "splitRequestURI");
+    if splits_request_uri && replacement.0.last() != Some(&Part::Variable(Variable::RequestUri)) {
+        fail("splitRequestURI needs ${request.uri} at the end of the path".into());
+    }
     let (pattern, keeps_query) = (pattern.text()?.to_owned(), kept.len() == whole.len());
-    Some(RegexRewrite { pattern, replacement, query, keeps_query, replaces_all, redirect })
+    Some(RegexRewrite {
+        pattern,
+        replacement,
+        query,
+        keeps_query,
+        replaces_all,
+        splits_request_uri,
+        redirect,
+    })
 }
 
 fn static_files(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option<StaticFiles> {
