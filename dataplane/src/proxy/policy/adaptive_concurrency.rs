@@ -41,7 +41,11 @@ impl AdaptiveSlot {
     /// request's work.
     pub(in crate::proxy) fn finish(self, is_served: bool, now: Nanos) {
         let (limit, latency) = (&self.breaker.adaptive, now.since(self.admitted));
-        if is_served { limit.note_response(latency, now) } else { limit.note_failure(latency, now) }
+        if is_served {
+            limit.record_response(latency, now)
+        } else {
+            limit.record_failure(latency, now)
+        }
     }
 }
 

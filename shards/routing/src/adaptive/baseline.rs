@@ -1,4 +1,4 @@
-//! What a Service is like without a queue. Times are in seconds.
+//! The latency, throughput and variability of a Service without a queue. Times are in seconds.
 
 use super::window::Window;
 
@@ -28,30 +28,16 @@ pub(super) struct Baseline {
     /// The usual number of requests in flight.
     pub(super) in_flight: f64,
     /// The recent sums of the fields of [`Window`] with these names.
-    duration: f64,
     responses: f64,
     rises: f64,
     rise_squares: f64,
 }
 
 impl Baseline {
-    pub(super) fn fields(&mut self) -> [&mut f64; 8] {
-        let Self {
-            idle,
-            min_idle,
-            peak_throughput,
-            in_flight,
-            duration,
-            responses,
-            rises,
-            rise_squares,
-        } = self;
-        [idle, min_idle, peak_throughput, in_flight, duration, responses, rises, rise_squares]
-    }
-
-    /// The mean number of responses a second in about the last minute.
-    pub(super) fn rate(&self) -> f64 {
-        self.responses / self.duration.max(1e-6)
+    pub(super) fn fields(&mut self) -> [&mut f64; 7] {
+        let Self { idle, min_idle, peak_throughput, in_flight, responses, rises, rise_squares } =
+            self;
+        [idle, min_idle, peak_throughput, in_flight, responses, rises, rise_squares]
     }
 
     pub(super) fn slow_latency(&self) -> f64 {
@@ -65,10 +51,9 @@ impl Baseline {
     /// Records the throughput and the variability of any window.
     pub(super) fn observe(&mut self, window: &Window) {
         let decay = (-window.duration / MEMORY).exp();
-        self.peak_throughput = window.throughput().max(decay * self.peak_throughput);
+        self.peak_throughput = window.throughput().max(self.peak_throughput);
         let risen = if self.min_idle == 0.0 { self.idle } else { self.min_idle / decay };
         self.min_idle = risen.min(self.idle).min(MAX_MIN_IDLE * window.latency);
-        self.duration = decay * self.duration + window.duration;
         self.responses = decay * self.responses + window.responses;
         self.rises = decay * self.rises + window.rises;
         self.rise_squares = decay * self.rise_squares + window.rise_squares;
@@ -78,6 +63,7 @@ impl Baseline {
     pub(super) fn follow(&mut self, window: &Window) {
         let time = if window.latency > self.idle { RISE_TIME } else { FALL_TIME };
         self.idle += (window.latency - self.idle) * (window.duration / time).min(0.5);
+        self.peak_throughput *= (-window.duration / MEMORY).exp();
         // At the start of a queue the latency is still low, but the requests in flight are not.
         let in_flight = window.in_flight.min(window.throughput() * window.latency + window.parked);
         self.in_flight = self.in_flight.midpoint(in_flight);

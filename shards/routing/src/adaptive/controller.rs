@@ -4,12 +4,16 @@
 //!        slower than idle             an overload           now and then
 //! Open --------------------> Watching ------------> Probing <----------> Limiting
 //!   ^-- fast again, or no queue --'                                         |
-//!   '---------------------- fast again for a second ------------------------'
+//!   '-------------------- the virtual queue has drained --------------------'
 //! ```
 //!
 //! Latency alone cannot tell a queue from a Service that has become slower. A probe can: with fewer
 //! requests in flight, only a queue gets shorter. All nodes probe at the same Unix times, since each
 //! would otherwise take the others' queue for the idle latency.
+//!
+//! A limit near the number of workers rejects many requests below the capacity, too, so rejections
+//! do not prove that the overload lasts. The *virtual queue* does: it is the queue that would exist
+//! without the limit. Rejected requests join it, and the idle time of workers drains it.
 
 use super::baseline::Baseline;
 use super::episode::{Episode, Verdict};
@@ -18,9 +22,14 @@ use super::window::{Bounds, Window};
 /// The lowest limit outside of probes.
 pub(super) const MIN_LIMIT: f64 = 3.0;
 /// The number of words that hold a [`Controller`].
-pub(super) const WORDS: usize = 29;
-/// The time over which a Service must be fast, with few rejections, to lose its limit.
-const RECENT_TIME: f64 = 1.0;
+pub(super) const WORDS: usize = 26;
+/// The virtual queue holds at most this many seconds of work, so that it drains soon. Its further
+/// room, in variances of one request, keeps it from draining by chance.
+const VIRTUAL_QUEUE_TIME: f64 = 0.3;
+const VIRTUAL_QUEUE_VARIANCES: f64 = 4.0;
+/// The share of the throughput by which the virtual queue drains even without idle workers, whose
+/// number is only an estimate.
+const MIN_DRAIN: f64 = 0.1;
 /// The time between probes, which is a multiple for very slow Services.
 const PROBE_INTERVAL: f64 = 10.0;
 /// The number of windows far above the target after which the idle latency is in doubt.
@@ -44,9 +53,8 @@ pub(super) enum Mode {
 struct Control {
     /// The Service's recent throughput with a queue.
     capacity: f64,
-    /// The recent latency, and the recent share of rejected requests.
-    latency: f64,
-    rejected: f64,
+    /// The length of the virtual queue.
+    virtual_queue: f64,
     /// The end of the last probe.
     probed: f64,
     /// The number of windows in a row that were far above the target.
@@ -59,7 +67,7 @@ struct Control {
     limit: f64,
 }
 
-/// What is known about a Service.
+/// The state of the limit of one Service, from one window to the next.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Controller {
     pub(super) mode: Mode,
@@ -71,9 +79,9 @@ pub(super) struct Controller {
 
 impl Controller {
     fn fields(&mut self) -> impl Iterator<Item = &mut f64> {
-        let Control { capacity, latency, rejected, probed, misses, probe_latency, measured, limit } =
+        let Control { capacity, virtual_queue, probed, misses, probe_latency, measured, limit } =
             &mut self.control;
-        let control = [capacity, latency, rejected, probed, misses, probe_latency, measured, limit];
+        let control = [capacity, virtual_queue, probed, misses, probe_latency, measured, limit];
         let learned = self.baseline.fields().into_iter().chain(self.episode.fields());
         learned.chain(control).chain([&mut self.last_latency])
     }
@@ -134,7 +142,9 @@ impl Controller {
     }
 
     fn watch(&mut self, window: &Window) -> Mode {
-        if window.latency <= self.baseline.slow_latency() - self.baseline.idle / 2.0 {
+        // The queue of a stall shows in the latency only later, but belongs to the episode.
+        let latency = window.latency.max(window.stall() / 2.0);
+        if latency <= self.baseline.slow_latency() - self.baseline.idle / 2.0 {
             self.baseline.follow(window);
             return Mode::Open;
         }
@@ -149,6 +159,7 @@ impl Controller {
             }
             Verdict::Overloaded => {
                 self.control = Control { capacity: window.throughput(), ..Control::default() };
+                self.control.virtual_queue = self.max_virtual_queue();
                 self.begin_probe()
             }
         }
@@ -166,7 +177,7 @@ impl Controller {
 
     fn target_limit(&self) -> f64 {
         // The constant keeps a node's share although others aim at a somewhat higher latency.
-        (self.control.capacity * self.baseline.target_latency() + 1.0).max(MIN_LIMIT)
+        (self.control.capacity * self.baseline.target_latency() + 0.4).max(MIN_LIMIT)
     }
 
     /// Takes the idle latency from a probe, once that has no queue left.
@@ -203,30 +214,46 @@ impl Controller {
             self.baseline.min_idle = self.baseline.idle;
         }
         self.control.probed = window.end;
-        (self.control.latency, self.control.rejected) = (self.baseline.slow_latency(), 0.4);
         self.control.capacity = self.control.capacity.max(window.throughput());
         self.control.limit = self.target_limit();
         Mode::Limiting
     }
 
+    /// An upper estimate of the number of the Service's workers, while there is a limit.
+    pub(super) fn workers(&self) -> f64 {
+        (self.control.limit / 2.0).round().max(1.0)
+    }
+
+    fn max_virtual_queue(&self) -> f64 {
+        VIRTUAL_QUEUE_TIME * self.control.capacity
+            + VIRTUAL_QUEUE_VARIANCES * (2.0 + self.baseline.variability())
+    }
+
+    fn update_virtual_queue(&mut self, window: &Window) {
+        // Random arrivals see the workers as they are on average.
+        let offered = window.responses + window.rejections;
+        let idle_share = window.idle_workers / self.workers() / offered;
+        let unused = idle_share * offered.max(self.control.capacity * window.duration);
+        let growth = window.rejections - unused - MIN_DRAIN * window.responses;
+        self.control.virtual_queue =
+            (self.control.virtual_queue + growth).min(self.max_virtual_queue());
+    }
+
     /// Follows the throughput, lifts a limit that is no longer needed, or starts a probe.
     fn adjust(&mut self, window: &Window, clock_offset: f64) -> Mode {
-        let (target, control) = (self.baseline.target_latency(), &mut self.control);
-        let is_slow = window.latency > self.baseline.slow_latency();
-        let weight = 1.0 - (-window.duration / RECENT_TIME.max(target)).exp();
-        let rejected = window.rejections / (window.rejections + window.responses);
-        control.latency += weight * (window.latency.min(2.0 * target) - control.latency);
-        control.rejected += weight * (rejected - control.rejected);
-        if !is_slow && control.latency < self.baseline.slow_latency() && control.rejected < 0.15 {
+        self.update_virtual_queue(window);
+        if self.control.virtual_queue <= 0.0 {
             return Mode::Open;
         }
+        let (target, control) = (self.baseline.target_latency(), &mut self.control);
+        let is_slow = window.latency > self.baseline.slow_latency();
         // A probe that is due cuts the window short.
         let weight = if window.latency > 1.3 * target { 1.0 } else { 0.5 };
         let weight = weight * (window.responses / 6.0).min(1.0).powi(2);
         control.capacity += weight * (window.throughput() - control.capacity);
         control.misses = if window.latency > 1.5 * target { control.misses + 1.0 } else { 0.0 };
         let is_due = self.next_probe(clock_offset).is_some_and(|at| window.end >= at);
-        if is_due && (is_slow || self.control.rejected > 0.02) {
+        if is_due && (is_slow || window.rejections > 0.0) {
             return self.begin_probe();
         }
         if self.control.misses >= MAX_MISSES {
@@ -237,7 +264,7 @@ impl Controller {
             self.control.probed = window.end;
         }
         // A few slow requests may fill the limit, and so lower the throughput.
-        let step = if window.rejections > 0.0 { self.control.limit / 2.0 + 1.0 } else { 0.0 };
+        let step = if window.rejections > 0.0 { self.control.limit / 4.0 + 0.5 } else { 0.0 };
         let step = step * (window.duration / (2.0 * target)).min(1.0);
         let floor = if is_slow { 0.0 } else { self.control.limit + step };
         self.control.limit = self.target_limit().max(floor);

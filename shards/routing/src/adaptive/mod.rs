@@ -43,6 +43,8 @@ const STALL: Nanos = Nanos::SECOND;
 pub struct AdaptiveLimit {
     limit: AtomicU32,
     in_flight: AtomicU32,
+    /// The number of requests in flight from which the Service presumably has no idle worker.
+    saturation: AtomicU32,
     /// When the limit should admit a request at the latest.
     next_admission: AtomicU64,
     schedule: Schedule,
@@ -78,6 +80,7 @@ impl Default for AdaptiveLimit {
         Self {
             limit: UNLIMITED.into(),
             in_flight,
+            saturation: 0.into(),
             next_admission,
             schedule,
             bounds,
@@ -107,13 +110,15 @@ impl AdaptiveLimit {
     pub fn enter(&self, now: Nanos) -> bool {
         let limit = self.limit.load(Relaxed);
         let one_more = |in_flight: u32| (in_flight < limit).then(|| in_flight + 1);
-        let earlier = self.in_flight.fetch_update(Relaxed, Relaxed, one_more);
-        if earlier.is_err() {
+        let Ok(earlier) = self.in_flight.fetch_update(Relaxed, Relaxed, one_more) else {
             self.sums.add_rejection();
             self.end_stall(now);
-        } else if limit != UNLIMITED {
+            return false;
+        };
+        if limit != UNLIMITED {
+            self.sums.add_idle_workers(self.saturation.load(Relaxed).saturating_sub(earlier));
             let due = self.next_admission.swap(self.stall_after(now).0, Relaxed);
-            if earlier == Ok(0) && now.0 >= due {
+            if earlier == 0 && now.0 >= due {
                 self.end_pause(now);
             }
         } else if self.schedule.first_requests_end.load(Relaxed) == 0
@@ -121,7 +126,7 @@ impl AdaptiveLimit {
         {
             self.schedule.first_requests_end.store(now.0.max(1), Relaxed);
         }
-        earlier.is_ok()
+        true
     }
 
     /// Releases the place of a request that was admitted at that time.
@@ -132,14 +137,14 @@ impl AdaptiveLimit {
 
     /// Records a request that has ended without a good response. It counts only if it was slow: an
     /// overloaded Service may fail quickly, which must not look like health.
-    pub fn note_failure(&self, latency: Nanos, now: Nanos) {
+    pub fn record_failure(&self, latency: Nanos, now: Nanos) {
         if (1..latency.0).contains(&self.bounds().usual.1) {
             self.record(latency, true, now);
         }
     }
 
     /// Records the latency of a response, before its request leaves.
-    pub fn note_response(&self, latency: Nanos, now: Nanos) {
+    pub fn record_response(&self, latency: Nanos, now: Nanos) {
         self.record(latency, false, now);
     }
 
@@ -167,7 +172,7 @@ impl AdaptiveLimit {
         if admitted.0 < schedule.lowered.load(Relaxed) {
             return;
         }
-        let responses = self.sums.add(latency, is_failure, bounds);
+        let responses = self.sums.add(latency, is_failure, bounds, now);
         let start = Nanos(schedule.start.load(Acquire));
         let duration = now.since(start).0;
         let is_full = |(ms, min_responses): &(u64, u64)| {
@@ -197,6 +202,7 @@ impl AdaptiveLimit {
         let limit = controller.update(&window, self.limit.load(Relaxed).into(), clock_offset);
         let limit = limit.map_or(UNLIMITED, |limit| limit.round() as u32);
         self.store_controller(controller);
+        self.saturation.store((controller.workers() + window.parked) as u32, Relaxed);
         let Bounds { usual: (low, high), outlier, has_queue } = controller.bounds();
         let bounds = [low, high, outlier, has_queue.into()];
         self.bounds.iter().zip(bounds).for_each(|(it, bound)| it.store(bound, Relaxed));

@@ -13,6 +13,16 @@ const SECOND: u64 = Nanos::SECOND.0;
 /// How long a client of a pool waits before its next request, in nanoseconds.
 const THINK_TIME: f64 = 20e6;
 
+/// The distribution of the time for which a request occupies a worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Distribution {
+    Constant,
+    /// Between 0.5 and 1.5 times the mean.
+    #[default]
+    Uniform,
+    Exponential,
+}
+
 /// A number of seconds, and the conditions during them. Other times are in milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Period {
@@ -20,14 +30,15 @@ pub(super) struct Period {
     pub(super) workers: usize,
     /// The mean time for which a request occupies a worker.
     pub(super) work: f64,
-    /// Whether that time is exponentially distributed, instead of varying by half.
-    pub(super) is_exponential: bool,
+    pub(super) distribution: Distribution,
     /// The share of slow requests, and their multiple of the others' work.
     pub(super) slow: (f64, f64),
     /// The share of requests that need no worker, and their time.
     pub(super) bypass: (f64, f64),
     /// The requests for workers that arrive at random, as a multiple of the capacity.
     pub(super) load: f64,
+    /// Whether those requests arrive at equal intervals instead.
+    pub(super) is_paced: bool,
     /// The number of further clients, each of which waits for its response.
     pub(super) pool: usize,
     /// The time after which a client gives up, while the backend goes on; 0 for never.
@@ -133,7 +144,8 @@ impl Simulation {
 
     fn schedule_arrival(&mut self, now: u64, period: &Period) {
         let rate = period.load * period.capacity() / (1.0 - period.bypass.0);
-        let at = now.saturating_add((self.exponential() / rate) as u64);
+        let interval = if period.is_paced { 1.0 } else { self.exponential() } / rate;
+        let at = now.saturating_add(interval as u64);
         self.schedule(at, Event::NextArrival);
     }
 
@@ -173,7 +185,11 @@ impl Simulation {
         let fast = period.work / (1.0 + share * (multiple - 1.0));
         let work = if self.fraction() < share { fast * multiple } else { fast };
         let mean = 1e6 * if needs_worker { work } else { period.bypass.1 };
-        let spread = if period.is_exponential { self.exponential() } else { 0.5 + self.fraction() };
+        let spread = match period.distribution {
+            Distribution::Constant => 1.0,
+            Distribution::Uniform => 0.5 + self.fraction(),
+            Distribution::Exponential => self.exponential(),
+        };
         let deadline = now + (6.0 * mean.max(period.work * 1e6)) as u64;
         let (id, work) = (self.has_ended.len(), (mean * spread) as u64);
         let request = Request { id, node, is_pooled, arrival: now, work, deadline, needs_worker };
@@ -211,8 +227,8 @@ impl Simulation {
         }
         let (limit, latency) = (&self.limits[request.node], Nanos(now - request.arrival));
         match is_served {
-            true => limit.note_response(latency, Nanos(now)),
-            false => limit.note_failure(latency, Nanos(now)),
+            true => limit.record_response(latency, Nanos(now)),
+            false => limit.record_failure(latency, Nanos(now)),
         }
         limit.leave(Nanos(request.arrival));
         let is_timely = is_served && request.needs_worker && now <= request.deadline;

@@ -1,15 +1,21 @@
 //! The rates that the limit achieves in the simulation.
 
+use std::ops::Range;
+
 use base::time::Nanos;
 
 use super::AdaptiveLimit;
 use super::controller::{Controller, WORDS};
-use super::simulation::{Period, Simulation};
+use super::simulation::{Distribution, Period, Simulation};
 
 /// Numbers of workers and their milliseconds per request, for 160 to 640 requests a second.
 const FAST: [(usize, f64); 3] = [(4, 25.0), (8, 40.0), (32, 50.0)];
 /// Backends for 40 requests a second.
 const SLOW: [(usize, f64); 2] = [(4, 100.0), (8, 200.0)];
+/// Backends with one or two workers.
+const SMALL: [(usize, f64); 3] = [(1, 20.0), (1, 5.0), (2, 25.0)];
+/// The number of seeds for a mean.
+const SEEDS: u64 = 10;
 
 /// Runs `check` for some seeds of each backend. `periods` gets a function of seconds and load.
 #[track_caller]
@@ -64,6 +70,14 @@ fn the_limit_follows_a_higher_capacity_within_five_seconds() {
     );
 }
 
+/// Asserts that `periods` reject under 1 % of the requests in `seconds`, over several seeds.
+#[track_caller]
+fn assert_few_rejections(periods: &[Period], seconds: Range<usize>) {
+    let rejected = (0..SEEDS).map(|seed| Simulation::run(seed, periods).rejected(seconds.clone()));
+    let mean = rejected.sum::<f64>() / SEEDS as f64;
+    assert!(mean < 0.01, "{mean} of the requests are rejected: {periods:?}");
+}
+
 #[test]
 fn little_is_rejected_below_the_capacity() {
     let mixes = [(0.0, 1.0), (0.1, 20.0), (0.1, 100.0), (0.5, 20.0), (0.8, 100.0)];
@@ -72,17 +86,43 @@ fn little_is_rejected_below_the_capacity() {
         let backends = [&FAST[..], &SLOW].concat();
         for_each(&backends, |period| vec![Period { slow, ..period(40, 0.85) }], check);
     }
-    for_each(&FAST, |period| vec![Period { slow: (0.01, 200.0), ..period(40, 0.85) }], check);
-    for_each(&FAST, |period| vec![Period { is_exponential: true, ..period(40, 0.85) }], check);
+    for distribution in [Distribution::Constant, Distribution::Exponential] {
+        for_each(&FAST, |period| vec![Period { distribution, ..period(40, 0.85) }], check);
+    }
     for_each(&FAST, |period| vec![Period { pause: 300.0, ..period(40, 0.7) }], check);
 }
 
 #[test]
-fn slow_requests_that_hold_the_only_worker_are_no_overload() {
-    for (slow, load) in [((0.1, 100.0), 0.85), ((0.002, 500.0), 0.6)] {
-        let periods = [Period { slow, ..Period::new(60, (1, 20.0), load) }];
-        let rejected = (0..10).map(|seed| Simulation::run(seed, &periods).rejected(0..60));
-        assert!(rejected.sum::<f64>() / 10.0 < 0.01, "{slow:?}");
+fn slow_requests_that_occupy_the_workers_are_no_overload() {
+    for backend in [&SMALL[..], &FAST[..2], &SLOW[..1]].concat() {
+        for slow in [(0.1, 20.0), (0.1, 100.0), (0.01, 200.0), (0.002, 500.0)] {
+            let period = |seconds, load| Period { slow, ..Period::new(seconds, backend, load) };
+            assert_few_rejections(&[period(60, 0.6)], 0..60);
+            assert_few_rejections(&[period(60, 0.85)], 0..60);
+            assert_few_rejections(&[Period { is_paced: true, ..period(40, 0.85) }], 0..40);
+            assert_few_rejections(&[period(10, 0.2), period(30, 0.85)], 10..40);
+        }
+    }
+}
+
+#[test]
+fn a_backend_with_few_workers_stays_useful() {
+    for_each(&SMALL, |period| vec![period(30, 2.0)], |run| run.goodput(5..30) > 0.85);
+    for backend in SMALL {
+        let distribution = Distribution::Exponential;
+        let periods = [Period { distribution, ..Period::new(60, backend, 2.0) }];
+        let goodput = (0..SEEDS).map(|seed| Simulation::run(seed, &periods).goodput(5..60));
+        assert!(goodput.sum::<f64>() / SEEDS as f64 > 0.85, "{backend:?}");
+    }
+}
+
+/// A limit near the number of workers rejects a fifth of these requests even below the capacity.
+#[test]
+fn its_own_rejections_do_not_keep_the_limit() {
+    for backend in [(1, 5.0), (2, 10.0)] {
+        let period =
+            |seconds, load| Period { slow: (0.1, 20.0), ..Period::new(seconds, backend, load) };
+        assert_few_rejections(&[period(3, 0.5), period(14, 2.0), period(25, 0.8)], 22..42);
     }
 }
 
@@ -169,7 +209,7 @@ fn requests_that_never_end_do_not_close_the_service() {
 #[test]
 fn quick_failures_do_not_count() {
     let limit = AdaptiveLimit::default();
-    (0..1_000).for_each(|n| limit.note_failure(Nanos(1), Nanos(n * Nanos::MILLISECOND.0)));
+    (0..1_000).for_each(|n| limit.record_failure(Nanos(1), Nanos(n * Nanos::MILLISECOND.0)));
     assert_eq!(limit.bounds().usual, (0, 0));
 }
 
