@@ -75,12 +75,13 @@ impl Case {
             shards,
             placement: Placement::Spread,
             has_journal: self.variant == Variant::Journaled,
+            has_cluster_limit: false,
             costs: Costs::default(),
         };
         let mut simulation = Simulation::start(&setup, &self.load(size.keys))?;
         let round = simulation.concurrency.max(CONNECTIONS as u64);
         simulation.run(size.warmup_rounds * round, Nanos(0))?;
-        simulation.node.count_instructions();
+        simulation.cluster.count_instructions();
         simulation.run(size.rounds * round, Nanos(0))
     }
 

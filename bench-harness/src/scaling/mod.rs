@@ -52,6 +52,8 @@ pub(crate) enum ScalingError {
     NoBullMq,
     #[error("this workload cannot be simulated")]
     NotSimulated,
+    #[error("this workload needs three machines, so it is only predicted: use --predict-only")]
+    NotMeasured,
     #[error("{0}")]
     Setup(String),
     #[error("{server} with {threads} threads: {reason}")]
@@ -129,6 +131,9 @@ impl Experiment {
         let kind = workload.kind;
         if kind == Kind::BullMq && !clients::has_bullmq() {
             return Err(ScalingError::NoBullMq);
+        }
+        if kind == Kind::ClusterProxy {
+            return Err(ScalingError::NotMeasured);
         }
         let setup = self.setup(kind).map_err(ScalingError::Setup)?;
         let mut points = Vec::new();

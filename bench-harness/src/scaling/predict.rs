@@ -3,6 +3,7 @@
 use shards::time::Nanos;
 use virtual_node::{Costs, NodeSetup, Placement, Timing};
 
+use super::workloads::Kind;
 use super::{Curves, Point, Sample, ScalingError, Workload};
 use crate::compare::markdown;
 use crate::interrupt::Interrupt;
@@ -106,15 +107,22 @@ impl Predictor {
         };
         let connections = self.connections.unwrap_or(CONNECTIONS_PER_CORE * usize::from(cores));
         let load = workload.simulated(connections, KEYS).ok_or(ScalingError::NotSimulated)?;
-        let setup = NodeSetup { shards: cores, placement, has_journal, costs: self.costs };
+        let has_cluster_limit = workload.kind == Kind::ClusterProxy;
+        let setup = NodeSetup {
+            shards: cores,
+            placement,
+            has_journal,
+            has_cluster_limit,
+            costs: self.costs,
+        };
         let mut simulation = Simulation::start(&setup, &load).map_err(failed)?;
-        simulation.node.set_timing(Timing::CpuTime);
+        simulation.cluster.set_timing(Timing::CpuTime);
         let requests = MIN_ROUNDS * simulation.concurrency;
         let adapts = placement == Placement::Automatic && cores > 1;
         let (mut key_shards, mut elapsed, mut settled) = (1, Nanos(0), Nanos(0));
         while adapts && elapsed < self.warmup {
             elapsed = elapsed.after(simulation.run(0, SLICE).map_err(failed)?.totals.elapsed);
-            if std::mem::replace(&mut key_shards, simulation.node.key_shards()) != key_shards {
+            if std::mem::replace(&mut key_shards, simulation.cluster.key_shards()) != key_shards {
                 settled = elapsed;
             }
             if interrupt.is_set() {
@@ -126,11 +134,11 @@ impl Predictor {
         if interrupt.is_set() {
             return Err(ScalingError::Interrupted);
         }
-        let settled = (adapts && simulation.node.key_shards() == key_shards).then_some(settled);
+        let settled = (adapts && simulation.cluster.key_shards() == key_shards).then_some(settled);
         Ok(Prediction {
             series,
             cores,
-            key_shards: simulation.node.key_shards(),
+            key_shards: simulation.cluster.key_shards(),
             settled,
             interval,
         })
@@ -141,7 +149,7 @@ impl Prediction {
     /// CPU time of all threads for a request, in microseconds.
     pub(super) fn cpu_us(&self) -> f64 {
         let totals = &self.interval.totals;
-        let all = totals.shard_cpu.iter().chain([&totals.journal_cpu]);
+        let all = totals.shard_cpu.iter().chain([&totals.journal_cpu, &totals.limits_cpu]);
         self.interval.per_request(all.map(|cpu| cpu.0).sum()) / 1e3
     }
 
@@ -153,6 +161,14 @@ impl Prediction {
     fn journal_busy(&self) -> f64 {
         let totals = &self.interval.totals;
         self.share_of_time(totals.journal_cpu.after(totals.journal_blocked))
+    }
+
+    /// The busy share of the journal thread or the limit service, if the node has either.
+    fn shared_thread_busy(&self) -> Option<f64> {
+        match self.interval.totals.limits_cpu {
+            Nanos(0) => SERIES[self.series].has_journal.then(|| self.journal_busy()),
+            cpu => Some(self.share_of_time(cpu)),
+        }
     }
 
     fn row(&self, first: &Self) -> Vec<String> {
@@ -168,7 +184,7 @@ impl Prediction {
             format!("{:.1}", interval.rate() / first.interval.rate()),
             format!("{:.2}", self.cpu_us()),
             percent(self.share_of_time(busiest)),
-            if series.has_journal { percent(self.journal_busy()) } else { "-".into() },
+            self.shared_thread_busy().map_or("-".into(), percent),
             self.key_shards.to_string(),
             per_request(interval.totals.counts.round_trips),
             per_request(interval.totals.counts.messages),
@@ -181,6 +197,7 @@ impl Prediction {
 impl Predictions {
     /// Formats the predictions as a Markdown table.
     pub(crate) fn table(&self) -> String {
+        let has_limits = self.points.iter().any(|point| point.interval.totals.limits_cpu.0 > 0);
         let columns = [
             "placement",
             "cores",
@@ -188,7 +205,7 @@ impl Predictions {
             "speed-up",
             "CPU us",
             "busiest shard",
-            "journal thread",
+            if has_limits { "limit service" } else { "journal thread" },
             "key shards",
             "round trips",
             "messages",

@@ -1,5 +1,7 @@
 //! The workloads of `corelane-bench scaling`.
 
+use virtual_node::USER_HEADER;
+
 use crate::options::LoadOptions;
 use crate::simulation::Load;
 
@@ -29,6 +31,8 @@ pub(super) enum Kind {
     BullMq,
     /// HTTP requests through a route whose rate limit is never reached.
     Proxy,
+    /// The same on three nodes that share the limit, with a bucket for each user. Only predicted.
+    ClusterProxy,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,6 +45,7 @@ pub(super) enum Skew {
 
 const HOT_KEYS: [&str; 2] = ["key:000000000000", "key:000000000001"];
 pub(super) const CHANNEL: &str = "news";
+const USERS: u32 = 100_000;
 const TRANSACTION_COMMANDS: u32 = 2;
 
 const fn workload(name: &'static str, title: &'static str, kind: Kind) -> Workload {
@@ -49,7 +54,7 @@ const fn workload(name: &'static str, title: &'static str, kind: Kind) -> Worklo
 
 /// All workloads of the scaling benchmark. Their Lua scripts contain no spaces, because a space
 /// would split the command template's argument.
-pub(crate) static WORKLOADS: [Workload; 16] = [
+pub(crate) static WORKLOADS: [Workload; 17] = [
     workload("get", "GET", Kind::KeyValue("GET {key}", 1)),
     workload("set", "SET", Kind::KeyValue("SET {key} {value}", 1)),
     workload("get-pipelined", "GET, pipeline of 32", Kind::KeyValue("GET {key}", 32)),
@@ -79,6 +84,7 @@ pub(crate) static WORKLOADS: [Workload; 16] = [
     workload("mset", "MSET of 10", Kind::Mset(None)),
     workload("mset-hot", "MSET of 10, two of them hot", Kind::Mset(Some(Skew::Hot))),
     workload("mset-zipf", "MSET of 10, Zipf 0.99", Kind::Mset(Some(Skew::Zipf))),
+    workload("proxy-cluster", "route with a cluster-wide limit", Kind::ClusterProxy),
 ];
 
 impl Workload {
@@ -88,7 +94,7 @@ impl Workload {
 
     /// Whether the workload is measured when none is named.
     pub(crate) fn is_measured_by_default(&self) -> bool {
-        !matches!(self.kind, Kind::SkewedMget(_) | Kind::Mset(_))
+        !matches!(self.kind, Kind::SkewedMget(_) | Kind::Mset(_) | Kind::ClusterProxy)
     }
 
     /// Whether the workload is predicted when none is named.
@@ -135,6 +141,10 @@ impl Kind {
             }
             Kind::Publish => format!("PUBLISH {CHANNEL} {{value}}"),
             Kind::BullMq | Kind::Proxy => return load,
+            Kind::ClusterProxy => {
+                let header = vec![format!("{USER_HEADER}: {{{{random:1:{USERS}}}}}")];
+                return LoadOptions { header, template: true, ..load };
+            }
         };
         if matches!(self, Kind::SkewedMget(Skew::Zipf) | Kind::Mset(Some(Skew::Zipf))) {
             load.popularity = Some("zipf:0.99".into());
@@ -143,14 +153,14 @@ impl Kind {
     }
 
     pub(super) fn has_keys(self) -> bool {
-        self != Kind::Proxy
+        !matches!(self, Kind::Proxy | Kind::ClusterProxy)
     }
 
     pub(super) fn writes(self) -> bool {
         match self {
             Kind::KeyValue(command, _) => command.starts_with("SET"),
             Kind::Redis(_) | Kind::Mset(_) | Kind::Transaction | Kind::BullMq => true,
-            Kind::SkewedMget(_) | Kind::Publish | Kind::Proxy => false,
+            Kind::SkewedMget(_) | Kind::Publish | Kind::Proxy | Kind::ClusterProxy => false,
         }
     }
 
@@ -169,7 +179,8 @@ mod tests {
     #[test]
     fn every_workload_has_a_valid_plan() {
         for workload in &WORKLOADS {
-            let base = LoadOptions { closed: true, ..LoadOptions::default() };
+            let url = (!workload.kind.has_keys()).then(|| "http://127.0.0.1".into());
+            let base = LoadOptions { url, closed: true, ..LoadOptions::default() };
             let mut load = workload.kind.load(&base);
             Plan::new(&load).unwrap();
             load.url = Some("memcached://127.0.0.1".into());

@@ -8,14 +8,16 @@ mod peers;
 mod tests;
 
 use shards::time::Nanos;
-use virtual_node::{NodeError, NodeSetup, Peer, Port, Totals, VirtualNode};
+use virtual_node::{NodeError, NodeSetup, Peer, Port, Totals, VirtualCluster};
 
+use crate::arrivals::SequenceShare;
 use crate::clients::http::h2::Http2;
 use crate::clients::http::{Http, Picker};
 use crate::clients::memcached::Memcached;
 use crate::clients::redis::Redis;
 use crate::options::{Driver, LoadOptions};
 use crate::plan::{Pace, Plan, Work};
+use crate::template::{Cursor, Renderer};
 use peers::{ClosedLoop, Filler};
 
 const VALUE_BYTES: usize = 64;
@@ -26,6 +28,7 @@ pub(crate) struct Load {
     pub(crate) requests: LoadOptions,
     /// Number of replies that count as one request, such as those from MULTI to EXEC.
     pub(crate) replies_per_request: u32,
+    /// Number of connections to each node.
     pub(crate) connections: usize,
     /// Number of keys, if `requests` asks to set them beforehand.
     pub(crate) keys: u64,
@@ -43,13 +46,13 @@ pub(crate) enum SimulationError {
 
 /// A virtual node under load.
 pub(crate) struct Simulation {
-    pub(crate) node: VirtualNode,
+    pub(crate) cluster: VirtualCluster,
     replies_per_request: u32,
     /// Number of requests that all connections together have in flight.
     pub(crate) concurrency: u64,
 }
 
-/// What a virtual node has done in a part of a simulation.
+/// The totals of a virtual node in a part of a simulation.
 pub(crate) struct Interval {
     pub(crate) totals: Totals,
     requests: f64,
@@ -77,17 +80,17 @@ impl Simulation {
         }
         let plan = Plan::new(&options).map_err(SimulationError::Load)?;
         let batch = if let Pace::Closed { batch } = plan.pace { batch } else { 1 };
-        let mut node = VirtualNode::start(setup)?;
+        let mut cluster = VirtualCluster::start(setup)?;
         if options.fill {
-            node.connect(Port::Resp, Box::new(Filler::new(load.keys, VALUE_BYTES)));
-            node.run(load.keys, Nanos(0))?;
+            cluster.connect(0, Port::Resp, Box::new(Filler::new(load.keys, VALUE_BYTES)));
+            cluster.run(load.keys, Nanos(0))?;
         }
-        for seed in 0..load.connections as u64 {
-            let (port, client) = client(&plan.work, batch, seed)?;
-            node.connect(port, client);
+        for index in 0..cluster.size() * load.connections {
+            let (port, client) = client(&plan.work, batch, index as u64)?;
+            cluster.connect(index / load.connections, port, client);
         }
         let concurrency = (load.connections * batch) as u64;
-        Ok(Self { node, replies_per_request: load.replies_per_request, concurrency })
+        Ok(Self { cluster, replies_per_request: load.replies_per_request, concurrency })
     }
 
     /// Runs until at least `requests` more requests are complete, and `duration` has passed.
@@ -96,7 +99,7 @@ impl Simulation {
         requests: u64,
         duration: Nanos,
     ) -> Result<Interval, SimulationError> {
-        let totals = self.node.run(requests * u64::from(self.replies_per_request), duration)?;
+        let totals = self.cluster.run(requests * u64::from(self.replies_per_request), duration)?;
         if totals.counts.misses > 0 {
             return Err(SimulationError::Misses(totals.counts.misses));
         }
@@ -106,7 +109,8 @@ impl Simulation {
 }
 
 fn client(work: &Work, batch: usize, seed: u64) -> Result<(Port, Box<dyn Peer>), SimulationError> {
-    let picker = Picker::new(seed, None);
+    let renderer = Renderer::new(&Cursor::default(), SequenceShare::WHOLE, seed);
+    let picker = Picker::new(seed, None).with_renderer(renderer);
     Ok(match work {
         Work::Redis { work, .. } => {
             (Port::Resp, ClosedLoop::boxed(Redis::new(work.clone(), seed), batch))

@@ -6,7 +6,13 @@ use super::*;
 use crate::scaling::Workload;
 
 fn setup(shards: u16) -> NodeSetup {
-    NodeSetup { shards, placement: Placement::Spread, has_journal: false, costs: Costs::default() }
+    NodeSetup {
+        shards,
+        placement: Placement::Spread,
+        has_journal: false,
+        has_cluster_limit: false,
+        costs: Costs::default(),
+    }
 }
 
 fn load(name: &str, connections: usize) -> Load {
@@ -60,15 +66,26 @@ fn the_default_placement_keeps_a_light_load_on_one_shard() {
     let mut simulation = Simulation::start(&setup, &load("mget", 2)).unwrap();
     simulation.run(1, Nanos(20 * Nanos::MILLISECOND.0)).unwrap();
     let counts = simulation.run(100, Nanos(0)).unwrap().totals.counts;
-    assert_eq!((simulation.node.key_shards(), counts.messages, counts.wake_ups), (1, 0, 0));
+    assert_eq!((simulation.cluster.key_shards(), counts.messages, counts.wake_ups), (1, 0, 0));
 }
 
 #[test]
 fn sixty_four_shards_all_take_part() {
     let mut simulation = Simulation::start(&setup(64), &load("mset-zipf", 64)).unwrap();
     let totals = simulation.run(64, Nanos(0)).unwrap().totals;
-    assert_eq!(simulation.node.key_shards(), 64);
+    assert_eq!(simulation.cluster.key_shards(), 64);
     assert!(totals.shard_cpu.iter().all(|cpu| cpu.0 > 0) && totals.counts.round_trips > 0);
+}
+
+/// Two of three buckets have their home on another node. A node sends the requests for those, and as
+/// many responses to the other nodes.
+#[test]
+fn a_cluster_limit_asks_the_homes_on_other_nodes() {
+    let setup = NodeSetup { has_cluster_limit: true, ..setup(2) };
+    let load = Workload::named("proxy-cluster").and_then(|it| it.simulated(8, 100_000)).unwrap();
+    let interval = run(&setup, &load);
+    let frames = interval.per_request(interval.totals.counts.link_frames);
+    assert!((1.1..3.0).contains(&frames) && interval.totals.limits_cpu.0 > 0, "{frames}");
 }
 
 #[test]

@@ -82,6 +82,11 @@ impl Costs {
         Nanos(lines as u64 * self.cache_line.0)
     }
 
+    /// The cost of moving the frames of rate limits between the limit service and the shards.
+    pub(crate) fn of_mail(&self, bytes: usize) -> Nanos {
+        Nanos((LINES_PER_BATCH + bytes.div_ceil(CACHE_LINE_BYTES)) as u64 * self.cache_line.0)
+    }
+
     /// The cost of appending an entry to the log.
     pub(crate) fn of_append(&self) -> Nanos {
         Nanos(LINES_PER_APPEND as u64 * self.cache_line.0)

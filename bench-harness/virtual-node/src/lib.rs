@@ -6,15 +6,17 @@
 //!
 //! ```text
 //! node: picks the earliest event --> event loop --> driver --> machine: cores, connections, agenda
-//!   \--> journal: one more clock       \--> meter: CPU time, allocations, instructions
+//!   \--> journal, limits: more clocks  \--> meter: CPU time, allocations, instructions
 //! ```
 //!
 //! This is a crate of its own because it instantiates the generic event loop. That happens once, at
 //! the optimisation level of the product, and an edit to the harness does not repeat it.
 
+mod cluster;
 mod costs;
 mod driver;
 mod journal;
+mod limits;
 mod machine;
 mod meter;
 mod network;
@@ -24,11 +26,12 @@ mod routes;
 mod setup;
 mod totals;
 
+pub use cluster::VirtualCluster;
 pub use costs::Costs;
 pub use meter::Timing;
 pub use network::{Peer, PeerError};
-pub use node::{NodeError, VirtualNode};
+pub use node::NodeError;
 pub use probes::allocations;
-pub use routes::{CACHED_PATH, PLAIN_PATH};
+pub use routes::{CACHED_PATH, PLAIN_PATH, USER_HEADER};
 pub use setup::{NodeSetup, Placement, Port};
 pub use totals::{Counts, Totals};

@@ -52,6 +52,8 @@ pub(crate) enum Action {
     },
     /// The journal thread runs, unless it has been rescheduled.
     Journal,
+    /// The limit service runs, unless it has been rescheduled.
+    Limits,
 }
 
 /// What a core does at its next step.
@@ -129,6 +131,10 @@ impl Agenda {
         self.actions.push(Reverse((at, self.added, action)));
     }
 
+    pub(crate) fn next_time(&self) -> Option<Nanos> {
+        self.actions.peek().map(|Reverse((at, ..))| *at)
+    }
+
     pub(crate) fn pop(&mut self) -> Option<(Nanos, Action)> {
         self.actions.pop().map(|Reverse((at, _, action))| (at, action))
     }
@@ -190,13 +196,21 @@ impl Machine {
     }
 
     /// Puts the calls of wakers into the agenda, at the time `at` of the thread that has just run.
-    pub(crate) fn collect_wake_requests(&mut self, at: Nanos) {
-        for (core, Core { wake_request, .. }) in self.cores.iter().enumerate() {
+    /// Returns their cost for that thread.
+    pub(crate) fn collect_wake_requests(&mut self, at: Nanos) -> Nanos {
+        let mut cost = Nanos(0);
+        for (core, Core { wake_request, phase, .. }) in self.cores.iter().enumerate() {
             if wake_request.load(Ordering::Relaxed) {
                 wake_request.store(false, Ordering::Relaxed);
                 self.agenda.add(at, Action::Wake { core });
+                cost = cost.after(if *phase == Phase::Asleep {
+                    self.costs.wake
+                } else {
+                    self.costs.turn
+                });
             }
         }
+        cost
     }
 
     /// Ends a stretch of a shard's code. Its batches and wake-ups leave at the core's new time.
@@ -208,7 +222,8 @@ impl Machine {
         if count > 0 {
             self.agenda.add(at, Action::DeliverBatches { from, count });
         }
-        self.collect_wake_requests(at);
+        let wake_ups = self.collect_wake_requests(at);
+        self.cores[from].debt.0 += wake_ups.0;
     }
 
     /// Delivers the next `count` batches and entries of a core.

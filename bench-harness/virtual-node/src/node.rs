@@ -1,22 +1,23 @@
 //! The scheduler of a virtual node: it always performs the earliest action of the agenda.
 
+use std::cell::Ref;
 use std::io;
 
 use dataplane::driver::sim::SimSocket;
 use dataplane::driver::{Event, Socket, Wait};
-use dataplane::shard::StartError;
+use dataplane::shard::{InlineShards, StartError};
+use shards::limit::managed::MalformedFrame;
+use shards::link::MemberId;
 use shards::stats::ShardStats;
 use shards::time::Nanos;
 
 use crate::journal::JournalThread;
-use crate::machine::{Action, Phase, START};
+use crate::limits::{LimitThread, Packet};
+use crate::machine::{Action, Machine, Phase, START};
 use crate::meter::Timing;
 use crate::network::{Connection, Peer, PeerError};
 use crate::setup::{NodeSetup, Port, SEED, Shards};
 use crate::totals::{Counts, Totals};
-
-/// Virtual time without any reply after which a run has failed.
-const STALL_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
 
 /// The reason why a simulation has ended early.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +31,9 @@ pub enum NodeError {
     /// The journal could not be started.
     #[error(transparent)]
     Storage(#[from] StartError),
+    /// A limit service has received a wrong frame.
+    #[error("a link between nodes has failed: {0}")]
+    Link(#[from] MalformedFrame),
     /// A client has received a wrong reply.
     #[error("wrong reply: {0}")]
     Reply(#[from] PeerError),
@@ -41,39 +45,39 @@ pub enum NodeError {
     Stalled,
 }
 
-/// A node whose shards run in virtual time. It starts with [`Timing::Fixed`].
-pub struct VirtualNode {
+/// A node whose shards run in virtual time.
+pub(crate) struct VirtualNode {
     shards: Shards,
     journal: Option<JournalThread>,
+    limits: Option<LimitThread>,
 }
 
 impl VirtualNode {
-    /// Creates a node without keys or clients.
-    ///
-    /// # Errors
-    /// Fails if the number of shards is invalid.
-    pub fn start(setup: &NodeSetup) -> Result<Self, NodeError> {
+    /// Creates the node `me`, without keys or clients.
+    pub(crate) fn start(setup: &NodeSetup, me: MemberId) -> Result<Self, NodeError> {
         let mut shards = Shards::new(setup)?;
         let journal = setup.has_journal.then(|| JournalThread::start(SEED, &mut shards));
         for core in 0..shards.loops.len() {
             shards.machine.borrow_mut().schedule(core, Phase::Park, Some(START));
         }
-        Ok(Self { shards, journal: journal.transpose()? })
+        let limits = setup.has_cluster_limit.then(|| {
+            let (mut thread, ports) = LimitThread::new(me, shards.partition());
+            shards.loops.iter_mut().zip(ports).for_each(|(shard, port)| shard.with_limits(port));
+            thread.wake(&mut shards.machine.borrow_mut(), START);
+            thread
+        });
+        Ok(Self { shards, journal: journal.transpose()?, limits })
     }
 
-    /// Sets how long later turns take.
-    pub fn set_timing(&mut self, timing: Timing) {
+    pub(crate) fn set_timing(&mut self, timing: Timing) {
         self.shards.machine.borrow_mut().meter.set_timing(timing);
     }
 
-    /// Makes callgrind count the shards' instructions from now on. It must have been started with
-    /// `--instr-atstart=no --collect-atstart=no`. Without callgrind this has no effect.
-    pub fn count_instructions(&mut self) {
+    pub(crate) fn count_instructions(&mut self) {
         self.shards.machine.borrow_mut().meter.count_instructions();
     }
 
-    /// Connects a client.
-    pub fn connect(&mut self, port: Port, client: Box<dyn Peer>) {
+    pub(crate) fn connect(&mut self, port: Port, client: Box<dyn Peer>) {
         let machine = &mut *self.shards.machine.borrow_mut();
         let conn = machine.conns.len();
         machine.conns.push(Connection::new(client, true));
@@ -83,34 +87,22 @@ impl VirtualNode {
         machine.agenda.add(machine.now, Action::ReachPeer { conn, len: 0 });
     }
 
-    /// Runs until the clients have received `replies` more replies and `duration` has passed.
-    ///
-    /// # Errors
-    /// Fails at a wrong reply, or if the node stops serving a client.
-    pub fn run(&mut self, replies: u64, duration: Nanos) -> Result<Totals, NodeError> {
-        let before = self.totals();
-        let (replies, end) = (before.counts.replies + replies, before.elapsed.after(duration));
-        let mut last_reply = (before.counts.replies, before.elapsed);
-        loop {
-            let machine = self.shards.machine.borrow();
-            let (received, elapsed) = (machine.counts.replies, machine.now.since(START));
-            if machine.has_closed_client {
-                return Err(NodeError::Closed);
-            }
-            drop(machine);
-            if received >= replies && elapsed >= end {
-                return Ok(self.totals().since(&before));
-            } else if received > last_reply.0 {
-                last_reply = (received, elapsed);
-            } else if elapsed.since(last_reply.1) > STALL_TIMEOUT {
-                return Err(NodeError::Stalled);
-            }
-            self.perform_next_action()?;
+    pub(crate) fn machine(&self) -> Ref<'_, Machine> {
+        self.shards.machine.borrow()
+    }
+
+    /// Takes the packets that the limit service has sent to other nodes.
+    pub(crate) fn take_packets(&mut self) -> Vec<Packet> {
+        self.limits.as_mut().map(|limits| std::mem::take(&mut limits.outgoing)).unwrap_or_default()
+    }
+
+    pub(crate) fn receive_packet(&mut self, packet: Packet) {
+        if let Some(limits) = &mut self.limits {
+            limits.receive(&mut self.shards.machine.borrow_mut(), packet);
         }
     }
 
-    /// The number of shards that own keys now.
-    pub fn key_shards(&self) -> u64 {
+    pub(crate) fn key_shards(&self) -> u64 {
         self.sum(|stats| stats.key_shards.get())
     }
 
@@ -118,7 +110,7 @@ impl VirtualNode {
         self.shards.handles.iter().map(|handle| counter(&handle.shard_stats)).sum()
     }
 
-    fn totals(&self) -> Totals {
+    pub(crate) fn totals(&self) -> Totals {
         let machine = self.shards.machine.borrow();
         let misses = self.sum(|stats| stats.keyspace_misses.get());
         Totals {
@@ -127,10 +119,11 @@ impl VirtualNode {
             shard_cpu: machine.cores.iter().map(|core| core.cpu).collect(),
             journal_cpu: self.journal.as_ref().map_or(Nanos(0), |journal| journal.cpu),
             journal_blocked: self.journal.as_ref().map_or(Nanos(0), |journal| journal.blocked),
+            limits_cpu: self.limits.as_ref().map_or(Nanos(0), |limits| limits.cpu),
         }
     }
 
-    fn perform_next_action(&mut self) -> Result<(), NodeError> {
+    pub(crate) fn perform_next_action(&mut self) -> Result<(), NodeError> {
         let mut machine = self.shards.machine.borrow_mut();
         let (now, action) = machine.agenda.pop().ok_or(NodeError::Stalled)?;
         debug_assert!(now >= machine.now, "nothing happens in the past");
@@ -146,6 +139,7 @@ impl VirtualNode {
             Action::ReachPeer { conn, len } => machine.reach_peer(conn, len)?,
             Action::ReachNode { conn, len } => machine.reach_node(conn, len),
             Action::Journal => self.journal.iter_mut().for_each(|it| it.step(&mut machine)),
+            Action::Limits => self.limits.iter_mut().try_for_each(|it| it.step(&mut machine))?,
         }
         Ok(())
     }
@@ -170,6 +164,7 @@ impl VirtualNode {
         let machine = &mut *self.shards.machine.borrow_mut();
         machine.schedule(index, next, Some(machine.cores[index].clock));
         self.journal.iter_mut().for_each(|journal| journal.follow_wake_up(machine, index));
+        self.limits.iter_mut().for_each(|limits| limits.follow_wake_up(machine, index));
         Ok(())
     }
 

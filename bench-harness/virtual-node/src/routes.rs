@@ -4,23 +4,27 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use routing::config::filters::{Filter, Filters};
 use routing::config::input::{self, ConfigInput, Key, Limit, Listener, Match, Path, Route, Rule};
+use routing::config::limits::{LimitOptions, Scope};
 use shards::time::Nanos;
 
 use crate::network::{Peer, PeerError};
 
 /// The path of a route without filters or limits. Paths without a route of their own have a rate limit,
-/// with one bucket for all clients.
+/// with one bucket for all clients unless it is cluster-wide.
 pub const PLAIN_PATH: &str = "/plain";
 /// The path of a route with a response cache.
 pub const CACHED_PATH: &str = "/cached";
+/// The header that selects the bucket of a cluster-wide limit.
+pub const USER_HEADER: &str = "x-user";
 
-/// A rate that no load reaches.
+/// Rates that no load reaches.
 const TOKENS_PER_SECOND: u32 = 100_000_000;
+const TOKENS_PER_USER: u32 = 10_000;
 const END_OF_HEAD: &[u8] = b"\r\n\r\n";
 const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n\
     Cache-Control: max-age=86400\r\nContent-Length: 13\r\n\r\nHello, world!";
 
-pub(crate) fn config() -> ConfigInput {
+pub(crate) fn config(has_cluster_limit: bool) -> ConfigInput {
     let rule = |path: &str| Rule {
         matches: vec![Match { path: Path::Prefix(path.into()), ..Match::default() }],
         backends: vec![(1, Some(0))],
@@ -42,15 +46,29 @@ pub(crate) fn config() -> ConfigInput {
             endpoints: vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 8080))],
             ..input::Backend::default()
         }],
-        limits: vec![Limit {
-            name: "clients".into(),
-            tokens: TOKENS_PER_SECOND.into(),
-            period: Nanos::SECOND,
-            burst: TOKENS_PER_SECOND,
-            cost: 1,
-            keys: vec![Key::ClientAddress { v4: 32, v6: 64 }],
-            ..Limit::default()
-        }],
+        limits: vec![if has_cluster_limit { cluster_limit() } else { node_limit() }],
+    }
+}
+
+fn node_limit() -> Limit {
+    Limit {
+        name: "clients".into(),
+        tokens: TOKENS_PER_SECOND.into(),
+        period: Nanos::SECOND,
+        burst: TOKENS_PER_SECOND,
+        cost: 1,
+        keys: vec![Key::ClientAddress { v4: 32, v6: 64 }],
+        ..Limit::default()
+    }
+}
+
+fn cluster_limit() -> Limit {
+    Limit {
+        tokens: TOKENS_PER_USER.into(),
+        burst: TOKENS_PER_USER,
+        keys: vec![Key::Header(USER_HEADER.into())],
+        options: LimitOptions { scope: Scope::Strict, ..LimitOptions::default() },
+        ..node_limit()
     }
 }
 

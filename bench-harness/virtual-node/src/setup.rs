@@ -40,6 +40,9 @@ pub struct NodeSetup {
     pub placement: Placement,
     /// Whether there is a journal, with durability `everysec`.
     pub has_journal: bool,
+    /// Whether three such nodes share the proxy's rate limit, with a bucket for each value of
+    /// [`USER_HEADER`](crate::USER_HEADER).
+    pub has_cluster_limit: bool,
     /// The costs of the work that is not executed.
     pub costs: Costs,
 }
@@ -49,7 +52,7 @@ pub struct NodeSetup {
 pub enum Placement {
     /// The default: the placement controller decides by the load.
     Automatic,
-    /// All of them, as with `--key-shards` at the number of shards.
+    /// All shards, as with `--key-shards` at the number of shards.
     Spread,
 }
 
@@ -87,7 +90,9 @@ impl Shards {
         let machine = Rc::new(RefCell::new(Machine::new(setup.costs, cores)));
         let handles: Arc<[Arc<ShardHandle>]> = (0..count).map(|_| Arc::default()).collect();
         let (budget, settings) = (Arc::new(MemoryBudget::new(count)), publication(settings(setup)));
-        let routes = routes::config().compile().expect("the built-in routes are valid");
+        let routes = routes::config(setup.has_cluster_limit)
+            .compile()
+            .expect("the built-in routes are valid");
         let routes = EndpointRegistry::new(count.into()).activate(routes, &[None]);
         let routes = publication(routes.expect("the built-in routes can be served"));
         let start = |(core, (endpoint, handle)): (usize, (MeshEndpoint, &Arc<ShardHandle>))| {

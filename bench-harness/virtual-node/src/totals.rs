@@ -1,4 +1,4 @@
-//! What a virtual node has done, and how long that took.
+//! The counts and virtual times of a virtual node.
 
 use shards::time::Nanos;
 
@@ -41,6 +41,8 @@ counts! {
     messages,
     /// Writes of the journal thread.
     journal_writes,
+    /// Frames that the limit service has sent to other nodes.
+    link_frames,
 }
 
 impl Counts {
@@ -63,6 +65,8 @@ pub struct Totals {
     pub journal_cpu: Nanos,
     /// The time for which the journal thread has waited for the disk.
     pub journal_blocked: Nanos,
+    /// The CPU time of the limit service.
+    pub limits_cpu: Nanos,
 }
 
 impl Totals {
@@ -75,6 +79,7 @@ impl Totals {
             shard_cpu: shards.map(|(now, before)| now.since(*before)).collect(),
             journal_cpu: self.journal_cpu.since(earlier.journal_cpu),
             journal_blocked: self.journal_blocked.since(earlier.journal_blocked),
+            limits_cpu: self.limits_cpu.since(earlier.limits_cpu),
         }
     }
 }

@@ -16,6 +16,7 @@ mod delegation;
 mod engine;
 mod file;
 mod handover;
+mod inline;
 mod links;
 mod mailbox;
 mod port;
@@ -26,6 +27,7 @@ mod worker;
 
 pub use backup::{ExportStep, SkippedBuckets, import_steps};
 pub use delegation::{Delegate, Delegated};
+pub use inline::InlineLimitService;
 pub use port::{Command, LimitPort};
 pub use remote_clusters::{ClusterDialer, ClusterLinks, ClusterStatus, Completion};
 pub use service::{LimitService, LimitServiceSetup};
