@@ -2,7 +2,6 @@
 //! connections, but execute no jobs.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,19 +29,8 @@ pub fn simulate_workers(
     stop: &StopHandle,
     on_start: impl Fn(&str, Timestamp) + Send + Sync + 'static,
 ) -> io::Result<()> {
-    let context = Arc::new(Context {
-        disk: Arc::default(),
-        directory: PathBuf::new(),
-        output_limit: 0,
-        identity: String::new(),
-        own_listeners: Arc::default(),
-        reaper: Default::default(),
-        engine: None,
-        allowed_volumes: Vec::new(),
-        workspaces: Default::default(),
-        trusted: Arc::new(|| Err("a simulated worker sends no requests".into())),
-        dry_run: Some(Box::new(move |it: &Assignment| on_start(&it.job, it.scheduled))),
-    });
+    let on_start = move |it: &Assignment| on_start(&it.job, it.scheduled);
+    let context = Arc::new(Context::dry_run(Box::new(on_start)));
     let workers = LocalSet::new();
     for (index, join) in (0..).zip(tokens) {
         let (client, key) = (LightClient::new(&join), net::runtime::random());

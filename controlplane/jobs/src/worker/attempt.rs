@@ -118,3 +118,64 @@ async fn run_command(
         Err(_) => AttemptResult::new(token, ending, detail),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::state::{FencingToken, RunId};
+
+    fn assignment() -> Assignment {
+        Assignment {
+            job: "backup".into(),
+            run: RunId(1),
+            attempt: 1,
+            token: FencingToken(1),
+            scheduled: Timestamp::UNIX_EPOCH,
+            part: None,
+            action: Action::Command(CommandSpec::default()),
+            timeout: None,
+            needs_lease: false,
+            secrets: Default::default(),
+            step: Default::default(),
+            task: None,
+        }
+    }
+
+    /// A context in whose directory no file can be created.
+    fn context() -> Arc<Context> {
+        let directory = Path::new("/dev/null").to_owned();
+        Arc::new(Context { directory, ..Context::dry_run(Box::new(|_| ())) })
+    }
+
+    fn block_on<T>(future: impl Future<Output = T>) -> T {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .unwrap()
+            .block_on(future)
+    }
+
+    #[test]
+    fn a_stalled_disk_leaves_the_attempt_to_other_workers() {
+        let (context, (_stop, stopped)) = (context(), oneshot::channel());
+        let _stall = context.disk.stall();
+        assert!(block_on(run(assignment(), context.clone(), true, stopped)).is_declined);
+    }
+
+    #[test]
+    fn an_attempt_that_waits_for_the_disk_can_be_stopped_or_goes_on() {
+        for (is_stopped, expected) in [(true, Ending::Cancelled), (false, Ending::Failed)] {
+            let (context, (stop, stopped)) = (context(), oneshot::channel());
+            let (mut stop, mut stall) = (Some(stop), Some(context.disk.stall()));
+            let intervene =
+                async { drop(if is_stopped { (stop.take(), None) } else { (None, stall.take()) }) };
+            let attempt = run(assignment(), context.clone(), false, stopped);
+            let (result, ()) = block_on(async { tokio::join!(attempt, intervene) });
+            assert_eq!((result.ending, result.is_declined), (expected, false));
+        }
+    }
+}

@@ -103,8 +103,36 @@ impl Drop for Disk {
 }
 
 #[cfg(test)]
+impl Disk {
+    /// Stalls the disk until the returned sender is dropped.
+    pub(super) fn stall(&self) -> mpsc::Sender<()> {
+        let ((started, has_started), (release, released)) = (mpsc::channel(), mpsc::channel());
+        self.submit(move || started.send(()).is_ok() && released.recv().is_ok());
+        has_started.recv().unwrap();
+        let running_since = Some(Instant::now().checked_sub(STALL_TIME).unwrap());
+        *lock(&self.progress) = Progress { running_since, ..Progress::default() };
+        release
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn operations_wait_for_a_stalled_disk_in_order_and_the_caller_does_not() {
+        let (disk, (sender, done)) = (Disk::default(), mpsc::channel());
+        let stall = disk.stall();
+        for n in 0..3 {
+            let sender = sender.clone();
+            disk.submit(move || sender.send(n));
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        runtime.block_on(disk.flush());
+        assert!(disk.is_stalled() && done.try_recv().is_err());
+        drop(stall);
+        assert_eq!(done.iter().take(3).collect::<Vec<_>>(), [0, 1, 2]);
+    }
 
     #[test]
     fn a_disk_that_is_always_slow_is_stalled_only_once() {

@@ -82,6 +82,23 @@ pub(super) struct Context {
 pub(super) type DryRun = Box<dyn Fn(&Assignment) + Send + Sync>;
 
 impl Context {
+    /// The context of a worker that only passes its assignments to `on_start`.
+    pub(super) fn dry_run(on_start: DryRun) -> Self {
+        Self {
+            disk: Arc::default(),
+            directory: PathBuf::new(),
+            output_limit: 0,
+            identity: String::new(),
+            own_listeners: Arc::default(),
+            reaper: Default::default(),
+            engine: None,
+            allowed_volumes: Vec::new(),
+            workspaces: Default::default(),
+            trusted: Arc::new(|| Err("a simulated worker sends no requests".into())),
+            dry_run: Some(on_start),
+        }
+    }
+
     /// The ID that is put in the environment of an attempt's processes, so that they can be found
     /// and killed.
     fn tree(&self, token: FencingToken) -> String {
