@@ -38,6 +38,10 @@ fn client_unblock_releases_a_blocked_client(driver: &str) {
             assert_eq!(waiting.call("PING").text(), "PONG");
         }
     }
+    let stats = client.call("INFO errorstats commandstats").text();
+    assert!(stats.contains("errorstat_UNBLOCKED:count=2\r\n"), "{stats}");
+    let blpop = stats.lines().find(|line| line.starts_with("cmdstat_blpop:"));
+    assert!(blpop.is_some_and(|line| line.contains("failed_calls=2")), "{stats}");
 }
 
 /// No element is popped for a blocked client that has closed or half-closed its connection.

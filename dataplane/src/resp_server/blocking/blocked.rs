@@ -11,7 +11,7 @@
 use std::collections::HashMap;
 
 use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue, consumer_group};
-use shards::command::{ConnStats, awaited_keys, awaited_kind, resume_blocked};
+use shards::command::{CommandSpec, ConnStats, Shard, awaited_keys, awaited_kind, resume_blocked};
 use shards::ids::{ClientId, DbId, SlotId};
 use shards::lock_table::SlotSet;
 use shards::multi_shard::{Participant, ReservationId};
@@ -51,13 +51,24 @@ pub enum WaitEnd {
 }
 
 impl WaitEnd {
-    /// The reply to the blocked command. Empty if the connection is to close instead.
-    pub(in crate::resp_server) fn reply(self, protocol: Protocol) -> Reply {
+    /// The reply to the blocked command. Empty if the connection is to close instead. The
+    /// error of CLIENT UNBLOCK is counted for the command `spec`.
+    pub(super) fn reply(
+        self,
+        shard: &Shard,
+        spec: &'static CommandSpec,
+        protocol: Protocol,
+    ) -> Reply {
+        const UNBLOCKED: &[u8] = b"UNBLOCKED client unblocked via CLIENT UNBLOCK";
         let mut reply = Reply::new(protocol);
         match self {
             Self::PeerEnded => {}
             Self::TimedOut | Self::Gone => reply.null_array(),
-            Self::Unblocked => reply.error(b"UNBLOCKED client unblocked via CLIENT UNBLOCK"),
+            Self::Unblocked => {
+                shard.stats.count_error(UNBLOCKED);
+                shard.stats.failed_calls.of(spec).add(1);
+                reply.error(UNBLOCKED);
+            }
             Self::Handover => reply.error(SLOT_HAS_NO_PRIMARY.as_bytes()),
         }
         reply
@@ -452,7 +463,7 @@ impl Blocking<'_> {
     ) -> bool {
         let waiter = self.blocked.numbers.get(&client).and_then(|n| self.blocked.queue.get(*n));
         let Some((_, Waiter::Command { reply_to, command, .. })) = waiter else { return false };
-        let (to, reply) = (*reply_to, end.reply(command.protocol));
+        let (to, reply) = (*reply_to, end.reply(cx.shard, command.spec, command.protocol));
         self.dequeue(cx, client);
         if end != WaitEnd::Gone {
             self.replies.answer_blocked(cx, client, to, reply);

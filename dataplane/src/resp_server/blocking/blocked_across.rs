@@ -230,7 +230,7 @@ impl Blocking<'_> {
         match wait.end {
             _ if !is_null(reply) => {}
             Some(end) => {
-                *reply = end.reply(conn.session.protocol);
+                *reply = end.reply(cx.shard, wait.spec, conn.session.protocol);
                 if end == WaitEnd::PeerEnded {
                     conn.close_while_blocked();
                 }
@@ -317,14 +317,14 @@ impl Blocking<'_> {
             wait.end = Some(end); // unless the attempt finds data
             return;
         }
-        let silent = wait.silent;
+        let (spec, silent) = (wait.spec, wait.silent);
         self.leave_wait_queues(cx, key);
         let Some(mut conn) = self.replies.conns.take(key) else { return };
         if conn.reply.bytes.capacity() == 0 {
             conn.reply.bytes = self.replies.pool.take();
         }
         if !silent {
-            conn.reply.append(end.reply(conn.session.protocol));
+            conn.reply.append(end.reply(cx.shard, spec, conn.session.protocol));
         }
         if end == WaitEnd::PeerEnded {
             conn.close_while_blocked();

@@ -13,7 +13,6 @@ use shards::lock_table::{OpId, SlotSet};
 use shards::multi_shard::{
     Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, TaskReply, WaitTime,
 };
-use shards::reply::Reply;
 
 use super::in_flight::{CrossShard, StartedOperation};
 use super::lock_queue::RemoteConn;
@@ -279,10 +278,10 @@ impl RespServer {
         if is_dump {
             return self.exports().dump_started(cx, client, conn, outcome.reply);
         }
+        count_operation(cx.shard, &specs, &outcome.reply);
         if let Some(mut waits) =
             conn.take_if(|conn| !self.blocking().settle_wait(cx, conn, &mut outcome.reply))
         {
-            count_operation(cx.shard, &specs, &Reply::default());
             let ended = std::mem::take(&mut waits.ended);
             let is_paused = waits.paused;
             self.conns.put(waits);
@@ -293,7 +292,6 @@ impl RespServer {
             }
             return;
         }
-        count_operation(cx.shard, &specs, &outcome.reply);
         for &(index, mark) in &outcome.failed {
             // The first of `specs` is EXEC.
             if let Some((spec, error)) = specs.get(index + 1).zip(outcome.reply.error_since(mark)) {
