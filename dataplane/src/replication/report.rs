@@ -145,6 +145,9 @@ pub(super) fn log_changes(before: Option<&ReplicationStatus>, now: &ReplicationS
             "slots have moved"
         );
     }
+    if let Some(before) = before {
+        log_lost_copies(before, now);
+    }
     log_slow_replicas(before, now);
     super::standby::log_changes(before.and_then(|it| it.pairing.as_ref()), now.pairing.as_ref());
     // The details after a colon may change from moment to moment.
@@ -156,6 +159,19 @@ pub(super) fn log_changes(before: Option<&ReplicationStatus>, now: &ReplicationS
     };
     for problem in now.problems.iter().filter(is_new) {
         tracing::warn!("this node has a replication problem: {problem}");
+    }
+}
+
+/// Logs on the primary that its in-sync set has shrunk. The replica may be unable to log that.
+fn log_lost_copies(before: &ReplicationStatus, now: &ReplicationStatus) {
+    let (epoch, copies) = (now.progress.epoch, now.in_sync);
+    if now.progress.role != Role::Primary || before.progress.epoch != epoch {
+        return;
+    }
+    match (copies < before.in_sync, now.missing_copies) {
+        (false, _) => {}
+        (true, 0) => tracing::info!(epoch, copies, "a replica has left the in-sync set"),
+        (true, _) => tracing::warn!(epoch, copies, "a replica has left the in-sync set"),
     }
 }
 
