@@ -34,7 +34,7 @@ impl<L> Connection<L> {
     }
 }
 
-/// What has happened on a link.
+/// An event on a link.
 pub(crate) enum Activity<'a, L> {
     Established(&'a mut L),
     Received(MemberId, &'a mut L, &'a [u8]),

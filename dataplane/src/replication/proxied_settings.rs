@@ -22,7 +22,7 @@ pub(super) struct ProxiedSettings {
 
 impl ProxiedSettings {
     /// Applies the settings if this node has just become the primary. Call this before the shards
-    /// are told to serve.
+    /// get the directive to serve.
     pub(super) fn follow_role(
         &mut self,
         replicator: &Replicator,

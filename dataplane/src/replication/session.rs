@@ -219,7 +219,7 @@ impl Session {
         }
     }
 
-    /// Whether this node, which is the primary, serves clients while its shards are told to be in `mode`.
+    /// Whether this node, which is the primary, serves clients while its shards are directed to `mode`.
     pub(super) fn admits_clients(&self, node: &Resources, mode: Mode, now: Nanos) -> bool {
         let stores = &node.stores;
         let is_reached =

@@ -49,7 +49,7 @@ pub(super) enum LinkRole {
     /// The connection carries the commands of clients with these credentials and this RESP version.
     Commands(LinkIdentity),
     /// The connection carries one client's Pub/Sub subscriptions, and logs in with the encoded
-    /// request `login`. It uses RESP3, so that messages can be told from replies.
+    /// request `login`. It uses RESP3, in which messages differ from replies.
     Subscriptions { login: Rc<[u8]>, only_key_events: bool },
     /// The connection is only used to have the primary verify the credentials of proxy clients.
     Logins,

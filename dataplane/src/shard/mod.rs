@@ -220,11 +220,17 @@ impl<D: Driver> EventLoop<D> {
             idle_since: now.mono,
             now,
         };
-        let (mut cx, protocols, acceptor) = new.split();
-        if let Some(served) = protocols.begin_turn(&mut cx) {
-            acceptor.update(&mut cx, served)?;
-        }
+        new.open_route_listeners()?;
         Ok(new)
+    }
+
+    /// Opens the listeners of the first routing configuration.
+    fn open_route_listeners(&mut self) -> io::Result<()> {
+        let (mut cx, protocols, acceptor) = self.split();
+        match protocols.begin_turn(&mut cx) {
+            Some(served) => acceptor.update(&mut cx, served),
+            None => Ok(()),
+        }
     }
 
     /// Adds the TLS configurations and the TLS listeners. Call this before the loop runs.

@@ -262,8 +262,8 @@ impl Participant {
         error: &'static str,
     ) -> Option<(Refused, Vec<Granted>)> {
         // Such a part only waits for the release of a script that has ended.
-        let has_begun = |work: &Granted| matches!(work, Granted::Part(it) if it.atomicity == Atomicity::Ordered);
-        let waiting = self.waiting.iter().filter(|(_, work)| !has_begun(work)).map(|(op, _)| *op);
+        let has_started = |work: &Granted| matches!(work, Granted::Part(it) if it.atomicity == Atomicity::Ordered);
+        let waiting = self.waiting.iter().filter(|(_, work)| !has_started(work)).map(|(op, _)| *op);
         let op = waiting.filter(|op| self.locks.asks_for(*op, &wants)).min()?;
         let refused = self.withdraw_part(op, error).map_or(Refused::Task(op), Refused::Part);
         Some((refused, self.release(op)))

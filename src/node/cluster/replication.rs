@@ -217,74 +217,73 @@ pub(crate) fn cache_status(status: ReplicationStatus) -> CacheStatus {
     }
 }
 
+type Read = fn(&ReplicationStatus) -> u64;
+
+/// The replication metrics without labels: the name, the help text and the value.
+const METRICS: [(&str, &str, Read); 19] = [
+    ("epoch", "Epoch of the replicated cache. It rises with each failover and handover.", |it| {
+        it.progress.epoch
+    }),
+    ("has_primary", "Whether a primary serves this node's Redis clients.", |it| {
+        it.primary.is_some().into()
+    }),
+    ("in_sync", "Whether this node's copy is in sync.", |it| it.progress.is_in_sync.into()),
+    ("in_sync_copies", "Copies that are in sync, including the primary's.", |it| it.in_sync as u64),
+    ("offset", "The last batch of changes that this node has.", |it| {
+        it.progress.offset.unwrap_or(0)
+    }),
+    ("lag_batches", "Batches that this replica lacked at the last heartbeat.", |it| {
+        it.progress.lag
+    }),
+    ("resync_percent", "Progress of this node's full resync; 0 without one.", |it| {
+        it.progress.resync_percent.unwrap_or(0).into()
+    }),
+    ("backlog_bytes", "Memory of the backlog.", |it| it.progress.backlog_bytes),
+    ("backlog_limit_bytes", "Maximum memory of the backlog (`repl-backlog-size`).", |it| {
+        it.progress.backlog_limit
+    }),
+    ("problems", "Replication problems of this node, as `corelane status` lists them.", |it| {
+        it.problems.len() as u64
+    }),
+    ("promotions_total", "Times that this node became the primary.", |it| {
+        it.progress.counters.promotions
+    }),
+    ("full_resyncs_total", "Full resyncs that this node has begun to send.", |it| {
+        it.progress.counters.full_resyncs
+    }),
+    ("partial_resyncs_total", "Replicas that resumed from this node's backlog.", |it| {
+        it.progress.counters.partial_resyncs
+    }),
+    ("slots", "Slots of this node's replica set.", |it| match it.share {
+        Some(share) => share.slots as u64,
+        None if it.progress.role == Role::Spare => 0,
+        None => base::ids::SLOTS.into(),
+    }),
+    (
+        "unbalanced_slots",
+        "Slots of the whole cache that are still to move to another primary.",
+        |it| it.share.map_or(0, |share| share.unbalanced_slots as u64),
+    ),
+    ("moves_total", "Moves of slots that this node has finished as their source.", |it| {
+        it.progress.counters.moves
+    }),
+    ("cancelled_moves_total", "Moves of slots from this node that were cancelled.", |it| {
+        it.progress.counters.cancelled_moves
+    }),
+    (
+        "slow_removals_total",
+        "Slow replicas of this primary that have left the in-sync set.",
+        |it| it.progress.counters.slow_removals,
+    ),
+    (
+        "stall_handovers_total",
+        "Handovers that this node began because its disk was stalled.",
+        |it| it.progress.counters.stall_handovers,
+    ),
+];
+
 /// Writes the replication metrics. All values are 0 while the cache is not replicated.
 pub(crate) fn show_metrics(page: &mut Page, status: Option<&ReplicationStatus>) {
-    type Read = fn(&ReplicationStatus) -> u64;
-    const METRICS: [(&str, &str, Read); 19] = [
-        (
-            "epoch",
-            "Epoch of the replicated cache. It rises with each failover and handover.",
-            |it| it.progress.epoch,
-        ),
-        ("has_primary", "Whether a primary serves this node's Redis clients.", |it| {
-            it.primary.is_some().into()
-        }),
-        ("in_sync", "Whether this node's copy is in sync.", |it| it.progress.is_in_sync.into()),
-        ("in_sync_copies", "Copies that are in sync, including the primary's.", |it| {
-            it.in_sync as u64
-        }),
-        ("offset", "The last batch of changes that this node has.", |it| {
-            it.progress.offset.unwrap_or(0)
-        }),
-        ("lag_batches", "Batches that this replica lacked at the last heartbeat.", |it| {
-            it.progress.lag
-        }),
-        ("resync_percent", "Progress of this node's full resync; 0 without one.", |it| {
-            it.progress.resync_percent.unwrap_or(0).into()
-        }),
-        ("backlog_bytes", "Memory of the backlog.", |it| it.progress.backlog_bytes),
-        ("backlog_limit_bytes", "Maximum memory of the backlog (`repl-backlog-size`).", |it| {
-            it.progress.backlog_limit
-        }),
-        ("problems", "Replication problems of this node, as `corelane status` lists them.", |it| {
-            it.problems.len() as u64
-        }),
-        ("promotions_total", "Times that this node became the primary.", |it| {
-            it.progress.counters.promotions
-        }),
-        ("full_resyncs_total", "Full resyncs that this node has begun to send.", |it| {
-            it.progress.counters.full_resyncs
-        }),
-        ("partial_resyncs_total", "Replicas that resumed from this node's backlog.", |it| {
-            it.progress.counters.partial_resyncs
-        }),
-        ("slots", "Slots of this node's replica set.", |it| match it.share {
-            Some(share) => share.slots as u64,
-            None if it.progress.role == Role::Spare => 0,
-            None => base::ids::SLOTS.into(),
-        }),
-        (
-            "unbalanced_slots",
-            "Slots of the whole cache that are still to move to another primary.",
-            |it| it.share.map_or(0, |share| share.unbalanced_slots as u64),
-        ),
-        ("moves_total", "Moves of slots that this node has finished as their source.", |it| {
-            it.progress.counters.moves
-        }),
-        ("cancelled_moves_total", "Moves of slots from this node that were cancelled.", |it| {
-            it.progress.counters.cancelled_moves
-        }),
-        (
-            "slow_removals_total",
-            "Slow replicas of this primary that have left the in-sync set.",
-            |it| it.progress.counters.slow_removals,
-        ),
-        (
-            "stall_handovers_total",
-            "Handovers that this node began because its disk was stalled.",
-            |it| it.progress.counters.stall_handovers,
-        ),
-    ];
     page.family(
         "corelane_replication_role",
         "gauge",

@@ -117,14 +117,14 @@ impl Node {
 }
 
 /// Carries bytes between a connection of each node's network.
-struct Cable {
+struct Transport {
     ends: [usize; 2],
     /// The peer port reads the preface before it passes the socket on.
     unread_preface: usize,
     is_silent: bool,
 }
 
-impl Cable {
+impl Transport {
     fn carry(&mut self, nodes: &[Node; 2]) {
         for from in [0, 1] {
             let (mut source, mut target) =
@@ -145,7 +145,7 @@ impl Cable {
 fn run(seed: u64) -> usize {
     let rng = &mut Rng::new(seed);
     let mut nodes = [Node::new(|_| Some(2), rng), Node::new(|_| Some(1), rng)];
-    let (mut cables, mut dials, mut now) = (Vec::<Cable>::new(), Vec::new(), Nanos::SECOND);
+    let (mut transports, mut dials, mut now) = (Vec::<Transport>::new(), Vec::new(), Nanos::SECOND);
     for step in 0..FAULTY_STEPS + CALM_STEPS {
         now = now.after(STEP);
         let Node { links, directory, net } = &mut nodes[0];
@@ -154,20 +154,25 @@ fn run(seed: u64) -> usize {
             let (end, _) = net.borrow_mut().next_connect().unwrap();
             let accepts = step >= FAULTY_STEPS || rng.chance(70);
             net.borrow_mut().answer_connect(end, accepts);
-            cables.extend(accepts.then(|| Cable {
+            transports.extend(accepts.then(|| Transport {
                 ends: [end, nodes[1].net.borrow_mut().connect().unwrap()],
                 unread_preface: Preface::BYTES,
                 is_silent: false,
             }));
         }
-        if let Some(cable) = cables.last_mut().filter(|_| step < FAULTY_STEPS) {
+        if let Some(transport) = transports.last_mut().filter(|_| step < FAULTY_STEPS) {
             match rng.below(300) {
-                0 => cable.is_silent = true,
-                side @ 1..=2 => nodes[side - 1].net.borrow_mut().reset(cable.ends[side - 1], true),
+                0 => transport.is_silent = true,
+                side @ 1..=2 => {
+                    nodes[side - 1].net.borrow_mut().reset(transport.ends[side - 1], true)
+                }
                 _ => {}
             }
         }
-        cables.iter_mut().filter(|cable| !cable.is_silent).for_each(|cable| cable.carry(&nodes));
+        transports
+            .iter_mut()
+            .filter(|transport| !transport.is_silent)
+            .for_each(|transport| transport.carry(&nodes));
         for node in &mut nodes {
             let moving: Vec<_> = node.net.borrow().moving().collect();
             moving.into_iter().for_each(|(end, to)| {

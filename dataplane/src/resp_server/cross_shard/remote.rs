@@ -7,16 +7,17 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{
-    Args, ConnStats, Flow, RequestPolicy, dispatch, each_slot, execute_read, is_one_step_script,
-    learn_script, needs_whole_shard, resolve,
+    Args, CommandSpec, ConnStats, Flow, RequestPolicy, Shard, dispatch, each_slot, execute_read,
+    is_one_step_script, learn_script, needs_whole_shard, resolve,
 };
 use shards::effects::Unsubscribed;
 use shards::fault;
 use shards::ids::{ClientId, ShardId};
 use shards::lock_table::OpId;
-use shards::multi_shard::WaitTime;
+use shards::multi_shard::{Participant, WaitTime};
 use shards::reply::Reply;
-use shards::store::{Blob, EntryHint};
+use shards::session::Session;
+use shards::store::{Blob, BlobSource, EntryHint};
 
 use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_with};
 use super::lock_queue::{Grant, RemoteConn, WaitingCommand};
@@ -125,13 +126,7 @@ impl RespServer {
         let RemoteBatch { from, batch, reply } = &mut remote_batches[place as usize];
         let n = entry.first_span as usize;
         let head = batch.headers[n];
-        let mut blobs: Vec<(u32, Blob)> = Vec::new();
-        if head.long {
-            let source = &self.blobs;
-            let mine = |(request, ..): &(u32, u32, _)| *request == n as u32;
-            let long = batch.long.extract_if(.., |long| mine(long));
-            blobs.extend(long.map(|(_, arg, detached)| (arg, source.adopt(detached))));
-        }
+        let blobs = if head.long { adopt_long_args(batch, n, &self.blobs) } else { Vec::new() };
         let (bytes, spans) = batch.args(&head);
         let mut args = Args::new(bytes, spans, &blobs);
         if entry.key != 0 {
@@ -151,14 +146,9 @@ impl RespServer {
                 return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: true });
             }
         } else if !home.is_idle() {
-            let (mut waits, mut is_busy) = (lock_queue.has(client), false);
-            each_slot(remote_session, head.spec, &args, &mut |slot| {
-                waits |= home.must_wait(head.spec, slot);
-                is_busy |= is_busy_with(busy, slot);
-            });
-            learn_script(cx.shard, head.spec, &args); // its text decides which slots it needs
-            let needs_all_slots = needs_whole_shard(cx.shard, remote_session, head.spec, &args);
-            waits |= needs_all_slots;
+            let SlotUse { is_locked, is_busy, needs_all_slots } =
+                SlotUse::of(cx.shard, remote_session, (head.spec, &args), home, busy);
+            let waits = is_locked || needs_all_slots || lock_queue.has(client);
             if needs_all_slots && !busy.is_empty() || waits && is_busy {
                 reply.error(busy_error(busy).as_bytes());
                 cx.shard.stats.refused_busy.add(1);
@@ -350,4 +340,41 @@ impl RespServer {
         }
         Some(reply)
     }
+}
+
+/// The state of the slots that a forwarded command needs.
+struct SlotUse {
+    /// Whether an operation holds or awaits the lock of one of the slots.
+    is_locked: bool,
+    /// Whether a script that has exceeded its time limit holds one of the slots.
+    is_busy: bool,
+    needs_all_slots: bool,
+}
+
+impl SlotUse {
+    fn of(
+        shard: &mut Shard,
+        session: &Session,
+        (spec, args): (&'static CommandSpec, &Args<'_>),
+        home: &Participant,
+        busy: &[BusyScript],
+    ) -> Self {
+        let (mut is_locked, mut is_busy) = (false, false);
+        each_slot(session, spec, args, &mut |slot| {
+            is_locked |= home.must_wait(spec, slot);
+            is_busy |= is_busy_with(busy, slot);
+        });
+        learn_script(shard, spec, args); // its text decides which slots it needs
+        Self { is_locked, is_busy, needs_all_slots: needs_whole_shard(shard, session, spec, args) }
+    }
+}
+
+/// Takes the long arguments of the request with the index `request` out of `batch`.
+fn adopt_long_args(
+    batch: &mut CommandBatch,
+    request: usize,
+    blobs: &BlobSource,
+) -> Vec<(u32, Blob)> {
+    let long = batch.long.extract_if(.., |(owner, ..)| *owner == request as u32);
+    long.map(|(_, arg, detached)| (arg, blobs.adopt(detached))).collect()
 }

@@ -16,7 +16,7 @@ use shards::command::{
 use shards::fault;
 use shards::ids::{DbId, ShardId};
 use shards::lock_table::LockRequest;
-use shards::multi_shard::{Destination, MultiShardOp, OpStart, ScriptContext};
+use shards::multi_shard::{Destination, MultiShardOp, OpStart, ScriptContext, Step};
 use shards::reply_queue::Seq;
 use shards::session::{ReplyMode, Session};
 use shards::store::KeyHash;
@@ -545,13 +545,7 @@ impl<D: Driver> RequestContext<'_, D> {
     fn begin(&mut self, spec: &'static CommandSpec, args: &Args<'_>) -> Routed {
         let caller = command::caller_of(self.shard, &self.conn.session);
         let silent = self.takes_no_reply(spec, args);
-        let mark = self.conn.reply.mark();
-        let called = command::resolve(spec, args);
-        let (session, reply) = (&self.conn.session, &mut self.conn.reply);
-        if !command::admit(self.shard, session, (called, args), self.now, reply) {
-            if silent {
-                self.conn.reply.rewind(mark);
-            }
+        if !self.admit_command(spec, args, silent) {
             return Routed::Done(Flow::Done);
         }
         let is_exec = spec.name == "exec";
@@ -573,15 +567,11 @@ impl<D: Driver> RequestContext<'_, D> {
             random: self.random,
             port: self.shard.cluster_port(&self.conn.session),
             journaled: self.shard.store.recorder.is_some(),
-            scripts: if runs_scripts {
-                Some(ScriptContext {
-                    caller: caller.as_ref(),
-                    tapped_calls: tap.as_deref().map(OperationTap::script_calls),
-                    ..script_context(self.shard, self.now)
-                })
-            } else {
-                None
-            },
+            scripts: runs_scripts.then(|| ScriptContext {
+                caller: caller.as_ref(),
+                tapped_calls: tap.as_deref().map(OperationTap::script_calls),
+                ..script_context(self.shard, self.now)
+            }),
         };
         let number = start.id.number;
         let timer = OperationTimer::start(&self.conn.session, spec, args, self.now);
@@ -610,22 +600,42 @@ impl<D: Driver> RequestContext<'_, D> {
             let wait = WaitAcross::new(spec, args.to_owned(), db, until, silent);
             self.cross.waits.insert(self.conn.key, wait);
         }
-        let conn = self.conn.key;
         if runs_scripts || watches {
             self.conn.mobility.bind_to_key_shard();
         }
-        let step = match self.shard.moves_connections() {
-            false => Some(step),
-            true => self.migrations.admit_operation(&self.handles[0].placement, &operation, step),
-        };
-        let started =
-            StartedOperation { operation, client, conn, silent, specs, watch, timer, tap };
         if runs_scripts {
             self.cross.scripts.push((number, self.now.mono));
         }
+        let conn = self.conn.key;
+        let started =
+            StartedOperation { operation, client, conn, silent, specs, watch, timer, tap };
+        self.queue_first_step(number, started, step);
+        Routed::Operation
+    }
+
+    /// Checks whether the shard may run a command now. If not, the client gets the error.
+    fn admit_command(&mut self, spec: &'static CommandSpec, args: &Args<'_>, silent: bool) -> bool {
+        let (mark, called) = (self.conn.reply.mark(), command::resolve(spec, args));
+        let (session, reply) = (&self.conn.session, &mut self.conn.reply);
+        let is_admitted = command::admit(self.shard, session, (called, args), self.now, reply);
+        if !is_admitted && silent {
+            self.conn.reply.rewind(mark);
+        }
+        is_admitted
+    }
+
+    /// Registers an operation, and queues its first step unless connections have to move first.
+    fn queue_first_step(&mut self, number: u64, started: StartedOperation, step: Step) {
+        let step = match self.shard.moves_connections() {
+            false => Some(step),
+            true => self.migrations.admit_operation(
+                &self.handles[0].placement,
+                &started.operation,
+                step,
+            ),
+        };
         self.cross.operations.insert(number, Box::new(started));
         self.cross.steps.extend(step.map(|step| (number, step)));
-        Routed::Operation
     }
 }
 

@@ -40,7 +40,7 @@ pub struct DelayLine {
     unused: VecDeque<Position>,
 }
 
-/// What has been collected, in the order of its delivery.
+/// A batch or log entry that waits for its delivery.
 enum Held {
     /// A batch, with its index in `routes`.
     Batch(usize, Box<CommandBatch>),

@@ -23,7 +23,7 @@ const SCRIPT_CLAIM_TIME: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 enum ScriptClaim {
     None,
     /// The shard has not caught up since, so it may still owe writes that cannot be refused.
-    Made,
+    Pending,
     Effective,
 }
 
@@ -99,7 +99,9 @@ impl OperationLog {
     /// Whether a catch-up at `now` has anything to do.
     #[inline(always)]
     pub(crate) fn needs_catch_up(&self, now: Now) -> bool {
-        !self.reader.is_at_end() || self.is_new_millisecond(now) || self.claim == ScriptClaim::Made
+        !self.reader.is_at_end()
+            || self.is_new_millisecond(now)
+            || self.claim == ScriptClaim::Pending
     }
 
     #[inline(always)]
@@ -122,7 +124,7 @@ impl OperationLog {
     #[inline]
     pub(crate) fn catch_up(&mut self) {
         self.reader.catch_up();
-        if self.claim == ScriptClaim::Made {
+        if self.claim == ScriptClaim::Pending {
             self.claim = ScriptClaim::Effective;
         }
     }
@@ -148,7 +150,7 @@ impl OperationLog {
     pub(crate) fn claim_for_script(&mut self, now: Nanos) -> bool {
         self.claimed_until = now.after(SCRIPT_CLAIM_TIME);
         if self.claim == ScriptClaim::None {
-            self.claim = ScriptClaim::Made;
+            self.claim = ScriptClaim::Pending;
             self.reader.claim();
         }
         self.claim == ScriptClaim::Effective

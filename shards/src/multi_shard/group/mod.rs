@@ -138,7 +138,7 @@ pub struct Group {
     homes: Vec<ShardId>,
     away: usize,
     /// The error of a refused part, if that keeps all parts from running.
-    refusal: Option<&'static str>,
+    rejection: Option<&'static str>,
     operations: Vec<Operation>,
     commands: Vec<Command>,
     /// The home of each request.
@@ -355,14 +355,14 @@ impl Group {
         self.away -= 1;
         match state {
             PartState::Refused(error) if atomicity == Atomicity::Locked => {
-                match self.refusal.replace(error) {
+                match self.rejection.replace(error) {
                     _ if self.away == 0 => Progress::Done,
                     None => Progress::Refused(error),
                     Some(_) => Progress::Waits,
                 }
             }
             _ if self.away > 0 => Progress::Waits,
-            PartState::Locked if self.refusal.is_none() => {
+            PartState::Locked if self.rejection.is_none() => {
                 let started_us = self.present_parts().map(|part| part.started_us).max();
                 let parts = self.parts.iter_mut().flatten();
                 parts.for_each(|part| part.started_us = started_us.unwrap_or(0));
@@ -396,7 +396,7 @@ impl Group {
         self.order.clear();
         self.copied_bytes.clear();
         self.copied_spans.clear();
-        (self.refusal, self.cursor, self.other_bytes) = (None, replies::Cursor::default(), 0);
+        (self.rejection, self.cursor, self.other_bytes) = (None, replies::Cursor::default(), 0);
         self.scripts = 0;
         self.order.capacity() <= MAX_POOLED_REQUESTS
             && self.copied_bytes.capacity() <= MAX_POOLED_BYTES

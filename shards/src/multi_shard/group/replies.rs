@@ -17,7 +17,7 @@ pub(super) struct Cursor {
     request: usize,
     span: usize,
     /// The error of a refused part that the current command has needed.
-    refusal: Option<&'static str>,
+    rejection: Option<&'static str>,
 }
 
 impl Group {
@@ -41,7 +41,7 @@ impl Group {
         for _ in 0..operation.commands {
             let (command, mark) = (self.commands[self.cursor.command], out.mark());
             self.write_reply(shard, unpacker, out);
-            if let Some(error) = self.cursor.refusal.take() {
+            if let Some(error) = self.cursor.rejection.take() {
                 out.rewind(mark);
                 out.error(error.as_bytes());
             }
@@ -124,8 +124,8 @@ impl Group {
         let part = self.parts[usize::from(home.0)].as_deref_mut()?;
         match part.state {
             PartState::Done | PartState::Held => return Some(part),
-            PartState::Refused(error) => self.cursor.refusal = Some(error),
-            _ => self.cursor.refusal = self.refusal,
+            PartState::Refused(error) => self.cursor.rejection = Some(error),
+            _ => self.cursor.rejection = self.rejection,
         }
         None
     }
