@@ -156,23 +156,35 @@ pub(crate) fn time_sharing_backend() -> Server {
     })
 }
 
-/// Overloads a [`time_sharing_backend`] until a request is rejected, and waits for the end of the
-/// limit. The simulation in `routing::adaptive` checks the rates.
-pub(crate) fn check_adaptive_limit(address: SocketAddr, is_limited: impl Fn() -> bool) {
-    const TIMEOUT: Duration = Duration::from_secs(120);
-    let (mut client, has_rejected) = (HttpClient::connect(address), AtomicBool::new(false));
-    assert!((0..40).all(|_| client.get("/").status == 200) && !is_limited());
+/// Sends requests on 80 connections for a while, or until one is rejected.
+fn is_rejected_in_overload(address: SocketAddr) -> bool {
+    let has_rejected = AtomicBool::new(false);
     thread::scope(|scope| {
         for _ in 0..80 {
             scope.spawn(|| {
                 let mut client = HttpClient::connect(address);
-                eventually("the excess is rejected", TIMEOUT, || {
-                    let is_rejected = client.get("/").status == 503;
-                    has_rejected.fetch_or(is_rejected, Relaxed) || is_rejected
-                });
+                for _ in (0..20).take_while(|_| !has_rejected.load(Relaxed)) {
+                    has_rejected.fetch_or(client.get("/").status == 503, Relaxed);
+                }
             });
         }
-        eventually("the metric shows a limit", TIMEOUT, &is_limited);
+    });
+    has_rejected.into_inner()
+}
+
+/// Overloads a [`time_sharing_backend`] until a request is rejected, and waits for the end of the
+/// limit. The simulation in `routing::adaptive` checks the rates.
+pub(crate) fn check_adaptive_limit(address: SocketAddr, is_limited: impl Fn() -> bool) {
+    const TIMEOUT: Duration = Duration::from_secs(120);
+    let mut client = HttpClient::connect(address);
+    assert!((0..40).all(|_| client.get("/").status == 200) && !is_limited());
+    eventually("the excess is rejected, and the metric shows a limit", TIMEOUT, || {
+        let is_done = is_rejected_in_overload(address) && is_limited();
+        if !is_done {
+            // Pauses of a busy machine can hide the queue, whose latency then counts as idle.
+            (0..600).for_each(|_| assert_eq!(client.get("/").status, 200));
+        }
+        is_done
     });
     eventually("the limit is lifted", TIMEOUT, || {
         (0..10).for_each(|_| assert_eq!(client.get("/").status, 200));

@@ -20,7 +20,7 @@ use support::cluster_client::ClusterClient;
 use support::commands::{Message, run_with};
 use support::http_node::{Folder, counter};
 use support::machines::Machines;
-use support::{Client, Node, Options, eventually, http};
+use support::{Client, Node, Options, comes_about, eventually, http};
 
 use crate::control::control_plane::{settled, token};
 
@@ -134,10 +134,11 @@ impl Cluster {
     }
 
     /// Waits until all nodes agree on balanced slots, and every replica set has its replicas in
-    /// sync.
+    /// sync. The time limit is for each move: a move needs two Raft commits and several round trips,
+    /// which take seconds on nodes that get little CPU time.
     #[track_caller]
     fn wait_until_balanced(&self, primaries: usize, replicas: u64) {
-        eventually(&format!("{primaries} primaries share the slots"), SOON, || {
+        let is_balanced = || {
             std::thread::sleep(POLL_INTERVAL);
             let mut shares = Vec::new();
             let is_settled = self.running().all(|node| {
@@ -160,7 +161,13 @@ impl Cluster {
                 && slots(self.any()).is_some_and(|first| {
                     self.running().all(|node| slots(node).as_ref() == Some(&first))
                 })
-        });
+        };
+        let moves = || self.running().map(|node| gauge(node, "moves_total")).sum::<u64>();
+        let mut earlier_moves = moves();
+        while !comes_about(SOON, is_balanced) {
+            let has_moved = std::mem::replace(&mut earlier_moves, moves()) < earlier_moves;
+            assert!(has_moved, "{primaries} primaries do not share the slots, and none moves");
+        }
     }
 
     fn primaries(&self) -> impl Iterator<Item = &Node> {
