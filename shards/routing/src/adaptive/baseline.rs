@@ -23,7 +23,8 @@ pub(super) struct Baseline {
     /// The lowest recent value of `idle`, which includes the short queues of a busy Service, or a
     /// bound from the fastest recent window.
     pub(super) min_idle: f64,
-    /// The highest recent throughput.
+    /// The highest recent throughput. It decays only while the Service keeps up, since a long queue
+    /// behind slow requests must not make its usual load look new.
     pub(super) peak_throughput: f64,
     /// The usual number of requests in flight.
     pub(super) in_flight: f64,

@@ -138,9 +138,10 @@ impl Episode {
         let needs_probe = is_standing && duration >= PROBE_TIME && variability < MIXED_VARIABILITY;
         let has_new_mix =
             has_usual && growth <= MIN_GROWTH && window.end - self.first_end >= STANDING_TIME;
+        let is_steady = duration >= ACCEPT_TIME && growth.abs() <= STEADY_GROWTH;
         if (is_overload || needs_probe) && !is_blocked {
             Verdict::Overloaded
-        } else if has_new_mix || duration >= ACCEPT_TIME && growth.abs() <= STEADY_GROWTH {
+        } else if has_new_mix || is_steady && !is_blocked {
             Verdict::NoQueue
         } else {
             Verdict::Undecided

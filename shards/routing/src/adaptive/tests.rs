@@ -109,10 +109,13 @@ fn slow_requests_that_occupy_the_workers_are_no_overload() {
 fn a_backend_with_few_workers_stays_useful() {
     for_each(&SMALL, |period| vec![period(30, 2.0)], |run| run.goodput(5..30) > 0.85);
     for backend in SMALL {
-        let distribution = Distribution::Exponential;
-        let periods = [Period { distribution, ..Period::new(60, backend, 2.0) }];
-        let goodput = (0..SEEDS).map(|seed| Simulation::run(seed, &periods).goodput(5..60));
-        assert!(goodput.sum::<f64>() / SEEDS as f64 > 0.85, "{backend:?}");
+        let period = Period::new(60, backend, 2.0);
+        let exponential = Period { distribution: Distribution::Exponential, ..period };
+        // One slow request of this mix takes longer than a timely response may.
+        for (period, min) in [(exponential, 0.85), (Period { slow: (0.1, 20.0), ..period }, 0.65)] {
+            let goodput = (0..SEEDS).map(|seed| Simulation::run(seed, &[period]).goodput(5..60));
+            assert!(goodput.sum::<f64>() / SEEDS as f64 > min, "{period:?}");
+        }
     }
 }
 

@@ -114,9 +114,10 @@ impl Sums {
                 self.rise_squares.fetch_add(rise.min(MAX_UNITS).pow(2), Relaxed);
             }
         }
-        let previous = self.last_response.fetch_max(now.0, Relaxed);
-        let gap = now.0.saturating_sub(previous).min(latency.0) / UNIT;
-        if gap > 0 {
+        // Most responses of a busy Service follow another at once, and need no write.
+        if now.0 >= self.last_response.load(Relaxed) + UNIT {
+            let previous = self.last_response.fetch_max(now.0, Relaxed);
+            let gap = now.0.saturating_sub(previous).min(latency.0) / UNIT;
             self.gap_squares.fetch_add(gap.min(MAX_UNITS).pow(2), Relaxed);
         }
         self.responses.fetch_add(1, Relaxed) + 1
