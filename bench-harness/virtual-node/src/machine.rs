@@ -150,6 +150,7 @@ pub(crate) struct Machine {
     pub(crate) agenda: Agenda,
     pub(crate) counts: Counts,
     pub(crate) has_closed_client: bool,
+    pub(crate) has_limit_service: bool,
     peer_output: Vec<u8>,
     deliveries: Vec<Delivery>,
 }
@@ -165,6 +166,7 @@ impl Machine {
             agenda: Agenda::default(),
             counts: Counts::default(),
             has_closed_client: false,
+            has_limit_service: false,
             peer_output: Vec::new(),
             deliveries: Vec::new(),
         }
@@ -223,7 +225,9 @@ impl Machine {
             self.agenda.add(at, Action::DeliverBatches { from, count });
         }
         let wake_ups = self.collect_wake_requests(at);
-        self.cores[from].debt.0 += wake_ups.0;
+        if self.has_limit_service {
+            self.cores[from].debt.0 += wake_ups.0; // for its mail to other shards
+        }
     }
 
     /// Delivers the next `count` batches and entries of a core.

@@ -60,6 +60,7 @@ impl VirtualNode {
         for core in 0..shards.loops.len() {
             shards.machine.borrow_mut().schedule(core, Phase::Park, Some(START));
         }
+        shards.machine.borrow_mut().has_limit_service = setup.has_cluster_limit;
         let limits = setup.has_cluster_limit.then(|| {
             let (mut thread, ports) = LimitThread::new(me, shards.partition());
             shards.loops.iter_mut().zip(ports).for_each(|(shard, port)| shard.with_limits(port));
