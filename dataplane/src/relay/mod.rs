@@ -63,9 +63,7 @@ const LINGER: Nanos = Nanos::SECOND;
 const DIALS_PER_TURN: usize = 16;
 const TIMERS_PER_TURN: usize = 256;
 
-const NO_PRIMARY: &[u8] =
-    b"-CLUSTERDOWN The cache has no primary, or its primary waits for a replica; \
-    `corelane status` shows why\r\n";
+const NO_PRIMARY: &[u8] = b"-CLUSTERDOWN The cache has no primary; `corelane status` shows why\r\n";
 const MEMCACHED_REJECTION: &[u8] =
     b"SERVER_ERROR no primary of the cache takes this client; `corelane status` shows why\r\n";
 const MAX_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";

@@ -57,9 +57,8 @@ const DENIED_TIMEOUT: Nanos = millis(1_000);
 /// A node's reply for a slot that it does not serve, if it knows no other primary.
 const NO_PRIMARY: &[u8] = b"-CLUSTERDOWN The slot has no primary; `corelane status` shows why\r\n";
 /// The proxy's reply after its retries. It cannot tell whether a primary lacks a replica's lease.
-const NOT_SERVED: &[u8] =
-    b"-CLUSTERDOWN The slot has no primary, or its primary waits for a replica; \
-    `corelane status` shows why\r\n";
+const NOT_SERVED: &[u8] = b"-CLUSTERDOWN The slot has no primary; `corelane status` shows why \
+    (a primary that waits for a replica counts as none)\r\n";
 const OUTCOME_UNKNOWN: &[u8] =
     b"-ERR The connection to the primary was lost; the command may or may not have been executed\r\n";
 const OVERTAKEN: &[u8] =

@@ -31,7 +31,7 @@ fn spread(number: u16) -> SlotId {
 
 /// The progress of a simulated multi-shard operation on one of its shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PartState {
+enum Part {
     NotAsked,
     Requested,
     Granted,
@@ -43,24 +43,24 @@ enum PartState {
 #[derive(Debug)]
 struct Operation {
     /// The shards of the operation in ascending order, each with its slots and its state.
-    shards: Vec<(ShardId, Vec<SlotId>, PartState)>,
+    shards: Vec<(ShardId, Vec<SlotId>, Part)>,
     all: bool,
 }
 
 impl Operation {
     fn is_over(&self) -> bool {
-        self.shards.iter().all(|(.., part)| *part == PartState::Released)
+        self.shards.iter().all(|(.., part)| *part == Part::Released)
     }
 
     /// Picks one of the operation's shards on which it can proceed. All shards are locked together,
     /// and then run and release independently.
     fn next(&self, random: usize) -> Option<usize> {
         let parts = || self.shards.iter().map(|(.., part)| *part).enumerate();
-        if parts().any(|(_, part)| part == PartState::Requested) {
+        if parts().any(|(_, part)| part == Part::Requested) {
             return None;
         }
-        parts().find(|(_, part)| *part == PartState::NotAsked).map(|(i, _)| i).or_else(|| {
-            let going: Vec<_> = parts().filter(|(_, part)| *part != PartState::Released).collect();
+        parts().find(|(_, part)| *part == Part::NotAsked).map(|(i, _)| i).or_else(|| {
+            let going: Vec<_> = parts().filter(|(_, part)| *part != Part::Released).collect();
             (!going.is_empty()).then(|| going[random % going.len()].0)
         })
     }
@@ -85,7 +85,7 @@ impl Node {
                 slots.filter(|slot| partition.home(*slot) == shard).collect::<Vec<_>>()
             };
             let shards = (0..partition.shards()).map(ShardId);
-            let shards = shards.map(|shard| (shard, slots(shard), PartState::NotAsked));
+            let shards = shards.map(|shard| (shard, slots(shard), Part::NotAsked));
             let shards = shards.filter(|(_, slots, _)| !slots.is_empty()).collect();
             Operation { shards, all: requested.is_none() }
         };
@@ -113,7 +113,7 @@ impl Node {
             .filter_map(|i| self.operations[i].next(random).map(|part| (i, part)))
             .collect();
         let waiting: Vec<_> = (0..self.operations.len())
-            .filter(|i| self.operations[*i].shards.iter().any(|(.., p)| *p == PartState::Requested))
+            .filter(|i| self.operations[*i].shards.iter().any(|(.., p)| *p == Part::Requested))
             .collect();
         if random.is_multiple_of(23) && !waiting.is_empty() {
             self.give_up(waiting[random % waiting.len()]);
@@ -124,8 +124,7 @@ impl Node {
         }
         let (number, part) = able[self.random() % able.len()];
         let parts = &self.operations[number].shards;
-        let parts =
-            if parts[part].2 == PartState::NotAsked { 0..parts.len() } else { part..part + 1 };
+        let parts = if parts[part].2 == Part::NotAsked { 0..parts.len() } else { part..part + 1 };
         parts.for_each(|part| self.advance(number, part));
         true
     }
@@ -145,35 +144,35 @@ impl Node {
         let (shard, slots, state) = &mut self.operations[number].shards[part];
         let locks = &mut self.locks[usize::from(shard.0)];
         match state {
-            PartState::NotAsked => {
+            Part::NotAsked => {
                 let slots = SlotSet::new(slots.clone()).unwrap();
                 let set = if all { LockRequest::All } else { LockRequest::Slots(slots) };
                 let granted = locks.request(op(number as u64), set);
-                *state = if granted { PartState::Granted } else { PartState::Requested };
+                *state = if granted { Part::Granted } else { Part::Requested };
             }
-            PartState::Granted | PartState::Running => {
-                let begins = *state == PartState::Granted;
+            Part::Granted | Part::Running => {
+                let begins = *state == Part::Granted;
                 for slot in slots {
                     self.histories.entry(*slot).or_default().push((number, begins));
                 }
-                *state = if begins { PartState::Running } else { PartState::Ran };
+                *state = if begins { Part::Running } else { Part::Ran };
             }
-            PartState::Ran => self.release(number, part),
-            PartState::Requested | PartState::Released => unreachable!("it cannot go on"),
+            Part::Ran => self.release(number, part),
+            Part::Requested | Part::Released => unreachable!("it cannot go on"),
         }
     }
 
     fn release(&mut self, number: usize, part: usize) {
         let (shard, _, state) = &mut self.operations[number].shards[part];
         let shard = *shard;
-        *state = PartState::Released;
+        *state = Part::Released;
         let mut granted = Vec::new();
         self.locks[usize::from(shard.0)].release(op(number as u64), &mut granted);
         for op in granted {
             let mut parts = self.operations[op.number as usize].shards.iter_mut();
             let (.., state) = parts.find(|(other, ..)| *other == shard).unwrap();
-            assert_eq!(*state, PartState::Requested, "granted to one that waits");
-            *state = PartState::Granted;
+            assert_eq!(*state, Part::Requested, "granted to one that waits");
+            *state = Part::Granted;
         }
     }
 

@@ -323,8 +323,9 @@ impl Blocking<'_> {
         if conn.reply.bytes.capacity() == 0 {
             conn.reply.bytes = self.replies.pool.take();
         }
+        let reply = end.reply(cx.shard, spec, conn.session.protocol);
         if !silent {
-            conn.reply.append(end.reply(cx.shard, spec, conn.session.protocol));
+            conn.reply.append(reply);
         }
         if end == WaitEnd::PeerEnded {
             conn.close_while_blocked();
