@@ -56,6 +56,10 @@ impl Mode {
     }
 }
 
+/// The CAS token that a standby reports for an item without one, since it cannot store a new token.
+/// It matches no item, and fits the signed integers of some clients.
+pub(super) const UNMATCHED_CAS: u64 = i64::MAX as u64;
+
 /// The CAS token that a write gives its item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewCas {

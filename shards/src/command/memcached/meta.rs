@@ -1,6 +1,6 @@
 //! The meta commands `mg`, `ms`, `md`, `ma` and `me`.
 
-use super::items::{Arithmetic, Failure, Mode, NewCas, Storage};
+use super::items::{Arithmetic, Failure, Mode, NewCas, Storage, UNMATCHED_CAS};
 use super::meta_flags::{ItemInfo, MetaFlags};
 use super::{parse, tokens};
 use crate::command::{CommandError, Context};
@@ -87,9 +87,13 @@ fn get(c: &mut Context<'_>, key: Key<'_>, flags: MetaFlags<'_>) -> Outcome {
     };
     let old_state = meta.state;
     let is_due = info.ttl(now).zip(flags.number(b'R')).is_some_and(|(ttl, limit)| ttl < limit);
-    let wins = old_state & ItemMeta::WON == 0
+    let is_read_only = c.shard.follows_writer();
+    let wins = !is_read_only
+        && old_state & ItemMeta::WON == 0
         && (found.is_none() || is_due || old_state & ItemMeta::STALE != 0);
-    if wins || meta.cas == 0 && flags.has(b'c') {
+    if is_read_only && meta.cas == 0 {
+        info.cas = UNMATCHED_CAS;
+    } else if wins || meta.cas == 0 && flags.has(b'c') {
         if meta.cas == 0 {
             meta.cas = c.new_cas(if found.is_none() {
                 new_cas(flags, NewCas::Fresh)

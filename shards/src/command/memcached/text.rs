@@ -1,6 +1,6 @@
 //! The classic (non-meta) commands of the memcached text protocol.
 
-use super::items::{Arithmetic, Failure, Mode, NewCas, Storage};
+use super::items::{Arithmetic, Failure, Mode, NewCas, Storage, UNMATCHED_CAS};
 use super::{BAD_FORMAT, MAX_KEY_BYTES, has_noreply, parse, tokens};
 use crate::command::{CommandError, Context};
 use crate::reply::Reply;
@@ -81,8 +81,8 @@ fn encode_item(c: &mut Context<'_>, key: Key<'_>, has_cas: bool) -> bool {
     };
     c.reply.raw(b"VALUE ");
     c.reply.raw(key.bytes);
-    for number in
-        &[meta.flags.into(), value.bytes().len() as u64, meta.cas][..2 + usize::from(has_cas)]
+    let cas = if meta.cas == 0 { UNMATCHED_CAS } else { meta.cas };
+    for number in &[meta.flags.into(), value.bytes().len() as u64, cas][..2 + usize::from(has_cas)]
     {
         c.reply.bytes.push(b' ');
         c.reply.decimal(*number);
@@ -117,7 +117,7 @@ fn end_retrieval(c: &mut Context<'_>, outcome: Result<(), Failure>) -> Done {
 fn retrieve(c: &mut Context<'_>, has_cas: bool) -> Result<(), Failure> {
     let key = c.key(1);
     c.check_readable()?;
-    if has_cas {
+    if has_cas && !c.shard.follows_writer() {
         c.ensure_cas(key)?;
     }
     let is_hit = encode_item(c, key, has_cas);
