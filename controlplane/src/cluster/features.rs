@@ -51,6 +51,9 @@ pub(crate) const JOB_PIPELINES: Feature =
 /// the cluster's level, since the user has asked for nothing new, and older nodes ignore the field.
 pub(super) const PIPELINE_RECORDS: u32 = 5;
 
+/// Older nodes would store an instance without its zone, so that the nodes' states differ.
+pub(super) const INSTANCE_ZONES: Feature = Feature { name: "the zone of a sidecar", level: 5 };
+
 const ROUTE_SYNTAX: Feature = Feature {
     name: "a filter for a forwarding header, a repeated header match, or RE2-only syntax",
     level: 2,

@@ -11,12 +11,15 @@ use tokio::time::{Instant, timeout};
 use super::session::Session;
 use super::state::Registration;
 use crate::cluster::CertificateRequest;
+use crate::cluster::features::INSTANCE_ZONES;
 use crate::cluster::member::{Member, lock};
 use crate::mesh::{Instance, LimitCall, Poll, Signed, Update, is_zone};
 
 /// Maximum number of ports of one instance.
 const MAX_PORTS: usize = 64;
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a poll waits for the feature level of zones. The next poll tries again.
+const FEATURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Session<'_> {
     /// Handles a sidecar's long poll: renews its lease, and returns once its mesh configuration or
@@ -30,7 +33,12 @@ impl Session<'_> {
             ((self.claims.name.clone(), self.instance), std::mem::take(&mut poll.traffic));
         lock(&self.server.member.traffic).record(sidecar, rates, std::time::Instant::now());
         let mut is_awaited = match &mut poll.instance {
-            Some(instance) => self.register(instance)?,
+            Some(instance) => {
+                if !instance.zone.is_empty() && !self.server.member.enable_zones().await {
+                    instance.zone.clear();
+                }
+                self.register(instance)?
+            }
             None => false,
         };
         let (name, mut catalogs) = (&self.claims.name, self.server.catalog.subscribe());
@@ -134,6 +142,15 @@ impl Session<'_> {
 }
 
 impl Member {
+    /// Raises the feature level for the zones of instances. Returns `false` while a node may be too old.
+    async fn enable_zones(&self) -> bool {
+        !self.has_member_below(INSTANCE_ZONES.level)
+            && matches!(
+                timeout(FEATURE_TIMEOUT, self.require_feature(INSTANCE_ZONES)).await,
+                Ok(Ok(()))
+            )
+    }
+
     pub(super) async fn certify_service(
         &self,
         service: &MemberName,
