@@ -160,11 +160,14 @@ impl Service {
         }
     }
 
-    fn may_end(&self) -> bool {
-        let is_late =
-            self.leaving_since.is_none_or(|since| lease_clock().since(since) > LEAVE_TIMEOUT);
+    fn may_end(&mut self) -> bool {
+        let now = lease_clock();
+        let is_late = self.leaving_since.is_none_or(|since| now.since(since) > LEAVE_TIMEOUT);
         let is_forced = self.shards[0].run_state() == RunState::Stop;
-        is_late || is_forced || self.session.as_ref().is_none_or(|it| it.replicator.can_leave())
+        is_forced
+            || self.session.as_mut().is_none_or(|Session { replicator, standby, .. }| {
+                standby.may_stop(replicator, now) && (is_late || replicator.can_leave())
+            })
     }
 
     /// Processes the replication thread's mailbox. Returns whether the node is shutting down.

@@ -33,6 +33,8 @@ use writer::Writer;
 
 /// How long a full resync may last before reads get LOADING instead of misses.
 const LOADING_GRACE: Nanos = millis(2_000);
+/// How long a source's primary that stops waits for its standby to fetch the last writes.
+const STOP_TIMEOUT: Nanos = millis(2_000);
 
 /// The standby protocol of one replication session.
 pub(super) struct Standby {
@@ -47,6 +49,7 @@ pub(super) struct Standby {
     catalog: Option<Arc<OnceLock<LocalCatalog>>>,
     switchover: Option<Completion<Result<Switched, SwitchoverError>>>,
     partial_since: Option<Nanos>,
+    stopping_since: Option<Nanos>,
 }
 
 impl Drop for Standby {
@@ -68,6 +71,7 @@ impl Standby {
             catalog: None,
             switchover: None,
             partial_since: None,
+            stopping_since: None,
         }
     }
 
@@ -83,6 +87,12 @@ impl Standby {
     /// The RDB file with the keys from before the last full resync.
     pub(super) fn saved_keys(&self) -> Option<PathBuf> {
         self.saver.last_file.clone()
+    }
+
+    /// Whether the replication thread may end. Call this only after the shards' last write.
+    pub(super) fn may_stop(&mut self, replicator: &Replicator, now: Nanos) -> bool {
+        now.since(*self.stopping_since.get_or_insert(now)) >= STOP_TIMEOUT
+            || replicator.primary_view().is_none_or(|view| !self.pair.is_standby_behind(&view, now))
     }
 
     /// Advances the protocol. Call this after the replicator's actions have been performed.

@@ -244,6 +244,12 @@ impl Pair {
         }
     }
 
+    /// Whether this node is a source's primary whose standby is still fetching the last writes. The
+    /// backlog is in memory, so stopping now would cost the standby a full resync.
+    pub fn is_standby_behind(&self, view: &PrimaryView<'_>, now: Nanos) -> bool {
+        self.primary.as_ref().is_some_and(|it| it.sender.is_standby_behind(view.log.end(), now))
+    }
+
     /// Whether this node is a standby's primary with an unfinished full resync.
     pub fn has_partial_copy(&self) -> bool {
         let receiver = self.primary.as_ref().and_then(|primary| primary.receiver.as_ref());

@@ -15,6 +15,8 @@ const IDLE_INTERVAL: Nanos = millis(100);
 const GATHER_TIME: Nanos = millis(10);
 /// How long a request waits for a primary that does not serve. The standby then tries another node.
 const UNAVAILABLE_TIMEOUT: Nanos = millis(1_000);
+/// Time without a request after which a source that stops no longer waits for its standby.
+const FOLLOWING_TIMEOUT: Nanos = millis(1_000);
 /// Time without a request after which a session and its full resync end.
 const SESSION_TIMEOUT: Nanos = millis(30_000);
 
@@ -57,6 +59,14 @@ impl Sender {
     /// When the standby last asked, and its lag at that time.
     pub(super) fn last_contact(&self) -> Option<(Nanos, Nanos)> {
         self.last.map(|request| (request.arrived, request.pull.lag))
+    }
+
+    /// Whether the standby has a complete copy and follows, but has not confirmed the batch `end`.
+    pub(super) fn is_standby_behind(&self, end: Offset, now: Nanos) -> bool {
+        self.last.filter(|_| self.stream.is_some()).is_some_and(|last| {
+            now.since(last.arrived) < FOLLOWING_TIMEOUT
+                && last.pull.position.is_some_and(|position| position.offset < end)
+        })
     }
 
     /// Ends the role. The node is no longer an active primary, so no replica needs the shards' walk.

@@ -10,6 +10,7 @@ mod world;
 
 use super::{Access, PairProblem, SavedKeys, SwitchoverError};
 use crate::pairing::PairRole;
+use crate::replication::millis;
 use crate::replication::simulation::seeds;
 use world::{Loss, World};
 
@@ -114,6 +115,30 @@ fn a_restarted_source_serves_after_two_seconds_without_its_standby() {
     assert_eq!(world.clusters[EAST].access, Some(Access::Held));
     world.run(500);
     assert_eq!(world.clusters[EAST].access, Some(Access::ReadWrite));
+}
+
+#[test]
+fn a_source_that_waits_for_its_standby_restarts_without_a_full_resync() {
+    let is_standby_behind = |world: &mut World| {
+        let now = millis(world.time as u64);
+        world.clusters[EAST].with_view(|pair, view| pair.is_standby_behind(view, now))
+    };
+    let mut world = following();
+    world.has_clients = false;
+    world.clusters[EAST].write(Vec::new());
+    assert!(is_standby_behind(&mut world));
+    while is_standby_behind(&mut world) {
+        world.step();
+    }
+    world.lose_primary(EAST, Loss::Restart);
+    world.has_clients = true;
+    world.run(3_000);
+    assert_eq!((world.settle(), world.totals.resyncs), (Some(EAST), 1));
+
+    world.cut_until = usize::MAX;
+    world.clusters[EAST].write(Vec::new());
+    world.run(2_000);
+    assert!(!is_standby_behind(&mut world), "a silent standby delays no stop");
 }
 
 #[test]
