@@ -1,7 +1,7 @@
 //! The ring buffers and atomic flags through which the shards and the replication thread
 //! communicate.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
 use shards::journal::{Batches, Position};
@@ -109,6 +109,9 @@ pub(crate) enum Command {
     /// Applies the writes for this shard's keys from one or more batches that the primary has
     /// replicated.
     Apply(Batches),
+    /// Like `Apply`, in [`Mode::Standby`]. With several key shards, it counts down the shards that
+    /// have yet to receive their share, since all must apply it at the same place among the reads.
+    ApplyAsStandby(Batches, Option<Arc<AtomicUsize>>),
     /// Imports this shard's share of the keys of hash slots that are migrating to this node.
     Import(Vec<u8>),
     /// Deliver Pub/Sub messages that were published on another node.

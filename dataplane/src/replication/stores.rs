@@ -2,7 +2,7 @@
 //! produce or apply, and their key scans for resyncs.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
 use shards::journal::{BatchHead, Batches, Position, Record, RecordError};
@@ -485,6 +485,16 @@ impl Stores {
         for channel in self.channels.iter_mut().filter(|channel| !channel.to_apply.is_empty()) {
             let batches = std::mem::take(&mut channel.to_apply);
             channel.send(Command::Apply(batches), pin.as_ref());
+        }
+    }
+
+    /// Like [`Stores::flush_batches`], for the batches of a standby, which concern all shards.
+    pub(super) fn flush_standby_batches(&mut self) {
+        let (pin, shards) = (self.apply_pin.take(), self.channels.len());
+        let pending = (self.partition.key_shards() > 1).then(|| Arc::new(AtomicUsize::new(shards)));
+        for channel in &mut self.channels {
+            let batches = std::mem::take(&mut channel.to_apply);
+            channel.send(Command::ApplyAsStandby(batches, pending.clone()), pin.as_ref());
         }
     }
 

@@ -16,6 +16,7 @@ use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
 
 use super::slots::ShardSlots;
+use super::standby::DeferredBatches;
 use crate::driver::{ConnKey, Payload, Wait};
 use crate::replication::port::{Directive, Mode, Route, StreamBuffer};
 use crate::replication::{ReplicationPort, lease_clock};
@@ -60,8 +61,8 @@ pub(super) struct ShardMember {
     /// On a replica, the replication stream position of the last batch of writes applied to the
     /// store.
     pub(super) applied: Option<Position>,
-    /// On a standby, the batches that wait until no command holds a slot.
-    pub(super) deferred: Option<Batches>,
+    /// On a standby, the batches that a read in progress keeps the shard from applying.
+    pub(super) deferred: Option<DeferredBatches>,
     /// Batches of writes that have not been sent to the replication thread yet.
     buffer: Option<Box<StreamBuffer>>,
     walk: Option<OutgoingWalk>,
@@ -408,7 +409,11 @@ impl ShardMember {
             self.walk.as_ref().is_none_or(|walk| !walk.is_held) && !self.port.buffers.is_full();
         if !self.port.commands.is_empty() && self.deferred.is_none() || self.may_walk() && is_free {
             Wait::Poll
-        } else if self.buffer.is_some() || self.unsettled.is_some() || self.may_walk() {
+        } else if self.buffer.is_some()
+            || self.unsettled.is_some()
+            || self.may_walk()
+            || self.deferred.as_ref().is_some_and(|it| it.owes_entry)
+        {
             wait.at_most(RETRY_NS)
         } else {
             wait

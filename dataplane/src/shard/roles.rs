@@ -72,8 +72,8 @@ impl<D: Driver> EventLoop<D> {
                     keeps_clients =
                         Some(member.direct(directive, &mut self.shard, has_journal, self.now));
                 }
-                Command::Apply(batches) if member.mode == Mode::Standby => {
-                    self.apply_as_standby(batches);
+                Command::ApplyAsStandby(batches, pending_shards) => {
+                    self.apply_as_standby(batches, pending_shards.as_deref());
                     continue;
                 }
                 Command::ReadCatalog(result) => {
@@ -103,6 +103,7 @@ impl<D: Driver> EventLoop<D> {
             }
             protocols.routing_changed(&mut cx);
         }
+        self.append_standby_entry();
         let may_settle = self.may_settle();
         let Some(member) = &mut self.commit.member else { return };
         if may_settle {

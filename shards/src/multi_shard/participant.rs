@@ -242,6 +242,12 @@ impl Participant {
         self.request(op, LockRequest::All, true)
     }
 
+    /// Like [`Self::lock_all`], but without yielding to blocked clients, so that the request keeps
+    /// its place in the order of the log.
+    pub fn lock_all_in_order(&mut self, op: OpId) -> bool {
+        self.request(op, LockRequest::All, false)
+    }
+
     /// Whether one operation or command holds all slots of the shard.
     pub fn is_all_locked(&self) -> bool {
         self.locks.is_all_locked()

@@ -30,7 +30,7 @@ impl Writer {
         let position = node.disk.append(&records);
         let applied = node.stores.apply(position, &records, now);
         node.disk.flush();
-        node.stores.flush_batches();
+        node.stores.flush_standby_batches();
         self.unapplied.push_back((position, records));
         applied
     }

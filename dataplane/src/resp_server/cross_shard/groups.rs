@@ -139,6 +139,10 @@ impl RespServer {
             if has_entry_times {
                 cx.now.wall_us = now.wall_us.min(stamp.time);
             }
+            if part.applies_standby_batches && !self.wait_for_all_slots() {
+                cx.apply_deferred();
+                self.apply_effects(cx);
+            }
             for task in std::mem::take(&mut part.lock_tasks) {
                 let (Some(cross), Some(mesh)) = (&mut self.cross, &cx.mesh) else { break };
                 let granted =

@@ -247,7 +247,7 @@ impl RespServer {
             return false;
         };
         let op = cross.next_op();
-        let is_free = cross.home.lock_all(op);
+        let is_free = cross.home.lock_all_in_order(op);
         if is_free {
             cross.home.release(op);
         }

@@ -96,6 +96,8 @@ struct Head {
 pub struct Part {
     /// The lock requests of operations with several steps. An item that has any is no group's part.
     pub lock_tasks: Vec<SendTask>,
+    /// Whether the item only marks the place at which a standby applies its source's next batches.
+    pub applies_standby_batches: bool,
     /// The group, and the ID of its lock.
     pub op: OpId,
     pub(super) home: u16,

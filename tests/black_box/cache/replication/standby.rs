@@ -1,13 +1,20 @@
 //! A standby cluster on real nodes. The simulation in `shards` covers the faults of the protocol.
 
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::time::Instant;
+
 use rustix::process::Signal;
 use support::commands::{apply_soon, must_soon, run_with};
 use support::http_node::Folder;
 use support::{Client, Node, Options, Value, eventually, resp};
 
 use super::{Cluster, SOON, apply_until, call, isolated, try_call};
+use crate::cache::memcached::ask;
+use crate::control::control_plane;
 
 const ALONE: &str = "replicas: 0, acknowledge: primary";
+const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
 fn start_east(dir: &Folder) -> Node {
     let directory = dir.path("east").display().to_string();
@@ -35,7 +42,7 @@ fn await_value(node: &Node, key: &str, value: &str) {
 fn await_read_only(node: &Node) {
     eventually("writes get READONLY", SOON, || {
         let Ok(mut client) = Client::try_connect(node.resp) else { return false };
-        let sent = std::io::Write::write_all(&mut client.stream, &resp::request(&["DEL", "none"]));
+        let sent = client.stream.write_all(&resp::request(&["DEL", "none"]));
         sent.is_ok()
             && matches!(client.try_reply(), Ok(Some(Value::Error(text))) if text.starts_with(b"READONLY"))
     });
@@ -99,8 +106,7 @@ fn a_standby_follows_through_a_failover_and_takes_over_without_a_loss() {
 fn a_standby_needs_the_right_and_resumes_with_a_new_token() {
     isolated(|| {
         let dir = Folder::new();
-        let (east, west) =
-            (start_east(&dir), crate::control::control_plane::start(&dir, "west", &[]));
+        let (east, west) = (start_east(&dir), control_plane::start(&dir, "west", &[]));
         link(&east, "east", &west, &[]);
         link(&west, "west", &east, &["--share", "keys"]);
         apply_until(&east, ALONE, |output| output.good);
@@ -124,5 +130,55 @@ fn a_standby_needs_the_right_and_resumes_with_a_new_token() {
         await_value(&west, "mark", "2");
         drop(east);
         await_status(&west, "RemoteCluster east");
+    });
+}
+
+/// Pipelines reads of all `KEYS`, and returns the value that each has seen for all of them.
+fn read_together(node: &Node) -> Option<Vec<String>> {
+    const SCRIPT: &str = "return redis.call('MGET', unpack(KEYS))";
+    let mget = resp::request(&[&["MGET"], &KEYS[..]].concat());
+    let script = resp::request(&[&["EVAL_RO", SCRIPT, "8"], &KEYS[..]].concat());
+    let gets = KEYS.map(|key| resp::request(&["GET", key])).concat();
+    let transaction = [resp::request(&["MULTI"]), gets, resp::request(&["EXEC"])].concat();
+    let mut client = Client::try_connect(node.resp).ok()?;
+    let mut values = Vec::new();
+    for (request, replies) in [(mget, 1), (script, 1), (transaction, KEYS.len() + 2)] {
+        client.stream.write_all(&request.repeat(20)).ok()?;
+        for _ in 0..20 * replies {
+            if let Value::Array(items) = client.try_reply().ok()?? {
+                assert!(items.iter().all(|it| *it == items[0]), "a part of an MSET: {items:?}");
+                values.push(items[0].text());
+            }
+        }
+    }
+    Some(values)
+}
+
+#[test]
+fn reads_at_a_standby_see_whole_transactions_and_need_no_write() {
+    isolated(|| {
+        let (dir, memcached) = (Folder::new(), "127.0.0.1:11211");
+        let flags = ["--shards", "4", "--key-shards=4", "--memcached", memcached];
+        let (east, west) = (start_east(&dir), control_plane::start(&dir, "west", &flags));
+        link(&east, "east", &west, &["--share", "keys"]);
+        link(&west, "west", &east, &["--share", "keys"]);
+        apply_until(&east, ALONE, |output| output.good);
+        apply_until(&west, &format!("{ALONE}, standbyOf: east"), |output| output.good);
+        let mset =
+            |value: u32| format!("MSET {}", KEYS.map(|key| format!("{key} {value}")).join(" "));
+        call(&east, &mset(0));
+        await_value(&west, "a", "0");
+
+        let expected = format!("VALUE a 0 1 {0}\r\n0\r\nEND\r\nVA 1 c{0}\r\n0\r\n", i64::MAX);
+        assert_eq!(ask(memcached.parse().unwrap(), "gets a\r\nmg a v c\r\n"), expected);
+
+        let (mut seen, mut last_written) = (BTreeSet::new(), 0);
+        let deadline = Instant::now() + 6 * SOON;
+        while seen.len() < 60 {
+            assert!(Instant::now() < deadline, "the standby does not follow: {seen:?}");
+            last_written += 1;
+            call(&east, &mset(last_written));
+            seen.extend(read_together(&west).into_iter().flatten());
+        }
     });
 }
