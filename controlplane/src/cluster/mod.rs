@@ -83,8 +83,9 @@ pub(crate) use peer_port::advertised;
 pub use purge::{PurgeFailure, PurgeRequest};
 pub use renewing_programs::POLL_INTERVAL;
 pub(crate) use replication::ReplicationPlan;
-pub(crate) use standby::NOT_A_STANDBY;
-pub use standby::{StandbyPlane, SwitchoverCompletion, SwitchoverRequest, SwitchoverResult};
+pub use standby::{
+    StandbyPlane, SwitchoverCompletion, SwitchoverFailure, SwitchoverRequest, SwitchoverResult,
+};
 pub use stats::ByNode;
 pub(crate) use stats::{NodeStats, SlowCommand, StatsSource, gateway_edges};
 pub use workload::{

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::pairing::{Pairing, PairingProposal};
+use net::light::LightError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -26,10 +27,22 @@ const PRIMARY_TIMEOUT: Duration = Duration::from_secs(5);
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(14);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The reason why a cluster without a pairing cannot switch over.
-pub(crate) const NOT_A_STANDBY: &str =
-    "this cluster is not a standby; spec.cluster.standbyOf of its Keyspace makes it one";
-const NO_PRIMARY: &str = "the cache of this cluster has no serving primary";
+/// Why a switchover has failed.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum SwitchoverFailure {
+    /// The cluster has no pairing.
+    #[error("this cluster is not a standby; spec.cluster.standbyOf of its Keyspace makes it one")]
+    NotAStandby,
+    /// No node can run the switchover.
+    #[error("the cache of this cluster has no serving primary")]
+    NoPrimary,
+    /// The call to the primary has failed with this error, so the outcome is unknown.
+    #[error("the primary, node {0}, has not responded: {1}; `corelane status` shows the roles")]
+    NoResponse(u64, String),
+    /// The standby protocol has ended the switchover with this message.
+    #[error("{0}")]
+    Aborted(String),
+}
 
 /// Body of `POST /api/v1/cluster/switchover`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
@@ -52,8 +65,8 @@ pub struct SwitchoverResult {
     pub lost_ms: Option<u64>,
 }
 
-/// Receives the result of a switchover, or the message of its failure.
-pub type SwitchoverCompletion = Box<dyn FnOnce(Result<SwitchoverResult, String>) + Send>;
+/// Receives the result of a switchover.
+pub type SwitchoverCompletion = Box<dyn FnOnce(Result<SwitchoverResult, SwitchoverFailure>) + Send>;
 
 /// The data plane's side of a standby pairing. No method blocks. A completion is dropped if the node
 /// cannot serve the call.
@@ -61,7 +74,7 @@ pub trait StandbyPlane: Send + Sync {
     /// Sets the client with which a standby calls its source.
     fn link_source(&self, remotes: RemoteKeys);
     /// Reports the pairing that the RemoteCluster `name` has with this cluster, or the error.
-    fn report_peer(&self, name: &str, report: Result<Option<Pairing>, String>);
+    fn report_peer(&self, name: &str, report: Result<Option<Pairing>, LightError>);
     /// Serves a standby's request for changes.
     fn serve_standby(&self, request: Vec<u8>, respond: Box<dyn FnOnce(Vec<u8>) + Send>);
     /// Runs a switchover on the cache's primary.
@@ -89,11 +102,11 @@ impl Member {
     pub(super) async fn switch_over_here(
         &self,
         request: SwitchoverRequest,
-    ) -> Result<SwitchoverResult, String> {
-        let data_plane = self.own.data_plane.as_ref().ok_or(NO_PRIMARY)?;
+    ) -> Result<SwitchoverResult, SwitchoverFailure> {
+        let data_plane = self.own.data_plane.as_ref().ok_or(SwitchoverFailure::NoPrimary)?;
         let (sender, result) = oneshot::channel();
         data_plane.switch_over(request.force, Box::new(move |result| drop(sender.send(result))));
-        result.await.map_err(|_| NO_PRIMARY)?
+        result.await.map_err(|_| SwitchoverFailure::NoPrimary)?
     }
 
     /// Waits for a primary that serves, and returns its node and address.
@@ -115,18 +128,19 @@ impl Member {
         None
     }
 
-    async fn switch_over(&self, request: SwitchoverRequest) -> Result<SwitchoverResult, String> {
+    async fn switch_over(
+        &self,
+        request: SwitchoverRequest,
+    ) -> Result<SwitchoverResult, SwitchoverFailure> {
         if self.replica_map().is_none() && super::data_plane::has_leader(self) {
-            return Err(NOT_A_STANDBY.into());
+            return Err(SwitchoverFailure::NotAStandby);
         }
-        let (node, address) = self.serving_primary().await.ok_or(NO_PRIMARY)?;
+        let (node, address) = self.serving_primary().await.ok_or(SwitchoverFailure::NoPrimary)?;
         if node == self.id() {
             return self.switch_over_here(request).await;
         }
         let response = self.ask((node, &address), SWITCHOVER, &request, SWITCHOVER_TIMEOUT).await;
-        response.map_err(|error| {
-            format!("the primary, node {node}, has not responded: {error}; `corelane status` shows the roles")
-        })?
+        response.map_err(|error| SwitchoverFailure::NoResponse(node, error.to_string()))?
     }
 }
 
@@ -136,7 +150,8 @@ impl Cluster {
         &self,
         request: SwitchoverRequest,
     ) -> Result<SwitchoverResult, ClusterError> {
-        self.runtime.block_on(self.member.switch_over(request)).map_err(ClusterError::Failed)
+        let result = self.runtime.block_on(self.member.switch_over(request));
+        result.map_err(|failure| ClusterError::Failed(failure.to_string()))
     }
 
     /// The pairing with another cluster, unless it has ended.

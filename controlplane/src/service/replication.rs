@@ -6,7 +6,7 @@ use documents::configuration::{ConfigState, DocumentChange, Writer};
 
 use super::{ControlPlane, WriteError};
 use crate::api::Fault;
-use crate::cluster::{NOT_A_STANDBY, ReplicationPlan, SwitchoverRequest, SwitchoverResult};
+use crate::cluster::{ReplicationPlan, SwitchoverFailure, SwitchoverRequest, SwitchoverResult};
 use crate::placement::{self, TopologyError};
 
 pub(super) fn warning(text: &str) -> Fault {
@@ -101,7 +101,9 @@ impl ControlPlane {
         writer: &Writer,
         request: &SwitchoverRequest,
     ) -> Result<SwitchoverResult, WriteError> {
-        let cluster = self.cluster()?.ok_or_else(|| WriteError::Refused(NOT_A_STANDBY.into()))?;
+        let cluster = self
+            .cluster()?
+            .ok_or_else(|| WriteError::Refused(SwitchoverFailure::NotAStandby.to_string()))?;
         let result = cluster.switch_over(*request)?;
         let what = if request.force { "cluster switchover --force" } else { "cluster switchover" };
         // The roles have changed, so the caller must get the result in any case.

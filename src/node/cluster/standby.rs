@@ -2,9 +2,13 @@
 
 use base::pairing::{PairRole, Pairing};
 use controlplane::admin::exposition::Page;
-use controlplane::cluster::{RemoteKeys, StandbyPlane, SwitchoverCompletion, SwitchoverResult};
+use controlplane::cluster::{
+    RemoteKeys, StandbyPlane, SwitchoverCompletion, SwitchoverFailure, SwitchoverResult,
+};
 use controlplane::placement::{PairingRole, PairingStatus};
-use shards::replication::standby::{PairStatus, Switched, SwitchoverError};
+use dataplane::replication::Completion;
+use net::light::LightError;
+use shards::replication::standby::{CallError, PairStatus, PullResult, Switched, SwitchoverError};
 use shards::time::Nanos;
 
 use super::peers::ClusterBridge;
@@ -13,14 +17,20 @@ fn millis(time: Nanos) -> u64 {
     time.0 / Nanos::MILLISECOND.0
 }
 
+fn call_error(error: LightError) -> CallError {
+    CallError::Failed(error.to_string())
+}
+
 impl StandbyPlane for ClusterBridge {
     fn link_source(&self, remotes: RemoteKeys) {
-        let dial = move |name: &str, request, complete| remotes.pull(name, request, complete);
+        let dial = move |name: &str, request, complete: Completion<PullResult>| {
+            remotes.pull(name, request, Box::new(|result| complete(result.map_err(call_error))));
+        };
         self.replication.standby.set_dialer(Box::new(dial));
     }
 
-    fn report_peer(&self, name: &str, report: Result<Option<Pairing>, String>) {
-        self.replication.standby.report_peer(name, report);
+    fn report_peer(&self, name: &str, report: Result<Option<Pairing>, LightError>) {
+        self.replication.standby.report_peer(name, report.map_err(call_error));
     }
 
     fn serve_standby(&self, request: Vec<u8>, respond: Box<dyn FnOnce(Vec<u8>) + Send>) {
@@ -29,7 +39,8 @@ impl StandbyPlane for ClusterBridge {
 
     fn switch_over(&self, is_forced: bool, complete: SwitchoverCompletion) {
         let convert = move |result: Result<Switched, SwitchoverError>| {
-            complete(result.map_err(|error| error.to_string()).map(|it| SwitchoverResult {
+            let result = result.map_err(|error| SwitchoverFailure::Aborted(error.to_string()));
+            complete(result.map(|it| SwitchoverResult {
                 old_source: it.peer,
                 generation: it.generation,
                 lost_ms: it.lost.map(millis),

@@ -30,7 +30,7 @@ const REPLICA_INTERVAL: Duration = Duration::from_secs(1);
 const POLLED_NODES: usize = 3;
 
 /// Receives the response to a standby's request, or the reason why there is none.
-pub type PullCompletion = Box<dyn FnOnce(Result<Vec<u8>, String>) + Send>;
+pub type PullCompletion = Box<dyn FnOnce(Result<Vec<u8>, LightError>) + Send>;
 
 /// The body of `PAIRING`.
 #[derive(Serialize, Deserialize)]
@@ -51,8 +51,10 @@ fn connect(spec: &RemoteSpec, first: usize) -> Option<LightClient> {
     Some(LightClient::new(&LightJoin { token: spec.token.clone()?, addresses }))
 }
 
-fn missing_token(name: &str) -> String {
-    format!("there is no RemoteCluster {name} from `corelane cluster export {name} --share keys`")
+fn missing_token(name: &str) -> LightError {
+    LightError::Failed(format!(
+        "there is no RemoteCluster {name} from `corelane cluster export {name} --share keys`"
+    ))
 }
 
 /// Sends a standby's requests to its source. A node that is not the source's primary declines, and
@@ -78,7 +80,7 @@ impl RemoteKeys {
             };
             let response = client.call(calls::PULL_KEYS, &request, PULL_TIMEOUT).await;
             *lock(&idle) = Some((spec, client));
-            complete(response.map_err(|error| error.to_string()));
+            complete(response);
         });
     }
 }
@@ -123,7 +125,7 @@ impl LightServer {
                 let trust_domain = self.member.replicated.borrow().mesh.trust_domain.clone();
                 let request = PairingRequest { trust_domain };
                 let response = client.call_json(calls::PAIRING, &request, PAIRING_TIMEOUT).await;
-                plane.report_peer(name, response.map_err(|error| error.to_string()));
+                plane.report_peer(name, response);
             }
             let is_replica = primary.is_some_and(|node| node != self.member.id());
             tokio::time::sleep(if is_replica { REPLICA_INTERVAL } else { PRIMARY_INTERVAL }).await;

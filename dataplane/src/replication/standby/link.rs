@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, OnceLock};
 
-use shards::replication::standby::{PeerReport, Switched, SwitchoverError};
+use shards::replication::standby::{CallError, PeerReport, PullResult, Switched, SwitchoverError};
 
 use crate::replication::handle::lock;
 use crate::replication::port::Shared;
@@ -13,13 +13,12 @@ const MAX_EVENTS: usize = 256;
 /// Receives the result of a call. Dropping it tells the caller that this node cannot serve the call.
 pub type Completion<T> = Box<dyn FnOnce(T) + Send>;
 /// Sends a standby's request to the named RemoteCluster, without blocking.
-pub type SourceDialer =
-    Box<dyn Fn(&str, Vec<u8>, Completion<Result<Vec<u8>, String>>) + Send + Sync>;
+pub type SourceDialer = Box<dyn Fn(&str, Vec<u8>, Completion<PullResult>) + Send + Sync>;
 
 pub(super) enum Event {
     Peer(String, PeerReport),
     Request(Vec<u8>, Completion<Vec<u8>>),
-    Response(u64, Result<Vec<u8>, String>),
+    Response(u64, PullResult),
     Switchover(bool, Completion<Result<Switched, SwitchoverError>>),
 }
 
@@ -84,7 +83,7 @@ impl StandbyLink {
         let complete = Box::new(move |result| link.post(Event::Response(call, result)));
         match self.dialer.get() {
             Some(dial) => dial(source, request, complete),
-            None => complete(Err("this node is still starting".into())),
+            None => complete(Err(CallError::Starting)),
         }
     }
 }

@@ -15,7 +15,8 @@ use shards::journal::{Position, RecordError};
 use shards::pairing::{PairRole, PairingProposal};
 use shards::persistence::Durability;
 use shards::replication::standby::{
-    LocalCatalog, LocalKeys, Pair, PairStatus, StandbyAction, Switched, SwitchoverError,
+    LocalCatalog, LocalKeys, Pair, PairProblem, PairStatus, StandbyAction, Switched,
+    SwitchoverError,
 };
 use shards::replication::{Replicator, millis};
 use shards::settings::Settings;
@@ -125,7 +126,7 @@ impl Standby {
                     }
                 }
                 StandbyAction::Walk(id) => node.stores.walk(id.map(|id| (id, StripeSet::ALL))),
-                StandbyAction::Finish(result) => {
+                StandbyAction::EndSwitchover(result) => {
                     if let Some(complete) = self.switchover.take() {
                         complete(result);
                     }
@@ -167,7 +168,8 @@ impl Standby {
             self.pair.set_catalog(catalog);
         }
         if let Some(result) = self.saver.poll(node, map_id) {
-            self.pair.set_saved(result.map_err(|error| error.to_string()), now);
+            let result = result.map_err(|error| PairProblem::CannotSave(error.to_string()));
+            self.pair.set_saved(result, now);
         }
     }
 }

@@ -24,7 +24,7 @@ mod wire;
 pub use cursor::LocalCatalog;
 pub use incoming::StreamError;
 pub use pair::Pair;
-pub use peers::PeerReport;
+pub use peers::{CallError, PeerReport, PullResult};
 pub use status::{PairProblem, PairStatus};
 pub use switchover::{Switched, SwitchoverError};
 
@@ -104,7 +104,7 @@ pub enum StandbyAction {
     /// Start a walk through all keys with this ID, or stop it.
     Walk(Option<u64>),
     /// Report the result of [`Pair::switch_over`].
-    Finish(Result<Switched, SwitchoverError>),
+    EndSwitchover(Result<Switched, SwitchoverError>),
 }
 
 /// The inputs and outputs of one tick of a primary.

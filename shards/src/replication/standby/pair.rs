@@ -1,7 +1,7 @@
 //! One node's part in a pairing: it follows the role in Raft, and proposes its changes.
 
 use super::cursor::LocalCatalog;
-use super::peers::{PeerReport, Peers};
+use super::peers::{CallError, PeerReport, Peers, PullResult};
 use super::receiver::Receiver;
 use super::sender::Sender;
 use super::status::{PairProblem, PairStatus};
@@ -106,14 +106,14 @@ impl Pair {
     }
 
     /// Completes [`StandbyAction::Pull`].
-    pub fn set_response(&mut self, call: u64, result: Result<Vec<u8>, String>, now: Nanos) {
+    pub fn set_response(&mut self, call: u64, result: PullResult, now: Nanos) {
         if let Some(receiver) = self.receiver() {
             receiver.set_response(call, result, now);
         }
     }
 
     /// Completes [`StandbyAction::Save`].
-    pub fn set_saved(&mut self, result: Result<(), String>, now: Nanos) {
+    pub fn set_saved(&mut self, result: Result<(), PairProblem>, now: Nanos) {
         if let Some(receiver) = self.receiver() {
             receiver.set_saved(result, now);
         }
@@ -144,7 +144,7 @@ impl Pair {
         }
     }
 
-    /// Begins a switchover, which ends with [`StandbyAction::Finish`].
+    /// Begins a switchover, which ends with [`StandbyAction::EndSwitchover`].
     ///
     /// # Errors
     /// If the cluster has no pairing, or another switchover is running.
@@ -169,7 +169,7 @@ impl Pair {
         let is_over = |primary: &mut Leadership| view.is_none_or(|it| it.epoch != primary.epoch);
         let ended = self.primary.take_if(is_over).map(|mut it| it.sender.stop(&mut actions));
         if self.switchover.take_if(|it| ended.is_some() || it.has_timed_out(now.mono)).is_some() {
-            actions.push(StandbyAction::Finish(Err(SwitchoverError::Interrupted)));
+            actions.push(StandbyAction::EndSwitchover(Err(SwitchoverError::Interrupted)));
         }
         let Some(view) = view else { return actions };
         let new = || Leadership { epoch: view.epoch, since: now.mono, ..Leadership::default() };
@@ -238,7 +238,7 @@ impl Pair {
                     *problem = self.problem(own, primary, now);
                 }
                 self.switchover = None;
-                cx.actions.push(StandbyAction::Finish(result));
+                cx.actions.push(StandbyAction::EndSwitchover(result));
                 None
             }
         }
@@ -293,7 +293,7 @@ impl Pair {
             return match (own.role, peer.and_then(|peer| peer.last_error.clone())) {
                 (PairRole::Sealed(_), _) => Some(PairProblem::Undecided),
                 (_, Some(error)) => Some(PairProblem::Unreachable(error)),
-                _ => has_timed_out(None).then(|| PairProblem::Unreachable("no response".into())),
+                _ => has_timed_out(None).then_some(PairProblem::Unreachable(CallError::NoResponse)),
             };
         }
         let is_linked =

@@ -5,8 +5,25 @@ use std::collections::BTreeMap;
 use crate::pairing::Pairing;
 use crate::time::Nanos;
 
+/// Why a call to the other cluster has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// This node's control plane cannot make calls yet.
+    #[error("this node is still starting")]
+    Starting,
+    /// No call has ended in time.
+    #[error("no response")]
+    NoResponse,
+    /// The control plane has reported this error, such as a missing right or a closed connection.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// The result of [`super::StandbyAction::Pull`]: the source's encoded response.
+pub type PullResult = Result<Vec<u8>, CallError>;
+
 /// The result of asking one node of another cluster for its pairing with this cluster.
-pub type PeerReport = Result<Option<Pairing>, String>;
+pub type PeerReport = Result<Option<Pairing>, CallError>;
 
 #[derive(Debug, Default)]
 pub(super) struct Peer {
@@ -15,7 +32,7 @@ pub(super) struct Peer {
     pub(super) heard_at: Option<Nanos>,
     /// Whether the last response had no pairing with this cluster.
     pub(super) is_unpaired: bool,
-    pub(super) last_error: Option<String>,
+    pub(super) last_error: Option<CallError>,
 }
 
 #[derive(Debug, Default)]

@@ -4,6 +4,7 @@
 use super::cursor::{Cursor, LocalCatalog};
 use super::incoming::{BatchWriter, IncomingStream, StreamError};
 use super::lag::LagMeter;
+use super::peers::PullResult;
 use super::status::PairProblem;
 use super::wire::{Pull, Response, SourceState, Term};
 use super::{SavedKeys, StandbyAction, Tick, term_of};
@@ -125,15 +126,15 @@ impl Receiver {
         (self.settings, self.activity) = (catalog.settings, Activity::IdleUntil(cx.now.mono));
     }
 
-    pub(super) fn set_saved(&mut self, result: Result<(), String>, now: Nanos) {
+    pub(super) fn set_saved(&mut self, result: Result<(), PairProblem>, now: Nanos) {
         if matches!(self.activity, Activity::Saving) {
             self.is_saved = result.is_ok();
-            self.problem = result.err().map(PairProblem::CannotSave);
+            self.problem = result.err();
             self.pause(if self.is_saved { Nanos(0) } else { ERROR_DELAY }, now);
         }
     }
 
-    pub(super) fn set_response(&mut self, call: u64, result: Result<Vec<u8>, String>, now: Nanos) {
+    pub(super) fn set_response(&mut self, call: u64, result: PullResult, now: Nanos) {
         match (&self.activity, result) {
             (Activity::Pulling(pending, _), _) if *pending != call => {}
             (Activity::Pulling(_, sent), Ok(response)) => {

@@ -31,7 +31,7 @@ struct Request {
 pub(super) struct Sender {
     waiting: Option<Request>,
     stream: Option<OutgoingStream>,
-    /// The walk that the shards have been told to do.
+    /// The ID of the key walk that was last requested from the shards.
     walk: Option<u64>,
     responded_at: Nanos,
     /// The latest request of the paired standby.

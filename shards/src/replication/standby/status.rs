@@ -1,6 +1,7 @@
 //! The state of a pairing as `status` and the metrics show it.
 
 use super::incoming::StreamError;
+use super::peers::CallError;
 use crate::pairing::PairRole;
 use crate::time::Nanos;
 
@@ -26,7 +27,7 @@ pub struct PairStatus {
 pub enum PairProblem {
     /// The calls to the other cluster fail.
     #[error("is not available: {0}")]
-    Unreachable(String),
+    Unreachable(CallError),
     /// The other cluster is not the source of this pairing.
     #[error(
         "is not the source of this standby. It needs spec.cluster without standbyOf, and a \

@@ -9,7 +9,8 @@ use crate::replica_map::Epoch;
 use crate::replication::log::{LogPosition, Offset};
 use crate::replication::millis;
 use crate::replication::standby::{
-    Access, LocalCatalog, PairProblem, SavedKeys, StandbyAction, Switched, SwitchoverError,
+    Access, CallError, LocalCatalog, PairProblem, PullResult, SavedKeys, StandbyAction, Switched,
+    SwitchoverError,
 };
 use crate::rng::Rng;
 use crate::snapshot::Walk;
@@ -25,7 +26,7 @@ enum Event {
     Commit(PairingProposal),
     Request(u64, Vec<u8>),
     /// The response to a call of the primary of this epoch.
-    Response(Epoch, u64, Result<Vec<u8>, String>),
+    Response(Epoch, u64, PullResult),
     Report(Option<Pairing>),
     Saved(Epoch),
 }
@@ -269,11 +270,11 @@ impl World {
             StandbyAction::Pull(call, request) => {
                 self.callers.insert(call, epoch);
                 self.transmit(1 - index, Event::Request(call, request));
-                let timeout = Event::Response(epoch, call, Err("timeout".into()));
+                let timeout = Event::Response(epoch, call, Err(CallError::NoResponse));
                 self.events.push((time + CALL_TIMEOUT_MS, index, timeout));
             }
             StandbyAction::Respond(call, response) => {
-                let result = response.ok_or("unavailable".into());
+                let result = response.ok_or(CallError::Failed("unavailable".into()));
                 self.transmit(1 - index, Event::Response(self.callers[&call], call, result));
             }
             StandbyAction::Walk(id) => {
@@ -281,7 +282,7 @@ impl World {
                 cluster.walk =
                     id.map(|id| (id, Walk::new(SlotId::FIRST..=SlotId::LAST).with_catalog()));
             }
-            StandbyAction::Finish(result) => {
+            StandbyAction::EndSwitchover(result) => {
                 *match &result {
                     Ok(Switched { lost: None, .. }) => &mut self.totals.lossless,
                     Ok(_) => &mut self.totals.forced,
