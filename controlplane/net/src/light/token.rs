@@ -103,6 +103,11 @@ impl RoleToken {
         self.claims.rights.contains_key(&right)
     }
 
+    /// The token's content without its signature, which is not a secret.
+    pub fn claims(&self) -> &Claims {
+        &self.claims
+    }
+
     pub(super) fn nodes(&self) -> &[String] {
         &self.claims.nodes
     }
