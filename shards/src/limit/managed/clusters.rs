@@ -49,6 +49,8 @@ struct Link {
     next_heartbeat: Nanos,
     /// The fingerprints of the limits that the cluster shares; none while it is silent.
     limits: Vec<u64>,
+    /// The fingerprints in the last response; none after a failed call. A slow call keeps them.
+    last_limits: Vec<u64>,
     round_trip: Nanos,
 }
 
@@ -68,7 +70,9 @@ pub(super) struct Clusters {
     last_call: u64,
     /// Counts the events after which unconfirmed buckets must be sent again.
     pub(super) losses: u64,
-    /// Whether [`Self::view`] or `losses` may have changed.
+    /// Counts the events after which a cluster may lack buckets that it has confirmed.
+    pub(super) reconnections: u64,
+    /// Whether [`Self::view`] or one of the counts may have changed.
     pub(super) has_changed: bool,
     pub(super) calls: Vec<Call>,
     pub(super) responses: Vec<(u64, Vec<u8>)>,
@@ -123,7 +127,7 @@ impl Clusters {
             return None;
         }
         let Some((limits, confirmations)) = response.and_then(split_response) else {
-            (link.limits, link.queued) = (Vec::new(), Vec::new());
+            (link.limits, link.last_limits, link.queued) = (Vec::new(), Vec::new(), Vec::new());
             return None;
         };
         // The first call after a silence includes a handshake, so its successor replaces it.
@@ -133,6 +137,8 @@ impl Clusters {
             false => Nanos((7 * link.round_trip.0 + sample.0) / 8),
         };
         self.losses += u64::from(link.limits != limits || frames(confirmations).count() < buckets);
+        self.reconnections += u64::from(link.last_limits != limits);
+        link.last_limits.clone_from(&limits);
         link.limits = limits;
         Some(confirmations)
     }

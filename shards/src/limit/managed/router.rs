@@ -304,6 +304,7 @@ impl Router {
         if std::mem::take(&mut self.clusters.has_changed) {
             self.draft.clusters = self.clusters.view(&self.published.clusters);
             self.draft.losses = self.clusters.losses;
+            self.draft.reconnections = self.clusters.reconnections;
             self.publish();
         }
         if now < self.timers.tick {

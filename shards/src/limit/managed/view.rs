@@ -58,6 +58,8 @@ pub(super) struct View {
     pub(super) clusters: Vec<Cluster>,
     /// Counts the events after which unconfirmed buckets must be sent to the other clusters again.
     pub(super) losses: u64,
+    /// Counts the events after which confirmed buckets must be sent again, too.
+    pub(super) reconnections: u64,
 }
 
 impl View {

@@ -11,14 +11,22 @@ use crate::limit::managed::protocol::{Message, SharedState};
 use crate::limit::managed::store::{Place, Recipients};
 use crate::time::{Nanos, Now};
 
+/// The buckets that a walk through the table sends again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Resend {
+    Unconfirmed,
+    /// Confirmed buckets, too: the other cluster may have been rebuilt, or have dropped the limit.
+    All,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     /// Queued buckets that may still be sent in this timer interval.
     changed: usize,
-    /// While the table is searched for unconfirmed buckets: the next place.
-    walk: Option<Place>,
-    /// Whether another walk must follow the current one.
-    must_walk: bool,
+    /// While the table is searched for buckets to send again: the next place.
+    walk: Option<(Place, Resend)>,
+    /// The walk that must follow the current one.
+    next_walk: Option<Resend>,
     /// Buckets that the walk may still send in this timer interval.
     walk_allowance: usize,
     /// Whether a confirmation has arrived since the waiting requests were last tried.
@@ -33,12 +41,12 @@ impl Exchange {
     }
 
     pub(super) fn is_walking(&self) -> bool {
-        self.walk.is_some() || self.must_walk
+        self.walk.is_some() || self.next_walk.is_some()
     }
 
-    /// Has all unconfirmed buckets sent again.
-    pub(super) fn repeat(&mut self) {
-        self.must_walk = true;
+    /// Schedules a walk that sends these buckets again.
+    pub(super) fn repeat(&mut self, buckets: Resend) {
+        self.next_walk = self.next_walk.max(Some(buckets));
     }
 }
 
@@ -48,8 +56,10 @@ impl<T: Copy> Coordinator<T> {
         let (exchange, rate) =
             (&mut self.exchange, RESYNC_RATE.div_ceil(self.partition.shards().into()));
         (exchange.changed, exchange.walk_allowance) = (self.store.queued().shares.min(rate), rate);
-        if exchange.walk.is_none() && std::mem::take(&mut exchange.must_walk) {
-            exchange.walk = (!self.shared.is_empty()).then_some(0);
+        if exchange.walk.is_none()
+            && let Some(buckets) = exchange.next_walk.take()
+        {
+            exchange.walk = (!self.shared.is_empty()).then_some((0, buckets));
         }
     }
 
@@ -62,13 +72,16 @@ impl<T: Copy> Coordinator<T> {
         }
         for _ in 0..budget {
             let walk = self.exchange.walk.filter(|_| self.exchange.walk_allowance > 0);
-            let Some(place) = walk else { return };
+            let Some((place, buckets)) = walk else { return };
+            if buckets == Resend::All {
+                self.store.request_confirmation(place);
+            }
             // The copy that a replica keeps is its home's concern.
             let is_home = |name| self.view.home(name) == self.view.own.id;
             if self.store.has_share(place) || self.store.name(place).is_some_and(is_home) {
                 self.exchange.walk_allowance -= usize::from(self.share(place, now));
             }
-            self.exchange.walk = self.store.place_after(place);
+            self.exchange.walk = self.store.place_after(place).map(|next| (next, buckets));
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::Coordinator;
 use super::admission::Requester;
+use super::exchange::Resend;
 use crate::limit::Scope;
 use crate::limit::managed::mail::{Barrier, Mail, Notice, Order, Peer};
 use crate::limit::managed::protocol::{Message, Operation, Outcome, split_frame};
@@ -118,7 +119,10 @@ impl<T: Copy> Coordinator<T> {
             self.passes.restart_resync();
         }
         if (self.view.losses, self.view.homes_moved) != (old.losses, old.homes_moved) {
-            self.exchange.repeat();
+            self.exchange.repeat(Resend::Unconfirmed);
+        }
+        if self.view.reconnections != old.reconnections {
+            self.exchange.repeat(Resend::All);
         }
         self.follow_transitions(now.mono);
         if self.view.homes_moved != old.homes_moved || self.view.resyncs != old.resyncs {

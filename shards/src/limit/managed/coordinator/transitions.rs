@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::Coordinator;
+use super::exchange::Resend;
 use crate::limit::managed::mail::Notice;
 use crate::limit::managed::partners::SharedConfig;
 use crate::limit::managed::view::View;
@@ -98,7 +99,7 @@ impl<T: Copy> Coordinator<T> {
         let shared = SharedConfig::of(&self.policies);
         self.shared.set_policies(&self.policies);
         if shared != SharedConfig::of(&old) {
-            self.exchange.repeat();
+            self.exchange.repeat(Resend::All);
             if self.shard.0 == 0 {
                 self.output.outbox.for_service().notices.push(Notice::Shared(shared));
             }

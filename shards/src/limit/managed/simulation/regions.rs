@@ -255,6 +255,27 @@ fn a_reset_reaches_the_other_cluster_after_a_partition() {
 }
 
 #[test]
+fn a_rebuilt_cluster_learns_the_usage_of_both_sides() {
+    for algorithm in [TokenBucket, FixedWindow, SlidingWindow] {
+        for load in [[100, 0], [0, 100]] {
+            let rule = shared(algorithm, 20, 86_400_000);
+            let mut regions = Regions::new(8, &[1, 1], &rule);
+            regions.run(1_500, &load);
+            regions.run(1_500, &[]);
+            assert_eq!(regions.total(), 20);
+            regions.cut = Some(1);
+            regions.run(2_500, &[]);
+            regions.trips.retain(|trip| trip.from.0 != 1);
+            let shared_with = vec![NAMES[0].into()];
+            regions.clusters[1] = World::new(99, 1, 1, LimitRule { shared_with, ..rule });
+            regions.cut = None;
+            regions.run(3_000, &[]);
+            assert_eq!(regions.run(1_000, &[0, 100]), [0, 0], "{algorithm:?}, {load:?}");
+        }
+    }
+}
+
+#[test]
 fn a_cluster_with_another_period_confirms_nothing() {
     let rule = shared(FixedWindow, 20, 86_400_000);
     let mut regions = Regions::new(6, &[1, 1], &rule);

@@ -200,6 +200,14 @@ impl Store {
         }
     }
 
+    /// Adds a mark to a bucket, so that it is sent until all clusters have confirmed it again.
+    pub(in crate::limit::managed) fn request_confirmation(&mut self, place: Place) {
+        if let Some(share) = self.buckets.get_mut(place).and_then(|(_, it)| it.share.as_mut()) {
+            share.last += 1;
+            self.last_mark += 1;
+        }
+    }
+
     pub(in crate::limit::managed) fn has_share(&self, place: Place) -> bool {
         self.buckets.get(place).is_some_and(|(_, bucket)| bucket.share.is_some())
     }
