@@ -15,7 +15,7 @@ use documents::resources::Key;
 use serde_json::Value;
 
 pub use pairing::{PairingRole, PairingStatus};
-pub(crate) use pairing::{check_pairing, follow_standby_of, unlinked_peer};
+pub(crate) use pairing::{check_pairing, follow_standby_of, lone_node_error, unlinked_peer};
 pub(crate) use rebalancing::{check_rebalancing, check_removal, describe_plan};
 pub use status::{CacheMove, CacheReport, CacheRole, CacheShare, CacheStatus, SlowReplica};
 pub(crate) use topology::{TopologyError, check_topology, first_set, fit_spec};

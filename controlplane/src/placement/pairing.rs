@@ -74,6 +74,16 @@ pub(crate) fn unlinked_peer(state: &ConfigState, changes: &[DocumentChange]) -> 
     standby_of(&state.documents().get(&key())?.text).filter(|_| is_removed)
 }
 
+/// The error for a `spec.cluster` in `changes` on a node that has not started a cluster. An export
+/// starts one.
+pub(crate) fn lone_node_error(changes: &[DocumentChange]) -> TopologyError {
+    let keyspace = changes.iter().find(|change| change.key.kind == KIND);
+    match keyspace.and_then(|change| standby_of(change.text.as_ref()?)) {
+        Some(_) => TopologyError::StandbyNotExported,
+        None => TopologyError::Alone,
+    }
+}
+
 /// Rejects changes that would shard a paired cache, or pair one that `is_sharded`.
 pub(crate) fn check_pairing(
     changes: &[DocumentChange],

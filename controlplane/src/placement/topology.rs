@@ -18,6 +18,11 @@ pub(crate) enum TopologyError {
         "needs a cluster, and this node is alone; `corelane cluster token` prints how others join"
     )]
     Alone,
+    #[error(
+        "needs a link in both directions for `standbyOf`; run `corelane cluster export NAME --share \
+         keys` here, and apply its output in the source"
+    )]
+    StandbyNotExported,
     #[error("needs {needed} nodes for a primary and its replicas, and the cluster has {nodes}")]
     TooFewNodes { needed: usize, nodes: usize },
     #[error(

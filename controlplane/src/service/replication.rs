@@ -81,9 +81,11 @@ impl ControlPlane {
         );
         let planned = match spec {
             _ if paired.is_err() => paired.map(|()| ReplicationPlan::default()),
-            Some(spec) => self.cluster()?.ok_or(TopologyError::Alone).and_then(|it| {
-                it.plan_replication(spec, placement::changed_maxmemory(state, changes))
-            }),
+            Some(spec) => {
+                self.cluster()?.ok_or_else(|| placement::lone_node_error(changes)).and_then(|it| {
+                    it.plan_replication(spec, placement::changed_maxmemory(state, changes))
+                })
+            }
             None if placement::removes_spec(changes)
                 && self.cluster.get().is_some_and(|it| it.is_sharded()) =>
             {

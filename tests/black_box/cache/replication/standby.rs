@@ -107,6 +107,9 @@ fn a_standby_needs_the_right_and_resumes_with_a_new_token() {
     isolated(|| {
         let dir = Folder::new();
         let (east, west) = (start_east(&dir), control_plane::start(&dir, "west", &[]));
+        let standby = format!("{ALONE}, standbyOf: east");
+        link(&east, "east", &west, &["--share", "keys"]);
+        apply_until(&west, &standby, |output| output.err.contains("--share keys` here"));
         link(&east, "east", &west, &[]);
         link(&west, "west", &east, &["--share", "keys"]);
         apply_until(&east, ALONE, |output| output.good);
@@ -114,7 +117,6 @@ fn a_standby_needs_the_right_and_resumes_with_a_new_token() {
         apply_until(&west, sharded, |output| {
             output.err.contains("a sharded cache cannot be a standby")
         });
-        let standby = format!("{ALONE}, standbyOf: east");
         apply_until(&west, &standby, |output| !output.good && output.err.contains("--share keys"));
 
         link(&east, "east", &west, &["--share", "keys"]);
