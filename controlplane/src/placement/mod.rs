@@ -14,8 +14,11 @@ use documents::configuration::{Change, ConfigState, DocumentChange};
 use documents::resources::Key;
 use serde_json::Value;
 
+pub(crate) use pairing::{
+    PairingChange, check_pairing, declared_source, follow_standby_of, lone_node_error,
+    pairing_change,
+};
 pub use pairing::{PairingRole, PairingStatus};
-pub(crate) use pairing::{check_pairing, follow_standby_of, lone_node_error, unlinked_peer};
 pub(crate) use rebalancing::{check_rebalancing, check_removal, describe_plan};
 pub use status::{CacheMove, CacheReport, CacheRole, CacheShare, CacheStatus, SlowReplica};
 pub(crate) use topology::{TopologyError, check_topology, first_set, fit_spec};
@@ -92,19 +95,25 @@ pub(crate) fn without_replication(state: &ConfigState, at_ms: u64) -> Option<Con
 }
 
 /// Returns `state` with a new revision that sets the Keyspace's `spec.cluster` (cache replication)
-/// to `spec`. If `state` has no Keyspace, that of `fallback` is used.
+/// to `spec`. If `state` has no Keyspace, that of `fallback` is used. `standbyOf` stays only if
+/// `fallback` has it too, since a restore must not turn the cluster into a standby.
 pub(crate) fn with_replication(
     state: &ConfigState,
     fallback: &ConfigState,
     spec: ClusterSpec,
     at_ms: u64,
 ) -> Option<ConfigState> {
-    if spec_of(state) == Some(spec) {
+    let declared = declared_source(state);
+    let kept = declared_source(fallback).filter(|source| declared.as_ref() == Some(source));
+    if spec_of(state) == Some(spec) && kept == declared {
         return Some(state.clone());
     }
     let keyspace = state.documents().get(&key()).or_else(|| fallback.documents().get(&key()))?;
     let mut document: Value = serde_json::from_str(&keyspace.text).ok()?;
     document["spec"]["cluster"] = serde_json::to_value(spec).ok()?;
+    if let Some(source) = kept {
+        document["spec"]["cluster"]["standbyOf"] = source.into();
+    }
     with_keyspace(state, &document, "set spec.cluster", at_ms)
 }
 

@@ -47,9 +47,14 @@ fn standby_of(keyspace: &str) -> Option<String> {
     Some(document["spec"]["cluster"]["standbyOf"].as_str()?.to_owned())
 }
 
+/// The RemoteCluster that the Keyspace of a configuration names in `standbyOf`.
+pub(crate) fn declared_source(state: &ConfigState) -> Option<String> {
+    standby_of(&state.documents().get(&key())?.text)
+}
+
 /// Begins or ends the pairing for a new configuration revision, written at `at_ms`.
 pub(crate) fn follow_standby_of(pairing: &mut Option<Pairing>, state: &ConfigState, at_ms: u64) {
-    let source = state.documents().get(&key()).and_then(|keyspace| standby_of(&keyspace.text));
+    let source = declared_source(state);
     let has_lost_peer = |own: &Pairing| {
         let is_peer = |key: &Key| key.kind == "RemoteCluster" && key.name == own.peer;
         own.role == PairRole::Source
@@ -67,11 +72,25 @@ pub(crate) fn follow_standby_of(pairing: &mut Option<Pairing>, state: &ConfigSta
     }
 }
 
-/// The cluster that these changes unlink by removing `standbyOf`, if any.
-pub(crate) fn unlinked_peer(state: &ConfigState, changes: &[DocumentChange]) -> Option<String> {
+/// The effect of a changed Keyspace on the pairing, with the name of the other cluster.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum PairingChange {
+    BecomesStandby(String),
+    Unlinks(String),
+}
+
+/// How `changes` would affect the live pairing `own` through `standbyOf`.
+pub(crate) fn pairing_change(
+    own: Option<&Pairing>,
+    changes: &[DocumentChange],
+) -> Option<PairingChange> {
     let keyspace = changes.iter().find(|change| change.key.kind == KIND)?;
-    let is_removed = keyspace.text.as_ref().and_then(|text| standby_of(text)).is_none();
-    standby_of(&state.documents().get(&key())?.text).filter(|_| is_removed)
+    let source = keyspace.text.as_ref().and_then(|text| standby_of(text));
+    match Pairing::declare(own, source.as_deref(), 0)? {
+        next if !next.is_live() => Some(PairingChange::Unlinks(next.peer)),
+        next if own.is_some_and(|own| own.id == next.id) => None,
+        next => Some(PairingChange::BecomesStandby(next.peer)),
+    }
 }
 
 /// The error for a `spec.cluster` in `changes` on a node that has not started a cluster. An export

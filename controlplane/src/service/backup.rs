@@ -19,7 +19,7 @@ use crate::api::{Action, Outcome, Written};
 use crate::cluster::Cluster;
 use crate::cluster::quotas::{QuotaError, QuotaPage, QuotaStep};
 use crate::placement::{
-    REPLICATION_DROPPED, fit_spec, spec_of, with_replication, without_replication,
+    REPLICATION_DROPPED, declared_source, fit_spec, spec_of, with_replication, without_replication,
 };
 
 /// The file kind in the header line.
@@ -168,7 +168,14 @@ impl ControlPlane {
         }
         let state = with_replication(&backup.state, &current, spec, now_ms())
             .ok_or_else(|| WriteError::Refused("the backup's Keyspace is invalid".into()))?;
+        let dropped = declared_source(&backup.state).filter(|_| declared_source(&state).is_none());
         let mut written = self.restore_documents(writer, &backup.with_state(state))?;
+        if let Some(source) = dropped {
+            let text = format!(
+                "`standbyOf: {source}` of the backup is not restored, because a standby takes no keys"
+            );
+            written.warnings.push(super::replication::warning(&text));
+        }
         if saved.is_some_and(|saved| saved != spec) {
             let spec = serde_json::to_string(&spec).unwrap_or_default();
             let text = format!("spec.cluster is {spec} in this cluster, unlike in the backup");

@@ -243,6 +243,7 @@ impl ControlPlane {
             }
             let plan = plan_rollback(&self.compiler, state, request.revision)?;
             replication::check_rollback(state, &plan.changes, request.revision)?;
+            self.check_pairing_rollback(&plan.changes, request.revision)?;
             Ok(plan)
         })
     }
@@ -285,7 +286,7 @@ impl ControlPlane {
             documents.extend(unchanged.into_iter().map(as_before));
             let warnings = warnings.iter().map(Into::into).chain(refused_user(&changes));
             let warnings = warnings.chain(spec.and_then(replication::advice));
-            let warnings = warnings.chain(replication::unlink_warning(&state, &changes));
+            let warnings = warnings.chain(self.unlink_warning(&changes));
             let warnings = warnings.chain(replication::split_warning(&state, &changes)).collect();
             let revision = state.revision();
             let planned = Written { revision, documents, warnings, rebalancing: replication.steps };

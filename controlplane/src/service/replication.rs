@@ -7,7 +7,7 @@ use documents::configuration::{ConfigState, DocumentChange, Writer};
 use super::{ControlPlane, WriteError};
 use crate::api::Fault;
 use crate::cluster::{ReplicationPlan, SwitchoverFailure, SwitchoverRequest, SwitchoverResult};
-use crate::placement::{self, TopologyError};
+use crate::placement::{self, PairingChange, TopologyError};
 
 pub(super) fn warning(text: &str) -> Fault {
     Fault { file: "Keyspace default".into(), line: 0, column: 0, text: text.into() }
@@ -38,16 +38,6 @@ pub(super) fn split_warning(state: &ConfigState, changes: &[DocumentChange]) -> 
     })
 }
 
-/// A warning for changes that remove `standbyOf`, also from a cluster that has become the source.
-pub(super) fn unlink_warning(state: &ConfigState, changes: &[DocumentChange]) -> Option<Fault> {
-    placement::unlinked_peer(state, changes).map(|peer| {
-        warning(&format!(
-            "without standbyOf this cluster is unlinked from {peer}, whatever their roles are: both \
-             keep their keys and take writes, and neither has a standby"
-        ))
-    })
-}
-
 /// Rejects a rollback that would end replication, because a second rollback could not undo that.
 pub(super) fn check_rollback(
     state: &ConfigState,
@@ -65,6 +55,38 @@ pub(super) fn check_rollback(
 }
 
 impl ControlPlane {
+    fn pairing_change(&self, changes: &[DocumentChange]) -> Option<PairingChange> {
+        placement::pairing_change(self.cluster.get()?.pairing().as_ref(), changes)
+    }
+
+    /// A warning for changes that end the pairing, also in a cluster that has become the source.
+    pub(super) fn unlink_warning(&self, changes: &[DocumentChange]) -> Option<Fault> {
+        let PairingChange::Unlinks(peer) = self.pairing_change(changes)? else { return None };
+        Some(warning(&format!(
+            "without standbyOf this cluster is unlinked from {peer}, whatever their roles are: both \
+             keep their keys and take writes, and neither has a standby"
+        )))
+    }
+
+    /// Rejects a rollback that would end or begin a pairing. A second rollback could not undo that.
+    pub(super) fn check_pairing_rollback(
+        &self,
+        changes: &[DocumentChange],
+        revision: u64,
+    ) -> Result<(), PlanError> {
+        let effect = match self.pairing_change(changes) {
+            None => return Ok(()),
+            Some(PairingChange::Unlinks(peer)) => format!("unlink this cluster from {peer}"),
+            Some(PairingChange::BecomesStandby(peer)) => {
+                format!("replace this cluster's keys with those of {peer}")
+            }
+        };
+        Err(PlanError::Conflict(format!(
+            "revision {revision} has another standbyOf, so this rollback would {effect}. If you want \
+             that, apply that Keyspace first"
+        )))
+    }
+
     /// Validates the effect of `changes` on `spec.cluster`. `spec` is its new value, if it changes.
     pub(super) fn plan_replication(
         &self,

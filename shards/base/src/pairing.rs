@@ -76,6 +76,9 @@ pub struct Pairing {
     pub peer: String,
     /// Whether this cluster's Keyspace names the peer in `standbyOf`.
     pub is_declared: bool,
+    /// On a source, whether its standby was last seen to name it in `standbyOf`.
+    #[serde(default)]
+    pub is_declared_by_standby: bool,
     /// Rises with each promotion. 0 until the source has accepted the pairing.
     pub generation: u64,
     /// This cluster's role.
@@ -122,6 +125,7 @@ impl Pairing {
             version: next_version(previous),
             peer: peer.into(),
             is_declared: role == PairRole::Standby,
+            is_declared_by_standby: role == PairRole::Source,
             generation: u64::from(role == PairRole::Source),
             role,
             handover: None,
@@ -144,6 +148,10 @@ impl Pairing {
     /// pairing, but never changes the roles in one.
     pub fn declare(own: Option<&Self>, standby_of: Option<&str>, at_ms: u64) -> Option<Self> {
         match (own.filter(|own| own.is_live()), standby_of) {
+            // After a switchover, the field may move to the cluster that is the standby now.
+            (Some(own), None) if own.role.is_source() && own.is_declared_by_standby => {
+                own.is_declared.then(|| Self { is_declared: false, ..own.with_role(own.role) })
+            }
             (Some(own), None) => own.is_declared.then(|| own.with_role(PairRole::Ended)),
             (None, None) => None,
             (Some(own), Some(peer)) if own.peer == peer => {
@@ -183,16 +191,20 @@ impl Pairing {
             let handover = peer.handover.filter(|_| matches!(self.role, Sealed(_)));
             return Some(Self { generation: peer.generation, handover, ..self.with_role(Standby) });
         }
+        let is_declared_by_standby = peer.is_declared && peer.role.is_standby();
+        let has_changed = is_declared_by_standby != self.is_declared_by_standby;
         let role = match (self.role, peer.role) {
             (_, Ended) if !self.is_declared => Ended,
             (Sealed(_), Ended) => Source,
+            (Source, Ended) if has_changed => Source,
             _ if peer.generation != self.generation => return None,
+            (Source, Standby) if has_changed => Source,
             (Source, Draining(attempt)) => Sealed(attempt),
             (Sealed(old), Draining(attempt)) if attempt > old => Sealed(attempt),
             (Sealed(attempt), Standby) if peer.version > attempt => Source,
             _ => return None,
         };
-        Some(self.with_role(role))
+        Some(Self { is_declared_by_standby, ..self.with_role(role) })
     }
 
     /// The change that makes this cluster the source of a new generation.
@@ -200,7 +212,12 @@ impl Pairing {
     pub fn promote(&self, handover: Option<Handover>) -> Self {
         // The standby of a sealed source may already have taken the next generation.
         let step = if matches!(self.role, PairRole::Sealed(_)) { 2 } else { 1 };
-        Self { generation: self.generation + step, handover, ..self.with_role(PairRole::Source) }
+        Self {
+            generation: self.generation + step,
+            handover,
+            is_declared_by_standby: false,
+            ..self.with_role(PairRole::Source)
+        }
     }
 
     /// The change that adds a primary's `epoch` to the lineage. `oldest` is the first epoch of its log.
@@ -247,6 +264,26 @@ mod tests {
         }
         assert_eq!(Pairing::accept(Some(&source), "asia", &again), None, "it has a standby");
         assert_eq!(Pairing::accept(None, "west", &standby), None, "a new cluster has other keys");
+    }
+
+    #[test]
+    fn the_field_can_move_to_the_new_standby_without_unlinking() {
+        let (source, standby) = paired();
+        let promoted = standby.promote(None);
+        let demoted = source.reconcile(&promoted).unwrap();
+        assert_eq!(promoted.reconcile(&demoted), None);
+        assert_eq!(Pairing::declare(Some(&promoted), None, 0).unwrap().role, Ended);
+
+        let declared = Pairing::declare(Some(&demoted), Some("west"), 0).unwrap();
+        let informed = promoted.reconcile(&declared).unwrap();
+        let moved = Pairing::declare(Some(&informed), None, 0).unwrap();
+        assert_eq!((moved.role, moved.generation, moved.is_declared), (Source, 2, false));
+        assert_eq!((moved.reconcile(&declared), declared.reconcile(&moved)), (None, None));
+
+        let ended = Pairing::declare(Some(&declared), None, 0).unwrap();
+        assert_eq!(moved.reconcile(&ended).unwrap().role, Ended);
+        let left = informed.reconcile(&ended).unwrap();
+        assert_eq!(Pairing::declare(Some(&left), None, 0).unwrap().role, Ended);
     }
 
     #[test]

@@ -96,9 +96,14 @@ fn a_standby_follows_through_a_failover_and_takes_over_without_a_loss() {
         call(west.node(2), "SET from west");
         await_value(&east, "from", "west");
 
+        let linked = control_plane::status(west.node(0))["revision"].to_string();
         apply_until(west.node(0), "slowNodes: report", |output| output.good);
         call(&east, "SET unlinked 1");
         assert_eq!(call(&east, "EXISTS a after from").int(), 3);
+        eventually("a rollback cannot link the clusters", SOON, || {
+            let output = run_with(west.node(0).admin, &["rollback", &linked], "");
+            output.err.contains("would replace this cluster's keys with those of east")
+        });
     });
 }
 
@@ -132,6 +137,18 @@ fn a_standby_needs_the_right_and_resumes_with_a_new_token() {
         await_value(&west, "mark", "2");
         drop(east);
         await_status(&west, "RemoteCluster east");
+
+        let backup = dir.path("backup").display().to_string();
+        let succeeds = |node: &Node, args: &[&str]| {
+            eventually(args[1], SOON, || run_with(node.admin, args, "").good);
+        };
+        succeeds(&west, &["cluster", "backup", "--all", &backup]);
+        let new = control_plane::start(&dir, "new", &[]);
+        control_plane::token(&new);
+        apply_until(&new, ALONE, |output| output.good);
+        succeeds(&new, &["cluster", "restore", "--all", "--replace", &backup]);
+        await_value(&new, "mark", "2");
+        call(&new, "SET mark 3");
     });
 }
 
