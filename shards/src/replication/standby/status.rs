@@ -37,7 +37,7 @@ pub enum PairProblem {
     /// The other cluster has ended or forgotten the pairing.
     #[error(
         "no longer has this pairing. Remove standbyOf to unlink, or run `corelane cluster switchover \
-         --force` at a standby to make it the source"
+         --force` at a standby to make it the source. A rebuilt cluster needs standbyOf to follow again"
     )]
     Unlinked,
     /// The source has restarted empty.

@@ -61,6 +61,12 @@ pub enum SwitchoverError {
          and have a token of this cluster with --share keys. With --force the switchover proceeds, and may lose writes"
     )]
     TimedOut(String),
+    /// The standby cannot store the source's last writes.
+    #[error(
+        "this standby cannot store the writes of {0}: its disk is full, has failed or is too slow; \
+         `corelane status` has the reason"
+    )]
+    Congested(String),
     /// The outcome is unknown.
     #[error(
         "this cluster has no serving primary or no quorum; `corelane status` shows later whether it has \
@@ -151,6 +157,7 @@ impl Switchover {
             contents if now.since(self.started) >= DRAIN_TIMEOUT => {
                 Step::Finish(Err(match (contents, &receiver.problem) {
                     (CopyState::Copy(_), Some(it)) => SwitchoverError::Source(name(), it.clone()),
+                    _ if cx.keys.is_congested => SwitchoverError::Congested(name()),
                     (CopyState::Copy(_), None) => SwitchoverError::TimedOut(name()),
                     _ => SwitchoverError::Incomplete { peer: name(), problem: None },
                 }))
