@@ -13,6 +13,8 @@ use crate::stdout::print_text;
 const DAY: u64 = 86_400;
 const DEFAULT_VALID_SECONDS: u64 = 365 * DAY;
 
+const NO_RIGHTS: &str = "--share: the node runs an earlier release; upgrade it first";
+
 /// Flags of `corelane cluster token`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("role").args(["service", "worker"])))]
@@ -79,7 +81,7 @@ pub(super) fn export(ExportOptions { name, share, server }: &ExportOptions) -> R
         server.client()?.post("/api/v1/cluster/export", &request).map_err(error_message)?;
     let token = document["spec"]["token"].as_str().and_then(TokenParts::decode);
     if !share.is_empty() && token.is_none_or(|token| token.claims.rights.is_empty()) {
-        return Err("--share: the node runs an earlier release; upgrade it first".into());
+        return Err(NO_RIGHTS.into());
     }
     print_text(&show::yaml_of(&document)?)
 }
@@ -121,7 +123,13 @@ pub(super) fn revoke(options: &RevokeOptions) -> Result<(), String> {
     let RevokeOptions { name, namespace, share, server } = options;
     let name = namespace.qualify(name)?.parse::<MemberName>().map_err(|error| error.to_string())?;
     let request = RevokeRequest { name: name.clone(), share: share.clone() };
-    server.client()?.post::<()>("/api/v1/cluster/revoke", &request).map_err(error_message)?;
+    let client = server.client()?;
+    if !share.is_empty() {
+        // An earlier release would ignore the rights, and revoke the whole tokens.
+        let api: serde_json::Value = client.get("/api/v1/openapi.json").map_err(error_message)?;
+        api.pointer("/components/schemas/RevokeRequest/properties/share").ok_or(NO_RIGHTS)?;
+    }
+    client.post::<()>("/api/v1/cluster/revoke", &request).map_err(error_message)?;
     if !share.is_empty() {
         let line = |right| format!("the tokens of {name} no longer share {right}\n");
         return print_text(&share.iter().map(line).collect::<String>());
