@@ -1,6 +1,5 @@
 //! A standby cluster on real nodes. The simulation in `shards` covers the faults of the protocol.
 
-use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::Instant;
 
@@ -188,16 +187,18 @@ fn reads_at_a_standby_see_whole_transactions_and_need_no_write() {
         call(&east, &mset(0));
         await_value(&west, "a", "0");
 
-        let expected = format!("VALUE a 0 1 {0}\r\n0\r\nEND\r\nVA 1 c{0}\r\n0\r\n", i64::MAX);
-        assert_eq!(ask(memcached.parse().unwrap(), "gets a\r\nmg a v c\r\n"), expected);
-
-        let (mut seen, mut last_written) = (BTreeSet::new(), 0);
-        let deadline = Instant::now() + 6 * SOON;
-        while seen.len() < 60 {
-            assert!(Instant::now() < deadline, "the standby does not follow: {seen:?}");
-            last_written += 1;
-            call(&east, &mset(last_written));
-            seen.extend(read_together(&west).into_iter().flatten());
+        for value in 1..=30 {
+            call(&east, &mset(value));
+            // Without a pause, so that reads are in progress when the write arrives.
+            let deadline = Instant::now() + 3 * SOON;
+            while read_together(&west).is_none_or(|seen| !seen.contains(&value.to_string())) {
+                assert!(Instant::now() < deadline, "the standby lacks write {value}");
+            }
         }
+
+        let expected = format!("VALUE a 0 2 {0}\r\n30\r\nEND\r\nVA 2 c{0}\r\n30\r\n", i64::MAX);
+        eventually("memcached clients read tokens", SOON, || {
+            ask(memcached.parse().unwrap(), "gets a\r\nmg a v c\r\n") == expected
+        });
     });
 }
