@@ -50,6 +50,7 @@ impl Peers {
                         .is_some_and(|new| new.id == old.id && new.version < old.version)
                 };
                 (peer.heard_at, peer.is_unpaired) = (Some(now), pairing.is_none());
+                peer.last_error = None;
                 if pairing.is_some() && !peer.pairing.as_ref().is_some_and(is_older) {
                     peer.pairing = pairing;
                 }
