@@ -92,6 +92,10 @@ pub struct RemoteView {
     pub gateways: Vec<SocketAddr>,
     /// The ports of exported Services that have a ready instance.
     pub exports: BTreeMap<MemberName, BTreeSet<u16>>,
+    /// The peer ports of the other cluster's nodes. They are reported only for a token with a right,
+    /// which no earlier release holds, and sidecars do not get them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<String>,
 }
 
 /// The part of the view that is the same for all sidecars.

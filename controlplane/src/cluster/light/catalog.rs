@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use documents::configuration::ConfigState;
 use documents::light_member::MemberName;
+use net::light::LightClient;
 use raft::peer::fingerprint;
 use serde::Serialize;
 
@@ -119,6 +120,17 @@ impl Catalog {
         &self.documents.remotes
     }
 
+    /// Lets a client of the RemoteCluster `name` fail over to the nodes that it has last reported.
+    /// The document has only those that existed at its export.
+    pub(super) fn add_reported_nodes(&self, name: &str, client: &LightClient) {
+        if let Some((spec, view)) = self.remote_specs().get(name).zip(self.mesh.remotes.get(name))
+            && view.trust_domain == spec.trust_domain
+            && !view.nodes.is_empty()
+        {
+            client.set_nodes([&spec.addresses[..], &view.nodes].concat());
+        }
+    }
+
     /// This cluster's trust domain, CAs, gateways and exported Services, as sent to other clusters.
     pub(super) fn exports(&self) -> RemoteView {
         let exported = self.services.iter().filter(|(_, part)| part.content.is_exported);
@@ -135,6 +147,7 @@ impl Catalog {
             authorities: self.common().authorities.clone(),
             gateways: gateways.map(|gateway| gateway.address).collect(),
             exports: exports.filter(|(_, ports)| !ports.is_empty()).collect(),
+            nodes: Vec::new(),
         }
     }
 
@@ -218,6 +231,7 @@ fn remotes(documents: &DocumentIndex, mesh: &MeshState) -> BTreeMap<String, Remo
             ..RemoteView::default()
         });
         view.gateways = spec.gateways.clone().unwrap_or(view.gateways);
+        view.nodes.clear();
         (name.clone(), view)
     };
     let specs = documents.remotes.iter();

@@ -105,20 +105,29 @@ impl LightServer {
             let removed = known.keys().filter(|name| !remotes.contains_key(*name));
             let removed: Vec<_> = removed.map(|name| (name.clone(), None)).collect();
             let polls = remotes.iter_mut().map(async |(name, remote)| {
+                catalog.add_reported_nodes(name, &remote.client);
                 let view = remote.poll(name, known.get(name)).await?;
                 (known.get(name) != Some(&view)).then(|| (name.clone(), Some(view)))
             });
             for (name, view) in join_all(polls).await.into_iter().flatten().chain(removed) {
-                // The next poll repeats a command that has failed.
-                let _ = self
-                    .member
-                    .commit_with_retry(&Command::Mesh(MeshCommand::Remote(name, view)))
-                    .await;
+                self.store_remote(&name, known.get(&name), view).await;
             }
             let describe = |(name, it): (&String, &Remote)| {
                 LinkedCluster::new(name, &it.spec, it.error.as_ref(), it.reached)
             };
             *lock(&self.member.linked) = remotes.iter().map(describe).collect();
+        }
+    }
+
+    /// Commits a changed report of a remote cluster. After a failure, the next poll repeats it.
+    async fn store_remote(&self, name: &str, old: Option<&RemoteView>, new: Option<RemoteView>) {
+        let nodes = new.as_ref().map(|view| view.nodes.clone()).unwrap_or_default();
+        let command = Command::Mesh(MeshCommand::Remote(name.into(), new));
+        if self.member.commit_with_retry(&command).await.is_ok()
+            && !nodes.is_empty()
+            && old.is_none_or(|old| old.nodes != nodes)
+        {
+            tracing::info!("RemoteCluster {name} has the nodes {nodes:?}");
         }
     }
 }
@@ -131,7 +140,8 @@ impl Session<'_> {
         if catalog.is_isolated || catalog.mesh.is_unused() {
             return Err(LightError::Unavailable("the node has no contact to a leader".into()));
         }
-        Ok(catalog.exports())
+        let nodes = if self.claims.rights.is_empty() { Vec::new() } else { self.server.nodes() };
+        Ok(RemoteView { nodes, ..catalog.exports() })
     }
 }
 

@@ -59,6 +59,7 @@ impl RemoteLimits {
 
     async fn exchange(&self, name: String, body: &[u8]) -> Result<Vec<u8>, LightError> {
         let (spec, mut client) = self.take_client(&name)?;
+        self.catalog.borrow().add_reported_nodes(&name, &client);
         let request = with_header(&self.catalog.borrow().mesh.trust_domain, body)?;
         let response = client.call(calls::SHARE_LIMITS, &request, CALL_TIMEOUT).await;
         lock(&self.idle).insert(name, (spec, client));

@@ -78,6 +78,7 @@ impl RemoteKeys {
             let Some((spec, mut client)) = known.or_else(new) else {
                 return complete(Err(missing_token(&name)));
             };
+            catalog.borrow().add_reported_nodes(&name, &client);
             let response = client.call(calls::PULL_KEYS, &request, PULL_TIMEOUT).await;
             *lock(&idle) = Some((spec, client));
             complete(response);
@@ -124,6 +125,7 @@ impl LightServer {
             if primary.is_some() {
                 let trust_domain = self.member.replicated.borrow().mesh.trust_domain.clone();
                 let request = PairingRequest { trust_domain };
+                self.catalog.borrow().add_reported_nodes(name, &client);
                 let response = client.call_json(calls::PAIRING, &request, PAIRING_TIMEOUT).await;
                 plane.report_peer(name, response);
             }

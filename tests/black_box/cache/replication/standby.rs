@@ -151,6 +151,34 @@ fn a_standby_needs_the_right_and_resumes_with_a_new_token() {
     });
 }
 
+#[test]
+fn a_standby_finds_the_nodes_that_have_joined_since_the_export() {
+    isolated(|| {
+        let dir = Folder::new();
+        let west = control_plane::start(&dir, "west", &[]);
+        let link_first = |index: usize, start: &(dyn Fn() -> Node + Sync)| {
+            let node = start();
+            if index == 0 {
+                link(&node, "east", &west, &["--share", "keys"]);
+                link(&west, "west", &node, &["--share", "keys"]);
+                apply_until(&node, ALONE, |output| output.good);
+                apply_until(&west, &format!("{ALONE}, standbyOf: east"), |output| output.good);
+                call(&node, "SET mark 1");
+                await_value(&west, "mark", "1");
+            }
+            node
+        };
+        let mut east = Cluster::start_in(Folder::new(), &link_first, |_, options| options);
+        east.replicate("");
+        eventually("west knows all nodes", SOON, || {
+            west.output().lines().any(|line| line.contains("nodes") && line.contains(":7903"))
+        });
+        east.stop(0, Signal::TERM);
+        call(east.node(1), "SET mark 2");
+        await_value(&west, "mark", "2");
+    });
+}
+
 /// Pipelines reads of all `KEYS`, and returns the value that each has seen for all of them.
 fn read_together(node: &Node) -> Option<Vec<String>> {
     const SCRIPT: &str = "return redis.call('MGET', unpack(KEYS))";
