@@ -125,7 +125,7 @@ fn a_source_that_waits_for_its_standby_restarts_without_a_full_resync() {
     };
     let mut world = following();
     world.has_clients = false;
-    world.clusters[EAST].write(Vec::new());
+    world.write_empty_batch(EAST);
     assert!(is_standby_behind(&mut world));
     while is_standby_behind(&mut world) {
         world.step();
@@ -136,7 +136,7 @@ fn a_source_that_waits_for_its_standby_restarts_without_a_full_resync() {
     assert_eq!((world.settle(), world.totals.resyncs), (Some(EAST), 1));
 
     world.cut_until = usize::MAX;
-    world.clusters[EAST].write(Vec::new());
+    world.write_empty_batch(EAST);
     world.run(2_000);
     assert!(!is_standby_behind(&mut world), "a silent standby delays no stop");
 }

@@ -165,6 +165,11 @@ impl World {
         cluster.pairings.push(Pairing::declare(ended.as_ref(), Some(NAMES[1 - standby]), 0));
     }
 
+    pub(super) fn write_empty_batch(&mut self, index: usize) {
+        self.clusters[index].write(Vec::new());
+        self.record_state(index);
+    }
+
     fn record_state(&mut self, index: usize) {
         let cluster = &mut self.clusters[index];
         self.states[index].insert(cluster.log.tail(), cluster.keys());
