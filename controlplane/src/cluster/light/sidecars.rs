@@ -33,12 +33,7 @@ impl Session<'_> {
             ((self.claims.name.clone(), self.instance), std::mem::take(&mut poll.traffic));
         lock(&self.server.member.traffic).record(sidecar, rates, std::time::Instant::now());
         let mut is_awaited = match &mut poll.instance {
-            Some(instance) => {
-                if !instance.zone.is_empty() && !self.server.member.enable_zones().await {
-                    instance.zone.clear();
-                }
-                self.register(instance)?
-            }
+            Some(instance) => self.register(instance).await?,
             None => false,
         };
         let (name, mut catalogs) = (&self.claims.name, self.server.catalog.subscribe());
@@ -71,7 +66,7 @@ impl Session<'_> {
 
     /// Queues the instance's registration if needed. Returns whether the cluster has yet to store
     /// this state of the instance.
-    fn register(&self, instance: &mut Instance) -> Result<bool, LightError> {
+    async fn register(&self, instance: &mut Instance) -> Result<bool, LightError> {
         if !(1..=MAX_PORTS).contains(&instance.ports.len())
             || instance.ports.contains_key(&0)
             || instance.address.port() == 0
@@ -93,8 +88,18 @@ impl Session<'_> {
         }
         let (service, id) = (&self.claims.name, self.instance);
         self.server.registrar.renew(id);
+        let drops_zone = !instance.zone.is_empty() && !self.server.member.enable_zones().await;
+        if drops_zone {
+            instance.zone.clear();
+        }
         let is_new =
             self.server.member.replicated.borrow().mesh.instance(service, id) != Some(instance);
+        if is_new && drops_zone {
+            tracing::warn!(
+                "the instance {} of {service} has no zone until all nodes respond and are upgraded",
+                instance.address
+            );
+        }
         if is_new {
             let (service, instance) = (service.clone(), Some(instance.clone()));
             self.server.registrar.register(Registration::new(service, id, instance));
