@@ -200,11 +200,16 @@ impl Store {
         }
     }
 
-    /// Adds a mark to a bucket, so that it is sent until all clusters have confirmed it again.
+    /// Makes the last mark of a bucket unconfirmed, so that it is sent until all clusters have
+    /// confirmed it again. Repeated calls reserve no more than that one token.
     pub(in crate::limit::managed) fn request_confirmation(&mut self, place: Place) {
         if let Some(share) = self.buckets.get_mut(place).and_then(|(_, it)| it.share.as_mut()) {
-            share.last += 1;
-            self.last_mark += 1;
+            if share.last == share.first {
+                share.last += 1;
+                self.last_mark += 1;
+            }
+            let previous = share.last - 1;
+            share.confirmed.iter_mut().for_each(|(_, mark)| *mark = previous.min(*mark));
         }
     }
 
