@@ -20,6 +20,9 @@ use crate::channel::log::Intent;
 use crate::driver::Driver;
 
 /// Batches that wait for their entry in the operation log, or for locked slots.
+///
+/// They need no `KeyShardPin`, since the key shards are frozen in `Mode::Standby`. Once a shard has
+/// ended, the entry never comes. The others then end, too, and the journal has the batches.
 pub(super) struct DeferredBatches {
     batches: Batches,
     /// Whether this shard has yet to append the entry, because it has received the batches last.

@@ -13,7 +13,7 @@ use crate::stdout::print_text;
 const DAY: u64 = 86_400;
 const DEFAULT_VALID_SECONDS: u64 = 365 * DAY;
 
-const NO_RIGHTS: &str = "--share: the node runs an earlier release; upgrade it first";
+const SHARE_UNSUPPORTED: &str = "--share: the node runs an earlier release; upgrade it first";
 
 /// Flags of `corelane cluster token`.
 #[derive(Debug, Args)]
@@ -81,7 +81,7 @@ pub(super) fn export(ExportOptions { name, share, server }: &ExportOptions) -> R
         server.client()?.post("/api/v1/cluster/export", &request).map_err(error_message)?;
     let token = document["spec"]["token"].as_str().and_then(TokenParts::decode);
     if !share.is_empty() && token.is_none_or(|token| token.claims.rights.is_empty()) {
-        return Err(NO_RIGHTS.into());
+        return Err(SHARE_UNSUPPORTED.into());
     }
     print_text(&show::yaml_of(&document)?)
 }
@@ -127,7 +127,8 @@ pub(super) fn revoke(options: &RevokeOptions) -> Result<(), String> {
     if !share.is_empty() {
         // An earlier release would ignore the rights, and revoke the whole tokens.
         let api: serde_json::Value = client.get("/api/v1/openapi.json").map_err(error_message)?;
-        api.pointer("/components/schemas/RevokeRequest/properties/share").ok_or(NO_RIGHTS)?;
+        api.pointer("/components/schemas/RevokeRequest/properties/share")
+            .ok_or(SHARE_UNSUPPORTED)?;
     }
     client.post::<()>("/api/v1/cluster/revoke", &request).map_err(error_message)?;
     if !share.is_empty() {

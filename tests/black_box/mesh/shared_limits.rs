@@ -63,10 +63,10 @@ fn two_clusters_share_a_quota_while_they_have_the_right() {
     // Without confirmations, a cluster gets half of a quota.
     must(west.admin, &["cluster", "revoke", "cluster/west", "--share", "limits"]);
     await_explanation(&east, "--share limits");
+    await_explanation(&west, "this cluster rejects its token");
     let admitted = (0..QUOTA).filter(|_| throttle(&east, "b", 1).0).count();
     assert_eq!((admitted as i64, throttle(&west, "b", 0).1), (QUOTA / 2, QUOTA));
     // Nor does east's usage come back with the responses to west's own calls.
-    await_explanation(&west, "this cluster rejects its token");
     assert_eq!((0..QUOTA).filter(|_| throttle(&west, "b", 1).0).count() as i64, QUOTA / 2);
     assert_eq!(throttle(&east, "b", 0).1, QUOTA / 2);
 

@@ -140,6 +140,8 @@ impl Session<'_> {
         if catalog.is_isolated || catalog.mesh.is_unused() {
             return Err(LightError::Unavailable("the node has no contact to a leader".into()));
         }
+        // Each holder of a token learns the nodes when it connects. A claimed right, even a revoked
+        // one, only shows that all nodes of the caller can store them.
         let nodes = if self.claims.rights.is_empty() { Vec::new() } else { self.server.nodes() };
         Ok(RemoteView { nodes, ..catalog.exports() })
     }

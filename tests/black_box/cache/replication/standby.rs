@@ -179,14 +179,14 @@ fn a_standby_finds_the_nodes_that_have_joined_since_the_export() {
     });
 }
 
-/// Pipelines reads of all `KEYS`, and returns the value that each has seen for all of them.
-fn read_together(node: &Node) -> Option<Vec<String>> {
+/// Pipelines reads of all `KEYS`, and returns the value that each has seen for all of them. Returns
+/// `None` if a read fails.
+fn read_together(client: &mut Client) -> Option<Vec<String>> {
     const SCRIPT: &str = "return redis.call('MGET', unpack(KEYS))";
     let mget = resp::request(&[&["MGET"], &KEYS[..]].concat());
     let script = resp::request(&[&["EVAL_RO", SCRIPT, "8"], &KEYS[..]].concat());
     let gets = KEYS.map(|key| resp::request(&["GET", key])).concat();
     let transaction = [resp::request(&["MULTI"]), gets, resp::request(&["EXEC"])].concat();
-    let mut client = Client::try_connect(node.resp).ok()?;
     let mut values = Vec::new();
     for (request, replies) in [(mget, 1), (script, 1), (transaction, KEYS.len() + 2)] {
         client.stream.write_all(&request.repeat(20)).ok()?;
@@ -197,7 +197,7 @@ fn read_together(node: &Node) -> Option<Vec<String>> {
             }
         }
     }
-    Some(values)
+    (values.len() == 3 * 20).then_some(values)
 }
 
 #[test]
@@ -215,12 +215,18 @@ fn reads_at_a_standby_see_whole_transactions_and_need_no_write() {
         call(&east, &mset(0));
         await_value(&west, "a", "0");
 
+        let mut reader = west.client();
         for value in 1..=30 {
             call(&east, &mset(value));
             // Without a pause, so that reads are in progress when the write arrives.
             let deadline = Instant::now() + 3 * SOON;
-            while read_together(&west).is_none_or(|seen| !seen.contains(&value.to_string())) {
-                assert!(Instant::now() < deadline, "the standby lacks write {value}");
+            loop {
+                match read_together(&mut reader) {
+                    Some(seen) if seen.contains(&value.to_string()) => break,
+                    Some(_) => {}
+                    None => reader = west.client(),
+                }
+                assert!(Instant::now() < deadline, "the standby does not serve write {value}");
             }
         }
 
