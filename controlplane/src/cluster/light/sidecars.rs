@@ -11,12 +11,15 @@ use tokio::time::{Instant, timeout};
 use super::session::Session;
 use super::state::Registration;
 use crate::cluster::CertificateRequest;
+use crate::cluster::features::INSTANCE_ZONES;
 use crate::cluster::member::{Member, lock};
 use crate::mesh::{Instance, LimitCall, Poll, Signed, Update, is_zone};
 
 /// Maximum number of ports of one instance.
 const MAX_PORTS: usize = 64;
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a poll waits for the feature level of zones. The next poll tries again.
+const FEATURE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Session<'_> {
     /// Handles a sidecar's long poll: renews its lease, and returns once its mesh configuration or
@@ -30,7 +33,7 @@ impl Session<'_> {
             ((self.claims.name.clone(), self.instance), std::mem::take(&mut poll.traffic));
         lock(&self.server.member.traffic).record(sidecar, rates, std::time::Instant::now());
         let mut is_awaited = match &mut poll.instance {
-            Some(instance) => self.register(instance)?,
+            Some(instance) => self.register(instance).await?,
             None => false,
         };
         let (name, mut catalogs) = (&self.claims.name, self.server.catalog.subscribe());
@@ -63,7 +66,7 @@ impl Session<'_> {
 
     /// Queues the instance's registration if needed. Returns whether the cluster has yet to store
     /// this state of the instance.
-    fn register(&self, instance: &mut Instance) -> Result<bool, LightError> {
+    async fn register(&self, instance: &mut Instance) -> Result<bool, LightError> {
         if !(1..=MAX_PORTS).contains(&instance.ports.len())
             || instance.ports.contains_key(&0)
             || instance.address.port() == 0
@@ -85,8 +88,18 @@ impl Session<'_> {
         }
         let (service, id) = (&self.claims.name, self.instance);
         self.server.registrar.renew(id);
+        let drops_zone = !instance.zone.is_empty() && !self.server.member.enable_zones().await;
+        if drops_zone {
+            instance.zone.clear();
+        }
         let is_new =
             self.server.member.replicated.borrow().mesh.instance(service, id) != Some(instance);
+        if is_new && drops_zone {
+            tracing::warn!(
+                "the instance {} of {service} has no zone until all nodes respond and are upgraded",
+                instance.address
+            );
+        }
         if is_new {
             let (service, instance) = (service.clone(), Some(instance.clone()));
             self.server.registrar.register(Registration::new(service, id, instance));
@@ -134,6 +147,15 @@ impl Session<'_> {
 }
 
 impl Member {
+    /// Raises the feature level for the zones of instances. Returns `false` while a node may be too old.
+    async fn enable_zones(&self) -> bool {
+        !self.has_member_below(INSTANCE_ZONES.level)
+            && matches!(
+                timeout(FEATURE_TIMEOUT, self.require_feature(INSTANCE_ZONES)).await,
+                Ok(Ok(()))
+            )
+    }
+
     pub(super) async fn certify_service(
         &self,
         service: &MemberName,

@@ -15,7 +15,8 @@ use shards::journal::{Position, RecordError};
 use shards::pairing::{PairRole, PairingProposal};
 use shards::persistence::Durability;
 use shards::replication::standby::{
-    LocalCatalog, LocalKeys, Pair, PairStatus, StandbyAction, Switched, SwitchoverError,
+    LocalCatalog, LocalKeys, Pair, PairProblem, PairStatus, StandbyAction, Switched,
+    SwitchoverError,
 };
 use shards::replication::{Replicator, millis};
 use shards::settings::Settings;
@@ -33,6 +34,8 @@ use writer::Writer;
 
 /// How long a full resync may last before reads get LOADING instead of misses.
 const LOADING_GRACE: Nanos = millis(2_000);
+/// How long a source's primary that stops waits for its standby to fetch the last writes.
+const STOP_TIMEOUT: Nanos = millis(2_000);
 
 /// The standby protocol of one replication session.
 pub(super) struct Standby {
@@ -47,6 +50,7 @@ pub(super) struct Standby {
     catalog: Option<Arc<OnceLock<LocalCatalog>>>,
     switchover: Option<Completion<Result<Switched, SwitchoverError>>>,
     partial_since: Option<Nanos>,
+    stopping_since: Option<Nanos>,
 }
 
 impl Drop for Standby {
@@ -68,6 +72,7 @@ impl Standby {
             catalog: None,
             switchover: None,
             partial_since: None,
+            stopping_since: None,
         }
     }
 
@@ -83,6 +88,12 @@ impl Standby {
     /// The RDB file with the keys from before the last full resync.
     pub(super) fn saved_keys(&self) -> Option<PathBuf> {
         self.saver.last_file.clone()
+    }
+
+    /// Whether the replication thread may end. Call this only after the shards' last write.
+    pub(super) fn may_stop(&mut self, replicator: &Replicator, now: Nanos) -> bool {
+        now.since(*self.stopping_since.get_or_insert(now)) >= STOP_TIMEOUT
+            || replicator.primary_view().is_none_or(|view| !self.pair.is_standby_behind(&view, now))
     }
 
     /// Advances the protocol. Call this after the replicator's actions have been performed.
@@ -115,7 +126,7 @@ impl Standby {
                     }
                 }
                 StandbyAction::Walk(id) => node.stores.walk(id.map(|id| (id, StripeSet::ALL))),
-                StandbyAction::Finish(result) => {
+                StandbyAction::EndSwitchover(result) => {
                     if let Some(complete) = self.switchover.take() {
                         complete(result);
                     }
@@ -157,7 +168,8 @@ impl Standby {
             self.pair.set_catalog(catalog);
         }
         if let Some(result) = self.saver.poll(node, map_id) {
-            self.pair.set_saved(result.map_err(|error| error.to_string()), now);
+            let result = result.map_err(|error| PairProblem::CannotSave(error.to_string()));
+            self.pair.set_saved(result, now);
         }
     }
 }

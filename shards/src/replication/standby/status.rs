@@ -1,6 +1,7 @@
 //! The state of a pairing as `status` and the metrics show it.
 
 use super::incoming::StreamError;
+use super::peers::CallError;
 use crate::pairing::PairRole;
 use crate::time::Nanos;
 
@@ -26,7 +27,7 @@ pub struct PairStatus {
 pub enum PairProblem {
     /// The calls to the other cluster fail.
     #[error("is not available: {0}")]
-    Unreachable(String),
+    Unreachable(CallError),
     /// The other cluster is not the source of this pairing.
     #[error(
         "is not the source of this standby. It needs spec.cluster without standbyOf, and a \
@@ -36,7 +37,7 @@ pub enum PairProblem {
     /// The other cluster has ended or forgotten the pairing.
     #[error(
         "no longer has this pairing. Remove standbyOf to unlink, or run `corelane cluster switchover \
-         --force` at a standby to make it the source"
+         --force` at a standby to make it the source. A rebuilt cluster needs standbyOf to follow again"
     )]
     Unlinked,
     /// The source has restarted empty.

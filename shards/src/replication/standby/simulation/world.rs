@@ -9,7 +9,8 @@ use crate::replica_map::Epoch;
 use crate::replication::log::{LogPosition, Offset};
 use crate::replication::millis;
 use crate::replication::standby::{
-    Access, LocalCatalog, PairProblem, SavedKeys, StandbyAction, Switched, SwitchoverError,
+    Access, CallError, LocalCatalog, PairProblem, PullResult, SavedKeys, StandbyAction, Switched,
+    SwitchoverError,
 };
 use crate::rng::Rng;
 use crate::snapshot::Walk;
@@ -25,7 +26,7 @@ enum Event {
     Commit(PairingProposal),
     Request(u64, Vec<u8>),
     /// The response to a call of the primary of this epoch.
-    Response(Epoch, u64, Result<Vec<u8>, String>),
+    Response(Epoch, u64, PullResult),
     Report(Option<Pairing>),
     Saved(Epoch),
 }
@@ -164,6 +165,11 @@ impl World {
         cluster.pairings.push(Pairing::declare(ended.as_ref(), Some(NAMES[1 - standby]), 0));
     }
 
+    pub(super) fn write_empty_batch(&mut self, index: usize) {
+        self.clusters[index].write(Vec::new());
+        self.record_state(index);
+    }
+
     fn record_state(&mut self, index: usize) {
         let cluster = &mut self.clusters[index];
         self.states[index].insert(cluster.log.tail(), cluster.keys());
@@ -269,11 +275,11 @@ impl World {
             StandbyAction::Pull(call, request) => {
                 self.callers.insert(call, epoch);
                 self.transmit(1 - index, Event::Request(call, request));
-                let timeout = Event::Response(epoch, call, Err("timeout".into()));
+                let timeout = Event::Response(epoch, call, Err(CallError::NoResponse));
                 self.events.push((time + CALL_TIMEOUT_MS, index, timeout));
             }
             StandbyAction::Respond(call, response) => {
-                let result = response.ok_or("unavailable".into());
+                let result = response.ok_or(CallError::Failed("unavailable".into()));
                 self.transmit(1 - index, Event::Response(self.callers[&call], call, result));
             }
             StandbyAction::Walk(id) => {
@@ -281,7 +287,7 @@ impl World {
                 cluster.walk =
                     id.map(|id| (id, Walk::new(SlotId::FIRST..=SlotId::LAST).with_catalog()));
             }
-            StandbyAction::Finish(result) => {
+            StandbyAction::EndSwitchover(result) => {
                 *match &result {
                     Ok(Switched { lost: None, .. }) => &mut self.totals.lossless,
                     Ok(_) => &mut self.totals.forced,
