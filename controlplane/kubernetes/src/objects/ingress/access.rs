@@ -148,28 +148,14 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
 /// Whether a directive or block of a snippet may reject requests.
 fn may_reject(statement: &str) -> bool {
     let words = nginx::words(statement);
-    // A location without a backend keeps its paths from the Ingress's backend.
-    if words.first() == Some(&"location") && words.iter().all(|it| !it.ends_with("_pass")) {
-        return true;
-    }
     let directives = words.split(|word| matches!(*word, ";" | "{" | "}"));
     let is_harmless = |name: &&str| HARMLESS_DIRECTIVES.contains(&nginx::unquoted(name));
     let mut others = directives.filter(|words| !words.first().is_some_and(is_harmless));
     others.any(|words| match words {
-        // A file may have an allowlist, the backend may trust the headers that are cleared, and
-        // `try_files` finds no file on the gateway.
-        ["include" | "more_clear_input_headers" | "try_files", ..] => true,
-        ["rewrite", pattern, target, ..] if hides_paths(pattern, target) => true,
+        // The backend may trust the headers that this would have removed.
+        ["more_clear_input_headers", ..] => true,
         _ => words.iter().any(|word| has_restricting_word(word)),
     })
-}
-
-/// Whether a `rewrite` leads paths to a fixed target, other than one path to a longer one, as in
-/// `rewrite ^/app$ /app/`.
-fn hides_paths(pattern: &str, target: &str) -> bool {
-    let (pattern, target) = (nginx::unquoted(pattern), nginx::unquoted(target));
-    let only_path = pattern.strip_prefix('^').and_then(|it| it.strip_suffix('$'));
-    !target.contains('$') && only_path.is_none_or(|path| !target.starts_with(path))
 }
 
 /// Searches all of `text`, including quoted parts, which may be a script.
