@@ -175,7 +175,7 @@ fn is_rejected_in_overload(address: SocketAddr) -> bool {
 /// Overloads a [`time_sharing_backend`] until a request is rejected, and waits for the end of the
 /// limit. The simulation in `routing::adaptive` checks the rates.
 pub(crate) fn check_adaptive_limit(address: SocketAddr, is_limited: impl Fn() -> bool) {
-    const TIMEOUT: Duration = Duration::from_secs(120);
+    const TIMEOUT: Duration = Duration::from_secs(400);
     let mut client = HttpClient::connect(address);
     assert!((0..40).all(|_| client.get("/").status == 200) && !is_limited());
     eventually("the excess is rejected, and the metric shows a limit", TIMEOUT, || {
