@@ -54,11 +54,7 @@ const BLOCKED_TIME: Nanos = millis(250);
 /// created ACL user may not have reached that primary yet.
 const DENIED_TIMEOUT: Nanos = millis(1_000);
 
-/// A node's reply for a slot that it does not serve, if it knows no other primary.
 const NO_PRIMARY: &[u8] = b"-CLUSTERDOWN The slot has no primary; `corelane status` shows why\r\n";
-/// The proxy's reply after its retries. It cannot tell whether a primary lacks a replica's lease.
-const NOT_SERVED: &[u8] = b"-CLUSTERDOWN The slot has no primary; `corelane status` shows why \
-    (a primary that waits for a replica counts as none)\r\n";
 const OUTCOME_UNKNOWN: &[u8] =
     b"-ERR The connection to the primary was lost; the command may or may not have been executed\r\n";
 const OVERTAKEN: &[u8] =
@@ -353,7 +349,7 @@ impl Round {
         if fence == WriteFence::TimedOut {
             for index in self.first_open..self.requests.len() {
                 if !matches!(self.requests[index].state, RequestState::Done(_)) {
-                    self.requests[index].state = self.store(NOT_SERVED);
+                    self.requests[index].state = self.store(NO_PRIMARY);
                 }
             }
         }
@@ -416,7 +412,7 @@ impl Round {
             let error = match dispatch.lane {
                 LinkKind::Watched(_) => Some(&b"*-1\r\n"[..]),
                 _ if *is_overtaken => Some(OVERTAKEN),
-                _ => (now.since(since) >= RETRY_TIMEOUT).then_some(NOT_SERVED),
+                _ => (now.since(since) >= RETRY_TIMEOUT).then_some(NO_PRIMARY),
             };
             self.requests[index].state =
                 error.map_or(RequestState::Unsent, |error| self.store(error));

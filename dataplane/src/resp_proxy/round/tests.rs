@@ -89,7 +89,7 @@ fn commands_behind_a_lost_write_wait_for_a_failover_and_fail_without_one() {
             assert_eq!(replies, [OK, OUTCOME_UNKNOWN, OK]);
         } else {
             assert_eq!((fence, sent), (WriteFence::TimedOut, vec![]));
-            assert_eq!(replies, [NOT_SERVED, OUTCOME_UNKNOWN, NOT_SERVED]);
+            assert_eq!(replies, [NO_PRIMARY, OUTCOME_UNKNOWN, NO_PRIMARY]);
         }
     }
 }
@@ -100,7 +100,7 @@ fn retries_end_at_the_timeout() {
     for second in 0..5 {
         assert!(wave(&mut round, millis(second * 1_000), |_| Ok(MOVED)).1.is_empty());
     }
-    assert_eq!(wave(&mut round, RETRY_TIMEOUT, |_| Ok(MOVED)).1, [NOT_SERVED]);
+    assert_eq!(wave(&mut round, RETRY_TIMEOUT, |_| Ok(MOVED)).1, [NO_PRIMARY]);
 }
 
 #[test]
