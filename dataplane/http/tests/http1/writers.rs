@@ -2,10 +2,8 @@
 
 use std::sync::LazyLock;
 
-use dataplane::http::write::{
-    self, Address, RequestRewrite, ResponseFraming, ResponseRewrite, Scheme,
-};
-use dataplane::http::{
+use http_codec::write::{self, Address, RequestRewrite, ResponseFraming, ResponseRewrite, Scheme};
+use http_codec::{
     Body, BodyEvent, Fields, Framing, HeadLimits, HeadScan, Method, RequestInfo, Sender, Version,
     path, request, response,
 };

@@ -1,4 +1,4 @@
-//! Tests of which runs start: trigger rules, graphs of jobs, overlap, outages and clocks that jump.
+//! Tests of the scheduler and the importer: trigger rules, graphs, overlap, outages, clock jumps.
 
 #![forbid(unsafe_code)]
 
@@ -11,6 +11,7 @@ mod every_node;
 mod fan_out;
 mod graphs;
 mod harness;
+mod import;
 mod launches;
 mod missed;
 mod outages;

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use dataplane::http::write::{self, Address, RequestRewrite, ResponseRewrite, Scheme};
-use dataplane::http::{
+use http_codec::write::{self, Address, RequestRewrite, ResponseRewrite, Scheme};
+use http_codec::{
     Fields, Framing, HeadLimits, HeadScan, KnownHeader, Method, RequestInfo, Version, path,
     request, response,
 };

@@ -1,6 +1,6 @@
 //! Reads a message through the codec, delivered in arbitrary fragments.
 
-use dataplane::http::{
+use http_codec::{
     Body, BodyEvent, Fields, Framing, HeadLimits, HeadScan, Method, ParseError, RequestHead,
     RequestInfo, ResponseHead, Sender, Span, Version, path, request, response,
 };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use dataplane::http::ParseError;
+use http_codec::ParseError;
 
 use crate::corpus::{self, Case};
 use crate::read::{Kind, Outcome, read};

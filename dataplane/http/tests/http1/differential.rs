@@ -1,6 +1,6 @@
 //! Every head that the codec accepts is also accepted by `httparse`, with the same headers.
 
-use dataplane::http::{Fields, HeadLimits, HeadScan, request, response};
+use http_codec::{Fields, HeadLimits, HeadScan, request, response};
 use proptest::prelude::*;
 
 use crate::cases;
@@ -17,9 +17,8 @@ fn ours(kind: Kind, bytes: &[u8]) -> Option<Understood> {
         Kind::Request => request(bytes, scan, &limits, &mut fields).ok()??.len,
         Kind::Response(to) => response(bytes, scan, &limits, &mut fields, to).ok()??.len,
     };
-    let own = |field: &dataplane::http::Field| {
-        (field.name.of(bytes).to_vec(), field.value.of(bytes).to_vec())
-    };
+    let own =
+        |field: &http_codec::Field| (field.name.of(bytes).to_vec(), field.value.of(bytes).to_vec());
     Some((len, fields.iter().map(own).collect()))
 }
 

@@ -1,7 +1,5 @@
 //! Tests of run times: hand-written cases, a brute-force scan, and two third-party cron engines.
 
-#![forbid(unsafe_code)]
-
 mod brute_force;
 mod cases;
 mod croner_engine;

@@ -1,8 +1,6 @@
 //! Incremental compilation after random changes gives the same result, byte for byte, as compiling
 //! from scratch.
 
-#![forbid(unsafe_code)]
-
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;

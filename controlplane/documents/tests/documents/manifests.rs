@@ -1,8 +1,6 @@
 //! Golden tests of manifests: the errors of invalid ones, and the compiled configuration of valid
 //! ones. `CORELANE_UPDATE=1` regenerates the expected files.
 
-#![forbid(unsafe_code)]
-
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
