@@ -122,12 +122,6 @@ pub fn printable(bytes: &[u8]) -> String {
     text
 }
 
-/// Encodes bytes as lowercase hexadecimal digits.
-pub fn to_hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,6 +10,5 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], String> {
 
 /// A random ID of 40 hexadecimal digits.
 pub(crate) fn random_hex() -> Result<String, String> {
-    let id: [u8; 20] = random()?;
-    Ok(id.iter().map(|byte| format!("{byte:02x}")).collect())
+    random::<20>().map(hex::encode)
 }

@@ -9,7 +9,6 @@
 //! The file is read for every credential other than the node's own token, so edits take effect at
 //! once. An invalid line locks out only its own user. The file holds SHA-256 digests, never tokens.
 
-use std::fmt::Write;
 use std::path::PathBuf;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -172,12 +171,7 @@ fn read(text: &str) -> impl Iterator<Item = Result<Entry, String>> {
 }
 
 fn sum(token: &str) -> String {
-    let mut text = String::new();
-    for byte in digest(&SHA256, token.as_bytes()).as_ref() {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
+    hex::encode(digest(&SHA256, token.as_bytes()))
 }
 
 #[cfg(test)]

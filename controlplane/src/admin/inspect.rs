@@ -151,7 +151,7 @@ async fn value(
         require(&visitor, Role::Write)?;
         let key = match query.get("hex") {
             Some(hex) => {
-                from_hex(hex).ok_or_else(|| bad_request("hex: expected hexadecimal digits"))?
+                hex::decode(hex).map_err(|_| bad_request("hex: expected hexadecimal digits"))?
             }
             None => query.get("key").ok_or_else(|| missing("key"))?.clone().into_bytes(),
         };
@@ -165,10 +165,4 @@ async fn value(
         value.map(|value| json_text(&value)).ok_or_else(unknown)
     })
     .await
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let byte = |pair: &[u8]| Some((digit(pair.first()?)? * 16 + digit(pair.get(1)?)?) as u8);
-    text.as_bytes().chunks(2).map(byte).collect()
 }

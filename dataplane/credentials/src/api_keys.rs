@@ -32,21 +32,15 @@ impl KeyDigest {
         Self(Sha256::digest(key).into())
     }
 
-    fn from_hex(hex: &[u8]) -> Option<Self> {
-        let (mut digest, (pairs, [])) = ([0; 32], hex.as_chunks::<2>()) else { return None };
-        for (byte, pair) in digest.iter_mut().zip(pairs) {
-            let [high, low] = pair.map(|digit| char::from(digit).to_digit(16));
-            *byte = (high? << 4 | low?) as u8;
-        }
-        (pairs.len() == digest.len()).then_some(Self(digest))
+    fn from_hex(digits: &[u8]) -> Option<Self> {
+        hex::FromHex::from_hex(digits).ok().map(Self)
     }
 }
 
 /// Writes `sha256:HEX`, as a Secret accepts it.
 impl fmt::Display for KeyDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(DIGEST_PREFIX)?;
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write!(f, "{DIGEST_PREFIX}{}", hex::encode(self.0))
     }
 }
 

@@ -23,7 +23,6 @@ pub use log::LogEntry;
 pub use selector::is_unsupported_command;
 pub(crate) use selector::{Selector, categories, is_in_category};
 pub use user::User;
-pub(crate) use user::hex;
 
 use crate::settings::Settings;
 

@@ -14,16 +14,10 @@ fn hash(password: &[u8]) -> PasswordHash {
     Sha256::digest(password).into()
 }
 
-/// Encodes `bytes` as lowercase hexadecimal.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn parse_hash(text: &[u8]) -> Result<PasswordHash, RuleError> {
-    let digit = |byte: &u8| b"0123456789abcdef".iter().position(|digit| digit == byte);
-    let byte = |pair: &[u8]| Some((digit(pair.first()?)? << 4 | digit(pair.get(1)?)?) as u8);
-    let bytes: Option<Vec<u8>> = text.chunks(2).map(byte).collect();
-    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(RuleError::InvalidHash)
+    // Redis accepts only lowercase digits.
+    let is_lowercase = !text.iter().any(u8::is_ascii_uppercase);
+    hex::FromHex::from_hex(text).ok().filter(|_| is_lowercase).ok_or(RuleError::InvalidHash)
 }
 
 /// The passwords that a user accepts.
@@ -201,7 +195,9 @@ impl User {
 
     fn rules(&self, of_selector: fn(&Selector) -> Vec<Vec<u8>>) -> Vec<Vec<u8>> {
         let mut rules: Vec<Vec<u8>> = self.flags().into_iter().map(Vec::from).collect();
-        rules.extend(self.credentials.hashes.iter().map(|hash| format!("#{}", hex(hash)).into()));
+        rules.extend(
+            self.credentials.hashes.iter().map(|hash| format!("#{}", hex::encode(hash)).into()),
+        );
         rules.extend(of_selector(&self.selectors[0]));
         let enclose = |selector| [&b"("[..], &of_selector(selector).join(&b' '), b")"].concat();
         rules.extend(self.selectors[1..].iter().map(enclose));

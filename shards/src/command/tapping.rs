@@ -8,7 +8,7 @@ use super::key_browser::MAX_KEY_BYTES;
 use super::{Args, CommandSpec, OwnedArgs, Shard};
 use crate::glob::GlobMatcher;
 use crate::slow_log::SlowCommand;
-use crate::tap::{TapEvent, TapFilter, TapProtocol, printable, to_hex};
+use crate::tap::{TapEvent, TapFilter, TapProtocol, printable};
 use crate::time::{Nanos, Now};
 
 /// Maximum number of pattern bytes examined when matching one key against the glob pattern of a
@@ -46,7 +46,7 @@ impl FinishedCall<'_> {
             client: self.client.map(|address| address.to_string()),
             operation: self.spec.name.to_ascii_uppercase().replace('|', " "),
             key_hex: (target.as_bytes() != key)
-                .then(|| to_hex(&key[..key.len().min(MAX_KEY_BYTES)])),
+                .then(|| hex::encode(&key[..key.len().min(MAX_KEY_BYTES)])),
             target,
             error: self.error.map(error_code),
             duration_us: self.duration_us(),

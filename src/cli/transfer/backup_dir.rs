@@ -75,10 +75,6 @@ fn move_complete(directory: &Path) -> io::Result<()> {
     fs::remove_dir(complete)
 }
 
-fn hex(digest: &[u8]) -> String {
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Reads the content of [`QUOTAS`]; empty if the backup has no such file.
 fn read_quotas(directory: &Path) -> Result<String, BackupDirError> {
     let path = locate(directory, QUOTAS);
@@ -91,7 +87,9 @@ fn read_quotas(directory: &Path) -> Result<String, BackupDirError> {
         return Ok(String::new());
     };
     match text.split_once('\n') {
-        Some((sum, content)) if sum == hex(&Sha256::digest(content)) => Ok(content.to_owned()),
+        Some((sum, content)) if sum == hex::encode(Sha256::digest(content)) => {
+            Ok(content.to_owned())
+        }
         _ => Err(BackupDirError::DamagedQuotas(path)),
     }
 }
@@ -104,7 +102,7 @@ fn checksum_line(directory: &Path, name: &str) -> Result<String, BackupDirError>
     while let len @ 1.. = file.read(&mut buffer).map_err(at(&path))? {
         digest.update(&buffer[..len]);
     }
-    Ok(format!("{}  {name}\n", hex(&digest.finalize())))
+    Ok(format!("{}  {name}\n", hex::encode(digest.finalize())))
 }
 
 /// Checks that a directory holds a complete and undamaged backup. Returns the content of its
@@ -173,7 +171,7 @@ impl NewBackup {
         self.write(CHECKSUMS, lines.collect::<Result<String, _>>()?.as_bytes())?;
         if !quotas.is_empty() {
             let (backup, sum) = (checksum_line(&self.staging, CHECKSUMS)?, Sha256::digest(quotas));
-            self.write(QUOTAS, format!("{backup}{}\n{quotas}", hex(&sum)).as_bytes())?;
+            self.write(QUOTAS, format!("{backup}{}\n{quotas}", hex::encode(sum)).as_bytes())?;
         }
         fs::rename(&self.staging, self.directory.join(COMPLETE))
             .and_then(|()| self.lock.sync_all())

@@ -9,7 +9,7 @@ use dataplane::driver::Waker;
 use dataplane::shard::ShardHandle;
 use shards::command::{KeyInfo, KeyQuery};
 use shards::ids::DbId;
-use shards::tap::{printable, to_hex};
+use shards::tap::printable;
 
 /// Time after which a scan returns the keys that it has found.
 const SCAN_TIME: Duration = Duration::from_millis(300);
@@ -71,7 +71,7 @@ pub(super) fn value(
 fn entry(KeyInfo { key, entry }: &KeyInfo) -> KeyEntry {
     KeyEntry {
         key: printable(key),
-        hex: to_hex(key),
+        hex: hex::encode(key),
         kind: entry.kind.name(),
         bytes: entry.bytes,
         expires_at_ms: entry.expiry.map(|at| at.0),

@@ -84,10 +84,7 @@ pub struct TokenParts {
 impl TokenParts {
     /// Decodes a token. Returns `None` if the text is not a role token.
     pub fn decode(text: &str) -> Option<Self> {
-        let digits = text.strip_prefix(TOKEN_PREFIX)?.as_bytes();
-        let digit = |byte: u8| char::from(byte).to_digit(16).map(|value| value as u8);
-        let byte = |pair: &[u8]| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?);
-        let bytes: Vec<u8> = digits.chunks(2).map(byte).collect::<Option<_>>()?;
+        let bytes = hex::decode(text.strip_prefix(TOKEN_PREFIX)?).ok()?;
         let (&anchor, rest) = bytes.split_first_chunk()?;
         let (&signature, signed) = rest.split_first_chunk()?;
         let claims = serde_json::from_slice(signed).ok()?;

@@ -1,7 +1,5 @@
 //! Redirects probes and lifecycle hooks that cannot pass through a sidecar to its admin port.
 
-use std::fmt::Write;
-
 use controlplane::mesh::{ADMIN_PORT, PortRanges, ProbeTable, ProbeTarget};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -70,10 +68,7 @@ impl ProbeRewriter<'_> {
 fn random_id() -> Result<String, InjectError> {
     let mut bytes = [0; 16];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| InjectError::Random)?;
-    Ok(bytes.iter().fold(String::new(), |mut id, byte| {
-        let _ = write!(id, "{byte:02x}");
-        id
-    }))
+    Ok(hex::encode(bytes))
 }
 
 #[cfg(test)]

@@ -129,9 +129,8 @@ fn signature(anchor: &Authority, claims: &[u8]) -> [u8; SIGNATURE_BYTES] {
 
 impl fmt::Display for RoleToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(TOKEN_PREFIX)?;
-        let mut bytes = self.anchor.iter().chain(&self.signature).chain(&self.signed);
-        bytes.try_for_each(|byte| write!(f, "{byte:02x}"))
+        let bytes = [&self.anchor[..], &self.signature, &self.signed].concat();
+        write!(f, "{TOKEN_PREFIX}{}", hex::encode(bytes))
     }
 }
 

@@ -86,7 +86,7 @@ fn sign(authority: &Authority, until: u32) -> [u8; SIGNATURE] {
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [&self.until.to_be_bytes()[..], &self.signature, &self.authority];
-        parts.iter().flat_map(|part| part.iter()).try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(parts.concat()))
     }
 }
 
@@ -101,16 +101,9 @@ impl FromStr for JoinToken {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || "expected the token as `corelane cluster token` prints it".to_owned();
-        let digits = text.as_bytes();
-        if digits.len() != 2 * LENGTH || !digits.iter().all(u8::is_ascii_hexdigit) {
-            return Err(wrong());
-        }
         let mut bytes = [0; LENGTH];
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks(2)) {
-            let pair = std::str::from_utf8(pair).map_err(|_| wrong())?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| wrong())?;
-        }
+        hex::decode_to_slice(text, &mut bytes)
+            .map_err(|_| "expected the token as `corelane cluster token` prints it".to_owned())?;
         let (until, rest) = bytes.split_at(4);
         let (signature, authority) = rest.split_at(SIGNATURE);
         let mut token = Self { until: 0, signature: [0; SIGNATURE], authority: [0; 32] };

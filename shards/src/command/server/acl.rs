@@ -6,7 +6,7 @@
 
 use crate::acl::file::join_selectors;
 use crate::acl::{
-    DEFAULT_USER, MAX_RULE_BYTES, MAX_USERS, Request, RuleError, Selector, User, categories, hex,
+    DEFAULT_USER, MAX_RULE_BYTES, MAX_USERS, Request, RuleError, Selector, User, categories,
     is_in_category,
 };
 use crate::command::Group;
@@ -153,7 +153,7 @@ pub(crate) fn getuser(c: &mut Context<'_>) -> Done {
     user.flags().iter().for_each(|flag| c.reply.bulk(flag.as_bytes()));
     c.reply.bulk(b"passwords");
     c.reply.array(user.credentials.hashes.len());
-    user.credentials.hashes.iter().for_each(|hash| c.reply.bulk(hex(hash).as_bytes()));
+    user.credentials.hashes.iter().for_each(|hash| c.reply.bulk(hex::encode(hash).as_bytes()));
     encode_selector(c.reply, &user.selectors[0]);
     c.reply.bulk(b"selectors");
     c.reply.array(user.selectors.len() - 1);
@@ -213,7 +213,7 @@ pub(crate) fn genpass(c: &mut Context<'_>) -> Done {
     let digits = (bits as usize).div_ceil(4);
     let random = c.node.secure_random(digits.div_ceil(2));
     let random = random.ok_or(CommandError::Text("ERR The system provides no random numbers"))?;
-    c.reply.bulk(&hex(&random).as_bytes()[..digits]);
+    c.reply.bulk(&hex::encode(random).as_bytes()[..digits]);
     Ok(())
 }
 
