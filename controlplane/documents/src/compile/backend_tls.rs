@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::url_backends;
+use super::url_backends::{self, UrlBackends};
 use crate::resources::model::{BackendTlsPolicy, Id, Model, Service};
 use crate::resources::{Diagnostic, DocumentIndex, SourceLocation};
 
@@ -26,6 +26,7 @@ pub struct BackendTls {
 /// TLS settings of all backends that use TLS.
 pub(crate) fn backend_tls(
     model: &Model,
+    urls: &UrlBackends<'_>,
     known: &DocumentIndex,
     faults: &mut Vec<Diagnostic>,
 ) -> Vec<BackendTls> {
@@ -74,7 +75,7 @@ pub(crate) fn backend_tls(
         let ports = service.ports.iter().map(|port| (port.port, port.is_https));
         ports.filter_map(of_port).collect::<Vec<_>>()
     };
-    let of_urls = url_backends::distinct(model).filter_map(url_backends::tls);
+    let of_urls = urls.distinct.iter().copied().filter_map(url_backends::tls);
     let all = model.services.iter().flat_map(ports).chain(of_urls).collect();
     for policy in &model.backend_tls_policies {
         check_authorities(policy, model, known, faults);

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use routing::config::filters::Fault;
 use routing::config::input::Backend;
 
-use super::url_backends;
+use super::url_backends::{self, UrlBackends};
 use crate::resources::model::{
     BackendRef, EndpointSlice, Id, Model, ReferenceGrant, Service, TrafficPolicy,
 };
@@ -78,6 +78,7 @@ impl<'m> Backends<'m> {
     pub(super) fn of(
         model: &'m Model,
         partial: &'m Model,
+        urls: &UrlBackends<'_>,
         known: &DocumentIndex,
         policies: &HashMap<Id, &TrafficPolicy>,
         faults: &mut Vec<Diagnostic>,
@@ -101,7 +102,7 @@ impl<'m> Backends<'m> {
             }));
             all.faults.resize(all.inputs.len(), policy.and_then(|policy| policy.fault));
         }
-        for url in url_backends::distinct(model) {
+        for url in &urls.distinct {
             all.urls.insert(url.name.clone(), all.inputs.len());
             all.inputs.push(url_backends::backend(url));
             all.faults.push(None);

@@ -44,7 +44,7 @@ pub use listeners::common as common_hostname;
 pub(crate) use resolved::ResolvedRoutes;
 pub use rewrite_warnings::rewrite_warnings;
 pub use routes::lay_out_rule;
-pub(crate) use url_backends::urls;
+pub(crate) use url_backends::UrlBackends;
 pub(crate) use warnings::{Conflict, conflicts};
 
 use routing::config::input::{Backend, ConfigInput, Route};
@@ -64,6 +64,7 @@ use crate::resources::{Diagnostic, DocumentIndex, SourceLocation};
 /// All errors between documents.
 pub(crate) fn compile(
     (model, partial): (&Model, &Model),
+    urls: &UrlBackends<'_>,
     known: &DocumentIndex,
     generation: u64,
     resolved: Option<&mut ResolvedRoutes>,
@@ -71,7 +72,7 @@ pub(crate) fn compile(
     let mut faults = Vec::new();
     let listeners = listeners::Listeners::of(model, partial, known, &mut faults);
     let policies = traffic::by_service(model, partial, known, &mut faults);
-    let backends = backends::Backends::of(model, partial, known, &policies, &mut faults);
+    let backends = backends::Backends::of(model, partial, urls, known, &policies, &mut faults);
     let limits = limits::Limits::of(model, partial, known, &mut faults);
     let access = access::AccessRules::of(model, partial, known, &mut faults);
     let auth = auth::AuthRules::of(model, partial, known, &mut faults);

@@ -14,18 +14,31 @@ fn references(route: &HttpRoute) -> impl Iterator<Item = &BackendRef> {
 }
 
 /// Each `url` in the routes with its source location, in the order of the files.
-pub(crate) fn urls(model: &Model) -> impl Iterator<Item = (&BackendUrl, &SourceLocation)> {
-    let http = model.routes.iter().flat_map(|route| references(route));
+fn urls(model: &Model) -> impl Iterator<Item = (&BackendUrl, &SourceLocation)> {
+    let http = model.routes.iter().filter(|route| route.has_urls).flat_map(|it| references(it));
     let all = http.chain(model.tcp_routes.iter().flat_map(|route| &route.backends));
     all.filter_map(|reference| Some((reference.url.as_deref()?, &reference.name.location)))
 }
 
-/// The URLs of the routes, each once.
-pub(super) fn distinct(model: &Model) -> impl Iterator<Item = &BackendUrl> {
-    let mut seen = HashSet::new();
-    urls(model)
-        .map(|(url, _)| url)
-        .filter(move |url| url.directory().is_none() && seen.insert(&url.name))
+/// The `url` backends of a configuration, collected in one pass over its routes.
+pub(crate) struct UrlBackends<'m> {
+    /// Each URL that is no directory, once, in the order of the files.
+    pub(super) distinct: Vec<&'m BackendUrl>,
+    /// The upstream and the source location of every `url`.
+    pub(crate) locations: Vec<(Upstream, SourceLocation)>,
+}
+
+impl<'m> UrlBackends<'m> {
+    pub(crate) fn of(model: &'m Model) -> Self {
+        let (mut distinct, mut locations, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
+        for (url, location) in urls(model) {
+            if url.directory().is_none() && seen.insert(&url.name) {
+                distinct.push(url);
+            }
+            locations.push((url.upstream.clone(), location.clone()));
+        }
+        Self { distinct, locations }
+    }
 }
 
 /// Reports `url` backends in mesh routes (those whose parent is a Service), since sidecars can only

@@ -18,8 +18,8 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::compile::{
-    AuthSources, BackendTls, Conflict, ListenerCertificate, ResolvedRoutes, backend_tls,
-    certificates, compile, conflicts, jobs, urls,
+    AuthSources, BackendTls, Conflict, ListenerCertificate, ResolvedRoutes, UrlBackends,
+    backend_tls, certificates, compile, conflicts, jobs,
 };
 use crate::configuration::proxy_flag::{ProxyFlag, manifests};
 use crate::encoding::decode;
@@ -285,9 +285,10 @@ pub(crate) fn finish(
     // An invalid document can affect how other routes resolve, so bypass the cache.
     let resolved = resolved.filter(|_| errors.is_empty());
     let certificates = certificates(model, known, &mut errors);
-    let mut backend_tls = backend_tls(model, known, &mut errors);
+    let urls = UrlBackends::of(model);
+    let mut backend_tls = backend_tls(model, &urls, known, &mut errors);
     let jobs = jobs::resolve(model, partial, known, &mut errors);
-    match compile((model, partial), known, generation, resolved) {
+    match compile((model, partial), &urls, known, generation, resolved) {
         Ok((config, example, mut auth)) if errors.is_empty() => {
             backend_tls.append(&mut auth.backend_tls);
             let backends = (0..config.backends()).map(|n| config.backend(BackendId(n)));
@@ -305,8 +306,8 @@ pub(crate) fn finish(
             };
             let proxy_settings = model.proxy_settings.unwrap_or_default();
             let keyspace = model.keyspace.clone().unwrap_or_default();
-            let urls = urls(model).map(|(url, at)| (url.upstream.clone(), at.clone())).collect();
-            let locations = EndpointLocations { slices: model.slices.clone(), urls };
+            let locations =
+                EndpointLocations { slices: model.slices.clone(), urls: urls.locations };
             let proxy = String::new();
             let conflicts = conflicts(model, &config);
             warnings.extend(conflicts.iter().filter_map(|conflict| conflict.warning(known)));

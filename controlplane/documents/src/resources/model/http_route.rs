@@ -63,6 +63,9 @@ pub struct HttpRoute {
     pub hostnames: Vec<Spanned<String>>,
     /// Rules in order of precedence.
     pub rules: Vec<RouteRule>,
+    /// Whether a backend or mirror of `rules` has a `url`. Each change of the configuration looks
+    /// for URLs, and reading the rules of all routes is slow.
+    pub has_urls: bool,
     /// Whether the route's rules are valid, so that references to them from policies can be
     /// checked.
     pub is_target: bool,
@@ -179,6 +182,7 @@ pub(super) fn read(
             extensions: Vec::new(),
         });
     }
+    let has_urls = rules.iter().flat_map(RouteRule::references).any(|it| it.url.is_some());
     Some(HttpRoute {
         services: mesh::service_refs(&id, document, "parentRefs", reader),
         kind,
@@ -188,6 +192,7 @@ pub(super) fn read(
         parents,
         is_default,
         hostnames,
+        has_urls,
         rules,
         is_target: true,
     })
