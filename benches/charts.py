@@ -32,7 +32,14 @@ WIDTH = 760
 # Labels of the chart, and the names of their tables in benchmarks.md.
 BENCHMARKS = [
     ("proxied GET, 128 bytes", "proxy"),
+    ("the same with an access log", "proxy-log"),
+    ("the same with TLS", "proxy-tls"),
+    ("18 headers and a cookie", "proxy-headers"),
+    ("a connection for each request", "proxy-close"),
     ("proxied GET, 16 KiB", "proxy-16k"),
+    ("proxied GET, 100 KiB", "proxy-100k"),
+    ("1 MiB with TLS", "proxy-1m-tls"),
+    ("1 MiB over HTTP/2 with TLS", "http2-1m-tls"),
     ("HTTP/2 with TLS, to HTTP/1.1", "http2-tls"),
     ("HTTP/1.1, to HTTP/2", "http2-backend"),
     ("unary gRPC", "grpc"),
@@ -40,6 +47,9 @@ BENCHMARKS = [
     ("cache GET", "get"),
     ("cache GET, pipeline of 32", "get-pipelined"),
     ("cache SET, pipeline of 32", "set-pipelined"),
+    ("cache GET of 32 KiB", "get-32k"),
+    ("cache SET of 32 KiB", "set-32k"),
+    ("cache SET of 1 MiB", "set-1m"),
 ]
 # Labels of the chart, and their rows in commands.md: the commands with the largest losses.
 COMMANDS = [
@@ -64,25 +74,36 @@ def parse_ratio(server: str, cell: str) -> Ratio:
     return Ratio(server, median, low, high)
 
 
+def section_of(page: str, benchmark: str) -> str:
+    """The text that `corelane-bench peers BENCHMARK` has written, or an empty one."""
+    found = re.search(rf"\n### .*\n`corelane-bench peers {benchmark}[ `]((?s:.*?))\n(###|<!--)", page)
+    return found[1] if found else ""
+
+
 def table_after(page: str, benchmark: str) -> list[list[str]]:
     """The rows of the table that `corelane-bench peers BENCHMARK` has written, with its head."""
-    section = page.partition(f"\n`corelane-bench peers {benchmark} --rounds")[2]
-    if not section:
-        sys.exit(f"docs/bench has no table of `corelane-bench peers {benchmark}`")
-    section = re.split(r"\n###|\n<!--", section)[0]
+    section = section_of(page, benchmark)
     if "INVALID" in section:
         sys.exit(f"the table of {benchmark} is invalid; measure it again")
     rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("|")]
+    if not rows:
+        sys.exit(f"docs/bench has no table of `corelane-bench peers {benchmark}`")
     return [row for row in rows if row[0] != "---"]
 
 
-def comparisons() -> list[tuple[str, Ratio]]:
+def comparisons() -> list[tuple[str, Ratio | str]]:
     """The ratio of each workload to the other server that needs the least CPU time for it.
 
-    Of two equal servers, the one with the ratio that is worse for Corelane counts.
+    Of two equal servers, the one with the ratio that is worse for Corelane counts. A workload
+    without a table has the reason instead.
     """
-    page, found = (PAGES / "benchmarks.md").read_text(), []
+    page = (PAGES / "benchmarks.md").read_text()
+    found: list[tuple[str, Ratio | str]] = []
     for label, benchmark in BENCHMARKS:
+        section = section_of(page, benchmark)
+        if not section or "\nUnranked:" in section:
+            found.append((label, "unranked" if section else "not measured"))
+            continue
         rows = table_after(page, benchmark)[1:]
         others = [row for row in rows if not row[0].startswith(("Corelane", "null server"))]
         server, _, ratio, *_ = min(others, key=lambda row: (float(row[1]), -float(row[2].split()[0])))
@@ -118,7 +139,7 @@ def comparison_chart() -> str:
     rows = comparisons()
     left, right, top, row_height = 215, 560, 58, 24
     bottom = top + row_height * len(rows)
-    halves = math.ceil(2 * max(ratio.high for _, ratio in rows))
+    halves = math.ceil(2 * max(ratio.high for _, ratio in rows if isinstance(ratio, Ratio)))
 
     def x(ratio: float) -> float:
         return left + (right - left) * ratio * 2 / halves
@@ -130,9 +151,12 @@ def comparison_chart() -> str:
         parts.append(text(x(tick), bottom + 16, f"{tick:g}", "middle"))
     for index, (label, ratio) in enumerate(rows):
         y = top + row_height * (index + 0.5)
+        parts.append(text(left - 8, y + 4, label, "end"))
+        if isinstance(ratio, str):
+            parts.append(text(right + 12, y + 4, ratio))
+            continue
         colour = BLUE if ratio.high < 1 else ORANGE if ratio.low > 1 else GREY
         parts += [
-            text(left - 8, y + 4, label, "end"),
             f"<rect x='{left}' y='{y - 8:.0f}' width='{x(ratio.median) - left:.0f}' height='16' "
             f"fill='{colour}' fill-opacity='0.75'/>",
             line(x(ratio.low), y, x(ratio.high), y, "black"),

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::compare::{Comparison, METRICS, Program, check_counting};
+use crate::compare::{CPU, Comparison, METRICS, Program, check_counting};
 use crate::interrupt::Interrupt;
 use crate::options::{LoadOptions, Scenario};
 use crate::output;
@@ -42,6 +42,9 @@ pub(crate) struct CompareOptions {
     /// Do not count system calls. Counting needs perf and another run for each server.
     #[arg(long)]
     no_calls: bool,
+    /// Judge only the CPU time of a closed loop. Helpers may then delay the load.
+    #[arg(long)]
+    cpu_only: bool,
     /// Write the tables as Markdown, too.
     #[arg(long, value_name = "FILE")]
     markdown: Option<PathBuf>,
@@ -98,6 +101,9 @@ impl CompareOptions {
             })?;
         }
         shorten(&mut load);
+        if self.cpu_only && !load.closed {
+            return Err("--cpu-only needs a closed loop".into());
+        }
         let cores = allowed_cores();
         check_cores("--server-cores", &self.server_cores, &cores)?;
         check_cores("--helper-cores", &self.helper_cores, &cores)?;
@@ -111,6 +117,7 @@ impl CompareOptions {
             helper_cores: if self.helper_cores.is_empty() { last } else { self.helper_cores },
             calls: !self.no_calls,
             repeats: self.repeats,
+            is_cpu_only: self.cpu_only,
         };
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         let results = comparison.run(&interrupt, &mut |note| errln!("# {note}"))?;
@@ -119,7 +126,7 @@ impl CompareOptions {
             output::write_file(path, results.markdown())
                 .map_err(|error| format!("--markdown {}: {error}", path.display()))?;
         }
-        let warnings = results.warnings(&METRICS);
+        let warnings = results.warnings(if self.cpu_only { &[CPU] } else { &METRICS });
         if warnings.is_empty() {
             outln!("VALID");
             return Ok(Verdict::Valid);

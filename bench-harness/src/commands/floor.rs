@@ -3,10 +3,11 @@
 
 use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::floor::{Kind, serve};
+use crate::floor::{Kind, serve, tls_config};
 
 /// Flags of `corelane-bench floor`.
 #[derive(Clone, Debug, Args)]
@@ -40,6 +41,12 @@ enum FloorKind {
         /// Address of the server.
         #[arg(long, value_name = "ADDRESS")]
         to: SocketAddr,
+        /// Accept TLS, with the certificate and the key in this PEM file.
+        #[arg(long, value_name = "FILE")]
+        tls: Option<PathBuf>,
+        /// Close each client after one short HTTP response, and reuse the connections to the server.
+        #[arg(long, conflicts_with = "tls")]
+        close: bool,
     },
 }
 
@@ -59,7 +66,13 @@ impl FloorOptions {
         let (listen, kind) = match self.kind {
             FloorKind::Resp { listen, value_bytes } => (listen, Kind::Resp { value_bytes }),
             FloorKind::Http { listen, body_bytes } => (listen, Kind::Http { body_bytes }),
-            FloorKind::Relay { listen, to } => (listen, Kind::Relay { to }),
+            FloorKind::Relay { listen, to, close: true, .. } => (listen, Kind::ClosingRelay { to }),
+            FloorKind::Relay { listen, to, tls, .. } => {
+                let read = |file: PathBuf| {
+                    tls_config(&file).map_err(|error| format!("--tls {}: {error}", file.display()))
+                };
+                (listen, Kind::Relay { to, tls: tls.map(read).transpose()? })
+            }
         };
         let failed = |error: std::io::Error| format!("floor: port {}: {error}", listen.port);
         let listener = TcpListener::bind(("127.0.0.1", listen.port)).map_err(failed)?;

@@ -6,6 +6,7 @@
 
 mod core_distance;
 mod cpu_clock;
+mod interference;
 mod process;
 mod session;
 mod setup;
@@ -53,6 +54,9 @@ pub(crate) struct Comparison {
     /// Maximum number of runs that are repeated because of interference, such as other processes
     /// using the server's cores.
     pub(crate) repeats: u32,
+    /// Whether only the CPU time of a closed loop is compared. Delays of the load are then no
+    /// disturbance in themselves.
+    pub(crate) is_cpu_only: bool,
 }
 
 /// Measurements of one run of one server.

@@ -156,8 +156,12 @@ pub(crate) fn cpu_time(pid: u32) -> Nanos {
     Nanos(process_tree(pid).into_iter().filter_map(of_process).map(|time| time.0).sum())
 }
 
-/// Total non-idle time of a core since boot.
-pub(crate) fn busy_time(core: usize) -> Nanos {
+/// Total non-idle time of `cores` since boot.
+pub(super) fn busy_time(cores: &[usize]) -> Nanos {
+    Nanos(cores.iter().map(|core| busy_time_of(*core).0).sum())
+}
+
+fn busy_time_of(core: usize) -> Nanos {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let name = format!("cpu{core} ");
     let fields = stat.lines().find_map(|line| line.strip_prefix(&name)).unwrap_or_default();

@@ -1,26 +1,27 @@
 //! Executes the runs of a comparison, each on a fresh server, and repeats runs that suffered
 //! interference.
 
-use std::time::Instant;
+use std::time::Duration;
 
 use core_affinity::CoreId;
+use dataplane::driver::clock;
 use shards::time::Nanos;
 
-use super::process::{busy_time, cpu_time};
+use super::interference::{CoreWatch, ForeignShares, disturbance};
+use super::process::cpu_time;
 use super::setup::Setup;
 use super::system_calls::SystemCalls;
 use super::{Comparison, Program, Sample, core_distance};
 use crate::interrupt::Interrupt;
 use crate::pauses;
-use crate::plan::Pace;
-use crate::run::{self, Outcome};
-use crate::verdict::{self, Fault};
+use crate::progress::LiveCounts;
+use crate::run::{self, Supervisor};
 
-/// Maximum share of the server's cores that other processes may use during a run.
-const MAX_FOREIGN_SHARE: f64 = 0.05;
 /// Maximum factor by which the core-to-core latency may change while each server is measured once.
 /// A larger change suggests that the hypervisor has moved the vCPUs.
 const MOVED: f64 = 1.5;
+/// Time for the server to finish its side of the handshakes, which ends after the client's.
+const HANDSHAKE_END_DELAY: Duration = Duration::from_millis(30);
 
 /// A comparison in progress.
 pub(super) struct Session<'a> {
@@ -106,29 +107,33 @@ impl<'a> Session<'a> {
         let plan = self.comparison.plan(port)?;
         run::prepare(&plan)?;
         let calls = count_calls.then(|| SystemCalls::count(running.pid())).transpose()?;
-        let busy =
-            || Nanos(self.comparison.server_cores.iter().map(|core| busy_time(*core).0).sum());
-        let (cpu, helped, busy_before) = (cpu_time(running.pid()), self.setup.cpu_time(), busy());
-        let started = Instant::now();
+        let Comparison { server_cores, helper_cores, is_cpu_only, .. } = self.comparison;
+        let load_cores: Vec<usize> = plan.cores.iter().map(|core| core.id).collect();
+        let read_counters = || {
+            let watches = [server_cores, &load_cores].map(|cores| CoreWatch::start(cores));
+            (cpu_time(running.pid()), self.setup.cpu_time(), watches)
+        };
+        let mut at_start = read_counters();
         let outcome = match self.comparison.repeats {
+            // The CPU time cannot be split into intervals, so only whole runs are repeated.
+            _ if *is_cpu_only => {
+                let mut supervisor = OnConnected(|| at_start = read_counters());
+                pauses::watch(&plan, self.interrupt, &mut supervisor)
+            }
             0 => run::run(&plan, None, self.interrupt, true),
             _ => pauses::run(&plan, None, self.interrupt, true),
         }?;
-        let wall = started.elapsed().as_secs_f64();
+        let (cpu, helpers_cpu, [server_watch, load_watch]) = at_start;
         let cpu = cpu_time(running.pid()).since(cpu);
-        // Helpers and load that share the server's cores are not foreign work.
-        let shared =
-            |cores: &[usize]| cores.iter().any(|core| self.comparison.server_cores.contains(core));
-        let load_cores: Vec<usize> = plan.cores.iter().map(|core| core.id).collect();
-        let mut ours = cpu;
-        if shared(&self.comparison.helper_cores) {
-            ours = ours.after(self.setup.cpu_time().since(helped));
-        }
-        if shared(&load_cores) {
-            ours = ours.after(outcome.cpu);
-        }
-        let foreign = busy().since(busy_before).since(ours).since(outcome.pauses.discarded.cores);
-        let foreign = foreign.0 as f64 / 1e9 / wall;
+        let own_work = [
+            (&server_cores[..], cpu.after(outcome.pauses.discarded.cores)),
+            (&helper_cores[..], self.setup.cpu_time().since(helpers_cpu)),
+            (&load_cores[..], outcome.cpu),
+        ];
+        let foreign = ForeignShares {
+            server: server_watch.foreign_share(&own_work),
+            load: load_watch.foreign_share(&own_work),
+        };
         let requests = outcome.record.counts.sent.max(1) as f64;
         let latency = outcome.latency();
         Ok(Sample {
@@ -138,63 +143,23 @@ impl<'a> Session<'a> {
             p50_us: latency.value_at_quantile(0.5) as f64 / 1e3,
             p99_us: latency.value_at_quantile(0.99) as f64 / 1e3,
             calls: calls.map(SystemCalls::finish).transpose()?.map(|calls| calls as f64 / requests),
-            disturbed: disturbance(&plan.pace, &outcome, foreign)
+            disturbed: disturbance(&plan.pace, &outcome, foreign, *is_cpu_only)
                 .map_err(|reason| format!("{}: {reason}", server.name))?,
             repeats: outcome.pauses.repeats,
         })
     }
 }
 
-/// Describes the disturbance of a run, if there was one.
-///
-/// # Errors
-/// Fails if the server itself misbehaved, which makes its results meaningless.
-fn disturbance(pace: &Pace, outcome: &Outcome, foreign: f64) -> Result<Option<String>, String> {
-    if outcome.interrupted {
-        return Ok(None); // the interrupted round is discarded
-    }
-    let warnings = verdict::warnings(pace, outcome);
-    // In a closed loop a busy client costs the server no time.
-    let closed = matches!(pace, Pace::Closed { .. });
-    let counts = |fault| fault == Fault::Machine || (fault == Fault::Client && !closed);
-    let disturbed = if foreign > MAX_FOREIGN_SHARE {
-        Some(format!("other processes used {:.0} % of the server's cores", foreign * 100.0))
-    } else {
-        warnings.iter().find(|reason| counts(reason.fault)).map(|reason| reason.to_string())
-    };
-    let server = warnings.iter().find(|reason| reason.fault == Fault::Server);
-    match server {
-        // A disturbance can explain late replies, but not wrong ones.
-        Some(reason) if disturbed.is_none() || outcome.record.counts.all_wrong() > 0 => {
-            Err(reason.to_string())
-        }
-        _ => Ok(disturbed),
-    }
-}
+/// Calls a function between the load's handshakes and its first request. In a short run, the TLS
+/// handshakes would otherwise be a large part of the CPU time.
+struct OnConnected<F>(F);
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Applies `change` to a valid run's outcome, and asserts which interference is then reported.
-    /// `foreign` is the CPU share of other processes.
-    fn check(change: impl Fn(&mut Outcome), foreign: f64, expected: Result<Option<&str>, &str>) {
-        let mut outcome = Outcome::without_fault();
-        change(&mut outcome);
-        let found = disturbance(&Pace::Closed { batch: 1 }, &outcome, foreign);
-        let expected = expected.map(|reason| reason.map(str::to_owned)).map_err(str::to_owned);
-        assert_eq!(found, expected);
+impl<F: FnMut()> Supervisor for OnConnected<F> {
+    fn start_time(&mut self) -> Result<Nanos, String> {
+        std::thread::sleep(HANDSHAKE_END_DELAY);
+        self.0();
+        Ok(clock::monotonic())
     }
 
-    #[test]
-    fn a_server_is_not_blamed_for_other_processes() {
-        let others = Some("other processes used 50 % of the server's cores");
-        let late = |of: &mut Outcome| of.record.counts.unanswered = 1;
-        let wrong = |of: &mut Outcome| of.record.counts.note_wrong("status 500".into());
-        check(|_| {}, 0.0, Ok(None));
-        check(|_| {}, 0.5, Ok(others));
-        check(late, 0.5, Ok(others));
-        check(late, 0.0, Err("the plan was not achieved: 1 requests were never answered"));
-        check(wrong, 0.5, Err("1 replies were errors or wrong (status 500: 1)"));
-    }
+    fn observe(&mut self, _threads: &[LiveCounts]) {}
 }

@@ -3,18 +3,18 @@
 /// Maximum number of canned replies per send, which limits the pipeline depth that the server
 /// supports.
 const MAX_REPLIES: usize = 4096;
-/// Maximum size of the buffer of prebuilt replies, which limits the pipeline depth for large
-/// replies.
+/// Maximum size of the replies in one send, which limits the pipeline depth for large replies.
 const MAX_REPLY_BYTES: usize = 16 << 20;
 /// Maximum size of a connection's first RESP command, which is the only one that is buffered and
 /// parsed.
-const MAX_REQUEST_BYTES: usize = 1 << 20;
+const MAX_REQUEST_BYTES: usize = 16 << 20;
 
 /// Counts one connection's requests and supplies their replies.
 pub(super) struct Counter {
     how: How,
     reply_len: usize,
-    /// Repeated copies of the reply, so that any batch of replies is one slice.
+    /// Repeated copies of the reply, so that any batch of replies is one slice. It grows with the
+    /// largest batch.
     replies: Vec<u8>,
 }
 
@@ -49,8 +49,7 @@ impl Counter {
     }
 
     fn answer_with(&mut self, reply: &[u8]) {
-        let max = (MAX_REPLY_BYTES / reply.len()).clamp(1, MAX_REPLIES);
-        (self.reply_len, self.replies) = (reply.len(), reply.repeat(max));
+        (self.reply_len, self.replies) = (reply.len(), reply.to_vec());
     }
 
     /// Returns the replies to the requests that end within `bytes`.
@@ -60,14 +59,13 @@ impl Counter {
                 seen.extend_from_slice(bytes);
                 let Some((len, name)) = first_command(seen)? else { return Ok(b"") };
                 let (count, into) = (seen.len() / len, seen.len() % len);
-                let value = format!("${value_bytes}\r\n{}\r\n", "x".repeat(*value_bytes));
                 let reply = match name.to_ascii_uppercase().as_slice() {
-                    b"GET" => value.as_bytes(),
-                    b"PING" => b"+PONG\r\n",
-                    b"INCR" => b":1\r\n",
-                    _ => b"+OK\r\n",
+                    b"GET" => format!("${value_bytes}\r\n{}\r\n", "x".repeat(*value_bytes)),
+                    b"PING" => "+PONG\r\n".into(),
+                    b"INCR" => ":1\r\n".into(),
+                    _ => "+OK\r\n".into(),
                 };
-                self.answer_with(reply);
+                self.answer_with(reply.as_bytes());
                 self.how = How::Fixed { len, into };
                 count
             }
@@ -93,7 +91,14 @@ impl Counter {
                 count
             }
         };
-        self.replies.get(..count * self.reply_len).ok_or("the pipeline is too deep")
+        let length = count * self.reply_len;
+        if count > MAX_REPLIES || (count > 1 && length > MAX_REPLY_BYTES) {
+            return Err("the pipeline is too deep");
+        }
+        while self.replies.len() < length {
+            self.replies.extend_from_within(..self.reply_len);
+        }
+        Ok(&self.replies[..length])
     }
 }
 
@@ -101,7 +106,7 @@ impl Counter {
 fn first_command(bytes: &[u8]) -> Result<Option<(usize, Vec<u8>)>, &'static str> {
     const NO_COMMAND: &str = "expected commands as clients send them, in arrays";
     if bytes.len() > MAX_REQUEST_BYTES {
-        return Err("expected commands of at most 1 MiB");
+        return Err("expected commands of at most 16 MiB");
     }
     let mut at = 0;
     let mut line = |kind: u8| -> Result<Option<(usize, usize)>, &'static str> {
@@ -161,6 +166,13 @@ mod tests {
         ] {
             assert_eq!(response(Counter::resp(3), &command.repeat(2), 7), reply.repeat(2));
         }
+    }
+
+    #[test]
+    fn a_value_of_one_mebibyte_is_counted() {
+        let set = format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1048576\r\n{}\r\n", "x".repeat(1 << 20));
+        let replies = response(Counter::resp(3), set.repeat(2).as_bytes(), 100_000);
+        assert_eq!(replies, b"+OK\r\n+OK\r\n");
     }
 
     #[test]

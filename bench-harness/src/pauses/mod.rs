@@ -19,7 +19,7 @@ use crate::interrupt::Interrupt;
 use crate::machine;
 use crate::plan::{Pace, Plan};
 use crate::record::{PausedTime, Record, Window};
-use crate::run::{self, Outcome};
+use crate::run::{self, Outcome, Supervisor};
 use crate::units::show_ns;
 use crate::verdict;
 
@@ -130,6 +130,19 @@ pub(crate) fn run(
         }
         run::run(&part, None, interrupt, quiet)
     })
+}
+
+/// Runs a load once, and records the pauses of the host.
+///
+/// # Errors
+/// Returns a one-line message if the run fails without a result.
+pub(crate) fn watch(
+    plan: &Plan,
+    interrupt: &Interrupt,
+    supervisor: &mut dyn Supervisor,
+) -> Result<Outcome, String> {
+    let plan = Plan { watch: Some(Watch::new(plan)), ..plan.clone() };
+    run::run_supervised(&plan, None, interrupt, supervisor)
 }
 
 /// Replaces the spoiled intervals of `outcome` with those of further runs, which `measure` makes for

@@ -20,6 +20,16 @@ pub(crate) struct Curves {
     servers: Vec<ServerRates>,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CurveError {
+    /// A server did not start, or the load could not run.
+    #[error("{0}")]
+    Failed(String),
+    /// A search was interrupted, or had no repeats left.
+    #[error("{0}")]
+    EndedEarly(String),
+}
+
 struct ServerRates {
     label: String,
     /// One entry for each of [`P99_LIMITS_MS`].
@@ -66,17 +76,19 @@ impl Curves {
         labels: Vec<String>,
         interrupt: &Interrupt,
         note: &mut dyn FnMut(&str),
-    ) -> Result<Self, String> {
-        let setup = Setup::new(&comparison.helpers, &comparison.helper_cores)?;
+    ) -> Result<Self, CurveError> {
+        let setup = Setup::new(&comparison.helpers, &comparison.helper_cores)
+            .map_err(CurveError::Failed)?;
         let new = |label| ServerRates { label, by_limit: Default::default() };
         let mut servers: Vec<_> = labels.into_iter().map(new).collect();
         for round in 0..comparison.rounds as usize {
             for (n, limit_ms) in P99_LIMITS_MS.into_iter().enumerate() {
                 for index in round_order(servers.len(), round) {
                     let (program, server) = (&comparison.servers[index], &mut servers[index]);
-                    let highest = search(comparison, &setup, program, limit_ms, interrupt, note)?;
+                    let highest = search(comparison, &setup, program, limit_ms, interrupt, note)
+                        .map_err(CurveError::Failed)?;
                     if let Some(caveat @ Caveat::EndedEarly { .. }) = &highest.caveat {
-                        return Err(format!("{}: {caveat}", server.label));
+                        return Err(CurveError::EndedEarly(format!("{}: {caveat}", server.label)));
                     }
                     let rate = highest.bounds.passed.unwrap_or(0);
                     note(&format!("{}: {rate}/s within {limit_ms} ms", server.label));

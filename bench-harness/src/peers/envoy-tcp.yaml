@@ -1,4 +1,5 @@
-# Envoy as a TCP proxy: one worker, no access log.
+# Envoy as a TCP proxy: one worker, no access log, no statistics.
+stats_config: {stats_matcher: {reject_all: true}}
 static_resources:
   listeners:
   - address: {socket_address: {address: 127.0.0.1, port_value: {port}}}

@@ -1,4 +1,6 @@
-# Envoy as a plain reverse proxy: one worker, no access log.
+# Envoy as a plain reverse proxy: one worker, no access log. As its guide to benchmarks advises,
+# it has no statistics or request IDs. No load reaches the limits of its circuit breakers.
+stats_config: {stats_matcher: {reject_all: true}}
 static_resources:
   listeners:
   - address: {socket_address: {address: 127.0.0.1, port_value: {port}}}
@@ -8,10 +10,12 @@ static_resources:
         typed_config:
           "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
           stat_prefix: in
+          generate_request_id: false
           http_filters:
           - name: envoy.filters.http.router
             typed_config:
               "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router
+              dynamic_stats: false
           route_config:
             virtual_hosts:
             - name: all

@@ -3,23 +3,30 @@
 //! Each server is configured for one core as its documentation recommends, and logs no requests
 //! unless that is the subject.
 
+mod attempts;
+mod caption;
 mod configs;
 mod curves;
 mod find;
 mod page;
 mod servers;
 mod table;
+mod workloads;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::compare::{CPU, Metric, P50, P99, Program};
 use crate::options::LoadOptions;
 
-pub(crate) use curves::Curves;
+pub(crate) use attempts::{Attempt, MAX_ATTEMPTS, until_valid};
+pub(crate) use caption::{backend_caption, build_caption, caveats};
+pub(crate) use curves::{CurveError, Curves};
+use find::Found;
 pub(crate) use find::{Installed, version};
 pub(crate) use page::{COMMANDS_TITLE, put};
 use servers::{CORELANE, PEERS, Peer};
 pub(crate) use table::table;
+pub(crate) use workloads::BENCHMARKS;
 
 /// A benchmark that compares Corelane with its peers under one load.
 pub(crate) struct Benchmark {
@@ -44,154 +51,31 @@ enum Role {
     BulkProxy,
     /// HTTP/1.1 proxy that writes an access log.
     LoggingProxy,
-    /// Proxy that accepts HTTP/2 with TLS, and speaks HTTP/1.1 to the backend.
+    /// Proxy that accepts HTTP/1.1 and HTTP/2 with TLS, and speaks HTTP/1.1 to the backend.
     TlsProxy,
+    /// [`Role::TlsProxy`], tuned for large bodies.
+    BulkTlsProxy,
     TcpProxy,
     /// Proxy that speaks HTTP/2 to the backend.
     Http2Proxy,
 }
 
+impl Role {
+    fn has_tls(self) -> bool {
+        matches!(self, Self::TlsProxy | Self::BulkTlsProxy)
+    }
+
+    /// Whether the proxies forward to a null server, and not to nginx.
+    fn has_null_backend(self) -> bool {
+        matches!(self, Self::Proxy | Self::LoggingProxy | Self::TlsProxy)
+    }
+}
+
 /// Size of a POST body in an HTTP/1.1 load.
 const UPLOAD_BYTES: usize = 256 << 10;
-
-const fn proxy(
-    name: &'static str,
-    title: &'static str,
-    role: Role,
-    load: &'static str,
-) -> Benchmark {
-    Benchmark { name, title, role, load, is_curve: false }
-}
-
-/// Defines a cache benchmark. Keys are 16 bytes, values are 64 bytes, and there are 100,000 keys by
-/// default.
-const fn cache(name: &'static str, title: &'static str, load: &'static str) -> Benchmark {
-    Benchmark { name, title, role: Role::Cache, load, is_curve: false }
-}
-
-const fn curve(benchmark: Benchmark) -> Benchmark {
-    Benchmark { is_curve: true, ..benchmark }
-}
-
-/// All benchmarks, in the order of `docs/bench/benchmarks.md`.
-pub(crate) const BENCHMARKS: [Benchmark; 22] = [
-    curve(cache(
-        "get-curve",
-        "Highest rate of GET within a latency limit, 50 connections",
-        "{rate: 16k, mix: get, connections: 50, arrivals: poisson}",
-    )),
-    curve(proxy(
-        "proxy-curve",
-        "Highest rate through a proxy within a latency limit, 64 connections",
-        Role::Proxy,
-        "{rate: 4k, connections: 64, arrivals: poisson}",
-    )),
-    cache("get", "GET, 50 connections", "{closed: true, mix: get, connections: 50}"),
-    cache("set", "SET, 50 connections", "{closed: true, mix: set, connections: 50}"),
-    cache(
-        "get-pipelined",
-        "GET, 50 connections, pipeline of 32",
-        "{closed: true, mix: get, connections: 50, pipeline: 32}",
-    ),
-    cache(
-        "set-pipelined",
-        "SET, 50 connections, pipeline of 32",
-        "{closed: true, mix: set, connections: 50, pipeline: 32}",
-    ),
-    cache(
-        "get-many-keys",
-        "GET, pipeline of 32, 4,000,000 keys",
-        "{closed: true, mix: get, connections: 50, pipeline: 32, keys: 4M}",
-    ),
-    cache(
-        "set-many-keys",
-        "SET, pipeline of 32, 4,000,000 keys",
-        "{closed: true, mix: set, connections: 50, pipeline: 32, keys: 4M}",
-    ),
-    cache(
-        "get-latency",
-        "Latency of GET at 20,000 requests a second",
-        "{rate: 20k, mix: get, connections: 50, arrivals: poisson}",
-    ),
-    proxy(
-        "proxy",
-        "GET through a proxy, 64 connections",
-        Role::Proxy,
-        "{closed: true, connections: 64}",
-    ),
-    proxy(
-        "proxy-latency",
-        "Latency of GET through a proxy at 10,000 requests a second",
-        Role::Proxy,
-        "{rate: 10k, connections: 64, arrivals: poisson}",
-    ),
-    proxy(
-        "proxy-log",
-        "GET through a proxy with an access log, 64 connections",
-        Role::LoggingProxy,
-        "{closed: true, connections: 64}",
-    ),
-    proxy(
-        "proxy-close",
-        "GET through a proxy, with a new connection for each request",
-        Role::Proxy,
-        "{closed: true, connections: 32, header: ['Connection: close']}",
-    ),
-    proxy(
-        "proxy-16k",
-        "Responses of 16 KiB through a proxy, 32 connections",
-        Role::BulkProxy,
-        "{closed: true, connections: 32, path: [/16k]}",
-    ),
-    proxy(
-        "proxy-1m",
-        "Responses of 1 MiB through a proxy, 32 connections",
-        Role::BulkProxy,
-        "{closed: true, connections: 32, path: [/1m]}",
-    ),
-    proxy(
-        "proxy-upload",
-        "Uploads of 256 KiB through a proxy, 32 connections",
-        Role::BulkProxy,
-        "{closed: true, connections: 32, path: [/upload], method: POST}",
-    ),
-    proxy(
-        "tcp",
-        "Responses of 128 bytes through a TCP proxy, 64 connections",
-        Role::TcpProxy,
-        "{closed: true, connections: 64, path: [/128]}",
-    ),
-    proxy(
-        "tcp-1m",
-        "Responses of 1 MiB through a TCP proxy, 32 connections",
-        Role::TcpProxy,
-        "{closed: true, connections: 32, path: [/1m]}",
-    ),
-    proxy(
-        "http2-tls",
-        "HTTP/2 with TLS and an HTTP/1.1 backend, 8 connections with 16 streams",
-        Role::TlsProxy,
-        "{closed: true, connections: 8, streams: 16, http2: true, insecure: true}",
-    ),
-    proxy(
-        "http2-backend",
-        "HTTP/1.1 clients and an HTTP/2 backend, 64 connections",
-        Role::Http2Proxy,
-        "{closed: true, connections: 64, path: [/128]}",
-    ),
-    proxy(
-        "http2",
-        "HTTP/2 on both sides, 8 connections with 16 streams",
-        Role::Http2Proxy,
-        "{closed: true, connections: 8, streams: 16, http2: true, path: [/128]}",
-    ),
-    proxy(
-        "grpc",
-        "Unary gRPC, 8 connections with 16 streams",
-        Role::Http2Proxy,
-        "{closed: true, connections: 8, streams: 16, grpc: true, path: [/bench.Echo/Call], body: hello}",
-    ),
-];
+/// Size of the value of `{cookie}` in a load.
+const COOKIE_BYTES: usize = 1_500;
+const DEFAULT_VALUE_BYTES: &str = "64";
 
 /// Whether `program` is one of the compared servers.
 pub(crate) fn is_peer(program: &str) -> bool {
@@ -215,6 +99,15 @@ pub(crate) fn missing(installed: &Installed) -> Result<Vec<&'static str>, String
     Ok(missing)
 }
 
+/// Returns the name, version and path of each installed server.
+pub(crate) fn inventory(installed: &Installed) -> Vec<String> {
+    let describe = |peer: &Peer| {
+        let found = installed.find(peer.program)?;
+        Some(format!("{}: {}", found.label(peer.label), found.path.display()))
+    };
+    PEERS.iter().filter_map(describe).collect()
+}
+
 /// A server of a benchmark.
 pub(crate) struct Server {
     pub(crate) program: Program,
@@ -233,14 +126,11 @@ impl Benchmark {
     /// With `shards`, the second server is a Corelane with that many shards.
     pub(crate) fn servers(&self, installed: &Installed, shards: Option<u32>) -> Vec<Server> {
         let mut servers = Vec::new();
-        for (peer, path) in self.peers(installed) {
+        for (peer, found) in self.peers(installed) {
             let arguments = peer.arguments(self.role).unwrap_or_default();
             let arguments = arguments.replace("{configs}", &installed.configs());
-            let command = format!("{} {arguments}", quote(&path));
-            let label = match version(&path) {
-                Some(version) => format!("{} {version}", peer.label),
-                None => peer.label.to_owned(),
-            };
+            let command = format!("{} {arguments}", quote(&found.path));
+            let label = found.label(peer.label);
             let name = peer.program.trim_end_matches("-server");
             if peer.program != CORELANE {
                 servers.push(Server::new(name, label, command));
@@ -252,31 +142,56 @@ impl Benchmark {
                 Server::new("shards", label, format!("{command} --shards {shards}"))
             }));
         }
-        let floor = match self.role {
-            Role::Cache => "{bench} floor resp --port {port}",
-            // The relay has no TLS.
-            Role::TlsProxy => return servers,
-            // Neither the relay nor its backend closes a connection on request.
-            _ if self.load.contains("Connection: close") => return servers,
-            // The relay translates nothing, so its backend must speak the protocol of the load.
-            _ if self.load().is_ok_and(|load| load.uses_http2()) => {
-                "{bench} floor relay --port {port} --to 127.0.0.1:{h2}"
-            }
-            _ => "{bench} floor relay --port {port} --to 127.0.0.1:{backend}",
-        };
-        servers.push(Server::new("floor", "null server".into(), floor.into()));
+        let null_server = self.null_server(installed);
+        servers.extend(null_server.map(|it| Server::new("floor", "null server".into(), it)));
         servers
     }
 
-    fn peers(&self, installed: &Installed) -> impl Iterator<Item = (&'static Peer, PathBuf)> {
-        let peers = PEERS.iter().filter(|peer| peer.arguments(self.role).is_some());
-        peers.filter_map(|peer| Some((peer, installed.path(peer.program)?)))
+    /// Returns the command of the null server, unless its backend is not installed.
+    fn null_server(&self, installed: &Installed) -> Option<String> {
+        let load = self.load().ok()?;
+        if self.role == Role::Cache {
+            let bytes = load.value_bytes.as_deref().unwrap_or(DEFAULT_VALUE_BYTES);
+            return Some(format!("{{bench}} floor resp --port {{port}} --value-bytes {bytes}"));
+        }
+        // The relay translates nothing, so its backend must speak the protocol of the load.
+        let backend = match load.uses_http2() {
+            true => installed.path("nginx").map(|_| "{h2}")?,
+            false => "{backend}",
+        };
+        let mut command = format!("{{bench}} floor relay --port {{port}} --to 127.0.0.1:{backend}");
+        if self.role.has_tls() {
+            command += &format!(" --tls {}/server.pem", installed.configs());
+        }
+        if load.header.iter().any(|header| header == "Connection: close") {
+            command += " --close";
+        }
+        Some(command)
+    }
+
+    fn peers(&self, installed: &Installed) -> impl Iterator<Item = (&'static Peer, Found)> {
+        let found = PEERS.iter().filter_map(|peer| Some((peer, installed.find(peer.program)?)));
+        found.filter(|(peer, found)| peer.supports(self.role, found))
+    }
+
+    fn has_http2_clients(&self) -> bool {
+        self.load().is_ok_and(|load| load.uses_http2())
+    }
+
+    /// Whether the servers are proxies.
+    pub(crate) fn has_backend(&self) -> bool {
+        self.role != Role::Cache
+    }
+
+    /// Whether the load is a closed loop, of which the table only compares the CPU time.
+    pub(crate) fn is_cpu_only(&self) -> bool {
+        self.load().is_ok_and(|load| load.closed)
     }
 
     /// Returns the metrics for the table. Closed loops omit latency, which is not meaningful for
     /// them.
     pub(crate) fn metrics(&self) -> &'static [Metric] {
-        if self.load.contains("closed: true") { &[CPU] } else { &[P50, P99, CPU] }
+        if self.is_cpu_only() { &[CPU] } else { &[P50, P99, CPU] }
     }
 
     /// Returns the backends that the proxies forward to.
@@ -288,17 +203,17 @@ impl Benchmark {
                 format!("{program} -e stderr -p {configs} -c {{file:{configs}/{config}}}");
             Program { name: name.into(), command }
         };
-        match self.role {
-            Role::Cache => Vec::new(),
-            Role::Proxy | Role::LoggingProxy | Role::TlsProxy => vec![Program {
+        let backend = match self.role {
+            Role::Cache => return Vec::new(),
+            role if role.has_null_backend() => Program {
                 name: "backend".into(),
                 command: "{bench} floor http --port {port}".into(),
-            }],
-            Role::BulkProxy | Role::TcpProxy => vec![nginx("backend", "backend.conf")],
-            Role::Http2Proxy => {
-                vec![nginx("backend", "backend.conf"), nginx("h2", "backend-h2.conf")]
-            }
-        }
+            },
+            _ => nginx("backend", "backend.conf"),
+        };
+        let relays_http2 = self.has_http2_clients() && installed.path("nginx").is_some();
+        let needs_http2 = relays_http2 || self.role == Role::Http2Proxy;
+        [backend].into_iter().chain(needs_http2.then(|| nginx("h2", "backend-h2.conf"))).collect()
     }
 
     /// Returns the load options for one run.
@@ -306,12 +221,13 @@ impl Benchmark {
     /// # Errors
     /// Fails if the built-in load does not parse, which a test rules out.
     pub(crate) fn load(&self) -> Result<LoadOptions, String> {
+        let text = self.load.replace("{cookie}", &format!("s={}", "x".repeat(COOKIE_BYTES - 2)));
         let mut load: LoadOptions =
-            serde_saphyr::from_str(self.load).map_err(|error| format!("{}: {error}", self.name))?;
+            serde_saphyr::from_str(&text).map_err(|error| format!("{}: {error}", self.name))?;
         load.fill = self.role == Role::Cache;
         load.url = Some(match self.role {
             Role::Cache => "redis://127.0.0.1:{port}".into(),
-            Role::TlsProxy => "https://127.0.0.1:{port}/".into(),
+            role if role.has_tls() => "https://127.0.0.1:{port}/".into(),
             _ => "http://127.0.0.1:{port}/".into(),
         });
         if load.method.as_deref() == Some("POST") {
@@ -333,6 +249,11 @@ mod tests {
     use super::*;
     use crate::plan::Plan;
 
+    fn all_installed() -> Installed {
+        let program = |name: &str| (name.to_owned(), "/opt/it's here".into());
+        Installed::new(PEERS.map(|peer| program(peer.program)).into()).unwrap()
+    }
+
     #[test]
     fn all_loads_are_valid() {
         for benchmark in &BENCHMARKS {
@@ -341,10 +262,26 @@ mod tests {
             Plan::new(&load).unwrap();
         }
     }
+
+    #[test]
+    fn every_benchmark_has_a_null_server_and_its_backend() {
+        let installed = all_installed();
+        for benchmark in &BENCHMARKS {
+            let (servers, helpers) =
+                (benchmark.servers(&installed, None), benchmark.helpers(&installed));
+            assert_eq!(servers.last().unwrap().label, "null server", "{}", benchmark.name);
+            for name in ["backend", "h2"] {
+                let is_used =
+                    servers.iter().any(|it| it.program.command.contains(&format!("{{{name}}}")));
+                let is_started = helpers.iter().any(|it| it.name == name);
+                assert!(is_started || !is_used, "{} of {}", name, benchmark.name);
+            }
+        }
+    }
+
     #[test]
     fn corelane_is_the_baseline() {
-        let program = |name: &str| (name.to_owned(), PathBuf::from("/opt/it's here"));
-        let installed = Installed::new(PEERS.map(|peer| program(peer.program)).into()).unwrap();
+        let installed = all_installed();
         assert_eq!(missing(&installed), Ok(vec![]));
         for benchmark in &BENCHMARKS {
             let servers = benchmark.servers(&installed, Some(4));

@@ -1,6 +1,6 @@
 //! The servers that are compared, and their commands for each role.
 
-use super::Role;
+use super::{Found, Role};
 
 /// A compared server and its command-line arguments.
 pub(super) struct Peer {
@@ -29,12 +29,8 @@ pub(super) const PEERS: [Peer; 6] = [
                 "--resp 127.0.0.1:0 --http 127.0.0.1:{port} --proxy http://127.0.0.1:{backend} \
                  --access-log {dir}/access.log",
             ),
-            (
-                Role::TlsProxy,
-                "--resp 127.0.0.1:0 --resp-tls off --http 127.0.0.1:0 --https 127.0.0.1:{port} \
-                 --tls-cert {configs}/server.pem --tls-key {configs}/server.pem \
-                 --proxy http://127.0.0.1:{backend}",
-            ),
+            (Role::TlsProxy, TLS_PROXY),
+            (Role::BulkTlsProxy, TLS_PROXY),
             (
                 Role::TcpProxy,
                 "--resp 127.0.0.1:0 --http off --proxy :{port}=tcp://127.0.0.1:{backend}",
@@ -61,6 +57,8 @@ pub(super) const PEERS: [Peer; 6] = [
             (Role::BulkProxy, "nginx-bulk.conf"),
             (Role::LoggingProxy, "nginx-log.conf"),
             (Role::TlsProxy, "nginx-tls.conf"),
+            (Role::BulkTlsProxy, "nginx-bulk-tls.conf"),
+            (Role::Http2Proxy, "nginx-h2.conf"),
         ],
         arguments: "-e stderr -c {file:{configs}/{role}}",
     },
@@ -70,7 +68,9 @@ pub(super) const PEERS: [Peer; 6] = [
         roles: &[
             (Role::Proxy, "haproxy.cfg"),
             (Role::BulkProxy, "haproxy-bulk.cfg"),
+            (Role::LoggingProxy, "haproxy-log.cfg"),
             (Role::TlsProxy, "haproxy-tls.cfg"),
+            (Role::BulkTlsProxy, "haproxy-bulk-tls.cfg"),
             (Role::TcpProxy, "haproxy-tcp.cfg"),
             (Role::Http2Proxy, "haproxy-h2.cfg"),
         ],
@@ -91,9 +91,22 @@ pub(super) const PEERS: [Peer; 6] = [
 
 const HTTP_PROXY: &str =
     "--resp 127.0.0.1:0 --http 127.0.0.1:{port} --proxy http://127.0.0.1:{backend}";
+const TLS_PROXY: &str = "--resp 127.0.0.1:0 --resp-tls off --http 127.0.0.1:0 \
+    --https 127.0.0.1:{port} --tls-cert {configs}/server.pem --tls-key {configs}/server.pem \
+    --proxy http://127.0.0.1:{backend}";
 const REDIS: &str = "--port {port} --save '' --appendonly no";
 
+/// The first version of nginx with `proxy_http_version 2`.
+const NGINX_WITH_HTTP2_BACKENDS: [u32; 3] = [1, 29, 4];
+
 impl Peer {
+    /// Whether the installed copy of the server is compared in `role`.
+    pub(super) fn supports(&self, role: Role, copy: &Found) -> bool {
+        let is_too_old = (self.program, role) == ("nginx", Role::Http2Proxy)
+            && copy.version_numbers()[..] < NGINX_WITH_HTTP2_BACKENDS[..];
+        self.arguments(role).is_some() && !is_too_old
+    }
+
     /// Returns the arguments for `role`, or `None` if the server is not compared in that role.
     pub(super) fn arguments(&self, role: Role) -> Option<String> {
         let (_, text) = self.roles.iter().find(|(own, _)| *own == role)?;

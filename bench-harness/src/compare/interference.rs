@@ -1,0 +1,149 @@
+//! Decides whether other programs or the host have disturbed a run of a comparison.
+
+use std::time::Instant;
+
+use shards::time::Nanos;
+
+use super::process::busy_time;
+use crate::plan::Pace;
+use crate::record::PausedTime;
+use crate::run::Outcome;
+use crate::units::show_ns;
+use crate::verdict::{self, Fault};
+
+/// Maximum share of a run that other processes or the host may take from a core.
+const MAX_FOREIGN_SHARE: f64 = 0.05;
+
+/// Measures the use of some cores during a run.
+pub(super) struct CoreWatch<'a> {
+    cores: &'a [usize],
+    started: Instant,
+    busy_at_start: Nanos,
+}
+
+impl<'a> CoreWatch<'a> {
+    pub(super) fn start(cores: &'a [usize]) -> Self {
+        Self { cores, started: Instant::now(), busy_at_start: busy_time(cores) }
+    }
+
+    /// The share of the time since the start that other processes and the host have taken.
+    /// `own_work` has the cores and the CPU time of each part of the comparison.
+    pub(super) fn foreign_share(&self, own_work: &[(&[usize], Nanos)]) -> f64 {
+        let is_here = |cores: &[usize]| cores.iter().any(|core| self.cores.contains(core));
+        let own = own_work.iter().filter(|(cores, _)| is_here(cores)).map(|(_, cpu)| cpu.0).sum();
+        let foreign = busy_time(self.cores).since(self.busy_at_start).since(Nanos(own));
+        foreign.0 as f64 / self.started.elapsed().as_nanos() as f64
+    }
+}
+
+/// The results of [`CoreWatch::foreign_share`] for the server's and the load's cores.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ForeignShares {
+    pub(super) server: f64,
+    pub(super) load: f64,
+}
+
+/// Describes the disturbance of a run, if there was one.
+///
+/// # Errors
+/// Fails if the server itself misbehaved, which makes its results meaningless.
+pub(super) fn disturbance(
+    pace: &Pace,
+    outcome: &Outcome,
+    foreign: ForeignShares,
+    is_cpu_only: bool,
+) -> Result<Option<String>, String> {
+    if outcome.interrupted {
+        return Ok(None); // the interrupted round is discarded
+    }
+    let warnings = verdict::warnings(pace, outcome);
+    // In a closed loop a busy client costs the server no time.
+    let closed = matches!(pace, Pace::Closed { .. });
+    let counts = |fault| fault == Fault::Machine || (fault == Fault::Client && !closed);
+    let disturbed = foreign_work(foreign.server, "server").or_else(|| match is_cpu_only {
+        // The load's waiting time says nothing here, since the backend can share its core. Foreign
+        // work there still counts: it changes the size of the server's batches.
+        true => foreign_work(foreign.load, "load").or_else(|| long_pauses(outcome)),
+        false => warnings.iter().find(|it| counts(it.fault)).map(|it| it.to_string()),
+    });
+    let server = warnings.iter().find(|reason| reason.fault == Fault::Server);
+    match server {
+        // A disturbance can explain late replies, but not wrong ones.
+        Some(reason) if disturbed.is_none() || outcome.record.counts.all_wrong() > 0 => {
+            Err(reason.to_string())
+        }
+        _ => Ok(disturbed),
+    }
+}
+
+fn foreign_work(share: f64, owner: &str) -> Option<String> {
+    (share > MAX_FOREIGN_SHARE)
+        .then(|| format!("other processes used {:.0} % of the {owner}'s cores", share * 100.0))
+}
+
+/// Describes the pauses of the load threads, if they are too long. A host that reports no steal
+/// time for a pause adds its length to the CPU time of the running processes.
+fn long_pauses(outcome: &Outcome) -> Option<String> {
+    let record = &outcome.record;
+    let paused = record.paused_by_slice().into_iter();
+    let paused = paused.fold(record.paused_in_warmup(), PausedTime::plus).threads.0 as f64;
+    (paused > MAX_FOREIGN_SHARE * outcome.wall.0 as f64)
+        .then(|| format!("the host paused for {}", show_ns(paused)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::{Pause, PauseSource, Record, Window};
+
+    const CLOSED: Pace = Pace::Closed { batch: 1 };
+
+    /// Applies `change` to a valid run's outcome, and asserts which interference is then reported,
+    /// whichever metrics are compared. `server` is the CPU share of other processes.
+    fn check(change: impl Fn(&mut Outcome), server: f64, expected: Result<Option<&str>, &str>) {
+        let mut outcome = Outcome::without_fault();
+        change(&mut outcome);
+        let expected = expected.map(|reason| reason.map(str::to_owned)).map_err(str::to_owned);
+        let foreign = ForeignShares { server, load: 0.0 };
+        for is_cpu_only in [false, true] {
+            assert_eq!(disturbance(&CLOSED, &outcome, foreign, is_cpu_only), expected);
+        }
+    }
+
+    #[test]
+    fn a_server_is_not_blamed_for_other_processes() {
+        let others = Some("other processes used 50 % of the server's cores");
+        let late = |of: &mut Outcome| of.record.counts.unanswered = 1;
+        let wrong = |of: &mut Outcome| of.record.counts.note_wrong("status 500".into());
+        check(|_| {}, 0.0, Ok(None));
+        check(|_| {}, 0.5, Ok(others));
+        check(late, 0.5, Ok(others));
+        check(late, 0.0, Err("the plan was not achieved: 1 requests were never answered"));
+        check(wrong, 0.5, Err("1 replies were errors or wrong (status 500: 1)"));
+    }
+
+    #[test]
+    fn a_backend_on_the_core_of_the_load_disturbs_only_latencies() {
+        let mut outcome = Outcome::without_fault();
+        outcome.lost.waited = Nanos(Nanos::SECOND.0 / 2);
+        let judge = |load, is_cpu_only| {
+            let foreign = ForeignShares { server: 0.0, load };
+            disturbance(&CLOSED, &outcome, foreign, is_cpu_only).unwrap()
+        };
+        assert_eq!(judge(0.0, true), None);
+        assert!(judge(0.0, false).is_some());
+        assert_eq!(judge(0.1, true).unwrap(), "other processes used 10 % of the load's cores");
+    }
+
+    #[test]
+    fn a_long_pause_of_the_host_disturbs_the_cpu_time() {
+        let mut outcome = Outcome::without_fault();
+        outcome.record = Record::watched(outcome.record.measured, Nanos::SECOND);
+        let length = Nanos(30 * Nanos::MILLISECOND.0);
+        let window = Window { from: Nanos(0), to: length };
+        for expected in [None, Some("the host paused for 60.00ms")] {
+            outcome.record.record_pause(Pause { window, length, source: PauseSource::LoadThread });
+            assert_eq!(long_pauses(&outcome).as_deref(), expected);
+        }
+    }
+}
