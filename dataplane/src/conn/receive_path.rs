@@ -1,6 +1,6 @@
 //! Chooses the [`ReceiveMode`] of a connection as bulk data begins and ends.
 
-use crate::driver::{ConnKey, Driver, RECEIVE_BUFFER_BYTES, ReceiveMode};
+use crate::driver::{ConnKey, Driver, RECEIVE_BUFFER_BYTES, ReceiveMode, RecvBuffer, Remainder};
 
 /// Number of buffers that a connection may receive one per event loop iteration without a long body
 /// starting, before it returns to the default receive mode. Together they must exceed the part of
@@ -46,10 +46,29 @@ impl ReceivePath {
         }
     }
 
+    /// Prepares for a message whose body is likely to be spliced: only its first bytes are received.
+    pub(crate) fn expect_long_body(&mut self, driver: &mut impl Driver, key: ConnKey) {
+        self.set(driver, key, ReceiveMode::Head);
+    }
+
+    /// Ends the short receives of [`Self::expect_long_body`] if `buffer` was filled. This also
+    /// applies once the connection has become a tunnel.
+    #[inline]
+    pub(crate) fn check_head(
+        &mut self,
+        driver: &mut impl Driver,
+        key: ConnKey,
+        buffer: RecvBuffer,
+    ) {
+        if self.mode == ReceiveMode::Head && buffer.remainder != Remainder::Empty {
+            self.set(driver, key, ReceiveMode::Buffers);
+        }
+    }
+
     /// Records a received buffer of a message-based protocol, to choose the receive mode.
     #[inline]
     pub(crate) fn note_buffer(&mut self, driver: &mut impl Driver, key: ConnKey) {
-        if self.mode == ReceiveMode::Stepwise {
+        if matches!(self.mode, ReceiveMode::Stepwise | ReceiveMode::Head) {
             self.streak += 1;
             if self.streak > MAX_STEPWISE_BUFFERS {
                 self.set(driver, key, ReceiveMode::Buffers);

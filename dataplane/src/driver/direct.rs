@@ -15,7 +15,10 @@ use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
 
 use super::payload::MAX_PIECES;
 use super::pipes::PipePool;
-use super::{Payload, RetainedBuffer, SEND_CHUNK_BYTES};
+use super::{Payload, RECEIVE_BUFFER_BYTES, RetainedBuffer, SEND_CHUNK_BYTES};
+
+/// Maximum bytes of a receive in [`ReceiveMode::Head`]: enough for most response heads.
+const HEAD_RECEIVE_BYTES: usize = 2 << 10;
 
 /// How the bytes of a connection reach its protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,9 +29,44 @@ pub enum ReceiveMode {
     /// Only one buffer is delivered per event loop iteration, so that a long body stays in the
     /// kernel, available for splicing, while its header is parsed.
     Stepwise,
+    /// Like `Stepwise`, with short buffers, so that little of a body is copied with its head.
+    Head,
     /// Bytes stay in the kernel, and the driver only reports that the socket is readable
     /// ([`super::RecvBuffer::is_notification`]).
     Notify,
+}
+
+impl ReceiveMode {
+    /// Maximum bytes of one receive into an ordinary buffer.
+    #[inline]
+    pub(super) fn max_receive_bytes(self) -> usize {
+        if self == Self::Head { HEAD_RECEIVE_BYTES } else { RECEIVE_BUFFER_BYTES }
+    }
+}
+
+/// Where the bytes are that had arrived behind those of a received buffer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Remainder {
+    /// They may be in the socket, or in later buffers of this event loop iteration.
+    #[default]
+    Unknown,
+    /// There were none: the receive has emptied the socket.
+    Empty,
+    /// If there are any, they are still in the socket.
+    InSocket,
+}
+
+impl Remainder {
+    /// The remainder after receiving `len` of at most `max` bytes. `is_last` says that the connection
+    /// receives no more in this event loop iteration.
+    #[inline]
+    pub(super) fn after(len: usize, max: usize, is_last: bool) -> Self {
+        match (len < max, is_last) {
+            (true, _) => Self::Empty,
+            (false, true) => Self::InSocket,
+            (false, false) => Self::Unknown,
+        }
+    }
 }
 
 /// A driver's byte counts, by I/O path.
@@ -123,6 +161,19 @@ impl DirectIo {
         Ok(bytes)
     }
 
+    /// Implements [`super::Driver::try_send`].
+    pub(super) fn try_send(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        slices: &[IoSlice<'_>],
+        has_more: bool,
+    ) -> Result<usize, Errno> {
+        let flags = if has_more { SendFlags::MORE } else { SendFlags::empty() };
+        let sent = unless_blocked(send_slices(socket, slices, flags))?;
+        self.counts.sent_copied += sent as u64;
+        Ok(sent)
+    }
+
     /// Sends a payload up to the end of the last part that is held in a pipe. Returns `false` if
     /// the socket fills up first.
     pub(super) fn send_piped(
@@ -162,8 +213,16 @@ pub(super) fn send_memory(
         pieces[count] = IoSlice::new(piece);
         count += 1;
     });
+    send_slices(socket, &pieces[..count], flags)
+}
+
+fn send_slices(
+    socket: BorrowedFd<'_>,
+    slices: &[IoSlice<'_>],
+    flags: SendFlags,
+) -> Result<usize, Errno> {
     let flags = flags | SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
-    sendmsg(socket, &pieces[..count], &mut SendAncillaryBuffer::default(), flags)
+    sendmsg(socket, slices, &mut SendAncillaryBuffer::default(), flags)
 }
 
 /// Maps `EAGAIN` and `EINTR` to an empty transfer.

@@ -5,7 +5,7 @@
 
 #![forbid(unsafe_code)]
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -13,11 +13,10 @@ use std::sync::Arc;
 
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::io::Errno;
-use rustix::net::{
-    RecvFlags, SendFlags, Shutdown, SocketFlags, accept_with, recv, send, shutdown, sockopt,
-};
+use rustix::net::{RecvFlags, SendFlags, Shutdown, SocketFlags, recv, send, shutdown, sockopt};
 use shards::time::Nanos;
 
+use super::accept::{ACCEPT_PAUSE, accept_waiting};
 use super::conn_slots::ConnSlots;
 use super::direct::{DirectIo, DirectState, send_memory};
 use super::heap_buffers::HeapBuffers;
@@ -25,17 +24,13 @@ use super::wait_retry::WaitRetry;
 use super::waker::EventFd;
 use super::{
     ConnKey, Driver, DriverKind, Event, ListenerId, PathCounts, Payload, ReceiveMode, RecvBuffer,
-    RetainedBuffer, SEND_CHUNK_BYTES, Socket, Wait, Waker, clock,
+    Remainder, RetainedBuffer, SEND_CHUNK_BYTES, Socket, Wait, Waker, clock,
 };
 use crate::net;
 
 /// Maximum events per event loop iteration. Each event may allocate a receive buffer that is kept
 /// for reuse, so this caps those buffers at 1 MiB per shard. Raising it to 256 saved no CPU.
 const EVENTS_PER_TURN: usize = 64;
-/// Maximum connections accepted per listener in one event loop iteration.
-const ACCEPTS_PER_TURN: usize = 64;
-/// How long accepting pauses after running out of descriptors or memory.
-const ACCEPT_PAUSE: Nanos = Nanos(50_000_000);
 /// Maximum timeout of one wait: a day. From 2^31 ms on, rustix would call `epoll_pwait2`, which
 /// needs Linux 5.11.
 const MAX_WAIT: Nanos = Nanos(86_400_000_000_000);
@@ -170,18 +165,11 @@ impl Epoll {
 
     fn accept(&mut self, index: usize, events: &mut Vec<Event>) {
         let Some(Some(listener)) = self.listeners.get(index) else { return };
-        for _ in 0..ACCEPTS_PER_TURN {
-            match accept_with(&listener.fd, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK) {
-                Ok(fd) => events.push(Event::Accepted(ListenerId(index as u16), fd.into())),
-                Err(Errno::AGAIN) => return,
-                Err(Errno::INTR | Errno::CONNABORTED) => {}
-                Err(errno) => {
-                    events.push(Event::AcceptFailed(errno.into()));
-                    self.accept_paused_until = Some(clock::monotonic().after(ACCEPT_PAUSE));
-                    self.watch_listeners(EventFlags::empty());
-                    return;
-                }
-            }
+        let id = ListenerId(index as u16);
+        if let Err(errno) = accept_waiting(id, listener.fd.as_fd(), SocketFlags::NONBLOCK, events) {
+            events.push(Event::AcceptFailed(errno.into()));
+            self.accept_paused_until = Some(clock::monotonic().after(ACCEPT_PAUSE));
+            self.watch_listeners(EventFlags::empty());
         }
     }
 
@@ -201,14 +189,16 @@ impl Epoll {
         if conn.direct.is_declined {
             return events.push(Event::Received(key, RecvBuffer::NOTIFICATION));
         }
-        match recv(&conn.fd, self.buffers.next(), RecvFlags::DONTWAIT) {
+        let max = conn.direct.mode.max_receive_bytes();
+        match recv(&conn.fd, &mut self.buffers.next()[..max], RecvFlags::DONTWAIT) {
             Ok((0, _)) => {
                 self.pause(key);
                 events.push(Event::PeerClosed(key));
             }
             Ok((n, _)) => {
                 self.direct.counts.received_buffered += n as u64;
-                events.push(Event::Received(key, self.buffers.take(n)));
+                let remainder = Remainder::after(n, max, true);
+                events.push(Event::Received(key, RecvBuffer { remainder, ..self.buffers.take(n) }));
             }
             Err(Errno::AGAIN | Errno::INTR) => {}
             Err(errno) => {
@@ -449,6 +439,17 @@ impl Driver for Epoll {
         }
         conn.sending = Some(payload);
         self.send_more(key)
+    }
+
+    fn try_send(
+        &mut self,
+        key: ConnKey,
+        slices: &[IoSlice<'_>],
+        has_more: bool,
+    ) -> io::Result<usize> {
+        let Some(conn) = self.conns.get(key) else { return Ok(0) };
+        assert!(conn.sending.is_none(), "no payload is in flight");
+        Ok(self.direct.try_send(conn.fd.as_fd(), slices, has_more)?)
     }
 
     fn send_pending(&self, key: ConnKey) -> usize {

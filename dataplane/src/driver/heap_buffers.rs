@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use super::{RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RecvBuffer, RetainedBuffer};
+use super::{RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RecvBuffer, Remainder, RetainedBuffer};
 
 /// Maximum retained buffers that are tracked for reuse.
 const MAX_RETAINED: usize = RECEIVE_BUFFERS as usize;
@@ -46,7 +46,7 @@ impl HeapBuffers {
     pub fn take(&mut self, len: usize) -> RecvBuffer {
         let id = self.in_use as u16;
         self.in_use += 1;
-        RecvBuffer { id, len: len as u32 }
+        RecvBuffer { id, len: len as u32, remainder: Remainder::Unknown }
     }
 
     /// The bytes of a buffer that was taken in this event loop iteration.

@@ -10,6 +10,7 @@
 //!
 //! A received buffer is valid until the next `turn`.
 
+mod accept;
 pub mod clock;
 mod conn_slots;
 mod direct;
@@ -29,7 +30,7 @@ pub mod uring;
 mod wait_retry;
 mod waker;
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -38,6 +39,7 @@ use std::sync::Arc;
 use shards::time::{Nanos, Now};
 
 pub(crate) use conn_slots::make_room;
+pub(crate) use direct::Remainder;
 pub use direct::{PathCounts, ReceiveMode};
 pub use heap_buffers::HeapBuffers;
 pub use payload::Payload;
@@ -57,8 +59,12 @@ pub const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 /// until the next event loop iteration.
 pub const RECEIVE_BUFFERS: u16 = 256;
 
-/// Size of a receive buffer for long bodies. Tuned with bodies of 1 MB over 16 connections.
-pub const BULK_BUFFER_BYTES: usize = 64 << 10;
+/// Bytes of a long body that, with the framing of HTTP/2 and TLS, still fit the largest packet that
+/// the kernel builds, which has a little less than 64 KiB.
+pub const PACKET_BODY_BYTES: usize = 63 << 10;
+/// Size of a receive buffer for long bodies. For responses of 1 MB with TLS, two packets at a time
+/// take a tenth less CPU time than one. Four would save little more, and double the memory.
+pub const BULK_BUFFER_BYTES: usize = 2 * PACKET_BODY_BYTES;
 const BULK_BUFFERS: u16 = 32;
 
 /// Maximum bytes per send call, so that one large reply cannot hold up an event loop iteration.
@@ -97,11 +103,12 @@ impl ListenerId {
 pub struct RecvBuffer {
     id: u16,
     len: u32,
+    pub(crate) remainder: Remainder,
 }
 
 impl RecvBuffer {
     /// An empty buffer, which says that a connection in [`ReceiveMode::Notify`] is readable.
-    const NOTIFICATION: Self = Self { id: 0, len: 0 };
+    const NOTIFICATION: Self = Self { id: 0, len: 0, remainder: Remainder::InSocket };
 
     /// Whether this is only a readiness notification: the bytes are still in the kernel, to be
     /// taken with [`Driver::splice`] or [`Driver::read_into`].
@@ -280,11 +287,10 @@ pub trait Driver {
     /// Resumes receiving on a paused connection.
     fn resume(&mut self, conn: ConnKey);
 
-    /// Switches bulk receiving on or off. In that mode the driver delivers one large buffer and
-    /// pauses until [`Driver::resume`], so forwarded data stays in the CPU cache. Returns whether
-    /// it is supported.
-    fn set_bulk_receive(&mut self, conn: ConnKey, on: bool) -> bool {
-        let _ = (conn, on);
+    /// Switches bulk receiving on, or off with `None`. In that mode the driver delivers one buffer of
+    /// at most `max_bytes`, up to [`BULK_BUFFER_BYTES`], and pauses until [`Driver::resume`], so
+    /// forwarded data stays in the CPU cache. Returns whether it is supported.
+    fn set_bulk_receive(&mut self, _conn: ConnKey, _max_bytes: Option<usize>) -> bool {
         false
     }
 
@@ -302,9 +308,9 @@ pub trait Driver {
     /// still arrive before the first notification.
     fn set_receive_mode(&mut self, _conn: ConnKey, _mode: ReceiveMode) {}
 
-    /// After a readiness notification, moves up to `max` bytes into a pipe, to be sent to `to`. If
-    /// this returns `None`, the bytes arrive in a buffer next, unless the connection is paused
-    /// first.
+    /// Moves up to `max` bytes into a pipe, to be sent to `to`. It may follow a readiness
+    /// notification, or a buffer whose remainder is still in the socket. If it returns `None` after
+    /// a notification, the bytes arrive in a buffer next, unless the connection is paused first.
     fn splice(&mut self, _from: ConnKey, _to: ConnKey, _max: usize) -> Option<RetainedBuffer> {
         None
     }
@@ -348,6 +354,21 @@ pub trait Driver {
     /// Sends a payload. Returns it if the send completed immediately; otherwise `Sent` or
     /// `SendFailed` follows. No other payload may be in flight on this connection.
     fn send(&mut self, conn: ConnKey, payload: Payload) -> Option<Payload>;
+
+    /// Sends as much of `slices` as the socket takes now, possibly nothing, and returns that number
+    /// of bytes. No payload may be in flight. With `has_more`, a last partial segment may wait for
+    /// the next send.
+    ///
+    /// # Errors
+    /// If the connection is broken. No `SendFailed` follows.
+    fn try_send(
+        &mut self,
+        _conn: ConnKey,
+        _slices: &[IoSlice<'_>],
+        _has_more: bool,
+    ) -> io::Result<usize> {
+        Ok(0)
+    }
 
     /// Bytes of the payload in flight that have not been sent yet.
     fn send_pending(&self, conn: ConnKey) -> usize;

@@ -1,5 +1,5 @@
-//! The state of a socket's send queue. Uses `unsafe` because rustix has no wrappers for SIOCOUTQ and
-//! TCP_INFO.
+//! The state of a socket's send queue, and of a listener's backlog. Uses `unsafe` because rustix has
+//! no wrappers for SIOCOUTQ and TCP_INFO.
 
 #![allow(unsafe_code)]
 
@@ -31,7 +31,10 @@ struct TcpInfo {
     retransmits: u8,
     /// Consecutive unanswered keep-alive or zero-window probes.
     probes: u8,
-    _others: [u32; 13],
+    _timers_and_sizes: [u32; 5],
+    /// For a listener, the number of connections that wait to be accepted.
+    unacked: u32,
+    _others: [u32; 7],
     last_ack_recv_ms: u32,
 }
 
@@ -42,6 +45,12 @@ fn tcp_info(fd: BorrowedFd<'_>) -> TcpInfo {
     // which is valid with any content. After an error it is still zero.
     unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, pointer, &raw mut len) };
     info
+}
+
+/// The number of connections that wait at a readable listener. `None` if the kernel reports none, as
+/// for a Unix socket or in a sandbox.
+pub(super) fn accept_backlog(listener: BorrowedFd<'_>) -> Option<usize> {
+    Some(tcp_info(listener).unacked as usize).filter(|waiting| *waiting > 0)
 }
 
 /// Time since the peer's last TCP acknowledgement if it ignores retransmissions or probes, and

@@ -52,6 +52,7 @@ impl HttpProxy {
         (listener, number): (Listener, u16),
     ) -> bool {
         self.stats.accepted.add(1);
+        self.batching.record_connection();
         let address = forwarded_for.or_else(|| socket.peer_address());
         let opened = address.and_then(|address| Some((address, cx.accept(socket, listener).ok()?)));
         let Some((address, key)) = opened else {

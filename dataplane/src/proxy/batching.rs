@@ -15,7 +15,8 @@ const MAX_DELAY: Nanos = Nanos(100_000);
 const RESPONSE_TIME_DIVISOR: u64 = 8;
 /// Cap on each response time sample, so that a few slow requests cannot delay many fast ones.
 const MAX_SAMPLE: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
-/// Minimum number of backend responses expected during a delay. With fewer, it would save nothing.
+/// Minimum number of backend responses and new connections expected during a delay. With fewer, it
+/// would save nothing.
 const MIN_RESPONSES_PER_DELAY: u64 = 2;
 /// Number of events that end the delay early with HTTP/2 backends, whose requests share one send.
 const SHARED_SEND_BATCH: usize = 128;
@@ -45,6 +46,7 @@ struct Period {
     responses: u64,
     http2_responses: u64,
     total_response_ns: u64,
+    connections: u64,
 }
 
 impl Batching {
@@ -54,6 +56,12 @@ impl Batching {
         self.period.responses += 1;
         self.period.http2_responses += u64::from(is_http2);
         self.period.total_response_ns += duration.min(MAX_SAMPLE).0;
+    }
+
+    /// Records a new client connection, whose start and end wake the shard as often as a request does.
+    #[inline]
+    pub(super) fn record_connection(&mut self) {
+        self.period.connections += 1;
     }
 
     /// Ends the measurement period if it is over.
@@ -92,7 +100,10 @@ impl Period {
         };
         let events =
             if are_enough(self.http2_responses) { SHARED_SEND_BATCH } else { WAKE_UP_BATCH };
-        Some(Limits { delay, events: are_enough(self.responses).then_some(events) })
+        Some(Limits {
+            delay,
+            events: are_enough(self.responses + self.connections).then_some(events),
+        })
     }
 }
 
@@ -121,6 +132,13 @@ mod tests {
         assert_eq!(alone(proxy(1_000, 400, false)), Some((50, WAKE_UP_BATCH)));
         assert_eq!(alone(proxy(1_000, 80, true)), None, "8 requests at a time");
         assert_eq!(alone(proxy(100, 50_000, true)), None, "10,000 requests a second");
+    }
+
+    #[test]
+    fn new_connections_count_like_responses() {
+        let mut batching = proxy(100, 50_000, false);
+        (0..100).for_each(|_| batching.record_connection());
+        assert_eq!(after([batching, Batching::default()], Nanos(0)), Some((100, WAKE_UP_BATCH)));
     }
 
     #[test]

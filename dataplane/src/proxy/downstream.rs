@@ -75,9 +75,7 @@ impl ClientWriter<'_> {
                 }
             }
             Downstream::Http2(key, stream) => {
-                if let Some((codec, out)) = self.h2.writer(self.io, key, data.bytes.len()) {
-                    codec.send_data(out, stream, data.bytes, is_last);
-                }
+                self.h2.send_data(self.io, (key, stream), data, is_last)
             }
             _ => {}
         }

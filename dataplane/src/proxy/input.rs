@@ -39,11 +39,11 @@ pub(super) struct BodyData<'a> {
 }
 
 impl Input {
-    /// Wraps a receive buffer of the I/O driver. If it holds a large amount of body data
-    /// (`is_body`), it is retained, so that the data can be forwarded without copying.
+    /// Wraps a receive buffer of the I/O driver. If it is long and `may_retain` is set, it is
+    /// retained, so that the data can be forwarded without copying.
     #[inline]
-    pub(super) fn new(driver: &mut impl Driver, recv_buffer: RecvBuffer, is_body: bool) -> Self {
-        if is_body && recv_buffer.len() >= SPLICE_FROM_BYTES {
+    pub(super) fn new(driver: &mut impl Driver, recv_buffer: RecvBuffer, may_retain: bool) -> Self {
+        if may_retain && recv_buffer.len() >= SPLICE_FROM_BYTES {
             return driver.retain(recv_buffer).map_or(Self::Borrowed(recv_buffer), Self::Retained);
         }
         Self::Borrowed(recv_buffer)

@@ -39,6 +39,17 @@ impl Output {
         self.bytes.len() + self.kept_bytes
     }
 
+    /// Number of queued bytes that are in retained buffers or pipes.
+    #[inline]
+    pub(super) fn referenced(&self) -> usize {
+        self.kept_bytes
+    }
+
+    /// Whether some of the queued bytes are in a pipe.
+    pub(super) fn has_pipe(&self) -> bool {
+        self.kept.iter().any(|(_, kept)| kept.size() > kept.bytes().len())
+    }
+
     /// Returns the output buffer, which is flushed at the end of the event loop iteration.
     #[inline]
     pub(super) fn prepare(&mut self, key: ConnKey, io: &mut Io) -> &mut Vec<u8> {

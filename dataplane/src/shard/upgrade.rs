@@ -37,9 +37,6 @@ const MESH_GRACE: Nanos = millis(50);
 /// Grace period for idle HTTP/1 connections. Closing an idle HTTP/1 connection races with its next
 /// request. Most clients send one within this time, and get `Connection: close`.
 pub(super) const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
-/// Maximum interval at which the new process re-arms its accept operations. The interval doubles up
-/// to this value.
-const MAX_RENEWAL_INTERVAL: Nanos = millis(60_000);
 const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
 
 /// The phase of an upgrade that a shard must follow.
@@ -122,9 +119,6 @@ pub(super) struct Upgrade {
     /// When the current upgrade phase began.
     since: Nanos,
     stage: Stage,
-    /// When the accept operations are next re-armed ([`EventLoop::renew_accepts`]), as an offset
-    /// from the start of the current upgrade phase.
-    next_renewal: Option<Nanos>,
     /// When the node's last Redis client left.
     empty_since: Option<Nanos>,
     import: Option<LoadPort>,
@@ -163,9 +157,7 @@ impl<D: Driver> EventLoop<D> {
     #[inline]
     pub(super) fn follow_upgrade(&mut self) -> io::Result<()> {
         match (self.handle.upgrade.phase(), self.upgrade.phase) {
-            (UpgradePhase::Serve, UpgradePhase::Serve) if self.upgrade.next_renewal.is_none() => {
-                Ok(())
-            }
+            (UpgradePhase::Serve, UpgradePhase::Serve) => Ok(()),
             (phase, _) => self.step_upgrade(phase),
         }
     }
@@ -174,11 +166,7 @@ impl<D: Driver> EventLoop<D> {
     fn step_upgrade(&mut self, phase: UpgradePhase) -> io::Result<()> {
         if std::mem::replace(&mut self.upgrade.phase, phase) != phase {
             self.upgrade.since = self.now.mono;
-            self.upgrade.next_renewal = (phase == UpgradePhase::Serve).then_some(POLL_INTERVAL);
             self.wait = Wait::Poll;
-        } else if phase == UpgradePhase::Serve {
-            self.renew_accepts();
-            return Ok(());
         }
         // In each turn, since a new configuration may have added listeners.
         self.acceptor.set_accepting(&mut self.driver, |service| match phase {
@@ -196,21 +184,6 @@ impl<D: Driver> EventLoop<D> {
             UpgradePhase::DropKeys | UpgradePhase::Retire => self.drop_keys(),
         }
         Ok(())
-    }
-
-    /// Re-arms the accepts. io_uring wakes one accept per connection. If the old process is
-    /// cancelling that one, the connection stays in the backlog until a new accept is submitted.
-    fn renew_accepts(&mut self) {
-        let elapsed = self.now.mono.since(self.upgrade.since);
-        if self.upgrade.next_renewal.is_some_and(|due| elapsed >= due) {
-            self.acceptor.set_accepting(&mut self.driver, |_| false);
-            self.acceptor.set_accepting(&mut self.driver, |_| true);
-            self.upgrade.next_renewal =
-                (elapsed < MAX_RENEWAL_INTERVAL).then(|| Nanos(2 * elapsed.0));
-            self.wait = Wait::Poll;
-        } else if let Some(due) = self.upgrade.next_renewal {
-            self.wait = self.wait.at_most(due.since(elapsed).0);
-        }
     }
 
     fn import_keys(&mut self) {

@@ -69,8 +69,8 @@ fn tcp_routes_splice(driver: &str) {
 fn tunnels_splice(driver: &str) {
     let upstream = Upstream::start();
     let (node, bytes) = (proxy(driver, &[upstream.addr]), content("tunnel", BYTES));
-    until_spliced(&node, BYTES, || {
-        let (mut stream, mut head) = (connect(node.http[0]), Vec::new());
+    let tunnel = |mut stream: TcpStream| {
+        let mut head = Vec::new();
         let request =
             "GET /upgrade HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n";
         stream.write_all(request.as_bytes()).expect("socket I/O");
@@ -81,6 +81,15 @@ fn tunnels_splice(driver: &str) {
         }
         assert!(head.starts_with(b"HTTP/1.1 101 "));
         echo(&stream, &bytes);
+    };
+    until_spliced(&node, BYTES, || tunnel(connect(node.http[0])));
+    // After a long response, the backend connection has short receives. One direction alone, with
+    // that response, has too few bytes.
+    eventually("both directions are spliced after a long response", LIMIT, || {
+        let (before, stream) = (bytes_by(&node, "sent", "splice"), connect(node.http[0]));
+        HttpClient::over(stream.try_clone().expect("socket I/O")).get("/bytes/100000");
+        tunnel(stream);
+        bytes_by(&node, "sent", "splice") - before > BYTES as u64 + 100_000
     });
 }
 

@@ -84,6 +84,39 @@ fn surplus_bytes_never_become_a_response(driver: &str) {
     }
 }
 
+/// After a spliced response, the proxy receives only the first 2 KiB of the next one.
+fn responses_after_a_spliced_one_are_delimited(driver: &str) {
+    const LONG: usize = 100_000;
+    let server = backend(|conn, size| {
+        let surplus = if size % 2 == 1 { response(6, b"forged") } else { Vec::new() };
+        conn.get_mut().write_all(&[response(size, &content("body", size)), surplus].concat())
+    });
+    let (node, filling) = (proxy(driver, &[server.at]), 2_048 - response(0, b"").len());
+    assert_eq!(filling % 2, 1, "surplus bytes follow the response that fills the receive");
+    let mut client = HttpClient::connect(node.http[0]);
+    for size in [LONG, 4, filling - 1, filling, filling + 1, 20_000] {
+        for size in [LONG, LONG, size, 4] {
+            let body = client.get(&format!("/{size}")).body;
+            assert_eq!(difference(&content("body", size), &body), None, "{size}");
+        }
+    }
+}
+
+/// A client that asks to close may send nothing more, but if it does, it still gets its response.
+fn input_after_a_last_request_does_not_cut_its_response(driver: &str) {
+    let server =
+        backend(|conn, size| conn.get_mut().write_all(&response(size, &content("body", size))));
+    let node = proxy(driver, &[server.at]);
+    for size in SIZES {
+        let request = format!("GET /{size} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
+        let (mut client, mut body) = (send(&node, &request), Vec::new());
+        assert_eq!(read_head(&mut client), "HTTP/1.1 200 OK");
+        client.get_mut().write_all(b"\r\n").expect("send");
+        client.take(size as u64).read_to_end(&mut body).expect("the body");
+        assert_eq!(difference(&content("body", size), &body), None, "{size}");
+    }
+}
+
 /// Returns the fields of the `/proc/net/tcp` row for the socket with the ports `local` and
 /// `remote`.
 fn socket_row(local: u16, remote: u16) -> Option<Vec<String>> {
@@ -201,6 +234,8 @@ fn quiet_connections_have_keep_alive(driver: &str) {
 
 on_each_driver!(
     surplus_bytes_never_become_a_response,
+    responses_after_a_spliced_one_are_delimited,
+    input_after_a_last_request_does_not_cut_its_response,
     a_short_body_ends_the_connection,
     a_stalled_body_times_out,
     an_aborted_upload_ends_the_backend_connection,

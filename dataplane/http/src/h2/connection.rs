@@ -113,6 +113,8 @@ pub struct Connection<T> {
     pub(super) recent_resets: RecentResets,
     /// Total number of bytes in the send queues of all streams.
     pub(super) queued: usize,
+    /// Bytes of output that the caller keeps outside its buffer.
+    pub(super) referenced: usize,
     /// The stream whose queued data [`Connection::pump`] sent last, for round-robin scheduling.
     pub(super) last_pumped: StreamId,
     /// Whether any stream may be discarding the rest of a request whose response is complete.
@@ -155,6 +157,7 @@ impl<T: Copy> Connection<T> {
             last_stream: StreamId::CONNECTION,
             recent_resets: RecentResets::default(),
             queued: 0,
+            referenced: 0,
             last_pumped: StreamId::CONNECTION,
             is_discarding: false,
         }

@@ -4,7 +4,7 @@
 //! [`Connection::pump`] serves the queues round-robin. A stream without a window blocks no other.
 
 use super::connection::TableSize;
-use super::frame::{self, MAX_PAYLOAD, flag};
+use super::frame::{self, FrameHeader, MAX_PAYLOAD, flag};
 use super::stream::{RecvState, SendState, Stream};
 use super::{Connection, ErrorCode, StreamId, from_text, hpack};
 use crate::write::Scheme;
@@ -70,6 +70,30 @@ impl<T: Copy> Connection<T> {
         if end {
             send.state = SendState::Ending;
         }
+    }
+
+    /// Writes the header of a DATA frame for up to `len` bytes, and returns the length of its payload,
+    /// which the caller must send next. Returns `None` if the data has to wait, and must therefore be
+    /// given to [`Self::send_data`].
+    pub fn send_data_header(
+        &mut self,
+        out: &mut Vec<u8>,
+        id: StreamId,
+        len: usize,
+    ) -> Option<usize> {
+        let index = self.sendable(id).filter(|it| self.streams[*it].send.queue.is_empty())?;
+        let len = Some(self.reserve(out, index, len)).filter(|len| *len > 0)?;
+        out.extend_from_slice(
+            &FrameHeader { len, kind: frame::DATA, flags: 0, stream: id }.encode(),
+        );
+        Some(len)
+    }
+
+    /// Records how many payload bytes of [`Self::send_data_header`] still wait with the output buffer.
+    /// They count towards its limit.
+    #[inline]
+    pub fn set_referenced(&mut self, bytes: usize) {
+        self.referenced = bytes;
     }
 
     /// Ends the message, with the header lines in `trailers` if there are any.
@@ -169,8 +193,11 @@ impl<T: Copy> Connection<T> {
     fn reserve(&mut self, out: &[u8], index: usize, wanted: usize) -> usize {
         let send = &mut self.streams[index].send;
         let window = send.window.min(self.windows.send).max(0) as usize;
-        let len =
-            if out.len() < MAX_OUTPUT_BYTES { wanted.min(window).min(MAX_PAYLOAD) } else { 0 };
+        let len = if out.len() + self.referenced < MAX_OUTPUT_BYTES {
+            wanted.min(window).min(MAX_PAYLOAD)
+        } else {
+            0
+        };
         if len > 0 {
             send.window -= len as i64;
             self.windows.send -= len as i64;
@@ -214,5 +241,45 @@ impl<T: Copy> Connection<T> {
         } else if stream.context.is_none() {
             self.abandon_input(out, index);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Role;
+    use super::super::stream::DEFAULT_WINDOW;
+    use super::*;
+
+    /// A client connection with one stream whose request body is still to be sent.
+    fn uploading() -> (Connection<()>, StreamId) {
+        let mut connection = Connection::new(Role::Client, 16 << 10, &mut Vec::new());
+        let head = b"PUT / HTTP/1.1\r\nHost: a\r\n\r\n";
+        let id = connection.send_request(&mut Vec::new(), (), head, Scheme::Http, false);
+        (connection, id)
+    }
+
+    #[test]
+    fn data_headers_stay_within_the_frame_size_and_the_window() {
+        let ((mut connection, id), mut out) = (uploading(), Vec::new());
+        let frames: Vec<_> =
+            std::iter::from_fn(|| connection.send_data_header(&mut out, id, 1 << 20)).collect();
+        let rest = DEFAULT_WINDOW as usize - 3 * MAX_PAYLOAD;
+        assert_eq!(frames, [MAX_PAYLOAD, MAX_PAYLOAD, MAX_PAYLOAD, rest]);
+        let header = |len| FrameHeader { len, kind: frame::DATA, flags: 0, stream: id }.encode();
+        assert_eq!(out, frames.into_iter().flat_map(header).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn referenced_bytes_fill_the_output_and_never_overtake_a_queue() {
+        let ((mut connection, id), mut out) = (uploading(), Vec::new());
+        connection.set_referenced(MAX_OUTPUT_BYTES);
+        assert_eq!(connection.send_data_header(&mut out, id, 100), None);
+        connection.send_data(&mut out, id, b"queued", false);
+        assert_eq!((out.len(), connection.backlog(id)), (0, 6));
+        connection.set_referenced(0);
+        assert_eq!(connection.send_data_header(&mut out, id, 100), None);
+        connection.pump(&mut out, |()| {});
+        assert!(out.ends_with(b"queued"));
+        assert_eq!(connection.send_data_header(&mut out, id, 100), Some(100));
     }
 }

@@ -6,7 +6,7 @@
 #![forbid(unsafe_code)]
 
 use std::cell::RefCell;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -21,7 +21,7 @@ use super::net::{Conn, Net, Receive};
 use super::socket::SimSocket;
 use crate::driver::{
     ConnKey, Driver, DriverKind, Event, ListenerId, Payload, RECEIVE_BUFFER_BYTES, ReceiveMode,
-    RecvBuffer, RetainedBuffer, SEND_CHUNK_BYTES, Socket, Wait, Waker,
+    RecvBuffer, Remainder, RetainedBuffer, SEND_CHUNK_BYTES, Socket, Wait, Waker,
 };
 
 /// One shard's driver on a simulated [`Net`].
@@ -61,6 +61,7 @@ impl SimDriver {
             }
         }
         let is_stepwise = conn.direct.mode != ReceiveMode::Buffers;
+        let max = conn.direct.mode.max_receive_bytes();
         if !net.links[number].up.arrived.is_empty() {
             conn.direct.is_declined = conn.direct.notifies() && !stopping;
             if conn.direct.is_declined {
@@ -89,7 +90,7 @@ impl SimDriver {
                 net.counts.starved += 1;
                 return; // it is still there in the next turn
             }
-            let mut n = there.min(RECEIVE_BUFFER_BYTES);
+            let mut n = there.min(max);
             if net.rng.chance(rules.cut_reads) {
                 n = net.rng.between(1, n);
             }
@@ -101,13 +102,17 @@ impl SimDriver {
             let buffer = &mut self.buffers[self.buffers_in_use];
             buffer.clear();
             move_front(&mut link.up.arrived, n, buffer);
-            events.push(Event::Received(
-                key,
-                RecvBuffer { id: self.buffers_in_use as u16, len: n as u32 },
-            ));
-            self.buffers_in_use += 1;
             // The ring may bring several in one turn, epoll brings one.
-            if rules.sends_at_once || stopping || is_stepwise || net.rng.chance(50) {
+            let is_last = rules.sends_at_once || stopping || is_stepwise;
+            let remainder = if n < there.min(max) {
+                Remainder::Unknown
+            } else {
+                Remainder::after(n, max, is_last)
+            };
+            let id = self.buffers_in_use as u16;
+            events.push(Event::Received(key, RecvBuffer { id, len: n as u32, remainder }));
+            self.buffers_in_use += 1;
+            if is_last || net.rng.chance(50) {
                 return;
             }
         }
@@ -279,6 +284,24 @@ impl Driver for SimDriver {
         }
         conn.sending = Some(payload);
         if at_once { Self::send_more(&mut net, self.me, key) } else { None }
+    }
+
+    fn try_send(&mut self, key: ConnKey, slices: &[IoSlice<'_>], _: bool) -> io::Result<usize> {
+        let net = &mut *self.net.borrow_mut();
+        let Some(conn) = net.hosts[self.me].conns.get(key) else { return Ok(0) };
+        assert!(conn.sending.is_none(), "no payload is in flight");
+        let link = &mut net.links[conn.link];
+        if link.cut || link.down.end != CloseState::Open {
+            return Err(Errno::PIPE.into());
+        }
+        let len: usize = slices.iter().map(|slice| slice.len()).sum();
+        let mut n = len.min(link.down.room(net.rates.window));
+        if n > 0 && net.rng.chance(net.rates.cut_sends) {
+            n = net.rng.between(1, n);
+        }
+        net.counts.short_sends += u64::from(n < len);
+        link.down.wire.extend(slices.iter().flat_map(|slice| slice.iter()).take(n));
+        Ok(n)
     }
 
     fn send_pending(&self, key: ConnKey) -> usize {

@@ -16,6 +16,7 @@ mod failure;
 mod moved;
 mod records;
 mod session;
+mod sink;
 #[cfg(test)]
 mod tests;
 
@@ -169,9 +170,11 @@ impl<D: Driver> Tls<D> {
             let Some(key) = self.handshaking.pop_front() else { break };
             self.open_records(key, None, events);
         }
-        for key in std::mem::take(&mut self.unsent) {
-            self.continue_send(key, events);
+        let count = self.unsent.len();
+        for index in 0..count {
+            self.continue_send(self.unsent[index], events);
         }
+        self.unsent.drain(..count);
         self.end_late_handshakes(events);
         Ok(())
     }
@@ -355,8 +358,8 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.resume(conn);
     }
 
-    fn set_bulk_receive(&mut self, conn: ConnKey, on: bool) -> bool {
-        !self.sessions.has(conn) && self.inner.set_bulk_receive(conn, on)
+    fn set_bulk_receive(&mut self, conn: ConnKey, max_bytes: Option<usize>) -> bool {
+        !self.sessions.has(conn) && self.inner.set_bulk_receive(conn, max_bytes)
     }
 
     fn is_plain_socket(&self, conn: ConnKey) -> bool {

@@ -3,7 +3,8 @@
 #![forbid(unsafe_code)]
 
 use super::failure::{self, HandshakeFailure};
-use super::session::{Output, Session};
+use super::session::{Output, SEAL_BYTES, Session};
+use super::sink::RecordSink;
 use super::{DECRYPTED, Tls};
 use crate::driver::heap_buffers::HeapBuffers;
 use crate::driver::{ConnKey, Driver, Event, Payload, RecvBuffer};
@@ -15,8 +16,7 @@ const SEALS_PER_CALL: usize = 4;
 /// bit is not set, which means that the buffer belongs to the wrapped driver.
 #[inline]
 pub(super) fn decrypted(buffer: RecvBuffer) -> Option<RecvBuffer> {
-    let RecvBuffer { id, len } = buffer;
-    (id & DECRYPTED != 0).then_some(RecvBuffer { id: id & !DECRYPTED, len })
+    (buffer.id & DECRYPTED != 0).then_some(RecvBuffer { id: buffer.id & !DECRYPTED, ..buffer })
 }
 
 /// Collects decrypted bytes into receive buffers and events for the protocol.
@@ -33,8 +33,8 @@ struct Texts<'a> {
 impl Texts<'_> {
     fn flush(&mut self) {
         if self.filled > 0 {
-            let RecvBuffer { id, len } = self.buffers.take(std::mem::take(&mut self.filled));
-            let buffer = RecvBuffer { id: id | DECRYPTED, len };
+            let mut buffer = self.buffers.take(std::mem::take(&mut self.filled));
+            buffer.id |= DECRYPTED;
             self.events.push(Event::Received(self.key, buffer));
         }
     }
@@ -167,10 +167,25 @@ impl<D: Driver> Tls<D> {
             return None;
         }
         for _ in 0..SEALS_PER_CALL {
-            let mut records = self.pool.take();
-            session.seal(&mut records);
+            let has_more = !session.is_handshaking() && session.unsealed() > SEAL_BYTES;
+            let mut sink = RecordSink::new(&mut self.inner, key, self.pool.take(), has_more);
+            session.seal(&mut sink);
+            let RecordSink { unsent: records, sent, .. } = sink;
+            let sent = match sent {
+                Ok(sent) => sent,
+                Err(error) => {
+                    self.pool.put(records);
+                    return self.report_send_failure(key, error);
+                }
+            };
             if records.is_empty() {
                 self.pool.put(records);
+                match (sent > 0, has_more) {
+                    // One long step for each connection and event loop iteration.
+                    (true, true) => break,
+                    (true, false) => continue,
+                    (false, _) => {}
+                }
                 if session.take_end() {
                     self.inner.shutdown_write(key);
                 }
@@ -187,6 +202,16 @@ impl<D: Driver> Tls<D> {
             }
         }
         self.unsent.push(key);
+        None
+    }
+
+    /// Handles the error of a synchronous send like that of any other send, in the next event loop
+    /// iteration.
+    #[cold]
+    fn report_send_failure(&mut self, key: ConnKey, error: std::io::Error) -> Option<Payload> {
+        let mut pending = std::mem::take(&mut self.pending);
+        self.event(key, Event::SendFailed(key, error), &mut pending);
+        self.pending = pending;
         None
     }
 

@@ -20,8 +20,8 @@ use crate::driver::payload::MAX_PIECES;
 use crate::driver::{ConnKey, Payload};
 use crate::tls::{ACME_PROTOCOL, ServerConfigs};
 
-/// Number of plaintext bytes encrypted in one step: four full TLS records, which take about 40 us.
-pub(super) const SEAL_BYTES: usize = 64 << 10;
+/// Number of plaintext bytes encrypted in one step: eight full TLS records, which take about 40 us.
+pub(super) const SEAL_BYTES: usize = 128 << 10;
 
 /// The rustls connection and send state of one TLS connection.
 pub(super) struct Session {
@@ -327,11 +327,22 @@ impl Session {
         !self.is_broken && !self.has_send_failed
     }
 
-    /// Fills the empty buffer `records` with the next encrypted records: any pending TLS protocol
-    /// messages, and the next part of the payload.
-    pub(super) fn seal(&mut self, records: &mut Vec<u8>) {
+    /// Writes the next encrypted records: any pending TLS protocol messages, and the next part of the
+    /// payload. Writing to `records` must not fail.
+    pub(super) fn seal(&mut self, records: &mut dyn Write) {
+        let Some(mut tunnel) = self.tunnel.take() else { return self.encrypt(records) };
+        // rustls takes all bytes, and holds them until the tunnel's handshake is complete.
+        self.encrypt(&mut tunnel.tls.writer());
+        if self.closing == Closing::Notified {
+            tunnel.finish();
+        }
+        tunnel.seal(records);
+        self.tunnel = Some(tunnel);
+    }
+
+    fn encrypt(&mut self, records: &mut dyn Write) {
         if !self.is_open {
-            records.append(&mut self.preface);
+            let _ = records.write_all(&std::mem::take(&mut self.preface));
         }
         if let Some(payload) = self.payload.as_mut().filter(|payload| payload.left() > 0) {
             if self.is_open {
@@ -347,16 +358,7 @@ impl Session {
             self.tls.send_close_notify();
             self.closing = Closing::Notified;
         }
-        while self.tls.wants_write() && self.tls.write_tls(records).is_ok() {}
-        if let Some(tunnel) = &mut self.tunnel {
-            // rustls takes all bytes, and holds them until the tunnel's handshake is complete.
-            let _ = tunnel.tls.writer().write_all(records);
-            records.clear();
-            if self.closing == Closing::Notified {
-                tunnel.finish();
-            }
-            tunnel.seal(records);
-        }
+        while self.tls.wants_write() && self.tls.write_tls(records).is_ok_and(|len| len > 0) {}
     }
 
     /// Takes the payload if it is completely encrypted. Called once all records have been sent.

@@ -346,6 +346,11 @@ fn a_send_that_fails_in_a_handshake_is_a_reset() {
 /// delivered.
 #[test]
 fn a_response_is_delivered_after_a_failed_send() {
+    // Long records are sent synchronously.
+    [100, 100_000].into_iter().for_each(respond_and_fail_a_send);
+}
+
+fn respond_and_fail_a_send(len: usize) {
     let (server, config) = configs();
     let net = Net::new(1, KIND, 1);
     let mut driver = Tls::new(SimDriver::new(net.clone(), 0), Arc::default());
@@ -374,7 +379,7 @@ fn a_response_is_delivered_after_a_failed_send() {
     }
     net.borrow_mut().deliver(link, Direction::Up, usize::MAX);
     net.borrow_mut().reset(link, false);
-    assert!(driver.send(key, Payload::new(vec![0; 100], Vec::new())).is_none());
+    assert!(driver.send(key, Payload::new(vec![0; len], Vec::new())).is_none());
     let (mut seen, mut response) = (Vec::new(), Vec::new());
     for _ in 0..3 {
         driver.turn(Wait::Poll, &mut events).unwrap();

@@ -1,4 +1,4 @@
-//! Arms the long-lived io_uring requests: accepts, receives, reset polls and the waker.
+//! Arms the long-lived io_uring requests: receives, reset polls and the waker.
 
 #![forbid(unsafe_code)]
 
@@ -8,8 +8,11 @@ use io_uring::{opcode, squeue, types};
 
 use super::completion::Op;
 use super::table::{Conn, Receive, ReceiveOp};
-use super::{ACCEPTS_PER_TURN, BULK_GROUP, GROUP, Listener, Uring};
+use super::{BULK_GROUP, GROUP, Uring};
 use crate::driver::{ConnKey, RECEIVE_BUFFERS, ReceiveMode};
+
+/// `IORING_RECVSEND_POLL_FIRST`: wait for data before the first attempt to receive.
+const POLL_FIRST: u16 = 1;
 
 impl Uring {
     /// Polls a connection for a reset. The poll stays armed when receiving resumes.
@@ -43,33 +46,6 @@ impl Uring {
         }
     }
 
-    /// Submits single-shot accepts for a listener until `ACCEPTS_PER_TURN` are pending. A multishot
-    /// accept would take the whole backlog in one event loop iteration, at 5 us each, and stall
-    /// this shard's clients.
-    fn arm_accept(&mut self, index: usize) {
-        let Some(Some(listener)) = self.listeners.get_mut(index) else { return };
-        let fd = types::Fd(listener.fd.as_raw_fd());
-        let missing = ACCEPTS_PER_TURN - std::mem::replace(&mut listener.armed, ACCEPTS_PER_TURN);
-        for _ in 0..missing {
-            let nobody = std::ptr::null_mut();
-            let entry = opcode::Accept::new(fd, nobody, nobody.cast()).flags(libc::SOCK_CLOEXEC);
-            self.push(entry.build(), Op::Accept, ConnKey { index: index as u32, generation: 0 });
-        }
-    }
-
-    /// Cancels a listener's pending io_uring accept requests, or removes the listener if it has
-    /// none.
-    pub(super) fn disarm_accept(&mut self, index: usize) {
-        match &self.listeners[index] {
-            Some(listener) if listener.armed > 0 => {
-                let key = ConnKey { index: index as u32, generation: 0 };
-                let all = types::CancelBuilder::user_data(Op::Accept.token(key)).all();
-                self.push(opcode::AsyncCancel2::new(all).build(), Op::Cancel, key);
-            }
-            _ => self.listeners[index] = None,
-        }
-    }
-
     pub(super) fn arm_receive(&mut self, key: ConnKey) {
         if let Some(conn) = self.conn(key)
             && conn.wanted
@@ -79,19 +55,23 @@ impl Uring {
         {
             conn.receive = Receive::Armed;
             let fd = types::Fd(conn.fd.as_raw_fd());
-            let single = |group| {
-                let entry = opcode::Recv::new(fd, std::ptr::null_mut(), 0).buf_group(group);
-                (ReceiveOp::Single, entry.build().flags(squeue::Flags::BUFFER_SELECT))
+            let flags = if conn.direct.mode == ReceiveMode::Head { POLL_FIRST } else { 0 };
+            let single = |group, max: usize| {
+                let entry = opcode::Recv::new(fd, std::ptr::null_mut(), max as u32);
+                let entry = entry.buf_group(group).ioprio(flags);
+                (ReceiveOp::Single(max as u32), entry.build().flags(squeue::Flags::BUFFER_SELECT))
             };
-            let (op, entry) = match conn.direct.mode {
+            let (op, entry) = match (conn.direct.mode, conn.max_bulk_bytes) {
                 _ if conn.direct.notifies() => {
                     (ReceiveOp::Poll, opcode::PollAdd::new(fd, libc::POLLIN as u32).build())
                 }
-                ReceiveMode::Buffers | ReceiveMode::Notify if conn.pieces => single(BULK_GROUP),
-                ReceiveMode::Buffers => {
+                (ReceiveMode::Buffers | ReceiveMode::Notify, Some(max)) => {
+                    single(BULK_GROUP, max as usize)
+                }
+                (ReceiveMode::Buffers, None) => {
                     (ReceiveOp::Multishot, opcode::RecvMulti::new(fd, GROUP).build())
                 }
-                ReceiveMode::Stepwise | ReceiveMode::Notify => single(GROUP),
+                (mode, _) => single(GROUP, mode.max_receive_bytes()),
             };
             (conn.receive_op, conn.direct.is_declined) = (op, false);
             self.in_flight += 1;
@@ -122,15 +102,6 @@ impl Uring {
             let fd = types::Fd(self.waker.fd().as_raw_fd());
             let entry = opcode::PollAdd::new(fd, libc::POLLIN as u32).multi(true).build();
             self.push(entry, Op::Wake, ConnKey { index: 0, generation: 0 });
-        }
-    }
-
-    pub(super) fn arm_listeners(&mut self) {
-        for index in 0..self.listeners.len() {
-            let fits = |it: &Listener| !it.closing && !it.is_paused && it.armed < ACCEPTS_PER_TURN;
-            if self.listeners[index].as_ref().is_some_and(fits) {
-                self.arm_accept(index);
-            }
         }
     }
 }

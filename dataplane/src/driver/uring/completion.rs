@@ -1,21 +1,21 @@
 //! Dispatches io_uring completions. A request's user data encodes its operation and connection.
-#![allow(unsafe_code)]
 
-use std::os::fd::{FromRawFd, OwnedFd};
+#![forbid(unsafe_code)]
 
 use io_uring::cqueue;
 use rustix::io::Errno;
 
+use super::Uring;
 use super::table::{Receive, ReceiveOp};
-use super::{ACCEPT_PAUSE, Uring};
 use crate::driver::conn_slots::GENERATIONS;
-use crate::driver::{ConnKey, Event, ListenerId, RecvBuffer, clock};
+use crate::driver::{ConnKey, Event, RECEIVE_BUFFER_BYTES, RecvBuffer, Remainder};
 
 /// The kind of an io_uring request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Op {
-    Accept,
+    /// A poll for connections that wait at a listener.
+    PollListener,
     Receive,
     Send,
     Cancel,
@@ -41,7 +41,7 @@ impl Op {
 
     pub(super) fn of(token: u64) -> (Self, ConnKey) {
         let op = match token >> 56 {
-            0 => Self::Accept,
+            0 => Self::PollListener,
             1 => Self::Receive,
             2 => Self::Send,
             3 => Self::Cancel,
@@ -66,7 +66,9 @@ impl Uring {
     pub(super) fn complete(&mut self, cqe: &cqueue::Entry, events: &mut Vec<Event>) {
         let (op, key) = Op::of(cqe.user_data());
         match op {
-            Op::Accept => self.accepted(key.index as usize, cqe, events),
+            Op::PollListener => {
+                self.listener_polled(key.index as usize, error_of(cqe.result()), events)
+            }
             Op::Receive => self.received(key, cqe, events),
             Op::Send => {
                 self.direct.counts.sent_copied += cqe.result().max(0) as u64;
@@ -85,35 +87,6 @@ impl Uring {
             Op::Connect => self.connected(key, cqe.result(), events),
             Op::Watch => self.watched(key, cqe, events),
         }
-    }
-
-    fn accepted(&mut self, index: usize, cqe: &cqueue::Entry, events: &mut Vec<Event>) {
-        match error_of(cqe.result()) {
-            None => {
-                // SAFETY: the kernel has just made this descriptor and it has no other owner.
-                let fd = unsafe { OwnedFd::from_raw_fd(cqe.result()) };
-                events.push(Event::Accepted(ListenerId(index as u16), fd.into()));
-            }
-            Some(Errno::CANCELED) => {}
-            Some(_) if self.is_closing(index) => {}
-            Some(errno) => {
-                // Report only the first failure of a pause.
-                let until = clock::monotonic().after(ACCEPT_PAUSE);
-                if self.accept_paused_until.replace(until).is_none() {
-                    events.push(Event::AcceptFailed(errno.into()));
-                }
-            }
-        }
-        if let Some(listener) = &mut self.listeners[index] {
-            listener.armed -= 1;
-            if listener.closing && listener.armed == 0 {
-                self.listeners[index] = None;
-            }
-        }
-    }
-
-    fn is_closing(&self, listener: usize) -> bool {
-        self.listeners[listener].as_ref().is_none_or(|it| it.closing)
     }
 
     /// Handles the completion of the poll request that detects a connection reset.
@@ -158,9 +131,14 @@ impl Uring {
         match (error_of(cqe.result()), buffer) {
             _ if closing => {}
             (None, Some(id)) if cqe.result() > 0 => {
-                events.push(Event::Received(key, RecvBuffer { id, len: cqe.result() as u32 }));
+                let len = cqe.result() as u32;
+                let remainder = match conn.receive_op {
+                    ReceiveOp::Single(max) => Remainder::after(len as usize, max as usize, true),
+                    _ => Remainder::after(len as usize, RECEIVE_BUFFER_BYTES, false),
+                };
+                events.push(Event::Received(key, RecvBuffer { id, len, remainder }));
                 if !more {
-                    conn.wanted &= !conn.pieces;
+                    conn.wanted &= conn.max_bulk_bytes.is_none();
                     self.to_rearm.push(key);
                 }
                 self.direct.counts.received_buffered += cqe.result() as u64;
@@ -190,14 +168,14 @@ impl Uring {
 mod tests {
     use std::io::Write;
     use std::net::{TcpListener, TcpStream};
-    use std::os::fd::AsFd;
+    use std::os::fd::{AsFd, OwnedFd};
     use std::time::Duration;
 
     use rustix::net::sockopt::set_socket_linger;
 
     use super::*;
     use crate::driver::test_support::has_uring;
-    use crate::driver::{BULK_BUFFERS, Driver, Wait};
+    use crate::driver::{BULK_BUFFER_BYTES, BULK_BUFFERS, Driver, Wait};
 
     fn turn(driver: &mut Uring) -> Vec<Event> {
         let mut events = Vec::new();
@@ -215,7 +193,7 @@ mod tests {
             let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let fd: OwnedFd = listener.accept().unwrap().0.into();
             let key = driver.open(fd.into()).unwrap();
-            driver.set_bulk_receive(key, true);
+            driver.set_bulk_receive(key, Some(BULK_BUFFER_BYTES));
             turn(driver);
             (key, peer)
         };

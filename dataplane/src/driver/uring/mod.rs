@@ -19,21 +19,23 @@ mod buffers;
 mod completion;
 mod connect;
 mod direct;
+mod listeners;
 mod msg_ring;
 mod ring;
 mod send;
 mod table;
 mod zero_copy;
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 
 use io_uring::{cqueue, opcode, squeue};
-use rustix::net::{SendFlags, Shutdown, shutdown};
+use rustix::net::{Shutdown, shutdown};
 
+use super::accept::ACCEPT_PAUSE;
 use super::conn_slots::ConnSlots;
 use super::direct::DirectIo;
 use super::waker::EventFd;
@@ -47,9 +49,9 @@ pub use buffers::BufferPages;
 use buffers::BufferRing;
 pub(super) use buffers::RingShare;
 use completion::Op;
+use listeners::Listener;
 use msg_ring::MsgRing;
 use ring::Ring;
-use send::QueuedSends;
 use shards::time::Nanos;
 use table::{Conn, Receive};
 use zero_copy::ZeroCopySend;
@@ -62,19 +64,6 @@ const BULK_GROUP: u16 = 1;
 /// io_uring, whose completions would cost an extra iteration. A single proxy client then takes two
 /// iterations per exchange instead of four, and 6 % less CPU.
 const FEW_SENDS: usize = 1;
-/// Maximum connections accepted per listener in one event loop iteration.
-const ACCEPTS_PER_TURN: usize = 64;
-/// How long accepting pauses after running out of descriptors or memory.
-const ACCEPT_PAUSE: Nanos = Nanos(50_000_000);
-
-struct Listener {
-    fd: Arc<OwnedFd>,
-    /// Number of accepts submitted to the kernel.
-    armed: usize,
-    /// Whether the listener is removed once its accepts have completed.
-    closing: bool,
-    is_paused: bool,
-}
 
 /// The driver based on io_uring.
 pub struct Uring {
@@ -105,7 +94,8 @@ pub struct Uring {
     /// Whether this event loop iteration has so few sends that they are made as plain system calls
     /// instead of through io_uring.
     sends_now: bool,
-    queued_sends: QueuedSends,
+    /// Number of sends that have been queued since the last wait for completions.
+    queued_sends: usize,
     waker: EventFd,
     wake_armed: bool,
     msg_ring: MsgRing,
@@ -141,7 +131,7 @@ impl Uring {
             RECEIVE_BUFFERS,
             BULK_BUFFERS,
             BULK_BUFFER_BYTES,
-            pages,
+            BufferPages::OnDemand,
         )?;
         Ok(Self {
             ring,
@@ -161,7 +151,7 @@ impl Uring {
             completions: Vec::new(),
             pending: Vec::new(),
             sends_now: false,
-            queued_sends: QueuedSends::default(),
+            queued_sends: 0,
             waker: EventFd::new()?,
             wake_armed: false,
             msg_ring: MsgRing::default(),
@@ -194,8 +184,8 @@ impl Driver for Uring {
     }
 
     fn listen(&mut self, fd: Arc<OwnedFd>) -> io::Result<ListenerId> {
-        let listener = Listener { fd, armed: 0, closing: false, is_paused: false };
-        Ok(ListenerId::place(&mut self.listeners, listener))
+        rustix::io::ioctl_fionbio(&fd, true)?;
+        Ok(ListenerId::place(&mut self.listeners, Listener::new(fd)))
     }
 
     fn stop_listening(&mut self) {
@@ -205,9 +195,9 @@ impl Driver for Uring {
     fn close_listener(&mut self, listener: ListenerId) {
         let index = usize::from(listener.0);
         if let Some(Some(listener)) = self.listeners.get_mut(index) {
-            listener.closing = true;
+            listener.is_closing = true;
             let _ = shutdown(&listener.fd, Shutdown::Both); // it listens: this cannot fail
-            self.disarm_accept(index);
+            self.disarm_listener(index);
         }
     }
 
@@ -215,8 +205,8 @@ impl Driver for Uring {
         let index = usize::from(listener.0);
         let Some(Some(listener)) = self.listeners.get_mut(index) else { return };
         let was_paused = std::mem::replace(&mut listener.is_paused, !accepts);
-        if !accepts && !was_paused && listener.armed > 0 {
-            self.disarm_accept(index);
+        if !accepts && !was_paused {
+            self.disarm_listener(index);
         }
     }
 
@@ -262,16 +252,15 @@ impl Driver for Uring {
         }
     }
 
-    fn set_bulk_receive(&mut self, key: ConnKey, on: bool) -> bool {
+    fn set_bulk_receive(&mut self, key: ConnKey, max_bytes: Option<usize>) -> bool {
         let Some(conn) = self.conn(key) else { return true };
-        if conn.pieces != on {
-            conn.pieces = on;
-            if conn.receive == Receive::Armed {
-                // The receive is re-armed in the new mode once the cancellation completes.
-                conn.receive = Receive::Cancelling;
-                let entry = opcode::AsyncCancel::new(Op::Receive.token(key)).build();
-                self.push(entry, Op::Cancel, key);
-            }
+        let max_bytes = max_bytes.map(|max| max.min(BULK_BUFFER_BYTES) as u32);
+        let was_on = std::mem::replace(&mut conn.max_bulk_bytes, max_bytes).is_some();
+        if was_on != max_bytes.is_some() && conn.receive == Receive::Armed {
+            // The receive is re-armed in the new mode once the cancellation completes.
+            conn.receive = Receive::Cancelling;
+            let entry = opcode::AsyncCancel::new(Op::Receive.token(key)).build();
+            self.push(entry, Op::Cancel, key);
         }
         true
     }
@@ -327,16 +316,13 @@ impl Driver for Uring {
 
     fn hint_last_send(&mut self, key: ConnKey) {
         if let Some(conn) = self.conn(key) {
-            conn.send_flags |= SendFlags::MORE;
+            conn.is_ending = true;
         }
     }
 
     fn gather_events(&mut self, gather: Gather) {
-        if !self.queued_sends.awaits_shutdown {
-            // The queued sends complete at once, and are no new work.
-            let events = gather.events + self.queued_sends.count;
-            self.ring.gather = Some(Gather { events, ..gather });
-        }
+        // The queued sends complete at once, and are no new work.
+        self.ring.gather = Some(Gather { events: gather.events + self.queued_sends, ..gather });
     }
 
     fn send(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {
@@ -346,7 +332,7 @@ impl Driver for Uring {
             return Some(payload);
         }
         let mut payload = payload;
-        if self.sends_now || payload.next_pipe().is_some() {
+        if conn.is_ending || self.sends_now || payload.next_pipe().is_some() {
             if !self.send_now(key, &mut payload) {
                 return None;
             }
@@ -358,6 +344,17 @@ impl Driver for Uring {
         conn.sending = Some(payload);
         self.continue_send(key);
         None
+    }
+
+    fn try_send(
+        &mut self,
+        key: ConnKey,
+        slices: &[IoSlice<'_>],
+        has_more: bool,
+    ) -> io::Result<usize> {
+        let Some(conn) = self.conns.get(key).filter(|conn| !conn.closing) else { return Ok(0) };
+        assert!(conn.sending.is_none(), "no payload is in flight");
+        Ok(self.direct.try_send(conn.fd.as_fd(), slices, has_more)?)
     }
 
     fn send_pending(&self, key: ConnKey) -> usize {
@@ -396,8 +393,9 @@ impl Driver for Uring {
         }
         if conn.connecting_to.is_some() {
             self.cancel_connect(key);
-        } else if conn.receive != Receive::Quiet || conn.sending.is_some() {
-            // Ends both requests; an error means that the peer has ended them already.
+        } else if conn.receive != Receive::Quiet || conn.sending.is_some() || conn.is_ending {
+            // Ends both requests, and releases the last segment, which a close with unread input would
+            // discard. An error means that the peer has ended the connection already.
             let _ = shutdown(&conn.fd, Shutdown::Both);
         }
         self.unwatch(key);
@@ -432,7 +430,7 @@ impl Driver for Uring {
         }
         let mut completions = std::mem::take(&mut self.completions);
         self.ring.turn(wait, &mut completions)?;
-        self.queued_sends = QueuedSends::default();
+        self.queued_sends = 0;
         for cqe in completions.drain(..) {
             self.complete(&cqe, events);
         }

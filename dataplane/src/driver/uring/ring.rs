@@ -41,7 +41,6 @@ impl Ring {
         let mut probe = Probe::new();
         ring.submitter().register_probe(&mut probe)?;
         let needed = [
-            opcode::AcceptMulti::CODE,
             opcode::RecvMulti::CODE,
             opcode::Connect::CODE,
             opcode::Send::CODE,

@@ -12,19 +12,11 @@ use rustix::net::{SendFlags, send};
 use super::Uring;
 use super::completion::{Op, error_of};
 use super::zero_copy::{REPORT_USAGE, ZeroCopyState};
+use crate::driver::direct::send_memory;
 use crate::driver::{ConnKey, Event, Payload, SEND_CHUNK_BYTES};
 
 /// Maximum size of a payload that is sent with a plain system call instead of through io_uring.
 const SMALL_BYTES: usize = 16 << 10;
-
-/// The sends that have been queued since the last wait for completions.
-#[derive(Default)]
-pub(super) struct QueuedSends {
-    pub(super) count: usize,
-    /// Whether a send has `MSG_MORE`, so that its last segment leaves only with the shutdown that
-    /// follows its completion.
-    pub(super) awaits_shutdown: bool,
-}
 
 /// The header of a vectored send; boxed, since the kernel reads it by address.
 pub(super) struct Message {
@@ -62,10 +54,15 @@ impl Uring {
     /// and reports `SendFailed` on an error.
     pub(super) fn send_now(&mut self, key: ConnKey, payload: &mut Payload) -> bool {
         let Some(conn) = self.conns.get(key) else { return true };
+        // The last segment waits for the shutdown, and carries its FIN.
+        let flags = if conn.is_ending { SendFlags::MORE } else { SendFlags::empty() };
         let sent = match payload.plain() {
-            Some(bytes) if bytes.len() > SMALL_BYTES => return true,
-            Some(bytes) => send(&conn.fd, bytes, conn.send_flags | SendFlags::DONTWAIT),
-            None => self.direct.send_piped(conn.fd.as_fd(), payload).map(|_| 0),
+            None if payload.next_pipe().is_some() => {
+                self.direct.send_piped(conn.fd.as_fd(), payload).map(|_| 0)
+            }
+            _ if payload.left() > SMALL_BYTES => return true,
+            Some(bytes) => send(&conn.fd, bytes, flags | SendFlags::NOSIGNAL | SendFlags::DONTWAIT),
+            None => send_memory(conn.fd.as_fd(), payload, SMALL_BYTES, flags),
         };
         match sent {
             Ok(n) => {
@@ -90,10 +87,8 @@ impl Uring {
             return if has_pipe { self.await_room(key) } else { self.send_vectored(key) };
         };
         let (fd, len) = (types::Fd(conn.fd.as_raw_fd()), bytes.len().min(SEND_CHUNK_BYTES) as u32);
-        let flags = conn.send_flags;
-        let entry = opcode::Send::new(fd, bytes.as_ptr(), len).flags(flags.bits() as i32).build();
-        self.queued_sends.count += 1;
-        self.queued_sends.awaits_shutdown |= flags.contains(SendFlags::MORE);
+        let entry = opcode::Send::new(fd, bytes.as_ptr(), len).flags(libc::MSG_NOSIGNAL).build();
+        self.queued_sends += 1;
         self.in_flight += 1;
         self.push(entry, Op::Send, key);
     }
@@ -106,7 +101,7 @@ impl Uring {
         message.fill(payload);
         let (fd, header) = (types::Fd(conn.fd.as_raw_fd()), &raw const message.header);
         let flags = libc::MSG_NOSIGNAL as u32;
-        self.queued_sends.count += 1;
+        self.queued_sends += 1;
         self.in_flight += 1;
         match zero_copy {
             Some(entry) => {
@@ -143,12 +138,10 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
     use std::time::{Duration, Instant};
 
-    use shards::time::Nanos;
-
     use super::super::FEW_SENDS;
     use super::*;
     use crate::driver::test_support::has_uring;
-    use crate::driver::{Driver, Gather, Wait};
+    use crate::driver::{Driver, Wait};
 
     fn pair(driver: &mut Uring) -> (ConnKey, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -192,17 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn a_last_send_arrives_with_the_eof_and_is_not_batched() {
+    fn a_last_send_arrives_with_the_eof_and_bypasses_the_ring() {
         if !has_uring() {
             return;
         }
         let mut driver = Uring::new().unwrap();
         let (key, mut peer) = pair(&mut driver);
         driver.hint_last_send(key);
-        assert!(driver.send(key, payload(10)).is_none());
-        driver.gather_events(Gather { delay: Nanos::SECOND, events: 16 });
-        assert_eq!(driver.ring.gather, None);
-        assert!(await_event(&mut driver, |e| matches!(e, Event::Sent(..))));
+        assert!(driver.send(key, payload(10)).is_some());
         driver.shutdown_write(key);
         assert_eq!(peer.read_to_end(&mut Vec::new()).unwrap(), 10);
     }

@@ -5,7 +5,7 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::io::Errno;
-use rustix::net::{SendFlags, sockopt};
+use rustix::net::sockopt;
 
 use super::send::Message;
 use super::{Uring, connect};
@@ -25,7 +25,8 @@ pub(super) enum Receive {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReceiveOp {
     Multishot,
-    Single,
+    /// One receive of at most this many bytes.
+    Single(u32),
     Poll,
 }
 
@@ -34,13 +35,14 @@ pub(super) struct Conn {
     pub(super) receive: Receive,
     pub(super) receive_op: ReceiveOp,
     pub(super) direct: DirectState,
-    /// Whether the connection receives in bulk mode, one large buffer at a time.
-    pub(super) pieces: bool,
+    /// The limit of each receive while the connection is in bulk mode, one large buffer at a time.
+    pub(super) max_bulk_bytes: Option<u32>,
     /// Whether the caller wants the connection to receive. The actual state of the receive request
     /// may differ while it is being armed or cancelled.
     pub(super) wanted: bool,
     pub(super) sending: Option<Payload>,
-    pub(super) send_flags: SendFlags,
+    /// Whether a shutdown follows as soon as the remaining output has been sent.
+    pub(super) is_ending: bool,
     pub(super) message: Option<Box<Message>>,
     /// The destination, while the connect is in progress.
     pub(super) connecting_to: Option<Box<connect::Address>>,
@@ -89,10 +91,10 @@ impl Uring {
             receive: Receive::Quiet,
             receive_op: ReceiveOp::Multishot,
             direct: DirectState::default(),
-            pieces: false,
+            max_bulk_bytes: None,
             wanted: true,
             sending: None,
-            send_flags: SendFlags::NOSIGNAL,
+            is_ending: false,
             message: None,
             connecting_to,
             watched: false,

@@ -8,7 +8,7 @@
 use shards::time::Nanos;
 
 use crate::conn::{Deadline, Keyed, ReceivePath};
-use crate::driver::{ConnKey, Driver, Event, Payload};
+use crate::driver::{ConnKey, Driver, Event, Payload, Remainder};
 use crate::http::{self, Body, HeadScan};
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::target::Target;
@@ -62,6 +62,10 @@ pub(super) struct ResponseState {
     pub(super) is_unrequested: bool,
     /// Bytes of the response that have arrived, including its head.
     pub(super) received_bytes: usize,
+    /// What the latest receive or splice has left in the socket.
+    pub(super) remainder: Remainder,
+    /// Whether a part of the body was long enough to be spliced.
+    pub(super) is_long: bool,
     /// Received bytes that could not be parsed yet.
     pub(super) input: Vec<u8>,
     pub(super) scan: HeadScan,

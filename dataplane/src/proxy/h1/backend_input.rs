@@ -3,11 +3,14 @@
 use shards::time::Nanos;
 
 use super::backend::State;
-use crate::driver::{ConnKey, Driver, RECEIVE_BUFFER_BYTES, RecvBuffer};
+use crate::driver::{
+    BULK_BUFFER_BYTES, ConnKey, Driver, PACKET_BODY_BYTES, RECEIVE_BUFFER_BYTES, RecvBuffer,
+    Remainder,
+};
 use crate::http::{Body, BodyEvent, KnownHeader, Sender};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::ExchangeId;
+use crate::proxy::exchange::{Downstream, ExchangeId};
 use crate::proxy::input::{BodyData, Input};
 use crate::proxy::response::Rejection;
 use crate::shard::Context;
@@ -15,9 +18,9 @@ use crate::shard::Context;
 /// Minimum length of a response body that is received from the backend in a few large reads, one
 /// buffer at a time.
 const BULK_FROM_BYTES: u64 = 128 << 10;
-/// Minimum response length at which the backend's socket is checked for unexpected extra bytes
-/// before the connection is reused. Such a response may end exactly at the end of a read or splice,
-/// which would hide extra bytes. The value is half a receive buffer, to allow for TLS overhead.
+/// Minimum response length at which the backend's socket is checked for unexpected extra bytes, if
+/// the driver does not know whether there are any. Such a response may end exactly at the end of a
+/// read, which would hide extra bytes. The value is half a receive buffer, to allow for TLS overhead.
 const SURPLUS_CHECK_FROM_BYTES: usize = RECEIVE_BUFFER_BYTES / 2;
 
 /// The result of parsing the available bytes of a response.
@@ -37,6 +40,7 @@ impl HttpProxy {
     ) {
         let Some(backend) = self.h1.backends.get(key) else { return };
         self.stats.upstream_bytes.add(recv_buffer.len() as u64);
+        backend.path.check_head(cx.driver, key, recv_buffer);
         let response = &mut backend.response;
         match backend.state {
             State::Busy(id) if response.is_unrequested => {
@@ -45,9 +49,10 @@ impl HttpProxy {
             }
             State::Busy(id) | State::Connecting(id) => {
                 response.received_bytes += recv_buffer.len();
+                response.remainder = recv_buffer.remainder;
                 backend.path.note_buffer(cx.driver, key);
                 let input = if response.input.is_empty() {
-                    Input::new(cx.driver, recv_buffer, response.body.is_some())
+                    Input::new(cx.driver, recv_buffer, true)
                 } else {
                     response.input.extend_from_slice(cx.driver.bytes(recv_buffer));
                     Input::Copied(std::mem::take(&mut response.input), 0)
@@ -97,7 +102,10 @@ impl HttpProxy {
                         self.arm_exchange(id);
                     }
                     self.choose_response_path(cx, key, id);
-                    self.throttle_backend(cx, key, id);
+                    self.splice_with_head(cx, key, id);
+                    if self.h1.backends.peek(key).is_some_and(|it| it.state == State::Busy(id)) {
+                        self.throttle_backend(cx, key, id);
+                    }
                 }
                 Progress::Switched => {
                     self.tunnel_to_client(id, rest);
@@ -200,18 +208,24 @@ impl HttpProxy {
     ) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         let Some(backend) = self.h1.backends.get(key) else { return };
+        if backend.response.is_long {
+            backend.path.expect_long_body(cx.driver, key);
+        }
         backend.path.set_direct(cx.driver, key, false);
         if backend.is_bulk {
             // After a long response, the next one is likely to be long, too.
             (backend.is_paused, backend.is_bulk) =
                 (true, exchange.response.body_bytes >= BULK_FROM_BYTES);
             if !backend.is_bulk {
-                cx.driver.set_bulk_receive(key, false);
+                cx.driver.set_bulk_receive(key, None);
             }
         }
-        let has_surplus = has_surplus
-            || backend.response.received_bytes >= SURPLUS_CHECK_FROM_BYTES
-                && cx.driver.recv_pending(key) > 0;
+        let may_hide_surplus = match backend.response.remainder {
+            Remainder::Empty => false,
+            Remainder::InSocket => true,
+            Remainder::Unknown => backend.response.received_bytes >= SURPLUS_CHECK_FROM_BYTES,
+        };
+        let has_surplus = has_surplus || may_hide_surplus && cx.driver.recv_pending(key) > 0;
         if has_surplus {
             self.stats.unsolicited.add(1);
         }
@@ -225,6 +239,22 @@ impl HttpProxy {
         self.response_sent(id);
     }
 
+    /// The size of the receives of a long body. The largest pay only for data that goes straight to a
+    /// client, and cannot be spliced to it.
+    fn max_bulk_bytes(&self, driver: &impl Driver, id: ExchangeId) -> usize {
+        let exchange = self.exchanges.peek(id).filter(|it| it.stream().is_none());
+        let is_large = exchange.is_some_and(|exchange| match exchange.downstream {
+            Downstream::Http1(client) => !driver.is_plain_socket(client),
+            Downstream::Http2(client, _) => !self.h2.has_many_streams(client),
+            _ => false,
+        });
+        if is_large && self.credit() >= BULK_BUFFER_BYTES {
+            BULK_BUFFER_BYTES
+        } else {
+            PACKET_BODY_BYTES
+        }
+    }
+
     /// Pauses a backend that sends faster than its client reads.
     fn throttle_backend<D: Driver>(
         &mut self,
@@ -232,15 +262,22 @@ impl HttpProxy {
         key: ConnKey,
         id: ExchangeId,
     ) {
+        if let Some(Downstream::Http2(client, _)) = self.exchanges.peek(id).map(|it| it.downstream)
+        {
+            self.h2.send_early(cx.driver, &mut self.io, client, self.now.mono);
+        }
         let backlog = self.response_backlog(id);
         // A body filter consumes a few KiB per iteration, and each resumed multishot receive could
         // queue megabytes for it before a pause takes effect.
         let outruns_filter =
             backlog.is_full && self.exchanges.peek(id).is_some_and(|it| it.stream().is_some());
+        let max_bytes = Some(self.max_bulk_bytes(cx.driver, id));
         let Some(backend) = self.h1.backends.get(key) else { return };
         let is_long =
             matches!(backend.response.body, Some(Body::Length(left)) if left >= BULK_FROM_BYTES);
-        if backend.is_bulk || (is_long || outruns_filter) && cx.driver.set_bulk_receive(key, true) {
+        if (backend.is_bulk || is_long || outruns_filter)
+            && cx.driver.set_bulk_receive(key, max_bytes)
+        {
             // The driver pauses after each piece. The next one is received when this one has left.
             (backend.is_bulk, backend.is_paused) = (true, backlog.bytes > 0);
             if !backend.is_paused {

@@ -1,12 +1,12 @@
 //! Splices long bodies and the bulk data of tunnels between two HTTP/1 connections without TLS.
 //!
-//! Data is only read from the sender when the receiver has no output left. Otherwise the sender is
-//! paused, so each direction holds at most one pipe.
+//! Data is only read from the sender when the receiver has no output left, apart from the head that
+//! has just arrived. Otherwise the sender is paused, so each direction holds at most one pipe.
 
-use super::backend::State;
+use super::backend::{BackendConn, State};
 use super::client::Stage;
 use crate::conn::ReceivePath;
-use crate::driver::{ConnKey, Driver};
+use crate::driver::{ConnKey, Driver, Remainder};
 use crate::http::{Body, Framing};
 use crate::proxy::HttpProxy;
 use crate::proxy::exchange::{Downstream, ExchangeId, Upstream};
@@ -62,7 +62,31 @@ impl HttpProxy {
             })
             && cx.driver.has_free_pipe();
         if let Some(backend) = self.h1.backends.get(key) {
+            backend.response.is_long |= is_direct;
             backend.path.set_direct(cx.driver, key, is_direct);
+        }
+    }
+
+    /// Splices the start of a long body right after the buffer that has announced it, so that both
+    /// leave in the same packet.
+    pub(super) fn splice_with_head<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        id: ExchangeId,
+    ) {
+        let is_next = |it: &BackendConn| {
+            it.path.is_direct()
+                && it.response.remainder == Remainder::InSocket
+                && it.response.input.is_empty()
+        };
+        if self.h1.backends.peek(key).is_some_and(is_next)
+            && let Some((client_key, _)) = self.splice_ends(cx.driver, id)
+            && let Some(client) = self.h1.clients.peek(client_key)
+            && client.out.send.in_flight() == 0
+            && !client.out.has_pipe()
+        {
+            self.splice_response(cx, id, (key, client_key));
         }
     }
 
@@ -101,6 +125,21 @@ impl HttpProxy {
             exchange.deadlines.paused_since.get_or_insert(self.now.mono);
             return cx.driver.pause(key);
         }
+        self.splice_response(cx, id, (key, client_key));
+    }
+
+    /// Moves the next bytes of a response or a tunnel from the backend `key` to the client's output.
+    fn splice_response<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        (key, client_key): (ConnKey, ConnKey),
+    ) {
+        let (Some(exchange), Some(client), Some(backend)) =
+            (self.exchanges.get(id), self.h1.clients.get(client_key), self.h1.backends.get(key))
+        else {
+            return;
+        };
         let (max, body) = match (backend.state, &mut backend.response.body) {
             (State::Tunnel(_), _) => (usize::MAX, None),
             (_, Some(body)) => (body.opaque_bytes() as usize, Some(body)),
@@ -112,6 +151,7 @@ impl HttpProxy {
         client.out.push_retained(&mut self.io.buffers, piece, is_chunked);
         self.stats.upstream_bytes.add(len as u64);
         backend.response.received_bytes += len;
+        backend.response.remainder = Remainder::InSocket;
         exchange.response.body_bytes += len as u64;
         exchange.deadlines.last_progress = self.now.mono;
         let Some(body) = body else {

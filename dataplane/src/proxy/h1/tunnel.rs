@@ -73,7 +73,7 @@ impl HttpProxy {
         tunnel.client.close.was_tunnel = true;
         tunnel.restart_timer();
         if std::mem::take(&mut tunnel.backend.is_bulk) {
-            cx.driver.set_bulk_receive(backend, false);
+            cx.driver.set_bulk_receive(backend, None);
             tunnel.backend.is_paused = false;
             cx.driver.resume(backend);
         }

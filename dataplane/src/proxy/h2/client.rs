@@ -5,7 +5,7 @@ use std::rc::Rc;
 use shards::time::Nanos;
 
 use super::{Codec, Conn, Side};
-use crate::driver::{ConnKey, Driver};
+use crate::driver::{ConnKey, Driver, PACKET_BODY_BYTES};
 use crate::http::h2::{ErrorCode, Event, Role, StreamId};
 use crate::http::{self, HeadScan, ParseError, RequestHead, Version};
 use crate::proxy::HttpProxy;
@@ -19,10 +19,6 @@ use crate::shard::Context;
 
 /// How long a client may take to acknowledge the PING of a graceful shutdown.
 const SHUTDOWN_PING_TIMEOUT: Nanos = Nanos::SECOND;
-
-/// Number of open streams of an HTTP/2 client above which the HTTP/1 backends that serve it are
-/// read one buffer at a time, to bound memory.
-const MAX_READ_AHEAD_STREAMS: usize = 24;
 
 impl HttpProxy {
     /// Serves a connection as HTTP/2. `input` is all that the client has sent so far.
@@ -221,14 +217,10 @@ impl HttpProxy {
         backend_key: ConnKey,
     ) {
         if let Some(Downstream::Http2(key, _)) = self.exchanges.peek(id).map(|it| it.downstream)
-            && self
-                .h2
-                .table
-                .peek(key)
-                .is_some_and(|it| it.codec.open_streams() > MAX_READ_AHEAD_STREAMS)
+            && self.h2.has_many_streams(key)
             && let Some(backend) = self.h1.backends.get(backend_key)
         {
-            backend.is_bulk = cx.driver.set_bulk_receive(backend_key, true);
+            backend.is_bulk = cx.driver.set_bulk_receive(backend_key, Some(PACKET_BODY_BYTES));
         }
     }
 

@@ -140,6 +140,7 @@ impl HttpProxy {
             return;
         };
         let mut drained = std::mem::take(&mut self.h2.drained);
+        conn.codec.set_referenced(conn.out.referenced());
         let out = &mut conn.out.bytes;
         self.io.buffers.fill(out);
         let room = conn.codec.queued().min(LARGE_BUFFER_BYTES.saturating_sub(out.len()));

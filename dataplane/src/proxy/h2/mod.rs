@@ -14,11 +14,12 @@ use shards::time::Nanos;
 
 use super::buffers::LARGE_BUFFER_BYTES;
 use super::exchange::ExchangeId;
+use super::input::{BodyData, SPLICE_FROM_BYTES};
 use super::output::Output;
 use super::peer::Peer;
 use super::state::Io;
 use crate::conn::{Deadline, Keyed, Table};
-use crate::driver::ConnKey;
+use crate::driver::{ConnKey, Driver};
 use crate::http::h2::{self, StreamId};
 
 const LOG_TARGET: &str = "dataplane::proxy::http2";
@@ -28,6 +29,11 @@ pub(super) const MAX_STREAM_BACKLOG: usize = 32 << 10;
 /// Bytes reserved in the output buffer for HTTP/2 frame headers, in addition to the payload of one
 /// write.
 const FRAMING_BYTES: usize = 128;
+/// Bytes of output that are sent without waiting for the end of the event loop iteration.
+const EARLY_SEND_BYTES: usize = 48 << 10;
+/// Number of open streams of an HTTP/2 client above which the HTTP/1 backends that serve it are
+/// read one buffer at a time, to bound memory.
+const MAX_READ_AHEAD_STREAMS: usize = 24;
 
 type Codec = h2::Connection<ExchangeId>;
 
@@ -99,6 +105,7 @@ impl Conn {
     /// event loop iteration.
     #[inline]
     fn writer(&mut self, io: &mut Io, len: usize) -> (&mut Codec, &mut Vec<u8>) {
+        self.codec.set_referenced(self.out.referenced());
         let out = self.out.prepare(self.key, io);
         io.buffers.make_room(out, len + FRAMING_BYTES, LARGE_BUFFER_BYTES);
         (&mut self.codec, out)
@@ -120,6 +127,62 @@ impl Connections {
         len: usize,
     ) -> Option<(&mut Codec, &mut Vec<u8>)> {
         Some(self.table.get(key)?.writer(io, len))
+    }
+
+    /// Whether a client has so many streams that their backends may read only a little ahead.
+    #[inline]
+    pub(super) fn has_many_streams(&self, key: ConnKey) -> bool {
+        self.table.peek(key).is_some_and(|conn| conn.codec.open_streams() > MAX_READ_AHEAD_STREAMS)
+    }
+
+    /// Sends body data on a stream. Long frames refer to the data's receive buffer if it is retained.
+    #[inline]
+    pub(super) fn send_data(
+        &mut self,
+        io: &mut Io,
+        (key, stream): (ConnKey, StreamId),
+        data: BodyData<'_>,
+        is_last: bool,
+    ) {
+        let Some(conn) = self.table.get(key) else { return };
+        let (mut at, len) = (0, data.bytes.len());
+        // The codec writes the frame that ends the stream.
+        let min_referenced = if is_last { h2::frame::MAX_PAYLOAD + 1 } else { SPLICE_FROM_BYTES };
+        while let Some((buffer, start)) = data.retained
+            && len - at >= min_referenced
+        {
+            let (codec, out) = conn.writer(io, 0);
+            let Some(frame) = codec.send_data_header(out, stream, len - at) else { break };
+            conn.out.push_retained(
+                &mut io.buffers,
+                buffer.slice(start + at..start + at + frame),
+                false,
+            );
+            at += frame;
+        }
+        let (codec, out) = conn.writer(io, len - at);
+        codec.send_data(out, stream, &data.bytes[at..], is_last);
+    }
+
+    /// Sends a client's output now if it is long. It is then encrypted while it is in the CPU cache,
+    /// and the data of the next streams finds room instead of waiting in their queues. Streams that
+    /// are waiting already must get that room first, which only the flush at the end ensures.
+    pub(super) fn send_early(
+        &mut self,
+        driver: &mut impl Driver,
+        io: &mut Io,
+        key: ConnKey,
+        now: Nanos,
+    ) {
+        if let Some(conn) = self.table.get(key)
+            && conn.out.encoded() >= EARLY_SEND_BYTES
+            && conn.codec.queued() == 0
+            && let Some(payload) = conn.out.flush(driver, key, now)
+        {
+            io.buffers.put_payload(payload);
+            conn.out.send.settle(now);
+            conn.out.send.enlist(key, &mut io.dirty);
+        }
     }
 
     /// Bytes queued on a stream that wait for flow-control window.
