@@ -393,9 +393,8 @@ impl Driver for Uring {
         }
         if conn.connecting_to.is_some() {
             self.cancel_connect(key);
-        } else if conn.receive != Receive::Quiet || conn.sending.is_some() || conn.is_ending {
-            // Ends both requests, and releases the last segment, which a close with unread input would
-            // discard. An error means that the peer has ended the connection already.
+        } else if conn.receive != Receive::Quiet || conn.sending.is_some() {
+            // Ends both requests; an error means that the peer has ended them already.
             let _ = shutdown(&conn.fd, Shutdown::Both);
         }
         self.unwatch(key);
