@@ -44,6 +44,14 @@ impl<T: Copy> Connection<T> {
         }
     }
 
+    /// Sends one more frame when a discarded upload ends. If curl 7.88 ends its upload after a
+    /// response without a body, it notices that the stream is closed only once something arrives.
+    #[cold]
+    pub(super) fn acknowledge_discarded(&mut self, out: &mut Vec<u8>) {
+        frame::write_window_update(out, StreamId::CONNECTION, 1);
+        self.windows.received -= 1;
+    }
+
     /// Whether any stream may be discarding the rest of an upload, in which case
     /// [`Self::expire_discarded`] must be called regularly.
     pub fn is_discarding(&self) -> bool {

@@ -221,6 +221,9 @@ impl<T: Copy> Connection<T> {
             RecvState::Body => {
                 recv.window -= header.len as u32;
                 recv.remaining = recv.remaining.map(|left| left - len as u64);
+                if end && recv.is_discarded {
+                    self.acknowledge_discarded(io.out);
+                }
                 return Ok(None);
             }
         };

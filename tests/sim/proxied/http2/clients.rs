@@ -81,6 +81,7 @@ fn an_upload_of_known_length_is_discarded_before_it_is_reset() {
         assert_eq!(client.receive(&mut scene), [format!("HEADERS {stream} :status=204 END")]);
     }
     client.send(&mut scene, &[data(1, b"", true)]);
+    assert!(client.receives_any(&mut scene), "curl 7.88 waits for a frame after its last one");
     scene.pass(8);
     assert_eq!(client.receive(&mut scene), ["RST 3 0"]);
 }

@@ -74,6 +74,11 @@ impl RawPeer {
         let (bytes, state) = scene.read(self.link);
         describe(&bytes).into_iter().chain((state != Read::Open).then(|| "EOF".into())).collect()
     }
+
+    /// Takes all frames that have arrived, and returns whether there were any.
+    pub(super) fn receives_any(&self, scene: &mut Scene) -> bool {
+        !scene.read(self.link).0.is_empty()
+    }
 }
 
 /// Describes frames, as in `HEADERS 1 :status=200 END`. Leaves out SETTINGS, WINDOW_UPDATE, and
