@@ -747,7 +747,8 @@ fn set_appendonly(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection
         }
         Some(_) if is_yes(value)? => {
             return Err(
-                "this node has no journal: run SHUTDOWN SAVE, and start it with appendonly yes",
+                "this node has no journal: run SHUTDOWN SAVE, move any appendonlydir away, and start \
+                 it with appendonly yes",
             );
         }
         _ => held(value, appendonly(settings))?,

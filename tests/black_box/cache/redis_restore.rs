@@ -150,6 +150,18 @@ fn turning_appendonly_on_takes_effect_before_the_reply() {
 }
 
 #[test]
+fn the_steps_for_turning_appendonly_on_without_a_journal_complete_a_restore() {
+    let dir = Folder::new();
+    protected(&dir, &AOF).stop_after(&["SET key 1", "SAVE", "SET key 9"], "NOSAVE");
+    let mut server = protected(&dir, &["--save", ""]);
+    let error = server.client.call("CONFIG SET appendonly yes").text();
+    assert!(error.contains("SHUTDOWN SAVE, move any appendonlydir away"), "{error}");
+    server.stop_after(&["INCR key"], "SAVE");
+    fs::rename(dir.path("appendonlydir"), dir.path("old")).expect("a directory");
+    assert_eq!(protected(&dir, &AOF).value(), "2");
+}
+
+#[test]
 fn a_server_whose_keys_another_dbfilename_serves_does_not_start_empty() {
     let dir = Folder::new();
     protected(&dir, &AOF).stop_after(&["SET key 1"], "");
