@@ -242,6 +242,10 @@ const REMEDIES: &[(&str, &str)] = &[
         "let the backend send one `X-Accel-Redirect`, with a path without `..` or with `@NAME`",
     ),
     (
+        "body_not_kept",
+        "raise `maxSize` of [`bufferBody`](../proxy/filters.md#buffering-of-request-bodies)",
+    ),
+    (
         "no_file",
         "check `root` and `stripPrefix`; some files are [never served](../proxy/static-files.md#files-that-are-never-served)",
     ),

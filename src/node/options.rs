@@ -134,6 +134,9 @@ pub(crate) struct ServeOptions {
     /// Which address in that header is the client: last-untrusted (the default), last or first.
     #[arg(long, help_heading = PROXY, value_name = "ENTRY", requires = "trusted_proxy", value_parser = address_entry)]
     pub(crate) client_address_entry: Option<AddressEntry>,
+    /// Read only the first line of that header if it is repeated, as nginx does with X-Real-IP.
+    #[arg(long, help_heading = PROXY, requires = "client_address_header")]
+    pub(crate) client_address_first_line: bool,
     /// DNS server for the host names of backends. Default: those in /etc/resolv.conf. Can be repeated.
     #[arg(long, help_heading = PROXY, value_name = "ADDRESS", value_parser = dns_server)]
     pub(crate) dns: Vec<SocketAddr>,
@@ -380,6 +383,7 @@ impl ServeOptions {
             send_header: self.proxy_protocol,
             address_header: self.client_address_header.clone(),
             address_entry: self.client_address_entry.unwrap_or_default(),
+            reads_first_line: self.client_address_first_line,
         })
     }
 

@@ -84,6 +84,11 @@ impl Continuations {
         let mut outer = Action::default();
         outer.options.max_body_bytes = action.options.max_body_bytes.take();
         outer.options.is_internal = std::mem::take(&mut action.options.is_internal);
+        // A client's request for an internal rule fails before it is handed on.
+        if outer.options.is_internal {
+            outer.errors = action.errors.clone();
+            outer.response_headers = action.response_headers.clone();
+        }
         Action { handler: Handler::Reroute(Target::Rule(self.add(action))), ..outer }
     }
 

@@ -64,6 +64,7 @@ fn try_files(it: &TryFiles) -> Option<String> {
         ("paths", filled(it.paths.iter().map(|path| quoted(&syntax(&path.0, url_text))))),
         ("reroute", flag(it.found == Found::Reroute)),
         ("keepPath", flag(it.found == Found::Continue)),
+        ("keepSlashes", flag(it.keeps_slashes)),
         ("otherwise", it.otherwise.as_ref().map(|it| map([target(it)]))),
     ];
     filter("TryFiles", map(root(&it.root).into_iter().chain(settings)))
@@ -140,14 +141,21 @@ fn request_options(action: &Action, is_named: bool, keeps_escapes: bool) -> Opti
     let is_rewritten = action.steps.iter().any(Step::changes_path);
     let visibility =
         if is_named { Some("Named") } else { options.is_internal.then_some("Internal") };
+    let chunked_limit = options
+        .max_chunked_body_bytes
+        .filter(|it| is_named || *it != options.max_body_bytes.unwrap_or(0));
     let settings = map([
         ("visibility", visibility.map(String::from)),
         ("maxBodySize", options.max_body_bytes.filter(|_| !is_named).map(|it| it.to_string())),
+        ("maxChunkedBodySize", chunked_limit.map(|it| it.to_string())),
+        ("limitStatus", options.limit_status.map(|it| it.to_string())),
         ("decodePath", Some(path_decoding(action, keeps_escapes).into())),
         // Both servers forward a path that they do not change as it was sent.
         ("preservePath", flag(has_backend && !is_rewritten)),
         // As in the policies: a rewrite that keeps its location can lead to any path.
         ("clientPathOnly", flag(options.is_internal && !is_named)),
+        // Both servers treat a denial as any other error.
+        ("continueAfterDenial", flag(options.is_internal || !action.errors.routes.is_empty())),
         ("dropUnderscoreHeaders", flag(has_backend && options.drops_underscore_headers)),
         ("accelRedirect", flag(has_backend && options.follows_accel_redirect)),
         ("bufferBody", (has_backend && options.buffers_body).then(|| "{}".into())),

@@ -1,9 +1,11 @@
 //! Finds and reads the files that a configuration includes.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::path_set::PathSet;
+use super::report::{Directive, Report};
 
 /// Maximum nesting depth of blocks and includes. Stops a file that includes itself.
 pub(super) const MAX_DEPTH: usize = 40;
@@ -26,7 +28,17 @@ pub(super) fn is_pattern(text: &str) -> bool {
     text.contains(['*', '?', '['])
 }
 
-/// The files that match a shell pattern, in alphabetical order. `None` if a directory cannot be read.
+/// Notes a pattern whose directory is missing. That is no error for the original server, but the
+/// configuration may have been copied without its other files.
+pub(super) fn check_directory(pattern: &Path, at: &Directive, report: &Report) {
+    let dir = pattern.ancestors().find(|it| !is_pattern(&it.to_string_lossy()));
+    if let Some(dir) = dir.filter(|it| !Path::new(".").join(it).exists()) {
+        report.note(at, format!("{} does not exist, so no file is included", dir.display()));
+    }
+}
+
+/// The files that match a shell pattern, in alphabetical order. A missing directory has none. `None` if
+/// a directory cannot be read.
 pub(super) fn expand(pattern: &Path) -> Option<Vec<PathBuf>> {
     let mut paths = vec![PathBuf::new()];
     for component in pattern.components() {
@@ -39,7 +51,10 @@ pub(super) fn expand(pattern: &Path) -> Option<Vec<PathBuf>> {
             name.replace('.', r"\.").replace('+', r"\+").replace('*', ".*").replace('?', ".");
         let names = PathSet::pattern(regex).ok()?;
         for dir in std::mem::take(&mut paths).into_iter().filter(|path| !path.is_file()) {
-            let entries = fs::read_dir(Path::new(".").join(&dir)).ok()?.flatten();
+            let entries = match fs::read_dir(Path::new(".").join(&dir)) {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                entries => entries.ok()?.flatten(),
+            };
             let found = entries.filter_map(|entry| entry.file_name().into_string().ok());
             let found = found.filter(|name| !name.starts_with('.') && names.contains(name));
             paths.extend(found.map(|name| dir.join(name)));

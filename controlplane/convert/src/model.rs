@@ -92,6 +92,10 @@ pub(super) struct Action {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Options {
     pub(super) max_body_bytes: Option<u64>,
+    /// The limit of the handler that reads a body without `Content-Length`. 0 is no limit.
+    pub(super) max_chunked_body_bytes: Option<u64>,
+    /// The status for requests over a rate limit, unless it is 429.
+    pub(super) limit_status: Option<u16>,
     /// Whether backends get no request headers with an underscore in their name.
     pub(super) drops_underscore_headers: bool,
     pub(super) follows_accel_redirect: bool,
@@ -204,6 +208,8 @@ pub(super) struct Limit {
     pub(super) period: &'static str,
     pub(super) burst: u32,
     pub(super) key: Option<String>,
+    /// Whether the limit also counts requests that fail to authenticate.
+    pub(super) precedes_auth: bool,
 }
 
 impl Default for Handler {

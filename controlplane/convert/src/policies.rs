@@ -124,15 +124,25 @@ impl<'a> Policies<'a> {
             let _ =
                 write!(out, "  rules: {}\n  defaultAction: {}\n", list(listed), action(default));
         }
-        for ((Limit { name, rate, period, burst, key }, targets), n) in self.limits.iter().zip(1..)
-        {
+        for ((limit, targets), n) in self.limits.iter().zip(1..) {
             *out += &head("RateLimitPolicy", format!("limit-{n}"), targets);
-            let name: String = name.chars().filter(char::is_ascii_alphanumeric).take(50).collect();
-            let key = list(key.as_deref().map(quoted));
-            let _ = writeln!(
-                out,
-                "  limits: [{{name: {name}-{n}, rate: {rate}, period: {period}, burst: {burst}, key: {key}}}]"
-            );
+            let _ = writeln!(out, "  limits: [{}]", limit_settings(limit, n));
         }
     }
+}
+
+fn limit_settings(limit: &Limit, number: u32) -> String {
+    let Limit { name, rate, period, burst, key, precedes_auth } = limit;
+    let name: String = name.chars().filter(char::is_ascii_alphanumeric).take(50).collect();
+    // nginx does not count requests whose key is empty.
+    let is_header = key.as_ref().is_some_and(|it| it.starts_with("header:"));
+    map([
+        ("name", Some(format!("{name}-{number}"))),
+        ("rate", Some(rate.to_string())),
+        ("period", Some((*period).into())),
+        ("burst", Some(burst.to_string())),
+        ("key", Some(list(key.as_deref().map(quoted)))),
+        ("overrides", is_header.then(|| "[{values: [''], exempt: true}]".into())),
+        ("beforeAuthentication", flag(*precedes_auth)),
+    ])
 }

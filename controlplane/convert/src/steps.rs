@@ -33,6 +33,8 @@ pub(super) struct TryFiles {
     /// The paths to try. One that ends with a slash must be a directory.
     pub(super) paths: Vec<Template>,
     pub(super) found: Found,
+    /// Whether the new path keeps repeated slashes, as in nginx.
+    pub(super) keeps_slashes: bool,
     pub(super) otherwise: Option<Target>,
 }
 
@@ -99,14 +101,30 @@ impl TryFiles {
         if paths.iter().any(|it| syntax(&it.0, url_text).split('/').any(is_hidden)) {
             return unsupported("a file whose name begins with a dot cannot be tested");
         }
-        Ok(Self { root, pattern, when: Vec::new(), paths, found: Found::Rewrite, otherwise: None })
+        Ok(Self {
+            root,
+            pattern,
+            when: Vec::new(),
+            paths,
+            found: Found::Rewrite,
+            keeps_slashes: false,
+            otherwise: None,
+        })
     }
 
     /// A filter for the request's path followed by each of `endings`.
     pub(super) fn of_path(root: &FileRoot, endings: &[String], found: Found) -> Self {
         let path = |ending: &String| [PATH, Part::Text(ending.clone())].into_iter().collect();
         let (root, paths) = (root.clone(), endings.iter().map(path).collect());
-        Self { root, pattern: None, when: Vec::new(), paths, found, otherwise: None }
+        Self {
+            root,
+            pattern: None,
+            when: Vec::new(),
+            paths,
+            found,
+            keeps_slashes: false,
+            otherwise: None,
+        }
     }
 
     /// The paths of the directories that the filter may put in place of the request's own.

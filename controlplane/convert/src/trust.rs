@@ -21,6 +21,8 @@ pub(super) enum AddressSource {
     Header {
         name: String,
         entry: &'static str,
+        /// Whether further lines of the header are ignored.
+        is_first_line: bool,
     },
     ProxyProtocol,
     /// The proxies' forwarding headers only pass to the backend.
@@ -81,9 +83,11 @@ impl Conversion {
             }
         }
         self.flags.extend(node.networks.into_iter().map(|it| ("--trusted-proxy", it)));
-        if let AddressSource::Header { name, entry } = node.source {
+        if let AddressSource::Header { name, entry, is_first_line } = node.source {
             self.flags.insert(("--client-address-header", name));
             self.flags.insert(("--client-address-entry", entry.into()));
+            self.flags
+                .extend(is_first_line.then(|| ("--client-address-first-line", String::new())));
         }
     }
 }

@@ -1,21 +1,61 @@
-//! The syntax of nginx's words, variables, sizes and times, which Ingress annotations and the
+//! The syntax of nginx's directives, variables, sizes and times, which Ingress annotations and the
 //! converter share.
 
+mod parser;
+
+pub use parser::{Directive, Parsed, SyntaxError, parse};
 use routing::config::template::Variable;
 
-/// Splits a configuration into words, which keep their quotes, and leaves out comments. `;`, `{` and
-/// `}` are words of their own.
-pub fn words(text: &str) -> Vec<&str> {
-    let (mut all, mut rest) = (Vec::new(), text);
-    while let Some(word) = next_word(&mut rest) {
-        all.push(word);
-    }
-    all
+/// The statuses to which `expires` applies, and `add_header` without `always`.
+pub const SUCCESSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
+
+/// The headers that an `expires` directive sets. An empty value sets none.
+#[derive(Debug, Default)]
+pub struct Expiry {
+    /// The value of `Cache-Control`.
+    pub cache_control: String,
+    /// The value of `Expires`, if it is constant.
+    pub date: &'static str,
+    /// The value of `Expires` as seconds from now.
+    pub offset: String,
 }
 
-/// Takes the first of the [`words`] from `rest`. An unclosed quote is a word of its own, so that it
-/// hides no directive.
-pub fn next_word<'t>(rest: &mut &'t str) -> Option<&'t str> {
+impl Expiry {
+    /// Parses a keyword, or a time from now.
+    pub fn parse(time: &str) -> Option<Self> {
+        let (cache_control, date, offset) = match time {
+            "off" | "" => return Some(Self::default()),
+            "epoch" => ("no-cache".into(), "Thu, 01 Jan 1970 00:00:01 GMT", String::new()),
+            "max" => ("max-age=315360000".into(), "Thu, 31 Dec 2037 23:55:55 GMT", String::new()),
+            _ => match milliseconds(time.trim_start_matches(['-', '+']))?.div_ceil(1_000) {
+                seconds @ 1.. if time.starts_with('-') => {
+                    ("no-cache".into(), "", format!("-{seconds}"))
+                }
+                seconds => (format!("max-age={seconds}"), "", seconds.to_string()),
+            },
+        };
+        Some(Self { cache_control, date, offset })
+    }
+}
+
+/// Whether an included file is a standard one from a package or certbot, such as `mime.types`,
+/// which holds no access rule.
+pub fn is_stock_include(path: &str) -> bool {
+    const NAMES: [&str; 7] = [
+        "mime.types",
+        "options-ssl-nginx.conf",
+        "proxy_params",
+        "fastcgi_params",
+        "fastcgi.conf",
+        "uwsgi_params",
+        "scgi_params",
+    ];
+    NAMES.contains(&path.rsplit('/').next().unwrap_or(path))
+}
+
+/// Takes the next word from `rest`, with its quotes, and skips comments. `;`, `{` and `}` are words
+/// of their own. So is an unclosed quote, so that it hides no directive.
+fn next_word<'t>(rest: &mut &'t str) -> Option<&'t str> {
     loop {
         let text = rest.trim_start();
         let len = match text.chars().next()? {
@@ -48,13 +88,13 @@ fn word_len(text: &str) -> usize {
 }
 
 /// A word without its enclosing quotes.
-pub fn unquoted(word: &str) -> &str {
+fn unquoted(word: &str) -> &str {
     let inner = |quote| word.strip_prefix(quote)?.strip_suffix(quote);
     inner('"').or_else(|| inner('\'')).unwrap_or(word)
 }
 
 /// The value of a word: without its quotes, and with its escapes replaced.
-pub fn value(word: &str) -> String {
+fn value(word: &str) -> String {
     let (mut value, mut symbols) = (String::new(), unquoted(word).chars());
     while let Some(symbol) = symbols.next() {
         match (symbol, if symbol == '\\' { symbols.next() } else { None }) {

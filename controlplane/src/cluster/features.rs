@@ -394,6 +394,7 @@ fn has_web_options(filter: &Value) -> bool {
     ];
     has_any(filter, &["headerRules"])
         || has_any(&filter["requestOptions"], &["bufferBody", "clientPathOnly", "decodePath"])
+        || has_any(&filter["requestOptions"], &["maxChunkedBodySize", "limitStatus"])
         || has_any(&filter["regexRewrite"], &["splitRequestURI"])
         || has_any(&filter["staticFiles"], &OF_FILES)
         || has_any(&filter["cache"], &["defaultTTLStatuses", "uncacheableHeaders"])
@@ -401,7 +402,11 @@ fn has_web_options(filter: &Value) -> bool {
 
 fn reroutes(filter: &Value) -> bool {
     has_any(filter, &["reroute", "tryFiles", "errorRoutes"])
-        || has_any(&filter["requestOptions"], &["visibility", "accelRedirect"])
+        || has_any(
+            &filter["requestOptions"],
+            &["visibility", "accelRedirect", "continueAfterDenial"],
+        )
+        || filter.to_string().contains("${previousResponse:")
 }
 
 fn is_level_4_filter(filter: &Value) -> bool {

@@ -20,6 +20,8 @@ pub struct TrustedProxies {
     pub address_header: Option<String>,
     /// Which of several addresses in the header is the client.
     pub address_entry: AddressEntry,
+    /// Whether only the first line of a repeated header counts.
+    pub reads_first_line: bool,
 }
 
 /// The position of the client in the list of addresses that a trusted proxy forwards.
@@ -49,7 +51,8 @@ impl TrustedProxies {
             None => return None,
         };
         let is_forwarded = name.eq_ignore_ascii_case(b"forwarded");
-        let lines = || fields.named(bytes, name).map(|line| line.of(bytes));
+        let max_lines = if self.reads_first_line { 1 } else { usize::MAX };
+        let lines = || fields.named(bytes, name).take(max_lines).map(|line| line.of(bytes));
         // As in nginx, blanks separate addresses, too. An element of Forwarded may contain them.
         let is_separator = |byte: &u8| *byte == b',' || !is_forwarded && byte.is_ascii_whitespace();
         if self.address_entry == AddressEntry::First {

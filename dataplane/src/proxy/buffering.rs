@@ -53,6 +53,10 @@ impl BufferedBody {
         self.reserved_bytes = bytes;
     }
 
+    pub(super) fn reserved_bytes(&self) -> usize {
+        self.reserved_bytes
+    }
+
     pub(super) fn release(&mut self) {
         self.resize(0);
     }

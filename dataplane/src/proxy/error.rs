@@ -86,6 +86,7 @@ causes! {
     RerouteLoop 500 "reroute_loop": "The request was routed again more than ten times.";
     NoRerouteTarget 500 "no_reroute_target": "The request was routed again, to a rule that its host and namespace do not have.";
     BadAccelRedirect 404 "bad_accel_redirect": "The backend has redirected the request internally, to a path that is not valid.";
+    BodyNotKept 502 "body_not_kept": "The backend has handed the request on, but its body was too large to be sent again.";
     NoFile 404 "no_file": "No file has this path.";
     FileMethod 405 "file_method": "Files can only be requested with GET and HEAD.";
     FileForbidden 403 "file_forbidden": "The server has no permission to read this file.";

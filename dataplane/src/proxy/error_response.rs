@@ -29,6 +29,8 @@ pub(crate) const PLAINTEXT_REJECTION: &[u8] =
 #[derive(Default)]
 pub(super) struct ResponseContext<'a> {
     pub(super) id: &'a [u8],
+    /// Replaces the usual status of an error.
+    pub(super) status: Option<u16>,
     /// Whether the request was HEAD, so that the body is omitted.
     pub(super) is_head: bool,
     /// Whether the connection closes after the response.
@@ -53,9 +55,10 @@ pub(super) fn write(
     request: &ResponseContext<'_>,
 ) -> u64 {
     scratch.clear();
-    content(scratch, cause, request.rejection, request.id, REPORT);
+    let status = request.status.unwrap_or(cause.status());
+    content(scratch, (cause, status), request.rejection, request.id, REPORT);
     let kind = b"Content-Type: application/problem+json\r\nCache-Control: no-store\r\n";
-    start(out, cause.status(), kind, request);
+    start(out, status, kind, request);
     put(out, b"Content-Length: ");
     decimal(out, scratch.len() as u64);
     put(out, b"\r\n\r\n");
@@ -143,12 +146,11 @@ pub(super) fn start(out: &mut Vec<u8>, status: u16, kind: &[u8], request: &Respo
 
 fn content(
     out: &mut Vec<u8>,
-    cause: ProxyError,
+    (cause, status): (ProxyError, u16),
     rejection: Option<ParseError>,
     id: &[u8],
     more: &[u8],
 ) {
-    let status = cause.status();
     put(out, b"{\"type\":\"urn:corelane:");
     put(out, cause.label().as_bytes());
     put(out, b"\",\"title\":\"");
@@ -179,7 +181,7 @@ pub(super) fn rejected_conn(cause: ProxyError) -> &'static [u8] {
 
 fn rejection(cause: ProxyError) -> Vec<u8> {
     let (mut content, status) = (Vec::new(), cause.status());
-    self::content(&mut content, cause, None, b"-", TRY_AGAIN);
+    self::content(&mut content, (cause, status), None, b"-", TRY_AGAIN);
     let mut out = format!("HTTP/1.1 {status} ").into_bytes();
     put(&mut out, reason_phrase(status));
     let rest = "Content-Type: application/problem+json\r\nCache-Control: no-store\r\n\

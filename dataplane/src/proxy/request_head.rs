@@ -72,7 +72,7 @@ impl HttpProxy {
         let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
         let Some(Upstream::Http1(key)) = exchange.attempt.upstream else {
             replay.start(&mut io.buffers, write);
-            replay.push_body(&mut io.buffers, kept_body);
+            replay.push_queued_body(&mut io.buffers, kept_body, kept_body.len());
             text.clear();
             return self.open_h2_stream(id);
         };

@@ -60,7 +60,7 @@ impl Responder<'_> {
         exchange.response.status = match outcome {
             Ok(status) => status,
             Err(_) if exchange.request.head.is_grpc => 200,
-            Err(error) => error.status(),
+            Err(error) => exchange.status_of(error),
         };
         exchange.holdings.finish_slot(|| false, self.now.mono);
         exchange.holdings.release_backend();
@@ -125,6 +125,7 @@ impl Responder<'_> {
         let exchange = &mut *self.exchange;
         let mut context = error_response::ResponseContext {
             id: exchange.request.id_text(),
+            status: outcome.err().map(|error| exchange.status_of(error)),
             is_head: exchange.request.head.method == Method::Head,
             close: false,
             old: exchange.request.head.version == Version::Http10,

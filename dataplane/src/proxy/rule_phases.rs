@@ -251,12 +251,12 @@ impl<'a> PhaseContext<'a> {
     #[inline]
     fn check_body_length(&self) -> Result<(), ProxyError> {
         let own = || self.served.max_body_bytes(self.routed.rule);
-        let limit = || self.exchange.inherited_body_limit().unwrap_or_else(own);
-        // A chunked body may have been read for an earlier rule.
-        if self.routed.is_rerouted && self.exchange.kept_body_len() > limit() {
+        let inherited = self.exchange.inherited_body_limit();
+        // A chunked body may have been read for an earlier rule. A named rule takes what that allowed.
+        if self.routed.is_rerouted && inherited.is_none() && self.exchange.kept_body_len() > own() {
             return Err(ProxyError::BodyTooLarge);
         }
-        self.routed.check_body_length(limit)
+        self.routed.check_body_length(|| inherited.unwrap_or_else(own))
     }
 
     /// Starts the timeouts of the request's rule.

@@ -55,6 +55,8 @@ pub(super) struct ClientRequest<'a> {
     pub(super) route: &'a [u8],
     /// The value of `X-Request-Id`.
     pub(super) id: &'a [u8],
+    /// The headers of the backend's response that has routed the request again.
+    pub(super) previous_response: Lines<'a>,
 }
 
 /// A request as its backend will get it, after the filters that have run so far.
@@ -194,6 +196,7 @@ impl<'a> Routed<'a> {
             identity: exchange.identity(),
             route: served.config.rule(self.rule).route_bytes(),
             id: exchange.request.id_text(),
+            previous_response: exchange.previous_response(),
         }
     }
 }

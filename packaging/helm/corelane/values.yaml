@@ -63,8 +63,11 @@ gateway:
     default: false
     # Further classes to serve, such as nginx once its own controller is gone.
     extraClasses: []
-    # Sets and removes the headers that ingress-nginx does by default, such as HSTS.
+    # Sets and removes the headers that ingress-nginx does by default, such as HSTS, and
+    # follows X-Accel-Redirect.
     nginxHeaders: false
+    # Denies an Ingress whose snippets have include, rewrite, try_files or other unsupported routing.
+    strictSnippets: false
   # Listeners use this host. The port itself is for HTTP. '[::]:8080' adds IPv6.
   listen: 0.0.0.0:8080
   # Threads of the proxy in each pod.

@@ -54,10 +54,14 @@ pub(crate) struct KubernetesOptions {
     /// Serve the Ingresses of this class on the ports 80 and 443. Can be repeated. Default: none.
     #[arg(long, help_heading = HEADING, value_name = "NAME", requires = "kubernetes", conflicts_with = "mesh")]
     ingress_class: Vec<String>,
-    /// Give Ingresses the default headers of ingress-nginx, such as HSTS and X-Forwarded-Port, and keep
-    /// the passwords of basic authentication from their backends.
+    /// Give Ingresses the default headers of ingress-nginx, such as HSTS and X-Forwarded-Port, keep
+    /// the passwords of basic authentication from their backends, and follow X-Accel-Redirect.
     #[arg(long, help_heading = HEADING, requires = "ingress_class")]
     ingress_nginx_headers: bool,
+    /// Deny an Ingress whose snippets have an unsupported directive that routes requests, such as include,
+    /// rewrite, try_files or location. Default: it is served without them, and gets an Event.
+    #[arg(long, help_heading = HEADING, requires = "ingress_class")]
+    ingress_strict_snippets: bool,
     /// Control plane of the mesh, as SERVICE.NAMESPACE.svc:PORT. The gateway then calls pods that have a
     /// sidecar with mutual TLS, as its service account. It must run in the control plane's namespace.
     #[arg(long, help_heading = HEADING, value_name = "HOST:PORT", requires_all = ["kubernetes", "mesh_token"], conflicts_with = "mesh", value_parser = mesh_address)]
@@ -181,6 +185,7 @@ pub(crate) fn start(
             only: flags.gateway.clone(),
             ingress_classes: flags.ingress_class.clone(),
             has_nginx_headers: flags.ingress_nginx_headers,
+            has_strict_snippets: flags.ingress_strict_snippets,
             fixed_ports: bound.chain(default).collect(),
             mesh: (flags.join_mesh.clone().zip(flags.mesh_token.clone())).map(
                 |((service, address), token_file)| MeshAccess {

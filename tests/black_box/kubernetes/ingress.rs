@@ -76,6 +76,7 @@ fn rewrites_and_limits_requests(api: &ApiServer) {
         "affinity=cookie",
         "session-cookie-name=route",
         "enable-cors=true",
+        "configuration-snippet=expires 1h; add_header X-Fine 1; add_header X-Any 1 always;",
     ];
     add_ingress(api, "api", ("/api(/|$)(.*)", "a"), &annotations);
     await_outcome(on_machine(0, 80), "api.test/api", "a");
@@ -90,7 +91,14 @@ fn rewrites_and_limits_requests(api: &ApiServer) {
     let mut client = HttpClient::try_connect(on_machine(0, 80)).expect("a connection");
     let upload = "POST /api HTTP/1.1\r\nHost: api.test\r\nContent-Length: 1025\r\n\r\n";
     client.try_send(upload).expect("send");
-    assert_eq!(client.try_answer(false).expect("a response").status, 413);
+    let rejection = client.try_answer(false).expect("a response");
+    assert_eq!(rejection.status, 413);
+    let names = ["x-fine", "x-any", "cache-control"];
+    assert_eq!(names.map(|it| rejection.field(it)), [None, Some("1"), Some("no-store")]);
+    assert_eq!(
+        names.map(|it| response_header("api.test/api", &[], it)),
+        ["1", "1", "max-age=3600"]
+    );
     await_result("the status", r#"[{"hostname":"lb.test"}]"#, || {
         api.get("Ingress", "shop/api")["status"]["loadBalancer"]["ingress"].to_string()
     });

@@ -53,6 +53,11 @@ fn nginx_rewrites() {
 }
 
 #[test]
+fn nginx_routing_again() {
+    compare("nginx", "routing_again.conf");
+}
+
+#[test]
 fn nginx_details() {
     compare("nginx", "details.conf");
 }
@@ -130,11 +135,15 @@ fn no_argument_is_ignored_without_a_message() {
             "location / { proxy_pass http://a; proxy_cache b; proxy_no_cache $http_authorization; }",
             "proxy_no_cache: not converted",
         ),
+        ("nginx", "include missing/*.conf;", "note: include: "),
+        ("nginx", "root /srv; gzip_static on;", "note: gzip_static: a compressed file"),
         (
             "nginx",
-            "location /a { internal; root /srv; add_header X-A $upstream_http_a; }",
-            "not converted: after X-Accel-Redirect",
+            "if (!-e $request_filename) { return 404; } auth_request /a; location /a { proxy_pass http://a; }",
+            "if: not converted: it does not apply to the subrequest",
         ),
+        ("caddy", "uri replace a b", "note: uri: only the path"),
+        ("caddy", "import missing/*.caddy", "note: import: "),
         ("caddy", "request_header -X-*", "its requests are denied"),
         ("caddy", "encode gzip lz4", "not converted: the argument lz4"),
         ("caddy", "encode {\ngzip 9\n}", "note: gzip: 9 is left out"),
@@ -159,7 +168,7 @@ fn no_argument_is_ignored_without_a_message() {
 fn directives_that_protect_files_are_not_dropped() {
     let dir = Folder::new();
     for (directives, reported, expected) in [
-        ("include missing/*.conf;", "missing/*.conf cannot be read", "status: 403"),
+        ("include missing/a.conf;", "missing/a.conf cannot be read", "status: 403"),
         (
             "set_real_ip_from balancer.test; allow 10.0.0.0/8; deny all;",
             "a trusted proxy has no address",
@@ -198,6 +207,21 @@ fn an_unknown_order_of_caddy_directives_denies() {
     let [out, errors] =
         [&converted.stdout, &converted.stderr].map(|it| String::from_utf8_lossy(it));
     assert!(errors.contains("the block denies") && !out.contains("status: 200"), "{errors}{out}");
+}
+
+/// No original is compared, since its challenge has no charset.
+#[test]
+fn the_error_page_of_a_denial_keeps_the_challenge() {
+    let sites = Sites::new("nginx");
+    sites.write(
+        "",
+        "server { listen 127.0.0.1:PORT; location @own { return 401 text; } \
+         location / { auth_basic Staff; auth_basic_user_file USERS; error_page 401 = @own; } }",
+    );
+    let _node = start_converted(&sites.dir, &sites.convert());
+    let response = HttpClient::connect(sites.address).get("/");
+    assert_eq!((response.status, &*response.text()), (401, "text"));
+    assert!(response.field("www-authenticate").is_some_and(|it| it.contains("Staff")));
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Runs a configuration in the real nginx or Caddy, and converted in a node.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -52,6 +51,8 @@ fn echo(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
         "personal" => (200, "Set-Cookie: id=1\r\nCache-Control: public, max-age=3600\r\n"),
         "fresh" => (200, "X-Accel-Expires: 0\r\n"),
         "hand" => (200, "X-Accel-Redirect: @other\r\n"),
+        "sign" => (200, "X-Accel-Redirect: /signed/a\r\n"),
+        "dotted" => (200, "X-Accel-Redirect: /private/./page.html\r\n"),
         "download" => (200, "X-Accel-Redirect: /private/page.html\r\n"),
         "check" if request.field("x-test-secret") == Some("a") => (200, "X-Test-User: ann\r\n"),
         "check" => (403, ""),
@@ -72,12 +73,18 @@ fn echo(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
 
 /// Sends a request, written as `HOST METHOD TARGET HEADER | HEADER`. Returns the parts of the
 /// response that must match between servers, each of which has its own default error pages.
+/// A POST has ten bytes, or as many as its header `X-Test-Body` says.
 pub(super) fn observe(server: SocketAddr, request: &str) -> String {
     let words: Vec<_> = request.splitn(4, ' ').collect();
     let (host, method, target) = (words[0], words[1], words[2]);
     let header = words.get(3).unwrap_or(&"Accept: */*").replace(" | ", "\r\n");
-    let body = if method == "POST" { "ten bytes." } else { "" };
-    let head = format!("Host: {host}\r\nContent-Length: {}\r\n{header}", body.len());
+    let size = header.lines().find_map(|line| line.strip_prefix("X-Test-Body: ")?.parse().ok());
+    let body = "x".repeat(if method == "POST" { size.unwrap_or(10) } else { 0 });
+    let (head, body) = match header.contains("Transfer-Encoding: chunked") {
+        true => (header, format!("{:x}\r\n{body}\r\n0\r\n\r\n", body.len())),
+        false => (format!("Content-Length: {}\r\n{header}", body.len()), body),
+    };
+    let head = format!("Host: {host}\r\n{head}");
     let mut client = HttpClient::connect(server);
     client.send(format!("{method} {target} HTTP/1.1\r\n{head}\r\n\r\n{body}"));
     let response = client.try_answer(method == "HEAD").expect("a response");
@@ -87,13 +94,15 @@ pub(super) fn observe(server: SocketAddr, request: &str) -> String {
         && (response.status < 300 || is_own || text.starts_with("text "));
     let lines = response.head.lines().filter_map(|line| line.split_once(": "));
     let lines = lines.map(|(name, value)| (name.to_ascii_lowercase(), value));
-    let headers: BTreeSet<_> = lines
+    let mut headers: Vec<_> = lines
         .filter(|(name, value)| match &**name {
             "content-type" => is_own && response.status / 100 != 3,
             _ if response.status >= 400 && *value == "no-store" => false,
             name => COMPARED_HEADERS.split_whitespace().any(|it| it == name),
         })
         .collect();
+    // The order of the lines of one header counts.
+    headers.sort_by(|a, b| a.0.cmp(&b.0));
     let body = if is_compared { &*text } else { "" };
     format!("{} {headers:?} {body:.200}", response.status)
 }

@@ -45,23 +45,21 @@ impl<'a> Grammar<'a> {
 fn are_alike(server: &str, request: &str, origin: &str, responses: &[String; 2]) -> bool {
     let [expected, got] = responses.each_ref().map(|response| {
         let response = response.replace(origin, "\"/").replace(r#", charset=\"UTF-8\""#, "");
-        match (server, response.split_once('{'), response.split_once("} ")) {
+        match (server, response.split_once('['), response.split_once("] ")) {
             ("caddy", Some((status, _)), Some((_, body))) if status >= "400" => {
                 format!("{status}{body}")
             }
-            ("caddy", ..) => response.replace("; charset=utf-8", ""),
+            ("caddy", ..) => response.replace("; charset=utf-8", "").replace("%2F", "/"),
             _ => response,
         }
     });
-    let is_plain = |status: &&str| got.starts_with(status) && got.ends_with("} ");
-    let is_internal = request.contains(" /private/") && is_plain(&"404");
-    let is_denial_without_page = server == "nginx" && ["401", "403", "413"].iter().any(is_plain);
     // Caddy 2.6 drops the query.
     let is_directory = server == "caddy" && expected.starts_with("308") && got.starts_with("301");
-    expected == got
-        || is_internal
-        || is_directory
-        || is_denial_without_page && !expected.starts_with('2')
+    let is_too_long_and_wrong = [&expected, &got].iter().any(|it| it.starts_with("413"))
+        && [&expected, &got].iter().all(|it| !it.starts_with('2'));
+    let is_denied_in_other_form = (request.contains("%2F") || request.contains("//"))
+        && (got.starts_with("401") || got.starts_with("403"));
+    expected == got || is_directory || is_too_long_and_wrong || is_denied_in_other_form
 }
 
 fn compare(server: &'static str, grammar: &Grammar<'_>, seed: u64) {

@@ -225,6 +225,9 @@ impl Converter<'_> {
             Some(action) => within.rule(finished(action, &state)),
             None => self.run(rest, &state, within),
         };
+        if directive.name == "uri" && directive.args().contains(&"replace") {
+            self.report.note(directive, "only the path is changed, and not the query");
+        }
         let change =
             path_change(directive, &state).and_then(Result::ok).filter(|_| directive.name == "uri");
         if let Some(changed) = change.and_then(|it| it.changed_paths()) {

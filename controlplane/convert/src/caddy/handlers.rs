@@ -5,7 +5,7 @@ use super::auth::basic_auth;
 use super::directives::State;
 use super::headers::removes_by_wildcard;
 use super::paths::{path_change, redirect};
-use crate::model::{Action, Backend, Compression, Handler, HeaderChange};
+use crate::model::{Action, Backend, Compression, Handler};
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::steps::Target;
 
@@ -229,13 +229,7 @@ impl Converter<'_> {
             Action { handler: Handler::Proxy(backend), errors, ..state.action.clone() };
         action.options.has_no_timeout = true;
         self.output.borrow_mut().has_endless_tunnels = true;
-        for change in &mut action.response_headers.changes {
-            if let HeaderChange::Set(name, value) = change
-                && state.early_headers.contains(&name.to_ascii_lowercase())
-            {
-                *change = HeaderChange::Add(name.clone(), value.clone());
-            }
-        }
+        state.put_early_headers_first(&mut action.response_headers);
         Ok(action)
     }
 

@@ -6,7 +6,7 @@ use super::Converter;
 use super::directives::{State, Step, split_matcher};
 use super::paths::replacement;
 use crate::headers::rule;
-use crate::model::{HeaderChange, Matcher, Rule};
+use crate::model::{HeaderChange, Headers, Matcher, Rule};
 use crate::path_set::escape;
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::text::{Input, Part, Test, Text, Variable, When, found_in};
@@ -89,7 +89,11 @@ impl State<'_> {
             }
             _ => return unsupported("a replacement needs defer"),
         };
-        if action == HeaderAction::Set && when.is_empty() {
+        let is_changed = |it: &HeaderChange| it.name().eq_ignore_ascii_case(name);
+        let is_first = !self.action.response_headers.changes.iter().any(is_changed);
+        if when.is_empty()
+            && (action == HeaderAction::Set || action == HeaderAction::Add && is_first)
+        {
             self.early_headers.retain(|it| !it.eq_ignore_ascii_case(name));
             self.early_headers.extend((!is_deferred).then(|| name.to_ascii_lowercase()));
         }
@@ -102,6 +106,20 @@ impl State<'_> {
                 headers.change_response(HeaderChange::Add(name.into(), text.template))
             }
             _ => headers.change_response(HeaderChange::Set(name.into(), text.template)),
+        }
+    }
+
+    /// Makes the headers that were set before a `reverse_proxy` precede those of its backend.
+    pub(super) fn put_early_headers_first(&self, headers: &mut Headers) {
+        let is_early = |change: &mut HeaderChange| {
+            change.value().is_some() && self.early_headers.contains(&change.name().to_lowercase())
+        };
+        // Each one goes before the lines that are there already.
+        for change in headers.changes.extract_if(.., is_early).collect::<Vec<_>>() {
+            let value =
+                Text { template: change.value().cloned().unwrap_or_default(), source: None };
+            let choice = vec![(Vec::new(), value)];
+            headers.rules.insert(0, rule(change.name(), HeaderAction::Prepend, &[], choice));
         }
     }
 

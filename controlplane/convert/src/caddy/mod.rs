@@ -94,7 +94,7 @@ struct Address<'a> {
 }
 
 pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conversion, SyntaxError> {
-    let mut blocks = parse::parse(path, text)?;
+    let mut blocks = parse::parse(path, text, report)?;
     let global = blocks.first().is_some_and(|it| it.name.is_empty()).then(|| blocks.remove(0));
     // A single site needs no braces.
     if let [first, _, ..] = &blocks[..]

@@ -5,12 +5,16 @@ use std::path::Path;
 use std::rc::Rc;
 
 use crate::includes::{self, MAX_DEPTH, MAX_DIRECTIVES};
-use crate::report::{Directive, Line, SyntaxError};
+use crate::report::{Directive, Line, Report, SyntaxError};
 
 /// Parses a Caddyfile. An unnamed block gets an empty name. An `import` that cannot be resolved
 /// stays in the result.
-pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<Directive>, SyntaxError> {
-    Importer::default().expand(directives(path, text)?, 0)
+pub(super) fn parse(
+    path: &Path,
+    text: &str,
+    report: &Report,
+) -> Result<Vec<Directive>, SyntaxError> {
+    Importer { report, snippets: HashMap::new(), directives: 0 }.expand(directives(path, text)?, 0)
 }
 
 /// Replaces `{$NAME}` and `{$NAME:default}`. An unset variable without a default stays, so that it is reported.
@@ -148,13 +152,13 @@ fn directives(path: &Path, text: &str) -> Result<Vec<Directive>, SyntaxError> {
     <[_; 1]>::try_from(levels).map(|[all]| all).map_err(unclosed)
 }
 
-#[derive(Default)]
-struct Importer {
+struct Importer<'a> {
+    report: &'a Report,
     snippets: HashMap<String, Vec<Directive>>,
     directives: usize,
 }
 
-impl Importer {
+impl Importer<'_> {
     fn expand(&mut self, all: Vec<Directive>, depth: usize) -> Result<Vec<Directive>, SyntaxError> {
         let mut expanded = Vec::new();
         for mut directive in all {
@@ -186,8 +190,12 @@ impl Importer {
         }
         let path = directive.line.file.parent().unwrap_or(Path::new("")).join(name);
         let mut all = Vec::new();
-        let files =
-            if includes::is_pattern(name) { includes::expand(&path) } else { Some(vec![path]) };
+        let files = if includes::is_pattern(name) {
+            includes::check_directory(&path, directive, self.report);
+            includes::expand(&path)
+        } else {
+            Some(vec![path])
+        };
         let Some(files) = files else { return Ok(None) };
         for file in files {
             let Ok(text) = includes::read(&file) else { return Ok(None) };
@@ -219,7 +227,7 @@ mod tests {
     fn snippets_quotes_and_heredocs() {
         let text = "(s) {\n\tx {args[0]} \"{\" `a \"b\"`\n}\na.com,\n b.com {\n\timport s {$UNSET_IN_TESTS:1} # c\n\
                     \ty <<END\n\t\tone\n\t\t two\n\t\tEND 200\n}\n";
-        let all = parse(Path::new("a"), text).unwrap();
+        let all = parse(Path::new("a"), text, &Report::default()).unwrap();
         assert_eq!((all.len(), &*all[0].name, all[0].args()), (1, "a.com,", vec!["b.com"]));
         assert_eq!(all[0].block[0].args(), ["1", "{", "a \"b\""]);
         assert_eq!(
@@ -227,7 +235,7 @@ mod tests {
             (7, vec!["one\n two", "200"])
         );
         for text in ["a {\n", "}", "a \"b", "(s) {\nimport s\n}\nimport s"] {
-            assert!(parse(Path::new("a"), text).is_err(), "{text}");
+            assert!(parse(Path::new("a"), text, &Report::default()).is_err(), "{text}");
         }
     }
 }

@@ -51,5 +51,5 @@ fn server_trust(server: &Directive, proxies: &Directive) -> Result<Trust, Unsupp
     let is_strict = server.children("trusted_proxies_strict").next().is_some();
     let entry = if is_strict { "last-untrusted" } else { "first" };
     let networks = matchers::networks(networks)?.into_iter().collect();
-    Ok(Trust { networks, source: AddressSource::Header { name, entry } })
+    Ok(Trust { networks, source: AddressSource::Header { name, entry, is_first_line: false } })
 }

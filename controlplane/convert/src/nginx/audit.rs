@@ -1,6 +1,8 @@
 //! Reports each nginx directive that the converter does not handle, so that none is dropped
 //! silently.
 
+use documents::nginx::is_stock_include;
+
 use super::arguments::ARGUMENTS;
 use crate::arguments::{self, is_in};
 use crate::report::{Directive, Report};
@@ -8,7 +10,7 @@ use crate::report::{Directive, Report};
 /// Directives that are converted in `http`, `server` and `location`. A test compares each with nginx.
 const INHERITED: &str = "absolute_redirect add_header allow auth_basic auth_basic_user_file auth_request \
     auth_request_set charset charset_types client_max_body_size default_type deny error_page etag expires gzip \
-    gzip_min_length gzip_static gzip_types ignore_invalid_headers index limit_req port_in_redirect proxy_cache \
+    gzip_min_length gzip_static gzip_types ignore_invalid_headers index limit_req limit_req_status port_in_redirect proxy_cache \
     proxy_cache_valid proxy_cookie_domain proxy_cookie_flags proxy_cookie_path proxy_hide_header \
     proxy_ignore_headers proxy_intercept_errors proxy_pass_header proxy_read_timeout proxy_redirect \
     proxy_request_buffering proxy_set_header real_ip_header real_ip_recursive recursive_error_pages root \
@@ -30,7 +32,7 @@ const TUNING: &str = "user pid daemon env load_module worker_* events master_pro
     proxy_ssl_server_name proxy_ssl_protocols proxy_ssl_ciphers proxy_ssl_session_reuse proxy_cache_* \
     proxy_no_cache chunked_transfer_encoding \
     if_modified_since max_ranges msie_* zone least_conn \
-    random limit_req_status limit_req_log_level limit_conn_zone limit_conn_status limit_conn_log_level \
+    random limit_req_log_level limit_conn_zone limit_conn_status limit_conn_log_level \
     uninitialized_variable_warn \
     fastcgi_* uwsgi_* scgi_* autoindex_*";
 
@@ -75,16 +77,6 @@ pub(super) fn is_guard(directive: &Directive, precedes_return: bool) -> bool {
 /// Whether a directive is converted within `limit_except`.
 pub(super) fn is_access_rule(directive: &Directive) -> bool {
     is_in("allow deny auth_basic auth_basic_user_file", &directive.name)
-}
-
-/// Whether an included file is a standard one from a package or certbot, such as `mime.types`,
-/// which holds no access rule.
-fn is_stock_include(path: &str) -> bool {
-    let name = path.rsplit('/').next().unwrap_or(path);
-    is_in(
-        "mime.types options-ssl-nginx.conf proxy_params fastcgi_params fastcgi.conf uwsgi_params scgi_params",
-        name,
-    )
 }
 
 pub(super) fn audit(block: &Directive, report: &Report) {

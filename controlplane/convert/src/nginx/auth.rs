@@ -9,9 +9,11 @@ use super::Converter;
 use super::locations::{Kind, kind_of};
 use super::scope::{Scope, mentions};
 use super::script::steps;
+use crate::encoded::Unit;
 use crate::headers::check_name;
 use crate::model::{Action, Auth, ForwardAuth, Handler, HeaderChange};
-use crate::path_set::encode;
+use crate::path_set::{PathSet, encode};
+use crate::regex::for_path;
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::text::{Part, Template, Text, Variable, uses_target};
 use crate::{absolute, includes};
@@ -116,6 +118,9 @@ impl Converter<'_> {
             };
             service.variables.insert(name.trim_start_matches('$').into(), service.text(value));
         }
+        if let Some(step) = steps(scope.server()).find(|it| may_divert(it, &uri)) {
+            self.report.error(step, format!("it does not apply to the subrequest for {uri}"));
+        }
         // No root has this file, so the idiom always leads to the named location.
         if let Some(["/dev/null", name]) =
             service.own(|it| it == "try_files").map(Directive::args).as_deref()
@@ -183,6 +188,18 @@ impl Converter<'_> {
             [(origin, _)] if origin.starts_with("http") => Ok(format!("{origin}{target}")),
             _ => unsupported("the service must be one server with a TCP port"),
         }
+    }
+}
+
+/// Whether a step of a server may treat the subrequest for `uri` unlike the request that passed it.
+fn may_divert(step: &Directive, uri: &str) -> bool {
+    let matches = |regex: &str| {
+        let paths = for_path(regex, false, Unit::Byte).and_then(PathSet::pattern);
+        paths.is_ok_and(|it| it.contains(encode(uri)))
+    };
+    match &*step.name {
+        "rewrite" => matches(step.first()),
+        _ => mentions(step, "request_filename"),
     }
 }
 

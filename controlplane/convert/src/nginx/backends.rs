@@ -110,6 +110,7 @@ impl Converter<'_> {
             follows_accel_redirect: is_http
                 && !ignored.any(|it| it.eq_ignore_ascii_case("x-accel-redirect")),
             buffers_body,
+            max_chunked_body_bytes: Some(options.max_body_bytes.unwrap_or(0)),
             ..options
         }
     }
@@ -226,10 +227,11 @@ fn backend_path(
         {
             match uri {
                 // After `rewrite ... break`, nginx ignores the URI.
-                _ if is_rewritten || uri == prefix => PathChange::Unchanged,
+                _ if is_rewritten => PathChange::Unchanged,
                 _ if uri.contains('?') => {
                     return unsupported("the path would be appended to its query");
                 }
+                // Even if both are equal, the backend gets the decoded path.
                 _ => PathChange::Prefix { from: encode_decoded(prefix), to: uri.into() },
             }
         }

@@ -57,6 +57,11 @@ impl Converter<'_> {
         index.extend(index.is_empty().then(|| "index.html".into()));
         let is_on = |name| scope.setting(name).is_some_and(|it| it.first() != "off");
         let precompressed = [("brotli_static", "br"), ("gzip_static", "gzip")].into_iter();
+        for at in
+            precompressed.clone().filter(|it| is_on(it.0)).filter_map(|it| scope.setting(it.0))
+        {
+            self.report.note(at, "a compressed file is served only if its original exists");
+        }
         let mut files = Files {
             precompressed: precompressed.filter(|(name, _)| is_on(name)).map(|it| it.1).collect(),
             media_types: self.media_types(scope),

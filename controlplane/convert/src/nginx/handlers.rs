@@ -50,7 +50,8 @@ impl Converter<'_> {
         }
         // nginx does not run the rewrites and `try_files` of a location for the other methods.
         let is_limited = access.block().name == "limit_except";
-        let mut scope = scope.clone();
+        let has_backend = scope.own(|name| name.ends_with("_pass")).is_some();
+        let mut scope = Scope { has_backend, ..scope.clone() };
         let list = self.access(access).filter(|list| !list.denies_all());
         let (Some(list), Some(auth)) = (list, self.authentication(access, &mut scope)) else {
             return within.rule(self.responding(&scope, Handler::status(403)));
@@ -71,6 +72,7 @@ impl Converter<'_> {
             action.access.extend(list.clone());
             action.auth.clone_from(&auth);
             action.limits.clone_from(&limits);
+            action.options.limit_status = self.limit_status(&scope);
             // A rule that only hands its requests on can still deny them.
             if matches!(action.handler, Handler::Reroute(_)) {
                 action.errors = errors.clone();
@@ -154,6 +156,8 @@ impl Converter<'_> {
         };
         let paths: Vec<_> = candidates.iter().map(path).collect::<Result<_, _>>()?;
         let mut test = TryFiles::new(root.clone(), paths.clone())?;
+        // Only a variable can show the slashes. Below an alias, some of them are not nginx's.
+        test.keeps_slashes = handler.uses_target() && root.strip_prefix.is_empty();
         if keeps_path && test.paths.iter().any(|it| it.0 != [PATH]) {
             test.found = Found::Continue;
             let text = "the backend and $uri get the path as it was before this directive";

@@ -59,17 +59,14 @@ struct Listen<'a> {
 }
 
 pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conversion, SyntaxError> {
-    let all = parse::parse(path, text)?;
+    let all = parse::parse(path, text, report)?;
     let is_whole = all.iter().any(|it| it.name == "http");
     let mut http = http_block(Line { file: path.into(), number: 1 }, all);
     // At this level, a directory has further sites or modules, and no rules for these sites.
     let is_directory =
         |it: &mut Directive| it.name == "include" && includes::is_pattern(it.first());
-    for missing in http.block.extract_if(.., is_directory) {
-        match missing.first() {
-            pattern if pattern.contains("modules") => report.tuning(&missing),
-            pattern => report.error(&missing, format!("{pattern} cannot be read")),
-        }
+    for unreadable in http.block.extract_if(.., is_directory) {
+        report.error(&unreadable, format!("{} cannot be read", unreadable.first()));
     }
     audit::audit(&http, report);
     let dir = path.parent().unwrap_or(Path::new(""));
@@ -216,6 +213,7 @@ impl Converter<'_> {
                 has_proxy_protocol: listens.iter().any(|it| it.has_proxy_protocol),
                 host: host.as_deref(),
                 variables: BTreeMap::new(),
+                has_backend: false,
             };
             let certificate = is_tls.then(|| {
                 self.certificate(&scope).or_else(|_| {

@@ -1,22 +1,27 @@
-//! Parses the syntax of nginx, and follows `include`.
+//! Reads an nginx configuration, and follows `include`.
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use documents::nginx::{next_word, value};
+use documents::nginx;
 
 use crate::includes::{self, MAX_DEPTH, MAX_DIRECTIVES};
-use crate::report::{Directive, Line, SyntaxError};
+use crate::report::{Directive, Line, Report, SyntaxError};
 
 /// Parses a configuration. An `include` whose file cannot be read stays in the result.
-pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<Directive>, SyntaxError> {
+pub(super) fn parse(
+    path: &Path,
+    text: &str,
+    report: &Report,
+) -> Result<Vec<Directive>, SyntaxError> {
     let dir = path.parent().unwrap_or(Path::new(""));
-    Includer { dir, directives: 0 }.file(path, text, 0)
+    Includer { dir, report, directives: 0 }.file(path, text, 0)
 }
 
 struct Includer<'a> {
     /// The directory of the main nginx configuration file.
     dir: &'a Path,
+    report: &'a Report,
     directives: usize,
 }
 
@@ -27,53 +32,36 @@ impl Includer<'_> {
         text: &str,
         depth: usize,
     ) -> Result<Vec<Directive>, SyntaxError> {
-        let line = Line { file: Rc::from(path), number: 1 };
-        self.block(&mut Lexer { rest: text, line }, depth, false)
+        let (file, parsed) = (Rc::from(path), nginx::parse(text));
+        match parsed.errors.first() {
+            Some(&(number, error)) => Err(SyntaxError(Line { file, number }, error.to_string())),
+            None => self.block(&file, parsed.directives, depth),
+        }
     }
 
     fn block(
         &mut self,
-        lexer: &mut Lexer<'_>,
+        file: &Rc<Path>,
+        parsed: Vec<nginx::Directive>,
         depth: usize,
-        is_nested: bool,
     ) -> Result<Vec<Directive>, SyntaxError> {
-        let (mut all, mut words, mut line) = (Vec::new(), Vec::new(), lexer.line.clone());
-        loop {
-            if depth > MAX_DEPTH || self.directives > MAX_DIRECTIVES {
-                return Err(lexer.error("too many nested blocks or includes"));
-            }
-            let has_block = match lexer.token()? {
-                Token::Word(word, start) => {
-                    line.number = if words.is_empty() { start } else { line.number };
-                    words.push(word);
-                    continue;
-                }
-                Token::Close if is_nested && words.is_empty() => return Ok(all),
-                Token::End if !is_nested && words.is_empty() => return Ok(all),
-                Token::Close | Token::End if !words.is_empty() => {
-                    return Err(SyntaxError(line, "the directive does not end with ;".into()));
-                }
-                Token::End => return Err(lexer.error("the file ends before a }")),
-                Token::Close => return Err(lexer.error("unexpected }")),
-                _ if words.is_empty() => {
-                    return Err(lexer.error("expected a directive before ; or {"));
-                }
-                token => matches!(token, Token::Open),
-            };
-            let (name, args) = (words.remove(0), std::mem::take(&mut words));
-            let mut directive = Directive { line: line.clone(), name, args, block: Vec::new() };
+        let mut all = Vec::new();
+        for nginx::Directive { line, name, args, block } in parsed {
+            let line = Line { file: file.clone(), number: line };
             self.directives += 1;
-            match has_block {
-                true if directive.name.ends_with("_by_lua_block") => lexer.skip_block()?,
-                true => directive.block = self.block(lexer, depth + 1, true)?,
-                false if directive.name == "include" => {
-                    all.extend(self.include(&directive, depth)?.unwrap_or_else(|| vec![directive]));
-                    continue;
-                }
-                false => {}
+            if depth > MAX_DEPTH || self.directives > MAX_DIRECTIVES {
+                return Err(SyntaxError(line, nginx::SyntaxError::TooDeep.to_string()));
             }
-            all.push(directive);
+            let directive =
+                Directive { line, name, args, block: self.block(file, block, depth + 1)? };
+            match directive.name == "include" {
+                true => {
+                    all.extend(self.include(&directive, depth)?.unwrap_or_else(|| vec![directive]))
+                }
+                false => all.push(directive),
+            }
         }
+        Ok(all)
     }
 
     fn include(
@@ -83,7 +71,11 @@ impl Includer<'_> {
     ) -> Result<Option<Vec<Directive>>, SyntaxError> {
         let name = directive.first();
         let files = match includes::is_pattern(name) {
-            true => includes::expand(&self.dir.join(name)),
+            true => {
+                let pattern = self.dir.join(name);
+                includes::check_directory(&pattern, directive, self.report);
+                includes::expand(&pattern)
+            }
             // The main file may be a site in a subdirectory of nginx's configuration.
             false => {
                 let dirs = [self.dir.to_owned(), self.dir.join(".."), PathBuf::from("/etc/nginx")];
@@ -101,64 +93,14 @@ impl Includer<'_> {
     }
 }
 
-enum Token {
-    /// A word of the configuration, and the number of the line on which it starts.
-    Word(String, usize),
-    Semicolon,
-    Open,
-    Close,
-    End,
-}
-
-struct Lexer<'a> {
-    rest: &'a str,
-    line: Line,
-}
-
-impl Lexer<'_> {
-    fn error(&self, text: &str) -> SyntaxError {
-        SyntaxError(self.line.clone(), text.into())
-    }
-
-    fn token(&mut self) -> Result<Token, SyntaxError> {
-        let before = self.rest;
-        let word = next_word(&mut self.rest);
-        let end = if word.is_some() { before.len() - self.rest.len() } else { before.len() };
-        self.line.number += before[..end].matches('\n').count();
-        Ok(match word {
-            None => Token::End,
-            Some(";") => Token::Semicolon,
-            Some("{") => Token::Open,
-            Some("}") => Token::Close,
-            Some("\"" | "'") => return Err(self.error("the quote is not closed")),
-            Some(word) => Token::Word(value(word), self.line.number - word.matches('\n').count()),
-        })
-    }
-
-    /// Skips the body of a directive such as `content_by_lua_block`, which is not in nginx syntax,
-    /// up to the matching closing brace.
-    fn skip_block(&mut self) -> Result<(), SyntaxError> {
-        let mut depth = 1;
-        for (at, symbol) in self.rest.char_indices() {
-            depth += i32::from(symbol == '{') - i32::from(symbol == '}');
-            self.line.number += usize::from(symbol == '\n');
-            if depth == 0 {
-                self.rest = &self.rest[at + 1..];
-                return Ok(());
-            }
-        }
-        Err(self.error("the file ends before a }"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn words_and_errors() {
-        let all =
-            parse(Path::new("a"), "# x\nset $a \"b;\\\"\" ${c}d\\.e '';\nif (x){ y; }").unwrap();
+        let parse = |text: &str| parse(Path::new("a"), text, &Report::default());
+        let all = parse("# x\nset $a \"b;\\\"\" ${c}d\\.e '';\nif (x){ y; }").unwrap();
         assert_eq!((all[0].line.number, all[0].args()), (2, vec!["$a", "b;\"", r"${c}d\.e", ""]));
         assert_eq!(all[1].block[0].name, "y");
         for (text, error) in [
@@ -167,7 +109,7 @@ mod tests {
             ("a 'b;\n", "a:1: the quote is not closed"),
             (&"a {".repeat(100), "a:1: too many nested blocks or includes"),
         ] {
-            assert_eq!(parse(Path::new("a"), text).unwrap_err().to_string(), error);
+            assert_eq!(parse(text).unwrap_err().to_string(), error);
         }
     }
 }

@@ -58,6 +58,7 @@ impl Converter<'_> {
             name => AddressSource::Header {
                 name: name.to_ascii_lowercase(),
                 entry: if scope.is_on("real_ip_recursive") { "last-untrusted" } else { "last" },
+                is_first_line: !name.eq_ignore_ascii_case("x-forwarded-for"),
             },
         };
         let trust = Trust { networks: networks.into_iter().collect(), source };

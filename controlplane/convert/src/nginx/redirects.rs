@@ -11,7 +11,7 @@ use crate::path_set::PathSet;
 use crate::regex::for_path;
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::steps::{ErrorRoute, ErrorRoutes, ErrorStatus, Step, Target};
-use crate::text::{PATH, REQUEST_URI, SEARCH, Text, syntax};
+use crate::text::{PATH, Part, REQUEST_URI, SEARCH, Text, Variable, syntax};
 
 /// The name of the rule that searches a server's locations without running its rewrites again.
 const LOCATIONS: &str = "locations";
@@ -27,6 +27,10 @@ fn rule_name(location: &str) -> String {
         name if name.is_empty() || name.starts_with("rule-") => format!("at-{name}0"),
         name => name.into(),
     }
+}
+
+fn has_previous_response(text: &Text) -> bool {
+    text.parts().iter().any(|it| matches!(it, Part::Variable(Variable::PreviousResponse(_))))
 }
 
 fn is_named(block: &Directive) -> bool {
@@ -146,12 +150,6 @@ impl Converter<'_> {
         let server = scope.server();
         let own = server.children("location").find(|it| it.first() == name);
         let own = own.ok_or_else(|| Unsupported(format!("there is no location {name}")))?;
-        let limit = self.max_body_bytes(&scope.of_server().enter(own));
-        if scope.location().is_some() && limit != self.max_body_bytes(scope) {
-            let text =
-                "chunked bodies have the client_max_body_size of the location that leads here";
-            self.report.note(own, text);
-        }
         let is_inherited =
             |it: &&Directive| is_named(it) || it.name != "location" && it.name != "set";
         let readers: Vec<_> = server.block.iter().filter(is_inherited).collect();
@@ -244,6 +242,8 @@ impl Converter<'_> {
                 Some(status) => ErrorStatus::Fixed(status),
             };
         let keeps_method = target.starts_with('@');
+        // The backend has responded, or has failed, before the target is evaluated.
+        let scope = &Scope { has_backend: false, ..scope.clone() };
         let text = scope.text(target)?;
         let is_url = !keeps_method
             && !syntax(text.parts(), str::to_owned).starts_with('/')
@@ -256,6 +256,9 @@ impl Converter<'_> {
             let handler = self.redirect(scope, code, text, false)?;
             Target::Rule(self.named.add(self.with_headers(scope, handler)))
         } else {
+            if scope.own(|name| name.ends_with("_pass")).is_some() && has_previous_response(&text) {
+                return unsupported("the path cannot have a header of the backend's response");
+            }
             text.plain()?;
             self.internal_target((scope, page), target)?
         };

@@ -1,11 +1,12 @@
 //! Converts the directives that change response headers: `add_header`, `expires` and `charset`, and
 //! those for the responses of backends.
 
+use documents::nginx::{Expiry, SUCCESSES};
 use routing::config::header_rules::HeaderAction;
 
 use super::Converter;
 use super::locations::{Kind, kind_of};
-use super::scope::{Scope, seconds, variables_in};
+use super::scope::Scope;
 use super::script::absolute_url;
 use crate::headers::{only_value, rule};
 use crate::model::{Action, Handler, HeaderChange, Headers};
@@ -14,8 +15,6 @@ use crate::regex::{anchored, group_names, simplified};
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::text::{Choice, Input, Part, Text, When, found_in, matching};
 
-/// The statuses to which `expires` applies, and `add_header` without `always`.
-const SUCCESSES: [u16; 10] = [200, 201, 204, 206, 301, 302, 303, 304, 307, 308];
 /// The default of `charset_types`.
 const TEXT_TYPES: [&str; 5] =
     ["text/xml", "text/plain", "text/vnd.wap.wml", "application/javascript", "application/rss+xml"];
@@ -40,20 +39,6 @@ fn replacing(header: &str, regex: String, value: Text) -> Result<(Vec<When>, Tex
     Ok((Vec::new(), Text { template: value.template, source }))
 }
 
-/// The values of `Cache-Control` and `Expires` for an argument of `expires`. The second is a number of
-/// seconds from now, or a date.
-fn expiry(time: &str) -> Result<[String; 2], Unsupported> {
-    Ok(match time {
-        "off" | "" => Default::default(),
-        "epoch" => ["no-cache".into(), "Thu, 01 Jan 1970 00:00:01 GMT".into()],
-        "max" => ["max-age=315360000".into(), "Thu, 31 Dec 2037 23:55:55 GMT".into()],
-        _ => match (time.starts_with('-'), seconds(time.trim_start_matches('-'))?) {
-            (true, seconds @ 1..) => ["no-cache".into(), format!("-{seconds}")],
-            (_, seconds) => [format!("max-age={seconds}"), seconds.to_string()],
-        },
-    })
-}
-
 impl Converter<'_> {
     /// An action with `handler` and the response headers of `scope`.
     pub(super) fn with_headers(&self, scope: &Scope<'_>, handler: Handler) -> Action {
@@ -63,17 +48,6 @@ impl Converter<'_> {
             self.report.check(directive, expires(scope, directive, headers));
         }
         for directive in scope.inherited(&["add_header"]) {
-            let is_of_backend =
-                |it: &String| variables_in(it).any(|it| it.starts_with("upstream_http_"));
-            // Other locations only inherit the directive, which is then meant for their neighbours.
-            let is_own = scope.own(|name| name == "add_header").is_some();
-            if (scope.setting("internal").is_some() || is_own && scope.location().is_some())
-                && matches!(action.handler, Handler::Files(_))
-                && directive.args.iter().any(is_of_backend)
-            {
-                let reason = "after X-Accel-Redirect, the headers of the first response are empty";
-                self.report.error(directive, reason);
-            }
             self.report.check(directive, add_header(scope, directive, &action.handler, headers));
         }
         if let Some(directive) = scope.setting("charset").filter(|it| it.first() != "off") {
@@ -152,11 +126,10 @@ fn expires(
     for (when, text) in scope.choice(time)? {
         let time =
             text.constant().ok_or_else(|| Unsupported(format!("{time} depends on the request")))?;
-        let [cache_control, expires] = expiry(time)?;
-        let (date, offset) =
-            if expires.ends_with("GMT") { (&*expires, "") } else { ("", &*expires) };
+        let Expiry { cache_control, date, offset } =
+            Expiry::parse(time).ok_or_else(|| Unsupported(format!("{time} is no time")))?;
         for (choice, value) in
-            [(&mut control, &*cache_control), (&mut dates, date), (&mut offsets, offset)]
+            [(&mut control, &*cache_control), (&mut dates, date), (&mut offsets, &*offset)]
         {
             choice.push((when.clone(), Text::literal(value)));
         }

@@ -25,6 +25,9 @@ pub(super) struct Scope<'a> {
     pub(super) host: Option<&'a str>,
     /// The variables of `set`, the groups of regular expressions, and the results of maps.
     pub(super) variables: Variables,
+    /// Whether the request has reached a `proxy_pass`. Until then, `$upstream_http_NAME` is a header
+    /// of the response that has routed it again.
+    pub(super) has_backend: bool,
 }
 
 impl<'a> Scope<'a> {
@@ -40,7 +43,7 @@ impl<'a> Scope<'a> {
 
     /// The scope of the enclosing server block.
     pub(super) fn of_server(&self) -> Self {
-        Self { levels: self.levels[..2].into(), ..self.clone() }
+        Self { levels: self.levels[..2].into(), has_backend: false, ..self.clone() }
     }
 
     /// Returns the directives called one of `names` from the innermost block that has any, which is
@@ -149,6 +152,10 @@ impl<'a> Scope<'a> {
             return value.clone();
         }
         let whole = |input| Ok(Text::group(0, &matching(input, ".*")));
+        if let Some(header) = name.strip_prefix("upstream_http_").filter(|_| !self.has_backend) {
+            let header = nginx::header_name(header);
+            return Ok(Text::of([Part::Variable(Variable::PreviousResponse(header))]));
+        }
         let of_response = name.strip_prefix("sent_http_").or(name.strip_prefix("upstream_http_"));
         if let Some(header) = of_response.map(nginx::header_name) {
             let hides = |it: &&Directive| it.first().eq_ignore_ascii_case(&header);

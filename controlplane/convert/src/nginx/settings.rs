@@ -3,7 +3,7 @@
 use super::Converter;
 use super::scope::{Scope, seconds, size, variables_in};
 use crate::model::{Action, Cache, Compression, Handler, Limit};
-use crate::report::{Directive, Unsupported};
+use crate::report::{Directive, Unsupported, unsupported};
 
 /// The default of `client_max_body_size`.
 const MAX_BODY_BYTES: u64 = 1 << 20;
@@ -37,6 +37,18 @@ impl Converter<'_> {
     pub(super) fn limits(&self, scope: &Scope<'_>) -> Vec<Limit> {
         let limits = scope.inherited(&["limit_req"]).into_iter();
         limits.filter_map(|it| self.report.check(it, self.limit(scope, it))).collect()
+    }
+
+    /// The status for requests over a `limit_req`. `None` for 429, and if there is no limit.
+    pub(super) fn limit_status(&self, scope: &Scope<'_>) -> Option<u16> {
+        scope.setting("limit_req")?;
+        let Some(directive) = scope.setting("limit_req_status") else { return Some(503) };
+        let status = match directive.first().parse() {
+            Ok(444) => Ok(403),
+            Ok(status @ 400..600) => Ok(status),
+            _ => unsupported("expected a status from 400 to 599"),
+        };
+        self.report.check(directive, status).filter(|it| *it != 429)
     }
 
     /// Converts `proxy_cache`. Where nginx would store or reuse fewer responses, none are stored.
@@ -150,15 +162,20 @@ impl Converter<'_> {
                 self.report.error(directive, format!("the burst is limited to {}", u16::MAX));
                 u16::MAX
             });
-        if key.as_ref().is_some_and(|it| it.starts_with("header:")) {
-            let reason = "the limit is kept, but also counts requests without the zone's header";
-            self.report.error(directive, reason);
+        if burst > 0 && !directive.args().contains(&"nodelay") {
+            self.report.note(directive, "requests within the burst are not delayed");
+        }
+        // A policy cannot read a header before it knows whether an authentication service sets it.
+        let precedes_auth = key.as_ref().is_none_or(|it| !it.starts_with("header:"))
+            || !has_directive(scope.levels[0], "auth_request_set");
+        if !precedes_auth {
+            self.report.note(directive, "requests that fail to authenticate are not counted");
         }
         let burst = u32::from(burst) + 1;
-        self.report.note(
-            directive,
-            "requests within the burst are not delayed, and those beyond it get 429, also for error_page",
-        );
-        Ok(Limit { name: name.into(), rate, period, burst, key })
+        Ok(Limit { name: name.into(), rate, period, burst, key, precedes_auth })
     }
+}
+
+fn has_directive(block: &Directive, name: &str) -> bool {
+    block.block.iter().any(|it| it.name == name || has_directive(it, name))
 }

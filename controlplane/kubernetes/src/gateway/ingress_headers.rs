@@ -1,6 +1,6 @@
-//! The headers that ingress-nginx sets or removes by default, for `--ingress-nginx-headers`.
+//! The headers that ingress-nginx sets, removes or obeys by default, for `--ingress-nginx-headers`.
 
-use routing::config::extension_filters::HeaderTemplate;
+use routing::config::extension_filters::{HeaderTemplate, RequestOptions};
 use routing::config::filters::Filter;
 use routing::config::input::Rule;
 use routing::config::template::{Part, Template, Variable};
@@ -28,4 +28,14 @@ pub(super) fn add_defaults(rule: &mut Rule, is_https: bool) {
         added_response: Vec::new(),
     };
     filters.list.insert(0, Filter::HeaderTemplate(headers));
+    if rule.is_grpc {
+        return;
+    }
+    match filters.list.iter_mut().find(|it| matches!(it, Filter::RequestOptions(_))) {
+        Some(Filter::RequestOptions(options)) => options.follows_accel_redirect = true,
+        _ => {
+            let options = RequestOptions { follows_accel_redirect: true, ..Default::default() };
+            filters.list.push(Filter::RequestOptions(options));
+        }
+    }
 }

@@ -249,13 +249,17 @@ pub(super) fn closed_hosts<'s>(
 /// are closed, too, unless they are hosts of another namespace.
 pub(super) fn denied_hosts<'s>(
     ingresses: &[IngressState<'s>],
+    has_strict_snippets: bool,
 ) -> BTreeMap<Option<&'s str>, (&'s Id, &'s str)> {
     let (mut owners, mut denied) = (HashMap::new(), BTreeMap::new());
     let mains = || ingresses.iter().filter(|it| it.spec.canary.is_none());
     for &IngressState { object, spec, .. } in mains() {
+        let snippet = spec.routing_snippets.iter().find(|key| key.ends_with("server-snippet"));
+        let restriction =
+            spec.host_restriction.as_ref().or(snippet.filter(|_| has_strict_snippets));
         for host in spec.hosts.iter().map(Option::as_deref) {
             let owner = *owners.entry(host).or_insert(&object.id.namespace);
-            if let Some(key) = &spec.host_restriction
+            if let Some(key) = restriction
                 && *owner == object.id.namespace
             {
                 denied.entry(host).or_insert((&object.id, key.as_str()));

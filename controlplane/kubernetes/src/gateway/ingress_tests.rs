@@ -331,7 +331,12 @@ fn an_unsupported_access_restriction_denies() {
         (("server-snippet", "location /x {deny all;}"), "403", Some("AccessDenied")),
         (("traefik.ingress.kubernetes.io/router.middlewares", "x"), "403", Some("AccessDenied")),
         (("enable-modsecurity", "false"), "a", Some("UnsupportedAnnotation")),
-        (("configuration-snippet", "expires 1h;"), "a", Some("UnsupportedAnnotation")),
+        (("configuration-snippet", "expires 1h;"), "a", None),
+        (("configuration-snippet", "expires @15h;"), "a", Some("UnsupportedAnnotation")),
+        (("configuration-snippet", "include /etc/nginx/allow.conf;"), "403", Some("AccessDenied")),
+        (("server-snippet", "location /m { try_files /no =404; }"), "403", Some("AccessDenied")),
+        (("server-snippet", "add_header X-Frame-Options deny;; add_header A b"), "a", None),
+        (("server-snippet", "} { deny all"), "403", Some("AccessDenied")),
         (("server-snippet", "add_header X-Frame-Options deny;"), "a", None),
         (
             ("configuration-snippet", "rewrite_by_lua_block { if #key == 0 then return end }"),
@@ -356,7 +361,7 @@ fn an_unsupported_access_restriction_denies() {
         (("temporal-redirect", "https://$cookie_a/x"), "500", Some("InvalidAnnotation")),
         (("server-snippet", "return 301 https://new.test$request_uri;"), "301", None),
         (
-            ("configuration-snippet", "expires 1h; return 308 /;"),
+            ("configuration-snippet", "etag off; return 308 /;"),
             "308",
             Some("UnsupportedAnnotation"),
         ),
@@ -382,6 +387,26 @@ fn an_unsupported_access_restriction_denies() {
         fixture.ingress("shop", &verified, spec("shop.test", &["/ a"])),
         ["InvalidBackendTLS"]
     );
+}
+
+#[test]
+fn strict_snippets_deny_unsupported_routing() {
+    let mut fixture = fixture();
+    fixture.ingress("other", &[], spec("shop.test", &["/other b"]));
+    for (annotation, own, other) in [
+        (("configuration-snippet", "include /etc/nginx/extra.conf;"), "403", "b"),
+        (("configuration-snippet", "if ($arg_a) { rewrite ^ /404 break; }"), "403", "b"),
+        (("server-snippet", "location /m { rewrite ^ https://a.test redirect; }"), "403", "403"),
+        (("configuration-snippet", "include proxy_params; etag off;"), "a", "b"),
+    ] {
+        for (is_strict, own, other) in [(false, "a", "b"), (true, own, other)] {
+            fixture.options().has_strict_snippets = is_strict;
+            fixture.apply(Kind::Ingress, "shop", json!({"spec": {}}));
+            let events = fixture.ingress("shop", &[annotation], spec("shop.test", &["/ a"]));
+            assert_eq!(events.contains(&"AccessDenied"), own == "403", "{annotation:?}");
+            fixture.expect(&[("http://shop.test/", own), ("http://shop.test/other", other)]);
+        }
+    }
 }
 
 #[test]

@@ -15,7 +15,7 @@ use routing::route::aliases::has_decoded_form;
 use super::ingress_hosts::{Claims, IngressState, SharedListeners, closed_hosts, denied_hosts};
 use super::listeners::Listeners;
 use super::routes::Routes;
-use super::{Settings, ingress_headers};
+use super::{GatewayOptions, Settings, ingress_headers};
 use crate::kind::Kind;
 use crate::objects::{Content, HttpsRedirect, Ingress, IngressPath, Object, TargetPort};
 use crate::status::{Problem, Report, Status};
@@ -51,8 +51,7 @@ pub(super) fn add_ingresses<'s>(
     let claims = Claims::new(&routes.served, &routes.inputs, listeners);
     let shared =
         SharedListeners::open(&mut ingresses, (&claims, routes.resolver, settings), listeners);
-    let mut layout = IngressLayout::new(routes, shared, &ingresses, &claims);
-    layout.has_nginx_headers = settings.options.has_nginx_headers;
+    let mut layout = IngressLayout::new(routes, shared, &ingresses, &claims, settings);
     for ingress in &mut ingresses {
         match ingress.spec.canary {
             Some(_) => layout.check_canary(ingress),
@@ -71,6 +70,7 @@ struct IngressLayout<'r, 'a, 's> {
     routes: &'r mut Routes<'a, 's>,
     listeners: SharedListeners<'s>,
     has_nginx_headers: bool,
+    has_strict_snippets: bool,
     /// Hosts that have a regex path, excluding hosts that Gateway API routes also serve.
     hosts_with_patterns: HashSet<Option<&'s str>>,
     /// The largest [`IngressPath::growth`] of each host.
@@ -100,15 +100,18 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         listeners: SharedListeners<'s>,
         ingresses: &[IngressState<'s>],
         claims: &Claims<'_>,
+        settings: &Settings,
     ) -> Self {
+        let GatewayOptions { has_nginx_headers, has_strict_snippets, .. } = settings.options;
         let mut layout = Self {
             routes,
             listeners,
-            has_nginx_headers: false,
+            has_nginx_headers,
+            has_strict_snippets,
             hosts_with_patterns: HashSet::new(),
             max_growths: HashMap::new(),
             closed_hosts: closed_hosts(ingresses, claims),
-            denied_hosts: denied_hosts(ingresses),
+            denied_hosts: denied_hosts(ingresses, has_strict_snippets),
             prefixes: HashSet::new(),
             main_paths: HashSet::new(),
             canaries: HashMap::new(),
@@ -238,6 +241,16 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         Some(deny_all(cause))
     }
 
+    /// The policy that denies a path under `--ingress-strict-snippets`. Adds the Event for that.
+    fn snippet_denial(&self, ingress: &mut IngressState<'s>, path: &IngressPath) -> Option<Access> {
+        let is_covered = self.has_strict_snippets && !path.is_challenge();
+        let key = ingress.spec.routing_snippets.first().filter(|_| is_covered)?;
+        let message =
+            format!("{key} may restrict access, and is not supported; all requests get 403");
+        ingress.warn(Problem::new("AccessDenied", message));
+        Some(deny_all(&ingress.object.id))
+    }
+
     fn add_host(
         &mut self,
         ingress: &mut IngressState<'s>,
@@ -272,7 +285,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         matches: Vec<Match>,
         all: &mut HostRules,
     ) {
-        let denial = self.host_denial(ingress, host, path);
+        let denial = self.snippet_denial(ingress, path).or(self.host_denial(ingress, host, path));
         let with_denial = |mut rules: Vec<Rule>| {
             if let Some(denial) = &denial {
                 for rule in &mut rules {

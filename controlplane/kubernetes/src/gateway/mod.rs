@@ -147,6 +147,8 @@ pub struct GatewayOptions {
     pub ingress_classes: Vec<String>,
     /// Whether Ingresses get the default headers of ingress-nginx.
     pub has_nginx_headers: bool,
+    /// Whether an Ingress is denied if a snippet routes requests in an unsupported way.
+    pub has_strict_snippets: bool,
     /// The ports of `--http` and `--https`, each with whether it has TLS.
     pub fixed_ports: Vec<(u16, bool)>,
     /// Access to the mesh control plane, for calling meshed pods over mutual TLS.

@@ -73,6 +73,7 @@ impl Fixture {
             mesh: None,
             ingress_classes: vec!["corelane".into()],
             has_nginx_headers: false,
+            has_strict_snippets: false,
         };
         let gateways = Gateways::new(options, None, "ns".into(), book.clone());
         let mut new = Self {
@@ -103,6 +104,10 @@ impl Fixture {
         let mut changes = Changes::default();
         self.store.apply(Event::Applied(Box::new(object)), &mut changes);
         assert!(self.gateways.reconcile(&self.store, &changes) && !self.gateways.is_behind);
+    }
+
+    pub(super) fn options(&mut self) -> &mut GatewayOptions {
+        &mut self.gateways.settings.options
     }
 
     /// Makes the gateway a member of a mesh without sidecars.

@@ -29,7 +29,7 @@ use shards::time::Nanos;
 
 pub(super) use methods::{Attempt, Method};
 pub(super) use phase::Authenticator;
-pub(super) use plan::{AuthPlan, RuleAuth};
+pub(super) use plan::{AuthPlan, REALM, RuleAuth};
 
 use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId, Exchanges};

@@ -15,7 +15,7 @@ use crate::http::write::is_same_name;
 use crate::proxy::filter::push_line;
 
 /// The `realm` parameter for authentication methods without a configurable realm.
-const REALM: &str = "realm=\"corelane\"";
+pub(in crate::proxy) const REALM: &str = "realm=\"corelane\"";
 
 /// The AuthPolicies of one rule.
 #[derive(Debug, Default)]

@@ -295,8 +295,18 @@ impl Exchange {
 
     #[inline]
     pub(super) fn max_body_bytes(&self, settings: &ProxySettings) -> u64 {
-        let own = self.routing.filters.as_ref().and_then(|it| it.plan.options.max_body_bytes);
-        self.inherited_body_limit().or(own).unwrap_or(settings.max_body_bytes)
+        let options = self.routing.filters.as_ref().map(|it| &it.plan.options);
+        let head = &self.request.head;
+        let chunked = options
+            .and_then(|it| it.max_chunked_body_bytes)
+            .filter(|_| head.is_chunked || head.buffered_len.is_some());
+        let own = options.and_then(|it| it.max_body_bytes);
+        chunked.or(self.inherited_body_limit()).or(own).unwrap_or(settings.max_body_bytes)
+    }
+
+    /// The status of the response for an error in the request's rule.
+    pub(super) fn status_of(&self, error: ProxyError) -> u16 {
+        self.routing.filters.as_ref().map_or(error.status(), |it| it.plan.status_of(error))
     }
 
     pub(super) fn is_health_check(&self) -> bool {

@@ -186,7 +186,11 @@ impl<'a> Walk<'a> {
     }
 
     fn fail(&mut self, error: ProxyError) {
-        self.respond(error.status(), &format!("({}): {}", error.label(), error.detail()));
+        self.fail_with(error.status(), error);
+    }
+
+    fn fail_with(&mut self, status: u16, error: ProxyError) {
+        self.respond(status, &format!("({}): {}", error.label(), error.detail()));
     }
 
     fn step(&mut self, phase: &'static str, text: impl Into<String>) {

@@ -53,7 +53,8 @@ impl Walk<'_> {
                     String::new()
                 }
                 Err(error) => {
-                    self.fail(error);
+                    let plan = self.served.rule_plans[run.rule.0 as usize].filters.as_ref();
+                    self.fail_with(plan.map_or(error.status(), |it| it.status_of(error)), error);
                     self.plan_error_step(run, Err(error))?
                 }
             };
@@ -71,19 +72,20 @@ impl Walk<'_> {
         outcome: Result<u16, ProxyError>,
     ) -> Option<String> {
         let plan = self.served.rule_plans[run.rule.0 as usize].filters.as_ref()?;
+        let is_hidden = self.is_hidden(run.rule) && !plan.options.continues_after_denial;
         let routes = plan
             .error_routes()
-            .filter(|_| self.history.trail.takes_error_routes() && !self.is_hidden(run.rule))?;
+            .filter(|_| self.history.trail.takes_error_routes() && !is_hidden)?;
         self.call_hook(run, |cx| plan.chain(None).for_each(|filter| filter.prepare(cx)));
-        let status = outcome.unwrap_or_else(ProxyError::status);
+        let status = outcome.unwrap_or_else(|error| plan.status_of(error));
         let (route, target) = routes.find(status, &run.state.reroute)?;
-        let (denial, is_recursive) = (ProxyError::denial(outcome), routes.0.is_recursive);
         self.history.trail.plan_error_step(&RoutedError {
             status,
-            denial,
+            denial: ProxyError::denial(outcome),
             route,
             target,
-            is_recursive,
+            is_recursive: routes.0.is_recursive,
+            continues_after_denial: plan.options.continues_after_denial,
             is_bare_upgrade: self.head.upgrade.is_some()
                 && self.head.method == Method::Get
                 && self.head.body == Framing::None,

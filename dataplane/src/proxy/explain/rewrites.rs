@@ -8,6 +8,7 @@ use super::policies::PathSource;
 use crate::http::write::Scheme;
 use crate::proxy::ProxyError;
 use crate::proxy::auth::RuleAuth;
+use crate::proxy::cache::Lines;
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::filter::{Filter, FilterState, RequestContext, Services, Verdict};
 use crate::proxy::observe::request_id::Random;
@@ -109,6 +110,7 @@ impl Walk<'_> {
             identity: &self.identity,
             route: self.served.config.rule(rule).route_bytes(),
             id: b"-",
+            previous_response: Lines(b""),
         }
     }
 

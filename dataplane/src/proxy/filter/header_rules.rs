@@ -179,9 +179,18 @@ impl Rule {
         let Some((matched, text)) = found else { return };
         value.clear();
         fill_groups(text, |n| matched.group(input, n), value);
+        input.clear();
+        if self.action == HeaderAction::Prepend {
+            join_lines(cx, &self.name, b"\n", input);
+        }
         let edits = &mut cx.state.response;
         match (value.trim_ascii(), self.action) {
             ([], _) => {}
+            (value, HeaderAction::Prepend) => {
+                edits.set(&self.name, value);
+                let others = input.split(|byte| *byte == b'\n').filter(|it| !it.is_empty());
+                others.for_each(|line| edits.add(&self.name, line));
+            }
             (value, HeaderAction::Add) => edits.add(&self.name, value),
             (value, HeaderAction::SetDate) => {
                 let seconds = str::from_utf8(value).ok().and_then(|it| it.parse().ok());

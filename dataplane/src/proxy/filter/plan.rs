@@ -102,6 +102,11 @@ impl PlanInputs<'_> {
         Ok(Root::new(path.into(), access.clone(), self.paths.clone()))
     }
 
+    /// The rule's RequestOptions.
+    pub(super) fn options(&self) -> RequestOptions {
+        options_of(&self.rule.filters().unwrap_or_default().list).unwrap_or_default()
+    }
+
     pub(super) fn report(&mut self, problem: std::fmt::Arguments<'_>) {
         self.path_errors.push(format!("route {} {problem}", self.rule.route()));
     }
@@ -115,10 +120,7 @@ impl FilterPlan {
     ) -> Self {
         let has_cache = filters.all().any(|filter| matches!(filter, config::Filter::Cache(_)));
         let Filters { list, backends: mut own_lists, access, faults, retry, session, .. } = filters;
-        let options = list.iter().find_map(|filter| match filter {
-            config::Filter::RequestOptions(options) => Some(options.clone()),
-            _ => None,
-        });
+        let options = options_of(&list);
         let mut backends = Vec::new();
         if !own_lists.is_empty() || !faults.is_empty() || session.is_some() {
             own_lists.resize(inputs.rule.backends().len(), Vec::new());
@@ -209,6 +211,12 @@ impl FilterPlan {
             .find_map(|it| if let Filter::ErrorRoutes(it) = it { Some(it) } else { None })
     }
 
+    /// The status of the response for an error in this rule.
+    pub(in crate::proxy) fn status_of(&self, error: ProxyError) -> u16 {
+        let own = self.options.limit_status.filter(|_| error == ProxyError::Limited);
+        own.unwrap_or(error.status())
+    }
+
     /// Whether the result of any filter depends on the normalized path.
     pub(in crate::proxy) fn uses_path(&self) -> bool {
         self.auth.has_forward() || self.may_reroute || self.all_filters().any(Filter::uses_path)
@@ -252,6 +260,13 @@ impl FilterPlan {
     ) -> Option<BodyFilter> {
         self.chain(backend).find_map(|filter| filter.on_response(cx))
     }
+}
+
+fn options_of(list: &[config::Filter]) -> Option<RequestOptions> {
+    list.iter().find_map(|filter| match filter {
+        config::Filter::RequestOptions(options) => Some(options.clone()),
+        _ => None,
+    })
 }
 
 fn build(list: Vec<config::Filter>, inputs: &mut PlanInputs<'_>) -> Vec<Filter> {

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use routing::config::extension_filters::PathDecoding;
 use routing::config::reroute_filters::{self as config, ErrorRoute, Otherwise, RerouteTarget};
 use routing::route::rewrite::{CapturePattern, Captures, SearchCache};
 
@@ -113,9 +114,11 @@ fn reroute(
 
 impl TryFiles {
     pub(super) fn new(
-        config: config::TryFiles,
+        mut config: config::TryFiles,
         inputs: &mut PlanInputs<'_>,
     ) -> Result<Self, ProxyError> {
+        // Otherwise the slashes may be the client's, with which it has avoided another rule.
+        config.keeps_slashes &= inputs.options().path_decoding == PathDecoding::Always;
         let root = inputs.root(&config.root, &config.access)?.into();
         let (pattern, when) = (compile(config.pattern.as_ref())?, Conditions::new(&config.when)?);
         Ok(Self { root, pattern, when, config })
@@ -160,7 +163,11 @@ impl TryFiles {
                 |n| variables.group(n),
                 path,
             );
-            path.dedup_by(|byte, previous| *byte == b'/' && *previous == b'/');
+            if !self.config.keeps_slashes {
+                path.dedup_by(|byte, previous| *byte == b'/' && *previous == b'/');
+            } else if path.starts_with(b"//") {
+                path.remove(0);
+            }
             let is_valid = normalize(path, name);
             name.clear();
             if !is_valid || file_name(path, self.config.strip_prefix.as_bytes(), name).is_err() {

@@ -175,6 +175,10 @@ impl Writer<'_> {
                 self.search(request.uri.query);
             }
             Variable::Search => self.search(request.query),
+            Variable::PreviousResponse(name) => {
+                let mut lines = request.previous_response.named(name.as_bytes());
+                self.write(lines.next().unwrap_or_default());
+            }
         }
     }
 

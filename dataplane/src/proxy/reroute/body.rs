@@ -1,8 +1,10 @@
-//! A copy of the request body, for an error route that keeps the method.
+//! A copy of the request body, for an error route or an `X-Accel-Redirect` that keeps the method.
 
+use crate::proxy::buffering::BufferedBody;
 use crate::proxy::exchange::{Exchange, Request};
 
-/// Maximum bytes of a body that can be sent to the next rule after a backend has taken them.
+/// Maximum bytes of a body that can be sent to the next rule after a backend has taken them,
+/// unless the body was buffered.
 const MAX_KEPT_BYTES: usize = 64 << 10;
 /// The capacity that the copy keeps for the next request.
 const RETAINED_BYTES: usize = 4 << 10;
@@ -11,7 +13,9 @@ const RETAINED_BYTES: usize = 4 << 10;
 #[derive(Debug, Default)]
 pub(super) struct KeptBody {
     data: Vec<u8>,
-    /// Whether the request's rule has a route that needs the copy.
+    /// The share of the memory for buffered bodies that an earlier rule has reserved for `data`.
+    reservation: Option<BufferedBody>,
+    /// Whether the request's rule may need the copy.
     pub(super) is_wanted: bool,
     /// Whether the body has ended with trailers, which are not kept.
     has_trailers: bool,
@@ -22,9 +26,22 @@ pub(super) struct KeptBody {
 impl KeptBody {
     /// Resets this state for another request, keeping its buffer.
     pub(super) fn recycled(mut self) -> Self {
+        self.release();
+        Self { data: self.data, ..Self::default() }
+    }
+
+    /// Frees the copy, once no further rule can get it.
+    pub(super) fn release(&mut self) {
         self.data.clear();
         self.data.shrink_to(RETAINED_BYTES);
-        Self { data: self.data, ..Self::default() }
+        (self.reservation, self.is_wanted) = (None, false);
+    }
+
+    /// Takes over the reservation of the rule that the request leaves, if the copy depends on it.
+    pub(super) fn keep_reservation(&mut self, buffered: &mut Option<BufferedBody>) {
+        if self.reservation.is_none() && self.data.len() > MAX_KEPT_BYTES {
+            self.reservation = buffered.take();
+        }
     }
 
     /// Whether the next rule can get the whole body. `may_resend` says whether that includes the
@@ -34,7 +51,7 @@ impl KeptBody {
     }
 
     pub(super) fn discard(&mut self) {
-        self.data.clear();
+        self.release();
         self.is_dropped = true;
     }
 
@@ -59,9 +76,13 @@ impl Exchange {
     /// Copies a chunk of the body, before it is counted.
     #[inline]
     pub(in crate::proxy) fn keep_body_data(&mut self, data: &[u8]) {
-        if self.keeps_body()
-            && let Some(state) = &mut self.routing.reroute
-            && state.body.data.len() + data.len() <= MAX_KEPT_BYTES
+        if !self.keeps_body() {
+            return;
+        }
+        let buffered = self.routing.filters.as_ref().and_then(|it| it.state.buffered.as_ref());
+        let max_bytes = buffered.map_or(0, BufferedBody::reserved_bytes).max(MAX_KEPT_BYTES);
+        if let Some(state) = &mut self.routing.reroute
+            && state.body.data.len() + data.len() <= max_bytes
         {
             state.body.data.extend_from_slice(data);
         }

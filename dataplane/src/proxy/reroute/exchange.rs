@@ -2,6 +2,7 @@
 
 use super::{Payload, Trail};
 use crate::http::{self, Fields, HeadLimits, HeadScan, Method, ParseError};
+use crate::proxy::cache::Lines;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Attempt, Downstream, EarlyBody, Exchange};
 use crate::proxy::h1;
@@ -20,6 +21,12 @@ impl Exchange {
     pub(in crate::proxy) fn inherited_body_limit(&self) -> Option<u64> {
         let state = self.routing.reroute.as_ref().filter(|it| it.trail.is_at_named_rule())?;
         Some(state.max_body_bytes)
+    }
+
+    /// The header lines of the latest backend response that has routed the request again.
+    #[inline]
+    pub(in crate::proxy) fn previous_response(&self) -> Lines<'_> {
+        Lines(self.routing.reroute.as_ref().map_or(b"", |state| &state.previous_response))
     }
 
     /// The status of the backend's response, even if an error route has replaced it.
@@ -67,6 +74,10 @@ impl Exchange {
         let routing = &mut self.routing;
         let (state, filters) = (routing.reroute.as_deref_mut().zip(routing.filters.as_ref()))
             .ok_or(ProxyError::NoRerouteTarget)?;
+        // The target must not take the request for one with a shorter body.
+        if state.trail.resends_for_backend() && !state.body.is_available(&self.request, true) {
+            return Err(ProxyError::BodyNotKept);
+        }
         // The limit for heads may have been lowered meanwhile.
         let head = http::request(&state.head, &mut HeadScan::default(), limits, fields);
         let head = head.ok().flatten().ok_or(ProxyError::Malformed(ParseError::HeadTooLarge))?;
@@ -91,6 +102,9 @@ impl Exchange {
         self.forbid_identity_trailers();
         state.was_authenticated |= self.identity().is_authenticated();
         state.inherit_cookies(self.auth_cookies());
+        if let Some(filters) = &mut self.routing.filters {
+            state.body.keep_reservation(&mut filters.state.buffered);
+        }
         if let Some(fields) =
             self.routing.auth.as_ref().map(|it| it.log_fields()).filter(|it| !it.is_empty())
         {

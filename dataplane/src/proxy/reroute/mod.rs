@@ -61,6 +61,8 @@ pub(super) struct Rerouting {
     max_body_bytes: u64,
     /// The header lines that the final response inherits.
     headers: Vec<u8>,
+    /// The header lines of the latest backend response that has routed the request again.
+    previous_response: Vec<u8>,
     /// The status of the latest attempt, which is not always the one that the client gets.
     backend_status: Option<u16>,
     /// Whether the policies of the current rule have admitted the request. Any error before that, such
@@ -75,11 +77,18 @@ pub(super) struct Rerouting {
 }
 
 impl PhaseContext<'_> {
-    /// Whether a client has asked for an internal rule. Nothing of that rule may apply.
+    /// Whether a client has asked for an internal rule.
     #[inline]
-    pub(super) fn is_rule_hidden(&self) -> bool {
+    fn is_rule_internal(&self) -> bool {
         !self.routed.is_rerouted
             && self.plan().is_some_and(|it| it.options.visibility != Visibility::Public)
+    }
+
+    /// Whether a client has asked for an internal rule whose error routes and response headers must
+    /// not apply.
+    #[inline]
+    pub(super) fn is_rule_hidden(&self) -> bool {
+        self.is_rule_internal() && !self.plan().is_some_and(|it| it.options.continues_after_denial)
     }
 }
 
@@ -100,14 +109,14 @@ impl Reroutes {
             bytes[..head.len].clone_into(&mut state.head);
             state.trail.enter(cx.served.config.rule(cx.routed.rule).route_bytes());
             let routes = plan.and_then(|plan| plan.error_routes());
-            state.body.is_wanted =
-                routes.is_some_and(|it| it.0.routes.iter().any(|it| it.keeps_method));
+            state.body.is_wanted = plan.is_some_and(|it| it.options.follows_accel_redirect)
+                || routes.is_some_and(|it| it.0.routes.iter().any(|it| it.keeps_method));
             state.has_passed_policies = false;
             if !state.trail.is_rerouted() {
                 state.max_body_bytes = cx.served.max_body_bytes(cx.routed.rule);
             }
         }
-        Ok(())
+        if cx.is_rule_internal() { Err(ProxyError::NoPath) } else { Ok(()) }
     }
 
     /// Plans the step that a filter of the request has asked for.
@@ -168,11 +177,14 @@ impl Reroutes {
         if let Some(mut state) = exchange.routing.reroute.take()
             && self.spare.len() < MAX_SPARE
         {
-            let Rerouting { trail, log, head, body, mut headers, .. } = std::mem::take(&mut *state);
+            let Rerouting { trail, log, head, body, mut headers, mut previous_response, .. } =
+                std::mem::take(&mut *state);
             headers.clear();
+            previous_response.clear();
             (state.trail, state.log, state.body) =
                 (trail.recycled(), log.recycled(), body.recycled());
-            (state.head, state.headers) = (head, headers);
+            (state.head, state.headers, state.previous_response) =
+                (head, headers, previous_response);
             self.spare.push(state);
         }
     }

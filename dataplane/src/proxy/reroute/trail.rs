@@ -39,8 +39,10 @@ pub(in crate::proxy) struct Trail {
     has_built_query: bool,
     /// Whether the latest step has kept the method, the path and the query.
     has_kept_url: bool,
-    /// The rejection by a policy that has led to an error route. The request goes no further.
+    /// The rejection by a policy that has led to an error route.
     denial: Option<ProxyError>,
+    /// Whether the request may go on from the target of that route.
+    continues_after_denial: bool,
     /// Whether the request has taken an error route that is not recursive.
     ignores_errors: bool,
     /// The status that replaces that of the last rule's response.
@@ -81,6 +83,7 @@ pub(in crate::proxy) struct RoutedError<'a> {
     /// The rendered path and query of `route`.
     pub(in crate::proxy) target: &'a [u8],
     pub(in crate::proxy) is_recursive: bool,
+    pub(in crate::proxy) continues_after_denial: bool,
     /// Whether the request is a GET without a body that asks for an upgrade.
     pub(in crate::proxy) is_bare_upgrade: bool,
 }
@@ -151,12 +154,22 @@ impl Trail {
         self.status
     }
 
+    /// The denial that keeps the request from going beyond its current rule.
     pub(super) fn denial(&self) -> Option<ProxyError> {
-        self.denial
+        self.denial.filter(|_| !self.continues_after_denial)
+    }
+
+    pub(super) fn continues_after_denial(&self) -> bool {
+        self.continues_after_denial
+    }
+
+    /// Whether the planned step is an `X-Accel-Redirect` that keeps the body.
+    pub(super) fn resends_for_backend(&self) -> bool {
+        self.next.cause == Cause::AccelRedirect && self.next.payload == Payload::Kept
     }
 
     pub(in crate::proxy) fn takes_error_routes(&self) -> bool {
-        !self.ignores_errors && self.denial.is_none()
+        !self.ignores_errors && self.denial().is_none()
     }
 
     /// The name of the rule in the planned step, if it has one.
@@ -187,14 +200,16 @@ impl Trail {
         let may_upgrade = error.is_bare_upgrade && error.route.status == ErrorStatus::Target;
         let payload = match (error.route.keeps_method || may_upgrade, error.denial) {
             (false, _) => Payload::Get,
-            (true, Some(_)) => Payload::WithoutBody,
-            (true, None) => Payload::Kept,
+            (true, Some(ProxyError::BodyTooLarge)) => Payload::WithoutBody,
+            (true, Some(_)) if !error.route.keeps_method => Payload::WithoutBody,
+            (true, _) => Payload::Kept,
         };
         let rule = error.route.target.rule.as_deref().unwrap_or_default();
         self.next.set(Cause::Error, error.target, rule.as_bytes(), payload);
         self.next.is_literal = error.route.target.path.as_ref().is_some_and(Template::is_literal);
         self.next.builds_query = error.route.target.builds_query();
         (self.denial, self.ignores_errors) = (error.denial, !error.is_recursive);
+        self.continues_after_denial = error.continues_after_denial;
         self.status = match error.route.status {
             ErrorStatus::Original => Some(error.status),
             ErrorStatus::Target => None,
@@ -216,7 +231,8 @@ impl Trail {
         self.next.builds_query = true;
         for (at, byte) in value.iter().copied().enumerate() {
             let target = &self.next.target;
-            if byte == b'/' && target.ends_with(b"/") && !target.contains(&b'?') {
+            let is_empty_segment = byte == b'/' || value[at..].starts_with(b"./");
+            if is_empty_segment && target.ends_with(b"/") && !target.contains(&b'?') {
                 continue;
             }
             let is_stray = byte == b'%' && route::aliases::escaped(&value[at..]).is_none();
@@ -238,7 +254,7 @@ impl Trail {
         out: &mut Vec<u8>,
     ) -> Result<(), ProxyError> {
         let Step { cause, target, is_literal, builds_query, rule, payload } = &self.next;
-        if let Some(denial) = self.denial.filter(|_| *cause != Cause::Error) {
+        if let Some(denial) = self.denial().filter(|_| *cause != Cause::Error) {
             return Err(denial);
         }
         if self.steps == MAX_STEPS {
@@ -267,7 +283,7 @@ impl Trail {
             !rule.is_empty() && (self.has_unmatched_path || !target.is_empty());
         self.is_path_literal = if target.is_empty() { self.is_path_literal } else { *is_literal };
         let is_other_resource = match cause {
-            Cause::Filter => false,
+            Cause::Filter => !target.is_empty() && self.denial.is_some(),
             Cause::Error => !target.is_empty() && (self.status.is_some() || self.denial.is_some()),
             Cause::AccelRedirect => true,
         };

@@ -6,6 +6,7 @@ use routing::config::reroute_filters::ErrorRoute;
 use super::trail::RoutedError;
 use super::{Payload, Rerouting};
 use crate::http::{Fields, Method, ResponseHead};
+use crate::proxy::auth::REALM;
 use crate::proxy::body_stream::BodyStream;
 use crate::proxy::cache::Lines;
 use crate::proxy::error::ProxyError;
@@ -14,14 +15,14 @@ use crate::proxy::filter::{FilterPlan, HeaderEdits, push_line, remove_lines};
 
 pub(in crate::proxy) const ACCEL_REDIRECT: &[u8] = b"x-accel-redirect";
 const SET_COOKIE: &str = "Set-Cookie";
+const CHALLENGE: &str = "WWW-Authenticate";
 const CONTENT_TYPE: &str = "Content-Type";
 /// The headers besides `Set-Cookie` that the client gets from a response with `X-Accel-Redirect`,
 /// as in nginx.
 const ACCEL_HEADERS: [&str; 5] =
     ["Accept-Ranges", "Cache-Control", "Content-Disposition", CONTENT_TYPE, "Expires"];
 /// The headers of an error that belong to its status, and stay with it.
-const STATUS_HEADERS: [&str; 5] =
-    ["Allow", "Content-Range", "Location", "Retry-After", "WWW-Authenticate"];
+const STATUS_HEADERS: [&str; 5] = ["Allow", "Content-Range", "Location", "Retry-After", CHALLENGE];
 
 /// The producer of the final response to a request that was routed again.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,7 +60,7 @@ impl Exchange {
                 | ProxyError::ConnectTimeout
                 | ProxyError::UpstreamTls),
             ) => (error.status(), self.attempt.retries > 0),
-            Err(error) => (error.status(), self.attempt.count > 0),
+            Err(error) => (filters.plan.status_of(error), self.attempt.count > 0),
         };
         let denial =
             if is_relayed { Some(ProxyError::AuthDenied) } else { ProxyError::denial(outcome) };
@@ -75,6 +76,15 @@ impl Exchange {
             state.inherit(&STATUS_HEADERS, |it| {
                 own.named(it.as_bytes()).chain(relayed.named(it.as_bytes()))
             });
+        } else if state.trail.continues_after_denial() {
+            // The target may respond with a 401 of its own, for which browsers need the challenge.
+            state.inherit(&[CHALLENGE], |it| {
+                let all = own.named(it.as_bytes()).chain(relayed.named(it.as_bytes()));
+                all.filter(|value| !value.ends_with(REALM.as_bytes()))
+            });
+        }
+        if self.attempt.count > 0 {
+            state.previous_response.clear();
         }
         state.log.cause = self.record.cause.take().or(outcome.err().map(ProxyError::label));
         Some(())
@@ -91,7 +101,6 @@ impl Exchange {
         let is_redirect = plan.is_accel_redirect(fields, bytes);
         let has_routes = plan.error_routes().is_some_and(|it| it.0.includes_backend_errors);
         let payload = if self.is_bare_upgrade() { Payload::Kept } else { Payload::Get };
-        let has_no_body = self.has_no_body();
         let is_error = has_routes && self.plan_error(head.status, None, true).is_some();
         let state = self.routing.reroute.as_mut()?;
         // A folded value would add a line.
@@ -105,15 +114,15 @@ impl Exchange {
             let mut lines = fields.named(bytes, ACCEL_REDIRECT).map(|value| value.of(bytes));
             let only = lines.next().filter(|_| lines.next().is_none());
             let value = only.unwrap_or_default();
-            // As in nginx, a named rule gets the method, unless the body is gone.
-            let keeps_method = value.starts_with(b"@") && has_no_body;
-            state.trail.plan_accel_step(value, if keeps_method { Payload::Kept } else { payload });
+            // As in nginx, a named rule gets the method and the body.
+            let is_named = value.starts_with(b"@");
+            state.trail.plan_accel_step(value, if is_named { Payload::Kept } else { payload });
             state.keep_only_cookies();
             state.inherit(&[SET_COOKIE], values);
             state.inherit(&ACCEL_HEADERS, values);
         }
         state.backend_status = Some(head.status).filter(|_| is_error || is_redirect);
-        state.backend_status.map(drop)
+        state.backend_status.map(|_| state.record_response(fields, bytes))
     }
 
     /// Whether the request is a GET without a body that asks for an upgrade, as WebSockets do.
@@ -142,16 +151,17 @@ impl Exchange {
         let ErrorRoute { keeps_method, resends_body, .. } = *route;
         // The target must not take the request for one with an empty body.
         let may_resend = resends_body || !may_be_received;
-        if keeps_method && denial.is_none() && !state.body.is_available(&self.request, may_resend) {
+        let needs_body = keeps_method && denial != Some(ProxyError::BodyTooLarge);
+        if needs_body && !state.body.is_available(&self.request, may_resend) {
             return None;
         }
-        let is_recursive = routes.0.is_recursive;
         state.trail.plan_error_step(&RoutedError {
             status,
             denial,
             route,
             target,
-            is_recursive,
+            is_recursive: routes.0.is_recursive,
+            continues_after_denial: filters.plan.options.continues_after_denial,
             is_bare_upgrade,
         });
         state.keep_only_cookies();
@@ -189,9 +199,25 @@ impl Rerouting {
             STATUS_HEADERS
                 .iter()
                 .for_each(|name| edits.inherit(name, lines.named(name.as_bytes())));
+        } else if self.trail.continues_after_denial() {
+            edits.inherit(CHALLENGE, lines.named(CHALLENGE.as_bytes()));
         }
         self.backend_status = Some(status);
+        self.body.release();
         new_status.unwrap_or(status)
+    }
+
+    /// Keeps the headers of a backend's response for `${previousResponse:NAME}`.
+    fn record_response(&mut self, fields: &Fields, bytes: &[u8]) {
+        self.previous_response.clear();
+        for field in fields.iter() {
+            let (name, value) = (field.name.of(bytes), field.value.of(bytes));
+            // A folded value would add a line.
+            if !value.contains(&b'\n') {
+                let name = str::from_utf8(name).unwrap_or_default();
+                push_line(&mut self.previous_response, name, value);
+            }
+        }
     }
 
     /// Keeps the values of the headers `names` for the final response.

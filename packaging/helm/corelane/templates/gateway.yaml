@@ -50,6 +50,9 @@ spec:
         {{- if dig "ingress" "nginxHeaders" false $gateway }}
         - --ingress-nginx-headers
         {{- end }}
+        {{- if dig "ingress" "strictSnippets" false $gateway }}
+        - --ingress-strict-snippets
+        {{- end }}
         {{- end }}
         {{- if $joinsMesh }}
         - --join-mesh={{ $name }}-mesh.{{ .Release.Namespace }}.svc:15012

@@ -179,6 +179,10 @@ pub struct RegexRewrite {
 pub struct RequestOptions {
     /// Replaces `maxBodySize` of the ProxySettings. `u64::MAX` means no limit.
     pub max_body_bytes: Option<u64>,
+    /// Replaces any other limit for bodies without `Content-Length`. `u64::MAX` means no limit.
+    pub max_chunked_body_bytes: Option<u64>,
+    /// Replaces the status 429 of a request that is over a rate limit.
+    pub limit_status: Option<u16>,
     /// Whether the backend gets the path as it was received, instead of its normal form.
     pub preserves_path: bool,
     /// Whether the rule matches paths with delimiters decoded and repeated slashes merged.
@@ -191,6 +195,8 @@ pub struct RequestOptions {
     pub visibility: Visibility,
     /// Whether a backend's response with `X-Accel-Redirect` routes the request again.
     pub follows_accel_redirect: bool,
+    /// Whether a denial counts as any other error, so that its target may route the request again.
+    pub continues_after_denial: bool,
     /// Whether the rewrites of other rules may lead to the paths of this rule, if it is internal.
     pub is_client_path_only: bool,
     /// If set, request bodies are read before a backend is chosen.

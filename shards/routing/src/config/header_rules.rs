@@ -36,6 +36,8 @@ pub enum HeaderAction {
     Set,
     /// Adds a line.
     Add,
+    /// Adds a line before the others.
+    Prepend,
     /// Sets the header to the HTTP date that is this many seconds away.
     SetDate,
     /// Replaces each match of the case's last condition, in each line of the header.

@@ -60,6 +60,8 @@ pub struct TryFiles {
     pub access: FileAccess,
     /// Whether the request keeps its path if a candidate exists.
     pub keeps_path: bool,
+    /// Whether the new path keeps the repeated slashes of its candidate.
+    pub keeps_slashes: bool,
     /// The paths to try, in order.
     pub candidates: Vec<Candidate>,
     /// Whether the request is routed again with the path that exists, instead of keeping its rule.

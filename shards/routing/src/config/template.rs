@@ -10,7 +10,7 @@ use crate::route::rewrite::CapturePattern;
 
 /// The names of all template variables, for error messages and the reference documentation.
 pub const VARIABLES: &str = "client.address, client.identity, client.consumer, claim:NAME, header:NAME, query:NAME, query, \
-    method, path, route, host, port, scheme, search, request.uri or request.id";
+    method, path, route, host, port, scheme, search, request.uri, request.id or previousResponse:NAME";
 
 /// A text whose variables are replaced for each request.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -63,6 +63,8 @@ pub enum Variable {
     Search,
     /// The path and the query, as the client has sent them.
     RequestUri,
+    /// A header of the backend's response that has routed the request again.
+    PreviousResponse(String),
 }
 
 /// Why a text is not a valid template.
@@ -154,6 +156,9 @@ fn reference(name: &str, pattern: Option<&CapturePattern>) -> Result<Part, Templ
         (_, Some(("header", name))) if is_name(name) => Variable::Header(name.into()),
         (_, Some(("query", name))) if !name.is_empty() => Variable::QueryParameter(name.into()),
         (_, Some(("claim", name))) if !name.is_empty() => Variable::Claim(name.into()),
+        (_, Some(("previousResponse", name))) if is_name(name) => {
+            Variable::PreviousResponse(name.into())
+        }
         ("client.consumer", _) => Variable::Consumer,
         ("client.address", _) => Variable::ClientAddress,
         ("client.identity", _) => Variable::ClientIdentity,
@@ -181,6 +186,7 @@ impl fmt::Display for Variable {
             Self::Claim(name) => return write!(f, "claim:{name}"),
             Self::Header(name) => return write!(f, "header:{name}"),
             Self::QueryParameter(name) => return write!(f, "query:{name}"),
+            Self::PreviousResponse(name) => return write!(f, "previousResponse:{name}"),
             Self::ClientAddress => "client.address",
             Self::ClientIdentity => "client.identity",
             Self::Consumer => "client.consumer",

@@ -238,6 +238,16 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         FieldType::Bytes,
         "Replaces maxBodySize of the ProxySettings. 0 is no limit.",
     ),
+    optional(
+        "maxChunkedBodySize",
+        FieldType::Bytes,
+        "Replaces maxBodySize for bodies without Content-Length, also in a Named rule. 0 is no limit.",
+    ),
+    optional(
+        "limitStatus",
+        FieldType::Whole { least: 400, max: 599 },
+        "Status for requests over a rate limit; by default 429.",
+    ),
     with_default(
         "preservePath",
         "false",
@@ -278,6 +288,12 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "false",
         FieldType::Bool,
         "Whether the rewrites of other rules may lead to the paths of this rule, although it is Internal.",
+    ),
+    with_default(
+        "continueAfterDenial",
+        "false",
+        FieldType::Bool,
+        "Whether the error route of a denied request may route it further. If the rule is Internal, its error routes and response headers then also apply to the 404 of a client.",
     ),
     optional(
         "bufferBody",

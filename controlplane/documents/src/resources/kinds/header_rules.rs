@@ -56,8 +56,8 @@ static RESPONSE_RULE: FieldType = FieldType::Object(&[
     with_default(
         "action",
         "Set",
-        one_of(&["Set", "Add", "SetDate", "Replace"]),
-        "SetDate takes the value as seconds from now. Replace puts it in place of each match of the case's last condition.",
+        one_of(&["Set", "Add", "Prepend", "SetDate", "Replace"]),
+        "Prepend adds a line before the others. SetDate takes the value as seconds from now. Replace puts it in place of each match of the case's last condition.",
     ),
     optional(
         "statuses",

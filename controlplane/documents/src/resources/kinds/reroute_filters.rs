@@ -76,6 +76,12 @@ static TRY_FILES_FIELDS: &[Field] = &[
         FieldType::Bool,
         "Whether the request continues unchanged if a path exists.",
     ),
+    with_default(
+        "keepSlashes",
+        "false",
+        FieldType::Bool,
+        "Whether the new path keeps repeated slashes, such as those of ${path}/index.html for a directory. It needs decodePath: Always.",
+    ),
     optional(
         "otherwise",
         FieldType::Object(OTHERWISE_FIELDS),
@@ -107,13 +113,13 @@ static ERROR_ROUTE: FieldType = FieldType::Object(&[
         "keepMethod",
         "false",
         FieldType::Bool,
-        "Whether the request keeps its method and body, instead of becoming a GET. A denied request always loses its body.",
+        "Whether the request keeps its method and body, instead of becoming a GET. A body that is too large is dropped.",
     ),
     with_default(
         "resendBody",
         "false",
         FieldType::Bool,
-        "With keepMethod, whether a body of at most 64 KiB is sent again after a backend has received it.",
+        "With keepMethod, whether a body is sent again after a backend has received it. It must be buffered, or at most 64 KiB.",
     ),
 ]);
 

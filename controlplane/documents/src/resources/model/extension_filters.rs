@@ -61,7 +61,9 @@ pub(super) fn read(
         "headerRules" => Filter::HeaderRules(header_rules::read(path, node, reader)),
         "regexRewrite" => Filter::RegexRewrite(regex_rewrite(path, node, reader)?),
         "requestOptions" => Filter::RequestOptions(RequestOptions {
-            max_body_bytes: size(node, "maxBodySize").map(|it| if it == 0 { u64::MAX } else { it }),
+            max_body_bytes: body_limit(node, "maxBodySize"),
+            max_chunked_body_bytes: body_limit(node, "maxChunkedBodySize"),
+            limit_status: node.get("limitStatus").and_then(|it| it.whole()?.try_into().ok()),
             preserves_path: is_true(node, "preservePath"),
             path_decoding: match node.get("decodePath").and_then(Node::text) {
                 Some("ForMatching") => PathDecoding::ForMatching,
@@ -75,6 +77,7 @@ pub(super) fn read(
                 Some("Named") => Visibility::Named,
                 _ => Visibility::Public,
             },
+            continues_after_denial: is_true(node, "continueAfterDenial"),
             follows_accel_redirect: is_true(node, "accelRedirect"),
             is_client_path_only: is_true(node, "clientPathOnly"),
             buffering: node.get("bufferBody").map(|it| buffering(path, it, reader)),
@@ -90,6 +93,10 @@ pub(super) fn read(
 fn size(node: &Node, field: &str) -> Option<u64> {
     let node = node.get(field)?;
     node.text().map_or_else(|| node.whole(), bytes)
+}
+
+fn body_limit(node: &Node, field: &str) -> Option<u64> {
+    size(node, field).map(|bytes| if bytes == 0 { u64::MAX } else { bytes })
 }
 
 fn buffering(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> BodyBuffering {

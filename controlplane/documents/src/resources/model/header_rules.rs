@@ -42,6 +42,7 @@ fn rule(path: &str, node: &Node, side: Side, reader: &mut ModelReader<'_>) -> Op
     check_name(&format!("{path}.name"), node, &name, reader);
     let action = match node.get("action").and_then(Node::text) {
         Some("Add") => HeaderAction::Add,
+        Some("Prepend") => HeaderAction::Prepend,
         Some("SetDate") => HeaderAction::SetDate,
         Some("Replace") => HeaderAction::Replace,
         _ => HeaderAction::Set,

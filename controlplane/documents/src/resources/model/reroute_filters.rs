@@ -29,6 +29,9 @@ pub(super) fn try_files(path: &str, node: &Node, reader: &mut ModelReader<'_>) -
     if reroutes && keeps_path {
         reader.error(node.at, format!("{path}.keepPath: not with reroute"));
     }
+    if reroutes && is_true(node, "keepSlashes") {
+        reader.error(node.at, format!("{path}.keepSlashes: not with reroute"));
+    }
     let when = conditions(path, node, Side::Request, reader)?;
     let mut fields = Fields::new(path, node, reader)?;
     let paths = node.get("paths").map_or(&[][..], Node::items).iter().enumerate();
@@ -47,6 +50,7 @@ pub(super) fn try_files(path: &str, node: &Node, reader: &mut ModelReader<'_>) -
         when,
         access: file_access(node),
         keeps_path,
+        keeps_slashes: is_true(node, "keepSlashes"),
         reroutes,
     })
 }

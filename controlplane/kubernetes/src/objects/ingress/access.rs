@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use documents::nginx;
+use documents::nginx::{self, Directive, SyntaxError};
 use documents::resources::model::Id;
 use routing::config::access::{Access, AccessRule, Network};
 
@@ -46,6 +46,9 @@ const SNIPPET_RESTRICTIONS: [&str; 10] = [
     "secure",
     "reject",
 ];
+/// Parts of a file's name that indicate that an `include` has access rules.
+const RESTRICTING_FILES: [&str; 9] =
+    ["allow", "deny", "auth", "access", "acl", "whitelist", "blacklist", "block", "restrict"];
 /// nginx directives that only change headers or configure the log. A word such as `deny` in their
 /// values is no access restriction.
 const HARMLESS_DIRECTIVES: [&str; 8] = [
@@ -133,29 +136,52 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
         return false;
     }
     let is_nginx_snippet = key.strip_prefix(NGINX).is_some_and(|name| SNIPPETS.contains(&name));
-    let is_served = |statement: &str| {
+    let is_served = |statement: &Directive| {
         is_nginx_snippet
             && (rule::snippet_redirect(statement).is_some()
                 || snippet_headers::is_served(name, statement))
     };
+    let has_restriction = || {
+        let parsed = nginx::parse(value);
+        parsed.errors.iter().any(|(_, error)| *error == SyntaxError::TooDeep)
+            || parsed.directives.iter().any(|it| !is_served(it) && it.any(&may_reject))
+    };
     RESTRICTIONS.iter().any(|it| name.contains(it))
         // In Lua, `#` starts no comment.
         || name.contains("snippet") && value.contains("_by_lua") && has_restricting_word(value)
-        || name.contains("snippet")
-            && snippets::statements(value).iter().any(|it| !is_served(it) && may_reject(it))
+        || name.contains("snippet") && has_restriction()
 }
 
-/// Whether a directive or block of a snippet may reject requests.
-fn may_reject(statement: &str) -> bool {
-    let words = nginx::words(statement);
-    let directives = words.split(|word| matches!(*word, ";" | "{" | "}"));
-    let is_harmless = |name: &&str| HARMLESS_DIRECTIVES.contains(&nginx::unquoted(name));
-    let mut others = directives.filter(|words| !words.first().is_some_and(is_harmless));
-    others.any(|words| match words {
+/// Whether a directive of a snippet may reject requests, apart from those in its block.
+fn may_reject(directive: &Directive) -> bool {
+    let is_restricting_file = |path: &str| {
+        let mut words = path.split(|it: char| !it.is_ascii_alphabetic());
+        words.any(|word| RESTRICTING_FILES.iter().any(|it| word.to_lowercase().starts_with(it)))
+    };
+    match (&*directive.name, &directive.args()[..]) {
+        (name, _) if HARMLESS_DIRECTIVES.contains(&name) => false,
         // The backend may trust the headers that this would have removed.
-        ["more_clear_input_headers", ..] => true,
-        _ => words.iter().any(|word| has_restricting_word(word)),
-    })
+        ("more_clear_input_headers", _) => true,
+        ("include", [path]) if is_restricting_file(path) => true,
+        ("try_files", [.., last]) if last.starts_with("=4") => true,
+        (name, args) => {
+            has_restricting_word(name) || args.iter().any(|it| has_restricting_word(it))
+        }
+    }
+}
+
+/// The keys of the snippets with an unsupported directive that decides where requests go. Such a
+/// directive may or may not keep them from the backend.
+pub(super) fn routing_snippets(annotations: &Annotations<'_>) -> Vec<String> {
+    let routes = |directive: &Directive| match (&*directive.name, &directive.args()[..]) {
+        ("include", [path]) => !nginx::is_stock_include(path),
+        ("location" | "try_files" | "rewrite" | "error_page" | "js_content", _) => true,
+        (name, _) => name.ends_with("_pass") || name.contains("_by_lua"),
+    };
+    let is_unserved = |it: &Directive| rule::snippet_redirect(it).is_none() && it.any(&routes);
+    let all = SNIPPETS.into_iter().filter_map(|name| annotations.peek(name));
+    let found = all.filter(|(_, snippet)| snippets::statements(snippet).iter().any(is_unserved));
+    found.map(|(key, _)| key.into()).collect()
 }
 
 /// Searches all of `text`, including quoted parts, which may be a script.

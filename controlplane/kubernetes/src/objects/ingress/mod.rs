@@ -45,6 +45,8 @@ pub(crate) struct Ingress {
     /// The key of an unsupported access restriction that covers all paths of these hosts, also
     /// those of other Ingresses.
     pub(crate) host_restriction: Option<String>,
+    /// The keys of the snippets that may keep requests from the backend in an unsupported way.
+    pub(crate) routing_snippets: Vec<String>,
     pub(crate) paths: Vec<IngressPath>,
     pub(crate) default_backend: Option<IngressPath>,
     pub(crate) tls: Vec<IngressTls>,
@@ -184,6 +186,7 @@ impl Ingress {
             hosts,
             aliases: annotations.aliases(),
             host_restriction: access::host_restriction(&annotations),
+            routing_snippets: access::routing_snippets(&annotations),
             tls: items(&spec["tls"]).map(tls).collect(),
             paths,
             default_backend,

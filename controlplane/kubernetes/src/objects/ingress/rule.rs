@@ -1,7 +1,7 @@
 //! Translates the annotations of an Ingress into the filters of an HTTPRoute's rule.
 
 use base::time::Nanos;
-use documents::nginx::size;
+use documents::nginx::{Directive, size};
 use hyper::Uri;
 use routing::route::rewrite::CapturePattern;
 use serde_json::{Value, json};
@@ -28,6 +28,7 @@ pub(super) fn route_rule(
     let mut headers = snippet_headers::read(annotations);
     if let Some(redirect) = redirect(annotations)? {
         filters.push(redirect);
+        filters.extend(headers.into_filters());
         return Ok(json!({"filters": filters}));
     }
     if let Some((target, start)) = rewrite {
@@ -131,7 +132,7 @@ fn redirect_filter(redirect: &Return<'_>) -> Result<Value, String> {
 }
 
 /// The filter for a statement of a snippet, if that is a redirect which can be served.
-pub(super) fn snippet_redirect(statement: &str) -> Option<Value> {
+pub(super) fn snippet_redirect(statement: &Directive) -> Option<Value> {
     redirect_filter(&Return::parse(statement)?).ok()
 }
 
@@ -142,7 +143,7 @@ fn snippet_redirects(annotations: &Annotations<'_>) -> Vec<Value> {
     for name in SNIPPETS {
         let Some((key, snippet)) = annotations.peek(name) else { continue };
         let statements = snippets::statements(snippet);
-        let redirects: Vec<_> = statements.iter().filter_map(|it| snippet_redirect(it)).collect();
+        let redirects: Vec<_> = statements.iter().filter_map(snippet_redirect).collect();
         let headers = statements.iter().filter(|it| snippet_headers::is_served(name, it));
         if redirects.len() + headers.count() == statements.len() {
             annotations.mark_used(key);

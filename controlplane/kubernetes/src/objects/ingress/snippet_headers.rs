@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use documents::nginx::{self, split_variable};
+use documents::nginx::{Directive, Expiry, SUCCESSES, split_variable};
 use documents::resources::formats::{HEADER, HEADER_VALUE};
 use documents::resources::model::FRAMING_HEADERS;
 use routing::config::template::Variable;
@@ -18,8 +18,10 @@ use super::variables::variable;
 pub(super) struct HeaderEdits {
     pub(super) request: Headers,
     response: Headers,
-    /// Response headers that are sent beside those of the backend.
-    added: Headers,
+    /// The HeaderRules for `add_header`.
+    added: Vec<Value>,
+    /// The HeaderRules for `expires`.
+    expiry: Vec<Value>,
 }
 
 /// The name and value template of each header, by its lower-case name. An empty template removes
@@ -30,12 +32,6 @@ pub(super) struct Headers(BTreeMap<String, (String, String)>);
 impl Headers {
     pub(super) fn set(&mut self, name: &str, template: &str) {
         self.0.insert(name.to_ascii_lowercase(), (name.into(), template.into()));
-    }
-
-    fn append(&mut self, name: &str, template: &str) {
-        let earlier = self.0.get(&name.to_ascii_lowercase());
-        let joined = earlier.map_or_else(|| template.into(), |(_, it)| format!("{it}, {template}"));
-        self.set(name, &joined);
     }
 
     /// Splits the headers into the settings of a header modifier, and the templates that need a
@@ -60,13 +56,8 @@ impl HeaderEdits {
     pub(super) fn into_filters(self) -> Vec<Value> {
         let ((request, request_templates), (response, response_templates)) =
             (self.request.split(), self.response.split());
-        let added = self.added.0.into_values().filter(|(_, value)| !value.is_empty());
-        let added = added.map(|(name, value)| json!({"name": name, "value": value})).collect();
-        let lists = [
-            ("request", request_templates),
-            ("response", response_templates),
-            ("addResponse", added),
-        ];
+        let lists = [("request", request_templates), ("response", response_templates)];
+        let rules = [self.expiry, self.added].concat();
         let templates: serde_json::Map<_, _> = (lists.into_iter())
             .filter(|(_, list)| !list.is_empty())
             .map(|(field, list)| (field.to_owned(), Value::from(list)))
@@ -76,24 +67,25 @@ impl HeaderEdits {
             response.map(|it| filter("ResponseHeaderModifier", "responseHeaderModifier", it)),
             (!templates.is_empty())
                 .then(|| filter("HeaderTemplate", "headerTemplate", templates.into())),
+            (!rules.is_empty())
+                .then(|| filter("HeaderRules", "headerRules", json!({"response": rules}))),
         ];
         filters.into_iter().flatten().collect()
     }
 
     /// Applies a statement of the snippet `annotation`. `None` unless it is served as written.
-    fn apply(&mut self, annotation: &str, statement: &str) -> Option<()> {
-        let words: Vec<_> = nginx::words(statement).into_iter().map(nginx::value).collect();
-        let words: Vec<_> = words.iter().map(String::as_str).collect();
+    fn apply(&mut self, annotation: &str, statement: &Directive) -> Option<()> {
+        let name = Some(&*statement.name).filter(|_| statement.block.is_empty())?;
+        let words = [vec![name], statement.args()].concat();
         // A location has headers of its own, so it inherits none from the server.
         let is_in_location = annotation == "configuration-snippet";
         match words[..] {
             ["proxy_set_header" | "grpc_set_header", name, value] if is_in_location => {
                 self.set_request_header(name, value)
             }
-            ["add_header", name, value] | ["add_header", name, value, "always"] => {
-                self.added.append(editable(name)?, &template(value)?);
-                Some(())
-            }
+            ["add_header", name, value] => self.add_header(name, value, Some(&SUCCESSES)),
+            ["add_header", name, value, "always"] => self.add_header(name, value, None),
+            ["expires", time] => Expiry::parse(time).map(|it| self.expiry = expiry_rules(&it)),
             ["more_set_input_headers" | "more_clear_input_headers", ref lines @ ..] => {
                 header_lines(lines)?.try_for_each(|(name, it)| self.set_request_header(name, it))
             }
@@ -105,6 +97,17 @@ impl HeaderEdits {
             }
             _ => None,
         }
+    }
+
+    /// Adds a header to the responses with one of `statuses`, or to all.
+    fn add_header(&mut self, name: &str, value: &str, statuses: Option<&[u16]>) -> Option<()> {
+        let (name, value) = (editable(name)?, template(value)?);
+        // nginx replaces the validators, and repeats any other header.
+        let is_validator = ["etag", "last-modified"].iter().any(|it| name.eq_ignore_ascii_case(it));
+        let action = if is_validator { "Set" } else { "Add" };
+        let rule = json!({"name": name, "action": action, "statuses": statuses, "value": value});
+        self.added.extend((!value.is_empty()).then_some(rule));
+        Some(())
     }
 
     fn set_request_header(&mut self, name: &str, value: &str) -> Option<()> {
@@ -128,7 +131,12 @@ pub(super) fn read(annotations: &Annotations<'_>) -> HeaderEdits {
     let mut edits = HeaderEdits::default();
     for name in SNIPPETS {
         let snippet = annotations.peek(name).map_or("", |(_, snippet)| snippet);
-        for statement in snippets::statements(snippet) {
+        let statements = snippets::statements(snippet);
+        // A location with an `add_header` of its own inherits none.
+        if statements.iter().any(|it| it.name == "add_header") {
+            edits.added.clear();
+        }
+        for statement in statements {
             edits.apply(name, &statement);
         }
     }
@@ -136,8 +144,18 @@ pub(super) fn read(annotations: &Annotations<'_>) -> HeaderEdits {
 }
 
 /// Whether a statement of the snippet `annotation` changes headers, and is served as written.
-pub(super) fn is_served(annotation: &str, statement: &str) -> bool {
+pub(super) fn is_served(annotation: &str, statement: &Directive) -> bool {
     HeaderEdits::default().apply(annotation, statement).is_some()
+}
+
+fn expiry_rules(Expiry { cache_control, date, offset }: &Expiry) -> Vec<Value> {
+    let headers = [
+        ("Cache-Control", "Set", &**cache_control),
+        ("Expires", "Set", date),
+        ("Expires", "SetDate", offset),
+    ];
+    let rule = |(name, action, value)| json!({"name": name, "action": action, "statuses": SUCCESSES, "value": value});
+    headers.into_iter().filter(|(.., value)| !value.is_empty()).map(rule).collect()
 }
 
 /// Splits arguments of the form `Name: value` or `Name`. `None` if there are options.

@@ -1,6 +1,6 @@
-//! Splits a snippet of nginx configuration into statements, and finds its redirects.
+//! Parses a snippet of nginx configuration, and finds its redirects.
 
-use documents::nginx::{unquoted, words};
+use documents::nginx::{self, Directive};
 
 /// The annotations with snippets, in the order in which nginx runs them.
 pub(super) const SNIPPETS: [&str; 2] = ["server-snippet", "configuration-snippet"];
@@ -15,37 +15,25 @@ pub(super) struct Return<'a> {
 }
 
 impl<'a> Return<'a> {
-    /// Parses one of the [`statements`]. Returns `None` for anything but a redirect.
-    pub(super) fn parse(statement: &'a str) -> Option<Self> {
-        let words: Vec<_> = words(statement).into_iter().map(unquoted).collect();
-        let (path, directive) = match words[..] {
-            ["location", "=", path, "{", ref body @ .., "}"] => (Some(path), body),
-            _ => (None, &words[..]),
-        };
-        let directive = directive.strip_suffix(&[";"]).unwrap_or(directive);
-        let (status, url) = match *directive {
-            ["return", status, url] => (status.parse().ok()?, url),
-            ["return", url] if url.contains("://") => (302, url),
+    /// Reads one of the [`statements`]. Returns `None` for anything but a redirect.
+    pub(super) fn parse(statement: &'a Directive) -> Option<Self> {
+        let (path, directive) =
+            match (&*statement.name, &statement.args()[..], &statement.block[..]) {
+                ("location", ["=", path], [only]) => (Some(*path), only),
+                _ => (None, statement),
+            };
+        let (status, url) = match (&*directive.name, &directive.args()[..], &directive.block[..]) {
+            ("return", [status, url], []) => (status.parse().ok()?, *url),
+            ("return", [url], []) if url.contains("://") => (302, *url),
             _ => return None,
         };
         matches!(status, 301 | 302 | 303 | 307 | 308).then_some(Self { path, status, url })
     }
 }
 
-/// Splits a snippet into its top-level directives and blocks, without comments and without the
-/// semicolon that ends a directive.
-pub(super) fn statements(snippet: &str) -> Vec<String> {
-    let (mut all, mut current, mut depth) = (Vec::new(), Vec::new(), 0_usize);
-    for word in words(snippet) {
-        depth = (depth + usize::from(word == "{")).saturating_sub((word == "}").into());
-        current.extend((depth > 0 || word != ";").then_some(word));
-        if depth == 0 && matches!(word, ";" | "}") {
-            all.push(std::mem::take(&mut current).join(" "));
-        }
-    }
-    all.push(current.join(" "));
-    all.retain(|statement| !statement.is_empty());
-    all
+/// The top-level directives of a snippet, as far as syntax errors leave them recognisable.
+pub(super) fn statements(snippet: &str) -> Vec<Directive> {
+    nginx::parse(snippet).directives
 }
 
 #[cfg(test)]
@@ -58,7 +46,7 @@ mod tests {
             if ($cookie_a = '') { return 302 /login; } location = /a { deny all; return 301 /b; }\
             return 403; return \"https://new.test\";";
         let statements = statements(snippet);
-        let found: Vec<_> = statements.iter().map(|it| Return::parse(it)).collect();
+        let found: Vec<_> = statements.iter().map(Return::parse).collect();
         let expected = [
             Some(Return { path: Some("/dav"), status: 301, url: "$scheme://${host}/x" }),
             None,

@@ -5,6 +5,7 @@ mod conditions;
 use std::sync::Arc;
 
 use routing::config::extension_filters::{self as config, Encoding};
+use routing::config::reroute_filters::Visibility;
 use routing::route::aliases::escaped;
 
 use super::compression::AcceptEncoding;
@@ -24,6 +25,9 @@ pub(in crate::proxy) use conditions::{Selection, parse_range};
 pub(in crate::proxy) struct StaticFiles {
     root: Arc<Root>,
     config: config::StaticFiles,
+    /// Whether a path with repeated slashes is served. In a named rule that decodes paths, only a
+    /// filter can have built one, and no other rule would get it.
+    allows_repeated_slashes: bool,
 }
 
 /// The progress of a request that waits for a file thread.
@@ -45,7 +49,10 @@ impl StaticFiles {
     ) -> Result<Self, ProxyError> {
         let root = inputs.root(&config.root, &config.access)?;
         let root = root.serving(config.index.clone(), config.precompressed.clone());
-        Ok(Self { root: root.into(), config })
+        let options = inputs.options();
+        let allows_repeated_slashes = options.visibility == Visibility::Named
+            && options.path_decoding == config::PathDecoding::Always;
+        Ok(Self { root: root.into(), config, allows_repeated_slashes })
     }
 
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
@@ -59,7 +66,7 @@ impl StaticFiles {
         if !is_read && !is_post_with_lookup {
             return reject_method(cx);
         }
-        if cx.request.path.windows(2).any(|pair| pair == b"//") {
+        if !self.allows_repeated_slashes && cx.request.path.windows(2).any(|pair| pair == b"//") {
             return if self.config.continues { Verdict::Continue } else { merge_slashes(cx) };
         }
         let State { lookup, is_fallback, is_checked } = std::mem::take(&mut cx.state.files);
