@@ -28,18 +28,30 @@ pub(super) fn is_pattern(text: &str) -> bool {
     text.contains(['*', '?', '['])
 }
 
-/// Notes a pattern whose directory is missing. That is no error for the original server, but the
-/// configuration may have been copied without its other files.
-pub(super) fn check_directory(pattern: &Path, at: &Directive, report: &Report) {
+/// Whether the directory before the first wildcard of `pattern` exists.
+pub(super) fn has_directory(pattern: &Path) -> bool {
     let dir = pattern.ancestors().find(|it| !is_pattern(&it.to_string_lossy()));
-    if let Some(dir) = dir.filter(|it| !Path::new(".").join(it).exists()) {
-        report.note(at, format!("{} does not exist, so no file is included", dir.display()));
+    dir.is_none_or(|it| Path::new(".").join(it).try_exists().unwrap_or(true))
+}
+
+/// The files for the pattern of the directive `at`. A missing directory has none, as for the original
+/// server. `None` if its name suggests access rules, since the configuration may be an incomplete copy.
+pub(super) fn files_for(pattern: &Path, at: &Directive, report: &Report) -> Option<Vec<PathBuf>> {
+    if !has_directory(pattern) {
+        if documents::nginx::suggests_access_rules(at.first()) {
+            return None;
+        }
+        report.note(
+            at,
+            format!("the directory of {} is missing, so it includes nothing", at.first()),
+        );
     }
+    expand(pattern)
 }
 
 /// The files that match a shell pattern, in alphabetical order. A missing directory has none. `None` if
 /// a directory cannot be read.
-pub(super) fn expand(pattern: &Path) -> Option<Vec<PathBuf>> {
+fn expand(pattern: &Path) -> Option<Vec<PathBuf>> {
     let mut paths = vec![PathBuf::new()];
     for component in pattern.components() {
         let name = component.as_os_str().to_string_lossy();
@@ -49,6 +61,7 @@ pub(super) fn expand(pattern: &Path) -> Option<Vec<PathBuf>> {
         }
         let regex =
             name.replace('.', r"\.").replace('+', r"\+").replace('*', ".*").replace('?', ".");
+        let regex = regex.replace("[!", "[^");
         let names = PathSet::pattern(regex).ok()?;
         for dir in std::mem::take(&mut paths).into_iter().filter(|path| !path.is_file()) {
             let entries = match fs::read_dir(Path::new(".").join(&dir)) {

@@ -53,6 +53,15 @@ pub fn is_stock_include(path: &str) -> bool {
     NAMES.contains(&path.rsplit('/').next().unwrap_or(path))
 }
 
+/// Whether a word in the path of an included file suggests that it has access rules.
+pub fn suggests_access_rules(path: &str) -> bool {
+    const WORDS: &str = "allow allowed allowlist deny denied denylist whitelist blacklist blocklist \
+        acl acls auth restrict restricted";
+    let path = path.to_ascii_lowercase();
+    let has = |word: &str| path.split(|it: char| !it.is_ascii_alphabetic()).any(|it| it == word);
+    WORDS.split(' ').any(has) && !has("cors") && !has("origin")
+}
+
 /// Takes the next word from `rest`, with its quotes, and skips comments. `;`, `{` and `}` are words
 /// of their own. So is an unclosed quote, so that it hides no directive.
 fn next_word<'t>(rest: &mut &'t str) -> Option<&'t str> {

@@ -115,6 +115,8 @@ pub struct ActiveConfig {
     pub(super) has_access_policies: bool,
     /// Whether any rule has `decodePath`.
     pub(super) has_path_decoding: bool,
+    /// Whether any rule has `visibility: Named`.
+    pub(super) has_named_rules: bool,
     /// Whether any rule has a Cache filter.
     pub(super) has_caches: bool,
     pub(super) patterns: Patterns,

@@ -135,12 +135,17 @@ fn no_argument_is_ignored_without_a_message() {
             "location / { proxy_pass http://a; proxy_cache b; proxy_no_cache $http_authorization; }",
             "proxy_no_cache: not converted",
         ),
-        ("nginx", "include missing/*.conf;", "note: include: "),
+        ("nginx", "include /missing/*.conf;", "note: include: "),
         ("nginx", "root /srv; gzip_static on;", "note: gzip_static: a compressed file"),
         (
             "nginx",
             "if (!-e $request_filename) { return 404; } auth_request /a; location /a { proxy_pass http://a; }",
             "if: not converted: it does not apply to the subrequest",
+        ),
+        (
+            "nginx",
+            "location / { set $a b; proxy_pass http://a; } location /b { internal; add_header A $a; }",
+            "note: set: the variable is empty after X-Accel-Redirect",
         ),
         ("caddy", "uri replace a b", "note: uri: only the path"),
         ("caddy", "import missing/*.caddy", "note: import: "),
@@ -168,7 +173,8 @@ fn no_argument_is_ignored_without_a_message() {
 fn directives_that_protect_files_are_not_dropped() {
     let dir = Folder::new();
     for (directives, reported, expected) in [
-        ("include missing/a.conf;", "missing/a.conf cannot be read", "status: 403"),
+        ("include missing/*.conf;", "missing/*.conf cannot be read", "status: 403"),
+        ("include /missing/allow.d/*.conf;", "allow.d/*.conf cannot be read", "status: 403"),
         (
             "set_real_ip_from balancer.test; allow 10.0.0.0/8; deny all;",
             "a trusted proxy has no address",
@@ -186,6 +192,12 @@ fn directives_that_protect_files_are_not_dropped() {
             "status: 403",
         ),
         ("if (-f $request_filename/.private) { return 403; }", "with a dot", "status: 403"),
+        (
+            "location / { set $a 1; proxy_pass http://a; } \
+             location /b { internal; if ($a = 1) { return 410; } }",
+            "$a is empty after X-Accel-Redirect",
+            "status: 403",
+        ),
         ("disable_symlinks on;", "disable_symlinks: not converted", "status: 403"),
     ] {
         let converted =
@@ -222,6 +234,16 @@ fn the_error_page_of_a_denial_keeps_the_challenge() {
     let response = HttpClient::connect(sites.address).get("/");
     assert_eq!((response.status, &*response.text()), (401, "text"));
     assert!(response.field("www-authenticate").is_some_and(|it| it.contains("Staff")));
+}
+
+#[test]
+fn a_class_in_a_pattern_can_be_negated() {
+    let dir = Folder::new();
+    dir.write("a.conf", "location /a { return 410; }");
+    dir.write("b.conf", "location /b { return 418; }");
+    let converted = convert("nginx", &dir.write("site", "server { include [!b].conf; }"));
+    let documents = String::from_utf8_lossy(&converted.stdout);
+    assert!(documents.contains("410") && !documents.contains("418"), "{documents}");
 }
 
 #[test]

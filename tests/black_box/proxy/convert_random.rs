@@ -42,23 +42,36 @@ impl<'a> Grammar<'a> {
 }
 
 /// Whether two responses to `request` are equal, apart from the general differences of the guide.
-fn are_alike(server: &str, request: &str, origin: &str, responses: &[String; 2]) -> bool {
+fn are_alike(
+    server: &str,
+    (site, request): (&str, &str),
+    origin: &str,
+    responses: &[String; 2],
+) -> bool {
     let [expected, got] = responses.each_ref().map(|response| {
         let response = response.replace(origin, "\"/").replace(r#", charset=\"UTF-8\""#, "");
         match (server, response.split_once('['), response.split_once("] ")) {
             ("caddy", Some((status, _)), Some((_, body))) if status >= "400" => {
                 format!("{status}{body}")
             }
-            ("caddy", ..) => response.replace("; charset=utf-8", "").replace("%2F", "/"),
+            ("caddy", ..) => {
+                let (start, query) =
+                    response.split_at(response.find('?').unwrap_or(response.len()));
+                (start.to_owned() + &query.replace("%2F", "/")).replace("; charset=utf-8", "")
+            }
             _ => response,
         }
     });
     // Caddy 2.6 drops the query.
     let is_directory = server == "caddy" && expected.starts_with("308") && got.starts_with("301");
-    let is_too_long_and_wrong = [&expected, &got].iter().any(|it| it.starts_with("413"))
-        && [&expected, &got].iter().all(|it| !it.starts_with('2'));
+    let statuses = [&expected[..3], &got[..3]];
+    let is_too_long_and_wrong = statuses.contains(&"413")
+        && statuses[0] != statuses[1]
+        && statuses.iter().all(|status| *status >= "400");
     let is_denied_in_other_form = (request.contains("%2F") || request.contains("//"))
-        && (got.starts_with("401") || got.starts_with("403"));
+        && ["deny", "auth_"].iter().any(|it| site.contains(it))
+        && statuses[0] != statuses[1]
+        && ["401", "403"].contains(&statuses[1]);
     expected == got || is_directory || is_too_long_and_wrong || is_denied_in_other_form
 }
 
@@ -80,7 +93,7 @@ fn compare(server: &'static str, grammar: &Grammar<'_>, seed: u64) {
     let responses = sites.responses(&converted, &requests);
     for ((n, request), responses) in owners.into_iter().zip(requests).zip(responses) {
         let origin = format!("\"http://s{n}.test:{}/", sites.address.port());
-        let is_alike = are_alike(server, &request, &origin, &responses);
+        let is_alike = are_alike(server, (&texts[n], &request), &origin, &responses);
         assert!(is_alike, "seed {seed}: {request}\n{responses:#?}\n{}", texts[n]);
     }
 }

@@ -48,9 +48,10 @@ impl Converter<'_> {
     }
 
     fn error_route<'a>(&self, block: &'a Directive, state: &State<'a>, status: u16) -> ErrorRoute {
-        // The block gets the request as the client has sent it.
+        // The block gets the client's path, and the headers as earlier directives have left them.
         let state = State {
             action: Action {
+                request_headers: state.action.request_headers.clone(),
                 response_headers: state.action.response_headers.clone(),
                 ..Action::default()
             },

@@ -3,6 +3,7 @@
 use super::Converter;
 use super::auth::basic_auth;
 use super::directives::State;
+use super::headers::add_site_headers;
 use super::headers::removes_by_wildcard;
 use super::paths::{path_change, redirect};
 use crate::model::{Action, Backend, Compression, Handler};
@@ -194,6 +195,10 @@ impl Converter<'_> {
         let Some((first, _)) = backend.servers.first().cloned() else {
             return unsupported("it has no fixed upstream");
         };
+        // The options change only the exchange with the backend.
+        let errors = self.error_routes(state, None);
+        let site_headers = std::mem::take(&mut state.action.response_headers);
+        let early_headers = state.early_headers.clone();
         self.options(directive, |option| {
             let words = with_upstream(&option.args(), &first);
             if words != option.args && backend.servers.len() > 1 {
@@ -224,12 +229,11 @@ impl Converter<'_> {
             Ok(())
         });
         backend.report_losses(self.report, directive);
-        let errors = self.error_routes(state, None);
         let mut action =
             Action { handler: Handler::Proxy(backend), errors, ..state.action.clone() };
         action.options.has_no_timeout = true;
         self.output.borrow_mut().has_endless_tunnels = true;
-        state.put_early_headers_first(&mut action.response_headers);
+        add_site_headers(&mut action.response_headers, site_headers, &early_headers)?;
         Ok(action)
     }
 

@@ -17,6 +17,28 @@ pub(super) fn removes_by_wildcard(words: &[&str]) -> bool {
     matches!(words, [name] if name.starts_with('-') && name.contains('*'))
 }
 
+/// Adds the changes of `header` directives to those of `header_down`. The headers named in `early`
+/// were set before the backend's, and precede them.
+pub(super) fn add_site_headers(
+    headers: &mut Headers,
+    site: Headers,
+    early: &[String],
+) -> Result<(), Unsupported> {
+    // Each line goes before those that are there already, so the last one must come first.
+    let mut prepended = Vec::new();
+    for change in site.changes {
+        match change.value().filter(|_| early.contains(&change.name().to_lowercase())) {
+            Some(value) => {
+                let choice = vec![(Vec::new(), Text { template: value.clone(), source: None })];
+                prepended.insert(0, rule(change.name(), HeaderAction::Prepend, &[], choice));
+            }
+            None => headers.change_response(change)?,
+        }
+    }
+    headers.rules.extend(prepended.into_iter().chain(site.rules));
+    Ok(())
+}
+
 impl State<'_> {
     /// Parses a line that sets or removes a request header. An empty value removes it.
     pub(super) fn request_header_line(
@@ -109,20 +131,6 @@ impl State<'_> {
         }
     }
 
-    /// Makes the headers that were set before a `reverse_proxy` precede those of its backend.
-    pub(super) fn put_early_headers_first(&self, headers: &mut Headers) {
-        let is_early = |change: &mut HeaderChange| {
-            change.value().is_some() && self.early_headers.contains(&change.name().to_lowercase())
-        };
-        // Each one goes before the lines that are there already.
-        for change in headers.changes.extract_if(.., is_early).collect::<Vec<_>>() {
-            let value =
-                Text { template: change.value().cloned().unwrap_or_default(), source: None };
-            let choice = vec![(Vec::new(), value)];
-            headers.rules.insert(0, rule(change.name(), HeaderAction::Prepend, &[], choice));
-        }
-    }
-
     /// The alternatives of a `map`, each with its conditions and its values. The last has none.
     fn map_cases(&self, directive: &Directive) -> Result<Vec<(Vec<When>, Self)>, Unsupported> {
         let [source, names @ ..] = &split_matcher(directive).1[..] else {
@@ -171,7 +179,7 @@ impl Converter<'_> {
     ) -> Result<(), Unsupported> {
         // One such line defers the whole directive until the response is written.
         let mut names = directive.block.iter().map(|it| &*it.name).chain(args.first().copied());
-        let is_deferred = names.any(|it| it == "defer" || it.starts_with(['-', '>', '?']));
+        let is_deferred = names.any(|it| it == "defer" || it.starts_with(['-', '>']));
         for line in directive.block.iter().filter(|it| it.name != "defer") {
             let words = [vec![&*line.name], line.args()].concat();
             self.report.check(line, state.response_header(&words, is_deferred));

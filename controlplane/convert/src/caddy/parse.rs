@@ -191,8 +191,7 @@ impl Importer<'_> {
         let path = directive.line.file.parent().unwrap_or(Path::new("")).join(name);
         let mut all = Vec::new();
         let files = if includes::is_pattern(name) {
-            includes::check_directory(&path, directive, self.report);
-            includes::expand(&path)
+            includes::files_for(&path, directive, self.report)
         } else {
             Some(vec![path])
         };

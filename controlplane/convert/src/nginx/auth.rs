@@ -163,7 +163,7 @@ impl Converter<'_> {
         }
         self.report.note(
             request,
-            "clients get the service's own rejections and redirects, and 403 if it fails",
+            "clients get the service's own rejections and redirects, cookies included, and 403 in place of 500 if it fails",
         );
         Ok(forward)
     }

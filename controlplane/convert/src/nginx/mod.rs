@@ -65,8 +65,11 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     // At this level, a directory has further sites or modules, and no rules for these sites.
     let is_directory =
         |it: &mut Directive| it.name == "include" && includes::is_pattern(it.first());
-    for unreadable in http.block.extract_if(.., is_directory) {
-        report.error(&unreadable, format!("{} cannot be read", unreadable.first()));
+    for missing in http.block.extract_if(.., is_directory) {
+        match missing.first() {
+            pattern if pattern.contains("modules") => report.tuning(&missing),
+            pattern => report.error(&missing, format!("{pattern} cannot be read")),
+        }
     }
     audit::audit(&http, report);
     let dir = path.parent().unwrap_or(Path::new(""));
@@ -255,6 +258,7 @@ impl Converter<'_> {
         let (own, others): (Vec<&Listen<'_>>, Vec<_>) =
             listens.iter().partition(|it| std::ptr::eq(it.server, server));
         self.steps.set(0);
+        self.note_lost_variables(server);
         let mut rules = reject_invalid_methods(self.server_rules(scope));
         if scope.host.is_none() {
             rules.splice(..0, others.iter().flat_map(|it| deny_unconverted_names(it.server)));

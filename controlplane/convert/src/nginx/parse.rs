@@ -15,13 +15,15 @@ pub(super) fn parse(
     report: &Report,
 ) -> Result<Vec<Directive>, SyntaxError> {
     let dir = path.parent().unwrap_or(Path::new(""));
-    Includer { dir, report, directives: 0 }.file(path, text, 0)
+    Includer { dir, report, is_whole: false, directives: 0 }.file(path, text, 0)
 }
 
 struct Includer<'a> {
     /// The directory of the main nginx configuration file.
     dir: &'a Path,
     report: &'a Report,
+    /// Whether the main file has an `http` block, so that `dir` is nginx's own.
+    is_whole: bool,
     directives: usize,
 }
 
@@ -33,6 +35,7 @@ impl Includer<'_> {
         depth: usize,
     ) -> Result<Vec<Directive>, SyntaxError> {
         let (file, parsed) = (Rc::from(path), nginx::parse(text));
+        self.is_whole |= depth == 0 && parsed.directives.iter().any(|it| it.name == "http");
         match parsed.errors.first() {
             Some(&(number, error)) => Err(SyntaxError(Line { file, number }, error.to_string())),
             None => self.block(&file, parsed.directives, depth),
@@ -70,18 +73,18 @@ impl Includer<'_> {
         depth: usize,
     ) -> Result<Option<Vec<Directive>>, SyntaxError> {
         let name = directive.first();
+        // The main file may be a site in a subdirectory of nginx's configuration.
+        let dirs = [self.dir.to_owned(), self.dir.join(".."), PathBuf::from("/etc/nginx")];
+        let mut paths = dirs.iter().map(|dir| dir.join(name));
         let files = match includes::is_pattern(name) {
-            true => {
-                let pattern = self.dir.join(name);
-                includes::check_directory(&pattern, directive, self.report);
-                includes::expand(&pattern)
+            true if self.is_whole || name.starts_with('/') => {
+                includes::files_for(&self.dir.join(name), directive, self.report)
             }
-            // The main file may be a site in a subdirectory of nginx's configuration.
-            false => {
-                let dirs = [self.dir.to_owned(), self.dir.join(".."), PathBuf::from("/etc/nginx")];
-                let found = dirs.iter().map(|dir| dir.join(name)).find(|path| path.is_file());
-                found.map(|path| vec![path])
-            }
+            // Without the main configuration, a missing directory may just be somewhere else.
+            true => paths
+                .find(|pattern| includes::has_directory(pattern))
+                .and_then(|pattern| includes::files_for(&pattern, directive, self.report)),
+            false => paths.find(|path| path.is_file()).map(|path| vec![path]),
         };
         let Some(files) = files else { return Ok(None) };
         let mut all = Vec::new();

@@ -29,6 +29,19 @@ fn rule_name(location: &str) -> String {
     }
 }
 
+/// Whether the named location `name` gives each request the same response, so that it also takes one
+/// whose body is lost.
+fn only_responds(scope: &Scope<'_>, name: &str) -> bool {
+    let is_plain = |it: &Directive| matches!(&*it.name, "return" | "add_header" | "default_type");
+    let own = scope.server().children("location").find(|it| it.first() == name);
+    own.is_some_and(|own| {
+        own.children("return").next().is_some()
+            && own.block.iter().all(is_plain)
+            && !scope.is_on("recursive_error_pages")
+            && !mentions(scope.levels[0], "request_method")
+    })
+}
+
 fn has_previous_response(text: &Text) -> bool {
     text.parts().iter().any(|it| matches!(it, Part::Variable(Variable::PreviousResponse(_))))
 }
@@ -101,6 +114,10 @@ impl Converter<'_> {
             (None, Target::Rule(_)) => self.largest_body_limit(scope, &paths),
             (None, _) => None,
         };
+        // A body that is too long fails before the rewrite.
+        if scope.location().is_some() {
+            action.errors = self.error_routes(scope);
+        }
         within.rule(action)
     }
 
@@ -156,6 +173,40 @@ impl Converter<'_> {
         Ok(self.instance(scope, name, &readers, &|it| {
             self.run_location(&it.enter(own), &Matcher::all())
         }))
+    }
+
+    /// Notes the variables that an internal or named location of a server reads, and may not get.
+    pub(super) fn note_lost_variables(&self, server: &Directive) {
+        let locations = || server.children("location");
+        let is_subrequest = |own: &Directive| {
+            let asks = |it: &Directive| {
+                it.children("auth_request")
+                    .any(|it| it.first() == own.args().last().copied().unwrap_or_default())
+            };
+            asks(server) || locations().any(asks)
+        };
+        for source in locations().chain([server]) {
+            let has_backend = source.children("proxy_pass").next().is_some();
+            for set in &source.block {
+                let name = set.first().trim_start_matches('$');
+                let reads = |it: &&Directive| {
+                    let sets = it.children("set").any(|it| it.first() == set.first());
+                    !std::ptr::eq(*it, source) && !sets && mentions(it, name)
+                };
+                let is_internal =
+                    |it: &Directive| it.children("internal").next().is_some() && !is_subrequest(it);
+                match &*set.name {
+                    "set" if has_backend && locations().filter(reads).any(is_internal) => {
+                        self.report.note(set, "the variable is empty after X-Accel-Redirect");
+                    }
+                    "auth_request_set" if locations().filter(reads).any(is_named) => {
+                        self.report
+                            .note(set, "the variable is empty after the service's rejection");
+                    }
+                    _ => {}
+                }
+            }
+        }
     }
 
     /// The rules of the named locations, which a backend can choose with `X-Accel-Redirect`.
@@ -241,11 +292,12 @@ impl Converter<'_> {
                 Some(0) => ErrorStatus::Target,
                 Some(status) => ErrorStatus::Fixed(status),
             };
-        let keeps_method = target.starts_with('@');
+        let is_named = target.starts_with('@');
+        let needs_body = is_named && !only_responds(scope, target);
         // The backend has responded, or has failed, before the target is evaluated.
         let scope = &Scope { has_backend: false, ..scope.clone() };
         let text = scope.text(target)?;
-        let is_url = !keeps_method
+        let is_url = !is_named
             && !syntax(text.parts(), str::to_owned).starts_with('/')
             && !matches!(text.parts().first(), Some(&PATH | &REQUEST_URI));
         let target = if is_url {
@@ -265,6 +317,6 @@ impl Converter<'_> {
         if matches!(status, ErrorStatus::Fixed(..200 | 204..=206 | 304 | 600..)) {
             return unsupported("the new status must be that of a response with a whole body");
         }
-        Ok(Some(ErrorRoute { statuses, target, status, keeps_method }))
+        Ok(Some(ErrorRoute { statuses, target, status, keeps_method: needs_body }))
     }
 }

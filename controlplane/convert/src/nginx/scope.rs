@@ -205,6 +205,17 @@ impl<'a> Scope<'a> {
         self.levels[0].block.iter().any(defines)
     }
 
+    /// A variable in `argument` that this internal location may get from another one in nginx, through
+    /// `X-Accel-Redirect`. A rule gets no variables that way.
+    pub(super) fn lost_variable<'t>(&self, argument: &'t str) -> Option<&'t str> {
+        self.setting("internal")?;
+        let has_backend = |it: &&Directive| it.children("proxy_pass").next().is_some();
+        variables_in(argument).filter(|name| !self.variables.contains_key(*name)).find(|name| {
+            let mut sources = self.server().children("location").filter(has_backend);
+            sources.any(|it| self.is_set_elsewhere(it, name))
+        })
+    }
+
     /// Whether a `set` directive anywhere within `block` assigns the variable `name`. If the
     /// request has not executed that directive, the variable is empty rather than unknown.
     fn is_set_elsewhere(&self, block: &Directive, name: &str) -> bool {

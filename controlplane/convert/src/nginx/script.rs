@@ -185,7 +185,10 @@ impl Converter<'_> {
         // Of several `if` blocks that hold, only the last one gives its settings.
         next.scope.levels.retain(|level| level.name != "if");
         next.scope = next.scope.enter(step);
-        let condition = self.condition(step, &run.scope, &mut next.scope);
+        let condition = match step.args.iter().find_map(|it| run.scope.lost_variable(it)) {
+            Some(name) => unsupported(format!("${name} is empty after X-Accel-Redirect")),
+            None => self.condition(step, &run.scope, &mut next.scope),
+        };
         let inner: Vec<_> = steps(step).chain(rest.iter().copied()).collect();
         branch(
             (self.report, step),

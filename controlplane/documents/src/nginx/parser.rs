@@ -1,6 +1,6 @@
 //! Parses the directives and blocks of an nginx configuration. It reads no files.
 
-use super::{next_word, value};
+use super::{next_word, value, word_len};
 
 /// Maximum nesting depth of blocks.
 const MAX_DEPTH: usize = 40;
@@ -27,6 +27,9 @@ pub enum SyntaxError {
     /// A block is not closed.
     #[error("the file ends before a }}")]
     UnclosedBlock,
+    /// A block of Lua is not closed. The rest of the text counts as a part of it.
+    #[error("the file ends before the }} of a block of Lua")]
+    UnclosedLua,
     /// A brace closes no block.
     #[error("unexpected }}")]
     UnexpectedBrace,
@@ -62,7 +65,7 @@ impl Directive {
     }
 }
 
-/// Parses a configuration. It continues after a syntax error, so that no error hides a directive.
+/// Parses a configuration. It continues after a syntax error, unless the error says otherwise.
 pub fn parse(text: &str) -> Parsed {
     let mut parser = Parser { rest: text, line: 1, errors: Vec::new() };
     Parsed { directives: parser.block(0), errors: parser.errors }
@@ -144,18 +147,33 @@ impl<'a> Parser<'a> {
 
     /// Skips a block of Lua, which has another syntax, up to the matching closing brace.
     fn skip_lua(&mut self) {
-        let mut depth = 1;
-        for (at, symbol) in self.rest.char_indices() {
-            depth += i32::from(symbol == '{') - i32::from(symbol == '}');
-            self.line += usize::from(symbol == '\n');
-            if depth == 0 {
-                self.rest = &self.rest[at + 1..];
-                return;
-            }
+        let len = lua_len(self.rest);
+        let (lua, rest) = self.rest.split_at(len.unwrap_or(self.rest.len()));
+        (self.line, self.rest) = (self.line + lua.matches('\n').count(), rest);
+        if len.is_none() {
+            self.error(SyntaxError::UnclosedLua);
         }
-        self.rest = "";
-        self.error(SyntaxError::UnclosedBlock);
     }
+}
+
+/// The length of the Lua at the start of `text`, with the brace that closes its block. Braces in
+/// strings and comments do not count.
+fn lua_len(text: &str) -> Option<usize> {
+    let (mut rest, mut depth) = (text, 1);
+    while depth > 0 {
+        let symbol = rest.chars().next()?;
+        depth += i32::from(symbol == '{') - i32::from(symbol == '}');
+        let len = match symbol {
+            '"' | '\'' => word_len(rest),
+            _ if rest.starts_with("[[") || rest.starts_with("--[[") => {
+                rest.find("]]").map_or(1, |end| end + 2)
+            }
+            _ if rest.starts_with("--") => rest.find('\n')?,
+            _ => symbol.len_utf8(),
+        };
+        rest = &rest[len..];
+    }
+    Some(text.len() - rest.len())
 }
 
 fn named(name: String, line: usize) -> Directive {

@@ -1,9 +1,9 @@
 //! Tests that requests match the expected rules of Ingress objects.
 
-use routing::config::BackendId;
 use routing::config::access::Caller;
 use routing::config::extension_filters::RegexRewrite;
 use routing::config::filters::Filter;
+use routing::config::{BackendId, RuleId};
 use routing::route::{self, Patterns, Request};
 use serde_json::{Value, json};
 
@@ -336,6 +336,19 @@ fn an_unsupported_access_restriction_denies() {
         (("configuration-snippet", "include /etc/nginx/allow.conf;"), "403", Some("AccessDenied")),
         (("server-snippet", "location /m { try_files /no =404; }"), "403", Some("AccessDenied")),
         (("server-snippet", "add_header X-Frame-Options deny;; add_header A b"), "a", None),
+        (
+            (
+                "server-snippet",
+                "include blocks/cors-allow.conf; location /s { try_files $uri =404; }",
+            ),
+            "a",
+            Some("UnsupportedAnnotation"),
+        ),
+        (
+            ("server-snippet", "log_by_lua_block { a = '{' -- {\n } more_clear_input_headers X-*;"),
+            "403",
+            Some("AccessDenied"),
+        ),
         (("server-snippet", "} { deny all"), "403", Some("AccessDenied")),
         (("server-snippet", "add_header X-Frame-Options deny;"), "a", None),
         (
@@ -406,6 +419,23 @@ fn strict_snippets_deny_unsupported_routing() {
             assert_eq!(events.contains(&"AccessDenied"), own == "403", "{annotation:?}");
             fixture.expect(&[("http://shop.test/", own), ("http://shop.test/other", other)]);
         }
+    }
+}
+
+#[test]
+fn x_accel_redirect_is_followed_only_with_the_headers_of_nginx() {
+    for has_nginx_headers in [false, true] {
+        let mut fixture = fixture();
+        fixture.options().has_nginx_headers = has_nginx_headers;
+        fixture.ingress("shop", &[("proxy-body-size", "1k")], spec("shop.test", &["/ a"]));
+        let config = fixture.config();
+        let rules = (0..config.rules()).map(|id| config.rule(RuleId(id)));
+        let filters = rules.filter_map(|rule| rule.filters()).flat_map(|it| it.list);
+        let options = filters.filter_map(|filter| match filter {
+            Filter::RequestOptions(it) => Some((it.max_body_bytes, it.follows_accel_redirect)),
+            _ => None,
+        });
+        assert_eq!(options.collect::<Vec<_>>(), [(Some(1_024), has_nginx_headers)]);
     }
 }
 

@@ -48,8 +48,10 @@ impl<T: Copy> Connection<T> {
     /// response without a body, it notices that the stream is closed only once something arrives.
     #[cold]
     pub(super) fn acknowledge_discarded(&mut self, out: &mut Vec<u8>) {
-        frame::write_window_update(out, StreamId::CONNECTION, 1);
-        self.windows.received -= 1;
+        if self.windows.received > -MAX_ADVANCE {
+            frame::write_window_update(out, StreamId::CONNECTION, 1);
+            self.windows.received -= 1;
+        }
     }
 
     /// Whether any stream may be discarding the rest of an upload, in which case

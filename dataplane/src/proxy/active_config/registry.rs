@@ -313,6 +313,7 @@ impl EndpointRegistry {
         let has_caches = filters.clone().any(|it| it.has_cache);
         let has_path_decoding =
             filters.clone().any(|it| it.options.path_decoding != PathDecoding::Never);
+        let has_named_rules = filters.clone().any(|it| it.options.visibility == Visibility::Named);
         let has_access_policies = filters.any(|it| {
             !it.access.is_empty()
                 || !it.auth.policies.is_empty()
@@ -341,6 +342,7 @@ impl EndpointRegistry {
             rule_plans,
             has_access_policies,
             has_path_decoding,
+            has_named_rules,
             has_caches,
             patterns,
             rates,

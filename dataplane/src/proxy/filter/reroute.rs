@@ -117,7 +117,7 @@ impl TryFiles {
         mut config: config::TryFiles,
         inputs: &mut PlanInputs<'_>,
     ) -> Result<Self, ProxyError> {
-        // Otherwise the slashes may be the client's, with which it has avoided another rule.
+        // In a rule that does not merge the client's slashes, `//a` could avoid the rule of `/a`.
         config.keeps_slashes &= inputs.options().path_decoding == PathDecoding::Always;
         let root = inputs.root(&config.root, &config.access)?.into();
         let (pattern, when) = (compile(config.pattern.as_ref())?, Conditions::new(&config.when)?);

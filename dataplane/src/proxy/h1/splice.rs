@@ -35,7 +35,7 @@ impl HttpProxy {
     }
 
     /// The backend connection to which the rest of the request body can be spliced. `None` if the
-    /// body must be copied for a retry, a mirror or an error route.
+    /// body must be copied for a retry, a mirror or a later rule.
     fn upload_target(&self, driver: &impl Driver, id: ExchangeId) -> Option<ConnKey> {
         let (_, key) = self.splice_ends(driver, id)?;
         let (exchange, backend) = (self.exchanges.peek(id)?, self.h1.backends.peek(key)?);

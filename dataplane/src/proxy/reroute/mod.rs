@@ -79,7 +79,7 @@ pub(super) struct Rerouting {
 impl PhaseContext<'_> {
     /// Whether a client has asked for an internal rule.
     #[inline]
-    fn is_rule_internal(&self) -> bool {
+    fn is_client_at_internal_rule(&self) -> bool {
         !self.routed.is_rerouted
             && self.plan().is_some_and(|it| it.options.visibility != Visibility::Public)
     }
@@ -88,7 +88,8 @@ impl PhaseContext<'_> {
     /// not apply.
     #[inline]
     pub(super) fn is_rule_hidden(&self) -> bool {
-        self.is_rule_internal() && !self.plan().is_some_and(|it| it.options.continues_after_denial)
+        self.is_client_at_internal_rule()
+            && !self.plan().is_some_and(|it| it.options.continues_after_denial)
     }
 }
 
@@ -109,14 +110,16 @@ impl Reroutes {
             bytes[..head.len].clone_into(&mut state.head);
             state.trail.enter(cx.served.config.rule(cx.routed.rule).route_bytes());
             let routes = plan.and_then(|plan| plan.error_routes());
-            state.body.is_wanted = plan.is_some_and(|it| it.options.follows_accel_redirect)
+            let may_be_handed_on = cx.served.has_named_rules
+                && plan.is_some_and(|it| it.options.follows_accel_redirect);
+            state.body.is_wanted = may_be_handed_on
                 || routes.is_some_and(|it| it.0.routes.iter().any(|it| it.keeps_method));
             state.has_passed_policies = false;
             if !state.trail.is_rerouted() {
                 state.max_body_bytes = cx.served.max_body_bytes(cx.routed.rule);
             }
         }
-        if cx.is_rule_internal() { Err(ProxyError::NoPath) } else { Ok(()) }
+        if cx.is_client_at_internal_rule() { Err(ProxyError::NoPath) } else { Ok(()) }
     }
 
     /// Plans the step that a filter of the request has asked for.

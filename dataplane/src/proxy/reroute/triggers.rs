@@ -78,6 +78,7 @@ impl Exchange {
             });
         } else if state.trail.continues_after_denial() {
             // The target may respond with a 401 of its own, for which browsers need the challenge.
+            // The default challenge only keeps the proxy's own 401 valid, and prompts for nothing.
             state.inherit(&[CHALLENGE], |it| {
                 let all = own.named(it.as_bytes()).chain(relayed.named(it.as_bytes()));
                 all.filter(|value| !value.ends_with(REALM.as_bytes()))

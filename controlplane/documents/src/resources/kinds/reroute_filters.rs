@@ -80,7 +80,7 @@ static TRY_FILES_FIELDS: &[Field] = &[
         "keepSlashes",
         "false",
         FieldType::Bool,
-        "Whether the new path keeps repeated slashes, such as those of ${path}/index.html for a directory. It needs decodePath: Always.",
+        "Whether the new path keeps repeated slashes, such as those of ${path}/index.html for a directory. Without decodePath: Always in the rule, they are merged anyway.",
     ),
     optional(
         "otherwise",

@@ -46,9 +46,6 @@ const SNIPPET_RESTRICTIONS: [&str; 10] = [
     "secure",
     "reject",
 ];
-/// Parts of a file's name that indicate that an `include` has access rules.
-const RESTRICTING_FILES: [&str; 9] =
-    ["allow", "deny", "auth", "access", "acl", "whitelist", "blacklist", "block", "restrict"];
 /// nginx directives that only change headers or configure the log. A word such as `deny` in their
 /// values is no access restriction.
 const HARMLESS_DIRECTIVES: [&str; 8] = [
@@ -143,7 +140,9 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
     };
     let has_restriction = || {
         let parsed = nginx::parse(value);
-        parsed.errors.iter().any(|(_, error)| *error == SyntaxError::TooDeep)
+        // These errors leave the rest of the snippet unread.
+        let hides_rest = |error| matches!(error, SyntaxError::TooDeep | SyntaxError::UnclosedLua);
+        parsed.errors.iter().any(|(_, error)| hides_rest(*error))
             || parsed.directives.iter().any(|it| !is_served(it) && it.any(&may_reject))
     };
     RESTRICTIONS.iter().any(|it| name.contains(it))
@@ -154,16 +153,13 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
 
 /// Whether a directive of a snippet may reject requests, apart from those in its block.
 fn may_reject(directive: &Directive) -> bool {
-    let is_restricting_file = |path: &str| {
-        let mut words = path.split(|it: char| !it.is_ascii_alphabetic());
-        words.any(|word| RESTRICTING_FILES.iter().any(|it| word.to_lowercase().starts_with(it)))
-    };
     match (&*directive.name, &directive.args()[..]) {
         (name, _) if HARMLESS_DIRECTIVES.contains(&name) => false,
         // The backend may trust the headers that this would have removed.
         ("more_clear_input_headers", _) => true,
-        ("include", [path]) if is_restricting_file(path) => true,
-        ("try_files", [.., last]) if last.starts_with("=4") => true,
+        ("include", [path]) if nginx::suggests_access_rules(path) => true,
+        // With a fixed name, this is a way to respond with that status.
+        ("try_files", [path, status]) if !path.contains('$') && status.starts_with("=4") => true,
         (name, args) => {
             has_restricting_word(name) || args.iter().any(|it| has_restricting_word(it))
         }
