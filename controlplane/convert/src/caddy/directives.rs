@@ -265,6 +265,13 @@ impl Converter<'_> {
             action = self.named.in_own_rule(action);
         }
         let may_end = filters.iter().any(Filter::may_leave);
+        // The status of `try_files` is an error, unlike that of a `respond` in the same rule.
+        let may_fail =
+            |it: &Filter| matches!(it, Filter::TryFiles(test) if test.otherwise.is_some());
+        let is_response = matches!(action.handler, Handler::Respond { .. } | Handler::Redirect(_));
+        if is_response && filters.iter().any(may_fail) {
+            action = self.named.in_own_rule(action);
+        }
         let mut action = self.named.prepend(filters, action);
         if state.action.uses_target() {
             let text = "a header that is set before a rewrite may get the new path or query";
