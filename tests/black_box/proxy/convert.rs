@@ -53,6 +53,11 @@ fn nginx_rewrites() {
 }
 
 #[test]
+fn nginx_routing_again() {
+    compare("nginx", "routing_again.conf");
+}
+
+#[test]
 fn nginx_details() {
     compare("nginx", "details.conf");
 }
@@ -130,11 +135,20 @@ fn no_argument_is_ignored_without_a_message() {
             "location / { proxy_pass http://a; proxy_cache b; proxy_no_cache $http_authorization; }",
             "proxy_no_cache: not converted",
         ),
+        ("nginx", "include /missing/*.conf;", "note: include: "),
+        ("nginx", "root /srv; gzip_static on;", "note: gzip_static: a compressed file"),
         (
             "nginx",
-            "location /a { internal; root /srv; add_header X-A $upstream_http_a; }",
-            "not converted: after X-Accel-Redirect",
+            "if (!-e $request_filename) { return 404; } auth_request /a; location /a { proxy_pass http://a; }",
+            "if: not converted: it does not apply to the subrequest",
         ),
+        (
+            "nginx",
+            "location / { set $a b; proxy_pass http://a; } location /b { internal; add_header A $a; }",
+            "note: set: the variable is empty after X-Accel-Redirect",
+        ),
+        ("caddy", "uri replace a b", "note: uri: only the path"),
+        ("caddy", "import missing/*.caddy", "note: import: "),
         ("caddy", "request_header -X-*", "its requests are denied"),
         ("caddy", "encode gzip lz4", "not converted: the argument lz4"),
         ("caddy", "encode {\ngzip 9\n}", "note: gzip: 9 is left out"),
@@ -160,6 +174,7 @@ fn directives_that_protect_files_are_not_dropped() {
     let dir = Folder::new();
     for (directives, reported, expected) in [
         ("include missing/*.conf;", "missing/*.conf cannot be read", "status: 403"),
+        ("include /missing/allow.d/*.conf;", "allow.d/*.conf cannot be read", "status: 403"),
         (
             "set_real_ip_from balancer.test; allow 10.0.0.0/8; deny all;",
             "a trusted proxy has no address",
@@ -177,6 +192,12 @@ fn directives_that_protect_files_are_not_dropped() {
             "status: 403",
         ),
         ("if (-f $request_filename/.private) { return 403; }", "with a dot", "status: 403"),
+        (
+            "location / { set $a 1; proxy_pass http://a; } \
+             location /b { internal; if ($a = 1) { return 410; } }",
+            "$a is empty after X-Accel-Redirect",
+            "status: 403",
+        ),
         ("disable_symlinks on;", "disable_symlinks: not converted", "status: 403"),
     ] {
         let converted =
@@ -198,6 +219,31 @@ fn an_unknown_order_of_caddy_directives_denies() {
     let [out, errors] =
         [&converted.stdout, &converted.stderr].map(|it| String::from_utf8_lossy(it));
     assert!(errors.contains("the block denies") && !out.contains("status: 200"), "{errors}{out}");
+}
+
+/// No original is compared, since its challenge has no charset.
+#[test]
+fn the_error_page_of_a_denial_keeps_the_challenge() {
+    let sites = Sites::new("nginx");
+    sites.write(
+        "",
+        "server { listen 127.0.0.1:PORT; location @own { return 401 text; } \
+         location / { auth_basic Staff; auth_basic_user_file USERS; error_page 401 = @own; } }",
+    );
+    let _node = start_converted(&sites.dir, &sites.convert());
+    let response = HttpClient::connect(sites.address).get("/");
+    assert_eq!((response.status, &*response.text()), (401, "text"));
+    assert!(response.field("www-authenticate").is_some_and(|it| it.contains("Staff")));
+}
+
+#[test]
+fn a_class_in_a_pattern_can_be_negated() {
+    let dir = Folder::new();
+    dir.write("a.conf", "location /a { return 410; }");
+    dir.write("b.conf", "location /b { return 418; }");
+    let converted = convert("nginx", &dir.write("site", "server { include [!b].conf; }"));
+    let documents = String::from_utf8_lossy(&converted.stdout);
+    assert!(documents.contains("410") && !documents.contains("418"), "{documents}");
 }
 
 #[test]

@@ -225,6 +225,9 @@ impl Converter<'_> {
             Some(action) => within.rule(finished(action, &state)),
             None => self.run(rest, &state, within),
         };
+        if directive.name == "uri" && directive.args().contains(&"replace") {
+            self.report.note(directive, "only the path is changed, and not the query");
+        }
         let change =
             path_change(directive, &state).and_then(Result::ok).filter(|_| directive.name == "uri");
         if let Some(changed) = change.and_then(|it| it.changed_paths()) {
@@ -262,6 +265,13 @@ impl Converter<'_> {
             action = self.named.in_own_rule(action);
         }
         let may_end = filters.iter().any(Filter::may_leave);
+        // The status of `try_files` is an error, unlike that of a `respond` in the same rule.
+        let may_fail =
+            |it: &Filter| matches!(it, Filter::TryFiles(test) if test.otherwise.is_some());
+        let is_response = matches!(action.handler, Handler::Respond { .. } | Handler::Redirect(_));
+        if is_response && filters.iter().any(may_fail) {
+            action = self.named.in_own_rule(action);
+        }
         let mut action = self.named.prepend(filters, action);
         if state.action.uses_target() {
             let text = "a header that is set before a rewrite may get the new path or query";

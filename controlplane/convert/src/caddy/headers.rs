@@ -6,7 +6,7 @@ use super::Converter;
 use super::directives::{State, Step, split_matcher};
 use super::paths::replacement;
 use crate::headers::rule;
-use crate::model::{HeaderChange, Matcher, Rule};
+use crate::model::{HeaderChange, Headers, Matcher, Rule};
 use crate::path_set::escape;
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::text::{Input, Part, Test, Text, Variable, When, found_in};
@@ -15,6 +15,28 @@ use crate::text::{Input, Part, Test, Text, Variable, When, found_in};
 /// cannot be removed, so the requests are denied.
 pub(super) fn removes_by_wildcard(words: &[&str]) -> bool {
     matches!(words, [name] if name.starts_with('-') && name.contains('*'))
+}
+
+/// Adds the changes of `header` directives to those of `header_down`. The headers named in `early`
+/// were set before the backend's, and precede them.
+pub(super) fn add_site_headers(
+    headers: &mut Headers,
+    site: Headers,
+    early: &[String],
+) -> Result<(), Unsupported> {
+    // Each line goes before those that are there already, so the last one must come first.
+    let mut prepended = Vec::new();
+    for change in site.changes {
+        match change.value().filter(|_| early.contains(&change.name().to_lowercase())) {
+            Some(value) => {
+                let choice = vec![(Vec::new(), Text { template: value.clone(), source: None })];
+                prepended.insert(0, rule(change.name(), HeaderAction::Prepend, &[], choice));
+            }
+            None => headers.change_response(change)?,
+        }
+    }
+    headers.rules.extend(prepended.into_iter().chain(site.rules));
+    Ok(())
 }
 
 impl State<'_> {
@@ -89,7 +111,11 @@ impl State<'_> {
             }
             _ => return unsupported("a replacement needs defer"),
         };
-        if action == HeaderAction::Set && when.is_empty() {
+        let is_changed = |it: &HeaderChange| it.name().eq_ignore_ascii_case(name);
+        let is_first = !self.action.response_headers.changes.iter().any(is_changed);
+        if when.is_empty()
+            && (action == HeaderAction::Set || action == HeaderAction::Add && is_first)
+        {
             self.early_headers.retain(|it| !it.eq_ignore_ascii_case(name));
             self.early_headers.extend((!is_deferred).then(|| name.to_ascii_lowercase()));
         }
@@ -153,7 +179,7 @@ impl Converter<'_> {
     ) -> Result<(), Unsupported> {
         // One such line defers the whole directive until the response is written.
         let mut names = directive.block.iter().map(|it| &*it.name).chain(args.first().copied());
-        let is_deferred = names.any(|it| it == "defer" || it.starts_with(['-', '>', '?']));
+        let is_deferred = names.any(|it| it == "defer" || it.starts_with(['-', '>']));
         for line in directive.block.iter().filter(|it| it.name != "defer") {
             let words = [vec![&*line.name], line.args()].concat();
             self.report.check(line, state.response_header(&words, is_deferred));

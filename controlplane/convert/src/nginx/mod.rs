@@ -59,7 +59,7 @@ struct Listen<'a> {
 }
 
 pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conversion, SyntaxError> {
-    let all = parse::parse(path, text)?;
+    let all = parse::parse(path, text, report)?;
     let is_whole = all.iter().any(|it| it.name == "http");
     let mut http = http_block(Line { file: path.into(), number: 1 }, all);
     // At this level, a directory has further sites or modules, and no rules for these sites.
@@ -216,6 +216,7 @@ impl Converter<'_> {
                 has_proxy_protocol: listens.iter().any(|it| it.has_proxy_protocol),
                 host: host.as_deref(),
                 variables: BTreeMap::new(),
+                has_backend: false,
             };
             let certificate = is_tls.then(|| {
                 self.certificate(&scope).or_else(|_| {
@@ -257,6 +258,7 @@ impl Converter<'_> {
         let (own, others): (Vec<&Listen<'_>>, Vec<_>) =
             listens.iter().partition(|it| std::ptr::eq(it.server, server));
         self.steps.set(0);
+        self.note_lost_variables(server);
         let mut rules = reject_invalid_methods(self.server_rules(scope));
         if scope.host.is_none() {
             rules.splice(..0, others.iter().flat_map(|it| deny_unconverted_names(it.server)));
