@@ -189,9 +189,9 @@ fn serve(
         program,
     };
     let outcome = node.run(&requests);
-    drop(redis_server);
+    let saved = redis_server.map_or(Ok(()), |server| server.finish());
     drop((access_log, traces)); // writes the last lines and spans
-    outcome
+    outcome.and(saved.map_err(|error| error.to_string()))
 }
 
 fn open_storage(

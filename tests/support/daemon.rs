@@ -39,6 +39,11 @@ impl Daemon {
     pub fn has_exited(&mut self) -> bool {
         self.0.try_wait().expect("wait").is_some()
     }
+
+    /// The exit status, once the process has exited by itself.
+    pub fn exit_code(&mut self) -> Option<i32> {
+        self.0.try_wait().expect("wait")?.code()
+    }
 }
 
 impl Drop for Daemon {

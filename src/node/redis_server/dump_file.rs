@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use atomic_file::AtomicFile;
@@ -62,17 +62,20 @@ struct DumpWriter {
     shards: Arc<[Arc<ShardHandle>]>,
     wakers: Vec<Waker>,
     settings: Publisher<Settings>,
+    has_failed_at_exit: Arc<AtomicBool>,
 }
 
+/// Starts the thread. Returns a flag that it sets if the node exits after a failed save.
 pub(super) fn start(
     copies: StoredCopies,
     commands: OwnCommands,
     state: Arc<DumpFile>,
     shards: &ShardThreads,
-) -> io::Result<()> {
+) -> io::Result<Arc<AtomicBool>> {
     state.saves_at_exit.store(true, Ordering::Release);
     state.aof_guard.get_or_init(|| Box::new(copies.clone()));
     let (wakers, settings) = (shards.wakers.clone(), shards.settings.clone());
+    let has_failed_at_exit = Arc::<AtomicBool>::default();
     let writer = DumpWriter {
         dialect: copies.dialect(),
         copies,
@@ -82,8 +85,10 @@ pub(super) fn start(
         shards: shards.handles.clone(),
         wakers,
         settings,
+        has_failed_at_exit: has_failed_at_exit.clone(),
     };
-    std::thread::Builder::new().name("storage-dump".into()).spawn(move || writer.run()).map(drop)
+    std::thread::Builder::new().name("storage-dump".into()).spawn(move || writer.run())?;
+    Ok(has_failed_at_exit)
 }
 
 /// Starts the last save at shutdown: that of the RDB file if there are save points, as in Redis, or
@@ -160,6 +165,7 @@ impl DumpWriter {
             saves.end(saved.is_ok().then_some(0), now());
             saved_at = Instant::now();
             if exits {
+                self.has_failed_at_exit.store(saved.is_err(), Ordering::Release);
                 return self.exit(saved.is_ok());
             }
         }

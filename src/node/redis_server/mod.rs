@@ -22,6 +22,8 @@ pub(crate) mod translate;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use shards::command::Renames;
 use shards::persistence::Durability;
@@ -71,6 +73,18 @@ struct DataFiles {
 pub(crate) struct RunningServer {
     _pid_file: Option<PidFile>,
     copies: StoredCopies,
+    has_failed_at_exit: Arc<AtomicBool>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the last save failed, so the RDB file lacks the newest writes")]
+pub(crate) struct LastSaveError;
+
+impl RunningServer {
+    /// Ends the server, after the shards have stopped.
+    pub(crate) fn finish(self) -> Result<(), LastSaveError> {
+        if self.has_failed_at_exit.load(Ordering::Acquire) { Err(LastSaveError) } else { Ok(()) }
+    }
 }
 
 impl Drop for RunningServer {
@@ -116,7 +130,7 @@ impl RedisServerSetup {
         storage: &NodeStorage,
     ) -> Result<RunningServer, String> {
         let copies = self.copies(storage);
-        dump_file::start(
+        let has_failed_at_exit = dump_file::start(
             copies.clone(),
             self.own_commands.clone(),
             self.shared.dump_file.clone(),
@@ -125,6 +139,6 @@ impl RedisServerSetup {
         .map_err(|error| format!("cannot start a thread: {error}"))?;
         let pid_file = self.pid_file.clone().and_then(PidFile::write);
         process::announce_readiness();
-        Ok(RunningServer { _pid_file: pid_file, copies })
+        Ok(RunningServer { _pid_file: pid_file, copies, has_failed_at_exit })
     }
 }

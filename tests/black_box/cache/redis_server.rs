@@ -162,6 +162,22 @@ fn a_shutdown_writes_the_dump_if_there_are_save_points() {
 }
 
 #[test]
+fn a_failed_last_save_shows_in_the_exit_status() {
+    let dir = Folder::new();
+    let mut server = Server::corelane(&dir, &[]);
+    eventually("the start is complete", LIMIT, || {
+        fs::read_to_string(dir.path("log")).is_ok_and(|log| log.contains("Ready to accept"))
+    });
+    server.run(&["SET key 1"]);
+    fs::create_dir_all(dir.path("dump.rdb/occupied")).expect("a directory");
+    server.client.send(b"SHUTDOWN FORCE\r\n");
+    eventually("the server exits", LIMIT, || server.process.has_exited());
+    assert_eq!(server.process.exit_code(), Some(1));
+    fs::remove_dir_all(dir.path("dump.rdb")).expect("the directory is removed");
+    assert_eq!(Server::corelane(&dir, &[]).client.call("EXISTS key").int(), 1);
+}
+
+#[test]
 fn the_first_start_loads_append_only_files() {
     let (dir, flags) = (Folder::new(), ["--appendonly", "yes", "--appendfsync", "always"]);
     let mut old = Server::valkey(&dir, &flags);
