@@ -39,6 +39,7 @@ pub(super) fn path_change(
             Ok(PathChange::Prefix { from, to: String::new() })
         }
         ("uri", _) => uri_change(&args),
+        ("rewrite", [target]) if target.contains('#') => unsupported("the target has a fragment"),
         ("rewrite", [target]) => state.text(target).and_then(|mut text| {
             // A target without a path or without a query keeps that of the request.
             if target.starts_with('?') {
