@@ -6,12 +6,13 @@
 //! sparse   00nnnnnn: n + 1 zeroes | 01nnnnnn nnnnnnnn: n + 1 zeroes | 1vvvvvnn: n + 1 times v + 1
 //! ```
 
+use super::dense::Dense;
 use crate::simd::vectorized;
 
 const INDEX_BITS: u32 = 14;
 pub(super) const REGISTERS: usize = 1 << INDEX_BITS;
-const HEADER_BYTES: usize = 16;
-const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * 6 / 8;
+pub(super) const HEADER_BYTES: usize = 16;
+pub(super) const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * 6 / 8;
 const MAX_SPARSE_VALUE: u8 = 32;
 /// Offset of the header byte whose top bit marks the cached count as stale.
 pub(super) const STALE_AT: usize = 15;
@@ -30,7 +31,7 @@ pub(crate) enum HllError {
 
 /// A string with a valid HyperLogLog header.
 #[derive(Clone, Copy)]
-pub(super) struct Hll<'a>(&'a [u8]);
+pub(super) struct Hll<'a>(pub(super) &'a [u8]);
 
 impl<'a> Hll<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Result<Self, HllError> {
@@ -143,24 +144,9 @@ pub(super) fn encode(registers: &[(usize, u8)], max_sparse_bytes: usize) -> Vec<
             return out;
         }
     }
-    let mut all = [0; REGISTERS];
-    registers.iter().for_each(|(index, value)| all[*index] = *value);
-    encode_dense(&all)
-}
-
-pub(super) fn encode_dense(registers: &Registers) -> Vec<u8> {
-    let mut out = vec![0; DENSE_BYTES];
-    out[..4].copy_from_slice(b"HYLL");
-    out[STALE_AT] = STALE;
-    let packed = out[HEADER_BYTES..].as_chunks_mut::<6>().0;
-    for (six, eight) in packed.iter_mut().zip(registers.as_chunks::<8>().0) {
-        let word = u64::from_le_bytes(*eight);
-        let pairs = word & 0x003F_003F_003F_003F | word >> 2 & 0x0FC0_0FC0_0FC0_0FC0;
-        let fours = pairs & 0x0000_0FFF_0000_0FFF | pairs >> 4 & 0x00FF_F000_00FF_F000;
-        let all = fours & 0xFF_FFFF | fours >> 8 & 0xFFFF_FF00_0000;
-        six.copy_from_slice(&all.to_le_bytes()[..6]);
-    }
-    out
+    let mut dense = Dense::new();
+    registers.iter().for_each(|(index, value)| dense.raise(*index, *value));
+    dense.hll().0.to_vec()
 }
 
 /// Hashes an element to its register index and its candidate value for that register.

@@ -2,12 +2,14 @@
 
 #![forbid(unsafe_code)]
 
+mod dense;
 mod format;
 
 use crate::command::{CommandError, Context};
 use crate::notify::EventClass;
 use crate::store::{Expiry, NewValue, Value};
 
+use dense::Dense;
 use format::{Hll, HllError, REGISTERS, STALE, STALE_AT};
 
 type Done = Result<(), CommandError>;
@@ -93,20 +95,21 @@ pub(crate) fn pfcount(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn pfmerge(c: &mut Context<'_>) -> Done {
-    let (mut registers, mut is_dense) = ([0; REGISTERS], false);
+    let (mut merged, mut is_dense) = (Dense::new(), false);
     for n in 1..c.args.len() {
         if let Some(hll) = read(c, n)? {
             is_dense |= hll.is_dense();
-            hll.merge_into(&mut registers)?;
+            merged.merge(hll)?;
         }
     }
-    let used = registers.iter().copied().enumerate().filter(|(_, value)| *value > 0);
-    let bytes = if is_dense {
-        format::encode_dense(&registers)
+    if is_dense {
+        write(c, merged.hll().0)?;
     } else {
-        encode(c, &used.collect::<Vec<_>>())
-    };
-    write(c, &bytes)?;
+        let mut registers = [0; REGISTERS];
+        merged.hll().merge_into(&mut registers)?;
+        let used = registers.iter().copied().enumerate().filter(|(_, value)| *value > 0);
+        write(c, &encode(c, &used.collect::<Vec<_>>()))?;
+    }
     c.notify(c.key(1), EventClass::String, "pfadd");
     c.reply.ok();
     Ok(())
