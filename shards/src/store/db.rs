@@ -17,6 +17,7 @@ use super::entry::{
 };
 use super::expiry::expiry_index::ExpiryIndex;
 use super::expiry::use_count::NEW_KEY;
+use super::index::leaf::Tag;
 use super::index::{Index, IndexHit, TagBound};
 use super::key::DbGeneration;
 use super::memory::Memory;
@@ -620,10 +621,14 @@ impl Db {
         from: TagBound,
         mut visit: impl FnMut(ScannedEntry<'_>),
     ) -> TagBound {
-        self.index.walk(&self.slab, slot, from, |tag, ptr| {
-            let entry = Entry::read(&self.slab, ptr);
-            visit(ScannedEntry { db: self, at: KeyHash::of_tag(slot, tag), ptr, entry });
-        })
+        self.index.walk(&self.slab, slot, from, |tag, ptr| visit(self.scanned(slot, tag, ptr)))
+    }
+
+    /// The entry that the index has for `tag` in `slot`.
+    #[inline]
+    pub(super) fn scanned(&self, slot: SlotId, tag: Tag, ptr: SlabPtr) -> ScannedEntry<'_> {
+        let entry = Entry::read(&self.slab, ptr);
+        ScannedEntry { db: self, at: KeyHash::of_tag(slot, tag), ptr, entry }
     }
 
     /// Removes keys of a slot until the budget is used up, calling `removed` for each.

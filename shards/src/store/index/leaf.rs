@@ -13,6 +13,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::ops::RangeInclusive;
+
 use crate::store::memory::slab::SLAB_PTR_BITS;
 
 /// Number of 64-bit index entries (words) per cache line.
@@ -212,6 +214,18 @@ pub(in crate::store) fn homed_at(
         }
         at = if at + 1 == lines.len() { 0 } else { at + 1 };
     }
+}
+
+/// The cache lines that can hold index entries with their home in `homes`: these lines, and those
+/// into which they have overflowed.
+pub(in crate::store) fn lines_holding(
+    lines: &[[u64; LINE_WORDS]],
+    homes: RangeInclusive<usize>,
+) -> impl Iterator<Item = &[u64; LINE_WORDS]> + Clone {
+    let (before, after) = lines.split_at(*homes.start());
+    let (wrapped, own) = (after.iter().chain(before), homes.end() - homes.start());
+    let spilled = wrapped.clone().skip(own).take_while(|line| line[0] & SPILLED != 0).count();
+    wrapped.take(own + spilled + 1)
 }
 
 /// The number of cache lines for a hash table of the key index with `words` entries. Sizes grow in

@@ -15,6 +15,7 @@
 
 pub(super) mod batch;
 pub(super) mod leaf;
+mod range;
 pub(super) mod scan;
 pub(super) mod slot_counts;
 

@@ -13,7 +13,6 @@ use crate::time::UnixMs;
 use crate::store::database::Database;
 use crate::store::db::{Db, ScannedEntry};
 use crate::store::entry::Entry;
-use crate::store::index::TagBound;
 use crate::store::index::leaf::TAG_BITS;
 use crate::store::memory::large_values::HeldValue;
 use crate::store::types::object::Object;
@@ -209,23 +208,17 @@ fn walk_between(
     database: &Database,
     from: ScanCursor,
     to: ScanCursor,
-    visit: &mut dyn FnMut(&Db, ScannedEntry<'_>),
+    visit: &mut impl FnMut(&Db, ScannedEntry<'_>),
 ) {
     let mut at = from;
     while at < to
         && let Some(slot) = at.slot()
     {
         let db = database.part(slot);
-        let mut bound = TagBound((at.0 & ((1 << TAG_BITS) - 1)) as u32);
-        let end = ScanCursor::within(slot, 1, 1).min(to).0 - (at.0 - u64::from(bound.0));
-        while u64::from(bound.0) < end {
-            bound = db.walk(slot, bound, |seen| {
-                // The last line may reach beyond the end.
-                if u64::from(seen.at.tag().0) < end {
-                    visit(db, seen);
-                }
-            });
-        }
+        let first = ScanCursor::within(slot, 0, 1).0;
+        let tags = (at.0 - first) as u32..(ScanCursor::within(slot, 1, 1).min(to).0 - first) as u32;
+        db.index
+            .visit_range(&db.slab, slot, tags, |tag, ptr| visit(db, db.scanned(slot, tag, ptr)));
         at = ScanCursor::within(slot, 1, 1);
     }
 }
