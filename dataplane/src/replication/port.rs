@@ -109,6 +109,8 @@ pub(crate) enum Command {
     /// Applies the writes for this shard's keys from one or more batches that the primary has
     /// replicated.
     Apply(Batches),
+    /// Like `Apply`, for batches with the keys of a full resync.
+    Load(Batches),
     /// Like `Apply`, in [`Mode::Standby`]. With several key shards, it counts down the shards that
     /// have yet to receive their share, since all must apply it at the same place among the reads.
     ApplyAsStandby(Batches, Option<Arc<AtomicUsize>>),

@@ -350,6 +350,7 @@ impl Session {
                     while !rest.is_empty() {
                         let chunk;
                         (chunk, rest) = split_records(rest, GATHER_BYTES);
+                        node.stores.has_resync_keys = true;
                         self.store(node, chunk, now.mono);
                     }
                 }

@@ -197,6 +197,8 @@ pub(super) struct Stores {
     /// Keeps keys from being redistributed among the shards while replicated writes are buffered
     /// for them.
     apply_pin: Option<Arc<KeyShardPin>>,
+    /// Whether the buffered writes include keys of a full resync.
+    pub(super) has_resync_keys: bool,
     directive: Directive,
     directed_at: Nanos,
     /// The version of the update with which the replication thread set the shards' current
@@ -247,6 +249,7 @@ impl Stores {
             partition,
             rebalance,
             apply_pin: None,
+            has_resync_keys: false,
             directive,
             directed_at,
             mode_generation,
@@ -481,10 +484,11 @@ impl Stores {
 
     /// Queues the replicated writes that [`Stores::apply`] has buffered, for sending to the shards.
     pub(super) fn flush_batches(&mut self) {
-        let pin = self.apply_pin.take();
+        let (pin, is_load) = (self.apply_pin.take(), std::mem::take(&mut self.has_resync_keys));
+        let command = if is_load { Command::Load } else { Command::Apply };
         for channel in self.channels.iter_mut().filter(|channel| !channel.to_apply.is_empty()) {
             let batches = std::mem::take(&mut channel.to_apply);
-            channel.send(Command::Apply(batches), pin.as_ref());
+            channel.send(command(batches), pin.as_ref());
         }
     }
 

@@ -40,6 +40,8 @@ pub(super) type HeldReply = (Position, ConnKey, Payload);
 struct OutgoingWalk {
     id: u64,
     walk: Walk,
+    /// The buffer of each step, which is empty between two steps.
+    chunk: Chunk,
     /// The hash slot ranges whose keys remain to be sent to another node after the current range,
     /// in reverse order.
     rest: Vec<SlotRange>,
@@ -198,6 +200,14 @@ impl ShardMember {
         }
     }
 
+    /// Like [`Self::apply`], for batches with the keys of a full resync.
+    pub(super) fn load(&mut self, batches: &Batches, shard: &mut Shard, now: Now) {
+        let loader = Loader::new(shard.partition.slots(shard.id));
+        // `apply` reports the same error.
+        let _ = batches.iter().try_for_each(|(_, it)| loader.expect_keys(&mut shard.store, it));
+        self.apply(batches, shard, now);
+    }
+
     /// On a replica, refreshes the clock reading and the applied replication position that the
     /// shard uses to decide whether it may serve a read locally.
     #[inline]
@@ -313,6 +323,7 @@ impl ShardMember {
             Some(OutgoingWalk {
                 id,
                 walk: Walk::new(rest.pop()?).with_catalog(),
+                chunk: Chunk::default(),
                 rest,
                 is_held: false,
                 is_following: false,
@@ -372,8 +383,8 @@ impl ShardMember {
         walk.is_held = true;
         let mut recorder =
             shard.store.recorder.take_if(|it| walk.is_following || !it.is_following())?;
-        let (mut chunk, mut records, mut lent) = (Chunk::default(), Vec::new(), Vec::new());
-        let taken = walk.walk.step(&shard.store, &mut recorder, end, &mut chunk);
+        let (chunk, mut records, mut lent) = (&mut walk.chunk, Vec::new(), Vec::new());
+        let taken = walk.walk.step(&shard.store, &mut recorder, end, chunk);
         chunk.records.pieces(&mut |piece| records.extend_from_slice(piece));
         chunk.records.clear(&mut lent);
         lent.into_iter().for_each(|id| recorder.take_back(id));

@@ -81,6 +81,7 @@ impl<D: Driver> EventLoop<D> {
                     member.port.shared.notify_thread();
                 }
                 Command::Apply(batches) => member.apply(&batches, &mut self.shard, self.now),
+                Command::Load(batches) => member.load(&batches, &mut self.shard, self.now),
                 Command::Import(records) => member.import(&records, &mut self.shard, self.now),
                 Command::Publish(messages) => self.shard.deliver_published(&messages),
                 Command::Walk(walk) => {

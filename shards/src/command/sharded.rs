@@ -301,8 +301,10 @@ impl Shard {
             return Err(ImportError::Full);
         }
         let loader = Loader::new(self.partition.slots(self.id));
-        let loaded =
-            self.without_key_events(|store| loader.batch(store, Position(1), records, now));
+        let loaded = self.without_key_events(|store| {
+            loader.expect_keys(store, records)?;
+            loader.batch(store, Position(1), records, now)
+        });
         self.publish_memory_usage();
         Ok(loaded?)
     }

@@ -104,14 +104,23 @@ impl Loader {
     /// # Errors
     /// Fails at the first record that cannot be applied.
     pub fn chunk(&self, store: &mut Store, records: &[u8], now: Now) -> Result<(), LoadError> {
-        // The keys of a slot are contiguous, so its index can be sized in advance.
+        self.expect_keys(store, records)?;
+        self.load(store, records, None, now)
+    }
+
+    /// Sizes the index for records that add keys slot by slot, as those of a snapshot, a full resync
+    /// and a slot move do. It would otherwise rebuild each leaf many times.
+    ///
+    /// # Errors
+    /// Fails if a record names a database that the store cannot have.
+    pub fn expect_keys(&self, store: &mut Store, records: &[u8]) -> Result<(), LoadError> {
         for (db, slot, keys) in SlotRuns(records) {
-            if self.slots.contains(&slot) {
+            if keys > 0 && self.slots.contains(&slot) {
                 let db = known_database(store, db)?;
                 store.expect_keys(db, slot, keys);
             }
         }
-        self.load(store, records, None, now)
+        Ok(())
     }
 
     /// Like [`Self::chunk`], for records from the cursors `range`, which may be a part of one slot.
