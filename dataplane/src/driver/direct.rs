@@ -158,7 +158,7 @@ pub(super) fn send_memory(
     flags: SendFlags,
 ) -> Result<usize, Errno> {
     let (mut pieces, mut count) = ([IoSlice::new(&[]); MAX_PIECES], 0);
-    payload.each_piece(max.min(SEND_CHUNK_BYTES), |piece| {
+    payload.each_piece(max.min(payload.max_send_bytes()), |piece| {
         pieces[count] = IoSlice::new(piece);
         count += 1;
     });

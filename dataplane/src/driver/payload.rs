@@ -7,11 +7,14 @@
 
 use shards::store::Blob;
 
-use super::RetainedBuffer;
 use super::pipes::Pipe;
+use super::{RetainedBuffer, SEND_CHUNK_BYTES};
 
 /// Maximum slices in one vectored send.
-pub(super) const MAX_PIECES: usize = 16;
+pub(super) const MAX_PIECES: usize = 64;
+/// Maximum bytes of one send with stored values: a value of 1 MiB with its framing. In sends of
+/// [`SEND_CHUNK_BYTES`], such a value costs a quarter more CPU time.
+const MAX_VALUE_SEND_BYTES: usize = (1 << 20) + (4 << 10);
 
 /// The bytes of one send to a peer: one reply or many.
 #[derive(Debug, Default)]
@@ -77,6 +80,14 @@ impl Payload {
     /// Number of unsent bytes.
     pub fn left(&self) -> usize {
         self.total - self.sent
+    }
+
+    /// Maximum bytes of one vectored send of this payload.
+    pub(super) fn max_send_bytes(&self) -> usize {
+        match self.spliced {
+            Spliced::Blobs(_) => MAX_VALUE_SEND_BYTES,
+            Spliced::Received(_) => SEND_CHUNK_BYTES,
+        }
     }
 
     /// The unsent bytes as one slice, if the payload references no other buffers. That is the

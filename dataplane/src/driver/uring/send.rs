@@ -46,7 +46,7 @@ impl Message {
     /// Points the header at the payload's next unsent slices.
     fn fill(&mut self, payload: &Payload) {
         self.pieces.clear();
-        payload.each_piece(SEND_CHUNK_BYTES, |piece| {
+        payload.each_piece(payload.max_send_bytes(), |piece| {
             self.pieces.push(libc::iovec {
                 iov_base: piece.as_ptr().cast_mut().cast(),
                 iov_len: piece.len(),
