@@ -9,11 +9,11 @@ use super::format::{DENSE_BYTES, HEADER_BYTES, Hll, HllError, STALE, STALE_AT};
 use crate::simd::vectorized;
 
 /// Bytes that are merged at once: whole registers, and whole vectors.
-const BLOCK_BYTES: usize = 96;
+const BLOCK_BYTES: usize = 768;
 /// For each byte of a block, the bits of the register that ends in it.
-const ENDING: [u8; BLOCK_BYTES] = repeated([0x3F, 0x0F, 0x03]);
+static ENDING: [u8; BLOCK_BYTES] = repeated([0x3F, 0x0F, 0x03]);
 /// For each byte of a block, the bits in the following byte of the register that begins in it.
-const CONTINUED: [u8; BLOCK_BYTES] = repeated([0x0F, 0x03, 0x00]);
+static CONTINUED: [u8; BLOCK_BYTES] = repeated([0x0F, 0x03, 0x00]);
 
 const fn repeated(masks: [u8; 3]) -> [u8; BLOCK_BYTES] {
     let (mut all, mut at) = ([0; BLOCK_BYTES], 0);
@@ -24,25 +24,30 @@ const fn repeated(masks: [u8; 3]) -> [u8; BLOCK_BYTES] {
     all
 }
 
-/// The string of a dense HyperLogLog with a stale count, and one byte of padding.
-pub(super) struct Dense([u8; DENSE_BYTES + 1]);
+/// The string of a dense HyperLogLog with a stale count.
+pub(super) struct Dense {
+    bytes: [u8; DENSE_BYTES],
+    /// Whether no register has been raised yet.
+    is_empty: bool,
+}
 
 impl Dense {
     pub(super) fn new() -> Self {
-        let mut dense = Self([0; DENSE_BYTES + 1]);
-        dense.0[..4].copy_from_slice(b"HYLL");
-        dense.0[STALE_AT] = STALE;
+        let mut dense = Self { bytes: [0; DENSE_BYTES], is_empty: true };
+        dense.bytes[..4].copy_from_slice(b"HYLL");
+        dense.bytes[STALE_AT] = STALE;
         dense
     }
 
     pub(super) fn hll(&self) -> Hll<'_> {
-        Hll(&self.0[..DENSE_BYTES])
+        Hll(&self.bytes)
     }
 
     /// Raises a register to `value`, if that is higher.
     pub(super) fn raise(&mut self, index: usize, value: u8) {
         if let Some((at, bytes)) = self.hll().raise_dense(index, value) {
-            self.0[at..at + 2].copy_from_slice(&bytes);
+            self.bytes[at..at + 2].copy_from_slice(&bytes);
+            self.is_empty = false;
         }
     }
 
@@ -51,35 +56,45 @@ impl Dense {
         if !other.is_dense() {
             return other.walk_sparse(|index, value| self.raise(index, value));
         }
-        let mut padded_end = [0; BLOCK_BYTES + 1];
-        padded_end[..BLOCK_BYTES].copy_from_slice(&other.0[DENSE_BYTES - BLOCK_BYTES..]);
+        if self.is_empty {
+            self.is_empty = false;
+            self.bytes[HEADER_BYTES..].copy_from_slice(&other.0[HEADER_BYTES..]);
+            return Ok(());
+        }
         vectorized(
             #[inline(always)]
             || {
-                for at in (HEADER_BYTES..DENSE_BYTES).step_by(BLOCK_BYTES) {
-                    let Some(own) = self.0[at..].first_chunk_mut() else { break };
-                    merge_block(own, other.0[at..].first_chunk().unwrap_or(&padded_end));
+                for at in (HEADER_BYTES..other.0.len()).step_by(BLOCK_BYTES) {
+                    merge_block(&mut self.bytes[at..], &other.0[at..]);
                 }
             },
         );
+        let last = DENSE_BYTES - 1;
+        self.bytes[last] = merge_byte([self.bytes[last], 0], [other.0[last], 0], BLOCK_BYTES - 1);
         Ok(())
     }
 }
 
-/// Raises the registers of one block. The last byte only pads the reads, and has no effect.
+/// Merges the first block of two slices, except for a byte that ends them. The length is not a
+/// constant, since the compiler would then unroll the loop instead of vectorising it.
 #[inline(always)]
-fn merge_block(own: &mut [u8; BLOCK_BYTES + 1], other: &[u8; BLOCK_BYTES + 1]) {
-    let mut merged = [0; BLOCK_BYTES];
-    for at in 0..BLOCK_BYTES {
-        // The upper bits of a register are the greater ones. Its lower bits come from the side that
-        // has those, or are the greater ones on a tie.
-        let ending = (own[at] & ENDING[at]).max(other[at] & ENDING[at]);
-        let upper = (own[at + 1] & CONTINUED[at], other[at + 1] & CONTINUED[at]);
-        let own_lower = own[at] & u8::from(upper.0 >= upper.1).wrapping_neg();
-        let other_lower = other[at] & u8::from(upper.1 >= upper.0).wrapping_neg();
-        merged[at] = ending | own_lower.max(other_lower) & !ENDING[at];
+fn merge_block(own: &mut [u8], other: &[u8]) {
+    let len = (own.len().min(other.len()) - 1).min(BLOCK_BYTES);
+    let (own, other) = (&mut own[..len + 1], &other[..len + 1]);
+    for at in 0..len {
+        own[at] = merge_byte([own[at], own[at + 1]], [other[at], other[at + 1]], at);
     }
-    own[..BLOCK_BYTES].copy_from_slice(&merged);
+}
+
+/// Merges the byte at offset `at` of a block. Each side passes that byte and the following one.
+#[inline(always)]
+fn merge_byte(own: [u8; 2], other: [u8; 2], at: usize) -> u8 {
+    // The upper bits of a register are the greater ones. Its lower bits come from the side that has
+    // those, or are the greater ones on a tie.
+    let (ending, upper) = (ENDING[at], (own[1] & CONTINUED[at], other[1] & CONTINUED[at]));
+    let own_lower = if upper.0 >= upper.1 { own[0] } else { 0 };
+    let other_lower = if upper.1 >= upper.0 { other[0] } else { 0 };
+    (own[0] & ending).max(other[0] & ending) | own_lower.max(other_lower) & !ending
 }
 
 #[cfg(test)]
