@@ -1,6 +1,6 @@
 //! Response bodies that a filter generates or transforms.
 //!
-//! Such a body is sent in short steps, one per event loop iteration, and only while its client
+//! Such a body is sent in short steps, few per event loop iteration, and only while its client
 //! keeps up. So neither a slow reader nor an expensive encoding holds memory or time that other
 //! clients need.
 //!
@@ -12,13 +12,14 @@
 
 mod cached;
 mod local_head;
+mod run_queue;
 mod step;
 
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
 pub(super) use local_head::write_framing;
+use run_queue::RunQueue;
 
 use super::buffers::Buffers;
 use super::cache::CachedBodyReader;
@@ -51,7 +52,7 @@ pub(super) struct BodyStream {
     queue: Vec<u8>,
     consumed: usize,
     filter: Option<BodyFilter>,
-    /// Whether the body stream is in [`BodyStreams::ready`], the queue of streams that can make
+    /// Whether the body stream is in [`BodyStreams::queue`], the queue of streams that can make
     /// progress.
     is_scheduled: bool,
     /// Whether a file thread is reading the next chunk of the body.
@@ -61,8 +62,8 @@ pub(super) struct BodyStream {
 /// The body streams of a shard.
 #[derive(Debug, Default)]
 pub(super) struct BodyStreams {
-    /// FIFO queue of the exchanges whose body stream can make progress.
-    ready: VecDeque<ExchangeId>,
+    /// The exchanges whose body stream can make progress.
+    queue: RunQueue<ExchangeId>,
     /// Scratch buffer for a chunk of a file or for a filter's output.
     piece: Vec<u8>,
     output: Vec<u8>,
@@ -137,7 +138,7 @@ impl Exchange {
 
 impl BodyStreams {
     pub(super) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
+        !self.queue.is_empty()
     }
 
     /// Schedules a step of the exchange's body stream, for this event loop iteration or the next.
@@ -145,7 +146,8 @@ impl BodyStreams {
         if let Some(stream) = exchange.stream_mut()
             && !std::mem::replace(&mut stream.is_scheduled, true)
         {
-            self.ready.push_back(id);
+            let input = stream.queued() as u64 + stream.source.remaining().unwrap_or(0);
+            self.queue.push(id, stream.filter.is_some() && input > step::FILTER_STEP_BYTES as u64);
         }
     }
 

@@ -5,7 +5,7 @@ use super::{BodyStream, BodyStreams, MAX_QUEUED_BYTES, Source};
 use crate::driver::{Driver, SEND_CHUNK_BYTES};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
-use crate::proxy::exchange::Downstream;
+use crate::proxy::exchange::{Downstream, ExchangeId};
 use crate::proxy::files::Content;
 use crate::proxy::filter::Flush;
 use crate::proxy::input::BodyData;
@@ -16,7 +16,6 @@ use crate::shard::Context;
 pub(super) const FILTER_STEP_BYTES: usize = 8 << 10;
 /// Body bytes copied per step when there is no body filter.
 const COPY_STEP_BYTES: usize = 64 << 10;
-const MAX_STEPS_PER_TURN: usize = 32;
 /// Number of unsent bytes at which a body stream pauses until the client has read them.
 const MAX_CLIENT_BACKLOG: usize = 16 << 10;
 /// Minimum remaining file size for using `splice`. Copying is cheaper for less.
@@ -33,32 +32,41 @@ pub(super) enum Step {
 }
 
 impl HttpProxy {
-    /// Runs one step of each body stream that is ready.
+    /// Runs about one step for each body stream that is ready.
     pub(in crate::proxy) fn advance_streams<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        for _ in 0..self.streams.ready.len().min(MAX_STEPS_PER_TURN) {
-            let Some(id) = self.streams.ready.pop_front() else { break };
-            let Some(exchange) = self.exchanges.get(id) else { continue };
-            let has_backend = exchange.attempt.upstream.is_some();
-            let Some(stream) = exchange.stream_mut() else { continue };
-            stream.is_scheduled = false;
-            if has_backend && matches!(stream.source, Source::Local(..)) {
-                // The backend's body has been replaced, and may never end.
-                self.detach_upstream(cx, id);
-                self.attempts().complete(id);
-                self.response_sent(id);
-            }
-            let Some(mut responder) = self.responder(id) else { continue };
-            let step = responder.step_stream(cx.driver);
-            let queued = responder.exchange.stream().map_or(0, BodyStream::queued);
-            match step {
-                Err(error) => self.abort_exchange(cx, id, error),
-                Ok(Step::Finished) => self.response_sent(id),
-                Ok(Step::Ready | Step::Blocked) => {
-                    if queued <= MAX_QUEUED_BYTES / 2 {
-                        self.resume_backend(cx, id, queued);
-                    }
-                    self.arm_exchange(id);
+        let (ready, encoding) = self.streams.queue.steps_for_turn();
+        for _ in 0..ready {
+            let Some(id) = self.streams.queue.next_ready() else { break };
+            self.advance_stream(cx, id);
+        }
+        for _ in 0..encoding {
+            let Some(id) = self.streams.queue.next_encoding() else { break };
+            self.advance_stream(cx, id);
+        }
+    }
+
+    fn advance_stream<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let has_backend = exchange.attempt.upstream.is_some();
+        let Some(stream) = exchange.stream_mut() else { return };
+        stream.is_scheduled = false;
+        if has_backend && matches!(stream.source, Source::Local(..)) {
+            // The backend's body has been replaced, and may never end.
+            self.detach_upstream(cx, id);
+            self.attempts().complete(id);
+            self.response_sent(id);
+        }
+        let Some(mut responder) = self.responder(id) else { return };
+        let step = responder.step_stream(cx.driver);
+        let queued = responder.exchange.stream().map_or(0, BodyStream::queued);
+        match step {
+            Err(error) => self.abort_exchange(cx, id, error),
+            Ok(Step::Finished) => self.response_sent(id),
+            Ok(Step::Ready | Step::Blocked) => {
+                if queued <= MAX_QUEUED_BYTES / 2 {
+                    self.resume_backend(cx, id, queued);
                 }
+                self.arm_exchange(id);
             }
         }
     }
