@@ -16,8 +16,11 @@ use shards::journal::BLOCK_BYTES;
 use super::disk::{Aligned, Disk, DiskFile};
 use super::ring::{Completion, Outcome, Ring, RingFile};
 
-/// Size of one read or write request for a large file.
+/// Size of one read request for a large file, and maximum size of a write request.
 const PIECE_BYTES: usize = 1 << 20;
+/// Size of a write request while the disk keeps up. Copying and submitting a whole piece takes
+/// 0.4 ms, for which a shard on the same core would have to wait.
+const SHORT_WRITE_BYTES: usize = 256 << 10;
 /// Maximum reads or writes in flight per file.
 const DEPTH: usize = 4;
 
@@ -183,13 +186,15 @@ impl<D: Disk> BlockWriter<D> {
     /// Returns the I/O error, after which the file is unusable.
     pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let len = bytes.len().min(PIECE_BYTES - self.filled);
+            let len = bytes.len().min(SHORT_WRITE_BYTES - self.filled % SHORT_WRITE_BYTES);
             let (now, later) = bytes.split_at(len);
             self.piece[self.filled..self.filled + len].copy_from_slice(now);
             self.filled += len;
             bytes = later;
-            if self.filled == PIECE_BYTES {
-                self.pass_on(PIECE_BYTES)?;
+            if self.filled == PIECE_BYTES
+                || self.filled.is_multiple_of(SHORT_WRITE_BYTES) && self.is_executor_idle()
+            {
+                self.pass_on(self.filled)?;
             }
         }
         Ok(())
@@ -243,11 +248,19 @@ impl<D: Disk> BlockWriter<D> {
         self.file.sync()
     }
 
+    /// Whether there is an executor, and it has completed all writes.
+    fn is_executor_idle(&self) -> bool {
+        self.ring.as_ref().is_some_and(RingFile::responds)
+            && self.pieces.iter().all(|writing| writing.response.is_ready())
+    }
+
     fn pass_on(&mut self, len: usize) -> io::Result<()> {
         let at = self.at;
         self.at += len as u64;
         self.filled = 0;
-        let written = if self.pieces.len() == DEPTH { self.wait_for_oldest()? } else { None };
+        let is_done = self.pieces.front().is_some_and(|oldest| oldest.response.is_ready());
+        let written =
+            if is_done || self.pieces.len() == DEPTH { self.wait_for_oldest()? } else { None };
         let Some(ring) = self.ring.as_ref().filter(|ring| ring.responds()) else {
             return self.file.write_all_at(&self.piece, len, at);
         };

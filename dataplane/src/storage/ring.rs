@@ -42,6 +42,11 @@ type Started = flume::Sender<Result<(), String>>;
 pub(super) struct Completion(flume::Receiver<Outcome>);
 
 impl Completion {
+    /// Whether the request has ended, so that waiting for it would not block.
+    pub(super) fn is_ready(&self) -> bool {
+        !self.0.is_empty() || self.0.is_disconnected()
+    }
+
     /// Waits once more for a request that has timed out. Returns `false` if the executor may still
     /// execute it afterwards.
     pub(super) fn settle(self) -> bool {
