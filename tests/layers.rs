@@ -111,7 +111,7 @@ const SHARDS: &[&str] = &[
 /// The layers of the data plane's modules, lowest first. `shard` appears twice, because the
 /// protocols depend on its `Context`, while its event loop depends on the protocols.
 const DATA_PLANE: &[&str] = &[
-    "append_buffer channel http path_policy publish resp shared_counters thread_scheduling trim",
+    "append_buffer append_file channel http path_policy publish resp shared_counters thread_scheduling trim",
     "conn driver net telemetry tls",
     "offload peer",
     "storage",

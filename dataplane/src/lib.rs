@@ -4,6 +4,7 @@ pub use http_codec as http;
 pub use lock_free::{channel, publish};
 
 mod append_buffer;
+mod append_file;
 mod conn;
 pub mod driver;
 pub mod limits;

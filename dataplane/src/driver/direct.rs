@@ -8,12 +8,13 @@
 
 use std::io::IoSlice;
 use std::mem::MaybeUninit;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
 
-use super::payload::MAX_PIECES;
+use super::payload::{MAX_PIECES, Piped};
 use super::pipes::PipePool;
 use super::{Payload, RetainedBuffer, SEND_CHUNK_BYTES};
 
@@ -130,17 +131,24 @@ impl DirectIo {
         socket: BorrowedFd<'_>,
         payload: &mut Payload,
     ) -> Result<bool, Errno> {
-        while let Some((before, pipe)) = payload.next_pipe() {
-            let sent = if before == 0 {
-                let sent = unless_blocked(pipe.drain(socket))?;
-                payload.advance_pipe(sent);
-                self.counts.sent_spliced += sent as u64;
-                sent
-            } else {
-                let sent = unless_blocked(send_memory(socket, payload, before, SendFlags::MORE))?;
-                payload.advance(sent);
-                self.counts.sent_copied += sent as u64;
-                sent
+        while let Some(next) = payload.next_pipe() {
+            let sent = match next {
+                (0, Piped::Pipe(pipe)) => {
+                    let sent = unless_blocked(pipe.drain(socket))?;
+                    payload.advance_pipe(sent);
+                    self.counts.sent_spliced += sent as u64;
+                    sent
+                }
+                (0, Piped::File(file, range)) => match send_file(socket, file, &range) {
+                    Ok(sent) => {
+                        payload.advance(sent);
+                        self.counts.sent_spliced += sent as u64;
+                        sent
+                    }
+                    // A sandbox may forbid `sendfile`. A broken connection fails again.
+                    Err(_) => self.send_copy(socket, payload, range.len(), SendFlags::empty())?,
+                },
+                (before, _) => self.send_copy(socket, payload, before, SendFlags::MORE)?,
             };
             if sent == 0 {
                 return Ok(false);
@@ -148,6 +156,30 @@ impl DirectIo {
         }
         Ok(true)
     }
+
+    fn send_copy(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        payload: &mut Payload,
+        max: usize,
+        flags: SendFlags,
+    ) -> Result<usize, Errno> {
+        let sent = unless_blocked(send_memory(socket, payload, max, flags))?;
+        payload.advance(sent);
+        self.counts.sent_copied += sent as u64;
+        Ok(sent)
+    }
+}
+
+/// Sends as much of a file's range as the socket accepts, without blocking.
+fn send_file(
+    socket: BorrowedFd<'_>,
+    file: BorrowedFd<'_>,
+    range: &Range<usize>,
+) -> Result<usize, Errno> {
+    // `sendfile` has no flags.
+    rustix::io::ioctl_fionbio(socket, true)?;
+    unless_blocked(rustix::fs::sendfile(socket, file, Some(&mut (range.start as u64)), range.len()))
 }
 
 /// Sends up to `max` of the next bytes that a payload has in memory, without blocking.

@@ -5,6 +5,9 @@
 
 #![forbid(unsafe_code)]
 
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+
 use shards::store::Blob;
 
 use super::pipes::Pipe;
@@ -15,6 +18,17 @@ pub(super) const MAX_PIECES: usize = 64;
 /// Maximum bytes of one send with stored values: a value of 1 MiB with its framing. In sends of
 /// [`SEND_CHUNK_BYTES`], such a value costs a quarter more CPU time.
 const MAX_VALUE_SEND_BYTES: usize = (1 << 20) + (4 << 10);
+
+/// Minimum length of a part of a memory file that is sent with `sendfile`. Copying is cheaper for
+/// less.
+const MIN_SENDFILE_BYTES: usize = 32 << 10;
+
+/// A part of a payload that the kernel passes to the socket without a copy.
+pub(super) enum Piped<'a> {
+    Pipe(&'a Pipe),
+    /// The unsent range of a memory file. These bytes also count as being in memory.
+    File(BorrowedFd<'a>, Range<usize>),
+}
 
 /// The bytes of one send to a peer: one reply or many.
 #[derive(Debug, Default)]
@@ -102,15 +116,21 @@ impl Payload {
         assert!(self.sent <= self.total, "the kernel sent more than it was given");
     }
 
-    /// The first pipe that still has bytes, and the number of in-memory bytes to send before it.
+    /// The first pipe or memory file that still has bytes, and the number of in-memory bytes to send
+    /// before it.
     #[inline]
-    pub(super) fn next_pipe(&self) -> Option<(usize, &Pipe)> {
+    pub(super) fn next_pipe(&self) -> Option<(usize, Piped<'_>)> {
         let Spliced::Received(kept) = &self.spliced else { return None };
         let mut retained = 0;
         kept.iter().find_map(|(offset, buffer)| {
-            retained += buffer.bytes().len();
-            let pipe = buffer.pipe().filter(|pipe| pipe.len() > 0)?;
-            Some((offset + retained - self.sent, pipe))
+            let (start, len) = (offset + retained, buffer.bytes().len());
+            retained += len;
+            if let Some(pipe) = buffer.pipe() {
+                return (pipe.len() > 0).then(|| (start - self.sent, Piped::Pipe(pipe)));
+            }
+            let sent = self.sent.saturating_sub(start);
+            let (file, at) = (len >= MIN_SENDFILE_BYTES && sent < len).then(|| buffer.file())??;
+            Some((start.saturating_sub(self.sent), Piped::File(file, at + sent..at + len)))
         })
     }
 

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 
 use super::pipes::Pipe;
@@ -22,6 +23,10 @@ pub struct RetainedBuffer {
 /// Memory that several connections send from. The bytes that it returns never change or move.
 pub(crate) trait SharedBytes: std::fmt::Debug {
     fn bytes(&self) -> &[u8];
+
+    /// A memory file that has the same bytes from its start. A socket may keep its pages for any
+    /// time, so they must never be written again.
+    fn file(&self) -> Option<BorrowedFd<'_>>;
 }
 
 #[derive(Clone, Debug)]
@@ -57,6 +62,13 @@ impl RetainedBuffer {
     #[inline]
     pub(super) fn pipe(&self) -> Option<&Pipe> {
         if let Memory::Pipe(pipe) = &self.memory { Some(pipe) } else { None }
+    }
+
+    /// A memory file that also has the bytes, and their offset in it.
+    #[inline]
+    pub(super) fn file(&self) -> Option<(BorrowedFd<'_>, usize)> {
+        let Memory::Shared(shared) = &self.memory else { return None };
+        Some((shared.file()?, self.range.start))
     }
 
     /// The number of bytes, in memory or in a pipe.

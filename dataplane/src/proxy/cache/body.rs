@@ -3,14 +3,14 @@
 //! A body of unknown length may outgrow its limit while clients read it. It is then no longer
 //! stored, its blocks are freed behind the readers, and the fastest reader sets the pace.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, fence};
-use std::sync::{Arc, OnceLock};
 
 use shards::ids::ShardId;
 
-use super::memory::{Memory, Reservation};
-use crate::append_buffer::AppendBuffer;
+use super::block::Block;
+use super::memory::Memory;
 
 /// Size of the first block of a body of unknown length. Later blocks double in size, up to a
 /// maximum.
@@ -22,15 +22,6 @@ const READ_AHEAD_BYTES: u64 = 1 << 20;
 /// How many bytes a client may fall behind the fastest one that reads the same response body, once
 /// the body has outgrown the cache's size limit. Applies while the cache has free memory.
 const MAX_LAG_BYTES: u64 = 32 << 20;
-
-/// One block in the chain that holds a cached body.
-#[derive(Debug)]
-pub(super) struct Block {
-    pub(super) buffer: AppendBuffer,
-    /// The next block of the body, set once this block is full.
-    pub(super) next: OnceLock<Arc<Block>>,
-    _reservation: Reservation,
-}
 
 /// A cached response body, referenced from its first block.
 #[derive(Debug)]
@@ -55,7 +46,7 @@ pub(super) struct Progress {
     phase: AtomicU8,
     is_oversized: AtomicBool,
     written: AtomicU64,
-    /// The total capacity of the body's blocks, in bytes.
+    /// The cache memory of all the body's blocks, in bytes.
     allocated: AtomicUsize,
     /// The read offset of the fastest client that began to read the body before it was complete.
     fastest: AtomicU64,
@@ -72,24 +63,6 @@ pub(super) struct Writer {
     max_bytes: u64,
 }
 
-impl Block {
-    fn new(reservation: Reservation) -> Arc<Self> {
-        let buffer = AppendBuffer::new(reservation.bytes);
-        Arc::new(Self { buffer, next: OnceLock::new(), _reservation: reservation })
-    }
-}
-
-impl Drop for Block {
-    /// Frees the body's linked list of blocks iteratively, since recursion could overflow the
-    /// stack.
-    fn drop(&mut self) {
-        let mut next = self.next.take();
-        while let Some(mut block) = next.and_then(Arc::into_inner) {
-            next = block.next.take();
-        }
-    }
-}
-
 impl Body {
     /// Starts writing a cached body. Returns `None` if the body is too long, or the cache has no
     /// room.
@@ -102,32 +75,31 @@ impl Body {
         let capacity =
             len.map_or(Some(MIN_BLOCK_BYTES), |len| (len <= max_bytes).then_some(len as usize))?;
         memory.note_body(capacity);
-        Some(Self::with_block(memory, memory.reserve(capacity)?, len, max_bytes))
+        Some(Self::with_block(memory, Block::reserve(memory, capacity)?, len, max_bytes))
     }
 
     /// Starts a body of `len` bytes that only passes through the cache's memory, like one that has
     /// outgrown its limit.
     pub(super) fn unstored(memory: &Arc<Memory>, len: u64) -> (Self, Writer) {
-        let (body, writer) =
-            Self::with_block(memory, memory.overdraw(MIN_BLOCK_BYTES), Some(len), 0);
+        let first = Block::on_heap(memory.overdraw(MIN_BLOCK_BYTES));
+        let (body, writer) = Self::with_block(memory, first, Some(len), 0);
         body.progress.is_oversized.store(true, Relaxed);
         (body, writer)
     }
 
     fn with_block(
         memory: &Arc<Memory>,
-        first: Reservation,
+        first: Arc<Block>,
         len: Option<u64>,
         max_bytes: u64,
     ) -> (Self, Writer) {
-        let (capacity, first) = (first.bytes, Block::new(first));
         let progress = Arc::new(Progress {
             memory: memory.clone(),
             announced_len: len,
             phase: (Phase::Filling as u8).into(),
             is_oversized: false.into(),
             written: 0.into(),
-            allocated: capacity.into(),
+            allocated: first.reserved_bytes().into(),
             fastest: 0.into(),
             followers: 0.into(),
             following_shards: 0.into(),
@@ -207,19 +179,20 @@ impl Writer {
             is_oversized.store(true, Relaxed);
         }
         loop {
-            data = &data[self.last.buffer.append(data)..];
+            data = &data[self.last.append(data)..];
             if data.is_empty() {
                 return;
             }
-            let capacity =
-                (2 * self.last.buffer.capacity()).clamp(MIN_BLOCK_BYTES, MAX_BLOCK_BYTES);
-            let reservation = memory.reserve(capacity).unwrap_or_else(|| {
+            let capacity = (2 * self.last.capacity()).clamp(MIN_BLOCK_BYTES, MAX_BLOCK_BYTES);
+            let stored = (!is_oversized.load(Relaxed)).then(|| Block::reserve(memory, capacity));
+            let block = stored.flatten().unwrap_or_else(|| {
                 is_oversized.store(true, Relaxed);
-                memory.overdraw(capacity)
+                Block::on_heap(memory.overdraw(capacity))
             });
-            let total = allocated.fetch_add(capacity, Relaxed) + capacity;
+            let bytes = block.reserved_bytes();
+            let total = allocated.fetch_add(bytes, Relaxed) + bytes;
             memory.note_body(total.min(self.max_bytes as usize));
-            self.last = self.last.next.get_or_init(|| Block::new(reservation)).clone();
+            self.last = self.last.next.get_or_init(|| block).clone();
         }
     }
 

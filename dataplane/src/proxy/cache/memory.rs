@@ -1,8 +1,15 @@
-//! Accounts for the memory of the node's response cache.
+//! Accounts for the memory and the file descriptors of the node's response cache.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+use host_info::{Resource, rlimit};
+
+/// Maximum number of memory files. Each has a mapping, which counts against `vm.max_map_count`.
+const MAX_FILES: u64 = 8_192;
+/// The cache may have one memory file for this many descriptors of the process limit.
+const DESCRIPTORS_PER_FILE: u64 = 64;
 
 /// The memory limit of the response cache, and its use by all shards.
 #[derive(Debug, Default)]
@@ -19,6 +26,8 @@ pub(super) struct Memory {
     pub(super) stored: AtomicUsize,
     pub(super) entries: AtomicUsize,
     pub(super) evictions: AtomicU64,
+    /// Number of open memory files.
+    files: AtomicU64,
 }
 
 /// A snapshot of the response cache's size, for the metrics.
@@ -42,7 +51,21 @@ pub(super) struct Reservation {
     pub(super) bytes: usize,
 }
 
+/// The right to keep one memory file open, which is returned on drop.
+#[derive(Debug)]
+pub(super) struct FilePermit(Arc<Memory>);
+
 impl Memory {
+    /// Counts another memory file, unless the cache has its share of the file descriptors.
+    pub(super) fn permit_file(self: &Arc<Self>) -> Option<FilePermit> {
+        let descriptors = rlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let max = (descriptors / DESCRIPTORS_PER_FILE).min(MAX_FILES);
+        self.files
+            .fetch_update(Relaxed, Relaxed, |files| (files < max).then_some(files + 1))
+            .ok()?;
+        Some(FilePermit(self.clone()))
+    }
+
     /// Reserves memory, unless that would exceed the limit.
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
         let limit = self.limit.load(Relaxed);
@@ -97,6 +120,12 @@ impl Memory {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.memory.used.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+impl Drop for FilePermit {
+    fn drop(&mut self) {
+        self.0.files.fetch_sub(1, Relaxed);
     }
 }
 

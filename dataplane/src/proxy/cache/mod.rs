@@ -15,6 +15,7 @@
 
 #![forbid(unsafe_code)]
 
+mod block;
 mod body;
 mod claim;
 mod conditions;

@@ -5,13 +5,15 @@
 
 use std::cell::OnceCell;
 use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use routing::config::extension_filters::Encoding;
 
-use super::body::{Block, Body, Phase, Progress, Writer};
+use super::block::Block;
+use super::body::{Body, Phase, Progress, Writer};
 use super::object::{Content, Object};
 use crate::driver::{RetainedBuffer, SharedBytes};
 
@@ -83,7 +85,11 @@ impl LocalBlock {
 
 impl SharedBytes for LocalBlock {
     fn bytes(&self) -> &[u8] {
-        self.block.buffer.bytes()
+        self.block.bytes()
+    }
+
+    fn file(&self) -> Option<BorrowedFd<'_>> {
+        self.block.file()
     }
 }
 
@@ -161,10 +167,10 @@ impl CachedBodyReader {
         }
         // The phase comes first, so that no bytes can arrive between the two reads unnoticed.
         let phase = self.followed().map_or(Phase::Complete, |progress| progress.phase());
-        while self.at >= self.block.block.buffer.capacity()
+        while self.at >= self.block.block.capacity()
             && let Some(next) = self.block.next()
         {
-            self.at -= self.block.block.buffer.capacity();
+            self.at -= self.block.block.capacity();
             self.block = next;
         }
         let max = self.left.map_or(max, |left| max.min(left as usize));

@@ -1,6 +1,7 @@
 //! The HTTP response cache. The headers of each request tell the backend how to respond.
 
 mod concurrency;
+mod memory_files;
 mod operations;
 mod ranges;
 mod semantics;
