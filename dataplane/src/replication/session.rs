@@ -350,7 +350,7 @@ impl Session {
                     while !rest.is_empty() {
                         let chunk;
                         (chunk, rest) = split_records(rest, GATHER_BYTES);
-                        node.stores.has_resync_keys = true;
+                        node.stores.expect_resync_keys();
                         self.store(node, chunk, now.mono);
                     }
                 }

@@ -198,7 +198,7 @@ pub(super) struct Stores {
     /// for them.
     apply_pin: Option<Arc<KeyShardPin>>,
     /// Whether the buffered writes include keys of a full resync.
-    pub(super) has_resync_keys: bool,
+    has_resync_keys: bool,
     directive: Directive,
     directed_at: Nanos,
     /// The version of the update with which the replication thread set the shards' current
@@ -480,6 +480,11 @@ impl Stores {
         let open = self.channels.iter_mut().filter(|channel| channel.to_apply.is_open());
         open.for_each(|channel| channel.to_apply.end(position));
         Ok(())
+    }
+
+    /// Records that the next batch has keys of a full resync, for which the shards size their index.
+    pub(super) fn expect_resync_keys(&mut self) {
+        self.has_resync_keys = true;
     }
 
     /// Queues the replicated writes that [`Stores::apply`] has buffered, for sending to the shards.

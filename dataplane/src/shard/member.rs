@@ -8,7 +8,9 @@ use std::sync::atomic::{Ordering, fence};
 
 use shards::command::Shard;
 use shards::ids::{ClientId, DbId, SlotId};
-use shards::journal::{BatchHead, Batches, Loader, Position, Recorder, SlotRange, WholeValues};
+use shards::journal::{
+    BatchHead, Batches, Loader, Position, Recorder, Records, SlotRange, WholeValues,
+};
 use shards::replication::{ReadSet, ResyncChunk, ShardReplica, ShardReplication};
 use shards::snapshot::{Chunk, Walk};
 use shards::store::Store;
@@ -28,6 +30,9 @@ const RETRY_NS: u64 = Nanos::MILLISECOND.0;
 /// Chunks of a full resync below this size use no flow-control credit, so that scanning nearly
 /// empty hash slots never waits for the replication thread.
 const FREE_CHUNK_BYTES: usize = 512;
+
+/// Maximum capacity of the buffer that a scan keeps for its next step.
+const MAX_KEPT_CHUNK_BYTES: usize = 256 << 10;
 
 /// The client ID under which the shard dumps its keys for the backup before a full resync. Real
 /// clients are numbered from 1.
@@ -387,6 +392,9 @@ impl ShardMember {
         let taken = walk.walk.step(&shard.store, &mut recorder, end, chunk);
         chunk.records.pieces(&mut |piece| records.extend_from_slice(piece));
         chunk.records.clear(&mut lent);
+        if chunk.records.capacity() > MAX_KEPT_CHUNK_BYTES {
+            chunk.records = Records::default();
+        }
         lent.into_iter().for_each(|id| recorder.take_back(id));
         (walk.is_following, walk.is_held) = (recorder.is_following(), taken.is_err());
         shard.store.recorder = Some(recorder);

@@ -31,7 +31,8 @@ impl<Id: Copy + Eq> RunQueue<Id> {
         self.ready.is_empty() && self.encoding.is_empty()
     }
 
-    /// Adds a stream. `has_long_input` says that its encoder has input for several steps.
+    /// Adds a stream. `has_long_input` says that its encoder has input for several steps. A
+    /// streak goes on without that, so that the last step finds its tables in the cache, too.
     pub(super) fn push(&mut self, id: Id, has_long_input: bool) {
         if self.streak.is_some_and(|(last, steps)| last == id && steps < MAX_STREAK) {
             self.encoding.push_front(id);

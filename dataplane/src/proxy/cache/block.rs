@@ -30,7 +30,7 @@ enum Storage {
 }
 
 impl Block {
-    /// Creates a block for a body that is to be stored. Returns `None` if the cache has no room.
+    /// Creates the first block of a body that is to be stored. Returns `None` if the cache has no room.
     pub(super) fn reserve(memory: &Arc<Memory>, capacity: usize) -> Option<Arc<Self>> {
         Self::in_file(memory, capacity).or_else(|| memory.reserve(capacity).map(Self::on_heap))
     }

@@ -184,15 +184,13 @@ impl Writer {
                 return;
             }
             let capacity = (2 * self.last.capacity()).clamp(MIN_BLOCK_BYTES, MAX_BLOCK_BYTES);
-            let stored = (!is_oversized.load(Relaxed)).then(|| Block::reserve(memory, capacity));
-            let block = stored.flatten().unwrap_or_else(|| {
+            let reservation = memory.reserve(capacity).unwrap_or_else(|| {
                 is_oversized.store(true, Relaxed);
-                Block::on_heap(memory.overdraw(capacity))
+                memory.overdraw(capacity)
             });
-            let bytes = block.reserved_bytes();
-            let total = allocated.fetch_add(bytes, Relaxed) + bytes;
+            let total = allocated.fetch_add(capacity, Relaxed) + capacity;
             memory.note_body(total.min(self.max_bytes as usize));
-            self.last = self.last.next.get_or_init(|| block).clone();
+            self.last = self.last.next.get_or_init(|| Block::on_heap(reservation)).clone();
         }
     }
 

@@ -1,4 +1,4 @@
-//! Long bodies, which the cache keeps in memory files and splices to its clients.
+//! Long bodies, which the cache keeps in memory files and sends without a copy.
 
 use std::fs;
 
@@ -45,22 +45,17 @@ impl Site {
     }
 }
 
-#[test]
-fn long_bodies_are_spliced_and_count_as_cache_memory() {
-    for driver in ["uring", "epoll"] {
-        let site = Site::with(Options::driver(driver), "{type: Cache}");
-        site.store_and_read("/length", "length", BYTES);
-        assert_eq!(site.memory_files(), 1);
-        assert!(site.gauge("bytes") > BYTES as u64);
-        site.store_and_read("/chunked", "chunked", BYTES);
-        assert!(site.memory_files() > 1 && site.spliced_bytes() > 2 * BYTES as u64);
-    }
+fn long_bodies_are_not_copied_and_count_as_cache_memory(driver: &str) {
+    let site = Site::with(Options::driver(driver), "{type: Cache}");
+    site.store_and_read("/length", "length", BYTES);
+    assert!(site.gauge("bytes") > BYTES as u64 && site.spliced_bytes() > BYTES as u64);
+    site.store_and_read("/chunked", "chunked", BYTES);
+    assert_eq!(site.memory_files(), 1);
 }
 
-#[test]
-fn a_removed_body_reaches_its_slow_reader_and_then_frees_its_file() {
+fn a_removed_body_reaches_its_slow_reader_and_then_frees_its_file(driver: &str) {
     const LONG_BYTES: usize = 6 << 20;
-    let site = Site::new();
+    let site = Site::with(Options::driver(driver), "{type: Cache}");
     site.store_and_read("/", "length", LONG_BYTES);
     let mut reader = site.begin(1, "/", "").remove(0);
     assert_eq!(status(&reader.head().expect("a head")), "hit");
@@ -69,6 +64,11 @@ fn a_removed_body_reaches_its_slow_reader_and_then_frees_its_file() {
     assert_eq!(difference(&body(LONG_BYTES), &reader.take(LONG_BYTES).expect("a body")), None);
     eventually("only the new body has a file", LIMIT, || site.memory_files() == 1);
 }
+
+support::on_each_driver!(
+    long_bodies_are_not_copied_and_count_as_cache_memory,
+    a_removed_body_reaches_its_slow_reader_and_then_frees_its_file,
+);
 
 #[test]
 fn bodies_are_copied_if_the_host_restricts_memory_files() {

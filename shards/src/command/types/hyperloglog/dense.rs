@@ -39,13 +39,13 @@ impl Dense {
         dense
     }
 
-    pub(super) fn hll(&self) -> Hll<'_> {
-        Hll(&self.bytes)
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
     }
 
     /// Raises a register to `value`, if that is higher.
     pub(super) fn raise(&mut self, index: usize, value: u8) {
-        if let Some((at, bytes)) = self.hll().raise_dense(index, value) {
+        if let Some((at, bytes)) = Hll::of_dense(self).raise_dense(index, value) {
             self.bytes[at..at + 2].copy_from_slice(&bytes);
             self.is_empty = false;
         }
@@ -56,21 +56,22 @@ impl Dense {
         if !other.is_dense() {
             return other.walk_sparse(|index, value| self.raise(index, value));
         }
+        let other = other.bytes();
         if self.is_empty {
             self.is_empty = false;
-            self.bytes[HEADER_BYTES..].copy_from_slice(&other.0[HEADER_BYTES..]);
+            self.bytes[HEADER_BYTES..].copy_from_slice(&other[HEADER_BYTES..]);
             return Ok(());
         }
         vectorized(
             #[inline(always)]
             || {
-                for at in (HEADER_BYTES..other.0.len()).step_by(BLOCK_BYTES) {
-                    merge_block(&mut self.bytes[at..], &other.0[at..]);
+                for at in (HEADER_BYTES..other.len()).step_by(BLOCK_BYTES) {
+                    merge_block(&mut self.bytes[at..], &other[at..]);
                 }
             },
         );
         let last = DENSE_BYTES - 1;
-        self.bytes[last] = merge_byte([self.bytes[last], 0], [other.0[last], 0], BLOCK_BYTES - 1);
+        self.bytes[last] = merge_byte([self.bytes[last], 0], [other[last], 0], BLOCK_BYTES - 1);
         Ok(())
     }
 }
@@ -115,8 +116,8 @@ mod tests {
                 own.raise(index, pair.0);
                 other.raise(index, pair.1);
             }
-            own.merge(other.hll()).unwrap();
-            own.hll().merge_into(&mut merged).unwrap();
+            own.merge(Hll::of_dense(&other)).unwrap();
+            Hll::of_dense(&own).merge_into(&mut merged).unwrap();
             prop_assert!(merged.into_iter().eq(pairs.iter().map(|pair| pair.0.max(pair.1))));
         }
     }

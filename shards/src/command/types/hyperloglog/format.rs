@@ -31,7 +31,7 @@ pub(crate) enum HllError {
 
 /// A string with a valid HyperLogLog header.
 #[derive(Clone, Copy)]
-pub(super) struct Hll<'a>(pub(super) &'a [u8]);
+pub(super) struct Hll<'a>(&'a [u8]);
 
 impl<'a> Hll<'a> {
     pub(super) fn new(bytes: &'a [u8]) -> Result<Self, HllError> {
@@ -40,6 +40,14 @@ impl<'a> Hll<'a> {
             [b'H', b'Y', b'L', b'L', 1, ..] if bytes.len() >= HEADER_BYTES => Ok(Self(bytes)),
             _ => Err(HllError::NotHyperLogLog),
         }
+    }
+
+    pub(super) fn of_dense(dense: &'a Dense) -> Self {
+        Self(dense.bytes())
+    }
+
+    pub(super) fn bytes(self) -> &'a [u8] {
+        self.0
     }
 
     pub(super) fn is_dense(self) -> bool {
@@ -146,7 +154,7 @@ pub(super) fn encode(registers: &[(usize, u8)], max_sparse_bytes: usize) -> Vec<
     }
     let mut dense = Dense::new();
     registers.iter().for_each(|(index, value)| dense.raise(*index, *value));
-    dense.hll().0.to_vec()
+    dense.bytes().to_vec()
 }
 
 /// Hashes an element to its register index and its candidate value for that register.

@@ -103,10 +103,10 @@ pub(crate) fn pfmerge(c: &mut Context<'_>) -> Done {
         }
     }
     if is_dense {
-        write(c, merged.hll().0)?;
+        write(c, merged.bytes())?;
     } else {
         let mut registers = [0; REGISTERS];
-        merged.hll().merge_into(&mut registers)?;
+        Hll::of_dense(&merged).merge_into(&mut registers)?;
         let used = registers.iter().copied().enumerate().filter(|(_, value)| *value > 0);
         write(c, &encode(c, &used.collect::<Vec<_>>()))?;
     }
