@@ -24,23 +24,24 @@ const fn repeated(masks: [u8; 3]) -> [u8; BLOCK_BYTES] {
     all
 }
 
-/// The string of a dense HyperLogLog with a stale count.
-pub(super) struct Dense {
-    bytes: [u8; DENSE_BYTES],
+/// The string of a dense HyperLogLog with a stale count. It borrows its memory, since a move would
+/// copy 12 KiB.
+pub(super) struct Dense<'a> {
+    bytes: &'a mut [u8; DENSE_BYTES],
     /// Whether no register has been raised yet.
     is_empty: bool,
 }
 
-impl Dense {
-    pub(super) fn new() -> Self {
-        let mut dense = Self { bytes: [0; DENSE_BYTES], is_empty: true };
-        dense.bytes[..4].copy_from_slice(b"HYLL");
-        dense.bytes[STALE_AT] = STALE;
-        dense
+impl<'a> Dense<'a> {
+    /// Starts an empty HyperLogLog in memory that is all zeroes.
+    pub(super) fn new(bytes: &'a mut [u8; DENSE_BYTES]) -> Self {
+        bytes[..4].copy_from_slice(b"HYLL");
+        bytes[STALE_AT] = STALE;
+        Self { bytes, is_empty: true }
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
-        &self.bytes
+        self.bytes
     }
 
     /// Raises a register to `value`, if that is higher.
@@ -111,7 +112,8 @@ mod tests {
         fn a_merge_keeps_the_higher_registers(
             pairs in prop::collection::vec((0..64_u8, 0..64_u8), REGISTERS),
         ) {
-            let (mut own, mut other, mut merged) = (Dense::new(), Dense::new(), [0; REGISTERS]);
+            let (mut memory, mut merged) = ([[0; DENSE_BYTES]; 2], [0; REGISTERS]);
+            let [mut own, mut other] = memory.each_mut().map(Dense::new);
             for (index, pair) in pairs.iter().enumerate() {
                 own.raise(index, pair.0);
                 other.raise(index, pair.1);

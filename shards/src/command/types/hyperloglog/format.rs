@@ -42,7 +42,7 @@ impl<'a> Hll<'a> {
         }
     }
 
-    pub(super) fn of_dense(dense: &'a Dense) -> Self {
+    pub(super) fn of_dense(dense: &'a Dense<'_>) -> Self {
         Self(dense.bytes())
     }
 
@@ -152,7 +152,8 @@ pub(super) fn encode(registers: &[(usize, u8)], max_sparse_bytes: usize) -> Vec<
             return out;
         }
     }
-    let mut dense = Dense::new();
+    let mut bytes = [0; DENSE_BYTES];
+    let mut dense = Dense::new(&mut bytes);
     registers.iter().for_each(|(index, value)| dense.raise(*index, *value));
     dense.bytes().to_vec()
 }

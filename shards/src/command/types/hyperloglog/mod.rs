@@ -10,7 +10,7 @@ use crate::notify::EventClass;
 use crate::store::{Expiry, NewValue, Value};
 
 use dense::Dense;
-use format::{Hll, HllError, REGISTERS, STALE, STALE_AT};
+use format::{DENSE_BYTES, Hll, HllError, REGISTERS, STALE, STALE_AT};
 
 type Done = Result<(), CommandError>;
 
@@ -95,7 +95,8 @@ pub(crate) fn pfcount(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn pfmerge(c: &mut Context<'_>) -> Done {
-    let (mut merged, mut is_dense) = (Dense::new(), false);
+    let mut bytes = [0; DENSE_BYTES];
+    let (mut merged, mut is_dense) = (Dense::new(&mut bytes), false);
     for n in 1..c.args.len() {
         if let Some(hll) = read(c, n)? {
             is_dense |= hll.is_dense();
