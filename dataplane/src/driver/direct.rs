@@ -124,8 +124,8 @@ impl DirectIo {
         Ok(bytes)
     }
 
-    /// Sends a payload up to the end of the last part that is in a pipe or a memory file. Returns
-    /// `false` if the socket fills up first.
+    /// Sends a payload up to the end of the last part that is held in a pipe. Returns `false` if
+    /// the socket fills up first. Long parts of memory files count as held in a pipe.
     pub(super) fn send_piped(
         &mut self,
         socket: BorrowedFd<'_>,
