@@ -8,7 +8,9 @@ use std::sync::atomic::{Ordering, fence};
 
 use shards::command::Shard;
 use shards::ids::{ClientId, DbId, SlotId};
-use shards::journal::{BatchHead, Batches, Loader, Position, Recorder, SlotRange, WholeValues};
+use shards::journal::{
+    BatchHead, Batches, Loader, Position, Recorder, Records, SlotRange, WholeValues,
+};
 use shards::replication::{ReadSet, ResyncChunk, ShardReplica, ShardReplication};
 use shards::snapshot::{Chunk, Walk};
 use shards::store::Store;
@@ -29,6 +31,9 @@ const RETRY_NS: u64 = Nanos::MILLISECOND.0;
 /// empty hash slots never waits for the replication thread.
 const FREE_CHUNK_BYTES: usize = 512;
 
+/// Maximum capacity of the buffer that a scan keeps for its next step.
+const MAX_KEPT_CHUNK_BYTES: usize = 256 << 10;
+
 /// The client ID under which the shard dumps its keys for the backup before a full resync. Real
 /// clients are numbered from 1.
 const BACKUP: ClientId = ClientId(0);
@@ -40,6 +45,8 @@ pub(super) type HeldReply = (Position, ConnKey, Payload);
 struct OutgoingWalk {
     id: u64,
     walk: Walk,
+    /// The buffer of each step, which is empty between two steps.
+    chunk: Chunk,
     /// The hash slot ranges whose keys remain to be sent to another node after the current range,
     /// in reverse order.
     rest: Vec<SlotRange>,
@@ -198,6 +205,14 @@ impl ShardMember {
         }
     }
 
+    /// Like [`Self::apply`], for batches with the keys of a full resync.
+    pub(super) fn load(&mut self, batches: &Batches, shard: &mut Shard, now: Now) {
+        let loader = Loader::new(shard.partition.slots(shard.id));
+        // `apply` reports the same error.
+        let _ = batches.iter().try_for_each(|(_, it)| loader.expect_keys(&mut shard.store, it));
+        self.apply(batches, shard, now);
+    }
+
     /// On a replica, refreshes the clock reading and the applied replication position that the
     /// shard uses to decide whether it may serve a read locally.
     #[inline]
@@ -313,6 +328,7 @@ impl ShardMember {
             Some(OutgoingWalk {
                 id,
                 walk: Walk::new(rest.pop()?).with_catalog(),
+                chunk: Chunk::default(),
                 rest,
                 is_held: false,
                 is_following: false,
@@ -372,10 +388,13 @@ impl ShardMember {
         walk.is_held = true;
         let mut recorder =
             shard.store.recorder.take_if(|it| walk.is_following || !it.is_following())?;
-        let (mut chunk, mut records, mut lent) = (Chunk::default(), Vec::new(), Vec::new());
-        let taken = walk.walk.step(&shard.store, &mut recorder, end, &mut chunk);
+        let (chunk, mut records, mut lent) = (&mut walk.chunk, Vec::new(), Vec::new());
+        let taken = walk.walk.step(&shard.store, &mut recorder, end, chunk);
         chunk.records.pieces(&mut |piece| records.extend_from_slice(piece));
         chunk.records.clear(&mut lent);
+        if chunk.records.capacity() > MAX_KEPT_CHUNK_BYTES {
+            chunk.records = Records::default();
+        }
         lent.into_iter().for_each(|id| recorder.take_back(id));
         (walk.is_following, walk.is_held) = (recorder.is_following(), taken.is_err());
         shard.store.recorder = Some(recorder);
