@@ -14,7 +14,7 @@ use support::http_server::{Upstream, resume};
 use support::{Node, Options, eventually};
 
 /// Ends a wait that hangs. A busy machine takes many seconds to serve a thousand clients.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Raises the file descriptor limit for many clients, then starts a backend and a proxy.
 fn staged(driver: &str) -> (Upstream, Node, usize) {
