@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use shards::time::Nanos;
 
-use super::process::busy_time;
+use super::process::{busy_time, run_queue_time};
+use crate::machine::steal_by_core;
 use crate::plan::Pace;
 use crate::record::PausedTime;
 use crate::run::Outcome;
@@ -36,11 +37,42 @@ impl<'a> CoreWatch<'a> {
     }
 }
 
+/// Measures how long a server is kept from its cores during a run.
+///
+/// `/proc/stat` can overstate the busy time of a core that sleeps often and briefly, by a fifth of the
+/// run. Waiting times are exact, so they bound what a closed loop has lost.
+pub(super) struct WaitWatch<'a> {
+    pid: u32,
+    cores: &'a [usize],
+    started: Instant,
+    waited_at_start: Option<Nanos>,
+}
+
+impl<'a> WaitWatch<'a> {
+    pub(super) fn start(pid: u32, cores: &'a [usize]) -> Self {
+        Self { pid, cores, started: Instant::now(), waited_at_start: wait_time(pid, cores) }
+    }
+
+    /// The share of the time since the start in which the server waited for other threads or the
+    /// host. `None` if the kernel does not record it.
+    pub(super) fn share(&self) -> Option<f64> {
+        let waited = wait_time(self.pid, self.cores)?.since(self.waited_at_start?);
+        Some(waited.0 as f64 / self.started.elapsed().as_nanos() as f64)
+    }
+}
+
+fn wait_time(pid: u32, cores: &[usize]) -> Option<Nanos> {
+    let stolen = steal_by_core().into_iter().filter(|(core, _)| cores.contains(core));
+    Some(stolen.map(|(_, stolen)| stolen).fold(run_queue_time(pid)?, Nanos::after))
+}
+
 /// The results of [`CoreWatch::foreign_share`] for the server's and the load's cores.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ForeignShares {
     pub(super) server: f64,
     pub(super) load: f64,
+    /// The result of [`WaitWatch::share`].
+    pub(super) server_waited: Option<f64>,
 }
 
 /// Describes the disturbance of a run, if there was one.
@@ -60,7 +92,12 @@ pub(super) fn disturbance(
     // In a closed loop a busy client costs the server no time.
     let closed = matches!(pace, Pace::Closed { .. });
     let counts = |fault| fault == Fault::Machine || (fault == Fault::Client && !closed);
-    let disturbed = foreign_work(foreign.server, "server").or_else(|| match is_cpu_only {
+    // In an open loop, even short waits change the latencies.
+    let server_share = match foreign.server_waited {
+        Some(waited) if closed => foreign.server.min(waited),
+        _ => foreign.server,
+    };
+    let disturbed = foreign_work(server_share, "server").or_else(|| match is_cpu_only {
         // The load's waiting time says nothing here, since the backend can share its core. Foreign
         // work there still counts: it changes the size of the server's batches.
         true => foreign_work(foreign.load, "load").or_else(|| long_pauses(outcome)),
@@ -104,7 +141,7 @@ mod tests {
         let mut outcome = Outcome::without_fault();
         change(&mut outcome);
         let expected = expected.map(|reason| reason.map(str::to_owned)).map_err(str::to_owned);
-        let foreign = ForeignShares { server, load: 0.0 };
+        let foreign = ForeignShares { server, ..ForeignShares::default() };
         for is_cpu_only in [false, true] {
             assert_eq!(disturbance(&CLOSED, &outcome, foreign, is_cpu_only), expected);
         }
@@ -123,11 +160,29 @@ mod tests {
     }
 
     #[test]
+    fn a_closed_loop_is_disturbed_only_as_far_as_the_server_has_waited() {
+        let judge = |server, waited| {
+            let foreign = ForeignShares { server, load: 0.0, server_waited: Some(waited) };
+            disturbance(&CLOSED, &Outcome::without_fault(), foreign, true).unwrap()
+        };
+        assert_eq!(judge(0.2, 0.01), None);
+        // The server's own threads and its backend also make it wait.
+        assert_eq!(judge(0.01, 0.5), None);
+        assert_eq!(judge(0.5, 0.4).unwrap(), "other processes used 40 % of the server's cores");
+    }
+
+    #[test]
+    fn only_a_running_process_has_a_waiting_time() {
+        assert!(WaitWatch::start(std::process::id(), &[0]).share().is_some());
+        assert_eq!(WaitWatch::start(u32::MAX, &[0]).share(), None);
+    }
+
+    #[test]
     fn a_backend_on_the_core_of_the_load_disturbs_only_latencies() {
         let mut outcome = Outcome::without_fault();
         outcome.lost.waited = Nanos(Nanos::SECOND.0 / 2);
         let judge = |load, is_cpu_only| {
-            let foreign = ForeignShares { server: 0.0, load };
+            let foreign = ForeignShares { load, ..ForeignShares::default() };
             disturbance(&CLOSED, &outcome, foreign, is_cpu_only).unwrap()
         };
         assert_eq!(judge(0.0, true), None);

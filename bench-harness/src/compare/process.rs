@@ -156,6 +156,16 @@ pub(crate) fn cpu_time(pid: u32) -> Nanos {
     Nanos(process_tree(pid).into_iter().filter_map(of_process).map(|time| time.0).sum())
 }
 
+/// Time that the living threads of a process and its descendants have spent runnable but waiting
+/// for a core. `None` if the kernel does not record it.
+pub(super) fn run_queue_time(pid: u32) -> Option<Nanos> {
+    let waited = process_tree(pid).into_iter().flat_map(tasks).filter_map(|task| {
+        let schedstat = fs::read_to_string(task.join("schedstat")).ok()?;
+        schedstat.split_whitespace().nth(1)?.parse::<u64>().ok()
+    });
+    waited.reduce(|sum, waited| sum + waited).map(Nanos)
+}
+
 /// Total non-idle time of `cores` since boot.
 pub(super) fn busy_time(cores: &[usize]) -> Nanos {
     Nanos(cores.iter().map(|core| busy_time_of(*core).0).sum())

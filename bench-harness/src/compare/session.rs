@@ -7,7 +7,7 @@ use core_affinity::CoreId;
 use dataplane::driver::clock;
 use shards::time::Nanos;
 
-use super::interference::{CoreWatch, ForeignShares, disturbance};
+use super::interference::{CoreWatch, ForeignShares, WaitWatch, disturbance};
 use super::process::cpu_time;
 use super::setup::Setup;
 use super::system_calls::SystemCalls;
@@ -111,7 +111,8 @@ impl<'a> Session<'a> {
         let load_cores: Vec<usize> = plan.cores.iter().map(|core| core.id).collect();
         let read_counters = || {
             let watches = [server_cores, &load_cores].map(|cores| CoreWatch::start(cores));
-            (cpu_time(running.pid()), self.setup.cpu_time(), watches)
+            let waits = WaitWatch::start(running.pid(), server_cores);
+            (cpu_time(running.pid()), self.setup.cpu_time(), watches, waits)
         };
         let mut at_start = read_counters();
         let outcome = match self.comparison.repeats {
@@ -123,7 +124,7 @@ impl<'a> Session<'a> {
             0 => run::run(&plan, None, self.interrupt, true),
             _ => pauses::run(&plan, None, self.interrupt, true),
         }?;
-        let (cpu, helpers_cpu, [server_watch, load_watch]) = at_start;
+        let (cpu, helpers_cpu, [server_watch, load_watch], waits) = at_start;
         let cpu = cpu_time(running.pid()).since(cpu);
         let own_work = [
             (&server_cores[..], cpu.after(outcome.pauses.discarded.cores)),
@@ -133,6 +134,7 @@ impl<'a> Session<'a> {
         let foreign = ForeignShares {
             server: server_watch.foreign_share(&own_work),
             load: load_watch.foreign_share(&own_work),
+            server_waited: waits.share(),
         };
         let requests = outcome.record.counts.sent.max(1) as f64;
         let latency = outcome.latency();
