@@ -18,6 +18,7 @@ pub(crate) mod released_additions;
 pub(crate) mod released_catalog;
 mod released_moves;
 mod released_switching;
+mod released_tasks;
 pub(crate) mod scaling;
 pub(crate) mod startup;
 mod thread_failures;

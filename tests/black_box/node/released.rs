@@ -216,7 +216,7 @@ fn run_jobs(node: &Node) {
 
 /// Returns the state of a run, or an empty string if the run is unknown or there is no scheduler
 /// yet.
-fn run_state(node: &Node, run: u64) -> String {
+pub(super) fn run_state(node: &Node, run: u64) -> String {
     let output = run_with(node.admin, &["job", "runs", "-o", "json"], "");
     let runs: Vec<Value> = serde_json::from_str(&output.out).unwrap_or_default();
     let run = runs.into_iter().find(|known| known["run"] == run);
@@ -252,7 +252,7 @@ fn expect_jobs(node: &Node) {
 }
 
 /// Returns the directory with the archives of a release.
-pub(super) fn folder_of(release: &str) -> PathBuf {
+fn folder_of(release: &str) -> PathBuf {
     root().join("tests/released").join(release)
 }
 
@@ -264,6 +264,16 @@ pub(super) fn unpack(release: &str, file: &str) -> Folder {
     tar.arg("xzf").arg(folder_of(release).join(file)).arg("-C").arg(&dir.0);
     tools::must(&mut tar, SOON);
     dir
+}
+
+/// Writes the data directory `data` in `dir` to a new archive of a release.
+pub(super) fn archive(dir: &Folder, release: &str, file: &str) {
+    let archive = folder_of(release).join(file);
+    assert!(!archive.exists(), "released files never change");
+    fs::create_dir_all(folder_of(release)).expect("a folder");
+    let mut tar = Command::new("tar");
+    tar.args(["--owner=0", "--group=0", "--exclude=lock", "-I", "gzip -9", "-cf"]);
+    tools::must(tar.arg(archive).arg("-C").arg(&dir.0).arg("data"), SOON);
 }
 
 pub(super) fn start(dir: &Folder, name: &str, flags: &[&str]) -> Node {

@@ -3,15 +3,14 @@
 //!
 //! The archive was written once, by `./test quick released_additions::write_files --ignored`.
 
-use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
 use support::commands::apply;
 use support::http_node::Folder;
-use support::{Client, Value, eventually, tools};
+use support::{Client, Value, eventually};
 
-use super::released::{end, folder_of, start, unpack};
+use super::released::{archive, end, start, unpack};
 
 /// The Git commit that wrote the archived data directory: the first one with these record types.
 const RELEASE: &str = "4139c94b";
@@ -79,10 +78,5 @@ fn write_files() {
     let quotas = dir.path("data").join("quotas");
     eventually("the quota is saved", limit, || quotas.metadata().is_ok_and(|file| file.len() > 8));
     end(node, Signal::KILL);
-    let archive = folder_of(RELEASE).join(ARCHIVE);
-    assert!(!archive.exists(), "released files never change");
-    std::fs::create_dir_all(folder_of(RELEASE)).expect("a folder");
-    let mut tar = Command::new("tar");
-    tar.args(["--owner=0", "--group=0", "--exclude=lock", "-I", "gzip -9", "-cf"]);
-    tools::must(tar.arg(archive).arg("-C").arg(&dir.0).arg("data"), limit);
+    archive(&dir, RELEASE, ARCHIVE);
 }

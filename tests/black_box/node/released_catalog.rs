@@ -3,14 +3,11 @@
 //!
 //! The archive was written once, by `./test quick released_catalog::write_files --ignored`.
 
-use std::process::Command;
-use std::time::Duration;
-
 use rustix::process::Signal;
 use support::http_node::Folder;
-use support::{Client, Value, resp, tools};
+use support::{Client, Value, resp};
 
-use super::released::{end, folder_of, start, unpack};
+use super::released::{archive, end, start, unpack};
 
 /// The Git commit that wrote the archived data directory: the first one with these record types.
 const RELEASE: &str = "3e083b7d";
@@ -62,10 +59,5 @@ fn write_files() {
     assert_eq!(client.call("SAVE"), Value::ok());
     write_all(&mut client, "journal");
     end(node, Signal::KILL);
-    let archive = folder_of(RELEASE).join(ARCHIVE);
-    assert!(!archive.exists(), "released files never change");
-    std::fs::create_dir_all(folder_of(RELEASE)).expect("a folder");
-    let mut tar = Command::new("tar");
-    tar.args(["--owner=0", "--group=0", "--exclude=lock", "-I", "gzip -9", "-cf"]);
-    tools::must(tar.arg(archive).arg("-C").arg(&dir.0).arg("data"), Duration::from_secs(20));
+    archive(&dir, RELEASE, ARCHIVE);
 }
