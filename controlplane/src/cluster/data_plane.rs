@@ -68,6 +68,8 @@ pub trait DataPlane: LinkHandler + super::StandbyPlane {
     /// # Errors
     /// If the request is invalid, or a shard does not respond.
     fn purge_responses(&self, request: &super::PurgeRequest) -> Result<u64, super::PurgeFailure>;
+    /// Whether the served configuration has a limit with `scope: cluster`.
+    fn has_cluster_limits(&self) -> bool;
     /// The node's buckets of durable rate limits.
     fn quotas(&self) -> &dyn super::quotas::Quotas;
     /// The node's plaintext Redis port, if it has one.
@@ -103,6 +105,8 @@ pub struct ClusterState {
     pub me: NodeId,
     /// All current members, including this node.
     pub members: BTreeMap<NodeId, PeerAddress>,
+    /// The members that hand their rate limit buckets over, ahead of their removal.
+    pub leaving: Vec<NodeId>,
     /// The TLS settings for data plane connections between nodes.
     pub tls: LinkTls,
     /// Whether this node is in contact with a Raft leader.
@@ -195,10 +199,11 @@ async fn publish(
     let (mut replicated, propose) = (member.replicated.clone(), proposer(&member));
     let (me, propose_pairing) = (member.id(), super::standby::proposer(&member));
     loop {
-        let (revision, replica_map, pairing) = {
+        let (revision, replica_map, pairing, leaving) = {
             let state = replicated.borrow_and_update();
             let revision = state.knows_node(me).then(|| state.configuration.revision());
-            (revision, state.replica_map.clone(), state.pairing.clone())
+            let leaving = state.leaving.iter().copied().collect();
+            (revision, state.replica_map.clone(), state.pairing.clone(), leaving)
         };
         let peer_address = |(node, address): (NodeId, String)| {
             let socket = address.parse().ok().or_else(|| resolved.borrow().get(&address).copied());
@@ -211,6 +216,7 @@ async fn publish(
             data_plane.update(&ClusterState {
                 me,
                 members,
+                leaving,
                 tls,
                 has_leader,
                 requires_new_records: member.replicated.borrow().feature_level >= NEW_RECORDS.level,

@@ -27,6 +27,8 @@ pub(super) enum Command {
     Adopt(ConfigState),
     /// Allocates an ID for a new node.
     NewNode,
+    /// Sets whether a node hands its rate limit buckets over, ahead of its removal.
+    Leaving(NodeId, bool),
     /// Marks a node as removed, so that its calls are rejected.
     Removed(NodeId),
     /// Adds an audit entry for an operation that changes no document.
@@ -76,6 +78,9 @@ pub(super) struct Replicated {
     /// The highest node ID allocated to a joining node so far.
     numbers: NodeId,
     pub(super) removed: BTreeSet<NodeId>,
+    /// The nodes that hand their rate limit buckets over, ahead of their removal.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) leaving: BTreeSet<NodeId>,
     #[serde(default)]
     pub(super) trust: Trust,
     /// The lowest feature level (compatibility version) that a cluster member may have.
@@ -187,7 +192,15 @@ impl ConfigMachine {
                 state.numbers = state.numbers.max(super::FIRST_NODE) + 1;
                 Response::Node(state.numbers)
             }
+            Command::Leaving(node, is_leaving) => {
+                match is_leaving {
+                    true => state.leaving.insert(node),
+                    false => state.leaving.remove(&node),
+                };
+                Response::Done
+            }
             Command::Removed(node) => {
+                state.leaving.remove(&node);
                 state.removed.insert(node);
                 state.replica_map.iter_mut().for_each(|map| _ = map.draining.insert(node));
                 Response::Done

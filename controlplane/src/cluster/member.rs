@@ -347,26 +347,18 @@ impl Member {
         Ok(format!("{token}@{}", self.address_for_others().await?))
     }
 
-    /// Runs a membership change on the leader. A running node's cache role is drained before its
-    /// removal.
+    /// Runs a membership change on the leader.
     pub(super) async fn manage_with_retry(&self, change: Management) -> Result<(), ClusterError> {
-        if let Management::Failover(successor) = change {
-            return self
-                .fail_over(successor)
-                .await
-                .map_err(|it| ClusterError::Failed(it.to_string()));
+        match change {
+            Management::Failover(successor) => {
+                self.fail_over(successor).await.map_err(|it| ClusterError::Failed(it.to_string()))
+            }
+            Management::Remove(node) => self.remove(node).await,
+            _ => self.manage_by_leader(change).await,
         }
-        let Management::Remove(node) = change else { return self.manage_by_leader(change).await };
-        let is_drained = self.drain(node).await.map_err(ClusterError::Failed)?;
-        let removed = self.manage_by_leader(change).await;
-        if is_drained && removed.is_err() {
-            // The node stays, so it may take a role again. The first error is the one to report.
-            let _ = self.mark_draining(node, false).await;
-        }
-        removed
     }
 
-    async fn manage_by_leader(&self, change: Management) -> Result<(), ClusterError> {
+    pub(super) async fn manage_by_leader(&self, change: Management) -> Result<(), ClusterError> {
         let end = Instant::now() + TIMEOUT;
         while Instant::now() < end {
             let status = self.group.status();

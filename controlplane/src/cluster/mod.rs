@@ -32,6 +32,7 @@ mod peer_port;
 mod purge;
 pub mod quotas;
 mod relocation;
+mod removal;
 mod renewing_programs;
 mod replication;
 mod rotation;

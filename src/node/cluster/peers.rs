@@ -103,6 +103,10 @@ impl DataPlane for ClusterBridge {
         self.limits.service.clusters().serve(request, respond);
     }
 
+    fn has_cluster_limits(&self) -> bool {
+        self.limits.config.subscribe().get().limit_policies().has_cluster_limits()
+    }
+
     fn quotas(&self) -> &dyn controlplane::admin::quotas::Quotas {
         &*self.limits
     }
@@ -183,7 +187,12 @@ fn directory(cluster: &ClusterState) -> PeerDirectory {
         (node, Member { host: peer.host.clone(), address: peer.socket, server_name })
     });
     let security = Some(security(&cluster.tls));
-    PeerDirectory { me: cluster.me, members: members.collect(), leaving: Vec::new(), security }
+    PeerDirectory {
+        me: cluster.me,
+        members: members.collect(),
+        leaving: cluster.leaving.clone(),
+        security,
+    }
 }
 
 fn security(tls: &LinkTls) -> LinkSecurity {

@@ -136,6 +136,32 @@ fn three_nodes_share_one_limit_and_survive_the_loss_of_one() {
 }
 
 #[test]
+fn a_removed_node_hands_its_newest_usage_over() {
+    let (dir, upstream) = (Folder::new(), Upstream::start());
+    let mut nodes = three_nodes(&dir, |options| options);
+    let limits = "limits: [{name: quota, algorithm: slidingLog, rate: 10, period: 1000h, \
+        scope: cluster, key: ['query:k']}]";
+    apply_soon(nodes[0].admin, &route_with(&upstream, limits));
+    for node in &nodes {
+        eventually("the route is served", SOON, || status(node, "/bytes/1?k=ready") != 404);
+    }
+    let buckets: Vec<String> = (0..30).map(|n| format!("quota:{n}")).collect();
+    for bucket in &buckets {
+        assert!(throttle(&nodes[0], bucket, 1).0);
+    }
+    eventually("node 3 is removed", SOON, || {
+        // The leader cannot be removed.
+        run_with(nodes[0].admin, &["cluster", "transfer", "1"], "");
+        let output = run_with(nodes[0].admin, &["cluster", "remove", "3"], "");
+        output.good || output.err.contains("there is no node")
+    });
+    nodes.remove(2).signal(Signal::KILL);
+    for bucket in &buckets {
+        eventually("the usage is known", SOON, || throttle(&nodes[0], bucket, 0).1 < 10);
+    }
+}
+
+#[test]
 fn quotas_hold_while_a_node_is_upgraded() {
     let (dir, upstream, installation) = (Folder::new(), Upstream::start(), Installation::new());
     let nodes = three_nodes(&dir, |options| installation.options(options));
