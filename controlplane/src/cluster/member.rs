@@ -411,6 +411,11 @@ impl Member {
                  or stop the node first to give its keys up"
             )),
             Management::Remove(_) => {
+                if voters.contains(&node) {
+                    self.check_majority_without(node, &status)
+                        .await
+                        .map_err(|it| it.to_string())?;
+                }
                 // First, so that the leader does not make the node a voter again.
                 self.decide(&Command::Removed(node)).await.map_err(text)?;
                 if voters.remove(&node) {

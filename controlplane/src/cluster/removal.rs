@@ -1,53 +1,102 @@
-//! Hands a running node's cache role and rate limit buckets over before its removal.
+//! Prepares the removal of a running node: hands its cache role and its rate limit buckets over, and
+//! checks that the other voters keep a majority.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use raft::NodeId;
+use futures_util::future::join_all;
+use raft::{GroupStatus, NodeId};
 
 use super::ClusterError;
-use super::machine::Command;
+use super::machine::{Command, Response};
 use super::member::{Management, Member, PING, SHORT};
+use super::member_reports::named;
 
 /// The feature level from which members know [`Command::Leaving`]. An older one would keep sending
 /// requests to a home that has retired.
 const LEAVING_LEVEL: u32 = 5;
 /// How long a leaving node needs to pass its buckets on. It remains their home for 2 s.
 const BUCKET_HANDOVER_TIME: Duration = Duration::from_millis(2_500);
+/// Time after which the removal of a leaving node counts as failed.
+const LEAVING_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The removal of a voter would leave too few running ones.
+#[derive(Debug, thiserror::Error)]
+#[error("without node {node}, the voters would have no majority; first start or remove {silent}")]
+pub(super) struct MajorityAtRisk {
+    node: NodeId,
+    silent: String,
+}
 
 impl Member {
     pub(super) async fn remove(&self, node: NodeId) -> Result<(), ClusterError> {
         let is_drained = self.drain(node).await.map_err(ClusterError::Failed)?;
-        let is_leaving = self.hand_over_buckets(node).await;
+        self.hand_over_buckets(node).await;
         let removed = self.manage_by_leader(Management::Remove(node)).await;
-        // A node that stays may take its roles again. The first error is the one to report.
         if is_drained && removed.is_err() {
+            // The node stays, so it may take a role again. The first error is the one to report.
             let _ = self.mark_draining(node, false).await;
-        }
-        if is_leaving && removed.is_err() {
-            let _ = self.commit_with_retry(&Command::Leaving(node, false)).await;
         }
         removed
     }
 
-    /// Returns whether `node` is now marked as leaving. Homes copy their buckets once a second, and
-    /// a removal cuts the node's links at once, so it would otherwise take recent usage with it.
-    async fn hand_over_buckets(&self, node: NodeId) -> bool {
+    /// Homes copy their buckets once a second, and a removal cuts the node's links at once. Without
+    /// a handover, the node would take recent usage with it.
+    async fn hand_over_buckets(&self, node: NodeId) {
         let group = self.group.status();
-        // The removal of the leader is refused.
-        let Some(address) = group.members.get(&node).filter(|_| group.leader != Some(node)) else {
-            return false;
-        };
         let has_limits = self.own.data_plane.as_ref().is_some_and(|it| it.has_cluster_limits());
-        if !has_limits || self.has_member_below(LEAVING_LEVEL) {
-            return false;
+        // The removal of the leader is refused.
+        if !has_limits || group.leader == Some(node) || self.has_member_below(LEAVING_LEVEL) {
+            return;
         }
-        let is_running = node == self.id()
-            || self.ask::<()>((node, address), PING, &(), 2 * SHORT).await.is_ok();
         // Without a quorum the removal fails, too, and reports the cause.
-        if !is_running || self.commit_with_retry(&Command::Leaving(node, true)).await.is_err() {
-            return false;
+        if self.is_running(node, &group).await
+            && let Ok(Response::Done) = self.commit_with_retry(&Command::Leaving(node, true)).await
+        {
+            tokio::time::sleep(BUCKET_HANDOVER_TIME).await;
         }
-        tokio::time::sleep(BUCKET_HANDOVER_TIME).await;
-        true
+    }
+
+    /// Raft would accept the change, and then never commit it or any other one.
+    pub(super) async fn check_majority_without(
+        &self,
+        node: NodeId,
+        group: &GroupStatus,
+    ) -> Result<(), MajorityAtRisk> {
+        let staying = group.voters.iter().filter(|voter| **voter != node);
+        let ping = async |voter: &NodeId| {
+            (!self.is_running(*voter, group).await).then(|| named(&group.members, *voter))
+        };
+        let results = join_all(staying.map(ping)).await;
+        let voters = results.len();
+        let silent: Vec<String> = results.into_iter().flatten().collect();
+        match 2 * silent.len() < voters {
+            true => Ok(()),
+            false => Err(MajorityAtRisk { node, silent: silent.join(", ") }),
+        }
+    }
+
+    async fn is_running(&self, node: NodeId, group: &GroupStatus) -> bool {
+        let Some(address) = group.members.get(&node) else { return false };
+        node == self.id() || self.ask::<()>((node, address), PING, &(), 2 * SHORT).await.is_ok()
+    }
+}
+
+/// The leaving nodes, and when the leader first saw each.
+#[derive(Debug, Default)]
+pub(super) struct LeavingNodes(BTreeMap<NodeId, Instant>);
+
+impl LeavingNodes {
+    /// Lets the nodes whose removal has failed own buckets again. The leader does this, since the
+    /// node that began the removal may be gone.
+    pub(super) async fn expire(&mut self, member: &Member) {
+        let leaving = member.replicated.borrow().leaving.clone();
+        self.0.retain(|node, _| leaving.contains(node));
+        for node in leaving {
+            if self.0.entry(node).or_insert_with(Instant::now).elapsed() > LEAVING_TIMEOUT {
+                // After an error the node is still marked, so the next call tries again.
+                let _ = member.commit_with_retry(&Command::Leaving(node, false)).await;
+            }
+        }
     }
 }

@@ -75,6 +75,7 @@ async fn report(member: Arc<Member>) {
 
 async fn maintain_membership(member: Arc<Member>) {
     let mut addresses = BTreeMap::new();
+    let mut leaving = super::removal::LeavingNodes::default();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let status = member.group.status();
@@ -89,6 +90,7 @@ async fn maintain_membership(member: Arc<Member>) {
         if member.leads(&status) {
             promote_voters(&member, &status).await;
             member.advance_rotation(&status).await;
+            leaving.expire(&member).await;
         }
         if let Err(reason) = fetch_authorities(&member, &status).await {
             tracing::debug!("the authority's key is still missing: {reason}");

@@ -1,5 +1,5 @@
-//! Tests the cache's in-sync readiness probe and `corelane status --strict` while a node of the
-//! cluster is replaced.
+//! Tests the removal of voters, and the cache's in-sync readiness probe and `corelane status --strict`
+//! while a node of the cluster is replaced.
 
 use rustix::process::Signal;
 use support::commands::{apply_soon, run_with};
@@ -46,4 +46,22 @@ fn a_new_node_is_in_sync_only_once_both_groups_survive_the_next_stop() {
     second.signal(Signal::STOP);
     apply_soon(new.admin, &JOB.replace("report", "later"));
     eventually("the jobs have a quorum", SOON, || succeeds(&new, &["job", "run", "later"]));
+}
+
+#[test]
+fn a_running_voter_is_not_removed_while_the_majority_needs_it() {
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
+    let join = token(&first);
+    let [lost, _needed] = ["b", "c"].map(|name| start(&dir, name, &["--join", &join]));
+    settled(&first, 3);
+    lost.signal(Signal::STOP);
+    eventually("the removal is refused", SOON, || {
+        // The removal of the leader is refused for another reason.
+        succeeds(&first, &["cluster", "transfer", "1"]);
+        let output = run_with(first.admin, &["cluster", "remove", "3"], "");
+        assert!(!output.good, "{}", output.out);
+        output.err.contains("no majority; first start or remove node 2")
+    });
+    apply_soon(first.admin, JOB);
 }
