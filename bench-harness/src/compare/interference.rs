@@ -40,7 +40,7 @@ impl<'a> CoreWatch<'a> {
 /// Measures how long a server is kept from its cores during a run.
 ///
 /// `/proc/stat` can overstate the busy time of a core that sleeps often and briefly, by a fifth of the
-/// run. Waiting times are exact, so they bound what a closed loop has lost.
+/// run. The scheduler's waiting times are not sampled, so they bound what a closed loop has lost.
 pub(super) struct WaitWatch<'a> {
     pid: u32,
     cores: &'a [usize],
@@ -54,10 +54,10 @@ impl<'a> WaitWatch<'a> {
     }
 
     /// The share of the time since the start in which the server waited for other threads or the
-    /// host. `None` if the kernel does not record it.
+    /// host. `None` if the kernel does not record it, or if exited threads have lowered the sum.
     pub(super) fn share(&self) -> Option<f64> {
-        let waited = wait_time(self.pid, self.cores)?.since(self.waited_at_start?);
-        Some(waited.0 as f64 / self.started.elapsed().as_nanos() as f64)
+        let waited = wait_time(self.pid, self.cores)?.0.checked_sub(self.waited_at_start?.0)?;
+        Some(waited as f64 / self.started.elapsed().as_nanos() as f64)
     }
 }
 
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn only_a_running_process_has_a_waiting_time() {
-        assert!(WaitWatch::start(std::process::id(), &[0]).share().is_some());
+        assert!(wait_time(std::process::id(), &[0]).is_some());
         assert_eq!(WaitWatch::start(u32::MAX, &[0]).share(), None);
     }
 

@@ -163,7 +163,7 @@ pub(super) fn run_queue_time(pid: u32) -> Option<Nanos> {
         let schedstat = fs::read_to_string(task.join("schedstat")).ok()?;
         schedstat.split_whitespace().nth(1)?.parse::<u64>().ok()
     });
-    waited.reduce(|sum, waited| sum + waited).map(Nanos)
+    Some(Nanos(waited.sum())).filter(|sum| sum.0 > 0)
 }
 
 /// Total non-idle time of `cores` since boot.
