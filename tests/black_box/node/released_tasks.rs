@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use rustix::process::Signal;
+use serde_json::Value;
 use support::commands::{apply, must, run_with};
 use support::http_node::Folder;
 use support::{Node, eventually};
@@ -41,8 +42,12 @@ fn waiting_tasks_open() {
         eventually("a task", TIMEOUT, || run_state(&node, run) == "Succeeded");
         assert_eq!(run_with(node.admin, &["job", "logs", &run.to_string()], "").out, output);
     }
-    assert_eq!(run_state(&node, 3), "Waiting");
-    assert_eq!(run_state(&node, 4), "", "it was cancelled");
+    // Task 3 is due in 2100, and task 4 was cancelled.
+    let runs: Vec<Value> =
+        serde_json::from_str(&must(node.admin, &["job", "runs", "-o", "json"])).expect("JSON");
+    let waiting = runs.iter().filter(|run| run["state"] == "Waiting");
+    assert_eq!(Vec::from_iter(waiting.map(|run| run["run"].as_u64())), [Some(3)]);
+    assert_eq!(runs.len(), 3, "{runs:?}");
     assert_eq!(enqueue(&node, &["--id", "new"]), "run 5\n");
 }
 
