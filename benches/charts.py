@@ -49,12 +49,13 @@ BENCHMARKS = [
     ("cache SET, pipeline of 32", "set-pipelined"),
     ("cache GET of 32 KiB", "get-32k"),
     ("cache SET of 32 KiB", "set-32k"),
+    ("cache GET of 1 MiB", "get-1m"),
     ("cache SET of 1 MiB", "set-1m"),
 ]
-# Labels of the chart, and their rows in commands.md: the commands with the largest losses.
+# Labels of the chart, and their rows in commands.md: commands that cost more than in Valkey.
 COMMANDS = [
-    ("cache GET of 1 MiB", "`GET a`, 1048576 bytes"),
-    ("PFMERGE of dense values", "`PFMERGE c a b`, 100000 elements"),
+    ("KEYS among 10,000", "`KEYS key1*`, 10000 keys"),
+    ("SINTER of 1,200 members", "`SINTER a b`, 1200 members"),
 ]
 # The load tests of the README in their order: report, legend and colour.
 LOADS = [("backend.txt", "backend alone", GREY), ("proxy.txt", "through Corelane", BLUE)]
