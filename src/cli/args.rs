@@ -262,6 +262,15 @@ pub(crate) enum JobCommand {
         #[command(flatten)]
         server: Server,
     },
+    /// Drop the tasks, pause and history of a job that is no longer in the configuration.
+    Forget {
+        /// Name of the job.
+        job: String,
+        #[command(flatten)]
+        namespace: Namespace,
+        #[command(flatten)]
+        server: Server,
+    },
     /// Print the output of a run.
     Logs {
         /// Number of the run, or name of a job for its latest run.

@@ -167,12 +167,15 @@ pub enum JobRequest {
     RetryTasks(String),
     /// Deletes all failed tasks of a job.
     PurgeTasks(String),
+    /// Drops the tasks and all other state of a job that is no longer in the configuration.
+    Forget(String),
 }
 
 impl JobRequest {
     /// The minimum feature level at which nodes support this request and its log records.
     pub fn feature_level(&self) -> u32 {
         match self {
+            Self::Forget(_) => 6,
             Self::CancelPipeline(_)
             | Self::RepeatPipeline(_)
             | Self::Enqueue { .. }
@@ -215,6 +218,7 @@ impl fmt::Display for JobRequest {
             Self::Enqueue { job, .. } => write!(f, "enqueue {job}"),
             Self::RetryTasks(job) => write!(f, "retry {job}"),
             Self::PurgeTasks(job) => write!(f, "purge {job}"),
+            Self::Forget(job) => write!(f, "forget {job}"),
             Self::Drain(node) => write!(f, "drain {node}"),
             Self::Cordon(node) => write!(f, "cordon {node}"),
             Self::Undrain(node) => write!(f, "undrain {node}"),
@@ -321,6 +325,7 @@ pub(super) fn act(
         JobRequest::Enqueue { job, tasks } => scheduler.enqueue_tasks(&job, &tasks, now),
         JobRequest::RetryTasks(job) => Ok(scheduler.retry_tasks(&job, now)?),
         JobRequest::PurgeTasks(job) => Ok(scheduler.purge_tasks(&job, now)?),
+        JobRequest::Forget(job) => scheduler.forget_job(&job).map(|()| Vec::new()),
         JobRequest::Drain(node) => without_runs(scheduler.drain(WorkerId(node), true)),
         JobRequest::Cordon(node) => without_runs(scheduler.cordon(WorkerId(node))),
         JobRequest::Undrain(node) => without_runs(scheduler.drain(WorkerId(node), false)),

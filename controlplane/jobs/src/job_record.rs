@@ -36,6 +36,10 @@ pub struct JobRecord {
     /// one, so that a backfill does not repeat them. Older releases ignore this field.
     #[serde(default, skip_serializing_if = "ScheduleHistory::is_empty")]
     pub schedules: ScheduleHistory,
+    /// For a job whose document is gone without a deletion: the hours that it has been absent.
+    /// Older releases ignore this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub absent_hours: Option<u32>,
 }
 
 /// A run that never started.
@@ -90,6 +94,8 @@ const DONE: u8 = 16;
 const SOURCE: u8 = 32;
 /// Packed record flag: the record holds earlier schedules, as JSON.
 const EARLIER: u8 = 64;
+/// Packed record flag: the record holds the hours of absence.
+const ABSENT: u8 = 128;
 
 const REASONS: [Dropped; 3] = [Dropped::TooLate, Dropped::Superseded, Dropped::StillActive];
 
@@ -97,7 +103,16 @@ impl JobRecord {
     /// The record of a job without runs.
     pub(super) fn new(since: Timestamp, expression: u32) -> Self {
         let (paused, dropped, done, schedules) = Default::default();
-        Self { since, decided: since, expression, paused, dropped, done, schedules }
+        Self {
+            since,
+            decided: since,
+            expression,
+            paused,
+            dropped,
+            done,
+            schedules,
+            absent_hours: None,
+        }
     }
 
     /// Marks the job's scheduled time at the end of `span` as not run, so that a backfill runs it
@@ -108,7 +123,16 @@ impl JobRecord {
     }
 
     pub(super) fn pack(&self) -> Vec<u8> {
-        let Self { since, decided, expression, paused, dropped, ref done, ref schedules } = *self;
+        let Self {
+            since,
+            decided,
+            expression,
+            paused,
+            dropped,
+            ref done,
+            ref schedules,
+            absent_hours,
+        } = *self;
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
         let instants = [Some(since), Some(decided), dropped.map(|dropped| dropped.at)];
         let spans = done.0.iter().flat_map(|span| [span.after, span.until]);
@@ -125,6 +149,7 @@ impl JobRecord {
                 | flag(EXACT, is_exact)
                 | flag(SOURCE, !schedules.source.is_empty())
                 | flag(EARLIER, !schedules.earlier.is_empty())
+                | flag(ABSENT, absent_hours.is_some())
                 | flag(DONE, !done.is_empty()),
         );
         out.extend_from_slice(&expression.to_le_bytes());
@@ -141,6 +166,9 @@ impl JobRecord {
         }
         if !schedules.earlier.is_empty() {
             put_bytes(&serde_json::to_vec(&schedules.earlier).unwrap_or_default(), &mut out);
+        }
+        if let Some(hours) = absent_hours {
+            put_number(hours.into(), &mut out);
         }
         spans.for_each(|at| put_instant(at, is_exact, &mut out));
         out
@@ -169,13 +197,23 @@ impl JobRecord {
         if has(EARLIER) {
             schedules.earlier = serde_json::from_slice(take_bytes(&mut rest)?).ok()?;
         }
+        let absent_hours = has(ABSENT).then(|| take_number(&mut rest) as u32);
         let mut done = FinishedSpans::default();
         while has(DONE) && !rest.is_empty() {
             let mut instant = || take_instant(has(EXACT), &mut rest);
             done.0.push(Span { after: instant()?, until: instant()? });
         }
         let expression = u32::from_le_bytes(expression);
-        Some(Self { since, decided, expression, paused: has(PAUSED), dropped, done, schedules })
+        Some(Self {
+            since,
+            decided,
+            expression,
+            paused: has(PAUSED),
+            dropped,
+            done,
+            schedules,
+            absent_hours,
+        })
     }
 }
 
@@ -234,7 +272,14 @@ mod tests {
             let whole = |at: Timestamp| Timestamp::from_millisecond(at.as_millisecond());
             let (since, decided) = (whole(since).expect("one"), whole(decided).expect("one"));
             let done = FinishedSpans(vec![Span { after: decided, until: since }; n]);
-            let record = JobRecord { since, decided, dropped: None, done, ..record };
+            let record = JobRecord {
+                since,
+                decided,
+                dropped: None,
+                done,
+                absent_hours: Some(168),
+                ..record
+            };
             assert_eq!(JobRecord::unpack(&record.pack()), Some(record));
         }
         let new = JobRecord::new(whole_since, 7);

@@ -64,6 +64,8 @@ pub struct JobHealth {
     pub blocked: BTreeMap<String, String>,
     /// The jobs whose tasks are near a limit, as `Job NAME`, or `The scheduler` for all together.
     pub task_limits: BTreeMap<String, String>,
+    /// The jobs that keep their state although the configuration lacks them.
+    pub absent: BTreeMap<String, String>,
     /// The number of workers that have fallen silent together, and keep their runs for now.
     pub silent_workers: usize,
     /// Whether the node has not loaded its jobs yet, so that both lists may be incomplete. It loads
@@ -80,8 +82,7 @@ impl JobService {
             std::thread::sleep(RETRY_DELAY);
         }
         let loading = !self.shared.has_started() || is_restoring();
-        let JobHealth { failed: failed_tasks, task_limits, silent_workers, .. } =
-            lock(&self.shared.health).clone();
+        let published = lock(&self.shared.health).clone();
         let failed = lock(&self.shared.results)
             .by_job
             .iter()
@@ -89,12 +90,12 @@ impl JobService {
                 let failure = result.failure.as_ref().filter(|failure| !failure.is_stopped)?;
                 Some((job.to_string(), failure.cause.clone()))
             })
-            .chain(failed_tasks)
+            .chain(published.failed)
             .take(max)
             .collect();
         let blocked = lock(&self.shared.blocked);
         let blocked = blocked.iter().take(max).map(|(job, cause)| (job.to_string(), cause.clone()));
-        JobHealth { failed, blocked: blocked.collect(), task_limits, silent_workers, loading }
+        JobHealth { failed, blocked: blocked.collect(), loading, ..published }
     }
 
     /// The run results of each job, including jobs that have never run. Only the scheduler's node has

@@ -219,8 +219,11 @@ impl<L: Log + 'static> SchedulerThread<L> {
         match input {
             Input::Jobs => {
                 let documents = self.shared.documents();
-                lock(&self.shared.results).by_job.retain(|job, _| documents.jobs.contains(job));
-                self.scheduler.set_jobs(documents.jobs, documents.revision, now);
+                self.scheduler.set_jobs(documents.jobs.clone(), documents.revision, now);
+
+                let state = self.scheduler.state();
+                let is_kept = |job: &str| documents.jobs.contains(job) || state.is_absent(job);
+                lock(&self.shared.results).by_job.retain(|job, _| is_kept(job));
             }
             Input::Heartbeat { worker, heartbeat, reply, .. } => {
                 let channel = self.sessions.receive(&mut self.scheduler, worker, *heartbeat, now);
@@ -260,6 +263,12 @@ impl<L: Log + 'static> SchedulerThread<L> {
             if matches!(call, SchedulerCall::Jobs) {
                 self.listings.push(Listing::new(reply));
                 continue;
+            }
+            if let Some(JobRequest::Forget(job)) = call.request() {
+                let job = job.strip_prefix("default/").unwrap_or(job);
+                if self.scheduler.state().is_absent(job) {
+                    lock(&self.shared.results).by_job.remove(job);
+                }
             }
             let answered = response(&mut self.scheduler, call, now);
             self.replies.push(Box::new(move || _ = reply.send(answered)));
@@ -303,7 +312,8 @@ impl<L: Log + 'static> SchedulerThread<L> {
     fn commit(&mut self) -> Result<usize, LogError> {
         let (changes, effects) = self.scheduler.take();
         let running = self.scheduler.running();
-        let jobs = self.scheduler.state().job_count();
+        let state = self.scheduler.state();
+        let jobs = state.job_count() - state.absent_count();
         let workers = self.scheduler.reachable();
         if self.waiting.1.elapsed() >= WAITING_INTERVAL {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());

@@ -20,15 +20,16 @@ use net::runtime::start_runtime;
 use raft::peer::{Endpoint, Service, Services};
 use raft::{Group, Settings};
 
+use super::calls::JobError;
 use super::job_state::{Documents, JobMetrics, JobState, RETRY_DELAY, lock};
 use super::replication::group::{GroupLog, JobsMachine, adopt};
 use super::replication::log::LogError;
 use super::replication::log_file::LogFile;
 use super::replication::member::Member;
 use super::scheduler::standby::Standby;
-use super::scheduler::{Offer, Scheduler};
+use super::scheduler::{Offer, Scheduler, absent};
 use super::scheduler_thread::{Input, SchedulerThread};
-use super::state::State;
+use super::state::{Change, State};
 use super::transport::NodeTransport;
 use super::worker::{
     Context, DryRun, OwnListeners, Trusted, WorkerThread, Workspaces, find_container_engine,
@@ -140,8 +141,34 @@ impl JobService {
         self.shared.set_first_documents(Documents { jobs, revision });
         lock(&self.threads).has_started = true;
         self.start_if_needed()?;
+        if self.shared.has_none() {
+            self.report_stored_jobs();
+        }
         self.shared.set_started();
         Ok(())
+    }
+
+    /// Lets `corelane status` name the jobs in the log of a node that has no job documents.
+    fn report_stored_jobs(&self) {
+        let Some(directory) = self.directory().ok().filter(|it| LogFile::exists(it)) else {
+            return;
+        };
+        match LogFile::open(directory, self.shared.options.random) {
+            Ok((_, state)) => lock(&self.shared.health).absent = absent::describe_stored(&state),
+            Err(error) => tracing::warn!("the stored jobs cannot be read: {error}"),
+        }
+    }
+
+    /// Starts the scheduler of a node that has stored jobs but no job documents, so that it can
+    /// forget one. This may block.
+    ///
+    /// # Errors
+    /// If the job log cannot be opened.
+    pub fn load_absent_jobs(&self) -> Result<(), JobError> {
+        if lock(&self.shared.health).absent.is_empty() {
+            return Ok(());
+        }
+        self.start_scheduler().map_err(JobError::unavailable)
     }
 
     /// Replaces all jobs with those of a configuration revision.
@@ -229,7 +256,11 @@ impl JobService {
 
     fn start_alone(&self, threads: &mut Threads) -> Result<(), String> {
         let opened = LogFile::open(self.directory()?, self.shared.options.random);
-        let (log, state) = opened.map_err(|error| format!("jobs: {error}"))?;
+        let (log, mut state) = opened.map_err(|error| format!("jobs: {error}"))?;
+        if self.shared.has_started() {
+            // The node began without the stored jobs, so its revisions did not delete them.
+            state.apply(Change::Documents(0));
+        }
         *lock(&self.shared.paused) = state.paused();
         self.start_worker(threads, log.identity())?;
         let (inputs, queue) = mpsc::channel();
@@ -288,6 +319,7 @@ impl JobService {
         }
         let opened = LogFile::open(&directory, self.shared.options.random);
         let identity = opened.map_err(|error| format!("jobs: {error}"))?.0.identity().to_owned();
+        lock(&self.shared.health).absent.clear();
         let clocks = Default::default();
         let member = Member {
             node,

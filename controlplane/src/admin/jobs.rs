@@ -216,6 +216,12 @@ async fn write(
             let gate = tokio::task::spawn_blocking(move || control.require_job_level(level)).await;
             gate.map_err(|error| JobError::unavailable(error.to_string()))??;
         }
+        if matches!(request, JobRequest::Forget(_)) {
+            let control = control.clone();
+            let loaded =
+                tokio::task::spawn_blocking(move || control.jobs().load_absent_jobs()).await;
+            loaded.map_err(|error| JobError::unavailable(error.to_string()))??;
+        }
         let runs = api.jobs.act(request, key).await?;
         if let Some(what) = what {
             // It may wait for the disk, or for other nodes.

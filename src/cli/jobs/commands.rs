@@ -188,6 +188,7 @@ pub(crate) fn request(job_request: &JobRequest, server: &Server) -> Result<(), S
     }
     print_text(&match (job_request, &runs[..]) {
         (JobRequest::Pause(job), _) => format!("{job} is paused\n"),
+        (JobRequest::Forget(job), _) => format!("{job} is forgotten\n"),
         (JobRequest::Resume(job), _) => format!("{job} goes on\n"),
         (JobRequest::Drain(node), _) => format!("nothing more begins on {}\n", WorkerId(*node)),
         (JobRequest::Cordon(node), _) => {

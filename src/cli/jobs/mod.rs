@@ -100,6 +100,9 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
         JobCommand::Purge { job, namespace, server } => {
             commands::request(&JobRequest::PurgeTasks(namespace.qualify(&job)?), &server)
         }
+        JobCommand::Forget { job, namespace, server } => {
+            commands::request(&JobRequest::Forget(namespace.qualify(&job)?), &server)
+        }
         JobCommand::Logs { what, follow, attempt, namespace, server } => {
             follow::logs(&namespace.qualify_unless_run(&what)?, attempt, follow, &server)
         }

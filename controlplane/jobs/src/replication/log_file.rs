@@ -68,6 +68,11 @@ pub struct LogFile {
 }
 
 impl LogFile {
+    /// Whether `directory` has a log.
+    pub(crate) fn exists(directory: &Path) -> bool {
+        directory.join(NAME).exists()
+    }
+
     /// Opens or creates the log in `directory`, and replays it into a state. `random` becomes the
     /// ID of a new log.
     ///

@@ -33,9 +33,9 @@ fn missing_pool(model: &Model, spec: &JobSpec) -> Option<String> {
 }
 
 impl Scheduler {
-    /// Whether a job is paused or suspended.
+    /// Whether a job is paused, suspended or absent.
     pub(crate) fn is_stopped(&self, job: &str) -> bool {
-        self.model.state.job(job).is_some_and(|job| job.paused)
+        self.model.state.job(job).is_some_and(|job| job.paused || job.absent_hours.is_some())
             || self.model.jobs.outline(job).is_some_and(|job| job.is_suspended)
     }
 

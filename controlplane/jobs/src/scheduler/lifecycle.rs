@@ -11,7 +11,7 @@ use super::model::Model;
 use super::pipelines::{PIPELINE_CANCELLED, edit_pipeline};
 use super::queue::Turn;
 use super::retention::stored_result;
-use super::{Effect, EndedRun, Scheduler, returning};
+use super::{Effect, EndedRun, Scheduler, absent, returning};
 use crate::state::{Cause, Change, Ending, Part, Phase, RunId};
 
 /// Maximum delay that the `Retry-After` of a response can give a task.
@@ -139,6 +139,9 @@ impl Scheduler {
             Ending::Cancelled if !run.cancelled => Ending::Unknown,
             ending => ending,
         };
+        if ending != Ending::Succeeded && !run.cancelled && self.model.state.is_absent(&run.job) {
+            return self.record(absent::interrupt_task(id, run, now));
+        }
         // A newer node may have stored a document that this one cannot read.
         let Some(known) = self.model.known(&run.job) else {
             return self.end(id, ending, detail, now);

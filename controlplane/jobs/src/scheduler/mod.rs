@@ -7,6 +7,7 @@
 //! time, documents, reports, requests --> Scheduler --take--> changes --committed--> effects
 //! ```
 
+pub(super) mod absent;
 mod alerts;
 mod assignment;
 mod attempts;
@@ -60,6 +61,7 @@ use documents::resources::JobDifference;
 use documents::schedule::{Decision, JobName};
 use jiff::{SignedDuration, Timestamp};
 
+use self::absent::AbsenceClock;
 use self::assignment::Reported;
 pub use self::assignment::{UnknownWorker, WorkerHello};
 use self::attempts::Attempts;
@@ -102,7 +104,7 @@ use self::workspaces::Workspaces;
 use super::FastMap;
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
-use super::state::{Cause, Change, DroppedRun, Phase, RunId, State, WorkerId};
+use super::state::{Cause, Change, DroppedRun, Ending, Phase, RunId, State, WorkerId};
 
 /// Maximum number of scheduling decisions per pass of the scheduler, so that requests and
 /// heartbeats are not starved.
@@ -156,6 +158,7 @@ pub struct Scheduler {
     last_notification: u64,
     watched: Watched,
     pending_pauses: PendingPauses,
+    absence_clock: AbsenceClock,
     /// The latest time that the caller has passed to the scheduler.
     clock: Timestamp,
     changes: Vec<Change>,
@@ -177,9 +180,13 @@ impl Scheduler {
     /// stay unconfirmed until their workers connect.
     #[must_use]
     pub fn new(state: State, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) -> Self {
-        let (mut scheduler, jobs) = (Self::without_jobs(state, now), jobs.into());
+        let mut scheduler = Self::without_jobs(state, now);
+        let jobs = jobs.into();
+
         let gone = scheduler.model.state.jobs().filter(|name| !jobs.contains(name));
         let gone: Vec<JobName> = gone.map(Into::into).collect();
+        scheduler.mark_absent(&gone, revision);
+
         scheduler.set_jobs(jobs, revision, now);
         scheduler.remove_deleted(gone);
         scheduler
@@ -238,6 +245,7 @@ impl Scheduler {
             last_notification: 0,
             watched: Watched::default(),
             pending_pauses: PendingPauses::default(),
+            absence_clock: AbsenceClock::default(),
             clock: now,
             changes: Vec::new(),
             effects: Vec::new(),
@@ -246,7 +254,8 @@ impl Scheduler {
         }
     }
 
-    /// Replaces the set of jobs. Runs of deleted jobs are stopped and dropped.
+    /// Replaces the set of jobs, and stops the attempts of those that are gone. Their state is
+    /// dropped if a later revision has deleted them, and kept if files lack them (revision 0).
     pub fn set_jobs(&mut self, jobs: impl Into<Jobs>, revision: u64, now: Timestamp) {
         let jobs = jobs.into();
         let before = std::mem::replace(&mut self.model.jobs, jobs.clone());
@@ -254,7 +263,15 @@ impl Scheduler {
         if has_changed || before.is_empty() {
             self.expiries.restart_sweep();
         }
-        let (mut checks, mut deleted) = ([Vec::new(), Vec::new()], Vec::new());
+
+        let returned = self.model.state.absent_jobs().filter(|job| jobs.contains(job));
+        let returned: Vec<JobName> = returned.cloned().collect();
+        for job in &returned {
+            self.record_some(absent::end(&self.model.state, job));
+        }
+
+        let mut checks = [Vec::new(), Vec::new()];
+        let mut deleted = Vec::new();
         jobs.compare(&before, |name, difference| {
             has_changed = true;
             match difference {
@@ -271,7 +288,17 @@ impl Scheduler {
         if !deleted.is_empty() {
             self.task_queue.deleted_counts.clear();
         }
+        self.mark_absent(&deleted, revision);
         self.remove_deleted(deleted);
+
+        for id in returned
+            .iter()
+            .flat_map(|job| absent::unrepeatable_tasks(&self.model, job))
+            .collect::<Vec<_>>()
+        {
+            self.end(id, Ending::Unknown, absent::INTERRUPTED.into(), now);
+        }
+
         let tables = self.timetables.iter_mut().zip(checks);
         tables.for_each(|(table, checks)| table.insert_all(checks));
         self.apply_pending_pauses(now);
@@ -296,6 +323,9 @@ impl Scheduler {
         }
         self.settle(now);
         self.unwatch(before, now);
+        if self.absence_clock.tick(before, now) {
+            self.age_absent_jobs();
+        }
         self.model.known.get_mut().age(now);
         let (mut decisions, all) = self.due(now);
         // Runs that are due together get their IDs in name order, on every node alike.
@@ -418,8 +448,44 @@ impl Scheduler {
         self.changes.push(change);
     }
 
-    /// Removes those of the jobs that have no document any more, and ends their runs. A step that
-    /// has ended stays, with its values, until the pipelines that contain it end too.
+    fn record_some(&mut self, change: Option<Change>) {
+        if let Some(change) = change {
+            self.record(change);
+        }
+    }
+
+    /// Makes the jobs that `revision` lacks absent, unless they were deleted on purpose.
+    fn mark_absent(&mut self, names: &[JobName], revision: u64) {
+        if absent::is_deliberate(&self.model.state, revision) {
+            return;
+        }
+
+        for name in names {
+            let Some(change) = absent::begin(&self.model.state, name) else { continue };
+            tracing::warn!(
+                "job {name} is not in the configuration. It keeps its state for seven days, or until `corelane job forget {name}`"
+            );
+            self.record(change);
+        }
+    }
+
+    fn age_absent_jobs(&mut self) {
+        for job in Vec::from_iter(self.model.state.absent_jobs().cloned()) {
+            match absent::add_hour(&self.model.state, &job) {
+                Some(change) => self.record(change),
+                None => self.drop_absent(job),
+            }
+        }
+    }
+
+    fn drop_absent(&mut self, job: JobName) {
+        self.record_some(absent::end(&self.model.state, &job));
+        self.remove_deleted(vec![job]);
+    }
+
+    /// Ends the runs of those jobs that have no document any more, and removes the jobs unless they
+    /// are absent. A step that has ended stays, with its values, until the pipelines that contain it
+    /// end too.
     fn remove_deleted(&mut self, mut names: Vec<JobName>) {
         names.reverse();
         while let Some(name) = names.pop() {
@@ -428,6 +494,8 @@ impl Scheduler {
             }
             self.model.known.get_mut().forget(&name);
             self.held.remove(&name);
+
+            let is_absent = self.model.state.is_absent(&name);
             let is_kept = |id: &RunId| {
                 self.model.pipeline(*id).is_some_and(|it| {
                     it.root.open
@@ -439,23 +507,39 @@ impl Scheduler {
             };
             let (kept, runs): (Vec<_>, Vec<_>) =
                 self.model.state.runs_of(&name).all().partition(is_kept);
-            for &id in &runs {
+
+            let mut dropped = Vec::new();
+            for id in runs {
                 let Some(run) = self.model.state.run(id) else { continue };
                 let steps = run.shape().filter(|_| run.open).into_iter().flat_map(|it| &it.steps);
                 names.extend(steps.skip(1).map(|step| step.job.clone()));
+                let stays = is_absent && absent::keeps_run(&self.model.state, id, run);
+
                 if let (Phase::Running, Some(token)) = (run.phase, run.token) {
                     self.effects.push(Effect::Stop(run.worker(), token));
                     self.slots.keep_slots(token, id, name.clone());
-                    if let Some(change) = pipelines::interrupt_step(&self.model.state, run) {
-                        self.record(change);
-                    }
+                    let change = match stays {
+                        // The result of an attempt that this scheduler knows still counts.
+                        true if self.attempts.get(token).is_some() => None,
+                        true => Some(absent::interrupt_task(id, run, self.clock)),
+                        false => pipelines::interrupt_step(&self.model.state, run),
+                    };
+                    self.record_some(change);
                 }
-                self.readopted.remove(&id);
-                self.discard(id);
+
                 self.turns.remove(&id);
+                if !stays {
+                    self.readopted.remove(&id);
+                    self.discard(id);
+                    dropped.push(id);
+                }
             }
-            if !kept.is_empty() {
-                runs.into_iter().for_each(|id| self.record(Change::Forget(id)));
+
+            if is_absent || !kept.is_empty() {
+                for id in dropped {
+                    self.record_some(absent::reopen_period(&self.model.state, id));
+                    self.record(Change::Forget(id));
+                }
             } else if self.model.state.job(&name).is_some() {
                 if let Some(tasks) = self.model.state.tasks().of(&name) {
                     tracing::warn!("job {name} is deleted, and with it {}", tasks.usage());

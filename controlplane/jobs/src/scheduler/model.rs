@@ -62,6 +62,10 @@ impl Model {
         if self.jobs.contains(job) {
             return Ok(job.into());
         }
+        if self.state.is_absent(job) {
+            let hint = " in the configuration; its state is kept until it returns".into();
+            return Err(UnknownJob { name: job.into(), hint });
+        }
         let names = self.jobs.names().take(MAX_HINT_CANDIDATES);
         Err(UnknownJob { name: job.into(), hint: hint(job, names) })
     }

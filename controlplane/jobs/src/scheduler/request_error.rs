@@ -39,6 +39,8 @@ pub enum RequestError {
     NeedsList { job: JobName, source_job: JobName },
     #[error("{job} needs the workspace of {root}; start that job instead")]
     NeedsWorkspace { job: JobName, root: JobName },
+    #[error("{0} is in the configuration; delete its document first")]
+    NotAbsent(JobName),
     #[error("run {} has not ended", .0.0)]
     StillActive(RunId),
     #[error(

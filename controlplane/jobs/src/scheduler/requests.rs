@@ -97,6 +97,20 @@ impl Scheduler {
         Ok(())
     }
 
+    /// Drops the state of an absent job, with its tasks.
+    ///
+    /// # Errors
+    /// When the job is not absent.
+    pub fn forget_job(&mut self, job: &str) -> Result<(), RequestError> {
+        let job = job.strip_prefix("default/").unwrap_or(job);
+        if !self.model.state.is_absent(job) {
+            return Err(RequestError::NotAbsent(self.model.name(job)?));
+        }
+
+        self.drop_absent(job.into());
+        Ok(())
+    }
+
     /// Remembers the response to a request with an idempotency key.
     pub(crate) fn remember(&mut self, submission: Submission) {
         self.record(Change::Submission(submission));

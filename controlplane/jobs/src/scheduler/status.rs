@@ -319,7 +319,7 @@ impl Scheduler {
     pub(super) fn waiting_reason(&self, id: RunId, run: &Run) -> String {
         let Some((known, job)) = self.model.known(&run.job).zip(self.model.state.job(&run.job))
         else {
-            return String::new();
+            return "its job is not in the configuration".into();
         };
         let spec = &known.spec;
         let batch = |id: RunId| self.model.state.run(id).map(|run| run.batch(id));

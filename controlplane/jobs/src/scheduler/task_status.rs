@@ -6,6 +6,7 @@ use documents::schedule::JobName;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::absent;
 use super::run_index::RunIndex;
 use crate::results::JobHealth;
 use crate::state::{Phase, State};
@@ -67,10 +68,13 @@ impl TaskMetrics {
     }
 }
 
-/// The jobs that have failed tasks, or are near a limit. `max_of` returns the limit of a job.
+/// The jobs that are absent, have failed tasks, or are near a limit. `max_of` returns the limit of a job.
 pub(super) fn task_health(state: &State, max_of: impl Fn(&JobName) -> Option<Usage>) -> JobHealth {
     let (table, mut health) = (state.tasks(), JobHealth::default());
-    let failed = table.jobs().filter(|(_, tasks)| tasks.failed_count() > 0).take(MAX_REPORTED);
+    health.absent = absent::describe(state, state.absent_jobs().map(|job| &**job));
+
+    let failed = table.jobs().filter(|(job, it)| it.failed_count() > 0 && !state.is_absent(job));
+    let failed = failed.take(MAX_REPORTED);
     health.failed.extend(failed.map(|(job, tasks)| {
         let count = tasks.failed_count();
         (job.to_string(), format!("{count} of its tasks; `corelane job retry {job}` repeats them"))

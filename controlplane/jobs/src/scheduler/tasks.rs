@@ -94,6 +94,9 @@ impl Scheduler {
     /// Makes due tasks runs, as far as their jobs have room in the queue.
     pub(super) fn start_tasks(&mut self, now: Timestamp) {
         while let Some(job) = self.task_queue.pop_due(now) {
+            if self.model.state.is_absent(&job) {
+                continue; // not even its failed tasks expire
+            }
             let is_open = self.model.known(&job).is_some_and(|known| !known.spec.suspended)
                 && self.model.state.job(&job).is_some_and(|record| !record.paused);
             while let Some(tasks) = self.model.state.tasks().of(&job) {

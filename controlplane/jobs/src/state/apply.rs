@@ -86,7 +86,7 @@ impl State {
                 _ = (self.drained.insert(worker), self.cordoned.insert(worker))
             }
             Change::Counters(run, token) => (self.last_run, self.last_token) = (run, token),
-            Change::Job(name, record) => self.jobs.insert(&name, &record.pack()),
+            Change::Job(name, record) => self.store_job(&name, &record),
             Change::Run(id, run) => self.store_run(id, *run),
             Change::Task(change) => self.change_tasks(change),
         }
@@ -161,11 +161,21 @@ impl State {
         let (paused, dropped) =
             self.job(job).map_or((false, None), |job| (job.paused, job.dropped));
         let record = JobRecord { paused, dropped, ..JobRecord::new(since, expression) };
+        self.store_job(job, &record);
+    }
+
+    fn store_job(&mut self, job: &str, record: &JobRecord) {
         self.jobs.insert(job, &record.pack());
+        if record.absent_hours.is_some() {
+            self.absent.insert(job.into());
+        } else {
+            self.absent.remove(job);
+        }
     }
 
     fn remove(&mut self, job: &str) {
         self.jobs.remove(job);
+        self.absent.remove(job);
         let runs = self.job_runs.remove(job);
         for run in runs.iter().flat_map(|runs| runs.all()) {
             self.runs.remove(&run);

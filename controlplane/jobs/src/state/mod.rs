@@ -38,6 +38,8 @@ use super::tasks::{TaskChange, Tasks};
 pub struct State {
     /// Records of jobs by their names.
     jobs: PackedMap,
+    /// The jobs whose records have [`JobRecord::absent_hours`].
+    absent: BTreeSet<JobName>,
     /// The active and ended runs of each job that has any.
     job_runs: FastMap<JobName, Arc<JobRuns>>,
     runs: BTreeMap<RunId, Arc<Run>>,
@@ -59,6 +61,7 @@ impl Default for State {
     fn default() -> Self {
         Self {
             jobs: PackedMap::default(),
+            absent: BTreeSet::new(),
             job_runs: FastMap::default(),
             runs: BTreeMap::new(),
             last_run: RunId(0),
@@ -93,7 +96,21 @@ impl State {
         self.jobs.iter().map(|(name, _)| name)
     }
 
-    /// The number of jobs.
+    /// Whether a job only keeps its state, since its document is gone without a deletion.
+    pub(crate) fn is_absent(&self, job: &str) -> bool {
+        self.absent.contains(job)
+    }
+
+    /// The names of the [absent](Self::is_absent) jobs.
+    pub(crate) fn absent_jobs(&self) -> impl Iterator<Item = &JobName> {
+        self.absent.iter()
+    }
+
+    pub(crate) fn absent_count(&self) -> usize {
+        self.absent.len()
+    }
+
+    /// The number of jobs, including the absent ones.
     #[must_use]
     pub fn job_count(&self) -> usize {
         self.jobs.len()
@@ -203,6 +220,7 @@ impl State {
     pub(super) fn clone_for_snapshot(&self) -> Self {
         Self {
             jobs: self.jobs.clone(),
+            absent: BTreeSet::new(),
             job_runs: FastMap::default(),
             runs: self.runs.clone(),
             last_run: self.last_run,

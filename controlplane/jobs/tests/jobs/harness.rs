@@ -21,6 +21,7 @@ pub(super) struct Harness {
     /// The root runs of the dependency graph runs whose workspace directories were removed.
     pub(super) removed_workspaces: Vec<RunId>,
     jobs: Jobs,
+    revision: u64,
     stored: State,
 }
 
@@ -41,15 +42,23 @@ impl Harness {
         let scheduler = Scheduler::new(State::default(), jobs.clone(), 0, now);
         let (running, stored) = (Vec::new(), State::default());
         let (offer, removed_workspaces) = (offer(100), Vec::new());
-        let mut harness = Self { scheduler, now, running, offer, removed_workspaces, jobs, stored };
+        let mut harness =
+            Self { scheduler, now, running, offer, removed_workspaces, jobs, revision: 0, stored };
         harness.apply(documents);
         harness.fail_over();
         harness
     }
 
+    /// Replaces the documents, as a reload of files does.
     pub(super) fn apply(&mut self, documents: &[String]) {
+        self.apply_revision(documents, 0);
+    }
+
+    /// Replaces the documents with a revision of the applied configuration.
+    pub(super) fn apply_revision(&mut self, documents: &[String], revision: u64) {
         self.jobs = load_text("a.yaml", &documents.concat(), 0).expect("valid documents").jobs;
-        self.scheduler.set_jobs(self.jobs.clone(), 0, self.now);
+        self.revision = revision;
+        self.scheduler.set_jobs(self.jobs.clone(), revision, self.now);
     }
 
     /// Edits the documents while no scheduler runs.
@@ -64,7 +73,7 @@ impl Harness {
         let mut state = State::default();
         self.stored.snapshot().for_each(|change| state.apply(through_json(&change)));
         assert_eq!(state, self.stored);
-        self.scheduler = Scheduler::new(state, self.jobs.clone(), 0, self.now);
+        self.scheduler = Scheduler::new(state, self.jobs.clone(), self.revision, self.now);
         let tries = self.running.iter().map(|launch| launch.token).collect();
         let hello =
             WorkerHello { offer: self.offer.clone(), attempts: tries, ..WorkerHello::default() };

@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+mod absent;
 mod alerts;
 mod concurrency;
 mod crashes;

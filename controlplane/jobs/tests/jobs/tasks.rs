@@ -11,22 +11,22 @@ use super::harness::{Harness, WORKER, document, job};
 const DAY: i64 = 86_400;
 
 /// Returns the numbers of the tasks, or the status of the error.
-fn enqueue(harness: &mut Harness, job: &str, tasks: Value) -> Result<Vec<u64>, u16> {
+pub(super) fn enqueue(harness: &mut Harness, job: &str, tasks: Value) -> Result<Vec<u64>, u16> {
     let tasks: Vec<NewTask> = serde_json::from_value(tasks).expect("tasks");
     let runs = harness.scheduler.enqueue_tasks(job, &tasks, harness.now);
     runs.map(|runs| runs.iter().map(|run| run.0).collect())
         .map_err(|it| jobs::JobError::from(it).status)
 }
 
-fn empty_tasks(count: usize) -> Value {
+pub(super) fn empty_tasks(count: usize) -> Value {
     json!(vec![json!({}); count])
 }
 
-fn running(harness: &Harness) -> Vec<u64> {
+pub(super) fn running(harness: &Harness) -> Vec<u64> {
     harness.running.iter().map(|launch| launch.run.0).collect()
 }
 
-fn counts(harness: &Harness) -> [usize; 3] {
+pub(super) fn counts(harness: &Harness) -> [usize; 3] {
     let TaskCounts { waiting, running, failed } = harness.scheduler.task_metrics().counts;
     [waiting, running, failed]
 }
@@ -280,8 +280,8 @@ fn lost_attempts_in_their_backoff_hold_up_no_other_task() {
 fn the_tasks_of_a_deleted_job_are_counted_before_and_after() {
     let mut harness = Harness::new(&[job("a", ""), job("b", "")]);
     enqueue(&mut harness, "a", json!(vec![json!({"delay": "1h"}); 3])).expect("room");
-    for documents in [&[job("a", ""), job("b", "")][..], &[]] {
-        harness.apply(documents);
+    for (revision, documents) in (1..).zip([&[job("a", ""), job("b", "")][..], &[]]) {
+        harness.apply_revision(documents, revision);
         let lost = harness.scheduler.tasks_to_lose(vec!["a".into(), "b".into()]);
         assert_eq!(lost, [("a".into(), 3)]);
     }

@@ -48,6 +48,7 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     let jobs = [
         (kinds::JOB_FAILED, "has failed", &health.jobs.failed),
         (kinds::JOB_BLOCKED, "cannot start", &health.jobs.blocked),
+        (kinds::JOB_ABSENT, "is not in the configuration", &health.jobs.absent),
     ];
     for (kind, state, jobs) in jobs {
         let problem =

@@ -50,6 +50,7 @@ fn reports_become_problems_at_their_thresholds() {
         (json!({"certificates": {"a": NOW}}), Some("certificate_invalid Certificate a")),
         (json!({"reloadErrors": ["a.yaml:1: no kind"]}), Some("reload_rejected Node 1")),
         (json!({"jobs": {"loading": true}}), Some("starting Node 1")),
+        (json!({"jobs": {"absent": {"a": "its state is kept"}}}), Some("job_absent Job a")),
         (json!({"jobs": {"blocked": {"a": "no worker"}}}), Some("job_blocked Job a")),
     ] {
         let expected: Vec<_> = expected.iter().map(|text| format!("{text} [1]")).collect();
