@@ -124,7 +124,7 @@ const DATA_PLANE: &[&str] = &[
 
 const DOCUMENTS: &[&str] = &[
     "encoding nginx",
-    "packed_map",
+    "packed_map shared_map",
     "job_compression",
     "suggest",
     "light_member srv_name",

@@ -16,6 +16,7 @@ pub mod nginx;
 pub mod packed_map;
 pub mod resources;
 pub mod schedule;
+pub mod shared_map;
 pub mod srv_name;
 pub mod suggest;
 

@@ -1,8 +1,8 @@
 //! The IDs that applications have given their tasks, so that a repeated one starts nothing.
 
 use aws_lc_rs::digest::{Context, SHA256};
+use documents::shared_map::SharedMap;
 
-use super::chunk_map::ChunkMap;
 use super::task::Millis;
 use crate::state::RunId;
 
@@ -26,14 +26,14 @@ pub(super) fn id_key(job: &str, id: &[u8]) -> Option<IdKey> {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct TaskIds {
-    runs: ChunkMap<IdKey, RunId>,
+    runs: SharedMap<IdKey, RunId>,
     /// The IDs of tasks that are gone, by the time of that.
-    remembered: ChunkMap<(Millis, RunId), IdKey>,
+    remembered: SharedMap<(Millis, RunId), IdKey>,
 }
 
 impl TaskIds {
     pub(super) fn get(&self, key: IdKey) -> Option<RunId> {
-        self.runs.get(key).copied()
+        self.runs.get(&key).copied()
     }
 
     pub(super) fn insert(&mut self, key: IdKey, run: RunId) {
@@ -41,7 +41,7 @@ impl TaskIds {
     }
 
     pub(super) fn remove(&mut self, key: IdKey) {
-        self.runs.remove(key);
+        self.runs.remove(&key);
     }
 
     /// Starts the retention of an ID whose task is gone.
@@ -73,8 +73,8 @@ impl TaskIds {
 
     fn forget_oldest(&mut self) {
         if let Some(&(position, key)) = self.remembered.first() {
-            self.remembered.remove(position);
-            self.runs.remove(key);
+            self.remembered.remove(&position);
+            self.runs.remove(&key);
         }
     }
 

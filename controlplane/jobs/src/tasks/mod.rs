@@ -9,7 +9,6 @@
 //! ```
 //! A task is a run only shortly before and during an attempt. Otherwise it is a row of `table`.
 
-mod chunk_map;
 mod ids;
 mod request;
 mod rows;

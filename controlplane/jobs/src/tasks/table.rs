@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::time::Duration;
 
 use documents::schedule::JobName;
+use documents::shared_map::SharedMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::chunk_map::ChunkMap;
 use super::ids::{RETENTION_MS, TaskIds, id_key};
 use super::request::Usage;
 use super::rows::{Row, Rows};
@@ -45,11 +45,11 @@ pub enum TaskChange {
 /// The tasks of one job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JobTasks {
-    all: ChunkMap<RunId, Task>,
+    all: SharedMap<RunId, Task>,
     /// The tasks that are no run, by the time at which they are due.
-    waiting: ChunkMap<(Millis, RunId), ()>,
+    waiting: SharedMap<(Millis, RunId), ()>,
     /// The failed tasks, by the time of their end.
-    failed: ChunkMap<(Millis, RunId), ()>,
+    failed: SharedMap<(Millis, RunId), ()>,
     bytes: usize,
 }
 
@@ -83,18 +83,22 @@ impl JobTasks {
         let due = timestamp(due);
         Some((
             run,
-            if due > now && self.all.get(run).is_some_and(is_immediate) { now } else { due },
+            if due > now && self.all.get(&run).is_some_and(is_immediate) { now } else { due },
         ))
     }
 
     fn set_listed(&mut self, run: RunId, position: Option<(Millis, bool)>, is_listed: bool) {
         let Some((at, has_failed)) = position else { return };
         let list = if has_failed { &mut self.failed } else { &mut self.waiting };
-        if is_listed { list.insert((at, run), ()) } else { _ = list.remove((at, run)) }
+        if is_listed {
+            list.insert((at, run), ());
+        } else {
+            list.remove(&(at, run));
+        }
     }
 
     fn set_stage(&mut self, run: RunId, stage: Stage) {
-        let Some(task) = self.all.get_mut(run) else { return };
+        let Some(task) = self.all.get_mut(&run) else { return };
         let before = position(task);
         task.stage = stage;
         let after = position(task);
@@ -137,18 +141,18 @@ impl Tasks {
     pub(crate) fn lost(&self) -> impl Iterator<Item = (RunId, Run)> {
         self.jobs().flat_map(|(job, tasks)| {
             tasks.failed().filter_map(move |(run, _)| {
-                let task = tasks.all.get(run)?;
+                let task = tasks.all.get(&run)?;
                 (task.position()?.1 == Some(Ending::Unknown)).then(|| (run, task.run(job)))
             })
         })
     }
 
     pub(crate) fn input(&self, job: &str, run: RunId) -> Option<TaskInput> {
-        Some(self.of(job)?.all.get(run)?.input(run))
+        Some(self.of(job)?.all.get(&run)?.input(run))
     }
 
     pub(crate) fn contains(&self, run: RunId) -> bool {
-        self.by_job.values().any(|tasks| tasks.all.get(run).is_some())
+        self.by_job.values().any(|tasks| tasks.all.get(&run).is_some())
     }
 
     /// Returns those of `runs` that are no tasks. Reads at most each task once.
@@ -157,7 +161,7 @@ impl Tasks {
             if all.len() < runs.len() {
                 all.iter().for_each(|(run, _)| _ = runs.remove(run));
             } else {
-                runs.retain(|run| all.get(*run).is_none());
+                runs.retain(|run| all.get(run).is_none());
             }
         }
         runs
@@ -165,7 +169,7 @@ impl Tasks {
 
     /// A waiting or failed task that is no run at present, in the form of one.
     pub(crate) fn parked_of(&self, job: &JobName, run: RunId) -> Option<Run> {
-        Some(self.of(job)?.all.get(run).filter(|task| task.stage != Stage::Started)?.run(job))
+        Some(self.of(job)?.all.get(&run).filter(|task| task.stage != Stage::Started)?.run(job))
     }
 
     /// Like [`Self::parked_of`], for a task of any job.
@@ -180,7 +184,7 @@ impl Tasks {
         is_selected: F,
     ) -> impl Iterator<Item = (RunId, Run)> + use<'_, F> {
         let previous =
-            |job, end| Some((self.of(JobName::as_ref(job))?.all.last_before(end)?.0, job));
+            |job, end| Some((self.of(JobName::as_ref(job))?.all.last_before(&end)?.0, job));
         let jobs = self.jobs().filter(|(job, tasks)| is_selected(job, tasks));
         let mut heads: BinaryHeap<_> = jobs.filter_map(|(job, _)| previous(job, end)).collect();
         let newest = std::iter::from_fn(move || {
@@ -246,14 +250,14 @@ impl Tasks {
 
     pub(crate) fn delete(&mut self, job: &str, run: RunId, at: Timestamp) {
         let Some(tasks) = self.by_job.get_mut(job) else { return };
-        let Some(task) = tasks.all.remove(run) else { return };
+        let Some(task) = tasks.all.remove(&run) else { return };
         let fields = task.fields();
         tasks.set_listed(run, position(&task), false);
         tasks.bytes -= fields.counted_bytes();
         self.usage.bytes -= fields.counted_bytes();
         self.usage.tasks -= 1;
         id_key(job, fields.id).into_iter().for_each(|key| self.ids.remember(key, run, millis(at)));
-        if tasks.all.len() == 0 {
+        if tasks.all.is_empty() {
             self.by_job.remove(job);
         }
     }

@@ -11,8 +11,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::document::Key;
 use super::job_documents::{JOB, JobDocuments, job_key, job_name};
 use super::serialized::{SerializedDocument, SerializedKey};
-use super::shared_map::SharedMap;
 use crate::resources::Stored;
+use crate::shared_map::SharedMap;
 
 /// The stored documents of one revision. Clones share their data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -117,7 +117,8 @@ impl DocumentSet {
     /// after.
     fn around_jobs(&self) -> [impl Iterator<Item = (&Arc<Key>, &Stored)>; 2] {
         let of = |is_before: bool| {
-            self.others.iter().filter(move |(key, _)| (*key.kind < *JOB) == is_before)
+            let others = self.others.iter().map(|(key, stored)| (key, stored));
+            others.filter(move |(key, _)| (*key.kind < *JOB) == is_before)
         };
         [of(true), of(false)]
     }

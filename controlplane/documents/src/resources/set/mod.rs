@@ -4,4 +4,3 @@ pub(crate) mod document;
 pub(crate) mod document_set;
 pub(crate) mod job_documents;
 pub(crate) mod serialized;
-mod shared_map;
