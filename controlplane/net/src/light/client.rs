@@ -149,24 +149,6 @@ impl LightClient {
         Ok(())
     }
 
-    /// Connects, and retries until a node has accepted or rejected the token.
-    ///
-    /// # Errors
-    /// Only [`LightError::Rejected`].
-    pub async fn enrol(&mut self) -> Result<(), LightError> {
-        let mut backoff = Backoff::default();
-        loop {
-            match self.connect().await {
-                Ok(connection) => {
-                    self.connection = Some(connection);
-                    return Ok(());
-                }
-                Err(error @ LightError::Rejected(_)) => return Err(error),
-                Err(error) => backoff.wait_after(&error).await,
-            }
-        }
-    }
-
     /// Makes a call without retries. A call that fails with [`LightError::Unavailable`] may still
     /// have taken effect.
     ///
