@@ -141,6 +141,7 @@ const NET: &[&str] = &[
     "instance_guard peer_services runtime",
     "https_proxy",
     "http_client light",
+    "http_pool",
     "acme",
     "jwks",
     "otlp",

@@ -282,6 +282,9 @@ pub(super) struct Assignment {
     /// the scheduler can declare it lost and retry it elsewhere.
     #[serde(default)]
     pub(super) needs_lease: bool,
+    /// Whether a request may be sent again if a reused connection closes without a response.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) may_resend: bool,
     #[serde(default, skip_serializing_if = "SecretValues::is_empty")]
     pub(super) secrets: SecretValues,
     #[serde(default, skip_serializing_if = "StepContext::is_empty")]
@@ -312,6 +315,7 @@ impl From<Launch> for Assignment {
             action: spec.action.clone(),
             timeout: spec.timeout,
             needs_lease,
+            may_resend: spec.delivery == Delivery::AtLeastOnce,
             secrets,
             step,
             task,

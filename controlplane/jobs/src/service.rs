@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use documents::job_index::Jobs;
 use jiff::Timestamp;
+use net::http_pool::Client;
 use net::peer_services::{JOB_CALLS, JOBS};
 use net::runtime::start_runtime;
 use raft::peer::{Endpoint, Service, Services};
@@ -288,7 +289,7 @@ impl JobService {
                 engine: find_container_engine(),
                 allowed_volumes: options.offer.volumes.clone(),
                 workspaces: Workspaces::new(&self.shared.output_dir(), identity),
-                trusted: options.trusted.clone(),
+                client: Client::new(options.trusted.clone()),
                 dry_run: options.starts_nothing.then(|| -> DryRun { Box::new(|_| {}) }),
                 output_limit: options.output_limit,
             };

@@ -1,10 +1,14 @@
-//! The HTTP/1.1 client of the command line, of HTTP jobs and of the trace exporter.
+//! Opens HTTP/1.1 connections: directly or through `HTTPS_PROXY`, with or without TLS.
 //!
-//! Each request has its own connection. Callers set their own timeout for the response.
+//! A [`Connection`] carries one request, and callers set their own timeout for the response.
+//! Callers with many requests use [`crate::http_pool`].
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use http_body_util::Full;
@@ -12,14 +16,15 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use rustix::io::Errno;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use crate::https_proxy::{Proxy, ProxyError};
+use crate::https_proxy::{DirectHosts, Proxy, ProxyError};
 
 /// Timeout for connecting, over all addresses of a name, and again for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,6 +42,11 @@ pub enum HttpError {
     ConnectTimeout,
     #[error("no agreement on TLS within {CONNECT_TIMEOUT:?}")]
     HandshakeTimeout,
+    /// This machine lacks ports or descriptors. The server is not to blame, and has seen nothing.
+    #[error("this machine cannot open another connection: {0}")]
+    Exhausted(io::Error),
+    #[error("{0}")]
+    Authorities(String),
     #[error("HTTPS_PROXY: {proxy}; without it: {direct}")]
     Proxy { proxy: ProxyError, direct: Box<HttpError> },
     #[error(transparent)]
@@ -68,7 +78,7 @@ pub struct Connection {
 impl Connection {
     /// Opens a TCP connection, with a timeout.
     pub async fn open(address: impl ToSocketAddrs) -> Result<Self, HttpError> {
-        let connected = timeout(CONNECT_TIMEOUT, raft::peer::connect(address)).await;
+        let connected = timeout(CONNECT_TIMEOUT, connect(address)).await;
         let stream = connected.map_err(|_| HttpError::ConnectTimeout)??;
         raft::peer::enable_keepalive(&stream)?;
         Ok(Self { stream, options: http1::Builder::new(), is_tunnel: false })
@@ -89,18 +99,36 @@ impl Connection {
         port: u16,
     ) -> Result<Self, HttpError> {
         let Some(proxy) = proxy else { return Self::open((host, port)).await };
+
+        if DirectHosts::shared().contains(host, port) {
+            match Self::open((host, port)).await {
+                Ok(connection) => return Ok(connection),
+                Err(error @ HttpError::Exhausted(_)) => return Err(error),
+                Err(_) => DirectHosts::shared().remove(host, port),
+            }
+        }
+
         let tunnel = timeout(limit, proxy.tunnel(host, port)).await;
-        match tunnel.unwrap_or(Err(ProxyError::Timeout)) {
-            Ok(stream) => Ok(Self { stream, options: http1::Builder::new(), is_tunnel: true }),
-            Err(proxy) => match Self::open((host, port)).await {
-                Ok(connection) => {
-                    tracing::warn!(
-                        "HTTPS_PROXY: {proxy}; {host} is reached directly. Add it to NO_PROXY if that is intended."
-                    );
-                    Ok(connection)
-                }
-                Err(direct) => Err(HttpError::Proxy { proxy, direct: direct.into() }),
-            },
+        let proxy = match tunnel.unwrap_or(Err(ProxyError::Timeout)) {
+            Ok(stream) => {
+                return Ok(Self { stream, options: http1::Builder::new(), is_tunnel: true });
+            }
+            Err(ProxyError::Io(error)) if is_shortage(&error) => {
+                return Err(HttpError::Exhausted(error));
+            }
+            Err(error) => error,
+        };
+
+        match Self::open((host, port)).await {
+            Ok(connection) => {
+                tracing::warn!(
+                    "HTTPS_PROXY: {proxy}; {host} is reached directly. Add it to NO_PROXY if that is intended."
+                );
+                DirectHosts::shared().insert(host, port);
+                Ok(connection)
+            }
+            Err(error @ HttpError::Exhausted(_)) => Err(error),
+            Err(direct) => Err(HttpError::Proxy { proxy, direct: direct.into() }),
         }
     }
 
@@ -127,25 +155,124 @@ impl Connection {
         tls: Option<(Arc<ClientConfig>, &str)>,
         request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>, HttpError> {
-        let Some((config, host)) = tls else {
-            return exchange(&self.options, self.stream, request).await;
-        };
+        let options = self.options.clone();
+        let stream = self.into_stream(tls).await?;
+
+        let (mut sender, connection) = options.handshake(TokioIo::new(stream)).await?;
+        tokio::spawn(connection);
+        Ok(sender.send_request(request).await?)
+    }
+
+    /// Makes the TLS handshake, if `tls` has settings and the server's name.
+    pub(crate) async fn into_stream(
+        self,
+        tls: Option<(Arc<ClientConfig>, &str)>,
+    ) -> Result<Stream, HttpError> {
+        // On a reused connection, a request in two segments would wait for a delayed ACK.
+        self.stream.set_nodelay(true)?;
+        let Some((config, host)) = tls else { return Ok(Stream::new(self.stream)) };
+
         let name = ServerName::try_from(host.to_owned())?;
-        let handshake =
-            timeout(CONNECT_TIMEOUT, TlsConnector::from(config).connect(name, self.stream));
-        exchange(&self.options, handshake.await.map_err(|_| HttpError::HandshakeTimeout)??, request)
-            .await
+        let handshake = TlsConnector::from(config).connect(name, self.stream);
+        let stream = timeout(CONNECT_TIMEOUT, handshake).await;
+        Ok(Stream::new(stream.map_err(|_| HttpError::HandshakeTimeout)??))
     }
 }
 
-async fn exchange(
-    options: &http1::Builder,
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<Full<Bytes>>,
-) -> Result<Response<Incoming>, HttpError> {
-    let (mut sender, connection) = options.handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
-    Ok(sender.send_request(request).await?)
+/// Whether an error says that this machine lacks descriptors or buffers.
+pub fn is_shortage(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS))
+}
+
+/// Connects to one of a server's addresses, and tells local errors from those of the server.
+async fn connect(address: impl ToSocketAddrs) -> Result<TcpStream, HttpError> {
+    let classify = |error| match is_shortage(&error) {
+        true => HttpError::Exhausted(error),
+        false => HttpError::Io(error),
+    };
+    let addresses: Vec<SocketAddr> = lookup_host(address).await.map_err(classify)?.collect();
+
+    let error = match raft::peer::connect(&addresses[..]).await {
+        Ok(stream) => return Ok(stream),
+        Err(error) => error,
+    };
+    if !matches!(Errno::from_io_error(&error), Some(Errno::ADDRNOTAVAIL | Errno::NETUNREACH)) {
+        return Err(classify(error));
+    }
+
+    // EADDRNOTAVAIL means a lack of ports, but also that this machine has no address of a family.
+    // The error of such an address can hide that of the others.
+    let routable: Vec<SocketAddr> = addresses.into_iter().filter(is_routable).collect();
+    if routable.is_empty() {
+        return Err(error.into());
+    }
+    raft::peer::connect(&routable[..]).await.map_err(|error| match error.kind() {
+        io::ErrorKind::AddrNotAvailable => HttpError::Exhausted(error),
+        _ => classify(error),
+    })
+}
+
+/// Whether this machine has a route and a source address for a server. It sends no packet.
+fn is_routable(server: &SocketAddr) -> bool {
+    let any = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    std::net::UdpSocket::bind(any).and_then(|socket| socket.connect(server)).is_ok()
+}
+
+trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
+
+/// A connection with or without TLS, on which a missing `close_notify` is an ordinary end.
+///
+/// Many servers omit it, and curl accepts that. HTTP's own framing still detects a truncated body
+/// that has a length or chunks (RFC 9112 section 9.8).
+pub(crate) struct Stream {
+    inner: Box<dyn Transport>,
+    /// Set whenever bytes arrive.
+    pub(crate) has_received: Arc<AtomicBool>,
+}
+
+impl Stream {
+    fn new(inner: impl Transport + 'static) -> Self {
+        Self { inner: Box::new(inner), has_received: Arc::default() }
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let result = ready!(Pin::new(&mut self.inner).poll_read(cx, buffer));
+        if buffer.filled().len() > before {
+            self.has_received.store(true, Ordering::Relaxed);
+        }
+
+        Poll::Ready(match result {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
+            result => result,
+        })
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.inner).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
+    }
 }
 
 #[cfg(test)]
@@ -191,6 +318,47 @@ mod tests {
              Proxy-Authorization: Basic bWU6cEBzcw==|GET / HTTP/1.1"
         );
         assert!(rejected.starts_with("CONNECT [::1]:0 "), "{rejected}");
+    }
+
+    #[test]
+    fn a_host_that_was_reached_directly_skips_the_proxy() {
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = server.local_addr().unwrap().port();
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let proxy = || Some(Proxy(format!("http://{}", silent.local_addr().unwrap())));
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+
+        // The second call would hang if it waited for the proxy.
+        for limit in [Duration::from_millis(10), Duration::from_secs(86_400)] {
+            let connection = Connection::open_through(proxy(), limit, "127.0.0.1", port);
+            assert!(!runtime.block_on(connection).unwrap().is_tunnel());
+        }
+    }
+
+    #[test]
+    fn a_missing_close_notify_is_an_ordinary_end() {
+        use tokio::io::AsyncReadExt;
+
+        /// Fails as rustls does when the peer closes without `close_notify`.
+        struct Unclean;
+
+        impl AsyncRead for Unclean {
+            fn poll_read(
+                self: Pin<&mut Self>,
+                _: &mut Context<'_>,
+                _: &mut ReadBuf<'_>,
+            ) -> Poll<io::Result<()>> {
+                Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()))
+            }
+        }
+
+        let reader = AsyncReadExt::chain(&b"done"[..], Unclean);
+        let mut stream = Stream::new(tokio::io::join(reader, tokio::io::sink()));
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+
+        let mut body = String::new();
+        runtime.block_on(stream.read_to_string(&mut body)).unwrap();
+        assert_eq!(body, "done");
     }
 
     #[test]

@@ -1,8 +1,11 @@
 //! Tunnels through the forward proxy that `HTTPS_PROXY` and `NO_PROXY` select (RFC 9110 section
 //! 9.3.6). No error repeats the proxy's URL, which can have a password.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -13,6 +16,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 const MAX_HEAD_BYTES: usize = 16 << 10;
+/// How long a server is called directly after the proxy has failed to reach it.
+const DIRECT_PERIOD: Duration = Duration::from_secs(600);
 
 /// The reason that a proxy has opened no tunnel.
 #[derive(Debug, thiserror::Error)]
@@ -70,6 +75,31 @@ impl Proxy {
             200..300 => Ok(stream),
             status => Err(ProxyError::Status(status)),
         }
+    }
+}
+
+/// The servers that were reached directly after the proxy had failed, each with the time of that.
+/// A silent proxy would otherwise use up most of the timeout of each request.
+pub(crate) struct DirectHosts(BTreeMap<(String, u16), Instant>);
+
+impl DirectHosts {
+    /// The table of this process, which has only one proxy.
+    pub(crate) fn shared() -> MutexGuard<'static, Self> {
+        static SHARED: Mutex<DirectHosts> = Mutex::new(DirectHosts(BTreeMap::new()));
+        SHARED.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn contains(&self, host: &str, port: u16) -> bool {
+        self.0.get(&(host.to_owned(), port)).is_some_and(|since| since.elapsed() < DIRECT_PERIOD)
+    }
+
+    pub(crate) fn insert(&mut self, host: &str, port: u16) {
+        self.0.retain(|_, since| since.elapsed() < DIRECT_PERIOD);
+        self.0.insert((host.to_owned(), port), Instant::now());
+    }
+
+    pub(crate) fn remove(&mut self, host: &str, port: u16) {
+        self.0.remove(&(host.to_owned(), port));
     }
 }
 

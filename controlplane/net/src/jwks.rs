@@ -5,7 +5,6 @@ use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
 use credentials::{KeySet, KeySetError, KeyStore};
-use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::{Request, StatusCode, Uri, header};
 use routing::config::auth::Issuer;
@@ -14,7 +13,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::http_client::{Connection, HttpError, Trusted, tls_builder};
+use crate::http_client::Trusted;
+use crate::http_pool::{Client, Origin, Resend, SendError};
 use crate::runtime::start_runtime;
 
 /// Timeout of one fetch, including discovery.
@@ -39,13 +39,11 @@ enum FetchError {
     #[error("'{0}' is no valid URL")]
     Url(String),
     #[error("{0}: {1}")]
-    Http(Uri, HttpError),
+    Http(Uri, SendError),
     #[error("{0} responded with {1}")]
     Status(Uri, StatusCode),
     #[error("{0}: the body is incomplete, or larger than {MAX_BODY_BYTES} bytes")]
     Body(Uri),
-    #[error("{0}")]
-    Authorities(String),
     #[error("the discovery document {0}")]
     Discovery(&'static str),
     #[error(transparent)]
@@ -85,11 +83,12 @@ fn start(issuer: &Issuer, trusted: &Trusted) -> Arc<KeyStore> {
 }
 
 async fn refresh(issuer: Issuer, store: Weak<KeyStore>, requested: Arc<Notify>, trusted: Trusted) {
+    let client = Client::new(trusted).with_title_case();
     let mut retry_delay: Option<Duration> = None;
     let mut was_empty = false;
     while store.strong_count() > 0 {
         let was_requested = is_requested(&store);
-        let fetched = timeout(FETCH_TIMEOUT, fetch(&issuer, &trusted)).await;
+        let fetched = timeout(FETCH_TIMEOUT, fetch(&issuer, &client)).await;
         if !was_requested && is_requested(&store) {
             continue; // the token that has asked meanwhile may be newer than this response
         }
@@ -132,22 +131,19 @@ fn is_requested(store: &Weak<KeyStore>) -> bool {
 }
 
 /// Returns the issuer's keys, and how long they may be cached.
-async fn fetch(
-    issuer: &Issuer,
-    trusted: &Trusted,
-) -> Result<(KeySet, Option<Duration>), FetchError> {
+async fn fetch(issuer: &Issuer, client: &Client) -> Result<(KeySet, Option<Duration>), FetchError> {
     let url = match &issuer.jwks_uri {
         Some(url) => url.clone(),
-        None => discover(&issuer.name, trusted).await?,
+        None => discover(&issuer.name, client).await?,
     };
-    let (body, max_age) = get(&url, trusted).await?;
+    let (body, max_age) = get(&url, client).await?;
     Ok((KeySet::parse(&body)?, max_age))
 }
 
 /// Finds the URL of an issuer's key set (OpenID Connect Discovery 1.0, section 4).
-async fn discover(issuer: &str, trusted: &Trusted) -> Result<String, FetchError> {
+async fn discover(issuer: &str, client: &Client) -> Result<String, FetchError> {
     let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-    let document: Value = serde_json::from_slice(&get(&url, trusted).await?.0)
+    let document: Value = serde_json::from_slice(&get(&url, client).await?.0)
         .map_err(|_| FetchError::Discovery("is not JSON"))?;
     if document["issuer"] != issuer {
         return Err(FetchError::Discovery("names another issuer"));
@@ -160,34 +156,33 @@ async fn discover(issuer: &str, trusted: &Trusted) -> Result<String, FetchError>
 }
 
 /// Returns the body of a URL with its `max-age`. Redirects are not followed.
-async fn get(url: &str, trusted: &Trusted) -> Result<(Bytes, Option<Duration>), FetchError> {
+async fn get(url: &str, client: &Client) -> Result<(Vec<u8>, Option<Duration>), FetchError> {
     let invalid = || FetchError::Url(url.escape_debug().to_string());
     let uri: Uri = url.parse().map_err(|_| invalid())?;
-    let (authority, uses_tls) =
-        (uri.authority().ok_or_else(invalid)?, uri.scheme_str() != Some("http"));
+    let authority = uri.authority().ok_or_else(invalid)?;
+    let is_tls = uri.scheme_str() != Some("http");
     let host = authority.host().trim_matches(['[', ']']);
-    let port = authority.port_u16().unwrap_or(if uses_tls { 443 } else { 80 });
+    let origin = Origin {
+        host: host.to_owned(),
+        port: authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 }),
+        tls_name: is_tls.then(|| host.to_owned()),
+    };
+
     let request = Request::get(uri.path_and_query().map_or("/", |target| target.as_str()))
         .header(header::HOST, authority.as_str())
         .header(header::ACCEPT, "application/json, application/jwk-set+json")
-        .header(header::USER_AGENT, "corelane")
-        .body(Full::default())
+        .body(Bytes::new())
         .map_err(|_| invalid())?;
-    let roots = uses_tls.then(&**trusted).transpose().map_err(FetchError::Authorities)?;
-    let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), host));
-    let send = async {
-        Connection::open_url(host, port, uses_tls).await?.with_title_case().send(tls, request).await
-    };
-    let response = send.await.map_err(|error| FetchError::Http(uri.clone(), error))?;
-    if response.status() != StatusCode::OK {
-        return Err(FetchError::Status(uri.clone(), response.status()));
+    let response = client.send(&origin, request, Resend::Once).await;
+    let mut response = response.map_err(|error| FetchError::Http(uri.clone(), error))?;
+    if response.head.status != StatusCode::OK {
+        return Err(FetchError::Status(uri.clone(), response.head.status));
     }
-    let directives = response.headers().get(header::CACHE_CONTROL).and_then(|it| it.to_str().ok());
-    let mut directives = directives.unwrap_or_default().split(',');
+
+    let directives = response.head.headers.get(header::CACHE_CONTROL);
+    let mut directives = directives.and_then(|it| it.to_str().ok()).unwrap_or_default().split(',');
     let max_age = directives.find_map(|it| it.trim().strip_prefix("max-age=")?.parse().ok());
-    let body = Limited::new(response.into_body(), MAX_BODY_BYTES).collect().await;
-    Ok((
-        body.map_err(|_| FetchError::Body(uri.clone()))?.to_bytes(),
-        max_age.map(Duration::from_secs),
-    ))
+
+    let body = response.bytes(MAX_BODY_BYTES).await.map_err(|_| FetchError::Body(uri.clone()))?;
+    Ok((body, max_age.map(Duration::from_secs)))
 }

@@ -8,6 +8,7 @@
 pub mod acme;
 pub mod dns;
 pub mod http_client;
+pub mod http_pool;
 mod https_proxy;
 pub mod instance_guard;
 pub mod jwks;

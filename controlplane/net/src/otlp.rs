@@ -4,13 +4,13 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, StatusCode, Uri};
 use serde_json::{Value, json};
 
-use crate::http_client::{Connection, HttpError, Trusted, tls_builder};
+use crate::http_client::Trusted;
+use crate::http_pool::{Client, Origin, Resend, SendError};
 
 /// Default collector port (IANA: otlp-http).
 const DEFAULT_PORT: u16 = 4318;
@@ -19,6 +19,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a batch is retried. Later spans queue meanwhile, and are dropped when their queue is full.
 const RETRY_WINDOW: Duration = Duration::from_secs(5);
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
+/// Maximum pause that a `Retry-After` can cause.
+const MAX_PAUSE: Duration = Duration::from_secs(3_600);
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// The URL of a collector.
@@ -46,6 +48,9 @@ pub enum ExportError {
     /// The request got no response.
     #[error("{0}")]
     Transport(String),
+    /// The pause of an earlier `Retry-After` has not ended.
+    #[error("the collector has asked for a pause")]
+    Paused,
     /// The collector rejected the spans.
     #[error("the collector responds with {status}")]
     Rejected {
@@ -56,8 +61,8 @@ pub enum ExportError {
     },
 }
 
-impl From<HttpError> for ExportError {
-    fn from(error: HttpError) -> Self {
+impl From<SendError> for ExportError {
+    fn from(error: SendError) -> Self {
         Self::Transport(error.to_string())
     }
 }
@@ -98,11 +103,13 @@ pub struct Exporter {
     headers: HeaderMap,
     /// The JSON of the OTLP resource, which identifies this process.
     resource: String,
-    trusted: Trusted,
+    client: Client,
     runtime: tokio::runtime::Runtime,
     /// Whether exports are currently failing. Batches are then not retried, so that a dead
     /// collector cannot delay a shutdown.
     is_failing: bool,
+    /// The end of the pause that the collector has asked for. Batches are dropped until then.
+    paused_until: Instant,
 }
 
 impl Exporter {
@@ -117,9 +124,10 @@ impl Exporter {
             collector,
             headers: headers(&env)?,
             resource: resource(service, &env).to_string(),
-            trusted,
+            client: Client::new(trusted).with_title_case(),
             runtime: crate::runtime::build_intermittent_runtime()?,
             is_failing: false,
+            paused_until: Instant::now(),
         })
     }
 
@@ -133,6 +141,10 @@ impl Exporter {
     /// # Errors
     /// The failure of the last attempt.
     pub fn export(&mut self, spans: &[u8]) -> Result<(), ExportError> {
+        if Instant::now() < self.paused_until {
+            return Err(ExportError::Paused);
+        }
+
         let body = Bytes::from(body(&self.resource, spans));
         let deadline = Instant::now() + RETRY_WINDOW;
         let mut backoff = FIRST_BACKOFF;
@@ -149,7 +161,9 @@ impl Exporter {
                 Err(ExportError::Rejected { status, retry_after })
                     if matches!(status.as_u16(), 429 | 502..=504) =>
                 {
-                    Some(retry_after.map_or(backoff, |pause| pause.max(backoff)))
+                    let requested = retry_after.unwrap_or_default().min(MAX_PAUSE);
+                    self.paused_until = Instant::now() + requested;
+                    Some(requested.max(backoff))
                 }
                 _ => None,
             };
@@ -167,31 +181,20 @@ impl Exporter {
         let Collector { is_tls, host, port, path } = &self.collector;
         let mut request = Request::post(path)
             .header(header::HOST, format!("{host}:{port}"))
-            .header(header::USER_AGENT, concat!("corelane/", env!("CARGO_PKG_VERSION")))
             .header(header::CONTENT_TYPE, "application/json")
-            .header(header::CONNECTION, "close")
-            .body(Full::new(body))
+            .body(body)
             .map_err(|_| ExportError::Url)?;
         request.headers_mut().extend(self.headers.clone());
-        let host = host.trim_matches(['[', ']']);
-        let roots = is_tls.then(&*self.trusted).transpose().map_err(ExportError::Transport)?;
-        let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), host));
-        let response = Connection::open_url(host, *port, *is_tls)
-            .await?
-            .with_title_case()
-            .send(tls, request)
-            .await?;
-        let status = response.status();
-        let retry_after = response.headers().get(header::RETRY_AFTER);
-        let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
-        // Some collectors log an error if the body is not read. Only the status matters here.
-        let _ = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
-        match status.is_success() {
-            true => Ok(()),
-            false => Err(ExportError::Rejected {
-                status,
-                retry_after: retry_after.map(Duration::from_secs),
-            }),
+
+        let host = host.trim_matches(['[', ']']).to_owned();
+        let origin = Origin { tls_name: is_tls.then(|| host.clone()), host, port: *port };
+        let mut response = self.client.send(&origin, request, Resend::Once).await?;
+
+        // Only the status matters, but the connection is reused only after the whole body.
+        _ = response.bytes(MAX_RESPONSE_BYTES).await;
+        match response.head.status {
+            status if status.is_success() => Ok(()),
+            status => Err(ExportError::Rejected { status, retry_after: response.retry_after() }),
         }
     }
 }

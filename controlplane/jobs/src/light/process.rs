@@ -129,7 +129,7 @@ impl LightWorker {
             engine: find_container_engine(),
             allowed_volumes: offer.volumes.clone(),
             workspaces: Workspaces::new(&directory.output(), &directory.mark()),
-            trusted,
+            client: net::http_pool::Client::new(trusted),
             dry_run: None,
         });
         context.clean_up();

@@ -9,13 +9,11 @@ use std::time::Duration;
 
 use documents::job_context::SecretError;
 use documents::schedule::{Target, Url, WebhookUrl};
-use http_body_util::Full;
 use hyper::body::Bytes;
-use hyper::header::{HeaderName, HeaderValue, RETRY_AFTER};
-use hyper::{HeaderMap, Request, StatusCode};
+use hyper::header::{HeaderName, HeaderValue};
+use hyper::{Request, StatusCode};
 use jiff::Timestamp;
-use jiff::fmt::rfc2822::DateTimeParser;
-use net::http_client::{Connection, HttpError, tls_builder};
+use net::http_pool::{Client, Origin, Resend, Response, SendError};
 use net::runtime::start_runtime;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -38,6 +36,9 @@ const MAX_AGE: Duration = Duration::from_secs(24 * 3_600);
 /// webhook's queue.
 const MAX_REJECTIONS: u32 = 5;
 const MAX_CONNECTIONS: usize = 64;
+/// Limits on reading a response body, which only serves to reuse the connection.
+const MAX_BODY_BYTES: usize = 64 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a webhook did not get a notification. No message contains the path of the URL, which may be secret.
 #[derive(Debug, thiserror::Error)]
@@ -46,10 +47,8 @@ enum DeliveryError {
     Secret(#[from] SecretError),
     #[error("its URL is not valid")]
     InvalidUrl,
-    #[error("{0}")]
-    Certificates(String),
     #[error(transparent)]
-    Http(#[from] HttpError),
+    Http(#[from] SendError),
     #[error("no response within {REQUEST_TIMEOUT:?}")]
     Timeout,
     /// The webhook responded with an unsuccessful status, and optionally a `Retry-After` delay.
@@ -80,6 +79,7 @@ pub(crate) struct Notifier {
 /// concurrent connections.
 struct Sender {
     jobs: Arc<JobState>,
+    client: Client,
     connections: Semaphore,
 }
 
@@ -95,8 +95,11 @@ fn runtime() -> Option<&'static Handle> {
 
 impl Notifier {
     pub(crate) fn new(jobs: Arc<JobState>) -> Self {
+        let client = Client::new(jobs.options.trusted.clone()).with_title_case();
+        let connections = Semaphore::new(MAX_CONNECTIONS);
+
         Self {
-            sender: Arc::new(Sender { jobs, connections: Semaphore::new(MAX_CONNECTIONS) }),
+            sender: Arc::new(Sender { jobs, client, connections }),
             queues: HashMap::new(),
             tasks: JoinSet::new(),
             last_queued: 0,
@@ -154,7 +157,13 @@ impl Sender {
         let url = self.url(notification)?;
         let _permit = self.connections.acquire().await;
         let posted = timeout(REQUEST_TIMEOUT, self.post(&url, notification)).await;
-        posted.map_err(|_| DeliveryError::Timeout)?
+        let mut response = posted.map_err(|_| DeliveryError::Timeout)??;
+
+        _ = timeout(BODY_TIMEOUT, response.bytes(MAX_BODY_BYTES)).await;
+        match response.head.status {
+            status if status.is_success() => Ok(()),
+            status => Err(DeliveryError::Status(status, response.retry_after())),
+        }
     }
 
     /// Resolves the webhook's URL. Each attempt reads the Secret again, so that a corrected URL
@@ -171,13 +180,16 @@ impl Sender {
         Url::parse(&text, true).map_err(|_| DeliveryError::InvalidUrl)
     }
 
-    async fn post(&self, url: &Url, notification: &Notification) -> Result<(), DeliveryError> {
+    async fn post(
+        &self,
+        url: &Url,
+        notification: &Notification,
+    ) -> Result<Response, DeliveryError> {
         let mut request = Request::post(&url.path)
             .header("host", &url.authority)
-            .header("user-agent", concat!("corelane/", env!("CARGO_PKG_VERSION")))
             .header("content-type", "application/json")
             .header("idempotency-key", notification.id)
-            .body(Full::new(Bytes::from(payload(notification).to_string())))
+            .body(Bytes::from(payload(notification).to_string()))
             .map_err(|_| DeliveryError::InvalidUrl)?;
         let jobs = self.jobs.documents().jobs;
         for header in &notification.options.headers_from {
@@ -187,49 +199,13 @@ impl Sender {
                 parsed.ok_or_else(|| ResolveError::NotHeader(header.source.clone()))?;
             request.headers_mut().insert(name, value);
         }
-        let roots = url.is_tls.then(&*self.jobs.options.trusted).transpose();
-        let roots = roots.map_err(DeliveryError::Certificates)?;
-        let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), url.host()));
+
         let (host, port) = match &url.target {
             Target::Address(address) => (address.ip().to_string(), address.port()),
             Target::Name(name, port) => (name.clone(), *port),
             Target::OwnPort(_) => return Err(DeliveryError::InvalidUrl),
         };
-        let connection = Connection::open_url(&host, port, url.is_tls).await?;
-        let response = connection.with_title_case().send(tls, request).await?;
-        match response.status() {
-            status if status.is_success() => Ok(()),
-            status => Err(DeliveryError::Status(
-                status,
-                retry_after(response.headers(), Timestamp::now()),
-            )),
-        }
-    }
-}
-
-/// The delay in `Retry-After`, which has seconds or a date (RFC 9110 section 10.2.3).
-pub(crate) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
-    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
-    match text.parse() {
-        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
-        Err(_) => {
-            DateTimeParser::new().parse_timestamp(text).ok()?.duration_since(now).try_into().ok()
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn retry_after_has_seconds_or_a_date() {
-        let millis = |text: &str| {
-            let headers = HeaderMap::from_iter([(RETRY_AFTER, text.parse().unwrap())]);
-            retry_after(&headers, Timestamp::UNIX_EPOCH).map(|delay| delay.as_millis())
-        };
-        let valid = ["120", "0.5", "Thu, 01 Jan 1970 00:01:00 GMT"].map(millis);
-        assert_eq!(valid, [120_000, 500, 60_000].map(Some));
-        assert_eq!(["-1", "soon", "NaN", "Wed, 31 Dec 1969 00:00:00 GMT"].map(millis), [None; 4]);
+        let origin = Origin { host, port, tls_name: url.is_tls.then(|| url.host().to_owned()) };
+        Ok(self.client.send(&origin, request, Resend::Once).await?)
     }
 }

@@ -14,7 +14,7 @@ use documents::schedule::{JobEvent, JobName, Variables, WebhookOptions, WebhookU
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::delivery::{Notifier, retry_after};
+pub(super) use self::delivery::Notifier;
 use super::state::{Ending, RunId, instant};
 
 /// Maximum number of undelivered notifications over all webhooks.

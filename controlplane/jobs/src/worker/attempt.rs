@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use documents::schedule::{Action, CommandSpec};
+use net::http_client::is_shortage;
 use tokio::sync::oneshot;
 
 use super::account::Account;
@@ -12,7 +13,7 @@ use super::output::{Output, OutputFile};
 use super::step_outputs::{OutputsFile, StepOutputs};
 use super::volumes::create_workspace_volumes;
 use super::workspaces::Workspace;
-use super::{Context, output_path, request};
+use super::{Context, output_path, request, shortage};
 use crate::protocol::{Assignment, AttemptResult};
 use crate::state::Ending;
 
@@ -26,21 +27,33 @@ pub(super) async fn run(
 ) -> AttemptResult {
     let (token, masker) = (assignment.token, Masker::new(assignment.secrets.masked()));
     let path = output_path(&context.directory, assignment.run, assignment.attempt);
-    let file_path = path.clone();
-    let open_workspace = workspace_opener(&assignment, &context);
-    let create_files = move || (OutputFile::create(&file_path), open_workspace());
-    let files = tokio::select! {
-        biased;
-        _ = &mut stopped => return AttemptResult::new(token, Ending::Cancelled, ""),
-        files = context.disk.submit(create_files) => files,
-        () = context.disk.stalled(), if may_decline => {
-            tracing::warn!("the disk is stalled: a job is left to other workers");
-            let result = AttemptResult::new(token, Ending::Unknown, "its worker's disk is stalled");
-            return AttemptResult { is_declined: true, ..result };
+    let (file, workspace) = loop {
+        let file_path = path.clone();
+        let open_workspace = workspace_opener(&assignment, &context);
+        let create_files = move || match OutputFile::create(&file_path) {
+            Ok(file) => (Ok(file), open_workspace()),
+            Err(error) => (Err(error), Ok(None)),
+        };
+
+        let files = tokio::select! {
+            biased;
+            _ = &mut stopped => return AttemptResult::new(token, Ending::Cancelled, ""),
+            files = context.disk.submit(create_files) => files,
+            () = context.disk.stalled(), if may_decline => {
+                tracing::warn!("the disk is stalled: a job is left to other workers");
+                let result = AttemptResult::new(token, Ending::Unknown, "its worker's disk is stalled");
+                return AttemptResult { is_declined: true, ..result };
+            }
+        };
+
+        match files.unwrap_or_else(|error| (Err(std::io::Error::other(error)), Ok(None))) {
+            (Err(error), _) if is_shortage(&error) => {
+                context.client.close_idle();
+                shortage::wait(&error).await;
+            }
+            files => break files,
         }
     };
-    let (file, workspace) =
-        files.unwrap_or_else(|error| (Err(std::io::Error::other(error)), Ok(None)));
     let mut output = match file {
         Ok(file) => Output::new(context.disk.clone(), file, context.output_limit, masker.clone()),
         Err(error) => {
@@ -139,6 +152,7 @@ mod tests {
             action: Action::Command(CommandSpec::default()),
             timeout: None,
             needs_lease: false,
+            may_resend: false,
             secrets: Default::default(),
             step: Default::default(),
             task: None,

@@ -20,6 +20,7 @@ mod process_tree;
 mod reaper;
 mod request;
 mod session;
+mod shortage;
 mod step_outputs;
 mod thread;
 mod volumes;
@@ -33,6 +34,7 @@ use std::sync::{Arc, Mutex};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use net::http_pool::Client;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -71,8 +73,8 @@ pub(super) struct Context {
     /// The paths at or below which containers may mount volumes.
     pub(super) allowed_volumes: Vec<String>,
     pub(super) workspaces: Workspaces,
-    /// The CAs for HTTPS requests.
-    pub(super) trusted: Trusted,
+    /// The client of HTTP jobs.
+    pub(super) client: Client,
     /// If set, assignments are only passed to this function, and succeed at once.
     pub(super) dry_run: Option<DryRun>,
 }
@@ -94,7 +96,7 @@ impl Context {
             engine: None,
             allowed_volumes: Vec::new(),
             workspaces: Default::default(),
-            trusted: Arc::new(|| Err("a simulated worker sends no requests".into())),
+            client: Client::new(Arc::new(|| Err("a simulated worker sends no requests".into()))),
             dry_run: Some(on_start),
         }
     }

@@ -1,21 +1,35 @@
 //! Runs the attempt of an HTTP job.
 
-use std::fmt::Display;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use documents::schedule::{HttpSpec, Target};
-use http_body_util::{BodyExt, Full};
 use hyper::Request;
 use hyper::body::Bytes;
-use net::http_client::{Connection, tls_builder};
+use net::http_client::HttpError;
+use net::http_pool::{BodyError, Origin, Resend, SendError};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::Context;
 use super::output::Output;
-use crate::notifications::retry_after;
+use super::own_listeners::NoListener;
+use super::{Context, shortage};
+use crate::job_state::lock;
 use crate::protocol::{Assignment, AttemptResult, HTTP_TIMEOUT};
 use crate::state::Ending;
+
+/// Why an attempt got no complete response. `server` is an address or a name.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error(transparent)]
+    NoListener(#[from] NoListener),
+    #[error("{server}: {cause}")]
+    Invalid { server: String, cause: hyper::http::Error },
+    #[error("{server}: {cause}")]
+    Send { server: String, cause: HttpError },
+    #[error("{server}: {cause}")]
+    Body { server: String, cause: BodyError },
+}
 
 /// Sends an HTTP job's request and reads the response.
 pub(super) async fn run(
@@ -26,15 +40,31 @@ pub(super) async fn run(
     output: &mut Output,
 ) -> AttemptResult {
     let limit = assignment.timeout.unwrap_or(HTTP_TIMEOUT);
-    let (ending, detail) = tokio::select! {
-        answered = timeout(limit, exchange(assignment, http, context, output)) => match answered {
+    tokio::select! {
+        result = exchange_within(limit, assignment, http, context, output) => result,
+        _ = stopped => AttemptResult::new(assignment.token, Ending::Cancelled, ""),
+    }
+}
+
+/// Makes the exchange. The wait for a local port or a descriptor does not count towards `limit`.
+async fn exchange_within(
+    limit: Duration,
+    assignment: &Assignment,
+    http: &HttpSpec,
+    context: &Context,
+    output: &mut Output,
+) -> AttemptResult {
+    let failure = |ending, detail: String| AttemptResult::new(assignment.token, ending, detail);
+    loop {
+        match timeout(limit, exchange(assignment, http, context, output)).await {
             Ok(Ok(result)) => return result,
-            Ok(Err(reason)) => (Ending::Failed, reason),
-            Err(_) => (Ending::TimedOut, format!("longer than {limit:?}")),
-        },
-        _ = stopped => (Ending::Cancelled, String::new()),
-    };
-    AttemptResult::new(assignment.token, ending, detail)
+            Ok(Err(RequestError::Send { cause: HttpError::Exhausted(error), .. })) => {
+                shortage::wait(&error).await;
+            }
+            Ok(Err(error)) => return failure(Ending::Failed, error.to_string()),
+            Err(_) => return failure(Ending::TimedOut, format!("longer than {limit:?}")),
+        }
+    }
 }
 
 async fn exchange(
@@ -42,29 +72,33 @@ async fn exchange(
     http: &HttpSpec,
     context: &Context,
     output: &mut Output,
-) -> Result<AttemptResult, String> {
-    let connection = connect(&http.url.target, http.url.is_tls, context).await?;
-    let server = match connection.is_tunnel() {
-        true => http.url.authority.clone(),
-        false => connection.peer().map_or_else(|error| error.to_string(), |at| at.to_string()),
+) -> Result<AttemptResult, RequestError> {
+    let origin = origin(http, context)?;
+    let server = |peer: Option<SocketAddr>| {
+        let own = || Some(SocketAddr::new(origin.host.parse().ok()?, origin.port));
+        peer.or_else(own).map_or_else(|| origin.host.clone(), |address| address.to_string())
     };
-    let failed = |reason: &dyn Display| format!("{server}: {reason}");
-    let roots =
-        http.url.is_tls.then(&*context.trusted).transpose().map_err(|reason| failed(&reason))?;
-    let tls = roots.map(|roots| (tls_builder(roots).with_no_client_auth().into(), http.url.host()));
-    let request = request(assignment, http).map_err(|error| failed(&error))?;
-    let response = connection.send(tls, request).await.map_err(|error| failed(&error))?;
-    let status = response.status();
-    let retry_after = assignment
-        .task
-        .as_ref()
-        .and_then(|_| retry_after(response.headers(), jiff::Timestamp::now()));
-    output.write(format!("{:?} {status}\n", response.version()).as_bytes());
-    let mut body = response.into_body();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| failed(&error))?;
-        frame.data_ref().into_iter().for_each(|data| output.write(data));
+
+    let request = request(assignment, http);
+    let request = request.map_err(|cause| RequestError::Invalid { server: server(None), cause })?;
+    let resend = if assignment.may_resend { Resend::Once } else { Resend::Never };
+    let mut response = match context.client.send(&origin, request, resend).await {
+        Ok(response) => response,
+        Err(SendError { peer, cause }) => {
+            return Err(RequestError::Send { server: server(peer), cause });
+        }
+    };
+
+    let status = response.head.status;
+    let retry_after = assignment.task.as_ref().and_then(|_| response.retry_after());
+    output.write(format!("{:?} {status}\n", response.head.version).as_bytes());
+
+    let peer = response.peer;
+    let incomplete = |cause| RequestError::Body { server: server(peer), cause };
+    while let Some(chunk) = response.chunk().await.map_err(incomplete)? {
+        output.write(&chunk);
     }
+
     let ending = if status.is_success() { Ending::Succeeded } else { Ending::Failed };
     Ok(AttemptResult {
         retry_after,
@@ -72,31 +106,22 @@ async fn exchange(
     })
 }
 
-async fn connect(target: &Target, is_tls: bool, context: &Context) -> Result<Connection, String> {
-    let address = match target {
-        Target::Name(name, port) => {
-            let connected = Connection::open_url(name, *port, is_tls).await;
-            return connected.map_err(|error| format!("{name}: {error}"));
-        }
-        Target::Address(address) => {
-            let connected =
-                Connection::open_url(&address.ip().to_string(), address.port(), is_tls).await;
-            return connected.map_err(|error| format!("{address}: {error}"));
-        }
-        Target::OwnPort(port) => own_port(*port, context)?,
+fn origin(http: &HttpSpec, context: &Context) -> Result<Origin, NoListener> {
+    let of_address = |address: SocketAddr| (address.ip().to_string(), address.port());
+    let (host, port) = match &http.url.target {
+        Target::Name(name, port) => (name.clone(), *port),
+        Target::Address(address) => of_address(*address),
+        Target::OwnPort(port) => of_address(lock(&context.own_listeners).address(*port)?),
     };
-    Connection::open(address).await.map_err(|error| format!("{address}: {error}"))
+
+    Ok(Origin { host, port, tls_name: http.url.is_tls.then(|| http.url.host().to_owned()) })
 }
 
-fn request(
-    assignment: &Assignment,
-    http: &HttpSpec,
-) -> Result<Request<Full<Bytes>>, hyper::http::Error> {
+fn request(assignment: &Assignment, http: &HttpSpec) -> Result<Request<Bytes>, hyper::http::Error> {
     let mut request = Request::builder()
         .method(http.method.as_str())
         .uri(&http.url.path)
         .header("host", &http.url.authority)
-        .header("user-agent", concat!("corelane/", env!("CARGO_PKG_VERSION")))
         .header("corelane-job", &*assignment.job)
         .header("corelane-scheduled", assignment.scheduled.to_string())
         .header("corelane-fencing-token", assignment.token.0);
@@ -110,9 +135,5 @@ fn request(
         request = request.header(name, value);
     }
     let body = assignment.task_body().map_or(&*http.body, |body| body);
-    request.body(Full::new(Bytes::copy_from_slice(body.as_bytes())))
-}
-
-fn own_port(port: Option<u16>, context: &Context) -> Result<SocketAddr, String> {
-    crate::job_state::lock(&context.own_listeners).address(port).map_err(|error| error.to_string())
+    request.body(Bytes::copy_from_slice(body.as_bytes()))
 }

@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::sync::mpsc::Receiver;
 
 use super::*;
 
@@ -44,11 +45,13 @@ fn the_environment_names_the_service_and_adds_headers() {
     assert!(headers(&|_| Some("no value".to_owned())).is_err());
 }
 
-/// Exports one batch to a collector that responds with these statuses, and counts the requests.
-fn export_to(statuses: &'static [u16]) -> (Result<(), ExportError>, usize) {
+/// An exporter whose collector responds with these statuses, and a channel with one message for
+/// each request.
+fn exporter(statuses: &'static [u16], retry_after: u32) -> (Exporter, Receiver<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let collector = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
     let (count, requests) = std::sync::mpsc::channel();
+
     std::thread::spawn(move || {
         for (status, stream) in statuses.iter().zip(listener.incoming()) {
             let (mut stream, mut request, mut byte) = (stream.unwrap(), Vec::new(), [0]);
@@ -57,11 +60,17 @@ fn export_to(statuses: &'static [u16]) -> (Result<(), ExportError>, usize) {
                 request.push(byte[0]);
             }
             count.send(()).unwrap();
-            write!(stream, "HTTP/1.1 {status} X\r\nRetry-After: 0\r\nContent-Length: 0\r\n\r\n")
-                .unwrap();
+            let headers = format!("Retry-After: {retry_after}\r\nContent-Length: 0");
+            write!(stream, "HTTP/1.1 {status} X\r\n{headers}\r\n\r\n").unwrap();
         }
     });
-    let mut exporter = Exporter::new(collector, "test", Arc::new(|| Err("no TLS".into()))).unwrap();
+
+    (Exporter::new(collector, "test", Arc::new(|| Err("no TLS".into()))).unwrap(), requests)
+}
+
+/// Exports one batch to a collector that responds with these statuses, and counts the requests.
+fn export_to(statuses: &'static [u16]) -> (Result<(), ExportError>, usize) {
+    let (mut exporter, requests) = exporter(statuses, 0);
     (exporter.export(b"{}\n"), requests.try_iter().count())
 }
 
@@ -69,4 +78,13 @@ fn export_to(statuses: &'static [u16]) -> (Result<(), ExportError>, usize) {
 fn only_retryable_statuses_are_retried() {
     assert!(matches!(export_to(&[503, 200]), (Ok(()), 2)));
     assert!(matches!(export_to(&[400, 200]), (Err(ExportError::Rejected { .. }), 1)));
+}
+
+#[test]
+fn retry_after_also_pauses_later_batches() {
+    let (mut exporter, requests) = exporter(&[429, 200], 3_000);
+
+    assert!(matches!(exporter.export(b"{}\n"), Err(ExportError::Rejected { .. })));
+    assert!(matches!(exporter.export(b"{}\n"), Err(ExportError::Paused)));
+    assert_eq!(requests.try_iter().count(), 1);
 }
