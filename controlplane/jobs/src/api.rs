@@ -161,6 +161,7 @@ pub enum JobRequest {
         /// The name of the job.
         job: String,
         /// Up to 1,000 tasks.
+        #[serde(deserialize_with = "crate::tasks::bounded_tasks")]
         tasks: Arc<[NewTask]>,
     },
     /// Repeats all failed tasks of a job.
@@ -343,6 +344,19 @@ mod tests {
     use crate::scheduler::{Offer, WorkerHello};
     use crate::state::State;
     use documents::load_text;
+
+    #[test]
+    fn tasks_beyond_the_limit_of_a_request_are_not_stored() {
+        let text =
+            format!(r#"{{"enqueue": {{"job": "a", "tasks": [{}]}}}}"#, ["{}"; 5_000].join(","));
+        let Ok(JobRequest::Enqueue { tasks, .. }) = serde_json::from_str(&text) else {
+            panic!("it is a request");
+        };
+
+        assert_eq!(tasks.len(), crate::MAX_TASKS_PER_REQUEST + 1);
+        let checked = crate::check_tasks(&tasks, Timestamp::UNIX_EPOCH);
+        assert_eq!(checked.map_err(|error| error.status()), Err(413));
+    }
 
     #[test]
     fn a_request_names_all_runs_and_its_key_makes_it_idempotent() {

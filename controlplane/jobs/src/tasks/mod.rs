@@ -15,7 +15,7 @@ mod rows;
 mod table;
 mod task;
 
-pub(crate) use self::request::{Admission, Usage};
+pub(crate) use self::request::{Admission, Usage, bounded_tasks};
 pub use self::request::{
     InvalidTask, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, TaskError, check_tasks,
 };

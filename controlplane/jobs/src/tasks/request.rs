@@ -1,10 +1,12 @@
 //! The tasks of an `enqueue` request: their checks, the limits of the table, and repeated IDs.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use documents::schedule::{ConcurrencyPolicy, JobName, JobSpec, Variables};
 use jiff::{Span, SpanRelativeTo, Timestamp};
+use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
 
 use super::ids::id_key;
@@ -46,6 +48,36 @@ fn null_as_empty<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Variables
     Option::deserialize(input).map(Option::unwrap_or_default)
 }
 
+/// Reads a list of tasks, and skips those after the first that is too many. A million empty tasks
+/// fit into a request, and would take hundreds of MiB.
+pub(crate) fn bounded_tasks<'de, D: serde::Deserializer<'de>>(
+    input: D,
+) -> Result<Arc<[NewTask]>, D::Error> {
+    struct Bounded;
+
+    impl<'de> Visitor<'de> for Bounded {
+        type Value = Arc<[NewTask]>;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("a list of tasks")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
+            let mut tasks = Vec::new();
+            while let Some(task) = list.next_element()? {
+                tasks.push(task);
+                if tasks.len() > MAX_TASKS_PER_REQUEST {
+                    while list.next_element::<IgnoredAny>()?.is_some() {}
+                    break;
+                }
+            }
+            Ok(tasks.into())
+        }
+    }
+
+    input.deserialize_seq(Bounded)
+}
+
 /// The invalid field of a task.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
@@ -66,8 +98,8 @@ pub enum InvalidTask {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum TaskError {
-    #[error("a request may have {MAX_TASKS_PER_REQUEST} tasks, not {0}")]
-    TooManyInRequest(usize),
+    #[error("a request may have {MAX_TASKS_PER_REQUEST} tasks, and this one has more")]
+    TooManyInRequest,
     #[error("tasks[{0}].{1}")]
     Invalid(usize, InvalidTask),
     #[error("{job} takes no tasks, since it has {setting}")]
@@ -86,7 +118,7 @@ impl TaskError {
     pub fn status(&self) -> u16 {
         match self {
             Self::UnsuitableJob { .. } | Self::Deleted(_) => 409,
-            Self::TooManyInRequest(_) | Self::Invalid(_, InvalidTask::BodyTooLarge) => 413,
+            Self::TooManyInRequest | Self::Invalid(_, InvalidTask::BodyTooLarge) => 413,
             Self::Invalid(..) => 400,
             Self::JobFull { .. } | Self::TableFull(_) => 429,
         }
@@ -169,11 +201,7 @@ pub fn check_tasks(tasks: &[NewTask], now: Timestamp) -> Result<(), TaskError> {
     tasks.iter().enumerate().try_for_each(|(index, task)| {
         task.check(now).map_err(|it| TaskError::Invalid(index, it)).map(drop)
     })?;
-    if tasks.len() > MAX_TASKS_PER_REQUEST {
-        Err(TaskError::TooManyInRequest(tasks.len()))
-    } else {
-        Ok(())
-    }
+    if tasks.len() > MAX_TASKS_PER_REQUEST { Err(TaskError::TooManyInRequest) } else { Ok(()) }
 }
 
 /// A request that the table has room for.
