@@ -94,7 +94,7 @@ pub(super) fn describe(routes: &mut Routes) {
     routes.describe::<JobRequest, JobResponse>(JOBS, "post", summary, &[], Role::Write);
     let description =
         "A repeated request with this key gets the first response, and has no second effect.";
-    routes.describe_header(JOBS, "post", (IDEMPOTENCY_KEY, description, false));
+    routes.document.add_parameter(JOBS, "post", "header", (IDEMPOTENCY_KEY, description, false));
     routes.describe::<(), RunList>(RUNS, "get", "Runs, the newest first.", &runs, Role::Read);
     routes.describe::<(), OutputPart>(OUTPUT, "get", "The output of a run.", &output, Role::Read);
     routes.describe::<(), WorkerList>(

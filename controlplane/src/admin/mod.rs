@@ -17,6 +17,7 @@ mod job_warnings;
 mod jobs;
 pub mod limits;
 pub mod loaded;
+mod openapi;
 mod problem_metrics;
 pub mod purge;
 pub mod quotas;

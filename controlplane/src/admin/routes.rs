@@ -12,12 +12,12 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use documents::configuration::Writer;
 use documents::configuration::plan::PlanError;
-use schemars::generate::{SchemaGenerator, SchemaSettings};
-use schemars::{JsonSchema, Schema};
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
 
+pub(crate) use super::openapi::Parameter;
+use super::openapi::{OpenApi, Operation};
 use crate::admin::{Role, Visitor};
 use crate::api::Rejection;
 use crate::service::{ControlPlane, WriteError};
@@ -35,17 +35,12 @@ type Write<R, A> = fn(&Arc<ControlPlane>, &Writer, &R) -> Result<A, WriteError>;
 /// Builder of API routes and their OpenAPI document.
 pub(crate) struct Routes {
     router: Router<Arc<ControlPlane>>,
-    paths: Map<String, Value>,
-    schemas: SchemaGenerator,
+    pub(super) document: OpenApi,
 }
-
-/// Name, description and `required` flag of a query parameter.
-pub(crate) type Parameter = (&'static str, &'static str, bool);
 
 impl Routes {
     pub(crate) fn new() -> Self {
-        let schemas = SchemaSettings::openapi3().into_generator();
-        Self { router: Router::new(), paths: Map::new(), schemas }
+        Self { router: Router::new(), document: OpenApi::new() }
     }
 
     /// Adds a read-only GET route.
@@ -94,8 +89,11 @@ impl Routes {
         A: Serialize + JsonSchema + 'static,
     {
         self.describe::<R, A>(path, "post", summary, &[], Role::Write);
-        self.paths[path]["post"]["description"] =
-            "Needs the role `write`, and with `dryRun` the role `read`.".into();
+        self.document.set_description(
+            path,
+            "post",
+            "Needs the role `write`, and with `dryRun` the role `read`.",
+        );
         let role = move |request: &R| if is_dry_run(request) { Role::Read } else { Role::Write };
         self.post(path, Role::Read, role, write)
     }
@@ -117,7 +115,9 @@ impl Routes {
             move |State(control): Control, Extension(visitor): Extension<Visitor>, body: Bytes| {
                 response(move || {
                     check_writer(&control, &visitor, least)?;
-                    let request = serde_json::from_slice(&body).map_err(|error| {
+                    // Generated clients send nothing for an operation without a body.
+                    let body: &[u8] = if body.is_empty() { b"null" } else { &body };
+                    let request = serde_json::from_slice(body).map_err(|error| {
                         rejection(StatusCode::BAD_REQUEST, format!("the body: {error}"))
                     })?;
                     check_writer(&control, &visitor, needed(&request))?;
@@ -138,67 +138,14 @@ impl Routes {
         parameters: &[Parameter],
         role: Role,
     ) {
-        let response = content(self.schemas.subschema_for::<A>());
-        let rejection = content(self.schemas.subschema_for::<Rejection>());
-        let mut operation = json!({
-            "summary": summary,
-            "description": format!("Needs the role `{}`.", format!("{role:?}").to_lowercase()),
-            "responses": {
-                "200": {"description": "It is done.", "content": response},
-                "default": {"description": "It is refused, and why.", "content": rejection},
-            },
-        });
-        if !parameters.is_empty() {
-            operation["parameters"] = parameters.iter().copied().map(described).collect();
-        }
-        if method == "post" {
-            let body = content(self.schemas.subschema_for::<R>());
-            operation["requestBody"] = json!({"required": true, "content": body});
-        }
-        let path = self.paths.entry(path).or_insert_with(|| json!({}));
-        path[method] = operation;
-    }
-
-    /// Adds a request header to a described route that has no query parameters.
-    pub(crate) fn describe_header(&mut self, path: &str, method: &str, header: Parameter) {
-        let mut header = described(header);
-        header["in"] = "header".into();
-        self.paths[path][method]["parameters"] = json!([header]);
+        self.document.add::<R, A>(&Operation { path, method, summary, parameters, role });
     }
 
     /// Returns the router, which also serves the OpenAPI document at `document_path`.
-    pub(crate) fn finish(mut self, document_path: &str) -> Router<Arc<ControlPlane>> {
-        let document = json!({
-            "openapi": "3.0.3",
-            "info": {
-                "title": "Corelane",
-                "version": env!("CARGO_PKG_VERSION"),
-                "description": "The admin port of a node. On loopback, reading needs no role.",
-            },
-            "paths": self.paths,
-            "security": [{"token": []}],
-            "components": {
-                "schemas": self.schemas.take_definitions(true),
-                "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-            },
-        });
-        let text: Arc<str> = format!("{document:#}\n").into();
+    pub(crate) fn finish(self, document_path: &str) -> Router<Arc<ControlPlane>> {
+        let text: Arc<str> = format!("{:#}\n", self.document.finish()).into();
         self.router.route(document_path, get(async move || json_response(text.to_string())))
     }
-}
-
-fn described((name, what, is_needed): Parameter) -> Value {
-    json!({
-        "name": name,
-        "in": "query",
-        "description": what,
-        "required": is_needed,
-        "schema": {"type": "string"},
-    })
-}
-
-fn content(schema: Schema) -> Value {
-    json!({"application/json": {"schema": schema}})
 }
 
 /// Runs a handler on a blocking thread, so that compiling or waiting for other nodes does not stall
