@@ -3,6 +3,7 @@
 pub(crate) mod cluster;
 mod containers;
 mod full_disk;
+mod generated_clients;
 mod light_workers;
 mod notifications;
 mod parameters;
