@@ -10,7 +10,10 @@ const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 /// Makes the server close the connection without a response.
 const NOTHING: &str = "";
 
-/// A client, and a server that gives the requests of each connection these responses, and closes it.
+/// The responses on each connection. The server closes a connection after its last response.
+type Script = &'static [&'static [&'static str]];
+
+/// A client, and a server that follows a [`Script`].
 struct Fixture {
     client: Client,
     origin: Origin,
@@ -20,7 +23,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(script: &'static [&'static [&'static str]]) -> Self {
+    fn new(script: Script) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let (seen, requests) = mpsc::channel();
@@ -78,7 +81,7 @@ fn a_connection_is_reused_unless_the_server_ends_it() {
 
 #[test]
 fn a_request_is_sent_again_only_once_and_only_without_any_response() {
-    let cases: [(&[&[&str]], bool, &[usize]); 3] = [
+    let cases: [(Script, bool, &[usize]); 3] = [
         (&[&[OK, NOTHING], &[OK]], true, &[0, 0, 1]),
         (&[&[OK, NOTHING], &[NOTHING], &[OK]], false, &[0, 0, 1]),
         (&[&[OK, "HTTP/1.1 2"], &[OK]], false, &[0, 0]),
