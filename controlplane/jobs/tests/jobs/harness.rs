@@ -64,6 +64,7 @@ impl Harness {
     /// Edits the documents while no scheduler runs.
     pub(super) fn restart_with(&mut self, documents: &[String]) {
         self.jobs = load_text("a.yaml", &documents.concat(), 0).expect("valid documents").jobs;
+        self.revision += u64::from(self.revision > 0);
         self.fail_over();
     }
 

@@ -35,11 +35,13 @@ fn shop(charge: &str, mail: &str) -> [String; 3] {
 #[test]
 fn a_run_keeps_its_graph_when_steps_are_added_or_renamed() {
     let mut harness = Harness::new(&shop("charge", "mail"));
+    harness.apply_revision(&shop("charge", "mail"), 1);
     harness.run("start");
     harness.end("start", Succeeded);
     harness.scheduler.pause("mail", true).expect("a job");
     harness.end_with("charge", Succeeded, &[("SUM", "7")]);
-    harness.apply(&[shop("charge-cards", "mail").concat(), job("extra", "dependsOn: [start]")]);
+    let renamed = [shop("charge-cards", "mail").concat(), job("extra", "dependsOn: [start]")];
+    harness.apply_revision(&renamed, 2);
     harness.fail_over();
     assert_eq!(state(&harness, "start"), "Running: 2 of 3 steps have ended");
     harness.scheduler.pause("mail", false).expect("a job");
@@ -56,6 +58,7 @@ fn a_run_keeps_its_graph_when_steps_are_added_or_renamed() {
 fn each_step_runs_once_when_all_are_renamed_at_any_time() {
     for (ended, expected) in [(1, ["charge", "mail-2"]), (0, ["charge-2", "mail-2"])] {
         let mut harness = Harness::new(&shop("charge", "mail"));
+        harness.apply_revision(&shop("charge", "mail"), 1);
         harness.scheduler.pause("mail", true).expect("a job");
         let (mut running, mut steps) = (harness.run("start"), Vec::new());
         if ended == 1 {
