@@ -42,6 +42,11 @@ pub(super) fn convert(schema: &mut Value) {
     convert_option(object);
     merge_unit_variants(object);
     convert_integer(object);
+
+    // openapi-python-client drops a type if one of its references has a default.
+    if object.contains_key("allOf") {
+        object.remove("default");
+    }
 }
 
 /// Describes a map with numbers as keys like any other map.
@@ -179,6 +184,7 @@ mod tests {
                 json!({"anyOf": [{"$ref": "a"}, {"enum": [null], "nullable": true}]}),
                 json!({"allOf": [{"$ref": "a"}], "nullable": true}),
             ),
+            (json!({"allOf": [{"$ref": "a"}], "default": {}}), json!({"allOf": [{"$ref": "a"}]})),
             // A field may have the name of a keyword.
             (json!({"properties": {"items": true}}), json!({"properties": {"items": {}}})),
         ];
