@@ -1,4 +1,7 @@
 //! One replicated log with its state machine, as the rest of the control plane uses it.
+//!
+//! The methods return boxed futures. An `async fn` is compiled in each crate that polls it, and all
+//! of openraft with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -116,50 +119,52 @@ impl Group {
     ///
     /// # Errors
     /// If the stored log or snapshot is unreadable.
-    pub async fn start(
+    pub fn start(
         settings: Settings,
         endpoint: Arc<Endpoint>,
         machine: Box<dyn StateMachine>,
-    ) -> Result<Self, String> {
-        let Settings { node, dir, service, directory, salt } = settings;
-        let text = |error: std::io::Error| format!("{}: {error}", dir.display());
-        std::fs::create_dir_all(&dir).map_err(text)?;
-        let (journal, records, _) =
-            log_file::open(Place { dir: dir.clone(), directory, salt }).map_err(text)?;
-        let log_health = journal.1.clone();
-        let journal = Arc::new(journal);
-        let store = LogStore::new(journal.clone(), records).map_err(text)?;
-        let machine = Machine::open(&dir, machine).map_err(text)?;
-        let files = (journal, machine.clone());
-        let (log, snapshot_health) = (store.clone(), machine.health.clone());
-        let config = Config {
-            heartbeat_interval: HEARTBEAT_MS,
-            election_timeout_min: ELECTION_MS.0,
-            election_timeout_max: ELECTION_MS.1,
-            install_snapshot_timeout: SNAPSHOT_MS,
-            enable_pre_vote: Some(true),
-            // A leader sends entries before they are on its own disk. If it resumed its term after a crash, it
-            // could give the ID of such an entry to another one, and the members would diverge.
-            enable_leader_restore: Some(false),
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
-            max_in_snapshot_log_to_keep: KEPT_ENTRIES,
-            ..Config::default()
-        };
-        let config = config.validate().map_err(|error| error.to_string())?;
-        let dialer = Dialer { endpoint, service, pools: Default::default() };
-        let raft = Raft::new(node, Arc::new(config), dialer, store, machine.clone()).await;
-        let raft = raft.map_err(|error| error.to_string())?;
-        tokio::spawn(compact_log(raft.clone(), log, machine, node));
-        let last_contact: Arc<LastContact> = Arc::default();
-        tokio::spawn(heartbeat::keep(raft.clone(), last_contact.clone()));
-        tokio::spawn(complete_changes(raft.clone()));
-        Ok(Self {
-            raft,
-            last_contact,
-            log_health,
-            snapshot_health,
-            is_removed: OnceLock::new(),
-            files,
+    ) -> BoxFuture<'static, Result<Self, String>> {
+        Box::pin(async move {
+            let Settings { node, dir, service, directory, salt } = settings;
+            let text = |error: std::io::Error| format!("{}: {error}", dir.display());
+            std::fs::create_dir_all(&dir).map_err(text)?;
+            let (journal, records, _) =
+                log_file::open(Place { dir: dir.clone(), directory, salt }).map_err(text)?;
+            let log_health = journal.1.clone();
+            let journal = Arc::new(journal);
+            let store = LogStore::new(journal.clone(), records).map_err(text)?;
+            let machine = Machine::open(&dir, machine).map_err(text)?;
+            let files = (journal, machine.clone());
+            let (log, snapshot_health) = (store.clone(), machine.health.clone());
+            let config = Config {
+                heartbeat_interval: HEARTBEAT_MS,
+                election_timeout_min: ELECTION_MS.0,
+                election_timeout_max: ELECTION_MS.1,
+                install_snapshot_timeout: SNAPSHOT_MS,
+                enable_pre_vote: Some(true),
+                // A leader sends entries before they are on its own disk. If it resumed its term after a crash, it
+                // could give the ID of such an entry to another one, and the members would diverge.
+                enable_leader_restore: Some(false),
+                snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
+                max_in_snapshot_log_to_keep: KEPT_ENTRIES,
+                ..Config::default()
+            };
+            let config = config.validate().map_err(|error| error.to_string())?;
+            let dialer = Dialer { endpoint, service, pools: Default::default() };
+            let raft = Raft::new(node, Arc::new(config), dialer, store, machine.clone()).await;
+            let raft = raft.map_err(|error| error.to_string())?;
+            tokio::spawn(compact_log(raft.clone(), log, machine, node));
+            let last_contact: Arc<LastContact> = Arc::default();
+            tokio::spawn(heartbeat::keep(raft.clone(), last_contact.clone()));
+            tokio::spawn(complete_changes(raft.clone()));
+            Ok(Self {
+                raft,
+                last_contact,
+                log_health,
+                snapshot_health,
+                is_removed: OnceLock::new(),
+                files,
+            })
         })
     }
 
@@ -201,12 +206,15 @@ impl Group {
     ///
     /// # Errors
     /// If Raft has stopped.
-    pub async fn found(&self, node: NodeId, address: &str) -> Result<(), String> {
-        if self.raft.is_initialized().await.map_err(|error| error.to_string())? {
-            return Ok(());
-        }
-        let members = BTreeMap::from([(node, BasicNode::new(address))]);
-        self.raft.initialize(members).await.map_err(|error| error.to_string())
+    pub fn found(&self, node: NodeId, address: &str) -> BoxFuture<'_, Result<(), String>> {
+        let member = BasicNode::new(address);
+        Box::pin(async move {
+            if self.raft.is_initialized().await.map_err(|error| error.to_string())? {
+                return Ok(());
+            }
+            let members = BTreeMap::from([(node, member)]);
+            self.raft.initialize(members).await.map_err(|error| error.to_string())
+        })
     }
 
     /// Commits a command and returns the state machine's response. Waits indefinitely without a
@@ -214,9 +222,11 @@ impl Group {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose(&self, command: Vec<u8>) -> Result<Vec<u8>, ProposeError> {
-        let written = self.raft.client_write(Command(command)).await;
-        written.map(|written| written.data.0).map_err(refused)
+    pub fn propose(&self, command: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, ProposeError>> {
+        Box::pin(async move {
+            let written = self.raft.client_write(Command(command)).await;
+            written.map(|written| written.data.0).map_err(refused)
+        })
     }
 
     /// Commits a command after confirming that a majority is reachable, so that a command rejected
@@ -224,49 +234,58 @@ impl Group {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose_to_majority(&self, command: Vec<u8>) -> Result<Vec<u8>, ProposeError> {
-        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                Err(ProposeError::NoLeader)
+    pub fn propose_to_majority(
+        &self,
+        command: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, ProposeError>> {
+        Box::pin(async move {
+            match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
+                    Err(ProposeError::NoLeader)
+                }
+                // If another node leads, the proposal returns that.
+                _ => self.propose(command).await,
             }
-            // If another node leads, the proposal returns that.
-            _ => self.propose(command).await,
-        }
+        })
     }
 
     /// Adds a non-voting member, or changes its address.
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn add(&self, node: NodeId, address: &str) -> Result<(), ProposeError> {
+    pub fn add(&self, node: NodeId, address: &str) -> BoxFuture<'_, Result<(), ProposeError>> {
         let nodes = BTreeMap::from([(node, BasicNode::new(address))]);
-        self.change_members(ChangeMembers::AddNodes(nodes), true).await
+        self.change_members(ChangeMembers::AddNodes(nodes), true).boxed()
     }
 
     /// Changes a member's address.
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn set_address(&self, node: NodeId, address: &str) -> Result<(), ProposeError> {
+    pub fn set_address(
+        &self,
+        node: NodeId,
+        address: &str,
+    ) -> BoxFuture<'_, Result<(), ProposeError>> {
         let change = ChangeMembers::SetNodes(BTreeMap::from([(node, BasicNode::new(address))]));
-        self.change_members(change, true).await
+        self.change_members(change, true).boxed()
     }
 
     /// Replaces the set of voters. Former voters remain members.
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), ProposeError> {
-        self.change_members(ChangeMembers::ReplaceAllVoters(voters), true).await
+    pub fn set_voters(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'_, Result<(), ProposeError>> {
+        self.change_members(ChangeMembers::ReplaceAllVoters(voters), true).boxed()
     }
 
     /// Removes a non-voting member.
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn remove(&self, node: NodeId) -> Result<(), ProposeError> {
+    pub fn remove(&self, node: NodeId) -> BoxFuture<'_, Result<(), ProposeError>> {
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
-        self.change_members(change, false).await
+        self.change_members(change, false).boxed()
     }
 
     /// Changes the membership, waiting for any change in progress, as when several nodes join at
@@ -294,36 +313,43 @@ impl Group {
     ///
     /// # Errors
     /// If Raft has stopped.
-    pub async fn transfer(&self, to: NodeId) -> Result<(), String> {
-        self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())
+    pub fn transfer(&self, to: NodeId) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            self.raft.trigger().transfer_leader(to).await.map_err(|error| error.to_string())
+        })
     }
 
     /// If this node leads, asks the most up-to-date other voter to lead, and waits briefly until it
     /// does.
-    pub async fn step_down(&self) {
-        use openraft::async_runtime::WatchReceiver;
-        let (own, status) = (self.raft.metrics().borrow_watched().id, self.status());
-        let others = status.voters.iter().copied().filter(|node| *node != own);
-        let next = others.min_by_key(|node| status.behind.get(node).copied().unwrap_or(u64::MAX));
-        let Some(next) = next.filter(|_| status.leader == Some(own)) else { return };
-        let succeeded = async {
-            while self.status().leader.is_none_or(|leader| leader == own) {
-                tokio::time::sleep(MEMBERSHIP_RETRY_DELAY).await;
+    pub fn step_down(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            use openraft::async_runtime::WatchReceiver;
+            let (own, status) = (self.raft.metrics().borrow_watched().id, self.status());
+            let others = status.voters.iter().copied().filter(|node| *node != own);
+            let next =
+                others.min_by_key(|node| status.behind.get(node).copied().unwrap_or(u64::MAX));
+            let Some(next) = next.filter(|_| status.leader == Some(own)) else { return };
+            let succeeded = async {
+                while self.status().leader.is_none_or(|leader| leader == own) {
+                    tokio::time::sleep(MEMBERSHIP_RETRY_DELAY).await;
+                }
+            };
+            if self.transfer(next).await.is_ok() {
+                // Without a successor, the other voters hold an election.
+                let _ = tokio::time::timeout(STEP_DOWN_TIMEOUT, succeeded).await;
             }
-        };
-        if self.transfer(next).await.is_ok() {
-            // Without a successor, the other voters hold an election.
-            let _ = tokio::time::timeout(STEP_DOWN_TIMEOUT, succeeded).await;
-        }
+        })
     }
 
     /// Stops the group and waits for its last writes, so that another process can open its files.
-    pub async fn stop(&self) {
-        let _ = self.raft.shutdown().await; // it may have stopped already
-        let (journal, machine) = self.files.clone();
-        let (done, written) = tokio::sync::oneshot::channel();
-        journal.append(Vec::new(), Some(Box::new(move |outcome| drop(done.send(outcome)))));
-        let _ = tokio::join!(written, tokio::task::spawn_blocking(move || machine.close()));
+    pub fn stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let _ = self.raft.shutdown().await; // it may have stopped already
+            let (journal, machine) = self.files.clone();
+            let (done, written) = tokio::sync::oneshot::channel();
+            journal.append(Vec::new(), Some(Box::new(move |outcome| drop(done.send(outcome)))));
+            let _ = tokio::join!(written, tokio::task::spawn_blocking(move || machine.close()));
+        })
     }
 
     /// Time since the last message from a leader. Not meaningful on the leader itself.
