@@ -12,38 +12,29 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
-use openraft::{BasicNode, ChangeMembers, Config, Instant, ReadPolicy, SnapshotPolicy};
+use openraft::{BasicNode, ChangeMembers, Instant, ReadPolicy};
 
 use super::compaction::compact_log;
+use super::config::{SNAPSHOT_MS, config};
 use super::heartbeat::{self, LastContact};
 use super::joint_consensus::complete_changes;
 use super::log_file::{self, FileJournal, Journal, Place};
 use super::log_store::LogStore;
 use super::machine::{Machine, StateMachine};
 use super::network::{APPEND, Dialer, Raft, SNAPSHOT, respond};
+use super::reversion::{Floor, lift_floors};
 use super::types::{Command, NodeId, TypeConfig};
 use crate::peer::{CallRejection, Caller, Endpoint, Service};
 use crate::storage_health::StorageHealth;
 
-/// How long openraft waits for the response to a heartbeat, in milliseconds. This is the longest
-/// supported round trip between voters, and must be below the election timeout.
-const HEARTBEAT_MS: u64 = 290;
 /// Timeout for handling a call other than a snapshot, so that a stalled disk does not make
 /// connections pile up.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The range of the randomized election timeout.
-pub(super) const ELECTION_MS: (u64, u64) = (300, 600);
 /// How long a membership change waits for an earlier one to complete.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a leader that steps down waits for its successor.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout of a snapshot transfer, which may be hundreds of megabytes.
-const SNAPSHOT_MS: u64 = 60_000;
-/// Number of log entries between snapshots, and of entries retained for followers that lag
-/// slightly.
-const SNAPSHOT_ENTRIES: u64 = 5_000;
-const KEPT_ENTRIES: u64 = 500;
 
 /// The settings of a Raft group on one node.
 #[derive(Clone, Debug)]
@@ -65,6 +56,7 @@ pub struct Group {
     raft: Raft,
     /// Tracks the time of the leader's last message.
     last_contact: Arc<LastContact>,
+    floor: Arc<Floor>,
     log_health: StorageHealth,
     snapshot_health: StorageHealth,
     is_removed: OnceLock<IsRemoved>,
@@ -108,6 +100,12 @@ pub struct GroupStatus {
     pub members: BTreeMap<NodeId, String>,
     /// The replication lag of each member, in log entries. Known only on the leader.
     pub behind: BTreeMap<NodeId, u64>,
+    /// The index of the last entry in this node's log.
+    pub last_index: u64,
+    /// The index of the last entry that this node knows to be committed.
+    pub committed: u64,
+    /// Time since each member last responded to the leader, if it has. Known only on the leader.
+    pub unanswered: BTreeMap<NodeId, Duration>,
     /// Time since a majority last acknowledged the leader. Known only on the leader.
     pub unconfirmed: Option<Duration>,
     /// The fatal error that has stopped the group on this node.
@@ -136,30 +134,23 @@ impl Group {
             let machine = Machine::open(&dir, machine).map_err(text)?;
             let files = (journal, machine.clone());
             let (log, snapshot_health) = (store.clone(), machine.health.clone());
-            let config = Config {
-                heartbeat_interval: HEARTBEAT_MS,
-                election_timeout_min: ELECTION_MS.0,
-                election_timeout_max: ELECTION_MS.1,
-                install_snapshot_timeout: SNAPSHOT_MS,
-                enable_pre_vote: Some(true),
-                // A leader sends entries before they are on its own disk. If it resumed its term after a crash, it
-                // could give the ID of such an entry to another one, and the members would diverge.
-                enable_leader_restore: Some(false),
-                snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_ENTRIES),
-                max_in_snapshot_log_to_keep: KEPT_ENTRIES,
-                ..Config::default()
-            };
-            let config = config.validate().map_err(|error| error.to_string())?;
-            let dialer = Dialer { endpoint, service, pools: Default::default() };
+            let floor = Arc::new(Floor::open(&dir).map_err(text)?);
+
+            let config = config().validate().map_err(|error| error.to_string())?;
+            let dialer =
+                Dialer { endpoint, service, pools: Default::default(), floor: floor.clone() };
             let raft = Raft::new(node, Arc::new(config), dialer, store, machine.clone()).await;
             let raft = raft.map_err(|error| error.to_string())?;
             tokio::spawn(compact_log(raft.clone(), log, machine, node));
             let last_contact: Arc<LastContact> = Arc::default();
             tokio::spawn(heartbeat::keep(raft.clone(), last_contact.clone()));
             tokio::spawn(complete_changes(raft.clone()));
+            tokio::spawn(lift_floors(raft.clone(), floor.clone()));
+
             Ok(Self {
                 raft,
                 last_contact,
+                floor,
                 log_health,
                 snapshot_health,
                 is_removed: OnceLock::new(),
@@ -185,6 +176,16 @@ impl Group {
     /// [`Self::stop`] does not return until that write succeeds.
     pub fn write_error(&self) -> Option<String> {
         self.log_health.error().or_else(|| self.snapshot_health.error())
+    }
+
+    /// How long the current write of the log has been running; zero without one.
+    pub fn log_blocked_for(&self) -> Duration {
+        self.log_health.busy_for()
+    }
+
+    /// Whether this node's log has gone back in time, and has not caught up since.
+    pub fn has_lost_entries(&self) -> bool {
+        self.floor.is_set()
     }
 
     /// Time since this node last knew of a working leader. On the leader, this is the time since a
@@ -239,6 +240,11 @@ impl Group {
         command: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, ProposeError>> {
         Box::pin(async move {
+            // The confirmation is a heartbeat, too.
+            if heartbeat::is_paused(&self.raft, &self.last_contact) {
+                return Err(ProposeError::NoLeader);
+            }
+
             match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
                 Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
                     Err(ProposeError::NoLeader)
@@ -371,7 +377,14 @@ impl Group {
         let behind = metrics.replication.iter().flatten().map(|(node, matching)| {
             (*node, last.saturating_sub(matching.as_ref().map_or(0, |matching| matching.index)))
         });
+        let responses = metrics.heartbeat.iter().flatten();
+        let unanswered =
+            responses.filter_map(|(node, sent)| Some((*node, sent.as_ref()?.elapsed())));
+
         GroupStatus {
+            last_index: last,
+            committed: metrics.local_committed.map_or(0, |committed| committed.index),
+            unanswered: unanswered.collect(),
             leader: metrics.current_leader,
             voters: membership.voter_ids().collect(),
             members: membership.nodes().map(|(id, node)| (*id, node.addr.clone())).collect(),
@@ -425,8 +438,10 @@ impl Service for Group {
             let timeout =
                 if call == SNAPSHOT { Duration::from_millis(SNAPSHOT_MS) } else { HANDLER_TIMEOUT };
             let timeout = timeout + crate::peer::time_for(body.len());
-            let response =
-                tokio::time::timeout(timeout, respond(&self.raft, &self.last_contact, call, body));
+            let response = tokio::time::timeout(
+                timeout,
+                respond(&self.raft, &self.last_contact, &self.floor, call, body),
+            );
             Ok(response.await.map_err(|_| "the Raft group does not respond")??)
         }
         .boxed()

@@ -8,15 +8,18 @@
 //! follower  heard of the leader <--silent for as long as an election waits at least--> openraft's clock runs
 //! leader    heartbeat, rest, heartbeat, ...
 //! ```
+//! A leader that has lost its quorum pauses its heartbeats from time to time. The followers that it
+//! still reaches would otherwise never vote, although a connected majority may need them.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::group::ELECTION_MS;
+use super::config::ELECTION_MS;
 use super::network::Raft;
 
 /// The heartbeat interval, well below the election timeout.
@@ -26,7 +29,15 @@ const SILENCE: Duration = Duration::from_millis(ELECTION_MS.0);
 /// message from the leader or a role change wakes it first.
 const LONG: Duration = Duration::from_secs(3_600);
 
+/// Time without a quorum after which a leader begins to pause. Shorter stalls cause no election.
+const QUORUM_GRACE: Duration = Duration::from_secs(2);
+/// The length of a pause. It covers a follower's lease and its election timeout.
+const PAUSE: Duration = Duration::from_secs(2);
+/// The time between two pauses, in which the leader can regain its quorum.
+const PROBE: Duration = Duration::from_secs(1);
+
 const _: () = assert!(BEAT.as_millis() < SILENCE.as_millis());
+const _: () = assert!(PAUSE.as_millis() > 2 * ELECTION_MS.1 as u128);
 
 /// Tracks the leader's last message on a follower.
 #[derive(Debug)]
@@ -59,6 +70,25 @@ impl LastContact {
     }
 }
 
+/// Whether this node is a leader that must not contact its followers now.
+pub(super) fn is_paused(raft: &Raft, last_contact: &LastContact) -> bool {
+    let metrics = raft.metrics();
+    let metrics = metrics.borrow_watched();
+    let mut voters = metrics.membership_config.membership().voter_ids();
+    if !metrics.state.is_leader() || voters.all(|voter| voter == metrics.id) {
+        return false;
+    }
+
+    // On a leader, the last contact is its election.
+    let unconfirmed = metrics.last_quorum_acked.map(|acked| acked.elapsed());
+    is_in_pause(unconfirmed.unwrap_or_else(|| last_contact.silence()))
+}
+
+fn is_in_pause(unconfirmed: Duration) -> bool {
+    let Some(overdue) = unconfirmed.checked_sub(QUORUM_GRACE) else { return false };
+    overdue.as_millis() % (PAUSE + PROBE).as_millis() < PAUSE.as_millis()
+}
+
 /// Sends heartbeats while this node is the Raft leader. On a follower, enables openraft's election
 /// timer only once the leader has gone silent. Runs until the group stops.
 pub(super) async fn keep(raft: Raft, last_contact: Arc<LastContact>) {
@@ -86,10 +116,23 @@ pub(super) async fn keep(raft: Raft, last_contact: Arc<LastContact>) {
             () = sleep_until(until) => {
                 raft.runtime_config().tick(!leads);
                 until = Instant::now() + if leads { BEAT } else { LONG };
-                if leads && raft.trigger().heartbeat().await.is_err() {
+                let is_due = leads && !is_paused(&raft, &last_contact);
+                if is_due && raft.trigger().heartbeat().await.is_err() {
                     return;
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_without_a_quorum_alternates_between_pauses_and_probes() {
+        let paused = [0, 1_999, 2_000, 3_999, 4_000, 4_999, 5_000]
+            .map(|millis| is_in_pause(Duration::from_millis(millis)));
+        assert_eq!(paused, [false, false, true, true, false, false, true]);
     }
 }

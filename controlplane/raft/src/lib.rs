@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 mod compaction;
+mod config;
 mod group;
 mod heartbeat;
 mod joint_consensus;
@@ -20,6 +21,7 @@ mod machine;
 mod network;
 pub mod peer;
 mod pool;
+mod reversion;
 mod snapshot;
 mod storage_health;
 mod types;

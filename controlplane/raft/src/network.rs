@@ -16,10 +16,11 @@ use openraft::{BasicNode, OptionalSend, RaftNetworkV2, StorageError};
 use super::heartbeat::LastContact;
 use super::machine::Machine;
 use super::snapshot::{self, SnapshotData, SnapshotHandle, split_head};
-use super::types::{NodeId, TypeConfig, Vote};
+use super::types::{LogId, NodeId, TypeConfig, Vote};
 use super::wire::Wire;
-use crate::peer::Endpoint;
+use crate::peer::{Endpoint, rejection_message};
 use crate::pool::Pool;
+use crate::reversion::Floor;
 
 pub(super) type Raft = openraft::Raft<TypeConfig, Machine>;
 
@@ -28,6 +29,9 @@ const VOTE: u8 = 2;
 const PRE_VOTE: u8 = 3;
 pub(super) const SNAPSHOT: u8 = 4;
 const TRANSFER: u8 = 5;
+const REVERTED: u8 = 6;
+
+const BELOW_FLOOR: &str = "the candidate lacks entries that this member has acknowledged and lost";
 
 /// Creates clients for the same Raft group on other nodes.
 pub(super) struct Dialer {
@@ -35,6 +39,7 @@ pub(super) struct Dialer {
     /// The RPC service number of this Raft group, the same on all nodes.
     pub(super) service: u8,
     pub(super) pools: HashMap<NodeId, Arc<Pool>>,
+    pub(super) floor: Arc<Floor>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Dialer {
@@ -46,12 +51,16 @@ impl RaftNetworkFactory<TypeConfig> for Dialer {
             Arc::new(Pool::new(self.endpoint.clone(), id, &node.addr, self.service))
         });
         self.pools.insert(id, pool.clone());
-        Member(pool)
+        Member { pool, floor: self.floor.clone() }
     }
 }
 
 /// The RPC client for another member of the Raft group.
-pub(super) struct Member(Arc<Pool>);
+pub(super) struct Member {
+    pool: Arc<Pool>,
+    /// The floor of this node, not of the other member.
+    floor: Arc<Floor>,
+}
 
 fn decode_response<A: Wire>(response: io::Result<Vec<u8>>) -> io::Result<A> {
     let unknown = || io::Error::new(io::ErrorKind::InvalidData, "an answer does not decode");
@@ -64,12 +73,38 @@ impl Member {
         call: u8,
         request: &impl Wire,
     ) -> Result<A, RPCError<TypeConfig>> {
-        let response = decode_response(self.0.call(call, request.to_bytes()).await);
+        let response = decode_response(self.pool.call(call, request.to_bytes()).await);
         response.map_err(|error| match error.kind() {
             // openraft backs off after `Unreachable`, but retries a timeout at once.
             io::ErrorKind::TimedOut => RPCError::Network(NetworkError::new(&error)),
             _ => RPCError::Unreachable(Unreachable::new(&error)),
         })
+    }
+
+    async fn campaign(
+        &mut self,
+        call: u8,
+        request: VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if !self.floor.admits(request.last_log_id) {
+            return Err(Unreachable::new(&io::Error::other(BELOW_FLOOR)).into());
+        }
+        self.ask(call, &request).await
+    }
+
+    /// Tells the member that it has lost the entries up to `lost`.
+    async fn report_reversion(&self, lost: LogId) -> Result<(), RPCError<TypeConfig>> {
+        let is_old_release = |error: &io::Error| {
+            rejection_message(error).is_some_and(|message| message == unknown_call(REVERTED))
+        };
+        match self.pool.call(REVERTED, lost.to_bytes()).await {
+            Err(error) if !is_old_release(&error) => return Err(Unreachable::new(&error).into()),
+            _ => self.pool.acknowledged.clear(),
+        }
+
+        let address = &self.pool.address;
+        tracing::warn!("the Raft log of the node at {address} has gone back; sending it again");
+        Ok(())
     }
 }
 
@@ -81,7 +116,23 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(APPEND, &request).await
+        // Read before the call, since only an earlier acknowledgement contradicts a conflict.
+        let acknowledged = self.pool.acknowledged.last(request.vote);
+        let response = self.ask(APPEND, &request).await?;
+
+        match (&response, acknowledged) {
+            (AppendEntriesResponse::Success, _) => {
+                let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+                if let Some(last) = last {
+                    self.pool.acknowledged.record(request.vote, last);
+                }
+            }
+            (AppendEntriesResponse::Conflict, Some(lost)) if request.prev_log_id <= Some(lost) => {
+                self.report_reversion(lost).await?;
+            }
+            _ => {}
+        }
+        Ok(response)
     }
 
     async fn vote(
@@ -89,7 +140,7 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(VOTE, &request).await
+        self.campaign(VOTE, request).await
     }
 
     /// Sends a pre-vote request. Pre-vote keeps a node that was partitioned from deposing a healthy
@@ -99,7 +150,7 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(PRE_VOTE, &request).await
+        self.campaign(PRE_VOTE, request).await
     }
 
     async fn full_snapshot(
@@ -111,14 +162,14 @@ impl RaftNetworkV2<TypeConfig> for Member {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let unreachable = |error: io::Error| StreamingError::Unreachable(Unreachable::new(&error));
         let send = async {
-            self.0.check_reachable().await.map_err(unreachable)?;
+            self.pool.check_reachable().await.map_err(unreachable)?;
             // On a blocking thread, so that heartbeats continue.
             let encoded = tokio::task::spawn_blocking(move || encode_snapshot(vote, snapshot));
             let body =
                 encoded.await.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
                     StorageError::read_snapshot(None, TypeConfig::err_from_error(&error))
                 })?;
-            let response = self.0.call_within(SNAPSHOT, &body, option.soft_ttl()).await;
+            let response = self.pool.call_within(SNAPSHOT, &body, option.soft_ttl()).await;
             decode_response(response).map_err(unreachable)
         };
         tokio::select! {
@@ -134,7 +185,7 @@ impl RaftNetworkV2<TypeConfig> for Member {
         request: TransferLeaderRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let response = self.0.call(TRANSFER, request.to_bytes()).await;
+        let response = self.pool.call(TRANSFER, request.to_bytes()).await;
         response.map(|_| Ok(())).map_err(|error| Unreachable::new(&error).into())
     }
 }
@@ -154,6 +205,7 @@ fn decode_snapshot(body: Vec<u8>) -> Option<(Vote, SnapshotHandle)> {
 pub(super) async fn respond(
     raft: &Raft,
     last_contact: &LastContact,
+    floor: &Arc<Floor>,
     call: u8,
     body: Vec<u8>,
 ) -> Result<Vec<u8>, String> {
@@ -163,6 +215,11 @@ pub(super) async fn respond(
     fn text(error: impl std::fmt::Display) -> String {
         error.to_string()
     }
+    let admitted = |request: VoteRequest<TypeConfig>| match floor.admits(request.last_log_id) {
+        true => Ok(request),
+        false => Err(BELOW_FLOOR),
+    };
+
     Ok(match call {
         APPEND => {
             let appended = raft.append_entries(decoded(&body)?).await.map_err(text)?;
@@ -171,8 +228,8 @@ pub(super) async fn respond(
             }
             appended.to_bytes()
         }
-        VOTE => raft.vote(decoded(&body)?).await.map_err(text)?.to_bytes(),
-        PRE_VOTE => raft.pre_vote(decoded(&body)?).await.map_err(text)?.to_bytes(),
+        VOTE => raft.vote(admitted(decoded(&body)?)?).await.map_err(text)?.to_bytes(),
+        PRE_VOTE => raft.pre_vote(admitted(decoded(&body)?)?).await.map_err(text)?.to_bytes(),
         SNAPSHOT => {
             let decoded = tokio::task::spawn_blocking(move || decode_snapshot(body));
             let (vote, snapshot) =
@@ -184,6 +241,18 @@ pub(super) async fn respond(
             response.map_err(text)?;
             Vec::new()
         }
-        _ => return Err(format!("there is no call {call} in this version")),
+        REVERTED => {
+            let lost = decoded(&body)?;
+            let floor = floor.clone();
+            let raised = tokio::task::spawn_blocking(move || floor.raise(lost));
+            raised.await.map_err(text)?.map_err(text)?;
+            Vec::new()
+        }
+        _ => return Err(unknown_call(call)),
     })
+}
+
+/// The error for a call that this version lacks. Newer members recognize older ones by this text.
+fn unknown_call(call: u8) -> String {
+    format!("there is no call {call} in this version")
 }

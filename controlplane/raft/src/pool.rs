@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::NodeId;
 use crate::peer::{Endpoint, Peer};
+use crate::reversion::Acknowledged;
 
 /// Timeout of a call, including name resolution and the handshakes of a new connection.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,11 +23,20 @@ pub(crate) struct Pool {
     pub(crate) address: String,
     service: u8,
     idle: Mutex<Vec<Peer>>,
+    /// Shared by the clients for replication and for heartbeats.
+    pub(crate) acknowledged: Acknowledged,
 }
 
 impl Pool {
     pub(crate) fn new(endpoint: Arc<Endpoint>, node: NodeId, address: &str, service: u8) -> Self {
-        Self { endpoint, node, address: address.into(), service, idle: Mutex::default() }
+        Self {
+            endpoint,
+            node,
+            address: address.into(),
+            service,
+            idle: Mutex::default(),
+            acknowledged: Acknowledged::default(),
+        }
     }
 
     /// Calls the node. If the future is dropped, the call still completes and its connection is reused.

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
+mod faults;
 mod groups;
 
 use super::log_file::{self, Kind, Record};
