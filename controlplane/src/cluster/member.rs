@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::features::{KnownLevels, LEVEL};
 use super::files::{Files, Saved};
+use super::fitness::{Unfit, Verdict};
 use super::join::JoinRequest;
 use super::machine::{Command, Replicated, Response};
 use super::member_reports::{MemberReports, OwnState, Report, named, plain};
@@ -104,6 +105,7 @@ pub(super) struct Member {
     pub(super) authorities: Mutex<Vec<Authority>>,
     pub(super) replicated: watch::Receiver<Replicated>,
     pub(super) reports: Mutex<MemberReports>,
+    pub(super) verdict: Mutex<Verdict>,
     pub(super) own: OwnState,
     pub(super) saved: Mutex<Saved>,
     /// Whether other nodes have reported that this node was removed.
@@ -137,6 +139,11 @@ impl Member {
         status.leader == Some(self.id()) && (is_confirmed || status.voters.len() == 1)
     }
 
+    /// Why a member does not work, if it does not. Call this on the leader.
+    pub(super) fn judge(&self, node: NodeId, status: &GroupStatus) -> Option<Unfit> {
+        lock(&self.reports).judge(node, status)
+    }
+
     /// This node's status report for the leader.
     pub(super) fn report(&self) -> Report {
         let (certified_until_ms, trust, host_address) = {
@@ -155,6 +162,11 @@ impl Member {
             faults,
             trust,
             failures,
+            log_blocked_seconds: self
+                .group
+                .log_blocked_for()
+                .max((self.own.job_log_blocked_for)())
+                .as_secs(),
             host_address,
             instance: self.instance,
             feature_level: LEVEL,
@@ -393,11 +405,18 @@ impl Member {
             return Err(format!("there is no node {node}; `corelane cluster members` lists them"));
         }
         let is_here = lock(&self.reports).is_here(node);
+        let unfit = self.judge(node, &status);
+        let not_working = |action: &str| {
+            let reason = unfit.map(|unfit| unfit.to_string()).unwrap_or_default();
+            format!("node {node} cannot {action}: it {reason}")
+        };
+
         let mut voters: BTreeSet<NodeId> = status.voters.clone();
         match change {
             Management::Promote(_) if !is_here => {
                 Err(format!("node {node} does not respond, so its vote would delay the others"))
             }
+            Management::Promote(_) if unfit.is_some() => Err(not_working("get a vote")),
             Management::Promote(_) => {
                 voters.insert(node);
                 self.promote(voters, &status).await
@@ -430,6 +449,7 @@ impl Member {
             Management::Transfer(_) if !is_here => {
                 Err(format!("node {node} does not respond, so it cannot become the leader"))
             }
+            Management::Transfer(_) if unfit.is_some() => Err(not_working("become the leader")),
             Management::Transfer(_) => self.group.transfer(node).await,
             Management::Rotate | Management::Failover(_) => Ok(()),
         }
@@ -457,7 +477,10 @@ impl Member {
             let report: Report = read(body)?;
             self.reject_duplicate(node, report.instance, caller)?;
             lock(&self.reports).receive(node, report, now_ms());
-            return Ok(written(&())?);
+
+            let status = self.group.status();
+            let verdict = self.judge(node, &status).filter(|_| self.leads(&status));
+            return Ok(written(&verdict)?);
         }
         Ok(self.answer_member(node, call, body).await?)
     }
@@ -501,6 +524,7 @@ impl Member {
             HOLD => written(&self.hold(read(body)?)?),
             ISSUE => written(&self.issue(&read(body)?)?),
             PING => written(&()),
+            super::resignation::CALL_BACK => written(&self.call_back(node).await),
             FAILOVER => read(body).map(|it| self.request_failover(it)).and_then(|()| written(&())),
             super::standby::SWITCHOVER => written(&self.switch_over_here(read(body)?).await),
             stats::STATS => written(&self.stats().await),

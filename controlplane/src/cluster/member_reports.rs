@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use net::instance_guard::{InstanceGuard, Verdict};
 use raft::{GroupStatus, NodeId};
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,7 @@ use tokio::sync::watch;
 use super::AUTOMATIC_VOTERS;
 use super::NodeStatus;
 use super::detector::Detector;
+use super::fitness::{Progress, Unfit};
 
 /// Interval of status reports while nothing changes.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
@@ -23,6 +25,8 @@ pub(super) const MAX_VOTER_LAG: u64 = 100;
 const ZONE_LEVEL: u32 = 4;
 /// Smallest offset between a member's clock and the leader's that `corelane status` shows.
 const NOTABLE_OFFSET_MS: i64 = 500;
+/// How long a write of a Raft log may run before `corelane status` reports it.
+const STALLED_LOG_SECONDS: u64 = 5;
 
 /// A node's status report to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +49,9 @@ pub(crate) struct Report {
     /// Background tasks that do not work, and why.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) failures: Vec<String>,
+    /// How long the current write of a Raft log has been running.
+    #[serde(default)]
+    pub(crate) log_blocked_seconds: u64,
     /// The node's `HOST:PORT`, if other nodes should reach it by host name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) host_address: Option<String>,
@@ -64,6 +71,10 @@ pub(crate) struct OwnState {
     pub(crate) served: watch::Receiver<Report>,
     pub(crate) faults: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     pub(crate) failures: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    /// How long the current write of the jobs' Raft log has been running.
+    pub(crate) job_log_blocked_for: Arc<dyn Fn() -> Duration + Send + Sync>,
+    /// Passes the leadership of the jobs' Raft group on, if this node has it.
+    pub(crate) step_down_jobs: Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>,
     pub(crate) data_plane: Option<Arc<dyn super::DataPlane>>,
 }
 
@@ -96,6 +107,7 @@ pub(super) struct MemberReports {
     began: Instant,
     last_contact: HashMap<NodeId, LastContact>,
     instances: HashMap<NodeId, Instances>,
+    progress: Progress,
 }
 
 /// Tracks the processes that report under one node ID, to detect a duplicate.
@@ -108,7 +120,12 @@ struct Instances {
 
 impl Default for MemberReports {
     fn default() -> Self {
-        Self { began: Instant::now(), last_contact: HashMap::new(), instances: HashMap::new() }
+        Self {
+            began: Instant::now(),
+            last_contact: HashMap::new(),
+            instances: HashMap::new(),
+            progress: Progress::default(),
+        }
     }
 }
 
@@ -119,6 +136,9 @@ impl MemberReports {
         let offset_ms = report.clock_ms as i64 - clock_ms as i64;
         match self.last_contact.get_mut(&node) {
             Some(contact) => {
+                if contact.report.instance != report.instance {
+                    self.progress.forget(node);
+                }
                 contact.detector.record_contact(now);
                 (contact.report, contact.offsets) = (report, contact.offsets.with(offset_ms));
             }
@@ -154,6 +174,21 @@ impl MemberReports {
         self.last_contact.get(&node).is_some_and(|contact| !contact.detector.is_gone(now))
     }
 
+    /// Samples the progress of all members. Call this once in each [`INTERVAL`].
+    pub(super) fn observe(&mut self, group: &GroupStatus) {
+        let members = group.members.keys().copied();
+        let reporting: Vec<NodeId> = members.filter(|node| self.is_here(*node)).collect();
+        self.progress.observe(group, reporting.into_iter(), Instant::now());
+    }
+
+    /// Why a member does not work, if it does not.
+    pub(super) fn judge(&self, node: NodeId, group: &GroupStatus) -> Option<Unfit> {
+        if !self.is_here(node) {
+            return Some(Unfit::Silent);
+        }
+        self.progress.judge(node, group, Instant::now())
+    }
+
     /// The availability zone of a member that is alive. Older releases report none.
     pub(super) fn zone_of(&self, node: NodeId) -> Option<String> {
         let report = &self.last_contact.get(&node).filter(|_| self.is_here(node))?.report;
@@ -187,9 +222,15 @@ impl MemberReports {
             }
             status.clock_offset_ms = contact.offsets.notable();
             status.certified_until_ms = Some(contact.report.certified_until_ms);
-            if contact.detector.is_gone(now) {
-                let seconds = contact.detector.silent(now).as_secs();
-                status.silent = Some(format!("silent for {seconds} s"));
+            status.log_blocked_seconds = Some(contact.report.log_blocked_seconds)
+                .filter(|seconds| *seconds >= STALLED_LOG_SECONDS);
+
+            match self.judge(*node, group) {
+                Some(Unfit::Silent) => {
+                    let seconds = contact.detector.silent(now).as_secs();
+                    status.silent = Some(format!("silent for {seconds} s"));
+                }
+                unfit => status.not_working = unfit.map(|unfit| unfit.to_string()),
             }
             status
         };

@@ -17,6 +17,7 @@ mod edges;
 mod failover;
 pub mod features;
 mod files;
+mod fitness;
 pub(crate) mod health;
 mod job_features;
 mod join;
@@ -35,6 +36,7 @@ mod relocation;
 mod removal;
 mod renewing_programs;
 mod replication;
+mod resignation;
 mod rotation;
 mod standby;
 pub mod stats;
@@ -213,6 +215,7 @@ impl Cluster {
             authorities: Mutex::new(files.authorities().map_err(|error| error.to_string())?),
             replicated: replicated.clone(),
             reports: Mutex::default(),
+            verdict: Mutex::default(),
             own,
             saved: Mutex::new(saved.clone()),
             is_removed: AtomicBool::new(false),
@@ -425,6 +428,14 @@ impl Cluster {
     /// This node's ID and its configuration Raft group.
     pub(crate) fn config_group(&self) -> (NodeId, &Group) {
         (self.member.id(), &self.member.group)
+    }
+
+    /// Whether a cluster with a quorum has found that this node does not work, or its log has gone back
+    /// and it is fetching the lost entries.
+    pub(crate) fn is_unfit(&self) -> bool {
+        let member = &self.member;
+        let is_catching_up = member.group.has_lost_entries() && data_plane::has_leader(member);
+        is_catching_up || lock(&member.verdict).get(Instant::now()).is_some()
     }
 
     /// The status of all cluster nodes and, if that status may be stale, the reason.

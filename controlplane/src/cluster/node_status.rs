@@ -28,6 +28,12 @@ pub struct NodeStatus {
     /// How long the node has not reported, if it counts as down.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub silent: Option<String>,
+    /// Why the node does not work although it reports: it lags, or the leader cannot call it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub not_working: Option<String>,
+    /// How long a write of one of the node's Raft logs has been blocked, from 5 s on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_blocked_seconds: Option<u64>,
     /// How far the node's clock is ahead of the leader's, if they differ by 500 ms or more.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_offset_ms: Option<i64>,

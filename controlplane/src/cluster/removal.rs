@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use raft::{GroupStatus, NodeId};
 
 use super::ClusterError;
@@ -19,13 +18,16 @@ const LEAVING_LEVEL: u32 = 5;
 const BUCKET_HANDOVER_TIME: Duration = Duration::from_millis(2_500);
 /// Time after which the removal of a leaving node counts as failed.
 const LEAVING_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the voters that stay may take to store a test entry.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The removal of a voter would leave too few running ones.
+/// The removal of a voter would leave too few working ones.
 #[derive(Debug, thiserror::Error)]
-#[error("without node {node}, the voters would have no majority; first start or remove {silent}")]
+#[error("without node {node}, the voters would have no majority; first start or remove {unfit}")]
 pub(super) struct MajorityAtRisk {
     node: NodeId,
-    silent: String,
+    unfit: String,
 }
 
 impl Member {
@@ -63,16 +65,30 @@ impl Member {
         node: NodeId,
         group: &GroupStatus,
     ) -> Result<(), MajorityAtRisk> {
-        let staying = group.voters.iter().filter(|voter| **voter != node);
-        let ping = async |voter: &NodeId| {
-            (!self.is_running(*voter, group).await).then(|| named(&group.members, *voter))
-        };
-        let results = join_all(staying.map(ping)).await;
-        let voters = results.len();
-        let silent: Vec<String> = results.into_iter().flatten().collect();
-        match 2 * silent.len() < voters {
-            true => Ok(()),
-            false => Err(MajorityAtRisk { node, silent: silent.join(", ") }),
+        // A disk that has hung since the last entry shows only with another one. This one changes
+        // nothing, and if it fails, the voters lack it.
+        let probe = self.group.status().last_index + 1;
+        let _ =
+            tokio::time::timeout(PROBE_TIMEOUT, self.decide(&Command::RaiseFeatureLevel(0))).await;
+
+        let staying: Vec<NodeId> = group.voters.iter().copied().filter(|it| *it != node).collect();
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        loop {
+            let status = self.group.status();
+            let is_unfit = |voter: &&NodeId| {
+                let stored = status.behind.get(*voter).map(|lag| status.last_index - lag);
+                stored < Some(probe) || self.judge(**voter, &status).is_some()
+            };
+            let name = |voter: &NodeId| named(&group.members, *voter);
+            let unfit: Vec<String> = staying.iter().filter(is_unfit).map(name).collect();
+
+            if 2 * unfit.len() < staying.len() {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                return Err(MajorityAtRisk { node, unfit: unfit.join(", ") });
+            }
+            tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 

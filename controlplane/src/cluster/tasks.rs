@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::Arc;
+use std::time::Instant;
 
 use raft::peer::{Authority, Peer, is_removed};
 use raft::{GroupStatus, NodeId, now_ms};
@@ -12,6 +13,7 @@ use tokio::runtime::Handle;
 use super::member::{AUTHORITIES, Member, REPORT, SHORT, lock};
 use super::member_reports::{INTERVAL, MAX_VOTER_LAG, voters_wanted};
 use super::relocation::locate_silent_members;
+use super::resignation::resign_while_unfit;
 use super::voter_spread::{Location, spread_voters};
 use super::{AUTOMATIC_VOTERS, NODES};
 
@@ -21,6 +23,7 @@ pub(super) fn start(runtime: &Handle, member: &Arc<Member>, seed: Option<String>
     runtime.spawn(endpoint.until_closed(report(member.clone())));
     runtime.spawn(endpoint.until_closed(maintain_membership(member.clone())));
     runtime.spawn(endpoint.until_closed(locate_silent_members(member.clone(), seed)));
+    runtime.spawn(endpoint.until_closed(resign_while_unfit(member.clone())));
     let poller = member.clone();
     runtime.spawn(async move { poller.poll_levels().await });
     if let Some(data_plane) = member.own.data_plane.clone() {
@@ -38,6 +41,9 @@ async fn report(member: Arc<Member>) {
         let status = member.group.status();
         let report = member.report();
         let body = serde_json::to_vec(&report).unwrap_or_default();
+        // On other nodes this forgets the progress from an earlier term.
+        lock(&member.reports).observe(&status);
+
         match status.leader {
             Some(node) if node == member.id() => {
                 lock(&member.reports).receive(node, report, now_ms());
@@ -53,6 +59,12 @@ async fn report(member: Arc<Member>) {
                 if let Some((_, _, peer)) = leader.as_mut().filter(|(known, ..)| *known == node) {
                     let report_result = peer.call(NODES, REPORT, &body, SHORT).await;
                     member.record_contact(&report_result);
+                    if let Ok(response) = &report_result {
+                        // An older leader has no verdict, and responds with `null`.
+                        let verdict = serde_json::from_slice(response).unwrap_or_default();
+                        lock(&member.verdict).set(verdict, Instant::now());
+                    }
+
                     let error = report_result
                         .err()
                         .filter(|error| error.kind() == ErrorKind::Other && !is_removed(error));
@@ -105,7 +117,9 @@ async fn promote_voters(member: &Member, status: &GroupStatus) {
     let removed = member.replicated.borrow().removed.clone();
     let wanted = {
         let reports = lock(&member.reports);
-        voters_wanted(status, |node| reports.is_here(node) && !removed.contains(&node))
+        voters_wanted(status, |node| {
+            reports.judge(node, status).is_none() && !removed.contains(&node)
+        })
     };
     let Some(voters) = wanted.or_else(|| better_spread_voters(member, status)) else { return };
     let names: Vec<String> = voters.iter().map(NodeId::to_string).collect();
@@ -131,7 +145,8 @@ fn better_spread_voters(member: &Member, status: &GroupStatus) -> Option<BTreeSe
         let is_leaving =
             removed.contains(&node) || map.as_ref().is_some_and(|map| map.draining.contains(&node));
         let set = map.as_ref().filter(|map| map.is_sharded()).and_then(|map| map.set_of(node));
-        let zone = reports.zone_of(node).filter(|_| is_current && !is_leaving)?;
+        let works = reports.judge(node, status).is_none();
+        let zone = reports.zone_of(node).filter(|_| works && is_current && !is_leaving)?;
         Some((node, Location { zone, set }))
     };
     let nodes = status.members.keys().map(location).collect::<Option<_>>()?;

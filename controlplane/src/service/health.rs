@@ -87,6 +87,11 @@ impl ControlPlane {
             .map(|(name, group)| (name, group.map(health).unwrap_or_default()))
     }
 
+    /// Whether this node is a member that does not work, while its cluster has a quorum.
+    pub(crate) fn is_unfit(&self) -> bool {
+        self.cluster.get().is_some_and(Cluster::is_unfit)
+    }
+
     /// The revision of the configuration that this node serves.
     pub(crate) fn served_revision(&self) -> u64 {
         self.served.borrow().serves

@@ -10,7 +10,8 @@ use std::time::Duration;
 use atomic_file::stored_file::PreparedFile;
 use documents::configuration::{AuditEntry, ConfigState, LoadedConfiguration, Writer};
 use documents::resources::SourceText;
-use raft::now_ms;
+use futures_util::FutureExt;
+use raft::{Group, now_ms};
 
 use super::{ControlPlane, WriteError, config_store, lock, not_served};
 use crate::api::{Fault, Invitation, MembersRequest};
@@ -144,10 +145,27 @@ impl ControlPlane {
     fn own_state(&self) -> OwnState {
         let data_path = self.data_path.clone();
         let tasks = self.tasks.clone();
+
+        let jobs = self.jobs.clone();
+        let job_log_blocked_for =
+            move || jobs.group().map_or(Duration::ZERO, Group::log_blocked_for);
+        let jobs = self.jobs.clone();
+        let step_down_jobs = move || {
+            let jobs = jobs.clone();
+            let step_down = async move {
+                if let Some(group) = jobs.group() {
+                    group.step_down().await;
+                }
+            };
+            step_down.boxed()
+        };
+
         OwnState {
             served: self.served.subscribe(),
             faults: Arc::new(move || data_path.faults()),
             failures: Arc::new(move || tasks.failures()),
+            job_log_blocked_for: Arc::new(job_log_blocked_for),
+            step_down_jobs: Arc::new(step_down_jobs),
             data_plane: self.peer.data_plane.clone(),
         }
     }

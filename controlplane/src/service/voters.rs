@@ -34,6 +34,8 @@ fn voter_fault(nodes: &[NodeStatus], job_voters: Option<&[u64]>) -> Option<&'sta
     };
     if voters.iter().any(|voter| voter.silent.is_some()) {
         Some("a voter does not respond")
+    } else if voters.iter().any(|voter| voter.not_working.is_some()) {
+        Some("a voter does not work")
     } else if voters.iter().any(is_replaced) {
         Some("a voter has the same address as another node; remove the older one")
     } else if nodes.len() >= AUTOMATIC_VOTERS && voters.len() < AUTOMATIC_VOTERS {

@@ -272,6 +272,7 @@ fn state(node: &NodeStatus, newest: u64) -> String {
     match (&node.silent, &node.refused) {
         (Some(silent), _) => silent.clone(),
         _ if !node.failures.is_empty() => format!("failing: {}", node.failures.join("; ")),
+        _ if node.not_working.is_some() => "not working".into(),
         (None, Some((revision, reason))) => format!("refused revision {revision}: {reason}"),
         (None, None) if node.serves < newest => "behind".into(),
         (None, None) if node.faults.is_empty() => "ready".into(),

@@ -44,6 +44,7 @@ macro_rules! kinds {
 kinds! {
     NO_QUORUM "no_quorum" Critical: "Start the stopped nodes, or repair the network between them.";
     NODE_DOWN "node_down" Critical: "Start the node. If it is gone for good, run `corelane cluster remove`.";
+    NODE_NOT_WORKING "node_not_working" Critical: "Check the node's disk, and that other nodes can connect to its peer port. Its log has the details.";
     TASK_FAILED "task_failed" Critical: "Free disk space, or repair the disk and restart the node. Its log has the details.";
     DISK_STALLED "disk_stalled" Critical: "Check the device of the data directory, and other programs that use it.";
     CONFIG_REJECTED "config_rejected" Critical: "Correct the documents, or run `corelane rollback`.";

@@ -149,7 +149,9 @@ impl Observations {
         if scheduler.as_ref().is_some_and(|scheduler| scheduler.node.is_none()) {
             problems.push(kinds::NO_QUORUM.problem("Scheduler", "has no quorum, so no job starts"));
         }
-        if problems.is_empty() && nodes.iter().all(|node| node.silent.is_none()) {
+        if problems.is_empty()
+            && nodes.iter().all(|node| node.silent.is_none() && node.not_working.is_none())
+        {
             let fault = self.status.voter_fault();
             problems.extend(fault.map(|fault| kinds::MEMBERSHIP.problem("Cluster", fault)));
         }
@@ -179,6 +181,11 @@ impl Observations {
         let mut found: Vec<_> =
             node.failures.iter().map(|it| (kinds::TASK_FAILED, it.clone())).collect();
         found.extend(node.faults.iter().map(|it| (kinds::CONFIG_INCOMPLETE, it.clone())));
+        found.extend(node.not_working.iter().map(|it| (kinds::NODE_NOT_WORKING, it.clone())));
+        if let Some(seconds) = node.log_blocked_seconds {
+            let cause = format!("a write of its Raft log has been blocked for {seconds} s");
+            found.push((kinds::DISK_STALLED, cause));
+        }
         if let Some((revision, reason)) = &node.refused {
             found.push((
                 kinds::CONFIG_REJECTED,

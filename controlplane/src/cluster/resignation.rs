@@ -1,0 +1,102 @@
+//! Makes a node that does not work give up its roles: leader of both Raft groups, and primary of the
+//! cache.
+//!
+//! A node whose peer port is closed still reaches the others, so they elect nobody else. Only the
+//! node itself can end that. When it hears from nobody, it asks the others to call it back.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use raft::{GroupStatus, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::data_plane::has_leader;
+use super::fitness::Unfit;
+use super::member::{Member, PING, SHORT, lock};
+use super::member_reports::INTERVAL;
+use crate::placement::CacheRole;
+
+/// The RPC number of a request to call the caller.
+pub(super) const CALL_BACK: u8 = 80;
+/// Time without a message from the leader after which a follower asks to be called.
+const SILENCE: Duration = Duration::from_secs(2);
+/// The failed checks in a row after which a node resigns. After a restart with a new address, the
+/// first ones fail until the others have learned it.
+const FAILED_CHECKS: u32 = 2;
+
+/// The response to [`CALL_BACK`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct CallBack {
+    is_reached: bool,
+    has_leader: bool,
+}
+
+/// Watches whether this node works, and passes its roles on while it does not.
+pub(super) async fn resign_while_unfit(member: Arc<Member>) {
+    let mut failed_checks = 0;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let status = member.group.status();
+
+        failed_checks = if member.is_deaf(&status).await { failed_checks + 1 } else { 0 };
+        if failed_checks == FAILED_CHECKS {
+            tracing::error!(
+                "no other node can call this one on its peer port; giving up its roles"
+            );
+        }
+
+        if failed_checks >= FAILED_CHECKS {
+            lock(&member.verdict).set(Some(Unfit::Unresponsive), Instant::now());
+            member.hand_over_cache().await;
+            member.step_down().await;
+        } else if member.leads(&status) && member.judge(member.id(), &status) == Some(Unfit::Behind)
+        {
+            member.step_down().await;
+        }
+    }
+}
+
+impl Member {
+    /// Serves [`CALL_BACK`].
+    pub(super) async fn call_back(&self, node: NodeId) -> CallBack {
+        let address = self.group.status().members.remove(&node).unwrap_or_default();
+        let is_reached = self.ask::<()>((node, &address), PING, &(), SHORT).await.is_ok();
+
+        CallBack { is_reached, has_leader: has_leader(self) }
+    }
+
+    /// Whether other nodes have a leader and respond to this one, but none of them can call it.
+    async fn is_deaf(&self, status: &GroupStatus) -> bool {
+        let own = self.id();
+        let others = || status.members.iter().filter(move |(node, _)| **node != own);
+        let is_called = match status.leader == Some(own) {
+            true => others().any(|(node, _)| lock(&self.reports).is_here(*node)),
+            false => self.group.silence() < SILENCE,
+        };
+        if is_called {
+            return false;
+        }
+
+        let ask = async |(node, address): (&NodeId, &String)| {
+            self.ask::<CallBack>((*node, address), CALL_BACK, &(), 3 * SHORT / 2).await.ok()
+        };
+        let responses: Vec<_> = join_all(others().map(ask)).await.into_iter().flatten().collect();
+        responses.iter().any(|it| it.has_leader) && responses.iter().all(|it| !it.is_reached)
+    }
+
+    /// Asks this node's cache to hand over if it is a primary with a replica. That needs a commit, and
+    /// after stepping down this node would not learn who leads.
+    async fn hand_over_cache(&self) {
+        let cache = self.cache_status();
+        if cache.is_some_and(|cache| cache.role == CacheRole::Primary && cache.copies > 1) {
+            self.request_failover(None);
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    async fn step_down(&self) {
+        tokio::join!(self.group.step_down(), (self.own.step_down_jobs)());
+    }
+}
