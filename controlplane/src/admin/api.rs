@@ -146,6 +146,13 @@ fn add_cluster_routes(routes: Routes) -> Routes {
         .write("/api/v1/cluster/restore", "Begin with a backup.", Role::Admin, |it, by, request| {
             it.restore(by, request)
         })
+        // A route of its own, since an older node would ignore `dryRun` and restore the backup.
+        .write(
+            "/api/v1/cluster/restore/preview",
+            "What a restore would change.",
+            Role::Admin,
+            |it, by, request| it.preview_restore(by, request),
+        )
         .write(
             "/api/v1/cluster/members",
             "Change who belongs to the cluster, and how.",

@@ -66,6 +66,9 @@ pub struct RollbackRequest {
     /// The `revision` in the response to a dry run. The rollback is rejected if there is a newer one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected_revision: Option<u64>,
+    /// Also end replication, or begin or end a pairing.
+    #[serde(default)]
+    pub force: bool,
     /// Report the changes without making them.
     #[serde(default)]
     pub dry_run: bool,

@@ -22,7 +22,7 @@ use super::{Cluster, ClusterError};
 
 /// The feature level (compatibility version) of this release. Each release with new features raises
 /// it by one. Releases that predate feature levels count as 0.
-pub(crate) const LEVEL: u32 = 5;
+pub(crate) const LEVEL: u32 = 6;
 
 /// How often to poll members whose feature level (compatibility version) is unknown or lower than
 /// this node's.
@@ -88,6 +88,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         feature: Feature { name: "spec.settings of a Keyspace", level: 4 },
         kind: "Keyspace",
         is_used: |document| document["spec"].get("settings").is_some(),
+    },
+    DocumentFeature {
+        feature: Feature { name: "spec.protected of a Keyspace", level: 6 },
+        kind: "Keyspace",
+        is_used: |document| document["spec"].get("protected").is_some(),
     },
     DocumentFeature {
         feature: Feature { name: "spec.cluster.standbyOf of a Keyspace", level: 5 },

@@ -10,6 +10,7 @@ use super::member::lock;
 use super::stats::{BackendHealth, CacheStats, LimitStats, RequestStats, StatsSource};
 use super::{ByNode, Cluster};
 use crate::mesh::Traffic;
+use crate::placement::Memory;
 
 /// RPC numbers, which are part of the protocol between nodes.
 pub(super) const HEALTH: u8 = 70;
@@ -88,6 +89,13 @@ pub struct Resources {
     pub process: Usage,
     /// The file system of the data directory, without the blocks that are reserved for root.
     pub disk: Usage,
+}
+
+impl Resources {
+    pub(crate) fn cache_memory(&self) -> Memory {
+        let Usage { used_bytes, limit_bytes } = self.cache;
+        Memory { used_bytes, limit_bytes, evicts: self.cache_evicts }
+    }
 }
 
 /// The use of a resource.

@@ -89,6 +89,9 @@ pub(super) struct Replicated {
     /// The placement of the cache's primaries and replicas, while the cache is replicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) replica_map: Option<ReplicaMap>,
+    /// Whether the last change of the Keyspace has ended replication.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_cache_split: bool,
     /// The pairing with a standby or source cluster, if there has ever been one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) pairing: Option<Pairing>,
@@ -103,10 +106,16 @@ pub(super) struct Replicated {
 impl Replicated {
     fn write(&mut self, change: Change, first_set: Option<ReplicaSet>) -> Response {
         let at_ms = change.at_ms;
+        let changes_keyspace = placement::changes_keyspace(&change.documents);
+        let was_replicated = self.replica_map.is_some();
+
         match Arc::make_mut(&mut self.configuration).write(change) {
             Ok(revision) => {
                 placement::follow_spec(&mut self.replica_map, &self.configuration, first_set);
                 placement::follow_standby_of(&mut self.pairing, &self.configuration, at_ms);
+                if changes_keyspace {
+                    self.is_cache_split = was_replicated && self.replica_map.is_none();
+                }
                 Response::Revision(revision)
             }
             Err(Stale) => Response::Stale,

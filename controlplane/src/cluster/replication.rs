@@ -222,6 +222,24 @@ impl Cluster {
         })
     }
 
+    /// Whether a primary of the cache has keys or does not respond. Without replication, each node
+    /// counts as a primary.
+    pub(crate) fn may_have_keys(&self) -> bool {
+        let member = &self.member;
+        let query = async { member.query_all(CACHE_REPORT, member.cache_report().await).await };
+        let mut reports = self.runtime.block_on(query);
+
+        if let Some(map) = member.replica_map() {
+            reports.retain(|node, _| map.sets.iter().any(|set| set.primary == *node));
+        }
+        reports.values().any(|report| report.is_none_or(|report| report.has_keys))
+    }
+
+    /// Whether the last change of the Keyspace has ended replication.
+    pub(crate) fn is_cache_split(&self) -> bool {
+        self.member.replicated.borrow().is_cache_split
+    }
+
     /// Whether the cache's keys are spread over several primaries, or are about to be.
     pub(crate) fn is_sharded(&self) -> bool {
         self.member.replica_map().is_some_and(|map| map.is_sharded())

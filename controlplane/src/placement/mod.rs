@@ -4,6 +4,8 @@
 //! The map begins with the revision that adds `spec.cluster` to the Keyspace, and ends with the one
 //! that removes it. In between, only the nodes' data planes change it.
 
+mod effects;
+mod links;
 mod pairing;
 mod rebalancing;
 mod status;
@@ -14,11 +16,12 @@ use documents::configuration::{Change, ConfigState, DocumentChange};
 use documents::resources::Key;
 use serde_json::Value;
 
-pub(crate) use pairing::{
-    PairingChange, check_pairing, declared_source, follow_standby_of, lone_node_error,
-    pairing_change,
+pub(crate) use effects::{
+    CacheFacts, DataEffect, Memory, effect_of_switchover, effects_of_change, is_protected,
 };
+pub(crate) use links::{has_other_remotes, remote_with_domain, with_remote_of, without_remote};
 pub use pairing::{PairingRole, PairingStatus};
+pub(crate) use pairing::{check_pairing, declared_source, follow_standby_of, lone_node_error};
 pub(crate) use rebalancing::{check_rebalancing, check_removal, describe_plan};
 pub use status::{CacheMove, CacheReport, CacheRole, CacheShare, CacheStatus, SlowReplica};
 pub(crate) use topology::{TopologyError, check_topology, first_set, fit_spec};
@@ -27,6 +30,15 @@ const KIND: &str = "Keyspace";
 
 fn key() -> Key {
     Key { kind: KIND.into(), namespace: "default".into(), name: "default".into() }
+}
+
+fn keyspace_of(state: &ConfigState) -> Option<Value> {
+    serde_json::from_str(&state.documents().get(&key())?.text).ok()
+}
+
+/// Whether these changes write or delete the Keyspace.
+pub(crate) fn changes_keyspace(changes: &[DocumentChange]) -> bool {
+    changes.iter().any(|change| change.key.kind == KIND)
 }
 
 fn parse_spec(document: &str) -> Option<ClusterSpec> {
@@ -94,25 +106,30 @@ pub(crate) fn without_replication(state: &ConfigState, at_ms: u64) -> Option<Con
     with_keyspace(state, &document, "remove spec.cluster", at_ms)
 }
 
-/// Returns `state` with a new revision that sets the Keyspace's `spec.cluster` (cache replication)
-/// to `spec`. If `state` has no Keyspace, that of `fallback` is used. `standbyOf` stays only if
-/// `fallback` has it too, since a restore must not turn the cluster into a standby.
+/// Returns `state` with a Keyspace whose `spec.cluster` is `spec`, for a restore over `current`.
+/// `standbyOf` and `protected` are those of `current`, since a restore must change neither the pairing
+/// nor its protection. If `state` has no Keyspace, that of `current` is used.
 pub(crate) fn with_replication(
     state: &ConfigState,
-    fallback: &ConfigState,
+    current: &ConfigState,
     spec: ClusterSpec,
     at_ms: u64,
 ) -> Option<ConfigState> {
-    let declared = declared_source(state);
-    let kept = declared_source(fallback).filter(|source| declared.as_ref() == Some(source));
-    if spec_of(state) == Some(spec) && kept == declared {
-        return Some(state.clone());
+    let saved = keyspace_of(state);
+    let own = keyspace_of(current);
+    let mut document = saved.clone().or_else(|| own.clone())?;
+
+    match own.filter(|_| spec_of(current) == Some(spec)) {
+        Some(own) => document["spec"]["cluster"] = own["spec"]["cluster"].clone(),
+        None if spec_of(state) == Some(spec) && declared_source(state).is_none() => {}
+        None => document["spec"]["cluster"] = serde_json::to_value(spec).ok()?,
     }
-    let keyspace = state.documents().get(&key()).or_else(|| fallback.documents().get(&key()))?;
-    let mut document: Value = serde_json::from_str(&keyspace.text).ok()?;
-    document["spec"]["cluster"] = serde_json::to_value(spec).ok()?;
-    if let Some(source) = kept {
-        document["spec"]["cluster"]["standbyOf"] = source.into();
+    if is_protected(current) {
+        document["spec"]["protected"] = true.into();
+    }
+
+    if saved.as_ref() == Some(&document) {
+        return Some(state.clone());
     }
     with_keyspace(state, &document, "set spec.cluster", at_ms)
 }
@@ -123,6 +140,16 @@ fn with_keyspace(
     what: &str,
     at_ms: u64,
 ) -> Option<ConfigState> {
+    with_changes(state, vec![DocumentChange::to(key(), document.to_string().into())], what, at_ms)
+}
+
+/// Returns `state` with a new revision that has no author.
+fn with_changes(
+    state: &ConfigState,
+    documents: Vec<DocumentChange>,
+    what: &str,
+    at_ms: u64,
+) -> Option<ConfigState> {
     let change = Change {
         base: state.revision(),
         id: net::runtime::random(),
@@ -130,8 +157,9 @@ fn with_keyspace(
         by: String::new(),
         from: String::new(),
         what: what.into(),
-        documents: vec![DocumentChange::to(key(), document.to_string().into())],
+        documents,
     };
+
     let mut state = state.clone();
     state.write(change).ok().map(|_| state)
 }

@@ -72,27 +72,6 @@ pub(crate) fn follow_standby_of(pairing: &mut Option<Pairing>, state: &ConfigSta
     }
 }
 
-/// The effect of a changed Keyspace on the pairing, with the name of the other cluster.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum PairingChange {
-    BecomesStandby(String),
-    Unlinks(String),
-}
-
-/// How `changes` would affect the live pairing `own` through `standbyOf`.
-pub(crate) fn pairing_change(
-    own: Option<&Pairing>,
-    changes: &[DocumentChange],
-) -> Option<PairingChange> {
-    let keyspace = changes.iter().find(|change| change.key.kind == KIND)?;
-    let source = keyspace.text.as_ref().and_then(|text| standby_of(text));
-    match Pairing::declare(own, source.as_deref(), 0)? {
-        next if !next.is_live() => Some(PairingChange::Unlinks(next.peer)),
-        next if own.is_some_and(|own| own.id == next.id) => None,
-        next => Some(PairingChange::BecomesStandby(next.peer)),
-    }
-}
-
 /// The error for a `spec.cluster` in `changes` on a node that has not started a cluster. An export
 /// starts one.
 pub(crate) fn lone_node_error(changes: &[DocumentChange]) -> TopologyError {

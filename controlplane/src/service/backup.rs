@@ -1,4 +1,4 @@
-//! Backup and restore of the control state, for recovery after the loss of all nodes. The file
+//! Backups of the control state, for recovery after the loss of all nodes. The file
 //! contains the documents with their secrets.
 
 use std::collections::BTreeSet;
@@ -6,21 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use atomic_file::stored_file::{self, FileError};
-use documents::configuration::plan::{PlanError, plan_documents};
-use documents::configuration::{AuditEntry, ConfigState, Writer};
-use documents::resources::Key;
+use documents::configuration::{ConfigState, Writer};
 use documents::schedule::JobName;
 use jobs::JobError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ControlPlane, WriteError, now_ms};
-use crate::api::{Action, Outcome, Written};
 use crate::cluster::Cluster;
 use crate::cluster::quotas::{QuotaError, QuotaPage, QuotaStep};
-use crate::placement::{
-    REPLICATION_DROPPED, declared_source, fit_spec, spec_of, with_replication, without_replication,
-};
+use crate::placement::spec_of;
 
 /// The file kind in the header line.
 const KIND: &str = "backup";
@@ -33,15 +28,15 @@ pub struct Backup {
     pub at_ms: u64,
     /// The documents, their history and the audit log.
     #[schemars(with = "serde_json::Value")]
-    state: Arc<ConfigState>,
+    pub(super) state: Arc<ConfigState>,
     /// The names of the paused jobs.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "Vec<String>")]
-    paused: BTreeSet<JobName>,
-    /// In a request to restore: keep this cluster's `spec.cluster`, or else apply the backup's as far
-    /// as the nodes suffice. By default `spec.cluster` is removed.
+    pub(super) paused: BTreeSet<JobName>,
+    /// In a request to restore: if this cluster has no `spec.cluster`, apply the backup's as far as the
+    /// nodes suffice. By default such a cluster stays without one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    replicates: bool,
+    pub(super) replicates: bool,
 }
 
 /// A request to export or import the usage of quotas.
@@ -77,11 +72,6 @@ impl Backup {
     #[must_use]
     pub fn with_replication(self) -> Self {
         Self { replicates: true, ..self }
-    }
-
-    /// A backup of other documents, without paused jobs.
-    fn with_state(&self, state: ConfigState) -> Self {
-        Self { at_ms: self.at_ms, state: state.into(), paused: BTreeSet::new(), replicates: false }
     }
 
     /// Atomically writes the backup to `path`, readable only by its owner.
@@ -128,108 +118,8 @@ impl ControlPlane {
         let other_nodes = self.cluster.get().map(Cluster::other_members).unwrap_or_default();
         Ok(QuotaPage { other_nodes, ..page })
     }
-
-    /// Restores the documents and the paused jobs of a backup. Fencing tokens continue above all
-    /// earlier ones.
-    pub(crate) fn restore(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
-        if backup.state.documents().jobs().is_empty() {
-            return self.restore_configuration(writer, backup);
-        }
-        let notify_scheduler =
-            |paused, is_applied| self.jobs.restore(backup.at_ms, paused, is_applied);
-        match notify_scheduler(backup.paused.clone(), false) {
-            Err(JobError { status: 501, .. }) => {
-                let mut written = self.restore_configuration(writer, backup)?;
-                let text = "an older release schedules jobs, and restores neither pauses nor fencing tokens";
-                written.warnings.push(super::not_served(text.into()));
-                return Ok(written);
-            }
-            notified => notified.map_err(unavailable)?,
-        }
-        let restored = self.restore_configuration(writer, backup);
-        let paused = if restored.is_ok() { backup.paused.clone() } else { BTreeSet::new() };
-        let notified = notify_scheduler(paused, true);
-        restored.and_then(|written| notified.map(|()| written).map_err(unavailable))
-    }
-
-    /// Restores the documents, with the `spec.cluster` that the request asks for.
-    fn restore_configuration(
-        &self,
-        writer: &Writer,
-        backup: &Backup,
-    ) -> Result<Written, WriteError> {
-        let (current, saved) = (self.known(), spec_of(&backup.state));
-        let fitted = || fit_spec(saved?, self.nodes().0.len());
-        let Some(spec) = spec_of(&current).or_else(fitted).filter(|_| backup.replicates) else {
-            return self.restore_unreplicated(writer, backup);
-        };
-        if current.revision() == 0 {
-            self.restore_unreplicated(writer, backup)?; // adopts the history
-        }
-        let state = with_replication(&backup.state, &current, spec, now_ms())
-            .ok_or_else(|| WriteError::Refused("the backup's Keyspace is invalid".into()))?;
-        let dropped = declared_source(&backup.state).filter(|_| declared_source(&state).is_none());
-        let mut written = self.restore_documents(writer, &backup.with_state(state))?;
-        if let Some(source) = dropped {
-            let text = format!(
-                "`standbyOf: {source}` of the backup is not restored, because a standby takes no keys"
-            );
-            written.warnings.push(super::replication::warning(&text));
-        }
-        if saved.is_some_and(|saved| saved != spec) {
-            let spec = serde_json::to_string(&spec).unwrap_or_default();
-            let text = format!("spec.cluster is {spec} in this cluster, unlike in the backup");
-            written.warnings.push(super::replication::warning(&text));
-        }
-        Ok(written)
-    }
-
-    /// Restores a backup without its `spec.cluster`, because the replica map is not in a backup and
-    /// its nodes may be gone.
-    fn restore_unreplicated(
-        &self,
-        writer: &Writer,
-        backup: &Backup,
-    ) -> Result<Written, WriteError> {
-        let Some(state) = without_replication(&backup.state, now_ms()) else {
-            return self.restore_documents(writer, backup);
-        };
-        let mut written = self.restore_documents(writer, &backup.with_state(state))?;
-        written.warnings.push(super::replication::warning(REPLICATION_DROPPED));
-        Ok(written)
-    }
-
-    /// Replaces all documents with those of `backup`: as a new revision, or with its whole history
-    /// if there is no revision yet.
-    fn restore_documents(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
-        const WHAT: &str = "cluster restore";
-        if self.known().revision() > 0 {
-            return self.write(writer, WHAT, false, |state| {
-                plan_documents(&self.compiler, state, backup.state.documents())
-            });
-        }
-        self.compiler
-            .load_state(&backup.state, 0)
-            .map_err(|errors| WriteError::Plan(PlanError::Wrong(errors)))?;
-        let mut state = ConfigState::clone(&backup.state);
-        state.record(AuditEntry::new(writer, now_ms(), WHAT));
-        let state = Arc::new(state);
-        self.adopt(&state)?;
-        let created = |key: Arc<Key>| Outcome {
-            key: Key::clone(&key),
-            action: Action::Created,
-            before: None,
-            after: None,
-        };
-        Ok(Written {
-            revision: state.revision(),
-            documents: state.documents().keys().map(created).collect(),
-            warnings: self.warnings(state.revision()),
-            rebalancing: Vec::new(),
-        })
-    }
 }
 
-fn unavailable(error: JobError) -> WriteError {
+pub(super) fn unavailable(error: JobError) -> WriteError {
     WriteError::Unavailable(format!("jobs are unavailable: {}", error.message))
 }

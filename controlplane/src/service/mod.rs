@@ -13,6 +13,7 @@ mod bootstrap;
 mod browse;
 mod certificates;
 mod config_store;
+mod data_effects;
 mod health;
 mod history;
 mod job_options;
@@ -22,6 +23,7 @@ mod nodes;
 mod problems;
 mod purge;
 mod replication;
+mod restore;
 mod stats;
 mod tap;
 mod upgrade;
@@ -53,6 +55,7 @@ pub use acme::{AcmeNames, ServeState};
 pub use backup::{Backup, QuotaRequest};
 pub use browse::Search;
 pub use config_store::{Home, LeaveOutcome, last_served, leave_cluster};
+use data_effects::OnEffect;
 pub(crate) use health::GroupHealth;
 pub use loaded::{DocumentSource, LoadedDocuments};
 pub use nodes::PeerOptions;
@@ -235,16 +238,15 @@ impl ControlPlane {
         request: &RollbackRequest,
     ) -> Result<Written, WriteError> {
         let what = format!("rollback {}", request.revision);
-        self.write(writer, &what, request.dry_run, |state| {
+        let on_effect = if request.force { OnEffect::Warn } else { OnEffect::RefuseRollback };
+
+        self.write_checked(writer, &what, request.dry_run, on_effect, |state| {
             if request.expected_revision.is_some_and(|expected| expected != state.revision()) {
                 let message =
                     "the configuration has changed since the preview; preview the rollback again";
                 return Err(PlanError::Conflict(message.into()));
             }
-            let plan = plan_rollback(&self.compiler, state, request.revision)?;
-            replication::check_rollback(state, &plan.changes, request.revision)?;
-            self.check_pairing_rollback(&plan.changes, request.revision)?;
-            Ok(plan)
+            plan_rollback(&self.compiler, state, request.revision)
         })
     }
 
@@ -264,6 +266,17 @@ impl ControlPlane {
         dry_run: bool,
         plan: impl Fn(&ConfigState) -> Result<Plan, PlanError>,
     ) -> Result<Written, WriteError> {
+        self.write_checked(writer, what, dry_run, OnEffect::Warn, plan)
+    }
+
+    fn write_checked(
+        &self,
+        writer: &Writer,
+        what: &str,
+        dry_run: bool,
+        on_effect: OnEffect,
+        plan: impl Fn(&ConfigState) -> Result<Plan, PlanError>,
+    ) -> Result<Written, WriteError> {
         self.require_initial_config(writer)?;
         let _one_at_a_time = lock(&self.writing);
         let id = random();
@@ -276,6 +289,7 @@ impl ControlPlane {
                 return Ok(self.written(revision, written));
             }
             let Plan { changes, unchanged, warnings } = plan(&state).map_err(WriteError::Plan)?;
+            let effects = self.check_effects(&state, &changes, on_effect)?;
             self.require_features(&changes, dry_run)?;
             let spec = placement::changed_spec(&state, &changes);
             let replication = self.plan_replication(spec, &state, &changes)?;
@@ -286,8 +300,7 @@ impl ControlPlane {
             documents.extend(unchanged.into_iter().map(as_before));
             let warnings = warnings.iter().map(Into::into).chain(refused_user(&changes));
             let warnings = warnings.chain(spec.and_then(replication::advice));
-            let warnings = warnings.chain(self.unlink_warning(&changes));
-            let warnings = warnings.chain(replication::split_warning(&state, &changes)).collect();
+            let warnings = warnings.chain(effects).collect();
             let revision = state.revision();
             let planned = Written { revision, documents, warnings, rebalancing: replication.steps };
             if !dry_run && !changes.is_empty() {

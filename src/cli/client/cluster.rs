@@ -9,7 +9,7 @@ use controlplane::{Backup, LeaveOutcome, leave_cluster};
 
 use super::{Server, error_message, report, standby, status, token};
 use crate::cli::salvage;
-use crate::cli::transfer::backup::{CacheAccess, backup_all, restore_all};
+use crate::cli::transfer::backup::{CacheAccess, FullBackup, backup_all, restore_all};
 use crate::stdout::print_text;
 
 /// Flags of `corelane cluster`.
@@ -58,15 +58,10 @@ enum ClusterCommand {
     /// Write the configuration with its history and its secrets to a file. With --all, write it to a directory
     /// together with the users, functions and keys of the cache.
     Backup(BackupFile),
-    /// Restore the documents of a backup and delete all others. With --all, also restore the users, functions and
+    /// Restore the documents of a backup and delete all others. The cluster keeps its spec.cluster and its
+    /// standby or source. With --all, also restore the users, functions and
     /// keys of the cache, and replicate it as far as the nodes suffice.
-    Restore {
-        #[command(flatten)]
-        backup: BackupFile,
-        /// Restore into a cache that has keys, and overwrite those that the backup has too.
-        #[arg(long, requires = "all")]
-        replace: bool,
-    },
+    Restore(RestoreOptions),
     /// Remove a stopped node from its cluster, so that it can join another one. With --keep-configuration it
     /// can start a new cluster after the majority was lost.
     Leave {
@@ -94,6 +89,18 @@ struct BackupFile {
 }
 
 #[derive(Debug, Args)]
+struct RestoreOptions {
+    #[command(flatten)]
+    backup: BackupFile,
+    /// Restore into a cache that has keys, and overwrite those that the backup has too.
+    #[arg(long, requires = "all")]
+    replace: bool,
+    /// Only show the changes of the documents, and their effects.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Debug, Args)]
 struct Node {
     /// Number of the node, as `members` lists it.
     node: u64,
@@ -111,7 +118,7 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Switchover(options) => return standby::switchover(options),
         ClusterCommand::Rotate { server } => (Management::Rotate, server),
         ClusterCommand::Backup(options) => return backup(options),
-        ClusterCommand::Restore { backup, replace } => return restore(backup, *replace),
+        ClusterCommand::Restore(options) => return restore(options),
         ClusterCommand::Leave { directory, keep_configuration } => {
             return leave(directory, *keep_configuration);
         }
@@ -154,18 +161,27 @@ fn backup(BackupFile { file, all, cache, server }: &BackupFile) -> Result<(), St
     ))
 }
 
-fn restore(
-    BackupFile { file, all, cache, server }: &BackupFile,
-    replaces: bool,
-) -> Result<(), String> {
-    if *all {
-        return restore_all(file, &server.client()?, cache, replaces);
-    }
-    let backup = Backup::read(file).map_err(|error| error.to_string())?;
-    let restored: Written =
-        server.client()?.post("/api/v1/cluster/restore", &backup).map_err(error_message)?;
+fn restore(options: &RestoreOptions) -> Result<(), String> {
+    let BackupFile { file, all, cache, server } = &options.backup;
+    let client = server.client()?;
+
+    let backup = if *all {
+        let backup = FullBackup::read(file)?;
+        if !options.dry_run {
+            return restore_all(file, &backup, &client, cache, options.replace);
+        }
+        backup.configuration
+    } else {
+        Backup::read(file).map_err(|error| error.to_string())?
+    };
+
+    let path = match options.dry_run {
+        true => "/api/v1/cluster/restore/preview",
+        false => "/api/v1/cluster/restore",
+    };
+    let restored: Written = client.post(path, &backup).map_err(error_message)?;
     restored.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
-    report(&restored, false)
+    report(&restored, options.dry_run)
 }
 
 fn leave(directory: &Path, keeps: bool) -> Result<(), String> {

@@ -147,6 +147,9 @@ pub(crate) struct HistoryOptions {
 pub(crate) struct RollbackOptions {
     /// Revision to restore, as `history` lists it.
     revision: u64,
+    /// Also end replication, or begin or end a pairing with a standby. A second rollback cannot undo that.
+    #[arg(long)]
+    force: bool,
     /// Check the change without applying it.
     #[arg(long)]
     dry_run: bool,
@@ -369,6 +372,7 @@ pub(crate) fn rollback(options: &RollbackOptions) -> Result<(), String> {
     let request = RollbackRequest {
         revision: options.revision,
         expected_revision: None,
+        force: options.force,
         dry_run: options.dry_run,
     };
     let written =

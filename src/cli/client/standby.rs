@@ -10,7 +10,8 @@ use crate::stdout::print_text;
 /// Flags of `corelane cluster switchover`.
 #[derive(Debug, Args)]
 pub(super) struct SwitchoverOptions {
-    /// Proceed even if the source is unreachable. Its writes that the standby lacks are lost.
+    /// Proceed even if the source is unreachable. Its writes that the standby lacks are lost. Also proceed
+    /// if the keys exceed the standby's maxmemory.
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -137,19 +137,38 @@ fn contents(configuration: &Backup, users: usize, left_out: &LeftOut, keys: u64)
     )
 }
 
+/// The parts of a directory of [`backup_all`] that go to the admin port.
+pub(crate) struct FullBackup {
+    pub(crate) configuration: Backup,
+    quotas: String,
+}
+
+impl FullBackup {
+    /// Checks all files of the directory, and reads these parts.
+    ///
+    /// # Errors
+    /// If a file is missing or damaged.
+    pub(crate) fn read(directory: &Path) -> Result<Self, String> {
+        let quotas = verify(directory)?;
+        let configuration = Backup::read(&locate(directory, CONFIGURATION));
+        let configuration = configuration.map_err(|error| error.to_string())?.with_replication();
+
+        Ok(Self { configuration, quotas })
+    }
+}
+
 /// Restores a directory of [`backup_all`]. With `replaces`, the cache may already have keys.
 ///
 /// # Errors
 /// A message with the cause, which says whether a part was restored.
 pub(crate) fn restore_all(
     directory: &Path,
+    backup: &FullBackup,
     admin: &Client,
     access: &CacheAccess,
     replaces: bool,
 ) -> Result<(), String> {
-    let quotas = verify(directory)?;
-    let configuration = Backup::read(&locate(directory, CONFIGURATION));
-    let configuration = configuration.map_err(|error| error.to_string())?.with_replication();
+    let FullBackup { configuration, quotas } = backup;
     let status = status_of(admin)?;
     let cache = access.address(admin, &status)?;
     for mut server in Server::connect_all(&cache)? {
@@ -164,14 +183,14 @@ pub(crate) fn restore_all(
         require_database_zero(directory)?;
     }
     let written: Written =
-        admin.post("/api/v1/cluster/restore", &configuration).map_err(|error| error.to_string())?;
+        admin.post("/api/v1/cluster/restore", configuration).map_err(|error| error.to_string())?;
     written.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
-    let quota_errors = QuotaClient(admin, &status).import(&quotas);
+    let quota_errors = QuotaClient(admin, &status).import(quotas);
     let restored = wait_for_replica_sets(admin).and_then(|()| restore_cache(directory, &cache));
     let (users, left_out, keys) = restored.map_err(|reason| {
         format!("{reason}\nthe restore is incomplete; repeat it with --replace")
     })?;
-    print_text(&format!("{} restored\n", contents(&configuration, users, &left_out, keys)))?;
+    print_text(&format!("{} restored\n", contents(configuration, users, &left_out, keys)))?;
     if quota_errors.is_empty() {
         return Ok(());
     }

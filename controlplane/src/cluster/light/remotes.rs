@@ -153,6 +153,11 @@ impl Cluster {
         lock(&self.member.linked).clone()
     }
 
+    /// The cluster's trust domain; empty before its first token with a role.
+    pub(crate) fn trust_domain(&self) -> String {
+        self.member.replicated.borrow().mesh.trust_domain.clone()
+    }
+
     /// Builds the RemoteCluster document that other clusters apply to connect to this one.
     pub(crate) fn export(
         &self,

@@ -87,6 +87,12 @@ pub(super) static KIND: Kind = Kind {
                  and the parameters of one node, such as `bind`, are not allowed.",
             ),
             optional(
+                "protected",
+                FieldType::Bool,
+                "While the stored Keyspace has `true`, changes are refused that would end replication or \
+                 a pairing, empty the cache, or evict keys. Remove it first, in a change of its own.",
+            ),
+            optional(
                 "cluster",
                 CLUSTER,
                 "Shares one replicated cache among all nodes of the cluster. Without it each node \

@@ -1,0 +1,113 @@
+//! Fits the RemoteClusters of a backup to the cluster that restores it.
+
+use documents::configuration::{ConfigState, DocumentChange};
+use documents::resources::Key;
+use serde_json::Value;
+
+use super::with_changes;
+
+const REMOTE_CLUSTER: &str = "RemoteCluster";
+
+/// The name of the RemoteCluster in `state` that has `trust_domain`.
+pub(crate) fn remote_with_domain(state: &ConfigState, trust_domain: &str) -> Option<String> {
+    let remotes = documents_of(state, &[REMOTE_CLUSTER]);
+    let own = remotes.into_iter().find(|(_, it)| it["spec"]["trustDomain"] == trust_domain);
+    own.map(|(key, _)| key.name)
+}
+
+/// Returns `state` without the RemoteCluster `name`, and without the references of policies to it.
+pub(crate) fn without_remote(state: &ConfigState, name: &str, at_ms: u64) -> Option<ConfigState> {
+    let mut changes = vec![DocumentChange::delete(remote_key(name))];
+
+    for (key, old) in documents_of(state, &["TrafficPolicy", "RateLimitPolicy"]) {
+        let mut new = old.clone();
+        remove_name(&mut new["spec"], name, &["failover"]);
+        for limit in
+            new["spec"].get_mut("limits").and_then(Value::as_array_mut).into_iter().flatten()
+        {
+            remove_name(limit, name, &["sharedWith", "giveUpAfter"]);
+        }
+
+        if new != old {
+            changes.push(DocumentChange::to(key, new.to_string().into()));
+        }
+    }
+    with_changes(state, changes, &format!("skip RemoteCluster {name}"), at_ms)
+}
+
+/// Returns `state` with the RemoteCluster `name` of `current`, or `None` if that changes nothing. The
+/// token in a backup may have been revoked since.
+pub(crate) fn with_remote_of(
+    state: &ConfigState,
+    current: &ConfigState,
+    name: &str,
+    at_ms: u64,
+) -> Option<ConfigState> {
+    let key = remote_key(name);
+    let text = current.documents().get(&key)?.text.clone();
+    if state.documents().get(&key).is_some_and(|stored| stored.text == text) {
+        return None;
+    }
+    with_changes(state, vec![DocumentChange::to(key, text)], "keep the pairing", at_ms)
+}
+
+/// Whether `current` has a RemoteCluster that `backup` lacks.
+pub(crate) fn has_other_remotes(current: &ConfigState, backup: &ConfigState) -> bool {
+    let remotes = documents_of(current, &[REMOTE_CLUSTER]);
+    remotes.iter().any(|(key, _)| !backup.documents().contains(key))
+}
+
+fn remote_key(name: &str) -> Key {
+    Key { kind: REMOTE_CLUSTER.into(), namespace: "default".into(), name: name.into() }
+}
+
+fn documents_of(state: &ConfigState, kinds: &[&str]) -> Vec<(Key, Value)> {
+    let documents = state.documents().others().filter(|(key, _)| kinds.contains(&&*key.kind));
+    documents
+        .filter_map(|(key, it)| Some((Key::clone(key), serde_json::from_str(&it.text).ok()?)))
+        .collect()
+}
+
+/// Removes `name` from the list in the first of `fields`. If that empties it, all `fields` go.
+fn remove_name(object: &mut Value, name: &str, fields: &[&str]) {
+    let Some(object) = object.as_object_mut() else { return };
+    let Some(names) = object.get_mut(fields[0]).and_then(Value::as_array_mut) else { return };
+
+    let before = names.len();
+    names.retain(|listed| listed != name);
+    if names.is_empty() && before > 0 {
+        object.retain(|field, _| !fields.contains(&field.as_str()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_cluster_skips_its_own_document_and_the_references_to_it() {
+        let policy = Key { kind: "RateLimitPolicy".into(), ..remote_key("api") };
+        let limits = json!({"spec": {"limits": [
+            {"sharedWith": ["west"], "giveUpAfter": "5s"},
+            {"sharedWith": ["west", "asia"], "giveUpAfter": "5s"},
+        ]}});
+        let west = json!({"spec": {"trustDomain": "west.example"}});
+        let documents = vec![
+            DocumentChange::to(policy, limits.to_string().into()),
+            DocumentChange::to(remote_key("west"), west.to_string().into()),
+        ];
+        let backup = with_changes(&ConfigState::default(), documents, "", 0).unwrap();
+
+        assert_eq!(remote_with_domain(&backup, "east.example"), None);
+        assert_eq!(remote_with_domain(&backup, "west.example").as_deref(), Some("west"));
+
+        let fitted = without_remote(&backup, "west", 0).unwrap();
+        let [(_, kept)] = &documents_of(&fitted, &["RateLimitPolicy", REMOTE_CLUSTER])[..] else {
+            panic!("only the policy is left");
+        };
+        let expected = json!([{}, {"sharedWith": ["asia"], "giveUpAfter": "5s"}]);
+        assert_eq!(kept["spec"]["limits"], expected);
+    }
+}
