@@ -17,7 +17,7 @@ mod service;
 pub mod table;
 
 pub use cluster::{ClusterState, DataPlane, Discovery, Join, PeerAddress, PeerPort, stats};
-pub use raft::peer::{LinkHandler, LinkTls};
+pub use raft::peer::{LinkHandler, LinkTls, is_premature};
 pub use service::{
     AcmeNames, Backup, ControlPlane, DataPath, DocumentSource, Home, LeaveOutcome, LoadedDocuments,
     PeerOptions, ServeState, ServiceGraph, last_served, leave_cluster,

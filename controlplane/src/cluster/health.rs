@@ -173,10 +173,10 @@ impl Cluster {
         self.collect(HEALTH, self.member.read_source(|source| source.health()))
     }
 
-    /// Whether this node's certificate has expired, and it has no CA key with which to renew it.
-    pub(crate) fn has_expired_certificate(&self) -> bool {
-        let is_expired = lock(&self.member.saved).identity.until_ms <= raft::now_ms();
-        is_expired && lock(&self.member.authorities).is_empty()
+    /// Why other nodes reject this node's certificate, if its dates are the reason.
+    pub(crate) fn certificate_fault(&self) -> Option<&'static str> {
+        let until_ms = lock(&self.member.saved).identity.until_ms;
+        super::renewal::date_fault(until_ms, raft::now_ms())
     }
 
     pub(crate) fn history(&self) -> ByNode<Vec<Interval>> {

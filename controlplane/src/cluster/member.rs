@@ -464,6 +464,10 @@ impl Member {
         if call == JOIN {
             return Ok(written(&self.admit(caller, read::<JoinRequest>(body)?).await?)?);
         }
+        if call == super::renewal::RENEW_INVALID {
+            return Ok(written(&self.renew_invalid(&read(body)?)?)?);
+        }
+
         let node = caller.node.ok_or("only members of the cluster may ask for this")?;
         if self.replicated.borrow().removed.contains(&node) {
             let reason = format!("node {node} was removed from the cluster");

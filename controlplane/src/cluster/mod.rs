@@ -34,6 +34,7 @@ mod purge;
 pub mod quotas;
 mod relocation;
 mod removal;
+mod renewal;
 mod renewing_programs;
 mod replication;
 mod resignation;

@@ -10,12 +10,11 @@
 
 use std::collections::BTreeSet;
 
-use raft::peer::{Authority, NodeKey, VALID};
+use raft::peer::Authority;
 use raft::{GroupStatus, NodeId, now_ms};
 
-use super::files::Saved;
 use super::machine::{Command, Response, Trust};
-use super::member::{HOLD, Member, RENEW, SHORT, lock};
+use super::member::{HOLD, Member, SHORT, lock};
 use super::member_reports::named;
 
 impl Trust {
@@ -120,15 +119,13 @@ impl Member {
         }
     }
 
-    /// Adopts the cluster's trusted CAs, and renews this node's certificate if it is old or the
+    /// Adopts the cluster's trusted CAs, and renews this node's certificate if it is due or the
     /// signing CA has changed.
     pub(super) async fn renew(&self, status: &GroupStatus) -> Result<(), String> {
         let trust = self.replicated.borrow().trust.clone();
         let mut saved = lock(&self.saved).clone();
         let has_changed = trust.number > saved.trust;
-        // Renew at half of the certificate's lifetime.
-        let half_ms = VALID.whole_milliseconds().unsigned_abs() as u64 / 2;
-        let is_old = now_ms() + half_ms >= saved.identity.until_ms;
+        let is_old = super::renewal::is_due(saved.identity.until_ms, now_ms());
         if !has_changed && !is_old {
             return Ok(());
         }
@@ -138,7 +135,7 @@ impl Member {
         }
         let has_new_signer = has_changed && trust.signer == 1;
         if is_old || has_new_signer {
-            self.certify_again(&mut saved, status).await?;
+            self.certify_again(&mut saved.identity, status).await?;
         }
         self.endpoint.identify(&saved.identity)?;
         self.files.save(&saved).map_err(|error| error.to_string())?;
@@ -153,25 +150,6 @@ impl Member {
         if is_old || has_new_signer {
             tracing::info!("the certificate for other nodes is renewed");
         }
-        Ok(())
-    }
-
-    /// Generates a new node key and obtains a certificate for it. Open connections are not
-    /// affected.
-    async fn certify_again(&self, saved: &mut Saved, status: &GroupStatus) -> Result<(), String> {
-        let (own, key) = (saved.identity.node, NodeKey::create()?);
-        let signed = self.certify(own, &key.public());
-        let (certificate, until_ms) = match signed {
-            Ok(signed) => signed,
-            Err(_) => {
-                let leader = status.leader.ok_or("no leader is known")?;
-                let address =
-                    status.members.get(&leader).ok_or("the leader's address is not known")?;
-                self.ask((leader, address), RENEW, &key.public(), SHORT).await?
-            }
-        };
-        (saved.identity.certificate, saved.identity.until_ms) = (certificate, until_ms);
-        saved.identity.key = key.to_der();
         Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use raft::peer::is_premature;
 use serde::{Deserialize, Serialize};
 
 use super::{Common, View};
@@ -27,6 +28,9 @@ pub struct Credentials {
     signer: String,
     /// Unix time in milliseconds at which half of the certificate's lifetime is over.
     renew_at_ms: u64,
+    /// The expiry in Unix milliseconds; 0 in the file of an older release.
+    #[serde(default)]
+    until_ms: u64,
 }
 
 /// Hides the key from logs.
@@ -52,16 +56,32 @@ fn first_certificate(pem: &str) -> &str {
     pem.split("-----END").next().unwrap_or_default()
 }
 
+/// When to renew a certificate that arrives at `now_ms`: after half of its remaining life. If it seems
+/// to have expired, this clock may be ahead, so no time on it can be trusted.
+pub fn renewal_time(until_ms: u64, now_ms: u64) -> u64 {
+    until_ms.checked_sub(now_ms).map_or(0, |left_ms| now_ms + left_ms / 2)
+}
+
 impl Credentials {
     pub(crate) fn new(key: String, signed: Signed, now_ms: u64) -> Self {
         let signer = first_certificate(&signed.authorities).to_owned();
-        let renew_at_ms = now_ms + signed.until_ms.saturating_sub(now_ms) / 2;
-        Self { certificate: signed.certificate, key, signer, renew_at_ms }
+        let until_ms = signed.until_ms;
+
+        Self {
+            certificate: signed.certificate,
+            key,
+            signer,
+            renew_at_ms: renewal_time(until_ms, now_ms),
+            until_ms,
+        }
     }
 
-    /// Whether the certificate is due for renewal: it is old, or the signing CA has changed.
+    /// Whether the certificate is due for renewal: it is old or not valid yet, or the signing CA has
+    /// changed.
     pub(crate) fn is_due(&self, common: &Common, now_ms: u64) -> bool {
-        now_ms >= self.renew_at_ms || self.signer != first_certificate(&common.authorities)
+        now_ms >= self.renew_at_ms
+            || is_premature(self.until_ms, now_ms)
+            || self.signer != first_certificate(&common.authorities)
     }
 }
 
@@ -79,5 +99,22 @@ mod tests {
         assert!(!credentials.is_due(&common("old-----END new-----END"), 199));
         assert!(credentials.is_due(&common("old-----END"), 200));
         assert!(credentials.is_due(&common("new-----END old-----END"), 100));
+    }
+
+    #[test]
+    fn a_certificate_from_a_time_with_a_wrong_clock_is_renewed() {
+        const DAY_MS: u64 = 86_400_000;
+        let is_due = |until_day: u64, received_day: u64| {
+            let until_ms = until_day * DAY_MS;
+            let signed =
+                Signed { certificate: String::new(), authorities: String::new(), until_ms };
+            let credentials = Credentials::new(String::new(), signed, received_day * DAY_MS);
+            credentials.is_due(&Common::default(), 100 * DAY_MS)
+        };
+
+        assert!(!is_due(103, 100));
+        assert!(is_due(133, 130), "both clocks were ahead");
+        assert!(is_due(133, 100), "the node's clock was ahead");
+        assert!(is_due(103, 130), "this clock was ahead");
     }
 }

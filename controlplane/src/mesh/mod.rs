@@ -30,7 +30,7 @@ pub use admin::SidecarStatus;
 pub use agent::{Agent, AgentEvent};
 pub use auth_documents::{for_sidecars, stand_in_name};
 pub use backends::{MeshBackend, is_zone};
-pub use credentials::{Credentials, Signed, Snapshot};
+pub use credentials::{Credentials, Signed, Snapshot, renewal_time};
 pub use dns::name_servers;
 pub use documents::head_limit_document;
 pub(crate) use documents::{DocumentIndex, RemoteSpec, service_document};

@@ -83,7 +83,7 @@ pub(crate) fn certificate(options: &CertificateOptions) -> Result<(), String> {
 
 /// Whether the certificate is due for renewal, by age or because the CAs changed.
 fn is_old(options: &IssueOptions, issued: &Issued) -> Result<bool, String> {
-    if now_ms() >= issued.renew_ms {
+    if now_ms() >= issued.renew_ms || controlplane::is_premature(issued.until_ms, now_ms()) {
         return Ok(true);
     }
     let path = format!("{API}/authorities");
@@ -96,6 +96,7 @@ struct Issued {
     authorities: String,
     /// Unix time in milliseconds at which half of the lifetime is over.
     renew_ms: u64,
+    until_ms: u64,
 }
 
 fn issue(options: &IssueOptions) -> Result<Issued, String> {
@@ -121,8 +122,9 @@ fn issue(options: &IssueOptions) -> Result<Issued, String> {
         out.display(),
         until.strftime("%Y-%m-%dT%H:%M:%SZ")
     ))?;
-    let now = now_ms();
-    Ok(Issued { authorities, renew_ms: now + until_ms.saturating_sub(now) / 2 })
+
+    let renew_ms = controlplane::mesh::renewal_time(until_ms, now_ms());
+    Ok(Issued { authorities, renew_ms, until_ms })
 }
 
 /// Replaces a file atomically, keeping its owner, group and mode. A new file gets `mode`.

@@ -26,6 +26,13 @@ const SKEW: Duration = Duration::hours(26);
 /// Lifetime of the CA certificate.
 const AUTHORITY_VALID: Duration = Duration::days(3_650);
 
+/// Whether a certificate that expires at `until_ms` is not valid yet, or only just: it was signed while
+/// a clock was far ahead.
+pub fn is_premature(until_ms: u64, now_ms: u64) -> bool {
+    let longest = VALID + SKEW - Duration::HOUR;
+    i128::from(until_ms) - i128::from(now_ms) > longest.whole_milliseconds()
+}
+
 /// Formats an error from generating a key or certificate.
 fn text(error: rcgen::Error) -> String {
     format!("a certificate cannot be made: {error}")

@@ -4,7 +4,8 @@
 //! request  length u32, service u8, call u8, body      answer  length u32, outcome u8, body
 //! ```
 //! The outcome is 0, 1 for an error message, or 2 if the caller was removed from the cluster.
-//! One request at a time on a connection. A client without a certificate may only join.
+//! One request at a time on a connection. A client without a certificate may only join, or renew
+//! its certificate.
 //! The services define the calls.
 
 mod certificate;
@@ -13,16 +14,18 @@ mod dial;
 mod light;
 mod link;
 mod probe;
+mod renewal;
 mod serve;
 mod tls;
 mod token;
 
-pub use certificate::{ANY_NODE, Authority, NodeKey, SPIFFE, VALID};
+pub use certificate::{ANY_NODE, Authority, NodeKey, SPIFFE, VALID, is_premature};
 pub use connect::connect;
 pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, rejection_message, time_for};
 pub use light::{LightAcceptor, LightHandler, LightStream};
 pub use link::{LinkHandler, LinkTls};
 pub use probe::{PeerState, ProbeResponder, SharedSecret, probe};
+pub use renewal::{RenewalError, RenewalRequest};
 pub use serve::{CallRejection, Caller, Service, Services, enable_keepalive, serve};
 pub use tls::{Endpoint, Fingerprint, Identity, fingerprint};
 pub use token::{JoinToken, TokenError};

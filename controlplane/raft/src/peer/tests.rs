@@ -33,7 +33,7 @@ impl Service for Echo {
     }
 }
 
-fn identity(authority: &Authority, node: u64) -> Identity {
+pub(crate) fn identity(authority: &Authority, node: u64) -> Identity {
     let key = NodeKey::create().unwrap();
     let (certificate, until_ms) = authority.sign(node, &key.public()).unwrap();
     let authorities = vec![authority.certificate().to_vec()];

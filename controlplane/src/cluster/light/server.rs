@@ -3,7 +3,7 @@
 use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use host_info::{Resource, rlimit};
 use jobs::WorkerGateway;
@@ -50,7 +50,8 @@ pub(super) struct LightServer {
 
 struct CachedAcceptor {
     acceptor: LightAcceptor,
-    created: Instant,
+    /// By the wall clock, so that a corrected clock replaces the certificate at once.
+    created_ms: u64,
     has_anchor: bool,
 }
 
@@ -124,17 +125,19 @@ impl LightServer {
     pub(super) fn acceptor(&self) -> io::Result<LightAcceptor> {
         let mesh = self.member.replicated.borrow().mesh.clone();
         let has_anchor = !mesh.is_unused();
+        let now_ms = raft::now_ms();
+
         let mut cached = lock(&self.acceptor);
         if let Some(cached) = &*cached
             && cached.has_anchor == has_anchor
-            && cached.created.elapsed() < ACCEPTOR_LIFETIME
+            && Duration::from_millis(now_ms.abs_diff(cached.created_ms)) < ACCEPTOR_LIFETIME
         {
             return Ok(cached.acceptor.clone());
         }
         let anchor = mesh.anchor.clone().map_or_else(Authority::create, Ok);
         let acceptor = LightAcceptor::new(&anchor.map_err(io::Error::other)?)?;
-        let created = Instant::now();
-        *cached = Some(CachedAcceptor { acceptor: acceptor.clone(), created, has_anchor });
+        *cached =
+            Some(CachedAcceptor { acceptor: acceptor.clone(), created_ms: now_ms, has_anchor });
         Ok(acceptor)
     }
 

@@ -24,9 +24,9 @@ const MAX_PER_KIND: usize = 20;
 /// The window, in seconds, over which sidecars average the request rates that they report for the
 /// service graph.
 const EDGE_SECONDS: f64 = 15.0;
-/// The remedy for a node whose certificate for other nodes has expired.
-const REJOIN: &str = "Stop the node, run `corelane cluster remove` for it on another node and \
-    `corelane cluster leave DIR`, and let it join with a new token.";
+/// The remedy for a node whose certificate for other nodes is not valid now.
+const REJOIN: &str = "Correct the clocks, and start a voter: it renews the certificate. If the node was \
+    removed, stop it, run `corelane cluster leave DIR`, and let it join with a new token.";
 
 /// The cluster status, node health reports and mesh traffic from which the problems in
 /// `corelane status` are derived.
@@ -37,8 +37,8 @@ struct Observations {
     health: ByNode<NodeHealth>,
     instances: Vec<InstanceStatus>,
     edges: Vec<Edge>,
-    /// The name of this node, if the other nodes reject its expired certificate.
-    expired_node: Option<String>,
+    /// The name of this node and the reason, if other nodes reject the dates of its certificate.
+    rejected_node: Option<(String, &'static str)>,
     /// The current time in Unix seconds.
     now: u64,
 }
@@ -70,9 +70,9 @@ impl ControlPlane {
                 }
             }),
         };
-        let expired = self.cluster.get().filter(|cluster| cluster.has_expired_certificate());
+        let rejected = |cluster: &Cluster| Some((cluster.own_name(), cluster.certificate_fault()?));
         let seen = Observations {
-            expired_node: expired.map(Cluster::own_name),
+            rejected_node: self.cluster.get().and_then(rejected),
             status,
             health,
             edges,
@@ -129,13 +129,15 @@ impl Observations {
         warned.map(|(name, health)| (name.clone(), health.host_warnings.clone())).collect()
     }
 
-    /// Replaces the outage that a node with an expired certificate sees by its cause.
+    /// Replaces the outage that a node with an invalid certificate sees by its cause.
     fn blame_expired_certificate(&self, problems: &mut Vec<Problem>) {
-        let Some(name) = self.expired_node.as_ref().filter(|_| self.status.stale.is_some()) else {
+        let Some((name, fault)) =
+            self.rejected_node.as_ref().filter(|_| self.status.stale.is_some())
+        else {
             return;
         };
         problems.retain(|it| it.kind != kinds::NO_QUORUM.name && it.kind != kinds::NODE_DOWN.name);
-        let cause = "its certificate has expired, so the other nodes reject it";
+        let cause = format!("its certificate {fault}, so the other nodes reject it");
         let problem = kinds::CERTIFICATE_INVALID.problem(format!("Node {name}"), cause);
         problems.insert(0, Problem { remedy: REJOIN.into(), nodes: vec![name.clone()], ..problem });
     }

@@ -88,7 +88,10 @@ fn the_manual_lists_each_kind() {
 
 #[test]
 fn an_expired_node_certificate_is_named_instead_of_a_lost_quorum() {
-    let mut seen = Observations { expired_node: Some("4".into()), ..Observations::default() };
+    let mut seen = Observations {
+        rejected_node: Some(("4".into(), "has expired")),
+        ..Observations::default()
+    };
     assert!(seen.problems().is_empty(), "open connections still work");
     seen.status.stale = Some("no leader is known".into());
     let [problem] = &seen.problems()[..] else { panic!("one problem") };
