@@ -106,6 +106,7 @@ pub(super) struct Member {
     pub(super) replicated: watch::Receiver<Replicated>,
     pub(super) reports: Mutex<MemberReports>,
     pub(super) verdict: Mutex<Verdict>,
+    pub(super) second_source: Mutex<super::second_source::SecondSource>,
     pub(super) own: OwnState,
     pub(super) saved: Mutex<Saved>,
     /// Whether other nodes have reported that this node was removed.
@@ -167,6 +168,7 @@ impl Member {
                 .log_blocked_for()
                 .max((self.own.job_log_blocked_for)())
                 .as_secs(),
+            sees_second_source: lock(&self.second_source).exists(std::time::Instant::now()),
             host_address,
             instance: self.instance,
             feature_level: LEVEL,

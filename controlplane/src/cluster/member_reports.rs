@@ -52,6 +52,9 @@ pub(crate) struct Report {
     /// How long the current write of a Raft log has been running.
     #[serde(default)]
     pub(crate) log_blocked_seconds: u64,
+    /// Whether the node sees that both clusters of the pairing take writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) sees_second_source: bool,
     /// The node's `HOST:PORT`, if other nodes should reach it by host name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) host_address: Option<String>,
@@ -220,6 +223,7 @@ impl MemberReports {
             if contact.report.feature_level < feature_level {
                 status.faults.push("its version lacks features that the cluster uses".into());
             }
+            status.sees_second_source = contact.report.sees_second_source;
             status.clock_offset_ms = contact.offsets.notable();
             status.certified_until_ms = Some(contact.report.certified_until_ms);
             status.log_blocked_seconds = Some(contact.report.log_blocked_seconds)

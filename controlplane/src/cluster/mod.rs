@@ -39,6 +39,7 @@ mod renewing_programs;
 mod replication;
 mod resignation;
 mod rotation;
+mod second_source;
 mod standby;
 pub mod stats;
 pub(crate) mod tap;
@@ -217,6 +218,7 @@ impl Cluster {
             replicated: replicated.clone(),
             reports: Mutex::default(),
             verdict: Mutex::default(),
+            second_source: Mutex::default(),
             own,
             saved: Mutex::new(saved.clone()),
             is_removed: AtomicBool::new(false),

@@ -34,6 +34,9 @@ pub struct NodeStatus {
     /// How long a write of one of the node's Raft logs has been blocked, from 5 s on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_blocked_seconds: Option<u64>,
+    /// Whether the node sees that both clusters of the pairing take writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sees_second_source: bool,
     /// How far the node's clock is ahead of the leader's, if they differ by 500 ms or more.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_offset_ms: Option<i64>,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::light::RemoteKeys;
 use super::machine::Command;
-use super::member::{CACHE_STATUS, Member, SHORT};
+use super::member::{CACHE_STATUS, Member, SHORT, lock};
 use super::{Cluster, ClusterError};
 use crate::placement::CacheStatus;
 
@@ -96,6 +96,13 @@ pub(super) fn proposer(member: &Arc<Member>) -> Arc<dyn Fn(PairingProposal) + Se
 impl Member {
     pub(super) fn pairing(&self) -> Option<Pairing> {
         self.replicated.borrow().pairing.clone()
+    }
+
+    /// Records the pairing that the other cluster has sent.
+    pub(super) fn observe_peer(&self, peer: &Pairing) {
+        if let Some(own) = self.pairing() {
+            lock(&self.second_source).observe(&own, peer, std::time::Instant::now());
+        }
     }
 
     /// Runs a switchover on this node, which must be the cache's primary.

@@ -38,6 +38,9 @@ pub type PullCompletion = Box<dyn FnOnce(Result<Vec<u8>, LightError>) + Send>;
 struct PairingRequest {
     /// The caller's trust domain, which identifies its RemoteCluster.
     trust_domain: String,
+    /// The caller's pairing with this cluster. It only raises a problem, and never changes a role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pairing: Option<Pairing>,
 }
 
 fn shares_keys(spec: &RemoteSpec) -> bool {
@@ -124,9 +127,14 @@ impl LightServer {
             let primary = self.member.replica_map().map(|map| map.sets[0].primary);
             if primary.is_some() {
                 let trust_domain = self.member.replicated.borrow().mesh.trust_domain.clone();
-                let request = PairingRequest { trust_domain };
+                let pairing = self.member.pairing().filter(|own| own.peer == name);
+                let request = PairingRequest { trust_domain, pairing };
                 self.catalog.borrow().add_reported_nodes(name, &client);
-                let response = client.call_json(calls::PAIRING, &request, PAIRING_TIMEOUT).await;
+                let response: Result<Option<Pairing>, _> =
+                    client.call_json(calls::PAIRING, &request, PAIRING_TIMEOUT).await;
+                if let Ok(Some(peer)) = &response {
+                    self.member.observe_peer(peer);
+                }
                 plane.report_peer(name, response);
             }
             let is_replica = primary.is_some_and(|node| node != self.member.id());
@@ -153,7 +161,10 @@ impl Session<'_> {
         let is_caller = |spec: &RemoteSpec| spec.trust_domain == request.trust_domain;
         let (specs, pairing) = (catalog.remote_specs(), member.pairing());
         let reason = match (&pairing, member.replica_map()) {
-            (Some(it), _) if specs.get(&it.peer).is_some_and(is_caller) => return Ok(pairing),
+            (Some(it), _) if specs.get(&it.peer).is_some_and(is_caller) => {
+                request.pairing.iter().for_each(|peer| member.observe_peer(peer));
+                return Ok(pairing);
+            }
             _ if !specs.values().any(|spec| is_caller(spec) && shares_keys(spec)) => {
                 "it has no RemoteCluster for this cluster; apply the output of `corelane cluster \
                  export NAME --share keys` there"

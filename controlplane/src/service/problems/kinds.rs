@@ -49,6 +49,7 @@ kinds! {
     DISK_STALLED "disk_stalled" Critical: "Check the device of the data directory, and other programs that use it.";
     CONFIG_REJECTED "config_rejected" Critical: "Correct the documents, or run `corelane rollback`.";
     CACHE_UNAVAILABLE "cache_unavailable" Critical: "Start the stopped nodes that hold a copy of the cache, or wait for those that load their keys.";
+    TWO_SOURCES "two_sources" Critical: "Move all clients to the cluster with the higher generation. Let the other one reach its peer ports, or apply a new `corelane cluster export NAME --share keys` there; it then becomes the standby.";
     CACHE_FULL "cache_full" Critical: "Raise maxmemory, delete keys, or choose an eviction policy.";
     SCRIPT_BUSY "script_busy" Critical: "End the script with `SCRIPT KILL` or `FUNCTION KILL`. If it has written, restart the node.";
     CONNECTIONS_REFUSED "connections_refused" Critical: "Raise maxclients or the limit of open files, or close idle clients.";
@@ -65,6 +66,8 @@ kinds! {
     REPLICA_SLOW "replica_slow" Warning: "Check the node's disk, CPU and network. The warning ends when it has kept up for 5 to 60 s.";
     REMOTE_CLUSTER_DOWN "remote_cluster_down" Warning: "Start that cluster, or repair the network or the token. If it is gone for good, delete its RemoteCluster.";
     STANDBY "standby" Warning: "Correct the cause that is named. Until then the standby's copy gets older.";
+    STANDBY_TOO_SMALL "standby_too_small" Warning: "Raise maxmemory of the standby to that of its source.";
+    CACHE_SPLIT "cache_split" Warning: "Empty all nodes but one, and apply spec.cluster again. To keep separate caches, apply any other change of the Keyspace.";
     MEMORY_HIGH "memory_high" Warning: "Delete keys or choose an eviction policy, or raise the limit that is named.";
     DISK_LOW "disk_low" Warning: "Free disk space or enlarge the volume. Writes fail when it is full.";
     SNAPSHOT_FAILED "snapshot_failed" Warning: "Correct the cause in the node's log, and run `BGSAVE`. Until then the journal grows.";

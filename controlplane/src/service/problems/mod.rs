@@ -16,7 +16,7 @@ use super::ControlPlane;
 use crate::api::{InstanceStatus, NodeStatus, Problem, Status};
 use crate::cluster::health::{HostWarning, NodeHealth, health_with_host};
 use crate::cluster::{ByNode, Cluster, Edge};
-use crate::placement::{CacheRole, CacheStatus, SlowReplica};
+use crate::placement::{CacheRole, CacheStatus, PairingRole, SlowReplica};
 pub(crate) use kinds::KINDS;
 
 /// Maximum number of listed problems of one kind.
@@ -39,6 +39,8 @@ struct Observations {
     edges: Vec<Edge>,
     /// The name of this node and the reason, if other nodes reject the dates of its certificate.
     rejected_node: Option<(String, &'static str)>,
+    /// Whether the last change of the Keyspace has ended replication.
+    is_cache_split: bool,
     /// The current time in Unix seconds.
     now: u64,
 }
@@ -73,6 +75,7 @@ impl ControlPlane {
         let rejected = |cluster: &Cluster| Some((cluster.own_name(), cluster.certificate_fault()?));
         let seen = Observations {
             rejected_node: self.cluster.get().and_then(rejected),
+            is_cache_split: self.cluster.get().is_some_and(Cluster::is_cache_split),
             status,
             health,
             edges,
@@ -92,6 +95,7 @@ impl Observations {
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.cluster_problems();
         problems.extend(self.slow_replicas());
+        problems.extend(self.lost_safety());
         problems.extend(self.mesh_problems());
         problems.extend(self.unreachable_clusters());
         for status in &self.status.nodes {
@@ -203,6 +207,39 @@ impl Observations {
         }
         found.extend(node.cache.iter().flat_map(cache_faults));
         found.into_iter().map(|(kind, cause)| kind.problem(subject, cause)).collect()
+    }
+
+    /// The states in which the cache serves, but its keys diverge or would be lost at a switchover.
+    fn lost_safety(&self) -> Vec<Problem> {
+        let nodes = &self.status.nodes;
+        let mut problems = Vec::new();
+
+        if nodes.iter().any(|node| node.sees_second_source) {
+            let cause = "this cluster and its former standby or source both take writes";
+            problems.push(kinds::TWO_SOURCES.problem("Cache", cause));
+        }
+
+        if self.is_cache_split && nodes.len() > 1 {
+            let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
+            let cause = format!(
+                "is no longer replicated: nodes {} take writes into separate copies",
+                names.join(", ")
+            );
+            problems.push(Problem { nodes: names, ..kinds::CACHE_SPLIT.problem("Cache", cause) });
+        }
+
+        let is_standby = |node: &&NodeStatus| {
+            let pairing = node.cache.as_ref().and_then(|cache| cache.pairing.as_ref());
+            pairing.is_some_and(|pairing| pairing.role == PairingRole::Standby)
+        };
+        let reports =
+            nodes.iter().filter(is_standby).filter_map(|node| self.health.get(&node.name));
+        let mut memory = reports.flatten().map(|health| health.resources.cache_memory());
+        if let Some(memory) = memory.find(|memory| memory.is_too_small()) {
+            let cause = format!("could not take over with all keys: {memory}");
+            problems.push(kinds::STANDBY_TOO_SMALL.problem("Standby", cause));
+        }
+        problems
     }
 
     /// The replicas that their primaries report as slow.
