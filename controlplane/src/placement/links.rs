@@ -51,12 +51,6 @@ pub(crate) fn with_remote_of(
     with_changes(state, vec![DocumentChange::to(key, text)], "keep the pairing", at_ms)
 }
 
-/// Whether `current` has a RemoteCluster that `backup` lacks.
-pub(crate) fn has_other_remotes(current: &ConfigState, backup: &ConfigState) -> bool {
-    let remotes = documents_of(current, &[REMOTE_CLUSTER]);
-    remotes.iter().any(|(key, _)| !backup.documents().contains(key))
-}
-
 fn remote_key(name: &str) -> Key {
     Key { kind: REMOTE_CLUSTER.into(), namespace: "default".into(), name: name.into() }
 }

@@ -19,7 +19,7 @@ use serde_json::Value;
 pub(crate) use effects::{
     CacheFacts, DataEffect, Memory, effect_of_switchover, effects_of_change, is_protected,
 };
-pub(crate) use links::{has_other_remotes, remote_with_domain, with_remote_of, without_remote};
+pub(crate) use links::{remote_with_domain, with_remote_of, without_remote};
 pub use pairing::{PairingRole, PairingStatus};
 pub(crate) use pairing::{check_pairing, declared_source, follow_standby_of, lone_node_error};
 pub(crate) use rebalancing::{check_rebalancing, check_removal, describe_plan};

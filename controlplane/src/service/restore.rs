@@ -28,12 +28,6 @@ struct Fitted {
 }
 
 impl ControlPlane {
-    /// Restores the documents and the paused jobs of a backup. Fencing tokens continue above all
-    /// earlier ones.
-    pub(crate) fn restore(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
-        self.restore_with_jobs(writer, backup)
-    }
-
     /// Reports what [`Self::restore`] would do.
     pub(crate) fn preview_restore(
         &self,
@@ -47,7 +41,9 @@ impl ControlPlane {
         Ok(written)
     }
 
-    fn restore_with_jobs(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
+    /// Restores the documents and the paused jobs of a backup. Fencing tokens continue above all
+    /// earlier ones.
+    pub(crate) fn restore(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
         if backup.state.documents().jobs().is_empty() {
             return self.restore_configuration(writer, backup);
         }
