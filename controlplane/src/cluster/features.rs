@@ -90,6 +90,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         is_used: |document| document["spec"].get("settings").is_some(),
     },
     DocumentFeature {
+        feature: Feature { name: "spec.protected of a Keyspace", level: 6 },
+        kind: "Keyspace",
+        is_used: |document| document["spec"].get("protected").is_some(),
+    },
+    DocumentFeature {
         feature: Feature { name: "spec.cluster.standbyOf of a Keyspace", level: 5 },
         kind: "Keyspace",
         is_used: |document| document["spec"]["cluster"].get("standbyOf").is_some(),

@@ -10,6 +10,7 @@ use super::member::lock;
 use super::stats::{BackendHealth, CacheStats, LimitStats, RequestStats, StatsSource};
 use super::{ByNode, Cluster};
 use crate::mesh::Traffic;
+use crate::placement::Memory;
 
 /// RPC numbers, which are part of the protocol between nodes.
 pub(super) const HEALTH: u8 = 70;
@@ -90,6 +91,13 @@ pub struct Resources {
     pub disk: Usage,
 }
 
+impl Resources {
+    pub(crate) fn cache_memory(&self) -> Memory {
+        let Usage { used_bytes, limit_bytes } = self.cache;
+        Memory { used_bytes, limit_bytes, evicts: self.cache_evicts }
+    }
+}
+
 /// The use of a resource.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -165,10 +173,10 @@ impl Cluster {
         self.collect(HEALTH, self.member.read_source(|source| source.health()))
     }
 
-    /// Whether this node's certificate has expired, and it has no CA key with which to renew it.
-    pub(crate) fn has_expired_certificate(&self) -> bool {
-        let is_expired = lock(&self.member.saved).identity.until_ms <= raft::now_ms();
-        is_expired && lock(&self.member.authorities).is_empty()
+    /// Why other nodes reject this node's certificate, if its dates are the reason.
+    pub(crate) fn certificate_fault(&self) -> Option<&'static str> {
+        let until_ms = lock(&self.member.saved).identity.until_ms;
+        super::renewal::date_fault(until_ms, raft::now_ms())
     }
 
     pub(crate) fn history(&self) -> ByNode<Vec<Interval>> {

@@ -16,7 +16,7 @@ use super::ControlPlane;
 use crate::api::{InstanceStatus, NodeStatus, Problem, Status};
 use crate::cluster::health::{HostWarning, NodeHealth, health_with_host};
 use crate::cluster::{ByNode, Cluster, Edge};
-use crate::placement::{CacheRole, CacheStatus, SlowReplica};
+use crate::placement::{CacheRole, CacheStatus, PairingRole, SlowReplica};
 pub(crate) use kinds::KINDS;
 
 /// Maximum number of listed problems of one kind.
@@ -24,9 +24,9 @@ const MAX_PER_KIND: usize = 20;
 /// The window, in seconds, over which sidecars average the request rates that they report for the
 /// service graph.
 const EDGE_SECONDS: f64 = 15.0;
-/// The remedy for a node whose certificate for other nodes has expired.
-const REJOIN: &str = "Stop the node, run `corelane cluster remove` for it on another node and \
-    `corelane cluster leave DIR`, and let it join with a new token.";
+/// The remedy for a node whose certificate for other nodes is not valid now.
+const REJOIN: &str = "Correct the clocks, and start a voter: it renews the certificate. If the node was \
+    removed, stop it, run `corelane cluster leave DIR`, and let it join with a new token.";
 
 /// The cluster status, node health reports and mesh traffic from which the problems in
 /// `corelane status` are derived.
@@ -37,8 +37,10 @@ struct Observations {
     health: ByNode<NodeHealth>,
     instances: Vec<InstanceStatus>,
     edges: Vec<Edge>,
-    /// The name of this node, if the other nodes reject its expired certificate.
-    expired_node: Option<String>,
+    /// The name of this node and the reason, if other nodes reject the dates of its certificate.
+    rejected_node: Option<(String, &'static str)>,
+    /// Whether the last change of the Keyspace has ended replication.
+    is_cache_split: bool,
     /// The current time in Unix seconds.
     now: u64,
 }
@@ -70,9 +72,10 @@ impl ControlPlane {
                 }
             }),
         };
-        let expired = self.cluster.get().filter(|cluster| cluster.has_expired_certificate());
+        let rejected = |cluster: &Cluster| Some((cluster.own_name(), cluster.certificate_fault()?));
         let seen = Observations {
-            expired_node: expired.map(Cluster::own_name),
+            rejected_node: self.cluster.get().and_then(rejected),
+            is_cache_split: self.cluster.get().is_some_and(Cluster::is_cache_split),
             status,
             health,
             edges,
@@ -92,6 +95,7 @@ impl Observations {
     fn problems(&self) -> Vec<Problem> {
         let mut problems = self.cluster_problems();
         problems.extend(self.slow_replicas());
+        problems.extend(self.lost_safety());
         problems.extend(self.mesh_problems());
         problems.extend(self.unreachable_clusters());
         for status in &self.status.nodes {
@@ -129,13 +133,15 @@ impl Observations {
         warned.map(|(name, health)| (name.clone(), health.host_warnings.clone())).collect()
     }
 
-    /// Replaces the outage that a node with an expired certificate sees by its cause.
+    /// Replaces the outage that a node with an invalid certificate sees by its cause.
     fn blame_expired_certificate(&self, problems: &mut Vec<Problem>) {
-        let Some(name) = self.expired_node.as_ref().filter(|_| self.status.stale.is_some()) else {
+        let Some((name, fault)) =
+            self.rejected_node.as_ref().filter(|_| self.status.stale.is_some())
+        else {
             return;
         };
         problems.retain(|it| it.kind != kinds::NO_QUORUM.name && it.kind != kinds::NODE_DOWN.name);
-        let cause = "its certificate has expired, so the other nodes reject it";
+        let cause = format!("its certificate {fault}, so the other nodes reject it");
         let problem = kinds::CERTIFICATE_INVALID.problem(format!("Node {name}"), cause);
         problems.insert(0, Problem { remedy: REJOIN.into(), nodes: vec![name.clone()], ..problem });
     }
@@ -149,7 +155,9 @@ impl Observations {
         if scheduler.as_ref().is_some_and(|scheduler| scheduler.node.is_none()) {
             problems.push(kinds::NO_QUORUM.problem("Scheduler", "has no quorum, so no job starts"));
         }
-        if problems.is_empty() && nodes.iter().all(|node| node.silent.is_none()) {
+        if problems.is_empty()
+            && nodes.iter().all(|node| node.silent.is_none() && node.not_working.is_none())
+        {
             let fault = self.status.voter_fault();
             problems.extend(fault.map(|fault| kinds::MEMBERSHIP.problem("Cluster", fault)));
         }
@@ -179,6 +187,11 @@ impl Observations {
         let mut found: Vec<_> =
             node.failures.iter().map(|it| (kinds::TASK_FAILED, it.clone())).collect();
         found.extend(node.faults.iter().map(|it| (kinds::CONFIG_INCOMPLETE, it.clone())));
+        found.extend(node.not_working.iter().map(|it| (kinds::NODE_NOT_WORKING, it.clone())));
+        if let Some(seconds) = node.log_blocked_seconds {
+            let cause = format!("a write of its Raft log has been blocked for {seconds} s");
+            found.push((kinds::DISK_STALLED, cause));
+        }
         if let Some((revision, reason)) = &node.refused {
             found.push((
                 kinds::CONFIG_REJECTED,
@@ -194,6 +207,39 @@ impl Observations {
         }
         found.extend(node.cache.iter().flat_map(cache_faults));
         found.into_iter().map(|(kind, cause)| kind.problem(subject, cause)).collect()
+    }
+
+    /// The states in which the cache serves, but its keys diverge or would be lost at a switchover.
+    fn lost_safety(&self) -> Vec<Problem> {
+        let nodes = &self.status.nodes;
+        let mut problems = Vec::new();
+
+        if nodes.iter().any(|node| node.sees_second_source) {
+            let cause = "this cluster and its former standby or source both take writes";
+            problems.push(kinds::TWO_SOURCES.problem("Cache", cause));
+        }
+
+        if self.is_cache_split && nodes.len() > 1 {
+            let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
+            let cause = format!(
+                "is no longer replicated: nodes {} take writes into separate copies",
+                names.join(", ")
+            );
+            problems.push(Problem { nodes: names, ..kinds::CACHE_SPLIT.problem("Cache", cause) });
+        }
+
+        let is_standby = |node: &&NodeStatus| {
+            let pairing = node.cache.as_ref().and_then(|cache| cache.pairing.as_ref());
+            pairing.is_some_and(|pairing| pairing.role == PairingRole::Standby)
+        };
+        let reports =
+            nodes.iter().filter(is_standby).filter_map(|node| self.health.get(&node.name));
+        let mut memory = reports.flatten().map(|health| health.resources.cache_memory());
+        if let Some(memory) = memory.find(|memory| memory.is_too_small()) {
+            let cause = format!("could not take over with all keys: {memory}");
+            problems.push(kinds::STANDBY_TOO_SMALL.problem("Standby", cause));
+        }
+        problems
     }
 
     /// The replicas that their primaries report as slow.
