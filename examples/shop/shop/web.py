@@ -1,0 +1,89 @@
+"""The pages of the shop: Django, served by Gunicorn."""
+
+import hashlib
+import json
+from collections.abc import Iterator
+
+import redis
+from django.conf import settings
+from django.contrib.auth.decorators import login_required
+from django.contrib.auth.views import LoginView
+from django.core.cache import cache
+from django.http import Http404, HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
+from django.shortcuts import redirect, render
+from django.urls import path
+from django.views.decorators.http import require_http_methods, require_POST, require_safe
+
+PRICES = {"coffee": 9, "mug": 12, "tea": 5}
+store = redis.Redis.from_url(settings.REDIS_URL, decode_responses=True)
+
+
+@require_safe
+def home(request: HttpRequest) -> HttpResponse:
+    context = {
+        "prices": PRICES.items(),
+        "cart": request.session.get("cart", []),
+        "name": request.user.get_username(),
+        "order_count": cache.get_or_set("order-count", lambda: store.llen("orders"), timeout=10),
+    }
+    return render(request, "home.html", context)
+
+
+@require_http_methods(["GET", "POST", "DELETE"])
+def cart(request: HttpRequest) -> HttpResponse:
+    products = request.session.get("cart", [])
+    if request.method == "GET":
+        return JsonResponse({"products": products})
+    if request.method == "DELETE":
+        request.session["cart"] = []
+        return HttpResponse(status=204)
+
+    product = request.POST.get("product")
+    if product not in PRICES:
+        raise Http404("no such product")
+    request.session["cart"] = [*products, product]
+    return redirect("/")
+
+
+@require_POST
+@login_required
+def checkout(request: HttpRequest) -> HttpResponse:
+    if products := request.session.pop("cart", []):
+        total = sum(PRICES[product] for product in products)
+        order = {"user": request.user.get_username(), "products": products, "total": total}
+        store.rpush("orders", json.dumps(order))
+        store.publish("orders", ", ".join(products))
+    return redirect("/")
+
+
+@require_POST
+@login_required
+def photo(request: HttpRequest) -> HttpResponse:
+    upload = request.FILES.get("photo")
+    if upload is None:
+        return HttpResponse("The form has no photo.", status=400)
+
+    content = upload.read()
+    (settings.STATE / "photos" / str(request.user.pk)).write_bytes(content)
+    return JsonResponse({"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()})
+
+
+@require_safe
+def price_list(request: HttpRequest) -> StreamingHttpResponse:
+    """Streams a CSV file, so the response has no Content-Length."""
+
+    def rows() -> Iterator[str]:
+        for product, price in PRICES.items():
+            yield "".join(f"{product},{amount},{amount * price}\n" for amount in range(1, 1001))
+
+    return StreamingHttpResponse(rows(), content_type="text/csv")
+
+
+urlpatterns = [
+    path("", home),
+    path("login", LoginView.as_view(template_name="login.html")),
+    path("cart", cart),
+    path("checkout", checkout),
+    path("photo", photo),
+    path("prices.csv", price_list),
+]
