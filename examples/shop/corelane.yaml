@@ -25,7 +25,7 @@ spec:
   # Django under WSGI sees no body without a Content-Length, which buffering adds. Buffering also
   # keeps slow uploads from holding Gunicorn's threads.
   - backendRefs: [{url: 'http://127.0.0.1:$web_port'}]
-    options: {bufferBody: {maxSize: 8Mi}}
+    filters: [{type: RequestOptions, requestOptions: {bufferBody: {maxSize: 8Mi}}}]
 ---
 apiVersion: corelane.dev/v1
 kind: ProxySettings
