@@ -142,9 +142,14 @@ impl JobService {
         self.shared.set_first_documents(Documents { jobs, revision });
         lock(&self.threads).has_started = true;
         self.start_if_needed()?;
-        if self.shared.has_none() {
+
+        // Opening the log cuts off a partial record, so no scheduler may start meanwhile.
+        let threads = lock(&self.threads);
+        if threads.scheduler.is_none() && self.shared.has_none() {
             self.report_stored_jobs();
         }
+        drop(threads);
+
         self.shared.set_started();
         Ok(())
     }
@@ -258,14 +263,15 @@ impl JobService {
     fn start_alone(&self, threads: &mut Threads) -> Result<(), String> {
         let opened = LogFile::open(self.directory()?, self.shared.options.random);
         let (log, mut state) = opened.map_err(|error| format!("jobs: {error}"))?;
-        if self.shared.has_started() {
-            // The node began without the stored jobs, so its revisions did not delete them.
-            state.apply(Change::Documents(0));
-        }
         *lock(&self.shared.paused) = state.paused();
         self.start_worker(threads, log.identity())?;
         let (inputs, queue) = mpsc::channel();
         let Documents { jobs, revision } = self.shared.documents();
+        if self.shared.has_started() && revision > 0 {
+            // The node began without the stored jobs, so its revisions did not delete them. Files
+            // delete nothing, and the scheduler must see the old revision to log the change to them.
+            state.apply(Change::Documents(0));
+        }
         let shared = self.shared.clone();
         self.shared.set_scheduler(Some(inputs));
         let run = move || {

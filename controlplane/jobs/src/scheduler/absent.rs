@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::model::Model;
 use crate::finished_spans::Span;
-use crate::state::{Change, Ending, JobRecord, Phase, Run, RunId, State};
+use crate::state::{Cause, Change, Ending, JobRecord, Phase, Run, RunId, State};
 
 /// How long an absent job keeps its state, in hours in which a scheduler runs.
 const RETENTION_HOURS: u32 = 7 * 24;
@@ -26,14 +26,20 @@ const MAX_REPORTED: usize = 100;
 pub(super) const INTERRUPTED: &str = "its job left the configuration during the run";
 
 /// Measures the hours of absence in a way that steps of the wall clock cannot shorten.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct AbsenceClock {
+    last_pass: Timestamp,
     since_last_hour: SignedDuration,
 }
 
 impl AbsenceClock {
-    /// Counts the time between two passes, and returns whether it completes an hour.
-    pub(super) fn tick(&mut self, before: Timestamp, now: Timestamp) -> bool {
+    pub(super) fn new(now: Timestamp) -> Self {
+        Self { last_pass: now, since_last_hour: SignedDuration::ZERO }
+    }
+
+    /// Counts the time since the last pass, and returns whether it completes an hour.
+    pub(super) fn tick(&mut self, now: Timestamp) -> bool {
+        let before = std::mem::replace(&mut self.last_pass, now);
         self.since_last_hour += now.duration_since(before).clamp(SignedDuration::ZERO, MAX_STEP);
 
         let is_complete = self.since_last_hour >= HOUR;
@@ -79,7 +85,10 @@ pub(super) fn add_hour(state: &State, job: &JobName) -> Option<Change> {
 /// Whether a run stays while its job is absent. Only tasks outlast their attempts, and an
 /// unfinished pipeline continues without the job.
 pub(super) fn keeps_run(state: &State, id: RunId, run: &Run) -> bool {
-    let is_in_open_graph = state.run(run.graph(id)).is_some_and(|root| root.open);
+    // The first step may have become absent just before, which has dropped its run.
+    let is_unfinished_step = matches!(run.cause, Cause::After(_)) && run.ending().is_none();
+    let is_in_open_graph = state.run(run.graph(id)).map_or(is_unfinished_step, |root| root.open);
+
     run.task.is_some() || run.phase != Phase::Running && !is_in_open_graph
 }
 
@@ -92,8 +101,14 @@ pub(super) fn reopen_period(state: &State, id: RunId) -> Option<Change> {
     Some(Change::Job(run.job.clone(), record))
 }
 
-/// The change that makes a task with a stopped attempt wait for the return of its job.
+/// The change that makes a task with a stopped attempt wait for the return of its job. A task
+/// that was being cancelled ends instead.
 pub(super) fn interrupt_task(id: RunId, run: &Run, now: Timestamp) -> Change {
+    if run.cancelled {
+        let detail = run.detail.clone();
+        return Change::End { run: id, ending: Ending::Cancelled, at: now, detail, result: None };
+    }
+
     Change::Retry { run: id, at: now, failures: run.failures, detail: INTERRUPTED.into() }
 }
 

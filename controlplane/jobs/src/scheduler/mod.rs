@@ -196,7 +196,7 @@ impl Scheduler {
     /// reading every job.
     pub(super) fn take_over(state: State, ready: Standby, now: Timestamp) -> Self {
         let Standby { jobs, revision, timetables, .. } = ready;
-        if revision == 0 || revision != state.documents() {
+        if revision == 0 || revision != state.documents() || state.absent_count() > 0 {
             return Self::new(state, jobs, revision, now);
         }
         let mut scheduler = Self::without_jobs(state, now);
@@ -245,7 +245,7 @@ impl Scheduler {
             last_notification: 0,
             watched: Watched::default(),
             pending_pauses: PendingPauses::default(),
-            absence_clock: AbsenceClock::default(),
+            absence_clock: AbsenceClock::new(now),
             clock: now,
             changes: Vec::new(),
             effects: Vec::new(),
@@ -323,7 +323,7 @@ impl Scheduler {
         }
         self.settle(now);
         self.unwatch(before, now);
-        if self.absence_clock.tick(before, now) {
+        if self.absence_clock.tick(now) {
             self.age_absent_jobs();
         }
         self.model.known.get_mut().age(now);

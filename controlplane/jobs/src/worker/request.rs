@@ -6,7 +6,7 @@ use std::time::Duration;
 use documents::schedule::{HttpSpec, Target};
 use hyper::Request;
 use hyper::body::Bytes;
-use net::http_client::HttpError;
+use net::http_client::{HttpError, is_shortage};
 use net::http_pool::{BodyError, Origin, Resend, SendError};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -60,6 +60,11 @@ async fn exchange_within(
             Ok(Ok(result)) => return result,
             Ok(Err(RequestError::Send { cause: HttpError::Exhausted(error), .. })) => {
                 shortage::wait(&error).await;
+                // The output files of waiting attempts could take all descriptors, so this one ends.
+                if is_shortage(&error) {
+                    let result = failure(Ending::Unknown, error.to_string());
+                    return AttemptResult { is_declined: true, ..result };
+                }
             }
             Ok(Err(error)) => return failure(Ending::Failed, error.to_string()),
             Err(_) => return failure(Ending::TimedOut, format!("longer than {limit:?}")),
