@@ -16,8 +16,8 @@
 
 use openraft::{Config, SnapshotPolicy};
 
-/// How long openraft waits for the response to a heartbeat, in milliseconds. This is the longest
-/// supported round trip between voters, and must be below the election timeout.
+/// How long openraft waits for the response to a heartbeat, in milliseconds. It must be above the
+/// round trip between voters, and below the election timeout.
 const HEARTBEAT_MS: u64 = 290;
 /// The range of the randomized election timeout.
 pub(crate) const ELECTION_MS: (u64, u64) = (300, 600);

@@ -97,14 +97,23 @@ impl Member {
         let is_old_release = |error: &io::Error| {
             rejection_message(error).is_some_and(|message| message == unknown_call(REVERTED))
         };
-        match self.pool.call(REVERTED, lost.to_bytes()).await {
-            Err(error) if !is_old_release(&error) => return Err(Unreachable::new(&error).into()),
-            _ => self.pool.acknowledged.clear(),
-        }
 
-        let address = &self.pool.address;
-        tracing::warn!("the Raft log of the node at {address} has gone back; sending it again");
-        Ok(())
+        // openraft drops a heartbeat that takes too long. The report must outlive it, since a distant
+        // member or a slow disk would make every heartbeat fail in the same way.
+        let pool = self.pool.clone();
+        let report = tokio::spawn(async move {
+            match pool.call(REVERTED, lost.to_bytes()).await {
+                Err(error) if !is_old_release(&error) => return Err(error),
+                _ => pool.acknowledged.clear(),
+            }
+
+            let address = &pool.address;
+            tracing::warn!("the Raft log of the node at {address} has gone back; sending it again");
+            Ok(())
+        });
+
+        let reported = report.await.unwrap_or_else(|error| Err(error.into()));
+        reported.map_err(|error| Unreachable::new(&error).into())
     }
 }
 

@@ -70,8 +70,9 @@ impl Progress {
         let watch = self.0.get(&node)?;
         let is_behind = watch.owed.is_some_and(|(_, since)| now - since > TOLERANCE);
         let unanswered = group.unanswered.get(&node).copied().unwrap_or(Duration::MAX);
-        let is_unresponsive =
-            group.leader != Some(node) && unanswered.min(now - watch.since) > TOLERANCE;
+        // A member without a vote may be too distant to answer a heartbeat in time.
+        let must_respond = group.voters.contains(&node) && group.leader != Some(node);
+        let is_unresponsive = must_respond && unanswered.min(now - watch.since) > TOLERANCE;
 
         match (is_behind, is_unresponsive) {
             (true, _) => Some(Unfit::Behind),
@@ -113,6 +114,7 @@ mod tests {
             let [committed, stored, unanswered] = sample(second);
             let group = GroupStatus {
                 leader: Some(1),
+                voters: [1, 2].into(),
                 last_index: 1_000,
                 committed,
                 behind: [(2, 1_000 - stored)].into(),
@@ -153,6 +155,22 @@ mod tests {
         progress.observe(&group, [2].into_iter(), later);
 
         assert_eq!(progress.judge(2, &group, later), None);
+    }
+
+    #[test]
+    fn a_distant_member_without_a_vote_works_while_it_keeps_up() {
+        let group = GroupStatus {
+            leader: Some(1),
+            voters: [1].into(),
+            behind: [(2, 0)].into(),
+            ..GroupStatus::default()
+        };
+        let start = Instant::now();
+        let mut progress = Progress::default();
+
+        progress.observe(&group, [2].into_iter(), start);
+
+        assert_eq!(progress.judge(2, &group, start + 10 * TOLERANCE), None);
     }
 
     #[test]

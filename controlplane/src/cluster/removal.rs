@@ -18,8 +18,9 @@ const LEAVING_LEVEL: u32 = 5;
 const BUCKET_HANDOVER_TIME: Duration = Duration::from_millis(2_500);
 /// Time after which the removal of a leaving node counts as failed.
 const LEAVING_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the voters that stay may take to store a test entry.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the voters that stay may take to store a test entry. A node that has forwarded the
+/// removal waits 4 s for the response.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The removal of a voter would leave too few working ones.
@@ -65,6 +66,8 @@ impl Member {
         node: NodeId,
         group: &GroupStatus,
     ) -> Result<(), MajorityAtRisk> {
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+
         // A disk that has hung since the last entry shows only with another one. This one changes
         // nothing, and if it fails, the voters lack it.
         let probe = self.group.status().last_index + 1;
@@ -72,7 +75,6 @@ impl Member {
             tokio::time::timeout(PROBE_TIMEOUT, self.decide(&Command::RaiseFeatureLevel(0))).await;
 
         let staying: Vec<NodeId> = group.voters.iter().copied().filter(|it| *it != node).collect();
-        let deadline = Instant::now() + PROBE_TIMEOUT;
         loop {
             let status = self.group.status();
             let is_unfit = |voter: &&NodeId| {

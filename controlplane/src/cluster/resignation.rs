@@ -19,10 +19,10 @@ use crate::placement::CacheRole;
 
 /// The RPC number of a request to call the caller.
 pub(super) const CALL_BACK: u8 = 80;
-/// Time without a message from the leader after which a follower asks to be called.
-const SILENCE: Duration = Duration::from_secs(2);
-/// The failed checks in a row after which a node resigns. After a restart with a new address, the
-/// first ones fail until the others have learned it.
+/// Time without a message from the leader after which a follower asks to be called. It is longer than
+/// a restarted node needs to announce a new address.
+const SILENCE: Duration = Duration::from_secs(6);
+/// The failed checks in a row after which a node resigns.
 const FAILED_CHECKS: u32 = 2;
 
 /// The response to [`CALL_BACK`].
@@ -48,9 +48,12 @@ pub(super) async fn resign_while_unfit(member: Arc<Member>) {
         }
 
         if failed_checks >= FAILED_CHECKS {
-            lock(&member.verdict).set(Some(Unfit::Unresponsive), Instant::now());
+            // The verdict is renewed between the steps, since together they can outlast it.
+            member.mark_unresponsive();
             member.hand_over_cache().await;
+            member.mark_unresponsive();
             member.step_down().await;
+            member.mark_unresponsive();
         } else if member.leads(&status) && member.judge(member.id(), &status) == Some(Unfit::Behind)
         {
             member.step_down().await;
@@ -67,7 +70,12 @@ impl Member {
         CallBack { is_reached, has_leader: has_leader(self) }
     }
 
-    /// Whether other nodes have a leader and respond to this one, but none of them can call it.
+    fn mark_unresponsive(&self) {
+        lock(&self.verdict).set(Some(Unfit::Unresponsive), Instant::now());
+    }
+
+    /// Whether other nodes have a leader and respond to this one, but none of them can call it. They
+    /// must be a majority of the voters, or nobody could succeed this node.
     async fn is_deaf(&self, status: &GroupStatus) -> bool {
         let own = self.id();
         let others = || status.members.iter().filter(move |(node, _)| **node != own);
@@ -80,10 +88,15 @@ impl Member {
         }
 
         let ask = async |(node, address): (&NodeId, &String)| {
-            self.ask::<CallBack>((*node, address), CALL_BACK, &(), 3 * SHORT / 2).await.ok()
+            let response = self.ask::<CallBack>((*node, address), CALL_BACK, &(), 3 * SHORT / 2);
+            Some((*node, response.await.ok()?))
         };
         let responses: Vec<_> = join_all(others().map(ask)).await.into_iter().flatten().collect();
-        responses.iter().any(|it| it.has_leader) && responses.iter().all(|it| !it.is_reached)
+        let voters = responses.iter().filter(|(node, _)| status.voters.contains(node)).count();
+
+        2 * voters > status.voters.len()
+            && responses.iter().any(|(_, it)| it.has_leader)
+            && responses.iter().all(|(_, it)| !it.is_reached)
     }
 
     /// Asks this node's cache to hand over if it is a primary with a replica. That needs a commit, and

@@ -134,6 +134,21 @@ pub(crate) fn with_replication(
     with_keyspace(state, &document, "set spec.cluster", at_ms)
 }
 
+/// Returns `state` with the `spec.protected` of `current`, or `None` if that changes nothing.
+pub(crate) fn with_protection(
+    state: &ConfigState,
+    current: &ConfigState,
+    at_ms: u64,
+) -> Option<ConfigState> {
+    if !is_protected(current) || is_protected(state) {
+        return None;
+    }
+
+    let mut document = keyspace_of(state).or_else(|| keyspace_of(current))?;
+    document["spec"]["protected"] = true.into();
+    with_keyspace(state, &document, "keep spec.protected", at_ms)
+}
+
 fn with_keyspace(
     state: &ConfigState,
     document: &Value,

@@ -107,7 +107,10 @@ impl ControlPlane {
         let Some(spec) = spec_of(&current).or_else(fitting) else {
             let unreplicated = without_replication(&state, now_ms());
             warnings.extend(unreplicated.is_some().then(|| warning(REPLICATION_DROPPED)));
-            return Ok(Fitted { state: unreplicated.unwrap_or(state), warnings });
+
+            let state = unreplicated.unwrap_or(state);
+            let state = placement::with_protection(&state, &current, now_ms()).unwrap_or(state);
+            return Ok(Fitted { state, warnings });
         };
 
         let fitted = with_replication(&state, &current, spec, now_ms())

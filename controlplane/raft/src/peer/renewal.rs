@@ -1,8 +1,8 @@
 //! Renewal of a node certificate that has expired, or is not valid yet.
 //!
 //! TLS rejects such a certificate, so the node connects without one, as it does to join. That
-//! connection can make no other call. The request proves what the handshake would have, except for
-//! the dates. Replaying it yields a certificate for a key that only the node has.
+//! connection can otherwise only join. The request proves what the handshake would have, except
+//! for the dates. Replaying it yields a certificate for a key that only the node has.
 
 use std::time::Duration;
 

@@ -203,7 +203,8 @@ async fn lose_entry(cluster: &Cluster, seed: u64) -> Option<([NodeId; 5], u64)> 
     cluster.network.lock().unwrap().starved = Some(restored);
     cluster.start(restored).await;
 
-    until(|| cluster.group(restored).has_lost_entries() || !has_same_leader()).await;
+    let has_stored_floor = || Floor::open(&cluster.dirs[&restored].0).unwrap().is_set();
+    until(|| has_stored_floor() || !has_same_leader()).await;
     has_same_leader().then_some((roles, index))
 }
 
@@ -215,6 +216,9 @@ fn a_restored_member_catches_up_and_elects_nobody_who_lacks_its_lost_entries() {
                 let cluster = Cluster::new().await;
                 if let Some((roles, index)) = lose_entry(&cluster, seed).await {
                     break (cluster, roles, index);
+                }
+                for node in 1..=5 {
+                    cluster.stop(node).await;
                 }
             };
             let [leader, restored, witness, one, two] = roles;
