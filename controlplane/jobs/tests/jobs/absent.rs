@@ -1,7 +1,7 @@
 //! Tests of jobs whose documents are gone without a deletion.
 
 use jobs::Ending::{Cancelled, Failed, Succeeded};
-use jobs::RequestError;
+use jobs::{RequestError, RunId};
 
 use super::harness::{Harness, job};
 use super::tasks::{counts, empty_tasks, enqueue, running};
@@ -141,4 +141,38 @@ fn a_backfill_continues_and_repeats_only_the_stopped_day() {
     let repeated = harness.scheduler.backfill("load", days, None, harness.now).expect("a day");
     let day = |id| harness.scheduler.state().run(id).expect("a run").scheduled.to_string();
     assert_eq!(Vec::from_iter(repeated.into_iter().map(day)), ["2026-01-03T00:00:00Z"]);
+}
+
+#[test]
+fn a_cancelled_task_does_not_return_with_its_job() {
+    let documents = [job("mail", "delivery: atLeastOnce")];
+    let mut harness = Harness::new(&documents);
+    enqueue(&mut harness, "mail", empty_tasks(1)).expect("room");
+    harness.after(0);
+    harness.scheduler.cancel(RunId(1), harness.now).expect("a running task");
+    harness.after(0);
+
+    harness.running.clear();
+    harness.restart_with(&[job("other", "")]);
+    harness.apply(&documents);
+
+    assert_eq!(harness.after(60), "");
+    assert_eq!(counts(&harness), [0; 3]);
+}
+
+#[test]
+fn a_waiting_step_does_not_return_without_its_pipeline() {
+    for (first, second) in [("a", "b"), ("b", "a")] {
+        let documents = [job(first, ""), job(second, &format!("dependsOn: [{first}]"))];
+        let mut harness = Harness::new(&documents);
+        harness.scheduler.pause(second, true).expect("a job");
+        harness.run(first);
+        harness.end(first, Succeeded);
+
+        harness.restart_with(&[job("other", "")]);
+        harness.apply(&documents);
+        harness.scheduler.pause(second, false).expect("a job");
+
+        assert_eq!(harness.after(0), "", "{first} before {second}");
+    }
 }
