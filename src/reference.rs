@@ -12,8 +12,8 @@ use dataplane::proxy::ProxyError;
 use routing::config::{MAX_CANDIDATES, MAX_PATH, MAX_SEGMENTS};
 use shards::limit;
 use shards::partition::MAX_SHARDS;
-use shards::persistence::Durability;
 use shards::settings::{PARAMETERS, Settings};
+use store::persistence::Durability;
 
 use crate::cli::args;
 use crate::cli::client::CONNECTION;

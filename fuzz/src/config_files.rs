@@ -1,9 +1,9 @@
 //! Fuzzes the readers of the files that `corelane redis-server` takes over from Redis.
 
 use shards::acl::file::ConfiguredUsers;
-use shards::config_text;
-use shards::rdb::aof::{CommandReader, parse_manifest};
 use shards::settings::Settings;
+use store::config_text;
+use store::rdb::aof::{CommandReader, parse_manifest};
 
 /// Fuzz target: parses `data` as a Redis configuration file and as an ACL file, and checks that its
 /// words round-trip through quoting.

@@ -2,7 +2,7 @@
 
 use std::io::Cursor;
 
-use shards::rdb::{Entry, RdbReader, RdbWriter, Value};
+use store::rdb::{Entry, RdbReader, RdbWriter, Value};
 
 /// Reads entries up to the first error, and checks that they round-trip through the writer.
 pub fn rdb_files(data: &[u8]) {

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use shards::ids::{ShardId, SlotId};
-use shards::journal::{FrameHead, Loader, Position, Record, Recorder, Replay};
 use shards::partition::Partition;
-use shards::stats::ShardStats;
-use shards::store::{ScanCursor, Store, StoreConfig};
 use shards::time::{Nanos, Now};
+use store::journal::{FrameHead, Loader, Position, Record, Recorder, Replay};
+use store::stats::ShardStats;
+use store::{ScanCursor, Store, StoreConfig};
 
 const NOW: Now = Now { mono: Nanos(0), wall_us: 1_700_000_000_000_000 };
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use shards::command::{OwnedArgs, Shard};
 use shards::ids::ClientId;
-use shards::rdb::seal_payload;
 use shards::session::Session;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use store::rdb::seal_payload;
 
 use crate::commands::{alone, execute};
 

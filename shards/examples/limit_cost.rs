@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use shards::limit::{BucketHandle, BucketName, Limiter, Rate, Tokens, Verdict};
-use shards::stats::ShardStats;
-use shards::store::Hasher;
 use shards::time::Nanos;
+use store::Hasher;
+use store::stats::ShardStats;
 
 const HITS: usize = 2_000_000;
 

@@ -15,16 +15,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use store::journal::RecordsMark;
+use store::{KeyHash, Kind, Stream};
+
 use crate::command::{Args, CommandSpec, OwnedArgs, Shard};
 use crate::ids::{DbId, ShardId};
-use crate::journal::RecordsMark;
 use crate::partition::MAX_SHARDS;
 use crate::reply::Protocol;
 use crate::script::ScriptRun;
 use crate::session::ServerMode;
-use crate::store::{KeyHash, Kind, Stream};
 use crate::time::{Nanos, Now};
-pub use crate::watch::AwaitedKey;
+pub use store::watch::AwaitedKey;
 
 /// A blocked command, with the session state needed to retry it.
 #[derive(Debug)]
@@ -88,7 +89,7 @@ pub fn claim_min_idle(spec: &CommandSpec, args: &Args<'_>) -> Option<u64> {
         let is = |option: &[u8]| args.at(n).eq_ignore_ascii_case(option);
         let values = if is(b"group") { 2 } else { usize::from(!is(b"noack")) };
         if is(b"claim") {
-            min_idle = u64::try_from(crate::number::integer(args.get(n + 1)?)?).ok();
+            min_idle = u64::try_from(store::number::integer(args.get(n + 1)?)?).ok();
         }
         n += 1 + values;
     }
@@ -235,8 +236,9 @@ impl<W> WaitQueue<W> {
 
 #[cfg(test)]
 mod tests {
+    use store::Hasher;
+
     use super::*;
-    use crate::store::Hasher;
 
     #[test]
     fn waiters_are_fifo_per_key() {

@@ -11,15 +11,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use store::latency::Spike;
+use store::watch::ReadyKeys;
+
 use crate::acl::LogEntry;
 use crate::blocking::BlockedCommand;
 use crate::ids::{ClientId, ShardId};
-use crate::latency::Spike;
 use crate::pubsub::{Publication, Subscriber, Topic};
 use crate::script::Script;
 use crate::slow_log::SlowCommand;
 use crate::tracking::Invalidation;
-use crate::watch::ReadyKeys;
 
 /// Side effects of commands that the server has yet to apply.
 #[derive(Debug, Default)]

@@ -6,9 +6,10 @@
 
 #![forbid(unsafe_code)]
 
+use store::EvictionPolicy;
+use store::stats::Counter;
+
 use crate::ids::ShardId;
-use crate::stats::Counter;
-use crate::store::EvictionPolicy;
 use crate::time::{Nanos, Now};
 
 /// How long a shard's published eviction candidate is trusted. After that, the shard is woken to

@@ -10,10 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::glob;
+use store::glob;
+use store::{Blob, Value};
+
 use crate::ids::ShardId;
 use crate::reply::{Protocol, Reply};
-use crate::store::{Blob, Value};
 
 /// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

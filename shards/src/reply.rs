@@ -10,7 +10,7 @@ use std::fmt::Display;
 use std::io::Write;
 use std::ops::Range;
 
-use crate::store::{Blob, Value};
+use store::{Blob, Value};
 
 /// Length above which a slice of a value is referenced instead of copied. Copying this much takes
 /// 10 us, while a reference keeps the whole value alive.
@@ -262,7 +262,7 @@ impl Reply {
 
     /// Appends a floating-point number, which must not be NaN.
     pub fn double(&mut self, value: f64) {
-        self.double_text(crate::number::double(value).as_bytes());
+        self.double_text(store::number::double(value).as_bytes());
     }
 
     /// Appends a floating-point number that is already formatted.
@@ -371,7 +371,7 @@ fn spell(text: &mut [u8], kind: u8, n: i64) -> usize {
         }
         _ => {
             let mut digits = [0; 20];
-            let digits = crate::number::decimal(n, &mut digits);
+            let digits = store::number::decimal(n, &mut digits);
             let end = 1 + digits.len();
             text[0] = kind;
             text[1..end].copy_from_slice(digits);

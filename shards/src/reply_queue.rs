@@ -19,8 +19,9 @@ mod tests;
 
 use std::collections::VecDeque;
 
+use store::Blob;
+
 use crate::reply::{Protocol, Reply};
-use crate::store::Blob;
 
 /// Number of consumed bytes from which a reply queue's buffer is compacted, provided that they make
 /// up at least half of it.

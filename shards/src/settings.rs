@@ -17,14 +17,14 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::limit;
-use crate::notify::EventClasses;
-use crate::persistence::Durability;
 use crate::replication::BacklogSize;
-use crate::store::{EvictionPolicy, Packing};
 use parameters::POLICIES;
 pub(crate) use parameters::percentiles;
 pub use parameters::{PARAMETERS, Parameter, Rejection, parameter};
 pub use redis_server::{AofGuard, DumpFile, RedisServer};
+use store::notify::EventClasses;
+use store::persistence::Durability;
+use store::{EvictionPolicy, Packing};
 pub use unused::{UNUSED, Unused};
 
 /// Limits on a client's pending output (`client-output-buffer-limit`). 0 disables a limit.

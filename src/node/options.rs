@@ -10,13 +10,13 @@ use controlplane::Join;
 use dataplane::net::trusted::{AddressEntry, Network, TrustedProxies};
 use documents::ProxyFlag;
 use net::light::JOIN_VARIABLE;
+use net::otlp::Collector;
 use shards::limit;
-use shards::persistence;
+use store::persistence;
 
 use crate::durations::seconds_in;
 use crate::node::config::acme;
 use crate::node::observe::log_options::LogOptions;
-use net::otlp::Collector;
 
 /// Flags of `corelane serve`.
 #[derive(Clone, Debug, Args)]

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use dataplane::driver::sim::Rng;
 use shards::command::STARTUP_BYTES;
-use shards::store::EvictionPolicy;
+use store::EvictionPolicy;
 
 use super::client::{Client, Role};
 use super::plan::{Fault, Plan};

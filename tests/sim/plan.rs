@@ -1,11 +1,12 @@
 //! The parameters that a seed selects before the run: the node, its clients, and the faults.
 
-use super::roles;
 use dataplane::driver::sim::{FaultRates, Rng};
 use shards::command::STARTUP_BYTES;
 use shards::partition::Partition;
 use shards::settings::{OutputLimit, Settings};
-use shards::store::EvictionPolicy;
+use store::EvictionPolicy;
+
+use super::roles;
 
 /// A fault that the simulator can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

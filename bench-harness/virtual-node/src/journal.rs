@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use dataplane::shard::{InlineShards, InlineStorage, StartError};
 use dataplane::storage::directory::Identity;
 use dataplane::storage::disk::{Aligned, Disk, DiskFile};
-use shards::journal::NodeId;
 use shards::time::Nanos;
+use store::journal::NodeId;
 
 use crate::machine::{Action, Machine, START, clocks};
 

@@ -8,8 +8,8 @@ use dataplane::driver::{Event, Socket, Wait};
 use dataplane::shard::{InlineShards, StartError};
 use shards::limit::managed::MalformedFrame;
 use shards::link::MemberId;
-use shards::stats::ShardStats;
 use shards::time::Nanos;
+use store::stats::ShardStats;
 
 use crate::journal::JournalThread;
 use crate::limits::{LimitThread, Packet};

@@ -15,10 +15,10 @@ use shards::command::NodeInfo;
 use shards::ids::ShardId;
 use shards::memory_budget::MemoryBudget;
 use shards::partition::Partition;
-use shards::persistence::Durability;
 use shards::session::ServerMode;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use store::persistence::Durability;
 
 use crate::costs::Costs;
 use crate::driver::VirtualDriver;

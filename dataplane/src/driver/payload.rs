@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
-use shards::store::Blob;
+use store::Blob;
 
 use super::pipes::Pipe;
 use super::{RetainedBuffer, SEND_CHUNK_BYTES};

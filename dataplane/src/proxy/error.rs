@@ -5,7 +5,7 @@
 
 #![forbid(unsafe_code)]
 
-use shards::stats::Counter;
+use store::stats::Counter;
 
 use super::grpc::{GRPC_CODES, GrpcStatus};
 use crate::http::ParseError;

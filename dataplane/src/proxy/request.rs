@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use shards::fault;
+use store::fault;
 
 use super::backend::share::SHARE_TIMEOUT;
 use super::buffering::BodyBuffers;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use shards::tap::Taps;
 use shards::time::Nanos;
 use shards::timer_wheel::TimerWheel;
+use store::tap::Taps;
 
 use super::backend::health_checks::HealthChecks;
 use super::backend::share::PendingShares;

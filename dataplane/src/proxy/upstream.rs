@@ -1,6 +1,6 @@
 //! Operations on the backend's side of an exchange. Each one dispatches on the protocol.
 
-use shards::fault;
+use store::fault;
 
 use super::HttpProxy;
 use super::downstream::Backlog;

@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
 use atomic_file::{AtomicFile, PRIVATE};
-use shards::store::{DumpChunk, DumpError};
-
-use shards::rdb::Envelope;
+use store::rdb::Envelope;
+use store::{DumpChunk, DumpError};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BackupError {

@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use shards::journal::{Batches, Position};
 use shards::replication::{Checkpoint, DiskLatency};
+use store::journal::{Batches, Position};
 
 use super::port::Shared;
 use super::session::GATHER_BYTES;

@@ -7,10 +7,10 @@
 
 use std::collections::VecDeque;
 
-use shards::journal::Bytes;
 use shards::replication::{Endpoint, Message, WireError};
 use shards::settings::lasting::Values;
 use shards::settings::proxied;
+use store::journal::Bytes;
 
 const HELLO: u8 = 0;
 const CONTROL: u8 = 1;

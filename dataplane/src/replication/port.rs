@@ -4,7 +4,6 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
-use shards::journal::{Batches, Position};
 use shards::link::MemberId;
 use shards::replica_map::Epoch;
 use shards::replication::standby::LocalCatalog;
@@ -12,8 +11,9 @@ use shards::replication::{
     ChangeTable, ClusterTopology, ConfirmedPositions, FailoverRequest, ReadGate, ResyncChunk,
     SlotPlan, Topology, Upstream,
 };
-use shards::store::{DumpChunk, DumpError};
 use shards::stripes::StripeSet;
+use store::journal::{Batches, Position};
+use store::{DumpChunk, DumpError};
 
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::driver::Waker;

@@ -4,7 +4,6 @@ use std::io;
 use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, Mutex};
 
-use shards::persistence::Durability;
 use shards::replica_map::Incarnation;
 use shards::replication::{
     ClusterView, FailureDomain, GateLease, Health, LocalState, NodeIdentity, Replicator, Role,
@@ -12,6 +11,7 @@ use shards::replication::{
 };
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use store::persistence::Durability;
 
 use super::disk::{Disk, read_checkpoint};
 use super::frames::Hello;

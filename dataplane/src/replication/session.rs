@@ -3,7 +3,6 @@
 
 use std::path::{Path, PathBuf};
 
-use shards::journal::{Position, split_records};
 use shards::replica_map::{MapChange, Proposal};
 use shards::replication::standby::Access;
 use shards::replication::{
@@ -12,6 +11,7 @@ use shards::replication::{
 };
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use store::journal::{Position, split_records};
 
 use super::backup::Backup;
 use super::disk::Disk;

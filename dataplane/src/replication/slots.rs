@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shards::journal::Position;
 use shards::link::MemberId;
 use shards::replica_map::ReplicaMap;
 use shards::replication::{ClusterTopology, Endpoint, KnownNode, SlotPlan};
 use shards::stripes::StripeSet;
+use store::journal::Position;
 
 use super::disk::Disk;
 use super::links::Links;

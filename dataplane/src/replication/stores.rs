@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
-use shards::journal::{BatchHead, Batches, Position, Record, RecordError};
 use shards::partition::Partition;
 use shards::replication::standby::LocalCatalog;
 use shards::replication::{Capacity, GateLease, ResyncChunk, Topology, Upstream, millis};
-use shards::store::{DumpChunk, DumpError};
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
+use store::journal::{BatchHead, Batches, Position, Record, RecordError};
+use store::{DumpChunk, DumpError};
 
 use super::port::{
     Command, Directive, Mode, PinnedCommand, Route, ShardFlags, ShardRings, Shared, SlotDirective,

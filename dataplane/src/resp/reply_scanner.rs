@@ -1,6 +1,6 @@
 //! Finds the boundaries of RESP2 and RESP3 replies, without decoding their values.
 
-use shards::number;
+use store::number;
 
 /// A byte stream that is not RESP2 or RESP3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

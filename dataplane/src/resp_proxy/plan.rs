@@ -5,9 +5,9 @@ use shards::command::{
     Args, CommandSpec, Flags, Group, HelloError, ProxyRoute, RequestPolicy, lookup, resolve,
 };
 use shards::ids::SlotId;
-use shards::number;
 use shards::reply::Reply;
 use shards::slot::slot_of;
+use store::number;
 
 use super::merge::Merge;
 use super::round::{Dispatch, LinkKind, Round};

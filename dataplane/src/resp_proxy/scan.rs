@@ -6,8 +6,8 @@
 //! It stays below 2^53, because some clients parse it as a double. A slot move or failover changes
 //! the version. The scan then starts again, so it repeats keys but misses none.
 
-use shards::number;
 use shards::reply::Reply;
+use store::number;
 
 use super::frames::string;
 use super::routes::Routes;

@@ -6,7 +6,7 @@ use shards::command::Shard;
 use shards::ids::ClientId;
 use shards::reply::Protocol;
 use shards::session::{ServerMode, Session};
-use shards::stats::MemcachedStat;
+use store::stats::MemcachedStat;
 
 use super::RespServer;
 use super::blocking::blocked::WaitEnd;
@@ -14,7 +14,6 @@ use super::conn::{Conn, Gate, Reason};
 use super::migration::Mobility;
 use super::output::export::end_dumps;
 use super::output::pubsub::number_of;
-
 use crate::driver::{ConnKey, Driver, Socket};
 use crate::shard::message::AcceptedConn;
 use crate::shard::{Context, Listener, Owner, Service};

@@ -3,8 +3,8 @@
 
 #![forbid(unsafe_code)]
 
-use shards::stats::Counter;
 use shards::time::Nanos;
+use store::stats::Counter;
 
 /// Accumulates the time for which all of a shard's hash slots are locked. Samples once per event
 /// loop iteration, so it misses locks that begin and end within one iteration.

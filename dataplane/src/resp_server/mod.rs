@@ -37,18 +37,17 @@ use shards::blocking::AwaitedKeys;
 use shards::command::NodeInfo;
 use shards::effects::{Notice, Slow, Unsubscribed};
 use shards::ids::{ClientId, ShardId};
-
-use shards::lock_table::{LockRequest, OpId};
 use shards::multi_shard::{SendTask, SendTaskReply, TaskReply};
-use shards::pause::Pause;
 use shards::pubsub::Publication;
 use shards::reply_queue::Seq;
 use shards::script::Script;
 use shards::settings::Settings;
-use shards::stats::ShardStats;
-use shards::store::{BlobSource, DumpChunk, DumpError};
 use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
+use store::lock_table::{LockRequest, OpId};
+use store::pause::Pause;
+use store::stats::ShardStats;
+use store::{BlobSource, DumpChunk, DumpError};
 
 use crate::conn::{Pool, SendList, Table};
 use crate::driver::{ConnKey, Socket};

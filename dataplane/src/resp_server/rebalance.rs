@@ -13,10 +13,10 @@ use std::sync::atomic::Ordering;
 
 use shards::blocking::AwaitedKeys;
 use shards::command::{Handover, covers_port, may_use_keys};
-use shards::fault;
 use shards::ids::{ClientId, ShardId};
 use shards::session::ServerMode;
 use shards::time::{Nanos, Now};
+use store::fault;
 
 use super::RespServer;
 use super::blocking::moved::MovedWaiter;

@@ -22,13 +22,13 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use shards::command::{Availability, Shard};
-use shards::fault;
 use shards::ids::SlotId;
-use shards::journal::{Position, Recorder};
-use shards::persistence::Durability;
 use shards::replication::ReadSet;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use store::fault;
+use store::journal::{Position, Recorder};
+use store::persistence::Durability;
 
 use super::links::Mesh;
 use super::member::ShardMember;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use rustix::net::SocketAddrUnix;
 use shards::command::Shard;
 use shards::settings::Settings;
-use shards::store::NextTick;
 use shards::time::Now;
+use store::NextTick;
 
 use super::commit::Commit;
 use super::departures::Departures;

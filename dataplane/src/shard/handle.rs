@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use shards::ids::ClientId;
-use shards::pause::SharedPause;
-use shards::stats::ShardStats;
 use shards::time::Nanos;
+use store::pause::SharedPause;
+use store::stats::ShardStats;
 
 use super::addresses::NewAddresses;
 use super::inspection::Inspection;

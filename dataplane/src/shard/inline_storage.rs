@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use shards::ids::ShardId;
 use shards::partition::Partition;
-use shards::persistence::Persistence;
 use shards::time::{Nanos, Now};
+use store::persistence::Persistence;
 
 use super::ShardStorage;
 use crate::channel::ring::ring;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use shards::command::{KeyQuery, KeyReport};
 use shards::ids::DbId;
-use shards::tap::{TapBatch, TapPoll, TapProtocol};
+use store::tap::{TapBatch, TapPoll, TapProtocol};
 
 use super::{EventLoop, ShardHandle};
 use crate::driver::{Driver, Waker};

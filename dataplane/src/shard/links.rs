@@ -20,11 +20,11 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use shards::command::Args;
-use shards::fault;
 use shards::ids::ShardId;
 use shards::multi_shard::{FromThread, ToThread};
-use shards::stats::Counter;
-use shards::store::{Blob, BlobExports, BlobSource, ExportId, ExportedBlob, ReleaseQueue};
+use store::fault;
+use store::stats::Counter;
+use store::{Blob, BlobExports, BlobSource, ExportId, ExportedBlob, ReleaseQueue};
 
 use super::message::{CommandBatch, CommandInfo, Message, ReplyTo};
 use crate::channel::doorbell::{Notifier, Parker, doorbell};

@@ -11,8 +11,8 @@ use std::sync::atomic::Ordering;
 
 use shards::command::Shard;
 use shards::ids::ShardId;
-use shards::stats::ShardStats;
 use shards::time::Nanos;
+use store::stats::ShardStats;
 
 use super::key_shards::PendingChange;
 use super::scaler::{Bounds, Level, Load, Scaler, WINDOW};

@@ -8,14 +8,14 @@ use std::sync::atomic::{Ordering, fence};
 
 use shards::command::Shard;
 use shards::ids::{ClientId, DbId, SlotId};
-use shards::journal::{
-    BatchHead, Batches, Loader, Position, Recorder, Records, SlotRange, WholeValues,
-};
 use shards::replication::{ReadSet, ResyncChunk, ShardReplica, ShardReplication};
-use shards::snapshot::{Chunk, Walk};
-use shards::store::Store;
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
+use store::Store;
+use store::journal::{
+    BatchHead, Batches, Loader, Position, Recorder, Records, SlotRange, WholeValues,
+};
+use store::snapshot::{Chunk, Walk};
 
 use super::slots::ShardSlots;
 use super::standby::DeferredBatches;

@@ -16,7 +16,7 @@ use shards::command::{Args, CommandSpec, Span};
 use shards::ids::{ClientId, DbId, ShardId};
 use shards::reply::Protocol;
 use shards::reply_queue::Seq;
-use shards::store::{ExportedBlob, KeyHash, SendBlob};
+use store::{ExportedBlob, KeyHash, SendBlob};
 
 pub use super::protocols::Message;
 use super::{Listener, Owner};

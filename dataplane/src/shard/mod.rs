@@ -54,8 +54,8 @@ use shards::command::{NodeInfo, Shard};
 use shards::memory_budget::MemoryBudget;
 use shards::partition::Partition;
 use shards::settings::Settings;
-use shards::store::Store;
 use shards::time::{Nanos, Now};
+use store::Store;
 
 pub use accept::Listener;
 pub(crate) use addresses::NewAddresses;

@@ -18,8 +18,8 @@ use shards::replication::SlotPlan;
 use shards::reply_queue::EncodedReply;
 use shards::session::ServerMode;
 use shards::settings::Settings;
-use shards::store::{Blob, BlobSource, ExportId};
 use shards::time::{Nanos, Now};
+use store::{Blob, BlobSource, ExportId};
 
 use super::lazy_protocol::LazyProtocol;
 use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
@@ -694,7 +694,7 @@ impl Protocols {
     }
 
     /// The HTTP proxy's live request traces (`corelane tap`), if the shard runs that proxy.
-    pub(super) fn http_taps(&mut self) -> Option<&mut shards::tap::Taps> {
+    pub(super) fn http_taps(&mut self) -> Option<&mut store::tap::Taps> {
         Some(self.http.as_mut()?.get_mut().taps())
     }
 

@@ -5,10 +5,10 @@
 use std::sync::atomic::{Ordering, fence};
 
 use shards::command::{Availability, READ_ONLY, STANDBY_READ_ONLY};
-use shards::journal::Position;
 use shards::replication::millis;
 use shards::replication::standby::LocalCatalog;
 use shards::time::Nanos;
+use store::journal::Position;
 
 use super::member::ShardMember;
 use super::{Context, EventLoop, Outstanding};

@@ -6,7 +6,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use shards::store::Store;
+use store::Store;
 
 use super::{EventLoop, Listener, Setup, ShardStorage};
 use crate::driver::epoll::Epoll;

@@ -12,8 +12,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use shards::ids::ShardId;
-use shards::journal::Batches;
 use shards::multi_shard::Part;
+use store::journal::Batches;
 
 use super::{Context, EventLoop};
 use crate::channel::log::Intent;

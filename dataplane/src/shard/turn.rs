@@ -6,8 +6,8 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use shards::ids::DbId;
-use shards::store::NextTick;
 use shards::time::Nanos;
+use store::NextTick;
 
 use super::accept::{Acceptor, Rejects};
 use super::protocols::Protocols;

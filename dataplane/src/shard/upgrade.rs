@@ -13,9 +13,9 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use shards::journal::Recorder;
 use shards::replication::millis;
 use shards::time::Nanos;
+use store::journal::Recorder;
 
 use super::{EventLoop, Outstanding, Owner, Service};
 use crate::driver::{Driver, Wait};

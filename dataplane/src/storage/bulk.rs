@@ -11,7 +11,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use shards::journal::BLOCK_BYTES;
+use store::journal::BLOCK_BYTES;
 
 use super::disk::{Aligned, Disk, DiskFile};
 use super::ring::{Completion, Outcome, Ring, RingFile};

@@ -11,8 +11,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
-use shards::journal::{FileHeader, FileKind, HeaderError, NodeId, Position};
 use shards::time::UnixMs;
+use store::journal::{FileHeader, FileKind, HeaderError, NodeId, Position};
 
 use super::disk::{RealDisk, write_atomic};
 use super::headers;

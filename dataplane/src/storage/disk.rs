@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, OFlags, fadvise, fcntl_getfl, fcntl_setfl};
-use shards::journal::BLOCK_BYTES;
+use store::journal::BLOCK_BYTES;
 
 /// Number of reads in a row that may bring no new bytes before the end of a file.
 const MAX_EMPTY_READS: u32 = 3;

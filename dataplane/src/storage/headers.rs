@@ -8,11 +8,11 @@
 use std::io;
 use std::path::Path;
 
-use shards::journal::{
+use store::journal::{
     BLOCK_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId, Position, Salt, Scanned,
     SegmentScan,
 };
-use shards::snapshot::{CHUNK_HEAD_BYTES, ChunkHead};
+use store::snapshot::{CHUNK_HEAD_BYTES, ChunkHead};
 
 use super::directory::{JOURNAL, SNAPSHOTS};
 use super::disk::{Aligned, Disk, DiskFile};

@@ -5,10 +5,10 @@
 
 #![forbid(unsafe_code)]
 
-use shards::journal::{
+use shards::time::UnixMs;
+use store::journal::{
     BLOCK_BYTES, BatchHead, Batches, FRAME_HEAD_BYTES, Fragments, MAX_FRAME_BYTES, Position,
 };
-use shards::time::UnixMs;
 
 use super::disk::{Aligned, Disk};
 use super::segments::{LogError, Segments, SyncJob, Synced};

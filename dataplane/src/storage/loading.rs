@@ -16,14 +16,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use shards::ids::{ShardId, SlotId};
-use shards::journal::{
+use shards::partition::Partition;
+use shards::time::Now;
+use store::journal::{
     Batches, CrossShardTransfer, LoadError, Loader, Position, Record, TransferredValue,
     split_records,
 };
-use shards::partition::Partition;
-use shards::snapshot::{ChunkHead, Positions};
-use shards::store::{ScanCursor, Store};
-use shards::time::Now;
+use store::snapshot::{ChunkHead, Positions};
+use store::{ScanCursor, Store};
 
 use super::port::Wake;
 use crate::channel::ring::{Receiver, Sender, ring};

@@ -19,10 +19,10 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use shards::fault;
 use shards::ids::ShardId;
-use shards::journal::{Batches, Fragments, Position};
-use shards::store::ExportId;
+use store::ExportId;
+use store::fault;
+use store::journal::{Batches, Fragments, Position};
 
 use super::delay::JournalDelay;
 use super::disk::Disk;

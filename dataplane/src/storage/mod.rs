@@ -3,8 +3,8 @@
 //! The log thread writes the journal, with one sync for the changes of all shards. Syncs that no
 //! reply waits for run on a second thread. Large files go through a glommio executor or, without
 //! io_uring, through the calling thread. Shards use only
-//! lock-free rings and atomics (`port`, `loading`); control threads use channels. `shards::journal`
-//! and `shards::snapshot` define the formats, which docs/internals/storage-format.md describes.
+//! lock-free rings and atomics (`port`, `loading`); control threads use channels. `store::journal`
+//! and `store::snapshot` define the formats, which docs/internals/storage-format.md describes.
 //!
 //! ```text
 //! shards --port--> log_thread -> journal -> segments -> disk | sim

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering, fence};
 
 use shards::ids::ShardId;
-use shards::journal::{Batches, Position, Recorder};
 use shards::time::Nanos;
+use store::journal::{Batches, Position, Recorder};
 
 use super::delay::{JournalDelay, JournalTimers, clock};
 use crate::channel::doorbell::Notifier;

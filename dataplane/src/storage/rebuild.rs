@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shards::ids::ShardId;
-use shards::journal::{FileKind, Position, Recorder};
 use shards::partition::Partition;
-use shards::snapshot::{Chunk, Walk};
-use shards::stats::ShardStats;
-use shards::store::{Store, StoreConfig};
 use shards::time::{Now, UnixMs};
+use store::journal::{FileKind, Position, Recorder};
+use store::snapshot::{Chunk, Walk};
+use store::stats::ShardStats;
+use store::{Store, StoreConfig};
 
 use super::bulk::Bulk;
 use super::directory::{DataDirectory, Identity, JOURNAL, SNAPSHOTS};

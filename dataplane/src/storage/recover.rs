@@ -16,12 +16,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use shards::ids::ShardId;
-use shards::journal::{
+use store::Hasher;
+use store::journal::{
     BLOCK_BYTES, FileHeader, FileKind, HeaderError, LoadError, Position, Replay, Salt, ScanEnd,
     Scanned, SegmentScan,
 };
-use shards::snapshot::{ChunkHead, ChunkKind, Positions, places};
-use shards::store::Hasher;
+use store::snapshot::{ChunkHead, ChunkKind, Positions, places};
 
 use super::bulk::{BlockReader, Bulk};
 use super::directory::{Identity, JOURNAL, SNAPSHOTS};

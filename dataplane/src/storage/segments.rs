@@ -18,11 +18,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use shards::journal::{
+use shards::time::UnixMs;
+use store::journal::{
     BLOCK_BYTES, FRAME_HEAD_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, NodeId,
     Position, Salt,
 };
-use shards::time::UnixMs;
 
 use super::delay::JournalTimers;
 use super::disk::{Aligned, Disk, DiskFile};

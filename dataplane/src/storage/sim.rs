@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use shards::journal::BLOCK_BYTES;
+use store::journal::BLOCK_BYTES;
 
 use super::disk::{Aligned, Disk, DiskFile};
 

@@ -8,10 +8,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use shards::journal::{BLOCK_BYTES, FileHeader, FileKind, NodeId, Position, Salt};
-use shards::snapshot::{CHUNK_HEAD_BYTES, Chunk, ChunkHead, ChunkKind};
-use shards::store::{ExportId, ScanCursor};
 use shards::time::UnixMs;
+use store::journal::{BLOCK_BYTES, FileHeader, FileKind, NodeId, Position, Salt};
+use store::snapshot::{CHUNK_HEAD_BYTES, Chunk, ChunkHead, ChunkKind};
+use store::{ExportId, ScanCursor};
 
 use super::bulk::{BlockReader, BlockWriter, Bulk};
 use super::disk::{Disk, unfinished};

@@ -22,12 +22,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use shards::ids::SlotId;
-use shards::journal::{NodeId, Position};
-
-use shards::persistence::Persistence;
-use shards::snapshot::{Chunk, Walk};
-use shards::store::{ExportId, Store};
 use shards::time::UnixMs;
+use store::journal::{NodeId, Position};
+use store::persistence::Persistence;
+use store::snapshot::{Chunk, Walk};
+use store::{ExportId, Store};
 
 use super::bulk::Bulk;
 use super::disk::Disk;

@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use atomic_file::{AtomicFile, PRIVATE};
-use shards::config_text::MAX_FILE_BYTES;
+use store::config_text::MAX_FILE_BYTES;
 
 /// Reads a file.
 ///

@@ -8,9 +8,9 @@ use std::io::{self, BufReader, Read, Seek, Write};
 use std::sync::Arc;
 
 use shards::command::Shard;
-use shards::journal::{LoadError, Position, Recorder};
-use shards::snapshot::{Chunk, ChunkHead, Walk};
-use shards::store::ScanCursor;
+use store::ScanCursor;
+use store::journal::{LoadError, Position, Recorder};
+use store::snapshot::{Chunk, ChunkHead, Walk};
 
 use super::loading::{LoadRouter, Stopped};
 

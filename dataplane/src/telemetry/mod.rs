@@ -10,7 +10,7 @@ mod time_counts;
 pub use mailbox::Mailbox;
 pub use stages::{Latency, STAGES, StageTimes, Stages};
 
-use shards::stats::Counter;
+use store::stats::Counter;
 
 use crate::driver::PathCounts;
 

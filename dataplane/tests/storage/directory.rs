@@ -4,8 +4,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use dataplane::storage::directory::{DataDirectory, DirectoryError, Identity};
-use shards::journal::NodeId;
 use shards::time::UnixMs;
+use store::journal::NodeId;
 
 use super::dir;
 

@@ -14,13 +14,13 @@ use dataplane::storage::rebuild::{open_journal, rebuild};
 use dataplane::storage::recover::OnDamage;
 use dataplane::storage::snapshot_file::SnapshotWriter;
 use shards::ids::{DbId, SLOTS, ShardId, SlotId};
-use shards::journal::{Loader, Part, Position, Record, Recorder, Records, VERSION};
 use shards::partition::Partition;
 use shards::slot::slot_of;
-use shards::snapshot::{Chunk, Walk};
-use shards::stats::ShardStats;
-use shards::store::{Kind, Store, StoreConfig};
 use shards::time::UnixMs;
+use store::journal::{Loader, Part, Position, Record, Recorder, Records, VERSION};
+use store::snapshot::{Chunk, Walk};
+use store::stats::ShardStats;
+use store::{Kind, Store, StoreConfig};
 
 use super::{Content, NOW, content, dir, setup};
 
@@ -121,7 +121,7 @@ fn stored_files_open() {
 /// The hash function must not change, because snapshots and SCAN cursors depend on it.
 #[test]
 fn the_stored_hash_function_is_stable() {
-    let hasher = shards::store::Hasher::new(42);
+    let hasher = store::Hasher::new(42);
     let hashes = [&b""[..], b"a", b"user:1000", b"a key that is longer than sixteen bytes"];
     let hashes = hashes.map(|key| hasher.hash(key).short());
     assert_eq!(hashes, HASHES, "hash function 1 is rapidhash v3");

@@ -8,13 +8,12 @@ mod threads;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use shards::ids::{DbId, ShardId};
-use shards::journal::{Record, Records};
-use shards::partition::Partition;
-use shards::store::{BlobExports, ScanCursor, Store};
-use shards::time::{Nanos, Now};
-
 use dataplane::storage::rebuild::StoreSetup;
+use shards::ids::{DbId, ShardId};
+use shards::partition::Partition;
+use shards::time::{Nanos, Now};
+use store::journal::{Record, Records};
+use store::{BlobExports, ScanCursor, Store};
 
 /// The fixed current time of all tests.
 const NOW: Now = Now { mono: Nanos(1_000_000_000), wall_us: 1_700_000_000_000_000 };

@@ -19,11 +19,11 @@ use dataplane::storage::segments::{LogError, SyncJob, prepare};
 use dataplane::storage::sim::{Faults, SimDisk};
 use dataplane::storage::snapshot_file::SnapshotWriter;
 use shards::ids::ShardId;
-use shards::journal::{NodeId, Position, Record, Recorder};
 use shards::partition::Partition;
-use shards::snapshot::{Chunk, Walk};
-use shards::stats::ShardStats;
-use shards::store::{Expiry, NewValue, Store, StoreConfig};
+use store::journal::{NodeId, Position, Record, Recorder};
+use store::snapshot::{Chunk, Walk};
+use store::stats::ShardStats;
+use store::{Expiry, NewValue, Store, StoreConfig};
 
 use super::{Content, DB, NOW, content, setup};
 

@@ -16,10 +16,10 @@ use dataplane::storage::ring::Ring;
 use dataplane::storage::segments::{FIRST_SEGMENT_BYTES, LogEnd};
 use dataplane::storage::sim::{Faults, SimDisk};
 use shards::ids::ShardId;
-use shards::journal::{BLOCK_BYTES, NodeId, Position, Record, Recorder};
 use shards::slot::slot_of;
-use shards::store::Store;
 use shards::time::{Nanos, UnixMs};
+use store::Store;
+use store::journal::{BLOCK_BYTES, NodeId, Position, Record, Recorder};
 
 use super::{Content, DB, NOW, content, dir, setup};
 

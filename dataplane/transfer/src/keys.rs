@@ -6,10 +6,10 @@ use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 
 use redis::{Pipeline, Value};
-use shards::json::Json;
-use shards::rdb::{Entry, Value as Held, parse_payload};
-use shards::store::ItemMeta;
 use shards::time::UnixMs;
+use store::ItemMeta;
+use store::json::Json;
+use store::rdb::{Entry, Value as Held, parse_payload};
 
 use super::server::{Server, string, strings};
 use crate::now;
@@ -56,7 +56,7 @@ impl KeyScan {
     pub(super) fn libraries(&mut self) -> Result<Vec<Vec<u8>>, String> {
         let replies = self.server.ask(Pipeline::new().cmd("FUNCTION").arg("DUMP"))?;
         let Some(Value::BulkString(payload)) = replies.first() else { return Ok(Vec::new()) };
-        shards::rdb::parse_libraries(payload).map_err(|error| format!("FUNCTION DUMP: {error}"))
+        store::rdb::parse_libraries(payload).map_err(|error| format!("FUNCTION DUMP: {error}"))
     }
 
     /// The number of keys when the scan began.
@@ -201,7 +201,7 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
         }
         (b"string", Value::Array(parts)) => {
             let [value, flags, cas, state] = <[Value; 4]>::try_from(parts).ok()?.map(string);
-            let number = |text: Option<Vec<u8>>| shards::number::unsigned(&text?);
+            let number = |text: Option<Vec<u8>>| store::number::unsigned(&text?);
             let (flags, state) = (number(flags)?.try_into().ok()?, number(state)?.try_into().ok()?);
             match (ItemMeta { flags, cas: number(cas)?, state }) {
                 meta if meta.is_empty() => Held::String(value?),

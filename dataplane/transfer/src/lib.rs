@@ -27,8 +27,8 @@ pub mod users;
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 
-use shards::rdb::{Entry, Value};
 use shards::time::UnixMs;
+use store::rdb::{Entry, Value};
 
 /// The file name that stands for standard input or output.
 pub const STDIO_PATH: &str = "-";

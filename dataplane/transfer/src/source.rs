@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use shards::rdb::{Entry, RdbReader, Value};
+use store::rdb::{Entry, RdbReader, Value};
 
 use super::address::Address;
 use super::keys::KeyScan;

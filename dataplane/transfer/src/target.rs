@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use base::slot::slot_of;
 use redis::Value;
-use shards::rdb::Entry;
+use store::rdb::Entry;
 
 use super::destination::{Destination, Unit};
 use super::expiry_hold::ExpiryHold;

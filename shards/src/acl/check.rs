@@ -1,11 +1,12 @@
 //! Decides whether a user may run a request.
 
+use store::glob;
+use store::number;
+
 use super::selector::{READ, WRITE};
 use super::{Selector, User};
 use crate::command::{Args, CommandSpec, Flags};
-use crate::glob;
 use crate::ids::DbId;
-use crate::number;
 
 /// A command to check against a user's ACL rules, with its subcommand already resolved.
 #[derive(Clone, Copy)]

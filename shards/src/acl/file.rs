@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use store::config_text;
+
 use super::{DEFAULT_USER, MAX_RULE_BYTES, MAX_USERS, User};
-use crate::config_text;
 use crate::settings::Settings;
 
 /// Why the definition of a user is invalid. No message repeats a password.

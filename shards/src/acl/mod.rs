@@ -1,6 +1,6 @@
 //! ACL users: their rules, the permission check, and the log of denied requests.
 //!
-//! Users are stored in the [catalog](crate::store::Catalog), alongside function libraries. A shard
+//! Users are stored in the [catalog](store::Catalog), alongside function libraries. A shard
 //! checks the commands of its own clients before it routes them, so the shard that owns a key does
 //! not check again.
 

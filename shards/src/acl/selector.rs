@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
+use store::number;
+
 use super::RuleError;
 use crate::command::{COMMANDS, CommandSpec, Flags, find_command, redis_equivalents};
-use crate::number;
 
 /// Names of the categories, in the order of ACL CAT.
 #[rustfmt::skip]

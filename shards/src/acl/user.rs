@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
+use store::journal::{Bytes, put_string, take_string};
 
 use super::{DEFAULT_USER, RuleError, Selector};
-use crate::journal::{Bytes, put_string, take_string};
 use crate::settings::Settings;
 
 type PasswordHash = [u8; 32];

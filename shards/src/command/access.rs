@@ -10,6 +10,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use store::Section;
+use store::journal::Record;
+
 use super::connection::client::describe;
 use super::{
     Args, Availability, CommandError, CommandSpec, Context, Flags, NodeApi, Shard, databases,
@@ -18,11 +21,9 @@ use super::{
 use crate::acl::{DEFAULT_USER, Denial, LogEntry, Reason, Request, User};
 use crate::effects::Slow;
 use crate::ids::ShardId;
-use crate::journal::Record;
 use crate::replication::Role;
 use crate::script::{Caller, ScriptEvent};
 use crate::session::{Session, SharedLink};
-use crate::store::Section;
 use crate::time::Now;
 use crate::tracking::Tracker;
 

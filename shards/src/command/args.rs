@@ -4,8 +4,9 @@
 
 use std::ops::Index;
 
+use store::{Blob, EntryHint, Hasher, Key, KeyHash, SendBlob};
+
 use crate::ids::SlotId;
-use crate::store::{Blob, EntryHint, Hasher, Key, KeyHash, SendBlob};
 
 /// The position of an argument in the request buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,11 +9,11 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use sha2::{Digest, Sha256};
+use store::Section;
 
 use super::{CommandError, Context};
 use crate::ids::ShardId;
 use crate::session::ServerMode;
-use crate::store::Section;
 
 /// Maximum number of remembered user and library changes. A client may pipeline this many to one
 /// cluster port before it sends them to the next.

@@ -6,9 +6,10 @@
 
 #![forbid(unsafe_code)]
 
+use store::journal::SlotRange;
+
 use super::{Args, CommandSpec, Group, RequestPolicy, Shard, reach_of, resolve};
 use crate::ids::{ShardId, SlotId};
-use crate::journal::SlotRange;
 use crate::partition::Partition;
 use crate::script::Reach;
 use crate::session::{ServerMode, Session};

@@ -12,9 +12,10 @@
 
 #![forbid(unsafe_code)]
 
+use store::ScanCursor;
+use store::number;
+
 use super::{Args, CommandSpec, Shard};
-use crate::number;
-use crate::store::ScanCursor;
 
 const POSITION_BITS: u32 = 32;
 const PROCESS_MARKS: u32 = (1 << 20) - 1;

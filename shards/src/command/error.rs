@@ -4,7 +4,7 @@
 
 #![forbid(unsafe_code)]
 
-use crate::store::{OutOfMemory, Refused, WrongKind};
+use store::{OutOfMemory, Refused, WrongKind};
 
 /// A command failed because of its arguments or a limit, and changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]

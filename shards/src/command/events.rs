@@ -1,6 +1,6 @@
 //! Keyspace notifications, with Valkey's event names.
 //!
-//! The store records which keys have changed ([`crate::store::KeyChange`]), and the command
+//! The store records which keys have changed ([`store::KeyChange`]), and the command
 //! determines the event name. Events are published after the command, so a subscriber sees the
 //! key's new state.
 
@@ -8,13 +8,13 @@
 
 use std::borrow::Cow;
 
-use crate::ids::DbId;
-use crate::notify::EventClass;
-use crate::session::Session;
-use crate::store::{ChangeKind, Key, KeyChange};
+use store::notify::EventClass;
+use store::{ChangeKind, Key, KeyChange};
 
 use super::connection::pubsub;
 use super::{Args, CommandSpec, Context, Flags, Group, Shard};
+use crate::ids::DbId;
+use crate::session::Session;
 
 /// An event's class and name.
 type Event = (EventClass, &'static str);

@@ -3,10 +3,11 @@
 
 #![forbid(unsafe_code)]
 
+use store::{Eviction, EvictionPolicy};
+
 use super::{Availability, Shard};
 use crate::ids::DbId;
 use crate::memory_budget::ShardUsage;
-use crate::store::{Eviction, EvictionPolicy};
 use crate::time::Now;
 
 /// Maximum keys evicted per write, which bounds its latency. Later writes evict the rest.

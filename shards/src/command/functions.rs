@@ -4,13 +4,14 @@
 
 #![forbid(unsafe_code)]
 
+use store::Section;
+use store::glob;
+use store::rdb::{libraries_payload, parse_libraries};
+
 use super::catalog_changes::apply_once;
 use super::types::options::is;
 use super::{CommandError, Context};
-use crate::glob;
-use crate::rdb::{libraries_payload, parse_libraries};
 use crate::script::{Libraries, read_metadata};
-use crate::store::Section;
 
 type Done = Result<(), CommandError>;
 

@@ -7,12 +7,13 @@
 
 use std::collections::BTreeMap;
 
+use store::MovedSlots;
+
 use super::Shard;
 use crate::ids::ShardId;
 use crate::partition::Partition;
 use crate::pubsub::{Subscriber, Topic};
 use crate::slot::slot_of;
-use crate::store::MovedSlots;
 
 /// The state that one shard sends to another when the number of key-owning shards changes.
 #[derive(Debug, Default)]

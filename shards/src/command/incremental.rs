@@ -11,17 +11,17 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-use crate::glob::{GlobMatcher, literal_prefix};
-use crate::ids::{DbId, SlotId};
-use crate::reply::{Protocol, Reply};
-use crate::store::{
+use store::glob::{GlobMatcher, literal_prefix};
+use store::{
     Blob, BlobBuilder, Kind, OutOfMemory, OwnedValue, ScanCursor, ScanRange, Store, Value,
 };
-use crate::time::Now;
 
 use super::Shard;
 use super::cursors::KeyCursors;
 use super::server::replication::ReplicaWait;
+use crate::ids::{DbId, SlotId};
+use crate::reply::{Protocol, Reply};
+use crate::time::Now;
 
 /// Number of keys that an incremental command such as KEYS visits per step, which takes 20 to 40
 /// us.

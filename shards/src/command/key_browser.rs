@@ -3,12 +3,11 @@
 
 #![forbid(unsafe_code)]
 
+use store::glob::GlobMatcher;
+use store::{Document, End, EntryInfo, Hash, Kind, List, ScanCursor, ScanRange, Set, SortedSet};
+
 use super::{Availability, Shard};
-use crate::glob::GlobMatcher;
 use crate::ids::DbId;
-use crate::store::{
-    Document, End, EntryInfo, Hash, Kind, List, ScanCursor, ScanRange, Set, SortedSet,
-};
 use crate::time::Now;
 
 /// Number of keys that the web console's key browser scans per step.

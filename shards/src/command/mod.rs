@@ -113,13 +113,14 @@ pub(crate) use types::keys::copy_options;
 pub(crate) use types::sort;
 pub use types::streams::read::{first_attempt, resolve_first_attempt};
 
+use store::Key;
+use store::notify::EventClass;
+use store::stats::{ShardStats, is_timed};
+
 use crate::multi_shard::{Started, SubReply};
-use crate::notify::EventClass;
 use crate::reply::Reply;
 use crate::session::{ReplyMode, ServerMode, Session};
 use crate::settings::Settings;
-use crate::stats::{ShardStats, is_timed};
-use crate::store::Key;
 use crate::time::{Nanos, Now};
 
 /// Connection state that CLIENT LIST reports in addition to the session.

@@ -8,6 +8,8 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
+use store::{ChangeKind, KeyChange};
+
 use super::connection::client_filter::display_address;
 use super::{
     Args, CommandError, CommandSpec, Context, Flags, RequestPolicy, Shard, resolve, select_of,
@@ -17,7 +19,6 @@ use crate::ids::{DbId, ShardId};
 use crate::pubsub::Subscriber;
 use crate::session::{ServerMode, Session};
 use crate::slow_log::is_secret;
-use crate::store::{ChangeKind, KeyChange};
 use crate::time::Now;
 use crate::tracking::Tracker;
 

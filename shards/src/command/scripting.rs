@@ -8,21 +8,21 @@
 
 use std::sync::Arc;
 
-use crate::blocking::BlockedCommand;
-use crate::multi_shard::ScriptContext;
-use crate::reply::Reply;
-use crate::script::{Limits, Reach, Script, ScriptRequest, ScriptRun, Scripts, from_hex, hex};
-use crate::session::{ReplyMode, ServerMode, Session};
-use crate::slot::slot_of;
-use crate::store::Key;
-use crate::stripes::StripeSet;
-use crate::time::{Nanos, Now};
+use store::Key;
 
 use super::policy::RequestPolicy;
 use super::{
     Args, Availability, CommandError, CommandSpec, Context, Flags, Flow, Group, NodeApi, OwnedArgs,
     Shard, caller_of, execute, resolve,
 };
+use crate::blocking::BlockedCommand;
+use crate::multi_shard::ScriptContext;
+use crate::reply::Reply;
+use crate::script::{Limits, Reach, Script, ScriptRequest, ScriptRun, Scripts, from_hex, hex};
+use crate::session::{ReplyMode, ServerMode, Session};
+use crate::slot::slot_of;
+use crate::stripes::StripeSet;
+use crate::time::{Nanos, Now};
 
 type Done = Result<(), CommandError>;
 

@@ -6,6 +6,14 @@
 
 use std::sync::Arc;
 
+use store::latency::Spikes;
+use store::pause::SharedPause;
+use store::persistence::JournalProgress;
+use store::persistence::Persistence;
+use store::stats::{Baseline, ShardStats};
+use store::tap::Taps;
+use store::{Hasher, Store, StoreConfig, UseCounting};
+
 use super::catalog_changes::CatalogChanges;
 use super::connection::transaction;
 use super::sampled_stats::Measured;
@@ -13,22 +21,15 @@ use super::{Availability, Observers, events};
 use crate::acl::{AclLog, Users};
 use crate::effects::Effects;
 use crate::ids::{ClientId, DbId, ShardId};
-use crate::latency::Spikes;
 use crate::limit::Limiter;
 use crate::memory_budget::MemoryBudget;
 use crate::multi_shard::WaitTime;
 use crate::partition::Partition;
-use crate::pause::SharedPause;
-use crate::persistence::JournalProgress;
-use crate::persistence::Persistence;
 use crate::pubsub::Subscriptions;
 use crate::replication::{FailoverRequest, ShardReplica, ShardReplication, SlotRouting};
 use crate::script::Scripts;
 use crate::settings::Settings;
 use crate::slow_log::{CommandLog, SlowLog};
-use crate::stats::{Baseline, ShardStats};
-use crate::store::{Hasher, Store, StoreConfig, UseCounting};
-use crate::tap::Taps;
 use crate::time::Now;
 use crate::tracking::Tracking;
 

@@ -5,11 +5,12 @@
 
 use std::ops::ControlFlow;
 
+use store::journal::{Bytes, LoadError, Loader, Position, put_string, take_string};
+
 use super::policy::{RequestPolicy, ResponsePolicy};
 use super::redirect::{Redirect, slots_of};
 use super::{Args, CommandSpec, Flags, Group, Shard, reach_of, resolve};
 use crate::ids::SlotId;
-use crate::journal::{Bytes, LoadError, Loader, Position, put_string, take_string};
 use crate::pubsub::{Publication, Topic};
 use crate::replication::SlotRouting;
 use crate::reply::Reply;
@@ -311,10 +312,7 @@ impl Shard {
 
     /// Runs `change` on the store without publishing keyspace notifications, for changes that
     /// another node has made and already published.
-    pub fn without_key_events<T>(
-        &mut self,
-        change: impl FnOnce(&mut crate::store::Store) -> T,
-    ) -> T {
+    pub fn without_key_events<T>(&mut self, change: impl FnOnce(&mut store::Store) -> T) -> T {
         self.notify_changes();
         self.store.note_changes(false);
         let result = change(&mut self.store);

@@ -4,11 +4,12 @@
 
 #![forbid(unsafe_code)]
 
+use store::number;
+
 use super::forwarding::{ProxyRoute, RelayRoute};
 use super::key_search::KeySearch;
 use super::policy::{RequestPolicy, ResponsePolicy};
 use super::{Args, COMMANDS, CommandError, Context};
-use crate::number;
 
 /// Properties of a command; names as COMMAND INFO shows them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -331,14 +332,14 @@ impl std::fmt::Debug for CommandSpec {
     }
 }
 
-impl From<&'static CommandSpec> for crate::stats::CommandId {
+impl From<&'static CommandSpec> for store::stats::CommandId {
     #[inline]
     fn from(spec: &'static CommandSpec) -> Self {
         Self(spec.number())
     }
 }
 
-const _: () = assert!(COMMANDS.len() <= crate::counter::MAX_COMMANDS);
+const _: () = assert!(COMMANDS.len() <= store::counter::MAX_COMMANDS);
 
 impl CommandSpec {
     /// The command's index in [`COMMANDS`].

@@ -2,8 +2,9 @@
 
 #![forbid(unsafe_code)]
 
+use store::{ChangeKind, Store};
+
 use super::Shard;
-use crate::store::{ChangeKind, Store};
 
 /// The error for a write. Clients recognise its first word, and look for the primary again.
 pub const STANDBY_READ_ONLY: &str = "READONLY You can't write against a read only replica. This \

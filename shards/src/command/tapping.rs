@@ -4,11 +4,12 @@
 
 use std::net::SocketAddr;
 
+use store::glob::GlobMatcher;
+use store::tap::{TapEvent, TapFilter, TapProtocol, printable};
+
 use super::key_browser::MAX_KEY_BYTES;
 use super::{Args, CommandSpec, OwnedArgs, Shard};
-use crate::glob::GlobMatcher;
 use crate::slow_log::SlowCommand;
-use crate::tap::{TapEvent, TapFilter, TapProtocol, printable};
 use crate::time::{Nanos, Now};
 
 /// Maximum number of pattern bytes examined when matching one key against the glob pattern of a

@@ -14,11 +14,12 @@ mod values;
 
 use std::sync::Arc;
 
+use store::EvictionPolicy;
+
 use super::*;
 use crate::ids::{ClientId, DbId};
 use crate::reply::Protocol;
 use crate::settings::Settings;
-use crate::store::EvictionPolicy;
 use crate::time::Nanos;
 
 /// A [`NodeApi`] without other clients or shards.

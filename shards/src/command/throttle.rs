@@ -126,7 +126,7 @@ pub fn throttle_reply(outcome: &Outcome, reply: &mut Reply) {
 fn number(c: &Context<'_>, number: usize) -> Result<u64, CommandError> {
     let bytes = c.args.at(number);
     // redis-cell also accepts non-canonical forms such as +1 and 01.
-    let canonical = crate::number::unsigned(bytes).and_then(|n| i64::try_from(n).ok());
+    let canonical = store::number::unsigned(bytes).and_then(|n| i64::try_from(n).ok());
     let parsed = canonical.or_else(|| std::str::from_utf8(bytes).ok()?.parse().ok());
     let Some(n) = parsed else {
         /// Maximum bytes of an invalid argument that the error message quotes.

@@ -4,17 +4,17 @@
 
 #![forbid(unsafe_code)]
 
+use store::latency::Spike;
+
+use super::tapping::{FinishedCall, first_key};
+use super::{Args, CommandSpec, Context, Flags, Flow, Shard};
 use crate::effects::Slow;
 use crate::ids::ShardId;
-use crate::latency::Spike;
 use crate::reply::{Mark, Reply};
 use crate::session::Session;
 use crate::settings::{LogLimit, Settings};
 use crate::slow_log::{CommandLog, SlowCommand, TruncatedArgs};
 use crate::time::{Nanos, Now};
-
-use super::tapping::{FinishedCall, first_key};
-use super::{Args, CommandSpec, Context, Flags, Flow, Shard};
 
 /// Number of calls that are all timed after CONFIG RESETSTAT, so that a short test gets exact
 /// statistics.

@@ -2,9 +2,10 @@
 
 #![forbid(unsafe_code)]
 
+use store::stats::Counter;
+
 use super::Verdict;
 use crate::ids::ShardId;
-use crate::stats::Counter;
 
 /// The decision of a rate limit on one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

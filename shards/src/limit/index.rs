@@ -11,8 +11,8 @@
 
 #![forbid(unsafe_code)]
 
-use crate::store::KeyHash;
-use crate::store::memory::slab::prefetch;
+use store::KeyHash;
+use store::memory::slab::prefetch;
 
 /// Number of bits in an entry of the bucket index that hold the bucket's table position plus one.
 pub(super) const PLACE_BITS: u32 = 24;

@@ -20,6 +20,9 @@ mod tests;
 
 use std::sync::Arc;
 
+use store::stats::ShardStats;
+use store::{Hasher, KeyHash};
+
 pub use base::rate::{MAX_BUCKET_NAME_BYTES, MAX_TOKENS, Rate, RateError, Tokens};
 pub use bucket::{Bucket, Decision, Verdict};
 pub use counts::{LimitCounts, LimitResult};
@@ -28,8 +31,6 @@ pub use rule::{Algorithm, Calendar, LimitRule, Quota, Scope};
 pub use table::{BucketHandle, BucketName, MAX_BUCKETS};
 
 use crate::ids::ShardId;
-use crate::stats::ShardStats;
-use crate::store::{Hasher, KeyHash};
 use crate::time::Nanos;
 use managed::{ManagedLimits, Operation, Outcome};
 use sketch::RejectionSketch;

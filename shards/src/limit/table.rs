@@ -10,12 +10,13 @@
 
 #![forbid(unsafe_code)]
 
+use store::memory::slab::prefetch;
+use store::{Hasher, KeyHash};
+
 use super::MAX_BUCKET_NAME_BYTES;
 use super::bucket::Bucket;
 use super::index::{Index, PLACE_BITS};
 use super::shares::Shares;
-use crate::store::memory::slab::prefetch;
-use crate::store::{Hasher, KeyHash};
 use crate::time::Nanos;
 
 /// Maximum number of rate limit buckets per shard, limited by the bits that the hash index has for

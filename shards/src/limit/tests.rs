@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use proptest::prelude::*;
+use store::Hasher;
 
 use super::*;
-use crate::store::Hasher;
 
 fn limiter(buckets: u32) -> Limiter {
     Limiter::new(buckets, Hasher::new(1), Arc::default())

@@ -7,8 +7,9 @@
 
 #![forbid(unsafe_code)]
 
+use store::lock_table::{LockRequest, OpId};
+
 use crate::command::Shard;
-use crate::lock_table::{LockRequest, OpId};
 use crate::time::Now;
 
 /// Maximum number of keys that a shard evicts under `maxmemory` just before a multi-shard operation

@@ -5,7 +5,8 @@
 
 #![forbid(unsafe_code)]
 
-use crate::number;
+use store::number;
+
 use crate::reply::{Protocol, Reply};
 
 /// Removes and returns the first error reply.

@@ -46,8 +46,6 @@ use crate::command::{
     is_subscribe, note_watches, resolve, select_of, topic_of,
 };
 use crate::ids::{DbId, ShardId, SlotId};
-use crate::journal::Records;
-use crate::lock_table::{LockRequest, OpId, SlotSet};
 use crate::partition::Partition;
 use crate::pubsub::Subscriber;
 use crate::reply::{Mark, Protocol, Reply};
@@ -57,6 +55,8 @@ use crate::slot::slot_of;
 use crate::time::{Nanos, Now};
 use isolation::Isolation;
 use split::{OpCommand, Parts, Splitter};
+use store::journal::Records;
+use store::lock_table::{LockRequest, OpId, SlotSet};
 
 /// One shard's step in a multi-shard operation: acquire a lock, run commands in order, and release
 /// the lock. The shard sends one reply, unless the task only releases.

@@ -11,16 +11,10 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use crate::command::{CommandSpec, IncrementalOp, NodeApi, RequestPolicy, STEP_ENTRIES, Shard};
-use crate::fault;
-use crate::ids::{DbId, SlotId};
-use crate::journal::Records;
-use crate::lock_table::{LockRequest, LockTable, OpId, SlotSet};
-use crate::partition::Partition;
-use crate::reply::Reply;
-use crate::session::Session;
-use crate::store::EntryCopy;
-use crate::time::{Nanos, Now};
+use store::EntryCopy;
+use store::fault;
+use store::journal::Records;
+use store::lock_table::{LockRequest, LockTable, OpId, SlotSet};
 
 use super::isolation::{Isolation, WaitTime};
 use super::reservations::{ReservationId, Reservations};
@@ -28,6 +22,12 @@ use super::{
     Atomicity, ClientInfo, Part, PartState, ShardTask, Started, SubCommand, SubReply, TaskReply,
     Work,
 };
+use crate::command::{CommandSpec, IncrementalOp, NodeApi, RequestPolicy, STEP_ENTRIES, Shard};
+use crate::ids::{DbId, SlotId};
+use crate::partition::Partition;
+use crate::reply::Reply;
+use crate::session::Session;
+use crate::time::{Nanos, Now};
 
 /// A shard's side of multi-shard operations: its hash slot locks, and the tasks that wait for them.
 /// At most one task waits per operation.

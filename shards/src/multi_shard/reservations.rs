@@ -6,8 +6,9 @@
 
 #![forbid(unsafe_code)]
 
+use store::lock_table::{LockRequest, OpId, SlotSet};
+
 use crate::ids::SlotId;
-use crate::lock_table::{LockRequest, OpId, SlotSet};
 
 /// Identifies a blocked client's reservation of slots on one shard. Later reservations have higher
 /// numbers.

@@ -5,17 +5,17 @@
 
 #![forbid(unsafe_code)]
 
-use crate::command::{CommandSpec, OwnedArgs};
-use crate::ids::{DbId, ShardId};
-use crate::number;
-use crate::partition::Partition;
-use crate::reply::Reply;
-use crate::store::ScanCursor;
+use store::ScanCursor;
+use store::number;
 
 use super::merge;
 use super::split::Parts;
 use super::staged::StageOutcome;
 use super::sub_command::{SubCommand, SubReply, Work};
+use crate::command::{CommandSpec, OwnedArgs};
+use crate::ids::{DbId, ShardId};
+use crate::partition::Partition;
+use crate::reply::Reply;
 
 /// The default COUNT of SCAN.
 const DEFAULT_COUNT: i64 = 10;

@@ -4,17 +4,18 @@
 
 use std::sync::Arc;
 
+use store::journal::TransferSource;
+use store::{Copied, EntryCopy, MovedEntry, OutOfMemory, TransferMode};
+
 use crate::command::{
     self, ClusterPort, CommandError, CommandSpec, IncrementalOp, NodeApi, OwnedArgs, Shard,
 };
 use crate::ids::{ClientId, DbId, SlotId};
-use crate::journal::TransferSource;
 use crate::pubsub::{Subscriber, Topic};
 use crate::reply::{Protocol, Reply};
 use crate::script::Script;
 use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
-use crate::store::{Copied, EntryCopy, MovedEntry, OutOfMemory, TransferMode};
 use crate::time::Now;
 
 /// The session state that another shard needs to run commands for a client.

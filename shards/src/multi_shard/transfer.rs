@@ -8,13 +8,8 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::command::{ClusterPort, CommandSpec, OwnedArgs, SendArgs};
-use crate::ids::DbId;
-use crate::lock_table::{LockRequest, OpId};
-use crate::pubsub::{Subscriber, Topic};
-use crate::reply::{Protocol, Reply};
-use crate::script::Script;
-use crate::store::{
+use store::lock_table::{LockRequest, OpId};
+use store::{
     Blob, BlobExports, BlobSource, ExportedBlob, MovedEntry, OutOfMemory, ReleaseQueue, SendBlob,
     SendEntry,
 };
@@ -22,6 +17,11 @@ use crate::store::{
 use super::isolation::Isolation;
 use super::sub_command::SourceKey;
 use super::{ClientInfo, ShardTask, SubCommand, SubReply, Visitor, Work};
+use crate::command::{ClusterPort, CommandSpec, OwnedArgs, SendArgs};
+use crate::ids::DbId;
+use crate::pubsub::{Subscriber, Topic};
+use crate::reply::{Protocol, Reply};
+use crate::script::Script;
 
 /// A [`ShardTask`] in transit between threads.
 #[derive(Debug)]

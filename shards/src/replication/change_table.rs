@@ -5,8 +5,9 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use store::journal::{BatchHead, Position, Record};
+
 use crate::command::{Args, CommandSpec, Flags, Group, RequestPolicy};
-use crate::journal::{BatchHead, Position, Record};
 
 const BUCKETS: usize = 1 << 14;
 /// Maximum number of keys of the reads whose replies are sent together.

@@ -1,8 +1,9 @@
 //! The replication checkpoint file, from which a node recovers its position in the replication log
 //! after a restart.
 
+use store::journal::{Bytes, Position};
+
 use super::log::{History, LogPosition, MAX_EPOCHS, Offset};
-use crate::journal::{Bytes, Position};
 
 /// Size of an encoded checkpoint: one sector, which a disk overwrites whole or not at all.
 pub const CHECKPOINT_BYTES: usize = 512;

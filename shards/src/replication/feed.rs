@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 
+use store::ScanCursor;
+
 use super::context::Context;
 use super::log::{LogPosition, Offset};
 use super::message::{Ack, Body, ResyncChunk, ResyncProgress, ResyncStart};
 use super::read_lease::GrantedLease;
 use super::{LEASE, Mutant, millis};
 use crate::link::MemberId;
-use crate::store::ScanCursor;
 use crate::time::Nanos;
 
 /// Maximum unconfirmed bytes in flight to one follower.

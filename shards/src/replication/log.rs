@@ -4,7 +4,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::journal::BatchHead;
+use store::journal::BatchHead;
+
 use crate::replica_map::Epoch;
 
 /// Maximum number of blocks that one trim frees, so that a lowered limit delays no heartbeat.

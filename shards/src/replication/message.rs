@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use store::ScanCursor;
+
 use super::delay::DiskLatency;
 use super::log::{Block, LogPosition, Offset};
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation};
-use crate::store::ScanCursor;
 use crate::stripes::StripeSet;
 use crate::time::{Nanos, UnixMs};
 

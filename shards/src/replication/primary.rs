@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use store::journal::BatchHead;
+
 use super::backlog_size::BACKLOG_BYTES;
 use super::context::{Action, Context, StoreMode};
 use super::delay::{DISK_STALL_TIME, Delays, MIN_COPIES, exceeds_stall_time, is_stalled};
@@ -13,7 +15,6 @@ use super::membership::Membership;
 use super::message::{Body, Health, Heartbeat, ResyncChunk, Successor};
 use super::standby::PrimaryView;
 use super::{CLIENT_TIMEOUT, FAILOVER_TIMEOUT, HEARTBEAT_INTERVAL, Mutant, millis};
-use crate::journal::BatchHead;
 use crate::link::MemberId;
 use crate::replica_map::{Acknowledge, Epoch, Incarnation, ReplicaSet, SlowNodes};
 use crate::stripes::StripeSet;

@@ -5,8 +5,9 @@
 
 use std::borrow::Cow;
 
+use store::journal::{Record, SlotRange};
+
 use crate::ids::DbId;
-use crate::journal::{Record, SlotRange};
 
 /// A FLUSHDB or SWAPDB limited to a range of hash slots: the database, the database to swap with
 /// (`None` for a flush), and the range.

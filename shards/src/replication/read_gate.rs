@@ -7,9 +7,10 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use store::journal::{Position, Record};
+
 use super::Mutant;
 use crate::ids::{SLOTS, SlotId};
-use crate::journal::{Position, Record};
 use crate::stripes::{STRIPES, StripeSet, stripe_of};
 use crate::time::Nanos;
 

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use store::journal::Record;
+use store::{Hasher, ScanCursor};
+
 use super::log::Block;
 use super::message::ResyncChunk;
 use crate::ids::{DbId, SlotId};
-use crate::journal::Record;
-use crate::store::{Hasher, ScanCursor};
 
 /// The resync progress of one of the primary's shards.
 #[derive(Debug, Default)]

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use store::journal::Position;
+
 use super::log::Offset;
 use super::message::Successor;
 use super::read_gate::ReadGate;
 use super::replicator::{Progress, ReplicaState};
-use crate::journal::Position;
 use crate::link::MemberId;
 use crate::replica_map::{Acknowledge, Epoch, MAX_REPLICAS};
 use crate::stripes::StripeSet;

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use store::ScanCursor;
+use store::journal::{BatchHead, Bytes};
+
 use super::delay::DiskLatency;
 use super::log::{Block, LogPosition};
 use super::message::{
     Ack, Body, Capacity, FailureDomain, Health, Heartbeat, LeaseGrant, LeaseRequest, Message,
     MoveAck, MoveData, MoveStage, ResyncChunk, ResyncProgress, ResyncStart, Status, Successor,
 };
-use crate::journal::{BatchHead, Bytes};
-use crate::store::ScanCursor;
 use crate::stripes::StripeSet;
 use crate::time::{Nanos, UnixMs};
 

@@ -1,9 +1,11 @@
 //! Tests of the reply queue, including a comparison with a naive model.
 
-use super::*;
-use crate::store::{Store, StoreConfig};
-use proptest::prelude::*;
 use std::sync::Arc;
+
+use proptest::prelude::*;
+use store::{Store, StoreConfig};
+
+use super::*;
 
 fn store() -> Store {
     Store::new(StoreConfig { databases: 1, seed: 1, stats: Arc::default() })

@@ -11,12 +11,12 @@
 use std::ffi::{CStr, c_int};
 
 use mlua::{Lua, Table, ffi, lua_State};
+use store::number;
 
 use super::convert::{count_error, push_reply, write_value};
 use super::engine::{Event, current, pause, suspend};
 use super::sha1;
 use crate::command::lookup;
-use crate::number;
 use crate::reply::Protocol;
 
 /// Number of Lua instructions after which a script yields to the event loop: about 50 us.

@@ -7,10 +7,10 @@
 use std::ffi::{CStr, c_int};
 
 use mlua::{ffi, lua_State};
+use store::number;
 
 use super::api::{bytes_at, push_bytes, push_error};
 use super::engine::current;
-use crate::number;
 use crate::reply::{Protocol, Reply};
 
 /// Splits off the first CRLF-terminated line.

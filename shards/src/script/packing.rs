@@ -45,7 +45,7 @@ impl<'a> Format<'a> {
         }
         let (text, rest) = self.rest.split_at(digits);
         self.rest = rest;
-        let number = crate::number::integer(text).filter(|number| *number <= i32::MAX.into());
+        let number = store::number::integer(text).filter(|number| *number <= i32::MAX.into());
         Ok(number.ok_or("integral size overflow")? as usize)
     }
 

@@ -9,6 +9,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use store::number;
+
 use super::engine::{Engine, Event};
 use super::text::{Script, ScriptFlags};
 use super::{Caller, Pool, Sha};
@@ -16,7 +18,6 @@ use crate::command::{
     Args, CommandError, CommandSpec, Flags, OwnedArgs, lookup, resolve, unknown_subcommand,
 };
 use crate::ids::DbId;
-use crate::number;
 use crate::reply::{Protocol, Reply};
 use crate::session::ServerMode;
 use crate::time::Nanos;

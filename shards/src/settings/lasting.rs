@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use store::journal::{Bytes, put_string, take_string};
+use store::persistence::Durability;
+
 use super::{PARAMETERS, Rejection, Settings, parameter};
-use crate::journal::{Bytes, put_string, take_string};
-use crate::persistence::Durability;
 
 /// CONFIG parameter values in the text form of CONFIG GET, keyed by each parameter's canonical
 /// name.
@@ -148,7 +149,7 @@ impl Sources {
         let value = value.or(self.document.get(name)).or(self.defaults.get(name)).cloned();
         let value = value.unwrap_or_else(|| get(&Settings::default(), name));
         let clients = self.client_limit.filter(|_| name == "maxclients");
-        match clients.filter(|limit| crate::number::unsigned(&value) > Some((*limit).into())) {
+        match clients.filter(|limit| store::number::unsigned(&value) > Some((*limit).into())) {
             Some(limit) => limit.to_string().into(),
             None => value,
         }
@@ -179,7 +180,7 @@ pub fn add_value(values: &mut Values, name: &str, value: &[u8]) -> Result<(), Se
     let mut scratch = Settings { durability: Durability::Everysec, ..Settings::default() };
     match parameter.set {
         None if name == "databases" => {
-            let count = crate::number::unsigned(value).and_then(|count| u8::try_from(count).ok());
+            let count = store::number::unsigned(value).and_then(|count| u8::try_from(count).ok());
             let range = SettingError::Invalid("argument must be between 1 and 255 inclusive");
             scratch.databases = count.filter(|count| *count > 0).ok_or(range)?;
         }
@@ -197,7 +198,7 @@ pub fn add_value(values: &mut Values, name: &str, value: &[u8]) -> Result<(), Se
 impl Settings {
     /// The number of databases that the flags and the configuration document ask for.
     pub fn configured_databases(&self) -> u8 {
-        let count = crate::number::unsigned(&self.sources.lasting("databases"));
+        let count = store::number::unsigned(&self.sources.lasting("databases"));
         count.and_then(|count| count.try_into().ok()).unwrap_or(self.databases)
     }
 

@@ -6,12 +6,12 @@
 #![forbid(unsafe_code)]
 
 use base::size::parse_bytes;
+use store::EvictionPolicy;
+use store::notify::EventClasses;
+use store::persistence::Durability;
 
 use super::unused::place;
 use super::{BindAddress, OutputLimit, Settings, UNUSED, Unused};
-use crate::notify::EventClasses;
-use crate::persistence::Durability;
-use crate::store::EvictionPolicy;
 
 /// Why a value was rejected, in Valkey's words.
 pub type Rejection = &'static str;

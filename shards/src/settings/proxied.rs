@@ -3,9 +3,10 @@
 //! That port hides a failover, so its clients cannot know that they would have to repeat CONFIG SET.
 //! A primary therefore passes these values on to its successor. They are never stored.
 
+use store::journal::{Bytes, put_string, take_string};
+
 use super::lasting::{NODE_PARAMETERS, Values, get, main_name};
 use super::{Settings, parameter};
-use crate::journal::{Bytes, put_string, take_string};
 
 /// Length of a value above which it is not passed on. No meaningful value is nearly as long.
 const MAX_VALUE_BYTES: usize = 4 << 10;

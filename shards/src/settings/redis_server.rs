@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
+use store::persistence::Persistence;
+
 use crate::acl::file::ConfiguredUsers;
-use crate::persistence::Persistence;
 
 /// The directives of `corelane redis-server` that the shards need.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

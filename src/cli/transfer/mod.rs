@@ -12,7 +12,7 @@ use std::path::Path;
 
 use atomic_file::AtomicFile;
 use clap::Args;
-use shards::rdb::RdbWriter;
+use store::rdb::RdbWriter;
 use transfer::address::Address;
 use transfer::counts::keys as counted;
 use transfer::destination::Destination;

@@ -9,7 +9,7 @@ use dataplane::driver::Waker;
 use dataplane::shard::ShardHandle;
 use shards::command::{KeyInfo, KeyQuery};
 use shards::ids::DbId;
-use shards::tap::printable;
+use store::tap::printable;
 
 /// Time after which a scan returns the keys that it has found.
 const SCAN_TIME: Duration = Duration::from_millis(300);

@@ -22,7 +22,7 @@ use dataplane::telemetry::Stages;
 use hdrhistogram::Histogram;
 use jobs::{Ending, JobMetrics, JobService, Lateness, TaskMetrics};
 use net::dns::NameStats;
-use shards::persistence::LoadProgress;
+use store::persistence::LoadProgress;
 
 use crate::node::cluster::replication;
 use crate::node::config::reload::ConfigStats;

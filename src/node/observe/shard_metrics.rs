@@ -9,7 +9,7 @@ use dataplane::shard::ShardHandle;
 use dataplane::shard::links::ShardLinkStats;
 use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
 use shards::command::COMMANDS;
-use shards::stats::{CommandCounts, Counter, METRICS};
+use store::stats::{CommandCounts, Counter, METRICS};
 
 use super::metrics::{family, show_summary};
 

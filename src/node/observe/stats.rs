@@ -22,9 +22,9 @@ use dataplane::shard::ShardHandle;
 use dataplane::telemetry::Stages;
 use hdrhistogram::Histogram;
 use jobs::JobService;
-use shards::persistence::{LoadProgress, Persistence};
 use shards::settings::Settings;
-use shards::store::EvictionPolicy;
+use store::EvictionPolicy;
+use store::persistence::{LoadProgress, Persistence};
 
 use crate::node::cluster::scheduler::available_memory;
 use crate::node::config::reload::ConfigStats;

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use dataplane::storage::text_file;
-use shards::rdb::aof::parse_manifest;
+use store::rdb::aof::parse_manifest;
 
 use super::files::{if_exists, link_or_copy, unused_name, write_synced};
 use crate::node::startup::data_dir;
@@ -139,7 +139,7 @@ impl AppendOnlyFiles {
         let base = self.own_base();
         if_exists(fs::remove_file(&base))?;
         write_base(&base)?;
-        let name = shards::config_text::quoted(base.file_name().unwrap_or_default().as_bytes());
+        let name = store::config_text::quoted(base.file_name().unwrap_or_default().as_bytes());
         self.write_manifest(directory, &format!("file {name} seq 1 type b\n"))
     }
 

@@ -6,7 +6,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use dataplane::storage::text_file;
-use shards::{config_text, glob};
+use store::config_text;
+use store::glob;
 
 /// Maximum nesting of `include`.
 const MAX_DEPTH: usize = 16;

@@ -15,9 +15,9 @@ use dataplane::publish::Publisher;
 use dataplane::shard::{RunState, ShardHandle};
 use rustix::process::{Signal, getpid, kill_process};
 use shards::command::{COMMANDS, CommandSpec, Flags, Renames, RequestPolicy};
-use shards::persistence::Persistence;
-use shards::rdb::{Dialect, RdbReader, RdbWriter};
 use shards::settings::{DumpFile, Settings};
+use store::persistence::Persistence;
+use store::rdb::{Dialect, RdbReader, RdbWriter};
 
 use super::files::link_or_copy;
 use super::stored_copies::StoredCopies;
@@ -213,7 +213,7 @@ impl DumpWriter {
     /// Sends a command to this node, and returns the first line of its reply, and the rest.
     fn call(&self, name: &[u8], args: &str) -> io::Result<(String, impl BufRead + use<>)> {
         let mut socket = self.shards[0].connect_for_backup(&self.wakers[0])?;
-        socket.write_all(format!("{} {args}\r\n", shards::config_text::quoted(name)).as_bytes())?;
+        socket.write_all(format!("{} {args}\r\n", store::config_text::quoted(name)).as_bytes())?;
         let (mut reply, mut line) = (BufReader::with_capacity(1 << 20, socket), String::new());
         reply.read_line(&mut line)?;
         Ok((line.trim_end().into(), reply))

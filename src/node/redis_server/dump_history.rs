@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use atomic_file::AtomicFile;
 use sha2::{Digest, Sha256};
-use shards::rdb::Dialect;
+use store::rdb::Dialect;
 
 use super::files::{if_exists, link_or_copy, write_synced};
 use super::source::FileState;

@@ -15,8 +15,8 @@ use dataplane::storage::disk::RealDisk;
 use dataplane::storage::loading::LoadRouter;
 use dataplane::storage::{rebuild, transfer};
 use rustix::fs::{MemfdFlags, memfd_create};
-use shards::rdb::RdbReader;
-use shards::rdb::aof::{AofError, CommandReader};
+use store::rdb::RdbReader;
+use store::rdb::aof::{AofError, CommandReader};
 
 use super::RedisServerSetup;
 use super::offline_shard::OfflineShard;

@@ -26,9 +26,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use shards::command::Renames;
-use shards::persistence::Durability;
 use shards::settings::lasting::Values;
 use shards::settings::{RedisServer, Settings};
+use store::persistence::Durability;
 
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::NodeStorage;

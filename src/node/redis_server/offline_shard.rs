@@ -5,11 +5,11 @@ use shards::command::{
     lookup, resolve,
 };
 use shards::ids::{ClientId, DbId};
-use shards::rdb::{Entry, Value};
 use shards::reply::Reply;
 use shards::session::Session;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use store::rdb::{Entry, Value};
 use transfer::restore::encode::key_commands;
 use transfer::restore::rewrite::client_commands;
 use transfer::restore::words::Words;

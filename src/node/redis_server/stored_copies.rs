@@ -6,8 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use shards::rdb::Dialect;
 use shards::settings::AofGuard;
+use store::rdb::Dialect;
 
 use super::DataFiles;
 use super::append_only::{AofState, AppendOnlyFiles};

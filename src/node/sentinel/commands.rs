@@ -248,7 +248,7 @@ impl Client {
         if self.channels.contains(channel) {
             push(&[b"message", channel, message]);
         }
-        for pattern in self.patterns.iter().filter(|it| shards::glob::matches(it, channel, false)) {
+        for pattern in self.patterns.iter().filter(|it| store::glob::matches(it, channel, false)) {
             push(&[b"pmessage", pattern, channel, message]);
         }
     }

@@ -7,10 +7,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use dataplane::net;
 use documents::resources::model::Keyspace;
 use shards::command::{ClusterNode, NodeInfo};
-pub(crate) use shards::config_text::first_line;
-use shards::persistence::Durability;
 use shards::settings::Settings;
 use shards::settings::lasting::add_value;
+pub(crate) use store::config_text::first_line;
+use store::persistence::Durability;
 
 use crate::node::config::{flag_file, keyspace};
 use crate::node::options::{ClusterKeyEvents, ServeOptions};

@@ -20,9 +20,9 @@ use dataplane::storage::recover::{
     JournalFollower, OnDamage, Progress, RecoverError, Recovered, Recovery,
 };
 use shards::ids::ShardId;
-use shards::journal::Position;
 use shards::partition::Partition;
-use shards::store::{Packing, Store, StoreConfig, UseCounting};
+use store::journal::Position;
+use store::{Packing, Store, StoreConfig, UseCounting};
 
 use crate::node::options::ServeOptions;
 use crate::node::startup::cores::{self, Placement};

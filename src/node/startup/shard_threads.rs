@@ -20,11 +20,11 @@ use dataplane::storage::loading::LoadPort;
 use dataplane::tls::{TlsConfigs, TlsProfile};
 use shards::command::NodeInfo;
 use shards::memory_budget::MemoryBudget;
-use shards::persistence::Persistence;
 use shards::session::ServerMode;
 use shards::settings::Settings;
-use shards::store::Store;
 use shards::time::Nanos;
+use store::Store;
+use store::persistence::Persistence;
 
 use crate::node::observe::logging::{self, Log, ShardLogs};
 use crate::node::options::DriverFlag;

@@ -27,11 +27,11 @@ use dataplane::storage::ring::Ring;
 use dataplane::storage::segments::LogError;
 use dataplane::storage::snapshots::{self, SnapshotHandle, SnapshotLocation, Snapshots};
 use rustix::io::Errno;
-use shards::journal::Position;
 use shards::partition::Partition;
-use shards::persistence::{Durability, LoadProgress, Persistence};
 use shards::replication::DISK_STALL_TIME;
 use shards::time::{Nanos, UnixMs};
+use store::journal::Position;
+use store::persistence::{Durability, LoadProgress, Persistence};
 
 use crate::node::options::{JournalWrites, ServeOptions};
 use crate::node::random::random;

@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use shards::persistence::Persistence;
-use shards::store::UseCounting;
+use store::UseCounting;
+use store::persistence::Persistence;
 
 use super::channel::{Channel, Message, PreloadRequest};
 use crate::node::options::ServeOptions;

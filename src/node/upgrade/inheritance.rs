@@ -17,9 +17,9 @@ use dataplane::storage::loading::LoadRouter;
 use dataplane::storage::transfer;
 use rustix::net::sockopt::socket_peercred;
 use sd_notify::NotifyState;
-use shards::journal::Position;
-use shards::persistence::Durability;
 use shards::settings::Settings;
+use store::journal::Position;
+use store::persistence::Durability;
 
 use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSocket};
 use super::handover::set_phase;

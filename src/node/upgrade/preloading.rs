@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use shards::persistence::Persistence;
+use store::persistence::Persistence;
 
 use super::channel::{PreloadRequest, Purpose};
 use super::preconditions::free_memory;

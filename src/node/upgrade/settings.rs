@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use shards::settings::{PARAMETERS, Settings, parameter};
-use shards::store::Packing;
+use store::Packing;
 
 /// Values of CONFIG parameters by name.
 pub(super) type Values = BTreeMap<String, Vec<u8>>;

@@ -20,7 +20,7 @@ use std::ops::Range;
 use dataplane::driver::sim::Rng;
 use dataplane::storage::directory::Identity;
 use dataplane::storage::sim::{Faults, SimDisk};
-use shards::journal::NodeId;
+use store::journal::NodeId;
 
 use super::seeds;
 use super::trace::Trace;

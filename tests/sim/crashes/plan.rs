@@ -1,10 +1,10 @@
 //! The random settings, load and crash of one process.
 
 use dataplane::driver::sim::{FaultRates, Rng};
-use shards::persistence::Durability;
 use shards::settings::Settings;
-use shards::store::EvictionPolicy;
 use shards::time::Nanos;
+use store::EvictionPolicy;
+use store::persistence::Durability;
 
 use super::history::MAX_OPERATIONS;
 

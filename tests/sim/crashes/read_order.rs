@@ -10,9 +10,9 @@ use dataplane::driver::sim::{FaultRates, Rng};
 use dataplane::storage::directory::{Identity, JOURNAL};
 use dataplane::storage::disk::{Aligned, Disk, DiskFile};
 use dataplane::storage::sim::SimDisk;
-use shards::journal::NodeId;
-use shards::persistence::Durability;
 use shards::time::Nanos;
+use store::journal::NodeId;
+use store::persistence::Durability;
 
 use super::commands::Commands;
 use super::disk::CrashingDisk;

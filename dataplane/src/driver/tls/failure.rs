@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, OtherError};
-use shards::stats::Counter;
+use store::stats::Counter;
 
 use crate::telemetry::TlsStats;
 

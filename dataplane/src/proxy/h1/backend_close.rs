@@ -2,8 +2,8 @@
 
 use std::io;
 
-use shards::fault;
 use shards::time::Nanos;
+use store::fault;
 
 use super::backend::{BackendConn, ResponseState, State};
 use crate::driver::{ConnKey, Driver};

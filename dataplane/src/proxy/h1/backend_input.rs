@@ -233,7 +233,7 @@ impl HttpProxy {
         self.release_h1_backend(
             cx,
             key,
-            is_clean || shards::fault::is_active("reuses_broken_connection"),
+            is_clean || store::fault::is_active("reuses_broken_connection"),
         );
         self.attempts().complete(id);
         self.response_sent(id);

@@ -1,6 +1,6 @@
 //! Sends to HTTP/1 clients, and resumes the work that was waiting for them to read.
 
-use shards::fault;
+use store::fault;
 
 use super::client::Stage;
 use crate::driver::{ConnKey, Driver, Payload};

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use routing::config::{BackendId, CompiledConfig, LimitId, RuleId};
 use shards::ids::ShardId;
 use shards::limit::LimitCounts;
-use shards::stats::Counter;
 use shards::time::Nanos;
+use store::stats::Counter;
 
 use crate::proxy::ProxyError;
 use crate::proxy::active_config::ActiveConfig;

@@ -2,8 +2,8 @@
 //! query values.
 
 use routing::config::CompiledConfig;
-use shards::tap::{MAX_TEXT_BYTES, TapEvent, TapFilter, Taps, printable};
 use shards::time::{Nanos, Now};
+use store::tap::{MAX_TEXT_BYTES, TapEvent, TapFilter, Taps, printable};
 
 use crate::http::RequestHead;
 use crate::proxy::exchange::Exchange;

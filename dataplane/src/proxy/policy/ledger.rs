@@ -7,7 +7,7 @@ use std::sync::Arc;
 use routing::config::LimitView;
 use routing::config::limits::LateCharge;
 use shards::limit::Tokens;
-use shards::store::Hasher;
+use store::Hasher;
 
 use super::late_charge::LateCharges;
 use super::managed_limits::{Releases, Reservation};

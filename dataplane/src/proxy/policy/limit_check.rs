@@ -8,9 +8,9 @@
 #![forbid(unsafe_code)]
 
 use routing::config::{KeyPart, LimitId, LimitView};
-use shards::fault;
 use shards::limit::managed::Operation;
 use shards::limit::{BucketName, Decision, LimitRule, Tokens, Verdict};
+use store::fault;
 
 use super::limit_headers::{LimitStatus, ceil_seconds, write_fields};
 use super::limit_keys::{KeySource, write_bucket_name};

@@ -16,7 +16,7 @@ use routing::identity::Identity;
 use routing::route::path::normalize;
 use routing::route::query;
 use shards::limit::MAX_BUCKET_NAME_BYTES;
-use shards::store::Hasher;
+use store::Hasher;
 
 use crate::http::Fields;
 use crate::proxy::ActiveConfig;

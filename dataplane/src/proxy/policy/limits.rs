@@ -11,8 +11,8 @@ use shards::ids::ShardId;
 use shards::limit::Limiter;
 use shards::limit::managed::Outcome;
 use shards::partition::Partition;
-use shards::store::{Hasher, KeyHash};
 use shards::time::Nanos;
+use store::{Hasher, KeyHash};
 
 use super::limit_headers::{ThrottleReply, parse_throttle_reply};
 use super::managed_limits::Releases;

@@ -11,18 +11,18 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
-use shards::journal::{Position, RecordError};
 use shards::pairing::{PairRole, PairingProposal};
-use shards::persistence::Durability;
 use shards::replication::standby::{
     LocalCatalog, LocalKeys, Pair, PairProblem, PairStatus, StandbyAction, Switched,
     SwitchoverError,
 };
 use shards::replication::{Replicator, millis};
 use shards::settings::Settings;
-use shards::store::{DumpChunk, DumpError};
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
+use store::journal::{Position, RecordError};
+use store::persistence::Durability;
+use store::{DumpChunk, DumpError};
 
 use super::handle::ClusterUpdate;
 use super::port::{Mode, Route};

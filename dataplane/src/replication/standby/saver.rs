@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use shards::replication::standby::SavedKeys;
-use shards::store::{DumpChunk, DumpError};
+use store::{DumpChunk, DumpError};
 
 use crate::replication::backup::{Backup, BackupError};
 use crate::replication::session::{Resources, backup_paths};

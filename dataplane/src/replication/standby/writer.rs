@@ -6,9 +6,9 @@
 
 use std::collections::VecDeque;
 
-use shards::journal::{BatchHead, Position, RecordError};
 use shards::replication::join_ranges;
 use shards::time::Nanos;
+use store::journal::{BatchHead, Position, RecordError};
 
 use crate::replication::session::Resources;
 

@@ -16,13 +16,13 @@
 use shards::blocking::{AwaitedKeys, BlockedCommand, consumer_group};
 use shards::command::{self, CommandSpec, OperationTap, OwnedArgs, awaited_keys, awaited_kind};
 use shards::ids::{DbId, ShardId};
-use shards::lock_table::OpId;
 use shards::multi_shard::{MultiShardOp, OpStart, Step};
 use shards::partition::Partition;
 use shards::reply::Reply;
 use shards::slot::slot_of;
 use shards::time::Nanos;
 use shards::timer_wheel::TimerId;
+use store::lock_table::OpId;
 
 use super::Blocking;
 use super::blocked::WaitEnd;

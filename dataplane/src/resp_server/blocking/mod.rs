@@ -8,8 +8,8 @@ pub(super) mod reservations;
 use shards::blocking::BlockedCommand;
 use shards::command::Group;
 use shards::multi_shard::ReservationId;
-use shards::store::BlobSource;
 use shards::timer_wheel::TimerWheel;
+use store::BlobSource;
 
 use super::RespServer;
 use super::conn::{Conn, Gate, Place};

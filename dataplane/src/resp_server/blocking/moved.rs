@@ -12,15 +12,15 @@
 
 use shards::blocking::BlockedCommand;
 use shards::command::{Args, CommandSpec, SendArgs};
-use shards::fault;
 use shards::ids::{DbId, ShardId};
 use shards::partition::Partition;
 use shards::reply::Protocol;
 use shards::reply_queue::EncodedReply;
 use shards::session::ServerMode;
 use shards::slot::slot_of;
-use shards::store::BlobSource;
 use shards::time::Nanos;
+use store::BlobSource;
+use store::fault;
 
 use super::Blocking;
 use super::blocked::Waiter;

@@ -9,10 +9,10 @@
 use std::sync::Arc;
 
 use shards::command::{CommandSpec, Flags, Group};
-use shards::lock_table::OpId;
 use shards::multi_shard::Participant;
-use shards::stats::Counter;
-use shards::store::Kind;
+use store::Kind;
+use store::lock_table::OpId;
+use store::stats::Counter;
 
 use super::Blocking;
 use crate::driver::Driver;

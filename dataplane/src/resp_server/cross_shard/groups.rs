@@ -8,12 +8,12 @@
 use std::collections::VecDeque;
 
 use shards::command::ConnStats;
-use shards::fault;
 use shards::ids::ShardId;
-use shards::lock_table::OpId;
 use shards::multi_shard::{Granted, Group, Part, PartState, Progress};
 use shards::reply::Reply;
 use shards::time::Nanos;
+use store::fault;
+use store::lock_table::OpId;
 
 use super::in_flight::CrossShard;
 use crate::driver::Driver;

@@ -9,19 +9,18 @@ use std::sync::Arc;
 
 use shards::command::{BUSY, FUNCTION_BUSY};
 use shards::command::{CommandSpec, OperationTap, OperationTimer, OwnedArgs, RequestPolicy, Shard};
-use shards::fault;
 use shards::ids::{ClientId, DbId, ShardId, SlotId};
-
-use shards::lock_table::{LockRequest, OpId};
 use shards::multi_shard::{
     Group, MultiShardOp, Participant, ReservationId, RunningTask, ShardTask, Step, TaskReply,
 };
 use shards::reply::Reply;
 use shards::reply_queue::Seq;
 use shards::session::Session;
-use shards::stats::ShardStats;
-use shards::store::KeyHash;
 use shards::time::{Nanos, Now};
+use store::KeyHash;
+use store::fault;
+use store::lock_table::{LockRequest, OpId};
+use store::stats::ShardStats;
 
 use super::groups::GroupMessage;
 use super::lock_queue::{LockQueue, RemoteConn, WaitingCommand};

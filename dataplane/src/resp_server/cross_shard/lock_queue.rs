@@ -1,7 +1,7 @@
 //! Single commands that wait for locked slots.
 //!
 //! Each client has a FIFO queue. Its first command requests its slots like an operation
-//! (`shards::lock_table`), so that later arrivals cannot overtake it, and holds them only while it
+//! (`store::lock_table`), so that later arrivals cannot overtake it, and holds them only while it
 //! runs. The following commands run under the same grant unless they need other locked slots.
 //! While a request from the log waits, that holds only for those that were queued before the request.
 //!
@@ -17,12 +17,12 @@ use std::collections::{HashMap, HashSet, VecDeque};
 
 use shards::command::{Args, CommandSpec, OwnedArgs, RequestPolicy, each_slot};
 use shards::ids::{DbId, ShardId, SlotId};
-use shards::lock_table::{OpId, SlotSet};
 use shards::multi_shard::{Granted, Participant};
 use shards::reply::Protocol;
 use shards::session::{ServerMode, Session};
-use shards::store::PinnedSlots;
 use shards::time::Now;
+use store::PinnedSlots;
+use store::lock_table::{OpId, SlotSet};
 
 use crate::driver::ConnKey;
 use crate::shard::message::ReplyTo;

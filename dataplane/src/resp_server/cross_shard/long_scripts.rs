@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use shards::ids::{SLOTS, SlotId};
-use shards::lock_table::{LockRequest, OpId};
+use store::lock_table::{LockRequest, OpId};
 
 /// The index in [`LongScripts::blockers`] for a lock of all slots.
 const ALL_SLOTS: usize = SLOTS as usize;

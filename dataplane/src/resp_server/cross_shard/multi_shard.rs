@@ -6,13 +6,12 @@
 
 use shards::command::{ConnStats, count_error_in_transaction, count_operation, run_local};
 use shards::effects::{Effects, Slow};
-use shards::fault;
 use shards::ids::{ShardId, SlotId};
-
-use shards::lock_table::{OpId, SlotSet};
 use shards::multi_shard::{
     Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, TaskReply, WaitTime,
 };
+use store::fault;
+use store::lock_table::{OpId, SlotSet};
 
 use super::in_flight::{CrossShard, StartedOperation};
 use super::lock_queue::RemoteConn;

@@ -14,9 +14,9 @@ use std::sync::Arc;
 
 use shards::command::Shard;
 use shards::ids::ShardId;
-use shards::lock_table::OpId;
 use shards::multi_shard::{Group, Part, Tasks};
 use shards::time::Nanos;
+use store::lock_table::OpId;
 
 use super::long_scripts::AwaitedBlocker;
 use crate::channel::log::Intent;

@@ -12,10 +12,10 @@ use shards::command::{
     Admission, Args, CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, admission,
     command_target, home_of_one_key, is_admissible, is_one_step_script, resolve,
 };
-use shards::fault;
 use shards::multi_shard::Destination;
 use shards::session::{ServerMode, Session};
 use shards::time::Now;
+use store::fault;
 
 use super::in_flight::{CrossShard, QueuedRequest};
 use super::route::{Request, is_write, note_command, takes_no_reply};

@@ -11,13 +11,13 @@ use shards::command::{
     is_one_step_script, learn_script, needs_whole_shard, resolve,
 };
 use shards::effects::Unsubscribed;
-use shards::fault;
 use shards::ids::{ClientId, ShardId};
-use shards::lock_table::OpId;
 use shards::multi_shard::{Participant, WaitTime};
 use shards::reply::Reply;
 use shards::session::Session;
-use shards::store::{Blob, BlobSource, EntryHint};
+use store::fault;
+use store::lock_table::OpId;
+use store::{Blob, BlobSource, EntryHint};
 
 use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_with};
 use super::lock_queue::{Grant, RemoteConn, WaitingCommand};

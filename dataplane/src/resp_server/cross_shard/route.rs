@@ -13,14 +13,14 @@ use shards::command::{
     OperationTimer, OwnedArgs, ReadTarget, RequestPolicy, Shard, command_target, dispatch,
     each_slot, home_of_one_key, learn_script, needs_whole_shard, script_context,
 };
-use shards::fault;
 use shards::ids::{DbId, ShardId};
-use shards::lock_table::LockRequest;
 use shards::multi_shard::{Destination, MultiShardOp, OpStart, ScriptContext, Step};
 use shards::reply_queue::Seq;
 use shards::session::{ReplyMode, Session};
-use shards::store::KeyHash;
 use shards::time::Now;
+use store::KeyHash;
+use store::fault;
+use store::lock_table::LockRequest;
 
 use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error, reply_to};
 use super::lock_queue::{RemoteConn, WaitingCommand};

@@ -11,7 +11,7 @@ use shards::ids::{DbId, ShardId};
 use shards::partition::Partition;
 use shards::reply::Reply;
 use shards::slow_log::SlowCommand;
-use shards::store::{Blob, EntryHint, KeyHash};
+use store::{Blob, EntryHint, KeyHash};
 
 use crate::driver::{ConnKey, Driver, RecvBuffer};
 use crate::relay::LINK_DRAINED;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use shards::command::{CommandError, ConnStats, NodeApi, NodeInfo, Traffic};
 use shards::session::Session;
 use shards::settings::Settings;
-use shards::stats::ShardStats;
 use shards::time::Nanos;
+use store::stats::ShardStats;
 
 use crate::conn::Table;
 use crate::driver::Driver;

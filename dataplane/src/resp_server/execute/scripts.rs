@@ -14,13 +14,12 @@
 use shards::blocking::BlockedCommand;
 use shards::command::{ConnStats, each_slot, is_function_call, needs_whole_shard, resume_script};
 use shards::ids::ClientId;
-
-use shards::lock_table::{LockRequest, OpId, SlotSet};
 use shards::multi_shard::{Refused, TaskReply, WaitTime};
 use shards::reply::{Mark, Reply};
 use shards::script::ScriptRun;
 use shards::slow_log::{SlowCommand, TruncatedArgs};
 use shards::time::{Nanos, Now};
+use store::lock_table::{LockRequest, OpId, SlotSet};
 
 use crate::driver::Driver;
 use crate::resp_server::cross_shard::groups::GroupMessage;

@@ -10,10 +10,10 @@
 use std::sync::Arc;
 
 use shards::command::script_redirect;
-use shards::lock_table::{OpId, SlotSet};
 use shards::replication::{ClusterTopology, SlotPlan};
 use shards::session::Session;
 use shards::stripes::StripeSet;
+use store::lock_table::{OpId, SlotSet};
 
 use crate::driver::{ConnKey, Driver};
 use crate::resp_server::RespServer;

@@ -9,7 +9,7 @@ use std::mem::MaybeUninit;
 
 use shards::command::Framer;
 use shards::command::Span;
-use shards::store::{Blob, BlobBuilder, BlobSource};
+use store::{Blob, BlobBuilder, BlobSource};
 
 use super::backlog::Backlog;
 use crate::conn::{Pool, ReceivePath};

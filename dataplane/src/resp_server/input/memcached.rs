@@ -2,7 +2,7 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{CommandSpec, Flags, Frame, Span};
-use shards::store::{EntryHint, KeyHash};
+use store::{EntryHint, KeyHash};
 
 use super::parse::{Parsed, RequestParser};
 use crate::resp_server::conn::{Conn, Gate};

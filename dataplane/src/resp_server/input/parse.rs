@@ -4,7 +4,7 @@
 
 use shards::command::{Args, CommandSpec, Flags, Group, Shard, Span, large_request};
 use shards::settings::Settings;
-use shards::store::{BlobSource, EntryHint, KeyHash};
+use store::{BlobSource, EntryHint, KeyHash};
 
 use super::input_buffer::Large;
 use crate::conn::Pool;

@@ -11,7 +11,8 @@ use shards::command::{CommandSpec, ExportFraming};
 use shards::ids::{ClientId, ShardId};
 use shards::multi_shard::{MultiShardOp, OpStart};
 use shards::reply::Reply;
-use shards::store::{DumpChunk, DumpError};
+use store::rdb::Envelope;
+use store::{DumpChunk, DumpError};
 
 use crate::conn::Table;
 use crate::driver::{ConnKey, Driver};
@@ -21,7 +22,6 @@ use crate::resp_server::cross_shard::in_flight::{CrossShard, StartedOperation};
 use crate::resp_server::output::replies::Replies;
 use crate::resp_server::{RespServer, Rng};
 use crate::shard::{Context, message};
-use shards::rdb::Envelope;
 
 /// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "dataplane::resp_server::export";

@@ -8,8 +8,8 @@ use shards::command::{Availability, ConnStats};
 use shards::effects::Notice;
 use shards::ids::{ClientId, ShardId};
 use shards::reply::{Protocol, Reply};
-use shards::stats::ShardStats;
 use shards::tracking::Invalidation;
+use store::stats::ShardStats;
 
 use super::pubsub::{Pushes, key_of};
 use crate::driver::Driver;

@@ -8,7 +8,7 @@
 use shards::pubsub::{Publication, Subscriber};
 use shards::reply::{Protocol, Reply};
 use shards::session::{KEY_EVENT_LINK_NAME, ServerMode};
-use shards::store::{Blob, BlobSource};
+use store::{Blob, BlobSource};
 
 use crate::conn::{Pool, SendList, Table};
 use crate::driver::{ConnKey, Driver};

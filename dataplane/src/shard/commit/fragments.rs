@@ -3,9 +3,9 @@
 #![forbid(unsafe_code)]
 
 use shards::command::{Availability, Shard};
-use shards::fault;
-use shards::journal::{Position, Recorder};
 use shards::time::Now;
+use store::fault;
+use store::journal::{Position, Recorder};
 
 use super::Commit;
 use crate::driver::Driver;

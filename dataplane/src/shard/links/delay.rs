@@ -14,8 +14,8 @@ use std::collections::VecDeque;
 use std::mem::replace;
 
 use shards::ids::ShardId;
-use shards::journal::Position;
 use shards::multi_shard::Part;
+use store::journal::Position;
 
 use super::log::ENTRIES_PER_SHARD;
 use super::positions::Appender;

@@ -6,9 +6,9 @@
 #![forbid(unsafe_code)]
 
 use shards::ids::ShardId;
-use shards::journal::Position;
 use shards::multi_shard::Part;
 use shards::time::{Nanos, Now};
+use store::journal::Position;
 
 use super::positions::Positions;
 use crate::channel::log::{Gate, Intent, Reader, Stamp, Writer, log};

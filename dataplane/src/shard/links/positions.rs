@@ -9,10 +9,10 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 
-use shards::fault;
-use shards::journal::Position;
 use shards::multi_shard::Part;
 use shards::time::Nanos;
+use store::fault;
+use store::journal::Position;
 
 use super::OperationLog;
 use crate::channel::log::{Gate, Intent, Stamp, Writer};

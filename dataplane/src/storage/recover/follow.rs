@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use shards::ids::ShardId;
-use shards::journal::{
+use store::journal::{
     BLOCK_BYTES, FileHeader, FileKind, FrameHead, MAX_FRAME_BYTES, Position, Replay, Scanned,
     SegmentScan,
 };

@@ -6,7 +6,7 @@
 use std::io;
 use std::path::Path;
 
-use shards::journal::{BLOCK_BYTES, Salt};
+use store::journal::{BLOCK_BYTES, Salt};
 
 use crate::storage::bulk::Bulk;
 use crate::storage::disk::Disk;

@@ -15,8 +15,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use shards::journal::Position;
 use shards::time::UnixMs;
+use store::journal::Position;
 
 use super::{Current, LogError, Segments};
 use crate::storage::delay::JournalTimers;

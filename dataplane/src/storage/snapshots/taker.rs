@@ -9,9 +9,9 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
-use shards::fault;
-use shards::journal::Position;
 use shards::time::UnixMs;
+use store::fault;
+use store::journal::Position;
 
 use super::trigger::DiskUse;
 use super::{Lane, SnapshotLocation, Snapshots};

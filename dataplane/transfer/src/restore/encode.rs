@@ -1,8 +1,8 @@
 //! Encodes an imported key as the commands that create it, each of a bounded size.
 
-use shards::rdb::json_payload;
-use shards::rdb::{Entry, Value, sketch_payload, stream_commands, stream_payload};
 use shards::time::UnixMs;
+use store::rdb::json_payload;
+use store::rdb::{Entry, Value, sketch_payload, stream_commands, stream_payload};
 
 use super::words::{Words, text, words};
 

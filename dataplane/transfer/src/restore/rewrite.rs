@@ -3,7 +3,7 @@
 //! A primary replicates only writes that took effect, so their conditional options and work limits
 //! can be dropped. That also removes such options that only newer servers know.
 
-use shards::rdb::{Entry, Value, parse_payload};
+use store::rdb::{Entry, Value, parse_payload};
 
 use super::encode::key_commands;
 use super::words::{Words, is, is_any, number};

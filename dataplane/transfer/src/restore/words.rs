@@ -21,7 +21,7 @@ pub fn is(command: &Words, name: &str) -> bool {
 
 /// Parses a non-negative integer argument.
 pub(crate) fn number(word: &[u8]) -> Option<u64> {
-    shards::number::unsigned(word)
+    store::number::unsigned(word)
 }
 
 /// Formats a number as an argument.

@@ -7,11 +7,11 @@
 
 use std::net::SocketAddr;
 
-use crate::number;
-use crate::session::Session;
-use crate::time::Now;
+use store::number;
 
 use crate::command::{CommandError, ConnStats, Context, Shard};
+use crate::session::Session;
+use crate::time::Now;
 use crate::tracking::{Tracker, TrackingMode};
 
 /// The letters that Valkey allows in the `flags` field of CLIENT LIST, a superset of Corelane's.

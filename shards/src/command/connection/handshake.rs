@@ -2,10 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use crate::ids::DbId;
-use crate::number;
-use crate::reply::{Protocol, Reply};
-use crate::session::{ReplyMode, Session};
+use store::number;
 
 use super::client::valid_name;
 use super::hello::Hello;
@@ -13,6 +10,9 @@ use super::{pubsub, transaction};
 use crate::command::access::authenticate;
 use crate::command::server::replication::followed_primary;
 use crate::command::{Args, CommandError, CommandSpec, Context, Flow, Shard, observers};
+use crate::ids::DbId;
+use crate::reply::{Protocol, Reply};
+use crate::session::{ReplyMode, Session};
 
 type Done = Result<(), CommandError>;
 

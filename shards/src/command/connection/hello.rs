@@ -2,7 +2,8 @@
 
 #![forbid(unsafe_code)]
 
-use crate::number;
+use store::number;
+
 use crate::reply::Protocol;
 
 /// Why the arguments of HELLO are invalid, in the words of Valkey.

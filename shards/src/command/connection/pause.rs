@@ -1,18 +1,18 @@
 //! CLIENT PAUSE and UNPAUSE: decides which commands wait for the end of a pause.
 //!
-//! [`crate::pause`] propagates a pause to all shards, and the server holds the waiting commands.
+//! [`store::pause`] propagates a pause to all shards, and the server holds the waiting commands.
 
 #![forbid(unsafe_code)]
 
-use crate::number;
-use crate::pause::Pause;
-use crate::session::Session;
-use crate::time::{Nanos, Now};
+use store::number;
+use store::pause::Pause;
 
 use super::pubsub::may_run_subscribed;
 use crate::command::policy::RequestPolicy;
 use crate::command::scripting::script_of;
 use crate::command::{Args, CommandError, CommandSpec, Context, Flags, Flow, Shard, resolve};
+use crate::session::Session;
+use crate::time::{Nanos, Now};
 
 type Done = Result<(), CommandError>;
 

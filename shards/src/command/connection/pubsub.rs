@@ -6,15 +6,15 @@
 
 #![forbid(unsafe_code)]
 
+use store::glob;
+
+use crate::command::{CommandError, CommandSpec, Context, Flags, Shard};
 use crate::effects::Unsubscribed;
-use crate::glob;
 use crate::ids::ShardId;
 use crate::pubsub::{Publication, Subscriber, Topic};
 use crate::reply::Protocol;
 use crate::session::Session;
 use crate::slot::slot_of;
-
-use crate::command::{CommandError, CommandSpec, Context, Flags, Shard};
 
 type Done = Result<(), CommandError>;
 

@@ -4,10 +4,11 @@
 
 use std::collections::BTreeSet;
 
+use store::number;
+
 use crate::command::types::options::is;
 use crate::command::{CommandError, Context};
 use crate::ids::ClientId;
-use crate::number;
 use crate::tracking::{Tracker, TrackingMode};
 
 type Done = Result<(), CommandError>;

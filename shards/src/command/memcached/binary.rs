@@ -5,10 +5,11 @@
 //!       | u64 CAS token | extras | key | value                                   numbers are big-endian
 //! ```
 
+use store::Key;
+
 use super::items::{Arithmetic, Failure, Mode, NewCas, Storage};
 use crate::command::{CommandError, Context};
 use crate::reply::Reply;
-use crate::store::Key;
 
 pub(super) const HEADER_BYTES: usize = 24;
 

@@ -1,11 +1,12 @@
 //! The operations on memcached items that the text, meta and binary commands share, and the Redis
 //! commands CL.GETMETA and CL.SETMETA, which read and set an item's metadata.
 
+use store::notify::EventClass;
+use store::stats::MemcachedStat;
+use store::{Expiry, Item, ItemMeta, Key, NewValue, OutOfMemory};
+
 use super::parse;
 use crate::command::{Availability, CommandError, Context};
-use crate::notify::EventClass;
-use crate::stats::MemcachedStat;
-use crate::store::{Expiry, Item, ItemMeta, Key, NewValue, OutOfMemory};
 use crate::time::UnixMs;
 
 /// Maximum `exptime` that counts as seconds from now. Larger values are Unix times.

@@ -1,10 +1,11 @@
 //! The meta commands `mg`, `ms`, `md`, `ma` and `me`.
 
+use store::{Expiry, ItemMeta, Key};
+
 use super::items::{Arithmetic, Failure, Mode, NewCas, Storage, UNMATCHED_CAS};
 use super::meta_flags::{ItemInfo, MetaFlags};
 use super::{parse, tokens};
 use crate::command::{CommandError, Context};
-use crate::store::{Expiry, ItemMeta, Key};
 
 type Outcome = Result<(), Failure>;
 

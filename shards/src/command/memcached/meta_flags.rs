@@ -1,8 +1,9 @@
 //! Parses the flags of meta commands, and encodes the flags that a response returns.
 
+use store::Item;
+
 use super::{parse, tokens};
 use crate::reply::Reply;
-use crate::store::Item;
 use crate::time::{Now, UnixMs};
 
 const MAX_OPAQUE_BYTES: usize = 32;

@@ -1,13 +1,14 @@
 //! The memcached commands without a key: authentication, `flush_all`, `stats` and `quit`.
 
+use store::EvictionPolicy;
+use store::stats::{Counter, MemcachedStat as Stat, ShardStats};
+
 use super::binary::{Request, Status};
 use super::items::Failure;
 use super::{VERSION, text};
 use crate::acl::DEFAULT_USER;
 use crate::command::{CommandError, Context, Flow, access};
 use crate::reply::Protocol;
-use crate::stats::{Counter, MemcachedStat as Stat, ShardStats};
-use crate::store::EvictionPolicy;
 
 type Done = Result<(), CommandError>;
 

@@ -1,11 +1,12 @@
 //! The classic (non-meta) commands of the memcached text protocol.
 
+use store::stats::MemcachedStat;
+use store::{Item, Key};
+
 use super::items::{Arithmetic, Failure, Mode, NewCas, Storage, UNMATCHED_CAS};
 use super::{BAD_FORMAT, MAX_KEY_BYTES, has_noreply, parse, tokens};
 use crate::command::{CommandError, Context};
 use crate::reply::Reply;
-use crate::stats::MemcachedStat;
-use crate::store::{Item, Key};
 
 type Done = Result<(), CommandError>;
 

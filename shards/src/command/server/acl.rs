@@ -4,6 +4,8 @@
 
 #![forbid(unsafe_code)]
 
+use store::Section;
+
 use crate::acl::file::join_selectors;
 use crate::acl::{
     DEFAULT_USER, MAX_RULE_BYTES, MAX_USERS, Request, RuleError, Selector, User, categories,
@@ -15,7 +17,6 @@ use crate::command::{COMMANDS, CommandError, Context, Flags, Flow, lookup, resol
 use crate::pubsub::Topic;
 use crate::reply::Reply;
 use crate::session::Session;
-use crate::store::Section;
 
 type Done = Result<(), CommandError>;
 

@@ -7,10 +7,11 @@
 
 use std::path::PathBuf;
 
+use store::Section;
+
 use crate::acl::DEFAULT_USER;
 use crate::acl::file::{ConfiguredUsers, plain_words};
 use crate::command::{CommandError, Context, Shard};
-use crate::store::Section;
 
 /// Name prefix of the stored entries in [`Section::Setting`] that record ACL users as a
 /// configuration file defined them.

@@ -7,14 +7,14 @@
 
 use std::fmt::Write;
 
-use crate::ids::{DbId, SLOTS, SlotId};
-use crate::number;
-use crate::session::ServerMode;
-use crate::slot::slot_of;
+use store::number;
 
 use super::cluster_view::{self, Group, Instance};
 use super::introspect;
 use crate::command::{CommandError, Context, IncrementalOp};
+use crate::ids::{DbId, SLOTS, SlotId};
+use crate::session::ServerMode;
+use crate::slot::slot_of;
 
 type Done = Result<(), CommandError>;
 

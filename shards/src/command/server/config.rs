@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::glob;
-use crate::settings::{PARAMETERS, Settings, parameter};
-use crate::stats::Baseline;
+use store::glob;
+use store::stats::Baseline;
 
 use crate::command::connection::handshake::REDIS_VERSION;
 use crate::command::{Args, Availability, CommandError, Context};
+use crate::settings::{PARAMETERS, Settings, parameter};
 
 type Done = Result<(), CommandError>;
 

@@ -10,14 +10,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use store::Section;
+use store::journal::{Bytes, put_string, take_string};
+
 use super::acl::{close_clients, close_denied_subscribers};
 use crate::acl::{BACKUP_USER, DEFAULT_USER};
 use crate::command::{Availability, CommandError, Context, Shard};
-use crate::journal::{Bytes, put_string, take_string};
 use crate::reply::Reply;
 use crate::script::{Script, from_hex, hex};
 use crate::session::Session;
-use crate::store::Section;
 
 /// Prefix of the names under which scripts from SCRIPT LOAD are stored in [`Section::Setting`].
 pub(crate) const SCRIPT: &[u8] = b"script ";

@@ -2,13 +2,13 @@
 
 #![forbid(unsafe_code)]
 
-use crate::command::types::options::require;
-use crate::command::{CommandError, Context, Flow, IncrementalOp, Shard};
-use crate::journal::Position;
-use crate::persistence::Durability;
-use crate::reply::Reply;
+use store::journal::Position;
+use store::persistence::Durability;
 
 use super::replication::{ReplicaWait, deadline_at};
+use crate::command::types::options::require;
+use crate::command::{CommandError, Context, Flow, IncrementalOp, Shard};
+use crate::reply::Reply;
 
 /// A pending WAITAOF command.
 #[derive(Debug)]

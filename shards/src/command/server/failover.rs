@@ -6,8 +6,9 @@
 
 #![forbid(unsafe_code)]
 
+use store::number;
+
 use crate::command::{CommandError, Context};
-use crate::number;
 use crate::replication::{Endpoint, ReplicaInfo, Role, Successor};
 
 type Done = Result<(), CommandError>;

@@ -6,14 +6,15 @@ mod joined;
 
 use std::fmt::Write;
 
+use store::pause::Pause;
+use store::persistence::Durability;
+use store::stats::{CommandCounts, Counter, ShardStats};
+
 use crate::ids::DbId;
-use crate::pause::Pause;
-use crate::persistence::Durability;
 use crate::pubsub::Topic;
 use crate::session::ServerMode;
 use crate::settings::percentiles;
 use crate::slot::slot_of;
-use crate::stats::{CommandCounts, Counter, ShardStats};
 
 pub(crate) use joined::joined;
 

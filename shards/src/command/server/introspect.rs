@@ -2,17 +2,17 @@
 
 #![forbid(unsafe_code)]
 
-use crate::command::Group;
-use crate::command::{KeySearch, KeySpec};
-use crate::glob;
-use crate::reply::Reply;
+use store::glob;
 
+use crate::command::Group;
 use crate::command::lookup::find;
 use crate::command::spec::{CommandSpec, Flags};
 use crate::command::syntax::{self, ArgKind, ArgSyntax};
 use crate::command::table::COMMANDS;
 use crate::command::{CommandError, Context};
+use crate::command::{KeySearch, KeySpec};
 use crate::command::{builtin, lookup};
+use crate::reply::Reply;
 
 type Done = Result<(), CommandError>;
 

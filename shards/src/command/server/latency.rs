@@ -5,13 +5,13 @@
 
 #![forbid(unsafe_code)]
 
-use crate::latency::Histogram;
-use crate::session::ServerMode;
+use store::latency::Histogram;
 
 use super::latency_graph;
 use crate::command::lookup::find;
 use crate::command::table::COMMANDS;
 use crate::command::{CommandError, CommandSpec, Context, Flags};
+use crate::session::ServerMode;
 
 type Done = Result<(), CommandError>;
 

@@ -16,7 +16,7 @@
 
 #![forbid(unsafe_code)]
 
-use crate::latency::SpikesOfEvent;
+use store::latency::SpikesOfEvent;
 
 /// Number of columns after which the LATENCY GRAPH chart wraps.
 const COLUMNS: usize = 80;

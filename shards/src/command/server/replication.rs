@@ -7,10 +7,11 @@
 
 use std::fmt::Write;
 
+use store::journal::Position;
+use store::number;
+
 use super::disk_wait::DiskWait;
 use crate::command::{CommandError, Context, Flow, IncrementalOp, Shard};
-use crate::journal::Position;
-use crate::number;
 use crate::replica_map::Acknowledge;
 use crate::replication::{Endpoint, ReplicaInfo, Successor, Topology};
 use crate::reply::Reply;

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use store::Section;
+
 use super::acl_file::CONFIGURED;
 use super::stored_settings::{RewriteError, can_store};
 use crate::acl::file::{ConfiguredUsers, plain_words};
@@ -13,7 +15,6 @@ use crate::acl::{DEFAULT_USER, User};
 use crate::command::{Context, Shard};
 use crate::settings::config_file::{Edits, UNWRITABLE, defines_user};
 use crate::settings::lasting::Values;
-use crate::store::Section;
 
 /// The parameters whose change fails CONFIG REWRITE if the command line sets them, since a restart
 /// would reopen the server. Others are written to the file, as in Redis.

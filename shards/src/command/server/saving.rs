@@ -6,10 +6,10 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::persistence::Truncation;
-use crate::settings::{RedisServer, Settings};
+use store::persistence::Truncation;
 
 use crate::command::{CommandError, Context, Flow, IncrementalOp};
+use crate::settings::{RedisServer, Settings};
 
 type Done = Result<(), CommandError>;
 
@@ -18,7 +18,7 @@ const BUSY: CommandError = CommandError::Text("ERR Background save already in pr
 /// Fails unless persistence is enabled.
 fn check_stored(c: &Context<'_>) -> Done {
     let Settings { durability, .. } = c.shard.settings;
-    if durability == crate::persistence::Durability::None {
+    if durability == store::persistence::Durability::None {
         return Err(CommandError::Text(
             "ERR this node stores no keys: it runs with --durability none, or without a data \
              directory (--data-dir)",

@@ -3,11 +3,11 @@
 
 #![forbid(unsafe_code)]
 
-use crate::number;
-use crate::slow_log::CommandLog;
+use store::number;
 
 use crate::command::connection::client_filter::display_address;
 use crate::command::{CommandError, Context};
+use crate::slow_log::CommandLog;
 
 type Done = Result<(), CommandError>;
 

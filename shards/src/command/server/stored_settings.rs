@@ -8,14 +8,15 @@
 
 use std::sync::atomic::Ordering;
 
+use store::Section;
+use store::config_text::first_line;
+use store::persistence::Durability;
+
 use super::rewrite_file;
 use crate::command::{Availability, CommandError, Context, NodeApi, Shard};
-use crate::config_text::first_line;
 use crate::ids::ShardId;
-use crate::persistence::Durability;
 use crate::settings::Settings;
 use crate::settings::lasting::{self, StoredSetting, Values};
-use crate::store::Section;
 
 /// Why CONFIG REWRITE cannot keep the current settings.
 #[derive(Debug, thiserror::Error)]

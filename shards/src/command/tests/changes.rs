@@ -1,8 +1,9 @@
 //! Tests that changes since the last snapshot are counted as in Valkey.
 
+use store::journal::Recorder;
+
 use super::*;
 use crate::ids::{ShardId, SlotId};
-use crate::journal::Recorder;
 
 #[track_caller]
 fn check(before: &str, command: &str, changes: u64) {

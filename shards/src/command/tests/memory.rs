@@ -1,10 +1,11 @@
 //! Tests of `maxmemory` and eviction.
 
+use store::NextTick;
+
 use super::*;
 use crate::ids::ShardId;
 use crate::memory_budget::MemoryBudget;
 use crate::partition::Partition;
-use crate::store::NextTick;
 
 #[test]
 fn memory_limits() {

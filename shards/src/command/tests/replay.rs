@@ -1,10 +1,11 @@
 //! Tests that the journal of any command replays to the state that the command has left.
 
+use store::journal::{Loader, Position, Recorder, tiny_keys};
+use store::{ItemMeta, Store};
+
 use super::*;
 use crate::ids::{ShardId, SlotId};
-use crate::journal::{Loader, Position, Recorder, tiny_keys};
 use crate::rng::Rng;
-use crate::store::{ItemMeta, Store};
 
 /// A shard, and a store that replays its journal.
 struct Mirrored {

@@ -1,8 +1,9 @@
 //! Tests that CONFIG REWRITE fails on a node without a configuration file if a restart would lose a
 //! setting.
 
+use store::persistence::Durability;
+
 use super::*;
-use crate::persistence::Durability;
 use crate::settings::RedisServer;
 
 /// The reply to CONFIG REWRITE after `commands`, on a node that has started with `settings`.
@@ -71,7 +72,7 @@ fn a_restart_ends_nopass_for_good_and_an_upgrade_keeps_it() {
         let mut client = Client::new(settings);
         client.session.authenticated = true;
         assert_eq!(client.run_line("ACL SETUSER default nopass"), "+OK");
-        let (shard, section) = (&mut client.shard, crate::store::Section::User);
+        let (shard, section) = (&mut client.shard, store::Section::User);
         let stored = shard.store.catalog.get(section, b"default").unwrap().to_vec();
         shard.store.catalog.set(section, b"default", &stored);
         shard.finish_loading();

@@ -1,9 +1,10 @@
 //! Tests of the error bounds and journal records of Bloom filters and Count-Min sketches.
 
+use store::journal::{Loader, Position, Recorder};
+use store::snapshot::{Chunk, Walk};
+
 use super::*;
 use crate::ids::{ShardId, SlotId};
-use crate::journal::{Loader, Position, Recorder};
-use crate::snapshot::{Chunk, Walk};
 
 #[test]
 fn a_filter_has_no_false_negatives_and_keeps_its_error_rate() {
@@ -92,7 +93,7 @@ fn the_journal_and_a_concurrent_snapshot_recreate_sketches_and_the_catalog() {
 fn walk_is_at(chunk: &Chunk, key: &[u8]) -> bool {
     let mut bytes = Vec::new();
     chunk.records.pieces(&mut |piece| bytes.extend_from_slice(piece));
-    let record = crate::journal::Record::next(&mut &bytes[..]).unwrap();
+    let record = store::journal::Record::next(&mut &bytes[..]).unwrap();
     record.and_then(|record| record.key()).is_some_and(|(.., name)| name == key)
 }
 

@@ -2,13 +2,13 @@
 
 #![forbid(unsafe_code)]
 
-use crate::command::{CommandError, Context, Flags};
-use crate::notify::EventClass;
-use crate::number;
-use crate::store::Value;
+use store::Value;
+use store::notify::EventClass;
+use store::number;
 
 use super::bitmaps::bit_at;
 use super::options::{is, require};
+use crate::command::{CommandError, Context, Flags};
 
 #[derive(Clone, Copy)]
 enum Overflow {
@@ -122,7 +122,7 @@ pub(crate) fn bitfield(c: &mut Context<'_>) -> Result<(), CommandError> {
     let needed = writes.map(|(field, _)| field.end()).max().unwrap_or(0);
     let error = "ERR BITFIELD_RO only supports the GET subcommand";
     require(needed == 0 || c.spec.flags.has(Flags::WRITE), error)?;
-    if needed > crate::store::MAX_VALUE_BYTES {
+    if needed > store::MAX_VALUE_BYTES {
         return Err(super::bitmaps::BAD_OFFSET);
     }
     c.check_growth(key, needed)?;

@@ -4,14 +4,14 @@
 
 use std::ops::Range;
 
-use crate::command::{CommandError, Context};
-use crate::notify::EventClass;
-use crate::number;
-use crate::simd;
-use crate::store::{Expiry, Key, NewValue, Value};
+use store::notify::EventClass;
+use store::number;
+use store::simd;
+use store::{Expiry, Key, NewValue, Value};
 
 use super::options::{is, require};
 use super::strings::longest_value;
+use crate::command::{CommandError, Context};
 
 type Done = Result<(), CommandError>;
 

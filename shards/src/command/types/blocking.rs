@@ -5,20 +5,20 @@
 
 #![forbid(unsafe_code)]
 
-use crate::blocking::BlockedCommand;
-use crate::number;
-use crate::reply::Reply;
-use crate::session::{ReplyMode, Session};
-use crate::slow_log::{SlowCommand, TruncatedArgs};
-use crate::store::{Change, End, Kind, List, SortedSet, View};
-use crate::time::{Nanos, Now};
+use store::number;
+use store::{Change, End, Kind, List, SortedSet, View};
 
 use super::lists::{count_at, end_at, move_element, pop_first};
 use super::sorted_sets::{self, which_end};
+use crate::blocking::BlockedCommand;
 use crate::command::spec::Group;
 use crate::command::{
     Args, CommandError, CommandSpec, Context, Flags, Flow, NodeApi, Shard, events,
 };
+use crate::reply::Reply;
+use crate::session::{ReplyMode, Session};
+use crate::slow_log::{SlowCommand, TruncatedArgs};
+use crate::time::{Nanos, Now};
 
 type Done = Result<(), CommandError>;
 

@@ -2,14 +2,15 @@
 
 #![forbid(unsafe_code)]
 
+use store::notify::EventClass;
+use store::number;
+use store::sketch::Probes;
+use store::sketch::bloom::{BloomError, Filter, Options};
+use store::{Bloom, Change, MAX_SKETCH_BYTES};
+
 use super::options::{is, require};
 use crate::command::{CommandError, Context};
-use crate::notify::EventClass;
-use crate::number;
 use crate::reply::{Protocol, Reply};
-use crate::sketch::Probes;
-use crate::sketch::bloom::{BloomError, Filter, Options};
-use crate::store::{Bloom, Change, MAX_SKETCH_BYTES};
 
 type Done = Result<(), CommandError>;
 

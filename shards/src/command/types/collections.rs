@@ -5,14 +5,14 @@
 
 use std::ops::Range;
 
-use crate::glob;
-use crate::number;
-use crate::reply::Reply;
-use crate::rng::Rng;
-use crate::store::{Change, Collection, Key, View};
+use store::glob;
+use store::number;
+use store::{Change, Collection, Key, View};
 
 use crate::command::cursors::MemberCursors;
 use crate::command::{CommandError, Context};
+use crate::reply::Reply;
+use crate::rng::Rng;
 
 /// Maximum number of members that HRANDFIELD, SRANDMEMBER and ZRANDMEMBER return for a negative
 /// count, which allows repeats. Equals the limit on a request's arguments.

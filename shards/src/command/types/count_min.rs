@@ -2,14 +2,15 @@
 
 #![forbid(unsafe_code)]
 
+use store::notify::EventClass;
+use store::number;
+use store::sketch::Probes;
+use store::sketch::count_min::{COUNT_OFFSET, Counters, Dimensions, MAX_DEPTH};
+use store::{Change, CountMin, View};
+
 use super::bloom::{max_bytes, parse_float};
 use super::options::{is, require};
 use crate::command::{CommandError, Context};
-use crate::notify::EventClass;
-use crate::number;
-use crate::sketch::Probes;
-use crate::sketch::count_min::{COUNT_OFFSET, Counters, Dimensions, MAX_DEPTH};
-use crate::store::{Change, CountMin, View};
 
 type Done = Result<(), CommandError>;
 

@@ -2,8 +2,8 @@
 
 #![forbid(unsafe_code)]
 
-use crate::number::{self, X87Float};
-use crate::store::{Expiry, NewValue};
+use store::number::{self, X87Float};
+use store::{Expiry, NewValue};
 
 use crate::command::{CommandError, Context};
 

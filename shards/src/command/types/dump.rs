@@ -2,17 +2,17 @@
 
 #![forbid(unsafe_code)]
 
-use crate::command::{CommandError, Context};
-use crate::notify::EventClass;
-use crate::rdb::{self, PayloadError, Value};
-use crate::store::Document;
-use crate::store::{
+use store::Document;
+use store::notify::EventClass;
+use store::rdb::{self, PayloadError, Value};
+use store::{
     Bloom, Change, Collection, CountMin, End, Expiry, Hash, Key, Kind, List, NewValue, Set, Sketch,
     SortedSet,
 };
-use crate::time::UnixMs;
 
 use super::options::{is, require};
+use crate::command::{CommandError, Context};
+use crate::time::UnixMs;
 
 type Done = Result<(), CommandError>;
 
@@ -86,9 +86,7 @@ pub(crate) fn restore(c: &mut Context<'_>) -> Done {
 fn store_value(c: &mut Context<'_>, key: Key<'_>, value: Value) -> Done {
     let (db, now) = (c.session.db, c.now);
     match value {
-        Value::String(bytes) if bytes.len() > crate::store::MAX_VALUE_BYTES => {
-            Err(CommandError::TooLong)
-        }
+        Value::String(bytes) if bytes.len() > store::MAX_VALUE_BYTES => Err(CommandError::TooLong),
         Value::String(bytes) => {
             Ok(c.shard.store.set(db, key, NewValue::Bytes(&bytes), Expiry::Never, now)?)
         }
@@ -110,7 +108,7 @@ fn store_value(c: &mut Context<'_>, key: Key<'_>, value: Value) -> Done {
                     || hash.set(field, value, at.map_or(Expiry::Never, Expiry::At))
             })
         }
-        Value::Json(root) if root.content_bytes() > crate::json::MAX_BYTES => {
+        Value::Json(root) if root.content_bytes() > store::json::MAX_BYTES => {
             Err(CommandError::TooLong)
         }
         Value::Json(root) => {

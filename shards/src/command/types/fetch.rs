@@ -2,15 +2,15 @@
 //! one.
 //!
 //! The rebuilding client stores the value with a plain SET. Its lease is kept in
-//! [`crate::fetch_leases`].
+//! [`store::fetch_leases`].
 
 #![forbid(unsafe_code)]
 
-use crate::number;
-use crate::reply::Reply;
-use crate::time::Nanos;
+use store::number;
 
 use crate::command::{CommandError, Context};
+use crate::reply::Reply;
+use crate::time::Nanos;
 
 type Done = Result<(), CommandError>;
 

@@ -7,11 +7,11 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use crate::store::{Change, Expiry, Hash};
-use crate::time::UnixMs;
+use store::{Change, Expiry, Hash};
 
 use super::expiry::{ExpiryOption, absolute, conditions, parse_expiry};
 use crate::command::{CommandError, Context};
+use crate::time::UnixMs;
 
 type Done = Result<(), CommandError>;
 

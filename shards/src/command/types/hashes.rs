@@ -2,8 +2,8 @@
 
 #![forbid(unsafe_code)]
 
-use crate::number::{self, X87Float};
-use crate::store::{Change, Expiry, Hash, View};
+use store::number::{self, X87Float};
+use store::{Change, Expiry, Hash, View};
 
 use super::collections::{Pick, begin_scan, reply_scan};
 use crate::command::{CommandError, Context};

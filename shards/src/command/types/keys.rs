@@ -2,14 +2,14 @@
 
 #![forbid(unsafe_code)]
 
-use crate::ids::DbId;
-use crate::number;
-use crate::session::ServerMode;
-use crate::store::{EntryInfo, Hash, Key, Kind, List, Set, SortedSet, TransferMode, Value, View};
+use store::number;
+use store::{EntryInfo, Hash, Key, Kind, List, Set, SortedSet, TransferMode, Value, View};
 
 use crate::command::cursors::KeyCursors;
 use crate::command::incremental::{self, IncrementalOp, ScanOptions};
 use crate::command::{Args, CommandError, Context, Flow};
+use crate::ids::DbId;
+use crate::session::ServerMode;
 
 type Done = Result<(), CommandError>;
 

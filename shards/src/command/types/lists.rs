@@ -6,8 +6,8 @@
 
 use std::ops::Range;
 
-use crate::number;
-use crate::store::{Change, End, List, View};
+use store::number;
+use store::{Change, End, List, View};
 
 use crate::command::{CommandError, Context};
 

@@ -2,8 +2,9 @@
 
 #![forbid(unsafe_code)]
 
+use store::Key;
+
 use crate::command::{CommandError, Context};
-use crate::store::Key;
 
 /// Number of keys that are prefetched together, so that their CPU cache misses overlap.
 const CHUNK: usize = 32;

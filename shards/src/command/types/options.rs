@@ -2,8 +2,9 @@
 
 #![forbid(unsafe_code)]
 
+use store::number;
+
 use crate::command::CommandError;
-use crate::number;
 
 /// Whether an argument is `keyword`, in any case.
 pub(crate) fn is(arg: &[u8], keyword: &str) -> bool {

@@ -6,8 +6,8 @@
 
 use std::ops::Range;
 
-use crate::number;
-use crate::store::{Change, Edge, SortedSet, View};
+use store::number;
+use store::{Change, Edge, SortedSet, View};
 
 use super::lists::ranks;
 use crate::command::{CommandError, Context};

@@ -2,8 +2,8 @@
 
 #![forbid(unsafe_code)]
 
-use crate::number;
-use crate::store::{Change, Set, View};
+use store::number;
+use store::{Change, Set, View};
 
 use super::collections::{Pick, begin_scan, reply_scan};
 use crate::command::{CommandError, Context};

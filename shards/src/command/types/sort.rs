@@ -7,14 +7,14 @@
 
 use std::ops::Range;
 
-use crate::command::{Args, CommandError, CommandSpec, Context, Flags};
-use crate::notify::EventClass;
-use crate::number;
-use crate::reply::Reply;
-use crate::slot::slot_of;
-use crate::store::{Change, End, Hash, Key, Kind, List, MAX_VALUE_BYTES, Set, SortedSet};
+use store::notify::EventClass;
+use store::number;
+use store::{Change, End, Hash, Key, Kind, List, MAX_VALUE_BYTES, Set, SortedSet};
 
 use super::options::{is, require};
+use crate::command::{Args, CommandError, CommandSpec, Context, Flags};
+use crate::reply::Reply;
+use crate::slot::slot_of;
 
 /// Maximum memory for the values that BY and GET fetch. A few patterns could otherwise copy one
 /// large value for each element.

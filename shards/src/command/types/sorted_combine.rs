@@ -4,13 +4,13 @@
 
 use std::ops::Range;
 
-use crate::ids::DbId;
-use crate::number;
-use crate::store::{Change, Hasher, Key, Kind, Set, SortedSet, Store, View, sort_members};
-use crate::time::Now;
+use store::number;
+use store::{Change, Hasher, Key, Kind, Set, SortedSet, Store, View, sort_members};
 
 use super::sets::limit_at;
 use crate::command::{CommandError, Context};
+use crate::ids::DbId;
+use crate::time::Now;
 
 type Done = Result<(), CommandError>;
 

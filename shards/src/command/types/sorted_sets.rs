@@ -6,13 +6,13 @@
 
 use std::ops::Range;
 
-use crate::number;
-use crate::reply::Reply;
-use crate::store::{Change, SortedSet, View};
+use store::number;
+use store::{Change, SortedSet, View};
 
 use super::collections::{Pick, begin_scan, reply_scan};
 use super::lists::count_at;
 use crate::command::{CommandError, Context};
+use crate::reply::Reply;
 
 type Done = Result<(), CommandError>;
 

@@ -4,8 +4,8 @@
 
 use std::ops::Range;
 
-use crate::number;
-use crate::store::{Expiry, Key, MAX_VALUE_BYTES, NewValue, Value, WrongKind};
+use store::number;
+use store::{Expiry, Key, MAX_VALUE_BYTES, NewValue, Value, WrongKind};
 
 use super::comparison::Comparison;
 use super::expiry::{ExpiryOption, parse_expiry};

@@ -7,7 +7,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::store::Value;
+use store::Value;
 
 use crate::command::{CommandError, Context};
 

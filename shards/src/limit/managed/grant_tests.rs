@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use store::Hasher;
+
 use super::grants::BUSY_DECISIONS;
 use super::store::Store;
 use super::{Operation, Waiter};
 use crate::limit::{Algorithm, LimitRule, Limiter, Policies, Quota, Verdict};
-use crate::store::Hasher;
 use crate::time::{Nanos, Now};
 
 const DAY: Nanos = Nanos(86_400 * Nanos::SECOND.0);

@@ -101,7 +101,7 @@ impl World {
 
     fn boot(&mut self) -> Node {
         let shards = *self.rng.pick(&[1, 2, 3, 5]);
-        let limiter = |_| Limiter::new(16, crate::store::Hasher::new(1), Arc::default());
+        let limiter = |_| Limiter::new(16, store::Hasher::new(1), Arc::default());
         let process = TestNode::new(shards, 16 * u32::from(shards), self.rng.draw() >> 2);
         let epoch = Now { mono: Nanos(self.rng.draw() >> 16), wall_us: 1_000_000 };
         let mut node = Node {

@@ -22,14 +22,14 @@ use crate::command::{
     resolve, script_of, sort,
 };
 use crate::ids::{ShardId, SlotId};
-use crate::journal::Recorder;
-use crate::lock_table::OpId;
 use crate::partition::Partition;
 use crate::reply::Protocol;
 use crate::session::{Session, Transaction};
-use crate::store::{Blob, BlobSource, KeyHash};
 use crate::time::Nanos;
 use part::Requester;
+use store::journal::Recorder;
+use store::lock_table::OpId;
+use store::{Blob, BlobSource, KeyHash};
 
 /// Requests for each shard at which a group is full: about 100 us of work.
 const MAX_REQUESTS_PER_PART: usize = 512;

@@ -13,13 +13,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use store::journal::{Position, Recorder, Records};
+use store::lock_table::{LockRequest, OpId, SlotSet};
+use store::{Blob, EntryHint, ExportedBlob, Key, KeyHash, SendBlob};
+
 use crate::command::{
     Args, CommandSpec, NodeApi, RequestPolicy, Shard, Span, dispatch, read_piece, resolve,
     run_piece,
 };
 use crate::ids::{ClientId, DbId, ShardId, SlotId};
-use crate::journal::{Position, Recorder, Records};
-use crate::lock_table::{LockRequest, OpId, SlotSet};
 use crate::multi_shard::isolation::{MAX_EVICTIONS, WaitTime};
 use crate::multi_shard::participant::Stopwatch;
 use crate::multi_shard::{FromThread, SendTask, ToThread};
@@ -27,7 +29,6 @@ use crate::reply::{Protocol, Reply};
 use crate::script::Script;
 use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
-use crate::store::{Blob, EntryHint, ExportedBlob, Key, KeyHash, SendBlob};
 use crate::time::Now;
 
 /// Number of requests whose keys are prefetched together.

@@ -7,10 +7,11 @@
 
 #![forbid(unsafe_code)]
 
+use store::notify::EventClass;
+
 use super::{Group, Part, PartState};
 use crate::command::Shard;
 use crate::multi_shard::FromThread;
-use crate::notify::EventClass;
 
 impl Group {
     /// Whether the reads may first run without a position, since a second run only touches their keys again.

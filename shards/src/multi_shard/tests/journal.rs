@@ -7,18 +7,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-
-use crate::ids::{DbId, ShardId};
-use crate::journal::{Loader, Position, Recorder, replay_on_shards, tiny_keys};
-use crate::partition::Partition;
-use crate::persistence::Persistence;
-use crate::snapshot::{Chunk, ChunkHead, Positions, Walk};
-use crate::store::{End, ScanCursor, Store, StoredCollection, StoredEntry};
+use store::journal::{Loader, Position, Recorder, replay_on_shards, tiny_keys};
+use store::persistence::Persistence;
+use store::snapshot::{Chunk, ChunkHead, Positions, Walk};
+use store::{End, ScanCursor, Store, StoredCollection, StoredEntry};
 
 use super::actors::{ACCOUNTS, Names, ROLES, TOTAL};
 use super::isolation::{call, play_on};
 use super::node::Node;
 use super::seat::{LONG_ARGUMENT, NOW, SimulatedShard, shard};
+use crate::ids::{DbId, ShardId};
+use crate::partition::Partition;
 
 /// The journal and snapshot of a simulated node.
 #[derive(Default)]
@@ -79,7 +78,7 @@ impl Journal {
 
     /// Takes the next snapshot chunk from each shard that has not finished. Adds the IDs of the
     /// large values that the chunks reference to `lent`.
-    fn take_chunk(&mut self, seats: &mut [SimulatedShard], lent: &mut Vec<crate::store::ExportId>) {
+    fn take_chunk(&mut self, seats: &mut [SimulatedShard], lent: &mut Vec<store::ExportId>) {
         if self.walks.is_empty() {
             let walk = |seat: &SimulatedShard| Walk::new(seat.shard.partition.slots(seat.shard.id));
             self.walks = seats.iter().map(walk).collect();

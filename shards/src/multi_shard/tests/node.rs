@@ -6,6 +6,13 @@
 
 use std::collections::VecDeque;
 
+use store::lock_table::OpId;
+
+use super::super::*;
+use super::journal::Journal;
+use super::seat::{
+    Begun, Client, ClientNo, DATABASES, Message, NOW, SimulatedShard, Single, arguments, flat,
+};
 use crate::command::tests::Alone;
 use crate::command::{
     CommandSpec, CommandTarget, Flow, IncrementalOp, OwnedArgs, RequestPolicy, STEP_ENTRIES,
@@ -13,16 +20,9 @@ use crate::command::{
     script_context,
 };
 use crate::ids::{ClientId, ShardId};
-use crate::lock_table::OpId;
 use crate::partition::Partition;
 use crate::reply::Reply;
 use crate::session::Session;
-
-use super::super::*;
-use super::journal::Journal;
-use super::seat::{
-    Begun, Client, ClientNo, DATABASES, Message, NOW, SimulatedShard, Single, arguments, flat,
-};
 
 /// Average number of simulation steps for which one message queue between shards stays stalled.
 const SLOW_STEPS: usize = 64;

@@ -4,18 +4,17 @@ use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use store::lock_table::OpId;
+use store::{BlobExports, BlobSource, ExportId, ReleaseQueue};
+
+use super::super::*;
 use crate::command::{CommandSpec, IncrementalOp, OwnedArgs, SendArgs, Shard, each_slot};
 use crate::ids::{ClientId, DbId, ShardId};
-
-use crate::lock_table::OpId;
 use crate::partition::Partition;
 use crate::reply::Reply;
 use crate::session::Session;
 use crate::settings::Settings;
-use crate::store::{BlobExports, BlobSource, ExportId, ReleaseQueue};
 use crate::time::{Nanos, Now};
-
-use super::super::*;
 
 /// Arguments of at least this size are stored as reference-counted large values (blobs).
 pub(super) const LONG_ARGUMENT: usize = 32 << 10;

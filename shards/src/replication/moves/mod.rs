@@ -16,13 +16,13 @@ use super::log::{Block, Offset};
 use super::message::{MoveAck, MoveData, ResyncChunk};
 use super::primary::Primary;
 use super::{Mutant, millis};
-use crate::journal::Record;
 use crate::link::MemberId;
 use crate::replica_map::MapChange;
 use crate::slot_map::{Move, Transfer};
 use crate::stripes::StripeSet;
 use crate::time::Nanos;
 use source::Source;
+use store::journal::Record;
 use target::Target;
 
 /// Maximum number of stripes (groups of 64 slots) in one slot move. Bounds the work that a failure

@@ -2,9 +2,11 @@
 
 use std::collections::VecDeque;
 
+use store::ScanCursor;
+use store::journal::Record;
+
 use super::{MoveProgress, SlotPlan, changes_database};
 use crate::ids::SLOTS;
-use crate::journal::Record;
 use crate::link::MemberId;
 use crate::replica_map::MapChange;
 use crate::replication::context::{Action, Context};
@@ -15,7 +17,6 @@ use crate::replication::primary::Primary;
 use crate::replication::resync::IncomingResync;
 use crate::replication::{Mutant, millis};
 use crate::slot_map::Move;
-use crate::store::ScanCursor;
 use crate::time::Nanos;
 
 /// Maximum bytes in one message of a slot move, unless a single record is longer. A shard applies a

@@ -1,7 +1,8 @@
 //! The target of a slot move: the primary that receives the slots.
 
+use store::journal::Record;
+
 use super::{SlotPlan, changes_database, is_replicated};
-use crate::journal::Record;
 use crate::link::MemberId;
 use crate::replica_map::MapChange;
 use crate::replication::context::{Action, Context};

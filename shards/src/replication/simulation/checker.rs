@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::journal::LoadError;
+use store::journal::LoadError;
+
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, set_id};
 

@@ -2,12 +2,15 @@
 
 use std::collections::VecDeque;
 
+use store::journal::{
+    BatchHead, Loader, Part, Position, Record, Recorder, Records, SlotRange, put_string,
+};
+use store::snapshot::{Chunk, Walk};
+use store::{Store, StoreConfig};
+
 use super::checker::{Checker, Reply, Violation};
 use super::reads::Reads;
 use crate::ids::{DbId, ShardId, SlotId};
-use crate::journal::{
-    BatchHead, Loader, Part, Position, Record, Recorder, Records, SlotRange, put_string,
-};
 use crate::link::MemberId;
 use crate::replica_map::{Epoch, Incarnation};
 use crate::replication::{
@@ -15,8 +18,6 @@ use crate::replication::{
     LocalState, NodeIdentity, Offset, Replicator, ResyncChunk, SlotPlan, StoreMode, Successor,
 };
 use crate::slot::slot_of;
-use crate::snapshot::{Chunk, Walk};
-use crate::store::{Store, StoreConfig};
 use crate::stripes::StripeSet;
 use crate::time::Now;
 

@@ -2,8 +2,9 @@
 
 use std::collections::VecDeque;
 
+use store::journal::{Position, Record};
+
 use super::checker::{Checker, Reply, Violation};
-use crate::journal::{Position, Record};
 use crate::replication::{GateLease, PendingRead, ReadGate, ReadOutcome};
 use crate::slot::slot_of;
 use crate::stripes::StripeSet;

@@ -3,12 +3,13 @@
 //! The cursor is an entry of the catalog. So the journal, snapshots and the standby's own replicas
 //! always have the cursor that belongs to their keys.
 
+use store::journal::{Bytes, Record, RecordError};
+use store::{Catalog, STANDBY_CURSOR, Section};
+
 use super::wire::{Term, encode_words, position_of, position_words};
 use crate::command::STORED_SCRIPT_PREFIX;
-use crate::journal::{Bytes, Record, RecordError};
 use crate::replica_map::Epoch;
 use crate::replication::log::LogPosition;
-use crate::store::{Catalog, STANDBY_CURSOR, Section};
 use crate::time::UnixMs;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,11 +1,12 @@
 //! The stream of one session at the standby: it turns the source's messages into the standby's batches.
 
+use store::ScanCursor;
+use store::journal::{Record, RecordError, split_records};
+
 use super::cursor::{Cursor, copy_records};
-use crate::journal::{Record, RecordError, split_records};
 use crate::replication::log::{Block, LogPosition};
 use crate::replication::message::{Body, Message, ResyncChunk};
 use crate::replication::resync::IncomingResync;
-use crate::store::ScanCursor;
 
 /// Size from which a batch ends at the next boundary of the source's batches.
 const BATCH_BYTES: usize = if cfg!(test) { 256 } else { 128 << 10 };

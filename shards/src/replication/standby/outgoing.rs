@@ -5,11 +5,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use store::ScanCursor;
+
 use super::PrimaryView;
 use super::wire::encode_words;
 use crate::replication::log::Offset;
 use crate::replication::message::{Body, Message, ResyncChunk, ResyncStart};
-use crate::store::ScanCursor;
 
 #[derive(Debug)]
 struct OutgoingResync {

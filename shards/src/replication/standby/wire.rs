@@ -3,7 +3,8 @@
 //! The responses of one session form a stream of bytes, which consists of replication messages, each
 //! after its length. A request names the offset to go on from, so a lost response is repeated.
 
-use crate::journal::Bytes;
+use store::journal::Bytes;
+
 use crate::replica_map::Epoch;
 use crate::replication::log::{LogPosition, Offset};
 use crate::time::Nanos;

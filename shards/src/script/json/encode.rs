@@ -5,8 +5,9 @@
 use std::io::Write;
 use std::ops::ControlFlow;
 
+use store::number::write_general;
+
 use super::{DEPTH_MAX, InvalidNumbers, Options};
-use crate::number::write_general;
 use crate::script::arguments::Failed;
 use crate::script::engine::MAX_RESULT_BYTES;
 use crate::script::stack::{Item, TableRef};

@@ -14,8 +14,9 @@ mod tokens;
 
 use std::collections::HashMap;
 
+use store::number;
+
 use crate::command::{CommandSpec, Flags, OwnedArgs, RequestPolicy, lookup, resolve};
-use crate::number;
 pub(super) use duration::is_brief;
 use tokens::{Token, tokens};
 

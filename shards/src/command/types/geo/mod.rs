@@ -7,10 +7,10 @@ mod polygon;
 pub(crate) mod search;
 
 use crate::command::{CommandError, Context};
-use crate::notify::EventClass;
-use crate::number;
 use crate::reply::Reply;
-use crate::store::{Change, SortedSet};
+use store::notify::EventClass;
+use store::number;
+use store::{Change, SortedSet};
 
 use super::options::is;
 use geohash::Point;
@@ -37,7 +37,7 @@ fn parse_unit(unit: &[u8]) -> Result<f64, CommandError> {
 
 fn reply_distance(reply: &mut Reply, distance: f64) {
     let mut text = Vec::with_capacity(16);
-    crate::number::write_fixed(&mut text, distance, 4);
+    store::number::write_fixed(&mut text, distance, 4);
     reply.bulk(&text);
 }
 

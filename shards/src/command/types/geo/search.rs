@@ -1,15 +1,15 @@
 //! GEOSEARCH, GEOSEARCHSTORE and the older GEORADIUS commands.
 
-use crate::command::types::options::require;
-use crate::command::{CommandError, Context, Flags};
-use crate::notify::EventClass;
-use crate::number;
-use crate::reply::Reply;
-use crate::store::{Change, Edge, SortedSet, View};
+use store::notify::EventClass;
+use store::number;
+use store::{Change, Edge, SortedSet, View};
 
 use super::geohash::{Point, Shape};
 use super::polygon::Polygon;
 use super::{Done, parse_point, parse_unit, reply_distance, reply_point};
+use crate::command::types::options::require;
+use crate::command::{CommandError, Context, Flags};
+use crate::reply::Reply;
 
 #[derive(Clone, Copy)]
 enum Center<'a> {

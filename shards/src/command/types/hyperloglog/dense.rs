@@ -5,8 +5,9 @@
 //! bbaaaaaa    ccccbbbb    ddddddcc       least significant bit on
 //! ```
 
+use store::simd::vectorized;
+
 use super::format::{DENSE_BYTES, HEADER_BYTES, Hll, HllError, STALE, STALE_AT};
-use crate::simd::vectorized;
 
 /// Bytes that are merged at once: whole registers, and whole vectors.
 const BLOCK_BYTES: usize = 768;

@@ -6,8 +6,9 @@
 //! sparse   00nnnnnn: n + 1 zeroes | 01nnnnnn nnnnnnnn: n + 1 zeroes | 1vvvvvnn: n + 1 times v + 1
 //! ```
 
+use store::simd::vectorized;
+
 use super::dense::Dense;
-use crate::simd::vectorized;
 
 const INDEX_BITS: u32 = 14;
 pub(super) const REGISTERS: usize = 1 << INDEX_BITS;

@@ -6,8 +6,8 @@ mod dense;
 mod format;
 
 use crate::command::{CommandError, Context};
-use crate::notify::EventClass;
-use crate::store::{Expiry, NewValue, Value};
+use store::notify::EventClass;
+use store::{Expiry, NewValue, Value};
 
 use dense::Dense;
 use format::{DENSE_BYTES, Hll, HllError, REGISTERS, STALE, STALE_AT};

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use store::json::{
+    Elements, Json, JsonError, Location, Match, Members, Path, Step, Style, TextWriter, follow,
+};
+use store::{Document, Edit, Key};
+
 use super::{Done, Plan, no_path, outermost};
 use crate::command::types::options::is;
 use crate::command::{CommandError, Context};
-use crate::json::{
-    Elements, Json, JsonError, Location, Match, Members, Path, Step, Style, TextWriter, follow,
-};
-use crate::store::{Document, Edit, Key};
 
 const NOT_AT_ROOT: CommandError = CommandError::Text("ERR new objects must be created at the root");
 

@@ -1,10 +1,11 @@
 //! The JSON commands that change numbers, booleans, strings and arrays.
 
+use store::Edit;
+use store::json::{Json, JsonError, MAX_TEXT_BYTES, Path};
+
 use super::{Done, NO_KEY, Plan, no_path_or};
 use crate::command::{CommandError, Context};
-use crate::json::{Json, JsonError, MAX_TEXT_BYTES, Path};
 use crate::reply::{Protocol, Reply};
-use crate::store::Edit;
 
 const NOT_ARRAY: &str = "not an array";
 

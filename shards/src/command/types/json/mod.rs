@@ -8,11 +8,12 @@ pub(crate) mod documents;
 pub(crate) mod edits;
 pub(crate) mod reads;
 
+use store::json::{Json, JsonError, Location, MAX_BYTES, MAX_DEPTH, Match, Path};
+use store::notify::EventClass;
+use store::{Change, Collection, Document, Edit, Key};
+
 use crate::command::{CommandError, Context};
-use crate::json::{Json, JsonError, Location, MAX_BYTES, MAX_DEPTH, Match, Path};
-use crate::notify::EventClass;
 use crate::reply::Reply;
-use crate::store::{Change, Collection, Document, Edit, Key};
 
 type Done = Result<(), CommandError>;
 

@@ -1,9 +1,10 @@
 //! The JSON commands that describe values: their types, lengths, keys and memory.
 
+use store::json::{Json, JsonError, MAX_TEXT_BYTES, Path};
+
 use super::edits::clamp;
 use super::{Done, NO_KEY, no_path, no_path_or};
 use crate::command::{CommandError, Context};
-use crate::json::{Json, JsonError, MAX_TEXT_BYTES, Path};
 use crate::reply::{Protocol, Reply};
 
 pub(super) fn wrong_type(expected: &str, found: &Json) -> CommandError {

@@ -1,11 +1,11 @@
 //! The CLAIM option of XREADGROUP, which takes over entries that have been pending for at least a
 //! given time.
 
-use crate::reply::Reply;
-use crate::store::Stream;
-use crate::store::types::stream::{Delivery, StreamEntry, StreamId};
+use store::Stream;
+use store::types::stream::{Delivery, StreamEntry, StreamId};
 
 use super::{Caller, reply_id};
+use crate::reply::Reply;
 
 /// Returns up to `count` stream entries that still exist and have been pending for at least
 /// `min_idle` ms, longest pending first.

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use crate::command::types::options::{integer_or, is, require};
-use crate::command::{CommandError, Context};
-use crate::store::types::stream::{GroupOp, StreamId, StreamOp};
+use store::types::stream::{GroupOp, StreamId, StreamOp};
 
 use super::{Done, StreamChange, parse_id};
+use crate::command::types::options::{integer_or, is, require};
+use crate::command::{CommandError, Context};
 
 /// How deleting a stream entry treats the consumer groups that have not acknowledged it: the
 /// KEEPREF, DELREF and ACKED options.

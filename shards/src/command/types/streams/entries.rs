@@ -1,14 +1,14 @@
 //! XADD, XTRIM, XDEL, XSETID, XLEN and the range commands.
 
-use crate::command::types::options::{is, require};
-use crate::command::{CommandError, Context};
-use crate::store::types::stream::{Counters, Entries, StreamId, StreamOp};
+use store::types::stream::{Counters, Entries, StreamId, StreamOp};
 
 use super::deletion::References;
 use super::idempotent::Producer;
 use super::{
     Done, INVALID_ID, StreamChange, parse_end, parse_id, parse_start, reply_entries, reply_id,
 };
+use crate::command::types::options::{is, require};
+use crate::command::{CommandError, Context};
 
 #[derive(Clone, Copy)]
 enum Threshold {

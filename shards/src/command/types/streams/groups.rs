@@ -1,11 +1,11 @@
 //! The subcommands of XGROUP.
 
-use crate::command::types::options::{is, require};
-use crate::command::{CommandError, Context};
-use crate::store::Stream;
-use crate::store::types::stream::{Activity, GroupOp, GroupPosition, StreamId};
+use store::Stream;
+use store::types::stream::{Activity, GroupOp, GroupPosition, StreamId};
 
 use super::{Done, StreamChange, no_group, parse_bound, parse_id, subcommand_syntax};
+use crate::command::types::options::{is, require};
+use crate::command::{CommandError, Context};
 
 const NO_STREAM: CommandError = CommandError::Text(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use \

@@ -1,12 +1,11 @@
 //! The IDMP and IDMPAUTO options of XADD, and XCFGSET.
 
+use store::types::stream::{MessageKey, Retention, StreamOp};
 use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
+use super::{Done, StreamChange};
 use crate::command::types::options::{is, require};
 use crate::command::{Args, CommandError, Context};
-use crate::store::types::stream::{MessageKey, Retention, StreamOp};
-
-use super::{Done, StreamChange};
 
 /// The IDMP or IDMPAUTO option of XADD, which identifies a producer and its message so that a
 /// retried XADD adds no duplicate.

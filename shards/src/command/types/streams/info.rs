@@ -1,12 +1,12 @@
 //! The subcommands of XINFO.
 
+use store::Stream;
+use store::types::stream::{ConsumerGroup, Delivery, StreamId};
+
+use super::{Done, no_group, reply_entries, reply_entry, reply_id, subcommand_syntax};
 use crate::command::types::options::is;
 use crate::command::{CommandError, Context};
 use crate::reply::Reply;
-use crate::store::Stream;
-use crate::store::types::stream::{ConsumerGroup, Delivery, StreamId};
-
-use super::{Done, no_group, reply_entries, reply_entry, reply_id, subcommand_syntax};
 
 /// Number of stream entries, and of pending entries, that `XINFO STREAM FULL` lists when COUNT is
 /// not given.

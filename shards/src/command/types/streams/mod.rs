@@ -11,11 +11,12 @@ pub(crate) mod info;
 pub(crate) mod pending;
 pub(crate) mod read;
 
+use store::notify::EventClass;
+use store::types::stream::{Activity, ConsumerGroup, GroupOp, StreamEntry, StreamId};
+use store::{Change, Key, Stream};
+
 use crate::command::{CommandError, Context};
-use crate::notify::EventClass;
 use crate::reply::Reply;
-use crate::store::types::stream::{Activity, ConsumerGroup, GroupOp, StreamEntry, StreamId};
-use crate::store::{Change, Key, Stream};
 
 type Done = Result<(), CommandError>;
 type StreamChange<'a> = Change<'a, Stream>;
@@ -53,7 +54,7 @@ fn parse_end(text: &[u8]) -> Result<StreamId, CommandError> {
 /// Checks the length of a group or consumer name that the command may create.
 fn check_name(name: &[u8]) -> Result<(), CommandError> {
     let error = "ERR The names of groups and consumers are limited to 1024 bytes";
-    super::options::require(name.len() <= crate::store::types::stream::MAX_NAME_BYTES, error)
+    super::options::require(name.len() <= store::types::stream::MAX_NAME_BYTES, error)
 }
 
 fn reply_id(reply: &mut Reply, id: StreamId) {

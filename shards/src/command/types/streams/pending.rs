@@ -1,15 +1,15 @@
 //! Commands on the pending entries of a consumer group: XACK, XPENDING, XCLAIM and XAUTOCLAIM.
 
-use crate::command::types::options::{integer_or, is, require};
-use crate::command::{CommandError, Context};
-use crate::reply::Reply;
-use crate::store::Stream;
-use crate::store::types::stream::{ConsumerGroup, Delivery, GroupOp, GroupPosition, StreamId};
+use store::Stream;
+use store::types::stream::{ConsumerGroup, Delivery, GroupOp, GroupPosition, StreamId};
 
 use super::{
     Caller, Done, StreamChange, no_key_or_group, parse_end, parse_id, parse_start, reply_entries,
     reply_id,
 };
+use crate::command::types::options::{integer_or, is, require};
+use crate::command::{CommandError, Context};
+use crate::reply::Reply;
 
 /// Maximum pending entries that XAUTOCLAIM examines per entry that it may claim.
 const ATTEMPTS_PER_CLAIM: usize = 10;

@@ -5,18 +5,18 @@
 
 use std::ops::Range;
 
-use crate::command::types::options::{integer_or, is, require};
-use crate::command::{Args, CommandError, CommandSpec, Context, KeySpec, OwnedArgs};
-use crate::number;
-use crate::reply::{Protocol, Reply};
-use crate::store::Stream;
-use crate::store::types::stream::{Delivery, GroupOp, StreamId};
-use crate::time::{Nanos, Now};
+use store::Stream;
+use store::number;
+use store::types::stream::{Delivery, GroupOp, StreamId};
 
 use super::{
     Caller, Done, StreamChange, claim, no_key_or_group, parse_id, reply_entries, reply_entry,
     reply_id,
 };
+use crate::command::types::options::{integer_or, is, require};
+use crate::command::{Args, CommandError, CommandSpec, Context, KeySpec, OwnedArgs};
+use crate::reply::{Protocol, Reply};
+use crate::time::{Nanos, Now};
 
 /// The internal command name for the first, non-blocking attempt of an XREAD whose streams are on
 /// several shards. If that attempt finds nothing, it replies with the IDs that `$` resolved to, as

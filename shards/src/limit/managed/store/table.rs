@@ -5,10 +5,10 @@
 //! nothing.
 
 use rapidhash::v3::{RapidSecrets, rapidhash_v3_seeded};
+use store::KeyHash;
 
 use crate::limit::MAX_BUCKETS;
 use crate::limit::index::Index;
-use crate::store::KeyHash;
 
 /// Number of places that are allocated together.
 const CHUNK: usize = 256;

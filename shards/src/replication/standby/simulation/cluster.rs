@@ -3,16 +3,17 @@
 
 use std::sync::Arc;
 
+use store::journal::{BatchHead, Loader, Part, Position, Record, Recorder, Records, put_string};
+use store::snapshot::{Chunk, Walk};
+use store::{Section, Store, StoreConfig};
+
 use crate::ids::{DbId, ShardId, SlotId};
-use crate::journal::{BatchHead, Loader, Part, Position, Record, Recorder, Records, put_string};
 use crate::pairing::Pairing;
 use crate::replica_map::{ClusterSpec, Epoch, ReplicaMap, ReplicaSet};
 use crate::replication::ResyncChunk;
 use crate::replication::log::{Block, Log, LogPosition, Offset};
 use crate::replication::standby::{Access, LocalKeys, Pair, PrimaryView};
 use crate::slot::slot_of;
-use crate::snapshot::{Chunk, Walk};
-use crate::store::{Section, Store, StoreConfig};
 use crate::time::Nanos;
 
 pub(super) const KEYS: u8 = 10;

@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use store::Section;
+use store::snapshot::Walk;
+
 use super::cluster::{Cluster, KEYS, Keys};
 use crate::ids::SlotId;
 use crate::pairing::{PairRole, Pairing, PairingProposal};
@@ -13,8 +16,6 @@ use crate::replication::standby::{
     SwitchoverError,
 };
 use crate::rng::Rng;
-use crate::snapshot::Walk;
-use crate::store::Section;
 use crate::time::Now;
 
 const STEP_MS: usize = 20;

@@ -1,0 +1,197 @@
+//! Writes large collections to a snapshot in several chunks.
+//!
+//! A change that arrives meanwhile is translated into its effect on the chunks already written. For
+//! a list, those chunks hold a prefix of the elements. For other types they hold the items that a
+//! scan has visited, and a change may be recorded twice.
+
+#![forbid(unsafe_code)]
+
+use base::ids::{DbId, SlotId};
+
+use super::part::{count_strings, take_string};
+use super::record::{CollectionHead, begin, finish};
+use super::{Bytes, Part, PartLog, Record, put_string};
+use crate::store::types::stream::{StreamId, StreamOp};
+use crate::store::{End, StoredCollection, export_sketch};
+
+/// Progress of writing one collection in chunks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// Nothing is written yet.
+    NotStarted,
+    /// The collection has been written up to this scan cursor.
+    Scan(u64),
+    /// This many leading list elements are written.
+    Elements(usize),
+    /// The snapshot has written the stream's consumer groups, and its entries and pending entries
+    /// up to this ID.
+    Stream(StreamId),
+    /// The whole collection is written.
+    Done,
+}
+
+impl Progress {
+    fn cursor(self) -> u64 {
+        if let Self::Scan(cursor) = self { cursor } else { 0 }
+    }
+
+    fn after_scan(next: u64) -> Self {
+        if next == 0 { Self::Done } else { Self::Scan(next) }
+    }
+}
+
+/// Appends about `count` more items of a large collection to a snapshot, and returns the new
+/// progress.
+pub(crate) fn encode_chunk(
+    (db, slot, key): (DbId, SlotId, &[u8]),
+    collection: &StoredCollection<'_>,
+    progress: Progress,
+    count: usize,
+    out: &mut Vec<u8>,
+) -> Progress {
+    let kind = collection.kind();
+    let Some(part) = Part::of_whole(kind) else { return Progress::Done };
+    let start = if progress == Progress::NotStarted {
+        CollectionHead { db, slot, key, kind, expires: None }.begin(out)
+    } else {
+        begin(out, part, db, slot, key)
+    };
+    let mut expiring = Vec::new();
+    let next = match collection {
+        StoredCollection::Hash(hash) => {
+            let next = hash.scan(progress.cursor(), count, |field, value| {
+                put_string(out, field);
+                put_string(out, value);
+                if let Some(Some(at)) = hash.has_expiring().then(|| hash.expiry(field)).flatten() {
+                    expiring.push((field, at));
+                }
+            });
+            Progress::after_scan(next)
+        }
+        StoredCollection::Set(set) => {
+            Progress::after_scan(
+                set.scan(progress.cursor(), count, |member| put_string(out, member)),
+            )
+        }
+        StoredCollection::SortedSet(set) => {
+            Progress::after_scan(set.scan(progress.cursor(), count, |member, score| {
+                out.extend_from_slice(&score.to_le_bytes());
+                put_string(out, member);
+            }))
+        }
+        StoredCollection::List(list) => {
+            let from = if let Progress::Elements(known) = progress { known } else { 0 };
+            let to = list.len().min(from + count);
+            list.walk(from..to, End::Left, |element| {
+                put_string(out, element);
+                true
+            });
+            if to == list.len() { Progress::Done } else { Progress::Elements(to) }
+        }
+        StoredCollection::Sketch(_, buffer) => {
+            let next =
+                export_sketch(buffer, progress.cursor() as usize, count, &mut |write| write(out));
+            next.map_or(Progress::Done, |offset| Progress::Scan(offset as u64))
+        }
+        StoredCollection::Json(document) => {
+            document.export(out);
+            Progress::Done
+        }
+        StoredCollection::Stream(view) => {
+            let cursor = if let Progress::Stream(id) = progress { Some(id) } else { None };
+            let next = view.stream().export(cursor, count, &mut |op| op.encode(out));
+            next.map_or(Progress::Done, Progress::Stream)
+        }
+    };
+    finish(out, start);
+    let mut log = PartLog { out, db, slot, key, changes: &mut 0, last: None };
+    for (field, at) in expiring {
+        log.note(Part::FieldsExpire, |out| {
+            out.extend_from_slice(&at.0.to_le_bytes());
+            put_string(out, field);
+        });
+    }
+    next
+}
+
+/// For a collection that a snapshot is writing in chunks, appends the part of a concurrent change
+/// that affects the chunks already written. Returns the new progress.
+pub(crate) fn encode_change(
+    record: &Record<'_>,
+    progress: Progress,
+    out: &mut Vec<u8>,
+) -> Progress {
+    match (progress, record) {
+        // The first chunk will include the change.
+        (Progress::NotStarted, _) => progress,
+        (Progress::Elements(known), Record::Part { part, items, .. }) => {
+            let known = change_elements(record, (*part, items), known, out);
+            Progress::Elements(known)
+        }
+        (
+            Progress::Stream(cursor),
+            Record::Part { db, slot, key, part: Part::StreamChanged, items },
+        ) => {
+            let mut log = PartLog { out, db: *db, slot: *slot, key, changes: &mut 0, last: None };
+            let mut items = Bytes(items);
+            while let Some(op) = StreamOp::decode(&mut items) {
+                // Entries after the cursor arrive in order with a later chunk.
+                if !matches!(op, StreamOp::Append(entry) if entry.id > cursor) {
+                    log.note(Part::StreamChanged, |out| op.encode(out));
+                }
+            }
+            progress
+        }
+        _ => {
+            record.encode(out);
+            progress
+        }
+    }
+}
+
+/// For a list whose first `known` elements a snapshot has already written, appends the part of a
+/// concurrent change that affects those elements. Returns their new count.
+fn change_elements(
+    record: &Record<'_>,
+    (part, items): (Part, &[u8]),
+    mut known: usize,
+    out: &mut Vec<u8>,
+) -> usize {
+    let Record::Part { db, slot, key, .. } = *record else { return known };
+    let mut log = PartLog { out, db, slot, key, changes: &mut 0, last: None };
+    let mut items = Bytes(items);
+    match part {
+        Part::PushedLeft => {
+            known += count_strings(items.0);
+            record.encode(log.out);
+        }
+        // Appended elements arrive with the last chunk.
+        Part::PushedRight => {}
+        Part::Inserted | Part::Replaced => {
+            while let (Some(rank), Some(element)) = (items.u64(), take_string(&mut items)) {
+                if rank < known as u64 {
+                    known += usize::from(part == Part::Inserted);
+                    log.note(part, |out| {
+                        out.extend_from_slice(&rank.to_le_bytes());
+                        put_string(out, element);
+                    });
+                }
+            }
+        }
+        Part::TakenOut => {
+            while let (Some(rank), Some(count)) = (items.u64(), items.u64()) {
+                let count = count.min((known as u64).saturating_sub(rank));
+                if count > 0 {
+                    known -= count as usize;
+                    log.note(part, |out| {
+                        out.extend_from_slice(&rank.to_le_bytes());
+                        out.extend_from_slice(&count.to_le_bytes());
+                    });
+                }
+            }
+        }
+        // The list was deleted, and the key now holds another type.
+        _ => record.encode(log.out),
+    }
+    known
+}

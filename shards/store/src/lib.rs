@@ -1,0 +1,28 @@
+//! The keys of one shard, their journal records and snapshots, and the formats of their values.
+//!
+//! Start with [`Store`]. Like `shards`, this crate has no sockets, threads, clocks or entropy, and it
+//! knows no Redis command.
+
+pub mod config_text;
+pub mod counter;
+pub mod fault;
+pub mod fetch_leases;
+pub mod glob;
+pub mod journal;
+pub mod json;
+pub mod latency;
+pub mod lock_table;
+pub mod notify;
+pub mod number;
+pub mod pause;
+pub mod persistence;
+pub mod rdb;
+pub mod simd;
+pub mod sketch;
+pub mod snapshot;
+pub mod stats;
+mod store;
+pub mod tap;
+pub mod watch;
+
+pub use self::store::*;

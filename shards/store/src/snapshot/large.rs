@@ -1,0 +1,176 @@
+//! Snapshots collections that are too large for one step.
+//!
+//! The large collections at one cursor, in all databases, are written a part per step. Changes made
+//! between steps are appended too, so the chunk ends with the collections' current contents. If a
+//! key is replaced meanwhile, writing starts over.
+//!
+//! ```text
+//! one chunk = part | changes, part | changes, part | changes, expiry, small entries
+//! ```
+
+#![forbid(unsafe_code)]
+
+use base::ids::{DbId, SlotId};
+
+use super::walk::STEP_BYTES;
+use crate::journal::{Progress, Record, Recorder, Records, encode_change, encode_chunk};
+use crate::store::{Kind, ScanCursor, Store};
+
+/// Number of a large collection's items that a snapshot writes in its first step, before their
+/// average size is known.
+const FIRST_ITEMS: usize = 16;
+/// Maximum items of a large collection that a snapshot writes per step: about 30 us.
+const MAX_ITEMS: usize = 512;
+/// Number of times that a snapshot tries to write a large collection over several steps while
+/// clients change it. After that it writes the collection in one step, to guarantee progress.
+const MAX_ATTEMPTS: u32 = 8;
+
+/// A snapshot's progress in writing large collections over several steps. It covers the keys at one
+/// position of the key scan, since several keys can have the same scan cursor.
+#[derive(Clone, Debug)]
+pub(super) struct LargeCollectionWriter {
+    at: ScanCursor,
+    slot: SlotId,
+    keys: Vec<LargeKey>,
+    /// Keys that already have records in this snapshot chunk, including keys whose writing was
+    /// restarted.
+    written: Vec<(DbId, Box<[u8]>)>,
+    attempts: u32,
+    items: usize,
+}
+
+#[derive(Clone, Debug)]
+struct LargeKey {
+    db: DbId,
+    name: Box<[u8]>,
+    kind: Kind,
+    progress: Progress,
+}
+
+impl LargeKey {
+    fn is(&self, db: DbId, name: &[u8]) -> bool {
+        self.db == db && *self.name == *name
+    }
+}
+
+impl LargeCollectionWriter {
+    /// Creates a writer for the large collections whose keys have the scan cursor `at`. There must
+    /// be at least one.
+    pub(super) fn new(at: ScanCursor, slot: SlotId) -> Self {
+        let (keys, written) = (Vec::new(), Vec::new());
+        Self { at, slot, keys, written, attempts: 0, items: FIRST_ITEMS }
+    }
+
+    pub(super) fn at(&self) -> ScanCursor {
+        self.at
+    }
+
+    /// Writes the next part. After the last one, returns the number of keys at the cursor.
+    ///
+    /// # Errors
+    /// Returns the slot if a multi-shard operation holds it.
+    pub(super) fn step(
+        &mut self,
+        store: &Store,
+        recorder: &mut Recorder,
+        records: &mut Records,
+    ) -> Result<Option<u32>, SlotId> {
+        if recorder.is_held(self.slot) {
+            return Err(self.slot);
+        }
+        match recorder.followed_changes() {
+            Some(changes) => self.add_changes(&changes, records.encoded()),
+            None => self.begin(store, recorder),
+        }
+        while let Some(number) = self.keys.iter().position(|key| key.progress != Progress::Done) {
+            if !self.add_chunk(number, store, records.encoded()) {
+                self.begin(store, recorder);
+            }
+            if self.attempts < MAX_ATTEMPTS {
+                return Ok(None);
+            }
+        }
+        let entries = self.add_rest(store, recorder, records);
+        recorder.unfollow();
+        Ok(Some(entries))
+    }
+
+    /// Starts or restarts writing the large collections at the current scan cursor into the
+    /// snapshot.
+    fn begin(&mut self, store: &Store, recorder: &mut Recorder) {
+        self.attempts += 1;
+        self.keys.clear();
+        store.large_collections(self.at, self.next(), &mut |entry| {
+            if let Some(collection) = &entry.collection {
+                let (db, name, kind) = (entry.db, entry.key.bytes().into(), collection.kind());
+                self.keys.push(LargeKey { db, name, kind, progress: Progress::NotStarted });
+            }
+        });
+        let names = self.keys.iter().map(|key| (key.db, key.name.clone()));
+        recorder.follow(self.slot, names.collect());
+    }
+
+    fn next(&self) -> ScanCursor {
+        ScanCursor(self.at.0 + 1)
+    }
+
+    /// Appends the journal records of changes that clients have made to the collections since the
+    /// snapshot's last step.
+    fn add_changes(&mut self, mut changes: &[u8], out: &mut Vec<u8>) {
+        while let Ok(Some(record)) = Record::next(&mut changes) {
+            let Some((db, _, name)) = record.key() else { continue };
+            if let Some(key) = self.keys.iter_mut().find(|key| key.is(db, name)) {
+                key.progress = encode_change(&record, key.progress, out);
+            }
+        }
+    }
+
+    /// Appends the next items of a collection. Returns `false` if the key's type has changed.
+    fn add_chunk(&mut self, number: usize, store: &Store, out: &mut Vec<u8>) -> bool {
+        let key = &mut self.keys[number];
+        let hashed = store.hasher().key(&key.name);
+        let Some(entry) = store.stored_entry(key.db, hashed) else {
+            // The collection was emptied by incremental changes.
+            key.progress = Progress::Done;
+            return true;
+        };
+        let Some(collection) = entry.collection.filter(|now| now.kind() == key.kind) else {
+            return false;
+        };
+        if !self.written.iter().any(|(db, name)| key.is(*db, name)) {
+            self.written.push((key.db, key.name.clone()));
+        }
+        let (place, before) = ((key.db, self.slot, &*key.name), out.len());
+        key.progress = encode_chunk(place, &collection, key.progress, self.items, out);
+        let average = (out.len() - before) / self.items;
+        self.items = (STEP_BYTES / average.max(1)).clamp(1, MAX_ITEMS);
+        true
+    }
+
+    /// Finishes the snapshot chunk: appends the large collections' expiry times, and the other keys
+    /// that have the same scan cursor. Returns the number of keys.
+    fn add_rest(&self, store: &Store, recorder: &mut Recorder, records: &mut Records) -> u32 {
+        let is_large = |db, name: &[u8]| self.keys.iter().any(|key| key.is(db, name));
+        let (slot, mut entries) = (self.slot, 0);
+        for (db, key) in &self.written {
+            let (db, key) = (*db, &**key);
+            match store.stored_entry(db, store.hasher().key(key)) {
+                None => records.push(&Record::Removed { db, slot, key }),
+                Some(entry) if is_large(db, key) => {
+                    records.push(&Record::Expiry { db, slot, key, expires: entry.expires });
+                }
+                Some(_) => {}
+            }
+        }
+        store.export(self.at, self.next(), &mut |entry| {
+            entries += 1;
+            if !is_large(entry.db, entry.key.bytes()) {
+                records.push_entry(&entry, recorder.lender());
+            }
+        });
+        entries
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,330 @@
+//! Eviction by sampling, as in Redis (<https://valkey.io/topics/lru-cache/>).
+//!
+//! Each call samples a few random entries, keeps the best sixteen candidates seen so far, and
+//! evicts the best one that is unchanged. There is no global order of keys, so an entry needs only
+//! 22 bits for its last use and 8 for its LFU counter.
+
+#![forbid(unsafe_code)]
+
+use base::ids::{DbId, SlotId};
+use base::time::{Nanos, Now};
+
+use crate::store::entry::LastUse;
+use crate::store::index::TagBound;
+use crate::store::key_changes::ChangeKind;
+use crate::store::memory::slab::SlabPtr;
+use crate::store::{KeyHash, Store};
+
+/// Maximum entries that one eviction searches for keys with an expiry: about 30 us. If such keys
+/// are rarer, writes continue above the memory limit until one is found.
+const MAX_VOLATILE_SEARCH: usize = 1_024;
+/// Number of random samples of the key index (one cache line each) in which eviction looks for keys
+/// with an expiry, before it searches only the hash slots known to have such keys.
+const VOLATILE_DRAWS: usize = 8;
+/// Size of the pool of eviction candidates.
+const KEPT: usize = 16;
+
+/// The `maxmemory-policy`: which keys may be evicted, and in which order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EvictionPolicy {
+    /// Evict nothing, and reject writes instead.
+    #[default]
+    NoEviction,
+    /// Evict the least recently used key.
+    AllKeysLru,
+    /// Evict the least recently used key with an expiry.
+    VolatileLru,
+    /// Evict the least frequently used key.
+    AllKeysLfu,
+    /// Evict the least frequently used key with an expiry.
+    VolatileLfu,
+    /// Evict a random key.
+    AllKeysRandom,
+    /// Evict a random key with an expiry.
+    VolatileRandom,
+    /// Evict the key that expires first.
+    VolatileTtl,
+}
+
+impl EvictionPolicy {
+    /// Whether the policy evicts only keys with an expiry time.
+    pub fn is_volatile(self) -> bool {
+        use EvictionPolicy::{VolatileLfu, VolatileLru, VolatileRandom, VolatileTtl};
+        matches!(self, VolatileLru | VolatileLfu | VolatileRandom | VolatileTtl)
+    }
+
+    /// Whether an eviction candidate with `score` is nearly as suitable for eviction as the best
+    /// one, whose score is `best`.
+    pub(crate) fn is_nearly_as_cold(self, score: u64, best: u64, now: Now) -> bool {
+        match self {
+            _ if score == 0 || best == u64::MAX => false,
+            Self::VolatileTtl => {
+                let ttl = |score: u64| (u64::MAX - score).saturating_sub(now.unix_ms().0);
+                ttl(score) - ttl(score) / 16 <= ttl(best)
+            }
+            _ => {
+                let idle =
+                    |score: u64| u64::from(score as u32).saturating_sub(recency_score(0, now));
+                score >> 32 == best >> 32 && idle(score) >= idle(best) - idle(best) / 8
+            }
+        }
+    }
+
+    /// Whether this is an LFU policy.
+    pub fn counts_uses(self) -> bool {
+        matches!(self, Self::AllKeysLfu | Self::VolatileLfu)
+    }
+}
+
+/// A 32-bit score that is higher for an earlier last use. Unlike the idle time, it does not change while
+/// a key is unused, so scores from different moments and shards can be compared.
+fn recency_score(idle_seconds: u64, now: Now) -> u64 {
+    (1_u64 << 31).saturating_sub(now.mono.0 / Nanos::SECOND.0) + idle_seconds
+}
+
+#[derive(Clone, Copy, Debug)]
+struct EvictionCandidate {
+    db: DbId,
+    at: KeyHash,
+    ptr: SlabPtr,
+    last_use: LastUse,
+    uses: u8,
+    /// The key's eviction priority. The candidate with the highest score is evicted first.
+    score: u64,
+}
+
+/// The best eviction candidates sampled so far, with the best one last.
+#[derive(Debug, Default)]
+pub(in crate::store) struct EvictionPool {
+    kept: Vec<EvictionCandidate>,
+    policy: EvictionPolicy,
+}
+
+impl EvictionPool {
+    fn offer(&mut self, new: EvictionCandidate) {
+        if self.kept.iter().any(|old| old.db == new.db && old.ptr == new.ptr) {
+            return;
+        }
+        let at = self.kept.partition_point(|old| old.score <= new.score);
+        if self.kept.len() == KEPT {
+            if at == 0 {
+                return;
+            }
+            self.kept.remove(0);
+            self.kept.insert(at - 1, new);
+        } else {
+            self.kept.insert(at, new);
+        }
+    }
+}
+
+/// Outcome of [`Store::evict_one`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Eviction {
+    /// A key was evicted.
+    Done,
+    /// Evictable keys exist, but sampling found none this time.
+    NoneFound,
+    /// No key is evictable under the policy.
+    NoneLeft,
+}
+
+impl Store {
+    /// Evicts one key according to `policy`, after sampling `samples` keys per database.
+    pub fn evict_one(&mut self, policy: EvictionPolicy, samples: usize, now: Now) -> Eviction {
+        if policy == EvictionPolicy::NoEviction {
+            return Eviction::NoneLeft;
+        }
+        if self.find_candidate(policy, samples, now).is_some() && self.evict_candidate() {
+            return Eviction::Done;
+        }
+        let any = (0..self.databases()).any(|db| self.evictable_keys(DbId(db), policy) > 0);
+        if any { Eviction::NoneFound } else { Eviction::NoneLeft }
+    }
+
+    fn evictable_keys(&self, db: DbId, policy: EvictionPolicy) -> usize {
+        if policy.is_volatile() { self.expires(db) } else { self.len(db) }
+    }
+
+    /// Samples keys for eviction and returns the score of the best candidate, which is above 0.
+    /// Keys with higher scores are evicted first.
+    pub(crate) fn find_candidate(
+        &mut self,
+        policy: EvictionPolicy,
+        samples: usize,
+        now: Now,
+    ) -> Option<u64> {
+        if self.pins.contains_all() || self.is_all_hidden() {
+            return None;
+        }
+        if self.eviction_pool.policy != policy {
+            self.eviction_pool = EvictionPool { kept: Vec::new(), policy };
+        }
+        self.drop_outdated_candidates();
+        for db in (0..self.databases()).map(DbId) {
+            match self.evictable_keys(db, policy) {
+                0 => {}
+                _ if policy.is_volatile() => self.sample_expiring(db, samples, now),
+                _ => self.sample(db, samples, now),
+            }
+        }
+        let is_random =
+            matches!(policy, EvictionPolicy::AllKeysRandom | EvictionPolicy::VolatileRandom);
+        self.eviction_pool.kept.last().map(|best| if is_random { 1 } else { best.score })
+    }
+
+    /// Removes candidates from the top of the eviction pool until the best one is a key that has
+    /// not changed since it was sampled, in a slot that no script or transaction is using.
+    fn drop_outdated_candidates(&mut self) {
+        while let Some(best) = self.eviction_pool.kept.last()
+            && (!self.is_unchanged(*best)
+                || self.pins.contains(best.at.slot)
+                || self.hidden.contains(best.at.slot))
+        {
+            self.eviction_pool.kept.pop();
+        }
+    }
+
+    /// Evicts the key that [`Store::find_candidate`] has just found; `false` if it found none.
+    pub(crate) fn evict_candidate(&mut self) -> bool {
+        let Some(best) = self.eviction_pool.kept.pop() else { return false };
+        let name = self.name_at(best.db, best.at, best.ptr);
+        if let Some(name) = &name {
+            self.save_for_dumps(best.db, self.hasher.key(name));
+        }
+        self.db_mut(best.db, best.at.slot).remove_at(best.at, best.ptr);
+        if let Some(name) = name {
+            self.note_removed(best.db, self.hasher.key(&name));
+            self.notify(best.db, self.hasher.key(&name), ChangeKind::Evicted);
+        }
+        self.watches.touch(best.db, best.at);
+        self.stats.evicted_keys.add(1);
+        true
+    }
+
+    fn is_unchanged(&self, candidate: EvictionCandidate) -> bool {
+        let mut same = false;
+        let db = self.db(candidate.db, candidate.at.slot);
+        let volatile = self.eviction_pool.policy.is_volatile();
+        db.look(candidate.at, candidate.ptr, |entry| {
+            same = entry.header.last_use() == candidate.last_use
+                && entry.header.uses() == candidate.uses
+                && (entry.header.expires() || !volatile);
+        });
+        same
+    }
+
+    /// Offers `samples` random entries as eviction candidates, rounded up to whole cache lines of
+    /// the key index.
+    fn sample(&mut self, number: DbId, samples: usize, now: Now) {
+        let mut seen = 0;
+        // Lines can be empty, so bound the attempts; the next call samples again.
+        for _ in 0..samples * 8 {
+            if seen >= samples {
+                return;
+            }
+            let Some((slot, bound)) = self.random_line(number) else { return };
+            self.offer_line(number, slot, bound, now, |_| {
+                seen += 1;
+                true
+            });
+        }
+    }
+
+    /// Offers about `samples` random entries with an expiry as eviction candidates. They may be
+    /// rare, so this also searches the slots that have an expiry timer.
+    fn sample_expiring(&mut self, number: DbId, samples: usize, now: Now) {
+        let (mut seen, mut left) = (0, MAX_VOLATILE_SEARCH);
+        // Drawing by key first gives a slot with many keys, such as that of a hash tag, its due weight.
+        for _ in 0..VOLATILE_DRAWS.max(samples) {
+            let Some((slot, bound)) = self.random_line(number) else { return };
+            self.offer_line(number, slot, bound, now, |expires| {
+                seen += usize::from(expires);
+                expires
+            });
+            if seen >= samples {
+                return;
+            }
+        }
+        while seen < samples && left > 0 {
+            let noise = self.random();
+            let Some(slot) = self.active_expiry.any(number, noise >> 32) else { return };
+            // Scan the slot once from a random line, wrapping around, until some are found.
+            let start = TagBound(noise as u32 % TagBound::END.0);
+            let (mut from, mut around, before) = (start, false, seen);
+            while seen == before && left > 0 && !(around && from >= start) {
+                left = left.saturating_sub(1);
+                from = self.offer_line(number, slot, from, now, |expires| {
+                    left = left.saturating_sub(1);
+                    seen += usize::from(expires);
+                    expires
+                });
+                if from.is_end() && !around {
+                    (from, around) = (TagBound::default(), true);
+                }
+            }
+            if seen == before && left > 0 && !self.db(number, slot).parts_expire {
+                self.active_expiry.disarm(number, slot); // the whole slot has no expiry
+            }
+        }
+    }
+
+    /// Adds the keys in one cache line of the key index to the pool of eviction candidates, if they
+    /// rank high enough. `takes` filters them by whether they have an expiry. Returns the cursor of
+    /// the next cache line.
+    fn offer_line(
+        &mut self,
+        number: DbId,
+        slot: SlotId,
+        bound: TagBound,
+        now: Now,
+        mut takes: impl FnMut(bool) -> bool,
+    ) -> TagBound {
+        let noise = self.random();
+        let (db, candidates) =
+            (self.dbs[usize::from(number.0)].part(slot), &mut self.eviction_pool);
+        let (counter, is_pinned) =
+            (&self.memory.uses, self.pins.contains(slot) || self.hidden.contains(slot));
+        db.walk(slot, bound, |found| {
+            let expiry = found.entry.expiry();
+            if !takes(expiry.is_some()) || is_pinned {
+                return;
+            }
+            let header = found.entry.header;
+            let (last_use, uses) = (header.last_use(), header.uses());
+            let recency = recency_score(last_use.idle(now), now);
+            let score = match candidates.policy {
+                EvictionPolicy::AllKeysLru | EvictionPolicy::VolatileLru => recency,
+                // Break frequency ties by recency.
+                EvictionPolicy::AllKeysLfu | EvictionPolicy::VolatileLfu => {
+                    u64::from(u8::MAX - counter.left(header, now)) << 32 | recency
+                }
+                EvictionPolicy::VolatileTtl => u64::MAX - expiry.map_or(u64::MAX, |at| at.0),
+                _ => noise ^ found.at.short().rotate_left(17),
+            };
+            let (at, ptr) = (found.at, found.ptr);
+            candidates.offer(EvictionCandidate { db: number, at, ptr, last_use, uses, score });
+        })
+    }
+
+    /// Picks a random cache line of a database's key hash tables, for sampling keys. Hash slots are
+    /// weighted by their number of keys.
+    pub(in crate::store) fn random_line(&mut self, number: DbId) -> Option<(SlotId, TagBound)> {
+        let rank = (self.random() as usize).checked_rem(self.len(number))?;
+        let slot = self.database(number).slot_at_rank(rank)?;
+        let noise = self.random();
+        Some(self.line_in(number, slot, noise))
+    }
+
+    /// Returns the cursor at the start of a random cache line of a slot's key index. Starting
+    /// within the cache line would skip its earlier entries.
+    pub(in crate::store) fn line_in(
+        &self,
+        db: DbId,
+        slot: SlotId,
+        noise: u64,
+    ) -> (SlotId, TagBound) {
+        let anywhere = TagBound((noise >> 32) as u32 % TagBound::END.0);
+        (slot, self.db(db, slot).index.line_start(slot, anywhere))
+    }
+}

@@ -1,0 +1,126 @@
+//! The 8-bit LFU counter of each entry.
+//!
+//! As in Valkey (<https://valkey.io/topics/lru-cache/>), the counter grows logarithmically with
+//! uses and decays by one per idle period. It is updated only under an LFU policy, so that reads
+//! otherwise need not write to the entry.
+
+#![forbid(unsafe_code)]
+
+use std::cell::Cell;
+
+use base::rng::Rng;
+use base::time::{Nanos, Now};
+
+use crate::store::entry::{Header, LastUse};
+
+/// Initial LFU counter of a new key. It is above 0 so that the key is not evicted before it can be
+/// used again.
+pub(in crate::store) const NEW_KEY: u8 = 5;
+
+const MINUTE: u64 = 60;
+
+/// Settings of the LFU counters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UseCounting {
+    /// How slowly the LFU counter grows (`lfu-log-factor`).
+    pub log_factor: u32,
+    /// Idle minutes after which an LFU counter decays by one (`lfu-decay-time`); 0 disables decay.
+    pub decay_minutes: u32,
+}
+
+/// Updates the LFU counters of all databases of a store.
+#[derive(Debug)]
+pub(in crate::store) struct UseCounter {
+    /// Whether the LFU counters are updated.
+    on: Cell<bool>,
+    how: Cell<UseCounting>,
+    random: Cell<Rng>,
+}
+
+impl Default for UseCounter {
+    fn default() -> Self {
+        let how = UseCounting { log_factor: 10, decay_minutes: 1 };
+        Self { on: Cell::new(false), how: Cell::new(how), random: Cell::new(Rng::new(1)) }
+    }
+}
+
+impl UseCounter {
+    /// Enables the LFU counters with these settings, or disables them.
+    pub(in crate::store) fn set(&self, how: Option<UseCounting>) {
+        self.on.set(how.is_some());
+        self.how.set(how.unwrap_or(self.how.get()));
+    }
+
+    /// Whether LFU counting is enabled, so that every use of a key must update its counter.
+    #[inline]
+    pub(in crate::store) fn is_on(&self) -> bool {
+        self.on.get()
+    }
+
+    /// A key's LFU counter at `now`, after decay.
+    pub(in crate::store) fn left(&self, header: Header, now: Now) -> u8 {
+        let decay = u64::from(self.how.get().decay_minutes);
+        if decay == 0 {
+            return header.uses();
+        }
+        let seconds = now.mono.0 / Nanos::SECOND.0;
+        let last = seconds.saturating_sub(header.last_use().idle(now));
+        let periods = (seconds / MINUTE - last / MINUTE) / decay;
+        header.uses().saturating_sub(u8::try_from(periods).unwrap_or(u8::MAX))
+    }
+
+    /// Returns the header with its last use and LFU counter updated for one use.
+    pub(in crate::store) fn after_use(&self, header: Header, now: Now) -> Header {
+        let used = header.used_at(LastUse::at(now));
+        if !self.is_on() {
+            return used;
+        }
+        let mut uses = self.left(header, now);
+        if uses < u8::MAX {
+            let mut random = self.random.get();
+            let above = u64::from(uses.saturating_sub(NEW_KEY));
+            let one_in = above * u64::from(self.how.get().log_factor) + 1;
+            uses += u8::from(random.below(one_in as usize) == 0);
+            self.random.set(random);
+        }
+        used.with_uses(uses)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Now {
+        Now { mono: Nanos(seconds * Nanos::SECOND.0), ..Now::default() }
+    }
+
+    /// Counters match the table in Valkey's documentation of `lfu-log-factor` within 20 %.
+    #[test]
+    fn counts_grow_as_documented() {
+        for (log_factor, uses, expect) in
+            [(0, 100, 104), (0, 1_000, 255), (1, 1_000, 49), (10, 1_000, 18), (10, 100_000, 142)]
+        {
+            let counter = UseCounter::default();
+            counter.set(Some(UseCounting { log_factor, decay_minutes: 1 }));
+            let mut header = Header::default();
+            (0..uses).for_each(|_| header = counter.after_use(header, at(7)));
+            let count = f64::from(header.uses());
+            let fits = (count - f64::from(expect)).abs() <= f64::from(expect) / 5.0 + 1.0;
+            assert!(fits, "{log_factor}, {uses}: {count}");
+        }
+    }
+
+    #[test]
+    fn counter_decays_only_while_lfu_is_enabled() {
+        let counter = UseCounter::default();
+        counter.set(Some(UseCounting { log_factor: 0, decay_minutes: 2 }));
+        let mut header = Header::default();
+        (0..10).for_each(|_| header = counter.after_use(header, at(59)));
+        assert_eq!((header.uses(), counter.left(header, at(60))), (15, 15));
+        assert_eq!(counter.left(header, at(240)), 13);
+        assert_eq!(counter.left(header, at(86_400)), 0);
+        counter.set(None);
+        assert_eq!(counter.after_use(header, at(86_400)).uses(), 15);
+    }
+}

@@ -1,0 +1,171 @@
+//! Active defragmentation: compacts sparse slab segments, and signals when the allocator should
+//! return free heap to the system.
+//!
+//! A few surviving keys can keep many pages of their size class mapped. A compaction pass closes
+//! the sparsest segments to new allocations, scans the key index in steps, and moves each entry and
+//! each of the index's hash tables out of them.
+
+#![forbid(unsafe_code)]
+
+use base::time::{Nanos, Now};
+
+use super::slab::SlabPtr;
+use crate::store::database::Database;
+use crate::store::db::Db;
+use crate::store::entry::Entry;
+use crate::store::index::TagBound;
+use crate::store::index::leaf::TAG_BITS;
+use crate::store::{KeyHash, ScanCursor, Store};
+
+/// Change in used memory, in bytes, that triggers a fragmentation check before the regular one
+/// every second.
+const CHECK_BYTES: usize = 1 << 20;
+/// Minimum freed heap memory that is worth returning to the system.
+const MIN_TRIM_BYTES: usize = 8 << 20;
+
+/// Time and result of a store's last fragmentation check.
+#[derive(Debug, Default)]
+pub(in crate::store) struct DefragState {
+    /// Peak memory of large values and collections since the store last asked the allocator to
+    /// return free heap to the system.
+    peak: usize,
+    next_check: Nanos,
+    used_at_check: usize,
+    is_compacting: bool,
+}
+
+impl Store {
+    /// Does one step of compaction, visiting about `budget` entries. Returns `true` while there is more.
+    pub(in crate::store) fn defragment(&mut self, now: Now, budget: usize) -> bool {
+        let (used, waiting) = (self.memory_used(), self.memory_waiting());
+        let state = &mut self.defrag;
+        let is_due = now.mono >= state.next_check
+            || (used + waiting).abs_diff(state.used_at_check) >= CHECK_BYTES
+            || waiting > 0;
+        if !is_due && !state.is_compacting {
+            return false;
+        }
+        // The next check is due as soon as waiting memory has been released.
+        state.next_check = if waiting > 0 { now.mono } else { now.mono.after(Nanos::SECOND) };
+        state.used_at_check = used + waiting;
+        let heap: usize =
+            self.dbs.iter().flat_map(Database::parts).map(|db| db.large_values.bytes()).sum();
+        state.peak = state.peak.max(heap);
+        if waiting == 0 && state.peak - heap >= MIN_TRIM_BYTES.max(state.peak / 8) {
+            state.peak = heap;
+            self.stats.heap_trim_requests.add(1);
+        }
+        state.is_compacting =
+            self.dbs.iter_mut().flat_map(Database::parts_mut).any(|db| db.compact_step(budget));
+        state.is_compacting
+    }
+}
+
+impl Db {
+    /// Starts or continues a compaction pass. Returns `false` if there is nothing to do.
+    fn compact_step(&mut self, budget: usize) -> bool {
+        let slots = self.index.slots();
+        let first = ScanCursor(u64::from(slots.start) << TAG_BITS);
+        let slot_of = |cursor: ScanCursor| cursor.slot().filter(|slot| slot.get() < slots.end);
+        let start = || self.slab.begin_draining().then_some(first);
+        let Some(mut cursor) = self.compaction.or_else(start) else { return false };
+        let (mut left, mut to_move) = (budget, Vec::new());
+        while left > 0
+            && let Some(slot) = slot_of(cursor)
+        {
+            let from = TagBound((cursor.0 & ((1 << TAG_BITS) - 1)) as u32);
+            self.index.relocate_leaf(&mut self.slab, slot, from);
+            let next = self.index.walk(&self.slab, slot, from, |tag, ptr| {
+                left = left.saturating_sub(1);
+                if self.slab.is_draining(ptr) {
+                    to_move.push((KeyHash::of_tag(slot, tag), ptr));
+                }
+            });
+            for (at, ptr) in to_move.drain(..) {
+                let copied = self.relocate(at, ptr);
+                left = left.saturating_sub(copied >> 8);
+            }
+            left = left.saturating_sub(1);
+            cursor = ScanCursor(ScanCursor::of_slot(slot).0 + u64::from(next.min(TagBound::END).0));
+        }
+        self.compaction = slot_of(cursor).map(|_| cursor);
+        // An allocation has failed if a segment is left. Another pass at once would fail, too.
+        self.compaction.is_some() || self.slab.end_draining()
+    }
+
+    /// Moves an entry to a new allocation and returns its size. If memory is exhausted, the entry
+    /// stays.
+    fn relocate(&mut self, at: KeyHash, old: SlabPtr) -> usize {
+        let Some(found) = self.index.find(&self.slab, at, |ptr| ptr == old) else { return 0 };
+        let entry = Entry::read(&self.slab, old);
+        let (class, size) = (entry.class(), entry.size());
+        let Ok(new) = self.slab.allocate(class) else { return 0 };
+        self.scratch.clear();
+        self.scratch.extend_from_slice(self.slab.bytes(old, size));
+        self.slab.bytes_mut(new, size).copy_from_slice(&self.scratch);
+        self.index.replace(&mut self.slab, at, found, new);
+        self.slab.free(old, class);
+        self.memory.note_move();
+        size
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::ids::{DbId, SlotId};
+    use base::time::Now;
+
+    use crate::store::{Expiry, NewValue, NextTick, Store, StoreConfig};
+
+    #[test]
+    fn sparse_segments_are_compacted_and_lose_no_key() {
+        const KEYS: usize = 30_000;
+        let mut store =
+            Store::new(StoreConfig { databases: 1, seed: 7, stats: Default::default() });
+        let (db, now, hasher) = (DbId(0), Now::default(), store.hasher());
+        // Every other key has one hash tag, so that leaves of a table move, too.
+        let name =
+            |n: usize| if n.is_multiple_of(2) { format!("{{tag}}{n}") } else { format!("k{n}") };
+        let value = |n: usize| vec![n as u8; 500 + n % 1_000];
+        for n in 0..KEYS {
+            store
+                .set(
+                    db,
+                    hasher.key(name(n).as_bytes()),
+                    NewValue::Bytes(&value(n)),
+                    Expiry::Never,
+                    now,
+                )
+                .unwrap();
+        }
+        for n in (0..KEYS).filter(|n| n % 29 != 0) {
+            store.remove(db, hasher.key(name(n).as_bytes()), now);
+        }
+        assert!(store.db(db, SlotId::FIRST).slab.mapped() > 28 << 20);
+        // Keys are rewritten between the steps.
+        for n in (0..KEYS).step_by(29).cycle() {
+            if store.tick(now, 256) != NextTick::Soon {
+                break;
+            }
+            store.remove(db, hasher.key(name(n).as_bytes()), now);
+            store
+                .set(
+                    db,
+                    hasher.key(name(n).as_bytes()),
+                    NewValue::Bytes(&value(n)),
+                    Expiry::Never,
+                    now,
+                )
+                .unwrap();
+        }
+        assert!(
+            store.db(db, SlotId::FIRST).slab.mapped() < 12 << 20,
+            "{}",
+            store.db(db, SlotId::FIRST).slab.mapped()
+        );
+        for n in (0..KEYS).step_by(29) {
+            let stored = store.get(db, hasher.key(name(n).as_bytes()), now, false).unwrap();
+            assert_eq!(stored.unwrap().bytes(), value(n));
+        }
+    }
+}
