@@ -10,7 +10,6 @@ use clap::{Arg, Command};
 use controlplane::admin::loaded::MAX_ROUTES;
 use dataplane::proxy::ProxyError;
 use routing::config::{MAX_CANDIDATES, MAX_PATH, MAX_SEGMENTS};
-use shards::limit;
 use shards::partition::MAX_SHARDS;
 use shards::settings::{PARAMETERS, Settings};
 use store::persistence::Durability;

@@ -7,7 +7,6 @@ pub mod acl;
 pub mod blocking;
 pub mod command;
 pub mod effects;
-pub mod limit;
 pub mod memory_budget;
 pub mod multi_shard;
 pub mod pubsub;

@@ -16,7 +16,6 @@ mod unused;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::limit;
 use crate::replication::BacklogSize;
 use parameters::POLICIES;
 pub(crate) use parameters::percentiles;

@@ -11,7 +11,6 @@ use dataplane::net::trusted::{AddressEntry, Network, TrustedProxies};
 use documents::ProxyFlag;
 use net::light::JOIN_VARIABLE;
 use net::otlp::Collector;
-use shards::limit;
 use store::persistence;
 
 use crate::durations::seconds_in;

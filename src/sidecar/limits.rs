@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use controlplane::mesh::{LimitCall, LimitLink};
 use dataplane::limits::Delegate;
-use shards::limit::managed::Message;
+use limit::managed::Message;
 
 /// Maximum number of rate limit operations that a sidecar sends to a node in one call.
 const MAX_BATCH: usize = 64;

@@ -18,8 +18,8 @@ use dataplane::shard::{
 };
 use dataplane::telemetry::{PROXY_METRICS, TLS_METRICS};
 use dataplane::tls::{TlsConfigs, TlsProfile};
+use limit::managed::{Operation, Outcome};
 use shards::command::NodeInfo;
-use shards::limit::managed::{Operation, Outcome};
 use shards::memory_budget::MemoryBudget;
 use shards::session::ServerMode;
 use shards::settings::Settings;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use dataplane::limits::{InlineLimitService, LimitPort};
-use shards::limit::DEFAULT_BUCKETS;
-use shards::limit::managed::{CoordinatorSetup, MalformedFrame, frames};
+use limit::DEFAULT_BUCKETS;
+use limit::managed::{CoordinatorSetup, MalformedFrame, frames};
 use shards::link::MemberId;
 use shards::partition::Partition;
 use shards::time::Nanos;

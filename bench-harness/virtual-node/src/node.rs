@@ -6,7 +6,7 @@ use std::io;
 use dataplane::driver::sim::SimSocket;
 use dataplane::driver::{Event, Socket, Wait};
 use dataplane::shard::{InlineShards, StartError};
-use shards::limit::managed::MalformedFrame;
+use limit::managed::MalformedFrame;
 use shards::link::MemberId;
 use shards::time::Nanos;
 use store::stats::ShardStats;

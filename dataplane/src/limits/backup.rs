@@ -1,7 +1,7 @@
 //! The steps in which a shard exports its quotas for a backup, or imports those of one. Both use the
 //! records of the quota file.
 
-use shards::limit::managed::{BackupScope, Caller, Coordinator, ImportError, SavedBuckets, owner};
+use limit::managed::{BackupScope, Caller, Coordinator, ImportError, SavedBuckets, owner};
 use shards::partition::Partition;
 use shards::time::Now;
 

@@ -3,7 +3,7 @@
 
 use std::sync::mpsc;
 
-use shards::limit::managed::{Message, Operation, Outcome, Peer, Router, frames};
+use limit::managed::{Message, Operation, Outcome, Peer, Router, frames};
 use shards::time::Nanos;
 
 use crate::driver::Waker;

@@ -3,7 +3,7 @@
 //! The shard's thread does this. When the shard has stopped, the limit service takes over, so that
 //! the last releases and saves need no shard.
 
-use shards::limit::managed::{Caller, Coordinator};
+use limit::managed::{Caller, Coordinator};
 use shards::time::{Nanos, Now};
 
 use super::file::encode_bucket;

@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use atomic_file::{AtomicFile, PRIVATE};
-use shards::limit::managed::SavedBucket;
+use limit::managed::SavedBucket;
 use shards::time::Nanos;
 
 const FILE_NAME: &str = "quotas";

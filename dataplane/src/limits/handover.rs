@@ -109,8 +109,8 @@ impl Predecessor {
 
 #[cfg(test)]
 mod tests {
+    use limit::managed::SavedBucket;
     use rustix::fs::{MemfdFlags, memfd_create};
-    use shards::limit::managed::SavedBucket;
 
     use super::*;
     use crate::limits::file::encode_bucket;

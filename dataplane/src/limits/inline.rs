@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
-use shards::limit::managed::{Coordinator, CoordinatorSetup, Mail, MalformedFrame, Peer, Router};
+use limit::managed::{Coordinator, CoordinatorSetup, Mail, MalformedFrame, Peer, Router};
 use shards::link::MemberId;
 use shards::time::Nanos;
 

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use shards::limit::managed::{MalformedFrame, Message, Peer, Router, frames};
+use limit::managed::{MalformedFrame, Message, Peer, Router, frames};
 use shards::link::{LinkKind, MemberId, Preface};
 use shards::time::{Nanos, Now};
 

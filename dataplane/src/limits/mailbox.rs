@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 
-use shards::limit::managed::{Mail, Outbox};
+use limit::managed::{Mail, Outbox};
 
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};

@@ -1,4 +1,4 @@
-//! The I/O of managed rate limits (`shards::limit::managed`).
+//! The I/O of managed rate limits (`limit::managed`).
 //!
 //! Each shard keeps the buckets of its slots. The limit service, one thread per node, only has the
 //! links to other nodes and the quota file. It sleeps while neither is needed.

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::mpsc::{Sender, SyncSender};
 
+use limit::LimitResult;
+use limit::managed::{BackupScope, Caller, Coordinator, Operation, Outcome, Waiter};
 use shards::command::Shard;
-use shards::limit::LimitResult;
-use shards::limit::managed::{BackupScope, Caller, Coordinator, Operation, Outcome, Waiter};
 use shards::time::Nanos;
 
 use super::backup::{self, ExportStep, SkippedBuckets};

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-use shards::limit::managed::{Call, Router};
+use limit::managed::{Call, Router};
 use shards::time::Nanos;
 
 use crate::driver::Waker;

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use shards::limit::managed::{Caller, Coordinator, CoordinatorSetup, Router, owner};
+use limit::managed::{Caller, Coordinator, CoordinatorSetup, Router, owner};
 use shards::partition::Partition;
 use shards::time::{Nanos, Now};
 

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
-use shards::limit::managed::{Barrier, Mail, Peer, Router};
+use limit::managed::{Barrier, Mail, Peer, Router};
 use shards::link::MemberId;
 use shards::time::{Nanos, Now};
 

@@ -16,13 +16,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use limit::{Policies, Rate};
 use routing::balance::{Health, Maglev};
 use routing::breaker::Breaker;
 use routing::config::{
     BackendId, BackendView, CompiledConfig, PortId, Protocol, ProxySettings, RuleId,
 };
 use routing::route::Patterns;
-use shards::limit::{Policies, Rate};
 
 use super::backend::endpoint_failure::{Failure, LastFailure};
 use super::backend::members::Members;

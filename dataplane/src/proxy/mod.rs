@@ -66,9 +66,9 @@ mod views;
 
 use std::sync::Arc;
 
+use limit::Limiter;
 use routing::config::ProxySettings;
 use shards::ids::ShardId;
-use shards::limit::Limiter;
 use shards::time::{Nanos, Now};
 
 pub use acme::AcmeResponses;
@@ -84,12 +84,12 @@ pub use error::{ErrorCounts, ProxyError};
 pub(crate) use error_response::PLAINTEXT_REJECTION;
 pub use explain::{ExplainError, ExplainedRequest, Explanation};
 pub use grpc::GRPC_CODES;
+pub use limit::LimitResult;
 pub use mesh::{Direction, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
 pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_log};
 pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestMetrics};
 pub use observe::traces::TraceSetup;
 pub use policy::session::SessionKey;
-pub use shards::limit::LimitResult;
 pub(crate) use tcp::{Setup as TcpSetup, TcpProxy};
 pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
 

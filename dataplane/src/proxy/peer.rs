@@ -4,8 +4,8 @@ use std::cell::{Cell, OnceCell};
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
+use limit::BucketHandle;
 use routing::config::LimitId;
-use shards::limit::BucketHandle;
 
 use super::mesh::Direction;
 use crate::driver::{ConnKey, Driver};

@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use shards::limit::managed::{Operation, Outcome};
+use limit::managed::{Operation, Outcome};
 
 use super::EventLoop;
 use crate::driver::Driver;

@@ -10,9 +10,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use limit::managed::{Caller, Outcome, Waiter};
 use shards::command::NodeInfo;
 use shards::ids::{ClientId, ShardId, SlotId};
-use shards::limit::managed::{Caller, Outcome, Waiter};
 use shards::multi_shard::SendReply;
 use shards::replication::SlotPlan;
 use shards::reply_queue::EncodedReply;

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use limit::Limiter;
 use store::latency::Spikes;
 use store::pause::SharedPause;
 use store::persistence::JournalProgress;
@@ -21,7 +22,6 @@ use super::{Availability, Observers, events};
 use crate::acl::{AclLog, Users};
 use crate::effects::Effects;
 use crate::ids::{ClientId, DbId, ShardId};
-use crate::limit::Limiter;
 use crate::memory_budget::MemoryBudget;
 use crate::multi_shard::WaitTime;
 use crate::partition::Partition;

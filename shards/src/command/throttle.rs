@@ -12,14 +12,14 @@
 
 #![forbid(unsafe_code)]
 
+use limit::managed::Outcome;
+use limit::{BucketName, LimitResult, Rate, RateError, Tokens, Verdict};
+
+use super::{Args, CommandError, Context, Flow};
 use crate::blocking::BlockedCommand;
-use crate::limit::managed::Outcome;
-use crate::limit::{BucketName, LimitResult, Rate, RateError, Tokens, Verdict};
 use crate::reply::Reply;
 use crate::session::ReplyMode;
 use crate::time::Nanos;
-
-use super::{Args, CommandError, Context, Flow};
 
 type Done = Result<(), CommandError>;
 

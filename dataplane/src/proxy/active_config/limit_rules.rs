@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use limit::{Algorithm, Calendar, LimitRule, Policies, Quota, Scope};
 use routing::config::limits::{self, Override};
 use routing::config::{KeyPart, LimitView};
-use shards::limit::{Algorithm, Calendar, LimitRule, Policies, Quota, Scope};
 use shards::time::Nanos;
 
 use super::ActiveConfig;

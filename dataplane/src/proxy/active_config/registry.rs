@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use limit::{Policies, Rate};
 use routing::balance::{self, Health, Maglev};
 use routing::breaker::Breaker;
 use routing::config::extension_filters::PathDecoding;
@@ -17,7 +18,6 @@ use routing::config::limits::{Plan, refill_rate};
 use routing::config::reroute_filters::Visibility;
 use routing::config::{BackendId, BackendView, Balance, CompiledConfig, LimitId, RuleId};
 use routing::route::Patterns;
-use shards::limit::{Policies, Rate};
 
 use super::unix_sockets::{SocketGuard, UnixSockets};
 use super::{ActiveConfig, Endpoint, EndpointState, NOT_LISTED};

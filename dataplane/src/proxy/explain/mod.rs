@@ -12,10 +12,10 @@ mod rewrites;
 
 use std::net::IpAddr;
 
+use limit::managed::Outcome;
 use routing::config::{LimitId, PortId, Protocol, RuleId};
 use routing::identity::Identity;
 use routing::route::{self, NoRoute, RouteMatch};
-use shards::limit::managed::Outcome;
 
 use self::reroutes::RuleEnd;
 use self::rewrites::FilterRun;

@@ -1,9 +1,9 @@
 //! Counts each rate limit's decisions, both on proxied HTTP requests and on calls to the Envoy rate
 //! limit service API (`--rls`).
 
+use limit::{LimitCounts, LimitResult};
 use routing::config::LimitId;
 use shards::ids::ShardId;
-use shards::limit::{LimitCounts, LimitResult};
 
 use crate::proxy::active_config::ActiveConfig;
 

@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use limit::LimitCounts;
 use routing::config::{BackendId, CompiledConfig, LimitId, RuleId};
 use shards::ids::ShardId;
-use shards::limit::LimitCounts;
 use shards::time::Nanos;
 use store::stats::Counter;
 

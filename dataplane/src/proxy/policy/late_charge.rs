@@ -7,8 +7,8 @@
 
 use std::sync::Arc;
 
+use limit::managed::Operation;
 use routing::config::limits::LateCharge;
-use shards::limit::managed::Operation;
 
 use super::body_decoder::BodyDecoder;
 use super::json_field::{JsonField, parse_tokens};

@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
+use limit::Tokens;
 use routing::config::LimitView;
 use routing::config::limits::LateCharge;
-use shards::limit::Tokens;
 use store::Hasher;
 
 use super::late_charge::LateCharges;

@@ -7,9 +7,9 @@
 
 #![forbid(unsafe_code)]
 
+use limit::managed::Operation;
+use limit::{BucketName, Decision, LimitRule, Tokens, Verdict};
 use routing::config::{KeyPart, LimitId, LimitView};
-use shards::limit::managed::Operation;
-use shards::limit::{BucketName, Decision, LimitRule, Tokens, Verdict};
 use store::fault;
 
 use super::limit_headers::{LimitStatus, ceil_seconds, write_fields};

@@ -10,12 +10,12 @@
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use limit::MAX_BUCKET_NAME_BYTES;
 use routing::balance;
 use routing::config::{BackendId, KeyPart, LimitView};
 use routing::identity::Identity;
 use routing::route::path::normalize;
 use routing::route::query;
-use shards::limit::MAX_BUCKET_NAME_BYTES;
 use store::Hasher;
 
 use crate::http::Fields;

@@ -5,11 +5,11 @@
 
 use std::collections::VecDeque;
 
+use limit::Limiter;
+use limit::managed::Outcome;
 use routing::config::LimitView;
 use shards::command::Shard;
 use shards::ids::ShardId;
-use shards::limit::Limiter;
-use shards::limit::managed::Outcome;
 use shards::partition::Partition;
 use shards::time::Nanos;
 use store::{Hasher, KeyHash};

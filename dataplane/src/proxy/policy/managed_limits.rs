@@ -6,8 +6,8 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use shards::limit::managed::{Caller, Operation, Outcome, Waiter};
-use shards::limit::{Algorithm, LimitRule, Limiter, Verdict};
+use limit::managed::{Caller, Operation, Outcome, Waiter};
+use limit::{Algorithm, LimitRule, Limiter, Verdict};
 
 use super::limit_headers::{LimitStatus, ceil_seconds, quota_window, write_constant, write_fields};
 use super::limits::LimitReply;

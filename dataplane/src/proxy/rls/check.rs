@@ -2,11 +2,11 @@
 //!
 //! A descriptor's first value names the limit, and the others are its key.
 
+use limit::managed::{Operation, Outcome, Waiter};
+use limit::{Limiter, Verdict};
 use routing::config::LimitView;
 use shards::command::Shard;
 use shards::ids::ShardId;
-use shards::limit::managed::{Operation, Outcome, Waiter};
-use shards::limit::{Limiter, Verdict};
 use shards::time::Nanos;
 
 use super::messages::{

@@ -4,10 +4,10 @@
 
 use std::collections::HashMap;
 
+use limit::LimitResult;
+use limit::managed::{Operation, Outcome, Waiter};
 use shards::blocking::BlockedCommand;
 use shards::command::{throttle_cost, throttle_reply};
-use shards::limit::LimitResult;
-use shards::limit::managed::{Operation, Outcome, Waiter};
 use shards::reply::{Protocol, Reply};
 
 use crate::driver::Driver;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use limit::{Policies, Rate, Tokens};
 use proptest::prelude::*;
 
 use crate::command::tests::{check, check_with, client};
-use crate::limit::{Policies, Rate, Tokens};
 use crate::settings::Settings;
 use crate::time::Nanos;
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use controlplane::admin::quotas::{QuotaCursor, QuotaError, Quotas};
 use dataplane::limits::{Command, import_steps};
-use shards::limit::managed::BackupScope;
+use limit::managed::BackupScope;
 use shards::partition::Partition;
 
 use super::NodeLimits;

@@ -8,7 +8,7 @@ use controlplane::admin::explain::{
 };
 use dataplane::limits::Command;
 use dataplane::proxy::{ExplainedRequest, Explanation};
-use shards::limit::managed::Operation;
+use limit::managed::Operation;
 use shards::partition::Partition;
 use shards::slot::slot_of;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use controlplane::admin::limits::Guarantee;
-use shards::limit::managed::{LEASE_TIME, REPORT_INTERVAL};
-use shards::limit::{Algorithm, LimitRule, Scope};
+use limit::managed::{LEASE_TIME, REPORT_INTERVAL};
+use limit::{Algorithm, LimitRule, Scope};
 use shards::time::Nanos;
 
 fn period(rule: &LimitRule) -> String {
@@ -119,7 +119,7 @@ fn notes(rule: &LimitRule, round_trip: Nanos) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use shards::limit::Quota;
+    use limit::Quota;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use controlplane::admin::limits::Guarantee;
 use dataplane::limits::ClusterStatus;
-use shards::limit::{Algorithm, LimitRule};
+use limit::{Algorithm, LimitRule};
 
 /// Extends the guarantee within one cluster to all clusters of `sharedWith`.
 pub(super) fn extend(

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use controlplane::mesh::LimitCall;
 use dataplane::limits::Command;
-use shards::limit::managed::{Message, Operation, Outcome};
+use limit::managed::{Message, Operation, Outcome};
 use shards::partition::Partition;
 use shards::slot::slot_of;
 

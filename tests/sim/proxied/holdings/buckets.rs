@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use shards::limit::managed::{Operation, Outcome};
-use shards::limit::{Quota, Verdict};
+use limit::managed::{Operation, Outcome};
+use limit::{Quota, Verdict};
 use shards::time::Nanos;
 
 /// The cost that a backend reports with each successful response.
