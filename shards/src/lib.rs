@@ -5,17 +5,18 @@
 
 pub mod acl;
 pub mod blocking;
+pub mod change_table;
 pub mod command;
 pub mod effects;
 pub mod memory_budget;
 pub mod multi_shard;
 pub mod pubsub;
-pub mod replication;
 pub mod reply;
 pub mod reply_queue;
 pub mod script;
 pub mod session;
 pub mod settings;
+pub mod slot_routing;
 pub mod slow_log;
 pub mod tracking;
 

@@ -16,11 +16,11 @@ mod unused;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::replication::BacklogSize;
 use parameters::POLICIES;
 pub(crate) use parameters::percentiles;
 pub use parameters::{PARAMETERS, Parameter, Rejection, parameter};
 pub use redis_server::{AofGuard, DumpFile, RedisServer};
+use replication::BacklogSize;
 use store::notify::EventClasses;
 use store::persistence::Durability;
 use store::{EvictionPolicy, Packing};

@@ -183,7 +183,7 @@ pub(crate) struct ServeOptions {
     /// Address of this node's Redis port that is announced to Sentinel and cluster clients. Default: the address of
     /// --resp, with the host of the peer address if it listens on all addresses.
     #[arg(long, help_heading = CONTROL, value_name = "HOST:PORT", value_parser = crate::node::cluster::replication::parse_endpoint)]
-    pub(crate) resp_announce: Option<shards::replication::Endpoint>,
+    pub(crate) resp_announce: Option<replication::Endpoint>,
     /// Kernel interface for network I/O.
     #[arg(long, help_heading = CPU, value_enum, default_value_t = DriverFlag::Auto)]
     pub(crate) driver: DriverFlag,

@@ -22,8 +22,8 @@ mod split_client;
 
 use std::collections::VecDeque;
 
+use replication::millis;
 use shards::link::{LinkKind, Preface};
-use shards::replication::millis;
 use shards::session::ServerMode;
 use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;

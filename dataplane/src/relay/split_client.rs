@@ -3,8 +3,8 @@
 
 use std::sync::atomic::Ordering;
 
+use replication::{ShardReplica, millis};
 use shards::replica_map::Acknowledge;
-use shards::replication::{ShardReplica, millis};
 use shards::time::Nanos;
 
 use super::pipe::Pipe;

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use shards::replication::{Checkpoint, DiskLatency};
+use replication::{Checkpoint, DiskLatency};
 use store::journal::{Batches, Position};
 
 use super::port::Shared;

@@ -1,7 +1,7 @@
 //! Tracks a manual failover of the cache primary, from the operator's request until the primary has
 //! changed.
 
-use shards::replication::{FailoverRequest, Successor, millis};
+use replication::{FailoverRequest, Successor, millis};
 use shards::time::Nanos;
 
 /// Delay before a manual failover starts. The failover disconnects clients, so the reply to the

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use shards::replication::{Endpoint, Message, WireError};
+use replication::{Endpoint, Message, WireError};
 use shards::settings::lasting::Values;
 use shards::settings::proxied;
 use store::journal::Bytes;

@@ -4,7 +4,7 @@
 //! busy primary sends again only when the replicas have confirmed the last send. A lone client waits
 //! for that confirmation anyway, and under light load every batch leaves at once.
 
-use shards::replication::millis;
+use replication::millis;
 use shards::time::Nanos;
 
 /// Maximum time for which batches wait, if the replicas are distant.

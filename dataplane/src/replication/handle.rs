@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
+use replication::standby::PairStatus;
+use replication::{Capacity, Endpoint, Progress, ReplicaDelay, Successor};
 use shards::link::MemberId;
 use shards::pairing::{Pairing, PairingProposal};
 use shards::replica_map::{Incarnation, Proposal, ReplicaMap};
-use shards::replication::standby::PairStatus;
-use shards::replication::{Capacity, Endpoint, Progress, ReplicaDelay, Successor};
 use shards::settings::Settings;
 
 use super::port::{Shared, ThreadPorts};

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use replication::Message;
 use shards::link::{LinkKind, MemberId, Preface};
-use shards::replication::Message;
 use shards::time::Nanos;
 
 use super::frames::{Hello, Inbox, Outbox, Received};

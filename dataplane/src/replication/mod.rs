@@ -1,4 +1,4 @@
-//! The replication thread: it hosts the protocol of `shards::replication` on a running node.
+//! The replication thread: it hosts the protocol of `replication` on a running node.
 //!
 //! The thread starts when the cache is first replicated. Until then shards only check an empty ring.
 //!

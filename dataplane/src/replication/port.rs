@@ -4,13 +4,14 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
+use replication::standby::LocalCatalog;
+use replication::{
+    ConfirmedPositions, FailoverRequest, ReadGate, ResyncChunk, SlotPlan, Topology, Upstream,
+};
+use shards::change_table::ChangeTable;
 use shards::link::MemberId;
 use shards::replica_map::Epoch;
-use shards::replication::standby::LocalCatalog;
-use shards::replication::{
-    ChangeTable, ClusterTopology, ConfirmedPositions, FailoverRequest, ReadGate, ResyncChunk,
-    SlotPlan, Topology, Upstream,
-};
+use shards::slot_routing::ClusterTopology;
 use shards::stripes::StripeSet;
 use store::journal::{Batches, Position};
 use store::{DumpChunk, DumpError};

@@ -3,8 +3,8 @@
 //! Each node announces them in its handshake message. The other nodes keep those of their primary,
 //! and apply them only when they take over.
 
+use replication::{Replicator, Role};
 use shards::link::MemberId;
-use shards::replication::{Replicator, Role};
 use shards::settings::Settings;
 use shards::settings::lasting::Values;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use shards::replication::{GateLease, ReadGate};
+use replication::{GateLease, ReadGate};
 use shards::time::Nanos;
 
 /// How long a replica keeps asking the primary for immediate commit notifications after a read has

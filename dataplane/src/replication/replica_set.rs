@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use replication::{Endpoint, Offset};
 use shards::link::MemberId;
 use shards::replica_map::epoch_number;
-use shards::replication::{Endpoint, Offset};
 use shards::time::Nanos;
 
 use super::links::Links;

@@ -1,8 +1,6 @@
 //! Builds the replication thread's reports for commands, `status` and the log.
 
-use shards::replication::{
-    Endpoint, MoveObstacle, MoveProgress, ReplicaInfo, Role, Topology, Upstream,
-};
+use replication::{Endpoint, MoveObstacle, MoveProgress, ReplicaInfo, Role, Topology, Upstream};
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
 
@@ -20,7 +18,7 @@ pub(super) fn topology(
     own: &Endpoint,
     now: Nanos,
 ) -> Option<Topology> {
-    let replica = |state: shards::replication::ReplicaState| {
+    let replica = |state: replication::ReplicaState| {
         let (_, hello) = links.peers().find(|(node, _)| *node == state.node)?;
         Some(ReplicaInfo { endpoint: hello.endpoint.clone(), state })
     };

@@ -4,11 +4,11 @@ use std::io;
 use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, Mutex};
 
-use shards::replica_map::Incarnation;
-use shards::replication::{
+use replication::{
     ClusterView, FailureDomain, GateLease, Health, LocalState, NodeIdentity, Replicator, Role,
     StoreMode, millis,
 };
+use shards::replica_map::Incarnation;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::persistence::Durability;

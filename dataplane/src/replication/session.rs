@@ -3,12 +3,12 @@
 
 use std::path::{Path, PathBuf};
 
-use shards::replica_map::{MapChange, Proposal};
-use shards::replication::standby::Access;
-use shards::replication::{
+use replication::standby::Access;
+use replication::{
     Action, Anchor, Checkpoint, GateLease, LocalState, Offset, Replicator, StoreMode, join_ranges,
     millis,
 };
+use shards::replica_map::{MapChange, Proposal};
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::journal::{Position, split_records};

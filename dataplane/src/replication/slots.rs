@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use replication::{Endpoint, SlotPlan};
 use shards::link::MemberId;
 use shards::replica_map::ReplicaMap;
-use shards::replication::{ClusterTopology, Endpoint, KnownNode, SlotPlan};
+use shards::slot_routing::{ClusterTopology, KnownNode};
 use shards::stripes::StripeSet;
 use store::journal::Position;
 

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
+use replication::standby::LocalCatalog;
+use replication::{Capacity, GateLease, ResyncChunk, Topology, Upstream, millis};
 use shards::partition::Partition;
-use shards::replication::standby::LocalCatalog;
-use shards::replication::{Capacity, GateLease, ResyncChunk, Topology, Upstream, millis};
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
 use store::journal::{BatchHead, Batches, Position, Record, RecordError};

@@ -1,8 +1,8 @@
 //! One client of the Redis proxy (`--resp-proxy`): runs its pipelined commands in batches, picks
 //! its connections to the primaries, and limits its buffers.
 
+use replication::millis;
 use shards::ids::ClientId;
-use shards::replication::millis;
 use shards::time::Nanos;
 
 use super::input::RequestBuffer;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use replication::millis;
 use shards::command::{DefinitionVersions, SharedDefinitions};
-use shards::replication::millis;
 use shards::time::Nanos;
 
 use super::frames::is_error;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use shards::replication::millis;
+use replication::millis;
 use shards::time::Nanos;
 
 use super::link::{Link, LinkRole, Requester};

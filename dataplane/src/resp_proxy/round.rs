@@ -8,8 +8,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use replication::millis;
 use shards::command::script_redirect;
-use shards::replication::millis;
 use shards::reply::{Protocol, Reply};
 use shards::stripes::{STRIPES, stripe_of};
 use shards::time::Nanos;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use shards::ids::SlotId;
 use shards::link::MemberId;
 use shards::replica_map::epoch_number;
-use shards::replication::ClusterTopology;
+use shards::slot_routing::ClusterTopology;
 
 use crate::driver::Driver;
 use crate::replication::port::Route;
@@ -155,8 +155,9 @@ impl ServingSets {
 
 #[cfg(test)]
 mod tests {
+    use replication::millis;
     use shards::replica_map::{ClusterSpec, ReplicaMap, ReplicaSet};
-    use shards::replication::{KnownNode, millis};
+    use shards::slot_routing::KnownNode;
 
     use super::*;
     use crate::resp_proxy::links::Links;

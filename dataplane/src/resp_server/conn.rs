@@ -102,7 +102,7 @@ pub(super) struct Conn {
     pub(super) consumed: usize,
     pub(super) send: SendState,
     /// The keys that the unsent replies depend on.
-    pub(super) reads: shards::replication::ReadSet,
+    pub(super) reads: shards::change_table::ReadSet,
     /// Whether execution is suspended until the client reads some of its replies.
     pub(super) over_output_limit: bool,
     pub(super) stall: OutputStall,

@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use shards::change_table::ReadSet;
 use shards::command::{Availability, Shard};
 use shards::ids::SlotId;
-use shards::replication::ReadSet;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::fault;

@@ -6,9 +6,10 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{Ordering, fence};
 
+use replication::{ResyncChunk, ShardReplica, ShardReplication};
+use shards::change_table::ReadSet;
 use shards::command::Shard;
 use shards::ids::{ClientId, DbId, SlotId};
-use shards::replication::{ReadSet, ResyncChunk, ShardReplica, ShardReplication};
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
 use store::Store;

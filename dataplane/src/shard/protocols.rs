@@ -11,10 +11,10 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use limit::managed::{Caller, Outcome, Waiter};
+use replication::SlotPlan;
 use shards::command::NodeInfo;
 use shards::ids::{ClientId, ShardId, SlotId};
 use shards::multi_shard::SendReply;
-use shards::replication::SlotPlan;
 use shards::reply_queue::EncodedReply;
 use shards::session::ServerMode;
 use shards::settings::Settings;

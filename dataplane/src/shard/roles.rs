@@ -4,9 +4,9 @@
 
 use std::sync::atomic::{Ordering, fence};
 
+use replication::millis;
+use replication::standby::LocalCatalog;
 use shards::command::{Availability, READ_ONLY, STANDBY_READ_ONLY};
-use shards::replication::millis;
-use shards::replication::standby::LocalCatalog;
 use shards::time::Nanos;
 use store::journal::Position;
 

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use shards::command::{Availability, ImportError, READ_ONLY, Shard};
 use shards::ids::SlotId;
-use shards::replication::SlotRouting;
+use shards::slot_routing::SlotRouting;
 use shards::stripes::StripeSet;
 use shards::time::Now;
 

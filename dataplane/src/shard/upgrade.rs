@@ -13,7 +13,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
-use shards::replication::millis;
+use replication::millis;
 use shards::time::Nanos;
 use store::journal::Recorder;
 

@@ -7,8 +7,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use replication::{DISK_STALL_TIME, DiskLatency};
 use rustix::time::{ClockId, clock_gettime};
-use shards::replication::{DISK_STALL_TIME, DiskLatency};
 use shards::time::Nanos;
 
 /// How long the duration of a completed operation describes the disk, if no longer one follows.

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use replication::Role;
 use store::Section;
 use store::journal::Record;
 
@@ -21,7 +22,6 @@ use super::{
 use crate::acl::{DEFAULT_USER, Denial, LogEntry, Reason, Request, User};
 use crate::effects::Slow;
 use crate::ids::ShardId;
-use crate::replication::Role;
 use crate::script::{Caller, ScriptEvent};
 use crate::session::{Session, SharedLink};
 use crate::time::Now;

@@ -95,7 +95,6 @@ pub use scripting::{
     script_context,
 };
 pub(crate) use scripting::{changes_scripts, reach_of, refused_script, script_of, unknown_script};
-pub(crate) use server::definitions::SCRIPT as STORED_SCRIPT_PREFIX;
 pub use server::definitions::{DefinitionVersions, SharedDefinitions};
 pub use server::export::ExportFraming;
 pub(crate) use server::info::joined as joined_info;

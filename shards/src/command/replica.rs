@@ -6,6 +6,8 @@
 
 #![forbid(unsafe_code)]
 
+use replication::ReadTicket;
+
 use super::connection::pubsub::may_run_subscribed;
 use super::cursors::continues_foreign_scan;
 use super::policy::{RequestPolicy, home_of_keys};
@@ -15,7 +17,6 @@ use super::{
     script_of,
 };
 use crate::ids::{DbId, ShardId};
-use crate::replication::ReadTicket;
 use crate::reply::Reply;
 use crate::session::Session;
 use crate::time::Now;

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use limit::Limiter;
+use replication::{FailoverRequest, ShardReplica, ShardReplication};
 use store::latency::Spikes;
 use store::pause::SharedPause;
 use store::persistence::JournalProgress;
@@ -26,9 +27,9 @@ use crate::memory_budget::MemoryBudget;
 use crate::multi_shard::WaitTime;
 use crate::partition::Partition;
 use crate::pubsub::Subscriptions;
-use crate::replication::{FailoverRequest, ShardReplica, ShardReplication, SlotRouting};
 use crate::script::Scripts;
 use crate::settings::Settings;
+use crate::slot_routing::SlotRouting;
 use crate::slow_log::{CommandLog, SlowLog};
 use crate::time::Now;
 use crate::tracking::Tracking;

@@ -12,11 +12,11 @@ use super::redirect::{Redirect, slots_of};
 use super::{Args, CommandSpec, Flags, Group, Shard, reach_of, resolve};
 use crate::ids::SlotId;
 use crate::pubsub::{Publication, Topic};
-use crate::replication::SlotRouting;
 use crate::reply::Reply;
 use crate::script::Reach;
 use crate::session::{ServerMode, Session};
 use crate::slot::slot_of;
+use crate::slot_routing::SlotRouting;
 use crate::stripes::StripeSet;
 use crate::time::Now;
 
@@ -328,8 +328,8 @@ mod tests {
     use super::*;
     use crate::command::{OwnedArgs, lookup};
     use crate::replica_map::{ClusterSpec, ReplicaMap, ReplicaSet};
-    use crate::replication::ClusterTopology;
     use crate::session::SharedLink;
+    use crate::slot_routing::ClusterTopology;
     use crate::stripes::stripe_of;
 
     /// The routing of a node in a sharded cache that serves the slots `admitted`.

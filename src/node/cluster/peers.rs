@@ -15,7 +15,7 @@ use dataplane::proxy::Purge;
 use dataplane::replication::{ClusterUpdate, Replication};
 use dataplane::shard::ShardHandle;
 use kubernetes::{Membership, ReplicaLinks};
-use shards::replication::Successor;
+use replication::Successor;
 
 use crate::node::cluster::mesh::MeshInbox;
 use crate::node::cluster::replication;

@@ -14,7 +14,7 @@ use dataplane::replication::{
 };
 use documents::configuration::ConfigState;
 use documents::resources::model::Keyspace;
-use shards::replication::{Endpoint, MoveObstacle, MoveProgress, ReplicaDelay, Role};
+use replication::{Endpoint, MoveObstacle, MoveProgress, ReplicaDelay, Role};
 use shards::time::Nanos;
 
 use crate::node::options::ServeOptions;

@@ -8,7 +8,7 @@ use controlplane::cluster::{
 use controlplane::placement::{PairingRole, PairingStatus};
 use dataplane::replication::Completion;
 use net::light::LightError;
-use shards::replication::standby::{CallError, PairStatus, PullResult, Switched, SwitchoverError};
+use replication::standby::{CallError, PairStatus, PullResult, Switched, SwitchoverError};
 use shards::time::Nanos;
 
 use super::peers::ClusterBridge;

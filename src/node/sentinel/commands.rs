@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use dataplane::replication::ReplicaSetView;
+use replication::Successor;
 use sha2::{Digest, Sha256};
 use shards::command::{Args, Hello, HelloError, REDIS_VERSION};
-use shards::replication::Successor;
 use shards::reply::{Protocol, Reply};
 
 use super::Sentinel;

@@ -91,7 +91,7 @@ mod tests {
     use std::sync::Arc;
 
     use dataplane::replication::ReplicaSetNode;
-    use shards::replication::Endpoint;
+    use replication::Endpoint;
 
     use super::*;
 

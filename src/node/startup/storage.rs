@@ -26,9 +26,9 @@ use dataplane::storage::recover::{OnDamage, Progress, RecoverError, Recovered, R
 use dataplane::storage::ring::Ring;
 use dataplane::storage::segments::LogError;
 use dataplane::storage::snapshots::{self, SnapshotHandle, SnapshotLocation, Snapshots};
+use replication::DISK_STALL_TIME;
 use rustix::io::Errno;
 use shards::partition::Partition;
-use shards::replication::DISK_STALL_TIME;
 use shards::time::{Nanos, UnixMs};
 use store::journal::Position;
 use store::persistence::{Durability, LoadProgress, Persistence};

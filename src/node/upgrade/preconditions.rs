@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use host_info::{Resource, rlimit};
-use shards::replication::Role;
+use replication::Role;
 
 use super::{RunningNode, UpgradeError};
 use crate::node::observe::metrics;

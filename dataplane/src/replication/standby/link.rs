@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, OnceLock};
 
-use shards::replication::standby::{CallError, PeerReport, PullResult, Switched, SwitchoverError};
+use replication::standby::{CallError, PeerReport, PullResult, Switched, SwitchoverError};
 
 use crate::replication::handle::lock;
 use crate::replication::port::Shared;

@@ -1,4 +1,4 @@
-//! Hosts the standby protocol of `shards::replication::standby` on the replication thread.
+//! Hosts the standby protocol of `replication::standby` on the replication thread.
 //!
 //! On the primary of a standby, the shards are in [`Mode::Standby`]: this thread is the only writer.
 
@@ -11,12 +11,12 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
-use shards::pairing::{PairRole, PairingProposal};
-use shards::replication::standby::{
+use replication::standby::{
     LocalCatalog, LocalKeys, Pair, PairProblem, PairStatus, StandbyAction, Switched,
     SwitchoverError,
 };
-use shards::replication::{Replicator, millis};
+use replication::{Replicator, millis};
+use shards::pairing::{PairRole, PairingProposal};
 use shards::settings::Settings;
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};

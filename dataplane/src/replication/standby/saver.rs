@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use shards::replication::standby::SavedKeys;
+use replication::standby::SavedKeys;
 use store::{DumpChunk, DumpError};
 
 use crate::replication::backup::{Backup, BackupError};

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use shards::replication::join_ranges;
+use replication::join_ranges;
 use shards::time::Nanos;
 use store::journal::{BatchHead, Position, RecordError};
 

@@ -14,11 +14,11 @@ use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue, consu
 use shards::command::{CommandSpec, ConnStats, Shard, awaited_keys, awaited_kind, resume_blocked};
 use shards::ids::{ClientId, DbId, SlotId};
 use shards::multi_shard::{Participant, ReservationId};
-use shards::replication::SLOT_HAS_NO_PRIMARY;
 use shards::reply::{Protocol, Reply};
 use shards::reply_queue::Seq;
 use shards::session::Session;
 use shards::slot::slot_of;
+use shards::slot_routing::SLOT_HAS_NO_PRIMARY;
 use shards::time::Now;
 use shards::timer_wheel::TimerId;
 use store::lock_table::SlotSet;

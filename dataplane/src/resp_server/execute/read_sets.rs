@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-use shards::replication::ReadSet;
+use shards::change_table::ReadSet;
 
 use super::batch::{Batch, Source};
 use crate::driver::Driver;

@@ -9,9 +9,10 @@
 
 use std::sync::Arc;
 
+use replication::SlotPlan;
 use shards::command::script_redirect;
-use shards::replication::{ClusterTopology, SlotPlan};
 use shards::session::Session;
+use shards::slot_routing::ClusterTopology;
 use shards::stripes::StripeSet;
 use store::lock_table::{OpId, SlotSet};
 

@@ -10,11 +10,11 @@
 
 use std::sync::atomic::Ordering;
 
+use replication::millis;
 use shards::command::Shard;
 use shards::ids::DbId;
 use shards::link::MemberId;
 use shards::replica_map::Epoch;
-use shards::replication::millis;
 use shards::reply::{Protocol, Reply};
 use shards::time::Nanos;
 

@@ -1,5 +1,5 @@
 //! Reads on a replica. `shards::command` decides which commands are reads, and
-//! `shards::replication::ReadGate` when they may run.
+//! `replication::ReadGate` when they may run.
 //!
 //! ```text
 //! client's shard -> shard of the keys -> clean:              execute and reply

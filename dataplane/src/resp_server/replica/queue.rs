@@ -5,12 +5,12 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use replication::{PendingRead, ReadOutcome};
 use shards::command::{
     Args, CommandSpec, ConnStats, NodeApi, OwnedArgs, Shard, execute_read, home_of_read,
     relayed_form,
 };
 use shards::ids::{ClientId, DbId};
-use shards::replication::{PendingRead, ReadOutcome};
 use shards::reply::{Protocol, Reply};
 use shards::session::{Session, Transaction};
 use shards::time::{Nanos, Now};

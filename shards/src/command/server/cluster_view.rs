@@ -9,7 +9,7 @@ use crate::command::redirect::{reached_address, reached_port};
 use crate::ids::{SLOTS, ShardId, SlotId};
 use crate::link::MemberId;
 use crate::replica_map::epoch_number;
-use crate::replication::{ClusterTopology, port_index};
+use crate::slot_routing::{ClusterTopology, port_index};
 
 /// One node of the cluster, as a Redis Cluster client sees it.
 pub(super) struct Instance {
@@ -63,7 +63,7 @@ pub(super) fn of_shards(c: &Context<'_>) -> Vec<Group> {
 pub(super) fn of_sets(c: &Context<'_>, topology: &ClusterTopology) -> Vec<Group> {
     let (map, kind) = (&topology.map, topology.port_kind(c.session));
     let ports =
-        |node: MemberId| topology.nodes.get(&node).map_or(&[][..], |it| it.endpoint.ports(kind));
+        |node: MemberId| topology.nodes.get(&node).map_or(&[][..], |it| kind.ports(&it.endpoint));
     let own_index = if ports(topology.me).len() > 1 { usize::from(c.shard.id.0) } else { 0 };
     let instance = |node: MemberId, index: usize| {
         let (known, port) = (topology.nodes.get(&node)?, *ports(node).get(index)?);

@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use store::Section;
 use store::journal::{Bytes, put_string, take_string};
+use store::{STORED_SCRIPT_PREFIX, Section};
 
 use super::acl::{close_clients, close_denied_subscribers};
 use crate::acl::{BACKUP_USER, DEFAULT_USER};
@@ -20,8 +20,6 @@ use crate::reply::Reply;
 use crate::script::{Script, from_hex, hex};
 use crate::session::Session;
 
-/// Prefix of the names under which scripts from SCRIPT LOAD are stored in [`Section::Setting`].
-pub(crate) const SCRIPT: &[u8] = b"script ";
 const STAMP: &[u8] = b"stamp ";
 
 /// Number of cached scripts above which SCRIPT LOAD no longer stores new ones for replication.
@@ -68,7 +66,7 @@ fn stamp_name(section: Section, name: &[u8]) -> Vec<u8> {
 }
 
 fn script_name(script: &Script) -> Vec<u8> {
-    [SCRIPT, &hex(&script.sha)].concat()
+    [STORED_SCRIPT_PREFIX, &hex(&script.sha)].concat()
 }
 
 /// One version of an ACL user, function library or script in a CL.DEFINE request. An empty body
@@ -91,7 +89,7 @@ impl<'a> DefinitionEntry<'a> {
     fn decode(bytes: &mut Bytes<'a>) -> Option<Self> {
         let (section, time) = (Section::numbered(bytes.u8()?)?, bytes.u64()?);
         let (name, body) = (take_string(bytes)?, take_string(bytes)?);
-        (section != Section::Setting || name.starts_with(SCRIPT)).then_some(Self {
+        (section != Section::Setting || name.starts_with(STORED_SCRIPT_PREFIX)).then_some(Self {
             section,
             name,
             body,
@@ -172,7 +170,7 @@ impl<'a> SharedDefinitions<'a> {
         let settings = names(Section::Setting).filter_map(|(section, name)| {
             match name.strip_prefix(STAMP).and_then(<[u8]>::split_first) {
                 Some((section, name)) => Some((Section::numbered(*section)?, name.to_vec())),
-                None => name.starts_with(SCRIPT).then_some((section, name)),
+                None => name.starts_with(STORED_SCRIPT_PREFIX).then_some((section, name)),
             }
         });
         // Scripts that were loaded before the cache was replicated are only cached.
@@ -184,7 +182,9 @@ impl<'a> SharedDefinitions<'a> {
 
     fn body(self, section: Section, name: &[u8]) -> &'a [u8] {
         let cached = || {
-            let sha = from_hex(name.strip_prefix(SCRIPT).filter(|_| section == Section::Setting)?)?;
+            let sha = from_hex(
+                name.strip_prefix(STORED_SCRIPT_PREFIX).filter(|_| section == Section::Setting)?,
+            )?;
             self.0.scripts.get_loaded(&sha).map(|script| &*script.text)
         };
         self.0.store.catalog.get(section, name).or_else(cached).unwrap_or_default()
@@ -318,7 +318,8 @@ impl Shard {
     /// node cannot write such changes to its journal.
     pub(in crate::command) fn remove_stored_scripts(&mut self) {
         let names = self.store.catalog.iter(Section::Setting).map(|(name, _)| name);
-        let names: Vec<_> = names.filter(|name| name.starts_with(SCRIPT)).map(Vec::from).collect();
+        let names: Vec<_> =
+            names.filter(|name| name.starts_with(STORED_SCRIPT_PREFIX)).map(Vec::from).collect();
         if self.availability == Availability::Open {
             names.iter().for_each(|name| self.define(Section::Setting, name, &[]));
         }
@@ -330,7 +331,9 @@ impl Shard {
         &mut self,
         name: &[u8],
     ) -> Result<(), CommandError> {
-        let Some(sha) = name.strip_prefix(SCRIPT).and_then(from_hex) else { return Ok(()) };
+        let Some(sha) = name.strip_prefix(STORED_SCRIPT_PREFIX).and_then(from_hex) else {
+            return Ok(());
+        };
         match self.store.catalog.get(Section::Setting, name) {
             Some(text) => self.scripts.learn(text, true).map(drop),
             None => {

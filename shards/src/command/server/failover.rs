@@ -6,10 +6,10 @@
 
 #![forbid(unsafe_code)]
 
+use replication::{Endpoint, ReplicaInfo, Role, Successor};
 use store::number;
 
 use crate::command::{CommandError, Context};
-use crate::replication::{Endpoint, ReplicaInfo, Role, Successor};
 
 type Done = Result<(), CommandError>;
 

@@ -7,13 +7,13 @@
 
 use std::fmt::Write;
 
+use replication::{Endpoint, ReplicaInfo, Successor, Topology};
 use store::journal::Position;
 use store::number;
 
 use super::disk_wait::DiskWait;
 use crate::command::{CommandError, Context, Flow, IncrementalOp, Shard};
 use crate::replica_map::Acknowledge;
-use crate::replication::{Endpoint, ReplicaInfo, Successor, Topology};
 use crate::reply::Reply;
 use crate::time::{Nanos, Now};
 

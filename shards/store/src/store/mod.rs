@@ -46,7 +46,7 @@ pub(crate) use key_changes::{ChangeKind, KeyChange};
 pub use memory::blob::{Blob, BlobBuilder, SendBlob};
 pub use memory::remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
 pub(crate) use persist::catalog::STANDBY_CURSOR;
-pub use persist::catalog::{Catalog, Section};
+pub use persist::catalog::{Catalog, STORED_SCRIPT_PREFIX, Section};
 pub use persist::dump::{DumpChunk, DumpError};
 pub(crate) use persist::export::StoredCollection;
 pub use persist::export::StoredEntry;

@@ -10,6 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::journal::Record;
 
+/// Prefix of the names under which scripts from SCRIPT LOAD are stored in [`Section::Setting`].
+pub const STORED_SCRIPT_PREFIX: &[u8] = b"script ";
+
 /// The kind of a node-wide definition: ACL user, function library or stored setting. The numbers
 /// are stored in files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,0 +1,215 @@
+//! Fixed fault scenarios with permanent faults, which the random simulation does not produce.
+
+use super::*;
+use crate::Mutant;
+use crate::simulation::MUTANT;
+
+impl World {
+    /// Creates a simulated cluster with one replica set that has keys, and whose members are all in
+    /// sync.
+    pub(super) fn formed(replicas: usize, acknowledge: Acknowledge, nodes: usize) -> Self {
+        let mut world = Self::new(1);
+        let spec = ClusterSpec { replicas, acknowledge, ..ClusterSpec::default() };
+        let machine = |_| Machine { clock_rate: 100, ..Machine::default() };
+        world.machines = (0..nodes).map(machine).collect();
+        // A process's incarnation is its start time, and resync IDs need one above 0.
+        world.time = STEP;
+        let first_set = ReplicaSet::new(0, (STEP as u64) << 16);
+        world.maps = vec![Arc::new(ReplicaMap::new(0, spec, first_set))];
+        (world.faults_end, world.checker.is_lossless) = (0, acknowledge == Acknowledge::Replicas);
+        world.run_until(true, |world| {
+            world.checker.replies > 200 && world.map().missing_copies() == 0
+        });
+        world
+    }
+
+    #[track_caller]
+    pub(super) fn run_until(&mut self, has_clients: bool, is_done: impl Fn(&Self) -> bool) {
+        let deadline = self.time + 20_000;
+        while !is_done(self) {
+            assert!(self.time < deadline, "the state was not reached\n{}", self.trace());
+            self.commit_proposals().unwrap();
+            (0..self.machines.len()).for_each(|node| self.step(node, has_clients).unwrap());
+            self.time += STEP;
+        }
+    }
+
+    pub(super) fn run_for(&mut self, has_clients: bool, millis: usize) {
+        let end = self.time + millis;
+        self.run_until(has_clients, |world| world.time >= end);
+    }
+
+    pub(super) fn crash_for_good(&mut self, node: usize) {
+        self.crash(node);
+        self.machines[node].down_until = usize::MAX;
+    }
+
+    fn has_keys(&self, node: usize) -> bool {
+        !self.machines[node].process.as_ref().unwrap().is_empty()
+    }
+}
+
+#[test]
+fn a_replica_takes_over_from_a_blocked_primary_that_cannot_reach_raft() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    world.machines[0].raft_cut_until = 10 * RECOVERY_END;
+    world.run_for(true, 5_000);
+    assert_eq!(world.map().sets[0].primary, 0, "a primary that can serve stays");
+
+    world.crash_for_good(1);
+    world.run_until(true, |world| world.map().sets[0].primary == 2);
+    let replies = world.checker.replies;
+    world.run_until(true, |world| world.checker.replies > replies);
+}
+
+#[test]
+fn a_blocked_primary_stays_if_no_replica_reaches_raft() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    world.machines.iter_mut().for_each(|machine| machine.raft_cut_until = 10 * RECOVERY_END);
+    world.machines[1].paused_until = world.time + 6_000;
+    world.run_for(true, 6_000);
+    let replies = world.checker.replies;
+    world.run_until(true, |world| world.checker.replies > replies + 100);
+}
+
+#[test]
+fn a_node_that_leaves_its_set_drops_its_copy() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    let mut map = world.map().clone();
+    map.set_spec(ClusterSpec { replicas: 1, ..map.spec });
+    world.maps.push(Arc::new(map));
+    world.run_until(true, |world| {
+        world.map().sets[0].members.len() == 2 && world.are_spares_empty()
+    });
+    assert_eq!((0..3).filter(|node| world.has_keys(*node)).count(), 2);
+}
+
+#[test]
+fn a_spare_replaces_a_replica_only_once_that_is_no_longer_loading() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 4);
+    let set = world.map().sets[0].clone();
+    let replica = *set.members.iter().find(|node| **node != set.primary).unwrap();
+    world.crash_for_good(replica as usize);
+    for _ in 0..8 {
+        world.run_for(false, 5_000);
+        let now = world.now(set.primary as usize).mono;
+        let primary = world.machines[set.primary as usize].process.as_mut().unwrap();
+        primary.replicator.keep_member(replica, now);
+    }
+    assert_eq!(world.map().sets[0].members, set.members);
+    world.run_for(false, 15_000);
+    world.run_until(false, |world| !world.map().sets[0].members.contains(&replica));
+}
+
+#[test]
+fn an_outdated_map_after_a_restart_drops_no_copy() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    world.machines[2].disk.synced = world.machines[2].disk.journal.len();
+    world.crash(2);
+    let machine = &mut world.machines[2];
+    let as_spare = world.maps.iter().rposition(|map| map.set_of(2).is_none());
+    (machine.knows, machine.raft_cut_until) = (as_spare.unwrap(), 10 * RECOVERY_END);
+    world.run_for(false, 3_000);
+    for _ in 0..200 {
+        world.run_for(false, STEP);
+        assert!(world.has_keys(2));
+    }
+}
+
+#[test]
+fn any_node_can_ask_for_a_handover_to_a_replica() {
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    for (asked, to) in [(0, 2), (0, 1), (0, 0)] {
+        world.machines[asked].unhealthy_until = world.time + 200;
+        world.machines[asked].process.as_mut().unwrap().successor = Some(Successor::Node(to));
+        world.run_for(true, 600);
+        assert_eq!((world.map().sets[0].primary, world.map().sets[0].is_handover), (to, true));
+        world.run_until(true, |world| world.map().missing_copies() == 0);
+        world.run_for(true, 300);
+    }
+}
+
+#[test]
+fn a_planned_handover_replies_to_all_commands_of_proxy_ports() {
+    let dropped_replies = |is_proxied| {
+        let mut world = World::formed(2, Acknowledge::Replicas, 3);
+        world.is_proxied = is_proxied;
+        for to in (1..12).map(|round| round % 3) {
+            let primary = world.map().sets[0].primary as usize;
+            let machine = &mut world.machines[primary];
+            machine.unhealthy_until = world.time + 2_000;
+            machine.process.as_mut().unwrap().successor = Some(Successor::Node(to));
+            world.run_until(true, |world| world.map().sets[0].primary == to);
+            world.run_for(true, 2_000);
+            world.run_until(true, |world| world.map().missing_copies() == 0);
+        }
+        let processes = world.machines.iter().filter_map(|machine| machine.process.as_ref());
+        processes.map(|process| process.dropped_replies).sum::<usize>()
+    };
+    assert_eq!(dropped_replies(true), 0);
+    assert!(dropped_replies(false) > 0, "other clients have commands in progress");
+}
+
+/// Injects `fault` into a new simulated cluster up to `rounds` times. Returns whether any client
+/// reply was inconsistent.
+fn has_wrong_reply(mutant: Option<Mutant>, rounds: usize, fault: fn(&mut World)) -> bool {
+    (0..rounds).any(|round| {
+        MUTANT.set(None);
+        let mut world = World::formed(2, Acknowledge::Replicas, 3);
+        world.run_for(true, 200 + round * STEP);
+        MUTANT.set(mutant);
+        fault(&mut world);
+        (0..200).any(|_| {
+            let has_failed = world.commit_proposals().is_err()
+                || (0..3).any(|node| world.step(node, true).is_err());
+            world.time += STEP;
+            has_failed
+        })
+    })
+}
+
+/// Cuts a replica off, and removes it from the replica set while it still has its read lease.
+fn remove_unreachable_replica(world: &mut World) {
+    world.isolate(2, world.time + 4_000);
+    let mut set = world.map().sets[0].clone();
+    set.version += 1;
+    set.in_sync.remove(&2);
+    set.members.remove(&2);
+    let changes = [MapChange::Drain(2, true), MapChange::Set(set)];
+    world.proposals.extend(changes.map(|change| (world.time, change)));
+}
+
+/// Cuts a replica off, and asks for a handover to the other one while the first has its read lease.
+fn hand_over_without_replica(world: &mut World) {
+    world.isolate(2, world.time + 4_000);
+    world.machines[0].unhealthy_until = world.time + 200;
+    world.machines[0].process.as_mut().unwrap().successor = Some(Successor::Node(1));
+}
+
+#[test]
+fn breaking_any_rule_of_replica_reads_is_noticed() {
+    let pause: fn(&mut World) = |world| world.machines[2].paused_until = world.time + 3_000;
+    let stall: fn(&mut World) = |world| {
+        world.channels.entry((0, 2)).or_default().blocked_until[1] = world.time + 2_000;
+    };
+    for (mutant, fault) in [
+        (Mutant::ReadsAfterLease, pause),
+        (Mutant::ReadsUncommittedChange, stall),
+        // The end of the stall delivers many batches at once.
+        (Mutant::ReadsUnappliedSlot, stall),
+        (Mutant::RemovesLeaseHolder, remove_unreachable_replica),
+        (Mutant::HandsOverWithReadLease, hand_over_without_replica),
+    ] {
+        assert!(!has_wrong_reply(None, 1, fault), "the fault of {mutant:?}");
+        assert!(has_wrong_reply(Some(mutant), 300, fault), "{mutant:?} was not noticed");
+    }
+}
+
+#[test]
+fn a_handover_waits_for_the_read_lease_of_an_unreachable_replica() {
+    assert!(!has_wrong_reply(None, 3, |world| {
+        remove_unreachable_replica(world);
+        world.machines[0].unhealthy_until = usize::MAX;
+        world.machines[0].process.as_mut().unwrap().health = Health::Leaving;
+    }));
+}
