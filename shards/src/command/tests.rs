@@ -9,6 +9,7 @@ mod rewrite;
 mod scanning;
 mod sketches;
 mod table;
+pub(crate) mod tiny_keys;
 mod transactions;
 mod values;
 

@@ -1,8 +1,9 @@
 //! Tests that the journal of any command replays to the state that the command has left.
 
-use store::journal::{Loader, Position, Recorder, tiny_keys};
+use store::journal::{Loader, Position, Recorder};
 use store::{ItemMeta, Store};
 
+use super::tiny_keys;
 use super::*;
 use crate::ids::{ShardId, SlotId};
 use crate::rng::Rng;

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use store::journal::{Loader, Position, Recorder, replay_on_shards, tiny_keys};
+use store::journal::test_support::replay_on_shards;
+use store::journal::{Loader, Position, Recorder};
 use store::persistence::Persistence;
 use store::snapshot::{Chunk, ChunkHead, Positions, Walk};
 use store::{End, ScanCursor, Store, StoredCollection, StoredEntry};
@@ -16,6 +17,7 @@ use super::actors::{ACCOUNTS, Names, ROLES, TOTAL};
 use super::isolation::{call, play_on};
 use super::node::Node;
 use super::seat::{LONG_ARGUMENT, NOW, SimulatedShard, shard};
+use crate::command::tests::tiny_keys;
 use crate::ids::{DbId, ShardId};
 use crate::partition::Partition;
 

@@ -23,6 +23,7 @@ mod part;
 mod record;
 mod recorder;
 mod replay;
+pub mod test_support;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -42,6 +43,4 @@ pub(crate) use part::{PartLog, put_string, string_bytes, take_string};
 pub use record::{Record, RecordError, SlotRange, TransferSource, split_records};
 pub use recorder::Recorder;
 pub use replay::{Gap, Replay};
-#[cfg(test)]
-pub(crate) use tests::{replay_on_shards, tiny_keys};
 pub use transfer::{CrossShardTransfer, TransferredValue, WholeValues};

@@ -462,7 +462,7 @@ impl<'a> Record<'a> {
 
     /// The database, slot and key, if the record affects a single key.
     #[inline]
-    pub(crate) fn key(&self) -> Option<(DbId, SlotId, &'a [u8])> {
+    pub fn key(&self) -> Option<(DbId, SlotId, &'a [u8])> {
         match self {
             Self::Emptied { .. }
             | Self::Swapped { .. }

@@ -1,7 +1,6 @@
 //! Round trips and corruption detection of records, frames and batches.
 
 mod collections;
-pub(crate) mod tiny_keys;
 
 use base::ids::{DbId, SlotId};
 use base::partition::Partition;
@@ -15,31 +14,6 @@ const SEED: u64 = 0x5a17;
 
 fn slot(number: u16) -> SlotId {
     SlotId::new(number % base::ids::SLOTS).unwrap()
-}
-
-/// Applies one batch to all shards of a restarted node.
-pub(crate) fn replay_on_shards(
-    stores: &mut [Store],
-    loaders: &[Loader],
-    at: Position,
-    mut records: &[u8],
-) {
-    let (partition, now) = (Partition::new(stores.len() as u16).unwrap(), Now::default());
-    let mut before = records;
-    while let Some(record) = Record::next(&mut records).unwrap() {
-        let bytes = &before[..before.len() - records.len()];
-        before = records;
-        let Some(transfer) = CrossShardTransfer::of(&record, at, partition) else {
-            for (store, loader) in stores.iter_mut().zip(loaders) {
-                loader.batch(store, at, bytes, now).unwrap();
-            }
-            continue;
-        };
-        let [from, to] = [transfer.from, transfer.to].map(|shard| usize::from(shard.0));
-        if let Some(value) = loaders[from].take_source(&mut stores[from], &transfer, now).unwrap() {
-            value.store(&mut stores[to], now).unwrap();
-        }
-    }
 }
 
 #[derive(Clone, Debug)]

@@ -45,6 +45,7 @@ pub use key::{EntryHint, Hasher, Key, KeyHash};
 pub(crate) use key_changes::{ChangeKind, KeyChange};
 pub use memory::blob::{Blob, BlobBuilder, SendBlob};
 pub use memory::remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
+pub use memory::slab::prefetch;
 pub(crate) use persist::catalog::STANDBY_CURSOR;
 pub use persist::catalog::{Catalog, STORED_SCRIPT_PREFIX, Section};
 pub use persist::dump::{DumpChunk, DumpError};

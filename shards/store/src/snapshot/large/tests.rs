@@ -8,7 +8,8 @@ use base::partition::Partition;
 use base::time::{Nanos, Now, UnixMs};
 use proptest::prelude::*;
 
-use crate::journal::{Loader, Position, Recorder, replay_on_shards};
+use crate::journal::test_support::replay_on_shards;
+use crate::journal::{Loader, Position, Recorder};
 use crate::snapshot::{Chunk, ChunkHead, Positions, Walk};
 use crate::stats::ShardStats;
 use crate::store::types::stream::{Activity, Delivery, GroupOp, GroupPosition, StreamId, StreamOp};

@@ -428,7 +428,7 @@ impl Drop for Slab {
 
 /// Prefetches the cache line of an address, which need not be valid.
 #[inline]
-pub(crate) fn prefetch(address: *const u8) {
+pub fn prefetch(address: *const u8) {
     #[cfg(target_arch = "x86_64")]
     // SAFETY: a prefetch reads nothing that the program can see and never faults.
     unsafe {

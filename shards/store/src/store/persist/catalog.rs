@@ -109,7 +109,7 @@ impl Catalog {
 
     /// Journal records that recreate all ACL users, function libraries and stored settings, for a
     /// snapshot.
-    pub(crate) fn records(&self) -> impl Iterator<Item = Record<'_>> {
+    pub fn records(&self) -> impl Iterator<Item = Record<'_>> {
         let all = self.definitions.iter();
         all.map(|((section, name), body)| Record::Defined { section: *section, name, body })
     }

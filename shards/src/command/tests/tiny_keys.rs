@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 
 use base::ids::{DbId, ShardId};
 use base::rng::Rng;
-
-use crate::journal::Records;
-use crate::store::{BlobExports, Store, StoredCollection, StoredEntry};
+use store::journal::Records;
+use store::{BlobExports, Store, StoredCollection, StoredEntry};
 
 /// Commands by type, separated by `;`. The first one creates a key. `@k` is one of three keys, `@m`
 /// one of two members, `@e` an end of a list, `@n` a small index, and `@t` a time in milliseconds.
