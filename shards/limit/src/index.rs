@@ -12,7 +12,7 @@
 #![forbid(unsafe_code)]
 
 use store::KeyHash;
-use store::memory::slab::prefetch;
+use store::prefetch;
 
 /// Number of bits in an entry of the bucket index that hold the bucket's table position plus one.
 pub(super) const PLACE_BITS: u32 = 24;

@@ -11,7 +11,7 @@
 #![forbid(unsafe_code)]
 
 use base::time::Nanos;
-use store::memory::slab::prefetch;
+use store::prefetch;
 use store::{Hasher, KeyHash};
 
 use super::MAX_BUCKET_NAME_BYTES;
