@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use dataplane::driver::clock;
+use driver::clock;
 use shards::time::Nanos;
 
 use crate::arrivals::Arrivals;

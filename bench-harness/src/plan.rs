@@ -6,7 +6,7 @@ mod schedule;
 mod work;
 
 use core_affinity::CoreId;
-use dataplane::driver::{DriverChoice, select};
+use driver::{DriverChoice, select};
 use shards::time::Nanos;
 
 use crate::arrivals::{Arrivals, SequenceShare};

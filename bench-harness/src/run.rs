@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, SystemTime};
 
-use dataplane::driver::clock;
-use dataplane::net;
+use driver::clock;
+use driver::net;
 use hdrhistogram::Histogram;
 use shards::time::Nanos;
 

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use dataplane::driver::Security;
-use dataplane::tls::{RootCertStore, authorities, normalize_pem, server_verifier};
+use driver::Security;
+use driver::tls::{RootCertStore, authorities, normalize_pem, server_verifier};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject;

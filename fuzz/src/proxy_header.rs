@@ -1,6 +1,6 @@
 //! Fuzzes the parser of PROXY protocol headers, versions 1 and 2.
 
-use dataplane::net::proxy_protocol::{Version, parse, write};
+use driver::net::proxy_protocol::{Version, parse, write};
 
 /// Checks that a PROXY header parses the same however the input is split, and that its addresses
 /// round-trip.

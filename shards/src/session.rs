@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+pub use store::server_mode::ServerMode;
+
 use crate::acl::DEFAULT_USER;
 use crate::command::{CommandError, CommandSpec, OwnedArgs};
 use crate::ids::{ClientId, DbId, ShardId};
@@ -34,17 +36,6 @@ pub enum ReplyMode {
     SkipNext,
     /// The current command's reply is suppressed.
     Skip,
-}
-
-/// Whether the node acts as a standalone server or a cluster node. The client's port decides.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ServerMode {
-    /// The node acts as a single server with all keys.
-    #[default]
-    Standalone,
-    /// The node acts as a Redis Cluster node: it serves this shard's slots in database 0, and
-    /// redirects other keys.
-    Cluster,
 }
 
 /// A connection over which a node sends the commands of many clients to a primary.

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 
 use controlplane::{DataPath, LoadedDocuments};
-use dataplane::driver::Waker;
 use dataplane::shard::{RunState, ShardHandle};
 use documents::configuration::ConfigState;
+use driver::Waker;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR2};
 use signal_hook::iterator::Signals;
 

@@ -9,13 +9,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use controlplane::mesh::{Plan, PortKey};
-use dataplane::driver::{Waker, select};
 use dataplane::limits::{LimitService, LimitServiceSetup};
-use dataplane::peer::PeerLinks;
 use dataplane::proxy::{self, ActiveConfig, ActiveInputs, EndpointRegistry, LogSender, TraceSetup};
 use dataplane::publish::{Publisher, UpdateError, publication};
 use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner};
-use dataplane::tls::TlsConfigs;
+use driver::peer::PeerLinks;
+use driver::tls::TlsConfigs;
+use driver::{Waker, select};
 use routing::config::CompiledConfig;
 use routing::config::input::ConfigInput;
 use shards::memory_budget::MemoryBudget;

@@ -9,7 +9,7 @@ use dataplane::proxy::{
     ActiveInputs, Direction, DispatchTable, ListenerRole, MeshInputs, TunnelListener,
     pod_server_name,
 };
-use dataplane::tls::TlsConfigs;
+use driver::tls::TlsConfigs;
 use net::dns::Names;
 use routing::config::ProxySettings;
 use shards::time::Nanos;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use controlplane::mesh::{Agent, AgentEvent, Instance, Prober, Snapshot};
 use dataplane::proxy::TraceSetup;
 use dataplane::shard::RunState;
-use dataplane::tls::UpstreamTls;
+use driver::tls::UpstreamTls;
 use net::dns::Names;
 use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
 use controlplane::mesh::{ADMIN_PORT, INBOUND_PORT, OUTBOUND_PORT, SidecarSpec};
-use dataplane::net::{listen_on, listen_once};
+use driver::net::{listen_on, listen_once};
 
 use super::options::SidecarOptions;
 use crate::node::options::Listen;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use controlplane::mesh::{Credentials, MeshBackend, Snapshot};
 use dataplane::proxy::{EndpointGroup, pod_server_name};
-use dataplane::tls::{
+use documents::light_member::MemberName;
+use driver::tls::{
     Identity, IdentityError, InnerProtocol, MeshTlsError, ServerConfigs, TrustBundle, UpstreamTls,
     mesh_server_config,
 };
-use documents::light_member::MemberName;
 
 /// Error building TLS settings from a mesh snapshot.
 #[derive(Debug, thiserror::Error)]

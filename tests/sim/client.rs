@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use dataplane::driver::sim::{Net, Read, Rng};
+use driver::sim::{Net, Read, Rng};
 
 use super::checks::Checks;
 use super::resp::{self, Value};

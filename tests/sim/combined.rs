@@ -5,7 +5,7 @@
 use std::cell::Cell;
 use std::ops::Range;
 
-use dataplane::driver::sim::Rng;
+use driver::sim::Rng;
 use shards::command::STARTUP_BYTES;
 use store::EvictionPolicy;
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use dataplane::driver::sim::{Read, Rng};
+use driver::sim::{Read, Rng};
 use shards::time::Nanos;
 
 use super::format::{self, Exchange, Section, Step};

@@ -1,6 +1,6 @@
 //! Fault injection: schedules faults, injects them when possible, and counts them.
 
-use dataplane::driver::sim::Direction;
+use driver::sim::Direction;
 use shards::settings::Settings;
 
 use super::client::RoleContext;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use dataplane::driver::sim::Rng;
+use driver::sim::Rng;
 use shards::command::STEP_ENTRIES;
 use shards::time::Nanos;
 

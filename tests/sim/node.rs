@@ -8,16 +8,14 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use dataplane::driver::sim::{FaultRates, Net, SimDriver};
-use dataplane::driver::{Driver, ListenerId, Wait, Waker};
 use dataplane::proxy::{self, ActiveConfig};
 use dataplane::publish::{Publisher, publication};
 use dataplane::shard::links::{MeshEndpoint, ShardLinkStats};
-use dataplane::shard::{
-    EventLoop, Listener, Outstanding, ProtocolSetup, RunState, Service, Setup, ShardHandle,
-};
-use dataplane::telemetry::{PROXY_METRICS, TLS_METRICS};
-use dataplane::tls::{TlsConfigs, TlsProfile};
+use dataplane::shard::{EventLoop, Outstanding, ProtocolSetup, RunState, Setup, ShardHandle};
+use driver::sim::{FaultRates, Net, SimDriver};
+use driver::telemetry::{PROXY_METRICS, TLS_METRICS};
+use driver::tls::{TlsConfigs, TlsProfile};
+use driver::{Driver, Listener, ListenerId, Service, Wait, Waker};
 use limit::managed::{Operation, Outcome};
 use shards::command::NodeInfo;
 use shards::memory_budget::MemoryBudget;

@@ -1,6 +1,6 @@
 //! The parameters that a seed selects before the run: the node, its clients, and the faults.
 
-use dataplane::driver::sim::{FaultRates, Rng};
+use driver::sim::{FaultRates, Rng};
 use shards::command::STARTUP_BYTES;
 use shards::partition::Partition;
 use shards::settings::{OutputLimit, Settings};

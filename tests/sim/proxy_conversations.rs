@@ -7,9 +7,9 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use dataplane::driver::sim::Read;
 use dataplane::proxy::EndpointRegistry;
 use dataplane::publish::publication;
+use driver::sim::Read;
 use routing::config::CompiledConfig;
 use shards::time::Nanos;
 

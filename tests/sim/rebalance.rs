@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::rc::Rc;
 
-use dataplane::driver::sim::Rng;
+use driver::sim::Rng;
 use shards::settings::Settings;
 use shards::time::Nanos;
 

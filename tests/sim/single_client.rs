@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use dataplane::driver::sim::Rng;
+use driver::sim::Rng;
 use shards::time::Nanos;
 
 use super::cases::{report, silent};

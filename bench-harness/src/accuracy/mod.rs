@@ -6,7 +6,7 @@ mod wrk2;
 use std::path::Path;
 
 use core_affinity::CoreId;
-use dataplane::driver::clock;
+use driver::clock;
 use hdrhistogram::Histogram;
 use shards::time::Nanos;
 

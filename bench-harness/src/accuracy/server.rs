@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use core_affinity::CoreId;
-use dataplane::driver::clock;
+use driver::clock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use shards::time::Nanos;
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
-use dataplane::driver::clock;
+use driver::clock;
 use shards::time::Nanos;
 
 use super::channel::{Channel, ChannelError, Side};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
-use dataplane::driver::clock;
+use driver::clock;
 use serde::Serialize;
 use serde_json::Value;
 use shards::time::Nanos;

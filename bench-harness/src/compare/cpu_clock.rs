@@ -27,7 +27,7 @@ mod tests {
         let before = of_process(pid).unwrap();
         let work = || {
             let mut spun = 0;
-            while dataplane::driver::clock::thread_cpu_time() < Nanos(20_000_000) {
+            while driver::clock::thread_cpu_time() < Nanos(20_000_000) {
                 spun += 1;
             }
             spun

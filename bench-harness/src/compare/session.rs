@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use core_affinity::CoreId;
-use dataplane::driver::clock;
+use driver::clock;
 use shards::time::Nanos;
 
 use super::interference::{CoreWatch, ForeignShares, WaitWatch, disturbance};

@@ -2,7 +2,7 @@
 //!
 //! This finds a server's maximum throughput. Its latencies suffer from coordinated omission.
 
-use dataplane::driver::{Driver, Wait, clock};
+use driver::{Driver, Wait, clock};
 use shards::time::Nanos;
 
 use super::Engine;

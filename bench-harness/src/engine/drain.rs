@@ -2,7 +2,7 @@
 //!
 //! The requests that the server has not processed are sent again, and keep their due time.
 
-use dataplane::driver::Driver;
+use driver::Driver;
 use shards::time::Nanos;
 
 use super::Engine;

@@ -1,6 +1,6 @@
 //! Events of connections: replies, closes and failures, and reconnecting.
 
-use dataplane::driver::{ConnKey, Driver, Event, RecvBuffer, clock};
+use driver::{ConnKey, Driver, Event, RecvBuffer, clock};
 use shards::time::Nanos;
 
 use super::Engine;

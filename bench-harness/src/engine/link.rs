@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use dataplane::driver::ConnKey;
+use driver::ConnKey;
 use shards::time::Nanos;
 
 use crate::clients::Client;

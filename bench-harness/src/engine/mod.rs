@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use dataplane::driver::{ConnKey, Driver, Event, Payload, Wait, clock};
+use driver::{ConnKey, Driver, Event, Payload, Wait, clock};
 use rustix::net::SocketAddrUnix;
 use shards::time::Nanos;
 

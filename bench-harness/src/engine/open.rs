@@ -2,7 +2,7 @@
 
 use std::iter::Peekable;
 
-use dataplane::driver::{Driver, DriverKind, Wait, clock};
+use driver::{Driver, DriverKind, Wait, clock};
 use shards::time::Nanos;
 
 use super::Engine;

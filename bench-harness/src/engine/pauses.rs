@@ -3,7 +3,7 @@
 //! Requests that come due in such a period find all connections busy afterwards. Their wait would
 //! otherwise count as the server's latency alone.
 
-use dataplane::driver::Wait;
+use driver::Wait;
 use shards::time::Nanos;
 
 use crate::machine::RunQueueClock;

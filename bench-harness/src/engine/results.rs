@@ -1,6 +1,6 @@
 //! Records the result of each request: a reply, or a failure without a reply.
 
-use dataplane::driver::{Driver, clock};
+use driver::{Driver, clock};
 use shards::time::Nanos;
 
 use super::Engine;

@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use dataplane::driver::{Driver, clock};
+use driver::{Driver, clock};
 use shards::time::Nanos;
 
 use super::Engine;

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
 
-use dataplane::driver::epoll::Epoll;
-use dataplane::driver::uring::Uring;
-use dataplane::driver::{Driver, DriverKind, Tls, clock};
+use driver::epoll::Epoll;
+use driver::uring::Uring;
+use driver::{Driver, DriverKind, Tls, clock};
 use shards::time::Nanos;
 
 use super::{Message, Shared, ThreadResult};

@@ -20,8 +20,7 @@ fn stalls_are_not_hidden_by_coordinated_omission() {
     let server = pong(b"+PONG\r\n", Duration::ZERO, gate.clone()).to_string();
     stall(gate, 500 * MS, 100 * MS);
     let args = ["--mix", "ping", "--rate", "1000", "--duration", "3", "--connections", "8"];
-    for driver in dataplane::driver::test_support::kernel_drivers().into_iter().map(|it| it.name())
-    {
+    for driver in driver::test_support::kernel_drivers().into_iter().map(|it| it.name()) {
         let (_, document) = run(&[&args[..], &["--driver", driver, "--target", &server]].concat());
         assert_eq!(document["latency"]["requests"], 3_000, "{driver}");
         assert_eq!(document["driver"], driver);

@@ -90,8 +90,7 @@ fn http_over_tls() {
     let file = std::env::temp_dir().join(format!("authority-{}.pem", std::process::id()));
     std::fs::write(&file, authority).unwrap();
     let load = [&url, "-R", "100", "-d", "0.5s", "--warmup", "0", "-c", "2"];
-    for driver in dataplane::driver::test_support::kernel_drivers().into_iter().map(|it| it.name())
-    {
+    for driver in driver::test_support::kernel_drivers().into_iter().map(|it| it.name()) {
         for trust in [&["--cacert", file.to_str().unwrap()][..], &["--insecure"]] {
             let (_, document) = run(&[&load[..], trust, &["--driver", driver]].concat());
             assert_eq!(document["latency"]["requests"], 50, "{driver} {trust:?}: {document}");

@@ -10,8 +10,8 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use dataplane::driver::sim::SimSocket;
-use dataplane::driver::{
+use driver::sim::SimSocket;
+use driver::{
     ConnKey, Driver, DriverKind, Event, HeapBuffers, ListenerId, Payload, RecvBuffer,
     RetainedBuffer, Socket, Wait, Waker,
 };

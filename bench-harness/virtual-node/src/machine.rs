@@ -8,8 +8,8 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dataplane::driver::{Event, HeapBuffers, RECEIVE_BUFFERS};
 use dataplane::shard::links::{DelayLine, Delivery};
+use driver::{Event, HeapBuffers, RECEIVE_BUFFERS};
 use shards::time::{Nanos, Now};
 
 use crate::costs::Costs;

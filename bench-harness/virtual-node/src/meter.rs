@@ -1,6 +1,6 @@
 //! Measures the stretches in which the product's code runs, and nothing between them.
 
-use dataplane::driver::clock::thread_cpu_time;
+use driver::clock::thread_cpu_time;
 use shards::time::Nanos;
 
 use crate::probes;

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use dataplane::driver::ConnKey;
+use driver::ConnKey;
 
 /// A reply or request that a peer did not expect.
 #[derive(Debug, thiserror::Error)]

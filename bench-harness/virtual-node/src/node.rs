@@ -3,9 +3,9 @@
 use std::cell::Ref;
 use std::io;
 
-use dataplane::driver::sim::SimSocket;
-use dataplane::driver::{Event, Socket, Wait};
 use dataplane::shard::{InlineShards, StartError};
+use driver::sim::SimSocket;
+use driver::{Event, Socket, Wait};
 use limit::managed::MalformedFrame;
 use shards::link::MemberId;
 use shards::time::Nanos;

@@ -3,10 +3,9 @@
 
 use std::sync::mpsc;
 
+use driver::Waker;
 use limit::managed::{Message, Operation, Outcome, Peer, Router, frames};
 use shards::time::Nanos;
-
-use crate::driver::Waker;
 
 /// Maximum number of a sidecar's rate limit operations that may wait for a cluster node's decision.
 /// Further ones are decided locally.

@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
+use driver::Waker;
 use limit::managed::{Coordinator, CoordinatorSetup, Mail, MalformedFrame, Peer, Router};
 use shards::link::MemberId;
 use shards::time::Nanos;
@@ -13,7 +14,6 @@ use super::engine::{Engine, RETRY_INTERVAL};
 use super::mailbox::Mailbox;
 use super::port::LimitPort;
 use crate::channel::ring::ring;
-use crate::driver::Waker;
 
 /// The limit service of one member of a fixed cluster. The caller runs its turns.
 pub struct InlineLimitService {

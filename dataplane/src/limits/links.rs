@@ -9,13 +9,12 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use driver::peer::connections::{Activity, Connections, DialError, REDIAL_INTERVAL};
+use driver::peer::{IncomingLink, PeerDirectory};
+use driver::{ConnKey, Driver, Wait, Waker};
 use limit::managed::{MalformedFrame, Message, Peer, Router, frames};
 use shards::link::{LinkKind, MemberId, Preface};
 use shards::time::{Nanos, Now};
-
-use crate::driver::{ConnKey, Driver, Wait, Waker};
-use crate::peer::connections::{Activity, Connections, DialError, REDIAL_INTERVAL};
-use crate::peer::{IncomingLink, PeerDirectory};
 
 const PREFACE: Preface = Preface { kind: LinkKind::LIMITS, version: 1 };
 const GUEST_PREFACE: Preface = Preface { kind: LinkKind::LIMITS, version: 2 };

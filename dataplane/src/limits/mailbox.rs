@@ -7,11 +7,11 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 
+use driver::Waker;
 use limit::managed::{Mail, Outbox};
 
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};
-use crate::driver::Waker;
 
 /// Capacity of each ring. While one is full, its sender adds to the mail that it could not send.
 const RING_CAPACITY: usize = 8;

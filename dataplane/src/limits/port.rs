@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::mpsc::{Sender, SyncSender};
 
+use driver::{Driver, Wait, Waker};
 use limit::LimitResult;
 use limit::managed::{BackupScope, Caller, Coordinator, Operation, Outcome, Waiter};
 use shards::command::Shard;
@@ -11,7 +12,6 @@ use shards::time::Nanos;
 use super::backup::{self, ExportStep, SkippedBuckets};
 use super::engine::Engine;
 use crate::channel::ring::Receiver;
-use crate::driver::{Driver, Wait, Waker};
 use crate::shard::Context;
 
 /// A request of the admin API to a shard.

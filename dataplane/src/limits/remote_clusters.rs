@@ -6,10 +6,9 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
+use driver::Waker;
 use limit::managed::{Call, Router};
 use shards::time::Nanos;
-
-use crate::driver::Waker;
 
 /// Receives the response to a call between clusters.
 pub type Completion = Box<dyn FnOnce(io::Result<Vec<u8>>) + Send>;

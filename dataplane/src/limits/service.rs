@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use driver::peer::{IncomingLink, PeerDirectory};
+use driver::{Waker, clock};
 use limit::managed::{Caller, Coordinator, CoordinatorSetup, Router, owner};
 use shards::partition::Partition;
 use shards::time::{Nanos, Now};
@@ -24,8 +26,6 @@ use super::remote_clusters::{ClusterLinks, RemoteClusters};
 use super::saves::Saves;
 use super::worker::{Inputs, Step, Worker};
 use crate::channel::ring::{Sender, ring};
-use crate::driver::{Waker, clock};
-use crate::peer::{IncomingLink, PeerDirectory};
 use crate::publish::Publisher;
 
 /// Capacity of each shard's queue of admin API commands.

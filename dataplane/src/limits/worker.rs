@@ -6,6 +6,8 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
+use driver::Wait;
+use driver::peer::{IncomingLink, PeerDirectory};
 use limit::managed::{Barrier, Mail, Peer, Router};
 use shards::link::MemberId;
 use shards::time::{Nanos, Now};
@@ -18,8 +20,6 @@ use super::links::Links;
 use super::mailbox::Mailbox;
 use super::remote_clusters::RemoteClusters;
 use super::saves::Saves;
-use crate::driver::Wait;
-use crate::peer::{IncomingLink, PeerDirectory};
 use crate::publish::Subscriber;
 
 /// How long the service waits for the shards' operations on other nodes to complete before it

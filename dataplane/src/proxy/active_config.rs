@@ -16,6 +16,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use driver::clock;
+use driver::net;
+use driver::net::endpoint::EndpointAddress;
+use driver::net::trusted::TrustedProxies;
+use driver::tls::{TlsProfile, UpstreamTls};
+use driver::{Listener, Service};
 use limit::{Policies, Rate};
 use routing::balance::{Health, Maglev};
 use routing::breaker::Breaker;
@@ -32,12 +38,6 @@ use super::observe::request_counts::RequestCounts;
 use super::policy::ledger::LimitTag;
 use super::policy::limit_plan::LimitPlan;
 use super::policy::rule_plan::RulePlan;
-use crate::driver::clock;
-use crate::net;
-use crate::net::endpoint::EndpointAddress;
-use crate::net::trusted::TrustedProxies;
-use crate::shard::{Listener, Service};
-use crate::tls::{TlsProfile, UpstreamTls};
 pub(super) use choice::SelectionInput;
 pub use registry::EndpointRegistry;
 

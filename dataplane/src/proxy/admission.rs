@@ -2,14 +2,15 @@
 
 use std::net::SocketAddr;
 
+use driver::telemetry::ProxyStats;
+use driver::{Driver, Listener, Socket};
+
 use super::error::ProxyError;
 use super::h1::client::{ClientConn, Rejected};
 use super::peer::Peer;
 use super::{HttpProxy, MAX_CLIENTS, error_response};
-use crate::driver::{Driver, Socket};
 use crate::http::write::Scheme;
-use crate::shard::{Context, Listener};
-use crate::telemetry::ProxyStats;
+use crate::shard::Context;
 
 /// Maximum number of rejected connections kept open to send an error response. Further ones are
 /// closed immediately.

@@ -4,9 +4,8 @@
 //! pays one send for each HTTP/2 frame. Like a network card that coalesces interrupts, it waits for
 //! several instead. The delay is a small part of the time that the backends take anyway.
 
+use driver::Gather;
 use shards::time::Nanos;
-
-use crate::driver::Gather;
 
 /// Length of a traffic measurement period. The traffic of one period sets the delay of the next.
 const PERIOD: Nanos = Nanos(10 * Nanos::MILLISECOND.0);

@@ -13,6 +13,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use driver::telemetry::ProxyStats;
 use shards::time::Nanos;
 
 use super::buffers::Buffers;
@@ -22,7 +23,6 @@ use super::exchange::{EarlyBody, Exchange, ExchangeId, Wait};
 use super::phases::Stop;
 use super::rule_phases::{PhaseContext, PhaseResult};
 use crate::http::{Body, BodyEvent, Framing, Version};
-use crate::telemetry::ProxyStats;
 
 /// Memory for the buffered bodies of a node. Each shard has an equal share.
 const MAX_NODE_BYTES: usize = 256 << 20;

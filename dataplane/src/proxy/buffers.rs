@@ -6,8 +6,8 @@
 
 #![forbid(unsafe_code)]
 
-use crate::conn::{MAX_KEPT, NEW_BUFFER_BYTES, Pool};
-use crate::driver::{Payload, RECEIVE_BUFFER_BYTES, RetainedBuffer};
+use driver::conn::{MAX_KEPT, NEW_BUFFER_BYTES, Pool};
+use driver::{Payload, RECEIVE_BUFFER_BYTES, RetainedBuffer};
 
 /// Total size of the small buffers that the pool keeps when it frees memory after a traffic burst.
 const RETAINED_SMALL_BYTES: usize = 256 << 10;

@@ -6,6 +6,8 @@
 
 #![forbid(unsafe_code)]
 
+use driver::net::{CLIENT_KEEP_ALIVE_SECONDS, OUTBOUND_KEEP_ALIVE_SECONDS};
+use driver::{ConnKey, Driver};
 use shards::time::Nanos;
 
 use super::HttpProxy;
@@ -14,8 +16,6 @@ use super::backend::target::Target;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Upstream};
 use super::timers::MAX_CHECK_INTERVAL;
-use crate::driver::{ConnKey, Driver};
-use crate::net::{CLIENT_KEEP_ALIVE_SECONDS, OUTBOUND_KEEP_ALIVE_SECONDS};
 use crate::shard::Context;
 
 /// How long a client may leave sent TCP data unacknowledged before it is considered dead. TCP

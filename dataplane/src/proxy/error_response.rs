@@ -19,12 +19,6 @@ use super::observe::access_log::text;
 use crate::http::write::decimal;
 use crate::http::{ParseError, reason_phrase};
 
-/// The response to a client that sends plain HTTP to an HTTPS port.
-pub(crate) const PLAINTEXT_REJECTION: &[u8] =
-    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n\
-    Content-Length: 46\r\nConnection: close\r\n\r\n\
-    This port speaks HTTPS. Use an https:// URL.\r\n";
-
 /// The request and connection details needed to write a local response.
 #[derive(Default)]
 pub(super) struct ResponseContext<'a> {

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use driver::Driver;
+use driver::telemetry::ProxyStats;
 use shards::time::Nanos;
 
 use super::HttpProxy;
@@ -20,10 +22,8 @@ use super::policy::access::AccessCheck;
 use super::policy::limit_keys::balancing_key;
 use super::reroute::{ACCEL_REDIRECT, FinalResponse};
 use super::rule_phases::PhaseContext;
-use crate::driver::Driver;
 use crate::http::{Framing, Method, ResponseHead};
 use crate::shard::Context;
-use crate::telemetry::ProxyStats;
 
 /// How often a shard frees the unused resources of its filters: static file cache entries, open
 /// files and compression encoders.

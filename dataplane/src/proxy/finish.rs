@@ -1,11 +1,11 @@
 //! How an exchange ends: completely, with a response of the proxy itself, or aborted.
 
+use driver::Driver;
 use shards::time::Now;
 
 use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId};
-use crate::driver::Driver;
 use crate::http::h2::ErrorCode;
 use crate::shard::Context;
 

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::driver::{Driver, RecvBuffer, RetainedBuffer};
+use driver::{Driver, RecvBuffer, RetainedBuffer};
 
 /// Minimum length of body data that is sent straight from its receive buffer. For less, copying it
 /// into the connection's output buffer is cheaper in benchmarks.

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use driver::tls::UpstreamTls;
 use routing::config::{BackendId, KeyPart, RuleId};
 use routing::route::RouteMatch;
 
@@ -18,7 +19,6 @@ use super::exchange::Exchange;
 use super::peer::Peer;
 use super::tunnels::{TunnelListener, Tunnels};
 use crate::http::Fields;
-use crate::tls::UpstreamTls;
 
 /// Response header with which a sidecar reports that its application is unreachable, so that the
 /// calling sidecar may retry on another instance (RFC 9209).

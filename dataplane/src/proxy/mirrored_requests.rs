@@ -7,10 +7,11 @@
 
 use std::io::Write;
 
+use driver::Driver;
+use driver::telemetry::ProxyStats;
 use routing::config::{BackendId, RuleId};
 use shards::time::Nanos;
 
-use crate::driver::Driver;
 use crate::http;
 use crate::proxy::backend::target::Target;
 use crate::proxy::buffers::Buffers;
@@ -21,7 +22,6 @@ use crate::proxy::policy::circuit_breaker::Ticket;
 use crate::proxy::state::Backends;
 use crate::proxy::{ActiveConfig, HttpProxy};
 use crate::shard::Context;
-use crate::telemetry::ProxyStats;
 
 /// Maximum number of in-flight mirrored requests per shard. One Service may use at most half of the
 /// capacity that other Services leave, so that a stalled Service cannot take it all.

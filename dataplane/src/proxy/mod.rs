@@ -66,6 +66,8 @@ mod views;
 
 use std::sync::Arc;
 
+use driver::telemetry::{Latency, ProxyStats};
+use driver::{Driver, Event};
 use limit::Limiter;
 use routing::config::ProxySettings;
 use shards::ids::ShardId;
@@ -81,7 +83,6 @@ pub use cache::{
     CacheMessage, CacheOutcome, CacheUsage, Purge, PurgeError, PurgeOrder, ResponseCache,
 };
 pub use error::{ErrorCounts, ProxyError};
-pub(crate) use error_response::PLAINTEXT_REJECTION;
 pub use explain::{ExplainError, ExplainedRequest, Explanation};
 pub use grpc::GRPC_CODES;
 pub use limit::LimitResult;
@@ -93,11 +94,9 @@ pub use policy::session::SessionKey;
 pub(crate) use tcp::{Setup as TcpSetup, TcpProxy};
 pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
 
-use crate::driver::{Driver, Event};
 use crate::http::HeadLimits;
 use crate::publish::{Publisher, Subscriber};
 use crate::shard::Context;
-use crate::telemetry::{Latency, ProxyStats};
 use admission::Admission;
 use batching::Batching;
 use date::Date;

@@ -3,13 +3,13 @@
 
 #![forbid(unsafe_code)]
 
+use driver::conn::{SendList, SendState};
+use driver::{ConnKey, Driver, Payload, RetainedBuffer};
 use shards::time::Nanos;
 
 use super::buffers::{Buffers, LARGE_BUFFER_BYTES};
 use super::input::{BodyData, SPLICE_FROM_BYTES};
 use super::state::Io;
-use crate::conn::{SendList, SendState};
-use crate::driver::{ConnKey, Driver, Payload, RetainedBuffer};
 use crate::http;
 
 /// Upper bound of the framing bytes around one HTTP/1.1 chunk.

@@ -4,11 +4,11 @@ use std::cell::{Cell, OnceCell};
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
+use driver::{ConnKey, Driver};
 use limit::BucketHandle;
 use routing::config::LimitId;
 
 use super::mesh::Direction;
-use crate::driver::{ConnKey, Driver};
 use crate::http::write::{Address, Scheme};
 
 /// The other end of a client connection.
@@ -77,7 +77,7 @@ impl Peer {
     /// Copies the results of the connection's TLS handshake, which must be complete.
     pub(super) fn read_handshake(&self, driver: &impl Driver, key: ConnKey) {
         self.tls.get_or_init(|| {
-            let identities = driver.certificate(key).into_iter().flat_map(crate::tls::identities);
+            let identities = driver.certificate(key).into_iter().flat_map(driver::tls::identities);
             Box::new(Handshake {
                 server_name: driver.server_name(key).map(Box::from),
                 has_certificate: driver.certificate(key).is_some(),

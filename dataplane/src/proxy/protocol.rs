@@ -2,6 +2,7 @@
 
 use std::io;
 
+use driver::{ConnKey, Driver, Event, Listener, Owner, Service, Socket, Wait};
 use shards::command::lookup;
 use shards::ids::{ClientId, DbId, ShardId};
 use shards::reply::Protocol as RespVersion;
@@ -10,9 +11,8 @@ use shards::time::Now;
 
 use super::exchange::ExchangeId;
 use super::{HttpProxy, ProxyError, ShareMessage};
-use crate::driver::{ConnKey, Driver, Event, Socket, Wait};
 use crate::shard::message::{AcceptedConn, CommandInfo, Message, ReplyTo};
-use crate::shard::{Context, Listener, Owner, Protocol, RemoteReply, Service};
+use crate::shard::{Context, Protocol, RemoteReply};
 
 impl<D: Driver> Protocol<D> for HttpProxy {
     type Message = ShareMessage;
@@ -26,12 +26,12 @@ impl<D: Driver> Protocol<D> for HttpProxy {
     ) -> Option<(Socket, ClientId)> {
         let first = &cx.node[0];
         if draining {
-            let counted = first.clients(Owner::Http).admit(u64::MAX).is_some();
+            let counted = first.clients.of(Owner::Http).admit(u64::MAX).is_some();
             self.reject_client(cx, (socket, listener), ProxyError::Draining, counted);
             return None;
         }
-        let max = self.admission.max_clients(first.other_clients(Owner::Http));
-        let Some(client) = first.clients(Owner::Http).admit(max) else {
+        let max = self.admission.max_clients(first.clients.others(Owner::Http));
+        let Some(client) = first.clients.of(Owner::Http).admit(max) else {
             self.reject_client(cx, (socket, listener), ProxyError::TooManyClients, false);
             return None;
         };
@@ -47,7 +47,7 @@ impl<D: Driver> Protocol<D> for HttpProxy {
         self.now = cx.now;
         let forwarded_for = conn.origin.map(|origin| origin.client);
         if !self.accept_client(cx, conn.socket, forwarded_for, (conn.listener, number)) {
-            cx.node[0].clients(Owner::Http).leave();
+            cx.node[0].clients.of(Owner::Http).leave();
         }
     }
 
@@ -105,7 +105,7 @@ impl HttpProxy {
 
     fn report_departures<D: Driver>(&mut self, cx: &Context<'_, D>) {
         let departed = std::mem::take(&mut self.admission.departed);
-        (0..departed).for_each(|_| cx.node[0].clients(Owner::Http).leave());
+        (0..departed).for_each(|_| cx.node[0].clients.of(Owner::Http).leave());
     }
 
     /// Whether a rate limit check could not be sent yet, because the message queue to the shard

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use driver::Driver;
 use store::fault;
 
 use super::backend::share::SHARE_TIMEOUT;
@@ -16,7 +17,6 @@ use super::phases::{Incoming, Resume, Stop};
 use super::policy::limit_headers;
 use super::rls::RLS_LISTENER;
 use super::{HttpProxy, grpc};
-use crate::driver::Driver;
 use crate::http::write::Address;
 use crate::http::{self, Framing, HeadScan, KnownHeader, Method, RequestHead, Version};
 use crate::shard::Context;

@@ -1,5 +1,7 @@
 //! The response path: forwards a backend's response to the client, independent of HTTP versions.
 
+use driver::Driver;
+
 use super::HttpProxy;
 use super::backend::connect::RetryReason;
 use super::backend::endpoint_failure::Failure;
@@ -9,7 +11,6 @@ use super::exchange::ExchangeId;
 use super::grpc::GrpcStatus;
 use super::input::BodyData;
 use super::state::Scratch;
-use crate::driver::Driver;
 use crate::http::{self, Framing, HeadScan, KnownHeader, RequestInfo, ResponseHead, Version};
 use crate::shard::Context;
 

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use driver::telemetry::ProxyStats;
 use shards::command::Shard;
 use shards::time::Now;
 
@@ -30,7 +31,6 @@ use super::reroute::Reroutes;
 use super::state::Scratch;
 use super::views::{ClientRequest, RequestTarget};
 use super::{ActiveConfig, HttpProxy};
-use crate::telemetry::ProxyStats;
 
 /// The result of a phase: `Ok` if the request continues to the next one.
 pub(super) type PhaseResult = Result<(), Stop>;

@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use driver::conn::SendList;
+use driver::telemetry::{Latency, ProxyStats};
+use driver::{ConnKey, RecvBuffer};
 use shards::time::Nanos;
 use shards::timer_wheel::TimerWheel;
 use store::tap::Taps;
@@ -13,11 +16,8 @@ use super::buffers::Buffers;
 use super::error::ErrorCounts;
 use super::observe::access_log::AccessLog;
 use super::observe::traces::Traces;
-use crate::conn::SendList;
-use crate::driver::{ConnKey, RecvBuffer};
 use crate::http::h2::HeadText;
 use crate::http::{Fields, HeadLimits};
-use crate::telemetry::{Latency, ProxyStats};
 
 /// Number of buffered bytes that counts as a burst, after which memory is returned to the system.
 const BURST_BYTES: usize = 16 << 20;

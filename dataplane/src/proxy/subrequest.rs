@@ -7,6 +7,7 @@
 
 use std::rc::Rc;
 
+use driver::Driver;
 use routing::config::{BackendId, RuleId};
 
 use super::HttpProxy;
@@ -15,7 +16,6 @@ use super::buffers::Buffers;
 use super::error::ProxyError;
 use super::exchange::{Deadlines, Downstream, ExchangeId, Exchanges};
 use super::peer::Peer;
-use crate::driver::Driver;
 use crate::http::Method;
 use crate::shard::Context;
 

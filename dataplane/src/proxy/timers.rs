@@ -3,6 +3,7 @@
 //! A timer is not re-armed when its deadline is postponed, so a steady stream of requests sets no
 //! timers. The timer then fires early and is set again.
 
+use driver::Driver;
 use shards::time::Nanos;
 
 use super::HttpProxy;
@@ -11,7 +12,6 @@ use super::downstream::ClientStatus;
 use super::error::ProxyError;
 use super::exchange::{Downstream, Exchange, ExchangeId, Upstream, Wait};
 use super::phases::Resume;
-use crate::driver::Driver;
 use crate::shard::Context;
 
 /// How long a half-closed client of a gateway may read nothing. A sidecar allows `sendTimeout`.

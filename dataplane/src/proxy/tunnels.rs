@@ -10,8 +10,8 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
-use crate::driver::Security;
-use crate::tls::UpstreamTls;
+use driver::Security;
+use driver::tls::UpstreamTls;
 
 /// The TLS server name for a port of a pod.
 pub fn pod_server_name(port: u16, trust_domain: &str) -> String {

@@ -1,5 +1,6 @@
 //! Operations on the backend's side of an exchange. Each one dispatches on the protocol.
 
+use driver::Driver;
 use store::fault;
 
 use super::HttpProxy;
@@ -9,7 +10,6 @@ use super::exchange::{Downstream, ExchangeId, Upstream};
 use super::h2::MAX_STREAM_BACKLOG;
 use super::input::BodyData;
 use super::timers::SLOW_CONNECT;
-use crate::driver::Driver;
 use crate::http;
 use crate::shard::Context;
 

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
+use driver::peer::IncomingLink;
+use driver::{ConnKey, Driver, Event, Owner, Payload};
 use shards::ids::ClientId;
 
 use super::{LINGER, Relay, State, TOO_MANY_CLIENTS, WAIT_TIMEOUT};
-use crate::driver::{ConnKey, Driver, Event, Payload};
-use crate::peer::IncomingLink;
 use crate::replication::port::Route;
-use crate::shard::{Context, Owner};
+use crate::shard::Context;
 
 /// Maximum length of the header with the client's addresses that starts a relayed connection. Any
 /// two socket addresses fit.
@@ -92,7 +92,7 @@ pub(crate) fn open_local_link<D: Driver>(
         cx.driver.close(near);
         return None;
     };
-    let id = cx.node[0].clients(Owner::Resp).admit(u64::MAX)?;
+    let id = cx.node[0].clients.of(Owner::Resp).admit(u64::MAX)?;
     cx.loop_stats().relay_links.add(1);
     Some((near, RelayedClient { key, id, addresses: (None, None), kind }))
 }
@@ -159,7 +159,8 @@ impl Relay {
     ) -> Option<RelayedClient> {
         self.conns.take(key);
         cx.loop_stats().accepted_connections.add(1);
-        let Some(id) = cx.node[0].clients(Owner::Resp).admit(cx.shard.settings.maxclients.into())
+        let Some(id) =
+            cx.node[0].clients.of(Owner::Resp).admit(cx.shard.settings.maxclients.into())
         else {
             cx.loop_stats().refused_clients.add(1);
             cx.driver.send(key, Payload::new(vec![TOO_MANY_CLIENTS], Vec::new()));

@@ -22,17 +22,17 @@ mod split_client;
 
 use std::collections::VecDeque;
 
+use driver::conn::{Keyed, Table};
+use driver::{ConnKey, Driver, Event, Owner, Payload, Service, Wait};
 use replication::millis;
 use shards::link::{LinkKind, Preface};
 use shards::session::ServerMode;
 use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
 
-use crate::conn::{Keyed, Table};
-use crate::driver::{ConnKey, Driver, Event, Payload, Wait};
 use crate::replication::port::Route;
+use crate::shard::Context;
 use crate::shard::message::AcceptedConn;
-use crate::shard::{Context, Owner, Service};
 pub(crate) use incoming::{ClientKind, RelayedClient, open_local_link};
 use pipe::Pipe;
 use read_splitter::SplitOutput;
@@ -377,5 +377,5 @@ fn open_client<D: Driver>(cx: &mut Context<'_, D>, conn: AcceptedConn) -> Option
 
 fn count_departure<D: Driver>(cx: &Context<'_, D>) {
     cx.loop_stats().departed_connections.add(1);
-    cx.node[0].clients(Owner::Resp).leave();
+    cx.node[0].clients.of(Owner::Resp).leave();
 }

@@ -1,8 +1,9 @@
 //! Passes bytes between a relayed Redis client and its connection to the primary, with flow
 //! control.
 
+use driver::{ConnKey, Driver, Event, Payload};
+
 use super::{LINGER, Relay, State};
-use crate::driver::{ConnKey, Driver, Event, Payload};
 use crate::shard::Context;
 
 /// Unsent bytes on one of a relayed client's two connections above which reading from the other is

@@ -8,10 +8,11 @@
 
 use std::collections::VecDeque;
 
+use driver::{ConnKey, Driver, Payload};
+
 use super::reply_reader::{InvalidReply, ReplyReader};
 use super::send_buffer::SendBuffer;
 use super::{ClientKind, LINK_DRAINED};
-use crate::driver::{ConnKey, Driver, Payload};
 
 /// Why a link must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,7 @@
 //! The send buffer of a link to a primary, or of a client of the proxy port.
 
+use driver::{ConnKey, Driver, Payload};
 use shards::reply::Reply;
-
-use crate::driver::{ConnKey, Driver, Payload};
 
 /// Maximum capacity that a buffer keeps while it is empty.
 const KEPT_BYTES: usize = 64 << 10;

@@ -3,6 +3,8 @@
 
 use std::sync::atomic::Ordering;
 
+use driver::conn::Keyed;
+use driver::{ConnKey, Driver, Event, Owner};
 use replication::{ShardReplica, millis};
 use shards::replica_map::Acknowledge;
 use shards::time::Nanos;
@@ -10,9 +12,7 @@ use shards::time::Nanos;
 use super::pipe::Pipe;
 use super::read_splitter::{ReadSplitter, SplitOutput, discard_front};
 use super::{ClientKind, Relay, State, open_local_link};
-use crate::conn::Keyed;
-use crate::driver::{ConnKey, Driver, Event};
-use crate::shard::{Context, Owner};
+use crate::shard::Context;
 
 /// Size of a client's buffered replies above which the primary takes over its reads. The link to the
 /// primary can be paused, so that its output limits apply.

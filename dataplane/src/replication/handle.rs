@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
+use driver::Waker;
+use driver::peer::{IncomingLink, PeerDirectory};
 use replication::standby::PairStatus;
 use replication::{Capacity, Endpoint, Progress, ReplicaDelay, Successor};
 use shards::link::MemberId;
@@ -17,8 +19,6 @@ use super::port::{Shared, ThreadPorts};
 use super::replica_set::ReplicaSetView;
 use super::service::Service;
 use super::standby::StandbyLink;
-use crate::driver::Waker;
-use crate::peer::{IncomingLink, PeerDirectory};
 use crate::publish::Publisher;
 use crate::shard::ShardHandle;
 use crate::storage::port::{JournalPort, Wake};

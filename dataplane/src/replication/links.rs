@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use driver::peer::connections::{Activity, Connection, Connections};
+use driver::peer::{IncomingLink, PeerDirectory};
+use driver::{ConnKey, Driver, Wait, Waker};
 use replication::Message;
 use shards::link::{LinkKind, MemberId, Preface};
 use shards::time::Nanos;
 
 use super::frames::{Hello, Inbox, Outbox, Received};
 use super::lease_clock;
-use crate::driver::{ConnKey, Driver, Wait, Waker};
-use crate::peer::connections::{Activity, Connection, Connections};
-use crate::peer::{IncomingLink, PeerDirectory};
 
 const PREFACE: Preface = Preface { kind: LinkKind::REPLICATION, version: 1 };
 /// Idle timeout of a replication link. Nodes send a status four times a second.

@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
+use driver::Waker;
 use replication::standby::LocalCatalog;
 use replication::{
     ConfirmedPositions, FailoverRequest, ReadGate, ResyncChunk, SlotPlan, Topology, Upstream,
@@ -17,7 +18,6 @@ use store::journal::{Batches, Position};
 use store::{DumpChunk, DumpError};
 
 use crate::channel::ring::{Receiver, Sender, ring};
-use crate::driver::Waker;
 use crate::shard::KeyShardPin;
 
 /// Capacity of the rings between a shard and the replication thread: commands in one direction,

@@ -4,6 +4,9 @@ use std::io;
 use std::sync::atomic::{Ordering, fence};
 use std::sync::{Arc, Mutex};
 
+use driver::peer::PeerDirectory;
+use driver::thread_scheduling::{self, TimeSlice};
+use driver::{Owner, Wait};
 use replication::{
     ClusterView, FailureDomain, GateLease, Health, LocalState, NodeIdentity, Replicator, Role,
     StoreMode, millis,
@@ -26,12 +29,9 @@ use super::session::{GATHER_TIME, Resources, Session};
 use super::slots::SlotControl;
 use super::standby::{Standby, StandbyLink};
 use super::stores::Stores;
-use crate::driver::Wait;
-use crate::peer::PeerDirectory;
 use crate::publish::{Publisher, Subscriber};
-use crate::shard::{Owner, RunState, ShardHandle};
+use crate::shard::{RunState, ShardHandle};
 use crate::storage::port::JournalPort;
-use crate::thread_scheduling::{self, TimeSlice};
 
 /// Maximum sleep of the replication thread while the cache is replicated, and its housekeeping
 /// interval.
@@ -373,7 +373,7 @@ impl Service {
 
     fn health(&self, session: &Session, now: Nanos) -> Health {
         let has_clients = self.node.stores.route() == Route::Local
-            && !self.shards[0].clients(Owner::Resp).is_empty();
+            && !self.shards[0].clients.of(Owner::Resp).is_empty();
         match self.leaving_since {
             Some(since) if !has_clients || now.since(since) >= DRAIN_TIME => Health::Leaving,
             _ if session.fault.is_some() || self.node.disk.fault().is_some() => Health::Faulted,

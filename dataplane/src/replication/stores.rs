@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
+use driver::Waker;
 use replication::standby::LocalCatalog;
 use replication::{Capacity, GateLease, ResyncChunk, Topology, Upstream, millis};
 use shards::partition::Partition;
@@ -19,7 +20,6 @@ use super::port::{
 };
 use super::reads::ReadControl;
 use super::session::GATHER_BYTES;
-use crate::driver::Waker;
 use crate::shard::{KeyShardPin, SharedRebalance};
 
 /// Interval at which the replication thread resends its current directive (mode and routing) to the

@@ -1,6 +1,8 @@
 //! One client of the Redis proxy (`--resp-proxy`): runs its pipelined commands in batches, picks
 //! its connections to the primaries, and limits its buffers.
 
+use driver::conn::{Keyed, LINGER};
+use driver::{ConnKey, Driver};
 use replication::millis;
 use shards::ids::ClientId;
 use shards::time::Nanos;
@@ -14,8 +16,6 @@ use super::plan::Planner;
 use super::round::{LinkKind, RETRY_INTERVAL, Round, RoundError};
 use super::routes::{Node, Routes};
 use super::session::Session;
-use crate::conn::{Keyed, LINGER};
-use crate::driver::{ConnKey, Driver};
 use crate::relay::send_buffer::SendBuffer;
 use crate::shard::Context;
 

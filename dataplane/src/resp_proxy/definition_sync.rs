@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use driver::Driver;
 use replication::millis;
 use shards::command::{DefinitionVersions, SharedDefinitions};
 use shards::time::Nanos;
@@ -13,7 +14,6 @@ use super::frames::is_error;
 use super::link::{LinkRole, RequestFailure, Requester};
 use super::links::Links;
 use super::routes::{Node, Routes};
-use crate::driver::Driver;
 use crate::replication::port::Route;
 use crate::shard::Context;
 

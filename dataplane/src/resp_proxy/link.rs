@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use driver::ConnKey;
+use driver::conn::Keyed;
 use shards::reply::{Protocol, Reply};
 use shards::session::{KEY_EVENT_LINK_NAME, PROXY_LINK_NAME};
 use shards::time::Nanos;
@@ -9,8 +11,6 @@ use shards::time::Nanos;
 use super::frames::put_request;
 use super::routes::Node;
 use super::subscriptions::is_key_event;
-use crate::conn::Keyed;
-use crate::driver::ConnKey;
 use crate::relay::ClientKind;
 use crate::relay::primary_link::{LinkError, Login, PrimaryLink, Received};
 

@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
+use driver::conn::Table;
+use driver::{ConnKey, Driver, Owner};
 use replication::millis;
 use shards::time::Nanos;
 
 use super::link::{Link, LinkRole, Requester};
 use super::routes::{Node, Routes, Target};
-use crate::conn::Table;
-use crate::driver::{ConnKey, Driver};
 use crate::relay::{self, RelayedClient};
 use crate::replication::port::Route;
-use crate::shard::{Context, Owner};
+use crate::shard::Context;
 
 /// Timeout for the Redis proxy to connect and log in to a primary.
 const CONNECT_TIMEOUT: Nanos = millis(3_000);

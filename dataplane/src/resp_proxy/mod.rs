@@ -29,13 +29,13 @@ mod transaction;
 use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
 
-use crate::conn::{Keyed, Table};
-use crate::driver::{ConnKey, Driver, Event, Wait};
 use crate::relay::RelayedClient;
+use crate::shard::Context;
 use crate::shard::message::AcceptedConn;
-use crate::shard::{Context, Owner};
 use client::{Client, CloseReason, NextWake};
 use definition_sync::DefinitionSync;
+use driver::conn::{Keyed, Table};
+use driver::{ConnKey, Driver, Event, Owner, Wait};
 use link::{Delivery, RequestFailure, Requester};
 use links::Links;
 use round::RoundError;
@@ -281,5 +281,5 @@ impl RespProxy {
 
 fn count_departure<D: Driver>(cx: &Context<'_, D>) {
     cx.loop_stats().departed_connections.add(1);
-    cx.node[0].clients(Owner::Resp).leave();
+    cx.node[0].clients.of(Owner::Resp).leave();
 }

@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use driver::ConnKey;
 use replication::millis;
 use shards::command::script_redirect;
 use shards::reply::{Protocol, Reply};
@@ -19,7 +20,6 @@ use super::link::RequestFailure;
 use super::lost_writes::{LostWrites, WriteFence};
 use super::merge::Merge;
 use super::routes::{Node, Target};
-use crate::driver::ConnKey;
 use crate::relay::send_buffer::recycle;
 
 const MAX_COMMANDS: usize = 1_024;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use driver::Driver;
 use shards::ids::SlotId;
 use shards::link::MemberId;
 use shards::replica_map::epoch_number;
 use shards::slot_routing::ClusterTopology;
 
-use crate::driver::Driver;
 use crate::replication::port::Route;
 use crate::shard::Context;
 

@@ -4,6 +4,7 @@
 //! All credentials are checked by a primary, since this node may be a spare that holds no ACL
 //! users.
 
+use driver::ConnKey;
 use shards::command::{Args, CommandSpec, Hello, HelloError, REDIS_VERSION};
 use shards::ids::{ClientId, SlotId};
 use shards::pubsub::Topic;
@@ -17,7 +18,6 @@ use super::round::{Dispatch, LinkKind, Replies};
 use super::routes::Target;
 use super::subscriptions::Subscriptions;
 use super::transaction::TransactionState;
-use crate::driver::ConnKey;
 use crate::relay::primary_link::is_logged_in;
 use crate::resp::ParserLimits;
 

@@ -3,6 +3,7 @@
 //! The proxy queues the commands itself, because their keys determine which primary must run the
 //! transaction. EXEC sends the whole transaction as one request.
 
+use driver::ConnKey;
 use shards::command::{Args, CommandSpec, Flags, ProxyRoute};
 use shards::ids::SlotId;
 use shards::reply::Reply;
@@ -13,7 +14,6 @@ use super::plan::{Concurrency, PlanOutcome, Planner, Rejection, put_args};
 use super::round::{Dispatch, LinkKind};
 use super::routes::Target;
 use super::session::SessionEffect;
-use crate::driver::ConnKey;
 
 #[derive(Default)]
 struct QueuedCommands {

@@ -11,14 +11,14 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use driver::{Driver, Owner, Waker};
 use shards::acl::BACKUP_USER;
 use shards::session::Session;
 
 use super::RespServer;
 use super::conn::Conn;
 use super::output::pubsub::number_of;
-use crate::driver::{Driver, Waker};
-use crate::shard::{Context, Owner, ShardHandle};
+use crate::shard::{Context, ShardHandle};
 
 /// Sockets through which the node reads its own keys to write the RDB file (`dbfilename`), until
 /// shard 0 adopts them as clients.
@@ -56,7 +56,7 @@ impl RespServer {
         for socket in sockets {
             // After a failure the socket is closed, which the other end reports.
             let Ok(key) = cx.open(socket.into(), Owner::Resp) else { continue };
-            let Some(id) = cx.node[0].clients(Owner::Resp).admit(u64::MAX) else { continue };
+            let Some(id) = cx.node[0].clients.of(Owner::Resp).admit(u64::MAX) else { continue };
             let mut session = Session::new(id, true, cx.now);
             (session.user, session.connection) = (Some(BACKUP_USER.into()), number_of(key));
             self.stats.accepted_connections.add(1);

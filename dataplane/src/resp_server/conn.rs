@@ -6,6 +6,8 @@
 
 use std::collections::VecDeque;
 
+use driver::ConnKey;
+use driver::conn::{Keyed, SendState};
 use shards::command::{Flags, IncrementalOp};
 use shards::ids::ShardId;
 use shards::reply::Reply;
@@ -19,8 +21,6 @@ use super::input::input_buffer::Input;
 use super::migration::Mobility;
 use super::output::OutputStall;
 use super::output::export::Export;
-use crate::conn::{Keyed, SendState};
-use crate::driver::ConnKey;
 
 /// Whether a connection may parse further requests, or else what it is waiting for.
 #[derive(Debug)]

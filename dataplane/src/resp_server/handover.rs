@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver};
 use shards::session::SharedLink;
 
 use super::RespServer;
@@ -12,7 +13,6 @@ use super::blocking::blocked::WaitEnd;
 use super::conn::{Conn, Gate};
 use super::cross_shard::in_flight::{CrossShard, QueuedRequest};
 use super::execute::batch::Fault;
-use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 
 impl Conn {

@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver, Listener, Owner, Service, Socket};
 use shards::command::Shard;
 use shards::ids::ClientId;
 use shards::reply::Protocol;
@@ -14,9 +15,8 @@ use super::conn::{Conn, Gate, Reason};
 use super::migration::Mobility;
 use super::output::export::end_dumps;
 use super::output::pubsub::number_of;
-use crate::driver::{ConnKey, Driver, Socket};
+use crate::shard::Context;
 use crate::shard::message::AcceptedConn;
-use crate::shard::{Context, Listener, Owner, Service};
 
 impl RespServer {
     /// Assigns an ID to a new client, or rejects it while draining or above `maxclients`.
@@ -33,14 +33,14 @@ impl RespServer {
             return None;
         }
         let first = &cx.node[0];
-        let room = self.descriptors.saturating_sub(first.other_clients(Owner::Resp));
+        let room = self.descriptors.saturating_sub(first.clients.others(Owner::Resp));
         let max = u64::from(cx.shard.settings.maxclients).min(room);
         if let Some(text) = protection(cx.shard, &socket, listener.service) {
             self.stats.refused_clients.add(1);
             listener.refuse(socket, text);
             return None;
         }
-        let Some(client) = first.clients(Owner::Resp).admit(max) else {
+        let Some(client) = first.clients.of(Owner::Resp).admit(max) else {
             self.stats.refused_clients.add(1);
             listener.refuse(
                 socket,
@@ -68,7 +68,7 @@ impl RespServer {
             Ok(key) => key,
             Err(error) => {
                 self.stats.departed_connections.add(1);
-                cx.node[0].clients(Owner::Resp).leave();
+                cx.node[0].clients.of(Owner::Resp).leave();
                 return tracing::warn!(%error, "cannot register a connection");
             }
         };
@@ -151,7 +151,7 @@ impl RespServer {
         let Some(mut conn) = self.conns.take(key) else { return };
         self.clients -= 1;
         self.stats.departed_connections.add(1);
-        cx.node[0].clients(Owner::Resp).leave();
+        cx.node[0].clients.of(Owner::Resp).leave();
         conn.send.account(0, &mut self.pending_output);
         self.paused -= usize::from(conn.paused);
         if let Some(timer) = conn.timer.take() {

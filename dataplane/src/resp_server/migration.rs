@@ -14,6 +14,8 @@
 
 use std::sync::Arc;
 
+use driver::conn::Table;
+use driver::{ConnKey, Driver, MovedTls, Owner, RecvBuffer, Socket};
 use shards::command::{CommandSpec, RequestPolicy, Shard};
 use shards::ids::ShardId;
 use shards::multi_shard::{MultiShardOp, Step};
@@ -25,9 +27,7 @@ use super::cross_shard::in_flight::CrossShard;
 use super::output::pubsub::number_of;
 use super::output::replies::Replies;
 use super::relayed::is_dead_relay;
-use crate::conn::Table;
-use crate::driver::{ConnKey, Driver, MovedTls, RecvBuffer, Socket};
-use crate::shard::{Context, Owner, SharedPlacement, TransitGuard, shard_of_client};
+use crate::shard::{Context, SharedPlacement, TransitGuard, shard_of_client};
 
 /// Number of Redis connections that may begin to move to another shard in one event loop iteration,
 /// unless half of the shard's connections are more. A move costs about as much as the request that
@@ -326,7 +326,7 @@ impl RespServer {
             Ok(key) => key,
             Err(error) => {
                 self.stats.departed_connections.add(1);
-                cx.node[0].clients(Owner::Resp).leave();
+                cx.node[0].clients.of(Owner::Resp).leave();
                 return tracing::warn!(%error, "closed a Redis connection that could not move");
             }
         };

@@ -33,6 +33,9 @@ mod work;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use driver::conn::{Pool, SendList, Table};
+use driver::telemetry::{LoopStats, StageTimes};
+use driver::{ConnKey, Socket};
 use shards::blocking::AwaitedKeys;
 use shards::command::NodeInfo;
 use shards::effects::{Notice, Slow, Unsubscribed};
@@ -49,11 +52,8 @@ use store::pause::Pause;
 use store::stats::ShardStats;
 use store::{BlobSource, DumpChunk, DumpError};
 
-use crate::conn::{Pool, SendList, Table};
-use crate::driver::{ConnKey, Socket};
 use crate::publish::Publisher;
 use crate::shard::NewAddresses;
-use crate::telemetry::{LoopStats, StageTimes};
 pub(crate) use backup::BackupSockets;
 use blocking::blocked::BlockedClients;
 pub(crate) use blocking::blocked::WaitEnd;
@@ -77,10 +77,6 @@ use timers::Timer;
 
 /// Maximum size of a buffer that is kept for reuse. Larger ones are freed.
 const MAX_RETAINED_BUFFER_BYTES: usize = 64 << 10;
-
-/// The reply to a plaintext client on a TLS port.
-pub(crate) const PLAINTEXT_REJECTION: &[u8] =
-    b"-ERR This port requires TLS. Use a rediss:// URL or redis-cli --tls\r\n";
 
 /// The dependencies of a [`RespServer`].
 pub(crate) struct Setup {

@@ -11,6 +11,7 @@
 
 use std::sync::atomic::Ordering;
 
+use driver::{ConnKey, Driver, Wait};
 use shards::blocking::AwaitedKeys;
 use shards::command::{Handover, covers_port, may_use_keys};
 use shards::ids::{ClientId, ShardId};
@@ -22,7 +23,6 @@ use super::RespServer;
 use super::blocking::moved::MovedWaiter;
 use super::conn::Conn;
 use super::cross_shard::route::{Request, Routed};
-use crate::driver::{ConnKey, Driver, Wait};
 use crate::shard::{Context, Phase, PortFallback, Progress, RequestParts};
 
 /// State that moves to another shard together with its keys during a rebalance.

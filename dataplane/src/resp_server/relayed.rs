@@ -3,6 +3,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver};
 use shards::acl::BACKUP_USER;
 use shards::session::{Session, SharedLink};
 
@@ -11,7 +12,6 @@ use super::conn::{Conn, Reason};
 use super::lifecycle::speak_memcached;
 use super::migration::Mobility;
 use super::output::pubsub::number_of;
-use crate::driver::{ConnKey, Driver};
 use crate::relay::ClientKind;
 use crate::relay::{ACCEPTED, RelayedClient};
 use crate::shard::Context;

@@ -2,6 +2,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver};
 use shards::time::Nanos;
 
 use super::RespServer;
@@ -9,7 +10,6 @@ use super::blocking::blocked::WaitEnd;
 use super::conn::Reason;
 use super::cross_shard::lock_queue::RemoteConn;
 use super::output::STALL_TIME;
-use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 
 /// Maximum number of timers fired in one event loop iteration.

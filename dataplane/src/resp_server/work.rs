@@ -4,6 +4,8 @@
 
 use std::io;
 
+use driver::telemetry::StageTimes;
+use driver::{ConnKey, Driver, Event, Listener, Socket, Wait};
 use shards::command::CommandSpec;
 use shards::ids::{ClientId, ShardId};
 use shards::time::{Nanos, Now};
@@ -11,10 +13,8 @@ use shards::time::{Nanos, Now};
 use super::conn::{Conn, Gate, Reason};
 use super::cross_shard::in_flight::CHECK_UNUSED_EVERY;
 use super::{Message, RespServer};
-use crate::driver::{ConnKey, Driver, Event, Socket, Wait};
 use crate::shard::message::{AcceptedConn, ReplyTo};
-use crate::shard::{Context, Listener, Outstanding, Protocol, RemoteReply};
-use crate::telemetry::StageTimes;
+use crate::shard::{Context, Outstanding, Protocol, RemoteReply};
 
 /// Polling interval while an incremental operation or a writer waits for another thread.
 const POLL_INTERVAL_NS: u64 = 1_000_000;

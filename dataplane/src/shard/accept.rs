@@ -10,6 +10,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use driver::net;
+use driver::net::trusted::TrustedProxies;
+use driver::{Driver, ListenerId, Socket};
+use driver::{Owner, Service};
 use rustix::io::Errno;
 use shards::ids::ShardId;
 use shards::session::ServerMode;
@@ -21,43 +25,13 @@ use super::dispatch::{Arrival, Dispatcher};
 use super::message::{AcceptedConn, Message};
 use super::protocols::{ConfiguredListeners, Protocols};
 use super::proxy_headers::{AwaitedHeaders, Outcome};
-use super::{Context, Owner, Service, shard_of_client};
-use crate::driver::{Driver, ListenerId, Socket};
-use crate::net;
-
-use crate::net::trusted::TrustedProxies;
-use crate::tls::TlsProfile;
+use super::{Context, shard_of_client};
 
 /// The plaintext, standalone Redis listener.
 const RESP: Listener = Listener { service: Service::Resp(ServerMode::Standalone), tls: None };
 
 /// Maximum number of connections admitted per event loop iteration: about 150 us.
 const ACCEPTS_PER_TURN: usize = 64;
-
-/// The properties shared by all connections of a listener. Sent with each connection to the shard
-/// that serves it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Listener {
-    /// The protocol that the listener serves.
-    pub service: Service,
-    /// The TLS configuration, or `None` for plaintext.
-    pub tls: Option<TlsProfile>,
-}
-
-impl Listener {
-    /// A plaintext listener for `service`.
-    pub fn plain(service: Service) -> Self {
-        Self { service, tls: None }
-    }
-
-    /// Rejects a client with `text`. A TLS client could not read it, so its connection is only
-    /// closed.
-    pub(crate) fn refuse(self, socket: Socket, text: &'static [u8]) {
-        if self.tls.is_none() {
-            socket.refuse(text);
-        }
-    }
-}
 
 /// Which new clients are rejected, because of a shutdown or an upgrade.
 #[derive(Clone, Copy)]

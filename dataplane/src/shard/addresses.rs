@@ -9,9 +9,8 @@
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use driver::net;
 use shards::settings::{BindAddress, Settings};
-
-use crate::net;
 
 /// Listening sockets opened by `CONFIG SET bind`, until shard 0 takes them.
 #[derive(Debug, Default)]

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use driver::{ConnKey, Driver, Payload, Wait};
 use shards::change_table::ReadSet;
 use shards::command::{Availability, Shard};
 use shards::ids::SlotId;
@@ -34,7 +35,6 @@ use super::links::Mesh;
 use super::member::ShardMember;
 use super::{Context, EventLoop};
 use crate::channel::ring::Receiver;
-use crate::driver::{ConnKey, Driver, Payload, Wait};
 use crate::replication::port::Mode;
 use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::port::{JournalPort, JournalState};

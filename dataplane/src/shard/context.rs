@@ -1,26 +1,25 @@
-//! The shard state shared by all protocols, and the protocol of each connection.
+//! The shard state shared by all protocols.
 
 #![forbid(unsafe_code)]
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use rustix::net::SocketAddrUnix;
+use driver::net::endpoint::EndpointAddress;
+use driver::telemetry::LoopStats;
+use driver::{ConnKey, ConnRegistry, Driver, Socket};
+use driver::{Listener, Owner};
 use shards::command::Shard;
 use shards::settings::Settings;
 use shards::time::Now;
 use store::NextTick;
 
+use super::ShardHandle;
 use super::commit::Commit;
 use super::departures::Departures;
 use super::links::Mesh;
-use super::{Listener, Owner, ShardHandle};
-use crate::driver::{ConnKey, Driver, Security, Socket, make_room};
-use crate::net::endpoint::EndpointAddress;
 use crate::publish::Subscriber;
-use crate::telemetry::LoopStats;
-use crate::tls::TlsConfigs;
 
 /// Maximum entries that key expiry visits per event loop iteration: about 10 us.
 const TICK_BUDGET: usize = 256;
@@ -38,12 +37,11 @@ pub struct Context<'a, D> {
     pub node: &'a [Arc<ShardHandle>],
     /// When this event loop iteration began.
     pub now: Now,
-    pub(super) owners: &'a mut Owners,
+    pub(super) registry: &'a mut ConnRegistry,
     pub(super) departures: &'a mut Departures,
     pub(super) settings: &'a mut Subscriber<Settings>,
     pub(super) commit: &'a mut Commit,
     pub(super) peers: &'a Option<super::peers::Peers>,
-    pub(super) tls: &'a mut Option<Subscriber<TlsConfigs>>,
 }
 
 impl<D: Driver> Context<'_, D> {
@@ -52,52 +50,22 @@ impl<D: Driver> Context<'_, D> {
     /// # Errors
     /// As for [`Driver::open`].
     pub(crate) fn open(&mut self, socket: Socket, owner: Owner) -> io::Result<ConnKey> {
-        let key = self.driver.open(socket)?;
-        self.owners.set(key, owner);
-        Ok(key)
+        self.registry.open(self.driver, socket, owner)
     }
 
-    /// Registers an accepted socket, and starts the TLS handshake if the listener uses TLS.
-    ///
-    /// # Errors
-    /// As for [`Driver::open`], and when there is no certificate for the listener any more.
+    /// Registers an accepted socket; see [`ConnRegistry::accept`].
     pub(crate) fn accept(&mut self, socket: Socket, listener: Listener) -> io::Result<ConnKey> {
-        let owner = listener.service.owner();
-        let Some(profile) = listener.tls else { return self.open(socket, owner) };
-        let config = self.tls.as_ref().and_then(|tls| tls.get().of(profile));
-        let config = config.ok_or(io::ErrorKind::NotConnected)?.clone();
-        let peer = socket.peer_address();
-        let key = self.open(socket, owner)?;
-        let plaintext_rejection = listener.service.plaintext_rejection();
-        let is_awaited = owner == Owner::Tcp;
-        let security = Security::Server { config, peer, plaintext_rejection, is_awaited };
-        if let Err(error) = self.driver.secure(key, security) {
-            self.driver.close(key);
-            return Err(error);
-        }
-        Ok(key)
+        self.registry.accept(self.driver, socket, listener)
     }
 
-    /// Starts connecting to `to`, and routes the connection's events to `owner`.
-    ///
-    /// # Errors
-    /// As for [`Driver::connect`].
+    /// Starts connecting to `to`; see [`ConnRegistry::connect`].
     pub(crate) fn connect(&mut self, to: EndpointAddress, owner: Owner) -> io::Result<ConnKey> {
-        let key = match to {
-            EndpointAddress::Ip(to) => self.driver.connect(to)?,
-            EndpointAddress::Unix(to) => self.driver.connect_unix(to, None)?,
-        };
-        self.owners.set(key, owner);
-        Ok(key)
+        self.registry.connect(self.driver, to, owner)
     }
 
-    /// Like [`Self::connect`], but connects to the Unix socket that the `O_PATH` descriptor
-    /// `socket` refers to.
+    /// Starts connecting to a Unix socket; see [`ConnRegistry::connect_pinned`].
     pub(crate) fn connect_pinned(&mut self, socket: OwnedFd, owner: Owner) -> io::Result<ConnKey> {
-        let to = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()))?;
-        let key = self.driver.connect_unix(&to, Some(socket))?;
-        self.owners.set(key, owner);
-        Ok(key)
+        self.registry.connect_pinned(self.driver, socket, owner)
     }
 
     /// Splits the context for executing a request that borrows from a receive buffer.
@@ -110,9 +78,7 @@ impl<D: Driver> Context<'_, D> {
     /// Applies newly published settings, and wakes the other shards, since some settings start
     /// timers.
     pub(crate) fn refresh_settings(&mut self) {
-        if let Some(tls) = self.tls {
-            tls.refresh();
-        }
+        self.registry.refresh_tls();
         if self.settings.refresh() {
             self.shard.set_settings(self.settings.get().clone());
             if let Some(mesh) = &self.mesh {
@@ -147,7 +113,7 @@ impl<D: Driver> Context<'_, D> {
 
     /// Sends a connection's events to another protocol from now on.
     pub(crate) fn set_owner(&mut self, key: ConnKey, owner: Owner) {
-        self.owners.set(key, owner);
+        self.registry.set_owner(key, owner);
     }
 
     /// This shard's counters.
@@ -172,30 +138,4 @@ pub(crate) struct RequestParts<'a, D> {
     pub(crate) node: &'a [Arc<ShardHandle>],
     pub(crate) mesh: Option<&'a mut Mesh>,
     pub(crate) now: Now,
-}
-
-/// The protocol of each connection, as one byte per [`ConnKey::index`], so that routing an event
-/// takes one read.
-///
-/// Reuse of an index is not detected here. Events of a closed connection still go to a protocol
-/// handler, which recognizes the stale key.
-#[derive(Debug, Default)]
-pub(super) struct Owners(Vec<Option<Owner>>);
-
-const _: () = assert!(size_of::<Option<Owner>>() == 1, "a dense table");
-
-impl Owners {
-    #[inline]
-    pub(super) fn of(&self, key: ConnKey) -> Option<Owner> {
-        self.0.get(key.index as usize).copied().flatten()
-    }
-
-    pub(super) fn set(&mut self, key: ConnKey, owner: Owner) {
-        let index = key.index as usize;
-        if self.0.len() <= index {
-            make_room(&mut self.0, index + 1);
-            self.0.resize(index + 1, None);
-        }
-        self.0[index] = Some(owner);
-    }
 }

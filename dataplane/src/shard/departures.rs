@@ -5,11 +5,11 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver, Event};
 use shards::ids::ShardId;
 
 use super::Context;
 use super::message::Message;
-use crate::driver::{ConnKey, Driver, Event};
 use crate::resp_server::{self, MovedClient};
 
 /// The connections that are being detached, each with its destination.

@@ -9,12 +9,12 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 
+use driver::Listener;
+use driver::Socket;
+use driver::net::client_hello::peek_server_name;
+use driver::net::proxy_protocol::ForwardedAddresses;
 use shards::time::Nanos;
 
-use super::Listener;
-use crate::driver::Socket;
-use crate::net::client_hello::peek_server_name;
-use crate::net::proxy_protocol::ForwardedAddresses;
 use crate::proxy::{DispatchTable, ListenerRole};
 
 /// How long a connection may take to send its TLS ClientHello.

@@ -5,16 +5,15 @@
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use shards::ids::ClientId;
+use driver::telemetry::{LoopStats, Mailbox, Stages, TlsStats};
+use driver::{ClientCounts, Waker};
 use shards::time::Nanos;
 use store::pause::SharedPause;
 use store::stats::ShardStats;
 
 use super::addresses::NewAddresses;
 use super::inspection::Inspection;
-use super::{Owner, ProtocolStats, SharedPlacement, SharedRebalance, UpgradeHandle, UpgradePhase};
-use crate::driver::Waker;
-use crate::telemetry::{LoopStats, Mailbox, Stages, TlsStats};
+use super::{ProtocolStats, SharedPlacement, SharedRebalance, UpgradeHandle, UpgradePhase};
 
 /// Default time that in-flight requests get at shutdown.
 const DRAIN: Nanos = Nanos(30_000_000_000);
@@ -28,37 +27,6 @@ pub enum RunState {
     Drain,
     /// Stop immediately.
     Stop,
-}
-
-/// Counts the node's connected clients of one protocol, and assigns their IDs. Updated only on
-/// connect and disconnect.
-#[derive(Debug, Default)]
-pub(crate) struct ClientCounter {
-    numbered: AtomicU64,
-    open: AtomicU64,
-}
-
-impl ClientCounter {
-    /// Counts a new client and assigns its ID, unless `max` clients are connected.
-    pub(crate) fn admit(&self, max: u64) -> Option<ClientId> {
-        let (all, one_more) = (Ordering::Relaxed, |open| (open < max).then_some(open + 1));
-        self.open.fetch_update(all, all, one_more).ok()?;
-        Some(ClientId(self.numbered.fetch_add(1, all) + 1))
-    }
-
-    fn len(&self) -> u64 {
-        self.open.load(Ordering::Relaxed)
-    }
-
-    /// Whether no client is connected.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.open.load(Ordering::Acquire) == 0
-    }
-
-    /// Records a disconnect.
-    pub(crate) fn leave(&self) {
-        self.open.fetch_sub(1, Ordering::AcqRel);
-    }
 }
 
 /// The state that one shard shares with the control plane and the other shards.
@@ -75,7 +43,7 @@ pub struct ShardHandle {
     /// Whether the shutdown waits for no client. Used only on the first shard's handle.
     pub(crate) skips_drain: AtomicBool,
     /// The node's clients, by protocol. Used only on the first shard's handle.
-    clients: [ClientCounter; Owner::COUNT],
+    pub(crate) clients: ClientCounts,
     /// The node's CLIENT PAUSE state. Used only on the first shard's handle.
     pub(super) pause: Arc<SharedPause>,
     /// The node's placement of Redis connections on shards. Used only on the first shard's handle.
@@ -134,22 +102,6 @@ impl ShardHandle {
 
     pub(super) fn drain_limit(&self) -> Nanos {
         self.drain_limit.get().copied().unwrap_or(DRAIN)
-    }
-
-    /// The node's clients of `protocol`. Valid on the first shard's handle.
-    pub(crate) fn clients(&self, protocol: Owner) -> &ClientCounter {
-        &self.clients[protocol as usize]
-    }
-
-    /// Number of the node's clients of all other protocols. Valid on the first shard's handle.
-    pub(crate) fn other_clients(&self, protocol: Owner) -> u64 {
-        let own = self.clients(protocol).len();
-        self.clients.iter().map(ClientCounter::len).sum::<u64>().saturating_sub(own)
-    }
-
-    /// Whether the node has no clients. Valid on the first shard's handle.
-    pub(super) fn has_no_clients(&self) -> bool {
-        self.clients.iter().all(ClientCounter::is_empty)
     }
 
     /// Whether the shard is about to stop serving its keys, because of a shutdown or an upgrade.

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use driver::{Wait, Waker};
 use shards::ids::ShardId;
 use shards::partition::Partition;
 use shards::time::{Nanos, Now};
@@ -17,7 +18,6 @@ use store::persistence::Persistence;
 
 use super::ShardStorage;
 use crate::channel::ring::ring;
-use crate::driver::{Wait, Waker};
 use crate::storage::bulk::Bulk;
 use crate::storage::directory::Identity;
 use crate::storage::disk::Disk;

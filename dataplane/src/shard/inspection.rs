@@ -4,13 +4,13 @@
 
 use std::time::{Duration, Instant};
 
+use driver::telemetry::Mailbox;
+use driver::{Driver, Waker};
 use shards::command::{KeyQuery, KeyReport};
 use shards::ids::DbId;
 use store::tap::{TapBatch, TapPoll, TapProtocol};
 
 use super::{EventLoop, ShardHandle};
-use crate::driver::{Driver, Waker};
-use crate::telemetry::Mailbox;
 
 /// Age at which a shard ignores an inspection request from the control plane, so that it does not
 /// consume `corelane tap` events for a caller that has stopped waiting.

@@ -3,11 +3,11 @@
 
 #![forbid(unsafe_code)]
 
+use driver::Driver;
 use shards::time::Nanos;
 
 use super::rebalance::{Phase, PortFallback, SharedRebalance};
 use super::{Context, RunState, UpgradePhase};
-use crate::driver::Driver;
 
 /// How long the first attempt to rebalance keys between shards may hold back new commands while
 /// running ones finish. The timeout doubles with each retry.

@@ -3,10 +3,10 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{Driver, Wait};
 use shards::time::{Nanos, Now};
 
 use super::Protocol;
-use crate::driver::{Driver, Wait};
 
 /// The due time of a protocol that waits only for events.
 const NEVER: Nanos = Nanos(u64::MAX);

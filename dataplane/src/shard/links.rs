@@ -19,6 +19,7 @@ mod positions;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
+use driver::Waker;
 use shards::command::Args;
 use shards::ids::ShardId;
 use shards::multi_shard::{FromThread, ToThread};
@@ -29,7 +30,6 @@ use store::{Blob, BlobExports, BlobSource, ExportId, ExportedBlob, ReleaseQueue}
 use super::message::{CommandBatch, CommandInfo, Message, ReplyTo};
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};
-use crate::driver::Waker;
 
 pub use delay::{DelayLine, Delivery};
 pub use log::OperationLog;

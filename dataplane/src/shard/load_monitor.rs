@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use driver::{Driver, Wait};
 use shards::command::Shard;
 use shards::ids::ShardId;
 use shards::time::Nanos;
@@ -17,7 +18,6 @@ use store::stats::ShardStats;
 use super::key_shards::PendingChange;
 use super::scaler::{Bounds, Level, Load, Scaler, WINDOW};
 use super::{Context, PortFallback, ShardHandle};
-use crate::driver::{Driver, Wait};
 
 /// The shortest period over which shard load is measured. It lets a trial increase of the number of
 /// active shards be reverted early if throughput drops.

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{Ordering, fence};
 
+use driver::{ConnKey, Payload, Wait};
 use replication::{ResyncChunk, ShardReplica, ShardReplication};
 use shards::change_table::ReadSet;
 use shards::command::Shard;
@@ -20,7 +21,6 @@ use store::snapshot::{Chunk, Walk};
 
 use super::slots::ShardSlots;
 use super::standby::DeferredBatches;
-use crate::driver::{ConnKey, Payload, Wait};
 use crate::replication::port::{Directive, Mode, Route, StreamBuffer};
 use crate::replication::{ReplicationPort, lease_clock};
 

@@ -12,6 +12,9 @@
 
 #![forbid(unsafe_code)]
 
+use driver::net::proxy_protocol::ForwardedAddresses;
+use driver::{ConnKey, Socket};
+use driver::{Listener, Owner};
 use shards::command::{Args, CommandSpec, Span};
 use shards::ids::{ClientId, DbId, ShardId};
 use shards::reply::Protocol;
@@ -19,9 +22,6 @@ use shards::reply_queue::Seq;
 use store::{ExportedBlob, KeyHash, SendBlob};
 
 pub use super::protocols::Message;
-use super::{Listener, Owner};
-use crate::driver::{ConnKey, Socket};
-use crate::net::proxy_protocol::ForwardedAddresses;
 
 /// Maximum number of requests in one command batch sent to another shard.
 const MAX_REQUESTS: usize = 256;

@@ -50,6 +50,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use driver::telemetry::LoopStats;
+use driver::tls::TlsConfigs;
+use driver::{ConnRegistry, Driver, Event, Listener, ListenerId, Service, Tls, Wait};
 use shards::command::{NodeInfo, Shard};
 use shards::memory_budget::MemoryBudget;
 use shards::partition::Partition;
@@ -57,26 +60,21 @@ use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::Store;
 
-pub use accept::Listener;
 pub(crate) use addresses::NewAddresses;
 pub use commit::ShardStorage;
 pub use context::Context;
-use context::Owners;
 pub(crate) use context::RequestParts;
 pub use handle::{RunState, ShardHandle};
 pub use inline_storage::{InlineJournal, InlineShards, InlineStorage, StartError};
 pub use outstanding::Outstanding;
 pub(crate) use placement::{SharedPlacement, TransitGuard, shard_of_client};
 pub(crate) use protocol::{Protocol, RemoteReply};
-pub use protocols::{Owner, ProtocolSetup, ProtocolStats, Service};
+pub use protocols::{ProtocolSetup, ProtocolStats};
 pub(crate) use rebalance::{KeyShardPin, Phase, PortFallback, Progress, SharedRebalance};
 pub use runner::ShardRunner;
 pub use upgrade::{UpgradeHandle, UpgradePhase};
 
-use crate::driver::{Driver, Event, ListenerId, Tls, Wait};
 use crate::publish::{Publisher, Subscriber};
-use crate::telemetry::LoopStats;
-use crate::tls::TlsConfigs;
 use accept::Acceptor;
 use commit::Commit;
 use departures::Departures;
@@ -117,7 +115,7 @@ pub struct EventLoop<D> {
     driver: Tls<D>,
     shard: Shard,
     mesh: Option<Mesh>,
-    owners: Owners,
+    registry: ConnRegistry,
     departures: Departures,
     settings: Subscriber<Settings>,
     node: Arc<[Arc<ShardHandle>]>,
@@ -127,8 +125,6 @@ pub struct EventLoop<D> {
     load_monitor: Option<Box<LoadMonitor>>,
     commit: Commit,
     peers: Option<peers::Peers>,
-    /// The TLS configurations for client connections, if the node has certificates.
-    tls: Option<Subscriber<TlsConfigs>>,
     handle: Arc<ShardHandle>,
     stats: Arc<LoopStats>,
     events: Vec<Event>,
@@ -199,7 +195,7 @@ impl<D: Driver> EventLoop<D> {
             driver,
             shard,
             mesh,
-            owners: Owners::default(),
+            registry: ConnRegistry::default(),
             departures: Departures::default(),
             settings,
             node: setup.node,
@@ -208,7 +204,6 @@ impl<D: Driver> EventLoop<D> {
             load_monitor,
             commit: Commit::default(),
             peers: None,
-            tls: None,
             handle,
             stats,
             events: Vec::new(),
@@ -242,7 +237,7 @@ impl<D: Driver> EventLoop<D> {
         configs: &Publisher<TlsConfigs>,
         listeners: Vec<(OwnedFd, Listener)>,
     ) -> io::Result<()> {
-        self.tls = Some(configs.subscribe());
+        self.registry.set_tls(configs.subscribe());
         for (socket, listener) in listeners {
             let id = self.driver.listen(Arc::new(socket))?;
             self.acceptor.add(id, listener);

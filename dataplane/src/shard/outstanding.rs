@@ -2,10 +2,10 @@
 
 #![forbid(unsafe_code)]
 
+use driver::Driver;
 use limit::managed::{Operation, Outcome};
 
 use super::EventLoop;
-use crate::driver::Driver;
 
 /// A shard's unfinished work. All counts are 0 when it is idle and has no clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -12,10 +12,10 @@
 
 use std::io;
 
+use driver::{Driver, Wait};
 use shards::time::Nanos;
 
 use super::EventLoop;
-use crate::driver::{Driver, Wait};
 
 impl<D: Driver> EventLoop<D> {
     /// Serves until the shard is stopped or has drained.

@@ -4,12 +4,12 @@
 
 use std::io;
 
+use driver::peer::{IncomingLink, PeerDirectory, ShardPeers};
+use driver::{ConnKey, Driver, Owner};
 use shards::link::{MemberId, Preface};
 
-use super::{Context, EventLoop, Owner};
+use super::{Context, EventLoop};
 use crate::channel::ring::Receiver;
-use crate::driver::{ConnKey, Driver};
-use crate::peer::{IncomingLink, PeerDirectory, ShardPeers};
 use crate::publish::Subscriber;
 
 /// Maximum number of incoming connections from other nodes that a shard takes in one event loop
@@ -71,7 +71,7 @@ impl<D: Driver> Context<'_, D> {
     ) -> io::Result<ConnKey> {
         let peers = self.peers.as_ref().ok_or(io::ErrorKind::NotFound)?;
         let key = peers.directory.get().dial(self.driver, to, preface)?;
-        self.owners.set(key, owner);
+        self.registry.set_owner(key, owner);
         Ok(key)
     }
 
@@ -83,7 +83,7 @@ impl<D: Driver> Context<'_, D> {
     pub fn accept_link(&mut self, link: IncomingLink, owner: Owner) -> io::Result<ConnKey> {
         let peers = self.peers.as_ref().ok_or(io::ErrorKind::NotFound)?;
         let key = peers.directory.get().accept(self.driver, link.socket)?;
-        self.owners.set(key, owner);
+        self.registry.set_owner(key, owner);
         Ok(key)
     }
 

@@ -4,13 +4,14 @@
 
 use std::io;
 
+use driver::Listener;
+use driver::{Driver, Event, Socket, Wait};
 use shards::ids::{ClientId, ShardId};
 use shards::reply_queue::EncodedReply;
 use shards::time::Now;
 
+use super::Context;
 use super::message::{AcceptedConn, ReplyTo};
-use super::{Context, Listener};
-use crate::driver::{Driver, Event, Socket, Wait};
 
 /// A protocol server, such as the Redis server or the HTTP proxy, that a shard's event loop drives.
 /// It is dispatched statically, never as `dyn`.

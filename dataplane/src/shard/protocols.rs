@@ -10,115 +10,34 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use driver::net::trusted::TrustedProxies;
+use driver::peer::IncomingLink;
+use driver::telemetry::{ProxyStats, Stages, TcpStats};
+use driver::{ConnKey, Driver, Event, Gather, RecvBuffer, Socket, Wait};
+use driver::{Listener, Owner, Service};
 use limit::managed::{Caller, Outcome, Waiter};
 use replication::SlotPlan;
 use shards::command::NodeInfo;
 use shards::ids::{ClientId, ShardId, SlotId};
 use shards::multi_shard::SendReply;
 use shards::reply_queue::EncodedReply;
-use shards::session::ServerMode;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 use store::{Blob, BlobSource, ExportId};
 
 use super::lazy_protocol::LazyProtocol;
 use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
-use super::{Context, Listener, Outstanding, Protocol, RemoteReply, ShardHandle};
-use crate::driver::{ConnKey, Driver, Event, Gather, RecvBuffer, Socket, Wait};
+use super::{Context, Outstanding, Protocol, RemoteReply, ShardHandle};
 use crate::limits::LimitPort;
-use crate::net::trusted::TrustedProxies;
-use crate::peer::IncomingLink;
 use crate::proxy::{self, ErrorCounts, HttpProxy, ShardCache, TcpProxy, TcpSetup};
 use crate::publish::Publisher;
 use crate::relay::{self, Relay};
 use crate::resp_proxy::RespProxy;
 use crate::resp_server::{self, RespServer};
-use crate::telemetry::{ProxyStats, Stages, TcpStats};
 
 /// Maximum number of commands from other shards that a shard accepts per event loop iteration:
 /// about a millisecond of work. On a node with many shards, more can be pending.
 const REMOTE_COMMANDS_PER_TURN: u64 = 4_096;
-
-/// The protocol that handles a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Owner {
-    /// The Redis server.
-    Resp,
-    /// The HTTP proxy: its client and backend connections.
-    Http,
-    /// The TCP proxy: its clients, and its connections to backends.
-    Tcp,
-    /// The relay that forwards Redis clients to the primary node. Its connections count towards the
-    /// Redis server's clients.
-    Relay,
-    /// The Redis proxy (`--resp-proxy`) for clients without Redis Cluster support, and its
-    /// connections to the primaries. Its clients count towards the Redis server's clients.
-    RespProxy,
-}
-
-impl Owner {
-    /// Number of variants.
-    pub(crate) const COUNT: usize = 5;
-}
-
-/// The service that a listener provides.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Service {
-    /// The Redis server, either standalone with all keys of the node, or with this shard acting as
-    /// one Redis Cluster node.
-    Resp(ServerMode),
-    /// The Redis port `--resp-direct`, whose clients are never relayed to the primary. On a replica
-    /// it serves reads and rejects writes.
-    Direct,
-    /// The memcached protocols, which the Redis server also serves.
-    Memcached,
-    /// The Redis proxy (`--resp-proxy`), through which clients without Redis Cluster support reach
-    /// all keys of a sharded cache.
-    RespProxy,
-    /// The HTTP proxy, with the listener's index in the proxy configuration.
-    Http(u16),
-    /// The TCP proxy, with the listener's index in the proxy configuration.
-    Tcp(u16),
-    /// Envoy's rate-limit service, which the HTTP proxy serves.
-    Rls,
-}
-
-impl Service {
-    /// The protocol that handles this service's connections.
-    pub(super) fn owner(self) -> Owner {
-        match self {
-            Self::Resp(_) | Self::Direct | Self::Memcached | Self::RespProxy => Owner::Resp,
-            Self::Http(_) | Self::Rls => Owner::Http,
-            Self::Tcp(_) => Owner::Tcp,
-        }
-    }
-
-    /// The reply to a plaintext client on a TLS listener.
-    pub(super) fn plaintext_rejection(self) -> Option<&'static [u8]> {
-        match self {
-            Self::Resp(_) | Self::Direct | Self::RespProxy => {
-                Some(resp_server::PLAINTEXT_REJECTION)
-            }
-            Self::Http(_) => Some(proxy::PLAINTEXT_REJECTION),
-            Self::Tcp(_) | Self::Rls | Self::Memcached => None,
-        }
-    }
-
-    /// The listener's index in the proxy configuration; `None` unless the service is the HTTP or
-    /// TCP proxy.
-    pub(super) fn configured(self) -> Option<usize> {
-        match self {
-            Self::Resp(_) | Self::Direct | Self::Memcached | Self::RespProxy | Self::Rls => None,
-            Self::Http(number) | Self::Tcp(number) => Some(number.into()),
-        }
-    }
-
-    /// Whether connections stay on the shard that accepted them, as they do on a shard's own Redis
-    /// Cluster port.
-    pub(super) fn stays(self) -> bool {
-        self == Self::Resp(ServerMode::Cluster)
-    }
-}
 
 /// A message between shards, other than a forwarded command.
 #[derive(Debug)]
@@ -284,7 +203,7 @@ impl Protocols {
         conn: ConnKey,
         buffer: RecvBuffer,
     ) -> io::Result<()> {
-        match cx.owners.of(conn) {
+        match cx.registry.owner(conn) {
             Some(Owner::Resp) => self.resp.received(cx, conn, buffer),
             _ => self.event(cx, conn, Event::Received(conn, buffer)),
         }
@@ -300,7 +219,7 @@ impl Protocols {
         let owner = match event {
             // Only the HTTP proxy detaches connections, and the index may have been reused.
             Event::Detached(..) => Some(Owner::Http),
-            _ => cx.owners.of(conn),
+            _ => cx.registry.owner(conn),
         };
         match owner {
             Some(Owner::Resp) => self.resp.event(cx, event),

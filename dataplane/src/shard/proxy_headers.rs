@@ -8,11 +8,10 @@
 
 use std::io;
 
+use driver::Listener;
+use driver::Socket;
+use driver::net::proxy_protocol::{self, ForwardedAddresses};
 use shards::time::Nanos;
-
-use super::Listener;
-use crate::driver::Socket;
-use crate::net::proxy_protocol::{self, ForwardedAddresses};
 
 /// Timeout of the PROXY protocol header.
 const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);

@@ -4,6 +4,7 @@
 
 use std::sync::atomic::{Ordering, fence};
 
+use driver::Driver;
 use replication::millis;
 use replication::standby::LocalCatalog;
 use shards::command::{Availability, READ_ONLY, STANDBY_READ_ONLY};
@@ -12,7 +13,6 @@ use store::journal::Position;
 
 use super::member::ShardMember;
 use super::{Context, EventLoop, Outstanding};
-use crate::driver::Driver;
 use crate::replication::ReplicationPort;
 use crate::replication::port::{Command, Mode, PinnedCommand, Route};
 

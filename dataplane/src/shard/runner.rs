@@ -6,19 +6,19 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
+use driver::epoll::Epoll;
+use driver::peer::ShardPeers;
+use driver::select::OpenDriver;
+use driver::tls::TlsConfigs;
+use driver::uring::Uring;
+use driver::{Driver, Listener, Waker};
 use store::Store;
 
-use super::{EventLoop, Listener, Setup, ShardStorage};
-use crate::driver::epoll::Epoll;
-use crate::driver::select::OpenDriver;
-use crate::driver::uring::Uring;
-use crate::driver::{Driver, Waker};
+use super::{EventLoop, Setup, ShardStorage};
 use crate::limits::LimitPort;
-use crate::peer::ShardPeers;
 use crate::publish::Publisher;
 use crate::replication::ReplicationPort;
 use crate::storage::loading::LoadPort;
-use crate::tls::TlsConfigs;
 
 enum AnyLoop {
     Uring(Box<EventLoop<Uring>>),

@@ -5,9 +5,10 @@
 
 use std::sync::atomic::Ordering;
 
+use driver::Driver;
+
 use super::upgrade::KEEP_ALIVE_GRACE;
 use super::{EventLoop, RunState, UpgradePhase};
-use crate::driver::Driver;
 
 impl<D: Driver> EventLoop<D> {
     /// Applies the requested run state. Returns `true` if the shard must stop now.
@@ -51,6 +52,6 @@ impl<D: Driver> EventLoop<D> {
         // From here on this shard accepts no connection, so the client count can only fall.
         self.handle.closed.store(true, Ordering::Release);
         let closed = self.node.iter().all(|shard| shard.closed.load(Ordering::Acquire));
-        closed && (self.node[0].has_no_clients() || late)
+        closed && (self.node[0].clients.is_empty() || late)
     }
 }

@@ -5,6 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
+use driver::{Driver, Wait};
 use shards::command::{Availability, ImportError, READ_ONLY, Shard};
 use shards::ids::SlotId;
 use shards::slot_routing::SlotRouting;
@@ -13,7 +14,6 @@ use shards::time::Now;
 
 use super::EventLoop;
 use super::member::ShardMember;
-use crate::driver::{Driver, Wait};
 use crate::replication::port::{Mode, Route, SlotDirective};
 
 /// Maximum number of keys removed, or empty slots visited, per event loop iteration: about 50 us.

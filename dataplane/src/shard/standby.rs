@@ -11,13 +11,13 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use driver::Driver;
 use shards::ids::ShardId;
 use shards::multi_shard::Part;
 use store::journal::Batches;
 
 use super::{Context, EventLoop};
 use crate::channel::log::Intent;
-use crate::driver::Driver;
 
 /// Batches that wait for their entry in the operation log, or for locked slots.
 ///

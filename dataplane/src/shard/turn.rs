@@ -5,6 +5,7 @@
 use std::io;
 use std::sync::atomic::Ordering;
 
+use driver::{Driver, Event, Tls, Wait};
 use shards::ids::DbId;
 use shards::time::Nanos;
 use store::NextTick;
@@ -12,7 +13,6 @@ use store::NextTick;
 use super::accept::{Acceptor, Rejects};
 use super::protocols::Protocols;
 use super::{Context, EventLoop, UpgradePhase};
-use crate::driver::{Driver, Event, Tls, Wait};
 
 /// Maximum number of entries of SLOWLOG that a shard copies for the admin API.
 const MAX_SLOW_COMMANDS: usize = 32;
@@ -25,12 +25,11 @@ impl<D: Driver> EventLoop<D> {
             shard,
             mesh,
             node,
-            owners,
+            registry,
             departures,
             settings,
             commit,
             peers,
-            tls,
             protocols,
             acceptor,
             now,
@@ -44,12 +43,11 @@ impl<D: Driver> EventLoop<D> {
                 mesh,
                 node,
                 now,
-                owners,
+                registry,
                 departures,
                 settings,
                 commit,
                 peers,
-                tls,
             },
             protocols,
             acceptor,

@@ -13,12 +13,13 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
+use driver::{Driver, Wait};
+use driver::{Owner, Service};
 use replication::millis;
 use shards::time::Nanos;
 use store::journal::Recorder;
 
-use super::{EventLoop, Outstanding, Owner, Service};
-use crate::driver::{Driver, Wait};
+use super::{EventLoop, Outstanding};
 use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::transfer::KeyExport;
 
@@ -230,7 +231,7 @@ impl<D: Driver> EventLoop<D> {
     }
 
     fn has_finished_commands(&mut self) -> bool {
-        if !self.node[0].clients(Owner::Resp).is_empty() || self.protocols.is_rebalancing() {
+        if !self.node[0].clients.of(Owner::Resp).is_empty() || self.protocols.is_rebalancing() {
             return false;
         }
         let since = *self.upgrade.empty_since.get_or_insert(self.now.mono);

@@ -7,9 +7,8 @@ use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use driver::thread_scheduling::{self, TimeSlice};
 use shards::time::{Now, UnixMs};
-
-use crate::thread_scheduling::{self, TimeSlice};
 
 /// What the journal writer needs from the operating system, apart from its disk.
 pub trait Host {

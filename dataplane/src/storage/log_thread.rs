@@ -19,6 +19,8 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use driver::thread_scheduling::{self, TimeSlice};
+use driver::{EventFd, Wait, Waker};
 use shards::ids::ShardId;
 use store::ExportId;
 use store::fault;
@@ -33,8 +35,6 @@ use super::port::{BUFFERS, JournalPort, JournalState, MAX_BACKLOG_BYTES, Shared,
 use super::segments::{LogError, Spare, Synced, prepare};
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};
-use crate::driver::{EventFd, Wait, Waker};
-use crate::thread_scheduling::{self, TimeSlice};
 
 /// Maximum delay of a journal sync that no reply waits for. It is half of the one second of writes
 /// that a crash may lose; the other half is left for the sync itself.

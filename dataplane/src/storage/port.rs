@@ -17,6 +17,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering, fence};
 
+use driver::Waker;
 use shards::ids::ShardId;
 use shards::time::Nanos;
 use store::journal::{Batches, Position, Recorder};
@@ -24,7 +25,6 @@ use store::journal::{Batches, Position, Recorder};
 use super::delay::{JournalDelay, JournalTimers, clock};
 use crate::channel::doorbell::Notifier;
 use crate::channel::ring::{Receiver, Sender};
-use crate::driver::Waker;
 
 /// Maximum number of batch buffers that one shard may queue for the journal writer thread.
 pub(super) const BUFFERS: usize = 32;

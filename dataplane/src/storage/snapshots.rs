@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use driver::thread_scheduling::{self, TimeSlice};
 use shards::ids::SlotId;
 use shards::time::UnixMs;
 use store::journal::{NodeId, Position};
@@ -33,7 +34,6 @@ use super::disk::Disk;
 use super::log_thread::JournalHandle;
 use super::port::Wake;
 use crate::channel::ring::{Receiver, Sender, ring};
-use crate::thread_scheduling::{self, TimeSlice};
 
 pub use taker::{Awaited, SnapshotTaker};
 

@@ -7,12 +7,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, mpsc};
 
-use dataplane::driver::select::{self, DriverPreference};
-use dataplane::driver::{DriverKind, Waker};
-use dataplane::net::listen_on;
 use dataplane::publish::publication;
 use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, ShardLinkStats};
-use dataplane::shard::{ProtocolSetup, RunState, Service, Setup, ShardHandle, ShardRunner};
+use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner};
+use driver::net::listen_on;
+use driver::select::{self, DriverPreference};
+use driver::{DriverKind, Service, Waker};
 use shards::session::ServerMode;
 use shards::settings::Settings;
 use shards::time::Nanos;
@@ -301,7 +301,7 @@ fn one_step_operations_allocate_nothing(server: &Server, clients: &mut [TcpStrea
 #[test]
 fn neither_driver_allocates_or_waits_for_a_lock() {
     let _turn = alone();
-    for driver in dataplane::driver::test_support::kernel_drivers() {
+    for driver in driver::test_support::kernel_drivers() {
         for face in [ServerMode::Standalone, ServerMode::Cluster] {
             nothing_is_allocated(driver, face);
         }

@@ -3,7 +3,7 @@
 
 use std::net::TcpStream;
 
-use dataplane::driver::DriverKind;
+use driver::DriverKind;
 
 use super::counting::{alone, during};
 use super::proxy::{Server, load};

@@ -6,12 +6,12 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, mpsc};
 
-use dataplane::driver::select::{self, DriverPreference};
-use dataplane::driver::{DriverKind, Waker};
-use dataplane::net::listen_on;
 use dataplane::proxy::{self, EndpointRegistry, access_log};
 use dataplane::publish::publication;
 use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner};
+use driver::net::listen_on;
+use driver::select::{self, DriverPreference};
+use driver::{DriverKind, Waker};
 use routing::config::filters::{Filter, Filters};
 use routing::config::input::{
     Backend, ConfigInput, Key, Limit, Listener, Match, Path, Route, Rule,
@@ -279,5 +279,5 @@ fn nothing_is_allocated(driver: DriverKind) {
 #[test]
 fn neither_driver_allocates_or_waits_for_a_lock() {
     let _turn = alone();
-    dataplane::driver::test_support::kernel_drivers().into_iter().for_each(nothing_is_allocated);
+    driver::test_support::kernel_drivers().into_iter().for_each(nothing_is_allocated);
 }

@@ -116,7 +116,7 @@ fn writes_of_all_shards_survive_restarts() {
     run(&directory, &found, false, 20_000);
 
     // Loading through the io_uring executor gives the same result as plain reads.
-    let by_ring = dataplane::driver::test_support::has_uring().then(|| {
+    let by_ring = driver::test_support::has_uring().then(|| {
         let (ring, thread) = Ring::start().expect("io_uring");
         let (_, keys) = load(&Bulk::through(RealDisk, ring), &path, identity, 3);
         thread.join().expect("the executor");

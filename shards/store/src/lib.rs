@@ -17,6 +17,7 @@ pub mod number;
 pub mod pause;
 pub mod persistence;
 pub mod rdb;
+pub mod server_mode;
 pub mod simd;
 pub mod sketch;
 pub mod snapshot;

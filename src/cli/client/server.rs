@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use controlplane::api::{Client, ServerAddress, tls_config};
-use dataplane::tls::{RootCertStore, authorities};
+use driver::tls::{RootCertStore, authorities};
 
 /// Environment variable for the token. Unlike a flag, it is hidden from other users.
 const TOKEN: &str = "CORELANE_TOKEN";

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use clap::Args;
 use controlplane::api::tls_config;
-use dataplane::tls::authorities;
+use driver::tls::authorities;
 use rustls::{ClientConfig, RootCertStore};
 use transfer::address::Address;
 

@@ -9,11 +9,11 @@ use base::link::Preface;
 use controlplane::admin::purge::{PurgeFailure, PurgeRequest};
 use controlplane::placement::{CacheReport, CacheStatus};
 use controlplane::{ClusterState, DataPlane, LinkHandler, LinkTls};
-use dataplane::driver::Waker;
-use dataplane::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLinks};
 use dataplane::proxy::Purge;
 use dataplane::replication::{ClusterUpdate, Replication};
 use dataplane::shard::ShardHandle;
+use driver::Waker;
+use driver::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLinks};
 use kubernetes::{Membership, ReplicaLinks};
 use replication::Successor;
 

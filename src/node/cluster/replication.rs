@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use controlplane::admin::exposition::Page;
 use controlplane::placement::{self, CacheMove, CacheRole, CacheShare, CacheStatus, SlowReplica};
-use dataplane::peer::PeerDirectory;
 use dataplane::publish::Publisher;
 use dataplane::replication::{
     CHECKPOINT_FILE, Replication, ReplicationSetup, ReplicationStatus, ThreadPorts,
@@ -14,6 +13,7 @@ use dataplane::replication::{
 };
 use documents::configuration::ConfigState;
 use documents::resources::model::Keyspace;
+use driver::peer::PeerDirectory;
 use replication::{Endpoint, MoveObstacle, MoveProgress, ReplicaDelay, Role};
 use shards::time::Nanos;
 

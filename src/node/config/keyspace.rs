@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::durability::Durability;
-use dataplane::driver::Waker;
 use dataplane::publish::{Publisher, UpdateError};
 use dataplane::shard::ShardHandle;
 use documents::resources::model::{Keyspace, KeyspaceSetting};
+use driver::Waker;
 use shards::settings::Settings;
 use shards::settings::lasting::{Values, add_value};
 

@@ -139,7 +139,7 @@ fn object_id(text: &str) -> Result<Id, &'static str> {
 }
 
 fn listen(flag: &str, address: SocketAddr) -> Result<TcpListener, String> {
-    dataplane::net::listen_on(address).map_err(|reason| format!("{flag}: {reason}"))
+    driver::net::listen_on(address).map_err(|reason| format!("{flag}: {reason}"))
 }
 
 /// Starts the controller, if the node has `--kubernetes`.

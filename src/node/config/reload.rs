@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use controlplane::{DocumentSource, LoadedDocuments};
-use dataplane::driver::Waker;
 use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogHandle};
 use dataplane::publish::{Publisher, UpdateError};
 use dataplane::shard::ShardHandle;
@@ -15,6 +14,7 @@ use documents::configuration::ConfigState;
 use documents::job_index::Jobs;
 use documents::resources::model::Keyspace;
 use documents::{BackendTls, Compiler, ListedDocument, ListenerCertificate, Loaded, Summary};
+use driver::Waker;
 use jobs::JobService;
 use net::acme::AcmeState;
 use net::dns::Names;

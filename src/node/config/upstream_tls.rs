@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use dataplane::tls::{self, Identity, RootCertStore, ServerIdentity, UpstreamTls};
 use documents::BackendTls;
+use driver::tls::{self, Identity, RootCertStore, ServerIdentity, UpstreamTls};
 use jobs::Trusted;
 
 use crate::node::config::flag_file::{self, WatchedFiles};

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 
 use controlplane::stats::HostWarning;
-use dataplane::driver::{DriverChoice, DriverKind};
+use driver::{DriverChoice, DriverKind};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, ResolveFlags, StatxFlags, openat2, statx};
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
@@ -54,7 +54,7 @@ impl HostCheck {
 /// choice of a driver.
 pub(crate) fn check_for_sidecar() {
     // A proxied connection has two sockets.
-    let connections = u32::try_from(dataplane::net::raise_file_limit() / 2).unwrap_or(u32::MAX);
+    let connections = u32::try_from(driver::net::raise_file_limit() / 2).unwrap_or(u32::MAX);
     log(ca_certificates().into_iter().chain(open_files(connections)));
 }
 

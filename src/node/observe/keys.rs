@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use controlplane::stats::{KeyEntry, KeyPage, KeySearch, KeyValue, ShardStalled};
-use dataplane::driver::Waker;
 use dataplane::shard::ShardHandle;
+use driver::Waker;
 use shards::command::{KeyInfo, KeyQuery};
 use shards::ids::DbId;
 use store::tap::printable;

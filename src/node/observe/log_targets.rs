@@ -12,7 +12,8 @@ use tracing_subscriber::fmt::{FmtContext, format};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Crates, and the prefix that replaces their name in a target.
-const CRATE_TARGETS: [(&str, &str); 6] = [
+const CRATE_TARGETS: [(&str, &str); 7] = [
+    ("driver", "dataplane"),
     ("documents", "controlplane"),
     ("net", "controlplane"),
     ("jobs", "controlplane::jobs"),

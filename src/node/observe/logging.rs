@@ -1,5 +1,5 @@
 //! Writes the node's log on a dedicated thread. The channel to that thread is bounded. Lines are
-//! dropped when it is full, and their count is logged later. Shards use `dataplane::offload`
+//! dropped when it is full, and their count is logged later. Shards use `driver::offload`
 //! instead, because the channel takes a lock.
 
 use std::cell::RefCell;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use dataplane::offload::{CloseHandle, OffloadSender, channels};
+use driver::offload::{CloseHandle, OffloadSender, channels};
 use flume::{Receiver, Sender};
 use tracing::Level;
 use tracing_subscriber::fmt::MakeWriter;

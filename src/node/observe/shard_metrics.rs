@@ -7,7 +7,7 @@ use controlplane::admin::exposition::Page;
 use dataplane::proxy::GRPC_CODES;
 use dataplane::shard::ShardHandle;
 use dataplane::shard::links::ShardLinkStats;
-use dataplane::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
+use driver::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
 use shards::command::COMMANDS;
 use store::stats::{CommandCounts, Counter, METRICS};
 

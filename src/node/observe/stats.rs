@@ -15,11 +15,11 @@ use controlplane::stats::{
     LimitStats, NodeHealth, NodeStats, RequestStats, Resources, RouteTraffic, ShardLoad,
     ShardStalled, SlowCommand, StatsSource, Usage,
 };
-use dataplane::driver::Waker;
 use dataplane::proxy::{ActiveConfig, BOUNDS_MS, ProxyError, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
-use dataplane::telemetry::Stages;
+use driver::Waker;
+use driver::telemetry::Stages;
 use hdrhistogram::Histogram;
 use jobs::JobService;
 use shards::settings::Settings;

@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use atomic_file::AtomicFile;
-use dataplane::driver::Waker;
 use dataplane::publish::Publisher;
 use dataplane::shard::{RunState, ShardHandle};
+use driver::Waker;
 use rustix::process::{Signal, getpid, kill_process};
 use shards::command::{COMMANDS, CommandSpec, Flags, Renames, RequestPolicy};
 use shards::settings::{DumpFile, Settings};

@@ -12,12 +12,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dataplane::driver::Waker;
 use dataplane::publish::Publisher;
 use dataplane::replication::{ReplicaSetView, Replication};
 use dataplane::resp::{Parser, ParserLimits, Step};
 use dataplane::shard::ShardHandle;
-use dataplane::tls::TlsConfigs;
+use driver::Waker;
+use driver::tls::TlsConfigs;
 use shards::command::Args;
 use shards::settings::Settings;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

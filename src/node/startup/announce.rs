@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use dataplane::driver::DriverChoice;
+use driver::DriverChoice;
 use shards::settings::Settings;
 
 use crate::node::cluster::ports;

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use dataplane::net;
 use documents::resources::model::Keyspace;
+use driver::net;
 use shards::command::{ClusterNode, NodeInfo};
 use shards::settings::Settings;
 use shards::settings::lasting::add_value;

@@ -10,7 +10,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use dataplane::driver::clock;
 use dataplane::storage::bulk::Bulk;
 use dataplane::storage::directory::{DirectoryError, Identity, identity_of};
 use dataplane::storage::disk::RealDisk;
@@ -19,6 +18,7 @@ use dataplane::storage::port::Wake;
 use dataplane::storage::recover::{
     JournalFollower, OnDamage, Progress, RecoverError, Recovered, Recovery,
 };
+use driver::clock;
 use shards::ids::ShardId;
 use shards::partition::Partition;
 use store::journal::Position;

@@ -5,10 +5,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use controlplane::api::RedisPort;
-use dataplane::peer::PeerLinks;
 use dataplane::proxy::{ActiveInputs, EndpointRegistry};
 use documents::configuration::ConfigState;
 use documents::{Compiler, Loaded};
+use driver::peer::PeerLinks;
 use net::dns::Names;
 use routing::config::CompiledConfig;
 use shards::settings::Settings;

@@ -6,18 +6,16 @@ use std::os::unix::net::UnixListener;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
-use dataplane::driver::select::{self, DriverPreference};
-use dataplane::driver::{DriverChoice, DriverKind, Waker};
 use dataplane::limits::LimitPort;
-use dataplane::peer::ShardPeers;
 use dataplane::publish::{Publisher, publication};
 use dataplane::replication::ReplicationPort;
 use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint, ShardLinkStats};
-use dataplane::shard::{
-    Listener, ProtocolSetup, Service, Setup, ShardHandle, ShardRunner, ShardStorage,
-};
+use dataplane::shard::{ProtocolSetup, Setup, ShardHandle, ShardRunner, ShardStorage};
 use dataplane::storage::loading::LoadPort;
-use dataplane::tls::{TlsConfigs, TlsProfile};
+use driver::peer::ShardPeers;
+use driver::select::{self, DriverPreference};
+use driver::tls::{TlsConfigs, TlsProfile};
+use driver::{DriverChoice, DriverKind, Listener, Service, Waker};
 use shards::command::NodeInfo;
 use shards::memory_budget::MemoryBudget;
 use shards::session::ServerMode;

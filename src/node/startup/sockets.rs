@@ -5,10 +5,10 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
-use dataplane::net;
-use dataplane::shard::{Listener, Service};
-use dataplane::tls::TlsProfile;
 use documents::{Loaded, Summary};
+use driver::net;
+use driver::tls::TlsProfile;
+use driver::{Listener, Service};
 use shards::session::ServerMode;
 use shards::settings::Settings;
 

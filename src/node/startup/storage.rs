@@ -11,7 +11,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use controlplane::stats::DiskStall;
 use dataplane::channel::ring::{Sender, ring};
-use dataplane::driver::Waker;
 use dataplane::replication::Replication;
 use dataplane::shard::ShardStorage;
 use dataplane::storage::bulk::Bulk;
@@ -26,6 +25,7 @@ use dataplane::storage::recover::{OnDamage, Progress, RecoverError, Recovered, R
 use dataplane::storage::ring::Ring;
 use dataplane::storage::segments::LogError;
 use dataplane::storage::snapshots::{self, SnapshotHandle, SnapshotLocation, Snapshots};
+use driver::Waker;
 use replication::DISK_STALL_TIME;
 use rustix::io::Errno;
 use shards::partition::Partition;

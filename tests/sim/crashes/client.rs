@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use dataplane::driver::sim::{Net, Read};
+use driver::sim::{Net, Read};
 
 use super::commands::Commands;
 use super::history::{Operation, Outcome};

@@ -1,6 +1,6 @@
 //! Draws random commands of the model, and encodes them as requests.
 
-use dataplane::driver::sim::Rng;
+use driver::sim::Rng;
 
 use super::model::{Command, ELEMENT_BYTES, KEYS, Key, LIST, ScriptKind, Text, VOLATILE};
 use crate::resp::request;

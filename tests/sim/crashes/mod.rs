@@ -17,9 +17,9 @@ mod read_order;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use dataplane::driver::sim::Rng;
 use dataplane::storage::directory::Identity;
 use dataplane::storage::sim::{Faults, SimDisk};
+use driver::sim::Rng;
 use store::journal::NodeId;
 
 use super::seeds;

@@ -1,6 +1,6 @@
 //! The random settings, load and crash of one process.
 
-use dataplane::driver::sim::{FaultRates, Rng};
+use driver::sim::{FaultRates, Rng};
 use shards::settings::Settings;
 use shards::time::Nanos;
 use store::EvictionPolicy;

@@ -3,9 +3,9 @@
 //! The seed picks each step among the shards, the storage threads, the wires and the clients. Time only
 //! jumps while none of them can act, so a journal that is synced late has no excuse.
 
-use dataplane::driver::sim::{Direction, Rng};
 use dataplane::shard::{InlineStorage, StartError};
 use dataplane::storage::directory::Identity;
+use driver::sim::{Direction, Rng};
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
 

@@ -6,10 +6,10 @@
 
 use std::path::Path;
 
-use dataplane::driver::sim::{FaultRates, Rng};
 use dataplane::storage::directory::{Identity, JOURNAL};
 use dataplane::storage::disk::{Aligned, Disk, DiskFile};
 use dataplane::storage::sim::SimDisk;
+use driver::sim::{FaultRates, Rng};
 use shards::time::Nanos;
 use store::journal::NodeId;
 use store::persistence::Durability;

@@ -1,7 +1,7 @@
 //! Lets a simulated node start from a disk, with [`dataplane::shard::InlineStorage::start`].
 
-use dataplane::driver::Waker;
 use dataplane::shard::{InlineShards, ShardStorage};
+use driver::Waker;
 use shards::ids::ShardId;
 use shards::partition::Partition;
 use shards::time::Now;

@@ -8,7 +8,7 @@ mod responses;
 
 use std::collections::VecDeque;
 
-use dataplane::driver::sim::{Net, Read};
+use driver::sim::{Net, Read};
 use shards::time::Nanos;
 
 use super::super::node::HTTP;

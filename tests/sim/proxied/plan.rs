@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use dataplane::driver::sim::{FaultRates, Rng};
+use driver::sim::{FaultRates, Rng};
 
 /// A fault or special behavior of clients, backends or the network. Each run enables a subset, and
 /// all seeds together must cover every one.

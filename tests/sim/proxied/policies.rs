@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use dataplane::driver::sim::Read;
+use driver::sim::Read;
 use support::rng::Rng;
 
 use super::super::seeds::wanted;

@@ -3,7 +3,7 @@
 //! It shares no code with the proxy. Each complete message is checked again by
 //! `support::strict_http_reader`.
 
-use dataplane::driver::sim::{Net, Read};
+use driver::sim::{Net, Read};
 
 use super::super::strict::{self, ParseResult};
 use super::super::trace::Trace;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use dataplane::driver::sim::Rng;
+use driver::sim::Rng;
 use shards::time::Nanos;
 
 use super::plan::{BACKEND_MS, Event, KEYED, Map, NOWHERE, REQUEST_MS, TIMED, TWICE};

@@ -1,6 +1,6 @@
 //! Generates the responses of a simulated backend, with the faults that interrupt them.
 
-use dataplane::driver::sim::Rng;
+use driver::sim::Rng;
 
 use super::plan::{Event, Plan};
 use super::request_log::{ANSWERED, RequestInfo, content};

@@ -1,6 +1,6 @@
 //! Step-by-step regression tests of the proxy on one shard.
 
-use dataplane::driver::sim::Read;
+use driver::sim::Read;
 use shards::time::Nanos;
 
 use super::scene::{Scene, WINDOW};

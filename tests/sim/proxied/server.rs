@@ -4,7 +4,7 @@
 
 mod teardown;
 
-use dataplane::driver::sim::{Direction, Net, Read};
+use driver::sim::{Direction, Net, Read};
 use shards::time::Nanos;
 
 use super::super::trace::Trace;

@@ -1,7 +1,7 @@
 //! Tests peers that vanish, connections that are never accepted, and waits that must not be blamed
 //! on either peer.
 
-use dataplane::driver::sim::Read;
+use driver::sim::Read;
 
 use super::scene::Scene;
 

@@ -12,10 +12,11 @@ mod script;
 mod twins;
 mod write_order;
 
+use driver::sim::Rng;
+
 use super::client::Role;
 use super::linearizability::Seen;
 use super::resp::Value;
-use dataplane::driver::sim::Rng;
 
 pub use atomic::Atomic;
 pub use bank::{Bank, preface};

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, Read as _, Write as _};
 use std::sync::Arc;
 
-use dataplane::driver::sim::{Net, Read, Rng};
+use driver::sim::{Net, Read, Rng};
 use rustls::{ClientConfig, ClientConnection};
 
 use super::super::node::{HTTPS, RESP_TLS};

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use dataplane::driver::sim::{Direction, FaultRates, Net, Read, Rng};
 use dataplane::proxy::EndpointRegistry;
 use dataplane::publish::publication;
-use dataplane::tls::{
+use driver::sim::{Direction, FaultRates, Net, Read, Rng};
+use driver::tls::{
     Certificates, Identity, InnerProtocol, ServerOptions, Tickets, TlsConfigs, authorities,
     server_config,
 };

@@ -10,6 +10,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use driver::clock;
+use driver::net::endpoint::EndpointAddress;
+use driver::tls::{ServerIdentity, UpstreamTls};
 use limit::{Policies, Rate};
 use routing::balance::{self, Health, Maglev};
 use routing::breaker::Breaker;
@@ -21,8 +24,6 @@ use routing::route::Patterns;
 
 use super::unix_sockets::{SocketGuard, UnixSockets};
 use super::{ActiveConfig, Endpoint, EndpointState, NOT_LISTED};
-use crate::driver::clock;
-use crate::net::endpoint::EndpointAddress;
 use crate::proxy::EndpointGroup;
 use crate::proxy::auth::RuleAuth;
 use crate::proxy::backend::endpoint_failure::LastFailure;
@@ -35,7 +36,6 @@ use crate::proxy::policy::ledger::LimitTag;
 use crate::proxy::policy::limit_headers::{self, QuotaWindow};
 use crate::proxy::policy::limit_plan::LimitPlan;
 use crate::proxy::policy::rule_plan::RulePlan;
-use crate::tls::{ServerIdentity, UpstreamTls};
 
 /// Assigns a slot (node-wide number) to each endpoint in use. Owned by the control thread.
 ///

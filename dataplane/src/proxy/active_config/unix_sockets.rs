@@ -10,10 +10,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use driver::net::endpoint::EndpointAddress;
 use rustix::fs::{Mode, OFlags};
 use rustix::net::SocketAddrUnix;
 
-use crate::net::endpoint::EndpointAddress;
 use crate::path_policy::{PathPolicy, ResolvedPolicy};
 use crate::proxy::ProxyError;
 

@@ -1,6 +1,7 @@
 //! Takes a request through the methods of its AuthPolicies, and resumes it after each wait.
 
 use credentials::TokenError;
+use driver::Driver;
 use shards::time::{Nanos, Now};
 
 use super::workers::{Job, VerificationResult};
@@ -8,7 +9,6 @@ use super::{
     Attempt, AuthPlan, AuthRuntime, Authentication, Method, MethodProgress, Outcome, Rejection,
     RuleAuth, forward,
 };
-use crate::driver::Driver;
 use crate::http::{self, Fields};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Exchange, ExchangeId, Exchanges, Wait};

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use credentials::{BasicCredentials, TokenError, TokenVerifier, User, VerifiedToken};
+use driver::thread_scheduling::{self, TimeSlice};
+use driver::{Driver, EventFd, Waker};
 use routing::identity::Identity;
 use shards::time::Nanos;
 
@@ -15,9 +17,7 @@ use super::methods::accept_token;
 use super::queue::FairQueue;
 use super::{Outcome, Rejection};
 use crate::channel::ring::{Receiver, Sender, ring};
-use crate::driver::{Driver, EventFd, Waker};
 use crate::proxy::exchange::ExchangeId;
-use crate::thread_scheduling::{self, TimeSlice};
 
 const TOKENS: LaneSettings = LaneSettings {
     name: "tokens",

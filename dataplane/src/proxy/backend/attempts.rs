@@ -3,6 +3,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::telemetry::ProxyStats;
 use shards::time::Nanos;
 
 use super::balancer::Balancer;
@@ -15,7 +16,6 @@ use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::observe::request_id::Random;
 use crate::proxy::state::Backends;
 use crate::proxy::{ActiveConfig, HttpProxy, h1};
-use crate::telemetry::ProxyStats;
 
 /// Maximum connection attempts per request. A retry policy allows additional attempts.
 const MAX_CONNECTS: u8 = 3;

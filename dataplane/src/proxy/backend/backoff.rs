@@ -1,9 +1,9 @@
 //! The backoff between two attempts under a rule's `retry` policy.
 
+use driver::Driver;
 use shards::time::Nanos;
 
 use super::target::Target;
-use crate::driver::Driver;
 use crate::proxy::HttpProxy;
 use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
 use crate::shard::Context;

@@ -1,16 +1,16 @@
 //! Connects a request to its endpoint, and handles failover and retries.
 
+use driver::tls::UpstreamTls;
+use driver::{ConnKey, Driver, Owner};
 use shards::time::Nanos;
 
 use super::dial::dial;
 use super::target::Target;
-use crate::driver::{ConnKey, Driver};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, Upstream};
 use crate::proxy::output::Output;
-use crate::shard::{Context, Owner};
-use crate::tls::UpstreamTls;
+use crate::shard::Context;
 
 /// Why a request is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

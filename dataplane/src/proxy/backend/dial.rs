@@ -7,13 +7,14 @@
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use crate::driver::{ConnKey, Driver, Security};
-use crate::net::endpoint::EndpointAddress;
+use driver::net::endpoint::EndpointAddress;
+use driver::tls::UpstreamTls;
+use driver::{ConnKey, Driver, Owner, Security};
+
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::backend::target::Target;
 use crate::proxy::error::ProxyError;
-use crate::shard::{Context, Owner};
-use crate::tls::UpstreamTls;
+use crate::shard::Context;
 
 const LOG_TARGET: &str = "dataplane::proxy::dial";
 

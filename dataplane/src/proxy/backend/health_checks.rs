@@ -6,6 +6,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use driver::Driver;
+use driver::telemetry::ProxyStats;
 use routing::balance::{CheckStreak, Outcome};
 use routing::config::{BackendId, RuleId};
 use shards::time::Nanos;
@@ -13,13 +15,11 @@ use shards::timer_wheel::TimerWheel;
 
 use super::endpoint_failure::Failure;
 use super::target::Target;
-use crate::driver::Driver;
 use crate::proxy::HttpProxy;
 use crate::proxy::active_config::{ActiveConfig, EndpointState};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 use crate::shard::Context;
-use crate::telemetry::ProxyStats;
 
 const LOG_TARGET: &str = "dataplane::proxy::health_checks";
 

@@ -8,10 +8,9 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use driver::net::trusted::TrustedProxies;
+use driver::tls::UpstreamTls;
 use routing::config::{BackendId, ProxySettings};
-
-use crate::net::trusted::TrustedProxies;
-use crate::tls::UpstreamTls;
 
 /// The addresses that a configured DNS name and port resolve to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -3,14 +3,14 @@
 //! A TCP check passes when it has connected, an HTTP check with a status from 200 to 399, and a
 //! gRPC check when `grpc.health.v1.Health/Check` answers SERVING. Each uses a new connection.
 
+use driver::Driver;
+use driver::net::proxy_protocol;
 use routing::config::HealthCheckView;
 
 use super::endpoint_failure::Failure;
 use super::health_checks::HealthChecks;
 use super::target::Target;
-use crate::driver::Driver;
 use crate::http::Method;
-use crate::net::proxy_protocol;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Deadlines, Downstream, Exchange, ExchangeId, FOREVER, Upstream};

@@ -13,20 +13,19 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use driver::net::endpoint::EndpointAddress;
+use driver::telemetry::ProxyStats;
+use driver::{ConnKey, Driver, Owner, Socket};
 use shards::ids::ShardId;
 use shards::time::Nanos;
 
 use super::target::Target;
-use crate::driver::{ConnKey, Driver, Socket};
-use crate::net::endpoint::EndpointAddress;
 use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::h1::backend::{BackendConn, State};
 use crate::proxy::phases::Resume;
 use crate::proxy::state::Backends;
 use crate::proxy::{ActiveConfig, HttpProxy};
 use crate::shard::Context;
-use crate::shard::Owner;
-use crate::telemetry::ProxyStats;
 
 /// How long a request waits for a connection of another shard, which may be busy.
 pub(in crate::proxy) const SHARE_TIMEOUT: Nanos = Nanos(2 * Nanos::MILLISECOND.0);

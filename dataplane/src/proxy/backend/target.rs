@@ -2,9 +2,8 @@
 
 use std::io::Write;
 
+use driver::net::endpoint::EndpointAddress;
 use routing::config::{BackendId, RuleId};
-
-use crate::net::endpoint::EndpointAddress;
 
 /// The endpoint of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,11 +8,11 @@
 
 use std::sync::Arc;
 
+use driver::ConnKey;
 use routing::balance::{ErrorStreak, ResponseTimeEstimate};
 use shards::ids::ShardId;
 use shards::time::Nanos;
 
-use crate::driver::ConnKey;
 use crate::proxy::active_config::EndpointState;
 
 /// Idle connections kept for one endpoint.

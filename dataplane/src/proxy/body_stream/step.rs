@@ -1,8 +1,9 @@
 //! Moves the bodies of [`BodyStream`]s to their clients, one short step at a time.
 
+use driver::{Driver, SEND_CHUNK_BYTES};
+
 use super::cached::{cached_step, encoded_step};
 use super::{BodyStream, BodyStreams, MAX_QUEUED_BYTES, Source};
-use crate::driver::{Driver, SEND_CHUNK_BYTES};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, ExchangeId};

@@ -10,12 +10,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use driver::{RetainedBuffer, SharedBytes};
 use routing::config::extension_filters::Encoding;
 
 use super::block::Block;
 use super::body::{Body, Phase, Progress, Writer};
 use super::object::{Content, Object};
-use crate::driver::{RetainedBuffer, SharedBytes};
 
 /// One shard's reference to a [`Block`].
 #[derive(Debug)]

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
+use driver::Waker;
 use rapidhash::v3::{RapidSecrets, rapidhash_v3_seeded};
 use shards::time::Nanos;
 
@@ -12,7 +13,6 @@ use super::handover::{Handover, OutsideStamp};
 use super::memory::{CacheUsage, Memory};
 use super::mix;
 use super::purge::{Purge, PurgeError, PurgeOrder, PurgeQueue};
-use crate::driver::Waker;
 
 /// The default memory limit of the response cache.
 const DEFAULT_CACHE_BYTES: usize = 256 << 20;

@@ -4,11 +4,11 @@ use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use driver::Driver;
 use shards::time::Nanos;
 
 use super::body::{Phase, Progress};
 use super::shard::{Message, ShardCache};
-use crate::driver::Driver;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Exchange, ExchangeId, Wait};

@@ -18,6 +18,8 @@ pub(super) use deadlines::{Deadlines, FOREVER, RuleTimeouts};
 pub(super) use replay::Replay;
 pub(super) use slab::{ExchangeId, Exchanges};
 
+use driver::ConnKey;
+
 use super::auth::Authentication;
 use super::backend::probe::CheckKind;
 use super::backend::target::Target;
@@ -31,7 +33,6 @@ use super::observe::request_id::RequestId;
 use super::peer::Peer;
 use super::reroute::Rerouting;
 use super::rls::RlsCall;
-use crate::driver::ConnKey;
 use crate::http::h2::StreamId;
 use crate::http::write::Address;
 use crate::http::{Method, ParseError, Version};

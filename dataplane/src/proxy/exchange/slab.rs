@@ -5,12 +5,12 @@
 
 use std::rc::Rc;
 
+use driver::conn::Deadline;
+use driver::make_room;
 use shards::time::Nanos;
 use shards::timer_wheel::TimerWheel;
 
 use super::{Downstream, Exchange};
-use crate::conn::Deadline;
-use crate::driver::make_room;
 use crate::proxy::buffers::Buffers;
 use crate::proxy::peer::Peer;
 

@@ -14,6 +14,7 @@ mod workers;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use driver::Driver;
 use routing::config::extension_filters::Encoding;
 use shards::time::Nanos;
 
@@ -23,7 +24,6 @@ pub(super) use open_file::OpenFile;
 
 use super::error::ProxyError;
 use super::exchange::ExchangeId;
-use crate::driver::Driver;
 use open_file::Version;
 use workers::{Done, Job, LookupRequest, Workers};
 

@@ -9,14 +9,14 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use driver::thread_scheduling::{self, TimeSlice};
+use driver::{Driver, EventFd, Waker};
 use shards::time::Nanos;
 
 use super::{Asset, Lookup, OpenFile, Root};
 use crate::channel::ring::{Receiver, Sender, ring};
-use crate::driver::{Driver, EventFd, Waker};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
-use crate::thread_scheduling::{self, TimeSlice};
 
 /// Maximum file threads per shard. With several, one slow file does not block all others.
 const MAX_THREADS: usize = 4;

@@ -5,10 +5,10 @@
 //!                  \--101--> Tunnel
 //! ```
 
+use driver::conn::{Deadline, Keyed, ReceivePath};
+use driver::{ConnKey, Driver, Event, Payload, Remainder};
 use shards::time::Nanos;
 
-use crate::conn::{Deadline, Keyed, ReceivePath};
-use crate::driver::{ConnKey, Driver, Event, Payload, Remainder};
 use crate::http::{self, Body, HeadScan};
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::target::Target;

@@ -2,11 +2,11 @@
 
 use std::io;
 
+use driver::{ConnKey, Driver};
 use shards::time::Nanos;
 use store::fault;
 
 use super::backend::{BackendConn, ResponseState, State};
-use crate::driver::{ConnKey, Driver};
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::connect::RetryReason;
 use crate::proxy::error::ProxyError;

@@ -1,12 +1,12 @@
 //! Parses the responses of HTTP/1 backends, and pauses backends whose clients read slowly.
 
-use shards::time::Nanos;
-
-use super::backend::State;
-use crate::driver::{
+use driver::{
     BULK_BUFFER_BYTES, ConnKey, Driver, PACKET_BODY_BYTES, RECEIVE_BUFFER_BYTES, RecvBuffer,
     Remainder,
 };
+use shards::time::Nanos;
+
+use super::backend::State;
 use crate::http::{Body, BodyEvent, KnownHeader, Sender};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;

@@ -8,10 +8,10 @@
 
 use std::rc::Rc;
 
+use driver::ConnKey;
+use driver::conn::{Deadline, Keyed, ReceivePath};
 use shards::time::Nanos;
 
-use crate::conn::{Deadline, Keyed, ReceivePath};
-use crate::driver::ConnKey;
 use crate::http::write::ResponseFraming;
 use crate::http::{self, Body, Framing, HeadScan};
 use crate::proxy::downstream::ClientStatus;

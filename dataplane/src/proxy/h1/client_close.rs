@@ -1,10 +1,10 @@
 //! How the connections of HTTP/1 clients end: by EOF, by a timeout, or after the last response.
 
+use driver::conn::LINGER;
+use driver::{ConnKey, Driver};
 use shards::time::Nanos;
 
 use super::client::{ClientConn, Rejected, Stage};
-use crate::conn::LINGER;
-use crate::driver::{ConnKey, Driver};
 use crate::http::Framing;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;

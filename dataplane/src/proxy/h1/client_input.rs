@@ -1,7 +1,8 @@
 //! Parses the requests of HTTP/1 clients, and applies backpressure to clients that send too fast.
 
+use driver::{ConnKey, Driver, Event, RecvBuffer};
+
 use super::client::Stage;
-use crate::driver::{ConnKey, Driver, Event, RecvBuffer};
 use crate::http::write::{ResponseFraming, Scheme};
 use crate::http::{self, Body, BodyEvent, Framing, RequestHead, Sender, Version};
 use crate::proxy::HttpProxy;

@@ -1,9 +1,9 @@
 //! Sends to HTTP/1 clients, and resumes the work that was waiting for them to read.
 
+use driver::{ConnKey, Driver, Payload};
 use store::fault;
 
 use super::client::Stage;
-use crate::driver::{ConnKey, Driver, Payload};
 use crate::proxy::HttpProxy;
 use crate::shard::Context;
 

@@ -4,11 +4,11 @@
 //! sidecar forwards the half-close instead, so that the application decides, as it would without a
 //! sidecar.
 
+use driver::Driver;
 use shards::time::Nanos;
 
 use super::Connections;
 use super::backend::State;
-use crate::driver::Driver;
 use crate::proxy::exchange::{Downstream, Exchange, ExchangeId, Upstream};
 
 /// How long a half-closed client is kept while nothing is sent to it, unless

@@ -11,8 +11,8 @@ mod half_close;
 mod splice;
 mod tunnel;
 
-use crate::conn::Table;
-use crate::driver::ConnKey;
+use driver::ConnKey;
+use driver::conn::Table;
 
 /// All HTTP/1 connections of a shard.
 #[derive(Debug, Default)]

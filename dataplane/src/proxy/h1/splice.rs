@@ -3,10 +3,11 @@
 //! Data is only read from the sender when the receiver has no output left, apart from the head that
 //! has just arrived. Otherwise the sender is paused, so each direction holds at most one pipe.
 
+use driver::conn::ReceivePath;
+use driver::{ConnKey, Driver, Remainder};
+
 use super::backend::{BackendConn, State};
 use super::client::Stage;
-use crate::conn::ReceivePath;
-use crate::driver::{ConnKey, Driver, Remainder};
 use crate::http::{Body, Framing};
 use crate::proxy::HttpProxy;
 use crate::proxy::exchange::{Downstream, ExchangeId, Upstream};

@@ -2,11 +2,11 @@
 //!
 //! Bytes pass unchanged in both directions, and each side may end on its own.
 
+use driver::{ConnKey, Driver};
 use shards::time::Nanos;
 
 use super::backend::{BackendConn, State};
 use super::client::{ClientConn, Stage};
-use crate::driver::{ConnKey, Driver};
 use crate::proxy::HttpProxy;
 use crate::proxy::dead_peers;
 use crate::proxy::error::ProxyError;

@@ -1,7 +1,8 @@
 //! Forwards the responses of HTTP/2 backends, and retries the requests that they refuse or lose.
 
+use driver::{ConnKey, Driver};
+
 use super::Side;
-use crate::driver::{ConnKey, Driver};
 use crate::http::h2::{ErrorCode, Event};
 use crate::http::{Framing, HeadScan, Method, ResponseHead, Version};
 use crate::proxy::HttpProxy;

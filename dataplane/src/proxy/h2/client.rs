@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
+use driver::{ConnKey, Driver, PACKET_BODY_BYTES};
 use shards::time::Nanos;
 
 use super::{Codec, Conn, Side};
-use crate::driver::{ConnKey, Driver, PACKET_BODY_BYTES};
 use crate::http::h2::{ErrorCode, Event, Role, StreamId};
 use crate::http::{self, HeadScan, ParseError, RequestHead, Version};
 use crate::proxy::HttpProxy;

@@ -1,7 +1,8 @@
 //! I/O and shutdown of HTTP/2 connections, common to clients and backends.
 
+use driver::{ConnKey, Driver, Event, Payload, RecvBuffer};
+
 use super::{Closing, LOG_TARGET, Side};
-use crate::driver::{ConnKey, Driver, Event, Payload, RecvBuffer};
 use crate::http::h2::{ConnectionError, HeadText};
 use crate::proxy::HttpProxy;
 use crate::proxy::buffers::LARGE_BUFFER_BYTES;

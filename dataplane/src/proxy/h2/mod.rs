@@ -10,6 +10,8 @@ mod timers;
 
 use std::rc::Rc;
 
+use driver::conn::{Deadline, Keyed, Table};
+use driver::{ConnKey, Driver};
 use shards::time::Nanos;
 
 use super::buffers::LARGE_BUFFER_BYTES;
@@ -18,8 +20,6 @@ use super::input::{BodyData, SPLICE_FROM_BYTES};
 use super::output::Output;
 use super::peer::Peer;
 use super::state::Io;
-use crate::conn::{Deadline, Keyed, Table};
-use crate::driver::{ConnKey, Driver};
 use crate::http::h2::{self, StreamId};
 
 const LOG_TARGET: &str = "dataplane::proxy::http2";

@@ -6,10 +6,10 @@
 
 use std::sync::Arc;
 
+use driver::{ConnKey, Driver};
 use shards::time::Nanos;
 
 use super::{Codec, Conn, Side};
-use crate::driver::{ConnKey, Driver};
 use crate::http::h2::{ErrorCode, Role, StreamId};
 use crate::http::write::Scheme;
 use crate::proxy::HttpProxy;

@@ -1,11 +1,11 @@
 //! The timeouts of HTTP/2 connections. Request timeouts belong to the exchanges.
 
+use driver::conn::LINGER;
+use driver::{ConnKey, Driver};
 use routing::config::ProxySettings;
 use shards::time::Nanos;
 
 use super::{Closing, Conn, Side};
-use crate::conn::LINGER;
-use crate::driver::{ConnKey, Driver};
 use crate::http::h2::{ConnectionError, ErrorCode};
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;

@@ -17,9 +17,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use driver::EventFd;
+
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ring::{Receiver, Sender, ring};
-use crate::driver::EventFd;
 
 const LOG_TARGET: &str = "dataplane::proxy::access_writer";
 

@@ -1,5 +1,6 @@
 //! Reports each request to the metrics, the circuit breaker, the access log and the traces.
 
+use driver::telemetry::ProxyStats;
 use shards::ids::ShardId;
 use shards::time::Now;
 
@@ -17,7 +18,6 @@ use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::peer::Peer;
 use crate::proxy::state::{Observers, Scratch};
 use crate::proxy::{ActiveConfig, HttpProxy};
-use crate::telemetry::ProxyStats;
 
 /// The observers of a shard, and what they need to record a request.
 pub(in crate::proxy) struct Recorder<'a> {

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::telemetry::ProxyStats;
 use routing::config::access::Caller;
 use routing::identity::ANONYMOUS;
 
@@ -18,7 +19,6 @@ use crate::proxy::phases::{Incoming, Routed};
 use crate::proxy::reroute::Trail;
 use crate::proxy::rule_phases::{PhaseContext, Stage};
 use crate::proxy::state::Scratch;
-use crate::telemetry::ProxyStats;
 
 const LOG_TARGET: &str = "dataplane::proxy::access";
 

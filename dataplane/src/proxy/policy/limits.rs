@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use driver::Driver;
 use limit::Limiter;
 use limit::managed::Outcome;
 use routing::config::LimitView;
@@ -16,7 +17,6 @@ use store::{Hasher, KeyHash};
 
 use super::limit_headers::{ThrottleReply, parse_throttle_reply};
 use super::managed_limits::Releases;
-use crate::driver::Driver;
 use crate::http::write::decimal;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;

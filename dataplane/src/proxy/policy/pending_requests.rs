@@ -13,12 +13,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use driver::Driver;
 use routing::breaker::{Breaker, QueueNumber};
 use routing::config::{BackendId, RuleId};
 use shards::time::Nanos;
 
 use super::circuit_breaker::Ticket;
-use crate::driver::Driver;
 use crate::proxy::HttpProxy;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::backend::balancer::Balancer;

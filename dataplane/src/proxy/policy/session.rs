@@ -9,13 +9,13 @@
 
 #![forbid(unsafe_code)]
 
+use driver::net::endpoint::EndpointAddress;
 use routing::config::filters::SessionPersistence;
 use routing::config::{BackendId, RuleId};
 use sha2::{Digest, Sha256};
 use shards::time::Now;
 
 use crate::http::write::{Scheme, decimal};
-use crate::net::endpoint::EndpointAddress;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::backend::target::{AddressText, Target};
 use crate::proxy::filter::PlanInputs;

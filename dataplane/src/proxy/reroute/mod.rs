@@ -20,6 +20,7 @@ mod triggers;
 
 use std::collections::VecDeque;
 
+use driver::Driver;
 use routing::config::reroute_filters::Visibility;
 use shards::time::Nanos;
 
@@ -32,7 +33,6 @@ use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId, Wait};
 use super::phases::{Incoming, Resume, Stop};
 use super::rule_phases::PhaseContext;
-use crate::driver::Driver;
 use crate::http::ResponseHead;
 use crate::shard::Context;
 use body::KeptBody;

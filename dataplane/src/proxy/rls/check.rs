@@ -2,6 +2,7 @@
 //!
 //! A descriptor's first value names the limit, and the others are its key.
 
+use driver::telemetry::ProxyStats;
 use limit::managed::{Operation, Outcome, Waiter};
 use limit::{Limiter, Verdict};
 use routing::config::LimitView;
@@ -19,7 +20,6 @@ use crate::proxy::policy::limit_headers::{LimitStatus, ceil_seconds};
 use crate::proxy::policy::limits::{Buckets, LimitReply, PendingLimitChecks};
 use crate::proxy::state::Observers;
 use crate::proxy::{ActiveConfig, LimitResult};
-use crate::telemetry::ProxyStats;
 
 const LOG_TARGET: &str = "dataplane::proxy::rls";
 

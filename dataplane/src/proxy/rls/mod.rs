@@ -6,6 +6,7 @@
 mod check;
 mod messages;
 
+use driver::Driver;
 use prost::Message;
 use shards::command::Shard;
 use shards::time::Nanos;
@@ -19,7 +20,6 @@ use super::exchange::{Downstream, Exchange, ExchangeId, Wait};
 use super::grpc::GrpcStatus;
 use super::policy::limits::LimitReply;
 use super::responder::Responder;
-use crate::driver::Driver;
 use crate::http::{Method, RequestHead};
 use crate::shard::Context;
 

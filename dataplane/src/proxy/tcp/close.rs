@@ -4,11 +4,11 @@
 
 use std::io;
 
+use driver::{ConnKey, Driver};
 use shards::time::Now;
 
 use super::TcpProxy;
 use super::relay::{CloseReason, Relay, Side};
-use crate::driver::{ConnKey, Driver};
 use crate::proxy::observe::access_log;
 use crate::proxy::{ProxyError, dead_peers, timers};
 use crate::shard::Context;

@@ -4,24 +4,24 @@
 
 use std::net::IpAddr;
 
+use driver::net::client_hello::peek_server_name;
+use driver::net::proxy_protocol::{self, ForwardedAddresses, Version};
+use driver::tls::UpstreamTls;
+use driver::{ConnKey, Driver, Listener, Owner, Socket};
 use routing::balance;
 use routing::config::RuleId;
 use routing::route;
 
 use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Link, Relay};
-use crate::driver::{ConnKey, Driver, Socket};
 use crate::http::write::Address;
-use crate::net::client_hello::peek_server_name;
-use crate::net::proxy_protocol::{self, ForwardedAddresses, Version};
 use crate::proxy::backend::balancer::Balancer;
 use crate::proxy::backend::dial::dial;
 use crate::proxy::backend::target::Target;
 use crate::proxy::observe::access_log;
 use crate::proxy::policy::circuit_breaker::Rejection;
 use crate::proxy::{Direction, ListenerRole, ProxyError};
-use crate::shard::{Context, Listener, Owner};
-use crate::tls::UpstreamTls;
+use crate::shard::Context;
 
 /// Maximum connection attempts for one client.
 const MAX_CONNECTS: u8 = 3;

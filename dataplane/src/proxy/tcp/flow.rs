@@ -5,10 +5,11 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver, Payload, RecvBuffer};
+
 use super::super::timers;
 use super::TcpProxy;
 use super::relay::{CloseReason, End, Relay, Side};
-use crate::driver::{ConnKey, Driver, Payload, RecvBuffer};
 use crate::proxy::buffers::LARGE_BUFFER_BYTES;
 use crate::proxy::credit_of;
 use crate::proxy::input::SPLICE_FROM_BYTES;

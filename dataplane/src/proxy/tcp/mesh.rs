@@ -2,19 +2,19 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver, Owner, Service};
 use routing::config::RuleId;
 use routing::config::access::Caller;
 use routing::identity::ANONYMOUS;
 
 use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Relay};
-use crate::driver::{ConnKey, Driver};
 use crate::proxy::backend::dial::connect;
 use crate::proxy::backend::target::Target;
 use crate::proxy::filter::FilterPlan;
 use crate::proxy::observe::access_log;
 use crate::proxy::{Direction, ListenerRole, ProxyError};
-use crate::shard::{Context, Owner, Service};
+use crate::shard::Context;
 
 impl TcpProxy {
     /// Resets the relays on a sidecar's inbound ports that a new configuration no longer allows. A
@@ -148,7 +148,7 @@ impl TcpProxy {
 }
 
 fn identities(certificate: Option<&[u8]>) -> Vec<Box<str>> {
-    certificate.into_iter().flat_map(crate::tls::identities).collect()
+    certificate.into_iter().flat_map(driver::tls::identities).collect()
 }
 
 /// The client of a relay, as AccessPolicies see it. A TCP connection has no HTTP method or path, so

@@ -32,12 +32,12 @@ use super::batching::Batching;
 use super::buffers::Buffers;
 use super::observe::access_writer::LineBatch;
 use super::observe::request_id::Random;
-use crate::conn::{SendList, Table};
-use crate::driver::{ConnKey, Driver, Event, Socket, Wait};
 use crate::publish::Subscriber;
 use crate::shard::message::{AcceptedConn, ReplyTo};
-use crate::shard::{Context, Listener, Owner, Protocol, RemoteReply, Service};
-use crate::telemetry::TcpStats;
+use crate::shard::{Context, Protocol, RemoteReply};
+use driver::conn::{SendList, Table};
+use driver::telemetry::TcpStats;
+use driver::{ConnKey, Driver, Event, Listener, Owner, Service, Socket, Wait};
 use relay::{Link, Relay};
 
 /// Maximum number of timers fired per event loop iteration. Each may close two connections, which
@@ -181,8 +181,8 @@ impl<D: Driver> Protocol<D> for TcpProxy {
         let first = &cx.node[0];
         // Each relay takes two descriptors, and some are reserved for other uses.
         let room = self.descriptors - self.descriptors / 16;
-        let max = room.saturating_sub(first.other_clients(Owner::Tcp)) / 2;
-        let Some(client) = first.clients(Owner::Tcp).admit(max.min(MAX_CLIENTS)) else {
+        let max = room.saturating_sub(first.clients.others(Owner::Tcp)) / 2;
+        let Some(client) = first.clients.of(Owner::Tcp).admit(max.min(MAX_CLIENTS)) else {
             self.stats.refused_clients.add(1);
             return None;
         };
@@ -227,7 +227,7 @@ impl<D: Driver> Protocol<D> for TcpProxy {
         self.now = cx.now;
         self.fire_timers(cx);
         self.flush(cx);
-        (0..std::mem::take(&mut self.gone)).for_each(|_| cx.node[0].clients(Owner::Tcp).leave());
+        (0..std::mem::take(&mut self.gone)).for_each(|_| cx.node[0].clients.of(Owner::Tcp).leave());
         Ok(())
     }
 

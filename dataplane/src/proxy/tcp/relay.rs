@@ -4,10 +4,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use driver::ConnKey;
+use driver::conn::{Deadline, Keyed, ReceivePath};
 use shards::time::Nanos;
 
-use crate::conn::{Deadline, Keyed, ReceivePath};
-use crate::driver::ConnKey;
 use crate::proxy::backend::target::Target;
 use crate::proxy::output::Output;
 use crate::proxy::policy::circuit_breaker::Ticket;

@@ -2,9 +2,10 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver};
+
 use super::TcpProxy;
 use super::relay::Side;
-use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 
 impl TcpProxy {

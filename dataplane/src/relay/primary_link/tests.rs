@@ -4,9 +4,10 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use driver::sim::{FaultRates, Net, Rng, SimDriver};
+use driver::{Event, Wait};
+
 use super::*;
-use crate::driver::sim::{FaultRates, Net, Rng, SimDriver};
-use crate::driver::{Event, Wait};
 use crate::relay::ACCEPTED;
 
 const REQUESTS: usize = 300;

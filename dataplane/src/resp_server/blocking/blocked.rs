@@ -10,6 +10,7 @@
 
 use std::collections::HashMap;
 
+use driver::{ConnKey, Driver};
 use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue, consumer_group};
 use shards::command::{CommandSpec, ConnStats, Shard, awaited_keys, awaited_kind, resume_blocked};
 use shards::ids::{ClientId, DbId, SlotId};
@@ -26,7 +27,6 @@ use store::{KeyHash, Kind, PinnedSlots};
 
 use super::Blocking;
 use super::reservations::Holder;
-use crate::driver::{ConnKey, Driver};
 use crate::resp_server::Message;
 use crate::resp_server::conn::Place;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;

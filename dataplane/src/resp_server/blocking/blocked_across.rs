@@ -13,6 +13,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver};
 use shards::blocking::{AwaitedKeys, BlockedCommand, consumer_group};
 use shards::command::{self, CommandSpec, OperationTap, OwnedArgs, awaited_keys, awaited_kind};
 use shards::ids::{DbId, ShardId};
@@ -26,7 +27,6 @@ use store::lock_table::OpId;
 
 use super::Blocking;
 use super::blocked::WaitEnd;
-use crate::driver::{ConnKey, Driver};
 use crate::resp_server::Message;
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::cross_shard::in_flight::StartedOperation;

@@ -18,10 +18,10 @@ use super::cross_shard::lock_queue::RemoteConn;
 use super::execute::node_view::Node;
 use super::output::replies::Replies;
 use super::timers::Timer;
-use crate::driver::Driver;
 use crate::shard::Context;
 use crate::shard::message::ReplyTo;
 use blocked::BlockedClients;
+use driver::Driver;
 
 /// The blocked clients, with all that serving them needs. It cannot run other commands.
 pub(super) struct Blocking<'a> {

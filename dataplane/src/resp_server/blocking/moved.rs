@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::Driver;
 use shards::blocking::BlockedCommand;
 use shards::command::{Args, CommandSpec, SendArgs};
 use shards::ids::{DbId, ShardId};
@@ -25,7 +26,6 @@ use store::fault;
 use super::Blocking;
 use super::blocked::Waiter;
 use super::blocked_across::WaitAcross;
-use crate::driver::Driver;
 use crate::resp_server::Message;
 use crate::resp_server::conn::{Gate, Place};
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;

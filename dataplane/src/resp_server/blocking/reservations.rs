@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use driver::Driver;
 use shards::command::{CommandSpec, Flags, Group};
 use shards::multi_shard::Participant;
 use store::Kind;
@@ -15,7 +16,6 @@ use store::lock_table::OpId;
 use store::stats::Counter;
 
 use super::Blocking;
-use crate::driver::Driver;
 use crate::shard::{Context, ShardHandle};
 
 /// Counts of the clients blocked on one shard's keys. Written only by that shard.

@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 
+use driver::Driver;
 use shards::command::ConnStats;
 use shards::ids::ShardId;
 use shards::multi_shard::{Granted, Group, Part, PartState, Progress};
@@ -16,7 +17,6 @@ use store::fault;
 use store::lock_table::OpId;
 
 use super::in_flight::CrossShard;
-use crate::driver::Driver;
 use crate::resp_server::blocking::reservations::Holder;
 use crate::resp_server::execute::scripts::RunningScript;
 use crate::resp_server::output::pubsub::key_of;

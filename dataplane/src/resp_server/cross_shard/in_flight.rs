@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
+use driver::{ConnKey, Owner, Wait};
 use shards::command::{BUSY, FUNCTION_BUSY};
 use shards::command::{CommandSpec, OperationTap, OperationTimer, OwnedArgs, RequestPolicy, Shard};
 use shards::ids::{ClientId, DbId, ShardId, SlotId};
@@ -27,13 +28,12 @@ use super::lock_queue::{LockQueue, RemoteConn, WaitingCommand};
 use super::long_scripts::OwnScripts;
 use super::outgoing::Outgoing;
 use super::route::is_write;
-use crate::driver::{ConnKey, Wait};
 use crate::resp_server::blocking::blocked_across::WaitAcross;
 use crate::resp_server::execute::batch::Fault;
 use crate::resp_server::replica::queue::ReadQueues;
 use crate::shard::links::Mesh;
 use crate::shard::message::{CommandBatch, ReplyTo};
-use crate::shard::{Outstanding, Owner, ShardHandle};
+use crate::shard::{Outstanding, ShardHandle};
 
 /// The locks, operations and queues through which a shard cooperates with other shards.
 pub(in crate::resp_server) struct CrossShard {

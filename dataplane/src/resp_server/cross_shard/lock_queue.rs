@@ -15,6 +15,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
+use driver::ConnKey;
 use shards::command::{Args, CommandSpec, OwnedArgs, RequestPolicy, each_slot};
 use shards::ids::{DbId, ShardId, SlotId};
 use shards::multi_shard::{Granted, Participant};
@@ -24,7 +25,6 @@ use shards::time::Now;
 use store::PinnedSlots;
 use store::lock_table::{OpId, SlotSet};
 
-use crate::driver::ConnKey;
 use crate::shard::message::ReplyTo;
 
 /// Identifies a connection within the node: its shard and its key there.

@@ -4,6 +4,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver};
 use shards::command::{ConnStats, count_error_in_transaction, count_operation, run_local};
 use shards::effects::{Effects, Slow};
 use shards::ids::{ShardId, SlotId};
@@ -15,7 +16,6 @@ use store::lock_table::{OpId, SlotSet};
 
 use super::in_flight::{CrossShard, StartedOperation};
 use super::lock_queue::RemoteConn;
-use crate::driver::{ConnKey, Driver};
 use crate::resp_server;
 use crate::resp_server::RespServer;
 use crate::resp_server::blocking::reservations::Holder;

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
+use driver::{Driver, Wait};
 use shards::command::Shard;
 use shards::ids::ShardId;
 use shards::multi_shard::{Group, Part, Tasks};
@@ -20,7 +21,6 @@ use store::lock_table::OpId;
 
 use super::long_scripts::AwaitedBlocker;
 use crate::channel::log::Intent;
-use crate::driver::{Driver, Wait};
 use crate::shard::ShardHandle;
 use crate::shard::links::Mesh;
 

@@ -8,6 +8,8 @@
 
 use std::sync::Arc;
 
+use driver::Driver;
+use driver::telemetry::LoopStats;
 use shards::command::{
     Admission, Args, CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, admission,
     command_target, home_of_one_key, is_admissible, is_one_step_script, resolve,
@@ -19,13 +21,11 @@ use store::fault;
 
 use super::in_flight::{CrossShard, QueuedRequest};
 use super::route::{Request, is_write, note_command, takes_no_reply};
-use crate::driver::Driver;
 use crate::resp_server::RespServer;
 use crate::resp_server::blocking::reservations::may_overtake_waiter;
 use crate::resp_server::conn::{Conn, Gate};
 use crate::resp_server::execute::batch::{BATCH_MAX, Batch, BatchEntry};
 use crate::shard::{Context, ShardHandle};
-use crate::telemetry::LoopStats;
 
 /// How to execute the first requests in a connection's queue.
 pub(in crate::resp_server) enum Lookahead {

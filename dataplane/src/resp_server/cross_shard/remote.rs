@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver};
 use shards::command::{
     Args, CommandSpec, ConnStats, Flow, RequestPolicy, Shard, dispatch, each_slot, execute_read,
     is_one_step_script, learn_script, needs_whole_shard, resolve,
@@ -21,7 +22,6 @@ use store::{Blob, BlobSource, EntryHint};
 
 use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_with};
 use super::lock_queue::{Grant, RemoteConn, WaitingCommand};
-use crate::driver::{ConnKey, Driver};
 use crate::resp_server::blocking::reservations::Holder;
 use crate::resp_server::execute::batch::{BatchEntry, Source};
 use crate::resp_server::output::export::send_dump_chunk;

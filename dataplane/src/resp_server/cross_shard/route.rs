@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use driver::{ConnKey, Driver};
 use shards::command::{
     self, Admission, Args, CommandSpec, CommandTarget, ConnStats, Flags, Flow, Group, OperationTap,
     OperationTimer, OwnedArgs, ReadTarget, RequestPolicy, Shard, command_target, dispatch,
@@ -25,7 +26,6 @@ use store::lock_table::LockRequest;
 use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error, reply_to};
 use super::lock_queue::{RemoteConn, WaitingCommand};
 use super::pipelines::{Lookahead, Pipeline, look_ahead, may_join_group};
-use crate::driver::{ConnKey, Driver};
 use crate::resp_server::RespServer;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
 use crate::resp_server::blocking::reservations::may_overtake_waiter;

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::{ConnKey, Driver, RecvBuffer};
 use shards::command::{Args, CommandSpec, Span, lookup};
 use shards::ids::{DbId, ShardId};
 use shards::partition::Partition;
@@ -13,7 +14,6 @@ use shards::reply::Reply;
 use shards::slow_log::SlowCommand;
 use store::{Blob, EntryHint, KeyHash};
 
-use crate::driver::{ConnKey, Driver, RecvBuffer};
 use crate::relay::LINK_DRAINED;
 use crate::resp::ProtocolError;
 use crate::resp_server::conn::{Conn, Gate, Reason};

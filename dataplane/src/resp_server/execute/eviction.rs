@@ -2,7 +2,8 @@
 
 #![forbid(unsafe_code)]
 
-use crate::driver::Driver;
+use driver::Driver;
+
 use crate::resp_server::RespServer;
 use crate::shard::Context;
 

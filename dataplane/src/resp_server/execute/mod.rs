@@ -19,9 +19,9 @@ use super::RespServer;
 use super::blocking::blocked::WaitEnd;
 use super::blocking::reservations::Holder;
 use super::conn::{Conn, Gate, Reason};
-use crate::driver::{ConnKey, Driver};
 use crate::shard::Context;
 use batch::{Batch, BatchEntry, CHUNK, Source};
+use driver::{ConnKey, Driver};
 use node_view::traffic;
 
 fn chunk_of(queue: &mut [BatchEntry], n: usize) -> &mut [BatchEntry] {

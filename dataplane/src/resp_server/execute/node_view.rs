@@ -6,18 +6,18 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
+use driver::Driver;
+use driver::conn::Table;
+use driver::telemetry::LoopStats;
 use shards::command::{CommandError, ConnStats, NodeApi, NodeInfo, Traffic};
 use shards::session::Session;
 use shards::settings::Settings;
 use shards::time::Nanos;
 use store::stats::ShardStats;
 
-use crate::conn::Table;
-use crate::driver::Driver;
 use crate::publish::{Publisher, UpdateError};
 use crate::resp_server::conn::Conn;
 use crate::shard::NewAddresses;
-use crate::telemetry::LoopStats;
 
 /// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "dataplane::resp_server::node_view";

@@ -5,11 +5,11 @@
 
 #![forbid(unsafe_code)]
 
+use driver::Driver;
 use shards::command::{Shard, is_postponed, learn_script};
 use shards::session::Session;
 use shards::time::Now;
 
-use crate::driver::Driver;
 use crate::resp_server::RespServer;
 use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::resp_server::cross_shard::route::Request;

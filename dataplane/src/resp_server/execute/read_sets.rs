@@ -2,10 +2,10 @@
 
 #![forbid(unsafe_code)]
 
+use driver::Driver;
 use shards::change_table::ReadSet;
 
 use super::batch::{Batch, Source};
-use crate::driver::Driver;
 use crate::resp_server::RespServer;
 use crate::resp_server::conn::Conn;
 use crate::shard::Context;

@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+use driver::Driver;
 use shards::blocking::BlockedCommand;
 use shards::command::{ConnStats, each_slot, is_function_call, needs_whole_shard, resume_script};
 use shards::ids::ClientId;
@@ -21,7 +22,6 @@ use shards::slow_log::{SlowCommand, TruncatedArgs};
 use shards::time::{Nanos, Now};
 use store::lock_table::{LockRequest, OpId, SlotSet};
 
-use crate::driver::Driver;
 use crate::resp_server::cross_shard::groups::GroupMessage;
 use crate::resp_server::cross_shard::in_flight::{
     BusyScript, CrossShard, busy_error, is_busy_with,

@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use driver::{ConnKey, Driver};
 use replication::SlotPlan;
 use shards::command::script_redirect;
 use shards::session::Session;
@@ -16,7 +17,6 @@ use shards::slot_routing::ClusterTopology;
 use shards::stripes::StripeSet;
 use store::lock_table::{OpId, SlotSet};
 
-use crate::driver::{ConnKey, Driver};
 use crate::resp_server::RespServer;
 use crate::resp_server::conn::Reason;
 use crate::resp_server::cross_shard::in_flight::CrossShard;

@@ -4,13 +4,13 @@
 
 use std::collections::HashMap;
 
+use driver::Driver;
 use limit::LimitResult;
 use limit::managed::{Operation, Outcome, Waiter};
 use shards::blocking::BlockedCommand;
 use shards::command::{throttle_cost, throttle_reply};
 use shards::reply::{Protocol, Reply};
 
-use crate::driver::Driver;
 use crate::resp_server::RespServer;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::shard::Context;

@@ -11,7 +11,8 @@
 
 use std::collections::VecDeque;
 
-use crate::driver::{ConnKey, Driver};
+use driver::{ConnKey, Driver};
+
 use crate::resp_server::RespServer;
 use crate::resp_server::conn::Reason;
 use crate::shard::Context;

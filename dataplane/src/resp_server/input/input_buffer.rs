@@ -7,13 +7,13 @@
 
 use std::mem::MaybeUninit;
 
+use driver::conn::{Pool, ReceivePath};
+use driver::{ConnKey, Driver};
 use shards::command::Framer;
 use shards::command::Span;
 use store::{Blob, BlobBuilder, BlobSource};
 
 use super::backlog::Backlog;
-use crate::conn::{Pool, ReceivePath};
-use crate::driver::{ConnKey, Driver};
 use crate::resp::Parser;
 
 /// The buffered input and parser state of a connection.

@@ -4,7 +4,8 @@
 
 use std::io;
 
-use crate::driver::{ConnKey, Driver};
+use driver::{ConnKey, Driver};
+
 use crate::resp_server::RespServer;
 use crate::shard::Context;
 

@@ -2,13 +2,13 @@
 
 #![forbid(unsafe_code)]
 
+use driver::ConnKey;
+use driver::conn::Pool;
 use shards::command::{Args, CommandSpec, Flags, Group, Shard, Span, large_request};
 use shards::settings::Settings;
 use store::{BlobSource, EntryHint, KeyHash};
 
 use super::input_buffer::Large;
-use crate::conn::Pool;
-use crate::driver::ConnKey;
 use crate::resp::{ParserLimits, Step};
 use crate::resp_server::conn::{Conn, Gate, Reason};
 use crate::resp_server::execute::batch::{Batch, BatchEntry, Fault, Source};

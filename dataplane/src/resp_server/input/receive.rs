@@ -5,9 +5,10 @@
 
 use std::io;
 
+use driver::{ConnKey, Driver, Event, RecvBuffer};
+
 use super::backlog::UNREAD_CREDIT;
 use super::parse::{Parsed, RequestParser};
-use crate::driver::{ConnKey, Driver, Event, RecvBuffer};
 use crate::resp_server::RespServer;
 use crate::resp_server::conn::Reason;
 use crate::resp_server::execute::batch::{self, Fault, Source};

@@ -7,6 +7,8 @@
 
 use std::collections::VecDeque;
 
+use driver::conn::Table;
+use driver::{ConnKey, Driver};
 use shards::command::{CommandSpec, ExportFraming};
 use shards::ids::{ClientId, ShardId};
 use shards::multi_shard::{MultiShardOp, OpStart};
@@ -14,8 +16,6 @@ use shards::reply::Reply;
 use store::rdb::Envelope;
 use store::{DumpChunk, DumpError};
 
-use crate::conn::Table;
-use crate::driver::{ConnKey, Driver};
 use crate::resp_server::Message;
 use crate::resp_server::conn::{Conn, Gate, Reason};
 use crate::resp_server::cross_shard::in_flight::{CrossShard, StartedOperation};

@@ -7,14 +7,14 @@ pub(super) mod notices;
 pub(super) mod pubsub;
 pub(super) mod replies;
 
+use driver::conn::LINGER;
+use driver::{ConnKey, Driver, Payload};
 use shards::settings::OutputLimit;
 use shards::time::Nanos;
 
 use super::RespServer;
 use super::conn::Reason;
 use super::timers::Timer;
-use crate::conn::LINGER;
-use crate::driver::{ConnKey, Driver, Payload};
 use crate::shard::Context;
 
 /// Above this total of pending output, each client's soft limit drops to `SOFT_LIMIT_UNDER_PRESSURE`.

@@ -4,6 +4,7 @@
 
 use std::sync::atomic::Ordering;
 
+use driver::Driver;
 use shards::command::{Availability, ConnStats};
 use shards::effects::Notice;
 use shards::ids::{ClientId, ShardId};
@@ -12,7 +13,6 @@ use shards::tracking::Invalidation;
 use store::stats::ShardStats;
 
 use super::pubsub::{Pushes, key_of};
-use crate::driver::Driver;
 use crate::resp_server::conn::{Conn, Gate, Place, Reason};
 use crate::resp_server::{Message, RespServer};
 use crate::shard::{Context, message};

@@ -5,13 +5,13 @@
 
 #![forbid(unsafe_code)]
 
+use driver::conn::{Pool, SendList, Table};
+use driver::{ConnKey, Driver};
 use shards::pubsub::{Publication, Subscriber};
 use shards::reply::{Protocol, Reply};
 use shards::session::{KEY_EVENT_LINK_NAME, ServerMode};
 use store::{Blob, BlobSource};
 
-use crate::conn::{Pool, SendList, Table};
-use crate::driver::{ConnKey, Driver};
 use crate::resp_server::conn::Conn;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::{Context, message};

@@ -3,11 +3,11 @@
 
 #![forbid(unsafe_code)]
 
+use driver::conn::{Pool, SendList, Table};
+use driver::{ConnKey, Driver};
 use shards::reply::Reply;
 use shards::reply_queue::EncodedReply;
 
-use crate::conn::{Pool, SendList, Table};
-use crate::driver::{ConnKey, Driver};
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;

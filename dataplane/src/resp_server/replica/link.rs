@@ -10,6 +10,7 @@
 
 use std::sync::atomic::Ordering;
 
+use driver::{ConnKey, Driver, Event, Owner};
 use replication::millis;
 use shards::command::Shard;
 use shards::ids::DbId;
@@ -20,12 +21,11 @@ use shards::time::Nanos;
 
 use super::ReplicaReads;
 use super::queue::QueuedRead;
-use crate::driver::{ConnKey, Driver, Event};
 use crate::relay::primary_link::{Login, PrimaryLink, Received};
 use crate::relay::send_buffer::recycle;
 use crate::relay::{ClientKind, PREFACE};
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
-use crate::shard::{Context, Owner};
+use crate::shard::Context;
 
 const REDIAL_INTERVAL: Nanos = millis(50);
 /// Timeout for a replica to open the connection over which it forwards reads to the primary.

@@ -12,6 +12,7 @@
 pub(super) mod link;
 pub(super) mod queue;
 
+use driver::Driver;
 use shards::command::{ConnStats, execute_read, reads_from_replica};
 
 use super::RespServer;
@@ -19,7 +20,6 @@ use super::conn::Conn;
 use super::execute::batch::{Batch, BatchEntry};
 use super::execute::node_view::Node;
 use super::output::replies::Replies;
-use crate::driver::Driver;
 use crate::shard::Context;
 
 /// The queued reads of a replica, with the link to its primary.

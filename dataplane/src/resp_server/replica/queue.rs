@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use driver::Driver;
 use replication::{PendingRead, ReadOutcome};
 use shards::command::{
     Args, CommandSpec, ConnStats, NodeApi, OwnedArgs, Shard, execute_read, home_of_read,
@@ -16,7 +17,6 @@ use shards::session::{Session, Transaction};
 use shards::time::{Nanos, Now};
 
 use super::ReplicaReads;
-use crate::driver::Driver;
 use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
 use crate::shard::Context;

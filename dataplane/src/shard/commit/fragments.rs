@@ -2,13 +2,13 @@
 
 #![forbid(unsafe_code)]
 
+use driver::Driver;
 use shards::command::{Availability, Shard};
 use shards::time::Now;
 use store::fault;
 use store::journal::{Position, Recorder};
 
 use super::Commit;
-use crate::driver::Driver;
 use crate::shard::Context;
 use crate::shard::links::OperationLog;
 use crate::shard::member::ShardMember;

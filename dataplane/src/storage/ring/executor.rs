@@ -131,8 +131,9 @@ async fn execute_io(file: &DmaFile, work: Work) -> io::Result<Outcome> {
 
 #[cfg(test)]
 mod tests {
+    use driver::test_support::has_uring;
+
     use super::*;
-    use crate::driver::test_support::has_uring;
 
     #[test]
     fn no_request_goes_through_the_polling_ring() {

@@ -15,11 +15,11 @@ use controlplane::admin::limits::{
     BucketAction, BucketRequest, BucketStatus, Guarantee, LimitError, Limits, RejectedBucket,
     RejectedBuckets,
 };
-use dataplane::driver::Waker;
 use dataplane::limits::{Command, LimitService};
-use dataplane::peer::PeerDirectory;
 use dataplane::proxy::ActiveConfig;
 use dataplane::publish::Publisher;
+use driver::Waker;
+use driver::peer::PeerDirectory;
 use limit::managed::Operation;
 use limit::{Algorithm, MAX_BUCKET_NAME_BYTES, Verdict};
 use shards::partition::Partition;

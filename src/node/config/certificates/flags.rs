@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dataplane::tls::{self, Certificates, Identity, InnerProtocol, ServerOptions, Tickets};
+use driver::tls::{self, Certificates, Identity, InnerProtocol, ServerOptions, Tickets};
 
 use crate::node::config::flag_file::{self, WatchedFiles};
 use crate::node::options::ServeOptions;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use controlplane::AcmeNames;
 use dataplane::proxy::AcmeResponses;
-use dataplane::tls::{AlpnChallenges, Certificates, Identity, IdentityError, Tickets};
+use driver::tls::{AlpnChallenges, Certificates, Identity, IdentityError, Tickets};
 use net::acme::{AcmeSettings, AcmeState, Certificate, ChallengeKind};
 use routing::config::CompiledConfig;
 

@@ -13,12 +13,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use controlplane::admin::TlsSource;
 use dataplane::path_policy::PathPolicy;
 use dataplane::publish::{Publisher, publication};
-use dataplane::tls::{
-    self, Certificates, Identity, IdentityError, InnerProtocol, ServerOptions, Tickets, TlsConfigs,
-};
 use documents::resources::model::CertificateFiles;
 use documents::resources::{Diagnostic, SourceLocation};
 use documents::{CertificateSource, ListenerCertificate};
+use driver::tls::{
+    self, Certificates, Identity, IdentityError, InnerProtocol, ServerOptions, Tickets, TlsConfigs,
+};
 use routing::config::Protocol;
 
 use crate::node::options::ServeOptions;

@@ -4,9 +4,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dataplane::tls::Identity;
 use documents::resources::model::Secret;
 use documents::{CertificateSource, ListenerCertificate};
+use driver::tls::Identity;
 
 use crate::node::config::flag_file::WatchedFiles;
 

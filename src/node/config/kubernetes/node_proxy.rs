@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use controlplane::DocumentSource;
 use controlplane::mesh::{INBOUND_PORT, Snapshot};
 use dataplane::proxy::{ActiveInputs, EndpointGroup};
-use dataplane::tls::{self, Identity, IdentityError, UpstreamTls};
 use documents::Loaded;
+use driver::tls::{self, Identity, IdentityError, UpstreamTls};
 use kubernetes::{Endpoint, Endpoints, Proxy, ProxyError, UnavailablePorts};
 
 use crate::node::config::listeners::Listeners;

@@ -1,6 +1,6 @@
 //! The clients and the backend of the response cache's simulation.
 
-use dataplane::driver::sim::{Net, Read, Rng};
+use driver::sim::{Net, Read, Rng};
 use support::http::header;
 
 use super::model::{Fetch, Model, URLS, body, number};

@@ -1,6 +1,6 @@
 //! Validates the responses that a simulated client receives, and the way its connection ends.
 
-use dataplane::driver::sim::{Net, Read};
+use driver::sim::{Net, Read};
 use shards::time::Nanos;
 
 use super::super::reader::{Framing, Kind, Message};

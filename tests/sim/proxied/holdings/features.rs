@@ -1,6 +1,6 @@
 //! A random set of features on one route, and its documents.
 
-use dataplane::driver::sim::Rng;
+use driver::sim::Rng;
 
 pub(super) const LOGIN_PORT: u16 = 4_180;
 /// The ports of the two Services.

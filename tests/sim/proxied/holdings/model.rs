@@ -1,6 +1,6 @@
 //! The requests of a run, the servers' responses to them, and what their clients may get.
 
-use dataplane::driver::sim::Rng;
+use driver::sim::Rng;
 use support::http::header;
 
 use super::buckets::{Buckets, COST};

@@ -1,7 +1,7 @@
 //! Simulator tests of HTTP/2 clients with HTTP/1.1 backends.
 
-use dataplane::driver::sim::Read;
 use dataplane::http::h2::frame::{HEADERS, setting};
+use driver::sim::Read;
 
 use super::raw::{GET, POST, RawPeer, WINDOW, data, frame, headers, reset, window_update};
 use super::{accept, scene};

@@ -9,10 +9,10 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use dataplane::driver::sim::{Net, Read};
 use dataplane::http::{
     self as h1, Body, BodyEvent, Fields, HeadLimits, HeadScan, Method, RequestInfo, Sender,
 };
+use driver::sim::{Net, Read};
 use h2::{RecvStream, SendStream};
 use hyper::body::Bytes;
 use hyper::{HeaderMap, Response};

@@ -1,8 +1,8 @@
 //! A raw HTTP/2 peer that sends arbitrary frames and describes the frames it receives.
 
-use dataplane::driver::sim::Read;
 use dataplane::http::h2::frame::{self, FrameHeader, HEADER_LEN, flag};
 use dataplane::http::h2::{PREFACE, StreamId, hpack};
+use driver::sim::Read;
 
 use super::Scene;
 

@@ -1,6 +1,6 @@
 //! Closing and upgrading of simulated backend connections.
 
-use dataplane::driver::sim::{Net, Read};
+use driver::sim::{Net, Read};
 
 use super::super::plan::Event;
 use super::super::request_log::{DOWN, End, RequestLog, content};

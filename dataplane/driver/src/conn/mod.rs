@@ -1,0 +1,26 @@
+//! Protocol-independent building blocks for the connections of a server.
+//!
+//! These are the connection table (`table`), a buffer pool (`pool`), the list of connections with
+//! output (`send_list`), the state of a send (`send_state`) and cheap deadlines (`deadline`).
+
+#![forbid(unsafe_code)]
+
+mod deadline;
+mod pool;
+mod receive_path;
+mod send_list;
+mod send_state;
+mod table;
+
+use base::time::Nanos;
+
+pub(crate) use deadline::Deadline;
+pub(crate) use pool::{MAX_KEPT, NEW_BUFFER_BYTES, Pool};
+pub(crate) use receive_path::ReceivePath;
+pub(crate) use send_list::SendList;
+pub(crate) use send_state::SendState;
+pub(crate) use table::{Keyed, Table};
+
+/// How long a peer gets to close after the last response. Closing with unread input would send a
+/// reset and discard that response (RFC 9293 section 3.6.1).
+pub(crate) const LINGER: Nanos = Nanos::SECOND;

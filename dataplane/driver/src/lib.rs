@@ -1,0 +1,20 @@
+//! Sockets for all protocols: the I/O drivers, TLS, the state of connections, and links to other nodes.
+//!
+//! Start with [`Driver`]. This crate knows the protocols only by name, as an [`Owner`] or a [`Service`].
+
+mod clients;
+pub mod conn;
+mod driver;
+mod listener;
+pub mod net;
+pub mod offload;
+pub mod peer;
+mod registry;
+pub mod telemetry;
+pub mod thread_scheduling;
+pub mod tls;
+
+pub use self::clients::{ClientCounter, ClientCounts};
+pub use self::driver::*;
+pub use self::listener::{Listener, Owner, Service};
+pub use self::registry::ConnRegistry;
