@@ -26,8 +26,8 @@ impl Counter {
 }
 
 /// Capacity of the tables that have an entry for each command and subcommand.
-pub(crate) const MAX_COMMANDS: usize = 512;
+pub const MAX_COMMANDS: usize = 512;
 
 /// The position of a command in the command table, below `MAX_COMMANDS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CommandId(pub(crate) usize);
+pub struct CommandId(pub usize);

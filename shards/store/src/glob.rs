@@ -25,7 +25,7 @@ pub struct GlobMatcher {
 const MAX_PREFIX_BYTES: usize = 64;
 
 /// The bytes at the start of `pattern` that match only themselves.
-pub(crate) fn literal_prefix(pattern: &[u8]) -> &[u8] {
+pub fn literal_prefix(pattern: &[u8]) -> &[u8] {
     let literals = pattern.iter().take_while(|byte| !b"*?[\\".contains(byte));
     &pattern[..literals.take(MAX_PREFIX_BYTES).count()]
 }
@@ -34,7 +34,7 @@ impl GlobMatcher {
     /// Starts a case-sensitive match of `text` after the pattern's [`literal_prefix`]. Returns
     /// `None` if the text does not begin with that prefix.
     #[inline]
-    pub(crate) fn after_prefix(prefix: &[u8], text: &[u8]) -> Option<Self> {
+    pub fn after_prefix(prefix: &[u8], text: &[u8]) -> Option<Self> {
         let len = prefix.len();
         // Most keys differ early, where a call of `memcmp` would cost more than the loop.
         let fits = text.get(..len)?.iter().zip(prefix).all(|(a, b)| a == b);

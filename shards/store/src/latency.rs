@@ -47,7 +47,7 @@ impl Default for Latencies {
 
 impl Latencies {
     /// Records `calls` calls that took `time` each. Only the owning thread may call this.
-    pub(crate) fn record(&self, command: impl Into<CommandId>, time: Nanos, calls: u64) {
+    pub fn record(&self, command: impl Into<CommandId>, time: Nanos, calls: u64) {
         let parts = self.0[command.into().0]
             .get_or_init(|| (0..BUCKETS).map(|_| Counter::default()).collect());
         parts[part_of(time.0.min(MAX_NS))].add(calls);
@@ -61,25 +61,25 @@ impl Latencies {
 
 /// A command's latency histogram, summed over shards.
 #[derive(Debug, Default)]
-pub(crate) struct Histogram {
+pub struct Histogram {
     parts: Vec<u64>,
 }
 
 impl Histogram {
     /// Adds the calls of one shard.
-    pub(crate) fn add(&mut self, shard: &Latencies, command: impl Into<CommandId>) {
+    pub fn add(&mut self, shard: &Latencies, command: impl Into<CommandId>) {
         let Some(parts) = shard.0[command.into().0].get() else { return };
         self.parts.resize(BUCKETS, 0);
         self.parts.iter_mut().zip(parts).for_each(|(sum, part)| *sum += part.get());
     }
 
     /// Total number of calls.
-    pub(crate) fn calls(&self) -> u64 {
+    pub fn calls(&self) -> u64 {
         self.parts.iter().sum()
     }
 
     /// The given percentile of the call durations, in microseconds.
-    pub(crate) fn percentile(&self, percent: f64) -> f64 {
+    pub fn percentile(&self, percent: f64) -> f64 {
         let wanted = (self.calls() as f64 * percent / 100.0).ceil().max(1.0) as u64;
         let mut seen = 0;
         let part = self.parts.iter().position(|calls| {
@@ -91,7 +91,7 @@ impl Histogram {
 
     /// Cumulative call counts at power-of-two bounds in microseconds, for LATENCY HISTOGRAM. Bounds
     /// that add no calls are omitted.
-    pub(crate) fn doubling(&self) -> Vec<(u64, u64)> {
+    pub fn doubling(&self) -> Vec<(u64, u64)> {
         /// Base-2 exponent of the first bucket bound that LATENCY HISTOGRAM reports: 2^10 ns, about
         /// 1 µs. As in Valkey, each reported bound is slightly above its power of two.
         const FIRST: u32 = 10;
@@ -124,26 +124,26 @@ pub struct Spike {
 
 /// The spike history of one event.
 #[derive(Debug, Default)]
-pub(crate) struct SpikesOfEvent {
+pub struct SpikesOfEvent {
     /// Recent samples: the Unix second, and the longest spike in it.
-    pub(crate) latest: VecDeque<(u64, u64)>,
+    pub latest: VecDeque<(u64, u64)>,
     /// The longest spike, in milliseconds.
-    pub(crate) longest: u64,
+    pub longest: u64,
     /// Total duration of all spikes, in milliseconds.
-    pub(crate) sum: u64,
+    pub sum: u64,
     /// Number of spikes.
-    pub(crate) count: u64,
+    pub count: u64,
 }
 
 /// The data of the LATENCY monitor. Shard 0 holds it for the whole node.
 #[derive(Debug, Default)]
-pub(crate) struct Spikes(BTreeMap<&'static str, SpikesOfEvent>);
+pub struct Spikes(BTreeMap<&'static str, SpikesOfEvent>);
 
 impl Spikes {
     /// Number of samples kept per event, as in Valkey.
     const KEPT: usize = 160;
 
-    pub(crate) fn add(&mut self, Spike { event, at, ms }: Spike) {
+    pub fn add(&mut self, Spike { event, at, ms }: Spike) {
         let all = self.0.entry(event).or_default();
         all.longest = all.longest.max(ms);
         all.sum += ms;
@@ -158,12 +158,12 @@ impl Spikes {
     }
 
     /// All events and their spikes.
-    pub(crate) fn all(&self) -> &BTreeMap<&'static str, SpikesOfEvent> {
+    pub fn all(&self) -> &BTreeMap<&'static str, SpikesOfEvent> {
         &self.0
     }
 
     /// Removes the latency events whose name the predicate `of` accepts, and returns their number.
-    pub(crate) fn reset(&mut self, of: impl Fn(&str) -> bool) -> usize {
+    pub fn reset(&mut self, of: impl Fn(&str) -> bool) -> usize {
         let before = self.0.len();
         self.0.retain(|event, _| !of(event));
         before - self.0.len()

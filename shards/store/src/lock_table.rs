@@ -82,16 +82,13 @@ impl SlotSet {
     }
 
     /// Creates a set from non-empty, strictly ascending slots.
-    pub(crate) fn from_ascending(slots: &[SlotId]) -> Self {
+    pub fn from_ascending(slots: &[SlotId]) -> Self {
         debug_assert!(!slots.is_empty() && slots.is_sorted_by(|a, b| a < b));
         Self(slots.to_vec().into())
     }
 
     /// Like [`Self::new`], but reuses the memory of `spare` if it has no other owner.
-    pub(crate) fn reusing(
-        spare: Option<Self>,
-        slots: impl Iterator<Item = SlotId>,
-    ) -> Option<Self> {
+    pub fn reusing(spare: Option<Self>, slots: impl Iterator<Item = SlotId>) -> Option<Self> {
         let mut shared = spare.map_or_else(Arc::default, |spare| spare.0);
         let own = Arc::make_mut(&mut shared);
         own.clear();

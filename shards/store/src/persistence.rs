@@ -192,7 +192,7 @@ impl Persistence {
     }
 
     /// Number of snapshots that have ended, successfully or not.
-    pub(crate) fn ended(&self) -> u64 {
+    pub fn ended(&self) -> u64 {
         ended(self.state.load(Ordering::Acquire))
     }
 
@@ -234,12 +234,12 @@ impl Persistence {
 /// updated only while a WAITAOF needs it.
 #[derive(Debug, Default)]
 pub struct JournalProgress {
-    pub(crate) is_wanted: Cell<bool>,
-    pub(crate) samples: u64,
+    pub is_wanted: Cell<bool>,
+    pub samples: u64,
     /// The journal position of the last batch of changes that the node has written.
-    pub(crate) end: Position,
+    pub end: Position,
     /// The journal position up to which all changes are on disk; `None` without a journal.
-    pub(crate) written: Option<Position>,
+    pub written: Option<Position>,
 }
 
 impl JournalProgress {

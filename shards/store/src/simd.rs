@@ -6,7 +6,7 @@
 /// Calls `work`, compiled for AVX2 if the processor has it. Only code that is inlined into the
 /// closure benefits, so mark it and its callees `#[inline(always)]`.
 #[inline]
-pub(crate) fn vectorized<R>(work: impl FnOnce() -> R) -> R {
+pub fn vectorized<R>(work: impl FnOnce() -> R) -> R {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("popcnt") {
         #[target_feature(enable = "avx2,popcnt")]
@@ -20,7 +20,7 @@ pub(crate) fn vectorized<R>(work: impl FnOnce() -> R) -> R {
 }
 
 /// Counts the set bits in `bytes`.
-pub(crate) fn count_ones(bytes: &[u8]) -> usize {
+pub fn count_ones(bytes: &[u8]) -> usize {
     vectorized(
         #[inline(always)]
         || {

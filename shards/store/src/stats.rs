@@ -151,19 +151,14 @@ shard_stats! {
 impl ShardStats {
     /// Counts a read of a key as a keyspace hit or miss.
     #[inline]
-    pub(crate) fn count_lookup(&self, hit: bool) {
+    pub fn count_lookup(&self, hit: bool) {
         let counter = if hit { &self.keyspace_hits } else { &self.keyspace_misses };
         counter.add(1);
     }
 
     /// Records the measured duration of a sampled call of `command`. The sample is weighted by the
     /// number of calls since the previous sample, which were not timed.
-    pub(crate) fn record_call(
-        &self,
-        command: impl Into<CommandId> + Copy,
-        spent: Nanos,
-        histogram: bool,
-    ) {
+    pub fn record_call(&self, command: impl Into<CommandId> + Copy, spent: Nanos, histogram: bool) {
         let covered = self.covered_calls.of(command);
         let calls = self.calls.of(command).get();
         let stands_for = calls.saturating_sub(covered.get());
@@ -176,14 +171,14 @@ impl ShardStats {
 
     /// Counts a call of a multi-shard command, whose duration is measured on the shards that run
     /// its parts.
-    pub(crate) fn count_call_elsewhere(&self, command: impl Into<CommandId> + Copy) {
+    pub fn count_call_elsewhere(&self, command: impl Into<CommandId> + Copy) {
         self.calls.of(command).add(1);
         self.covered_calls.of(command).add(1);
     }
 
     /// Resets the latency histograms. Calls made since the last duration sample are left out of the
     /// new ones.
-    pub(crate) fn reset_latencies(&self) {
+    pub fn reset_latencies(&self) {
         self.latencies.reset();
         let covered = self.covered_calls.all().iter().zip(self.calls.all());
         covered.for_each(|(covered, calls)| covered.set(calls.get()));
@@ -191,7 +186,7 @@ impl ShardStats {
 
     /// Excludes a command's earlier untimed calls from its duration statistics, so that the next
     /// sample counts only for the current call.
-    pub(crate) fn count_again(&self, command: impl Into<CommandId> + Copy) {
+    pub fn count_again(&self, command: impl Into<CommandId> + Copy) {
         self.covered_calls.of(command).set(self.calls.of(command).get().saturating_sub(1));
     }
 
@@ -209,7 +204,7 @@ const TIMED_CALLS: u64 = 64;
 /// Whether the duration of a command's `calls`th call is sampled. Timing every call would add a
 /// tenth to the cost of a GET.
 #[inline]
-pub(crate) fn is_timed(calls: u64) -> bool {
+pub fn is_timed(calls: u64) -> bool {
     calls <= TIMED_CALLS || calls.is_multiple_of(TIMED_CALLS)
 }
 
@@ -351,7 +346,7 @@ pub struct MemcachedStats([Counter; MemcachedStat::BytesWritten as usize + 1]);
 
 impl MemcachedStats {
     /// Sets all values to 0, for `stats reset`.
-    pub(crate) fn reset(&self) {
+    pub fn reset(&self) {
         self.0.iter().for_each(|counter| counter.set(0));
     }
 

@@ -81,7 +81,7 @@ impl ReadyKeys {
         Some(key)
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.order.len()
     }
 
@@ -199,7 +199,7 @@ impl WatchTable {
 
     /// Moves the changed keys that blocked commands wait for to `effects`.
     #[inline]
-    pub(crate) fn collect_ready(&mut self, effects: &mut ReadyKeys) {
+    pub fn collect_ready(&mut self, effects: &mut ReadyKeys) {
         if self.ready.len() != 0 {
             effects.append(&mut self.ready);
         }

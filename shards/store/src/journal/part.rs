@@ -109,7 +109,7 @@ impl Part {
 }
 
 /// Appends a length-prefixed string to the payload of a journal record.
-pub(crate) fn put_string(out: &mut Vec<u8>, string: &[u8]) {
+pub fn put_string(out: &mut Vec<u8>, string: &[u8]) {
     match u8::try_from(string.len()) {
         Ok(len) if len != u8::MAX => out.push(len),
         _ => {
@@ -126,7 +126,7 @@ pub(crate) fn string_bytes(string: &[u8]) -> usize {
 }
 
 /// Decodes the next length-prefixed string from the payload of a journal record.
-pub(crate) fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
+pub fn take_string<'a>(items: &mut Bytes<'a>) -> Option<&'a [u8]> {
     let len = match items.u8()? {
         u8::MAX => items.u32()? as usize,
         short => short.into(),

@@ -145,7 +145,7 @@ impl Recorder {
     }
 
     /// Like [`Recorder::hold`], with `records` as the empty buffer.
-    pub(crate) fn hold_in(&mut self, op: OpId, slots: LockRequest, records: Records) {
+    pub fn hold_in(&mut self, op: OpId, slots: LockRequest, records: Records) {
         if let Some(followed) = &mut self.followed {
             followed.held(&slots);
         }
@@ -245,13 +245,13 @@ impl Recorder {
     }
 
     /// Sets or clears the multi-shard operation that is executing on this shard.
-    pub(crate) fn set_running(&mut self, op: Option<OpId>) {
+    pub fn set_running(&mut self, op: Option<OpId>) {
         self.running = op;
     }
 
     /// Records changes in `slot`, which another shard owns, as part of the running multi-shard
     /// operation, while one of the slot's keys has been moved here for a command.
-    pub(crate) fn admit(&mut self, slot: SlotId) {
+    pub fn admit(&mut self, slot: SlotId) {
         if let Some(op) = self.running {
             self.held.admit(op, slot);
         }
@@ -259,7 +259,7 @@ impl Recorder {
 
     /// Stops recording changes in another shard's `slot` (see [`Recorder::admit`]), before the key
     /// borrowed from it returns to its shard.
-    pub(crate) fn dismiss(&mut self, slot: SlotId) {
+    pub fn dismiss(&mut self, slot: SlotId) {
         self.held.dismiss(slot);
     }
 
@@ -339,7 +339,7 @@ impl Recorder {
     }
 
     /// Number of changes since the last snapshot.
-    pub(crate) fn unsaved(&self, node: &Persistence) -> u64 {
+    pub fn unsaved(&self, node: &Persistence) -> u64 {
         self.changes.unsaved(node)
     }
 

@@ -90,18 +90,18 @@ impl Members {
         }
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         match &self.0 {
             Repr::List(list) => list.len(),
             Repr::Table(table) => table.len(),
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&JsonString, &Json)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&JsonString, &Json)> {
         let (list, table) = match &self.0 {
             Repr::List(list) => (&**list, None),
             Repr::Table(table) => (&[][..], Some(&table.entries)),
@@ -111,7 +111,7 @@ impl Members {
     }
 
     /// The position and the value of the member called `name`.
-    pub(crate) fn find(&self, name: &str) -> Option<(usize, &Json)> {
+    pub fn find(&self, name: &str) -> Option<(usize, &Json)> {
         match &self.0 {
             Repr::List(list) => {
                 let position = list.iter().position(|(it, _)| it.bytes() == name.as_bytes())?;

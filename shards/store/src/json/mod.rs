@@ -18,12 +18,10 @@ mod text;
 
 pub use elements::Elements;
 pub use members::Members;
-pub use path::Path;
-pub(crate) use path::{Step, follow};
+pub use path::{Path, Step, follow};
 pub use select::Match;
 pub use string::JsonString;
-pub use text::Style;
-pub(crate) use text::TextWriter;
+pub use text::{Style, TextWriter};
 
 /// Maximum nesting of arrays and objects, which is also that of `serde_json`.
 pub const MAX_DEPTH: usize = 127;
@@ -97,7 +95,7 @@ impl Json {
         }
     }
 
-    pub(crate) fn as_f64(&self) -> Option<f64> {
+    pub fn as_f64(&self) -> Option<f64> {
         match *self {
             Self::Integer(number) => Some(number as f64),
             Self::Unsigned(number) => Some(number as f64),

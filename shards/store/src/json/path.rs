@@ -17,7 +17,7 @@ const MAX_PATH_BYTES: usize = 1 << 20;
 
 /// One step of a path that selects at most one value.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Step<'a> {
+pub enum Step<'a> {
     Name(Cow<'a, str>),
     /// An array index. A negative one counts from the end.
     Index(i64),
@@ -33,10 +33,10 @@ enum Form<'a> {
 #[derive(Debug)]
 pub struct Path<'a> {
     /// The path as the client has sent it.
-    pub(crate) text: &'a str,
+    pub text: &'a str,
     /// Whether the path uses RedisJSON's legacy syntax (no leading `$`), so that replies have one
     /// value instead of a list of all matches.
-    pub(crate) is_legacy: bool,
+    pub is_legacy: bool,
     form: Form<'a>,
 }
 
@@ -71,11 +71,11 @@ impl<'a> Path<'a> {
     }
 
     /// The steps of a path that selects at most one value.
-    pub(crate) fn steps(&self) -> Option<&[Step<'a>]> {
+    pub fn steps(&self) -> Option<&[Step<'a>]> {
         if let Form::Static(steps) = &self.form { Some(steps) } else { None }
     }
 
-    pub(crate) fn is_root(&self) -> bool {
+    pub fn is_root(&self) -> bool {
         self.steps().is_some_and(<[_]>::is_empty)
     }
 
@@ -94,7 +94,7 @@ impl<'a> Path<'a> {
     }
 
     /// The path for an error message, in JSONPath.
-    pub(crate) fn display(&self) -> String {
+    pub fn display(&self) -> String {
         match self.text {
             text if !self.is_legacy => format!("{text:.200}"),
             "." => "$".into(),
@@ -118,7 +118,7 @@ fn limit_repeats(matches: Vec<Match<'_>>) -> Result<Vec<Match<'_>>, JsonError> {
 }
 
 /// Walks a JSON path's `steps` from `value`, and returns the value that they select, if it exists.
-pub(crate) fn follow<'j>(mut value: &'j Json, steps: &[Step<'_>]) -> Option<Match<'j>> {
+pub fn follow<'j>(mut value: &'j Json, steps: &[Step<'_>]) -> Option<Match<'j>> {
     let mut location = Location::with_capacity(steps.len());
     for step in steps {
         let position = match step {

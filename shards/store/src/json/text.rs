@@ -154,19 +154,19 @@ impl Json {
 }
 
 /// Writes JSON text, including arrays and objects assembled from borrowed values.
-pub(crate) struct TextWriter<'a> {
-    pub(crate) out: Vec<u8>,
+pub struct TextWriter<'a> {
+    pub out: Vec<u8>,
     style: Style<'a>,
     depth: usize,
     max_len: usize,
 }
 
 impl<'a> TextWriter<'a> {
-    pub(crate) fn new(style: Style<'a>) -> Self {
+    pub fn new(style: Style<'a>) -> Self {
         Self { out: Vec::with_capacity(128), style, depth: 0, max_len: MAX_TEXT_BYTES }
     }
 
-    pub(crate) fn value(&mut self, value: &Json) -> Result<(), JsonError> {
+    pub fn value(&mut self, value: &Json) -> Result<(), JsonError> {
         match value {
             Json::Null => self.scalar(&()),
             Json::Bool(value) => self.scalar(value),
@@ -181,14 +181,14 @@ impl<'a> TextWriter<'a> {
         }
     }
 
-    pub(crate) fn array<'v>(
+    pub fn array<'v>(
         &mut self,
         items: impl IntoIterator<Item = &'v Json>,
     ) -> Result<(), JsonError> {
         self.container(*b"[]", items, Self::value)
     }
 
-    pub(crate) fn object<'n, T>(
+    pub fn object<'n, T>(
         &mut self,
         members: impl IntoIterator<Item = (&'n str, T)>,
         mut write: impl FnMut(&mut Self, T) -> Result<(), JsonError>,

@@ -26,17 +26,16 @@ mod write;
 pub(crate) use item::put_meta;
 pub use json::json_payload;
 pub(crate) use json::put_json;
-pub(crate) use payload::libraries_payload;
 pub use payload::{
-    PayloadError, parse_libraries, parse_payload, parse_payload_within, seal_payload,
-    stream_commands, stream_payload,
+    PayloadError, libraries_payload, parse_libraries, parse_payload, parse_payload_within,
+    seal_payload, stream_commands, stream_payload,
 };
 pub use read::{RdbError, RdbReader};
 pub(crate) use sketch::put_sketch;
 pub use sketch::sketch_payload;
 pub(crate) use stream::put_stream;
-pub use write::{Dialect, Envelope, RdbWriter};
-pub(crate) use write::{put_length, put_string};
+pub(crate) use write::put_length;
+pub use write::{Dialect, Envelope, RdbWriter, put_string};
 
 use base::time::UnixMs;
 

@@ -83,7 +83,7 @@ pub fn parse_payload_within(payload: &[u8], budget: usize) -> Result<Value, Payl
 }
 
 /// The payload of FUNCTION DUMP.
-pub(crate) fn libraries_payload<'a>(codes: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+pub fn libraries_payload<'a>(codes: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut payload = Vec::new();
     for code in codes {
         payload.push(mark::FUNCTION);

@@ -267,7 +267,7 @@ pub(crate) fn put_length(out: &mut Vec<u8>, len: u64) {
 }
 
 /// Appends an uncompressed string.
-pub(crate) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
+pub fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     put_length(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }

@@ -66,7 +66,7 @@ impl Store {
     }
 
     /// Sets the slots that this shard owns, whose changes the store records.
-    pub(crate) fn set_own_slots(&mut self, slots: SlotRange) {
+    pub fn set_own_slots(&mut self, slots: SlotRange) {
         self.own_slots = slots;
     }
 

@@ -23,7 +23,7 @@ impl Store {
     }
 
     /// Whether this node serves no slot, so that all keys are hidden.
-    pub(crate) fn is_all_hidden(&self) -> bool {
+    pub fn is_all_hidden(&self) -> bool {
         self.hidden == StripeSet::ALL
     }
 
@@ -40,7 +40,7 @@ impl Store {
     }
 
     /// Number of keys in a slot of one database, or 0 if this node does not serve the slot.
-    pub(crate) fn visible_keys_in_slot(&self, db: DbId, slot: SlotId) -> usize {
+    pub fn visible_keys_in_slot(&self, db: DbId, slot: SlotId) -> usize {
         if self.hidden.contains(slot) { 0 } else { self.keys_in_slot(db, slot) }
     }
 

@@ -43,9 +43,9 @@ impl ItemMeta {
 
 /// A string with everything that memcached commands report.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Item<'a> {
-    pub(crate) value: Value<'a>,
-    pub(crate) meta: ItemMeta,
+pub struct Item<'a> {
+    pub value: Value<'a>,
+    pub meta: ItemMeta,
     pub(crate) expires: Option<UnixMs>,
     /// Whether a memcached client had read the item before this lookup.
     pub(crate) was_fetched: bool,
@@ -110,13 +110,7 @@ impl Store {
     /// The string at `key`; `None` if the key is missing or has another type. `is_fetch` counts the
     /// lookup as a use.
     #[inline]
-    pub(crate) fn item(
-        &mut self,
-        db: DbId,
-        key: Key<'_>,
-        now: Now,
-        is_fetch: bool,
-    ) -> Option<Item<'_>> {
+    pub fn item(&mut self, db: DbId, key: Key<'_>, now: Now, is_fetch: bool) -> Option<Item<'_>> {
         if self.expire_if_due(db, key, now) {
             return None;
         }
@@ -128,7 +122,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails without a change if memory is exhausted.
-    pub(crate) fn set_meta(
+    pub fn set_meta(
         &mut self,
         db: DbId,
         key: Key<'_>,
@@ -149,7 +143,7 @@ impl Store {
 
     /// A new CAS token. Tokens follow the clock, so that they do not repeat after a restart or
     /// after a key has moved to another shard or node.
-    pub(crate) fn next_cas(&mut self, now: Now) -> u64 {
+    pub fn next_cas(&mut self, now: Now) -> u64 {
         self.last_cas = now.wall_us.max(self.last_cas + 1);
         self.last_cas
     }

@@ -118,7 +118,7 @@ impl Hasher {
 
     /// The hash of a field or member within its collection.
     #[inline]
-    pub(crate) fn part(&self, bytes: &[u8]) -> u32 {
+    pub fn part(&self, bytes: &[u8]) -> u32 {
         let hash = rapidhash::v3::rapidhash_v3_seeded(bytes, &self.secrets);
         #[cfg(test)]
         let hash = hash & self.hash_mask;

@@ -12,7 +12,7 @@ use super::{Key, Store};
 
 /// The kind of a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ChangeKind {
+pub enum ChangeKind {
     /// The key was created. A separate `Changed` follows for its value.
     Created,
     /// The key's value changed.
@@ -36,15 +36,15 @@ pub(crate) enum ChangeKind {
 
 /// A change to one key.
 #[derive(Debug)]
-pub(crate) struct KeyChange {
-    pub(crate) db: DbId,
-    pub(crate) key: Box<[u8]>,
-    pub(crate) what: ChangeKind,
+pub struct KeyChange {
+    pub db: DbId,
+    pub key: Box<[u8]>,
+    pub what: ChangeKind,
 }
 
 impl Store {
     /// Enables or disables the collection of key changes.
-    pub(crate) fn note_changes(&mut self, on: bool) {
+    pub fn note_changes(&mut self, on: bool) {
         if on != self.changes.is_some() {
             self.changes = on.then(Vec::new);
             self.parts_mut().for_each(|db| db.created = false);
@@ -53,12 +53,12 @@ impl Store {
 
     /// Whether any change is waiting for [`Store::take_changes`].
     #[inline]
-    pub(crate) fn has_changes(&self) -> bool {
+    pub fn has_changes(&self) -> bool {
         self.changes.as_ref().is_some_and(|changes| !changes.is_empty())
     }
 
     /// Takes the changes collected since the last call.
-    pub(crate) fn take_changes(&mut self) -> Vec<KeyChange> {
+    pub fn take_changes(&mut self) -> Vec<KeyChange> {
         self.changes.as_mut().map(std::mem::take).unwrap_or_default()
     }
 

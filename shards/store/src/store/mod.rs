@@ -22,7 +22,7 @@ mod send_entry;
 mod slot_range;
 #[cfg(test)]
 mod tests;
-pub(crate) mod types;
+pub mod types;
 mod value;
 mod value_transfer;
 
@@ -39,36 +39,29 @@ pub use expiry::evict::{Eviction, EvictionPolicy};
 pub use expiry::pins::PinnedSlots;
 pub use expiry::use_count::UseCounting;
 pub use handover::MovedSlots;
-pub(crate) use item::Item;
-pub use item::ItemMeta;
+pub use item::{Item, ItemMeta};
 pub use key::{EntryHint, Hasher, Key, KeyHash};
-pub(crate) use key_changes::{ChangeKind, KeyChange};
+pub use key_changes::{ChangeKind, KeyChange};
 pub use memory::blob::{Blob, BlobBuilder, SendBlob};
 pub use memory::remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
 pub use memory::slab::prefetch;
-pub(crate) use persist::catalog::STANDBY_CURSOR;
-pub use persist::catalog::{Catalog, STORED_SCRIPT_PREFIX, Section};
+pub use persist::catalog::{Catalog, STANDBY_CURSOR, STORED_SCRIPT_PREFIX, Section};
 pub use persist::dump::{DumpChunk, DumpError};
 pub(crate) use persist::export::StoredCollection;
 pub use persist::export::StoredEntry;
 pub use send_entry::SendEntry;
-pub(crate) use types::collections::{Change, View};
-pub use types::document::Document;
-pub(crate) use types::document::Edit;
+pub use types::collections::{Change, View};
+pub use types::document::{Document, Edit};
 pub use types::hash::Hash;
-pub(crate) use types::list::End;
-pub use types::list::List;
-pub(crate) use types::object::Collection;
-pub use types::object::{Kind, Object, Packing, WrongKind};
+pub use types::list::{End, List};
+pub use types::object::{Collection, Kind, Object, Packing, WrongKind};
 pub use types::set::Set;
 pub(crate) use types::sketch::export_sketch;
 pub use types::sketch::{Bloom, CountMin, MAX_SKETCH_BYTES, Sketch};
-pub use types::sorted_set::SortedSet;
-pub(crate) use types::sorted_set::{Edge, sort_members};
+pub use types::sorted_set::{Edge, SortedSet, sort_members};
 pub use types::stream::Stream;
 pub use value::{EntryInfo, Expiry, NewValue, OwnedValue, Value};
-pub(crate) use value_transfer::{Copied, TransferMode};
-pub use value_transfer::{EntryCopy, MovedEntry, MovedItem, MovedValue};
+pub use value_transfer::{Copied, EntryCopy, MovedEntry, MovedItem, MovedValue, TransferMode};
 
 use crate::fetch_leases::Refreshes;
 use crate::journal::{Recorder, SlotRange};
@@ -139,15 +132,15 @@ pub struct ScanRange {
 
 impl ScanCursor {
     /// Every cursor that [`Store::scan`] returns is a multiple of this.
-    pub(crate) const STEP: u64 = 1 << 10;
+    pub const STEP: u64 = 1 << 10;
 
     /// The start of the cursor's slot.
-    pub(crate) fn slot_start(self) -> Self {
+    pub fn slot_start(self) -> Self {
         Self(self.0 >> index::leaf::TAG_BITS << index::leaf::TAG_BITS)
     }
 
     /// The start of a slot.
-    pub(crate) fn of_slot(slot: SlotId) -> Self {
+    pub fn of_slot(slot: SlotId) -> Self {
         Self(u64::from(slot.get()) << index::leaf::TAG_BITS)
     }
 
@@ -270,7 +263,7 @@ impl Store {
     }
 
     /// Adds empty databases until the store has `count`.
-    pub(crate) fn add_databases(&mut self, count: u8) {
+    pub fn add_databases(&mut self, count: u8) {
         while self.databases() < count {
             self.dbs.push(self.dbs[0].emptied());
             self.active_expiry.add_database();
@@ -353,7 +346,7 @@ impl Store {
     }
 
     /// Returns the metadata of a key that is neither expired nor hidden, without changing the store.
-    pub(crate) fn peek_entry(&self, db: DbId, key: Key<'_>, now: Now) -> Option<EntryInfo> {
+    pub fn peek_entry(&self, db: DbId, key: Key<'_>, now: Now) -> Option<EntryInfo> {
         let info = self.db(db, key.at.slot).info(key, now)?;
         let is_live = info.expiry.is_none_or(|at| at > now.unix_ms());
         (is_live && !self.hidden.contains(key.at.slot)).then_some(info)
@@ -371,7 +364,7 @@ impl Store {
     }
 
     /// Makes the store count in `stats` from now on.
-    pub(crate) fn set_stats(&mut self, stats: Arc<ShardStats>) {
+    pub fn set_stats(&mut self, stats: Arc<ShardStats>) {
         stats.databases.set(self.databases().into());
         self.stats = stats;
     }
@@ -508,7 +501,7 @@ impl Store {
 
     /// Whether a key or one of its hash fields has expired, so that using the key would change it.
     #[inline]
-    pub(crate) fn is_due(&self, db: DbId, key: Key<'_>, now: Now) -> bool {
+    pub fn is_due(&self, db: DbId, key: Key<'_>, now: Now) -> bool {
         let part = self.db(db, key.at.slot);
         (part.expires() != 0 || part.parts_expire) && part.is_due(key, now.unix_ms())
     }
@@ -638,7 +631,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the chunk cannot be mapped.
-    pub(crate) fn chunk(&self) -> Result<BlobBuilder, OutOfMemory> {
+    pub fn chunk(&self) -> Result<BlobBuilder, OutOfMemory> {
         BlobBuilder::mapped(CHUNK_BYTES, self.memory.clone())
     }
 
@@ -657,7 +650,7 @@ impl Store {
 
     /// Bytes of the key index's per-slot headers and of interned field names, which remain after
     /// all keys are deleted.
-    pub(crate) fn memory_of_index(&self) -> usize {
+    pub fn memory_of_index(&self) -> usize {
         self.dbs
             .iter()
             .flat_map(Database::parts)
@@ -686,7 +679,7 @@ impl Store {
     }
 
     /// Draws a random number from the store's generator.
-    pub(crate) fn random(&mut self) -> u64 {
+    pub fn random(&mut self) -> u64 {
         self.random.draw()
     }
 }

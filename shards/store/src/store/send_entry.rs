@@ -25,7 +25,7 @@ enum SendValue {
 
 impl SendEntry {
     /// Detaches `entry` from the store that `blobs` belongs to.
-    pub(crate) fn pack(entry: MovedEntry, blobs: &BlobSource) -> Self {
+    pub fn pack(entry: MovedEntry, blobs: &BlobSource) -> Self {
         let MovedEntry { value, expiry, kind, marked, item } = entry;
         let value = match value {
             MovedValue::Bytes(bytes) => SendValue::Bytes(bytes),
@@ -36,7 +36,7 @@ impl SendEntry {
     }
 
     /// Charges the entry to the store that `blobs` belongs to.
-    pub(crate) fn unpack(self, blobs: &BlobSource) -> MovedEntry {
+    pub fn unpack(self, blobs: &BlobSource) -> MovedEntry {
         let Self { value, expiry, kind, marked, item } = self;
         let value = match value {
             SendValue::Bytes(bytes) => MovedValue::Bytes(bytes),

@@ -12,17 +12,12 @@ use crate::journal::{Record, SlotRange};
 
 impl Store {
     /// Number of keys of a database in `slots`, excluding the slots that this node does not serve.
-    pub(crate) fn visible_len_in(&self, db: DbId, slots: &SlotRange) -> usize {
+    pub fn visible_len_in(&self, db: DbId, slots: &SlotRange) -> usize {
         (StripeSet::ALL - self.hidden).slots(slots).map(|slot| self.keys_in_slot(db, slot)).sum()
     }
 
     /// A random unexpired key in the hash slots `slots`, or `None` if they have none.
-    pub(crate) fn random_key_in(
-        &mut self,
-        db: DbId,
-        slots: &SlotRange,
-        now: Now,
-    ) -> Option<OwnedValue> {
+    pub fn random_key_in(&mut self, db: DbId, slots: &SlotRange, now: Now) -> Option<OwnedValue> {
         let mut rank = (self.random() as usize).checked_rem(self.visible_len_in(db, slots))?;
         let slot = (StripeSet::ALL - self.hidden).slots(slots).find(|slot| {
             let rest = rank.checked_sub(self.keys_in_slot(db, *slot));
@@ -59,7 +54,7 @@ impl Store {
 
     /// Removes all keys of a database in `slots`, which must consist of whole partitions (the slot
     /// ranges that move between shards).
-    pub(crate) fn flush_slots(&mut self, db: DbId, slots: &SlotRange) {
+    pub fn flush_slots(&mut self, db: DbId, slots: &SlotRange) {
         self.save_slots_for_dumps(db, slots);
         let (database, hasher) = (&mut self.dbs[usize::from(db.0)], &self.hasher);
         self.watches.touch_db(db, |key| {

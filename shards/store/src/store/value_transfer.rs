@@ -70,7 +70,7 @@ impl EntryCopy {
     const STEP: usize = 256 << 10;
 
     /// Copies the next part. Returns `true` when the copy is complete.
-    pub(crate) fn step(&mut self) -> bool {
+    pub fn step(&mut self) -> bool {
         let left = &self.original.bytes()[self.copied..];
         let step = &left[..left.len().min(Self::STEP)];
         self.copy.extend(step);
@@ -79,14 +79,14 @@ impl EntryCopy {
     }
 
     /// Returns the completed copy.
-    pub(crate) fn finish(self) -> Box<MovedEntry> {
+    pub fn finish(self) -> Box<MovedEntry> {
         Box::new(MovedEntry { value: MovedValue::Blob(self.copy.freeze()), ..self.entry })
     }
 }
 
 /// Result of [`Store::copy_out`].
 #[derive(Debug)]
-pub(crate) enum Copied {
+pub enum Copied {
     /// A complete copy, or `None` if the key does not exist.
     Whole(Option<Box<MovedEntry>>),
     /// A large string that must be copied in steps.
@@ -95,7 +95,7 @@ pub(crate) enum Copied {
 
 /// Whether a value is moved or copied out of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TransferMode {
+pub enum TransferMode {
     /// Move the value out of its entry.
     Take,
     /// Copy the value and leave the original.
@@ -149,7 +149,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if there is no memory for a copy.
-    pub(crate) fn lift(
+    pub fn lift(
         &mut self,
         db: DbId,
         key: Key<'_>,
@@ -173,12 +173,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if there is no memory for the copy.
-    pub(crate) fn copy_out(
-        &mut self,
-        db: DbId,
-        key: Key<'_>,
-        now: Now,
-    ) -> Result<Copied, OutOfMemory> {
+    pub fn copy_out(&mut self, db: DbId, key: Key<'_>, now: Now) -> Result<Copied, OutOfMemory> {
         let Some(mut entry) = self.lift_here(db, key, TransferMode::Copy, now)? else {
             return Ok(Copied::Whole(None));
         };
@@ -197,12 +192,7 @@ impl Store {
     }
 
     /// Deletes a key and returns its value, if it exists.
-    pub(crate) fn take_away(
-        &mut self,
-        db: DbId,
-        key: Key<'_>,
-        now: Now,
-    ) -> Option<Box<MovedEntry>> {
+    pub fn take_away(&mut self, db: DbId, key: Key<'_>, now: Now) -> Option<Box<MovedEntry>> {
         // Taking allocates only to copy a shared large string.
         let lifted = self.lift(db, key, TransferMode::Take, now).ok().flatten();
         self.remove(db, key, now);
@@ -211,7 +201,7 @@ impl Store {
 
     /// Undoes a failed move: puts a value that was taken out of its key back, without allocating.
     /// Does nothing if the key has expired or was evicted meanwhile.
-    pub(crate) fn put_back(&mut self, db: DbId, key: Key<'_>, lifted: MovedEntry) {
+    pub fn put_back(&mut self, db: DbId, key: Key<'_>, lifted: MovedEntry) {
         let held = match lifted.value {
             MovedValue::Bytes(_) => return, // an inline value was only copied
             MovedValue::Blob(blob) => HeldValue::Blob(blob),
@@ -224,7 +214,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns the value if memory is exhausted. The store is then unchanged.
-    pub(crate) fn put_lifted(
+    pub fn put_lifted(
         &mut self,
         db: DbId,
         key: Key<'_>,
@@ -282,7 +272,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails without a change if memory is exhausted.
-    pub(crate) fn transfer(
+    pub fn transfer(
         &mut self,
         (db, from): (DbId, Key<'_>),
         (to_db, to): (DbId, Key<'_>),
@@ -314,7 +304,7 @@ impl Store {
 
     /// Like [`Store::put_lifted`], but journals a large value by the name of its `source` if that
     /// is allowed. If another shard owns the source, no snapshot may be running on the node.
-    pub(crate) fn put_transferred(
+    pub fn put_transferred(
         &mut self,
         source: TransferSource<'_>,
         (db, key): (DbId, Key<'_>),

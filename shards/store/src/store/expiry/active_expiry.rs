@@ -203,13 +203,13 @@ impl Store {
     }
 
     /// Whether the latest tick has left keys that may have expired.
-    pub(crate) fn has_overdue_keys(&self) -> bool {
+    pub fn has_overdue_keys(&self) -> bool {
         self.active_expiry.is_behind
     }
 
     /// Continues the removal of the keys that had expired by the latest tick, for about `budget`
     /// entries. A later time could remove a key that an operation of several shards must still see.
-    pub(crate) fn expire_overdue(&mut self, now: Now, budget: usize) {
+    pub fn expire_overdue(&mut self, now: Now, budget: usize) {
         self.expire_due(now.unix_ms().min(self.active_expiry.pace.now), budget, budget);
     }
 

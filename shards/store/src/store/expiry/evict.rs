@@ -55,7 +55,7 @@ impl EvictionPolicy {
 
     /// Whether an eviction candidate with `score` is nearly as suitable for eviction as the best
     /// one, whose score is `best`.
-    pub(crate) fn is_nearly_as_cold(self, score: u64, best: u64, now: Now) -> bool {
+    pub fn is_nearly_as_cold(self, score: u64, best: u64, now: Now) -> bool {
         match self {
             _ if score == 0 || best == u64::MAX => false,
             Self::VolatileTtl => {
@@ -148,7 +148,7 @@ impl Store {
 
     /// Samples keys for eviction and returns the score of the best candidate, which is above 0.
     /// Keys with higher scores are evicted first.
-    pub(crate) fn find_candidate(
+    pub fn find_candidate(
         &mut self,
         policy: EvictionPolicy,
         samples: usize,
@@ -186,7 +186,7 @@ impl Store {
     }
 
     /// Evicts the key that [`Store::find_candidate`] has just found; `false` if it found none.
-    pub(crate) fn evict_candidate(&mut self) -> bool {
+    pub fn evict_candidate(&mut self) -> bool {
         let Some(best) = self.eviction_pool.kept.pop() else { return false };
         let name = self.name_at(best.db, best.at, best.ptr);
         if let Some(name) = &name {

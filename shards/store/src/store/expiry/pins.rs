@@ -42,7 +42,7 @@ impl PinnedSlots {
     }
 
     /// Whether an operation has exempted the whole shard from expiry and eviction.
-    pub(crate) fn contains_all(&self) -> bool {
+    pub fn contains_all(&self) -> bool {
         self.0.values().any(|(slots, _)| *slots == LockRequest::All)
     }
 

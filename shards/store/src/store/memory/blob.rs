@@ -416,7 +416,7 @@ impl BlobBuilder {
     }
 
     /// Remaining capacity in bytes.
-    pub(crate) fn room(&self) -> usize {
+    pub fn room(&self) -> usize {
         self.0.storage.room() - self.0.storage.len()
     }
 

@@ -29,13 +29,13 @@ pub enum Section {
 
 impl Section {
     /// The kind of definition that has this number in files.
-    pub(crate) fn numbered(number: u8) -> Option<Self> {
+    pub fn numbered(number: u8) -> Option<Self> {
         [Self::User, Self::Library, Self::Setting].get(usize::from(number)).copied()
     }
 }
 
 /// The name in [`Section::Setting`] of a standby's position in the log of its source.
-pub(crate) const STANDBY_CURSOR: &[u8] = b"standby cursor";
+pub const STANDBY_CURSOR: &[u8] = b"standby cursor";
 
 /// The kind and name of a node-wide definition, such as an ACL user or function library.
 type DefinitionId = (Section, Box<[u8]>);
@@ -48,7 +48,7 @@ pub struct Catalog {
     revision: u64,
     /// Names in [`Section::Setting`] whose changes have not yet been applied to the node's
     /// settings. Unlike users, settings also take effect on replicas.
-    pub(crate) changed_settings: BTreeSet<Box<[u8]>>,
+    pub changed_settings: BTreeSet<Box<[u8]>>,
 }
 
 impl Catalog {
@@ -64,7 +64,7 @@ impl Catalog {
     }
 
     /// Stores an ACL user, function library or setting in encoded form. An empty body removes it.
-    pub(crate) fn set(&mut self, section: Section, name: &[u8], body: &[u8]) {
+    pub fn set(&mut self, section: Section, name: &[u8], body: &[u8]) {
         let id = (section, Box::from(name));
         if body.is_empty() {
             self.definitions.remove(&id);
@@ -103,7 +103,7 @@ impl Catalog {
 
     /// Takes the kinds and names of the ACL users, function libraries and settings that were stored
     /// or removed since the last call.
-    pub(crate) fn take_changed(&mut self) -> BTreeSet<DefinitionId> {
+    pub fn take_changed(&mut self) -> BTreeSet<DefinitionId> {
         std::mem::take(&mut self.changed)
     }
 

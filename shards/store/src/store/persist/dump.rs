@@ -155,7 +155,7 @@ impl Store {
     }
 
     /// Makes the dump of `client` leave out all keys beyond `slots`. Call this directly after its start.
-    pub(crate) fn restrict_dump(&mut self, client: ClientId, slots: &SlotRange) {
+    pub fn restrict_dump(&mut self, client: ClientId, slots: &SlotRange) {
         let dumps = self.dumps.iter_mut().filter(|dump| dump.client == client);
         dumps.for_each(|dump| dump.slots = slots.clone());
     }

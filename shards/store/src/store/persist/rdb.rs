@@ -54,7 +54,7 @@ impl Encoder {
 
 impl StoredEntry<'_> {
     /// The value as DUMP returns it.
-    pub(crate) fn dump_payload(&self) -> Vec<u8> {
+    pub fn dump_payload(&self) -> Vec<u8> {
         let mut payload = vec![0];
         payload[0] = put_value(&mut payload, self, kind::STREAM_3);
         seal_payload(payload)

@@ -127,7 +127,7 @@ impl Store {
 
     /// Marks the last two changes as a move from one key to another, so that INFO counts them as
     /// one change.
-    pub(crate) fn note_moved(&mut self, from: SlotId, to: SlotId) {
+    pub fn note_moved(&mut self, from: SlotId, to: SlotId) {
         if self.recorder_of(from).is_some()
             && let Some(recorder) = self.recorder_of(to)
         {

@@ -18,7 +18,7 @@ use crate::store::memory::large_values::HeldValue;
 use crate::store::{Expiry, Hasher, Key, Refused, Store, WrongKind};
 
 /// Read access to a collection.
-pub(crate) struct View<'a, T: Collection> {
+pub struct View<'a, T: Collection> {
     pub(in crate::store) value: T::Ref<'a>,
     pub(in crate::store) hasher: &'a Hasher,
     /// Hash fields that have expired by this time are hidden.
@@ -34,7 +34,7 @@ impl<T: Collection> Clone for View<'_, T> {
 impl<T: Collection> Copy for View<'_, T> {}
 
 /// Write access to a collection, which records each change for the journal.
-pub(crate) struct Change<'a, T> {
+pub struct Change<'a, T> {
     pub(in crate::store) value: &'a mut T,
     pub(in crate::store) hasher: &'a Hasher,
     pub(in crate::store) packing: &'a Packing,
@@ -56,7 +56,7 @@ impl<T: Collection> Change<'_, T> {
     }
 
     /// A view of the collection's current contents.
-    pub(crate) fn view(&self) -> View<'_, T> {
+    pub fn view(&self) -> View<'_, T> {
         View { value: self.value.by_ref(), hasher: self.hasher, now: self.now }
     }
 }
@@ -66,7 +66,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the key holds another type.
-    pub(crate) fn read<T: Collection>(
+    pub fn read<T: Collection>(
         &mut self,
         db: DbId,
         key: Key<'_>,
@@ -102,7 +102,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails without a change if the key holds another type or memory is exhausted.
-    pub(crate) fn change<T: Collection, R>(
+    pub fn change<T: Collection, R>(
         &mut self,
         db: DbId,
         key: Key<'_>,
@@ -237,12 +237,7 @@ impl Store {
 
     /// Borrows a collection that [`Store::read`] has just found. Takes `&self`, so that several
     /// collections can be borrowed at once.
-    pub(crate) fn peek<T: Collection>(
-        &self,
-        db: DbId,
-        key: Key<'_>,
-        now: Now,
-    ) -> Option<View<'_, T>> {
+    pub fn peek<T: Collection>(&self, db: DbId, key: Key<'_>, now: Now) -> Option<View<'_, T>> {
         let content = self.db(db, key.at.slot);
         let view = self.view_of(content, Entry::read(&content.slab, content.locate(key)?))?;
         Some(View { now: now.unix_ms(), ..view })
@@ -265,7 +260,7 @@ impl Store {
     }
 
     /// Builds a collection that is not stored under any key yet.
-    pub(crate) fn build<T: Collection>(
+    pub fn build<T: Collection>(
         &self,
         packing: &Packing,
         fill: impl FnOnce(&mut Change<'_, T>),
@@ -280,7 +275,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if memory is exhausted.
-    pub(crate) fn replace<T: Collection>(
+    pub fn replace<T: Collection>(
         &mut self,
         db: DbId,
         key: Key<'_>,

@@ -8,7 +8,7 @@ use super::collections::{Change, View};
 use super::field_names::FieldNames;
 use super::object::{Collection, Kind, in_object};
 use crate::journal::{Bytes, Part, put_string, take_string};
-use crate::json::{Json, JsonString, MAX_DEPTH, allocation, cbor};
+use crate::json::{Json, JsonError, JsonString, MAX_DEPTH, Match, Path, allocation, cbor};
 
 /// Number of JSON values freed in one incremental step.
 const FREED_PER_STEP: usize = 256;
@@ -26,7 +26,7 @@ static MISSING: Document = Document { root: None, content_bytes: 0 };
 
 /// A change to the value at one location in a JSON document.
 #[derive(Debug)]
-pub(crate) enum Edit<'a> {
+pub enum Edit<'a> {
     Set(Json),
     Remove,
     /// Adds a member to an object, or replaces its value.
@@ -98,7 +98,7 @@ impl<'a> Edit<'a> {
     }
 
     /// The nesting depth of the values that the edit inserts.
-    pub(crate) fn depth(&self) -> usize {
+    pub fn depth(&self) -> usize {
         match self {
             Self::Set(value) => value.depth(),
             Self::Insert(_, value) => 1 + value.depth(),
@@ -172,13 +172,21 @@ fn apply(root: &mut Json, location: &[u32], edit: Edit<'_>) -> Option<(usize, us
 }
 
 impl Document {
-    pub(crate) fn new(root: Json) -> Self {
+    pub fn new(root: Json) -> Self {
         Self { content_bytes: root.content_bytes(), root: Some(root) }
     }
 
     /// The document's value. Only a document that is being created has none.
-    pub(crate) fn root(&self) -> &Json {
+    pub fn root(&self) -> &Json {
         self.root.as_ref().unwrap_or(&Json::Null)
+    }
+
+    /// The values that `path` selects.
+    ///
+    /// # Errors
+    /// As for [`Path::select`].
+    pub fn select(&self, path: &Path<'_>) -> Result<Vec<Match<'_>>, JsonError> {
+        path.select(self.root(), self.bytes())
     }
 
     /// Appends the encoded edit that recreates the whole JSON document to a journal record.
@@ -275,7 +283,7 @@ impl Collection for Document {
 }
 
 impl<'a> View<'a, Document> {
-    pub(crate) fn document(self) -> &'a Document {
+    pub fn document(self) -> &'a Document {
         self.value
     }
 }
@@ -283,7 +291,7 @@ impl<'a> View<'a, Document> {
 impl Change<'_, Document> {
     /// Applies and journals an edit of a JSON document; `None` if the value at `location` does not
     /// exist or has the wrong type for it.
-    pub(crate) fn edit(&mut self, location: &[u32], edit: Edit<'_>) -> Option<()> {
+    pub fn edit(&mut self, location: &[u32], edit: Edit<'_>) -> Option<()> {
         let start = self.log.as_ref().map(|log| log.out.len());
         self.note(Part::JsonEdited, |out| edit.encode(location, out));
         let applied = self.value.apply(location, edit);

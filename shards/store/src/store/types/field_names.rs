@@ -59,7 +59,7 @@ struct Tables {
 }
 
 /// The interned field name lists of one database.
-pub(crate) struct FieldNames {
+pub struct FieldNames {
     lists: Vec<List>,
     /// IDs of removed field name lists, for reuse.
     free: Vec<u16>,

@@ -65,7 +65,7 @@ struct Large {
 
 /// A borrowed hash, either packed into its key's entry or stored separately.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct HashRef<'a>(FormRef<'a>);
+pub struct HashRef<'a>(FormRef<'a>);
 
 #[derive(Clone, Copy, Debug)]
 enum FormRef<'a> {
@@ -193,7 +193,7 @@ impl Large {
 
 impl<'a> View<'a, Hash> {
     /// Number of fields.
-    pub(crate) fn len(self) -> usize {
+    pub fn len(self) -> usize {
         match self.value.0 {
             FormRef::Small(pairs) => pairs.len(),
             FormRef::Named(hash) => hash.pairs().count(),
@@ -207,14 +207,14 @@ impl<'a> View<'a, Hash> {
     }
 
     /// The name that OBJECT ENCODING reports.
-    pub(crate) fn encoding(self) -> &'static str {
+    pub fn encoding(self) -> &'static str {
         let beyond = matches!(self.value.0, FormRef::Large(Large { beyond: true, .. }));
         if beyond { "hashtable" } else { "listpack" }
     }
 
     /// The value of a field.
     #[inline]
-    pub(crate) fn get(self, field: &[u8]) -> Option<&'a [u8]> {
+    pub fn get(self, field: &[u8]) -> Option<&'a [u8]> {
         match self.value.0 {
             FormRef::Small(pairs) => {
                 let mut found = None;
@@ -234,14 +234,14 @@ impl<'a> View<'a, Hash> {
     }
 
     /// A field's optional expiry time. The outer `None` means that the field does not exist.
-    pub(crate) fn expiry(self, field: &[u8]) -> Option<Option<UnixMs>> {
+    pub fn expiry(self, field: &[u8]) -> Option<Option<UnixMs>> {
         self.get(field)?;
         let FormRef::Large(large) = self.value.0 else { return Some(None) };
         Some(large.expiry(self.hasher, field))
     }
 
     /// Visits all fields and values.
-    pub(crate) fn walk(self, mut visit: impl FnMut(&'a [u8], &'a [u8])) {
+    pub fn walk(self, mut visit: impl FnMut(&'a [u8], &'a [u8])) {
         self.scan(0, usize::MAX, &mut visit);
     }
 
@@ -263,12 +263,7 @@ impl<'a> View<'a, Hash> {
 
     /// Visits about `count` fields from `cursor`, and returns the next cursor; 0 is both start and
     /// end. A field that exists throughout is visited once. A small hash is scanned in one call.
-    pub(crate) fn scan(
-        self,
-        cursor: u64,
-        count: usize,
-        mut visit: impl FnMut(&'a [u8], &'a [u8]),
-    ) -> u64 {
+    pub fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&'a [u8], &'a [u8])) -> u64 {
         match self.value.0 {
             FormRef::Small(pairs) => {
                 pairs.walk(Place::default(), |item| {
@@ -292,7 +287,7 @@ impl<'a> View<'a, Hash> {
 
     /// Returns the field and value at `rank`, or `None` if it has expired. The order is stable
     /// while the hash is unchanged. Ranks are below [`View::ranks`].
-    pub(crate) fn nth(self, rank: usize) -> Option<(&'a [u8], &'a [u8])> {
+    pub fn nth(self, rank: usize) -> Option<(&'a [u8], &'a [u8])> {
         match self.value.0 {
             FormRef::Small(pairs) => pairs.item(pairs.at(rank)).map(pair),
             FormRef::Named(hash) => hash.pairs().nth(rank),
@@ -304,7 +299,7 @@ impl<'a> View<'a, Hash> {
     }
 
     /// Number of stored fields, including expired ones not yet removed.
-    pub(crate) fn ranks(self) -> usize {
+    pub fn ranks(self) -> usize {
         match self.value.0 {
             FormRef::Small(pairs) => pairs.len(),
             FormRef::Named(hash) => hash.pairs().count(),
@@ -316,7 +311,7 @@ impl<'a> View<'a, Hash> {
 /// Write operations on a hash.
 impl Change<'_, Hash> {
     /// Sets a field's value and expiry. Returns `true` if the field is new.
-    pub(crate) fn set(&mut self, field: &[u8], value: &[u8], expiry: Expiry) -> bool {
+    pub fn set(&mut self, field: &[u8], value: &[u8], expiry: Expiry) -> bool {
         let is_new = self.put(field, value);
         self.note(Part::FieldsSet, |out| {
             put_string(out, field);
@@ -406,7 +401,7 @@ impl Change<'_, Hash> {
     }
 
     /// Removes a field. Returns `false` if it did not exist.
-    pub(crate) fn remove(&mut self, field: &[u8]) -> bool {
+    pub fn remove(&mut self, field: &[u8]) -> bool {
         let removed = match &mut self.value.0 {
             Form::Small(pairs) => {
                 let (mut at, all) = (Place::default(), pairs.by_ref());
@@ -438,7 +433,7 @@ impl Change<'_, Hash> {
     }
 
     /// Sets or clears the expiry of an existing field.
-    pub(crate) fn set_expiry(&mut self, field: &[u8], at: Option<UnixMs>) {
+    pub fn set_expiry(&mut self, field: &[u8], at: Option<UnixMs>) {
         self.expire_field(field, at);
         self.note_expiry(field, at);
     }

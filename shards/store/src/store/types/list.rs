@@ -43,7 +43,7 @@ impl Items for Elements {
 
 /// One of the ends of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub enum End {
     /// The head of the list.
     Left,
     /// The tail of the list.
@@ -60,7 +60,7 @@ pub struct List {
 
 /// A borrowed list, either packed into its key's entry or stored separately.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ListRef<'a> {
+pub struct ListRef<'a> {
     elements: SequenceRef<'a, Elements>,
     beyond: bool,
 }
@@ -106,23 +106,23 @@ impl Collection for List {
 
 impl<'a> View<'a, List> {
     /// Number of elements.
-    pub(crate) fn len(self) -> usize {
+    pub fn len(self) -> usize {
         self.value.elements.len()
     }
 
     /// The name that OBJECT ENCODING reports.
-    pub(crate) fn encoding(self) -> &'static str {
+    pub fn encoding(self) -> &'static str {
         if self.value.beyond { "quicklist" } else { "listpack" }
     }
 
     /// The element at index `rank`.
-    pub(crate) fn get(self, rank: usize) -> Option<&'a [u8]> {
+    pub fn get(self, rank: usize) -> Option<&'a [u8]> {
         let elements = self.value.elements;
         elements.item(elements.at(rank)).map(|item| framed(item, 0))
     }
 
     /// The first or last element of the list.
-    pub(crate) fn end(self, end: End) -> Option<&'a [u8]> {
+    pub fn end(self, end: End) -> Option<&'a [u8]> {
         let elements = self.value.elements;
         let place = match end {
             End::Left => Place::default(),
@@ -132,12 +132,7 @@ impl<'a> View<'a, List> {
     }
 
     /// Visits the elements in `ranks`, starting at the end `from`, until `visit` returns `false`.
-    pub(crate) fn walk(
-        self,
-        ranks: Range<usize>,
-        from: End,
-        mut visit: impl FnMut(&'a [u8]) -> bool,
-    ) {
+    pub fn walk(self, ranks: Range<usize>, from: End, mut visit: impl FnMut(&'a [u8]) -> bool) {
         let (elements, mut left) = (self.value.elements, ranks.len());
         if left == 0 {
             return;
@@ -156,7 +151,7 @@ impl<'a> View<'a, List> {
 /// Write operations on a list.
 impl Change<'_, List> {
     /// Prepends or appends an element.
-    pub(crate) fn push(&mut self, end: End, element: &[u8]) {
+    pub fn push(&mut self, end: End, element: &[u8]) {
         let place = match end {
             End::Left => Place::default(),
             End::Right => self.value.elements.by_ref().end(),
@@ -167,7 +162,7 @@ impl Change<'_, List> {
     }
 
     /// Inserts an element at index `rank`.
-    pub(crate) fn insert(&mut self, rank: usize, element: &[u8]) {
+    pub fn insert(&mut self, rank: usize, element: &[u8]) {
         let place = self.value.elements.by_ref().at(rank);
         self.note(Part::Inserted, |out| {
             out.extend_from_slice(&(rank as u64).to_le_bytes());
@@ -184,7 +179,7 @@ impl Change<'_, List> {
     }
 
     /// Replaces the element at index `rank`.
-    pub(crate) fn set(&mut self, rank: usize, element: &[u8]) {
+    pub fn set(&mut self, rank: usize, element: &[u8]) {
         let place = self.value.elements.by_ref().at(rank);
         let (before, behind) = (Length::before(element.len()), Length::behind(element.len()));
         self.note(Part::Replaced, |out| {
@@ -201,7 +196,7 @@ impl Change<'_, List> {
     }
 
     /// Removes the elements in the index range `ranks`.
-    pub(crate) fn remove(&mut self, ranks: Range<usize>) {
+    pub fn remove(&mut self, ranks: Range<usize>) {
         if !ranks.is_empty() {
             self.value.elements.remove_range(ranks.start, ranks.len());
             self.changed = true;
@@ -211,7 +206,7 @@ impl Change<'_, List> {
     }
 
     /// Removes the first or last element.
-    pub(crate) fn pop(&mut self, end: End) {
+    pub fn pop(&mut self, end: End) {
         let elements = self.value.elements.by_ref();
         let place = match end {
             End::Left => Some(Place::default()).filter(|_| !elements.is_empty()),
@@ -229,7 +224,7 @@ impl Change<'_, List> {
     }
 
     /// Moves `element`, which is at the end `taken`, to the end `put`.
-    pub(crate) fn rotate(&mut self, taken: End, put: End, element: &[u8]) {
+    pub fn rotate(&mut self, taken: End, put: End, element: &[u8]) {
         // A replay deletes a list that a record empties, and its TTL with it. So the journal gets
         // the push of an only element before its pop.
         let suspended = if self.view().len() == 1 { self.log.take() } else { None };

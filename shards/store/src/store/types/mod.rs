@@ -14,4 +14,4 @@ pub(super) mod sequence;
 pub(super) mod set;
 pub(super) mod sketch;
 pub(super) mod sorted_set;
-pub(crate) mod stream;
+pub mod stream;

@@ -165,7 +165,7 @@ impl Object {
 
 /// A Redis collection type, such as a list or a hash. An implementing type represents a large
 /// collection, and also a small one that has been unpacked from its key's entry for modification.
-pub(crate) trait Collection: Sized + 'static {
+pub trait Collection: Sized + 'static {
     const KIND: Kind;
     /// A borrowed view of a collection, whether it is packed into its entry or stored separately.
     type Ref<'a>: Copy;

@@ -94,13 +94,13 @@ fn by_number(a: f64, b: f64) -> Ordering {
 }
 
 /// Sorts scores with their members into the order of a sorted set.
-pub(crate) fn sort(members: &mut [(f64, &[u8])]) {
+pub fn sort(members: &mut [(f64, &[u8])]) {
     members.sort_unstable_by(|a, b| by_number(a.0, b.0).then_with(|| a.1.cmp(b.1)));
 }
 
 /// A range bound in a sorted set: a position between two members.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Edge<'a> {
+pub enum Edge<'a> {
     /// The position before the first member.
     First,
     /// The position after the last member.

@@ -73,7 +73,7 @@ enum Form {
 
 /// A borrowed set, either packed into its key's entry or stored separately.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SetRef<'a> {
+pub struct SetRef<'a> {
     form: FormRef<'a>,
     packed: Packed,
 }
@@ -147,7 +147,7 @@ impl Collection for Set {
 
 impl<'a> View<'a, Set> {
     /// Number of members.
-    pub(crate) fn len(self) -> usize {
+    pub fn len(self) -> usize {
         match self.value.form {
             FormRef::Small(members) => members.len(),
             FormRef::Large(members) => members.len(),
@@ -155,7 +155,7 @@ impl<'a> View<'a, Set> {
     }
 
     /// The name that OBJECT ENCODING reports.
-    pub(crate) fn encoding(self) -> &'static str {
+    pub fn encoding(self) -> &'static str {
         match self.value.packed {
             Packed::Integers => "intset",
             Packed::Strings => "listpack",
@@ -164,7 +164,7 @@ impl<'a> View<'a, Set> {
     }
 
     /// Whether the set contains `member`.
-    pub(crate) fn has(self, member: &[u8]) -> bool {
+    pub fn has(self, member: &[u8]) -> bool {
         match self.value.form {
             FormRef::Small(members) => find(members, member).is_some(),
             FormRef::Large(members) => members.get(self.hasher, member).is_some(),
@@ -172,7 +172,7 @@ impl<'a> View<'a, Set> {
     }
 
     /// Visits the members until `visit` returns `false`.
-    pub(crate) fn walk(self, mut visit: impl FnMut(&'a [u8]) -> bool) {
+    pub fn walk(self, mut visit: impl FnMut(&'a [u8]) -> bool) {
         match self.value.form {
             FormRef::Small(members) => {
                 members.walk(Place::default(), |item| visit(string(item, 0).0));
@@ -183,7 +183,7 @@ impl<'a> View<'a, Set> {
 
     /// Visits about `count` members from `cursor`, and returns the next cursor; 0 is both start and
     /// end. A member that exists throughout is visited once. A small set is scanned in one call.
-    pub(crate) fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&'a [u8])) -> u64 {
+    pub fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&'a [u8])) -> u64 {
         match self.value.form {
             FormRef::Small(_) => {
                 self.walk(|member| {
@@ -197,7 +197,7 @@ impl<'a> View<'a, Set> {
     }
 
     /// The member at `rank`. The order is stable while the set is unchanged.
-    pub(crate) fn nth(self, rank: usize) -> Option<&'a [u8]> {
+    pub fn nth(self, rank: usize) -> Option<&'a [u8]> {
         match self.value.form {
             FormRef::Small(members) => members.item(members.at(rank)).map(|item| string(item, 0).0),
             FormRef::Large(members) => members.nth(rank).map(|(member, _)| member),
@@ -220,7 +220,7 @@ fn find(members: SequenceRef<'_, Strings>, member: &[u8]) -> Option<Place> {
 /// Write operations on a set.
 impl Change<'_, Set> {
     /// Adds a member. Returns `false` if it already exists.
-    pub(crate) fn add(&mut self, member: &[u8]) -> bool {
+    pub fn add(&mut self, member: &[u8]) -> bool {
         let is_new = match &mut self.value.form {
             Form::Small(members) => {
                 let is_new = find(members.by_ref(), member).is_none();
@@ -257,7 +257,7 @@ impl Change<'_, Set> {
     }
 
     /// Removes a member. Returns `false` if it did not exist.
-    pub(crate) fn remove(&mut self, member: &[u8]) -> bool {
+    pub fn remove(&mut self, member: &[u8]) -> bool {
         let removed = match &mut self.value.form {
             Form::Small(members) => {
                 let found = find(members.by_ref(), member);

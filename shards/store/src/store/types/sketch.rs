@@ -17,7 +17,7 @@ const BLOCK_BYTES: usize = 250;
 /// The buffer of a Bloom filter or Count-Min sketch. `PART` is the type code of the journal records
 /// that describe writes to it.
 #[derive(Clone, Debug)]
-pub struct Sketch<const PART: u8>(pub(crate) Vec<u8>);
+pub struct Sketch<const PART: u8>(pub Vec<u8>);
 
 /// The value of a key with a Bloom filter.
 pub type Bloom = Sketch<{ Part::BloomWritten as u8 }>;
@@ -65,7 +65,7 @@ macro_rules! collection {
         }
 
         impl<'a> View<'a, $name> {
-            pub(crate) fn buffer(self) -> &'a [u8] {
+            pub fn buffer(self) -> &'a [u8] {
                 self.value
             }
         }
@@ -107,12 +107,12 @@ impl<const PART: u8> Change<'_, Sketch<PART>>
 where
     Sketch<PART>: Collection,
 {
-    pub(crate) fn buffer(&self) -> &[u8] {
+    pub fn buffer(&self) -> &[u8] {
         &self.value.0
     }
 
     /// Overwrites bytes. A write beyond the end extends the buffer with zeroes.
-    pub(crate) fn write<B: AsRef<[u8]>>(&mut self, writes: &[(usize, B)]) {
+    pub fn write<B: AsRef<[u8]>>(&mut self, writes: &[(usize, B)]) {
         for (offset, bytes) in writes {
             let (buffer, end) = (&mut self.value.0, offset + bytes.as_ref().len());
             if end > buffer.len() {

@@ -22,7 +22,7 @@ use super::sequence::{Items, Place, Sequence, SequenceRef};
 use crate::journal::{Part, put_string};
 use crate::store::{Change, Hasher, Packing, View};
 
-pub(crate) use super::ranking::{Edge, sort as sort_members};
+pub use super::ranking::{Edge, sort as sort_members};
 
 /// Reads `N` bytes of an item at offset `at`.
 fn bytes<const N: usize>(item: &[u8], at: usize) -> [u8; N] {
@@ -102,7 +102,7 @@ struct Large {
 
 /// A borrowed sorted set, either packed into its key's entry or stored separately.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SortedSetRef<'a>(FormRef<'a>);
+pub struct SortedSetRef<'a>(FormRef<'a>);
 
 #[derive(Clone, Copy, Debug)]
 enum FormRef<'a> {
@@ -282,18 +282,18 @@ macro_rules! ordered {
 
 impl<'a> View<'a, SortedSet> {
     /// Number of members.
-    pub(crate) fn len(self) -> usize {
+    pub fn len(self) -> usize {
         ordered!(self.value.0, (order, _read) => order.len())
     }
 
     /// The name that OBJECT ENCODING reports.
-    pub(crate) fn encoding(self) -> &'static str {
+    pub fn encoding(self) -> &'static str {
         let beyond = matches!(self.value.0, FormRef::Large(Large { beyond: true, .. }));
         if beyond { "skiplist" } else { "listpack" }
     }
 
     /// The score of a member.
-    pub(crate) fn score(self, name: &[u8]) -> Option<f64> {
+    pub fn score(self, name: &[u8]) -> Option<f64> {
         match self.value.0 {
             FormRef::Small(order) => {
                 let mut found = None;
@@ -311,7 +311,7 @@ impl<'a> View<'a, SortedSet> {
     }
 
     /// The rank of a member, the lowest score first, and its score.
-    pub(crate) fn rank(self, name: &[u8]) -> Option<(usize, f64)> {
+    pub fn rank(self, name: &[u8]) -> Option<(usize, f64)> {
         let score = self.score(name)?;
         let rank = ordered!(self.value.0, (order, read) => {
             order.rank(place_of(order, read, score, name))
@@ -320,7 +320,7 @@ impl<'a> View<'a, SortedSet> {
     }
 
     /// Number of members before a range bound.
-    pub(crate) fn before(self, edge: Edge<'_>) -> usize {
+    pub fn before(self, edge: Edge<'_>) -> usize {
         match edge {
             Edge::First => 0,
             Edge::Last => self.len(),
@@ -330,7 +330,7 @@ impl<'a> View<'a, SortedSet> {
 
     /// Visits the members in `ranks` with their scores, in reverse if `backwards`, until `visit`
     /// returns `false`.
-    pub(crate) fn walk(
+    pub fn walk(
         self,
         ranks: Range<usize>,
         backwards: bool,
@@ -356,12 +356,7 @@ impl<'a> View<'a, SortedSet> {
 
     /// Visits about `count` members from `cursor`, and returns the next cursor; 0 is both start and
     /// end. A member that exists throughout is visited once. A small set is scanned in one call.
-    pub(crate) fn scan(
-        self,
-        cursor: u64,
-        count: usize,
-        mut visit: impl FnMut(&'a [u8], f64),
-    ) -> u64 {
+    pub fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&'a [u8], f64)) -> u64 {
         match self.value.0 {
             FormRef::Large(large) => large.members.scan(cursor, count, visit),
             FormRef::Small(order) => {
@@ -379,7 +374,7 @@ impl<'a> View<'a, SortedSet> {
 /// Write operations on a sorted set.
 impl Change<'_, SortedSet> {
     /// Sets a member's score. Returns the old score, or `None` if the member is new.
-    pub(crate) fn set(&mut self, name: &[u8], score: f64) -> Option<f64> {
+    pub fn set(&mut self, name: &[u8], score: f64) -> Option<f64> {
         let old = match &mut self.value.0 {
             Form::Large(large) => large.set(self.hasher, name, score),
             Form::Small(_) => self.view().score(name),
@@ -406,7 +401,7 @@ impl Change<'_, SortedSet> {
     }
 
     /// Fills a set that is being built, and is still empty, with distinct members in any order.
-    pub(crate) fn fill(&mut self, mut members: Vec<(f64, &[u8])>) {
+    pub fn fill(&mut self, mut members: Vec<(f64, &[u8])>) {
         debug_assert!(self.log.is_none() && self.value.is_empty(), "nothing is journalled");
         ranking::sort(&mut members);
         if members.len() as u64 > self.packing.sorted_set_entries {
@@ -447,7 +442,7 @@ impl Change<'_, SortedSet> {
     }
 
     /// Removes a member and returns its score, if it existed.
-    pub(crate) fn remove(&mut self, name: &[u8]) -> Option<f64> {
+    pub fn remove(&mut self, name: &[u8]) -> Option<f64> {
         let score = match &mut self.value.0 {
             Form::Large(large) => large.remove(self.hasher, name)?,
             Form::Small(_) => {
@@ -464,7 +459,7 @@ impl Change<'_, SortedSet> {
     }
 
     /// Removes the members in the rank range `ranks`.
-    pub(crate) fn remove_ranks(&mut self, ranks: Range<usize>) {
+    pub fn remove_ranks(&mut self, ranks: Range<usize>) {
         self.changed |= !ranks.is_empty();
         if let Some(log) = &mut self.log {
             let view = self.value.view(self.hasher);

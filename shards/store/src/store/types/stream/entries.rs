@@ -20,8 +20,8 @@ const MAX_BLOCK_BYTES: u64 = 1 << 20;
 
 /// One entry of a stream.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct StreamEntry<'a> {
-    pub(crate) id: StreamId,
+pub struct StreamEntry<'a> {
+    pub id: StreamId,
     /// The entry's encoded field names; empty if they are stored in `body` with the values.
     pub(super) names: &'a [u8],
     pub(super) body: &'a [u8],
@@ -29,7 +29,7 @@ pub(crate) struct StreamEntry<'a> {
 
 impl<'a> StreamEntry<'a> {
     /// Field names and values, alternating.
-    pub(crate) fn strings(self) -> impl Iterator<Item = &'a [u8]> + Clone {
+    pub fn strings(self) -> impl Iterator<Item = &'a [u8]> + Clone {
         let (mut parts, mut is_name) = ([self.body, self.names], false);
         std::iter::from_fn(move || {
             is_name = !is_name;
@@ -112,7 +112,7 @@ impl Block {
 
 /// All entries of a stream, stored in non-empty blocks of consecutive entries.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Entries {
+pub struct Entries {
     blocks: VecDeque<Block>,
     len: usize,
     data_bytes: usize,
@@ -123,7 +123,7 @@ impl Entries {
         Self { blocks: VecDeque::new(), len: 0, data_bytes: 0 }
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.len
     }
 
@@ -132,19 +132,19 @@ impl Entries {
     }
 
     /// The number of entries and the last ID of each block.
-    pub(crate) fn blocks(&self) -> impl ExactSizeIterator<Item = (usize, StreamId)> {
+    pub fn blocks(&self) -> impl ExactSizeIterator<Item = (usize, StreamId)> {
         self.blocks.iter().map(|block| (block.len, block.last))
     }
 
-    pub(crate) fn first(&self) -> Option<StreamEntry<'_>> {
+    pub fn first(&self) -> Option<StreamEntry<'_>> {
         self.blocks.front()?.iter().next()
     }
 
-    pub(crate) fn last_id(&self) -> Option<StreamId> {
+    pub fn last_id(&self) -> Option<StreamId> {
         self.blocks.back().map(|block| block.last)
     }
 
-    pub(crate) fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
+    pub fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
         self.range(id, id).next()
     }
 
@@ -154,7 +154,7 @@ impl Entries {
     }
 
     /// The entries from `first` to `last`, both included.
-    pub(crate) fn range(
+    pub fn range(
         &self,
         first: StreamId,
         last: StreamId,
@@ -164,7 +164,7 @@ impl Entries {
     }
 
     /// The entries from `last` down to `first`, both included.
-    pub(crate) fn range_reversed(
+    pub fn range_reversed(
         &self,
         first: StreamId,
         last: StreamId,

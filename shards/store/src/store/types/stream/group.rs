@@ -12,46 +12,46 @@ const PENDING_BYTES: usize = 112;
 
 /// The read position of a consumer group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct GroupPosition {
-    pub(crate) last_delivered: StreamId,
+pub struct GroupPosition {
+    pub last_delivered: StreamId,
     /// Number of entries ever added to the stream up to `last_delivered`, if known
     /// (`entries-read`).
-    pub(crate) entries_read: Option<u64>,
+    pub entries_read: Option<u64>,
 }
 
 /// Unix times in milliseconds of a consumer's last request and last delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Activity {
-    pub(crate) seen_at: u64,
-    pub(crate) active_at: Option<u64>,
+pub struct Activity {
+    pub seen_at: u64,
+    pub active_at: Option<u64>,
 }
 
 /// The time of an entry's last delivery, and the number of its deliveries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Delivery {
-    pub(crate) at: u64,
-    pub(crate) count: u64,
+pub struct Delivery {
+    pub at: u64,
+    pub count: u64,
 }
 
 /// An entry that was delivered and not acknowledged.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct PendingEntry {
-    pub(crate) consumer: Arc<[u8]>,
-    pub(crate) delivery: Delivery,
+pub struct PendingEntry {
+    pub consumer: Arc<[u8]>,
+    pub delivery: Delivery,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Consumer {
-    pub(crate) activity: Activity,
-    pub(crate) pending: BTreeSet<StreamId>,
+pub struct Consumer {
+    pub activity: Activity,
+    pub pending: BTreeSet<StreamId>,
 }
 
 /// A consumer group. Each pending entry is also listed by exactly one consumer.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ConsumerGroup {
-    pub(crate) position: GroupPosition,
-    pub(crate) pending: BTreeMap<StreamId, PendingEntry>,
-    pub(crate) consumers: BTreeMap<Arc<[u8]>, Consumer>,
+pub struct ConsumerGroup {
+    pub position: GroupPosition,
+    pub pending: BTreeMap<StreamId, PendingEntry>,
+    pub consumers: BTreeMap<Arc<[u8]>, Consumer>,
     name_bytes: usize,
 }
 

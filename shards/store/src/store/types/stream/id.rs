@@ -4,15 +4,15 @@ use std::fmt;
 
 /// The ID of a stream entry: a time in milliseconds and a sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct StreamId {
-    pub(crate) ms: u64,
+pub struct StreamId {
+    pub ms: u64,
     pub(crate) seq: u64,
 }
 
 impl StreamId {
     /// The smallest stream ID, `0-0`, which no entry can have.
-    pub(crate) const MIN: Self = Self { ms: 0, seq: 0 };
-    pub(crate) const MAX: Self = Self { ms: u64::MAX, seq: u64::MAX };
+    pub const MIN: Self = Self { ms: 0, seq: 0 };
+    pub const MAX: Self = Self { ms: u64::MAX, seq: u64::MAX };
 
     /// The ID as one number, which sorts in the same order.
     pub(crate) fn to_bits(self) -> u128 {
@@ -23,16 +23,16 @@ impl StreamId {
         Self { ms: (bits >> 64) as u64, seq: bits as u64 }
     }
 
-    pub(crate) fn next(self) -> Option<Self> {
+    pub fn next(self) -> Option<Self> {
         self.to_bits().checked_add(1).map(Self::from_bits)
     }
 
-    pub(crate) fn previous(self) -> Option<Self> {
+    pub fn previous(self) -> Option<Self> {
         self.to_bits().checked_sub(1).map(Self::from_bits)
     }
 
     /// Parses `ms-seq`, or `ms` alone with `default_seq`.
-    pub(crate) fn parse(text: &[u8], default_seq: u64) -> Option<Self> {
+    pub fn parse(text: &[u8], default_seq: u64) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         Some(match text.split_once('-') {
             Some((ms, seq)) => Self { ms: ms.parse().ok()?, seq: seq.parse().ok()? },
@@ -41,7 +41,7 @@ impl StreamId {
     }
 
     /// Formats the ID without allocating.
-    pub(crate) fn format(self, buffer: &mut [u8; 41]) -> &[u8] {
+    pub fn format(self, buffer: &mut [u8; 41]) -> &[u8] {
         fn prepend(buffer: &mut [u8], mut start: usize, mut number: u64) -> usize {
             loop {
                 start -= 1;

@@ -11,16 +11,16 @@ const MESSAGE_BYTES: usize = 220;
 /// Identifies a message of an idempotent producer by the 128-bit XXH3 hashes of the producer's and
 /// the message's IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct MessageKey {
+pub struct MessageKey {
     pub(crate) producer: u128,
     pub(crate) message: u128,
 }
 
 /// How long, and how many, messages of idempotent producers a stream remembers; set by XCFGSET.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Retention {
-    pub(crate) seconds: u64,
-    pub(crate) per_producer: u64,
+pub struct Retention {
+    pub seconds: u64,
+    pub per_producer: u64,
 }
 
 impl Default for Retention {
@@ -32,8 +32,8 @@ impl Default for Retention {
 /// The recent messages of idempotent producers (XADD IDMP) that one stream remembers, to detect
 /// duplicates. A message's age comes from the timestamp in its entry ID.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Idempotency {
-    pub(crate) retention: Retention,
+pub struct Idempotency {
+    pub retention: Retention,
     ids: BTreeMap<MessageKey, StreamId>,
     by_age: BTreeMap<StreamId, MessageKey>,
     by_producer: BTreeMap<u128, BTreeSet<StreamId>>,
@@ -50,7 +50,7 @@ impl Idempotency {
 
     /// The ID of the stream entry that an earlier XADD of the same idempotent message has added, if
     /// it is still remembered.
-    pub(crate) fn find(&self, key: MessageKey, now_ms: u64) -> Option<StreamId> {
+    pub fn find(&self, key: MessageKey, now_ms: u64) -> Option<StreamId> {
         self.ids.get(&key).copied().filter(|id| !self.has_expired(*id, now_ms))
     }
 

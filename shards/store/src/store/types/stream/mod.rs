@@ -14,11 +14,12 @@ mod op;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-pub(crate) use entries::{Entries, StreamEntry};
-pub(crate) use group::{Activity, ConsumerGroup, Delivery, GroupPosition};
-pub(crate) use id::StreamId;
-pub(crate) use idempotency::{Idempotency, MessageKey, Retention};
-pub(crate) use op::{GroupOp, StreamOp};
+pub use entries::{Entries, StreamEntry};
+pub use group::{Activity, ConsumerGroup, Delivery, GroupPosition};
+pub use id::StreamId;
+pub(crate) use idempotency::Idempotency;
+pub use idempotency::{MessageKey, Retention};
+pub use op::{GroupOp, StreamOp};
 
 use crate::journal::Part;
 
@@ -28,23 +29,23 @@ use crate::store::{Change, Packing, View};
 
 /// Stream metadata that outlives deleted entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Counters {
+pub struct Counters {
     /// The last generated ID. New entries must have a greater one.
-    pub(crate) last_id: StreamId,
+    pub last_id: StreamId,
     /// The greatest ID that XDEL has removed.
-    pub(crate) max_deleted: StreamId,
-    pub(crate) entries_added: u64,
+    pub max_deleted: StreamId,
+    pub entries_added: u64,
 }
 
 /// A stream. Unlike other collections it keeps its key when it has no entries.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Stream {
-    pub(crate) entries: Entries,
-    pub(crate) counters: Counters,
-    pub(crate) groups: BTreeMap<Box<[u8]>, ConsumerGroup>,
+    pub entries: Entries,
+    pub counters: Counters,
+    pub groups: BTreeMap<Box<[u8]>, ConsumerGroup>,
     group_bytes: usize,
     /// The state of idempotent producers, created once a client uses IDMP, IDMPAUTO or XCFGSET.
-    pub(crate) idempotency: Option<Box<Idempotency>>,
+    pub idempotency: Option<Box<Idempotency>>,
     /// Whether any change has been applied to the stream. Until then it is not stored, so that a
     /// failed command creates no key.
     exists: bool,
@@ -73,7 +74,7 @@ impl Stream {
     }
 
     /// The ID of the first entry, or `0-0`.
-    pub(crate) fn first_id(&self) -> StreamId {
+    pub fn first_id(&self) -> StreamId {
         self.entries.first().map_or(StreamId::MIN, |entry| entry.id)
     }
 
@@ -196,7 +197,7 @@ impl Stream {
     }
 
     /// Whether a group has not yet read or acknowledged the entry `id`.
-    pub(crate) fn is_referenced(&self, id: StreamId) -> bool {
+    pub fn is_referenced(&self, id: StreamId) -> bool {
         let needs = |group: &ConsumerGroup| {
             id > group.position.last_delivered || group.pending.contains_key(&id)
         };
@@ -229,7 +230,7 @@ impl Stream {
     }
 
     /// The position of a group after the delivery of its next entry, `id`.
-    pub(crate) fn advance(&self, position: GroupPosition, id: StreamId) -> GroupPosition {
+    pub fn advance(&self, position: GroupPosition, id: StreamId) -> GroupPosition {
         let has_missed_none = position.last_delivered >= self.first_id();
         let read = self.exact_entries_read(position).filter(|_| has_missed_none);
         let counted = read.map(|read| read.saturating_add(1));
@@ -237,7 +238,7 @@ impl Stream {
     }
 
     /// The number of entries that a group has not read, if it is known.
-    pub(crate) fn lag(&self, position: GroupPosition) -> Option<i64> {
+    pub fn lag(&self, position: GroupPosition) -> Option<i64> {
         let added = self.counters.entries_added;
         if added == 0 {
             return Some(0);
@@ -249,11 +250,11 @@ impl Stream {
 }
 
 /// Maximum length of a group or consumer name. The journal repeats both for each pending entry.
-pub(crate) const MAX_NAME_BYTES: usize = 1_024;
+pub const MAX_NAME_BYTES: usize = 1_024;
 
 impl Stream {
     /// Whether any group or consumer name exceeds [`MAX_NAME_BYTES`].
-    pub(crate) fn has_long_names(&self) -> bool {
+    pub fn has_long_names(&self) -> bool {
         self.groups.iter().any(|(name, group)| {
             name.len() > MAX_NAME_BYTES
                 || group.consumers.keys().any(|it| it.len() > MAX_NAME_BYTES)
@@ -309,22 +310,18 @@ impl Collection for Stream {
 }
 
 impl<'a> View<'a, Stream> {
-    pub(crate) fn stream(self) -> &'a Stream {
+    pub fn stream(self) -> &'a Stream {
         self.value
     }
 }
 
 impl Change<'_, Stream> {
-    pub(crate) fn stream(&self) -> &Stream {
+    pub fn stream(&self) -> &Stream {
         self.value
     }
 
     /// Appends and journals an entry whose ID is greater than the stream's last ID.
-    pub(crate) fn append<'a>(
-        &mut self,
-        id: StreamId,
-        strings: impl Iterator<Item = &'a [u8]> + Clone,
-    ) {
+    pub fn append<'a>(&mut self, id: StreamId, strings: impl Iterator<Item = &'a [u8]> + Clone) {
         if self.value.append(id, strings.clone(), self.packing) {
             self.changed = true;
             self.note(Part::StreamChanged, |out| op::encode_append(out, id, strings));
@@ -333,7 +330,7 @@ impl Change<'_, Stream> {
 
     /// Applies and journals a change; `false` if the entry, group or consumer that it targets does
     /// not exist.
-    pub(crate) fn apply(&mut self, op: StreamOp<'_>) -> bool {
+    pub fn apply(&mut self, op: StreamOp<'_>) -> bool {
         let existed = self.value.exists;
         let applied = self.value.apply(op, self.packing);
         if applied {
@@ -346,7 +343,7 @@ impl Change<'_, Stream> {
     }
 
     /// Applies and journals a change of the group `name`.
-    pub(crate) fn apply_to_group(&mut self, name: &[u8], op: GroupOp<'_>) -> bool {
+    pub fn apply_to_group(&mut self, name: &[u8], op: GroupOp<'_>) -> bool {
         self.apply(StreamOp::Group(name, op))
     }
 }

@@ -14,7 +14,7 @@ const NONE: u64 = u64::MAX;
 /// One change of a stream. Each describes the resulting state rather than a delta, so it is
 /// harmless to replay one that a snapshot already includes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum StreamOp<'a> {
+pub enum StreamOp<'a> {
     Append(StreamEntry<'a>),
     Delete(StreamId),
     /// Removes all entries up to and including this ID.
@@ -32,7 +32,7 @@ pub(crate) enum StreamOp<'a> {
 
 /// One change of a consumer group.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum GroupOp<'a> {
+pub enum GroupOp<'a> {
     /// Sets the group's read position, and creates the group if necessary.
     SetPosition(GroupPosition),
     Destroy,
