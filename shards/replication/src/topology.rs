@@ -89,7 +89,7 @@ pub enum IncompatibleNode {
 
 impl Topology {
     /// A copy of the topology, with the TLS ports if the client connected to the TLS port `port`.
-    pub(crate) fn for_client_of(&self, port: Option<u16>) -> Self {
+    pub fn for_client_of(&self, port: Option<u16>) -> Self {
         let mut topology = self.clone();
         let mut nodes = self.sentinels.iter().chain([&self.primary]);
         if port.is_some() && nodes.any(|node| node.tls_port == port) {
