@@ -36,12 +36,6 @@ fn no_path_or(path: &Path<'_>, reason: &str) -> CommandError {
     CommandError::Other(format!("ERR Path '{}' does not exist or {reason}", path.display()))
 }
 
-impl Document {
-    fn select(&self, path: &Path<'_>) -> Result<Vec<Match<'_>>, JsonError> {
-        path.select(self.root(), self.bytes())
-    }
-}
-
 /// The edits that one JSON command will make to one document. All are validated before the first is
 /// applied.
 struct Plan<'a> {
