@@ -14,6 +14,7 @@ mod conversations;
 mod crashes;
 mod faults;
 mod key_shards;
+mod limit_checks;
 mod linearizability;
 mod log;
 mod node;

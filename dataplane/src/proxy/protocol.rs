@@ -2,17 +2,13 @@
 
 use std::io;
 
-use driver::{ConnKey, Driver, Event, Listener, Owner, Service, Socket, Wait};
-use shards::command::lookup;
-use shards::ids::{ClientId, DbId, ShardId};
-use shards::reply::Protocol as RespVersion;
-use shards::reply_queue::Seq;
+use driver::{Driver, Event, Listener, Owner, Service, Socket, Wait};
+use shards::ids::{ClientId, ShardId};
 use shards::time::Now;
 
-use super::exchange::ExchangeId;
 use super::{HttpProxy, ProxyError, ShareMessage};
-use crate::shard::message::{AcceptedConn, CommandInfo, Message, ReplyTo};
-use crate::shard::{Context, Protocol, RemoteReply};
+use crate::shard::message::{AcceptedConn, Message};
+use crate::shard::{Context, Protocol};
 
 impl<D: Driver> Protocol<D> for HttpProxy {
     type Message = ShareMessage;
@@ -61,16 +57,6 @@ impl<D: Driver> Protocol<D> for HttpProxy {
         self.on_share_message(cx, from, message);
     }
 
-    fn reply(&mut self, _: &mut Context<'_, D>, to: ReplyTo, reply: RemoteReply<'_>) {
-        match reply {
-            RemoteReply::Ready(part) | RemoteReply::Late(part) => {
-                let ConnKey { index, generation } = to.conn;
-                self.limit_checks.add_reply(ExchangeId { index, generation }, part.bytes);
-            }
-            RemoteReply::Deferred => {}
-        }
-    }
-
     fn work(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         self.turn(cx);
         self.report_departures(cx);
@@ -111,10 +97,10 @@ impl HttpProxy {
     /// Whether a rate limit check could not be sent yet, because the message queue to the shard
     /// that owns its bucket is full.
     pub(crate) fn has_unsent_limit_checks(&self) -> bool {
-        !self.limit_checks.unsent.is_empty()
+        self.limit_checks.has_unsent()
     }
 
-    /// Sends the messages for other shards. A limit check travels as a CL.THROTTLE command.
+    /// Sends the messages for other shards.
     fn send_messages<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let Some(mesh) = &mut cx.mesh else { return };
         while let Some((shard, message)) = self.backends.shares.next_message() {
@@ -123,37 +109,8 @@ impl HttpProxy {
         while let Some((shard, message)) = self.cache.next_message() {
             mesh.post(shard, Message::HttpCache(message));
         }
-        if !self.has_unsent_limit_checks() {
-            return;
-        }
-        let Some(spec) = lookup(b"cl.throttle") else { return };
-        let checks = &mut self.limit_checks;
-        for _ in 0..checks.unsent.len() {
-            let Some(check) = checks.unsent.pop_front() else { return };
-            let Some(batch) = mesh.open(check.home) else {
-                checks.unsent.push_back(check); // until a batch returns
-                continue;
-            };
-            let command = CommandInfo {
-                spec,
-                at: Some(check.at),
-                db: DbId(0),
-                protocol: RespVersion::Resp2,
-                no_touch: false,
-                is_replica_read: false,
-            };
-            // The other shard only echoes `conn`, so it can name the exchange.
-            let ExchangeId { index, generation } = check.exchange;
-            let conn = ConnKey { index, generation };
-            let reply_to = ReplyTo {
-                conn,
-                requester: Owner::Http,
-                seq: Seq::numbered(0),
-                write: true,
-                silent: false,
-            };
-            batch.push_words(command, &check.args, reply_to);
-            checks.spare.push(check.args);
-        }
+        self.limit_checks.send(|home, name, check| {
+            mesh.open(home).map(|batch| batch.push_check(name, check)).is_some()
+        });
     }
 }

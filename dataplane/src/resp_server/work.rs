@@ -65,18 +65,6 @@ impl<D: Driver> Protocol<D> for RespServer {
         self.on_message(cx, from, message);
     }
 
-    #[inline]
-    fn reply(&mut self, _: &mut Context<'_, D>, to: ReplyTo, reply: RemoteReply<'_>) {
-        if let Some(cross) = &mut self.cross {
-            cross.forwarded -= usize::from(!matches!(reply, RemoteReply::Late(_)));
-        }
-        match reply {
-            RemoteReply::Ready(part) => self.replies().fill(to, part),
-            RemoteReply::Deferred => self.replies().reply_deferred(to.conn),
-            RemoteReply::Late(part) => self.replies().fill_late(to, part),
-        }
-    }
-
     fn work(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         self.send_durable(cx);
         if !self.eviction.is_behind() {
@@ -276,6 +264,19 @@ impl RespServer {
         self.cross.as_ref()?.home.oldest_waiting_time()
     }
 
+    /// Handles the reply to a command that was forwarded to another shard.
+    #[inline]
+    pub(crate) fn reply(&mut self, to: ReplyTo, reply: RemoteReply<'_>) {
+        if let Some(cross) = &mut self.cross {
+            cross.forwarded -= usize::from(!matches!(reply, RemoteReply::Late(_)));
+        }
+        match reply {
+            RemoteReply::Ready(part) => self.replies().fill(to, part),
+            RemoteReply::Deferred => self.replies().reply_deferred(to.conn),
+            RemoteReply::Late(part) => self.replies().fill_late(to, part),
+        }
+    }
+
     /// Requests executed in this event loop iteration.
     pub(crate) fn requests(&self) -> u64 {
         self.requests
@@ -305,7 +306,10 @@ impl RespServer {
         stats.paused_connections.set(self.paused as u64);
         stats.pooled_buffers.set(self.pool.len() as u64);
         stats.pending_output_bytes.set(self.pending_output as u64);
-        let waiting = self.cross.as_ref().map_or(0, |cross| cross.lock_queue.len());
+        let waiting = self
+            .cross
+            .as_ref()
+            .map_or(0, |cross| cross.lock_queue.len() + cross.limit_checks.len());
         stats.parked_commands.set(waiting as u64);
     }
 

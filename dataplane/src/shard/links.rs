@@ -20,6 +20,7 @@ use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 use driver::Waker;
+use limit::RemoteCheck;
 use shards::command::Args;
 use shards::ids::ShardId;
 use shards::multi_shard::{FromThread, ToThread};
@@ -82,10 +83,9 @@ impl OpenBatch {
         Self { batch, long: Vec::new() }
     }
 
-    /// Adds a request with `words` as its arguments after the command name. No argument may be a
-    /// large value.
-    pub fn push_words(&mut self, head: CommandInfo, words: &[Vec<u8>], reply_to: ReplyTo) {
-        self.batch.push_words(head, words.iter().map(Vec::as_slice), reply_to);
+    /// Adds a check of the rate limit bucket `name`.
+    pub fn push_check(&mut self, name: &[u8], check: RemoteCheck) {
+        self.batch.push_check(name, check);
     }
 
     /// Adds a request to the batch.
@@ -350,9 +350,9 @@ impl Mesh {
             for OpenBatch { mut batch, long } in link.leaving.drain(..) {
                 stats.batches.add(1);
                 if batch.owner == self.me {
-                    stats.requests.add(batch.headers.len() as u64);
-                    batch.is_awaited = !batch.headers.is_empty()
-                        || !batch.messages.iter().all(Message::is_for_group);
+                    stats.requests.add(batch.requests() as u64);
+                    batch.is_awaited =
+                        batch.requests() > 0 || !batch.messages.iter().all(Message::is_for_group);
                     link.unawaited += usize::from(!batch.is_awaited);
                 }
                 // The owner is still woken before it can run out of batches.

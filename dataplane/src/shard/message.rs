@@ -1,5 +1,5 @@
-//! The batches that shards exchange: forwarded commands, their replies, and protocol messages
-//! (`protocols.rs`).
+//! The batches that shards exchange: forwarded commands, rate limit checks, their replies, and
+//! protocol messages (`protocols.rs`).
 //!
 //! A batch belongs to the shard that fills it. It travels to the keys' home shard and returns with
 //! the replies, so sending one also reserves room for the response. Its buffers are reused.
@@ -12,9 +12,10 @@
 
 #![forbid(unsafe_code)]
 
+use driver::Listener;
 use driver::net::proxy_protocol::ForwardedAddresses;
 use driver::{ConnKey, Socket};
-use driver::{Listener, Owner};
+use limit::{CheckReply, RemoteCheck};
 use shards::command::{Args, CommandSpec, Span};
 use shards::ids::{ClientId, DbId, ShardId};
 use shards::reply::Protocol;
@@ -38,8 +39,6 @@ const KEPT_BYTES: usize = 256 << 10;
 pub struct ReplyTo {
     /// The client's connection.
     pub conn: ConnKey,
-    /// The protocol that sent the command.
-    pub requester: Owner,
     /// The reply's position in the connection's reply queue.
     pub seq: Seq,
     /// Whether the command counts as a write for ordering a connection's commands across shards.
@@ -99,6 +98,10 @@ pub struct CommandBatch {
     pub ends: Vec<ReplyEnd>,
     /// Large reply values, with the offsets in `replies` at which they are inserted.
     pub lent: Vec<(usize, ExportedBlob)>,
+    /// Rate limit checks, each with the place of its bucket's name in `bytes`.
+    checks: Vec<(Span, RemoteCheck)>,
+    /// The replies to the limit checks that did not have to wait.
+    pub check_replies: Vec<CheckReply>,
     /// Protocol messages piggybacked on the batch, in either direction.
     pub messages: Vec<Message>,
     /// Whether the owner awaits the batch, and so must be woken when it returns. It does not if the
@@ -134,25 +137,43 @@ impl CommandBatch {
             replies: Vec::new(),
             ends: Vec::new(),
             lent: Vec::new(),
+            checks: Vec::new(),
+            check_replies: Vec::new(),
             messages: Vec::new(),
             is_awaited: true,
             is_silent: false,
         }
     }
 
+    /// Number of commands and limit checks.
+    pub fn requests(&self) -> usize {
+        self.headers.len() + self.checks.len()
+    }
+
+    /// Whether the batch has limit checks.
+    pub fn has_checks(&self) -> bool {
+        !self.checks.is_empty()
+    }
+
     /// Whether the batch has neither requests nor messages.
     pub fn is_empty(&self) -> bool {
-        self.headers.is_empty() && self.messages.is_empty()
+        self.requests() == 0 && self.messages.is_empty()
     }
 
     /// Whether further requests should go into the next batch.
     pub fn is_full(&self) -> bool {
-        self.headers.len() >= MAX_REQUESTS || self.bytes.len() >= MAX_BYTES
+        self.requests() >= MAX_REQUESTS || self.bytes.len() >= MAX_BYTES
     }
 
     /// Size of the batch's requests, in bytes.
     pub(super) fn request_bytes(&self) -> usize {
-        self.bytes.len() + size_of_val(&self.spans[..]) + size_of_val(&self.headers[..])
+        let commands = size_of_val(&self.spans[..]) + size_of_val(&self.headers[..]);
+        self.bytes.len() + commands + size_of_val(&self.checks[..])
+    }
+
+    /// Size of the batch's replies, in bytes.
+    pub(super) fn reply_bytes(&self) -> usize {
+        self.replies.len() + size_of_val(&self.ends[..]) + size_of_val(&self.check_replies[..])
     }
 
     /// Adds a request and returns its index. The caller adds its large arguments to `long` before
@@ -175,29 +196,7 @@ impl CommandBatch {
             self.spans.push(Span { start: self.bytes.len() as u32, len: arg.len() as u32 });
             self.bytes.extend_from_slice(arg);
         }
-        self.push_header(head, first_span, long, reply_to);
-        self.headers.len() as u32 - 1
-    }
 
-    /// Adds a request with `words` as its arguments after the command name. No argument may be a
-    /// large value.
-    pub fn push_words<'a>(
-        &mut self,
-        head: CommandInfo,
-        words: impl Iterator<Item = &'a [u8]>,
-        reply_to: ReplyTo,
-    ) {
-        let first_span = self.spans.len() as u32;
-        self.spans.push(Span { start: 0, len: 0 }); // the name is in the head
-        for word in words {
-            self.spans.push(Span { start: self.bytes.len() as u32, len: word.len() as u32 });
-            self.bytes.extend_from_slice(word);
-        }
-        self.push_header(head, first_span, false, reply_to);
-    }
-
-    /// Adds the header of a request whose arguments are the spans from `first_span` on.
-    fn push_header(&mut self, head: CommandInfo, first_span: u32, long: bool, reply_to: ReplyTo) {
         let CommandInfo { spec, at, db, protocol, no_touch, is_replica_read } = head;
         let spans = self.spans.len() as u32 - first_span;
         let header = CommandHeader {
@@ -213,6 +212,31 @@ impl CommandBatch {
         };
         self.headers.push(header);
         self.reply_to.push(reply_to);
+        self.headers.len() as u32 - 1
+    }
+
+    /// Adds a check of the rate limit bucket `name`.
+    pub fn push_check(&mut self, name: &[u8], check: RemoteCheck) {
+        let span = Span { start: self.bytes.len() as u32, len: name.len() as u32 };
+        self.bytes.extend_from_slice(name);
+        self.checks.push((span, check));
+    }
+
+    /// The batch's limit checks.
+    pub fn checks(&self) -> impl Iterator<Item = &RemoteCheck> {
+        self.checks.iter().map(|(_, check)| check)
+    }
+
+    /// Passes each limit check to `decide`, with its bucket's name, and stores the replies. A check
+    /// for which it returns `None` is answered later, with a message.
+    pub fn answer_checks(
+        &mut self,
+        mut decide: impl FnMut(&[u8], &RemoteCheck) -> Option<CheckReply>,
+    ) {
+        for (span, check) in &self.checks {
+            let name = &self.bytes[span.start as usize..][..span.len as usize];
+            self.check_replies.extend(decide(name, check));
+        }
     }
 
     /// Bytes and spans of a request's arguments.
@@ -231,6 +255,8 @@ impl CommandBatch {
         self.long.clear();
         self.replies.clear();
         self.ends.clear();
+        self.checks.clear();
+        self.check_replies.clear();
         for buffer in [&mut self.bytes, &mut self.replies] {
             if buffer.capacity() > KEPT_BYTES {
                 *buffer = Vec::new();

@@ -11,7 +11,7 @@ use shards::reply_queue::EncodedReply;
 use shards::time::Now;
 
 use super::Context;
-use super::message::{AcceptedConn, ReplyTo};
+use super::message::AcceptedConn;
 
 /// A protocol server, such as the Redis server or the HTTP proxy, that a shard's event loop drives.
 /// It is dispatched statically, never as `dyn`.
@@ -40,9 +40,6 @@ pub(crate) trait Protocol<D: Driver> {
 
     /// Handles a message from this protocol's instance on another shard.
     fn message(&mut self, cx: &mut Context<'_, D>, from: ShardId, message: Self::Message);
-
-    /// Handles the reply to a command that this protocol sent to another shard.
-    fn reply(&mut self, cx: &mut Context<'_, D>, to: ReplyTo, reply: RemoteReply<'_>);
 
     /// Does the event loop iteration's work after all events have been delivered: executes
     /// requests, fires timers, and sends once per connection.

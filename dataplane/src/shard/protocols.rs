@@ -15,6 +15,7 @@ use driver::peer::IncomingLink;
 use driver::telemetry::{ProxyStats, Stages, TcpStats};
 use driver::{ConnKey, Driver, Event, Gather, RecvBuffer, Socket, Wait};
 use driver::{Listener, Owner, Service};
+use limit::CheckReply;
 use limit::managed::{Caller, Outcome, Waiter};
 use replication::SlotPlan;
 use shards::command::NodeInfo;
@@ -46,6 +47,8 @@ pub enum Message {
     Connection(AcceptedConn),
     /// A reply that was not ready when its command batch returned to the sender.
     DeferredReply(ReplyTo, SendReply),
+    /// The reply to a rate limit check that has waited for a lock.
+    LimitChecked(CheckReply),
     /// The sending shard has finished reading a large value that it had borrowed, so the owner may
     /// release it.
     ReleaseBlob(ExportId),
@@ -112,8 +115,7 @@ pub(super) struct ConfiguredListeners {
 
 /// All protocols of one shard.
 pub(super) struct Protocols {
-    /// The Redis server. It also executes the commands that any protocol forwards from other
-    /// shards.
+    /// The Redis server. It also decides the limit checks of other shards, since it has the locks.
     resp: RespServer,
     /// The HTTP proxy; `None` if the node runs no proxy.
     http: Option<LazyProtocol<HttpProxy>>,
@@ -125,7 +127,7 @@ pub(super) struct Protocols {
     /// The Redis proxy (`--resp-proxy`) for clients without Redis Cluster support. It is created
     /// when its first client connects, and also on the first shard of a sharded cache.
     resp_proxy: Option<Box<RespProxy>>,
-    /// When the shard last executed or forwarded a cache command.
+    /// When the shard last executed or forwarded a cache command, or decided a limit check.
     last_command: Nanos,
     /// The shard's buckets of managed limits. `None` in a simulation.
     pub(super) limits: Option<LimitPort>,
@@ -364,7 +366,11 @@ impl Protocols {
             if batch.owner == cx.shard.id {
                 self.complete_batch(cx, from, batch);
             } else {
-                queued += batch.headers.len() as u64;
+                queued += batch.requests() as u64;
+                if batch.has_checks() {
+                    self.last_command = cx.now.mono;
+                    self.resp.answer_limit_checks(cx, from, &mut batch);
+                }
                 self.resp.queue_remote(cx, from, batch)?;
             }
         }
@@ -380,7 +386,10 @@ impl Protocols {
             Message::DeferredReply(to, reply) => {
                 let reply = mesh.unpacker().reply(reply);
                 let part = EncodedReply { bytes: &reply.bytes, blobs: reply.blobs };
-                self.reply(cx, to, RemoteReply::Late(part));
+                self.resp.reply(to, RemoteReply::Late(part));
+            }
+            Message::LimitChecked(reply) => {
+                with(&mut self.http, (), |http| http.limit_checked(&reply))
             }
             Message::Resp(message) => self.resp.message(cx, from, message),
             Message::HttpCache(message) => {
@@ -413,8 +422,11 @@ impl Protocols {
             } else {
                 RemoteReply::Ready(EncodedReply { bytes: &batch.replies[start..*end], blobs })
             };
-            self.reply(cx, *to, reply);
+            self.resp.reply(*to, reply);
             start = *end;
+        }
+        for reply in &batch.check_replies {
+            with(&mut self.http, (), |http| http.limit_checked(reply));
         }
         if let Some(mesh) = &mut cx.mesh {
             mesh.recycle(home, batch);
@@ -423,16 +435,6 @@ impl Protocols {
         // The proxy may have limit checks that were waiting for a free batch.
         if let Some(http) = self.http.as_mut().filter(|http| http.get().has_unsent_limit_checks()) {
             http.wake();
-        }
-    }
-
-    #[inline]
-    fn reply<D: Driver>(&mut self, cx: &mut Context<'_, D>, to: ReplyTo, reply: RemoteReply<'_>) {
-        match to.requester {
-            Owner::Resp => self.resp.reply(cx, to, reply),
-            Owner::Http => with(&mut self.http, (), |http| http.reply(cx, to, reply)),
-            Owner::Tcp => with(&mut self.tcp, (), |tcp| tcp.reply(cx, to, reply)),
-            Owner::Relay | Owner::RespProxy => {} // they send no commands to shards
         }
     }
 

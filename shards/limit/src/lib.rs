@@ -11,6 +11,7 @@ mod counts;
 mod index;
 pub mod managed;
 mod policy;
+mod remote;
 mod rule;
 mod shares;
 mod sketch;
@@ -29,6 +30,7 @@ pub use base::rate::{MAX_BUCKET_NAME_BYTES, MAX_TOKENS, Rate, RateError, Tokens}
 pub use bucket::{Bucket, Decision, Verdict};
 pub use counts::{LimitCounts, LimitResult};
 pub use policy::{Policies, PolicyError};
+pub use remote::{CheckId, CheckReply, RemoteCheck, RemoteDecision};
 pub use rule::{Algorithm, Calendar, LimitRule, Quota, Scope};
 pub use table::{BucketHandle, BucketName, MAX_BUCKETS};
 

@@ -166,7 +166,7 @@ pub(super) fn rejection(session: &Session, spec: &CommandSpec) -> Option<Redirec
             || matches!(spec.name, "client|tracking" | "sync" | "cl.export" | "config|rewrite")
     };
     let is_rejected = match &session.transaction {
-        _ if session.is_remote && spec.group == Group::Limits => false, // the proxy's rate limits
+        _ if session.is_remote && spec.group == Group::Limits => false, // its sender has admitted it
         Some(transaction) if spec.request_policy == RequestPolicy::Exec => {
             !transaction.refused && transaction.queue.iter().any(|(spec, _)| needs_primary(spec))
         }

@@ -166,7 +166,7 @@ pub(super) fn redirect_for(
     args: &Args<'_>,
 ) -> Option<Redirect> {
     if session.is_remote && spec.group == Group::Limits {
-        return None; // the proxy's rate limits work on every node, with buckets of any slot
+        return None; // its sender has admitted it, and buckets do not move with their slot
     }
     let needs_one_slot = routing.topology.map.is_sharded()
         && !session.is_remote
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_redirects_the_buckets_of_clients_but_not_those_of_its_proxy() {
+    fn a_replica_redirects_the_buckets_of_clients_but_not_forwarded_ones() {
         let routing = routing(StripeSet::EMPTY);
         let (spec, args) = (
             lookup(b"cl.throttle").unwrap(),

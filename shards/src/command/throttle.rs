@@ -26,7 +26,8 @@ type Done = Result<(), CommandError>;
 /// Maximum number of arguments, including the command name.
 const MAX_ARGS: usize = 6;
 
-const FULL: &str = "ERR no room for another rate limit: too many are in use (limit-buckets)";
+pub(super) const FULL: &str =
+    "ERR no room for another rate limit: too many are in use (limit-buckets)";
 
 pub(super) fn throttle(c: &mut Context<'_>) -> Done {
     if c.args.len() > MAX_ARGS {

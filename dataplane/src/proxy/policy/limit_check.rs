@@ -8,11 +8,11 @@
 #![forbid(unsafe_code)]
 
 use limit::managed::Operation;
-use limit::{BucketName, Decision, LimitRule, Tokens, Verdict};
+use limit::{BucketName, Decision, LimitRule, RemoteCheck, Tokens};
 use routing::config::{KeyPart, LimitId, LimitView};
 use store::fault;
 
-use super::limit_headers::{LimitStatus, ceil_seconds, write_fields};
+use super::limit_headers::{LimitStatus, write_fields};
 use super::limit_keys::{KeySource, write_bucket_name};
 use super::limit_plan::{depends_on_caller, is_keyed_by_caller};
 use super::limits::{Buckets, LimitReply, PendingLimitChecks};
@@ -184,7 +184,9 @@ impl<'a> LimitCheck<'a> {
         let (limit, at) = (served.config.limit(id), self.buckets.hasher.hash(name));
         let home = self.buckets.partition.home(at.slot);
         if home != self.buckets.me {
-            self.pending.push(exchange, (home, at), name, limit, cost.0);
+            let check =
+                RemoteCheck { id: exchange.as_check(), at, rate: served.rates[index], cost };
+            self.pending.push(home, name, check);
             return Ok(false);
         }
         let name = BucketName::new(name, at).ok_or(ProxyError::NoBucket)?;
@@ -248,13 +250,9 @@ fn note_reply(
             .policies
             .managed_at(index)
             .map_or(Ok(()), |rule| note_outcome(headers, rule, &outcome)),
-        LimitReply::Shard(reply) => {
-            write_fields(
-                headers,
-                &served.constant_fields[index],
-                reply.status(served.config.limit(id)),
-            );
-            let is_limited = reply.limited && !fault::is_active("remote_limit_ignored");
+        LimitReply::Shard(status) => {
+            write_fields(headers, &served.constant_fields[index], status);
+            let is_limited = status.limited && !fault::is_active("remote_limit_ignored");
             if is_limited { Err(ProxyError::Limited) } else { Ok(()) }
         }
     }
@@ -272,14 +270,9 @@ fn note_decision(
     constant: &[u8],
     decision: &Decision<'_>,
 ) -> Result<(), ProxyError> {
-    let retry_after = match decision.verdict {
-        Verdict::TableFull => return Err(ProxyError::NoBucket),
-        Verdict::Refuse { retry_after } => Some(ceil_seconds(retry_after)),
-        Verdict::Admit | Verdict::ExceedsBurst => None,
-    };
     let (remaining, more_after) = decision.left();
-    let limited = decision.verdict != Verdict::Admit;
-    let (remaining, more_after) = (remaining.0.into(), ceil_seconds(more_after));
-    write_fields(out, constant, LimitStatus { limited, remaining, retry_after, more_after });
-    if limited { Err(ProxyError::Limited) } else { Ok(()) }
+    let status = LimitStatus::new(decision.verdict, remaining, more_after)?;
+
+    write_fields(out, constant, status);
+    if status.limited { Err(ProxyError::Limited) } else { Ok(()) }
 }

@@ -1,14 +1,14 @@
 //! Writes the rate-limit response headers `RateLimit-Policy`, `RateLimit`
 //! (draft-ietf-httpapi-ratelimit-headers) and `Retry-After` (RFC 9110 section 10.2.3).
-//!
-//! Also parses the CL.THROTTLE replies with which other shards report their decisions.
 
 #![forbid(unsafe_code)]
 
+use limit::{Tokens, Verdict};
 use routing::config::LimitView;
 use shards::time::Nanos;
 
 use crate::http::write::decimal;
+use crate::proxy::error::ProxyError;
 use crate::proxy::filter::{HeaderEdits, remove_lines};
 
 /// A bucket's decision, in the units of the response headers.
@@ -22,31 +22,26 @@ pub(crate) struct LimitStatus {
     pub(crate) more_after: u64,
 }
 
-/// A parsed CL.THROTTLE reply from another shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ThrottleReply {
-    pub(crate) limited: bool,
-    remaining: u64,
-    retry_after: Option<u64>,
-    /// Seconds until the bucket is full.
-    reset_after: u64,
-}
-
-impl ThrottleReply {
-    /// Converts the reply to the status that a local check would have produced.
-    pub(crate) fn status(self, limit: LimitView<'_>) -> LimitStatus {
-        let missing = u64::from(limit.burst()).saturating_sub(self.remaining);
-        let (period, tokens) = (limit.period().0, limit.tokens().max(1));
-        // The refill time of all missing tokens except the next one.
-        let later = u128::from(missing.saturating_sub(1)) * u128::from(period) / u128::from(tokens);
-        let later = u64::try_from(later / u128::from(Nanos::SECOND.0)).unwrap_or(u64::MAX);
-        let longest = ceil_seconds(Nanos(period.div_ceil(tokens)));
-        let more_after = match missing {
-            0 => 0,
-            _ => self.reset_after.saturating_sub(later).clamp(1, longest),
+impl LimitStatus {
+    /// The status of a token bucket after a decision, with the tokens left and the time until the
+    /// next one. Fails if the table had no room for the bucket.
+    #[inline]
+    pub(crate) fn new(
+        verdict: Verdict,
+        remaining: Tokens,
+        more_after: Nanos,
+    ) -> Result<Self, ProxyError> {
+        let retry_after = match verdict {
+            Verdict::TableFull => return Err(ProxyError::NoBucket),
+            Verdict::Refuse { retry_after } => Some(ceil_seconds(retry_after)),
+            Verdict::Admit | Verdict::ExceedsBurst => None,
         };
-        let Self { limited, remaining, retry_after, .. } = self;
-        LimitStatus { limited, remaining, retry_after, more_after }
+        Ok(Self {
+            limited: verdict != Verdict::Admit,
+            remaining: remaining.0.into(),
+            retry_after,
+            more_after: ceil_seconds(more_after),
+        })
     }
 }
 
@@ -133,22 +128,6 @@ pub(crate) fn ceil_seconds(span: Nanos) -> u64 {
     span.0.div_ceil(Nanos::SECOND.0)
 }
 
-/// Parses CL.THROTTLE's reply of five integers. Returns `None` for an error reply.
-pub(crate) fn parse_throttle_reply(reply: &[u8]) -> Option<ThrottleReply> {
-    let text = std::str::from_utf8(reply).ok()?.strip_prefix("*5\r\n")?;
-    let mut numbers = text.split_terminator("\r\n").map(|line| line.strip_prefix(':'));
-    let mut next = || numbers.next()??.parse::<i64>().ok();
-    let (limited, _, remaining, retry, reset) = (next()?, next()?, next()?, next()?, next()?);
-    // Its seconds may be a millisecond short.
-    let retry_after = u64::try_from(retry).ok().map(|seconds| seconds.max(1));
-    Some(ThrottleReply {
-        limited: limited != 0,
-        remaining: u64::try_from(remaining).ok()?,
-        retry_after: retry_after.filter(|_| limited != 0),
-        reset_after: u64::try_from(reset).ok()?,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -168,16 +147,5 @@ mod tests {
         let expect = "RateLimit-Policy: \"x\";q=1;w=9\r\nRateLimit: \"x\";r=0;t=3\r\n\
                       Retry-After: 3\r\n";
         assert_eq!(String::from_utf8(out).unwrap(), expect);
-    }
-
-    #[test]
-    fn parses_throttle_replies() {
-        let status = parse_throttle_reply(b"*5\r\n:0\r\n:20\r\n:19\r\n:-1\r\n:1\r\n");
-        let expect =
-            ThrottleReply { limited: false, remaining: 19, retry_after: None, reset_after: 1 };
-        assert_eq!(status, Some(expect));
-        let status = parse_throttle_reply(b"*5\r\n:1\r\n:20\r\n:0\r\n:0\r\n:1\r\n").unwrap();
-        assert_eq!((status.limited, status.retry_after), (true, Some(1)));
-        assert_eq!(parse_throttle_reply(b"-ERR no room\r\n"), None);
     }
 }

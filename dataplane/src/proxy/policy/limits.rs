@@ -6,18 +6,15 @@
 use std::collections::VecDeque;
 
 use driver::Driver;
-use limit::Limiter;
 use limit::managed::Outcome;
-use routing::config::LimitView;
+use limit::{CheckReply, Limiter, RemoteCheck};
 use shards::command::Shard;
 use shards::ids::ShardId;
 use shards::partition::Partition;
-use shards::time::Nanos;
-use store::{Hasher, KeyHash};
+use store::Hasher;
 
-use super::limit_headers::{ThrottleReply, parse_throttle_reply};
+use super::limit_headers::LimitStatus;
 use super::managed_limits::Releases;
-use crate::http::write::decimal;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, Wait};
@@ -26,28 +23,25 @@ use crate::shard::Context;
 
 /// A limit check for the shard that owns the bucket.
 #[derive(Debug)]
-pub(in crate::proxy) struct RemoteLimitCheck {
-    pub(in crate::proxy) exchange: ExchangeId,
-    pub(in crate::proxy) home: ShardId,
-    /// The hash of the bucket's name.
-    pub(in crate::proxy) at: KeyHash,
-    /// The CL.THROTTLE arguments: the bucket name and the limit's parameters.
-    pub(in crate::proxy) args: [Vec<u8>; 5],
+struct UnsentCheck {
+    home: ShardId,
+    name: Vec<u8>,
+    check: RemoteCheck,
 }
 
 /// The rate limit decision that a request has waited for.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::proxy) enum LimitReply {
     /// The decision of the shard that owns a plain token bucket.
-    Shard(ThrottleReply),
+    Shard(LimitStatus),
     /// The decision of the node's rate limit thread, which keeps the buckets of limits that are not
     /// plain node-local token buckets.
     Managed(Outcome),
 }
 
 impl LimitReply {
-    /// Whether the decision is already in its limit's counters. Another shard runs a check as a
-    /// CL.THROTTLE, which counts it.
+    /// Whether the decision is already in its limit's counters. Another shard counts the checks
+    /// that it decides.
     pub(in crate::proxy) fn is_counted(&self) -> bool {
         matches!(self, Self::Shard(_))
     }
@@ -60,9 +54,9 @@ impl LimitReply {
 /// Limit checks on their way to other shards, and the replies.
 #[derive(Debug, Default)]
 pub(crate) struct PendingLimitChecks {
-    pub(in crate::proxy) unsent: VecDeque<RemoteLimitCheck>,
-    /// Argument buffers of sent limit checks, kept for reuse.
-    pub(in crate::proxy) spare: Vec<[Vec<u8>; 5]>,
+    unsent: VecDeque<UnsentCheck>,
+    /// Name buffers of sent limit checks, kept for reuse.
+    spare: Vec<Vec<u8>>,
     pub(super) replies: Vec<(ExchangeId, Result<LimitReply, ProxyError>)>,
     pub(in crate::proxy) releases: Releases,
 }
@@ -92,35 +86,48 @@ impl HttpProxy {
         }
         self.limit_checks.replies = replies;
     }
+
+    /// Queues another shard's reply to a limit check, until this event loop iteration's events have
+    /// been handled.
+    #[inline]
+    pub(crate) fn limit_checked(&mut self, reply: &CheckReply) {
+        let decision = reply.decision.ok_or(ProxyError::NoBucket);
+        let status =
+            decision.and_then(|it| LimitStatus::new(it.verdict, it.remaining, it.more_after));
+
+        let id = ExchangeId::from_number(reply.id.0);
+        self.limit_checks.replies.push((id, status.map(LimitReply::Shard)));
+    }
 }
 
 impl PendingLimitChecks {
-    /// Queues another shard's CL.THROTTLE reply for an exchange, until this event loop iteration's
-    /// events have been handled.
-    pub(in crate::proxy) fn add_reply(&mut self, id: ExchangeId, reply: &[u8]) {
-        self.replies.push((
-            id,
-            parse_throttle_reply(reply).map(LimitReply::Shard).ok_or(ProxyError::NoBucket),
-        ));
+    /// Queues a check of the bucket `name` for the shard `home`.
+    pub(in crate::proxy) fn push(&mut self, home: ShardId, name: &[u8], check: RemoteCheck) {
+        let mut buffer = self.spare.pop().unwrap_or_default();
+        buffer.clear();
+        buffer.extend_from_slice(name);
+
+        self.unsent.push_back(UnsentCheck { home, name: buffer, check });
     }
 
-    pub(in crate::proxy) fn push(
+    #[inline]
+    pub(in crate::proxy) fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty()
+    }
+
+    /// Offers each queued check to `try_send`, and keeps those for which it returns `false`.
+    #[inline]
+    pub(in crate::proxy) fn send(
         &mut self,
-        exchange: ExchangeId,
-        (home, at): (ShardId, KeyHash),
-        name: &[u8],
-        limit: LimitView<'_>,
-        cost: u32,
+        mut try_send: impl FnMut(ShardId, &[u8], RemoteCheck) -> bool,
     ) {
-        let mut args = self.spare.pop().unwrap_or_default();
-        args.iter_mut().for_each(Vec::clear);
-        args[0].extend_from_slice(name);
-        // A named bucket follows its policy, so these arguments only approximate it.
-        let seconds = limit.period().0.div_ceil(Nanos::SECOND.0);
-        let numbers = [u64::from(limit.burst()) - 1, limit.tokens(), seconds, cost.into()];
-        for (arg, n) in args[1..].iter_mut().zip(numbers) {
-            decimal(arg, n);
+        for _ in 0..self.unsent.len() {
+            let Some(unsent) = self.unsent.pop_front() else { return };
+            if try_send(unsent.home, &unsent.name, unsent.check) {
+                self.spare.push(unsent.name);
+            } else {
+                self.unsent.push_back(unsent);
+            }
         }
-        self.unsent.push_back(RemoteLimitCheck { exchange, home, at, args });
     }
 }

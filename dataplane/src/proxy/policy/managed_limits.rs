@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use limit::managed::{Caller, Operation, Outcome, Waiter};
-use limit::{Algorithm, LimitRule, Limiter, Verdict};
+use limit::{Algorithm, CheckId, LimitRule, Limiter, Verdict};
 
 use super::limit_headers::{LimitStatus, ceil_seconds, quota_window, write_constant, write_fields};
 use super::limits::LimitReply;
@@ -83,7 +83,20 @@ impl Drop for Reservation {
 
 impl ExchangeId {
     pub(in crate::proxy) fn as_waiter(self) -> Waiter {
-        Waiter::Http(u64::from(self.generation) << 32 | u64::from(self.index))
+        Waiter::Http(self.number())
+    }
+
+    /// The ID under which this exchange waits for another shard's decision.
+    pub(in crate::proxy) fn as_check(self) -> CheckId {
+        CheckId(self.number())
+    }
+
+    fn number(self) -> u64 {
+        u64::from(self.generation) << 32 | u64::from(self.index)
+    }
+
+    pub(super) fn from_number(number: u64) -> Self {
+        Self { index: number as u32, generation: (number >> 32) as u32 }
     }
 }
 
@@ -95,7 +108,7 @@ impl HttpProxy {
         else {
             return;
         };
-        let id = ExchangeId { index: number as u32, generation: (number >> 32) as u32 };
+        let id = ExchangeId::from_number(number);
         let rule = self.served.get().policies.managed(bucket);
         if let Some(rule) = rule.filter(|rule| rule.reserves() && outcome.ticket != 0) {
             let reservation = Reservation {

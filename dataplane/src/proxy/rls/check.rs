@@ -4,7 +4,7 @@
 
 use driver::telemetry::ProxyStats;
 use limit::managed::{Operation, Outcome, Waiter};
-use limit::{Limiter, Verdict};
+use limit::{BucketName, Limiter, RemoteCheck, Tokens};
 use routing::config::LimitView;
 use shards::command::Shard;
 use shards::ids::ShardId;
@@ -16,7 +16,7 @@ use super::messages::{
 };
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Exchange, ExchangeId, Wait};
-use crate::proxy::policy::limit_headers::{LimitStatus, ceil_seconds};
+use crate::proxy::policy::limit_headers::LimitStatus;
 use crate::proxy::policy::limits::{Buckets, LimitReply, PendingLimitChecks};
 use crate::proxy::state::Observers;
 use crate::proxy::{ActiveConfig, LimitResult};
@@ -181,7 +181,10 @@ impl DescriptorCheck<'_> {
             let at = buckets.hasher.hash(&name);
             let home = buckets.partition.home(at.slot);
             if home != buckets.me {
-                self.limit_checks.push(id, (home, at), &name, limit, cost);
+                let rate = BucketName::new(&name, at).and_then(|it| buckets.limiter.rate_of(it));
+                let rate = rate.ok_or(ProxyError::NoBucket)?;
+                let check = RemoteCheck { id: id.as_check(), at, rate, cost: Tokens(cost) };
+                self.limit_checks.push(home, &name, check);
                 return Ok(Check::Pending);
             }
             Some(buckets.limiter.apply(&name, at, take, now).ok_or(ProxyError::NoBucket)?)
@@ -201,7 +204,7 @@ impl DescriptorCheck<'_> {
             return self.unknown_descriptor(descriptor); // it has just been removed
         };
         let (mut status, rate) = match reply {
-            LimitReply::Shard(reply) => (reply.status(limit), limit.tokens()),
+            LimitReply::Shard(status) => (status, limit.tokens()),
             LimitReply::Managed(outcome) if outcome.is_enforced => match status_of(&outcome) {
                 Ok(status) => (status, outcome.quota.rate.into()),
                 Err(error) => return self.undecided_descriptor(error),
@@ -270,14 +273,7 @@ fn cost_of(limit: LimitView<'_>, hits: u64) -> u32 {
 }
 
 fn status_of(outcome: &Outcome) -> Result<LimitStatus, ProxyError> {
-    let retry_after = match outcome.verdict {
-        Verdict::TableFull => return Err(ProxyError::NoBucket),
-        Verdict::Refuse { retry_after } => Some(ceil_seconds(retry_after)),
-        Verdict::Admit | Verdict::ExceedsBurst => None,
-    };
-    let (limited, more_after) =
-        (outcome.verdict != Verdict::Admit, ceil_seconds(outcome.more_after));
-    Ok(LimitStatus { limited, remaining: outcome.remaining.into(), retry_after, more_after })
+    LimitStatus::new(outcome.verdict, Tokens(outcome.remaining), outcome.more_after)
 }
 
 fn unlimited() -> (DescriptorStatus, Option<u64>) {

@@ -33,8 +33,8 @@ use super::buffers::Buffers;
 use super::observe::access_writer::LineBatch;
 use super::observe::request_id::Random;
 use crate::publish::Subscriber;
-use crate::shard::message::{AcceptedConn, ReplyTo};
-use crate::shard::{Context, Protocol, RemoteReply};
+use crate::shard::message::AcceptedConn;
+use crate::shard::{Context, Protocol};
 use driver::conn::{SendList, Table};
 use driver::telemetry::TcpStats;
 use driver::{ConnKey, Driver, Event, Listener, Owner, Service, Socket, Wait};
@@ -219,9 +219,6 @@ impl<D: Driver> Protocol<D> for TcpProxy {
     fn message(&mut self, _: &mut Context<'_, D>, _: ShardId, message: Self::Message) {
         match message {}
     }
-
-    /// Does nothing, since the TCP proxy sends no commands to other shards.
-    fn reply(&mut self, _: &mut Context<'_, D>, _: ReplyTo, _: RemoteReply<'_>) {}
 
     fn work(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
         self.now = cx.now;

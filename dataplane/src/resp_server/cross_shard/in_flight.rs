@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use driver::{ConnKey, Owner, Wait};
+use driver::{ConnKey, Wait};
 use shards::command::{BUSY, FUNCTION_BUSY};
 use shards::command::{CommandSpec, OperationTap, OperationTimer, OwnedArgs, RequestPolicy, Shard};
 use shards::ids::{ClientId, DbId, ShardId, SlotId};
@@ -24,6 +24,7 @@ use store::lock_table::{LockRequest, OpId};
 use store::stats::ShardStats;
 
 use super::groups::GroupMessage;
+use super::limit_checks::LimitChecks;
 use super::lock_queue::{LockQueue, RemoteConn, WaitingCommand};
 use super::long_scripts::OwnScripts;
 use super::outgoing::Outgoing;
@@ -42,6 +43,8 @@ pub(in crate::resp_server) struct CrossShard {
     pub(in crate::resp_server) home: Participant,
     /// Single-shard commands that wait for hash slot locks.
     pub(in crate::resp_server) lock_queue: LockQueue,
+    /// Limit checks of other shards that wait for hash slot locks.
+    pub(in crate::resp_server) limit_checks: LimitChecks,
     /// On a replica, the reads that wait for a read lease, for a write to be committed, or for the
     /// primary's reply.
     pub(in crate::resp_server) reads: ReadQueues,
@@ -118,6 +121,7 @@ impl CrossShard {
             me,
             home: Participant::default(),
             lock_queue: LockQueue::default(),
+            limit_checks: LimitChecks::default(),
             reads: ReadQueues::default(),
             operations: BTreeMap::new(),
             outgoing: Outgoing::default(),
@@ -222,7 +226,9 @@ impl CrossShard {
                 + self.offers.len(),
             running: self.running.len(),
             locks: granted + in_line,
-            waiting: self.lock_queue.len() + usize::from(!self.reads.is_empty()),
+            waiting: self.lock_queue.len()
+                + self.limit_checks.len()
+                + usize::from(!self.reads.is_empty()),
             remote_batches: self.remote_batches.len(),
             busy: own.busy + self.runnable.len() + self.needs_credit.len(),
 
@@ -384,7 +390,7 @@ pub(in crate::resp_server) fn reply_to(
     silent: bool,
 ) -> ReplyTo {
     let write = is_write(spec);
-    ReplyTo { conn, requester: Owner::Resp, seq, write, silent }
+    ReplyTo { conn, seq, write, silent }
 }
 
 #[cfg(test)]

@@ -266,16 +266,18 @@ impl RespServer {
         }
     }
 
-    /// Runs the queued command whose lock request `op` was granted, and its client's following
-    /// commands that need no other hash slot locks. The caller releases the locks.
+    /// Runs the queued command or limit check whose lock request `op` was granted, and its client's
+    /// following commands that need no other hash slot locks. The caller releases the locks.
     pub(in crate::resp_server) fn run_waiting<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         op: OpId,
     ) {
         let Some(cross) = &mut self.cross else { return };
-        let Some((client, grant)) = cross.lock_queue.granted(op) else { return };
-        self.run_lock_queue(cx, client, grant);
+        match cross.lock_queue.granted(op) {
+            Some((client, grant)) => self.run_lock_queue(cx, client, grant),
+            None => cross.limit_checks.granted(cx, op),
+        }
     }
 
     /// Runs a client's commands that wait for locks, as long as each of their hash slots is

@@ -149,6 +149,11 @@ impl RespServer {
             self.run_lock_queue(cx, client, Grant::default());
             self.run_granted(cx, granted.into_iter().rev().collect(), None);
         }
+        while let Some(cross) = &mut self.cross
+            && let Some(op) = cross.limit_checks.reject_one(cx, &cross.busy)
+        {
+            self.run_granted(cx, Vec::new(), Some(op));
+        }
         while let Some(cross) = self.cross.as_mut().filter(|cross| !cross.busy.is_empty())
             && let error = busy_error(&cross.busy)
             && let Some((refused, granted)) =

@@ -172,8 +172,8 @@ impl DelayLine {
         let route = &mut self.routes[index];
         let (is_return, messages) = (batch.owner != self.sender, batch.messages.len());
         let (requests, bytes) = match is_return {
-            true => (0, batch.replies.len() + size_of_val(&batch.ends[..])),
-            false => (batch.headers.len(), batch.request_bytes()),
+            true => (0, batch.reply_bytes()),
+            false => (batch.requests(), batch.request_bytes()),
         };
         let part_bytes =
             |it: &Message| if let Message::Resp(it) = it { it.part_bytes() } else { 0 };
