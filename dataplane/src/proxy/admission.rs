@@ -10,7 +10,7 @@ use super::h1::client::{ClientConn, Rejected};
 use super::peer::Peer;
 use super::{HttpProxy, MAX_CLIENTS, error_response};
 use crate::http::write::Scheme;
-use crate::shard::Context;
+use crate::proxy::Context;
 
 /// Maximum number of rejected connections kept open to send an error response. Further ones are
 /// closed immediately.

@@ -16,7 +16,7 @@ use super::backend::target::Target;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Upstream};
 use super::timers::MAX_CHECK_INTERVAL;
-use crate::shard::Context;
+use crate::proxy::Context;
 
 /// How long a client may leave sent TCP data unacknowledged before it is considered dead. TCP
 /// keep-alive gives up after the same time.

@@ -23,7 +23,7 @@ use super::policy::limit_keys::balancing_key;
 use super::reroute::{ACCEL_REDIRECT, FinalResponse};
 use super::rule_phases::PhaseContext;
 use crate::http::{Framing, Method, ResponseHead};
-use crate::shard::Context;
+use crate::proxy::Context;
 
 /// How often a shard frees the unused resources of its filters: static file cache entries, open
 /// files and compression encoders.

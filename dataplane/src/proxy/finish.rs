@@ -7,7 +7,7 @@ use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId};
 use crate::http::h2::ErrorCode;
-use crate::shard::Context;
+use crate::proxy::Context;
 
 impl HttpProxy {
     pub(super) fn respond_with_error(&mut self, id: ExchangeId, error: ProxyError) {

@@ -13,6 +13,7 @@ use routing::config::{BackendId, RuleId};
 use shards::time::Nanos;
 
 use crate::http;
+use crate::proxy::Context;
 use crate::proxy::backend::target::Target;
 use crate::proxy::buffers::Buffers;
 use crate::proxy::exchange::{Deadlines, Downstream, ExchangeId, Exchanges, FOREVER, HeadInfo};
@@ -21,7 +22,6 @@ use crate::proxy::peer::Peer;
 use crate::proxy::policy::circuit_breaker::Ticket;
 use crate::proxy::state::Backends;
 use crate::proxy::{ActiveConfig, HttpProxy};
-use crate::shard::Context;
 
 /// Maximum number of in-flight mirrored requests per shard. One Service may use at most half of the
 /// capacity that other Services leave, so that a stalled Service cannot take it all.

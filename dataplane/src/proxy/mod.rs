@@ -23,6 +23,7 @@ mod body_stream;
 mod buffering;
 mod buffers;
 mod cache;
+mod context;
 mod date;
 mod dead_peers;
 mod decoded_path;
@@ -82,6 +83,7 @@ pub(crate) use cache::ShardCache;
 pub use cache::{
     CacheMessage, CacheOutcome, CacheUsage, Purge, PurgeError, PurgeOrder, ResponseCache,
 };
+pub use context::{Context, ShardLinks};
 pub use error::{ErrorCounts, ProxyError};
 pub use explain::{ExplainError, ExplainedRequest, Explanation};
 pub use grpc::GRPC_CODES;
@@ -96,7 +98,6 @@ pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
 
 use crate::http::HeadLimits;
 use crate::publish::{Publisher, Subscriber};
-use crate::shard::Context;
 use admission::Admission;
 use batching::Batching;
 use date::Date;
@@ -248,7 +249,7 @@ impl HttpProxy {
 
     /// Handles an event of one of the proxy's connections, which may be closed by now.
     #[inline]
-    fn handle<D: Driver>(&mut self, cx: &mut Context<'_, D>, event: Event) {
+    pub(crate) fn handle<D: Driver>(&mut self, cx: &mut Context<'_, D>, event: Event) {
         let Some(key) = event.conn() else { return };
         if self.h1.clients.has(key) {
             self.h1_client_event(cx, event);
@@ -265,11 +266,11 @@ impl HttpProxy {
             let served = self.served.get();
             self.backends.removed = self.backends.pool.others(|slot| served.has(slot));
             self.retire_removed_h2_backends();
-            let position = (usize::from(cx.shard.id.0), cx.node.len());
+            let position = (usize::from(cx.shard.0), cx.shard_count());
             self.backends.checks.follow(self.served.get(), position, &self.stats, self.now.mono);
             self.filters.config_changed();
             self.cache.config_changed();
-            self.shard = cx.shard.id;
+            self.shard = cx.shard;
         }
         self.close_removed_backends(cx);
         self.conclude_checks(cx);

@@ -8,7 +8,6 @@
 
 use routing::config::{BackendId, PortId, RuleId};
 use routing::route;
-use shards::command::Shard;
 use shards::time::Nanos;
 
 use super::backend::target::Target;
@@ -16,7 +15,7 @@ use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Wait};
 use super::matching::{self, Matcher};
 use super::peer::Peer;
-use super::policy::limits::LimitReply;
+use super::policy::limits::{Buckets, LimitReply};
 use super::policy::rule_plan::PreselectedBackend;
 use super::views::RequestTarget;
 use super::{ActiveConfig, HttpProxy};
@@ -128,7 +127,7 @@ impl HttpProxy {
     #[inline]
     pub(super) fn run_phases(
         &mut self,
-        shard: &mut Shard,
+        buckets: Buckets<'_>,
         incoming: &Incoming<'_>,
         path: &mut Vec<u8>,
         resume: &Resume,
@@ -158,7 +157,7 @@ impl HttpProxy {
                     balancer.endpoint((rule, *backend), 0)?
                 }
             },
-            None => self.rule_phases(shard, &routed, resume)?.run()?,
+            None => self.rule_phases(buckets, &routed, resume)?.run()?,
         };
         Ok(Destination { target, is_path_normalized: routed.is_path_normalized })
     }

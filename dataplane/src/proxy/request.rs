@@ -19,7 +19,7 @@ use super::rls::RLS_LISTENER;
 use super::{HttpProxy, grpc};
 use crate::http::write::Address;
 use crate::http::{self, Framing, HeadScan, KnownHeader, Method, RequestHead, Version};
-use crate::shard::Context;
+use crate::proxy::Context;
 
 /// Body bytes that are read and dropped after an early response, so that an HTTP/1 connection can
 /// be reused. With more, the connection is closed.
@@ -106,7 +106,7 @@ impl HttpProxy {
         }
         let mut path = std::mem::take(&mut self.scratch.path);
         let incoming = Incoming { id, peer: &peer, bytes, head };
-        let next = self.run_phases(cx.shard, &incoming, &mut path, &resume);
+        let next = self.run_phases(cx.buckets(), &incoming, &mut path, &resume);
         self.scratch.path = path;
         let destination = match next {
             Ok(destination) => destination,
@@ -188,7 +188,7 @@ impl HttpProxy {
         if let (Some(call), Resume::LimitChecked(reply)) =
             (exchange.routing.rls_call.take(), resume)
         {
-            return self.check_rls_call(cx.shard, id, call, Some(reply));
+            return self.check_rls_call(cx.buckets(), id, call, Some(reply));
         }
         // Neither the client nor a backend is to blame for the wait.
         exchange.deadlines.last_progress = self.now.mono;

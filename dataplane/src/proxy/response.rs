@@ -12,7 +12,7 @@ use super::grpc::GrpcStatus;
 use super::input::BodyData;
 use super::state::Scratch;
 use crate::http::{self, Framing, HeadScan, KnownHeader, RequestInfo, ResponseHead, Version};
-use crate::shard::Context;
+use crate::proxy::Context;
 
 const LOG_TARGET: &str = "dataplane::proxy::upstream";
 

@@ -9,7 +9,6 @@
 use std::sync::Arc;
 
 use driver::telemetry::ProxyStats;
-use shards::command::Shard;
 use shards::time::Now;
 
 use super::auth::Authenticator;
@@ -80,7 +79,7 @@ impl HttpProxy {
     #[inline]
     pub(super) fn rule_phases<'a>(
         &'a mut self,
-        shard: &'a mut Shard,
+        buckets: Buckets<'a>,
         routed: &'a Routed<'a>,
         resume: &'a Resume,
     ) -> Result<RulePhases<'a>, ProxyError> {
@@ -99,7 +98,7 @@ impl HttpProxy {
             },
             reroutes: &mut self.reroutes,
             auth: Authenticator::new(&mut self.auth, &mut self.subrequests, is_logged),
-            limits: LimitCheck::new(Buckets::of(shard), &mut self.limit_checks),
+            limits: LimitCheck::new(buckets, &mut self.limit_checks),
             filters: &mut self.filters,
             bodies: &mut self.bodies,
             cache: &mut self.cache,

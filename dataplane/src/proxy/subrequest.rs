@@ -17,7 +17,7 @@ use super::error::ProxyError;
 use super::exchange::{Deadlines, Downstream, ExchangeId, Exchanges};
 use super::peer::Peer;
 use crate::http::Method;
-use crate::shard::Context;
+use crate::proxy::Context;
 
 const LOG_TARGET: &str = "dataplane::proxy::auth::forward";
 

@@ -12,7 +12,7 @@ use super::downstream::ClientStatus;
 use super::error::ProxyError;
 use super::exchange::{Downstream, Exchange, ExchangeId, Upstream, Wait};
 use super::phases::Resume;
-use crate::shard::Context;
+use crate::proxy::Context;
 
 /// How long a half-closed client of a gateway may read nothing. A sidecar allows `sendTimeout`.
 pub(super) const HALF_CLOSED_SEND_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);

@@ -11,7 +11,7 @@ use super::h2::MAX_STREAM_BACKLOG;
 use super::input::BodyData;
 use super::timers::SLOW_CONNECT;
 use crate::http;
-use crate::shard::Context;
+use crate::proxy::Context;
 
 impl HttpProxy {
     pub(super) fn write_request_data(&mut self, id: ExchangeId, data: BodyData<'_>, is_last: bool) {

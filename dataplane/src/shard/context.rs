@@ -3,10 +3,8 @@
 #![forbid(unsafe_code)]
 
 use std::io;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use driver::net::endpoint::EndpointAddress;
 use driver::telemetry::LoopStats;
 use driver::{ConnKey, ConnRegistry, Driver, Socket};
 use driver::{Listener, Owner};
@@ -19,6 +17,7 @@ use super::ShardHandle;
 use super::commit::Commit;
 use super::departures::Departures;
 use super::links::Mesh;
+use crate::proxy;
 use crate::publish::Subscriber;
 
 /// Maximum entries that key expiry visits per event loop iteration: about 10 us.
@@ -58,14 +57,17 @@ impl<D: Driver> Context<'_, D> {
         self.registry.accept(self.driver, socket, listener)
     }
 
-    /// Starts connecting to `to`; see [`ConnRegistry::connect`].
-    pub(crate) fn connect(&mut self, to: EndpointAddress, owner: Owner) -> io::Result<ConnKey> {
-        self.registry.connect(self.driver, to, owner)
-    }
-
-    /// Starts connecting to a Unix socket; see [`ConnRegistry::connect_pinned`].
-    pub(crate) fn connect_pinned(&mut self, socket: OwnedFd, owner: Owner) -> io::Result<ConnKey> {
-        self.registry.connect_pinned(self.driver, socket, owner)
+    /// The part of the context that the proxies use.
+    #[inline]
+    pub(super) fn for_proxy(&mut self) -> proxy::Context<'_, D> {
+        proxy::Context {
+            driver: self.driver,
+            registry: self.registry,
+            limiter: &mut self.shard.limiter,
+            shard: self.shard.id,
+            partition: self.shard.partition,
+            now: self.now,
+        }
     }
 
     /// Splits the context for executing a request that borrows from a receive buffer.

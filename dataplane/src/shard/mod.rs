@@ -8,7 +8,8 @@
 //!      -> each protocol parses, executes and sends -> flush messages -> wait
 //! ```
 //!
-//! Only `protocols.rs` names the protocols, and a new one is added there. The loop blocks only in
+//! Only `protocols.rs` and `proxies.rs` name the protocols, and a new one is added to the former.
+//! The loop blocks only in
 //! the driver's turn.
 
 #![forbid(unsafe_code)]
@@ -34,6 +35,7 @@ mod peers;
 mod placement;
 mod protocol;
 mod protocols;
+mod proxies;
 mod proxy_headers;
 mod rebalance;
 mod roles;

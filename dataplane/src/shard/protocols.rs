@@ -184,7 +184,7 @@ impl Protocols {
             return None;
         }
         if let Some(tcp) = &mut self.tcp {
-            tcp.wake().refresh_config(cx);
+            tcp.wake().refresh_config(&mut cx.for_proxy());
         }
         let served = http.wake().served();
         let sockets = served.listeners().map(|(listener, socket)| (listener, socket.cloned()));
@@ -535,7 +535,8 @@ impl Protocols {
 
     /// Tells HTTP clients to reconnect, without closing idle connections.
     pub(super) fn end_keep_alive<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        with(&mut self.http, (), |http| http.end_keep_alive(cx));
+        let clients = &cx.node[0].clients;
+        with(&mut self.http, (), |http| http.end_keep_alive(&mut cx.for_proxy(), clients));
     }
 
     /// Logs the requests and connections that are still open when the shard stops, and resets those
@@ -557,7 +558,7 @@ impl Protocols {
 
     /// Closes some idle backend connections, because file descriptors have run out.
     pub(super) fn free_descriptors<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        with(&mut self.http, (), |http| http.make_room(cx));
+        with(&mut self.http, (), |http| http.make_room(&mut cx.for_proxy()));
     }
 
     /// Advances the shard to the current phase of the node's key rebalance, which changes the

@@ -83,6 +83,12 @@ impl Limiter {
         self.policies = policies;
     }
 
+    /// The hasher of bucket names, which is the same on all shards of a node.
+    #[inline]
+    pub fn hasher(&self) -> &Hasher {
+        &self.table.hasher
+    }
+
     /// The configured limits.
     #[inline]
     pub fn policies(&self) -> &Arc<Policies> {

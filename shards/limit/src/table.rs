@@ -157,7 +157,7 @@ pub(super) struct Table {
     capacity: u32,
     /// Rehashes a removed bucket's name to find its index entry. Entries have no room for their
     /// hash.
-    hasher: Hasher,
+    pub(super) hasher: Hasher,
     index: Index,
     places: Vec<BucketEntry>,
     /// Head of the free list: the index of the last freed entry plus one, or 0 if the list is

@@ -4,9 +4,9 @@ use driver::Driver;
 use shards::time::Nanos;
 
 use super::target::Target;
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::exchange::{ExchangeId, FOREVER, Wait};
-use crate::shard::Context;
 
 impl HttpProxy {
     /// Ends the current attempt, and sends the request to `target` after `backoff`.

@@ -6,11 +6,11 @@ use shards::time::Nanos;
 
 use super::dial::dial;
 use super::target::Target;
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, Upstream};
 use crate::proxy::output::Output;
-use crate::shard::Context;
 
 /// Why a request is sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl HttpProxy {
         self.stats.dialled.add(1);
         self.stats.upstreams.set(self.stats.upstreams.get() + 1);
         if let Some(endpoint) = self.served.get().find(target) {
-            self.backends.pool.hold(target.slot, &endpoint.shared, Some(cx.shard.id));
+            self.backends.pool.hold(target.slot, &endpoint.shared, Some(cx.shard));
         }
         let mut out = Output::default();
         out.bytes = preface;

@@ -11,10 +11,10 @@ use driver::net::endpoint::EndpointAddress;
 use driver::tls::UpstreamTls;
 use driver::{ConnKey, Driver, Owner, Security};
 
+use crate::proxy::Context;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::backend::target::Target;
 use crate::proxy::error::ProxyError;
-use crate::shard::Context;
 
 const LOG_TARGET: &str = "dataplane::proxy::dial";
 

@@ -15,11 +15,11 @@ use shards::timer_wheel::TimerWheel;
 
 use super::endpoint_failure::Failure;
 use super::target::Target;
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::active_config::{ActiveConfig, EndpointState};
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
-use crate::shard::Context;
 
 const LOG_TARGET: &str = "dataplane::proxy::health_checks";
 

@@ -11,12 +11,12 @@ use super::endpoint_failure::Failure;
 use super::health_checks::HealthChecks;
 use super::target::Target;
 use crate::http::Method;
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Deadlines, Downstream, Exchange, ExchangeId, FOREVER, Upstream};
 use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::peer::Peer;
-use crate::shard::Context;
 
 /// A `HealthCheckResponse` with the status SERVING, after the prefix of a gRPC message.
 const SERVING: [u8; 2] = [0x08, 0x01];

@@ -20,12 +20,12 @@ use shards::ids::ShardId;
 use shards::time::Nanos;
 
 use super::target::Target;
+use crate::proxy::Context;
 use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::h1::backend::{BackendConn, State};
 use crate::proxy::phases::Resume;
 use crate::proxy::state::Backends;
 use crate::proxy::{ActiveConfig, HttpProxy};
-use crate::shard::Context;
 
 /// How long a request waits for a connection of another shard, which may be busy.
 pub(in crate::proxy) const SHARE_TIMEOUT: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
@@ -243,7 +243,7 @@ impl HttpProxy {
         let Some(endpoint) = self.served.get().find(&target) else {
             return self.close_backend(cx, backend);
         };
-        self.backends.pool.hold(target.slot, &endpoint.shared, Some(cx.shard.id));
+        self.backends.pool.hold(target.slot, &endpoint.shared, Some(cx.shard));
         self.add_idle_backend(cx, backend, idle_timeout);
     }
 }

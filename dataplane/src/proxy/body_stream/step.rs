@@ -4,6 +4,7 @@ use driver::{Driver, SEND_CHUNK_BYTES};
 
 use super::cached::{cached_step, encoded_step};
 use super::{BodyStream, BodyStreams, MAX_QUEUED_BYTES, Source};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, ExchangeId};
@@ -11,7 +12,6 @@ use crate::proxy::files::Content;
 use crate::proxy::filter::Flush;
 use crate::proxy::input::BodyData;
 use crate::proxy::responder::Responder;
-use crate::shard::Context;
 
 /// Input bytes that a body filter processes per step. An encoder takes about 50 us for this amount.
 pub(super) const FILTER_STEP_BYTES: usize = 8 << 10;

@@ -9,11 +9,11 @@ use shards::time::Nanos;
 
 use super::body::{Phase, Progress};
 use super::shard::{Message, ShardCache};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Exchange, ExchangeId, Wait};
 use crate::proxy::phases::Resume;
-use crate::shard::Context;
 
 /// Maximum number of requests waiting for the cache that are resumed in one event loop iteration.
 const MAX_RESUMED_PER_TURN: usize = 64;

@@ -10,6 +10,7 @@ use driver::{ConnKey, Driver, Event, Payload, Remainder};
 use shards::time::Nanos;
 
 use crate::http::{self, Body, HeadScan};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::target::Target;
 use crate::proxy::buffers::Buffers;
@@ -18,7 +19,6 @@ use crate::proxy::exchange::{ExchangeId, FOREVER, Replay, Request};
 use crate::proxy::input::BodyData;
 use crate::proxy::output::Output;
 use crate::proxy::state::Io;
-use crate::shard::Context;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::proxy) enum State {

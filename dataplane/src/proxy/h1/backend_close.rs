@@ -7,12 +7,12 @@ use shards::time::Nanos;
 use store::fault;
 
 use super::backend::{BackendConn, ResponseState, State};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::connect::RetryReason;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, Upstream};
 use crate::proxy::output::UnsentOutput;
-use crate::shard::Context;
 
 /// Maximum number of idle connections to removed endpoints closed per event loop iteration. Each
 /// takes about 10 us.

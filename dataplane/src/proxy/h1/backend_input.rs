@@ -8,12 +8,12 @@ use shards::time::Nanos;
 
 use super::backend::State;
 use crate::http::{Body, BodyEvent, KnownHeader, Sender};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, ExchangeId};
 use crate::proxy::input::{BodyData, Input};
 use crate::proxy::response::Rejection;
-use crate::shard::Context;
 
 /// Minimum length of a response body that is received from the backend in a few large reads, one
 /// buffer at a time.

@@ -6,10 +6,10 @@ use shards::time::Nanos;
 
 use super::client::{ClientConn, Rejected, Stage};
 use crate::http::Framing;
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::timers::{DRAIN_POLL_INTERVAL, HALF_CLOSED_SEND_TIMEOUT, MAX_CHECK_INTERVAL};
-use crate::shard::Context;
 
 /// Maximum duration of a lingering close. Many clients read the response only after sending their
 /// whole request. nginx has the same limit (`lingering_time`).

@@ -5,12 +5,12 @@ use driver::{ConnKey, Driver, Event, RecvBuffer};
 use super::client::Stage;
 use crate::http::write::{ResponseFraming, Scheme};
 use crate::http::{self, Body, BodyEvent, Framing, RequestHead, Sender, Version};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, ExchangeId};
 use crate::proxy::input::{BodyData, Input, Located};
 use crate::proxy::phases::Resume;
-use crate::shard::Context;
 
 /// Maximum number of one client's pipelined requests started per event loop iteration, so that
 /// other clients are not starved.

@@ -4,8 +4,8 @@ use driver::{ConnKey, Driver, Payload};
 use store::fault;
 
 use super::client::Stage;
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
-use crate::shard::Context;
 
 impl HttpProxy {
     #[inline]

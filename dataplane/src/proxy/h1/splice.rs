@@ -9,9 +9,9 @@ use driver::{ConnKey, Driver, Remainder};
 use super::backend::{BackendConn, State};
 use super::client::Stage;
 use crate::http::{Body, Framing};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::exchange::{Downstream, ExchangeId, Upstream};
-use crate::shard::Context;
 
 /// Minimum remaining length of a body or chunk for using `splice`. Copying is cheaper for less.
 const MIN_SPLICE_BYTES: u64 = 48 << 10;

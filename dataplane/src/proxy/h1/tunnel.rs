@@ -7,13 +7,13 @@ use shards::time::Nanos;
 
 use super::backend::{BackendConn, State};
 use super::client::{ClientConn, Stage};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::dead_peers;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, Exchange, ExchangeId, Upstream};
 use crate::proxy::state::Io;
 use crate::proxy::timers::HALF_CLOSED_TUNNEL_TIMEOUT;
-use crate::shard::Context;
 
 /// Mutable borrows of an upgraded (`101 Switching Protocols`) exchange and of its two connections.
 struct Tunnel<'a> {

@@ -5,6 +5,7 @@ use driver::{ConnKey, Driver};
 use super::Side;
 use crate::http::h2::{ErrorCode, Event};
 use crate::http::{Framing, HeadScan, Method, ResponseHead, Version};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::backend::connect::RetryReason;
 use crate::proxy::error::ProxyError;
@@ -12,7 +13,6 @@ use crate::proxy::exchange::{Downstream, ExchangeId, Upstream};
 use crate::proxy::grpc::GrpcStatus;
 use crate::proxy::input::{BodyData, Located};
 use crate::proxy::response::Rejection;
-use crate::shard::Context;
 
 impl HttpProxy {
     /// Handles a codec event of a backend connection. `text` holds the event's head or trailers.

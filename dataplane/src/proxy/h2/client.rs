@@ -8,6 +8,7 @@ use shards::time::Nanos;
 use super::{Codec, Conn, Side};
 use crate::http::h2::{ErrorCode, Event, Role, StreamId};
 use crate::http::{self, HeadScan, ParseError, RequestHead, Version};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Downstream, ExchangeId};
@@ -15,7 +16,6 @@ use crate::proxy::input::{BodyData, Located};
 use crate::proxy::output::Output;
 use crate::proxy::peer::Peer;
 use crate::proxy::phases::Resume;
-use crate::shard::Context;
 
 /// How long a client may take to acknowledge the PING of a graceful shutdown.
 const SHUTDOWN_PING_TIMEOUT: Nanos = Nanos::SECOND;

@@ -4,12 +4,12 @@ use driver::{ConnKey, Driver, Event, Payload, RecvBuffer};
 
 use super::{Closing, LOG_TARGET, Side};
 use crate::http::h2::{ConnectionError, HeadText};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::buffers::LARGE_BUFFER_BYTES;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::ExchangeId;
 use crate::proxy::input::Located;
-use crate::shard::Context;
 
 /// Number of unsent bytes at which a peer that does not read is disconnected. Only headers and
 /// acknowledgements can reach this limit, since the codec queues DATA separately.

@@ -12,12 +12,12 @@ use shards::time::Nanos;
 use super::{Codec, Conn, Side};
 use crate::http::h2::{ErrorCode, Role, StreamId};
 use crate::http::write::Scheme;
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::active_config::EndpointState;
 use crate::proxy::backend::target::Target;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, Upstream};
-use crate::shard::Context;
 
 /// Maximum concurrent streams on one backend connection, even if the backend allows more.
 const MAX_BACKEND_STREAMS: usize = 1_024;

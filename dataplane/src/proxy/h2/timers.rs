@@ -7,12 +7,12 @@ use shards::time::Nanos;
 
 use super::{Closing, Conn, Side};
 use crate::http::h2::{ConnectionError, ErrorCode};
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::FOREVER;
 use crate::proxy::state::Io;
 use crate::proxy::timers::OUTPUT_CHECK_INTERVAL;
-use crate::shard::Context;
 
 /// Time without streams after which a connection frees its stream memory.
 const SHRINK_AFTER: Nanos = Nanos::SECOND;

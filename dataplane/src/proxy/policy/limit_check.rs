@@ -181,7 +181,7 @@ impl<'a> LimitCheck<'a> {
     ) -> Result<bool, ProxyError> {
         let (served, index, name) = (cx.served, id.0 as usize, &cx.scratch.text);
         let Incoming { id: exchange, peer, .. } = cx.routed.incoming;
-        let (limit, at) = (served.config.limit(id), self.buckets.hasher.hash(name));
+        let (limit, at) = (served.config.limit(id), self.buckets.limiter.hasher().hash(name));
         let home = self.buckets.partition.home(at.slot);
         if home != self.buckets.me {
             let check =

@@ -8,18 +8,16 @@ use std::collections::VecDeque;
 use driver::Driver;
 use limit::managed::Outcome;
 use limit::{CheckReply, Limiter, RemoteCheck};
-use shards::command::Shard;
 use shards::ids::ShardId;
 use shards::partition::Partition;
-use store::Hasher;
 
 use super::limit_headers::LimitStatus;
 use super::managed_limits::Releases;
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{ExchangeId, Wait};
 use crate::proxy::phases::Resume;
-use crate::shard::Context;
 
 /// A limit check for the shard that owns the bucket.
 #[derive(Debug)]
@@ -64,17 +62,8 @@ pub(crate) struct PendingLimitChecks {
 /// This shard's rate limiter, and the mapping from each bucket to the shard that owns it.
 pub(crate) struct Buckets<'a> {
     pub(crate) limiter: &'a mut Limiter,
-    pub(crate) hasher: Hasher,
     pub(crate) partition: Partition,
     pub(crate) me: ShardId,
-}
-
-impl<'a> Buckets<'a> {
-    /// Borrows the buckets of `shard`.
-    pub(crate) fn of(shard: &'a mut Shard) -> Self {
-        let (hasher, partition, me) = (*shard.hasher(), shard.partition.spread(), shard.id);
-        Self { limiter: &mut shard.limiter, hasher, partition, me }
-    }
 }
 
 impl HttpProxy {

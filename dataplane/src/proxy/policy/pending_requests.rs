@@ -19,13 +19,13 @@ use routing::config::{BackendId, RuleId};
 use shards::time::Nanos;
 
 use super::circuit_breaker::Ticket;
+use crate::proxy::Context;
 use crate::proxy::HttpProxy;
 use crate::proxy::active_config::ActiveConfig;
 use crate::proxy::backend::balancer::Balancer;
 use crate::proxy::error::ProxyError;
 use crate::proxy::exchange::{Exchange, ExchangeId, Wait};
 use crate::proxy::phases::Resume;
-use crate::shard::Context;
 
 /// How often a shard with queued requests polls for `maxParallelRequests` permits that other shards
 /// have released.
@@ -240,7 +240,7 @@ impl HttpProxy {
                 }
             }
         }
-        self.pending_requests.plan(now, cx.node.len() == 1);
+        self.pending_requests.plan(now, cx.shard_count() == 1);
         if left == 0 && self.pending_requests.next_poll.is_some() {
             self.pending_requests.next_poll = Some(now);
         }

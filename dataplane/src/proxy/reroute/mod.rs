@@ -34,7 +34,7 @@ use super::exchange::{Exchange, ExchangeId, Wait};
 use super::phases::{Incoming, Resume, Stop};
 use super::rule_phases::PhaseContext;
 use crate::http::ResponseHead;
-use crate::shard::Context;
+use crate::proxy::Context;
 use body::KeptBody;
 use log_fields::EarlierRules;
 

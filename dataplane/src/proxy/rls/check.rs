@@ -6,7 +6,6 @@ use driver::telemetry::ProxyStats;
 use limit::managed::{Operation, Outcome, Waiter};
 use limit::{BucketName, Limiter, RemoteCheck, Tokens};
 use routing::config::LimitView;
-use shards::command::Shard;
 use shards::ids::ShardId;
 use shards::time::Nanos;
 
@@ -90,7 +89,7 @@ impl DescriptorCheck<'_> {
     /// `reply` is the limit decision that the call last waited for.
     pub(super) fn run(
         &mut self,
-        shard: &mut Shard,
+        mut buckets: Buckets<'_>,
         id: ExchangeId,
         mut call: Box<RlsCall>,
         mut reply: Option<Result<LimitReply, ProxyError>>,
@@ -98,7 +97,7 @@ impl DescriptorCheck<'_> {
         while let Some(descriptor) = call.next_descriptor() {
             let check = match reply.take() {
                 Some(reply) => reply.map(Check::Decided),
-                None => self.take_tokens(Buckets::of(shard), id, descriptor, call.hits(descriptor)),
+                None => self.take_tokens(&mut buckets, id, descriptor, call.hits(descriptor)),
             };
             let (status, retry_after) = match check {
                 Ok(Check::Decided(reply)) => {
@@ -120,11 +119,7 @@ impl DescriptorCheck<'_> {
                 Err(error) => self.undecided_descriptor(error),
             };
             if status.code == OVER_LIMIT || call.response.overall_code == OVER_LIMIT {
-                self.charge_overdraft(
-                    &mut shard.limiter,
-                    descriptor,
-                    call.requested_hits(descriptor),
-                );
+                self.charge_overdraft(buckets.limiter, descriptor, call.requested_hits(descriptor));
             }
             call.add_status(status, retry_after);
         }
@@ -160,7 +155,7 @@ impl DescriptorCheck<'_> {
 
     fn take_tokens(
         &mut self,
-        buckets: Buckets<'_>,
+        buckets: &mut Buckets<'_>,
         id: ExchangeId,
         descriptor: &Descriptor,
         hits: u64,
@@ -178,7 +173,7 @@ impl DescriptorCheck<'_> {
             }
             outcome
         } else {
-            let at = buckets.hasher.hash(&name);
+            let at = buckets.limiter.hasher().hash(&name);
             let home = buckets.partition.home(at.slot);
             if home != buckets.me {
                 let rate = BucketName::new(&name, at).and_then(|it| buckets.limiter.rate_of(it));

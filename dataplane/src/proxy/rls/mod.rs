@@ -8,7 +8,6 @@ mod messages;
 
 use driver::Driver;
 use prost::Message;
-use shards::command::Shard;
 use shards::time::Nanos;
 
 use self::check::DescriptorCheck;
@@ -18,10 +17,10 @@ use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Downstream, Exchange, ExchangeId, Wait};
 use super::grpc::GrpcStatus;
-use super::policy::limits::LimitReply;
+use super::policy::limits::{Buckets, LimitReply};
 use super::responder::Responder;
 use crate::http::{Method, RequestHead};
-use crate::shard::Context;
+use crate::proxy::Context;
 
 /// The internal ID of the listener for Envoy's rate limit service API (`--rls`). It is above the
 /// IDs that configured listeners use.
@@ -106,7 +105,7 @@ impl HttpProxy {
     ) {
         match self.exchanges.get(id).map_or(Ok(None), Exchange::read_rls_request) {
             Ok(None) => {}
-            Ok(Some(Request::RateLimit(call))) => self.check_rls_call(cx.shard, id, call, None),
+            Ok(Some(Request::RateLimit(call))) => self.check_rls_call(cx.buckets(), id, call, None),
             Ok(Some(Request::HealthCheck { is_known })) => {
                 let Some(responder) = self.responder(id) else { return };
                 respond(responder, is_known.then_some(&HealthCheckResponse { is_serving: true }));
@@ -120,7 +119,7 @@ impl HttpProxy {
     /// `reply` is the limit decision that it last waited for.
     pub(super) fn check_rls_call(
         &mut self,
-        shard: &mut Shard,
+        buckets: Buckets<'_>,
         id: ExchangeId,
         call: Box<RlsCall>,
         reply: Option<Result<LimitReply, ProxyError>>,
@@ -135,7 +134,7 @@ impl HttpProxy {
             shard: self.shard,
             now: self.now.mono,
         };
-        if let Some(response) = check.run(shard, id, call, reply)
+        if let Some(response) = check.run(buckets, id, call, reply)
             && let Some(responder) = self.responder(id)
         {
             respond(responder, Some(&response));

@@ -9,9 +9,9 @@ use shards::time::Now;
 
 use super::TcpProxy;
 use super::relay::{CloseReason, Relay, Side};
+use crate::proxy::Context;
 use crate::proxy::observe::access_log;
 use crate::proxy::{ProxyError, dead_peers, timers};
-use crate::shard::Context;
 
 impl TcpProxy {
     /// Handles EOF from one side.

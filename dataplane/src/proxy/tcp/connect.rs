@@ -15,13 +15,13 @@ use routing::route;
 use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Link, Relay};
 use crate::http::write::Address;
+use crate::proxy::Context;
 use crate::proxy::backend::balancer::Balancer;
 use crate::proxy::backend::dial::dial;
 use crate::proxy::backend::target::Target;
 use crate::proxy::observe::access_log;
 use crate::proxy::policy::circuit_breaker::Rejection;
 use crate::proxy::{Direction, ListenerRole, ProxyError};
-use crate::shard::Context;
 
 /// Maximum connection attempts for one client.
 const MAX_CONNECTS: u8 = 3;

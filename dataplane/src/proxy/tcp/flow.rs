@@ -10,10 +10,10 @@ use driver::{ConnKey, Driver, Payload, RecvBuffer};
 use super::super::timers;
 use super::TcpProxy;
 use super::relay::{CloseReason, End, Relay, Side};
+use crate::proxy::Context;
 use crate::proxy::buffers::LARGE_BUFFER_BYTES;
 use crate::proxy::credit_of;
 use crate::proxy::input::SPLICE_FROM_BYTES;
-use crate::shard::Context;
 
 impl TcpProxy {
     /// Removes the relay that `key` belongs to from the table, and returns it with the key's side.

@@ -9,12 +9,12 @@ use routing::identity::ANONYMOUS;
 
 use super::TcpProxy;
 use super::relay::{AcceptedClient, CloseReason, Relay};
+use crate::proxy::Context;
 use crate::proxy::backend::dial::connect;
 use crate::proxy::backend::target::Target;
 use crate::proxy::filter::FilterPlan;
 use crate::proxy::observe::access_log;
 use crate::proxy::{Direction, ListenerRole, ProxyError};
-use crate::shard::Context;
 
 impl TcpProxy {
     /// Resets the relays on a sidecar's inbound ports that a new configuration no longer allows. A

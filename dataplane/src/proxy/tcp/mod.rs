@@ -18,10 +18,9 @@ mod mesh;
 mod relay;
 mod splice;
 
-use std::io;
 use std::sync::Arc;
 
-use shards::ids::{ClientId, ShardId};
+use shards::ids::ClientId;
 use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
 
@@ -32,12 +31,12 @@ use super::batching::Batching;
 use super::buffers::Buffers;
 use super::observe::access_writer::LineBatch;
 use super::observe::request_id::Random;
+use crate::proxy::Context;
 use crate::publish::Subscriber;
-use crate::shard::message::AcceptedConn;
-use crate::shard::{Context, Protocol};
 use driver::conn::{SendList, Table};
+use driver::net::proxy_protocol::ForwardedAddresses;
 use driver::telemetry::TcpStats;
-use driver::{ConnKey, Driver, Event, Listener, Owner, Service, Socket, Wait};
+use driver::{ClientCounts, ConnKey, Driver, Event, Listener, Owner, Service, Socket, Wait};
 use relay::{Link, Relay};
 
 /// Maximum number of timers fired per event loop iteration. Each may close two connections, which
@@ -163,41 +162,45 @@ impl TcpProxy {
     }
 }
 
-impl<D: Driver> Protocol<D> for TcpProxy {
-    /// No message type: the TCP proxies of different shards do not communicate.
-    type Message = std::convert::Infallible;
-
-    fn admit(
+impl TcpProxy {
+    /// Counts a new client and assigns its ID, or rejects it.
+    pub(crate) fn admit_client(
         &mut self,
-        cx: &mut Context<'_, D>,
-        socket: Socket,
-        _: Listener,
+        clients: &ClientCounts,
         draining: bool,
-    ) -> Option<(Socket, ClientId)> {
+    ) -> Option<ClientId> {
         if draining {
             self.stats.refused_draining.add(1);
             return None;
         }
-        let first = &cx.node[0];
+
         // Each relay takes two descriptors, and some are reserved for other uses.
         let room = self.descriptors - self.descriptors / 16;
-        let max = room.saturating_sub(first.clients.others(Owner::Tcp)) / 2;
-        let Some(client) = first.clients.of(Owner::Tcp).admit(max.min(MAX_CLIENTS)) else {
+        let max = room.saturating_sub(clients.others(Owner::Tcp)) / 2;
+        let client = clients.of(Owner::Tcp).admit(max.min(MAX_CLIENTS));
+        if client.is_none() {
             self.stats.refused_clients.add(1);
-            return None;
-        };
-        Some((socket, client))
+        }
+        client
     }
 
-    fn adopt(&mut self, cx: &mut Context<'_, D>, conn: AcceptedConn) {
+    /// Starts serving an admitted client. `origin` overrides the addresses of its socket.
+    pub(crate) fn adopt_client<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        socket: Socket,
+        listener: Listener,
+        origin: Option<Box<ForwardedAddresses>>,
+    ) {
         self.now = cx.now;
-        if let Service::Tcp(listener) = conn.listener.service {
-            self.take_over(cx, (conn.socket, conn.origin), conn.listener, listener);
+        if let Service::Tcp(number) = listener.service {
+            self.take_over(cx, (socket, origin), listener, number);
         }
     }
 
+    /// Handles an event of one of the proxy's connections, which may be closed by now.
     #[inline]
-    fn event(&mut self, cx: &mut Context<'_, D>, event: Event) -> io::Result<()> {
+    pub(crate) fn handle<D: Driver>(&mut self, cx: &mut Context<'_, D>, event: Event) {
         self.now = cx.now;
         match event {
             Event::Received(key, recv_buffer) if recv_buffer.is_notification() => {
@@ -213,30 +216,23 @@ impl<D: Driver> Protocol<D> for TcpProxy {
             Event::Detached(..) => {}
             Event::Accepted(..) | Event::AcceptFailed(_) | Event::Woken => {}
         }
-        Ok(())
     }
 
-    fn message(&mut self, _: &mut Context<'_, D>, _: ShardId, message: Self::Message) {
-        match message {}
-    }
-
-    fn work(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
+    /// Does the work of an event loop iteration, after all its events have been handled.
+    pub(crate) fn run_turn<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
         self.now = cx.now;
         self.fire_timers(cx);
         self.flush(cx);
-        (0..std::mem::take(&mut self.gone)).for_each(|_| cx.node[0].clients.of(Owner::Tcp).leave());
-        Ok(())
+        (0..std::mem::take(&mut self.gone)).for_each(|_| clients.of(Owner::Tcp).leave());
     }
 
-    fn wait(&self, now: Now) -> Wait {
+    /// How long the event loop may sleep before the proxy has work to do.
+    #[inline]
+    pub(crate) fn max_wait(&self, now: Now) -> Wait {
         match self.wheel.next_deadline() {
             _ if !self.dirty.is_empty() => Wait::Poll,
             Some(next) => Wait::AtMost(next.saturating_sub(now.mono.0)),
             None => Wait::Forever,
         }
     }
-
-    /// Does nothing: a byte stream has no safe point to close at, so relays run until the drain
-    /// timeout.
-    fn drain(&mut self, _: &mut Context<'_, D>) {}
 }

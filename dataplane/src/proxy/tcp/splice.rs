@@ -6,7 +6,7 @@ use driver::{ConnKey, Driver};
 
 use super::TcpProxy;
 use super::relay::Side;
-use crate::shard::Context;
+use crate::proxy::Context;
 
 impl TcpProxy {
     /// Splices the readable bytes of one side to the other. Waits until the other side has no
