@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 use clap::{Arg, Command};
 use controlplane::admin::loaded::MAX_ROUTES;
-use dataplane::proxy::ProxyError;
+use proxy::ProxyError;
 use routing::config::{MAX_CANDIDATES, MAX_PATH, MAX_SEGMENTS};
 use shards::partition::MAX_SHARDS;
 use shards::settings::{PARAMETERS, Settings};

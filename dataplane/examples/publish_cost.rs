@@ -24,11 +24,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use dataplane::proxy::{self, ActiveConfig, EndpointRegistry};
 use dataplane::publish::{Publisher, UpdateError, publication};
 use dataplane::shard::{EventLoop, ProtocolSetup, Setup, ShardHandle};
 use driver::Driver;
 use driver::epoll::Epoll;
+use proxy::{ActiveConfig, EndpointRegistry};
 use routing::config::CompiledConfig;
 use routing::config::input::{Backend, ConfigInput, Listener, Route, Rule};
 use shards::command::NodeInfo;

@@ -1,7 +1,7 @@
 //! Fuzzes the manifest loader.
 
-use dataplane::proxy::EndpointRegistry;
 use documents::load_text;
+use proxy::EndpointRegistry;
 use shards::settings::{Settings, parameter};
 
 /// Checks that any input yields either a configuration that can be served, or well-formed errors.

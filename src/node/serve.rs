@@ -10,10 +10,10 @@
 use std::sync::{Arc, Mutex};
 
 use dataplane::limits::{LimitService, LimitServiceSetup};
-use dataplane::proxy::TraceSetup;
 use dataplane::replication::{Replication, ThreadPorts};
 use dataplane::storage::loading::LoadRouter;
 use driver::peer::PeerLinks;
+use proxy::TraceSetup;
 use shards::link::LinkKind;
 
 use crate::node::cluster::mesh::MeshInbox;

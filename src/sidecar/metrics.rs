@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use base::tap::{TapBatch, TapPoll};
 use controlplane::admin::exposition::Page;
 use controlplane::mesh::{INBOUND, SidecarStatus, TrafficByCallee, View};
-use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use documents::light_member::MemberName;
 use driver::Waker;
 use driver::telemetry::{Metric, PROXY_METRICS, TCP_METRICS, TLS_METRICS};
+use proxy::{ActiveConfig, BOUNDS_MS, CLASSES, RequestMetrics};
 
 use super::proxy::MeshProxy;
 use crate::node::observe::metrics::{family, show_breakers, show_limits, show_requests};

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use controlplane::mesh::{Affinities, INBOUND_PORT, Plan, PodView, SIDECAR_PORTS, View};
-use dataplane::proxy::{EndpointGroup, TunnelPeer, Tunnels};
+use proxy::{EndpointGroup, TunnelPeer, Tunnels};
 
 use super::tls::{MeshTls, TlsError};
 

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use controlplane::mesh::{Plan, PortKey};
 use dataplane::limits::{LimitService, LimitServiceSetup};
-use dataplane::proxy::{self, ActiveConfig, ActiveInputs, EndpointRegistry, LogSender, TraceSetup};
 use dataplane::publish::{Publisher, UpdateError, publication};
 use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner};
 use driver::peer::PeerLinks;
 use driver::tls::TlsConfigs;
 use driver::{Waker, select};
+use proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogSender, TraceSetup};
 use routing::config::CompiledConfig;
 use routing::config::input::ConfigInput;
 use shards::memory_budget::MemoryBudget;

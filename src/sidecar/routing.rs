@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use controlplane::mesh::{Affinities, Plan, PortKey, SIDECAR_PORTS, SidecarSpec, Snapshot, View};
 use credentials::AuthInputs;
-use dataplane::proxy::{
+use driver::tls::TlsConfigs;
+use net::dns::Names;
+use proxy::{
     ActiveInputs, Direction, DispatchTable, ListenerRole, MeshInputs, TunnelListener,
     pod_server_name,
 };
-use driver::tls::TlsConfigs;
-use net::dns::Names;
 use routing::config::ProxySettings;
 use shards::time::Nanos;
 

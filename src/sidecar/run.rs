@@ -6,10 +6,10 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use controlplane::mesh::{Agent, AgentEvent, Instance, Prober, Snapshot};
-use dataplane::proxy::TraceSetup;
 use dataplane::shard::RunState;
 use driver::tls::UpstreamTls;
 use net::dns::Names;
+use proxy::TraceSetup;
 use sd_notify::NotifyState;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;

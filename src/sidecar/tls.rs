@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use controlplane::mesh::{Credentials, MeshBackend, Snapshot};
-use dataplane::proxy::{EndpointGroup, pod_server_name};
 use documents::light_member::MemberName;
 use driver::tls::{
     Identity, IdentityError, InnerProtocol, MeshTlsError, ServerConfigs, TrustBundle, UpstreamTls,
     mesh_server_config,
 };
+use proxy::{EndpointGroup, pod_server_name};
 
 /// Error building TLS settings from a mesh snapshot.
 #[derive(Debug, thiserror::Error)]

@@ -1,9 +1,9 @@
 //! Limit checks that the proxies of three shards send to the fourth, which owns the bucket.
 
-use dataplane::proxy::EndpointRegistry;
 use dataplane::publish::publication;
 use dataplane::shard::Outstanding;
 use driver::sim::Rng;
+use proxy::EndpointRegistry;
 use shards::ids::ShardId;
 use shards::partition::Partition;
 use shards::settings::Settings;

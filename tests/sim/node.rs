@@ -8,7 +8,6 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use dataplane::proxy::{self, ActiveConfig};
 use dataplane::publish::{Publisher, publication};
 use dataplane::shard::links::{MeshEndpoint, ShardLinkStats};
 use dataplane::shard::{EventLoop, Outstanding, ProtocolSetup, RunState, Setup, ShardHandle};
@@ -17,6 +16,7 @@ use driver::telemetry::{PROXY_METRICS, TLS_METRICS};
 use driver::tls::{TlsConfigs, TlsProfile};
 use driver::{Driver, Listener, ListenerId, Service, Wait, Waker};
 use limit::managed::{Operation, Outcome};
+use proxy::ActiveConfig;
 use shards::command::NodeInfo;
 use shards::memory_budget::MemoryBudget;
 use shards::session::ServerMode;

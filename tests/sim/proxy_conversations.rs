@@ -7,9 +7,9 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
-use dataplane::proxy::EndpointRegistry;
 use dataplane::publish::publication;
 use driver::sim::Read;
+use proxy::EndpointRegistry;
 use routing::config::CompiledConfig;
 use shards::time::Nanos;
 

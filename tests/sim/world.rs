@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use dataplane::proxy::ActiveConfig;
 use dataplane::publish::Publisher;
 use driver::sim::{Direction, Rng};
+use proxy::ActiveConfig;
 use shards::time::Nanos;
 
 use super::checks::Checks;

@@ -4,11 +4,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use dataplane::proxy::{self, EndpointRegistry};
 use dataplane::publish::publication;
 use dataplane::shard::links::{BATCHES_PER_LINK, MeshEndpoint};
 use dataplane::shard::{EventLoop, InlineShards, ProtocolSetup, Setup, ShardHandle, ShardStorage};
 use driver::{Listener, ListenerId, Service, Waker};
+use proxy::EndpointRegistry;
 use shards::command::NodeInfo;
 use shards::ids::ShardId;
 use shards::memory_budget::MemoryBudget;

@@ -17,7 +17,6 @@ use super::ShardHandle;
 use super::commit::Commit;
 use super::departures::Departures;
 use super::links::Mesh;
-use crate::proxy;
 use crate::publish::Subscriber;
 
 /// Maximum entries that key expiry visits per event loop iteration: about 10 us.

@@ -13,9 +13,8 @@ use driver::Listener;
 use driver::Socket;
 use driver::net::client_hello::peek_server_name;
 use driver::net::proxy_protocol::ForwardedAddresses;
+use proxy::{DispatchTable, ListenerRole};
 use shards::time::Nanos;
-
-use crate::proxy::{DispatchTable, ListenerRole};
 
 /// How long a connection may take to send its TLS ClientHello.
 const TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);

@@ -61,7 +61,7 @@ pub struct ShardHandle {
     /// (`dbfilename`). Used only on the first shard's handle.
     pub(crate) backup_sockets: crate::resp_server::BackupSockets,
     /// The node's HTTP response cache. Used only on the first shard's handle.
-    pub response_cache: Arc<crate::proxy::ResponseCache>,
+    pub response_cache: Arc<proxy::ResponseCache>,
     /// Clients that are blocked on keys of this shard.
     pub(crate) waiters: crate::resp_server::WaiterCounts,
     /// Whether Redis databases other than 0 had keys when the shard last reported its statistics.

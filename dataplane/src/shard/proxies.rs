@@ -7,13 +7,13 @@ use std::io;
 
 use driver::{Driver, Event, Listener, Socket, Wait};
 use limit::RemoteCheck;
+use proxy::{CacheMessage, HttpProxy, ShardLinks, ShareMessage, TcpProxy};
 use shards::ids::{ClientId, ShardId};
 use shards::time::Now;
 
 use super::links::Mesh;
 use super::message::{AcceptedConn, Message};
 use super::{Context, Protocol};
-use crate::proxy::{CacheMessage, HttpProxy, ShardLinks, ShareMessage, TcpProxy};
 
 impl<D: Driver> Protocol<D> for HttpProxy {
     type Message = ShareMessage;

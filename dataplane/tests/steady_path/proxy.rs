@@ -6,12 +6,12 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, mpsc};
 
-use dataplane::proxy::{self, EndpointRegistry, access_log};
 use dataplane::publish::publication;
 use dataplane::shard::{ProtocolSetup, RunState, Setup, ShardHandle, ShardRunner};
 use driver::net::listen_on;
 use driver::select::{self, DriverPreference};
 use driver::{DriverKind, Waker};
+use proxy::{EndpointRegistry, access_log};
 use routing::config::filters::{Filter, Filters};
 use routing::config::input::{
     Backend, ConfigInput, Key, Limit, Listener, Match, Path, Route, Rule,

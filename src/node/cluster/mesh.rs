@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use controlplane::mesh::{MeshBackend, Plan, PortKey, Snapshot};
-use dataplane::proxy::{ActiveInputs, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
 use dataplane::shard::{RunState, UpgradePhase};
+use proxy::{ActiveInputs, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
 use routing::config::{BackendId, CompiledConfig, RuleId};
 
 use crate::node::config::reload::Reload;

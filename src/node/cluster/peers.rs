@@ -9,12 +9,12 @@ use base::link::Preface;
 use controlplane::admin::purge::{PurgeFailure, PurgeRequest};
 use controlplane::placement::{CacheReport, CacheStatus};
 use controlplane::{ClusterState, DataPlane, LinkHandler, LinkTls};
-use dataplane::proxy::Purge;
 use dataplane::replication::{ClusterUpdate, Replication};
 use dataplane::shard::ShardHandle;
 use driver::Waker;
 use driver::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLinks};
 use kubernetes::{Membership, ReplicaLinks};
+use proxy::Purge;
 use replication::Successor;
 
 use crate::node::cluster::mesh::MeshInbox;

@@ -5,8 +5,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dataplane::proxy::ResolvedName;
 use net::dns::{Answer, NamedAddress};
+use proxy::ResolvedName;
 use routing::config::{BackendId, CompiledConfig};
 
 use crate::node::config::listeners::Listeners;

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry};
 use documents::Loaded;
+use proxy::{ActiveConfig, ActiveInputs, EndpointRegistry};
 use routing::config::{CompiledConfig, PortId, Protocol};
 
 use crate::node::options::Listen;

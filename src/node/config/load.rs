@@ -3,12 +3,12 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use dataplane::path_policy::PathPolicy;
 use documents::configuration::ConfigState;
 use documents::resources::{Diagnostic, SourceLocation};
 use documents::{
     CertificateSource, Compiler, ListenerCertificate, Loaded, PROXY_FLAG, Rejected, STDIN, Sources,
 };
+use proxy::path_policy::PathPolicy;
 use routing::config::{BackendId, EndpointId};
 
 use crate::counts::grouped;

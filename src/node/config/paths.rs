@@ -4,8 +4,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use dataplane::path_policy::PathPolicy;
 use documents::{CertificateSource, Loaded};
+use proxy::path_policy::PathPolicy;
 
 use crate::node::config::certificates::may_hold_key;
 use crate::node::options::ServeOptions;

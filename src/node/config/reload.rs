@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use controlplane::{DocumentSource, LoadedDocuments};
-use dataplane::proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogHandle};
 use dataplane::publish::{Publisher, UpdateError};
 use dataplane::shard::ShardHandle;
 use documents::configuration::ConfigState;
@@ -18,6 +17,7 @@ use driver::Waker;
 use jobs::JobService;
 use net::acme::AcmeState;
 use net::dns::Names;
+use proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogHandle};
 use routing::config::CompiledConfig;
 use shards::settings::Settings;
 

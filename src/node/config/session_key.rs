@@ -1,8 +1,8 @@
 //! Chooses the secret that signs the cookies of `sessionPersistence`.
 
-use dataplane::proxy::SessionKey;
 use documents::Loaded;
 use documents::configuration::ConfigState;
+use proxy::SessionKey;
 use routing::config::RuleId;
 
 use crate::node::options::ServeOptions;

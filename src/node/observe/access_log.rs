@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
-use dataplane::proxy::{LogHandle, LogSender, LogSink, Writer, access_log};
+use proxy::{LogHandle, LogSender, LogSink, Writer, access_log};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
 

@@ -12,8 +12,9 @@ use tracing_subscriber::fmt::{FmtContext, format};
 use tracing_subscriber::registry::LookupSpan;
 
 /// Crates, and the prefix that replaces their name in a target.
-const CRATE_TARGETS: [(&str, &str); 7] = [
+const CRATE_TARGETS: [(&str, &str); 8] = [
     ("driver", "dataplane"),
+    ("proxy", "dataplane::proxy"),
     ("documents", "controlplane"),
     ("net", "controlplane"),
     ("jobs", "controlplane::jobs"),

@@ -11,7 +11,6 @@ use controlplane::admin::loaded::RouteList;
 use controlplane::admin::{Router, Source};
 use controlplane::api::AdminToken;
 use controlplane::stats::Resources;
-use dataplane::proxy::{ActiveConfig, BOUNDS_MS, CLASSES, LimitResult, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::replication::Replication;
 use dataplane::shard::links::ShardLinkStats;
@@ -22,6 +21,7 @@ use driver::{DriverKind, Waker};
 use hdrhistogram::Histogram;
 use jobs::{Ending, JobMetrics, JobService, Lateness, TaskMetrics};
 use net::dns::NameStats;
+use proxy::{ActiveConfig, BOUNDS_MS, CLASSES, LimitResult, RequestMetrics};
 use store::persistence::LoadProgress;
 
 use crate::node::cluster::replication;
@@ -375,11 +375,7 @@ pub(super) fn show_summary<'h>(
     page.sample("_count", &label(None), histogram.len());
 }
 
-fn show_grpc_calls(
-    page: &mut Page,
-    label: (&str, &str),
-    calls: [u64; dataplane::proxy::GRPC_CODES],
-) {
+fn show_grpc_calls(page: &mut Page, label: (&str, &str), calls: [u64; proxy::GRPC_CODES]) {
     for (code, count) in calls.into_iter().enumerate().filter(|(_, count)| *count > 0) {
         page.sample("", &[label, ("grpc_status", &code.to_string())], count);
     }

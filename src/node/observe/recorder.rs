@@ -12,7 +12,7 @@ use controlplane::stats::{
     CacheStats, INTERVAL_SECONDS, Interval, LimitStats, NodeStats, RecentErrors, RequestStats,
     RouteTraffic,
 };
-use dataplane::proxy::{CacheOutcome, RequestMetrics};
+use proxy::{CacheOutcome, RequestMetrics};
 
 use super::stats::{server_errors, traffic};
 

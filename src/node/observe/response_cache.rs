@@ -1,7 +1,7 @@
 //! The metrics of the HTTP response cache.
 
 use controlplane::admin::exposition::Page;
-use dataplane::proxy::{ActiveConfig, CacheOutcome, CacheUsage};
+use proxy::{ActiveConfig, CacheOutcome, CacheUsage};
 
 use super::metrics::family;
 

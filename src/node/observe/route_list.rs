@@ -8,7 +8,7 @@ use controlplane::admin::loaded::{
     Backend, Endpoint, EndpointState, Field, MAX_ROUTES, Route, RouteList,
 };
 use controlplane::stats::BackendHealth;
-use dataplane::proxy::{ActiveConfig, EndpointView};
+use proxy::{ActiveConfig, EndpointView};
 use routing::config::{BackendId, Protocol, RouteRow, RuleId};
 
 /// Lists the routes of the active configuration.

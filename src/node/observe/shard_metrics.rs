@@ -4,10 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use controlplane::admin::exposition::Page;
-use dataplane::proxy::GRPC_CODES;
 use dataplane::shard::ShardHandle;
 use dataplane::shard::links::ShardLinkStats;
 use driver::telemetry::{LOOP_METRICS, Metric, PROXY_METRICS, Stages, TCP_METRICS, TLS_METRICS};
+use proxy::GRPC_CODES;
 use shards::command::COMMANDS;
 use store::stats::{CommandCounts, Counter, METRICS};
 

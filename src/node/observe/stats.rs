@@ -15,13 +15,13 @@ use controlplane::stats::{
     LimitStats, NodeHealth, NodeStats, RequestStats, Resources, RouteTraffic, ShardLoad,
     ShardStalled, SlowCommand, StatsSource, Usage,
 };
-use dataplane::proxy::{ActiveConfig, BOUNDS_MS, ProxyError, RequestMetrics};
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use driver::Waker;
 use driver::telemetry::Stages;
 use hdrhistogram::Histogram;
 use jobs::JobService;
+use proxy::{ActiveConfig, BOUNDS_MS, ProxyError, RequestMetrics};
 use shards::settings::Settings;
 use store::EvictionPolicy;
 use store::persistence::{LoadProgress, Persistence};

@@ -6,8 +6,8 @@
 use std::io::{self, Write};
 use std::path::PathBuf;
 
-use dataplane::proxy::{LogSender, LogSink, access_log};
 use net::otlp::{Collector, Exporter};
+use proxy::{LogSender, LogSink, access_log};
 
 use crate::node::config::upstream_tls;
 use crate::node::observe::access_log::LogThread;

@@ -5,11 +5,11 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use controlplane::api::RedisPort;
-use dataplane::proxy::{ActiveInputs, EndpointRegistry};
 use documents::configuration::ConfigState;
 use documents::{Compiler, Loaded};
 use driver::peer::PeerLinks;
 use net::dns::Names;
+use proxy::{ActiveInputs, EndpointRegistry};
 use routing::config::CompiledConfig;
 use shards::settings::Settings;
 use shards::time::Nanos;

@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use dataplane::proxy::{
-    ActiveConfig, ActiveInputs, EndpointRegistry, LogSender, Setup, TraceSetup,
-};
 use dataplane::publish::{Publisher, publication};
 use dataplane::shard::ShardHandle;
+use proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogSender, Setup, TraceSetup};
 use routing::config::CompiledConfig;
 
 use crate::node::config::listeners::Listeners;

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dataplane::limits::LimitService;
-use dataplane::proxy::ActiveConfig;
 use dataplane::publish::Publisher;
 use dataplane::shard::{ShardHandle, UpgradePhase};
 use dataplane::storage::loading::LoadRouter;
 use dataplane::storage::transfer;
+use proxy::ActiveConfig;
 use rustix::net::sockopt::socket_peercred;
 use sd_notify::NotifyState;
 use shards::settings::Settings;

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use dataplane::proxy::ActiveConfig;
+use proxy::ActiveConfig;
 use serde::{Deserialize, Serialize};
 
 use super::successor::memory_file;

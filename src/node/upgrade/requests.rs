@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use dataplane::proxy::ActiveConfig;
 use dataplane::publish::Publisher;
+use proxy::ActiveConfig;
 use rustix::net::sockopt::socket_peercred;
 use serde::{Deserialize, Serialize};
 

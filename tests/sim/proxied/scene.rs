@@ -1,8 +1,8 @@
 //! A simulated node with one shard that a test drives step by step.
 
-use dataplane::proxy::{ActiveConfig, EndpointRegistry};
 use dataplane::publish::publication;
 use driver::sim::{FaultRates, Read};
+use proxy::{ActiveConfig, EndpointRegistry};
 use shards::settings::Settings;
 use shards::time::Nanos;
 

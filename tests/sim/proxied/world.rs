@@ -8,9 +8,9 @@ mod liveness;
 
 use std::collections::BTreeMap;
 
-use dataplane::proxy::{ActiveConfig, EndpointRegistry};
 use dataplane::publish::{Publisher, publication};
 use driver::sim::{Direction, Rng};
+use proxy::{ActiveConfig, EndpointRegistry};
 use shards::settings::Settings;
 use shards::time::Nanos;
 

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use dataplane::proxy::EndpointRegistry;
 use dataplane::publish::publication;
 use driver::sim::{Direction, FaultRates, Net, Read, Rng};
 use driver::tls::{
     Certificates, Identity, InnerProtocol, ServerOptions, Tickets, TlsConfigs, authorities,
     server_config,
 };
+use proxy::EndpointRegistry;
 use rustls::ClientConfig;
 use shards::settings::Settings;
 use shards::time::Nanos;

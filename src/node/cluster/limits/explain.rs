@@ -7,8 +7,8 @@ use controlplane::admin::explain::{
     ExplainsRequests, ExplanationStep, InvalidRequest, RequestExplanation, RequestHead,
 };
 use dataplane::limits::Command;
-use dataplane::proxy::{ExplainedRequest, Explanation};
 use limit::managed::Operation;
+use proxy::{ExplainedRequest, Explanation};
 use shards::partition::Partition;
 use shards::slot::slot_of;
 

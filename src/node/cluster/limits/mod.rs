@@ -16,12 +16,12 @@ use controlplane::admin::limits::{
     RejectedBuckets,
 };
 use dataplane::limits::{Command, LimitService};
-use dataplane::proxy::ActiveConfig;
 use dataplane::publish::Publisher;
 use driver::Waker;
 use driver::peer::PeerDirectory;
 use limit::managed::Operation;
 use limit::{Algorithm, MAX_BUCKET_NAME_BYTES, Verdict};
+use proxy::ActiveConfig;
 use shards::partition::Partition;
 use shards::slot::slot_of;
 use shards::time::Nanos;

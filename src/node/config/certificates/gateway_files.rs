@@ -4,9 +4,9 @@ use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use dataplane::path_policy::PathPolicy;
 use documents::resources::model::CertificateFiles;
 use documents::{CertificateSource, ListenerCertificate};
+use proxy::path_policy::PathPolicy;
 use rustix::fs::OFlags;
 
 use crate::node::config::flag_file::WatchedFiles;

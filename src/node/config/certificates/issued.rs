@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use controlplane::AcmeNames;
-use dataplane::proxy::AcmeResponses;
 use driver::tls::{AlpnChallenges, Certificates, Identity, IdentityError, Tickets};
 use net::acme::{AcmeSettings, AcmeState, Certificate, ChallengeKind};
+use proxy::AcmeResponses;
 use routing::config::CompiledConfig;
 
 use super::{CertificateStore, LOG_TARGET};

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use controlplane::admin::TlsSource;
-use dataplane::path_policy::PathPolicy;
 use dataplane::publish::{Publisher, publication};
 use documents::resources::model::CertificateFiles;
 use documents::resources::{Diagnostic, SourceLocation};
@@ -19,6 +18,7 @@ use documents::{CertificateSource, ListenerCertificate};
 use driver::tls::{
     self, Certificates, Identity, IdentityError, InnerProtocol, ServerOptions, Tickets, TlsConfigs,
 };
+use proxy::path_policy::PathPolicy;
 use routing::config::Protocol;
 
 use crate::node::options::ServeOptions;

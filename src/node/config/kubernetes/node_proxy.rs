@@ -6,10 +6,10 @@ use std::net::SocketAddr;
 
 use controlplane::DocumentSource;
 use controlplane::mesh::{INBOUND_PORT, Snapshot};
-use dataplane::proxy::{ActiveInputs, EndpointGroup};
 use documents::Loaded;
 use driver::tls::{self, Identity, IdentityError, UpstreamTls};
 use kubernetes::{Endpoint, Endpoints, Proxy, ProxyError, UnavailablePorts};
+use proxy::{ActiveInputs, EndpointGroup};
 
 use crate::node::config::listeners::Listeners;
 use crate::node::config::reload::Reload;

@@ -6,9 +6,9 @@ mod peers;
 
 use std::sync::Arc;
 
-use dataplane::proxy::{EndpointRegistry, Purge, PurgeOrder};
 use dataplane::publish::publication;
 use driver::sim::{FaultRates, Rng};
+use proxy::{EndpointRegistry, Purge, PurgeOrder};
 use shards::settings::Settings;
 use shards::time::Nanos;
 

@@ -8,9 +8,9 @@ mod buckets;
 mod features;
 mod model;
 
-use dataplane::proxy::{ActiveConfig, EndpointRegistry};
 use dataplane::publish::{Publisher, publication};
 use driver::sim::{FaultRates, Read, Rng};
+use proxy::{ActiveConfig, EndpointRegistry};
 use shards::settings::Settings;
 use shards::time::Nanos;
 use support::http::header;

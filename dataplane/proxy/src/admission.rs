@@ -1,0 +1,103 @@
+//! Accepts and rejects client connections.
+
+use std::net::SocketAddr;
+
+use driver::telemetry::ProxyStats;
+use driver::{Driver, Listener, Socket};
+use http_codec::write::Scheme;
+
+use super::error::ProxyError;
+use super::h1::client::{ClientConn, Rejected};
+use super::peer::Peer;
+use super::{HttpProxy, MAX_CLIENTS, error_response};
+use crate::Context;
+
+/// Maximum number of rejected connections kept open to send an error response. Further ones are
+/// closed immediately.
+const MAX_REJECTED: u64 = 256;
+
+/// Counts of client connections.
+#[derive(Debug, Default)]
+pub(super) struct Admission {
+    /// Number of file descriptors that the node may use for connections of all kinds.
+    pub(super) descriptors: u64,
+    /// Clients that disconnected in this event loop iteration and are not yet subtracted from the
+    /// node-wide count.
+    pub(super) departed: u64,
+    /// Rejected clients that are still connected.
+    pub(super) rejected: u64,
+}
+
+impl Admission {
+    /// Records that an admitted client has disconnected.
+    pub(super) fn count_departure(&mut self, stats: &ProxyStats) {
+        stats.departed.add(1);
+        stats.connections.set(stats.connections.get() - 1);
+        self.departed += 1;
+    }
+
+    /// The node's limit of HTTP clients, given that `others` file descriptors are in use elsewhere.
+    /// Reserves some descriptors for backend connections.
+    pub(super) fn max_clients(&self, others: u64) -> u64 {
+        (self.descriptors - self.descriptors / 16).saturating_sub(others).min(MAX_CLIENTS)
+    }
+}
+
+impl HttpProxy {
+    /// Starts to serve a connection as HTTP/1. Returns `false` if it is already gone.
+    pub(super) fn accept_client<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        socket: Socket,
+        forwarded_for: Option<SocketAddr>,
+        (listener, number): (Listener, u16),
+    ) -> bool {
+        self.stats.accepted.add(1);
+        self.batching.record_connection();
+        let address = forwarded_for.or_else(|| socket.peer_address());
+        let opened = address.and_then(|address| Some((address, cx.accept(socket, listener).ok()?)));
+        let Some((address, key)) = opened else {
+            self.stats.departed.add(1);
+            return false;
+        };
+        let ip = address.ip().to_canonical();
+        let scheme = if listener.tls.is_some() { Scheme::Https } else { Scheme::Http };
+        let served = self.served.get();
+        let peer =
+            Peer::new(number, ip, scheme, served.trusted().has(ip), served.direction(number));
+        let mut client = Box::new(ClientConn::new(key, peer));
+        client.become_idle(&mut self.io, self.now.mono, self.settings.idle_timeout);
+        self.h1.clients.put(client);
+        self.stats.connections.set(self.stats.connections.get() + 1);
+        true
+    }
+
+    /// Sends an error response and does a lingering close, since closing with an unread request
+    /// would discard the response. `is_counted` says whether the client counts towards the node's
+    /// limit until the close.
+    pub(super) fn reject_client<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        (socket, listener): (Socket, Listener),
+        error: ProxyError,
+        is_counted: bool,
+    ) {
+        self.observers.errors.add(error);
+        let response = error_response::rejected_conn(error);
+        let admission = &mut self.admission;
+        if !is_counted && admission.rejected >= (admission.descriptors / 32).min(MAX_REJECTED) {
+            return listener.refuse(socket, response);
+        }
+        let Ok(key) = cx.accept(socket, listener) else {
+            admission.departed += u64::from(is_counted);
+            return;
+        };
+        admission.rejected += 1;
+        let mut client = Box::new(ClientConn::new(key, Peer::none()));
+        client.rejected = Some(Rejected { is_counted });
+        self.io.buffers.fill(&mut client.out.bytes);
+        client.out.bytes.extend_from_slice(response);
+        client.close_after_output(&mut self.io, self.now.mono);
+        self.h1.clients.put(client);
+    }
+}

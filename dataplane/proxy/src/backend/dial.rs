@@ -1,0 +1,68 @@
+//! Opens a connection to an endpoint, with TLS if the endpoint requires it.
+//!
+//! A connection that requires TLS never falls back to plaintext.
+
+#![forbid(unsafe_code)]
+
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+
+use driver::net::endpoint::EndpointAddress;
+use driver::tls::UpstreamTls;
+use driver::{ConnKey, Driver, Owner, Security};
+
+use crate::Context;
+use crate::active_config::ActiveConfig;
+use crate::backend::target::Target;
+use crate::error::ProxyError;
+
+const LOG_TARGET: &str = "dataplane::proxy::dial";
+
+/// Starts connecting to an endpoint. For a TLS endpoint, `security` returns the TLS settings, or
+/// `None` if the client's own TLS is passed through.
+pub(crate) fn dial<D: Driver>(
+    cx: &mut Context<'_, D>,
+    served: &ActiveConfig,
+    target: &Target,
+    owner: Owner,
+    security: impl FnOnce(&UpstreamTls, SocketAddr) -> Option<Security>,
+) -> Result<ConnKey, ProxyError> {
+    let address = target.address;
+    let security = match served.find(target) {
+        Some(endpoint) => {
+            endpoint.tls.as_ref().and_then(|tls| security(tls, address.ip_or_loopback()))
+        }
+        None if target.uses_tls => return Err(ProxyError::ConnectFailed),
+        None => None,
+    };
+    connect(cx, (address, served.socket_guard.pin(address)?), owner, security)
+}
+
+/// Starts connecting to an address, with TLS if `security` is set. For a Unix socket, `pinned` is a
+/// descriptor of the socket file that the path policy has allowed.
+pub(crate) fn connect<D: Driver>(
+    cx: &mut Context<'_, D>,
+    (address, pinned): (EndpointAddress, Option<OwnedFd>),
+    owner: Owner,
+    security: Option<Security>,
+) -> Result<ConnKey, ProxyError> {
+    let key = match pinned {
+        Some(socket) => cx.connect_pinned(socket, owner),
+        None => cx.connect(address, owner),
+    };
+    let key = key.map_err(|error| {
+        tracing::debug!(target: LOG_TARGET, %error, %address, "cannot connect to a backend");
+        match error.raw_os_error() {
+            Some(libc::EMFILE | libc::ENFILE) => ProxyError::NoDescriptor,
+            _ => ProxyError::ConnectFailed,
+        }
+    })?;
+    if let Some(security) = security
+        && let Err(error) = cx.driver.secure(key, security)
+    {
+        tracing::warn!(target: LOG_TARGET, %error, %address, "cannot start TLS to a backend");
+        cx.driver.close(key);
+        return Err(ProxyError::ConnectFailed);
+    }
+    Ok(key)
+}

@@ -1,0 +1,203 @@
+//! A shard's idle backend connections and in-flight request counts, by node-wide endpoint number
+//! (slot).
+//!
+//! Connections are reused in LIFO order: the most recently used one is the least likely to have
+//! been closed by the backend, and surplus ones time out.
+
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use base::ids::ShardId;
+use base::time::Nanos;
+use driver::ConnKey;
+use routing::balance::{ErrorStreak, ResponseTimeEstimate};
+
+use crate::active_config::EndpointState;
+
+/// Idle connections kept for one endpoint.
+const MAX_IDLE_PER_ENDPOINT: usize = 256;
+
+#[derive(Debug, Default)]
+struct Entry {
+    idle: Vec<ConnKey>,
+    in_flight: u32,
+    /// Moving average of the response time, for peak EWMA balancing.
+    time: ResponseTimeEstimate,
+    errors: ErrorStreak,
+    /// The endpoint's node-wide state, and the shard whose idle connection counter in it this pool
+    /// updates. Holding the state keeps the endpoint's number from being reassigned.
+    held: Option<(Arc<EndpointState>, Option<ShardId>)>,
+}
+
+impl Entry {
+    #[inline]
+    fn notify(&self) {
+        if let Some((shared, Some(me))) = &self.held
+            && let Some(idle) = shared.idle.get(usize::from(me.0))
+        {
+            idle.set(self.idle.len());
+        }
+    }
+}
+
+/// One shard's idle connections and load statistics for each endpoint.
+#[derive(Debug, Default)]
+pub(crate) struct UpstreamPool {
+    entries: Vec<Entry>,
+    idle: usize,
+}
+
+impl UpstreamPool {
+    fn entry(&mut self, slot: u32) -> &mut Entry {
+        let index = slot as usize;
+        if self.entries.len() <= index {
+            self.entries.resize_with(index + 1, Entry::default);
+        }
+        &mut self.entries[index]
+    }
+
+    /// In-flight requests at an endpoint.
+    pub(crate) fn load(&self, slot: u32) -> u32 {
+        self.entries.get(slot as usize).map_or(0, |entry| entry.in_flight)
+    }
+
+    /// Estimated response time of one more request at an endpoint.
+    pub(crate) fn time(&self, slot: u32, now: Nanos) -> u64 {
+        self.entries.get(slot as usize).map_or(0, |entry| entry.time.load(entry.in_flight, now))
+    }
+
+    /// Records an endpoint's response time.
+    pub(crate) fn note_time(&mut self, slot: u32, span: Nanos, now: Nanos) {
+        self.entry(slot).time.note(span, now);
+    }
+
+    /// Records whether an endpoint's response was a server error.
+    #[inline]
+    pub(crate) fn note_response(&mut self, slot: u32, is_error: bool, now: Nanos) {
+        self.entry(slot).errors.note(is_error, now);
+    }
+
+    /// The extra load that the balancer attributes to an endpoint whose latest responses were
+    /// server errors.
+    pub(crate) fn error_penalty(&self, slot: u32, now: Nanos) -> u64 {
+        self.entries.get(slot as usize).map_or(0, |entry| entry.errors.penalty(now))
+    }
+
+    /// Counts the start of a request at an endpoint.
+    pub(crate) fn begin(&mut self, slot: u32) {
+        self.entry(slot).in_flight += 1;
+    }
+
+    /// Counts the end of a request at an endpoint.
+    pub(crate) fn end(&mut self, slot: u32) {
+        let entry = self.entry(slot);
+        debug_assert!(entry.in_flight > 0, "end without begin");
+        entry.in_flight = entry.in_flight.saturating_sub(1);
+    }
+
+    /// Takes the most recently used idle connection to an endpoint.
+    pub(crate) fn take(&mut self, slot: u32) -> Option<ConnKey> {
+        let entry = self.entries.get_mut(slot as usize)?;
+        let key = entry.idle.pop()?;
+        entry.notify();
+        self.idle -= 1;
+        Some(key)
+    }
+
+    /// The longest-idle connection to an endpoint.
+    pub(crate) fn oldest(&self, slot: u32) -> Option<ConnKey> {
+        self.entries.get(slot as usize)?.idle.first().copied()
+    }
+
+    /// Whether an endpoint has an idle connection.
+    pub(crate) fn has(&self, slot: u32) -> bool {
+        self.entries.get(slot as usize).is_some_and(|entry| !entry.idle.is_empty())
+    }
+
+    /// Keeps a reference to an endpoint's node-wide state while this shard uses the endpoint. If
+    /// `me` is set, the pool also publishes its idle connection count there under that shard ID, so
+    /// that other shards can borrow connections.
+    #[inline]
+    pub(crate) fn hold(&mut self, slot: u32, shared: &Arc<EndpointState>, me: Option<ShardId>) {
+        let entry = self.entry(slot);
+        if entry.held.is_none() {
+            entry.held = Some((shared.clone(), me));
+            entry.notify();
+        }
+    }
+
+    /// Drops the pool's state for an endpoint that has left the configuration, unless it still has
+    /// idle connections or in-flight requests.
+    pub(crate) fn release(&mut self, slot: u32) {
+        let entry = self.entry(slot);
+        if entry.idle.is_empty() && entry.in_flight == 0 {
+            *entry = Entry::default();
+        }
+    }
+
+    /// Adds an idle connection. Returns `false` if the pool is full.
+    pub(crate) fn put(&mut self, slot: u32, key: ConnKey) -> bool {
+        let entry = self.entry(slot);
+        if entry.idle.len() >= MAX_IDLE_PER_ENDPOINT {
+            return false;
+        }
+        entry.idle.push(key);
+        entry.notify();
+        self.idle += 1;
+        true
+    }
+
+    /// Removes an idle connection that has closed.
+    pub(crate) fn forget(&mut self, slot: u32, key: ConnKey) {
+        let entry = self.entry(slot);
+        if let Some(at) = entry.idle.iter().rposition(|idle| *idle == key) {
+            entry.idle.remove(at);
+            entry.notify();
+            self.idle -= 1;
+        }
+    }
+
+    /// The node-wide numbers of the endpoints that this pool still tracks, but for which
+    /// `is_served` is false.
+    pub(crate) fn others(&self, is_served: impl Fn(u32) -> bool) -> Vec<u32> {
+        let held = self.entries.iter().zip(0..).filter(|(entry, _)| entry.held.is_some());
+        held.map(|(_, slot)| slot).filter(|slot| !is_served(*slot)).collect()
+    }
+
+    /// An idle connection to any endpoint.
+    pub(crate) fn any(&self) -> Option<ConnKey> {
+        self.entries.iter().find_map(|entry| entry.idle.first().copied())
+    }
+
+    /// Total number of idle connections.
+    pub(crate) fn idle(&self) -> usize {
+        self.idle
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backend::share::IdleCount;
+
+    /// A second connection pool on the same shard does not change the idle connection count that
+    /// the first one publishes to other shards.
+    #[test]
+    fn only_one_pool_publishes_the_idle_count() {
+        let idle = [IdleCount::default(), IdleCount::default()].into();
+        let shared = Arc::new(EndpointState {
+            health: Default::default(),
+            failure: Default::default(),
+            failed_check: Default::default(),
+            idle,
+        });
+        let (mut http, mut tcp) = (UpstreamPool::default(), UpstreamPool::default());
+        http.hold(0, &shared, Some(ShardId(1)));
+        assert!(http.put(0, ConnKey { index: 0, generation: 0 }));
+        tcp.hold(0, &shared, None);
+        assert!(shared.idle[1].any() && !shared.idle[0].any());
+        assert!(http.take(0).is_some());
+        assert!(!shared.idle[1].any());
+    }
+}

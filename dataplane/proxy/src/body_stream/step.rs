@@ -1,0 +1,265 @@
+//! Moves the bodies of [`BodyStream`]s to their clients, one short step at a time.
+
+use driver::{Driver, SEND_CHUNK_BYTES};
+
+use super::cached::{cached_step, encoded_step};
+use super::{BodyStream, BodyStreams, MAX_QUEUED_BYTES, Source};
+use crate::Context;
+use crate::HttpProxy;
+use crate::error::ProxyError;
+use crate::exchange::{Downstream, ExchangeId};
+use crate::files::Content;
+use crate::filter::Flush;
+use crate::input::BodyData;
+use crate::responder::Responder;
+
+/// Input bytes that a body filter processes per step. An encoder takes about 50 us for this amount.
+pub(super) const FILTER_STEP_BYTES: usize = 8 << 10;
+/// Body bytes copied per step when there is no body filter.
+const COPY_STEP_BYTES: usize = 64 << 10;
+/// Number of unsent bytes at which a body stream pauses until the client has read them.
+const MAX_CLIENT_BACKLOG: usize = 16 << 10;
+/// Minimum remaining file size for using `splice`. Copying is cheaper for less.
+const MIN_SPLICE_BYTES: u64 = 32 << 10;
+
+/// The state of a response body stream after it has processed one chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// The stream can take another step immediately.
+    Ready,
+    /// The stream waits for its client, its backend or a file thread.
+    Blocked,
+    Finished,
+}
+
+impl HttpProxy {
+    /// Runs about one step for each body stream that is ready.
+    pub(crate) fn advance_streams<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let (ready, encoding) = self.streams.queue.steps_for_turn();
+        for _ in 0..ready {
+            let Some(id) = self.streams.queue.next_ready() else { break };
+            self.advance_stream(cx, id);
+        }
+        for _ in 0..encoding {
+            let Some(id) = self.streams.queue.next_encoding() else { break };
+            self.advance_stream(cx, id);
+        }
+    }
+
+    fn advance_stream<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let has_backend = exchange.attempt.upstream.is_some();
+        let Some(stream) = exchange.stream_mut() else { return };
+        stream.is_scheduled = false;
+        if has_backend && matches!(stream.source, Source::Local(..)) {
+            // The backend's body has been replaced, and may never end.
+            self.detach_upstream(cx, id);
+            self.attempts().complete(id);
+            self.response_sent(id);
+        }
+        let Some(mut responder) = self.responder(id) else { return };
+        let step = responder.step_stream(cx.driver);
+        let queued = responder.exchange.stream().map_or(0, BodyStream::queued);
+        match step {
+            Err(error) => self.abort_exchange(cx, id, error),
+            Ok(Step::Finished) => self.response_sent(id),
+            Ok(Step::Ready | Step::Blocked) => {
+                if queued <= MAX_QUEUED_BYTES / 2 {
+                    self.resume_backend(cx, id, queued);
+                }
+                self.arm_exchange(id);
+            }
+        }
+    }
+}
+
+impl Responder<'_> {
+    /// Starts a body stream. A short body is sent immediately, which frees its encoder; a longer
+    /// one is scheduled. If the stream is gone afterwards, the caller must end the exchange.
+    pub(crate) fn start_stream(&mut self) {
+        let Some(stream) = self.exchange.stream() else { return };
+        let is_short = match &stream.source {
+            Source::Local(Content::File(_), _) => false,
+            Source::Cached(_) if stream.filter.is_none() => self.is_client_ready(),
+            source => {
+                stream.queued() as u64 + source.remaining().unwrap_or(0) <= stream.step_bytes()
+            }
+        };
+        // After an error, the scheduled step fails again and aborts the exchange.
+        if !is_short || self.with_stream(BodyStream::copy_piece) != Ok(Step::Finished) {
+            self.streams.schedule(self.id, self.exchange);
+        }
+    }
+
+    /// Records that the backend's response body has ended with `trailers`, and lets the body stream
+    /// send the rest to the client.
+    pub(crate) fn end_backend_stream(&mut self, trailers: &[u8]) {
+        let Some(stream) = self.exchange.stream_mut() else { return };
+        if let Source::Backend { trailers: own } = &mut stream.source {
+            *own = Some(trailers.to_vec());
+            self.start_stream();
+        }
+    }
+
+    /// Runs one step if the client keeps up, and schedules the next one if that can follow at once.
+    fn step_stream(&mut self, driver: &mut impl Driver) -> Result<Step, ProxyError> {
+        let step = self.with_stream(|stream, out| {
+            if stream.is_reading || !out.is_client_ready() {
+                return Ok(Step::Blocked);
+            }
+            stream.splice_piece(driver, out).unwrap_or_else(|| stream.copy_piece(out))
+        });
+        if step == Ok(Step::Ready) && self.is_client_ready() {
+            self.streams.schedule(self.id, self.exchange);
+        }
+        step
+    }
+
+    fn is_client_ready(&self) -> bool {
+        self.client.unsent_bytes(self.exchange.downstream) < MAX_CLIENT_BACKLOG
+    }
+
+    /// Runs one step on the exchange's body stream, and ends the body if that step was the last.
+    fn with_stream(
+        &mut self,
+        step: impl FnOnce(&mut BodyStream, &mut Responder<'_>) -> Result<Step, ProxyError>,
+    ) -> Result<Step, ProxyError> {
+        let filtering = self.exchange.routing.filters.as_mut();
+        let Some(mut stream) = filtering.and_then(|it| it.stream.take()) else {
+            return Ok(Step::Blocked);
+        };
+        let result = step(&mut stream, self);
+        if result == Ok(Step::Finished) {
+            self.client.end(self.exchange, stream.trailers(), &mut self.scratch.outgoing);
+            stream.release(self.services, &mut self.client.io.buffers);
+        } else if let Some(filtering) = &mut self.exchange.routing.filters {
+            filtering.stream = Some(stream);
+        }
+        result
+    }
+}
+
+impl BodyStream {
+    /// Splices a chunk of a file to the client. Returns `None` if the chunk must be copied instead.
+    fn splice_piece(
+        &mut self,
+        driver: &mut impl Driver,
+        out: &mut Responder<'_>,
+    ) -> Option<Result<Step, ProxyError>> {
+        let (exchange, is_plain) =
+            (&mut *out.exchange, self.filter.is_none() && self.queued() == 0);
+        let (Source::Local(Content::File(file), range), Downstream::Http1(key)) =
+            (&mut self.source, exchange.downstream)
+        else {
+            return None;
+        };
+        let left = range.end - range.start;
+        if !is_plain || left < MIN_SPLICE_BYTES || !driver.is_plain_socket(key) {
+            return None;
+        }
+        let client = out.client.h1.clients.get(key)?;
+        if client.out.send.in_flight() > 0 || !client.out.kept.is_empty() {
+            return Some(Ok(Step::Blocked)); // a client holds at most one pipe
+        }
+        let len = left.min(SEND_CHUNK_BYTES as u64) as usize;
+        let needs_check = len as u64 == left && file.is_modified();
+        if needs_check || !driver.has_free_pipe() || !file.is_cached(range.start, len) {
+            return None;
+        }
+        let piece = driver.splice_file(file.fd(), range.start, key, len)?;
+        range.start += piece.size() as u64;
+        exchange.response.body_bytes += piece.size() as u64;
+        exchange.deadlines.last_progress = out.now.mono;
+        client.output(out.client.io);
+        client.out.push_retained(&mut out.client.io.buffers, piece, false);
+        Some(Ok(if range.is_empty() { Step::Finished } else { Step::Blocked }))
+    }
+
+    /// Passes the next chunk of the response body through the body filter, if any, to the client.
+    fn copy_piece(&mut self, out: &mut Responder<'_>) -> Result<Step, ProxyError> {
+        match (&mut self.source, &mut self.filter) {
+            (Source::Cached(reader), None) => return cached_step(out, reader),
+            (Source::Cached(reader), Some(filter)) => return encoded_step(out, reader, filter),
+            _ => {}
+        }
+        let BodyStreams { piece, output, .. } = out.streams;
+        let (mut piece, mut output) = (std::mem::take(piece), std::mem::take(output));
+        let step = self.copy_with(out, &mut piece, &mut output);
+        (out.streams.piece, out.streams.output) = (piece, output);
+        if self.queued() == 0 {
+            self.consumed = 0;
+            out.client.io.buffers.put(&mut self.queue);
+        }
+        step
+    }
+
+    fn copy_with(
+        &mut self,
+        out: &mut Responder<'_>,
+        piece: &mut Vec<u8>,
+        output: &mut Vec<u8>,
+    ) -> Result<Step, ProxyError> {
+        let (max, has_trailers) = (self.step_bytes(), !self.trailers().is_empty());
+        let from_queue = self.queued().min(max as usize);
+        let BodyStream { source, queue, consumed, filter, is_reading, .. } = self;
+        let (input, rest): (&[u8], _) = match source {
+            Source::Local(content, range) if from_queue == 0 => {
+                let left = range.end - range.start;
+                let len = left.min(max) as usize;
+                let input = match &*content {
+                    Content::Memory(bytes) => &bytes[range.start as usize..][..len],
+                    Content::File(file) => {
+                        // The client must not take a mixture of two versions for a complete file.
+                        let needs_check = left <= COPY_STEP_BYTES as u64 && file.is_modified();
+                        piece.resize(COPY_STEP_BYTES, 0);
+                        let read = file.read_cached(range.start, &mut piece[..len]);
+                        let Some(len) = read.filter(|_| !needs_check) else {
+                            let len = left.min(COPY_STEP_BYTES as u64) as usize;
+                            out.services.files.read(out.id, file.clone(), range.start, len);
+                            *is_reading = true;
+                            return Ok(Step::Blocked);
+                        };
+                        &piece[..len]
+                    }
+                };
+                range.start += input.len() as u64;
+                (input, Some(range.end - range.start))
+            }
+            _ => {
+                *consumed += from_queue;
+                (&queue[*consumed - from_queue..*consumed], source.remaining())
+            }
+        };
+        let (flush, step) = match (queue.len() - *consumed, rest) {
+            (0, Some(0)) => (Flush::Finish, Step::Finished),
+            (0, None) if input.is_empty() => return Ok(Step::Blocked),
+            (0, None) => (Flush::Sync, Step::Blocked),
+            _ => (Flush::No, Step::Ready),
+        };
+        let data = match filter {
+            Some(filter) => {
+                output.clear();
+                filter.transform(input, flush, output)?;
+                &output[..]
+            }
+            None => input,
+        };
+        out.exchange.deadlines.last_progress = out.now.mono;
+        if !data.is_empty() {
+            let is_last = step == Step::Finished && !has_trailers;
+            out.write_data(BodyData::copied(data), is_last);
+        }
+        Ok(step)
+    }
+
+    fn step_bytes(&self) -> u64 {
+        (if self.filter.is_some() { FILTER_STEP_BYTES } else { COPY_STEP_BYTES }) as u64
+    }
+
+    fn trailers(&self) -> &[u8] {
+        match &self.source {
+            Source::Backend { trailers: Some(trailers) } => trailers,
+            _ => &[],
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! Operations on the client's side of an exchange. Each one dispatches on the protocol.
+
+use base::time::Nanos;
+use http_codec::write::ResponseRewrite;
+use http_codec::{ResponseHead, Version};
+
+use super::exchange::{Downstream, Exchange, ExchangeId};
+use super::h2::MAX_STREAM_BACKLOG;
+use super::input::BodyData;
+use super::state::{Io, Scratch};
+use super::{HttpProxy, credit_of, h1, h2};
+
+/// Body bytes that are buffered because the receiver has not consumed them yet.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Backlog {
+    pub(super) bytes: usize,
+    /// Whether the sender must be paused.
+    pub(super) is_full: bool,
+}
+
+/// The state of a client connection, used to decide whether one of the request's timeouts has
+/// expired.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ClientStatus {
+    /// Whether the proxy has paused reading from the client.
+    pub(super) is_paused: bool,
+    /// Whether the client has closed its sending side. It may have disconnected entirely.
+    pub(super) is_half_closed: bool,
+    /// Whether output is blocked because the client is not reading.
+    pub(super) is_blocked: bool,
+    /// When the client was last seen to read.
+    pub(super) last_read: Nanos,
+}
+
+/// Writes response bodies to clients of either protocol.
+pub(super) struct ClientWriter<'a> {
+    pub(super) h1: &'a mut h1::Connections,
+    pub(super) h2: &'a mut h2::Connections,
+    pub(super) io: &'a mut Io,
+}
+
+impl Backlog {
+    /// The response bytes that are buffered for a client and not yet sent.
+    #[inline]
+    fn of_client(to: Downstream, h1: &h1::Connections, h2: &h2::Connections, io: &Io) -> Self {
+        let (bytes, limit) = match to {
+            Downstream::Http1(key) => {
+                (h1.clients.peek(key).map_or(0, |it| it.out.pending()), credit_of(io.pending))
+            }
+            Downstream::Http2(key, stream) => (h2.backlog(key, stream), MAX_STREAM_BACKLOG),
+            _ => (0, 0),
+        };
+        Self { bytes, is_full: bytes > limit }
+    }
+}
+
+impl Downstream {
+    /// Makes the client's connection or stream refer to the exchange `id`.
+    pub(super) fn attach(self, id: ExchangeId, h1: &mut h1::Connections, h2: &mut h2::Connections) {
+        match self {
+            Self::Http1(key) => h1.clients.get(key).into_iter().for_each(|it| it.move_to(id)),
+            Self::Http2(key, stream) => h2.attach(key, stream, id),
+            _ => {}
+        }
+    }
+}
+
+impl ClientWriter<'_> {
+    #[inline]
+    pub(super) fn data(&mut self, to: Downstream, data: BodyData<'_>, is_last: bool) {
+        match to {
+            Downstream::Http1(key) => {
+                if let Some(client) = self.h1.clients.get(key) {
+                    client.write_data(self.io, data);
+                }
+            }
+            Downstream::Http2(key, stream) => {
+                self.h2.send_data(self.io, (key, stream), data, is_last)
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends the body. `lines` is a scratch buffer.
+    #[inline]
+    pub(super) fn end(&mut self, exchange: &Exchange, trailers: &[u8], lines: &mut Vec<u8>) {
+        let hop_headers = &exchange.response.hop_headers;
+        match exchange.downstream {
+            Downstream::Http1(key) => {
+                let trailers = if exchange.request.head.accepts_trailers { trailers } else { &[] };
+                if let Some(client) = self.h1.clients.get(key) {
+                    client.write_end(self.io, trailers, hop_headers);
+                }
+            }
+            Downstream::Http2(key, stream) => {
+                lines.clear();
+                http::write::trailers(lines, trailers, hop_headers);
+                if let Some((codec, out)) = self.h2.writer(self.io, key, lines.len()) {
+                    codec.send_end(out, stream, lines);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Sends `100 Continue`.
+    pub(super) fn write_continue(&mut self, to: Downstream) {
+        const HEAD: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
+        match to {
+            Downstream::Http1(key) => {
+                if let Some(client) = self.h1.clients.get(key) {
+                    client.output(self.io).extend_from_slice(HEAD);
+                }
+            }
+            Downstream::Http2(key, stream) => {
+                if let Some((codec, out)) = self.h2.writer(self.io, key, HEAD.len()) {
+                    codec.send_response(out, stream, HEAD, false);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Lets an HTTP/2 client send more of its body.
+    pub(super) fn grant_credit(&mut self, to: Downstream) {
+        if let Downstream::Http2(key, stream) = to {
+            self.h2.grant_credit(self.io, key, stream);
+        }
+    }
+
+    /// The number of response bytes that are buffered for a client and not yet sent.
+    pub(super) fn unsent_bytes(&self, to: Downstream) -> usize {
+        Backlog::of_client(to, self.h1, self.h2, self.io).bytes
+    }
+}
+
+impl HttpProxy {
+    /// Writes the backend's response head to the client, adding the header lines in `scratch.text`.
+    #[inline]
+    pub(super) fn write_response_head(
+        &mut self,
+        id: ExchangeId,
+        bytes: &[u8],
+        head: &ResponseHead,
+        is_last: bool,
+    ) {
+        let Some(exchange) = self.exchanges.peek(id) else { return };
+        let Scratch { fields, text: extra, outgoing, .. } = &mut self.scratch;
+        match exchange.downstream {
+            Downstream::Http1(key) => {
+                let Some(client) = self.h1.clients.get(key) else { return };
+                let version = exchange.request.head.version;
+                if !head.is_interim() {
+                    client.decide_reuse(exchange, self.draining);
+                } else if version == Version::Http10 {
+                    return; // RFC 9110 section 15.2
+                }
+                let rewrite =
+                    ResponseRewrite { version, keep_alive: client.response.keep_alive, extra };
+                let sent = http::write::response(
+                    client.output(&mut self.io),
+                    bytes,
+                    head,
+                    fields,
+                    &rewrite,
+                );
+                if !head.is_interim() {
+                    client.response = sent;
+                }
+            }
+            Downstream::Http2(key, stream) => {
+                let rewrite = ResponseRewrite { version: Version::Http11, keep_alive: true, extra };
+                outgoing.clear();
+                http::write::response(outgoing, bytes, head, fields, &rewrite);
+                if let Some((codec, out)) = self.h2.writer(&mut self.io, key, outgoing.len()) {
+                    codec.send_response(out, stream, outgoing, is_last);
+                }
+            }
+            Downstream::Subrequest(parent) if !head.is_interim() => {
+                if let Some(auth) = self.exchanges.authentication(parent) {
+                    auth.receive_head(head.status, fields, bytes);
+                }
+            }
+            Downstream::HealthCheck(kind) if !head.is_interim() => {
+                self.backends.checks.head_received(id, kind, head.status)
+            }
+            Downstream::HealthCheck(_)
+            | Downstream::Mirror
+            | Downstream::Subrequest(_)
+            | Downstream::CacheFill => {}
+        }
+    }
+
+    #[inline]
+    pub(super) fn write_response_data(
+        &mut self,
+        id: ExchangeId,
+        data: BodyData<'_>,
+        is_last: bool,
+    ) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        match exchange.downstream {
+            Downstream::Http1(_) | Downstream::Http2(..) => {
+                let (h1, h2, io) = (&mut self.h1, &mut self.h2, &mut self.io);
+                ClientWriter { h1, h2, io }.data(exchange.downstream, data, is_last);
+            }
+            Downstream::HealthCheck(_) => exchange.receive_check_data(data.bytes),
+            Downstream::Subrequest(parent) => {
+                if let Some(auth) = self.exchanges.authentication(parent) {
+                    auth.receive_data(data.bytes);
+                }
+            }
+            Downstream::CacheFill => self.cache.fill_data(id, exchange, data.bytes, self.now.mono),
+            Downstream::Mirror => {}
+        }
+    }
+
+    #[inline]
+    pub(super) fn write_response_end(&mut self, id: ExchangeId, trailers: &[u8]) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        if exchange.downstream == Downstream::CacheFill {
+            return self.cache.fill_end(exchange);
+        }
+        let (h1, h2, io) = (&mut self.h1, &mut self.h2, &mut self.io);
+        ClientWriter { h1, h2, io }.end(exchange, trailers, &mut self.scratch.outgoing);
+    }
+
+    /// The backend's response bytes that the body filter or the client has not consumed yet.
+    #[inline]
+    pub(super) fn response_backlog(&self, id: ExchangeId) -> Backlog {
+        let Some(exchange) = self.exchanges.peek(id) else { return Backlog::default() };
+        match exchange.stream() {
+            Some(stream) => stream.backlog(),
+            None if exchange.downstream == Downstream::CacheFill => exchange.fill_backlog(),
+            None => Backlog::of_client(exchange.downstream, &self.h1, &self.h2, &self.io),
+        }
+    }
+
+    /// Resumes reading the request body, later in this event loop iteration or in the next.
+    #[inline]
+    pub(super) fn resume_downstream(&mut self, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.peek(id) else { return };
+        match exchange.downstream {
+            // The buffered start of the body comes first.
+            Downstream::Http1(_)
+                if exchange.request.early_body.is_pending() && !exchange.is_buffering() =>
+            {
+                self.h2.resumed.push(id)
+            }
+            Downstream::Http1(key) => {
+                if let Some(client) =
+                    self.h1.clients.get(key).filter(|it| it.is_paused || it.has_input())
+                {
+                    client.schedule(&mut self.h1.resumed);
+                }
+            }
+            Downstream::Http2(..) if !exchange.request.is_complete => self.h2.resumed.push(id),
+            _ => {}
+        }
+    }
+
+    #[inline]
+    pub(super) fn client_status(&self, id: ExchangeId) -> ClientStatus {
+        let Some(exchange) = self.exchanges.peek(id) else { return ClientStatus::default() };
+        match exchange.downstream {
+            Downstream::Http1(key) => {
+                self.h1.clients.peek(key).map(|client| client.status()).unwrap_or_default()
+            }
+            // The connection enforces `sendTimeout`, since a stream can outlive its exchange.
+            Downstream::Http2(key, stream) => ClientStatus {
+                is_paused: exchange.request.is_credit_withheld,
+                is_half_closed: false,
+                is_blocked: self.h2.backlog(key, stream) > 0,
+                last_read: self.now.mono,
+            },
+            Downstream::CacheFill => ClientStatus {
+                is_blocked: exchange.fill_backlog().is_full,
+                last_read: self.now.mono,
+                ..ClientStatus::default()
+            },
+            Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::Subrequest(_) => {
+                ClientStatus::default()
+            }
+        }
+    }
+}

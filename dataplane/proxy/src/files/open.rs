@@ -1,0 +1,200 @@
+//! Finds and opens the files below a root. Everything here blocks, and must not run on a shard.
+//!
+//! Each name is resolved by [`beneath`], so no link or race can leave the root, except for the
+//! targets that [`links`] allows.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use routing::config::extension_filters::{Encoding, FileAccess};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
+use super::{Asset, Content, Lookup, OpenFile, Representation, beneath, links, media_type};
+use crate::date::imf_fixdate;
+use crate::error::ProxyError;
+use crate::filter::matches_wildcard;
+use crate::path_policy::{PathError, PathPolicy};
+
+/// Files up to this size are read into memory. For larger ones, the descriptor is kept.
+const MAX_MEMORY_BYTES: u64 = 64 << 10;
+/// Maximum size of an error page.
+const MAX_PAGE_BYTES: u64 = 1 << 20;
+/// Flags for opening a file to serve. Includes `NONBLOCK`, since opening a FIFO would wait for a
+/// writer.
+const READ_FLAGS: OFlags =
+    OFlags::RDONLY.union(OFlags::CLOEXEC).union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
+
+/// The directory of a StaticFiles filter.
+#[derive(Debug)]
+pub(crate) struct Root {
+    /// Process-wide unique ID of this StaticFiles root directory. It is part of file cache keys, so
+    /// that no entry outlives the filter settings that it depends on.
+    pub(super) id: u64,
+    path: PathBuf,
+    index: Vec<String>,
+    precompressed: Vec<Encoding>,
+    access: FileAccess,
+    policy: Arc<PathPolicy>,
+}
+
+impl Root {
+    pub(crate) fn new(path: PathBuf, access: FileAccess, policy: Arc<PathPolicy>) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        Self { id, path, index: Vec::new(), precompressed: Vec::new(), access, policy }
+    }
+
+    /// Makes lookups also find the index files of directories, and precompressed files.
+    pub(crate) fn serving(self, index: Vec<String>, precompressed: Vec<Encoding>) -> Self {
+        Self { index, precompressed, ..self }
+    }
+
+    /// Finds a static file, or the index file of a directory. The root directory is reopened each
+    /// time, since it may be a symlink that each deployment repoints.
+    pub(super) fn look_up(&self, name: &[u8]) -> Result<Asset, Lookup> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let root = match rustix::fs::open(&self.path, flags, Mode::empty()) {
+            Err(Errno::NOTDIR) if name.is_empty() => return self.open_root_as_file(),
+            opened => opened.map_err(failure)?,
+        };
+        match self.open_asset(&root, name, None) {
+            Err(Lookup::Directory) => {}
+            other => return other,
+        }
+        let separator: &[u8] = if matches!(name, [] | [.., b'/']) { b"" } else { b"/" };
+        for index in &self.index {
+            match self.open_asset(&root, &[name, separator, index.as_bytes()].concat(), Some(index))
+            {
+                Err(Lookup::Directory | Lookup::Missing) => {}
+                other => return other,
+            }
+        }
+        Err(Lookup::Directory)
+    }
+
+    fn open_root_as_file(&self) -> Result<Asset, Lookup> {
+        let file = rustix::fs::open(&self.path, READ_FLAGS, Mode::empty()).map_err(failure)?;
+        let (identity, encoded) = (self.read(file.into(), &self.path, None)?, Vec::new());
+        let media_type = media_type(self.path.as_os_str().as_bytes());
+        Ok(Asset { media_type, index: None, identity, encoded })
+    }
+
+    fn is_hidden(&self, name: &[u8]) -> bool {
+        self.access.hidden.iter().any(|hidden| match hidden.strip_prefix('/') {
+            Some(path) => Path::new(OsStr::from_bytes(name)).starts_with(path),
+            None => name.split(|it| *it == b'/').any(|it| matches_wildcard(hidden.as_bytes(), it)),
+        })
+    }
+
+    fn open_asset(
+        &self,
+        root: &OwnedFd,
+        name: &[u8],
+        index: Option<&String>,
+    ) -> Result<Asset, Lookup> {
+        let identity = self.open_file(root, name, None)?;
+        let sibling = |encoding: Encoding| {
+            self.open_file(root, &[name, extension(encoding)].concat(), Some(encoding)).ok()
+        };
+        let encoded = self.precompressed.iter().copied().filter_map(sibling).collect();
+        Ok(Asset { media_type: media_type(name), index: index.cloned(), identity, encoded })
+    }
+
+    fn open_file(
+        &self,
+        root: &OwnedFd,
+        name: &[u8],
+        encoding: Option<Encoding>,
+    ) -> Result<Representation, Lookup> {
+        if self.is_hidden(name) {
+            return Err(Lookup::Hidden);
+        }
+        let name = if name.is_empty() { b"." } else { name };
+        let (path, targets) = (self.path.join(OsStr::from_bytes(name)), &self.access.link_targets);
+        let file = match beneath::open(root.as_fd(), name, READ_FLAGS) {
+            Err(Errno::XDEV) if !targets.is_empty() => links::open(&path, targets, READ_FLAGS),
+            opened => opened,
+        };
+        self.read(file.map_err(failure)?.into(), &path, encoding)
+    }
+
+    fn read(
+        &self,
+        file: File,
+        path: &Path,
+        encoding: Option<Encoding>,
+    ) -> Result<Representation, Lookup> {
+        self.policy.check_open(&file, path).map_err(|reason| match reason {
+            PathError::NotAllowed => Lookup::Failed(ProxyError::PathNotAllowed),
+            PathError::Protected => Lookup::Hidden,
+        })?;
+        let unreadable = |_| Lookup::Failed(ProxyError::FileUnreadable);
+        let metadata = file.metadata().map_err(unreadable)?;
+        if !metadata.is_file() {
+            return Err(if metadata.is_dir() { Lookup::Directory } else { Lookup::Hidden });
+        }
+        let (len, content) = if metadata.len() <= MAX_MEMORY_BYTES {
+            let mut bytes = Vec::with_capacity(metadata.len() as usize);
+            file.take(metadata.len()).read_to_end(&mut bytes).map_err(unreadable)?;
+            (bytes.len() as u64, Content::Memory(bytes.into()))
+        } else {
+            (metadata.len(), Content::File(OpenFile::new(file, &metadata).into()))
+        };
+        let modified_seconds = metadata.mtime().max(0) as u64;
+        let suffix = encoding.map_or_else(String::new, |it| format!("-{}", it.name()));
+        // Reproducible builds give all files the same time, so it does not tell their versions apart.
+        let version = match modified_seconds {
+            0 | 1 => format!("{:x}.{:x}", metadata.ctime(), metadata.ctime_nsec()),
+            _ => format!("{modified_seconds:x}.{:x}", metadata.mtime_nsec()),
+        };
+        Ok(Representation {
+            encoding,
+            len,
+            etag: format!("\"{version}-{len:x}{suffix}\""),
+            modified_seconds,
+            last_modified: imf_fixdate(modified_seconds),
+            content,
+        })
+    }
+}
+
+/// The extension that a precompressed sibling adds to the name of its original.
+pub(crate) fn extension(encoding: Encoding) -> &'static [u8] {
+    match encoding {
+        Encoding::Zstd => b".zst",
+        Encoding::Brotli => b".br",
+        Encoding::Gzip => b".gz",
+    }
+}
+
+fn failure(errno: Errno) -> Lookup {
+    match errno {
+        Errno::NOENT | Errno::NOTDIR | Errno::NAMETOOLONG | Errno::ILSEQ => Lookup::Missing,
+        // A link that leaves the root or never ends, or a socket.
+        Errno::XDEV | Errno::LOOP | Errno::NXIO => Lookup::Hidden,
+        Errno::ACCESS => Lookup::Failed(ProxyError::FileForbidden),
+        Errno::MFILE | Errno::NFILE => Lookup::Failed(ProxyError::FilesBusy),
+        _ => Lookup::Failed(ProxyError::FileUnreadable),
+    }
+}
+
+/// Reads the file of an error page.
+pub(crate) fn read_page(path: &str, policy: &PathPolicy) -> io::Result<Arc<[u8]>> {
+    let file = File::from(rustix::fs::open(path, READ_FLAGS, Mode::empty())?);
+    policy.check_open(&file, Path::new(path)).map_err(io::Error::other)?;
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.len() > MAX_PAGE_BYTES {
+        return Err(io::Error::other("expected a regular file of at most 1 MiB"));
+    }
+    let mut bytes = Vec::new();
+    file.take(MAX_PAGE_BYTES).read_to_end(&mut bytes)?;
+    Ok(bytes.into())
+}

@@ -1,0 +1,141 @@
+//! A large file that is being served. A shard reads only the parts that are in the page cache.
+
+use std::fs::{File, Metadata};
+use std::hash::{DefaultHasher, Hasher};
+use std::io::IoSliceMut;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+use rustix::fs::{AtFlags, StatxFlags, StatxTimestamp, fstatfs, statx};
+use rustix::io::{ReadWriteFlags, preadv2};
+
+use super::changes::Watch;
+use crate::error::ProxyError;
+
+/// Number of blocks of a file that are hashed to detect that it was overwritten.
+const SAMPLES: u64 = 8;
+const SAMPLE_BYTES: usize = 4 << 10;
+
+/// An open static file. Its content stays readable even if its path is replaced.
+#[derive(Debug)]
+pub(crate) struct OpenFile {
+    file: File,
+    pub(super) version: Version,
+    /// A hash of sampled blocks of the content, which distinguishes an overwrite from an append or
+    /// a rename.
+    fingerprint: Option<u64>,
+    watch: Option<Watch>,
+    /// Whether the file is on a tmpfs, which has no disk and may not support `RWF_NOWAIT`.
+    is_in_memory: bool,
+}
+
+/// Identifies one version of a file by its inode, size and timestamps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Version {
+    inode: (u64, u64),
+    len: u64,
+    modified: (i64, i64),
+    /// The inode's change time, which a program cannot set back.
+    changed: (i64, i64),
+}
+
+impl Version {
+    fn of(metadata: &Metadata) -> Self {
+        Self {
+            inode: (metadata.dev(), metadata.ino()),
+            len: metadata.len(),
+            modified: (metadata.mtime(), metadata.mtime_nsec()),
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
+        }
+    }
+}
+
+impl OpenFile {
+    pub(super) fn new(file: File, metadata: &Metadata) -> Self {
+        let version = Version::of(metadata);
+        let is_in_memory = fstatfs(&file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC);
+        let mut open = Self {
+            fingerprint: fingerprint(&file, version.len),
+            watch: Watch::new(&file),
+            file,
+            version,
+            is_in_memory,
+        };
+        // The watch has missed a write since `metadata`.
+        if open.is_modified() {
+            open.watch = None;
+        }
+        open
+    }
+
+    pub(crate) fn fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+
+    /// Reads from the page cache without blocking. Returns `None` if a file thread must do the
+    /// read.
+    pub(crate) fn read_cached(&self, offset: u64, buffer: &mut [u8]) -> Option<usize> {
+        let flags =
+            if self.is_in_memory { ReadWriteFlags::empty() } else { ReadWriteFlags::NOWAIT };
+        preadv2(&self.file, &mut [IoSliceMut::new(buffer)], offset, flags).ok().filter(|n| *n > 0)
+    }
+
+    /// Whether `len` bytes at `offset` are probably in the page cache. Only the first and the last
+    /// page are checked, since pages are read ahead and evicted in order.
+    pub(crate) fn is_cached(&self, offset: u64, len: usize) -> bool {
+        let has = |offset| self.read_cached(offset, &mut [0]).is_some();
+        self.is_in_memory || has(offset) && has(offset + len as u64 - 1)
+    }
+
+    /// Whether the file or its inode has changed since it was opened. If so, the response's last
+    /// chunk must be read on a file thread, which checks whether the content was overwritten. Does
+    /// no disk or network I/O.
+    pub(crate) fn is_modified(&self) -> bool {
+        self.current_version() != self.version
+    }
+
+    fn current_version(&self) -> Version {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        let mask = StatxFlags::SIZE | StatxFlags::MTIME | StatxFlags::CTIME;
+        let time = |it: StatxTimestamp| (it.tv_sec, i64::from(it.tv_nsec));
+        match statx(&self.file, c"", flags, mask) {
+            Ok(now) => Version {
+                len: now.stx_size,
+                modified: time(now.stx_mtime),
+                changed: time(now.stx_ctime),
+                ..self.version
+            },
+            // Older container profiles forbid `statx`.
+            Err(_) => self.file.metadata().map_or(self.version, |now| Version::of(&now)),
+        }
+    }
+
+    /// Whether the bytes that the file had when it was opened are still the same.
+    fn is_intact(&self) -> bool {
+        let (old, new) = (self.version, self.current_version());
+        // A write that keeps the size may lie between the samples.
+        let is_touched = || self.watch.as_ref().is_some_and(Watch::is_only_touched);
+        let may_be_intact = new.len > old.len
+            || new.len == old.len && (new.modified == old.modified || is_touched());
+        new == old || may_be_intact && fingerprint(&self.file, old.len) == self.fingerprint
+    }
+
+    /// Reads exactly `len` bytes, and waits for the disk if necessary. Fails if the file has been
+    /// overwritten.
+    pub(super) fn read_blocking(&self, offset: u64, len: usize) -> Result<Vec<u8>, ProxyError> {
+        let mut bytes = vec![0; len];
+        self.file.read_exact_at(&mut bytes, offset).map_err(|_| ProxyError::FileChanged)?;
+        if self.is_intact() { Ok(bytes) } else { Err(ProxyError::FileChanged) }
+    }
+}
+
+/// Hashes evenly spaced blocks of the first `len` bytes, including the first and the last one.
+fn fingerprint(file: &File, len: u64) -> Option<u64> {
+    let (mut hasher, mut block) = (DefaultHasher::new(), [0; SAMPLE_BYTES]);
+    let last = len.checked_sub(SAMPLE_BYTES as u64)?;
+    for n in 0..SAMPLES {
+        file.read_exact_at(&mut block, last - last / (SAMPLES - 1) * n).ok()?;
+        hasher.write(&block);
+    }
+    Some(hasher.finish())
+}

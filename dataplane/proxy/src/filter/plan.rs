@@ -1,0 +1,324 @@
+//! The filters and policies of one rule, precomputed off the shards, and a request's progress
+//! through them.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use base::time::Now;
+use routing::config::access::Access;
+use routing::config::extension_filters::{FileAccess, RequestOptions};
+use routing::config::filters::{self as config, Filters, RuleRetry};
+use routing::config::{BackendId, RuleView};
+
+use super::compression::Compression;
+use super::reroute::ErrorRoutes;
+use super::{BodyFilter, Filter, FilterState, ResponseContext, faults};
+use crate::active_config::Endpoint;
+use crate::auth::RuleAuth;
+use crate::backend::members::Members;
+use crate::body_stream::BodyStream;
+use crate::cache::CacheRule;
+use crate::error::ProxyError;
+use crate::files::Root;
+use crate::path_policy::PathPolicy;
+use crate::policy::session::{SessionKey, SessionPlan};
+
+/// The precomputed filters and policies of one rule.
+#[derive(Debug, Default)]
+pub(crate) struct FilterPlan {
+    pub(crate) access: Vec<Access>,
+    pub(crate) auth: RuleAuth,
+    /// Whether the rule or one of its backends has filters, or the rule has a retry policy or
+    /// forward authentication.
+    pub(crate) has_filters: bool,
+    /// Whether any of these filters has a request hook. Otherwise no context is built for them.
+    pub(crate) has_request_hooks: bool,
+    /// Whether the rule or one of its backends has a Cache filter.
+    pub(crate) has_cache: bool,
+    /// Whether a filter or a backend of the rule may route its requests again.
+    pub(crate) may_reroute: bool,
+    /// The number of filters up to the last one that may route a request again. 0 if there is none, or
+    /// if the rule has an AuthPolicy.
+    pub(crate) filters_before_caller: usize,
+    pub(crate) options: RequestOptions,
+    pub(crate) retry: Option<RuleRetry>,
+    pub(crate) session: Option<SessionPlan>,
+    filters: Vec<Filter>,
+    /// The filters of each of the rule's backends with a nonzero weight. Empty if the backend need
+    /// not be chosen before the filters run.
+    backends: Vec<BackendPlan>,
+}
+
+#[derive(Debug)]
+struct BackendPlan {
+    /// The backend's ID, or `None` for an unresolved reference.
+    id: Option<BackendId>,
+    /// An ID shared by the rule's backends that have identical filters: the index of the first of
+    /// them.
+    group: usize,
+    filters: Vec<Filter>,
+}
+
+/// The parts of a configuration from which its filters are built.
+pub(crate) struct PlanInputs<'a> {
+    pub(crate) rule: RuleView<'a>,
+    pub(crate) members: &'a Members,
+    pub(crate) endpoints: &'a [Endpoint],
+    pub(crate) paths: &'a Arc<PathPolicy>,
+    /// The secret that signs session cookies. Empty if the node has none.
+    pub(crate) session_key: &'a SessionKey,
+    /// Collects an error message for each file or directory that a filter names but cannot use.
+    pub(crate) path_errors: &'a mut Vec<String>,
+}
+
+/// The filters of one request, and its progress through them.
+#[derive(Debug)]
+pub(crate) struct Filtering {
+    pub(crate) plan: Arc<FilterPlan>,
+    /// The index of the chosen backend in its rule, if it had to be chosen before the filters ran.
+    pub(crate) backend: Option<usize>,
+    /// How many filters the request has passed.
+    pub(crate) passed: usize,
+    /// Whether the policies have yet to allow the path of the latest rewrite.
+    has_unchecked_rewrite: bool,
+    pub(crate) state: FilterState,
+    /// The response body stream, if a filter generates or transforms the body.
+    pub(crate) stream: Option<BodyStream>,
+}
+
+impl PlanInputs<'_> {
+    /// Checks that the path policy allows a file or directory that a filter names.
+    pub(super) fn check_path(&mut self, path: &str) -> Result<(), ProxyError> {
+        self.paths.check(Path::new(path)).map_err(|reason| {
+            self.report(format_args!("cannot serve {path}: {reason}"));
+            ProxyError::PathNotAllowed
+        })
+    }
+
+    /// Builds the root of a StaticFiles or TryFiles filter, if the path policy allows its paths.
+    pub(super) fn root(&mut self, path: &str, access: &FileAccess) -> Result<Root, ProxyError> {
+        self.check_path(path)?;
+        access.link_targets.iter().try_for_each(|target| self.check_path(target))?;
+        Ok(Root::new(path.into(), access.clone(), self.paths.clone()))
+    }
+
+    /// The rule's RequestOptions.
+    pub(super) fn options(&self) -> RequestOptions {
+        options_of(&self.rule.filters().unwrap_or_default().list).unwrap_or_default()
+    }
+
+    pub(super) fn report(&mut self, problem: std::fmt::Arguments<'_>) {
+        self.path_errors.push(format!("route {} {problem}", self.rule.route()));
+    }
+}
+
+impl FilterPlan {
+    pub(crate) fn new(filters: Filters, auth: RuleAuth, inputs: &mut PlanInputs<'_>) -> Self {
+        let has_cache = filters.all().any(|filter| matches!(filter, config::Filter::Cache(_)));
+        let Filters { list, backends: mut own_lists, access, faults, retry, session, .. } = filters;
+        let options = options_of(&list);
+        let mut backends = Vec::new();
+        if !own_lists.is_empty() || !faults.is_empty() || session.is_some() {
+            own_lists.resize(inputs.rule.backends().len(), Vec::new());
+            for (id, list) in inputs.rule.backends().zip(&own_lists) {
+                let group = own_lists.iter().take_while(|other| *other != list).count();
+                let mut filters = build(list.clone(), inputs);
+                let fault = faults.iter().find(|(backend, _)| Some(BackendId(*backend)) == id);
+                filters.extend(fault.map(|(_, fault)| Filter::Fault(faults::Fault(*fault))));
+                backends.push(BackendPlan { id, group, filters });
+            }
+        }
+        let plan = Self {
+            access,
+            has_request_hooks: false,
+            filters_before_caller: 0,
+            has_cache,
+            may_reroute: list.iter().any(config::Filter::reroutes)
+                || options.as_ref().is_some_and(|it| it.follows_accel_redirect),
+            has_filters: !list.is_empty()
+                || !backends.is_empty()
+                || retry.is_some()
+                || auth.has_forward(),
+            auth,
+            options: options.unwrap_or_default(),
+            retry,
+            session: session.map(|session| SessionPlan::new(session, inputs)),
+            filters: build(list, inputs),
+            backends,
+        };
+        let has_request_hooks = plan.all_filters().any(Filter::has_request_hooks);
+        let last = plan.filters.iter().rposition(Filter::may_reroute);
+        let filters_before_caller =
+            last.filter(|_| plan.auth.policies.is_empty()).map_or(0, |position| position + 1);
+        Self { has_request_hooks, filters_before_caller, ..plan }
+    }
+
+    /// Whether the backend must be chosen before the filters run.
+    pub(crate) fn needs_backend(&self) -> bool {
+        !self.backends.is_empty()
+    }
+
+    /// Iterates over the rule's filters, followed by those of the rule's backend with the index
+    /// `backend`.
+    pub(crate) fn chain(&self, backend: Option<usize>) -> impl Iterator<Item = &Filter> {
+        let own = backend.and_then(|position| self.backends.get(position));
+        self.filters.iter().chain(own.map_or(&[][..], |backend| &backend.filters))
+    }
+
+    /// The Cache filter for the backend at this position. The backend's filter takes precedence
+    /// over the rule's.
+    pub(crate) fn cache(&self, backend: Option<usize>) -> Option<&Arc<CacheRule>> {
+        self.chain(backend)
+            .filter_map(|it| if let Filter::Cache(rule) = it { Some(rule) } else { None })
+            .last()
+    }
+
+    /// The Cache filters of the rule and of all its backends.
+    pub(crate) fn caches(&self) -> impl Iterator<Item = &Arc<CacheRule>> {
+        self.all_filters()
+            .filter_map(|it| if let Filter::Cache(rule) = it { Some(rule) } else { None })
+    }
+
+    /// An ID for the filter set of the backend at this position. Backends of the rule with
+    /// identical filters share it, unless sessions pin clients to one of them.
+    pub(crate) fn backend_group(&self, backend: Option<usize>) -> usize {
+        if self.session.is_some() {
+            return backend.unwrap_or(0);
+        }
+        backend.and_then(|position| self.backends.get(position)).map_or(0, |it| it.group)
+    }
+
+    pub(crate) fn compression(&self, backend: Option<usize>) -> Option<&Compression> {
+        self.chain(backend)
+            .find_map(|it| if let Filter::Compression(it) = it { Some(it) } else { None })
+    }
+
+    /// Whether an ErrorPages or ErrorRoutes filter replaces a backend's response with this status.
+    pub(crate) fn replaces_status(&self, backend: Option<usize>, status: u16) -> bool {
+        self.chain(backend)
+            .any(|it| matches!(it, Filter::ErrorPages(it) if it.replaces_status(status)))
+            || self.error_routes().is_some_and(|it| it.takes_backend_status(status))
+    }
+
+    /// The rule's first ErrorRoutes filter.
+    pub(crate) fn error_routes(&self) -> Option<&ErrorRoutes> {
+        self.filters
+            .iter()
+            .find_map(|it| if let Filter::ErrorRoutes(it) = it { Some(it) } else { None })
+    }
+
+    /// The status of the response for an error in this rule.
+    pub(crate) fn status_of(&self, error: ProxyError) -> u16 {
+        let own = self.options.limit_status.filter(|_| error == ProxyError::Limited);
+        own.unwrap_or(error.status())
+    }
+
+    /// Whether the result of any filter depends on the normalized path.
+    pub(crate) fn uses_path(&self) -> bool {
+        self.auth.has_forward() || self.may_reroute || self.all_filters().any(Filter::uses_path)
+    }
+
+    pub(crate) fn serves_files(&self) -> bool {
+        self.all_filters().any(|filter| matches!(filter, Filter::StaticFiles(_)))
+    }
+
+    fn all_filters(&self) -> impl Iterator<Item = &Filter> {
+        self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters))
+    }
+
+    /// The replacement body for a response, from the first filter that provides one.
+    pub(crate) fn replace_response(
+        &self,
+        backend: Option<usize>,
+        cx: &mut ResponseContext<'_>,
+    ) -> Option<Arc<[u8]>> {
+        self.chain(backend).find_map(|filter| filter.replace_response(cx))
+    }
+
+    /// Applies the HeaderRules to a response whose status is final.
+    #[inline]
+    pub(crate) fn edit_response(
+        &self,
+        backend: Option<usize>,
+        cx: &mut ResponseContext<'_>,
+        now: Now,
+    ) {
+        if !cx.state.header_rules.is_empty() {
+            self.chain(backend).for_each(|filter| filter.edit_response(cx, now.unix_seconds()));
+        }
+    }
+
+    /// Runs the filters' response hooks, stopping at the first one that returns a body filter.
+    pub(crate) fn on_response(
+        &self,
+        backend: Option<usize>,
+        cx: &mut ResponseContext<'_>,
+    ) -> Option<BodyFilter> {
+        self.chain(backend).find_map(|filter| filter.on_response(cx))
+    }
+}
+
+fn options_of(list: &[config::Filter]) -> Option<RequestOptions> {
+    list.iter().find_map(|filter| match filter {
+        config::Filter::RequestOptions(options) => Some(options.clone()),
+        _ => None,
+    })
+}
+
+fn build(list: Vec<config::Filter>, inputs: &mut PlanInputs<'_>) -> Vec<Filter> {
+    let mut filters: Vec<_> = list.into_iter().filter_map(|it| Filter::new(it, inputs)).collect();
+    // No filter may respond in place of a broken one, and browsers do not follow a redirect of a
+    // preflight request.
+    filters.sort_by_key(|filter| match filter {
+        Filter::Invalid(_) => 0,
+        Filter::Cors(_) => 1,
+        _ => 2,
+    });
+    filters
+}
+
+impl Filtering {
+    pub(crate) fn new(plan: Arc<FilterPlan>, backend: Option<usize>) -> Self {
+        let state = FilterState::default();
+        Self { plan, backend, passed: 0, has_unchecked_rewrite: false, state, stream: None }
+    }
+
+    /// Prepares a pooled value, whose state has been reset, for a request with these filters.
+    pub(crate) fn reuse_for(&mut self, plan: &Arc<FilterPlan>) {
+        // A reused reference saves a write to the count that all shards share.
+        if !Arc::ptr_eq(&self.plan, plan) {
+            self.plan = plan.clone();
+        }
+        (self.backend, self.passed, self.has_unchecked_rewrite) = (None, 0, false);
+    }
+
+    pub(crate) fn has_unchecked_rewrite(&self) -> bool {
+        self.has_unchecked_rewrite
+    }
+
+    /// Takes the rewritten path and query, for the policies to check.
+    pub(crate) fn lend_target(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.state.request.target)
+    }
+
+    /// Gives back the result of [`Self::lend_target`]. Unless it is allowed, no later filter runs.
+    pub(crate) fn return_target(&mut self, target: Vec<u8>, is_allowed: bool) {
+        (self.state.request.target, self.has_unchecked_rewrite) = (target, !is_allowed);
+    }
+
+    /// Whether the rule's backend at `position` has the same filters as the chosen backend, and so
+    /// would get an identical request.
+    pub(crate) fn has_same_filters(&self, position: usize) -> bool {
+        let group = |position: usize| self.plan.backends.get(position).map(|it| it.group);
+        self.backend.is_none_or(|own| group(own) == group(position))
+    }
+
+    /// The backend that was chosen before the filters, if any.
+    ///
+    /// # Errors
+    /// If the chosen reference is unresolved.
+    pub(crate) fn chosen_backend(&self) -> Result<Option<BackendId>, ProxyError> {
+        let chosen = self.backend.and_then(|position| self.plan.backends.get(position));
+        chosen.map(|backend| backend.id.ok_or(ProxyError::NoBackend)).transpose()
+    }
+}

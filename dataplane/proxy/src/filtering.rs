@@ -1,0 +1,351 @@
+//! Calls the hooks of a request's filters, and acts on their verdicts.
+
+use std::sync::Arc;
+
+use base::time::Nanos;
+use driver::Driver;
+use driver::telemetry::ProxyStats;
+use http_codec::{Framing, Method, ResponseHead};
+
+use super::HttpProxy;
+use super::body_stream::{BodyStream, Source};
+use super::buffering::BufferedBody;
+use super::buffers::Buffers;
+use super::cache::ShardCache;
+use super::exchange::{Exchange, ExchangeId, FOREVER, Wait};
+use super::files::Completion;
+use super::filter::{
+    FilterPlan, FilterState, Filtering, Origin, RequestContext, ResponseContext, Services, Verdict,
+};
+use super::grpc::GrpcStatus;
+use super::phases::{Resume, Stop};
+use super::policy::access::AccessCheck;
+use super::policy::limit_keys::balancing_key;
+use super::reroute::{ACCEL_REDIRECT, FinalResponse};
+use super::rule_phases::PhaseContext;
+use crate::Context;
+
+/// How often a shard frees the unused resources of its filters: static file cache entries, open
+/// files and compression encoders.
+const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
+/// Maximum number of per-request filter states ([`Filtering`]) that are pooled to reuse their
+/// buffers.
+const MAX_SPARE: usize = 256;
+
+/// The per-shard state of the filters.
+#[derive(Debug)]
+pub(super) struct FilterRuntime {
+    pub(super) services: Services,
+    #[expect(clippy::vec_box, reason = "exchanges hold the boxes, which are reused")]
+    spare: Vec<Box<Filtering>>,
+    /// The plan of a rerouted request whose rule has none, since its response may inherit headers.
+    empty_plan: Arc<FilterPlan>,
+    /// When unused filter resources are next released. `None` while none are held.
+    pub(super) next_sweep: Option<Nanos>,
+}
+
+impl FilterRuntime {
+    pub(super) fn new(descriptors: u64) -> Self {
+        Self {
+            services: Services::new(descriptors),
+            spare: Vec::new(),
+            empty_plan: Arc::default(),
+            next_sweep: None,
+        }
+    }
+
+    /// Frees the pooled per-request filter states after a configuration change, since they keep the
+    /// old configuration's filters alive.
+    pub(super) fn config_changed(&mut self) {
+        self.spare.clear();
+    }
+
+    /// Creates a request's filter state for the filters of its route rule, unless it already
+    /// exists.
+    pub(super) fn begin(&mut self, cx: &mut PhaseContext<'_>) {
+        let (served, rule) = (cx.served, cx.routed.rule);
+        let empty_plan;
+        let plan = match cx.plan() {
+            _ if cx.exchange.routing.filters.is_some() => return,
+            Some(plan) if plan.has_filters || cx.routed.is_rerouted => plan,
+            None if cx.routed.is_rerouted => {
+                empty_plan = self.empty_plan.clone();
+                &empty_plan
+            }
+            _ => return,
+        };
+        let mut filtering = match self.spare.pop() {
+            Some(mut spare) => {
+                spare.reuse_for(plan);
+                spare
+            }
+            None => Box::new(Filtering::new(plan.clone(), None)),
+        };
+        let Filtering { backend, state, .. } = &mut *filtering;
+        for (name, value) in cx.exchange.identity().headers.iter() {
+            state.request.headers.add_trusted(name, value);
+        }
+        cx.exchange.auth_cookies().for_each(|it| state.response.add_default("Set-Cookie", it));
+        if let Some(session) = &plan.session {
+            (state.session, *backend) =
+                session.resume(&cx.client_request(), (served, rule), cx.now);
+        }
+        if plan.needs_backend() && backend.is_none() {
+            let permitted = cx.exchange.holdings.permitted_backend(served, rule).map(|it| it.0);
+            *backend =
+                permitted.or_else(|| served.config.rule(rule).pick_position(cx.random.next()));
+        }
+        if plan.has_request_hooks {
+            self.with_context(cx, (plan, state), false, |cx| {
+                plan.chain(*backend).for_each(|filter| filter.prepare(cx));
+            });
+        }
+        cx.exchange.routing.filters = Some(filtering);
+    }
+
+    /// Runs what remains of the first `count` request filters of the request's rule and backend. If
+    /// one rewrites the request, returns the new path and query, which the policies must allow before
+    /// the next filter runs. That buffer goes back with [`Filtering::return_target`].
+    #[inline]
+    pub(super) fn run(
+        &mut self,
+        cx: &mut PhaseContext<'_>,
+        count: usize,
+    ) -> Result<Option<Vec<u8>>, Stop> {
+        self.begin(cx);
+        let Some(mut filtering) = cx.exchange.routing.filters.take() else { return Ok(None) };
+        let verdict = match filtering.plan.has_request_hooks {
+            true => self.call_request_hooks(cx, &mut filtering, count),
+            false => Verdict::Continue,
+        };
+        if let Some((backend, key)) = &mut filtering.state.mirror {
+            *key = balancing_key(cx.served, (cx.exchange, cx.routed), *backend, cx.scratch);
+        }
+        cx.apply_timeouts();
+        let exchange = &mut *cx.exchange;
+        let filtering = exchange.routing.filters.insert(filtering);
+        Err(match verdict {
+            Verdict::Continue | Verdict::CheckFile => return Ok(None),
+            Verdict::CheckPath => return Ok(Some(filtering.lend_target())),
+            Verdict::Fail(error) => Stop::Fail(error),
+            Verdict::Reroute => Stop::Reroute,
+            Verdict::Respond(status, body) => {
+                filtering.stream = body.map(BodyStream::new);
+                Stop::Respond(status)
+            }
+            Verdict::Abort(status) => Stop::Respond(exchange.inject_abort(status)),
+            Verdict::Delay(delay) => {
+                // The route's timeout runs during the delay, but no backend is late.
+                exchange.deadlines.idle_timeout = FOREVER;
+                Stop::Wait(Wait::Delay(cx.now.mono.after(delay)))
+            }
+            Verdict::Wait => Stop::Wait(Wait::Filter),
+        })
+    }
+
+    /// Runs the request hooks of the remaining filters in order, until one rewrites the path,
+    /// responds, fails or makes the request wait.
+    fn call_request_hooks(
+        &mut self,
+        cx: &mut PhaseContext<'_>,
+        filtering: &mut Filtering,
+        count: usize,
+    ) -> Verdict {
+        if filtering.has_unchecked_rewrite() {
+            return Verdict::CheckPath;
+        }
+        let is_delayed = matches!(cx.resume, Resume::Delayed);
+        let Filtering { plan, backend, passed, state, .. } = filtering;
+        for filter in plan.chain(*backend).take(count).skip(*passed) {
+            let mut verdict =
+                self.with_context(cx, (plan, state), is_delayed, |cx| filter.on_request(cx));
+            if let Verdict::CheckFile = verdict {
+                let is_rewritten = !state.request.target.is_empty();
+                verdict = match AccessCheck::new(cx).check_file(&state.file_path, is_rewritten) {
+                    Ok(()) => {
+                        self.with_context(cx, (plan, state), false, |cx| filter.on_request(cx))
+                    }
+                    Err(error) => Verdict::Fail(error),
+                };
+            }
+            *passed += usize::from(matches!(verdict, Verdict::Continue | Verdict::CheckPath));
+            if !matches!(verdict, Verdict::Continue) {
+                return verdict;
+            }
+        }
+        Verdict::Continue
+    }
+
+    fn with_context<T>(
+        &mut self,
+        cx: &mut PhaseContext<'_>,
+        (plan, state): (&FilterPlan, &mut FilterState),
+        is_delayed: bool,
+        hook: impl FnOnce(&mut RequestContext<'_>) -> T,
+    ) -> T {
+        let mut extra_headers = std::mem::take(&mut cx.exchange.response.extra_headers);
+        let result = hook(&mut RequestContext {
+            request: cx.routed.client_request(cx.served, &cx.scratch.fields, cx.exchange),
+            auth: &plan.auth,
+            state,
+            extra_headers: &mut extra_headers,
+            services: &mut self.services,
+            random: cx.random,
+            exchange: cx.routed.incoming.id,
+            now: cx.now,
+            is_delayed,
+        });
+        cx.exchange.response.extra_headers = extra_headers;
+        result
+    }
+
+    /// Releases the filters of an exchange that ends, or that begins again.
+    #[inline]
+    pub(super) fn end(
+        &mut self,
+        exchange: &mut Exchange,
+        cache: &mut ShardCache,
+        buffers: &mut Buffers,
+        now: Nanos,
+    ) {
+        let Some(mut filtering) = exchange.routing.filters.take() else { return };
+        if let Some(stream) = filtering.stream.take() {
+            stream.release(&mut self.services, buffers);
+        }
+        cache.end_request(&mut filtering.state.cache, now);
+        if self.spare.len() < MAX_SPARE {
+            filtering.state.reset();
+            self.spare.push(filtering);
+        }
+    }
+
+    /// Submits the queued file jobs, and periodically releases unused filter resources.
+    pub(super) fn maintain(&mut self, driver: &impl Driver, stats: &ProxyStats, now: Nanos) {
+        let Self { services, next_sweep, .. } = self;
+        if next_sweep.take_if(|at| *at <= now).is_some() {
+            services.files.sweep(now);
+            services.encoders.trim();
+        }
+        if services.files.holds_resources() || services.encoders.has_idle() {
+            next_sweep.get_or_insert(now.after(SWEEP_INTERVAL));
+        }
+        stats.compressed.set(services.encoders.taken);
+        stats.not_compressed.set(services.encoders.denied);
+        services.files.submit(driver);
+    }
+}
+
+impl HttpProxy {
+    /// Runs the response filters on a backend's final head. Returns the head to forward, or `None`
+    /// if a filter has replaced the response.
+    pub(super) fn filter_backend_response(
+        &mut self,
+        id: ExchangeId,
+        bytes: &[u8],
+        mut head: ResponseHead,
+    ) -> Option<ResponseHead> {
+        let exchange = self.exchanges.get(id)?;
+        let Filtering { plan, state, .. } = exchange.routing.filters.as_deref()?;
+        if let Some((session, target)) = plan.session.as_ref().zip(exchange.attempt.target) {
+            let out = &mut exchange.response.extra_headers;
+            session.write_header(&state.session, &target, self.now, out);
+        }
+        let is_redirect = plan.is_accel_redirect(&self.scratch.fields, bytes);
+        let is_opaque = head.status == 101 || exchange.request.head.is_grpc;
+        let may_reroute = plan.may_reroute && head.status != 101;
+        if plan.has_cache && !self.cache_response(id, bytes, &head, is_redirect)
+            || may_reroute && self.reroute_response(id, bytes, &head)
+        {
+            return None;
+        }
+        let exchange = self.exchanges.get(id)?;
+        let Filtering { plan, backend, state, stream, .. } =
+            exchange.routing.filters.as_deref_mut()?;
+        // The backend has taken the body, or does not want it.
+        state.buffered.iter_mut().for_each(BufferedBody::release);
+        if is_opaque {
+            if is_redirect {
+                self.scratch.fields.omit(bytes, ACCEL_REDIRECT);
+            }
+            if let Some(reroute) = &mut exchange.routing.reroute {
+                reroute.adjust_response(&mut state.response, head.status, FinalResponse::Backend);
+            }
+            let (origin, services) =
+                (Origin::Backend(&self.scratch.fields, bytes), &mut self.filters.services);
+            let mut cx =
+                ResponseContext { status: head.status, origin, length: None, state, services };
+            plan.edit_response(*backend, &mut cx, self.now);
+            return Some(head);
+        }
+        let mut cx = ResponseContext {
+            status: head.status,
+            origin: Origin::Backend(&self.scratch.fields, bytes),
+            length: match head.body {
+                Framing::Length(len) => Some(len),
+                Framing::None if exchange.request.head.method != Method::Head => Some(0),
+                _ => head.length,
+            },
+            state,
+            services: &mut self.filters.services,
+        };
+        let page = plan.replace_response(*backend, &mut cx);
+        if let Some(reroute) = &mut exchange.routing.reroute {
+            let origin = if page.is_some() { FinalResponse::Error } else { FinalResponse::Backend };
+            let status = reroute.adjust_response(&mut cx.state.response, head.status, origin);
+            if status != head.status {
+                (head.status, head.reason, exchange.response.status) = (status, None, status);
+            }
+        }
+        let status = std::mem::replace(&mut cx.status, head.status);
+        plan.edit_response(*backend, &mut cx, self.now);
+        cx.status = status;
+        if let Some(page) = page {
+            self.responder(id)?.write_filter_response(Some(Source::whole(page)));
+            return None;
+        }
+        if let Some(filter) = plan.on_response(*backend, &mut cx) {
+            *stream = Some(BodyStream::new(Source::backend()).with_filter(Some(filter)));
+            head.body = Framing::Chunked;
+        }
+        Some(head)
+    }
+
+    /// Whether a file I/O thread has a result. This must be polled, since a result wakes the shard
+    /// without an I/O event.
+    #[inline]
+    pub(crate) fn has_file_completions(&self) -> bool {
+        self.filters.services.files.has_completions()
+    }
+
+    /// Continues the requests and responses that have waited for a file thread.
+    pub(super) fn complete_file_jobs<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        while let Some((id, completion)) = self.filters.services.files.next_completion() {
+            let Some(exchange) = self.exchanges.get(id) else { continue };
+            match (&mut exchange.routing.filters, completion) {
+                (None, _) => {}
+                (Some(filtering), Completion::Lookup(lookup)) => {
+                    filtering.state.files.lookup = Some(lookup);
+                    self.resume_request(cx, id, Wait::Filter, Resume::Start);
+                }
+                (Some(_), Completion::Read(Ok(bytes))) => {
+                    self.streams.file_piece_read(id, exchange, bytes)
+                }
+                (Some(_), Completion::Read(Err(error))) => self.abort_exchange(cx, id, error),
+            }
+        }
+    }
+}
+
+impl Exchange {
+    /// Records a fault injection abort, and returns the HTTP status to send. A gRPC call gets 200,
+    /// with the `grpc-status` that corresponds to `status`.
+    #[cold]
+    fn inject_abort(&mut self, status: u16) -> u16 {
+        self.record.cause = Some("injected_abort");
+        if !self.request.head.is_grpc {
+            return status;
+        }
+        self.response.grpc_status = Some(GrpcStatus::of_http_status(status));
+        200
+    }
+}

@@ -1,0 +1,331 @@
+//! Parses the responses of HTTP/1 backends, and pauses backends whose clients read slowly.
+
+use base::time::Nanos;
+use driver::{
+    BULK_BUFFER_BYTES, ConnKey, Driver, PACKET_BODY_BYTES, RECEIVE_BUFFER_BYTES, RecvBuffer,
+    Remainder,
+};
+use http_codec::{Body, BodyEvent, KnownHeader, Sender};
+
+use super::backend::State;
+use crate::Context;
+use crate::HttpProxy;
+use crate::error::ProxyError;
+use crate::exchange::{Downstream, ExchangeId};
+use crate::input::{BodyData, Input};
+use crate::response::Rejection;
+
+/// Minimum length of a response body that is received from the backend in a few large reads, one
+/// buffer at a time.
+const BULK_FROM_BYTES: u64 = 128 << 10;
+/// Minimum response length at which the backend's socket is checked for unexpected extra bytes, if
+/// the driver does not know whether there are any. Such a response may end exactly at the end of a
+/// read, which would hide extra bytes. The value is half a receive buffer, to allow for TLS overhead.
+const SURPLUS_CHECK_FROM_BYTES: usize = RECEIVE_BUFFER_BYTES / 2;
+
+/// The result of parsing the available bytes of a response.
+enum Progress {
+    Incomplete,
+    Complete,
+    Switched,
+    Rejected(Rejection),
+}
+
+impl HttpProxy {
+    pub(super) fn h1_backend_received<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        recv_buffer: RecvBuffer,
+    ) {
+        let Some(backend) = self.h1.backends.get(key) else { return };
+        self.stats.upstream_bytes.add(recv_buffer.len() as u64);
+        backend.path.check_head(cx.driver, key, recv_buffer);
+        let response = &mut backend.response;
+        match backend.state {
+            State::Busy(id) if response.is_unrequested => {
+                self.stats.unsolicited.add(1);
+                self.replace_h1_backend(cx, key, id);
+            }
+            State::Busy(id) | State::Connecting(id) => {
+                response.received_bytes += recv_buffer.len();
+                response.remainder = recv_buffer.remainder;
+                backend.path.note_buffer(cx.driver, key);
+                let input = if response.input.is_empty() {
+                    Input::new(cx.driver, recv_buffer, true)
+                } else {
+                    response.input.extend_from_slice(cx.driver.bytes(recv_buffer));
+                    Input::Copied(std::mem::take(&mut response.input), 0)
+                };
+                let had_head = response.body.is_some();
+                self.parse_response(cx, key, id, &input, had_head);
+                if let Input::Copied(mut bytes, _) = input {
+                    self.io.buffers.put(&mut bytes);
+                }
+            }
+            State::Tunnel(id) => {
+                self.tunnel_to_client(id, cx.driver.bytes(recv_buffer));
+                self.note_tunnel_buffer(cx, id, key, recv_buffer.len());
+                self.throttle_backend(cx, key, id);
+            }
+            State::Idle => {
+                self.stats.unsolicited.add(1);
+                self.close_idle_backend(cx, key);
+            }
+        }
+    }
+
+    #[inline]
+    fn parse_response<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        id: ExchangeId,
+        input: &Input,
+        had_head: bool,
+    ) {
+        let mut at = 0;
+        loop {
+            let progress = self.read_response(key, id, input.data(cx.driver, 0), &mut at);
+            let rest = input.locate(at).get(cx.driver);
+            return match progress {
+                Progress::Complete => {
+                    let has_surplus = !rest.is_empty();
+                    self.response_complete(cx, key, id, has_surplus);
+                }
+                Progress::Incomplete => {
+                    if let Some(backend) = self.h1.backends.get(key).filter(|_| !rest.is_empty()) {
+                        self.io.buffers.fill(&mut backend.response.input);
+                        backend.response.input.extend_from_slice(rest);
+                    }
+                    if !had_head {
+                        self.arm_exchange(id);
+                    }
+                    self.choose_response_path(cx, key, id);
+                    self.splice_with_head(cx, key, id);
+                    if self.h1.backends.peek(key).is_some_and(|it| it.state == State::Busy(id)) {
+                        self.throttle_backend(cx, key, id);
+                    }
+                }
+                Progress::Switched => {
+                    self.tunnel_to_client(id, rest);
+                    self.begin_tunnel(cx, key, id);
+                }
+                Progress::Rejected(Rejection::Retry(status))
+                    if !self.retry_after_status(cx, id, status) =>
+                {
+                    continue;
+                }
+                Progress::Rejected(Rejection::Retry(_)) => {}
+                Progress::Rejected(Rejection::Invalid(error)) => {
+                    self.response_invalid(cx, id, error)
+                }
+            };
+        }
+    }
+
+    /// Parses and forwards response heads and body data starting at `*at`, and advances `*at`.
+    fn read_response(
+        &mut self,
+        key: ConnKey,
+        id: ExchangeId,
+        input: BodyData<'_>,
+        at: &mut usize,
+    ) -> Progress {
+        while let Some(backend) = self.h1.backends.get(key) {
+            let rest = input.slice(*at..input.bytes.len());
+            let Some(body) = &mut backend.response.body else {
+                match self.read_response_head(key, id, rest.bytes, at) {
+                    Ok(Some(101)) => return Progress::Switched,
+                    Ok(Some(_)) => continue,
+                    Ok(None) => break,
+                    Err(rejection) => return Progress::Rejected(rejection),
+                }
+            };
+            let Ok((consumed, event)) = body.next(rest.bytes) else {
+                return Progress::Rejected(Rejection::Invalid(ProxyError::Truncated));
+            };
+            let is_done = body.is_done();
+            *at += consumed;
+            match event {
+                BodyEvent::More => break,
+                BodyEvent::Data(range) => {
+                    self.forward_response_data(id, rest.slice(range), is_done)
+                }
+                BodyEvent::End { trailers } => {
+                    self.forward_response_end(id, &rest.bytes[trailers]);
+                    return Progress::Complete;
+                }
+            }
+        }
+        Progress::Incomplete
+    }
+
+    /// Forwards the response head at the start of `bytes`, if it is complete, and returns its
+    /// status.
+    #[inline]
+    fn read_response_head(
+        &mut self,
+        key: ConnKey,
+        id: ExchangeId,
+        bytes: &[u8],
+        at: &mut usize,
+    ) -> Result<Option<u16>, Rejection> {
+        let Some(backend) = self.h1.backends.peek(key).filter(|_| !bytes.is_empty()) else {
+            return Ok(None);
+        };
+        let mut scan = backend.response.scan;
+        let parsed = self.parse_response_head(id, bytes, &mut scan);
+        let Some(response) = self.h1.backends.get(key).map(|it| &mut it.response) else {
+            return Ok(None);
+        };
+        response.scan = scan;
+        let Some(head) = parsed? else { return Ok(None) };
+        if !head.is_interim() {
+            let own = self.settings.server_idle_timeout;
+            let header = self.scratch.fields.all(KnownHeader::KeepAlive).next();
+            let timeout = header
+                .and_then(|it| keep_alive_timeout(it.of(bytes)))
+                .map_or(own, |it| it.min(own));
+            response.keep_alive = head.keep_alive.then_some(timeout);
+            response.body = Some(Body::new(head.body, &self.limits, Sender::Server));
+        }
+        let is_last = response.body.as_ref().is_some_and(Body::is_done);
+        self.forward_response_head(id, bytes, &head, is_last);
+        *at += head.len;
+        Ok(Some(head.status))
+    }
+
+    /// Finishes a complete response. If extra bytes follow it, the connection is closed, since the
+    /// next request would read them as its response. `has_surplus` says whether extra bytes were
+    /// already received.
+    pub(super) fn response_complete<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        id: ExchangeId,
+        has_surplus: bool,
+    ) {
+        let Some(exchange) = self.exchanges.peek(id) else { return };
+        let Some(backend) = self.h1.backends.get(key) else { return };
+        if backend.response.is_long {
+            backend.path.expect_long_body(cx.driver, key);
+        }
+        backend.path.set_direct(cx.driver, key, false);
+        if backend.is_bulk {
+            // After a long response, the next one is likely to be long, too.
+            (backend.is_paused, backend.is_bulk) =
+                (true, exchange.response.body_bytes >= BULK_FROM_BYTES);
+            if !backend.is_bulk {
+                cx.driver.set_bulk_receive(key, None);
+            }
+        }
+        let may_hide_surplus = match backend.response.remainder {
+            Remainder::Empty => false,
+            Remainder::InSocket => true,
+            Remainder::Unknown => backend.response.received_bytes >= SURPLUS_CHECK_FROM_BYTES,
+        };
+        let has_surplus = has_surplus || may_hide_surplus && cx.driver.recv_pending(key) > 0;
+        if has_surplus {
+            self.stats.unsolicited.add(1);
+        }
+        let is_clean = exchange.request.is_complete && !has_surplus && !exchange.is_health_check();
+        self.release_h1_backend(
+            cx,
+            key,
+            is_clean || store::fault::is_active("reuses_broken_connection"),
+        );
+        self.attempts().complete(id);
+        self.response_sent(id);
+    }
+
+    /// The size of the receives of a long body. The largest pay only for data that goes straight to a
+    /// client, and cannot be spliced to it.
+    fn max_bulk_bytes(&self, driver: &impl Driver, id: ExchangeId) -> usize {
+        let exchange = self.exchanges.peek(id).filter(|it| it.stream().is_none());
+        let is_large = exchange.is_some_and(|exchange| match exchange.downstream {
+            Downstream::Http1(client) => !driver.is_plain_socket(client),
+            Downstream::Http2(client, _) => !self.h2.has_many_streams(client),
+            _ => false,
+        });
+        if is_large && self.credit() >= BULK_BUFFER_BYTES {
+            BULK_BUFFER_BYTES
+        } else {
+            PACKET_BODY_BYTES
+        }
+    }
+
+    /// Pauses a backend that sends faster than its client reads.
+    fn throttle_backend<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        id: ExchangeId,
+    ) {
+        if let Some(Downstream::Http2(client, _)) = self.exchanges.peek(id).map(|it| it.downstream)
+        {
+            self.h2.send_early(cx.driver, &mut self.io, client, self.now.mono);
+        }
+        let backlog = self.response_backlog(id);
+        // A body filter consumes a few KiB per iteration, and each resumed multishot receive could
+        // queue megabytes for it before a pause takes effect.
+        let outruns_filter =
+            backlog.is_full && self.exchanges.peek(id).is_some_and(|it| it.stream().is_some());
+        let max_bytes = Some(self.max_bulk_bytes(cx.driver, id));
+        let Some(backend) = self.h1.backends.get(key) else { return };
+        let is_long =
+            matches!(backend.response.body, Some(Body::Length(left)) if left >= BULK_FROM_BYTES);
+        if (backend.is_bulk || is_long || outruns_filter)
+            && cx.driver.set_bulk_receive(key, max_bytes)
+        {
+            // The driver pauses after each piece. The next one is received when this one has left.
+            (backend.is_bulk, backend.is_paused) = (true, backlog.bytes > 0);
+            if !backend.is_paused {
+                cx.driver.resume(key);
+            }
+        } else if backlog.is_full && !backend.is_paused {
+            backend.is_paused = true;
+            self.stats.upstream_pauses.add(1);
+            cx.driver.pause(key);
+        }
+        if let Some(exchange) = self.exchanges.get(id).filter(|_| backend.is_paused) {
+            exchange.deadlines.paused_since.get_or_insert(self.now.mono);
+        }
+    }
+}
+
+/// The idle timeout of a pooled connection after `Keep-Alive: timeout=N`: one second less than N,
+/// or three quarters of N if that is more. The margin is needed because the backend's timer is
+/// already running.
+fn keep_alive_timeout(value: &[u8]) -> Option<Nanos> {
+    let seconds: u64 = value.split(|byte| *byte == b',').find_map(|parameter| {
+        let (name, value) = parameter.trim_ascii().split_at_checked(b"timeout=".len())?;
+        name.eq_ignore_ascii_case(b"timeout=")
+            .then(|| std::str::from_utf8(value).ok()?.parse().ok())?
+    })?;
+    let timeout = seconds.saturating_mul(Nanos::SECOND.0);
+    Some(Nanos(timeout.saturating_sub(Nanos::SECOND.0).max(timeout / 4 * 3)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_alive_timeouts() {
+        for (value, ms) in [
+            ("timeout=5", Some(4_000)),
+            ("max=100, Timeout=2", Some(1_500)),
+            ("timeout=1", Some(750)),
+            ("timeout=0", Some(0)),
+            ("timeout=3600, max=7", Some(3_599_000)),
+            ("timeout=99999999999999999999", None),
+            ("max=5", None),
+            ("timeout", None),
+            ("", None),
+        ] {
+            let expected = ms.map(|ms| Nanos(ms * Nanos::MILLISECOND.0));
+            assert_eq!(keep_alive_timeout(value.as_bytes()), expected, "{value}");
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! HTTP/2 connections to clients and to backends. The codec is `http_codec::h2`.
+//!
+//! A connection is never paused. A stream whose receiver is slow gets no more window instead.
+
+mod backend;
+mod client;
+mod connection;
+mod pool;
+mod timers;
+
+use std::rc::Rc;
+
+use base::time::Nanos;
+use driver::conn::{Deadline, Keyed, Table};
+use driver::{ConnKey, Driver};
+use http_codec::h2::{self, StreamId};
+
+use super::buffers::LARGE_BUFFER_BYTES;
+use super::exchange::ExchangeId;
+use super::input::{BodyData, SPLICE_FROM_BYTES};
+use super::output::Output;
+use super::peer::Peer;
+use super::state::Io;
+
+const LOG_TARGET: &str = "dataplane::proxy::http2";
+
+/// Buffered bytes per stream above which the sender's flow-control window is not replenished.
+pub(super) const MAX_STREAM_BACKLOG: usize = 32 << 10;
+/// Bytes reserved in the output buffer for HTTP/2 frame headers, in addition to the payload of one
+/// write.
+const FRAMING_BYTES: usize = 128;
+/// Bytes of output that are sent without waiting for the end of the event loop iteration.
+const EARLY_SEND_BYTES: usize = 48 << 10;
+/// Number of open streams of an HTTP/2 client above which the HTTP/1 backends that serve it are
+/// read one buffer at a time, to bound memory.
+const MAX_READ_AHEAD_STREAMS: usize = 24;
+
+type Codec = h2::Connection<ExchangeId>;
+
+/// All HTTP/2 connections of a shard.
+#[derive(Debug, Default)]
+pub(super) struct Connections {
+    table: Table<Conn>,
+    pool: pool::Pool,
+    /// Exchanges of HTTP/2 clients whose request bodies are ready to be forwarded again.
+    pub(super) resumed: Vec<ExchangeId>,
+    /// Scratch buffer for the exchanges whose queued HTTP/2 DATA has just been fully written.
+    drained: Vec<ExchangeId>,
+}
+
+#[derive(Debug)]
+struct Conn {
+    key: ConnKey,
+    codec: Codec,
+    side: Side,
+    out: Output,
+    timer: Deadline,
+    /// When the connection's last stream closed; `None` while it has streams.
+    idle_since: Option<Nanos>,
+    /// When we began to wait for the rest of the peer's preface or header block.
+    head_since: Option<Nanos>,
+    closing: Option<Closing>,
+}
+
+#[derive(Debug)]
+enum Side {
+    Client {
+        peer: Rc<Peer>,
+        /// When the final GOAWAY is sent if the client does not acknowledge our PING.
+        goaway_deadline: Option<Nanos>,
+    },
+    Backend(Box<pool::BackendSide>),
+}
+
+/// The state of an HTTP/2 connection that has written GOAWAY and has no streams left. Input is
+/// discarded until the peer closes.
+#[derive(Clone, Copy, Debug)]
+struct Closing {
+    since: Nanos,
+    is_error: bool,
+}
+
+impl Keyed for Conn {
+    fn key(&self) -> ConnKey {
+        self.key
+    }
+}
+
+impl Conn {
+    fn new(key: ConnKey, codec: Codec, side: Side, out: Output, now: Nanos) -> Box<Self> {
+        let timer = Deadline::default();
+        Box::new(Self {
+            key,
+            codec,
+            side,
+            out,
+            timer,
+            idle_since: None,
+            head_since: Some(now),
+            closing: None,
+        })
+    }
+
+    /// The codec and its output, with room for `len` bytes. The output is sent at the end of the
+    /// event loop iteration.
+    #[inline]
+    fn writer(&mut self, io: &mut Io, len: usize) -> (&mut Codec, &mut Vec<u8>) {
+        self.codec.set_referenced(self.out.referenced());
+        let out = self.out.prepare(self.key, io);
+        io.buffers.make_room(out, len + FRAMING_BYTES, LARGE_BUFFER_BYTES);
+        (&mut self.codec, out)
+    }
+}
+
+impl Connections {
+    #[inline]
+    pub(super) fn has(&self, key: ConnKey) -> bool {
+        self.table.has(key)
+    }
+
+    /// A connection's codec and output, with room for `len` bytes.
+    #[inline]
+    pub(super) fn writer(
+        &mut self,
+        io: &mut Io,
+        key: ConnKey,
+        len: usize,
+    ) -> Option<(&mut Codec, &mut Vec<u8>)> {
+        Some(self.table.get(key)?.writer(io, len))
+    }
+
+    /// Whether a client has so many streams that their backends may read only a little ahead.
+    #[inline]
+    pub(super) fn has_many_streams(&self, key: ConnKey) -> bool {
+        self.table.peek(key).is_some_and(|conn| conn.codec.open_streams() > MAX_READ_AHEAD_STREAMS)
+    }
+
+    /// Sends body data on a stream. Long frames refer to the data's receive buffer if it is retained.
+    #[inline]
+    pub(super) fn send_data(
+        &mut self,
+        io: &mut Io,
+        (key, stream): (ConnKey, StreamId),
+        data: BodyData<'_>,
+        is_last: bool,
+    ) {
+        let Some(conn) = self.table.get(key) else { return };
+        let (mut at, len) = (0, data.bytes.len());
+        // The codec writes the frame that ends the stream.
+        let min_referenced = if is_last { h2::frame::MAX_PAYLOAD + 1 } else { SPLICE_FROM_BYTES };
+        while let Some((buffer, start)) = data.retained
+            && len - at >= min_referenced
+        {
+            let (codec, out) = conn.writer(io, 0);
+            let Some(frame) = codec.send_data_header(out, stream, len - at) else { break };
+            conn.out.push_retained(
+                &mut io.buffers,
+                buffer.slice(start + at..start + at + frame),
+                false,
+            );
+            at += frame;
+        }
+        let (codec, out) = conn.writer(io, len - at);
+        codec.send_data(out, stream, &data.bytes[at..], is_last);
+    }
+
+    /// Sends a client's output now if it is long. It is then encrypted while it is in the CPU cache,
+    /// and the data of the next streams finds room instead of waiting in their queues. Streams that
+    /// are waiting already must get that room first, which only the flush at the end ensures.
+    pub(super) fn send_early(
+        &mut self,
+        driver: &mut impl Driver,
+        io: &mut Io,
+        key: ConnKey,
+        now: Nanos,
+    ) {
+        if let Some(conn) = self.table.get(key)
+            && conn.out.encoded() >= EARLY_SEND_BYTES
+            && conn.codec.queued() == 0
+            && let Some(payload) = conn.out.flush(driver, key, now)
+        {
+            io.buffers.put_payload(payload);
+            conn.out.send.settle(now);
+            conn.out.send.enlist(key, &mut io.dirty);
+        }
+    }
+
+    /// Bytes queued on a stream that wait for flow-control window.
+    #[inline]
+    pub(super) fn backlog(&self, key: ConnKey, stream: StreamId) -> usize {
+        self.table.peek(key).map_or(0, |conn| conn.codec.backlog(stream))
+    }
+
+    /// Reassigns a client's HTTP/2 stream to the exchange `id`.
+    pub(super) fn attach(&mut self, key: ConnKey, stream: StreamId, id: ExchangeId) {
+        if let Some(conn) = self.table.get(key) {
+            conn.codec.attach(stream, id);
+        }
+    }
+
+    #[inline]
+    pub(super) fn grant_credit(&mut self, io: &mut Io, key: ConnKey, stream: StreamId) {
+        if let Some((codec, out)) = self.writer(io, key, 0) {
+            codec.grant_credit(out, stream);
+        }
+    }
+
+    /// Sends a complete response on an HTTP/2 stream. The response is given as HTTP/1.1 text, whose
+    /// last `body_len` bytes are the body.
+    pub(super) fn send_whole_response(
+        &mut self,
+        io: &mut Io,
+        (key, stream): (ConnKey, StreamId),
+        text: &[u8],
+        body_len: u64,
+    ) {
+        let Some((codec, out)) = self.writer(io, key, text.len()) else { return };
+        let (head, body) = text.split_at(text.len() - body_len as usize);
+        codec.send_response(out, stream, head, body.is_empty());
+        codec.send_data(out, stream, body, true);
+    }
+}

@@ -1,0 +1,386 @@
+//! The HTTP proxy of one shard, and the TCP proxy (`tcp`).
+//!
+//! Each request is an exchange (`exchange`), which knows no HTTP version. `request` and
+//! `rule_phases` choose its backend, `response` passes the response back, and `finish` ends it. They reach the
+//! connections in `h1` and `h2` through `downstream` and `upstream`. One turn of the event loop:
+//!
+//! ```text
+//! events of backends -> bytes of clients -> resumed requests -> timers -> one send per connection
+//! ```
+//!
+//! Backends come first, so that no request goes to a connection that its backend has closed. Every
+//! message is serialized again. A request over warm connections allocates nothing.
+
+mod acme;
+mod active_config;
+mod admission;
+mod append_buffer;
+mod append_file;
+mod auth;
+mod backend;
+pub(crate) mod batching;
+mod body_stream;
+mod buffering;
+mod buffers;
+mod cache;
+mod context;
+mod date;
+mod dead_peers;
+mod decoded_path;
+mod downstream;
+mod error;
+mod error_response;
+mod exchange;
+mod explain;
+mod files;
+mod filter;
+mod filtering;
+mod finish;
+mod grpc;
+mod h1;
+mod h2;
+mod holdings;
+mod input;
+mod matching;
+mod mesh;
+mod mirrored_requests;
+mod observe;
+mod output;
+pub mod path_policy;
+mod peer;
+mod phases;
+mod policy;
+mod protocol;
+mod request;
+mod request_head;
+mod reroute;
+mod responder;
+mod response;
+mod rls;
+mod rule_phases;
+mod shared_counters;
+mod state;
+mod subrequest;
+mod tcp;
+mod timers;
+mod tunnels;
+mod upstream;
+mod views;
+
+use std::sync::Arc;
+
+use base::ids::ShardId;
+use base::time::{Nanos, Now};
+use driver::telemetry::{Latency, ProxyStats};
+use driver::{Driver, Event};
+use http_codec::HeadLimits;
+use limit::Limiter;
+use lock_free::publish::{Publisher, Subscriber};
+use routing::config::ProxySettings;
+
+pub use acme::AcmeResponses;
+pub use active_config::{ActiveConfig, EndpointRegistry, EndpointView};
+pub use backend::endpoint_failure::Failure;
+pub use backend::members::{ActiveInputs, ResolvedName};
+pub use backend::share::ShareMessage;
+pub(crate) use cache::ShardCache;
+pub use cache::{
+    CacheMessage, CacheOutcome, CacheUsage, Purge, PurgeError, PurgeOrder, ResponseCache,
+};
+pub use context::{Context, ShardLinks};
+pub use error::{ErrorCounts, ProxyError};
+pub use explain::{ExplainError, ExplainedRequest, Explanation};
+pub use grpc::GRPC_CODES;
+pub use limit::LimitResult;
+pub use mesh::{Direction, DispatchTable, EndpointGroup, ListenerRole, MeshInputs};
+pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_log};
+pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestMetrics};
+pub use observe::traces::TraceSetup;
+pub use policy::session::SessionKey;
+pub(crate) use tcp::{Setup as TcpSetup, TcpProxy};
+pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
+
+use admission::Admission;
+use batching::Batching;
+use date::Date;
+use exchange::{Exchanges, Wait};
+use observe::access_log::{AccessLog, MAX_LINE_AGE};
+use observe::access_writer::LineBatch;
+use observe::request_id::Random;
+use observe::traces::Traces;
+use phases::Resume;
+use policy::limits::PendingLimitChecks;
+use policy::pending_requests::PendingRequests;
+use state::{Backends, Io, Observers, Scratch};
+
+/// Maximum bytes buffered between the two sides of an exchange. Above it, the sender is paused
+/// until half of them have been sent.
+const SEND_CREDIT_BYTES: usize = 256 << 10;
+/// The reduced per-exchange buffer limit, used while the shard has more than
+/// [`MAX_IN_FLIGHT_BYTES`] unsent.
+const SMALL_SEND_CREDIT_BYTES: usize = 32 << 10;
+const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
+/// Maximum number of clients across all proxies of a node.
+const MAX_CLIENTS: u64 = 100_000;
+
+/// The inputs for creating an [`HttpProxy`].
+pub struct Setup {
+    /// The publisher of the active configuration.
+    pub served: Publisher<ActiveConfig>,
+    /// The shard's metrics.
+    pub stats: Arc<ProxyStats>,
+    /// The counters of the proxy's own errors.
+    pub causes: Arc<ErrorCounts>,
+    /// The channel to the access log writer, if logging is on.
+    pub log: Option<LogSender>,
+    /// The channel to the trace exporter, if tracing is on.
+    pub traces: Option<TraceSetup>,
+    /// Number of file descriptors that the node may use for connections of all kinds.
+    pub descriptors: u64,
+    /// Seed of the random number generator for request IDs and load balancing.
+    pub seed: u64,
+}
+
+/// The HTTP proxy of one shard.
+pub struct HttpProxy {
+    exchanges: Exchanges,
+    h1: h1::Connections,
+    h2: h2::Connections,
+    io: Io,
+    backends: Backends,
+    admission: Admission,
+    pub(crate) batching: Batching,
+    limit_checks: PendingLimitChecks,
+    pending_requests: PendingRequests,
+    filters: filtering::FilterRuntime,
+    streams: body_stream::BodyStreams,
+    pub(crate) cache: ShardCache,
+    mirrors: mirrored_requests::Mirrors,
+    reroutes: reroute::Reroutes,
+    bodies: buffering::BodyBuffers,
+    auth: auth::AuthRuntime,
+    subrequests: subrequest::Subrequests,
+    scratch: Scratch,
+    served: Subscriber<ActiveConfig>,
+    settings: ProxySettings,
+    limits: HeadLimits,
+    /// Whether the active configuration (`served`) has changed since the last event loop iteration.
+    is_config_new: bool,
+    stats: Arc<ProxyStats>,
+    observers: Observers,
+    random: Random,
+    date: Date,
+    now: Now,
+    draining: bool,
+    /// This shard's ID, set in the first event loop iteration.
+    shard: ShardId,
+}
+
+/// The maximum bytes that one request may buffer between client and backend, given `pending` unsent
+/// bytes across all of the shard's connections.
+#[inline]
+fn credit_of(pending: usize) -> usize {
+    if pending > MAX_IN_FLIGHT_BYTES { SMALL_SEND_CREDIT_BYTES } else { SEND_CREDIT_BYTES }
+}
+
+impl HttpProxy {
+    /// A proxy without connections. It must stay on the thread that creates it.
+    pub(crate) fn new(setup: Setup, cache: ShardCache, now: Now) -> Self {
+        let limits = HeadLimits::default();
+        let log = AccessLog::new(setup.log, MAX_LINE_AGE);
+        let auth = auth::AuthRuntime::new(setup.seed, cache.shard_count());
+        let bodies = buffering::BodyBuffers::new(cache.shard_count());
+        Self {
+            exchanges: Exchanges::new(now.mono),
+            h1: h1::Connections::default(),
+            h2: h2::Connections::default(),
+            io: Io::new(now.mono),
+            backends: Backends::new(now.mono),
+            admission: Admission { descriptors: setup.descriptors, ..Admission::default() },
+            batching: Batching::default(),
+            limit_checks: PendingLimitChecks::default(),
+            pending_requests: PendingRequests::default(),
+            filters: filtering::FilterRuntime::new(setup.descriptors),
+            streams: body_stream::BodyStreams::default(),
+            cache,
+            mirrors: mirrored_requests::Mirrors::default(),
+            reroutes: reroute::Reroutes::default(),
+            bodies,
+            auth,
+            subrequests: subrequest::Subrequests::default(),
+            scratch: Scratch::new(&limits),
+            served: setup.served.subscribe(),
+            settings: ProxySettings::default(),
+            limits,
+            is_config_new: true,
+            stats: setup.stats,
+            observers: Observers::new(setup.causes, log, Traces::new(setup.traces)),
+            random: Random::new(setup.seed),
+            date: Date::default(),
+            now,
+            draining: false,
+            shard: ShardId(0),
+        }
+    }
+
+    /// Starts an event loop iteration. Returns whether the configuration has changed.
+    pub fn begin_turn(&mut self, limiter: &mut Limiter, now: Now) -> bool {
+        self.now = now;
+        if self.served.refresh() || self.is_config_new {
+            self.is_config_new = true;
+            self.backends.turns.clear();
+            self.settings = self.served.get().settings;
+            self.limits = HeadLimits::of(self.settings.max_head_bytes as usize);
+            self.limits.is_lenient = self.served.get().is_sidecar();
+            limiter.set_policies(self.served.get().policies.clone());
+        }
+        self.is_config_new
+    }
+
+    pub(crate) fn served(&self) -> &ActiveConfig {
+        self.served.get()
+    }
+
+    /// Adds the TCP proxy's lines to the access log.
+    pub(crate) fn log(&mut self, lines: &mut LineBatch) {
+        if lines.count > 0 {
+            self.stats.logged.add(lines.count);
+            self.observers.log.add_all(lines, self.now.mono);
+        }
+    }
+
+    /// Handles an event of one of the proxy's connections, which may be closed by now.
+    #[inline]
+    pub(crate) fn handle<D: Driver>(&mut self, cx: &mut Context<'_, D>, event: Event) {
+        let Some(key) = event.conn() else { return };
+        if self.h1.clients.has(key) {
+            self.h1_client_event(cx, event);
+        } else if self.h2.has(key) {
+            self.h2_event(cx, event);
+        } else {
+            self.h1_backend_event(cx, event);
+        }
+    }
+
+    /// Runs the deferred work of one event loop iteration, after its I/O events have been handled.
+    fn turn<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if std::mem::take(&mut self.is_config_new) {
+            let served = self.served.get();
+            self.backends.removed = self.backends.pool.others(|slot| served.has(slot));
+            self.retire_removed_h2_backends();
+            let position = (usize::from(cx.shard.0), cx.shard_count());
+            self.backends.checks.follow(self.served.get(), position, &self.stats, self.now.mono);
+            self.filters.config_changed();
+            self.cache.config_changed();
+            self.shard = cx.shard;
+        }
+        self.close_removed_backends(cx);
+        self.conclude_checks(cx);
+        self.resume_limited_requests(cx);
+        self.complete_file_jobs(cx);
+        while let Some(id) = self.auth.next_verified(&mut self.exchanges, self.now) {
+            self.resume_request(cx, id, Wait::Filter, Resume::Start);
+        }
+        while let Some(parent) = self.subrequests.next_resumable() {
+            self.resume_request(cx, parent, Wait::Filter, Resume::Start);
+        }
+        let mut arrivals = std::mem::take(&mut self.io.arrivals);
+        for (key, recv_buffer) in arrivals.drain(..) {
+            match recv_buffer {
+                Some(recv_buffer) if self.h2.has(key) => self.h2_received(cx, key, recv_buffer),
+                Some(recv_buffer) => self.h1_client_received(cx, key, recv_buffer),
+                None if self.h2.has(key) => self.h2_peer_closed(cx, key),
+                None => self.h1_client_ended(cx, key),
+            }
+        }
+        self.io.arrivals = arrivals;
+        self.admit_pending(cx);
+        self.fire_timers(cx);
+        self.resume_h1_clients(cx);
+        while let Some(id) = self.bodies.next_ready() {
+            self.resume_request(cx, id, Wait::Buffered, Resume::Start);
+        }
+        self.resume_h2_requests(cx);
+        if self.cache.has_work() {
+            self.advance_cache(cx);
+        }
+        if self.reroutes.has_planned() {
+            self.run_reroutes(cx);
+        }
+        self.advance_streams(cx);
+        self.send_mirrors(cx);
+        self.send_subrequests(cx);
+        self.auth.submit_verifications(cx.driver, &mut self.exchanges, self.now.mono);
+        self.begin_checks(cx);
+        self.flush(cx);
+        self.filters.maintain(cx.driver, &self.stats, self.now.mono);
+        self.stats.lost_lines.add(self.observers.log.send_batch(self.now.mono));
+        self.stats.lost_spans.add(self.observers.traces.spans.send_batch(self.now.mono));
+        self.io.track_burst(&self.stats);
+    }
+
+    /// Hands each connection's new output to the kernel.
+    fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let mut dirty = self.io.dirty.begin_flush(cx.driver);
+        for key in dirty.drain(..) {
+            if self.h1.backends.has(key) {
+                self.flush_h1_backend(cx, key);
+            } else if self.h1.clients.has(key) {
+                self.flush_h1_client(cx, key);
+            } else {
+                self.flush_h2(cx, key);
+            }
+        }
+        self.io.dirty.end_flush(dirty);
+    }
+
+    #[inline]
+    fn credit(&self) -> usize {
+        credit_of(self.io.pending)
+    }
+
+    /// Whether the proxy has work that can proceed without an I/O event.
+    fn is_busy(&self) -> bool {
+        !self.io.dirty.is_empty()
+            || !self.h1.resumed.is_empty()
+            || !self.h2.resumed.is_empty()
+            || self.streams.has_ready()
+            || self.cache.is_busy()
+            || self.bodies.has_ready()
+            || self.reroutes.has_planned()
+            || self.has_file_completions()
+            || self.has_verified_credentials()
+            || self.subrequests.has_work()
+            || !self.backends.removed.is_empty()
+            || self.backends.checks.has_results()
+    }
+
+    /// Copies counts maintained by other threads into the proxy's metrics.
+    pub fn report(&self) {
+        self.stats.failed_lines.set(self.observers.log.failed());
+        self.stats.failed_spans.set(self.observers.traces.spans.failed());
+    }
+
+    /// Histogram of request durations.
+    pub fn latency(&self) -> &Latency {
+        &self.observers.latency
+    }
+
+    /// The time by which the event loop must run the proxy again.
+    fn next_deadline(&self) -> Option<Nanos> {
+        [
+            self.io.wheel.next_deadline(),
+            self.exchanges.next_deadline(),
+            self.backends.checks.next_deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .map(Nanos)
+        .chain(self.pending_requests.next_poll())
+        .chain(self.filters.next_sweep)
+        .chain(self.cache.next_poll())
+        .chain(self.observers.log.due())
+        .chain(self.observers.traces.spans.due())
+        .min()
+    }
+}

@@ -1,0 +1,213 @@
+//! Mesh behavior of the proxies: sidecars, mesh gateways and services with registered instances.
+//!
+//! A sidecar has few sockets and many listeners: `shard::dispatch` passes each connection to the
+//! listener of its server name or original destination.
+
+#![forbid(unsafe_code)]
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use driver::tls::UpstreamTls;
+use http_codec::Fields;
+use routing::config::{BackendId, KeyPart, RuleId};
+use routing::route::RouteMatch;
+
+use super::active_config::ActiveConfig;
+use super::error::ProxyError;
+use super::exchange::Exchange;
+use super::peer::Peer;
+use super::tunnels::{TunnelListener, Tunnels};
+
+/// Response header with which a sidecar reports that its application is unreachable, so that the
+/// calling sidecar may retry on another instance (RFC 9209).
+const UNREACHED: (&[u8], &[u8]) = (b"Proxy-Status", b"corelane-sidecar; error=connection_refused");
+/// Maximum attempts of a request when the applications behind the destination sidecars refuse the
+/// connection.
+const MAX_UNREACHED_ATTEMPTS: u8 = 3;
+
+/// The traffic direction of a sidecar's listener.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// From the local application to another service.
+    Outbound,
+    /// From a remote caller to the local application.
+    Inbound,
+}
+
+/// The special handling of a service mesh listener's connections. Ordinary Gateway listeners have
+/// no role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ListenerRole {
+    /// The listener serves one port of a service in a sidecar, in the given direction.
+    Sidecar(Direction),
+    /// Routes by the server name in the ClientHello, without terminating TLS.
+    TlsPassthrough,
+    /// Connects each client to the address that it has dialled.
+    OriginalDestination,
+    /// Connects each client to its original destination, using mutual TLS if that pod has a
+    /// sidecar.
+    Tunnel(Arc<Tunnels>),
+    /// Passes each connection on to another listener.
+    Dispatcher(Arc<DispatchTable>),
+}
+
+/// Maps the connections of a dispatching listener to other listeners. The fields are in order of
+/// precedence.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DispatchTable {
+    /// Listeners for redirected connections, by original destination address.
+    pub by_destination: HashMap<SocketAddr, u16>,
+    /// Listeners for redirected connections, by original destination port.
+    pub by_port: HashMap<u16, u16>,
+    /// The listener for redirected connections that match no address or port.
+    pub other_destinations: Option<u16>,
+    /// Listeners by TLS server name (SNI), for connections that no destination entry matches.
+    pub by_server_name: HashMap<String, u16>,
+    /// The listener for mutual TLS connections whose server name is not listed, but names a port of
+    /// this pod.
+    pub other_ports: Option<TunnelListener>,
+}
+
+/// Endpoints of a backend that are reached with the same TLS settings.
+#[derive(Clone, Debug)]
+pub struct EndpointGroup {
+    /// Inbound ports of sidecars, or mesh gateways of another cluster.
+    pub addresses: Vec<SocketAddr>,
+    /// The group's TLS settings. `None` uses the backend's own settings, if it has any.
+    pub tls: Option<UpstreamTls>,
+    /// Mutual TLS with the endpoints' sidecars. If the group or its backend has TLS settings, that
+    /// session runs inside this one.
+    pub tunnel: Option<UpstreamTls>,
+    /// Whether the group gets requests only while no other endpoint works.
+    pub is_reserve: bool,
+}
+
+/// The mesh-specific parts of the proxy's configuration: the roles of listeners, and the endpoint
+/// groups of backends.
+#[derive(Clone, Debug, Default)]
+pub struct MeshInputs {
+    /// The roles of listeners, by their port in the configuration.
+    pub roles: HashMap<u16, ListenerRole>,
+    /// Endpoint groups by backend name. A group that is not a standby (`is_reserve`) replaces the
+    /// backend's other endpoints.
+    pub endpoints: HashMap<String, Vec<EndpointGroup>>,
+}
+
+impl ActiveConfig {
+    pub(crate) fn role(&self, listener: u16) -> Option<&ListenerRole> {
+        self.roles.get(usize::from(listener))?.as_ref()
+    }
+
+    pub(super) fn direction(&self, listener: u16) -> Option<Direction> {
+        match self.role(listener) {
+            Some(ListenerRole::Sidecar(direction)) => Some(*direction),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_sidecar(&self) -> bool {
+        self.roles.iter().any(|role| matches!(role, Some(ListenerRole::Sidecar(_))))
+    }
+
+    /// Whether all endpoints with a health check pass it; `None` until each has been checked.
+    pub fn passes_health_checks(&self) -> Option<bool> {
+        let backends = (0..self.config.backends()).map(BackendId);
+        let checked = backends.filter(|id| self.config.backend(*id).health_check().is_some());
+        checked.flat_map(|id| self.members(id)).try_fold(true, |passes, place| {
+            let health = &self.endpoints[place as usize].shared.health;
+            (!health.is_unchecked()).then(|| passes && !health.is_down())
+        })
+    }
+
+    /// Whether a sidecar forwards a request's path without normalizing it. `false` if a routing or
+    /// policy decision depends on the normalized path, since the application might interpret the
+    /// original one differently.
+    #[cold]
+    pub(super) fn forwards_path_unchanged(&self, peer: &Peer, found: RouteMatch) -> bool {
+        let Some(direction) = peer.direction else { return false };
+        let filters = &self.rule_plans[found.rule.0 as usize].filters;
+        let has_path_filter = filters.as_ref().is_some_and(|filters| {
+            let mut rules = filters.access.iter().flat_map(|access| &access.rules);
+            filters.uses_path() || rules.any(|rule| !rule.paths.is_empty())
+        });
+        let limits = self.config.rule(found.rule).limits();
+        let mut plans = self
+            .config
+            .rule(found.rule)
+            .limits()
+            .filter_map(|it| self.limit_plans[it.0 as usize].as_ref());
+        let mut keys = limits.flat_map(|limit| self.config.limit(limit).keys());
+        // An inbound rule for a specific path may be exempt from the port's policies.
+        let is_exemption = direction == Direction::Inbound && found.path(&self.config) != b"/";
+        !has_path_filter
+            && !is_exemption
+            && !keys.any(|key| key == KeyPart::Path)
+            && !plans.any(|plan| plan.uses_path())
+    }
+
+    /// The backend that a request would have reached had the sidecar not responded itself. Used to
+    /// attribute the error in metrics.
+    pub(super) fn intended_backend(&self, peer: &Peer, rule: RuleId) -> Option<BackendId> {
+        peer.direction?;
+        self.config.rule(rule).weights().max_by_key(|(weight, _)| *weight)?.1
+    }
+}
+
+/// Replaces `X-Forwarded-Client-Cert` with the caller's verified identity, if it has one.
+pub(super) fn set_client_cert(peer: &Peer, fields: &mut Fields, bytes: &[u8], out: &mut Vec<u8>) {
+    fields.omit_where(bytes, |name| {
+        let normal = |byte: &u8| if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
+        name.iter().map(normal).eq(*b"x-forwarded-client-cert")
+    });
+    write_client_cert(peer, out);
+}
+
+/// Appends `X-Forwarded-Client-Cert` with the caller's verified identity, if it has one.
+pub(super) fn write_client_cert(peer: &Peer, out: &mut Vec<u8>) {
+    // The verifier admits only certificates with one SPIFFE ID of visible characters.
+    if let Some(id) = peer.identities().iter().find(|name| name.starts_with("spiffe://")) {
+        for part in [b"X-Forwarded-Client-Cert: URI=", id.as_bytes(), b"\r\n"] {
+            out.extend_from_slice(part);
+        }
+    }
+}
+
+impl Exchange {
+    /// Whether the backend may be a sidecar, which can ask for a retry of any method.
+    #[inline]
+    pub(super) fn may_call_sidecar(&self) -> bool {
+        match self.peer.direction {
+            Some(direction) => direction == Direction::Outbound,
+            None => self.attempt.target.as_ref().is_some_and(|target| target.is_mesh),
+        }
+    }
+
+    /// Whether a response's `Proxy-Status` says that the destination application was unreachable,
+    /// so that another instance may be tried. Removes that header, which an application might pass
+    /// on to its own caller.
+    #[inline]
+    pub(super) fn take_unreached(&mut self, fields: &mut Fields, bytes: &[u8]) -> bool {
+        self.attempt.is_unreached = self.may_call_sidecar()
+            && fields.named(bytes, UNREACHED.0).any(|value| value.of(bytes) == UNREACHED.1)
+            && fields.omit(bytes, UNREACHED.0) > 0
+            && self.attempt.count < MAX_UNREACHED_ATTEMPTS
+            && self.attempt.replay.is_kept()
+            && !self.attempt.is_final;
+        self.attempt.is_unreached
+    }
+
+    /// Adds the `Proxy-Status` retry hint to a sidecar's error response, if the local application
+    /// refused the connection or closed it without responding to an idempotent request.
+    pub(super) fn mark_unreached(&mut self, error: ProxyError) {
+        let is_lost = matches!(error, ProxyError::UpstreamClosed | ProxyError::UpstreamReset);
+        if self.peer.direction == Some(Direction::Inbound)
+            && (error == ProxyError::ConnectFailed || is_lost && self.request.head.is_idempotent)
+        {
+            for part in [UNREACHED.0, b": ", UNREACHED.1, b"\r\n"] {
+                self.response.extra_headers.extend_from_slice(part);
+            }
+        }
+    }
+}

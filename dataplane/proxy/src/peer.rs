@@ -1,0 +1,106 @@
+//! The client-connection state that all of its requests share.
+
+use std::cell::{Cell, OnceCell};
+use std::net::{IpAddr, Ipv4Addr};
+use std::rc::Rc;
+
+use driver::{ConnKey, Driver};
+use http_codec::write::{Address, Scheme};
+use limit::BucketHandle;
+use routing::config::LimitId;
+
+use super::mesh::Direction;
+
+/// The other end of a client connection.
+#[derive(Debug)]
+pub(super) struct Peer {
+    /// The number of the listener that accepted the connection.
+    pub(super) listener: u16,
+    pub(super) ip: IpAddr,
+    /// The peer's IP address as text.
+    pub(super) address: Address,
+    pub(super) scheme: Scheme,
+    /// Whether the peer's address matches `--trusted-proxy`, so that its forwarding headers are
+    /// trusted.
+    pub(super) is_trusted: bool,
+    /// The traffic direction of a sidecar's listener. `None` on other listeners.
+    pub(super) direction: Option<Direction>,
+    /// The rate limit bucket that the connection's last request used, cached to save the lookup
+    /// when all its requests use the same one.
+    pub(super) bucket: Cell<Option<KnownBucket>>,
+    tls: OnceCell<Box<Handshake>>,
+}
+
+/// The results of the TLS handshake.
+#[derive(Debug)]
+struct Handshake {
+    server_name: Option<Box<str>>,
+    has_certificate: bool,
+    identities: Box<[Box<str>]>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KnownBucket {
+    /// The version (generation) of the configuration for which the cached rate limit bucket is
+    /// valid.
+    pub(super) generation: u64,
+    pub(super) limit: LimitId,
+    pub(super) handle: BucketHandle,
+}
+
+impl Peer {
+    pub(super) fn new(
+        listener: u16,
+        ip: IpAddr,
+        scheme: Scheme,
+        is_trusted: bool,
+        direction: Option<Direction>,
+    ) -> Rc<Self> {
+        let (bucket, tls) = Default::default();
+        Rc::new(Self {
+            listener,
+            ip,
+            address: Address::of(ip),
+            scheme,
+            is_trusted,
+            direction,
+            bucket,
+            tls,
+        })
+    }
+
+    /// A placeholder peer for requests that the proxy makes itself.
+    pub(super) fn none() -> Rc<Self> {
+        Self::new(u16::MAX, Ipv4Addr::UNSPECIFIED.into(), Scheme::Http, false, None)
+    }
+
+    /// Copies the results of the connection's TLS handshake, which must be complete.
+    pub(super) fn read_handshake(&self, driver: &impl Driver, key: ConnKey) {
+        self.tls.get_or_init(|| {
+            let identities = driver.certificate(key).into_iter().flat_map(driver::tls::identities);
+            Box::new(Handshake {
+                server_name: driver.server_name(key).map(Box::from),
+                has_certificate: driver.certificate(key).is_some(),
+                identities: identities.collect(),
+            })
+        });
+    }
+
+    /// The name in the client's SNI extension.
+    #[inline]
+    pub(super) fn server_name(&self) -> Option<&str> {
+        self.tls.get()?.server_name.as_deref()
+    }
+
+    /// Whether the client has presented a certificate, with or without names.
+    #[inline]
+    pub(super) fn has_certificate(&self) -> bool {
+        self.tls.get().is_some_and(|handshake| handshake.has_certificate)
+    }
+
+    /// The DNS names, URIs and mail addresses in the client's certificate.
+    #[inline]
+    pub(super) fn identities(&self) -> &[Box<str>] {
+        self.tls.get().map_or(&[], |handshake| &handshake.identities)
+    }
+}

@@ -1,0 +1,161 @@
+//! Envoy's rate-limit service (`--rls`): gRPC calls that the proxy handles itself.
+//!
+//! A call is an exchange without a backend. This module receives the call and responds, and `check`
+//! takes the tokens for its descriptors.
+
+mod check;
+mod messages;
+
+use base::time::Nanos;
+use driver::Driver;
+use http_codec::{Method, RequestHead};
+use prost::Message;
+
+use self::check::DescriptorCheck;
+pub(super) use self::check::RlsCall;
+use self::messages::{HealthCheckRequest, HealthCheckResponse, RateLimitRequest};
+use super::HttpProxy;
+use super::error::ProxyError;
+use super::exchange::{Downstream, Exchange, ExchangeId, Wait};
+use super::grpc::GrpcStatus;
+use super::policy::limits::{Buckets, LimitReply};
+use super::responder::Responder;
+use crate::Context;
+
+/// The internal ID of the listener for Envoy's rate limit service API (`--rls`). It is above the
+/// IDs that configured listeners use.
+pub(super) const RLS_LISTENER: u16 = 60_000;
+
+const SHOULD_RATE_LIMIT: &[u8] = b"/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+const HEALTH_CHECK: &[u8] = b"/grpc.health.v1.Health/Check";
+/// The service names accepted in gRPC health checks. `ratelimit` is the name that Envoy's own
+/// rate-limit server uses.
+const SERVICES: [&str; 3] = ["", "envoy.service.ratelimit.v3.RateLimitService", "ratelimit"];
+const NOT_FOUND_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: application/grpc\r\n\
+    grpc-status: 5\r\ngrpc-message: unknown service\r\n\r\n";
+const RESPONSE_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: application/grpc\r\n\r\n";
+
+/// Maximum size of an `--rls` request body. Below a stream's initial window, which is never
+/// refilled for these calls.
+const MAX_REQUEST_BYTES: usize = 60 << 10;
+const MAX_DESCRIPTORS: usize = 64;
+const CALL_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
+
+/// What a call needs once its request is complete.
+enum Request {
+    RateLimit(Box<RlsCall>),
+    HealthCheck { is_known: bool },
+}
+
+impl Exchange {
+    /// Begins a request that has come to the `--rls` listener.
+    pub(super) fn begin_rls_call(
+        &mut self,
+        bytes: &[u8],
+        head: &RequestHead,
+        now: Nanos,
+    ) -> Result<(), ProxyError> {
+        let is_call = self.request.head.is_grpc && head.method == Method::Post;
+        let is_health_check = match head.target.path(bytes) {
+            SHOULD_RATE_LIMIT if is_call => false,
+            HEALTH_CHECK if is_call => true,
+            _ => return Err(ProxyError::RlsMethod),
+        };
+        if self.request.is_complete {
+            return Err(ProxyError::RlsMessage);
+        }
+        self.routing.wait = Some(Wait::RlsRequest { is_health_check });
+        self.deadlines.request = now.after(CALL_TIMEOUT).min(self.deadlines.request);
+        Ok(())
+    }
+
+    /// Decodes the request of an `--rls` call. `None` for an incomplete one, and for other exchanges.
+    #[inline]
+    fn read_rls_request(&mut self) -> Result<Option<Request>, ProxyError> {
+        let Some(Wait::RlsRequest { is_health_check }) = self.routing.wait else { return Ok(None) };
+        let body = &self.request.early_body;
+        self.request.body_bytes = body.data.len() as u64;
+        if body.data.len() > MAX_REQUEST_BYTES {
+            return Err(ProxyError::BodyTooLarge);
+        }
+        if !body.has_ended {
+            return Ok(None);
+        }
+        self.request.is_complete = true;
+        let request = if is_health_check {
+            messages::from_body::<HealthCheckRequest>(&body.data)
+                .map(|it| Request::HealthCheck { is_known: SERVICES.contains(&&*it.service) })
+        } else {
+            messages::from_body::<RateLimitRequest>(&body.data)
+                .filter(|it| it.descriptors.len() <= MAX_DESCRIPTORS)
+                .map(|it| Request::RateLimit(RlsCall::new(it)))
+        };
+        request.map(Some).ok_or(ProxyError::RlsMessage)
+    }
+}
+
+impl HttpProxy {
+    /// Handles a chunk of a request body, and processes the call if that completes a request to the
+    /// rate limit service (`--rls`).
+    #[inline]
+    pub(super) fn continue_rls_request<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+    ) {
+        match self.exchanges.get(id).map_or(Ok(None), Exchange::read_rls_request) {
+            Ok(None) => {}
+            Ok(Some(Request::RateLimit(call))) => self.check_rls_call(cx.buckets(), id, call, None),
+            Ok(Some(Request::HealthCheck { is_known })) => {
+                let Some(responder) = self.responder(id) else { return };
+                respond(responder, is_known.then_some(&HealthCheckResponse { is_serving: true }));
+                self.finish_exchange(id);
+            }
+            Err(error) => self.respond_with_error(id, error),
+        }
+    }
+
+    /// Checks the remaining descriptors of a call and responds, unless the call has to wait.
+    /// `reply` is the limit decision that it last waited for.
+    pub(super) fn check_rls_call(
+        &mut self,
+        buckets: Buckets<'_>,
+        id: ExchangeId,
+        call: Box<RlsCall>,
+        reply: Option<Result<LimitReply, ProxyError>>,
+    ) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let mut check = DescriptorCheck {
+            exchange,
+            served: self.served.get(),
+            limit_checks: &mut self.limit_checks,
+            observers: &mut self.observers,
+            stats: &self.stats,
+            shard: self.shard,
+            now: self.now.mono,
+        };
+        if let Some(response) = check.run(buckets, id, call, reply)
+            && let Some(responder) = self.responder(id)
+        {
+            respond(responder, Some(&response));
+            self.finish_exchange(id);
+        }
+    }
+}
+
+/// Responds to a call with a message, or else with NOT_FOUND.
+fn respond(Responder { exchange, client, .. }: Responder<'_>, message: Option<&impl Message>) {
+    let Downstream::Http2(key, stream) = exchange.downstream else { return };
+    let response = &mut exchange.response;
+    let Some(body) = message.map(messages::to_body) else {
+        (response.status, response.grpc_status) = (200, Some(GrpcStatus::NOT_FOUND));
+        return client.h2.send_whole_response(client.io, (key, stream), NOT_FOUND_HEAD, 0);
+    };
+    (response.status, response.grpc_status) = (200, Some(GrpcStatus::OK));
+    response.body_bytes = body.len() as u64;
+    if let Some((codec, out)) = client.h2.writer(client.io, key, body.len()) {
+        codec.send_response(out, stream, RESPONSE_HEAD, false);
+        codec.send_data(out, stream, &body, false);
+        codec.send_end(out, stream, b"grpc-status: 0\r\n");
+    }
+}
