@@ -46,11 +46,11 @@ impl ItemMeta {
 pub struct Item<'a> {
     pub value: Value<'a>,
     pub meta: ItemMeta,
-    pub(crate) expires: Option<UnixMs>,
+    pub expires: Option<UnixMs>,
     /// Whether a memcached client had read the item before this lookup.
-    pub(crate) was_fetched: bool,
+    pub was_fetched: bool,
     /// Seconds between the previous use and this lookup.
-    pub(crate) idle_seconds: u64,
+    pub idle_seconds: u64,
 }
 
 impl Db {

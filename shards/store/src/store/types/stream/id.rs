@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId {
     pub ms: u64,
-    pub(crate) seq: u64,
+    pub seq: u64,
 }
 
 impl StreamId {

@@ -12,8 +12,8 @@ const MESSAGE_BYTES: usize = 220;
 /// the message's IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MessageKey {
-    pub(crate) producer: u128,
-    pub(crate) message: u128,
+    pub producer: u128,
+    pub message: u128,
 }
 
 /// How long, and how many, messages of idempotent producers a stream remembers; set by XCFGSET.
