@@ -11,7 +11,7 @@ const SIZE: u32 = size_of::<libc::sched_attr>() as u32;
 /// Since Linux 6.12 a thread preempts those with longer slices on wake-up, instead of waiting about
 /// 3 ms on a busy core. Older kernels ignore it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum TimeSlice {
+pub enum TimeSlice {
     /// The kernel's default.
     Default = 0,
     /// The kernel's minimum, for threads that shards wait for.
@@ -21,7 +21,7 @@ pub(crate) enum TimeSlice {
 }
 
 /// Sets this thread's time slice.
-pub(crate) fn set(slice: TimeSlice) {
+pub fn set(slice: TimeSlice) {
     // An operator may have chosen another policy, where the field means something else.
     if let Some(mut attributes) =
         attributes().filter(|it| it.sched_policy == libc::SCHED_OTHER as u32)

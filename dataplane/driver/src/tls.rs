@@ -35,7 +35,8 @@ pub use certificate::{Validity, normalize_pem};
 pub use identity::{Certificates, Identity, IdentityError};
 pub use key_exchange::ServerConfigs;
 pub use mesh::{MeshTlsError, TrustBundle, mesh_server_config};
-pub(crate) use names::{has_name, identities};
+pub(crate) use names::has_name;
+pub use names::identities;
 use resumption::ExpiringTickets;
 use servers::KnownServers;
 pub use servers::server_verifier;
@@ -252,34 +253,34 @@ impl UpstreamTls {
     }
 
     /// Returns these settings for connections that run inside the TLS session of `tunnel`.
-    pub(crate) fn through(&self, tunnel: &Self) -> Self {
+    pub fn through(&self, tunnel: &Self) -> Self {
         Self(Arc::new(UpstreamSettings { tunnel: Some(tunnel.clone()), ..(*self.0).clone() }))
     }
 
-    pub(crate) fn is_mesh(&self) -> bool {
+    pub fn is_mesh(&self) -> bool {
         self.0.is_mesh
     }
 
-    pub(crate) fn identity(&self) -> &ServerIdentity {
+    pub fn identity(&self) -> &ServerIdentity {
         &self.0.identity
     }
 
     /// The TLS parameters of an HTTP connection to the backend endpoint `peer`. `preface` is sent
     /// in plaintext before the handshake.
-    pub(crate) fn for_http(&self, peer: SocketAddr, is_http2: bool, preface: Vec<u8>) -> Security {
+    pub fn for_http(&self, peer: SocketAddr, is_http2: bool, preface: Vec<u8>) -> Security {
         self.security(if is_http2 { &self.0.http2 } else { &self.0.http }, peer, preface)
     }
 
     /// Whether TCP routes also connect to the backend with TLS. That is so only if a TLS policy
     /// applies, which always sets a server name, or if there is a tunnel. Without a policy, clients
     /// speak TLS to the backend themselves.
-    pub(crate) fn secures_tcp(&self) -> bool {
+    pub fn secures_tcp(&self) -> bool {
         self.0.name.is_some() || self.0.tunnel.is_some()
     }
 
     /// The TLS parameters of a relayed TCP connection to `peer`, or `None` for plain relaying.
     /// `preface` is sent before the handshake.
-    pub(crate) fn for_tcp(&self, peer: SocketAddr, preface: Vec<u8>) -> Option<Security> {
+    pub fn for_tcp(&self, peer: SocketAddr, preface: Vec<u8>) -> Option<Security> {
         match self.0.name {
             Some(_) => Some(self.security(&self.0.tcp, peer, preface)),
             None => self.0.tunnel.as_ref()?.for_tcp(peer, preface),

@@ -10,20 +10,20 @@ use base::timer_wheel::{TimerId, TimerWheel};
 
 /// A connection's deadline, and a timer that fires no later.
 #[derive(Debug, Default)]
-pub(crate) struct Deadline {
+pub struct Deadline {
     at: Nanos,
     armed: Option<(TimerId, Nanos)>,
 }
 
 impl Deadline {
     /// The current deadline.
-    pub(crate) fn at(&self) -> Nanos {
+    pub fn at(&self) -> Nanos {
         self.at
     }
 
     /// Moves the deadline, and re-arms the timer only if it would fire too late.
     #[inline]
-    pub(crate) fn set<K: Copy>(&mut self, wheel: &mut TimerWheel<K>, key: K, at: Nanos) {
+    pub fn set<K: Copy>(&mut self, wheel: &mut TimerWheel<K>, key: K, at: Nanos) {
         self.at = at;
         if self.armed.is_none_or(|(_, armed)| armed > at) {
             self.arm(wheel, key, at);
@@ -38,12 +38,7 @@ impl Deadline {
 
     /// Handles the timer firing. Returns whether the deadline has passed, and otherwise re-arms the
     /// timer.
-    pub(crate) fn has_expired<K: Copy>(
-        &mut self,
-        wheel: &mut TimerWheel<K>,
-        key: K,
-        now: Nanos,
-    ) -> bool {
+    pub fn has_expired<K: Copy>(&mut self, wheel: &mut TimerWheel<K>, key: K, now: Nanos) -> bool {
         self.armed = None;
         if self.at > now {
             self.set(wheel, key, self.at);
@@ -52,7 +47,7 @@ impl Deadline {
     }
 
     /// Cancels the timer.
-    pub(crate) fn disarm<K: Copy>(&mut self, wheel: &mut TimerWheel<K>) {
+    pub fn disarm<K: Copy>(&mut self, wheel: &mut TimerWheel<K>) {
         if let Some((timer, _)) = self.armed.take() {
             wheel.cancel(timer);
         }

@@ -14,13 +14,13 @@ mod table;
 
 use base::time::Nanos;
 
-pub(crate) use deadline::Deadline;
-pub(crate) use pool::{MAX_KEPT, NEW_BUFFER_BYTES, Pool};
-pub(crate) use receive_path::ReceivePath;
-pub(crate) use send_list::SendList;
-pub(crate) use send_state::SendState;
-pub(crate) use table::{Keyed, Table};
+pub use deadline::Deadline;
+pub use pool::{MAX_KEPT, NEW_BUFFER_BYTES, Pool};
+pub use receive_path::ReceivePath;
+pub use send_list::SendList;
+pub use send_state::SendState;
+pub use table::{Keyed, Table};
 
 /// How long a peer gets to close after the last response. Closing with unread input would send a
 /// reset and discard that response (RFC 9293 section 3.6.1).
-pub(crate) const LINGER: Nanos = Nanos::SECOND;
+pub const LINGER: Nanos = Nanos::SECOND;

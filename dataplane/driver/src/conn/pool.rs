@@ -4,14 +4,14 @@
 
 /// Maximum number of pooled buffers: about the number of connections that have data in flight at
 /// once.
-pub(crate) const MAX_KEPT: usize = 4096;
+pub const MAX_KEPT: usize = 4096;
 const MAX_KEPT_BYTES: usize = 4 << 20;
 /// Capacity of a new buffer.
-pub(crate) const NEW_BUFFER_BYTES: usize = 4 << 10;
+pub const NEW_BUFFER_BYTES: usize = 4 << 10;
 
 /// A bounded pool of empty byte buffers.
 #[derive(Debug)]
-pub(crate) struct Pool {
+pub struct Pool {
     buffers: Vec<Vec<u8>>,
     /// Total capacity of `buffers`.
     bytes: usize,
@@ -21,13 +21,13 @@ pub(crate) struct Pool {
 
 impl Pool {
     /// Creates an empty pool for buffers of up to `longest` bytes.
-    pub(crate) fn new(longest: usize) -> Self {
+    pub fn new(longest: usize) -> Self {
         Self { buffers: Vec::new(), bytes: 0, longest }
     }
 
     /// Takes an empty buffer from the pool, or allocates one.
     #[inline]
-    pub(crate) fn take(&mut self) -> Vec<u8> {
+    pub fn take(&mut self) -> Vec<u8> {
         let Some(buffer) = self.buffers.pop() else { return Vec::with_capacity(NEW_BUFFER_BYTES) };
         self.bytes -= buffer.capacity();
         buffer
@@ -35,7 +35,7 @@ impl Pool {
 
     /// Returns a buffer to the pool. Returns `false` if it was freed instead.
     #[inline]
-    pub(crate) fn put(&mut self, mut buffer: Vec<u8>) -> bool {
+    pub fn put(&mut self, mut buffer: Vec<u8>) -> bool {
         let bytes = buffer.capacity();
         let fits = (NEW_BUFFER_BYTES..=self.longest).contains(&bytes);
         let keep = fits && self.buffers.len() < MAX_KEPT && self.bytes + bytes <= MAX_KEPT_BYTES;
@@ -48,7 +48,7 @@ impl Pool {
     }
 
     /// Frees buffers until the pool holds at most `bytes`.
-    pub(crate) fn shrink(&mut self, bytes: usize) {
+    pub fn shrink(&mut self, bytes: usize) {
         while self.bytes > bytes
             && let Some(buffer) = self.buffers.pop()
         {
@@ -57,7 +57,7 @@ impl Pool {
     }
 
     /// Number of pooled buffers.
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.buffers.len()
     }
 }

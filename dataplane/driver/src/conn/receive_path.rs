@@ -13,7 +13,7 @@ const STREAM_STREAK: u8 = 4;
 /// Tracks the sizes of one connection's reads, to switch it between receiving into the driver's
 /// buffers and reading or splicing directly from the socket.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ReceivePath {
+pub struct ReceivePath {
     mode: ReceiveMode,
     /// Number of consecutive received buffers whose size suggests switching to the other receive
     /// mode.
@@ -23,7 +23,7 @@ pub(crate) struct ReceivePath {
 impl ReceivePath {
     /// Whether the protocol reads from the socket itself, bypassing the driver's buffers.
     #[inline]
-    pub(crate) fn is_direct(self) -> bool {
+    pub fn is_direct(self) -> bool {
         self.mode == ReceiveMode::Notify
     }
 
@@ -36,7 +36,7 @@ impl ReceivePath {
     /// (`is_direct`). After the body, the connection receives one buffer per event loop iteration,
     /// since the next message is likely to be long too.
     #[inline]
-    pub(crate) fn set_direct(&mut self, driver: &mut impl Driver, key: ConnKey, is_direct: bool) {
+    pub fn set_direct(&mut self, driver: &mut impl Driver, key: ConnKey, is_direct: bool) {
         if is_direct != self.is_direct() {
             self.set(
                 driver,
@@ -47,19 +47,14 @@ impl ReceivePath {
     }
 
     /// Prepares for a message whose body is likely to be spliced: only its first bytes are received.
-    pub(crate) fn expect_long_body(&mut self, driver: &mut impl Driver, key: ConnKey) {
+    pub fn expect_long_body(&mut self, driver: &mut impl Driver, key: ConnKey) {
         self.set(driver, key, ReceiveMode::Head);
     }
 
     /// Ends the short receives of [`Self::expect_long_body`] if `buffer` was filled. This also
     /// applies once the connection has become a tunnel.
     #[inline]
-    pub(crate) fn check_head(
-        &mut self,
-        driver: &mut impl Driver,
-        key: ConnKey,
-        buffer: RecvBuffer,
-    ) {
+    pub fn check_head(&mut self, driver: &mut impl Driver, key: ConnKey, buffer: RecvBuffer) {
         if self.mode == ReceiveMode::Head && buffer.remainder != Remainder::Empty {
             self.set(driver, key, ReceiveMode::Buffers);
         }
@@ -67,7 +62,7 @@ impl ReceivePath {
 
     /// Records a received buffer of a message-based protocol, to choose the receive mode.
     #[inline]
-    pub(crate) fn note_buffer(&mut self, driver: &mut impl Driver, key: ConnKey) {
+    pub fn note_buffer(&mut self, driver: &mut impl Driver, key: ConnKey) {
         if matches!(self.mode, ReceiveMode::Stepwise | ReceiveMode::Head) {
             self.streak += 1;
             if self.streak > MAX_STEPWISE_BUFFERS {
@@ -79,7 +74,7 @@ impl ReceivePath {
     /// Records `len` received bytes of a raw stream that is forwarded to the connection `to`, to
     /// choose the receive mode. Short reads are copied, since that takes fewer system calls.
     #[inline]
-    pub(crate) fn note_stream(
+    pub fn note_stream(
         &mut self,
         driver: &mut impl Driver,
         (key, to): (ConnKey, ConnKey),

@@ -7,7 +7,7 @@ use crate::driver::{ConnKey, Driver};
 /// Connections with pending output, each listed once by
 /// [`SendState::enlist`](super::SendState::enlist).
 #[derive(Debug, Default)]
-pub(crate) struct SendList(Vec<ConnKey>);
+pub struct SendList(Vec<ConnKey>);
 
 impl SendList {
     #[inline]
@@ -20,14 +20,14 @@ impl SendList {
     }
 
     #[inline]
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Takes the list of connections with pending output, and tells the driver how many sends to
     /// expect.
     #[inline]
-    pub(crate) fn begin_flush<D: Driver>(&mut self, driver: &mut D) -> Vec<ConnKey> {
+    pub fn begin_flush<D: Driver>(&mut self, driver: &mut D) -> Vec<ConnKey> {
         driver.hint_sends(self.0.len());
         std::mem::take(&mut self.0)
     }
@@ -35,7 +35,7 @@ impl SendList {
     /// Gives back the emptied vector that [`Self::begin_flush`] returned, so that its allocation is
     /// reused.
     #[inline]
-    pub(crate) fn end_flush(&mut self, served: Vec<ConnKey>) {
+    pub fn end_flush(&mut self, served: Vec<ConnKey>) {
         debug_assert!(served.is_empty(), "they have been drained");
         if self.0.is_empty() {
             self.0 = served;

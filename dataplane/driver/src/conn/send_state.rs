@@ -11,7 +11,7 @@ use crate::driver::{ConnKey, Driver};
 
 /// The sending state of one connection.
 #[derive(Debug, Default)]
-pub(crate) struct SendState {
+pub struct SendState {
     /// Size in bytes of the payload in flight.
     in_flight: usize,
     unsent: usize,
@@ -29,31 +29,31 @@ pub(crate) struct SendState {
 impl SendState {
     /// Bytes of the payload in flight; 0 without one.
     #[inline]
-    pub(crate) fn in_flight(&self) -> usize {
+    pub fn in_flight(&self) -> usize {
         self.in_flight
     }
 
     /// Records that a payload of `bytes` has been handed to the driver.
     #[inline]
-    pub(crate) fn hand_over(&mut self, bytes: usize, now: Nanos) {
+    pub fn hand_over(&mut self, bytes: usize, now: Nanos) {
         debug_assert!(self.in_flight == 0 && bytes > 0, "one payload at a time");
         (self.in_flight, self.unsent, self.since) = (bytes, bytes, now);
     }
 
     /// Records that the payload in flight has been sent or abandoned.
     #[inline]
-    pub(crate) fn settle(&mut self, now: Nanos) {
+    pub fn settle(&mut self, now: Nanos) {
         (self.in_flight, self.unsent, self.since) = (0, 0, now);
     }
 
     /// When sending last made progress.
-    pub(crate) fn since(&self) -> Nanos {
+    pub fn since(&self) -> Nanos {
         self.since
     }
 
     /// Checks the driver for progress of the payload in flight, and returns the time of the last
     /// progress.
-    pub(crate) fn look<D: Driver>(&mut self, driver: &D, key: ConnKey, now: Nanos) -> Nanos {
+    pub fn look<D: Driver>(&mut self, driver: &D, key: ConnKey, now: Nanos) -> Nanos {
         let unsent = driver.send_pending(key);
         if self.unsent != unsent {
             (self.unsent, self.since) = (unsent, now);
@@ -62,7 +62,7 @@ impl SendState {
     }
 
     /// Shuts down the sending side. Returns `false` if it was already shut down.
-    pub(crate) fn linger<D: Driver>(&mut self, driver: &mut D, key: ConnKey) -> bool {
+    pub fn linger<D: Driver>(&mut self, driver: &mut D, key: ConnKey) -> bool {
         let is_first = !std::mem::replace(&mut self.lingering, true);
         if is_first {
             driver.shutdown_write(key);
@@ -71,13 +71,13 @@ impl SendState {
     }
 
     /// Whether only the peer's EOF is awaited. See [`LINGER`](super::LINGER).
-    pub(crate) fn is_lingering(&self) -> bool {
+    pub fn is_lingering(&self) -> bool {
         self.lingering
     }
 
     /// Updates `sum`, the server's total pending output, with this connection's `pending` bytes.
     #[inline]
-    pub(crate) fn account(&mut self, pending: usize, sum: &mut usize) {
+    pub fn account(&mut self, pending: usize, sum: &mut usize) {
         *sum = *sum - self.accounted + pending;
         self.accounted = pending;
     }
@@ -85,7 +85,7 @@ impl SendState {
     /// Adds the connection to `list`, the connections to flush at the end of the event loop
     /// iteration, unless it is already there.
     #[inline]
-    pub(crate) fn enlist(&mut self, key: ConnKey, list: &mut SendList) {
+    pub fn enlist(&mut self, key: ConnKey, list: &mut SendList) {
         if !std::mem::replace(&mut self.listed, true) {
             list.push(key);
         }
@@ -93,7 +93,7 @@ impl SendState {
 
     /// Records that the connection has been taken from the [`SendList`].
     #[inline]
-    pub(crate) fn unlist(&mut self) {
+    pub fn unlist(&mut self) {
         self.listed = false;
     }
 }

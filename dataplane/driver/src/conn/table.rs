@@ -9,10 +9,10 @@ use crate::driver::{ConnKey, make_room};
 
 /// Boxed connections, indexed by [`ConnKey::index`].
 #[derive(Debug)]
-pub(crate) struct Table<T>(Vec<Option<Box<T>>>);
+pub struct Table<T>(Vec<Option<Box<T>>>);
 
 /// A connection that knows its own key in the I/O driver's connection table.
-pub(crate) trait Keyed {
+pub trait Keyed {
     fn key(&self) -> ConnKey;
 }
 
@@ -24,22 +24,22 @@ impl<T> Default for Table<T> {
 
 impl<T: Keyed> Table<T> {
     #[inline]
-    pub(crate) fn get(&mut self, key: ConnKey) -> Option<&mut T> {
+    pub fn get(&mut self, key: ConnKey) -> Option<&mut T> {
         self.0.get_mut(key.index as usize)?.as_deref_mut().filter(|conn| conn.key() == key)
     }
 
     #[inline]
-    pub(crate) fn peek(&self, key: ConnKey) -> Option<&T> {
+    pub fn peek(&self, key: ConnKey) -> Option<&T> {
         self.0.get(key.index as usize)?.as_deref().filter(|conn| conn.key() == key)
     }
 
     #[inline]
-    pub(crate) fn has(&self, key: ConnKey) -> bool {
+    pub fn has(&self, key: ConnKey) -> bool {
         self.peek(key).is_some()
     }
 
     #[inline]
-    pub(crate) fn put(&mut self, conn: Box<T>) {
+    pub fn put(&mut self, conn: Box<T>) {
         let index = conn.key().index as usize;
         if self.0.len() <= index {
             self.grow(index + 1);
@@ -56,17 +56,17 @@ impl<T: Keyed> Table<T> {
 
     /// Takes a connection out of the table. The caller puts it back unless it closes.
     #[inline]
-    pub(crate) fn take(&mut self, key: ConnKey) -> Option<Box<T>> {
+    pub fn take(&mut self, key: ConnKey) -> Option<Box<T>> {
         self.0.get_mut(key.index as usize)?.take_if(|conn| conn.key() == key)
     }
 
     /// Takes a connection out of the table if it matches `is`.
     #[inline]
-    pub(crate) fn take_if(&mut self, key: ConnKey, is: impl Fn(&T) -> bool) -> Option<Box<T>> {
+    pub fn take_if(&mut self, key: ConnKey, is: impl Fn(&T) -> bool) -> Option<Box<T>> {
         self.0.get_mut(key.index as usize)?.take_if(|conn| conn.key() == key && is(conn))
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.0.iter().flatten().map(|conn| &**conn)
     }
 

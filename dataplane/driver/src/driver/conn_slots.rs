@@ -83,7 +83,7 @@ impl<T> ConnSlots<T> {
 
 /// Reserves room for `len` entries in a per-connection table. Grows by about 3 %, since doubling
 /// wastes too much for small entries, and large allocations grow without copying.
-pub(crate) fn make_room<T>(table: &mut Vec<T>, len: usize) {
+pub fn make_room<T>(table: &mut Vec<T>, len: usize) {
     if table.capacity() < len {
         table.reserve_exact((len - table.len()).max(table.len() / 32).max(64));
     }

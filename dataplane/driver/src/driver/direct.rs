@@ -47,7 +47,7 @@ impl ReceiveMode {
 
 /// Where the bytes are that had arrived behind those of a received buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Remainder {
+pub enum Remainder {
     /// They may be in the socket, or in later buffers of this event loop iteration.
     #[default]
     Unknown,

@@ -38,18 +38,15 @@ use std::sync::Arc;
 
 use base::time::{Nanos, Now};
 
-pub(crate) use conn_slots::make_room;
-pub(crate) use direct::Remainder;
-pub use direct::{PathCounts, ReceiveMode};
+pub use conn_slots::make_room;
+pub use direct::{PathCounts, ReceiveMode, Remainder};
 pub use heap_buffers::HeapBuffers;
 pub use payload::Payload;
-pub use retained::RetainedBuffer;
-pub(crate) use retained::SharedBytes;
+pub use retained::{RetainedBuffer, SharedBytes};
 pub use select::{DriverChoice, DriverKind};
 pub use socket::Socket;
 pub use tls::{MovedTls, Security, Tls};
-pub(crate) use waker::EventFd;
-pub use waker::Waker;
+pub use waker::{EventFd, Waker};
 
 /// Size of one receive buffer. Measured: going from 4 to 64 KiB halves the CPU cost of long bodies,
 /// and 16 KiB costs small requests nothing.
@@ -103,7 +100,7 @@ impl ListenerId {
 pub struct RecvBuffer {
     id: u16,
     len: u32,
-    pub(crate) remainder: Remainder,
+    pub remainder: Remainder,
 }
 
 impl RecvBuffer {
@@ -119,7 +116,7 @@ impl RecvBuffer {
 
     /// Number of received bytes.
     #[inline]
-    pub(crate) fn len(self) -> usize {
+    pub fn len(self) -> usize {
         self.len as usize
     }
 }

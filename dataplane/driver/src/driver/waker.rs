@@ -49,21 +49,21 @@ impl Waker {
 
 /// An eventfd that wakes a thread waiting in the kernel.
 #[derive(Clone, Debug)]
-pub(crate) struct EventFd(Arc<OwnedFd>);
+pub struct EventFd(Arc<OwnedFd>);
 
 impl EventFd {
-    pub(crate) fn new() -> io::Result<Self> {
+    pub fn new() -> io::Result<Self> {
         let fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Self(Arc::new(fd)))
     }
 
-    pub(crate) fn ring(&self) {
+    pub fn ring(&self) {
         // EAGAIN means that the counter is full, so a wake-up is already pending.
         let _ = rustix::io::write(&*self.0, &1u64.to_ne_bytes());
     }
 
     /// Sleeps until the eventfd is signalled.
-    pub(crate) fn wait(&self) {
+    pub fn wait(&self) {
         let mut fds = [PollFd::new(&*self.0, PollFlags::IN)];
         // An interruption is a wake-up like any other.
         let _ = poll(&mut fds, None);
@@ -78,7 +78,7 @@ impl EventFd {
     }
 
     /// Resets the eventfd. Called by the woken thread.
-    pub(crate) fn clear(&self) {
+    pub fn clear(&self) {
         let mut count = [0u8; 8];
         let _ = rustix::io::read(&*self.0, &mut count[..]);
     }

@@ -17,7 +17,7 @@ const MAX_HELLO_BYTES: usize = (16 << 10) + 5;
 /// # Errors
 /// `WouldBlock` while the ClientHello is incomplete. Any other error means that no valid one will
 /// arrive.
-pub(crate) fn peek_server_name(socket: &Socket) -> io::Result<String> {
+pub fn peek_server_name(socket: &Socket) -> io::Result<String> {
     let mut bytes = [0; MAX_HELLO_BYTES];
     let len = socket.peek(&mut bytes)?;
     server_name(&bytes[..len])

@@ -20,7 +20,7 @@ pub enum EndpointAddress {
 
 impl EndpointAddress {
     /// The address for the `Host` header and for TLS, where a Unix socket counts as loopback.
-    pub(crate) fn ip_or_loopback(self) -> SocketAddr {
+    pub fn ip_or_loopback(self) -> SocketAddr {
         match self {
             Self::Ip(address) => address,
             Self::Unix(_) => (Ipv4Addr::LOCALHOST, 80).into(),

@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-pub(crate) mod client_hello;
+pub mod client_hello;
 pub mod endpoint;
 pub mod proxy_protocol;
 pub mod trusted;
@@ -21,7 +21,7 @@ const BACKLOG: i32 = 4096;
 /// from their listener, which saves four system calls each.
 pub const CLIENT_KEEP_ALIVE_SECONDS: u32 = 30;
 /// Idle time before the first keep-alive probe on an outbound connection.
-pub(crate) const OUTBOUND_KEEP_ALIVE_SECONDS: u32 = 15;
+pub const OUTBOUND_KEEP_ALIVE_SECONDS: u32 = 15;
 /// Bind attempts while the port is in use. The kernel frees an io_uring's listener shortly after
 /// its process has exited.
 const BIND_TRIES: u32 = 20;

@@ -135,7 +135,7 @@ fn text(bytes: &[u8]) -> Result<Option<(usize, Option<ForwardedAddresses>)>, NoH
 }
 
 /// Appends the header of a connection that the proxy opens for itself, such as a health check.
-pub(crate) fn write_local(out: &mut Vec<u8>, version: Version) {
+pub fn write_local(out: &mut Vec<u8>, version: Version) {
     match version {
         Version::Text => out.extend_from_slice(b"PROXY UNKNOWN\r\n"),
         Version::Binary => out.extend(SIGNATURE.iter().chain(&[0x20, 0, 0, 0])),

@@ -43,7 +43,7 @@ impl TrustedProxies {
     }
 
     /// The client of a request from a trusted proxy, according to its forwarding header.
-    pub(crate) fn client(&self, bytes: &[u8], fields: &Fields) -> Option<IpAddr> {
+    pub fn client(&self, bytes: &[u8], fields: &Fields) -> Option<IpAddr> {
         let name = match &self.address_header {
             Some(name) => name.as_bytes(),
             None if fields.has(KnownHeader::XForwardedFor) => b"x-forwarded-for",

@@ -68,7 +68,7 @@ impl TrustBundle {
 impl UpstreamTls {
     /// The TLS client parameters of a tunnel to `peer` that uses `server_name` for SNI; `None` if
     /// that name is malformed.
-    pub(crate) fn for_tunnel(&self, peer: SocketAddr, server_name: String) -> Option<Security> {
+    pub fn for_tunnel(&self, peer: SocketAddr, server_name: String) -> Option<Security> {
         let (config, name) = (self.0.tcp.clone(), server_name.try_into().ok()?);
         Some(Security::Client { config, name, peer, preface: Vec::new() })
     }

@@ -26,7 +26,7 @@ pub(crate) fn has_name(certificate: &[u8], wanted: &[u8]) -> bool {
 }
 
 /// The DNS names, URIs and email addresses in a certificate.
-pub(crate) fn identities(certificate: &[u8]) -> impl Iterator<Item = Box<str>> {
+pub fn identities(certificate: &[u8]) -> impl Iterator<Item = Box<str>> {
     names(certificate).filter_map(|name| match name {
         GeneralName::DNSName(name) | GeneralName::URI(name) | GeneralName::RFC822Name(name) => {
             Some(name.into())
