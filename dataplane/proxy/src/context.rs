@@ -52,7 +52,7 @@ impl<D: Driver> Context<'_, D> {
 
     #[inline]
     pub(crate) fn buckets(&mut self) -> Buckets<'_> {
-        Buckets { limiter: self.limiter, partition: self.partition.spread(), me: self.shard }
+        Buckets::new(self.limiter, self.partition, self.shard)
     }
 }
 

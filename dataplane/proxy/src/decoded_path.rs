@@ -65,13 +65,13 @@ impl ActiveConfig {
         out: &mut Vec<u8>,
     ) -> Result<PathForm, ParseError> {
         let decoding = |rule| self.options(rule).map_or(PathDecoding::Never, |it| it.path_decoding);
-        let plain_rule = rule_of(http::path::routable(received, out)?);
+        let plain_rule = rule_of(http_codec::path::routable(received, out)?);
         if plain_rule.is_some_and(|rule| decoding(rule) == PathDecoding::Never) {
             return Ok(PathForm::Normal);
         }
         // Slashes are merged before dot segments are resolved, so `/a//../b` is `/b`.
         write_decoded(received, scratch);
-        match http::path::routable(scratch, out).map(|path| path == &scratch[..]) {
+        match http_codec::path::routable(scratch, out).map(|path| path == &scratch[..]) {
             Ok(true) => out.clone_from(scratch),
             Ok(false) => {}
             Err(_) if plain_rule.is_none() => return Ok(PathForm::Normal),

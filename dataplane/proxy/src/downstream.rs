@@ -94,7 +94,7 @@ impl ClientWriter<'_> {
             }
             Downstream::Http2(key, stream) => {
                 lines.clear();
-                http::write::trailers(lines, trailers, hop_headers);
+                http_codec::write::trailers(lines, trailers, hop_headers);
                 if let Some((codec, out)) = self.h2.writer(self.io, key, lines.len()) {
                     codec.send_end(out, stream, lines);
                 }
@@ -157,7 +157,7 @@ impl HttpProxy {
                 }
                 let rewrite =
                     ResponseRewrite { version, keep_alive: client.response.keep_alive, extra };
-                let sent = http::write::response(
+                let sent = http_codec::write::response(
                     client.output(&mut self.io),
                     bytes,
                     head,
@@ -171,7 +171,7 @@ impl HttpProxy {
             Downstream::Http2(key, stream) => {
                 let rewrite = ResponseRewrite { version: Version::Http11, keep_alive: true, extra };
                 outgoing.clear();
-                http::write::response(outgoing, bytes, head, fields, &rewrite);
+                http_codec::write::response(outgoing, bytes, head, fields, &rewrite);
                 if let Some((codec, out)) = self.h2.writer(&mut self.io, key, outgoing.len()) {
                     codec.send_response(out, stream, outgoing, is_last);
                 }

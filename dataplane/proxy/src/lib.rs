@@ -97,7 +97,7 @@ pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_l
 pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestMetrics};
 pub use observe::traces::TraceSetup;
 pub use policy::session::SessionKey;
-pub(crate) use tcp::{Setup as TcpSetup, TcpProxy};
+pub use tcp::{Setup as TcpSetup, TcpProxy};
 pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
 
 use admission::Admission;

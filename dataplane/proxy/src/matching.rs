@@ -95,7 +95,7 @@ pub(super) fn admit(
     if head.max_forwards == Some(0) {
         return Err(ProxyError::MaxForwards);
     }
-    if fields.has(KnownHeader::Via) && http::write::own_hops(bytes, fields) >= MAX_HOPS {
+    if fields.has(KnownHeader::Via) && http_codec::write::own_hops(bytes, fields) >= MAX_HOPS {
         return Err(ProxyError::Loop);
     }
     if !peer.is_trusted && peer.direction.is_none() {
@@ -115,14 +115,14 @@ impl Matcher<'_> {
     ) -> Result<Option<Routed<'a>>, ProxyError> {
         let (Incoming { peer, bytes, head, .. }, served) = (incoming, self.served);
         let received = head.target.path(bytes);
-        let checked = if self.is_lenient { http::path::validate(received) } else { Ok(()) };
+        let checked = if self.is_lenient { http_codec::path::validate(received) } else { Ok(()) };
         let may_decode = served.may_decode(received, self.exchange.trail());
         let form = match may_decode && checked.is_ok() && peer.direction.is_none() {
             true => self.decode_path(&incoming, buffer).map_err(ProxyError::Malformed)?,
             false => PathForm::Normal,
         };
         let normalized = match form {
-            PathForm::Normal => checked.and_then(|()| http::path::routable(received, buffer)),
+            PathForm::Normal => checked.and_then(|()| http_codec::path::routable(received, buffer)),
             PathForm::Decoded | PathForm::Merged => Ok(&buffer[..]),
         };
         let path = match normalized {
@@ -184,7 +184,7 @@ impl Matcher<'_> {
         &mut self,
         &Incoming { peer, bytes, head, .. }: &Incoming<'_>,
         buffer: &mut Vec<u8>,
-    ) -> Result<PathForm, http::ParseError> {
+    ) -> Result<PathForm, http_codec::ParseError> {
         let (served, trail) = (self.served, self.exchange.trail());
         let port = served.ports.get(usize::from(peer.listener)).copied().flatten();
         let Some(port) = port else { return Ok(PathForm::Normal) };

@@ -159,7 +159,7 @@ impl Mirroring<'_> {
         if copy.request.head.is_chunked && copy.attempt.target.is_some_and(|it| !it.is_http2) {
             let end = &mut *self.scratch;
             end.clear();
-            _ = http::write::last_chunk(end, &[], &[]);
+            _ = http_codec::write::last_chunk(end, &[], &[]);
             copy.attempt.replay.push_body(self.buffers, end);
         }
         self.mirrors.complete.push(id);

@@ -70,7 +70,7 @@ impl Output {
         let Some((buffer, start)) = data.retained.filter(|_| len >= SPLICE_FROM_BYTES) else {
             buffers.make_room(&mut self.bytes, len + CHUNK_FRAMING_BYTES, LARGE_BUFFER_BYTES);
             return match is_chunked {
-                true => http::write::chunk(&mut self.bytes, data.bytes),
+                true => http_codec::write::chunk(&mut self.bytes, data.bytes),
                 false => self.bytes.extend_from_slice(data.bytes),
             };
         };
@@ -86,7 +86,7 @@ impl Output {
         is_chunked: bool,
     ) {
         if is_chunked {
-            http::write::chunk_size(&mut self.bytes, piece.size() as u64);
+            http_codec::write::chunk_size(&mut self.bytes, piece.size() as u64);
         }
         buffers.fill_list(&mut self.kept);
         self.splice(piece);

@@ -17,6 +17,7 @@ use super::observe::request_id;
 use super::peer::Peer;
 use super::phases::{Incoming, Resume, Stop};
 use super::policy::limit_headers;
+use super::policy::limits::Buckets;
 use super::rls::RLS_LISTENER;
 use super::{HttpProxy, grpc};
 use crate::Context;
@@ -106,7 +107,8 @@ impl HttpProxy {
         }
         let mut path = std::mem::take(&mut self.scratch.path);
         let incoming = Incoming { id, peer: &peer, bytes, head };
-        let next = self.run_phases(cx.buckets(), &incoming, &mut path, &resume);
+        let buckets = Buckets::new(cx.limiter, cx.partition, cx.shard);
+        let next = self.run_phases(buckets, &incoming, &mut path, &resume);
         self.scratch.path = path;
         let destination = match next {
             Ok(destination) => destination,
@@ -202,8 +204,12 @@ impl HttpProxy {
             self.auth.restart(exchange, self.served.get(), &mut self.subrequests);
             self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, self.now.mono);
         }
-        match http::request(&held, &mut HeadScan::default(), &self.limits, &mut self.scratch.fields)
-        {
+        match http_codec::request(
+            &held,
+            &mut HeadScan::default(),
+            &self.limits,
+            &mut self.scratch.fields,
+        ) {
             Ok(Some(head)) => self.route_request(
                 cx,
                 id,
@@ -212,7 +218,10 @@ impl HttpProxy {
                 resume,
             ),
             // The limit for heads has been lowered meanwhile.
-            _ => self.respond_with_error(id, ProxyError::Malformed(http::ParseError::HeadTooLarge)),
+            _ => self.respond_with_error(
+                id,
+                ProxyError::Malformed(http_codec::ParseError::HeadTooLarge),
+            ),
         }
         if let Some(exchange) = self.exchanges.get(id)
             && let Some(target) = exchange.attempt.upstream.and(exchange.attempt.target)

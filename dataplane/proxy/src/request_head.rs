@@ -57,8 +57,8 @@ impl HttpProxy {
         let write = |out: &mut Vec<u8>| {
             let start = out.len();
             match peer.direction {
-                None => http::write::request(out, bytes, head, fields, &rewrite),
-                Some(_) => http::write::sidecar_request(out, bytes, head, fields, &rewrite),
+                None => http_codec::write::request(out, bytes, head, fields, &rewrite),
+                Some(_) => http_codec::write::sidecar_request(out, bytes, head, fields, &rewrite),
             }
             if let Some(edits) = edits {
                 edits.headers.remove_generated(out, start, rewrite.extra);
@@ -131,7 +131,7 @@ fn changed_head(
     Some(RequestHead {
         target: match is_rewritten {
             // The new path includes the query.
-            true => http::Target { form: Form::Origin, query: None, ..head.target },
+            true => http_codec::Target { form: Form::Origin, query: None, ..head.target },
             false => head.target,
         },
         body: match info.buffered_len {

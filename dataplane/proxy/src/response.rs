@@ -41,7 +41,13 @@ impl HttpProxy {
         let target = exchange.attempt.target.as_ref().ok_or(invalid)?;
         let request = exchange.request.head;
         let info = RequestInfo { method: request.method, upgrade: request.wants_upgrade };
-        let head = match http::response(bytes, scan, &self.limits, &mut self.scratch.fields, info) {
+        let head = match http_codec::response(
+            bytes,
+            scan,
+            &self.limits,
+            &mut self.scratch.fields,
+            info,
+        ) {
             Ok(Some(head)) => head,
             Ok(None) => return Ok(None),
             Err(error) => {

@@ -48,13 +48,13 @@ impl HttpProxy {
             Some(Upstream::Http1(key)) if exchange.request.head.is_chunked => {
                 let Some(backend) = self.h1.backends.get(key) else { return };
                 backend.write_body(io, replay, |out, _| {
-                    _ = http::write::last_chunk(&mut out.bytes, trailers, hop_headers)
+                    _ = http_codec::write::last_chunk(&mut out.bytes, trailers, hop_headers)
                 });
             }
             Some(Upstream::Http2(key, stream)) => {
                 let lines = &mut self.scratch.outgoing;
                 lines.clear();
-                http::write::trailers(lines, trailers, hop_headers);
+                http_codec::write::trailers(lines, trailers, hop_headers);
                 replay.push_trailers(lines);
                 if let Some((codec, out)) = self.h2.writer(io, key, lines.len()) {
                     codec.send_end(out, stream, lines);

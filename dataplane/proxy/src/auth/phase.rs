@@ -36,10 +36,15 @@ impl RuleAuth {
     /// Whether the request is a CORS preflight that a filter answers itself, and that therefore
     /// needs no credentials.
     #[inline]
-    pub(crate) fn exempts(&self, method: http::Method, bytes: &[u8], fields: &Fields) -> bool {
+    pub(crate) fn exempts(
+        &self,
+        method: http_codec::Method,
+        bytes: &[u8],
+        fields: &Fields,
+    ) -> bool {
         let has = |name: &[u8]| fields.forwarded(bytes, name).next().is_some();
         self.answers_preflights
-            && method == http::Method::Options
+            && method == http_codec::Method::Options
             && has(b"origin")
             && has(b"access-control-request-method")
     }

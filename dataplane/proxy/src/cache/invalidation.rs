@@ -49,8 +49,8 @@ impl ActiveConfig {
     fn filters_of_url(&self, listener: u16, url: &Url<'_>) -> Option<&Arc<FilterPlan>> {
         let (port, mut scratch) = ((*self.ports.get(usize::from(listener))?)?, Vec::new());
         let path = if url.path.is_empty() { b"/" } else { url.path };
-        let path =
-            http::path::validate(path).and_then(|()| http::path::routable(path, &mut scratch));
+        let path = http_codec::path::validate(path)
+            .and_then(|()| http_codec::path::routable(path, &mut scratch));
         let query = url.query.unwrap_or_default();
         let get = route::Request { host: url.host, path: path.ok()?, query, method: b"GET" };
         let found = route::find_match(&self.config, &self.patterns, port, &get, &NoHeaders);

@@ -107,8 +107,8 @@ impl<'a> Url<'a> {
     /// Appends the host and the normalized path. Returns `false` if the path is invalid.
     pub(super) fn push_resource(&self, out: &mut Vec<u8>) -> bool {
         let (path, mut scratch) = (if self.path.is_empty() { b"/" } else { self.path }, Vec::new());
-        let path =
-            http::path::validate(path).and_then(|()| http::path::routable(path, &mut scratch));
+        let path = http_codec::path::validate(path)
+            .and_then(|()| http_codec::path::routable(path, &mut scratch));
         push_host(out, self.host);
         path.map(|path| out.extend_from_slice(path)).is_ok()
     }

@@ -104,7 +104,7 @@ impl NewHead {
         let (mut text, head) =
             (Vec::new(), ResponseHead { body: Framing::None, length: None, ..*head });
         let rewrite = ResponseRewrite { version: Version::Http11, keep_alive: true, extra: b"" };
-        http::write::response(&mut text, bytes, &head, fields, &rewrite);
+        http_codec::write::response(&mut text, bytes, &head, fields, &rewrite);
         text.truncate(text.len() - b"\r\n".len());
         if !split_head(&text).1.has(b"date") {
             text.extend([b"Date: ", date, b"\r\n"].concat());

@@ -128,12 +128,12 @@ impl<'a> Walk<'a> {
         let (bytes, limits) =
             (request.head, HeadLimits::of(served.settings.max_head_bytes as usize));
         let mut fields = Fields::new(&limits);
-        let head = http::request(bytes, &mut HeadScan::default(), &limits, &mut fields)?;
+        let head = http_codec::request(bytes, &mut HeadScan::default(), &limits, &mut fields)?;
         let head = head.ok_or(ExplainError::Incomplete)?;
         fields.omit_forwarding_headers(bytes);
         let query = route::Request {
             host: head.host.of(bytes),
-            path: http::path::routable(head.target.path(bytes), path)?,
+            path: http_codec::path::routable(head.target.path(bytes), path)?,
             query: head.target.query.map_or(b"", |query| query.of(bytes)),
             method: head.name.of(bytes),
         };

@@ -127,7 +127,8 @@ impl RegexRewrite {
 /// segment, which could escape the directory that its first part names.
 pub(crate) fn normal_form<'a>(path: &'a [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     let segments = |path: &[u8]| path.iter().filter(|byte| **byte == b'/').count();
-    let normal = http::path::validate(path).and_then(|()| http::path::routable(path, scratch));
+    let normal =
+        http_codec::path::validate(path).and_then(|()| http_codec::path::routable(path, scratch));
     normal.ok().filter(|normal| segments(normal) == segments(path))
 }
 

@@ -18,8 +18,9 @@ fn run(filter: &Filter, request: &str, scheme: Scheme) -> (Verdict, FilterState,
     let limits = HeadLimits::default();
     let (bytes, mut fields) = (request.replace('\n', "\r\n"), Fields::new(&limits));
     let bytes = bytes.as_bytes();
-    let head =
-        http::request(bytes, &mut HeadScan::default(), &limits, &mut fields).unwrap().unwrap();
+    let head = http_codec::request(bytes, &mut HeadScan::default(), &limits, &mut fields)
+        .unwrap()
+        .unwrap();
     let (mut state, mut extra_headers) = (FilterState::default(), Vec::new());
     let uri = RequestTarget::received(bytes, &head);
     let mut cx = RequestContext {

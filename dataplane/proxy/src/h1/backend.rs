@@ -136,7 +136,7 @@ impl BackendConn {
                 out.push_body(buffers, BodyData::copied(data), request.head.is_chunked);
             }
             if request.is_complete && request.head.is_chunked {
-                http::write::last_chunk(&mut out.bytes, &[], &[]);
+                http_codec::write::last_chunk(&mut out.bytes, &[], &[]);
             }
         });
     }

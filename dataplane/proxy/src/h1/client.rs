@@ -197,7 +197,7 @@ impl ClientConn {
     #[inline]
     pub(crate) fn write_end(&mut self, io: &mut Io, trailers: &[u8], hop_headers: &[u8]) {
         if self.response.body == Framing::Chunked {
-            http::write::last_chunk(self.output(io), trailers, hop_headers);
+            http_codec::write::last_chunk(self.output(io), trailers, hop_headers);
         }
     }
 

@@ -104,7 +104,7 @@ impl HttpProxy {
                     break;
                 }
                 Stage::Head => {
-                    let head = http::request(
+                    let head = http_codec::request(
                         data.bytes,
                         &mut client.input.scan,
                         &self.limits,

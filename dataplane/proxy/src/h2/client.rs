@@ -85,8 +85,12 @@ impl HttpProxy {
         };
         *idle_since = None;
         let peer = peer.clone();
-        let parsed =
-            http::request(text, &mut HeadScan::default(), &self.limits, &mut self.scratch.fields);
+        let parsed = http_codec::request(
+            text,
+            &mut HeadScan::default(),
+            &self.limits,
+            &mut self.scratch.fields,
+        );
         let head = match parsed.and_then(|head| head.ok_or(ParseError::HeadTooLarge)) {
             Ok(head) => RequestHead { version: Version::Http2, ..head },
             Err(error) => return self.reject_h2_request((key, stream), &peer, text, error),

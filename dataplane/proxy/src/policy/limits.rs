@@ -66,6 +66,14 @@ pub(crate) struct Buckets<'a> {
     pub(crate) me: ShardId,
 }
 
+impl<'a> Buckets<'a> {
+    /// Buckets are spread over all shards of `partition`, also over those that own no keys.
+    #[inline]
+    pub(crate) fn new(limiter: &'a mut Limiter, partition: Partition, me: ShardId) -> Self {
+        Self { limiter, partition: partition.spread(), me }
+    }
+}
+
 impl HttpProxy {
     /// Resumes the requests whose rate limit checks have received a reply.
     pub(crate) fn resume_limited_requests<D: Driver>(&mut self, cx: &mut Context<'_, D>) {

@@ -80,7 +80,7 @@ impl Exchange {
             return Err(ProxyError::BodyNotKept);
         }
         // The limit for heads may have been lowered meanwhile.
-        let head = http::request(&state.head, &mut HeadScan::default(), limits, fields);
+        let head = http_codec::request(&state.head, &mut HeadScan::default(), limits, fields);
         let head = head.ok().flatten().ok_or(ProxyError::Malformed(ParseError::HeadTooLarge))?;
         let out = &mut routing.held_head;
         if let Err(error) =

@@ -324,7 +324,8 @@ impl Trail {
 fn set_normalized(out: &mut Vec<u8>, target: RequestTarget<'_>, scratch: &mut Vec<u8>) {
     let RequestTarget { path, query } = target;
     // A sidecar also forwards paths that have no normal form.
-    let normalized = http::path::validate(path).and_then(|()| http::path::routable(path, scratch));
+    let normalized =
+        http_codec::path::validate(path).and_then(|()| http_codec::path::routable(path, scratch));
     out.clear();
     RequestTarget { path: normalized.unwrap_or(path), query }.write(out);
     scratch.clear();

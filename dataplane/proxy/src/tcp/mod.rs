@@ -44,7 +44,7 @@ use relay::{Link, Relay};
 const PER_TURN: usize = 16;
 
 /// The inputs for creating a [`TcpProxy`].
-pub(crate) struct Setup {
+pub struct Setup {
     pub(crate) served: Subscriber<ActiveConfig>,
     pub(crate) stats: Arc<TcpStats>,
     /// Whether there is an access log.
@@ -56,7 +56,7 @@ pub(crate) struct Setup {
 }
 
 /// The TCP proxy of one shard.
-pub(crate) struct TcpProxy {
+pub struct TcpProxy {
     /// Relays by client connection.
     relays: Table<Relay>,
     /// Maps each backend connection to its client connection.
