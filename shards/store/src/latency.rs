@@ -143,6 +143,7 @@ impl Spikes {
     /// Number of samples kept per event, as in Valkey.
     const KEPT: usize = 160;
 
+    /// Records a latency spike in the history of its event.
     pub fn add(&mut self, Spike { event, at, ms }: Spike) {
         let all = self.0.entry(event).or_default();
         all.longest = all.longest.max(ms);

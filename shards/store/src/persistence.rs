@@ -234,7 +234,9 @@ impl Persistence {
 /// updated only while a WAITAOF needs it.
 #[derive(Debug, Default)]
 pub struct JournalProgress {
+    /// Whether a command waits for a new reading.
     pub is_wanted: Cell<bool>,
+    /// Number of readings so far.
     pub samples: u64,
     /// The journal position of the last batch of changes that the node has written.
     pub end: Position,

@@ -81,6 +81,7 @@ impl ReadyKeys {
         Some(key)
     }
 
+    /// Number of ready keys.
     pub fn len(&self) -> usize {
         self.order.len()
     }

@@ -90,6 +90,7 @@ impl Members {
         }
     }
 
+    /// Number of members.
     pub fn len(&self) -> usize {
         match &self.0 {
             Repr::List(list) => list.len(),
@@ -97,10 +98,12 @@ impl Members {
         }
     }
 
+    /// Whether the object has no members.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
+    /// The names and values, in the order of their insertion.
     pub fn iter(&self) -> impl Iterator<Item = (&JsonString, &Json)> {
         let (list, table) = match &self.0 {
             Repr::List(list) => (&**list, None),

@@ -18,6 +18,7 @@ const MAX_PATH_BYTES: usize = 1 << 20;
 /// One step of a path that selects at most one value.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step<'a> {
+    /// The member of an object with this name.
     Name(Cow<'a, str>),
     /// An array index. A negative one counts from the end.
     Index(i64),
@@ -75,6 +76,7 @@ impl<'a> Path<'a> {
         if let Form::Static(steps) = &self.form { Some(steps) } else { None }
     }
 
+    /// Whether the path selects the whole document.
     pub fn is_root(&self) -> bool {
         self.steps().is_some_and(<[_]>::is_empty)
     }

@@ -155,6 +155,7 @@ impl Json {
 
 /// Writes JSON text, including arrays and objects assembled from borrowed values.
 pub struct TextWriter<'a> {
+    /// The text written so far.
     pub out: Vec<u8>,
     style: Style<'a>,
     depth: usize,
@@ -162,10 +163,12 @@ pub struct TextWriter<'a> {
 }
 
 impl<'a> TextWriter<'a> {
+    /// Creates a writer with empty output.
     pub fn new(style: Style<'a>) -> Self {
         Self { out: Vec::with_capacity(128), style, depth: 0, max_len: MAX_TEXT_BYTES }
     }
 
+    /// Appends a value.
     pub fn value(&mut self, value: &Json) -> Result<(), JsonError> {
         match value {
             Json::Null => self.scalar(&()),
@@ -181,6 +184,7 @@ impl<'a> TextWriter<'a> {
         }
     }
 
+    /// Appends an array of these values.
     pub fn array<'v>(
         &mut self,
         items: impl IntoIterator<Item = &'v Json>,
@@ -188,6 +192,7 @@ impl<'a> TextWriter<'a> {
         self.container(*b"[]", items, Self::value)
     }
 
+    /// Appends an object with these members.
     pub fn object<'n, T>(
         &mut self,
         members: impl IntoIterator<Item = (&'n str, T)>,

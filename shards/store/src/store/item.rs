@@ -44,8 +44,11 @@ impl ItemMeta {
 /// A string with everything that memcached commands report.
 #[derive(Clone, Copy, Debug)]
 pub struct Item<'a> {
+    /// The key's value.
     pub value: Value<'a>,
+    /// The key's memcached metadata.
     pub meta: ItemMeta,
+    /// When the key expires, if it has a TTL.
     pub expires: Option<UnixMs>,
     /// Whether a memcached client had read the item before this lookup.
     pub was_fetched: bool,

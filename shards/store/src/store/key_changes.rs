@@ -37,8 +37,11 @@ pub enum ChangeKind {
 /// A change to one key.
 #[derive(Debug)]
 pub struct KeyChange {
+    /// The key's database.
     pub db: DbId,
+    /// The key's name.
     pub key: Box<[u8]>,
+    /// What happened to the key.
     pub what: ChangeKind,
 }
 

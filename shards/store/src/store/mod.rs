@@ -47,8 +47,7 @@ pub use memory::remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue}
 pub use memory::slab::prefetch;
 pub use persist::catalog::{Catalog, STANDBY_CURSOR, STORED_SCRIPT_PREFIX, Section};
 pub use persist::dump::{DumpChunk, DumpError};
-pub(crate) use persist::export::StoredCollection;
-pub use persist::export::StoredEntry;
+pub use persist::export::{StoredCollection, StoredEntry};
 pub use send_entry::SendEntry;
 pub use types::collections::{Change, View};
 pub use types::document::{Document, Edit};

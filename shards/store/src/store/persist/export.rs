@@ -41,12 +41,12 @@ pub struct StoredEntry<'a> {
     /// The memcached metadata of a string.
     pub meta: ItemMeta,
     /// The value, if it is a collection.
-    pub(crate) collection: Option<StoredCollection<'a>>,
+    pub collection: Option<StoredCollection<'a>>,
 }
 
 /// A borrowed collection of any type, for encoding.
 #[derive(Clone, Copy)]
-pub(crate) enum StoredCollection<'a> {
+pub enum StoredCollection<'a> {
     Hash(View<'a, Hash>),
     List(View<'a, List>),
     Set(View<'a, Set>),

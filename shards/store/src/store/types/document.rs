@@ -27,7 +27,9 @@ static MISSING: Document = Document { root: None, content_bytes: 0 };
 /// A change to the value at one location in a JSON document.
 #[derive(Debug)]
 pub enum Edit<'a> {
+    /// Stores a value at the location.
     Set(Json),
+    /// Removes the value at the location.
     Remove,
     /// Adds a member to an object, or replaces its value.
     Insert(&'a str, Json),
@@ -172,6 +174,7 @@ fn apply(root: &mut Json, location: &[u32], edit: Edit<'_>) -> Option<(usize, us
 }
 
 impl Document {
+    /// Creates a document with the value `root`.
     pub fn new(root: Json) -> Self {
         Self { content_bytes: root.content_bytes(), root: Some(root) }
     }
@@ -283,6 +286,7 @@ impl Collection for Document {
 }
 
 impl<'a> View<'a, Document> {
+    /// The viewed document.
     pub fn document(self) -> &'a Document {
         self.value
     }

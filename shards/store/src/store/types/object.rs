@@ -166,6 +166,7 @@ impl Object {
 /// A Redis collection type, such as a list or a hash. An implementing type represents a large
 /// collection, and also a small one that has been unpacked from its key's entry for modification.
 pub trait Collection: Sized + 'static {
+    /// The type of keys that hold this collection.
     const KIND: Kind;
     /// A borrowed view of a collection, whether it is packed into its entry or stored separately.
     type Ref<'a>: Copy;
@@ -198,10 +199,13 @@ pub trait Collection: Sized + 'static {
     /// Frees part of the collection, leaving it unusable. Returns `false` when nothing is left.
     fn free_step(&mut self) -> bool;
 
+    /// Wraps the collection in the form that the store keeps.
     fn into_object(self) -> Object;
 
+    /// The collection in `object`, if it has this type.
     fn of(object: &Object) -> Option<&Self>;
 
+    /// The mutable collection in `object`, if it has this type.
     fn of_mut(object: &mut Object) -> Option<&mut Self>;
 }
 

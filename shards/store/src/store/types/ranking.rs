@@ -106,10 +106,20 @@ pub enum Edge<'a> {
     /// The position after the last member.
     Last,
     /// The position before the first member with this score, or after the last if `behind`.
-    Score { score: f64, behind: bool },
+    Score {
+        /// The score of the bound.
+        score: f64,
+        /// Whether the position follows the members with this score.
+        behind: bool,
+    },
     /// A lexicographic range bound: the position before this member, or after it if `behind`.
     /// Meaningful only if all members have the same score, as for ZRANGEBYLEX.
-    Member { name: &'a [u8], behind: bool },
+    Member {
+        /// The member of the bound.
+        name: &'a [u8],
+        /// Whether the position follows this member.
+        behind: bool,
+    },
 }
 
 /// Finds the position of a range bound in a sorted set's B+ tree. `read` decodes an item's score

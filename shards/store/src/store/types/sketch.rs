@@ -65,6 +65,7 @@ macro_rules! collection {
         }
 
         impl<'a> View<'a, $name> {
+            /// The sketch's encoded bytes.
             pub fn buffer(self) -> &'a [u8] {
                 self.value
             }
@@ -107,6 +108,7 @@ impl<const PART: u8> Change<'_, Sketch<PART>>
 where
     Sketch<PART>: Collection,
 {
+    /// The sketch's encoded bytes.
     pub fn buffer(&self) -> &[u8] {
         &self.value.0
     }

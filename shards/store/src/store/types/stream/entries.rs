@@ -21,6 +21,7 @@ const MAX_BLOCK_BYTES: u64 = 1 << 20;
 /// One entry of a stream.
 #[derive(Clone, Copy, Debug)]
 pub struct StreamEntry<'a> {
+    /// The entry's ID.
     pub id: StreamId,
     /// The entry's encoded field names; empty if they are stored in `body` with the values.
     pub(super) names: &'a [u8],
@@ -123,6 +124,7 @@ impl Entries {
         Self { blocks: VecDeque::new(), len: 0, data_bytes: 0 }
     }
 
+    /// Number of entries.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -136,14 +138,17 @@ impl Entries {
         self.blocks.iter().map(|block| (block.len, block.last))
     }
 
+    /// The entry with the lowest ID.
     pub fn first(&self) -> Option<StreamEntry<'_>> {
         self.blocks.front()?.iter().next()
     }
 
+    /// The highest ID of a stored entry.
     pub fn last_id(&self) -> Option<StreamId> {
         self.blocks.back().map(|block| block.last)
     }
 
+    /// The entry with this ID.
     pub fn get(&self, id: StreamId) -> Option<StreamEntry<'_>> {
         self.range(id, id).next()
     }

@@ -13,6 +13,7 @@ const PENDING_BYTES: usize = 112;
 /// The read position of a consumer group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupPosition {
+    /// The ID of the last entry delivered to the group.
     pub last_delivered: StreamId,
     /// Number of entries ever added to the stream up to `last_delivered`, if known
     /// (`entries-read`).
@@ -22,14 +23,18 @@ pub struct GroupPosition {
 /// Unix times in milliseconds of a consumer's last request and last delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
+    /// The time of the last request.
     pub seen_at: u64,
+    /// The time of the last delivery, if there was one.
     pub active_at: Option<u64>,
 }
 
 /// The time of an entry's last delivery, and the number of its deliveries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
+    /// Unix time of the last delivery, in milliseconds.
     pub at: u64,
+    /// Number of deliveries.
     pub count: u64,
 }
 
@@ -49,8 +54,11 @@ pub struct Consumer {
 /// A consumer group. Each pending entry is also listed by exactly one consumer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConsumerGroup {
+    /// How far the group has read.
     pub position: GroupPosition,
+    /// The delivered entries that are not acknowledged yet.
     pub pending: BTreeMap<StreamId, PendingEntry>,
+    /// The group's consumers, by name.
     pub consumers: BTreeMap<Arc<[u8]>, Consumer>,
     name_bytes: usize,
 }

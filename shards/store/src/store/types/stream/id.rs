@@ -5,13 +5,16 @@ use std::fmt;
 /// The ID of a stream entry: a time in milliseconds and a sequence number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId {
+    /// The first part of the ID, normally a Unix time in milliseconds.
     pub ms: u64,
+    /// The sequence number among the IDs with the same `ms`.
     pub seq: u64,
 }
 
 impl StreamId {
     /// The smallest stream ID, `0-0`, which no entry can have.
     pub const MIN: Self = Self { ms: 0, seq: 0 };
+    /// The highest possible ID.
     pub const MAX: Self = Self { ms: u64::MAX, seq: u64::MAX };
 
     /// The ID as one number, which sorts in the same order.
@@ -23,10 +26,12 @@ impl StreamId {
         Self { ms: (bits >> 64) as u64, seq: bits as u64 }
     }
 
+    /// The following ID; `None` for the highest.
     pub fn next(self) -> Option<Self> {
         self.to_bits().checked_add(1).map(Self::from_bits)
     }
 
+    /// The preceding ID; `None` for the lowest.
     pub fn previous(self) -> Option<Self> {
         self.to_bits().checked_sub(1).map(Self::from_bits)
     }

@@ -12,14 +12,18 @@ const MESSAGE_BYTES: usize = 220;
 /// the message's IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MessageKey {
+    /// The hash of the producer's ID.
     pub producer: u128,
+    /// The hash of the message's ID.
     pub message: u128,
 }
 
 /// How long, and how many, messages of idempotent producers a stream remembers; set by XCFGSET.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
+    /// How long a message is remembered.
     pub seconds: u64,
+    /// Maximum number of remembered messages of each producer.
     pub per_producer: u64,
 }
 

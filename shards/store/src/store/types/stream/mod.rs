@@ -34,14 +34,18 @@ pub struct Counters {
     pub last_id: StreamId,
     /// The greatest ID that XDEL has removed.
     pub max_deleted: StreamId,
+    /// Number of entries ever added, including deleted ones.
     pub entries_added: u64,
 }
 
 /// A stream. Unlike other collections it keeps its key when it has no entries.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Stream {
+    /// The entries, in the order of their IDs.
     pub entries: Entries,
+    /// The totals that XINFO STREAM reports.
     pub counters: Counters,
+    /// The consumer groups, by name.
     pub groups: BTreeMap<Box<[u8]>, ConsumerGroup>,
     group_bytes: usize,
     /// The state of idempotent producers, created once a client uses IDMP, IDMPAUTO or XCFGSET.
@@ -310,12 +314,14 @@ impl Collection for Stream {
 }
 
 impl<'a> View<'a, Stream> {
+    /// The viewed stream.
     pub fn stream(self) -> &'a Stream {
         self.value
     }
 }
 
 impl Change<'_, Stream> {
+    /// The stream with the changes so far.
     pub fn stream(&self) -> &Stream {
         self.value
     }

@@ -15,10 +15,13 @@ const NONE: u64 = u64::MAX;
 /// harmless to replay one that a snapshot already includes.
 #[derive(Clone, Copy, Debug)]
 pub enum StreamOp<'a> {
+    /// Adds an entry at the end.
     Append(StreamEntry<'a>),
+    /// Removes the entry with this ID.
     Delete(StreamId),
     /// Removes all entries up to and including this ID.
     Trim(StreamId),
+    /// Replaces the stream's counters.
     SetCounters(Counters),
     /// Remembers the ID of the stream entry that an idempotent producer's message has added, so
     /// that a duplicate XADD can be detected.
@@ -35,12 +38,15 @@ pub enum StreamOp<'a> {
 pub enum GroupOp<'a> {
     /// Sets the group's read position, and creates the group if necessary.
     SetPosition(GroupPosition),
+    /// Removes the group.
     Destroy,
     /// Sets a consumer's activity times, and creates the consumer if necessary.
     SetConsumer(&'a [u8], Activity),
+    /// Removes the consumer with this name.
     RemoveConsumer(&'a [u8]),
     /// Makes an entry pending for a consumer.
     Assign(StreamId, &'a [u8], Delivery),
+    /// Removes an entry from the group's pending entries.
     Acknowledge(StreamId),
 }
 
