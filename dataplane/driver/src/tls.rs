@@ -257,10 +257,12 @@ impl UpstreamTls {
         Self(Arc::new(UpstreamSettings { tunnel: Some(tunnel.clone()), ..(*self.0).clone() }))
     }
 
+    /// Whether the backend is a member of the mesh.
     pub fn is_mesh(&self) -> bool {
         self.0.is_mesh
     }
 
+    /// The identity that the backend's certificate must have.
     pub fn identity(&self) -> &ServerIdentity {
         &self.0.identity
     }

@@ -27,8 +27,9 @@ impl ReceivePath {
         self.mode == ReceiveMode::Notify
     }
 
+    /// Whether the connection receives into the driver's buffers.
     #[inline]
-    pub(crate) fn is_default(self) -> bool {
+    pub fn is_default(self) -> bool {
         self.mode == ReceiveMode::Buffers
     }
 

@@ -15,10 +15,12 @@ impl SendList {
         self.0.push(key);
     }
 
-    pub(crate) fn len(&self) -> usize {
+    /// Number of listed connections.
+    pub fn len(&self) -> usize {
         self.0.len()
     }
 
+    /// Whether no connection is listed.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -13,6 +13,7 @@ pub struct Table<T>(Vec<Option<Box<T>>>);
 
 /// A connection that knows its own key in the I/O driver's connection table.
 pub trait Keyed {
+    /// The connection's key in the driver.
     fn key(&self) -> ConnKey;
 }
 
@@ -23,21 +24,25 @@ impl<T> Default for Table<T> {
 }
 
 impl<T: Keyed> Table<T> {
+    /// The connection with this key, unless it has been closed.
     #[inline]
     pub fn get(&mut self, key: ConnKey) -> Option<&mut T> {
         self.0.get_mut(key.index as usize)?.as_deref_mut().filter(|conn| conn.key() == key)
     }
 
+    /// Like [`Self::get`], but read-only.
     #[inline]
     pub fn peek(&self, key: ConnKey) -> Option<&T> {
         self.0.get(key.index as usize)?.as_deref().filter(|conn| conn.key() == key)
     }
 
+    /// Whether the table has the connection with this key.
     #[inline]
     pub fn has(&self, key: ConnKey) -> bool {
         self.peek(key).is_some()
     }
 
+    /// Adds a connection, whose index must be free.
     #[inline]
     pub fn put(&mut self, conn: Box<T>) {
         let index = conn.key().index as usize;
@@ -66,11 +71,13 @@ impl<T: Keyed> Table<T> {
         self.0.get_mut(key.index as usize)?.take_if(|conn| conn.key() == key && is(conn))
     }
 
+    /// All connections.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.0.iter().flatten().map(|conn| &**conn)
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
+    /// All connections, mutably.
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.0.iter_mut().flatten().map(|conn| &mut **conn)
     }
 }

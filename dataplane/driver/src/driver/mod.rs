@@ -100,6 +100,7 @@ impl ListenerId {
 pub struct RecvBuffer {
     id: u16,
     len: u32,
+    /// What the driver knows about further bytes in the socket.
     pub remainder: Remainder,
 }
 

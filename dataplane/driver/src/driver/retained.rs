@@ -22,6 +22,7 @@ pub struct RetainedBuffer {
 
 /// Memory that several connections send from. The bytes that it returns never change or move.
 pub trait SharedBytes: std::fmt::Debug {
+    /// The shared bytes.
     fn bytes(&self) -> &[u8];
 
     /// A memory file that has the same bytes from its start. A socket may keep its pages for any
@@ -51,6 +52,7 @@ impl RetainedBuffer {
         Self { memory: Memory::Heap(buffer), range: 0..len }
     }
 
+    /// Refers to `range` of `bytes`, and keeps them alive.
     pub fn of_shared(bytes: Rc<dyn SharedBytes>, range: Range<usize>) -> Self {
         Self { memory: Memory::Shared(bytes), range }
     }

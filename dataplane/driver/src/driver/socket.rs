@@ -49,7 +49,7 @@ impl Socket {
     }
 
     /// The address that the client has dialled, if netfilter has redirected the connection.
-    pub(crate) fn original_destination(&self) -> Option<SocketAddr> {
+    pub fn original_destination(&self) -> Option<SocketAddr> {
         let Self::Kernel(fd) = self else { return None };
         let own = self.addresses().1?;
         let original: SocketAddr = match own {
@@ -64,7 +64,7 @@ impl Socket {
     ///
     /// # Errors
     /// `WouldBlock` if no data has arrived, or the error of a broken connection.
-    pub(crate) fn peek(&self, bytes: &mut [u8]) -> io::Result<usize> {
+    pub fn peek(&self, bytes: &mut [u8]) -> io::Result<usize> {
         self.read(bytes, RecvFlags::PEEK)
     }
 
@@ -72,7 +72,7 @@ impl Socket {
     ///
     /// # Errors
     /// As for [`Self::peek`].
-    pub(crate) fn take(&self, bytes: &mut [u8]) -> io::Result<usize> {
+    pub fn take(&self, bytes: &mut [u8]) -> io::Result<usize> {
         self.read(bytes, RecvFlags::empty())
     }
 

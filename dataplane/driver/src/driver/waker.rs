@@ -52,11 +52,13 @@ impl Waker {
 pub struct EventFd(Arc<OwnedFd>);
 
 impl EventFd {
+    /// Creates a non-blocking eventfd.
     pub fn new() -> io::Result<Self> {
         let fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Self(Arc::new(fd)))
     }
 
+    /// Wakes the thread that waits for this eventfd.
     pub fn ring(&self) {
         // EAGAIN means that the counter is full, so a wake-up is already pending.
         let _ = rustix::io::write(&*self.0, &1u64.to_ne_bytes());
@@ -70,7 +72,7 @@ impl EventFd {
     }
 
     /// Sleeps until the eventfd is signalled or the timeout expires.
-    pub(crate) fn wait_for(&self, timeout: Duration) {
+    pub fn wait_for(&self, timeout: Duration) {
         let mut fds = [PollFd::new(&*self.0, PollFlags::IN)];
         let timeout = Timespec::try_from(timeout).ok();
         // An interruption is a wake-up like any other.
@@ -94,7 +96,8 @@ impl EventFd {
         self.0.as_fd()
     }
 
-    pub(crate) fn waker(&self, ring: Option<i32>) -> Waker {
+    /// A waker that rings this eventfd. `ring` is the descriptor of the owner's io_uring, if it has one.
+    pub fn waker(&self, ring: Option<i32>) -> Waker {
         Waker(Target::Kernel { eventfd: self.clone(), ring })
     }
 }

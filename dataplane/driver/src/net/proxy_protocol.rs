@@ -8,7 +8,7 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// Maximum accepted header size, which leaves room for version 2 TLVs.
-pub(crate) const MAX_LEN: usize = 4_096;
+pub const MAX_LEN: usize = 4_096;
 /// Bytes of the longest header of version 1 (section 2.1).
 const MAX_TEXT_BYTES: usize = 107;
 /// The signature of a version 2 header (section 2.2).

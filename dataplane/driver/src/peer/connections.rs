@@ -11,17 +11,19 @@ use super::PeerDirectory;
 use crate::driver::epoll::Epoll;
 use crate::driver::{ConnKey, Driver, Event, Payload, Socket, Tls, Wait};
 
-pub(crate) const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
+/// Minimum time between two attempts to dial a member.
+pub const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 /// Maximum number of links beyond two for each member. Most of them are in their handshake.
 const MAX_EXTRA_LINKS: usize = 64;
 
 /// One data link, with the protocol's state `L`.
-pub(crate) struct Connection<L> {
+pub struct Connection<L> {
     /// The node at the other end: the one dialled, or the one that its certificate names.
-    pub(crate) peer: Option<MemberId>,
+    pub peer: Option<MemberId>,
     /// When the link was opened, or last received bytes.
-    pub(crate) last_contact: Nanos,
-    pub(crate) state: L,
+    pub last_contact: Nanos,
+    /// The protocol's state of the link.
+    pub state: L,
     is_established: bool,
     /// The buffer for the next send; `None` while the driver has it.
     buffer: Option<Vec<u8>>,
@@ -29,14 +31,16 @@ pub(crate) struct Connection<L> {
 
 impl<L> Connection<L> {
     /// Whether the TLS handshake is done, and has shown a member.
-    pub(crate) fn is_established(&self) -> bool {
+    pub fn is_established(&self) -> bool {
         self.is_established
     }
 }
 
 /// An event on a link.
-pub(crate) enum Activity<'a, L> {
+pub enum Activity<'a, L> {
+    /// The TLS handshake is done.
     Established(&'a mut L),
+    /// Bytes have arrived from this member.
     Received(MemberId, &'a mut L, &'a [u8]),
     /// The link has failed. The caller must close it.
     Failed,
@@ -46,13 +50,15 @@ pub(crate) enum Activity<'a, L> {
 
 /// Why [`Connections::dial`] has opened no link.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum DialError {
+pub enum DialError {
     /// The last attempt was too recent.
     TooEarly,
+    /// The connection could not be started.
     Failed,
 }
 
-pub(crate) struct Connections<L, D = Tls<Epoll>> {
+/// A thread's data links to other nodes, each with the protocol's state `L`.
+pub struct Connections<L, D = Tls<Epoll>> {
     driver: D,
     table: HashMap<ConnKey, Connection<L>>,
     next_dial: BTreeMap<MemberId, Nanos>,
@@ -61,7 +67,8 @@ pub(crate) struct Connections<L, D = Tls<Epoll>> {
 }
 
 impl<L> Connections<L> {
-    pub(crate) fn with_epoll() -> io::Result<Self> {
+    /// Creates an empty set of links with an epoll driver of its own.
+    pub fn with_epoll() -> io::Result<Self> {
         Ok(Self::new(Tls::new(Epoll::new()?, Default::default())))
     }
 }
@@ -71,34 +78,33 @@ impl<L, D: Driver> Connections<L, D> {
         Self { driver, table: HashMap::new(), next_dial: BTreeMap::new(), events: Vec::new() }
     }
 
-    pub(crate) fn driver(&self) -> &D {
+    /// The driver of the links.
+    pub fn driver(&self) -> &D {
         &self.driver
     }
 
-    pub(crate) fn get(&self, key: ConnKey) -> Option<&Connection<L>> {
+    /// The link with this key.
+    pub fn get(&self, key: ConnKey) -> Option<&Connection<L>> {
         self.table.get(&key)
     }
 
-    pub(crate) fn get_mut(&mut self, key: ConnKey) -> Option<&mut Connection<L>> {
+    /// The link with this key, mutably.
+    pub fn get_mut(&mut self, key: ConnKey) -> Option<&mut Connection<L>> {
         self.table.get_mut(&key)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Connection<L>> {
+    /// All links.
+    pub fn iter(&self) -> impl Iterator<Item = &Connection<L>> {
         self.table.values()
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Connection<L>> {
+    /// All links, mutably.
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Connection<L>> {
         self.table.values_mut()
     }
 
     /// Begins the handshake of an incoming link, unless there are too many.
-    pub(crate) fn accept(
-        &mut self,
-        directory: &PeerDirectory,
-        socket: Socket,
-        state: L,
-        now: Nanos,
-    ) {
+    pub fn accept(&mut self, directory: &PeerDirectory, socket: Socket, state: L, now: Nanos) {
         if self.table.len() < 2 * directory.members.len() + MAX_EXTRA_LINKS
             && let Ok(key) = directory.accept(&mut self.driver, socket)
         {
@@ -107,7 +113,7 @@ impl<L, D: Driver> Connections<L, D> {
     }
 
     /// Dials a member, at most once in [`REDIAL_INTERVAL`].
-    pub(crate) fn dial(
+    pub fn dial(
         &mut self,
         directory: &PeerDirectory,
         to: MemberId,
@@ -127,12 +133,13 @@ impl<L, D: Driver> Connections<L, D> {
         Ok(key)
     }
 
-    pub(crate) fn delay_dial(&mut self, to: MemberId, until: Nanos) {
+    /// Prevents dialling the member `to` before `until`.
+    pub fn delay_dial(&mut self, to: MemberId, until: Nanos) {
         self.next_dial.insert(to, until);
     }
 
     /// Closes all links, and lets the next dial of each member begin at once.
-    pub(crate) fn reset(&mut self) {
+    pub fn reset(&mut self) {
         self.table.drain().for_each(|(key, _)| self.driver.close(key));
         self.next_dial.clear();
     }
@@ -146,29 +153,26 @@ impl<L, D: Driver> Connections<L, D> {
     }
 
     /// The links that have been silent for `timeout`, or lead to a node that has left the cluster.
-    pub(crate) fn expired(
-        &self,
-        directory: &PeerDirectory,
-        timeout: Nanos,
-        now: Nanos,
-    ) -> Vec<ConnKey> {
+    pub fn expired(&self, directory: &PeerDirectory, timeout: Nanos, now: Nanos) -> Vec<ConnKey> {
         self.select(|link| {
             now.since(link.last_contact) > timeout
                 || link.peer.is_some_and(|peer| !directory.members.contains_key(&peer))
         })
     }
 
-    pub(crate) fn select(&self, is_selected: impl Fn(&Connection<L>) -> bool) -> Vec<ConnKey> {
+    /// The keys of the links for which `is_selected` returns `true`.
+    pub fn select(&self, is_selected: impl Fn(&Connection<L>) -> bool) -> Vec<ConnKey> {
         self.table.iter().filter(|(_, link)| is_selected(link)).map(|(key, _)| *key).collect()
     }
 
-    pub(crate) fn close(&mut self, key: ConnKey) -> Option<Connection<L>> {
+    /// Closes a link and returns it.
+    pub fn close(&mut self, key: ConnKey) -> Option<Connection<L>> {
         self.table.remove(&key).inspect(|_| self.driver.close(key))
     }
 
     /// Sends on each link what `fill` puts into the empty buffer, until that is nothing or the
     /// socket is full.
-    pub(crate) fn flush(&mut self, mut fill: impl FnMut(&mut L, &mut Vec<u8>)) {
+    pub fn flush(&mut self, mut fill: impl FnMut(&mut L, &mut Vec<u8>)) {
         for (key, link) in self.table.iter_mut().filter(|(_, link)| link.is_established) {
             while let Some(mut bytes) = link.buffer.take() {
                 bytes.clear();
@@ -186,7 +190,7 @@ impl<L, D: Driver> Connections<L, D> {
     }
 
     /// Waits for the network or a wake-up. Call [`Self::next_activity`] until it returns `None`.
-    pub(crate) fn turn(&mut self, wait: Wait) -> io::Result<()> {
+    pub fn turn(&mut self, wait: Wait) -> io::Result<()> {
         self.driver.turn(wait, &mut self.events)?;
         self.events.retain(|event| event.conn().is_some());
         self.events.reverse();
@@ -194,7 +198,7 @@ impl<L, D: Driver> Connections<L, D> {
     }
 
     /// Handles the next event of the last turn.
-    pub(crate) fn next_activity(
+    pub fn next_activity(
         &mut self,
         directory: &PeerDirectory,
         now: Nanos,

@@ -26,8 +26,8 @@ pub struct IncomingLink {
 /// One shard's end of [`PeerLinks`], through which it receives connections from other nodes and the
 /// member list.
 pub struct ShardPeers {
-    pub(crate) directory: Publisher<PeerDirectory>,
-    pub(crate) incoming: Receiver<IncomingLink>,
+    pub directory: Publisher<PeerDirectory>,
+    pub incoming: Receiver<IncomingLink>,
 }
 
 type LinkConsumer = Box<dyn Fn(IncomingLink) + Send>;

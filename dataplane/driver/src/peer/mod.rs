@@ -10,7 +10,7 @@
 
 #![forbid(unsafe_code)]
 
-pub(crate) mod connections;
+pub mod connections;
 mod directory;
 mod links;
 

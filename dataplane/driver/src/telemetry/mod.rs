@@ -120,7 +120,7 @@ counts! {
 
 impl LoopStats {
     /// Publishes the I/O driver's counters as metrics of the event loop.
-    pub(crate) fn set_path_counts(&self, counts: PathCounts) {
+    pub fn set_path_counts(&self, counts: PathCounts) {
         self.received_buffered.set(counts.received_buffered);
         self.received_direct.set(counts.received_direct);
         self.received_spliced.set(counts.received_spliced);

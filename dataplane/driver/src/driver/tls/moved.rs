@@ -17,7 +17,7 @@ pub struct MovedTls {
     pub(super) tls: Connection,
     pub(super) peer: Option<SocketAddr>,
     /// TLS records that the previous driver received after handing over the session.
-    pub(crate) records: Vec<u8>,
+    pub records: Vec<u8>,
 }
 
 impl Output for Vec<u8> {
