@@ -223,7 +223,7 @@ impl ActiveConfig {
     }
 
     /// The proxies whose forwarding headers are trusted.
-    pub(crate) fn trusted(&self) -> &Arc<TrustedProxies> {
+    pub fn trusted(&self) -> &Arc<TrustedProxies> {
         &self.trusted
     }
 
@@ -234,7 +234,7 @@ impl ActiveConfig {
 
     /// The protocol, TLS profile and socket of each listener, as set by [`Self::listening`]. The
     /// socket is `None` for a closed listener.
-    pub(crate) fn listeners(
+    pub fn listeners(
         &self,
     ) -> impl ExactSizeIterator<Item = (Listener, Option<&Arc<OwnedFd>>)> + Clone {
         self.sockets.iter().enumerate().map(|(n, socket)| {

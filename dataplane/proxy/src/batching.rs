@@ -25,7 +25,7 @@ const WAKE_UP_BATCH: usize = 16;
 
 /// Recent backend response statistics of one proxy on a shard, and the delay derived from them.
 #[derive(Debug, Default)]
-pub(crate) struct Batching {
+pub struct Batching {
     period: Period,
     /// `None` if the last period had no response.
     limits: Option<Limits>,
@@ -78,11 +78,7 @@ impl Batching {
 /// The proxy with the faster backends limits the delay. There is none for a period after the shard's
 /// `last_command` to the cache, since a command takes far less time than the delay.
 #[inline]
-pub(crate) fn gather(
-    mut proxies: [&mut Batching; 2],
-    now: Nanos,
-    last_command: Nanos,
-) -> Option<Gather> {
+pub fn gather(mut proxies: [&mut Batching; 2], now: Nanos, last_command: Nanos) -> Option<Gather> {
     proxies.iter_mut().for_each(|proxy| proxy.advance(now));
     let limits = || proxies.iter().filter_map(|proxy| proxy.limits);
     let events = limits().filter_map(|limits| limits.events).max()?;

@@ -313,7 +313,7 @@ impl HttpProxy {
     /// Whether a file I/O thread has a result. This must be polled, since a result wakes the shard
     /// without an I/O event.
     #[inline]
-    pub(crate) fn has_file_completions(&self) -> bool {
+    pub fn has_file_completions(&self) -> bool {
         self.filters.services.files.has_completions()
     }
 

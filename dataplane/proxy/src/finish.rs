@@ -126,7 +126,7 @@ impl HttpProxy {
 
     /// Reports the requests that are still open when the shard stops, and resets the connections on
     /// which an EOF would look like a complete transfer.
-    pub(crate) fn abort_unfinished(&mut self, driver: &mut impl Driver, now: Now) {
+    pub fn abort_unfinished(&mut self, driver: &mut impl Driver, now: Now) {
         self.now = now;
         self.reset_cut_off_h1(driver);
         for id in self.exchanges.open_ids() {

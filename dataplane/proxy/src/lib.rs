@@ -18,7 +18,7 @@ mod append_buffer;
 mod append_file;
 mod auth;
 mod backend;
-pub(crate) mod batching;
+pub mod batching;
 mod body_stream;
 mod buffering;
 mod buffers;
@@ -83,9 +83,9 @@ pub use active_config::{ActiveConfig, EndpointRegistry, EndpointView};
 pub use backend::endpoint_failure::Failure;
 pub use backend::members::{ActiveInputs, ResolvedName};
 pub use backend::share::ShareMessage;
-pub(crate) use cache::ShardCache;
 pub use cache::{
     CacheMessage, CacheOutcome, CacheUsage, Purge, PurgeError, PurgeOrder, ResponseCache,
+    ShardCache,
 };
 pub use context::{Context, ShardLinks};
 pub use error::{ErrorCounts, ProxyError};
@@ -149,12 +149,14 @@ pub struct HttpProxy {
     io: Io,
     backends: Backends,
     admission: Admission,
-    pub(crate) batching: Batching,
+    /// Decides whether the event loop waits for more events.
+    pub batching: Batching,
     limit_checks: PendingLimitChecks,
     pending_requests: PendingRequests,
     filters: filtering::FilterRuntime,
     streams: body_stream::BodyStreams,
-    pub(crate) cache: ShardCache,
+    /// This shard's part of the response cache.
+    pub cache: ShardCache,
     mirrors: mirrored_requests::Mirrors,
     reroutes: reroute::Reroutes,
     bodies: buffering::BodyBuffers,
@@ -185,7 +187,7 @@ fn credit_of(pending: usize) -> usize {
 
 impl HttpProxy {
     /// A proxy without connections. It must stay on the thread that creates it.
-    pub(crate) fn new(setup: Setup, cache: ShardCache, now: Now) -> Self {
+    pub fn new(setup: Setup, cache: ShardCache, now: Now) -> Self {
         let limits = HeadLimits::default();
         let log = AccessLog::new(setup.log, MAX_LINE_AGE);
         let auth = auth::AuthRuntime::new(setup.seed, cache.shard_count());
@@ -237,12 +239,13 @@ impl HttpProxy {
         self.is_config_new
     }
 
-    pub(crate) fn served(&self) -> &ActiveConfig {
+    /// The active configuration.
+    pub fn served(&self) -> &ActiveConfig {
         self.served.get()
     }
 
     /// Adds the TCP proxy's lines to the access log.
-    pub(crate) fn log(&mut self, lines: &mut LineBatch) {
+    pub fn log(&mut self, lines: &mut LineBatch) {
         if lines.count > 0 {
             self.stats.logged.add(lines.count);
             self.observers.log.add_all(lines, self.now.mono);
@@ -251,7 +254,7 @@ impl HttpProxy {
 
     /// Handles an event of one of the proxy's connections, which may be closed by now.
     #[inline]
-    pub(crate) fn handle<D: Driver>(&mut self, cx: &mut Context<'_, D>, event: Event) {
+    pub fn handle<D: Driver>(&mut self, cx: &mut Context<'_, D>, event: Event) {
         let Some(key) = event.conn() else { return };
         if self.h1.clients.has(key) {
             self.h1_client_event(cx, event);

@@ -96,7 +96,8 @@ pub struct MeshInputs {
 }
 
 impl ActiveConfig {
-    pub(crate) fn role(&self, listener: u16) -> Option<&ListenerRole> {
+    /// The role in the mesh of the listener with this index, if it has one.
+    pub fn role(&self, listener: u16) -> Option<&ListenerRole> {
         self.roles.get(usize::from(listener))?.as_ref()
     }
 

@@ -9,7 +9,7 @@ use super::{Context, HttpProxy, ProxyError, ShardLinks};
 
 impl HttpProxy {
     /// Counts a new client and assigns its ID, or rejects it.
-    pub(crate) fn admit_client<D: Driver>(
+    pub fn admit_client<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         clients: &ClientCounts,
@@ -32,7 +32,7 @@ impl HttpProxy {
     }
 
     /// Starts serving an admitted client. `origin` overrides the addresses of its socket.
-    pub(crate) fn adopt_client<D: Driver>(
+    pub fn adopt_client<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         clients: &ClientCounts,
@@ -55,7 +55,7 @@ impl HttpProxy {
 
     /// Does the work of an event loop iteration, after all its events have been handled.
     #[inline]
-    pub(crate) fn run_turn<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
+    pub fn run_turn<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
         self.turn(cx);
         self.report_departures(clients);
         self.limit_checks.releases.submit(cx.limiter);
@@ -63,7 +63,7 @@ impl HttpProxy {
 
     /// How long the event loop may sleep before the proxy has work to do.
     #[inline]
-    pub(crate) fn max_wait(&self, now: Now) -> Wait {
+    pub fn max_wait(&self, now: Now) -> Wait {
         match self.next_deadline() {
             _ if self.is_busy() => Wait::Poll,
             Some(next) => Wait::AtMost(next.since(now.mono).0),
@@ -72,21 +72,13 @@ impl HttpProxy {
     }
 
     /// Closes idle clients and ends keep-alive, because the node is shutting down.
-    pub(crate) fn drain_clients<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        clients: &ClientCounts,
-    ) {
+    pub fn drain_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
         self.close_idle_h1_clients(cx);
         self.end_keep_alive(cx, clients);
     }
 
     /// Sends GOAWAY to HTTP/2 clients. HTTP/1 clients get `Connection: close` with their next response.
-    pub(crate) fn end_keep_alive<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        clients: &ClientCounts,
-    ) {
+    pub fn end_keep_alive<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
         self.draining = true;
         self.shut_down_h2_clients();
         // The shard may sleep after this call, so GOAWAY cannot wait for the next turn.
@@ -102,13 +94,13 @@ impl HttpProxy {
 
     /// Whether a rate limit check could not be sent yet, because the message queue to the shard
     /// that owns its bucket is full.
-    pub(crate) fn has_unsent_limit_checks(&self) -> bool {
+    pub fn has_unsent_limit_checks(&self) -> bool {
         self.limit_checks.has_unsent()
     }
 
     /// Sends the messages for other shards. Limit checks without room stay for a later call.
     #[inline]
-    pub(crate) fn send_messages(&mut self, links: &mut impl ShardLinks) {
+    pub fn send_messages(&mut self, links: &mut impl ShardLinks) {
         while let Some((shard, message)) = self.backends.shares.next_message() {
             links.post_share(shard, message);
         }

@@ -80,7 +80,7 @@ pub struct TunnelListener {
 impl TunnelListener {
     /// The application port named by the TLS server name (`PORT.pod.DOMAIN`) of an inbound mutual
     /// TLS connection.
-    pub(crate) fn port(&self, server_name: &str) -> Option<u16> {
+    pub fn port(&self, server_name: &str) -> Option<u16> {
         let (port, domain) = server_name.split_once(".pod.")?;
         let port = port.parse().ok().filter(|_| domain == self.trust_domain)?;
         (port != 0 && !self.excluded_ports.contains(&port)).then_some(port)

@@ -219,7 +219,7 @@ impl HttpProxy {
     /// Whether a worker thread has finished verifying credentials. This must be polled, since a
     /// result wakes the shard without an I/O event.
     #[inline]
-    pub(crate) fn has_verified_credentials(&self) -> bool {
+    pub fn has_verified_credentials(&self) -> bool {
         self.auth.workers.has_done()
     }
 }

@@ -112,7 +112,7 @@ pub(super) struct Transfers {
 
 /// The per-shard state of the response cache.
 #[derive(Debug)]
-pub(crate) struct ShardCache {
+pub struct ShardCache {
     pub(super) shared: Arc<ResponseCache>,
     pub(super) id: ShardId,
     pub(super) shards: u16,
@@ -133,7 +133,7 @@ pub(crate) struct ShardCache {
 
 impl ShardCache {
     /// Creates the response cache state of shard `id`, one of `shards`.
-    pub(crate) fn new(shared: Arc<ResponseCache>, id: ShardId, shards: u16, seed: u64) -> Self {
+    pub fn new(shared: Arc<ResponseCache>, id: ShardId, shards: u16, seed: u64) -> Self {
         let (local, inbox, outbox, resumed, transfers, variant, spare) = Default::default();
         let home = Home::new(shared.purges.subscribe());
         Self {
@@ -191,7 +191,7 @@ impl ShardCache {
     }
 
     /// Handles a message from another shard.
-    pub(crate) fn receive(&mut self, from: ShardId, CacheMessage(message): CacheMessage) {
+    pub fn receive(&mut self, from: ShardId, CacheMessage(message): CacheMessage) {
         self.handle(from, message);
         self.handle_own_messages();
     }
@@ -238,7 +238,7 @@ impl ShardCache {
     /// Whether a control thread has queued a new cache purge. This must be polled, since a purge
     /// wakes the shard without an I/O event.
     #[inline]
-    pub(crate) fn has_new_purge(&self) -> bool {
+    pub fn has_new_purge(&self) -> bool {
         self.home.purges.has_next()
     }
 

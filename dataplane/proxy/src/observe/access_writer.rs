@@ -28,7 +28,7 @@ const MAX_QUEUED_BATCHES: usize = 16;
 
 /// A batch of complete log lines.
 #[derive(Debug, Default)]
-pub(crate) struct LineBatch {
+pub struct LineBatch {
     pub(crate) bytes: Vec<u8>,
     /// Number of log lines in the batch.
     pub(crate) count: u64,

@@ -23,7 +23,7 @@ struct FinishedRequest<'a> {
 impl HttpProxy {
     /// The active `corelane tap` sessions, which stream this shard's finished requests to an
     /// operator.
-    pub(crate) fn taps(&mut self) -> &mut Taps {
+    pub fn taps(&mut self) -> &mut Taps {
         &mut self.observers.taps
     }
 }

@@ -87,7 +87,7 @@ impl HttpProxy {
     /// Queues another shard's reply to a limit check, until this event loop iteration's events have
     /// been handled.
     #[inline]
-    pub(crate) fn limit_checked(&mut self, reply: &CheckReply) {
+    pub fn limit_checked(&mut self, reply: &CheckReply) {
         let decision = reply.decision.ok_or(ProxyError::NoBucket);
         let status =
             decision.and_then(|it| LimitStatus::new(it.verdict, it.remaining, it.more_after));

@@ -102,7 +102,7 @@ impl ExchangeId {
 
 impl HttpProxy {
     /// Handles the rate limit thread's decision on an HTTP request, which may have ended meanwhile.
-    pub(crate) fn limit_decided(&mut self, bucket: &[u8], caller: Caller, outcome: Outcome) {
+    pub fn limit_decided(&mut self, bucket: &[u8], caller: Caller, outcome: Outcome) {
         let (Waiter::Http(number), Operation::Take { cost, .. }) =
             (caller.waiter, caller.operation)
         else {

@@ -210,7 +210,7 @@ impl ActiveConfig {
 
 impl HttpProxy {
     /// Whether any request is queued for a permit under its Service's `maxParallelRequests`.
-    pub(crate) fn has_pending(&self) -> bool {
+    pub fn has_pending(&self) -> bool {
         !self.pending_requests.queues.is_empty()
     }
 

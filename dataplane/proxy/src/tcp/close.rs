@@ -218,7 +218,7 @@ impl TcpProxy {
 
     /// Logs the relays that are still open when the shard stops, and resets each connection whose
     /// peer has not been sent the whole stream.
-    pub(crate) fn abort_unfinished(&mut self, driver: &mut impl Driver, now: Now) {
+    pub fn abort_unfinished(&mut self, driver: &mut impl Driver, now: Now) {
         self.now = now;
         let keys: Vec<_> = self.relays.iter().map(|relay| relay.client.key).collect();
         for key in keys {

@@ -72,7 +72,8 @@ pub struct TcpProxy {
     pending: usize,
     /// Connections with something to send.
     dirty: SendList,
-    pub(crate) batching: Batching,
+    /// Decides whether the event loop waits for more events.
+    pub batching: Batching,
     /// Relay timers, keyed by client connection.
     wheel: TimerWheel<ConnKey>,
     due: Vec<ConnKey>,
@@ -88,7 +89,7 @@ pub struct TcpProxy {
 
 impl TcpProxy {
     /// Creates a TCP proxy without connections. Call it on the thread of its shard.
-    pub(crate) fn new(setup: Setup, now: Now) -> Self {
+    pub fn new(setup: Setup, now: Now) -> Self {
         Self {
             relays: Table::default(),
             links: Table::default(),
@@ -112,7 +113,7 @@ impl TcpProxy {
     }
 
     /// Adopts a new configuration, if one was published.
-    pub(crate) fn refresh_config<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    pub fn refresh_config<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let generation = self.served.get().config.generation();
         if self.served.refresh() {
             self.turns.clear();
@@ -127,12 +128,12 @@ impl TcpProxy {
     }
 
     /// Whether there are lines for the access log.
-    pub(crate) fn has_lines(&self) -> bool {
+    pub fn has_lines(&self) -> bool {
         self.lines.count > 0
     }
 
     /// Lines for the access log.
-    pub(crate) fn lines(&mut self) -> &mut LineBatch {
+    pub fn lines(&mut self) -> &mut LineBatch {
         &mut self.lines
     }
 
@@ -164,11 +165,7 @@ impl TcpProxy {
 
 impl TcpProxy {
     /// Counts a new client and assigns its ID, or rejects it.
-    pub(crate) fn admit_client(
-        &mut self,
-        clients: &ClientCounts,
-        draining: bool,
-    ) -> Option<ClientId> {
+    pub fn admit_client(&mut self, clients: &ClientCounts, draining: bool) -> Option<ClientId> {
         if draining {
             self.stats.refused_draining.add(1);
             return None;
@@ -185,7 +182,7 @@ impl TcpProxy {
     }
 
     /// Starts serving an admitted client. `origin` overrides the addresses of its socket.
-    pub(crate) fn adopt_client<D: Driver>(
+    pub fn adopt_client<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         socket: Socket,
@@ -200,7 +197,7 @@ impl TcpProxy {
 
     /// Handles an event of one of the proxy's connections, which may be closed by now.
     #[inline]
-    pub(crate) fn handle<D: Driver>(&mut self, cx: &mut Context<'_, D>, event: Event) {
+    pub fn handle<D: Driver>(&mut self, cx: &mut Context<'_, D>, event: Event) {
         self.now = cx.now;
         match event {
             Event::Received(key, recv_buffer) if recv_buffer.is_notification() => {
@@ -219,7 +216,7 @@ impl TcpProxy {
     }
 
     /// Does the work of an event loop iteration, after all its events have been handled.
-    pub(crate) fn run_turn<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
+    pub fn run_turn<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
         self.now = cx.now;
         self.fire_timers(cx);
         self.flush(cx);
@@ -228,7 +225,7 @@ impl TcpProxy {
 
     /// How long the event loop may sleep before the proxy has work to do.
     #[inline]
-    pub(crate) fn max_wait(&self, now: Now) -> Wait {
+    pub fn max_wait(&self, now: Now) -> Wait {
         match self.wheel.next_deadline() {
             _ if !self.dirty.is_empty() => Wait::Poll,
             Some(next) => Wait::AtMost(next.saturating_sub(now.mono.0)),
