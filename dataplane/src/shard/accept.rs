@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use driver::net;
 use driver::net::trusted::TrustedProxies;
-use driver::{Driver, ListenerId, Socket};
+use driver::{Driver, Listener, ListenerId, Socket};
 use driver::{Owner, Service};
 use rustix::io::Errno;
 use shards::ids::ShardId;
