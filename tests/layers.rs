@@ -9,22 +9,45 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each workspace crate, with the workspace crates that it may import.
-const ALLOWED: [(&str, &[&str]); 24] = [
+const ALLOWED: [(&str, &[&str]); 29] = [
     ("base", &[]),
     ("routing", &["base"]),
-    ("shards", &["base"]),
+    ("store", &["base"]),
+    ("limit", &["base", "store"]),
+    ("replication", &["base", "store"]),
+    ("shards", &["base", "store", "limit", "replication"]),
     ("lock-free", &[]),
     ("atomic-file", &[]),
     ("fatal", &[]),
     ("host-info", &[]),
     ("http-codec", &["base", "routing"]),
     ("credentials", &["routing"]),
+    ("driver", &["base", "routing", "store", "lock-free", "http-codec", "fatal", "host-info"]),
+    (
+        "proxy",
+        &[
+            "base",
+            "routing",
+            "store",
+            "limit",
+            "lock-free",
+            "http-codec",
+            "credentials",
+            "driver",
+            "host-info",
+        ],
+    ),
     (
         "dataplane",
         &[
             "base",
             "routing",
+            "store",
+            "limit",
+            "replication",
             "shards",
+            "driver",
+            "proxy",
             "lock-free",
             "atomic-file",
             "http-codec",
@@ -33,7 +56,7 @@ const ALLOWED: [(&str, &[&str]); 24] = [
             "host-info",
         ],
     ),
-    ("transfer", &["base", "shards"]),
+    ("transfer", &["base", "store", "shards"]),
     ("raft", &["base", "atomic-file"]),
     ("documents", &["base", "routing", "atomic-file", "credentials"]),
     ("convert", &["routing", "http-codec", "documents"]),
@@ -67,13 +90,21 @@ const ALLOWED: [(&str, &[&str]); 24] = [
             "controlplane",
         ],
     ),
-    ("virtual-node", &["base", "routing", "shards", "dataplane"]),
-    ("bench-harness", &["base", "shards", "dataplane", "virtual-node"]),
+    (
+        "virtual-node",
+        &["base", "routing", "store", "limit", "driver", "proxy", "shards", "dataplane"],
+    ),
+    ("bench-harness", &["base", "driver", "shards", "dataplane", "virtual-node"]),
     (
         "corelane",
         &[
             "base",
             "routing",
+            "store",
+            "limit",
+            "replication",
+            "driver",
+            "proxy",
             "shards",
             "atomic-file",
             "credentials",
@@ -89,7 +120,20 @@ const ALLOWED: [(&str, &[&str]); 24] = [
             "host-info",
         ],
     ),
-    ("corelane-fuzz", &["base", "routing", "shards", "dataplane", "documents", "raft"]),
+    (
+        "corelane-fuzz",
+        &[
+            "base",
+            "routing",
+            "store",
+            "driver",
+            "proxy",
+            "shards",
+            "dataplane",
+            "documents",
+            "raft",
+        ],
+    ),
     ("corelane-tests", &["base"]),
     ("corelane-sim", &["base", "routing", "shards", "dataplane", "documents", "corelane-tests"]),
 ];
@@ -97,28 +141,36 @@ const ALLOWED: [(&str, &[&str]); 24] = [
 // The top-level modules of a crate, one layer on each line and the lowest first. A module may import
 // its own layer and earlier ones.
 
-const SHARDS: &[&str] = &[
-    "ids link pairing partition replica_map rng slot slot_map stripes swar time timer_wheel",
-    "config_text counter fault glob lock_table notify number pause simd",
+const STORE: &[&str] = &[
+    "config_text counter fault glob lock_table notify number pause server_mode simd",
     "latency tap",
     "stats",
     "fetch_leases journal json persistence rdb sketch snapshot store watch",
-    "limit memory_budget reply",
+];
+
+const SHARDS: &[&str] = &[
+    "ids link pairing partition replica_map rng slot slot_map stripes swar time timer_wheel",
+    "memory_budget reply",
     "pubsub reply_queue",
-    "acl blocking command effects multi_shard replication script session settings slow_log tracking",
+    "acl blocking change_table command effects multi_shard script session settings slot_routing slow_log tracking",
+];
+
+const DRIVER: &[&str] = &[
+    "thread_scheduling",
+    "conn driver net telemetry tls",
+    "listener offload peer",
+    "clients registry",
 ];
 
 /// The layers of the data plane's modules, lowest first. `shard` appears twice, because the
 /// protocols depend on its `Context`, while its event loop depends on the protocols.
 const DATA_PLANE: &[&str] = &[
-    "append_buffer append_file channel http path_policy publish resp shared_counters thread_scheduling trim",
-    "conn driver net telemetry tls",
-    "offload peer",
+    "channel http publish resp trim",
     "storage",
     "shard",
     "limits replication",
     "relay",
-    "proxy resp_proxy resp_server",
+    "resp_proxy resp_server",
     "shard",
 ];
 
@@ -159,7 +211,11 @@ const SOLE_USERS: [(&str, &str); 3] =
     [("openraft", "raft"), ("kube", "kubernetes"), ("k8s-openapi", "kubernetes")];
 
 /// Workspace crates, each with crates that neither it nor its tests may wait for in a build.
-const BUILDS_WITHOUT: [(&str, &[&str]); 4] = [
+const BUILDS_WITHOUT: [(&str, &[&str]); 8] = [
+    ("limit", &["shards", "mlua"]),
+    ("replication", &["shards", "mlua"]),
+    ("driver", &["shards", "mlua"]),
+    ("proxy", &["shards", "mlua"]),
     ("corelane-sim", &["kube", "openraft"]),
     ("convert", &["shards", "tokio"]),
     ("documents", &["tokio"]),
@@ -167,9 +223,12 @@ const BUILDS_WITHOUT: [(&str, &[&str]); 4] = [
 ];
 
 /// Crates that do no I/O, and their folders.
-const SANS_IO: [(&str, &str); 4] = [
+const SANS_IO: [(&str, &str); 7] = [
     ("base", "shards/base/src"),
     ("routing", "shards/routing/src"),
+    ("store", "shards/store/src"),
+    ("limit", "shards/limit/src"),
+    ("replication", "shards/replication/src"),
     ("shards", "shards/src"),
     ("http-codec", "dataplane/http/src"),
 ];
@@ -252,7 +311,7 @@ fn built_for(package: &str) -> BTreeSet<String> {
 fn crates_build_without_the_large_ones_that_they_do_not_need() {
     for (package, unwanted) in BUILDS_WITHOUT {
         let built = built_for(package);
-        assert!(built.contains("rkyv"), "indirect dependencies of {package} were found");
+        assert!(built.contains("thiserror-impl"), "indirect dependencies of {package} were found");
         for name in unwanted {
             assert!(!built.contains(*name), "{package} waits for {name}");
         }
@@ -296,7 +355,9 @@ fn sans_io_crates_read_no_clock_and_open_nothing() {
 fn modules_import_only_lower_layers() {
     let mut wrong = Vec::new();
     for (dir, layers, min_imports) in [
+        ("shards/store/src", STORE, 50),
         ("shards/src", SHARDS, 50),
+        ("dataplane/driver/src", DRIVER, 20),
         ("dataplane/src", DATA_PLANE, 50),
         ("controlplane/documents/src", DOCUMENTS, 50),
         ("controlplane/net/src", NET, 3),

@@ -1,5 +1,6 @@
 //! Public log targets. A target is a module path by default, but the crates in `controlplane/` all
-//! log as `controlplane`, in the field `target` and in `--log-level`.
+//! log as `controlplane`, and `driver` and `proxy` as parts of `dataplane`, in the field `target` and
+//! in `--log-level`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -93,6 +94,13 @@ mod tests {
             object["target"].as_str().unwrap().to_owned()
         };
         text.lines().map(target).collect()
+    }
+
+    #[test]
+    fn the_crates_of_the_data_plane_log_as_dataplane() {
+        assert_eq!(public_target("driver::driver::epoll"), "dataplane::driver::epoll");
+        assert_eq!(public_target("proxy::backend::dial"), "dataplane::proxy::backend::dial");
+        assert_eq!(public_target("dataplane::proxy::rls"), "dataplane::proxy::rls");
     }
 
     #[test]
