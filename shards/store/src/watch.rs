@@ -86,6 +86,11 @@ impl ReadyKeys {
         self.order.len()
     }
 
+    /// Whether no key is ready.
+    pub fn is_empty(&self) -> bool {
+        self.order.is_empty()
+    }
+
     /// Moves all keys of another list behind those of this one.
     fn append(&mut self, other: &mut Self) {
         while let Some(key) = other.pop_first() {
@@ -201,7 +206,7 @@ impl WatchTable {
     /// Moves the changed keys that blocked commands wait for to `effects`.
     #[inline]
     pub fn collect_ready(&mut self, effects: &mut ReadyKeys) {
-        if self.ready.len() != 0 {
+        if !self.ready.is_empty() {
             effects.append(&mut self.ready);
         }
     }

@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use ::replication::Successor;
 use base::link::Preface;
 use controlplane::admin::purge::{PurgeFailure, PurgeRequest};
 use controlplane::placement::{CacheReport, CacheStatus};
@@ -15,7 +16,6 @@ use driver::Waker;
 use driver::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLinks};
 use kubernetes::{Membership, ReplicaLinks};
 use proxy::Purge;
-use replication::Successor;
 
 use crate::node::cluster::mesh::MeshInbox;
 use crate::node::cluster::replication;

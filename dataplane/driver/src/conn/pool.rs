@@ -60,6 +60,11 @@ impl Pool {
     pub fn len(&self) -> usize {
         self.buffers.len()
     }
+
+    /// Whether no buffer is pooled.
+    pub fn is_empty(&self) -> bool {
+        self.buffers.is_empty()
+    }
 }
 
 #[cfg(test)]

@@ -120,6 +120,11 @@ impl RecvBuffer {
     pub fn len(self) -> usize {
         self.len as usize
     }
+
+    /// Whether no byte was received.
+    pub fn is_empty(self) -> bool {
+        self.len == 0
+    }
 }
 
 /// An I/O event, returned by [`Driver::turn`].

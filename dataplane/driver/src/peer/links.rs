@@ -26,7 +26,9 @@ pub struct IncomingLink {
 /// One shard's end of [`PeerLinks`], through which it receives connections from other nodes and the
 /// member list.
 pub struct ShardPeers {
+    /// The members of the cluster, and the keys for links to them.
     pub directory: Publisher<PeerDirectory>,
+    /// Links that other nodes have opened.
     pub incoming: Receiver<IncomingLink>,
 }
 

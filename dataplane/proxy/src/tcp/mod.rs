@@ -45,14 +45,16 @@ const PER_TURN: usize = 16;
 
 /// The inputs for creating a [`TcpProxy`].
 pub struct Setup {
-    pub(crate) served: Subscriber<ActiveConfig>,
-    pub(crate) stats: Arc<TcpStats>,
+    /// The active configuration.
+    pub served: Subscriber<ActiveConfig>,
+    /// The shard's statistics.
+    pub stats: Arc<TcpStats>,
     /// Whether there is an access log.
-    pub(crate) logs: bool,
+    pub logs: bool,
     /// Number of file descriptors that the node may use for connections of all kinds.
-    pub(crate) descriptors: u64,
+    pub descriptors: u64,
     /// Seed of the random number generator for connection IDs and load balancing.
-    pub(crate) seed: u64,
+    pub seed: u64,
 }
 
 /// The TCP proxy of one shard.

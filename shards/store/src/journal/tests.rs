@@ -3,12 +3,11 @@
 mod collections;
 
 use base::ids::{DbId, SlotId};
-use base::partition::Partition;
-use base::time::{Now, UnixMs};
+use base::time::UnixMs;
 use proptest::prelude::*;
 
 use super::*;
-use crate::store::{Kind, Store};
+use crate::store::Kind;
 
 const SEED: u64 = 0x5a17;
 

@@ -47,13 +47,19 @@ pub struct StoredEntry<'a> {
 /// A borrowed collection of any type, for encoding.
 #[derive(Clone, Copy)]
 pub enum StoredCollection<'a> {
+    /// A hash.
     Hash(View<'a, Hash>),
+    /// A list.
     List(View<'a, List>),
+    /// A set.
     Set(View<'a, Set>),
+    /// A sorted set.
     SortedSet(View<'a, SortedSet>),
+    /// A stream.
     Stream(View<'a, Stream>),
     /// The buffer of a Bloom filter or Count-Min sketch.
     Sketch(Kind, &'a [u8]),
+    /// A JSON document.
     Json(&'a Document),
 }
 

@@ -193,6 +193,7 @@ impl Large {
 
 impl<'a> View<'a, Hash> {
     /// Number of fields.
+    #[expect(clippy::len_without_is_empty, reason = "an empty collection is deleted")]
     pub fn len(self) -> usize {
         match self.value.0 {
             FormRef::Small(pairs) => pairs.len(),

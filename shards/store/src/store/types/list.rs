@@ -106,6 +106,7 @@ impl Collection for List {
 
 impl<'a> View<'a, List> {
     /// Number of elements.
+    #[expect(clippy::len_without_is_empty, reason = "an empty collection is deleted")]
     pub fn len(self) -> usize {
         self.value.elements.len()
     }

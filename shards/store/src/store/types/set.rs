@@ -147,6 +147,7 @@ impl Collection for Set {
 
 impl<'a> View<'a, Set> {
     /// Number of members.
+    #[expect(clippy::len_without_is_empty, reason = "an empty collection is deleted")]
     pub fn len(self) -> usize {
         match self.value.form {
             FormRef::Small(members) => members.len(),

@@ -282,6 +282,7 @@ macro_rules! ordered {
 
 impl<'a> View<'a, SortedSet> {
     /// Number of members.
+    #[expect(clippy::len_without_is_empty, reason = "an empty collection is deleted")]
     pub fn len(self) -> usize {
         ordered!(self.value.0, (order, _read) => order.len())
     }

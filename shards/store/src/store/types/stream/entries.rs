@@ -129,6 +129,11 @@ impl Entries {
         self.len
     }
 
+    /// Whether there is no entry.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.data_bytes + self.blocks.capacity() * size_of::<Block>()
     }

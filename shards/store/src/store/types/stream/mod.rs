@@ -211,7 +211,7 @@ impl Stream {
     /// Whether XDEL may have removed an entry at or after `id`.
     fn has_gaps_from(&self, id: StreamId) -> bool {
         let deleted = self.counters.max_deleted;
-        self.entries.len() > 0 && deleted != StreamId::MIN && id <= deleted
+        !self.entries.is_empty() && deleted != StreamId::MIN && id <= deleted
     }
 
     /// Number of entries ever added to the stream up to and including `id`, if that can be derived
