@@ -5,7 +5,6 @@
 
 #![forbid(unsafe_code)]
 
-mod biguint;
 mod double;
 mod fixed;
 mod x87;

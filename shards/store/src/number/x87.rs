@@ -5,7 +5,7 @@
 
 #![forbid(unsafe_code)]
 
-use super::biguint::{BigUint, Digits};
+use num_bigint::BigUint;
 
 /// Mantissa bits of x86's extended precision.
 const MANTISSA: i64 = 64;
@@ -31,10 +31,10 @@ impl X87Float {
     /// Rounds `big * 2^exponent` to nearest, ties to even. `more` is the sticky bit: the exact
     /// value is slightly larger.
     fn round(negative: bool, big: &BigUint, exponent: i64, more: bool) -> Option<Self> {
-        let drop = (big.bits() - MANTISSA).max(MIN_EXPONENT - exponent).max(0);
-        let mut mantissa = u128::from(big.window(drop));
-        let half = drop > 0 && big.window(drop - 1) & 1 == 1;
-        if half && (more || mantissa & 1 == 1 || big.any_below(drop - 1)) {
+        let drop = (bit_length(big) - MANTISSA).max(MIN_EXPONENT - exponent).max(0);
+        let mut mantissa = u128::from((big >> drop).iter_u64_digits().next().unwrap_or(0));
+        let half = drop > 0 && big.bit((drop - 1).unsigned_abs());
+        if half && (more || mantissa & 1 == 1 || has_bits_below(big, drop - 1)) {
             mantissa += 1;
         }
         let mut exponent = exponent + drop;
@@ -66,47 +66,35 @@ impl X87Float {
             Some(at) => (&rest[..at], signed_exponent(&rest[at + 1..])?),
             None => (rest, 0),
         };
-        let mut digits = Digits::new(10);
-        let (mut scale, mut point, mut any) = (exponent, false, false);
-        for byte in number {
-            match byte {
-                b'0'..=b'9' => {
-                    any = true;
-                    digits.push(u64::from(byte - b'0'));
-                    scale -= i64::from(point);
-                }
-                b'.' if !point => point = true,
-                _ => return None,
-            }
-        }
-        any.then_some(())?;
-        Self::scaled(negative, digits.finish(), scale)
+        let significand = Significand::parse(number, 10)?;
+        Self::scaled(negative, significand.digits, exponent - significand.places)
     }
 
     /// Converts `digits * 10^scale` to the nearest float.
     fn scaled(negative: bool, digits: BigUint, scale: i64) -> Option<Self> {
         let zero = Self { negative, mantissa: 0, exponent: 0 };
-        if digits.is_zero() {
+        if digits == BigUint::ZERO {
             return Some(zero);
         }
-        let places = digits.bits() * 3 / 10 + scale;
+        let places = bit_length(&digits) * 3 / 10 + scale;
         if !(-5_000..=5_000).contains(&places) {
             return None; // past the largest number or the smallest
         }
+
         // The power of two in 10^scale goes to the exponent.
-        let fives = BigUint::power_of_five(scale.unsigned_abs() as u32);
+        let fives = BigUint::from(5u8).pow(scale.unsigned_abs() as u32);
         if scale >= 0 {
-            return Self::round(negative, &digits.times(&fives), scale, false);
+            return Self::round(negative, &(digits * fives), scale, false);
         }
+
         // Compute a quotient with a few extra bits, and whether it is inexact.
-        let shift = fives.bits() - digits.bits() + MANTISSA + 2;
-        let (whole, more) = if shift >= 0 {
-            (digits.shifted_left(shift), false)
-        } else {
-            (digits.shifted_right(-shift), digits.any_below(-shift))
-        };
-        let (quotient, rest) = whole.divided_by(&fives);
-        Self::round(negative, &BigUint::of(quotient), scale - shift, rest || more)?.not_zero()
+        let shift = bit_length(&fives) - bit_length(&digits) + MANTISSA + 2;
+        let is_truncated = has_bits_below(&digits, -shift);
+        let dividend = if shift >= 0 { digits << shift } else { digits >> -shift };
+        let quotient = &dividend / &fives;
+        let is_inexact = is_truncated || &quotient * fives != dividend;
+
+        Self::round(negative, &quotient, scale - shift, is_inexact)?.not_zero()
     }
 
     /// Returns `None` if the number is zero. Used to reject a non-zero input that has underflowed,
@@ -118,19 +106,54 @@ impl X87Float {
     /// Adds two numbers. Returns `None` if the sum would be infinite.
     pub fn plus(self, other: Self) -> Option<Self> {
         let base = self.exponent.min(other.exponent);
-        let mut a = BigUint::of(self.mantissa.into()).shifted_left(self.exponent - base);
-        let mut b = BigUint::of(other.mantissa.into()).shifted_left(other.exponent - base);
+        let a = BigUint::from(self.mantissa) << (self.exponent - base);
+        let b = BigUint::from(other.mantissa) << (other.exponent - base);
+
         if self.negative == other.negative {
-            a.add(&b);
-            return Self::round(self.negative, &a, base, false);
+            Self::round(self.negative, &(a + b), base, false)
+        } else if a >= b {
+            Self::round(self.negative, &(a - b), base, false)
+        } else {
+            Self::round(other.negative, &(b - a), base, false)
         }
-        if a.at_least(&b) {
-            a.subtract(&b);
-            return Self::round(self.negative, &a, base, false);
-        }
-        b.subtract(&a);
-        Self::round(other.negative, &b, base, false)
     }
+}
+
+/// The digits of a number, without its sign and exponent.
+struct Significand {
+    /// All digits as one integer.
+    digits: BigUint,
+    /// Number of digits after the point.
+    places: i64,
+}
+
+impl Significand {
+    /// Parses at least one digit of `radix`, and at most one point.
+    fn parse(text: &[u8], radix: u32) -> Option<Self> {
+        let point = text.iter().position(|&byte| byte == b'.');
+        let (whole, rest) = text.split_at(point.unwrap_or(text.len()));
+        let fraction = rest.get(1..).unwrap_or_default();
+
+        let mut values = Vec::with_capacity(text.len());
+        for &byte in whole.iter().chain(fraction) {
+            values.push(char::from(byte).to_digit(radix)? as u8);
+        }
+        if values.is_empty() {
+            return None;
+        }
+
+        let digits = BigUint::from_radix_be(&values, radix)?;
+        Some(Self { digits, places: fraction.len() as i64 })
+    }
+}
+
+fn bit_length(number: &BigUint) -> i64 {
+    number.bits() as i64
+}
+
+/// Whether any of the lowest `count` bits is set.
+fn has_bits_below(number: &BigUint, count: i64) -> bool {
+    number.trailing_zeros().is_some_and(|zeros| (zeros as i64) < count)
 }
 
 /// Whether `strtold` would parse `text` as an infinity.
@@ -144,28 +167,17 @@ pub fn is_infinity(text: &[u8]) -> bool {
 
 /// Parses a hexadecimal float with an optional point and binary exponent, such as `1.8p3`.
 fn hexadecimal(negative: bool, text: &[u8]) -> Option<X87Float> {
-    let (digits, mut exponent) = match text.iter().position(|b| matches!(b, b'p' | b'P')) {
+    let (digits, exponent) = match text.iter().position(|b| matches!(b, b'p' | b'P')) {
         Some(at) => (&text[..at], signed_exponent(&text[at + 1..])?),
         None => (text, 0),
     };
-    let (mut gathered, mut point, mut any) = (Digits::new(16), false, false);
-    for byte in digits {
-        match (*byte as char).to_digit(16) {
-            Some(digit) => {
-                any = true;
-                gathered.push(digit.into());
-                exponent -= if point { 4 } else { 0 };
-            }
-            None if *byte == b'.' && !point => point = true,
-            None => return None,
-        }
-    }
-    any.then_some(())?;
-    let big = gathered.finish();
-    if big.is_zero() {
+    let significand = Significand::parse(digits, 16)?;
+    if significand.digits == BigUint::ZERO {
         return Some(X87Float { negative, mantissa: 0, exponent: 0 });
     }
-    X87Float::round(negative, &big, exponent, false)?.not_zero()
+
+    let exponent = exponent - 4 * significand.places;
+    X87Float::round(negative, &significand.digits, exponent, false)?.not_zero()
 }
 
 /// Parses the exponent after `e` or `p`, saturating far outside the valid range.
@@ -187,8 +199,8 @@ impl std::fmt::Display for X87Float {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let sign = if self.negative && self.mantissa != 0 { "-" } else { "" };
         if self.exponent >= 0 {
-            let whole = BigUint::of(self.mantissa.into()).shifted_left(self.exponent);
-            return write!(f, "{sign}{}", whole.digits());
+            let whole = BigUint::from(self.mantissa) << self.exponent;
+            return write!(f, "{sign}{whole}");
         }
         let scaled = u128::from(self.mantissa) * ONE; // below 2^121
         let kept = round_shift(scaled, -self.exponent);
