@@ -66,6 +66,7 @@ mod timers;
 mod tunnels;
 mod upstream;
 mod views;
+mod worker_thread;
 
 use std::sync::Arc;
 

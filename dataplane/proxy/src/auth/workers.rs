@@ -2,38 +2,31 @@
 //! the shard.
 
 use std::hash::{BuildHasher, RandomState};
-use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use base::time::Nanos;
 use credentials::{BasicCredentials, TokenError, TokenVerifier, User, VerifiedToken};
-use driver::thread_scheduling::{self, TimeSlice};
-use driver::{Driver, EventFd, Waker};
-use lock_free::channel::ring::{Receiver, Sender, ring};
+use driver::Driver;
 use routing::identity::Identity;
 
 use super::methods::accept_token;
 use super::queue::FairQueue;
 use super::{Outcome, Rejection};
 use crate::exchange::ExchangeId;
+use crate::worker_thread::{ThreadSettings, WorkerThread};
 
 const TOKENS: LaneSettings = LaneSettings {
-    name: "tokens",
+    thread: ThreadSettings { name: "tokens", max_outstanding: 64, nice: 0 },
     max_queued: 16_384,
-    max_outstanding: 64,
     is_lifo: false,
-    nice: 0,
 };
 /// Settings of the password verification thread. The newest request is served first, so that a user
 /// can log in while an attacker's earlier guesses fill the queue.
 const PASSWORDS: LaneSettings = LaneSettings {
-    name: "passwords",
+    thread: ThreadSettings { name: "passwords", max_outstanding: 1, nice: 10 },
     max_queued: 1_024,
-    max_outstanding: 1,
     is_lifo: true,
-    nice: 10,
 };
 
 /// Credentials whose verification takes too long for a shard.
@@ -65,14 +58,10 @@ pub(super) struct Workers {
 }
 
 struct LaneSettings {
-    name: &'static str,
+    thread: ThreadSettings,
     /// Maximum number of waiting requests of one client address and user.
     max_queued: usize,
-    /// Maximum number of jobs submitted to the thread and not yet completed.
-    max_outstanding: usize,
     is_lifo: bool,
-    /// The thread's nice value, relative to the shard's.
-    nice: i32,
 }
 
 struct Lane {
@@ -83,12 +72,7 @@ struct Lane {
     thread: Option<VerifierThread>,
 }
 
-struct VerifierThread {
-    jobs: Sender<(ExchangeId, Job)>,
-    done: Receiver<(ExchangeId, VerificationResult)>,
-    outstanding: usize,
-    signal: Arc<(EventFd, AtomicBool)>,
-}
+type VerifierThread = WorkerThread<(ExchangeId, Job), (ExchangeId, VerificationResult)>;
 
 impl Job {
     /// Disables the key set refetch that a token with an unknown key would trigger.
@@ -173,13 +157,15 @@ impl Workers {
     ) {
         for lane in self.lanes.iter_mut().filter(|lane| !lane.queue.is_empty()) {
             if lane.thread.is_none() {
-                lane.thread = VerifierThread::start(lane.settings, driver.waker()).ok();
+                let verify = |(id, job): (ExchangeId, Job)| (id, job.run());
+                lane.thread =
+                    WorkerThread::start(&lane.settings.thread, driver.waker(), verify).ok();
             }
             while lane.has_room()
                 && let Some(id) = lane.queue.pop(now)
             {
                 match (&mut lane.thread, take_job(id)) {
-                    (Some(thread), Some(job)) => thread.send(id, job),
+                    (Some(thread), Some(job)) => thread.send((id, job)),
                     (None, Some(_)) => lane.queue.abandoned.push(id),
                     (_, None) => {}
                 }
@@ -191,17 +177,13 @@ impl Workers {
     pub(super) fn has_done(&self) -> bool {
         self.lanes.iter().any(|lane| {
             !lane.queue.abandoned.is_empty()
-                || lane.thread.as_ref().is_some_and(|it| !it.done.is_empty())
+                || lane.thread.as_ref().is_some_and(WorkerThread::has_result)
         })
     }
 
     pub(super) fn pop_done(&mut self) -> Option<(ExchangeId, VerificationResult)> {
         self.lanes.iter_mut().find_map(|lane| {
-            let from_thread = lane.thread.as_mut().and_then(|thread| {
-                let done = thread.done.pop()?;
-                thread.outstanding -= 1;
-                Some(*done)
-            });
+            let from_thread = lane.thread.as_mut().and_then(WorkerThread::pop_result);
             from_thread
                 .or_else(|| Some((lane.queue.abandoned.pop()?, VerificationResult::Abandoned)))
         })
@@ -215,53 +197,7 @@ impl Lane {
     }
 
     fn has_room(&self) -> bool {
-        self.thread.as_ref().is_none_or(|it| it.outstanding < self.settings.max_outstanding)
-    }
-}
-
-impl VerifierThread {
-    fn start(settings: &'static LaneSettings, waker: Waker) -> io::Result<Self> {
-        let capacity = settings.max_outstanding.max(2);
-        let ((jobs, mut inbox), (mut outbox, done)) = (ring::<(_, Job)>(capacity), ring(capacity));
-        let signal = Arc::new((EventFd::new()?, AtomicBool::new(false)));
-        let own = signal.clone();
-        std::thread::Builder::new().name(settings.name.into()).spawn(move || {
-            yield_to_shards(settings.nice);
-            let (eventfd, is_closed) = &*own;
-            while !is_closed.load(Ordering::Acquire) {
-                while let Some((id, job)) = inbox.pop().map(|boxed| *boxed) {
-                    let is_pushed = outbox.push(Box::new((id, job.run()))).is_ok();
-                    debug_assert!(is_pushed, "the ring has room for all outstanding jobs");
-                    waker.wake();
-                }
-                eventfd.wait();
-                eventfd.clear();
-            }
-        })?;
-        Ok(Self { jobs, done, outstanding: 0, signal })
-    }
-
-    fn send(&mut self, id: ExchangeId, job: Job) {
-        self.outstanding += 1;
-        let is_pushed = self.jobs.push(Box::new((id, job))).is_ok();
-        debug_assert!(is_pushed, "the ring has room for all outstanding jobs");
-        self.signal.0.ring();
-    }
-}
-
-/// Resets the CPU affinity and time slice that this thread inherited from its shard. A failure only
-/// costs latency.
-fn yield_to_shards(nice: i32) {
-    thread_scheduling::set(TimeSlice::Default);
-    let cores = rustix::thread::sched_getaffinity(Some(rustix::process::getpid()));
-    let _ = cores.and_then(|cores| rustix::thread::sched_setaffinity(None, &cores));
-    let _ = rustix::process::nice(nice);
-}
-
-impl Drop for VerifierThread {
-    fn drop(&mut self) {
-        self.signal.1.store(true, Ordering::Release);
-        self.signal.0.ring();
+        self.thread.as_ref().is_none_or(WorkerThread::has_room)
     }
 }
 

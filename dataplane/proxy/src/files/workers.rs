@@ -1,28 +1,19 @@
 //! The file threads of one shard. They are started on demand, and end with the shard.
-//!
-//! ```text
-//! shard --ring of jobs, eventfd--> thread --ring of completions, waker--> shard
-//! ```
 
 use std::collections::VecDeque;
-use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use base::time::Nanos;
-use driver::thread_scheduling::{self, TimeSlice};
-use driver::{Driver, EventFd, Waker};
-use lock_free::channel::ring::{Receiver, Sender, ring};
+use driver::Driver;
 
 use super::{Asset, Lookup, OpenFile, Root};
 use crate::error::ProxyError;
 use crate::exchange::ExchangeId;
+use crate::worker_thread::{ThreadSettings, WorkerThread};
 
 /// Maximum file threads per shard. With several, one slow file does not block all others.
 const MAX_THREADS: usize = 4;
-/// Maximum number of jobs per file I/O thread whose results the shard has not collected. Also the
-/// capacity of its job and result rings.
-const MAX_OUTSTANDING: usize = 16;
+const FILE_THREAD: ThreadSettings = ThreadSettings { name: "files", max_outstanding: 16, nice: 0 };
 
 /// Blocking work for a file thread.
 #[derive(Debug)]
@@ -59,22 +50,10 @@ pub(super) enum Done {
 #[derive(Default)]
 pub(super) struct Workers {
     pub(super) queue: VecDeque<Job>,
-    threads: Vec<Worker>,
+    threads: Vec<WorkerThread<Job, Done>>,
     /// The results of jobs for which no thread could be started.
     failed: Vec<Done>,
     has_logged_failure: bool,
-}
-
-struct Worker {
-    jobs: Sender<Job>,
-    done: Receiver<Done>,
-    outstanding: usize,
-    signal: Arc<Signal>,
-}
-
-struct Signal {
-    eventfd: EventFd,
-    is_closed: AtomicBool,
 }
 
 impl Job {
@@ -107,9 +86,10 @@ impl Workers {
     /// Hands the queued jobs to the least busy threads, as far as they have room.
     pub(super) fn submit(&mut self, driver: &impl Driver) {
         while let Some(job) = self.queue.pop_front() {
-            if self.threads.len() < MAX_THREADS && self.threads.iter().all(|it| it.outstanding > 0)
+            if self.threads.len() < MAX_THREADS
+                && self.threads.iter().all(|it| it.outstanding() > 0)
             {
-                match Worker::start(driver.waker()) {
+                match WorkerThread::start(&FILE_THREAD, driver.waker(), Job::run) {
                     Ok(worker) => self.threads.push(worker),
                     Err(error) if !std::mem::replace(&mut self.has_logged_failure, true) => {
                         tracing::warn!(%error, "cannot start a thread for static files; raise `ulimit -u` or TasksMax");
@@ -117,62 +97,25 @@ impl Workers {
                     Err(_) => {}
                 }
             }
-            let Some(worker) = self.threads.iter_mut().min_by_key(|it| it.outstanding) else {
+            let Some(worker) = self.threads.iter_mut().min_by_key(|it| it.outstanding()) else {
                 self.failed.push(job.fail());
                 continue;
             };
-            if worker.outstanding == MAX_OUTSTANDING {
+            if !worker.has_room() {
                 return self.queue.push_front(job);
             }
-            worker.outstanding += 1;
-            let is_pushed = worker.jobs.push(Box::new(job)).is_ok();
-            debug_assert!(is_pushed, "the ring has room for all outstanding jobs");
-            worker.signal.eventfd.ring();
+            worker.send(job);
         }
     }
 
     #[inline]
     pub(super) fn has_done(&self) -> bool {
-        !self.failed.is_empty() || self.threads.iter().any(|worker| !worker.done.is_empty())
+        !self.failed.is_empty() || self.threads.iter().any(WorkerThread::has_result)
     }
 
     pub(super) fn pop_done(&mut self) -> Option<Done> {
-        let from_thread = self.threads.iter_mut().find_map(|worker| {
-            let done = worker.done.pop()?;
-            worker.outstanding -= 1;
-            Some(*done)
-        });
+        let from_thread = self.threads.iter_mut().find_map(WorkerThread::pop_result);
         from_thread.or_else(|| self.failed.pop())
-    }
-}
-
-impl Worker {
-    fn start(waker: Waker) -> io::Result<Self> {
-        let ((jobs, mut inbox), (mut outbox, done)) =
-            (ring::<Job>(MAX_OUTSTANDING), ring(MAX_OUTSTANDING));
-        let signal = Arc::new(Signal { eventfd: EventFd::new()?, is_closed: false.into() });
-        let own = signal.clone();
-        std::thread::Builder::new().name("files".into()).spawn(move || {
-            // A thread started during a snapshot inherits the shard's short time slice.
-            thread_scheduling::set(TimeSlice::Default);
-            while !own.is_closed.load(Ordering::Acquire) {
-                while let Some(job) = inbox.pop() {
-                    let is_pushed = outbox.push(Box::new(job.run())).is_ok();
-                    debug_assert!(is_pushed, "the ring has room for all outstanding jobs");
-                    waker.wake();
-                }
-                own.eventfd.wait();
-                own.eventfd.clear();
-            }
-        })?;
-        Ok(Self { jobs, done, outstanding: 0, signal })
-    }
-}
-
-impl Drop for Worker {
-    fn drop(&mut self) {
-        self.signal.is_closed.store(true, Ordering::Release);
-        self.signal.eventfd.ring();
     }
 }
 
