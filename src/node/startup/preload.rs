@@ -15,6 +15,7 @@ use dataplane::storage::directory::{DirectoryError, Identity, identity_of};
 use dataplane::storage::disk::RealDisk;
 use dataplane::storage::loading::{LoadPort, LoadRouter, LoadStep};
 use dataplane::storage::port::Wake;
+use dataplane::storage::real_disk;
 use dataplane::storage::recover::{
     JournalFollower, OnDamage, Progress, RecoverError, Recovered, Recovery,
 };
@@ -118,8 +119,8 @@ impl Preload {
         };
         let threads = (0..).zip(ports).zip(&cores).map(spawn).collect::<io::Result<_>>()?;
         let bulk = storage::bulk();
-        let follower =
-            Recovery::new(&bulk, path, identity, OnDamage::Refuse, progress).follow(&mut homes)?;
+        let recovery = Recovery::new(&bulk, path, identity, OnDamage::Refuse, progress);
+        let follower = real_disk::follow(recovery, &mut homes)?;
         let journal = PreloadedJournal { identity, bulk, follower, homes, end: Position(0) };
         Ok(Self { cores, threads, journal })
     }
@@ -128,7 +129,7 @@ impl Preload {
 impl PreloadedJournal {
     /// Loads further changes. Returns `false` once the stores have all that the journal has now.
     pub(crate) fn step(&mut self) -> Result<bool, RecoverError> {
-        self.follower.step(&mut self.homes)
+        real_disk::step_follower(&mut self.follower, &mut self.homes)
     }
 
     pub(crate) fn read_bytes(&self) -> u64 {
@@ -137,7 +138,7 @@ impl PreloadedJournal {
 
     /// Loads the last changes. The node must hold the lock of the data directory.
     pub(crate) fn finish(mut self) -> Result<Recovered, RecoverError> {
-        self.follower.finish(self.end, &mut self.homes)
+        real_disk::finish_follower(self.follower, self.end, &mut self.homes)
     }
 }
 

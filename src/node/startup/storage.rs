@@ -18,13 +18,14 @@ use dataplane::storage::delay::JournalDelay;
 use dataplane::storage::directory::{DataDirectory, DirectoryError, HowToSalvage, JOURNAL};
 use dataplane::storage::disk::RealDisk;
 use dataplane::storage::loading::{LoadPort, LoadRouter};
-use dataplane::storage::log_thread::{JournalHandle, start};
+use dataplane::storage::log_thread::JournalHandle;
 use dataplane::storage::port::{JournalPort, JournalState, Wake};
+use dataplane::storage::real_disk;
 use dataplane::storage::rebuild::open_journal;
 use dataplane::storage::recover::{OnDamage, Progress, RecoverError, Recovered, Recovery};
 use dataplane::storage::ring::Ring;
 use dataplane::storage::segments::LogError;
-use dataplane::storage::snapshots::{self, SnapshotHandle, SnapshotLocation, Snapshots};
+use dataplane::storage::snapshots::{SnapshotHandle, SnapshotLocation, Snapshots};
 use driver::Waker;
 use replication::DISK_STALL_TIME;
 use rustix::io::Errno;
@@ -347,7 +348,7 @@ impl StoredKeys {
                 progress(Progress::default());
                 let recovery =
                     Recovery::new(&bulk, &path, identity, OnDamage::Refuse, &mut progress);
-                let recovered = recovery.run(&mut self.homes);
+                let recovered = real_disk::recover(recovery, &mut self.homes);
                 (bulk, recovered)
             }
         };
@@ -379,7 +380,7 @@ impl StoredKeys {
             })?;
         // The replication thread has a port of its own, after those of the shards.
         let lanes = wakes(&self.wakers).into_iter().chain([replication.waker()]).collect();
-        let (mut ports, journal, thread) = start(RealDisk, journal, lanes)
+        let (mut ports, journal, thread) = real_disk::start_journal(journal, lanes)
             .map_err(|error| format!("the journal's thread cannot be started: {error}"))?;
         ports.pop().into_iter().for_each(|port| replication.set_journal(port));
         journal.set_always(self.always);
@@ -396,7 +397,7 @@ impl StoredKeys {
         let place =
             SnapshotLocation { root: path, node: identity.node, next: found.next_snapshot, random };
         let (handle, wakes) = (journal.clone(), wakes(&self.wakers));
-        let snapshots = snapshots::start(self.snapshots, bulk, place, handle, wakes, now)
+        let snapshots = real_disk::start_snapshots(self.snapshots, bulk, place, handle, wakes, now)
             .map_err(|error| format!("the snapshots' thread cannot be started: {error}"))?;
         Ok(Some(Journal { journal, thread, snapshots, _directory: self.directory }))
     }
