@@ -46,7 +46,7 @@ impl<Q, R> Form<Q, R> {
     }
 }
 
-fn ask<Q, R>(mailbox: &Mailbox<Form<Q, R>>, request: Q, waker: &Waker) -> Option<R> {
+fn ask<Q: Send, R: Send>(mailbox: &Mailbox<Form<Q, R>>, request: Q, waker: &Waker) -> Option<R> {
     let deadline = Instant::now() + TIMEOUT;
     let pause = || {
         std::thread::sleep(POLL_INTERVAL);

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering};
 /// A request slot through which another thread passes an empty `T` to a shard and gets it back
 /// filled in. The shard neither allocates nor blocks.
 #[derive(Debug)]
-pub struct Mailbox<T> {
+pub struct Mailbox<T: Send> {
     requested: AtomicPtr<T>,
     answered: AtomicPtr<T>,
     /// Whether a reader is using the mailbox. Readers wait for each other, and the shard never
@@ -22,7 +22,7 @@ pub struct Mailbox<T> {
     reading: AtomicBool,
 }
 
-impl<T> Default for Mailbox<T> {
+impl<T: Send> Default for Mailbox<T> {
     fn default() -> Self {
         Self {
             requested: AtomicPtr::new(ptr::null_mut()),
@@ -32,7 +32,7 @@ impl<T> Default for Mailbox<T> {
     }
 }
 
-impl<T> Mailbox<T> {
+impl<T: Send> Mailbox<T> {
     /// Asks the shard to fill in the empty value `form`, and returns the filled value. `nudge` must
     /// wake the shard. `pause` is called repeatedly while waiting; if it returns `false`, the
     /// result is `None`.
@@ -92,7 +92,7 @@ impl<T> Mailbox<T> {
     }
 }
 
-impl<T> Drop for Mailbox<T> {
+impl<T: Send> Drop for Mailbox<T> {
     fn drop(&mut self) {
         drop(self.take(&self.requested));
         drop(self.take(&self.answered));
