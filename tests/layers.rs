@@ -94,7 +94,7 @@ const ALLOWED: [(&str, &[&str]); 29] = [
         "virtual-node",
         &["base", "routing", "store", "limit", "driver", "proxy", "shards", "dataplane"],
     ),
-    ("bench-harness", &["base", "driver", "shards", "dataplane", "virtual-node"]),
+    ("bench-harness", &["base", "store", "driver", "shards", "dataplane", "virtual-node"]),
     (
         "corelane",
         &[

@@ -4,6 +4,7 @@
 //! line without quotes.
 
 use shards::command::Span;
+use store::config_text;
 
 /// A quote was opened and never closed.
 #[derive(Debug, PartialEq, Eq)]
@@ -63,67 +64,13 @@ fn word<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Result<&'a [u8], Unbalan
         match rest {
             [] => return Ok(rest),
             [first, ..] if is_space(*first) => return Ok(rest),
-            [b'"', tail @ ..] => rest = double_quoted(tail, bytes)?,
-            [b'\'', tail @ ..] => rest = single_quoted(tail, bytes)?,
-            [first, tail @ ..] => {
-                bytes.push(*first);
-                rest = tail;
-            }
-        }
-    }
-}
-
-fn double_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Result<&'a [u8], Unbalanced> {
-    loop {
-        match rest {
-            [] => return Err(Unbalanced),
-            [b'"', tail @ ..] => return Ok(tail),
-            [b'\\', b'x', high, low, tail @ ..]
-                if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
-            {
-                bytes.push(hex(*high) << 4 | hex(*low));
-                rest = tail;
-            }
-            [b'\\', escaped, tail @ ..] => {
-                bytes.push(match escaped {
-                    b'n' => b'\n',
-                    b'r' => b'\r',
-                    b't' => b'\t',
-                    b'b' => 0x08,
-                    b'a' => 0x07,
-                    other => *other,
-                });
-                rest = tail;
+            [quote @ (b'"' | b'\''), tail @ ..] => {
+                rest = config_text::unquote(*quote, tail, bytes).ok_or(Unbalanced)?;
             }
             [first, tail @ ..] => {
                 bytes.push(*first);
                 rest = tail;
             }
         }
-    }
-}
-
-fn single_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Result<&'a [u8], Unbalanced> {
-    loop {
-        match rest {
-            [] => return Err(Unbalanced),
-            [b'\'', tail @ ..] => return Ok(tail),
-            [b'\\', b'\'', tail @ ..] => {
-                bytes.push(b'\'');
-                rest = tail;
-            }
-            [first, tail @ ..] => {
-                bytes.push(*first);
-                rest = tail;
-            }
-        }
-    }
-}
-
-fn hex(digit: u8) -> u8 {
-    match digit {
-        b'0'..=b'9' => digit - b'0',
-        b'a'..=b'f' => digit - b'a' + 10,
-        _ => digit - b'A' + 10,
     }
 }

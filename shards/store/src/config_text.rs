@@ -49,26 +49,25 @@ pub fn words(mut line: &[u8]) -> Result<Vec<Vec<u8>>, QuoteError> {
         let (plain, rest) = line.split_at(line.iter().position(is_end).unwrap_or(line.len()));
         let mut word = plain.to_vec();
         line = match rest {
-            [quote @ (b'"' | b'\''), rest @ ..] => unquote(*quote, rest, &mut word)?,
+            [quote @ (b'"' | b'\''), rest @ ..] => unquote(*quote, rest, &mut word)
+                .filter(|after| after.first().is_none_or(u8::is_ascii_whitespace))
+                .ok_or(QuoteError)?,
             rest => rest,
         };
         words.push(word);
     }
 }
 
-/// Appends the quoted part at the start of `text` to `word`, and returns the text after it.
-fn unquote<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Result<&'a [u8], QuoteError> {
+/// Decodes `text`, which follows an opening `quote`, into `word`. Returns the text after the closing
+/// quote, or `None` if there is no such quote.
+///
+/// Double quotes allow escapes such as `\n` and `\x00`, and single quotes only `\'`.
+pub fn unquote<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
     loop {
         let (byte, len) = match (quote, text) {
-            (_, []) => return Err(QuoteError),
-            (_, [end, rest @ ..]) if *end == quote => {
-                return rest
-                    .first()
-                    .is_none_or(u8::is_ascii_whitespace)
-                    .then_some(rest)
-                    .ok_or(QuoteError);
-            }
+            (_, []) => return None,
+            (_, [end, rest @ ..]) if *end == quote => return Some(rest),
             (b'"', [b'\\', escaped, rest @ ..]) => {
                 let hex = rest.first().and_then(digit).zip(rest.get(1).and_then(digit));
                 match (escaped, hex) {

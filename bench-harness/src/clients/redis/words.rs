@@ -1,5 +1,7 @@
 //! Splits a command line into arguments, with the quoting rules of `redis-cli`.
 
+use store::config_text::unquote;
+
 /// Splits `text` at whitespace. Double quotes allow escapes such as `\n` and `\x00`, and single
 /// quotes only `\'`. A quote within an unquoted word is literal, as in `{"a":1}`.
 ///
@@ -22,29 +24,6 @@ pub(crate) fn split_words(text: &str) -> Result<Vec<Vec<u8>>, String> {
         words.push(word);
     }
     Ok(words)
-}
-
-/// Appends the bytes up to the closing `quote` to `word`, and returns the bytes after that quote.
-fn unquote<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
-    let hex = |digit: &u8| char::from(*digit).to_digit(16).map(|value| value as u8);
-    loop {
-        let (byte, used) = match (quote, rest) {
-            (_, []) => return None,
-            (_, [first, after @ ..]) if *first == quote => return Some(after),
-            (b'"', [b'\\', b'x', high, low, ..]) if hex(high).and(hex(low)).is_some() => {
-                (hex(high)? << 4 | hex(low)?, 4)
-            }
-            (b'"', [b'\\', b'n', ..]) => (b'\n', 2),
-            (b'"', [b'\\', b'r', ..]) => (b'\r', 2),
-            (b'"', [b'\\', b't', ..]) => (b'\t', 2),
-            (b'"', [b'\\', b'b', ..]) => (8, 2),
-            (b'"', [b'\\', b'a', ..]) => (7, 2),
-            (b'"', [b'\\', escaped, ..]) | (_, [b'\\', escaped @ b'\'', ..]) => (*escaped, 2),
-            (_, [first, ..]) => (*first, 1),
-        };
-        word.push(byte);
-        rest = &rest[used..];
-    }
 }
 
 #[cfg(test)]
