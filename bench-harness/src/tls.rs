@@ -1,22 +1,18 @@
 //! Client-side TLS configuration for the load generator.
 
-use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use driver::Security;
-use driver::tls::{RootCertStore, authorities, normalize_pem, server_verifier};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use driver::tls::{RootCertStore, any_certificate, authorities, normalize_pem, server_verifier};
+use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{
-    ClientConfig, ClientConnection, DigitallySignedStruct, Error, InconsistentKeys,
-    SignatureScheme, StreamOwned,
-};
+use rustls::{ClientConfig, ClientConnection, Error, InconsistentKeys, StreamOwned};
 
 use crate::options::LoadOptions;
 use crate::target::{Scheme, Stream, Target};
@@ -40,7 +36,7 @@ impl ClientTls {
             .with_safe_default_protocol_versions()
             .map_err(|error| wrong(&error))?;
         let verifier = match options.insecure {
-            true => Arc::new(AnyCertificate(provider.clone())),
+            true => any_certificate(),
             false => known(options)?,
         };
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
@@ -131,44 +127,4 @@ fn known(options: &LoadOptions) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let pem = options.files.read(file).map_err(|error| wrong(error.to_string()))?;
     roots.extend(authorities(&pem).map_err(wrong)?.roots.iter().cloned());
     server_verifier(Arc::new(roots), Some(&pem))
-}
-
-/// Accepts any certificate. The handshake signature is not verified either: it proves nothing
-/// without a trusted certificate, and rustls cannot read the key of an X.509 version 1 certificate.
-#[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _certificate: &CertificateDer<'_>,
-        _chain: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
-        _ocsp: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _certificate: &CertificateDer<'_>,
-        _signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _message: &[u8],
-        _certificate: &CertificateDer<'_>,
-        _signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
 }

@@ -26,6 +26,7 @@ use rustls::pki_types::ServerName;
 use rustls::server::{NoServerSessionStorage, ProducesTickets, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 pub use rustls::{RootCertStore, ServerConfig};
+pub use unverified::any_certificate;
 
 use crate::driver::Security;
 pub(crate) use acme::ACME_PROTOCOL;

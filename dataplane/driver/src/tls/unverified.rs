@@ -23,7 +23,7 @@ impl UpstreamTls {
         let roots = Arc::new(RootCertStore::empty());
         let strict =
             Self::new(ServerIdentity { authorities: None, ..identity.clone() }, roots, None)?;
-        let verifier = Arc::new(AnyCertificate(provider().signature_verification_algorithms));
+        let verifier = any_certificate();
         let [http, http2, tcp] = [&strict.0.http, &strict.0.http2, &strict.0.tcp].map(|config| {
             let mut config = ClientConfig::clone(config);
             config.dangerous().set_certificate_verifier(verifier.clone());
@@ -46,6 +46,11 @@ impl UpstreamTls {
     pub fn without_alpn(&self) -> Arc<ClientConfig> {
         self.0.tcp.clone()
     }
+}
+
+/// Returns a verifier that accepts any certificate of a server.
+pub fn any_certificate() -> Arc<dyn ServerCertVerifier> {
+    Arc::new(AnyCertificate(provider().signature_verification_algorithms))
 }
 
 /// Does not check the handshake's signature either: an impostor could sign with a certificate of its
