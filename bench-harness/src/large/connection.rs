@@ -1,63 +1,16 @@
-//! A blocking Redis connection that returns its replies, and the keys that the benchmarks store.
+//! The keys that the benchmarks store, and their connection to a server.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
 use std::time::Duration;
 
-use super::{LargeError, Result, STEP_TIMEOUT};
-use crate::clients::redis::request;
-use crate::interrupt::Interrupt;
-use crate::socket::BlockingSocket;
+use super::{Result, STEP_TIMEOUT};
+use crate::clients::redis::{BlockingClient, Reply, request};
 
 /// Requests that are sent before their replies are read. A server executes them in about 0.1 ms, so
 /// they hardly delay another client.
 const PIPELINE: u64 = 200;
 pub(super) const VALUE: &[u8; 64] = &[b'v'; 64];
-
-/// A reply other than an error.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Reply {
-    /// A string or an integer. Null is empty.
-    Text(String),
-    Array(Vec<Reply>),
-}
-
-impl Reply {
-    pub(super) fn text(&self) -> &str {
-        if let Self::Text(text) = self { text } else { "" }
-    }
-
-    pub(super) fn items(&self) -> &[Self] {
-        if let Self::Array(items) = self { items } else { &[] }
-    }
-
-    pub(super) fn number(&self) -> Result<u64> {
-        self.text().parse().map_err(|_| LargeError::Reply(format!("{self:?} instead of a number")))
-    }
-
-    fn read(input: &mut impl BufRead) -> Result<Self> {
-        let mut line = String::new();
-        input.read_line(&mut line)?;
-        let line =
-            line.strip_suffix("\r\n").ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
-        let (kind, rest) = line.split_at_checked(1).unwrap_or_default();
-        match (kind, rest.parse::<u64>()) {
-            ("+" | ":", _) => Ok(Self::Text(rest.into())),
-            ("$", Ok(len)) => {
-                let mut text = String::new();
-                input.take(len + 2).read_to_string(&mut text)?;
-                text.truncate(text.len().saturating_sub(2));
-                Ok(Self::Text(text))
-            }
-            ("*", Ok(len)) => {
-                (0..len).map(|_| Self::read(input)).collect::<Result<_>>().map(Self::Array)
-            }
-            ("$" | "*", Err(_)) => Ok(Self::Text(String::new())),
-            _ => Err(LargeError::Reply(rest.into())),
-        }
-    }
-}
 
 /// The name of a key: 16 bytes.
 pub(super) fn key(number: u64) -> [u8; 16] {
@@ -68,7 +21,7 @@ pub(super) fn key(number: u64) -> [u8; 16] {
     name
 }
 
-pub(super) struct Connection(BufReader<BlockingSocket>);
+pub(super) struct Connection(BlockingClient);
 
 impl Connection {
     pub(super) fn open(port: u16) -> Result<Self> {
@@ -77,8 +30,7 @@ impl Connection {
 
     pub(super) fn with_timeout(port: u16, timeout: Duration) -> Result<Self> {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let socket = BlockingSocket::connect(address, None, timeout, &Interrupt::of_signals())?;
-        Ok(Self(BufReader::with_capacity(1 << 16, socket)))
+        Ok(Self(BlockingClient::plain_with_timeout(address, timeout)?))
     }
 
     /// Sends a command whose arguments are separated by spaces.
@@ -87,18 +39,15 @@ impl Connection {
     }
 
     pub(super) fn call_with(&mut self, arguments: &[&[u8]]) -> Result<Reply> {
-        let mut out = Vec::new();
-        request(&mut out, arguments);
-        self.send(&out)?;
-        self.read()
+        Ok(self.0.call(arguments)?)
     }
 
     pub(super) fn send(&mut self, requests: &[u8]) -> Result<()> {
-        Ok(self.0.get_mut().write_all(requests)?)
+        Ok(self.0.send(requests)?)
     }
 
     pub(super) fn read(&mut self) -> Result<Reply> {
-        Reply::read(&mut self.0)
+        Ok(self.0.read()?)
     }
 
     /// A field of INFO; empty if there is none.
@@ -108,26 +57,22 @@ impl Connection {
         Ok(Reply::Text(value.unwrap_or_default().into()))
     }
 
-    /// Sends the request that `write` appends for each number. Each reply must be one line.
+    /// Sends the request that `write` appends for each number.
     pub(super) fn pipeline(
         &mut self,
         numbers: Range<u64>,
         mut write: impl FnMut(&mut Vec<u8>, u64),
     ) -> Result<()> {
-        let (mut out, mut line, mut unread) = (Vec::new(), Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut unread = 0;
+
         // The last round only reads. In the others, the server works while requests are built.
         for first in numbers.clone().step_by(PIPELINE as usize).chain([numbers.end]) {
             let batch = first..numbers.end.min(first + PIPELINE);
             out.clear();
             batch.clone().for_each(|number| write(&mut out, number));
-            self.send(&out)?;
-            for _ in 0..std::mem::replace(&mut unread, batch.end - batch.start) {
-                line.clear();
-                self.0.read_until(b'\n', &mut line)?;
-                if !matches!(line.first(), Some(b'+' | b':')) {
-                    return Err(LargeError::Reply(format!("{:?}", String::from_utf8_lossy(&line))));
-                }
-            }
+            self.0.pipeline(&out, unread)?;
+            unread = batch.end - batch.start;
         }
         Ok(())
     }
@@ -143,15 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_are_parsed_and_errors_returned() {
-        let mut input = &b"*2\r\n$2\r\n17\r\n*1\r\n$-1\r\n-LOADING wait\r\n+O"[..];
-        let reply = Reply::read(&mut input).unwrap();
-        assert_eq!(reply.items()[0].number().unwrap(), 17);
-        assert_eq!(reply.items()[1].items(), [Reply::Text(String::new())]);
-        assert!(
-            matches!(Reply::read(&mut input), Err(LargeError::Reply(it)) if it == "LOADING wait")
-        );
-        assert!(matches!(Reply::read(&mut input), Err(LargeError::Io(_))));
+    fn keys_have_a_fixed_length() {
         assert_eq!(&key(1_234), b"key:000000001234");
     }
 }

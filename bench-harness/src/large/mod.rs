@@ -16,6 +16,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use crate::clients::redis::ReplyError;
 use crate::interrupt::Interrupt;
 
 pub(crate) use cluster::measure_cluster;
@@ -42,6 +43,15 @@ pub(crate) enum LargeError {
     Timeout(&'static str),
     #[error("interrupted")]
     Interrupted,
+}
+
+impl From<ReplyError> for LargeError {
+    fn from(error: ReplyError) -> Self {
+        match error {
+            ReplyError::Io(error) => Self::Io(error),
+            ReplyError::Unexpected(reply) => Self::Reply(reply),
+        }
+    }
 }
 
 type Result<T> = std::result::Result<T, LargeError>;

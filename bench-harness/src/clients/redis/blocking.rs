@@ -1,13 +1,15 @@
 //! A blocking Redis client on its own connection, for filling keys and sending single commands.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use shards::slot::slot_of;
 
 use super::super::Client;
-use super::{KeyPrefix, Redis, Scanner, Sizes, Topology, Values, Workload, request};
+use super::{
+    KeyPrefix, Redis, Reply, ReplyError, Scanner, Sizes, Topology, Values, Workload, request,
+};
 use crate::interrupt::Interrupt;
 use crate::plan::Plan;
 use crate::socket::BlockingSocket;
@@ -22,21 +24,15 @@ const LOADING_POLL: Duration = Duration::from_millis(20);
 /// Maximum bytes per write of large values.
 const CHUNK: usize = 1 << 20;
 
-/// A Redis error reply, identified by its first word.
-#[derive(Debug, thiserror::Error)]
-#[error("the server answered {0}")]
-struct ErrorReply(String);
-
 fn is_loading(error: &io::Error) -> bool {
-    let reply = error.get_ref().and_then(|error| error.downcast_ref::<ErrorReply>());
-    reply.is_some_and(|reply| reply.0 == "LOADING")
+    let reply = error.get_ref().and_then(|error| error.downcast_ref());
+    matches!(reply, Some(ReplyError::Unexpected(reply)) if reply == "LOADING")
 }
 
 /// A blocking Redis connection.
 pub(crate) struct BlockingClient {
-    stream: Box<dyn Stream>,
+    stream: BufReader<Box<dyn Stream>>,
     scanner: Scanner,
-    buffer: Vec<u8>,
     prefix: KeyPrefix,
 }
 
@@ -49,8 +45,9 @@ impl BlockingClient {
 
     /// Queries the benchmark's target server for the topology of its Redis Cluster.
     pub(crate) fn discover(plan: &Plan, work: &Workload) -> io::Result<Topology> {
-        let reply = Self::connect(plan, work)?.bulk_reply(&[b"CLUSTER", b"NODES"])?;
-        Topology::parse(&reply, plan.target.address.ip()).map_err(io::Error::other)
+        let reply =
+            Self::connect(plan, work)?.call(&[b"CLUSTER", b"NODES"]).map_err(io::Error::other)?;
+        Topology::parse(reply.text(), plan.target.address.ip()).map_err(io::Error::other)
     }
 
     /// Sets each key on the node of the cluster that owns it.
@@ -65,23 +62,26 @@ impl BlockingClient {
 
     /// Connects without TLS or a password.
     pub(crate) fn plain(address: SocketAddr) -> io::Result<Self> {
-        let socket =
-            BlockingSocket::connect(address, None, REPLY_TIMEOUT, &Interrupt::of_signals())?;
+        Self::plain_with_timeout(address, REPLY_TIMEOUT)
+    }
+
+    /// Like [`Self::plain`], with another timeout of a reply.
+    pub(crate) fn plain_with_timeout(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
+        let socket = BlockingSocket::connect(address, None, timeout, &Interrupt::of_signals())?;
         Ok(Self::over(Box::new(socket)))
     }
 
     fn over(stream: Box<dyn Stream>) -> Self {
         Self {
-            stream,
+            stream: BufReader::with_capacity(1 << 16, stream),
             scanner: Scanner::default(),
-            buffer: vec![0; 1 << 16],
             prefix: KeyPrefix::default(),
         }
     }
 
     /// Sends encoded requests, then reads and discards `replies` replies.
     pub(crate) fn pipeline(&mut self, requests: &[u8], replies: u64) -> io::Result<()> {
-        self.stream.write_all(requests)?;
+        self.send(requests)?;
         self.replies(replies)
     }
 
@@ -139,7 +139,7 @@ impl BlockingClient {
             request(&mut out, &[b"SET", &self.prefix.name(key), values.value(key, len)]);
             unread += 1;
             if unread == PIPELINE || out.len() >= CHUNK || keys.peek().is_none() {
-                self.stream.write_all(&out)?;
+                self.send(&out)?;
                 out.clear();
                 self.replies(std::mem::take(&mut unread))?;
             }
@@ -150,15 +150,15 @@ impl BlockingClient {
     /// Sets one key to a value of `bytes` bytes.
     pub(crate) fn set_long(&mut self, name: &str, bytes: u64) -> io::Result<()> {
         let head = format!("*3\r\n$3\r\nSET\r\n${}\r\n{name}\r\n${bytes}\r\n", name.len());
-        self.stream.write_all(head.as_bytes())?;
+        self.send(head.as_bytes())?;
         let chunk = vec![b'v'; CHUNK];
         let mut left = bytes;
         while left > 0 {
             let n = left.min(chunk.len() as u64);
-            self.stream.write_all(&chunk[..n as usize])?;
+            self.send(&chunk[..n as usize])?;
             left -= n;
         }
-        self.stream.write_all(b"\r\n")?;
+        self.send(b"\r\n")?;
         self.replies(1)
     }
 
@@ -166,44 +166,46 @@ impl BlockingClient {
     pub(crate) fn command(&mut self, args: &[&[u8]]) -> io::Result<()> {
         let mut out = Vec::new();
         request(&mut out, args);
-        self.stream.write_all(&out)?;
+        self.send(&out)?;
         self.replies(1)
     }
 
-    /// Sends a command whose reply is a bulk string, and returns that string.
-    fn bulk_reply(&mut self, args: &[&[u8]]) -> io::Result<String> {
+    /// Sends one command and returns its reply.
+    pub(crate) fn call(&mut self, args: &[&[u8]]) -> Result<Reply, ReplyError> {
         let mut out = Vec::new();
         request(&mut out, args);
-        self.stream.write_all(&out)?;
-        let (mut reader, mut line) = (BufReader::new(&mut self.stream), String::new());
-        reader.read_line(&mut line)?;
-        let line = line.trim_end();
-        let length = line.strip_prefix('$').and_then(|digits| digits.parse::<u32>().ok());
-        let length =
-            length.ok_or_else(|| io::Error::other(format!("the server answered {line}")))?;
-        let mut text = String::new();
-        reader.take(u64::from(length) + 2).read_to_string(&mut text)?;
-        Ok(text)
+        self.send(&out)?;
+        self.read()
     }
 
+    /// Sends encoded requests.
+    pub(crate) fn send(&mut self, requests: &[u8]) -> io::Result<()> {
+        self.stream.get_mut().write_all(requests)
+    }
+
+    /// Reads the next reply.
+    pub(crate) fn read(&mut self) -> Result<Reply, ReplyError> {
+        Reply::read(&mut self.stream)
+    }
+
+    /// Reads and discards `count` replies. An error reply is identified by its first word.
     fn replies(&mut self, count: u64) -> io::Result<()> {
         let mut left = count;
         while left > 0 {
-            let n = self.stream.read(&mut self.buffer)?;
-            if n == 0 {
+            let bytes = self.stream.fill_buf()?;
+            if bytes.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            let mut bytes = &self.buffer[..n];
-            while !bytes.is_empty() {
-                let (used, reply) =
-                    self.scanner.take(bytes).map_err(|_| io::Error::other("not a RESP reply"))?;
-                bytes = &bytes[used..];
-                let Some(reply) = reply else { continue };
-                if let Some(error) = reply.error() {
-                    return Err(io::Error::other(ErrorReply(error)));
-                }
-                left = left.saturating_sub(1);
+
+            let (used, reply) =
+                self.scanner.take(bytes).map_err(|_| io::Error::other("not a RESP reply"))?;
+            self.stream.consume(used);
+
+            let Some(reply) = reply else { continue };
+            if let Some(error) = reply.error() {
+                return Err(io::Error::other(ReplyError::Unexpected(error)));
             }
+            left -= 1;
         }
         Ok(())
     }
