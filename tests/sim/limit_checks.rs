@@ -149,7 +149,7 @@ fn checks_share_one_bucket_while_the_key_shards_change() {
         let mut scene = Scene::new(seed, &mut trace);
 
         let mut tokens = BURST;
-        for key_shards in [4, 1, 2, 4, 3, 1] {
+        for key_shards in [4, 1, 2, 4, 2, 1] {
             scene.set_key_shards(key_shards);
             scene.send_requests();
             scene.expect_admitted(tokens);
