@@ -82,7 +82,7 @@ fn measure_corelane(
     table.add_per_key(RESHARDING, started.elapsed(), keys / 2);
     let count = |node: &Server<'_>| match gauge(node, "slots")? {
         0 => Ok(0),
-        _ => node.connect()?.call("DBSIZE")?.number(),
+        _ => Ok(node.connect()?.call("DBSIZE")?.number()?),
     };
     // The source deletes the moved keys afterwards.
     let total = || nodes.iter().map(count).sum::<Result<u64>>();
