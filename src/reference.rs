@@ -283,6 +283,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("rls_method", "send other requests to another port than that of `--rls`"),
     ("rls_message", "correct the client of `--rls`"),
     ("no_descriptor", "raise `ulimit -n` or `LimitNOFILE`"),
+    ("no_port", "widen `net.ipv4.ip_local_port_range`"),
     ("too_many_clients", "raise `ulimit -n` or `LimitNOFILE`, or add a node"),
     ("draining", "send the request to another node"),
     ("truncated", "read the log of the backend"),

@@ -255,6 +255,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         kind: "TrafficPolicy",
         is_used: |policy| has_any(&policy["spec"], &["preferZone"]),
     },
+    DocumentFeature {
+        feature: Feature { name: "connectionReuse of a TrafficPolicy", level: 6 },
+        kind: "TrafficPolicy",
+        is_used: |policy| has_any(&policy["spec"], &["connectionReuse"]),
+    },
     identity_feature("AuthPolicy"),
     identity_feature("AccessPolicy"),
     identity_feature("RateLimitPolicy"),

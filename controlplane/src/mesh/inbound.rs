@@ -63,6 +63,7 @@ impl Plan {
                 is_http2: protocol == AppProtocol::Grpc,
                 endpoints: vec![(Ipv4Addr::LOCALHOST, port).into()],
                 health_check: Some(check.unwrap_or(DEFAULT_CHECK)),
+                reuse: policy.map(|policy| policy.reuse).unwrap_or_default(),
                 announces: policy.and_then(|policy| policy.announces).filter(|_| is_tcp),
                 ..Backend::default()
             });

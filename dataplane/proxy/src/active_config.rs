@@ -32,6 +32,7 @@ use routing::route::Patterns;
 
 use super::backend::endpoint_failure::{Failure, LastFailure};
 use super::backend::members::Members;
+use super::backend::reuse::IdleTime;
 use super::backend::share::IdleCount;
 use super::backend::target::{AddressText, Target};
 use super::observe::request_counts::RequestCounts;
@@ -67,6 +68,7 @@ pub(crate) struct EndpointState {
     /// The number of idle pooled connections to this endpoint on each shard. Empty if connections
     /// cannot move between shards, because there is only one shard or the endpoint uses TLS.
     pub(super) idle: Box<[IdleCount]>,
+    pub(super) idle_time: IdleTime,
 }
 
 /// An endpoint as the admin port shows it.
@@ -319,6 +321,7 @@ impl ActiveConfig {
             uses_tls: endpoint.tls.is_some(),
             is_mesh: endpoint.tls.as_ref().is_some_and(UpstreamTls::is_mesh),
             is_http2: self.config.backend(backend).is_http2() || self.is_grpc_rule(rule),
+            reuse: self.config.backend(backend).reuse(),
             slot: endpoint.slot,
             index: place,
             list: self.list,

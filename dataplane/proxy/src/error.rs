@@ -109,6 +109,7 @@ causes! {
     BadResponse 502 "bad_response": "The response of the backend is not valid HTTP. The log has the details.";
     UnreadableUsage 502 "unreadable_usage": "The backend has compressed its response in a way that chargeAfter cannot decode.";
     NoDescriptor 503 "no_descriptor": "The node has no free file descriptor for a connection to the backend.";
+    NoPort 503 "no_port": "The node has no free local port for a connection to the backend (EADDRNOTAVAIL).";
     TooManyClients 503 "too_many_clients": "The node has reached its maximum number of clients.";
     Draining 503 "draining": "The node is shutting down.";
     Truncated 0 "truncated": "The backend ended its response too early.";
@@ -163,15 +164,6 @@ impl ProxyError {
     /// All errors, in the order of [`ProxyError::index`].
     pub fn all() -> impl Iterator<Item = Self> {
         ERRORS.iter().copied().chain(ParseError::ALL.iter().copied().map(Self::Malformed))
-    }
-
-    /// The error for a connection that could not be opened.
-    pub(super) fn of_connect(error: &std::io::Error) -> Self {
-        if error.kind() == std::io::ErrorKind::InvalidData {
-            Self::UpstreamTls
-        } else {
-            Self::ConnectFailed
-        }
     }
 
     /// Whether this error makes an HTTP/1 connection unusable, because the start of the next

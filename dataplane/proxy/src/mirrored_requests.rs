@@ -13,6 +13,7 @@ use driver::telemetry::ProxyStats;
 use routing::config::{BackendId, RuleId};
 
 use crate::Context;
+use crate::backend::reuse::Reuse;
 use crate::backend::target::Target;
 use crate::buffers::Buffers;
 use crate::exchange::{Deadlines, Downstream, ExchangeId, Exchanges, FOREVER, HeadInfo};
@@ -117,6 +118,7 @@ impl Mirroring<'_> {
         let (copy_id, copy) = self.exchanges.open(Downstream::Mirror, peer);
         copy.request.head = HeadInfo { is_chunked: self.mirrors.is_chunked, ..head };
         copy.attempt.target = Some(target);
+        copy.attempt.reuse = Reuse::of_head(&self.mirrors.head);
         copy.holdings.set_permit(ticket);
         let write = |out: &mut Vec<u8>| out.extend_from_slice(&self.mirrors.head);
         copy.attempt.replay.start(self.buffers, write);

@@ -7,6 +7,7 @@ use http_codec::write::Address;
 use http_codec::{Framing, HeadScan, KnownHeader, Method, RequestHead, Version};
 use store::fault;
 
+use super::backend::reuse::{Reuse, Scope};
 use super::backend::share::SHARE_TIMEOUT;
 use super::buffering::BodyBuffers;
 use super::downstream::ClientWriter;
@@ -115,15 +116,23 @@ impl HttpProxy {
             Err(stop) => return self.stop_request(id, &bytes[..head.len], stop),
         };
         let Some(exchange) = self.exchanges.get(id) else { return };
-        let (target, served) = (destination.target, self.served.get());
+        let mut target = destination.target;
+        let served = self.served.get();
+        let edits = exchange.routing.filters.as_ref().map(|filters| &filters.state.request);
+        exchange.attempt.reuse = Reuse::of_request(&self.scratch.fields, bytes, edits);
+        exchange.attempt.reuse.begin_attempt(target.reuse);
         exchange.deadlines.apply(served.rule_plans[target.rule.0 as usize].timeouts);
         if !(target.is_http2 || exchange.routing.has_borrowed || self.draining)
+            && exchange.attempt.reuse.scope() == Scope::AnyClient
             && let Some(lender) = self.backends.lender(served, &target, self.shard)
         {
             exchange.routing.has_borrowed = true;
             let wait = self.backends.shares.request(id, target, lender);
             self.stop_request(id, &bytes[..head.len], Stop::Wait(wait));
             return self.exchanges.set_timer(id, self.now.mono.after(SHARE_TIMEOUT));
+        }
+        if !self.backends.private.is_empty() {
+            self.prefer_authenticated_endpoint(id, &mut target);
         }
         if let Err(error) = self.connect(cx, id, target, true) {
             return self.respond_with_error(id, error);

@@ -59,6 +59,7 @@ impl HttpProxy {
                 return Err(invalid);
             }
         };
+        exchange.attempt.reuse.note_response(&self.scratch.fields, bytes);
         if head.status == 101 && !exchange.request.is_complete {
             return Err(Rejection::Invalid(ProxyError::EarlySwitch)); // RFC 9110 section 7.8
         }

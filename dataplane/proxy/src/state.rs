@@ -12,6 +12,7 @@ use http_codec::{Fields, HeadLimits};
 use store::tap::Taps;
 
 use super::backend::health_checks::HealthChecks;
+use super::backend::private_pool::PrivatePool;
 use super::backend::share::PendingShares;
 use super::backend::upstream_pool::UpstreamPool;
 use super::buffers::Buffers;
@@ -85,6 +86,7 @@ impl Io {
 /// checks.
 pub(super) struct Backends {
     pub(super) pool: UpstreamPool,
+    pub(super) private: PrivatePool,
     /// The round-robin position of each backend.
     pub(super) turns: Vec<u64>,
     /// Node-wide numbers (slots) of endpoints that have left the configuration and may still have
@@ -97,7 +99,8 @@ pub(super) struct Backends {
 impl Backends {
     pub(super) fn new(now: Nanos) -> Self {
         let (pool, turns, removed, shares) = Default::default();
-        Self { pool, turns, removed, checks: HealthChecks::new(now), shares }
+        let private = PrivatePool::default();
+        Self { pool, private, turns, removed, checks: HealthChecks::new(now), shares }
     }
 }
 

@@ -13,6 +13,7 @@ use routing::config::{BackendId, RuleId};
 
 use super::HttpProxy;
 use super::auth::Authentication;
+use super::backend::reuse::Reuse;
 use super::buffers::Buffers;
 use super::error::ProxyError;
 use super::exchange::{Deadlines, Downstream, ExchangeId, Exchanges};
@@ -65,6 +66,7 @@ impl Subrequests {
         (request.head.method, request.head.is_idempotent, request.is_complete) =
             (Method::Get, true, true);
         exchange.deadlines = deadlines;
+        exchange.attempt.reuse = Reuse::of_head(&self.head);
         exchange.attempt.replay.start(buffers, |out| out.extend_from_slice(&self.head));
         self.unsent.push((id, backend, generation));
         if let Some(auth) = exchanges.authentication(parent) {
@@ -125,10 +127,10 @@ impl HttpProxy {
             let key = self.random.next();
             let balancer =
                 self.backends.balancer(self.served.get(), &mut self.random, self.now.mono);
-            match balancer
-                .endpoint((NO_RULE, backend), key)
-                .and_then(|it| self.connect(cx, id, it, true))
-            {
+            match balancer.endpoint((NO_RULE, backend), key).and_then(|mut target| {
+                self.prefer_authenticated_endpoint(id, &mut target);
+                self.connect(cx, id, target, true)
+            }) {
                 Ok(_) => {
                     self.replay_request(id);
                     self.arm_exchange(id);

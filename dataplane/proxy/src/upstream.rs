@@ -4,6 +4,7 @@ use driver::Driver;
 use store::fault;
 
 use super::HttpProxy;
+use super::backend::reuse::Verdict;
 use super::downstream::Backlog;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId, Upstream};
@@ -176,7 +177,7 @@ impl HttpProxy {
         upstream: Upstream,
     ) {
         match upstream {
-            Upstream::Http1(key) => self.release_h1_backend(cx, key, false),
+            Upstream::Http1(key) => self.release_h1_backend(cx, key, id, Verdict::Close),
             Upstream::Http2Pending(key) => self.cancel_h2_attempt(id, key, None),
             Upstream::Http2(key, stream) => self.cancel_h2_attempt(id, key, Some(stream)),
         }

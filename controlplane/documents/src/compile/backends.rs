@@ -53,6 +53,7 @@ pub fn backend(name: String, policy: Option<&TrafficPolicy>) -> Backend {
         retry: policy.and_then(|policy| policy.retry.clone()),
         announces: policy.and_then(|policy| policy.announces),
         trip: policy.and_then(|policy| policy.trip),
+        reuse: policy.map(|policy| policy.reuse).unwrap_or_default(),
         slow_start: policy.and_then(|policy| policy.slow_start),
         hash_key: policy.and_then(|policy| policy.hash_key.clone()),
         ..Backend::default()

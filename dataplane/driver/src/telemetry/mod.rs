@@ -168,6 +168,7 @@ counts! {
     counter closed_overloaded ["tcp_closed_connections", "cause" = "overloaded"]: "Ended connections of TCP clients, by cause.";
     counter closed_circuit_open ["tcp_closed_connections", "cause" = "circuit_open"]: "Ended connections of TCP clients, by cause.";
     counter closed_no_descriptor ["tcp_closed_connections", "cause" = "no_descriptor"]: "Ended connections of TCP clients, by cause.";
+    counter closed_no_port ["tcp_closed_connections", "cause" = "no_port"]: "Ended connections of TCP clients, by cause.";
     counter closed_connect_failed ["tcp_closed_connections", "cause" = "connect_failed"]: "Ended connections of TCP clients, by cause.";
     counter closed_upstream_tls ["tcp_closed_connections", "cause" = "upstream_tls"]: "Ended connections of TCP clients, by cause.";
     counter closed_connect_timeout ["tcp_closed_connections", "cause" = "connect_timeout"]: "Ended connections of TCP clients, by cause.";
@@ -188,6 +189,7 @@ counts! {
     counter departed ["http_departed_connections"]: "Ended connections of HTTP clients.";
     counter dialled ["http_dialled_connections"]: "Connections opened to backends.";
     counter reused ["http_reused_connections"]: "Requests on a reused connection to a backend.";
+    counter private_dropped ["http_dropped_private_connections"]: "Private backend connections that were closed because of a limit.";
     counter late_loans ["http_late_loans"]: "Requests that waited in vain for an idle connection of another shard.";
     counter borrowed ["http_borrowed_connections"]: "Idle backend connections taken from another shard.";
     counter lent ["http_lent_connections"]: "Idle backend connections given to another shard.";

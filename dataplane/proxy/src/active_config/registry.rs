@@ -28,6 +28,7 @@ use crate::EndpointGroup;
 use crate::auth::RuleAuth;
 use crate::backend::endpoint_failure::LastFailure;
 use crate::backend::members::{ActiveInputs, Members};
+use crate::backend::reuse::IdleTime;
 use crate::backend::share::IdleCount;
 use crate::backend::target::AddressText;
 use crate::filter::{FilterPlan, PlanInputs};
@@ -162,6 +163,7 @@ impl EndpointRegistry {
                     failure: LastFailure::default(),
                     failed_check: LastFailure::default(),
                     idle,
+                    idle_time: IdleTime::default(),
                 }),
             }
         });

@@ -136,7 +136,7 @@ impl Attempts<'_> {
         let Some(exchange) = self.exchanges.get(id).filter(|it| !it.is_health_check()) else {
             return;
         };
-        exchange.attempt.has_failed = Some(true);
+        exchange.attempt.has_failed = (error != ProxyError::NoPort).then_some(true);
         if let Some(target) = exchange.attempt.target.filter(|_| !exchange.attempt.is_exempt) {
             self.endpoint_failed(target, error.into());
         }

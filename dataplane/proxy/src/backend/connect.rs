@@ -39,21 +39,7 @@ impl HttpProxy {
         mut may_reuse: bool,
     ) -> Result<Upstream, ProxyError> {
         loop {
-            let needs_own_connection = target.is_http2
-                && self
-                    .exchanges
-                    .get(id)
-                    .is_some_and(|it| it.adapt_to_http2(&mut target, self.served.get()));
-            let upstream = if needs_own_connection && target.is_http2 {
-                self.open_h2_backend(cx, target, Vec::new(), false).map(Upstream::Http2Pending)
-            } else if target.is_http2 {
-                self.h2_backend_for(cx, id, target).map(Upstream::Http2Pending)
-            } else if may_reuse && let Some(key) = self.reuse_h1_backend(id, &target) {
-                Ok(Upstream::Http1(key))
-            } else {
-                self.open_h1_backend(cx, id, target, Vec::new()).map(Upstream::Http1)
-            };
-            match upstream {
+            match self.acquire(cx, id, &mut target, may_reuse) {
                 Ok(upstream) => {
                     self.attempts().begin(id, target, upstream);
                     if let Upstream::Http1(key) = upstream {
@@ -61,7 +47,7 @@ impl HttpProxy {
                     }
                     return Ok(upstream);
                 }
-                Err(error @ ProxyError::ConnectFailed) => {
+                Err(error @ (ProxyError::ConnectFailed | ProxyError::NoPort)) => {
                     let attempt = &mut self.exchanges.get(id).ok_or(error)?.attempt;
                     (attempt.count, attempt.target) =
                         (attempt.count.saturating_add(1), Some(target));

@@ -4,7 +4,8 @@
 
 #![forbid(unsafe_code)]
 
-use std::net::SocketAddr;
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
 
 use driver::net::endpoint::EndpointAddress;
@@ -52,10 +53,7 @@ pub(crate) fn connect<D: Driver>(
     };
     let key = key.map_err(|error| {
         tracing::debug!(target: LOG_TARGET, %error, %address, "cannot connect to a backend");
-        match error.raw_os_error() {
-            Some(libc::EMFILE | libc::ENFILE) => ProxyError::NoDescriptor,
-            _ => ProxyError::ConnectFailed,
-        }
+        connect_error(&error, address)
     })?;
     if let Some(security) = security
         && let Err(error) = cx.driver.secure(key, security)
@@ -65,4 +63,22 @@ pub(crate) fn connect<D: Driver>(
         return Err(ProxyError::ConnectFailed);
     }
     Ok(key)
+}
+
+/// The error for a connection to `address` that could not be opened.
+pub(crate) fn connect_error(error: &io::Error, address: EndpointAddress) -> ProxyError {
+    match error.raw_os_error() {
+        Some(libc::EMFILE | libc::ENFILE) => ProxyError::NoDescriptor,
+        Some(libc::EADDRNOTAVAIL) if has_source_address(address) => ProxyError::NoPort,
+        _ if error.kind() == io::ErrorKind::InvalidData => ProxyError::UpstreamTls,
+        _ => ProxyError::ConnectFailed,
+    }
+}
+
+/// Whether the node has an address from which it can reach `address`. A machine without IPv6 also
+/// reports `EADDRNOTAVAIL`. Connecting a UDP socket neither blocks nor sends anything.
+fn has_source_address(address: EndpointAddress) -> bool {
+    let to = address.ip_or_loopback();
+    to.is_ipv4()
+        || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).and_then(|it| it.connect(to)).is_ok()
 }

@@ -101,6 +101,17 @@ impl ActiveConfig {
     pub(crate) fn endpoint_failed(&self, target: &Target, failure: Failure, now: Nanos) -> bool {
         let Some(endpoint) = self.find(target) else { return false };
         let (address, state) = (target.address, &endpoint.shared);
+        if failure == Failure::Error(ProxyError::NoPort) {
+            if state.failure.may_log(now) {
+                tracing::warn!(
+                    target: LOG_TARGET, %address,
+                    "the node has no free local port for a backend (EADDRNOTAVAIL); widen \
+                     net.ipv4.ip_local_port_range"
+                );
+            }
+            return false;
+        }
+
         state.failure.set(failure);
         if state.health.failures() == 0 && state.failure.may_log(now) {
             tracing::warn!(target: LOG_TARGET, %address, cause = %failure, "a request to a backend has failed");

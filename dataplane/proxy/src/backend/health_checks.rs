@@ -208,8 +208,9 @@ impl HttpProxy {
             if !std::mem::replace(&mut check.is_running, true)
                 && let Err(error) = self.begin_probe(cx, target)
             {
-                // A lack of descriptors says nothing of the endpoint.
-                let result = (error != ProxyError::NoDescriptor).then_some(Err(error.into()));
+                // A lack of descriptors or ports says nothing of the endpoint.
+                let result = (!matches!(error, ProxyError::NoDescriptor | ProxyError::NoPort))
+                    .then_some(Err(error.into()));
                 self.backends.checks.record(
                     target.slot,
                     result,
@@ -228,7 +229,8 @@ impl HttpProxy {
                 continue;
             };
             let context = (self.served.get(), &*self.stats);
-            self.backends.checks.record(target.slot, Some(result), context, self.now.mono);
+            let result = Some(result).filter(|it| *it != Err(ProxyError::NoPort.into()));
+            self.backends.checks.record(target.slot, result, context, self.now.mono);
             self.detach_upstream(cx, id);
             self.exchanges.close(id, &mut self.io.buffers);
         }

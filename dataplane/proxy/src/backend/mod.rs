@@ -1,5 +1,6 @@
 //! Backend endpoints: membership, balancing, connecting, pooling and health checks.
 
+mod acquire;
 mod attempts;
 mod backoff;
 pub(super) mod balancer;
@@ -9,7 +10,9 @@ pub(super) mod endpoint_failure;
 mod failover;
 pub(super) mod health_checks;
 pub(super) mod members;
+pub(super) mod private_pool;
 pub(super) mod probe;
+pub(super) mod reuse;
 pub(super) mod selection;
 pub(super) mod share;
 pub(super) mod target;

@@ -48,8 +48,15 @@ pub struct ConnReply {
     number: u32,
     /// The connection, or `None` if none was idle any more.
     socket: Option<Socket>,
-    /// Remaining idle timeout of the connection.
-    idle_timeout: Nanos,
+    idle: IdlePeriod,
+}
+
+/// The time for which a backend connection is idle.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct IdlePeriod {
+    pub(crate) since: Nanos,
+    /// When the proxy closes the connection.
+    pub(crate) deadline: Nanos,
 }
 
 /// A message between shards about an idle backend connection.
@@ -79,12 +86,12 @@ impl IdleCount {
 }
 
 /// An idle backend connection that is being handed to another shard: the destination shard, the
-/// sequence number of its request, and the remaining idle timeout.
+/// sequence number of its request, and its idle period.
 #[derive(Clone, Copy, Debug)]
 struct Leaving {
     to: ShardId,
     number: u32,
-    idle_timeout: Nanos,
+    idle: IdlePeriod,
 }
 
 /// Connection handovers in progress with other shards.
@@ -125,9 +132,9 @@ impl PendingShares {
 
     /// Sends a connection that the driver has detached to the shard that requested it.
     pub(crate) fn detached(&mut self, key: ConnKey, socket: Socket, stats: &ProxyStats) {
-        if let Some(Leaving { to, number, idle_timeout }) = self.take_leaving(key) {
+        if let Some(Leaving { to, number, idle }) = self.take_leaving(key) {
             stats.lent.add(1);
-            let reply = ConnReply { number, socket: Some(socket), idle_timeout };
+            let reply = ConnReply { number, socket: Some(socket), idle };
             self.out.push((to, ShareMessage::Reply(reply)));
         }
     }
@@ -143,7 +150,7 @@ impl PendingShares {
     }
 
     fn decline(&mut self, to: ShardId, number: u32) {
-        let reply = ConnReply { number, socket: None, idle_timeout: Nanos(0) };
+        let reply = ConnReply { number, socket: None, idle: IdlePeriod::default() };
         self.out.push((to, ShareMessage::Reply(reply)));
     }
 
@@ -188,10 +195,10 @@ impl HttpProxy {
             ShareMessage::Request(wanted) => self.share_idle(cx, from, &wanted),
             // The request resumes with or without a connection. If it has timed out, a connection
             // still joins the pool.
-            ShareMessage::Reply(ConnReply { number, socket, idle_timeout }) => {
+            ShareMessage::Reply(ConnReply { number, socket, idle }) => {
                 let Some((id, target)) = self.backends.shares.take_request(number) else { return };
                 if let Some(socket) = socket {
-                    self.adopt_connection(cx, socket, target, idle_timeout);
+                    self.adopt_connection(cx, socket, target, idle);
                 }
                 self.resume_request(cx, id, Wait::SharedConnection(number), Resume::Target(target));
             }
@@ -206,18 +213,18 @@ impl HttpProxy {
         wanted: &ConnRequest,
     ) {
         let is_wanted = |backend: &BackendConn| backend.target.address == wanted.address;
-        let key = self.backends.pool.oldest(wanted.slot);
+        let key = self.backends.pool.oldest_usable(wanted.slot, self.now.mono);
         // It leaves the table now, since its index may be reused before the driver has answered.
         let Some(mut backend) = key.and_then(|key| self.h1.backends.take_if(key, is_wanted)) else {
             return self.backends.shares.decline(to, wanted.number);
         };
         self.backends.pool.forget(wanted.slot, backend.key);
         backend.timer.disarm(&mut self.io.wheel);
-        let idle_timeout = backend.timer.at().since(self.now.mono);
+        let idle = IdlePeriod { since: backend.idle_since, deadline: backend.timer.at() };
         self.backends
             .shares
             .leaving
-            .push((backend.key, Leaving { to, number: wanted.number, idle_timeout }));
+            .push((backend.key, Leaving { to, number: wanted.number, idle }));
         self.stats.upstreams.set(self.stats.upstreams.get() - 1);
         self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
         cx.driver.detach(backend.key);
@@ -229,7 +236,7 @@ impl HttpProxy {
         cx: &mut Context<'_, D>,
         socket: Socket,
         target: Target,
-        idle_timeout: Nanos,
+        idle: IdlePeriod,
     ) {
         let Ok(key) = cx.open(socket, Owner::Http) else { return };
         self.stats.borrowed.add(1);
@@ -239,6 +246,6 @@ impl HttpProxy {
             return self.close_backend(cx, backend);
         };
         self.backends.pool.hold(target.slot, &endpoint.shared, Some(cx.shard));
-        self.add_idle_backend(cx, backend, idle_timeout);
+        self.add_idle_backend(cx, backend, idle);
     }
 }

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use driver::net::endpoint::EndpointAddress;
-use routing::config::{BackendId, RuleId};
+use routing::config::{BackendId, ConnectionReuse, RuleId};
 
 /// The endpoint of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +14,8 @@ pub(crate) struct Target {
     /// Whether the endpoint is reached with the mesh's mutual TLS.
     pub(crate) is_mesh: bool,
     pub(crate) is_http2: bool,
+    /// The backend's policy for reusing connections.
+    pub(crate) reuse: ConnectionReuse,
     /// The endpoint's number on this node, stable across configuration changes.
     pub(crate) slot: u32,
     /// The endpoint's index in the active configuration's endpoint list. Valid only while that list

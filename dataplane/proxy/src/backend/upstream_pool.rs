@@ -20,7 +20,8 @@ const MAX_IDLE_PER_ENDPOINT: usize = 256;
 
 #[derive(Debug, Default)]
 struct Entry {
-    idle: Vec<ConnKey>,
+    /// The idle connections, each with the time at which it became idle.
+    idle: Vec<(ConnKey, Nanos)>,
     in_flight: u32,
     /// Moving average of the response time, for peak EWMA balancing.
     time: ResponseTimeEstimate,
@@ -31,6 +32,12 @@ struct Entry {
 }
 
 impl Entry {
+    /// Whether the endpoint is expected to keep a connection open that has been idle `since`.
+    #[inline]
+    fn is_usable(&self, since: Nanos, now: Nanos) -> bool {
+        self.held.as_ref().is_none_or(|(shared, _)| shared.idle_time.allows(now.since(since)))
+    }
+
     #[inline]
     fn notify(&self) {
         if let Some((shared, Some(me))) = &self.held
@@ -96,10 +103,19 @@ impl UpstreamPool {
         entry.in_flight = entry.in_flight.saturating_sub(1);
     }
 
-    /// Takes the most recently used idle connection to an endpoint.
-    pub(crate) fn take(&mut self, slot: u32) -> Option<ConnKey> {
+    /// Takes the most recently used idle connection to an endpoint, unless the endpoint is about to
+    /// close it.
+    #[inline]
+    pub(crate) fn take(&mut self, slot: u32, now: Nanos) -> Option<ConnKey> {
         let entry = self.entries.get_mut(slot as usize)?;
-        let key = entry.idle.pop()?;
+        let (key, since) = *entry.idle.last()?;
+        if !entry.is_usable(since, now) {
+            // The oldest connection may show that the learnt idle time is wrong.
+            entry.is_usable(entry.idle[0].1, now);
+            return None;
+        }
+
+        entry.idle.pop();
         entry.notify();
         self.idle -= 1;
         Some(key)
@@ -107,7 +123,13 @@ impl UpstreamPool {
 
     /// The longest-idle connection to an endpoint.
     pub(crate) fn oldest(&self, slot: u32) -> Option<ConnKey> {
-        self.entries.get(slot as usize)?.idle.first().copied()
+        self.entries.get(slot as usize)?.idle.first().map(|(key, _)| *key)
+    }
+
+    /// The longest-idle connection to an endpoint that the endpoint is not about to close.
+    pub(crate) fn oldest_usable(&self, slot: u32, now: Nanos) -> Option<ConnKey> {
+        let entry = self.entries.get(slot as usize)?;
+        entry.idle.iter().find(|(_, since)| entry.is_usable(*since, now)).map(|(key, _)| *key)
     }
 
     /// Whether an endpoint has an idle connection.
@@ -137,12 +159,12 @@ impl UpstreamPool {
     }
 
     /// Adds an idle connection. Returns `false` if the pool is full.
-    pub(crate) fn put(&mut self, slot: u32, key: ConnKey) -> bool {
+    pub(crate) fn put(&mut self, slot: u32, key: ConnKey, since: Nanos) -> bool {
         let entry = self.entry(slot);
         if entry.idle.len() >= MAX_IDLE_PER_ENDPOINT {
             return false;
         }
-        entry.idle.push(key);
+        entry.idle.push((key, since));
         entry.notify();
         self.idle += 1;
         true
@@ -151,7 +173,7 @@ impl UpstreamPool {
     /// Removes an idle connection that has closed.
     pub(crate) fn forget(&mut self, slot: u32, key: ConnKey) {
         let entry = self.entry(slot);
-        if let Some(at) = entry.idle.iter().rposition(|idle| *idle == key) {
+        if let Some(at) = entry.idle.iter().rposition(|(idle, _)| *idle == key) {
             entry.idle.remove(at);
             entry.notify();
             self.idle -= 1;
@@ -167,7 +189,7 @@ impl UpstreamPool {
 
     /// An idle connection to any endpoint.
     pub(crate) fn any(&self) -> Option<ConnKey> {
-        self.entries.iter().find_map(|entry| entry.idle.first().copied())
+        self.entries.iter().find_map(|entry| entry.idle.first().map(|(key, _)| *key))
     }
 
     /// Total number of idle connections.
@@ -191,13 +213,14 @@ mod tests {
             failure: Default::default(),
             failed_check: Default::default(),
             idle,
+            idle_time: Default::default(),
         });
         let (mut http, mut tcp) = (UpstreamPool::default(), UpstreamPool::default());
         http.hold(0, &shared, Some(ShardId(1)));
-        assert!(http.put(0, ConnKey { index: 0, generation: 0 }));
+        assert!(http.put(0, ConnKey { index: 0, generation: 0 }, Nanos(0)));
         tcp.hold(0, &shared, None);
         assert!(shared.idle[1].any() && !shared.idle[0].any());
-        assert!(http.take(0).is_some());
+        assert!(http.take(0, Nanos(0)).is_some());
         assert!(!shared.idle[1].any());
     }
 }

@@ -36,8 +36,16 @@ impl HttpProxy {
         let target = exchange.attempt.target;
         let is_from_other_backend = pinned.is_some() && pinned != target.map(|it| it.backend);
         let date = self.date.at(now.unix_seconds());
-        let response =
-            Response { head, headers, date, is_replaced, is_redirect, is_from_other_backend };
+        let is_private = exchange.attempt.reuse.is_authenticated();
+        let response = Response {
+            head,
+            headers,
+            date,
+            is_replaced,
+            is_redirect,
+            is_from_other_backend,
+            is_private,
+        };
         let (state, extra) = (&mut filtering.state, &mut exchange.response.extra_headers);
         let disposal = match std::mem::take(&mut state.cache.role) {
             Role::None => return true,

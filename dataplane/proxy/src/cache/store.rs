@@ -79,6 +79,8 @@ pub(super) struct Response<'a> {
     pub(super) is_redirect: bool,
     /// Whether a retry has left the backend that the key names.
     pub(super) is_from_other_backend: bool,
+    /// Whether the response's connection has carried NTLM or Negotiate.
+    pub(super) is_private: bool,
 }
 
 impl ShardCache {
@@ -155,12 +157,12 @@ impl ShardCache {
         &mut self,
         state: &State,
         fetch: &Fetch,
-        Response { head, headers, date, is_replaced, is_from_other_backend, .. }: Response<'_>,
+        Response { head, headers, date, is_replaced, is_from_other_backend, is_private, .. }: Response<'_>,
         arrival: Arrival,
     ) -> Result<NewResponse, NotStored> {
         let new_head = || NewHead::new(headers.1, head, headers.0, date);
         let mut uncacheable = fetch.rule.config.uncacheable_headers.iter();
-        let is_excluded = uncacheable.any(|name| headers.has(name.as_bytes()));
+        let is_excluded = is_private || uncacheable.any(|name| headers.has(name.as_bytes()));
         let is_about_stored = head.status == 304 || fetch.is_head;
         if let Some(Entry { object, .. }) = state.entry.as_deref().filter(|_| is_about_stored) {
             let merged = new_head().applied_to(object);

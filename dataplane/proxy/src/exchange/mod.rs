@@ -25,6 +25,7 @@ use http_codec::{Method, ParseError, Version};
 
 use super::auth::Authentication;
 use super::backend::probe::CheckKind;
+use super::backend::reuse::Reuse;
 use super::backend::target::Target;
 use super::buffers::Buffers;
 use super::error::ProxyError;
@@ -223,6 +224,7 @@ pub(super) struct Attempt {
     /// Whether the destination's sidecar has reported that its local application refused the
     /// connection.
     pub(super) is_unreached: bool,
+    pub(super) reuse: Reuse,
     pub(super) replay: Replay,
 }
 

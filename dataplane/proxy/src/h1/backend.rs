@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! Connecting --> Busy <--response, request--> Idle --lent--> Idle on another shard
-//!                  \--101--> Tunnel
+//!                  |--101--> Tunnel
+//!                  \--Connection: close--> Closing
 //! ```
 
 use base::time::Nanos;
@@ -12,6 +13,7 @@ use http_codec::{Body, HeadScan};
 
 use crate::Context;
 use crate::HttpProxy;
+use crate::backend::reuse::Persistence;
 use crate::backend::target::Target;
 use crate::buffers::Buffers;
 use crate::error::ProxyError;
@@ -26,6 +28,8 @@ pub(crate) enum State {
     Busy(ExchangeId),
     Tunnel(ExchangeId),
     Idle,
+    /// The last response is complete, and the backend is about to close.
+    Closing,
 }
 
 #[derive(Debug)]
@@ -38,6 +42,10 @@ pub(crate) struct BackendConn {
     pub(crate) timer: Deadline,
     /// Whether the connection was idle before its current request.
     pub(super) is_reused: bool,
+    /// When the connection last became idle.
+    pub(crate) idle_since: Nanos,
+    /// The client connection that this one belongs to, if it is private.
+    pub(super) client: Option<ConnKey>,
     pub(crate) is_paused: bool,
     /// Whether a large response body is being received in large reads, with a pause after each.
     pub(crate) is_bulk: bool,
@@ -71,8 +79,7 @@ pub(super) struct ResponseState {
     pub(super) scan: HeadScan,
     /// Parser state of the response body, once the final head has arrived.
     pub(super) body: Option<Body>,
-    /// How long the connection may be idle after this response. `None` if it cannot be reused.
-    pub(super) keep_alive: Option<Nanos>,
+    pub(super) persistence: Persistence,
 }
 
 impl Keyed for BackendConn {
@@ -91,6 +98,8 @@ impl BackendConn {
             out: Output::default(),
             timer: Deadline::default(),
             is_reused: false,
+            idle_since: Nanos(0),
+            client: None,
             is_paused: false,
             is_bulk: false,
             path: ReceivePath::default(),
@@ -100,6 +109,10 @@ impl BackendConn {
             shutdown_pending: false,
             is_half_closed: false,
         })
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.state == State::Idle
     }
 
     pub(crate) fn is_connecting(&self) -> bool {
@@ -182,16 +195,15 @@ impl HttpProxy {
         }
     }
 
-    /// Takes an idle connection to the endpoint for an exchange.
+    /// Gives the idle connection `key` to an exchange.
     #[inline]
-    pub(crate) fn reuse_h1_backend(&mut self, id: ExchangeId, target: &Target) -> Option<ConnKey> {
-        let backend = self.h1.backends.get(self.backends.pool.take(target.slot)?)?;
+    pub(crate) fn reuse_h1_backend(&mut self, id: ExchangeId, key: ConnKey, target: &Target) {
+        let Some(backend) = self.h1.backends.get(key) else { return };
         debug_assert_eq!(backend.state, State::Idle, "the pool has only idle connections");
         (backend.state, backend.target, backend.is_reused) = (State::Busy(id), *target, true);
         backend.response.is_unrequested = true;
         self.stats.reused.add(1);
         self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
-        Some(backend.key)
     }
 
     /// Opens an HTTP/1 backend connection for an exchange. `preface` is sent first, even before the

@@ -10,6 +10,9 @@ use super::backend::{BackendConn, ResponseState, State};
 use crate::Context;
 use crate::HttpProxy;
 use crate::backend::connect::RetryReason;
+use crate::backend::dial::connect_error;
+use crate::backend::reuse::{Persistence, Verdict};
+use crate::backend::share::IdlePeriod;
 use crate::error::ProxyError;
 use crate::exchange::{ExchangeId, Upstream};
 use crate::output::UnsentOutput;
@@ -19,6 +22,8 @@ use crate::output::UnsentOutput;
 const CLOSED_PER_TURN: usize = 16;
 /// Number of idle connections to close when file descriptors run out.
 const CLOSED_FOR_ROOM: usize = 8;
+/// How long a backend may take to close a connection after `Connection: close`.
+const CLOSE_TIMEOUT: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
 
 impl HttpProxy {
     pub(super) fn h1_backend_reset<D: Driver>(
@@ -33,7 +38,8 @@ impl HttpProxy {
             matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof);
         match backend.state {
             State::Connecting(id) => {
-                self.h1_connect_failed(cx, key, id, ProxyError::of_connect(error))
+                let error = connect_error(error, backend.target.address);
+                self.h1_connect_failed(cx, key, id, error)
             }
             // The bytes before the reset are still read, once the client has caught up.
             State::Busy(_)
@@ -101,7 +107,8 @@ impl HttpProxy {
         let Some(backend) = self.h1.backends.get(key) else { return };
         let is_orderly = error == ProxyError::UpstreamClosed && !backend.is_reset;
         let id = match backend.state {
-            State::Idle => return self.close_idle_backend(cx, key),
+            State::Idle => return self.idle_backend_ended(cx, key),
+            State::Closing => return self.close_idle_backend(cx, key),
             State::Tunnel(id) => return self.tunnel_backend_ended(cx, id, is_orderly),
             State::Connecting(id) | State::Busy(id) => id,
         };
@@ -110,7 +117,7 @@ impl HttpProxy {
                 if is_orderly
                     && (body.may_end() || fault::is_active("truncated_body_accepted")) =>
             {
-                backend.response.keep_alive = None;
+                backend.response.persistence = Persistence::None;
                 self.forward_response_end(id, &[]);
                 self.response_complete(cx, key, id, false);
             }
@@ -122,6 +129,14 @@ impl HttpProxy {
                     (backend.response.received_bytes > 0, backend.is_reused);
                 let reported =
                     if backend.has_send_failed { ProxyError::UpstreamReset } else { error };
+                if was_reused
+                    && !has_started
+                    && let Some(exchange) = self.exchanges.peek(id)
+                    && let Some(endpoint) = self.served.get().find(&backend.target)
+                {
+                    let idle = exchange.attempt.started.since(backend.idle_since);
+                    endpoint.shared.idle_time.learn(idle);
+                }
                 // A backend may close a connection that it takes for idle, or whose client is slow.
                 if (!was_reused || has_started) && !self.is_client_late(id) {
                     self.attempts().blame(id, error);
@@ -154,7 +169,7 @@ impl HttpProxy {
 
     pub(crate) fn h1_backend_due<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         match self.h1.backends.peek(key).map(|backend| backend.state) {
-            Some(State::Idle) => self.close_idle_backend(cx, key),
+            Some(State::Idle | State::Closing) => self.close_idle_backend(cx, key),
             Some(State::Connecting(id)) => {
                 self.h1_connect_failed(cx, key, id, ProxyError::ConnectTimeout)
             }
@@ -162,44 +177,91 @@ impl HttpProxy {
         }
     }
 
-    /// Returns an HTTP/1 backend connection to the pool after an attempt, or closes it. It is
-    /// reused only if `is_clean` says that the request and the response ended normally.
+    /// Carries out the verdict on an HTTP/1 backend connection after the attempt of exchange `id`.
     pub(crate) fn release_h1_backend<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
-        is_clean: bool,
+        id: ExchangeId,
+        verdict: Verdict,
     ) {
         let Some(mut backend) = self.h1.backends.take(key) else { return };
         let is_served = self.attempts().end_at(&backend.target);
         self.io.buffers.put(&mut backend.response.input);
-        let ResponseState { keep_alive, .. } = std::mem::take(&mut backend.response);
+        backend.response = ResponseState::default();
+
         let can_send = !backend.has_send_failed && !backend.is_half_closed;
-        let is_reusable = is_clean && is_served && backend.out.pending() == 0 && can_send;
-        match keep_alive {
-            Some(idle_timeout) if is_reusable => self.add_idle_backend(cx, backend, idle_timeout),
-            _ => self.close_backend(cx, backend),
+        if !is_served || !can_send || backend.out.pending() > 0 || self.draining {
+            return self.close_backend(cx, backend);
+        }
+
+        let now = self.now.mono;
+        let period = |timeout| IdlePeriod { since: now, deadline: now.after(timeout) };
+        match verdict {
+            Verdict::Share(timeout) => self.add_idle_backend(cx, backend, period(timeout)),
+            Verdict::KeepPrivate(timeout) => {
+                let Some(client) = self.claim_connection(cx, id, key, &backend.target) else {
+                    return self.close_backend(cx, backend);
+                };
+                backend.client = Some(client);
+                self.park_backend(cx, backend, State::Idle, period(timeout));
+            }
+            Verdict::AwaitClose => {
+                self.park_backend(cx, backend, State::Closing, period(CLOSE_TIMEOUT));
+            }
+            Verdict::Reset => {
+                cx.driver.reset(key);
+                self.close_backend(cx, backend);
+            }
+            Verdict::Close => self.close_backend(cx, backend),
         }
     }
 
-    /// Puts a connection into the pool, or closes it if there is no room.
+    /// Puts a connection into the shared pool, or closes it if there is no room.
     #[inline]
     pub(crate) fn add_idle_backend<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        mut backend: Box<BackendConn>,
-        idle_timeout: Nanos,
+        backend: Box<BackendConn>,
+        idle: IdlePeriod,
     ) {
-        if self.draining || !self.backends.pool.put(backend.target.slot, backend.key) {
+        debug_assert!(backend.client.is_none(), "a private connection is never shared");
+        if self.draining || !self.backends.pool.put(backend.target.slot, backend.key, idle.since) {
             return self.close_backend(cx, backend);
         }
-        backend.state = State::Idle;
+
+        self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
+        self.park_backend(cx, backend, State::Idle, idle);
+    }
+
+    /// Keeps a connection without a request open, and watches for its end.
+    #[inline]
+    fn park_backend<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        mut backend: Box<BackendConn>,
+        state: State,
+        idle: IdlePeriod,
+    ) {
+        backend.state = state;
+        backend.idle_since = idle.since;
         if std::mem::take(&mut backend.is_paused) {
             cx.driver.resume(backend.key);
         }
-        backend.timer.set(&mut self.io.wheel, backend.key, self.now.mono.after(idle_timeout));
-        self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
+
+        backend.timer.set(&mut self.io.wheel, backend.key, idle.deadline);
         self.h1.backends.put(backend);
+    }
+
+    /// Closes an idle connection that its backend has ended, and learns the backend's idle time.
+    pub(super) fn idle_backend_ended<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        if let Some(backend) = self.h1.backends.peek(key)
+            && let Some(endpoint) = self.served.get().find(&backend.target)
+        {
+            endpoint.shared.idle_time.learn(self.now.mono.since(backend.idle_since));
+        }
+
+        self.close_idle_backend(cx, key);
     }
 
     pub(crate) fn close_backend<D: Driver>(
@@ -208,6 +270,9 @@ impl HttpProxy {
         mut backend: Box<BackendConn>,
     ) {
         backend.timer.disarm(&mut self.io.wheel);
+        if let Some(client) = backend.client {
+            self.backends.private.remove(client, backend.key);
+        }
         if backend.out.pending() > 0 {
             // The kernel would keep the unsent bytes for minutes.
             cx.driver.reset(backend.key);
@@ -218,7 +283,7 @@ impl HttpProxy {
         self.stats.idle_upstreams.set(self.backends.pool.idle() as u64);
     }
 
-    pub(super) fn close_idle_backend<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+    pub(crate) fn close_idle_backend<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         if let Some(backend) = self.h1.backends.take(key) {
             self.backends.pool.forget(backend.target.slot, key);
             self.close_backend(cx, backend);
@@ -241,8 +306,10 @@ impl HttpProxy {
     /// Frees descriptors by closing some idle connections.
     pub fn make_room<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         for _ in 0..CLOSED_FOR_ROOM {
-            let Some(key) = self.backends.pool.any() else { return };
-            self.close_idle_backend(cx, key);
+            match self.backends.pool.any() {
+                Some(key) => self.close_idle_backend(cx, key),
+                None => self.drop_oldest_private(cx),
+            }
         }
     }
 }

@@ -10,6 +10,7 @@ use http_codec::{Body, BodyEvent, KnownHeader, Sender};
 use super::backend::State;
 use crate::Context;
 use crate::HttpProxy;
+use crate::backend::reuse::{Persistence, Verdict};
 use crate::error::ProxyError;
 use crate::exchange::{Downstream, ExchangeId};
 use crate::input::{BodyData, Input};
@@ -69,6 +70,10 @@ impl HttpProxy {
                 self.throttle_backend(cx, key, id);
             }
             State::Idle => {
+                self.stats.unsolicited.add(1);
+                self.idle_backend_ended(cx, key);
+            }
+            State::Closing => {
                 self.stats.unsolicited.add(1);
                 self.close_idle_backend(cx, key);
             }
@@ -187,7 +192,9 @@ impl HttpProxy {
             let timeout = header
                 .and_then(|it| keep_alive_timeout(it.of(bytes)))
                 .map_or(own, |it| it.min(own));
-            response.keep_alive = head.keep_alive.then_some(timeout);
+            let method = self.exchanges.peek(id).map(|it| it.request.head.method);
+            response.persistence =
+                Persistence::of(&head, &self.scratch.fields, method.unwrap_or_default(), timeout);
             response.body = Some(Body::new(head.body, &self.limits, Sender::Server));
         }
         let is_last = response.body.as_ref().is_some_and(Body::is_done);
@@ -230,11 +237,12 @@ impl HttpProxy {
             self.stats.unsolicited.add(1);
         }
         let is_clean = exchange.request.is_complete && !has_surplus && !exchange.is_health_check();
-        self.release_h1_backend(
-            cx,
-            key,
-            is_clean || store::fault::is_active("reuses_broken_connection"),
-        );
+        let verdict = if is_clean || store::fault::is_active("reuses_broken_connection") {
+            exchange.attempt.reuse.verdict(backend.response.persistence)
+        } else {
+            Verdict::Close
+        };
+        self.release_h1_backend(cx, key, id, verdict);
         self.attempts().complete(id);
         self.response_sent(id);
     }

@@ -123,6 +123,7 @@ impl HttpProxy {
             self.abandon_upstream(cx, id);
             self.close_exchange(id);
         }
+        self.end_private_connections(cx, key);
         if client.is_cut_off() {
             cx.driver.reset(key);
         }

@@ -26,7 +26,7 @@ impl HttpProxy {
         text: &[u8],
     ) {
         match event {
-            Event::Response { context: id, end } => self.h2_response_head(cx, id, text, end),
+            Event::Response { context: id, end } => self.h2_response_head(cx, key, id, text, end),
             Event::Data { context: id, range, end } => {
                 if !range.is_empty() {
                     self.forward_response_data(
@@ -57,6 +57,7 @@ impl HttpProxy {
     fn h2_response_head<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
+        key: ConnKey,
         id: ExchangeId,
         text: &[u8],
         end: bool,
@@ -71,6 +72,9 @@ impl HttpProxy {
                 }
             }
         };
+        if self.exchanges.peek(id).is_some_and(|it| it.attempt.reuse.is_authenticated()) {
+            self.claim_h2_backend(cx, id, key);
+        }
         if end && head.body == Framing::UntilClose {
             let needs_length = self
                 .exchanges

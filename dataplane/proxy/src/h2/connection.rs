@@ -6,6 +6,7 @@ use http_codec::h2::{ConnectionError, HeadText};
 use super::{Closing, LOG_TARGET, Side};
 use crate::Context;
 use crate::HttpProxy;
+use crate::backend::dial::connect_error;
 use crate::buffers::LARGE_BUFFER_BYTES;
 use crate::error::ProxyError;
 use crate::exchange::ExchangeId;
@@ -37,7 +38,11 @@ impl HttpProxy {
                 self.close_h2(cx, key, ProxyError::ClientGone)
             }
             Event::Reset(key, error) if !conn.codec.is_ready() => {
-                self.close_h2(cx, key, ProxyError::of_connect(&error))
+                let error = match &conn.side {
+                    Side::Backend(backend) => connect_error(&error, backend.target.address),
+                    Side::Client { .. } => ProxyError::ClientGone,
+                };
+                self.close_h2(cx, key, error)
             }
             Event::Reset(key, _) => self.close_h2(cx, key, ProxyError::UpstreamReset),
             // The backend's last responses and its GOAWAY can still be read, and its EOF follows.
@@ -244,7 +249,10 @@ impl HttpProxy {
         conn.out.release(&mut self.io);
         cx.driver.close(key);
         match conn.side {
-            Side::Client { .. } => self.admission.count_departure(&self.stats),
+            Side::Client { .. } => {
+                self.admission.count_departure(&self.stats);
+                self.end_private_connections(cx, key);
+            }
             Side::Backend(_) => self.stats.upstreams.set(self.stats.upstreams.get() - 1),
         }
     }

@@ -57,6 +57,8 @@ pub(super) struct BackendSide {
     pub(super) is_connected: bool,
     /// Whether the connection has left the pool, and closes after its last stream.
     pub(super) is_retired: bool,
+    /// The client connection that this one belongs to, if it is private.
+    client: Option<ConnKey>,
     /// Exchanges that wait for the backend's SETTINGS.
     pub(super) waiting: Vec<ExchangeId>,
     /// When the oldest request that was sent after the backend's last received bytes went out. Used
@@ -90,7 +92,44 @@ impl Conn {
     }
 }
 
+impl super::Connections {
+    /// Whether a private backend connection has room for another request.
+    pub(crate) fn takes_request(&self, key: ConnKey) -> bool {
+        self.table.peek(key).is_some_and(|conn| match &conn.side {
+            Side::Backend(backend) => {
+                !backend.is_retired && conn.codec.is_ready() && conn.has_free_stream()
+            }
+            Side::Client { .. } => false,
+        })
+    }
+}
+
 impl HttpProxy {
+    /// Keeps a backend connection from all clients but that of exchange `id`. A connection that
+    /// other clients may have used is retired instead.
+    pub(crate) fn claim_h2_backend<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        key: ConnKey,
+    ) {
+        let Some(conn) = self.h2.table.peek(key) else { return };
+        let Side::Backend(backend) = &conn.side else { return };
+        let is_new = backend.is_retired && !backend.is_connected;
+        let target = backend.target;
+
+        let may_claim = is_new || backend.client.is_some();
+        let client = may_claim.then(|| self.claim_connection(cx, id, key, &target)).flatten();
+        if client.is_none() {
+            return self.retire_h2_backend(key);
+        }
+
+        if let Some(Side::Backend(backend)) = self.h2.table.get(key).map(|conn| &mut conn.side) {
+            backend.client = client;
+            backend.is_retired = false;
+        }
+    }
+
     /// A connection to the endpoint with room for one more request. It may still be connecting.
     #[inline]
     pub(crate) fn h2_backend_for<D: Driver>(
@@ -136,6 +175,7 @@ impl HttpProxy {
             _endpoint: self.served.get().find(&target).map(|endpoint| endpoint.shared.clone()),
             is_connected: false,
             is_retired: !is_shared,
+            client: None,
             waiting: Vec::new(),
             unanswered_since: None,
             resets: 0,
@@ -206,14 +246,12 @@ impl HttpProxy {
         }
         self.h2.pool.of(backend.target.slot).max_streams = Some(max_streams);
         for (index, id) in std::mem::take(&mut backend.waiting).into_iter().enumerate() {
-            let Some(target) = self.exchanges.peek(id).and_then(|it| it.attempt.target) else {
+            let Some(mut target) = self.exchanges.peek(id).and_then(|it| it.attempt.target) else {
                 continue;
             };
             if index >= max_streams {
-                match (self.h2_backend_for(cx, id, target), self.exchanges.get(id)) {
-                    (Ok(other), Some(exchange)) => {
-                        exchange.attempt.upstream = Some(Upstream::Http2Pending(other))
-                    }
+                match (self.acquire(cx, id, &mut target, true), self.exchanges.get(id)) {
+                    (Ok(other), Some(exchange)) => exchange.attempt.upstream = Some(other),
                     (result, _) => self.abort_exchange(
                         cx,
                         id,
@@ -249,9 +287,12 @@ impl HttpProxy {
     }
 
     /// Takes a connection out of the pool.
-    pub(super) fn retire_h2_backend(&mut self, key: ConnKey) {
+    pub(crate) fn retire_h2_backend(&mut self, key: ConnKey) {
         let Some(conn) = self.h2.table.get(key) else { return };
         let Side::Backend(backend) = &mut conn.side else { return };
+        if let Some(client) = backend.client.take() {
+            self.backends.private.remove(client, key);
+        }
         if !std::mem::replace(&mut backend.is_retired, true) {
             self.h2.pool.of(backend.target.slot).keys.retain(|other| *other != key);
             conn.out.send.enlist(key, &mut self.io.dirty);

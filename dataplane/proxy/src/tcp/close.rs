@@ -10,6 +10,8 @@ use driver::{ConnKey, Driver};
 use super::TcpProxy;
 use super::relay::{CloseReason, Relay, Side};
 use crate::Context;
+use crate::backend::dial::connect_error;
+use crate::error::ProxyError;
 use crate::observe::access_log;
 use crate::{ProxyError, dead_peers, timers};
 
@@ -50,8 +52,9 @@ impl TcpProxy {
             return self.close(cx, relay, CloseReason::ClientTls); // no reset, so that the client can read the TLS alert
         }
         if side == Side::Server && !relay.is_connected {
-            let cause = match error.kind() {
-                io::ErrorKind::InvalidData => CloseReason::UpstreamTls,
+            let cause = match relay.target.map(|target| connect_error(error, target.address)) {
+                Some(ProxyError::UpstreamTls) => CloseReason::UpstreamTls,
+                Some(ProxyError::NoPort) => CloseReason::NoPort,
                 _ => CloseReason::ConnectFailed,
             };
             return self.connect_failed(cx, relay, cause);
@@ -205,6 +208,7 @@ impl TcpProxy {
             CloseReason::Overloaded => &stats.closed_overloaded,
             CloseReason::CircuitOpen => &stats.closed_circuit_open,
             CloseReason::NoDescriptor => &stats.closed_no_descriptor,
+            CloseReason::NoPort => &stats.closed_no_port,
             CloseReason::ConnectFailed => &stats.closed_connect_failed,
             CloseReason::UpstreamTls => &stats.closed_upstream_tls,
             CloseReason::ConnectTimeout => &stats.closed_connect_timeout,

@@ -206,9 +206,12 @@ impl TcpProxy {
                     return Ok(());
                 }
                 Err(ProxyError::NoDescriptor) => return Err(CloseReason::NoDescriptor),
-                Err(_) => {
-                    let (failed, cause) = (target, CloseReason::ConnectFailed);
-                    target = self.next_after(relay, failed, cause).ok_or(cause)?
+                Err(error) => {
+                    let cause = match error {
+                        ProxyError::NoPort => CloseReason::NoPort,
+                        _ => CloseReason::ConnectFailed,
+                    };
+                    target = self.next_after(relay, target, cause).ok_or(cause)?
                 }
             }
         }
@@ -225,6 +228,7 @@ impl TcpProxy {
         let failure = match cause {
             CloseReason::ConnectTimeout => ProxyError::ConnectTimeout,
             CloseReason::UpstreamTls => ProxyError::UpstreamTls,
+            CloseReason::NoPort => ProxyError::NoPort,
             _ => ProxyError::ConnectFailed,
         };
         let now = self.now.mono;
@@ -234,7 +238,7 @@ impl TcpProxy {
         } else {
             None
         };
-        if next.is_none() {
+        if next.is_none() && failure != ProxyError::NoPort {
             self.served.get().note_outcome(&failed, true, now);
         }
         next.map(|next| self.as_relayed(next))

@@ -155,6 +155,7 @@ impl Builder {
         self.config.backends.push(Backend {
             name,
             is_http2: backend.is_http2,
+            reuse: backend.reuse,
             balance,
             members,
             names,

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 pub use super::filters::Filters;
 pub use super::key::Key;
 use super::reroute_filters::Visibility;
-pub use super::tables::{Announcement, Balance, Protocol};
+pub use super::tables::{Announcement, Balance, ConnectionReuse, Protocol};
 pub use crate::breaker::Trip;
 use base::time::Nanos;
 
@@ -144,6 +144,8 @@ pub struct Backend {
     pub name: String,
     /// Whether the backend speaks HTTP/2.
     pub is_http2: bool,
+    /// Which requests may use a connection again.
+    pub reuse: ConnectionReuse,
     /// The load balancing policy.
     pub balance: Balance,
     /// Static endpoint addresses.

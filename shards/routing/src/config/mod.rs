@@ -40,7 +40,7 @@ pub use path::{MAX_PATH, MAX_SEGMENTS, RoutePathError, route_path};
 pub use proxy_settings::ProxySettings;
 pub use read::{BackendView, HealthCheckView, KeyPart, LimitView, RuleView, Timeouts};
 pub use route_rows::RouteRow;
-pub use tables::{Announcement, ArchivedConfig, Balance, Protocol};
+pub use tables::{Announcement, ArchivedConfig, Balance, ConnectionReuse, Protocol};
 pub(crate) use tables::{
     ArchivedHost, ArchivedHostKind, ArchivedListener, ArchivedPathEntry, ArchivedRouteMatch,
     HostKind, NONE, PathKind,

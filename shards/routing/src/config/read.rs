@@ -11,8 +11,8 @@ use super::filters::Filters;
 use super::input::RequestQueue;
 use super::tables::{
     Announcement, ArchivedAnnouncement, ArchivedBackend, ArchivedBalance, ArchivedConfig,
-    ArchivedHost, ArchivedKey, ArchivedLimit, ArchivedPathEntry, ArchivedProtocol, ArchivedRange,
-    ArchivedRule, Balance, NONE, Protocol,
+    ArchivedConnectionReuse, ArchivedHost, ArchivedKey, ArchivedLimit, ArchivedPathEntry,
+    ArchivedProtocol, ArchivedRange, ArchivedRule, Balance, ConnectionReuse, NONE, Protocol,
 };
 use super::{BackendId, EndpointId, LimitId, PortId, RuleId, hash_table};
 use crate::breaker::Trip;
@@ -335,6 +335,16 @@ impl<'a> BackendView<'a> {
     #[must_use]
     pub fn is_http2(self) -> bool {
         self.row.is_http2
+    }
+
+    /// Which requests may use a connection to the backend again.
+    #[must_use]
+    pub fn reuse(self) -> ConnectionReuse {
+        match self.row.reuse {
+            ArchivedConnectionReuse::Shared => ConnectionReuse::Shared,
+            ArchivedConnectionReuse::Private => ConnectionReuse::Private,
+            ArchivedConnectionReuse::Never => ConnectionReuse::Never,
+        }
     }
 
     /// The load balancing policy.

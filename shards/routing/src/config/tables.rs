@@ -238,8 +238,23 @@ pub enum Announcement {
     Binary,
 }
 
+/// Which requests may use a backend connection again, from the loosest policy to the strictest.
+#[derive(Archive, Serialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[rkyv(derive(Clone, Copy, Debug))]
+#[repr(u8)]
+pub enum ConnectionReuse {
+    /// The requests of any client.
+    #[default]
+    Shared,
+    /// The requests of one client connection.
+    Private,
+    /// Each request gets a new connection.
+    Never,
+}
+
 #[derive(Archive, Serialize, Clone, Copy, Debug)]
 pub(crate) struct Backend {
+    pub(crate) reuse: ConnectionReuse,
     pub(crate) is_http2: bool,
     /// The backend's `namespace/name:port`.
     pub(crate) name: Range,

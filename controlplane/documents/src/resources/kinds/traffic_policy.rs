@@ -191,6 +191,14 @@ pub(super) static KIND: Kind = Kind {
                  the client must not have received a part of the response. Without this field, \
                  Corelane repeats a request once, and only after a broken connection.",
             ),
+            with_default(
+                "connectionReuse",
+                "shared",
+                one_of(&["shared", "private", "never"]),
+                "Which requests may use a connection to the Service again: those of any client, \
+                 those of one client connection, or none. A connection with NTLM or Negotiate is \
+                 always private.",
+            ),
             optional(
                 "slowStart",
                 FieldType::Text(&DURATION),

@@ -2,7 +2,9 @@
 
 use base::time::Nanos;
 use routing::config::filters::{Fault, Share};
-use routing::config::input::{Announcement, HealthCheck, Key, RequestQueue, Retry, Trip};
+use routing::config::input::{
+    Announcement, ConnectionReuse, HealthCheck, Key, RequestQueue, Retry, Trip,
+};
 
 use super::{Id, ModelReader, Spanned};
 use crate::resources::formats::duration;
@@ -29,6 +31,8 @@ pub struct TrafficPolicy {
     pub announces: Option<Announcement>,
     /// Error rate at which the circuit breaker opens.
     pub trip: Option<Trip>,
+    /// Which requests may use a connection again.
+    pub reuse: ConnectionReuse,
     /// Ramp-up time of new endpoints.
     pub slow_start: Option<Nanos>,
     /// Key for consistent hashing.
@@ -67,6 +71,11 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Tra
             .is_some_and(|it| it.get("adaptiveConcurrency").is_some()),
         queue: part("circuitBreaker").and_then(|node| queue(node, reader)),
         trip: part("circuitBreaker").and_then(|node| trip(node, reader)),
+        reuse: match part("connectionReuse").and_then(Node::text) {
+            Some("private") => ConnectionReuse::Private,
+            Some("never") => ConnectionReuse::Never,
+            _ => ConnectionReuse::Shared,
+        },
         slow_start: part("slowStart").and_then(Node::text).and_then(duration),
         hash_key: part("hashKey").and_then(Node::text).and_then(key),
         retry: part("retry").map(|node| retry(node, reader)),
