@@ -6,6 +6,7 @@ use http_codec::write::RequestRewrite;
 use http_codec::{Fields, Form, Framing, KnownHeader, RequestHead, Version};
 
 use super::HttpProxy;
+use super::backend::reuse::Scope;
 use super::backend::target::AddressText;
 use super::exchange::{Exchange, ExchangeId, HeadInfo, Upstream};
 use super::filter::{FilterState, RequestEdits};
@@ -27,6 +28,12 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.get(id) else { return };
         let Scratch { fields, path, text, .. } = &mut self.scratch;
         exchange.edit_headers(fields, bytes, self.observers.traces.spans.is_on(), text);
+        if exchange.attempt.reuse.scope() == Scope::OneRequest
+            && !destination.target.is_http2
+            && !exchange.request.head.wants_upgrade
+        {
+            text.extend_from_slice(b"Connection: close\r\n");
+        }
         let filters = exchange.routing.filters.as_ref().map(|filters| &filters.state);
         let edits = filters.map(|filters| &filters.request);
         let path: &[u8] = match edits {

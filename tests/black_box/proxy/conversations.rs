@@ -92,6 +92,7 @@ files!(
     reroute,
     responses,
     retry,
+    reuse,
     routing,
     targets,
     timeouts,
