@@ -195,7 +195,9 @@ impl Plan {
         let probed = port.probes.iter().map(Probe::protocol).filter(|_| has_access_policy);
         let plain_protocol = protocol_of(None, [protocol].into_iter().chain(probed));
         let announces = services.iter().find_map(|(id, _)| policy_of(model, id)?.announces);
+        let policies = services.iter().filter_map(|(id, _)| policy_of(model, id));
         let backend = self.add_backend(Backend {
+            reuse: policies.map(|policy| policy.reuse).max().unwrap_or_default(),
             name: format!("{INBOUND}:{number}"),
             is_http2: plain_protocol == AppProtocol::Grpc,
             endpoints: vec![address],
