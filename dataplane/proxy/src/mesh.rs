@@ -204,7 +204,8 @@ impl Exchange {
     pub(super) fn mark_unreached(&mut self, error: ProxyError) {
         let is_lost = matches!(error, ProxyError::UpstreamClosed | ProxyError::UpstreamReset);
         if self.peer.direction == Some(Direction::Inbound)
-            && (error == ProxyError::ConnectFailed || is_lost && self.request.head.is_idempotent)
+            && (matches!(error, ProxyError::ConnectFailed | ProxyError::NoPort)
+                || is_lost && self.request.head.is_idempotent)
         {
             for part in [UNREACHED.0, b": ", UNREACHED.1, b"\r\n"] {
                 self.response.extra_headers.extend_from_slice(part);

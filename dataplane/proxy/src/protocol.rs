@@ -80,6 +80,7 @@ impl HttpProxy {
     /// Sends GOAWAY to HTTP/2 clients. HTTP/1 clients get `Connection: close` with their next response.
     pub fn end_keep_alive<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
         self.draining = true;
+        self.close_finished_backends(cx);
         self.shut_down_h2_clients();
         // The shard may sleep after this call, so GOAWAY cannot wait for the next turn.
         self.flush(cx);

@@ -2,8 +2,9 @@
 
 #![forbid(unsafe_code)]
 
-use driver::{ConnKey, Driver};
+use driver::Driver;
 
+use super::private_pool::PrivateConn;
 use super::reuse::Scope;
 use super::target::Target;
 use crate::error::ProxyError;
@@ -67,7 +68,7 @@ impl HttpProxy {
         let client = self.exchanges.client_of(id)?;
         let scope = self.exchanges.peek(id)?.attempt.reuse.scope();
         let conn = self.backends.private.to_target(client, *target).find(|conn| {
-            (conn.is_authenticated || scope == Scope::OneClient) && self.is_free(conn.key, target)
+            (conn.is_authenticated || scope == Scope::OneClient) && self.is_free(conn, target)
         })?;
         let key = conn.key;
 
@@ -86,11 +87,14 @@ impl HttpProxy {
     }
 
     /// Whether a private connection can take another request now.
-    fn is_free(&self, key: ConnKey, target: &Target) -> bool {
+    fn is_free(&self, conn: &PrivateConn, target: &Target) -> bool {
+        let key = conn.key;
         let Some(backend) = self.h1.backends.peek(key) else { return self.h2.takes_request(key) };
         let idle = self.now.mono.since(backend.idle_since);
+        let is_fresh =
+            || self.served.get().find(target).is_some_and(|it| it.shared.idle_time.allows(idle));
 
-        backend.is_idle()
-            && self.served.get().find(target).is_some_and(|it| it.shared.idle_time.allows(idle))
+        // A new connection could not take the place of an authenticated one.
+        backend.is_idle() && (conn.is_authenticated || is_fresh())
     }
 }

@@ -127,6 +127,7 @@ impl HttpProxy {
         let (Some(failed), Some(old)) = (exchange.attempt.target, exchange.attempt.upstream) else {
             return false;
         };
+        let reuse = exchange.attempt.reuse;
         let backoff = exchange.rule_retry().map(|retry| Nanos(retry.backoff_ns));
         let has_policy = backoff.is_some()
             || self
@@ -148,6 +149,10 @@ impl HttpProxy {
             self.cancel_upstream(cx, id, old);
             self.send_again(id);
         } else {
+            // The old connection's response may still be forwarded.
+            if let Some(exchange) = self.exchanges.get(id) {
+                exchange.attempt.reuse = reuse;
+            }
             return false;
         }
         let counter = match reason {

@@ -67,7 +67,12 @@ impl PrivatePool {
         self.of(client).filter(move |it| it.slot == target.slot && it.is_http2 == target.is_http2)
     }
 
-    /// Forgets a connection that has closed.
+    /// Whether a client's connection `key` has carried NTLM or Negotiate.
+    pub(crate) fn is_authenticated(&self, client: ConnKey, key: ConnKey) -> bool {
+        self.of(client).any(|conn| conn.key == key && conn.is_authenticated)
+    }
+
+    /// Takes a connection from its client.
     pub(crate) fn remove(&mut self, client: ConnKey, key: ConnKey) -> Option<PrivateConn> {
         let conns = self.clients.get_mut(&client_id(client))?;
         let conn = conns.remove(conns.iter().position(|conn| conn.key == key)?);

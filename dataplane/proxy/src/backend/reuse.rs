@@ -11,6 +11,7 @@ use base::time::Nanos;
 use http_codec::{Fields, Framing, KnownHeader, Method, ResponseHead};
 use routing::config::ConnectionReuse;
 
+use crate::exchange::Exchange;
 use crate::filter::RequestEdits;
 
 /// A backend that closes a connection sooner than this does not do so because of an idle timeout.
@@ -48,7 +49,7 @@ pub(crate) enum Persistence {
     Doubtful,
     /// No final head has arrived, or the connection has ended.
     #[default]
-    None,
+    Unknown,
 }
 
 /// What becomes of an HTTP/1 connection after a complete exchange.
@@ -129,27 +130,42 @@ impl Reuse {
             (Persistence::KeepAlive(_), Scope::OneRequest) => Verdict::Reset,
             (Persistence::Doubtful, _) => Verdict::Reset,
             (Persistence::Close, _) => Verdict::AwaitClose,
-            (Persistence::None, _) => Verdict::Close,
+            (Persistence::Unknown, _) => Verdict::Close,
         }
     }
 }
 
 impl Persistence {
-    /// Judges the final response head to a request with `method`.
+    /// Judges the final response head of an exchange.
     ///
     /// Uvicorn closes a connection after the 500 for an exception. Gunicorn sends the body that the
     /// application has produced even after HEAD, 204 and 304.
     #[inline]
-    pub(crate) fn of(head: &ResponseHead, fields: &Fields, method: Method, idle: Nanos) -> Self {
+    pub(crate) fn of(
+        head: &ResponseHead,
+        fields: &Fields,
+        exchange: &Exchange,
+        idle: Nanos,
+    ) -> Self {
+        let method = exchange.request.head.method;
         let announces_body = || match head.length {
             _ if fields.has(KnownHeader::TransferEncoding) => true,
             Some(length) => length > 0,
             None => method == Method::Head && !matches!(head.status, 204 | 304),
         };
 
+        let is_doubtful = head.status >= 500 || head.body == Framing::None && announces_body();
+
+        // A handshake must go on even after HEAD, and a sidecar judges its application itself.
+        let is_exempt = || {
+            let attempt = &exchange.attempt;
+            head.status == 401 && attempt.reuse.is_authenticated
+                || attempt.target.is_some_and(|target| target.is_mesh)
+        };
+
         if !head.keep_alive {
             Self::Close
-        } else if head.status >= 500 || head.body == Framing::None && announces_body() {
+        } else if is_doubtful && !is_exempt() {
             Self::Doubtful
         } else {
             Self::KeepAlive(idle)
@@ -170,21 +186,18 @@ impl IdleTime {
     }
 
     /// Whether a request may be sent on a connection that has been idle for `idle`.
-    ///
-    /// A connection that is too old stays open. If it lasts much longer than the learnt time, that
-    /// came from a restart of the backend and is forgotten.
     #[inline]
     pub(crate) fn allows(&self, idle: Nanos) -> bool {
         let learnt = self.0.load(Ordering::Relaxed);
-        if learnt == 0 || idle.0 < learnt - (learnt / 2).min(IDLE_MARGIN.0) {
-            return true;
-        }
+        learnt == 0 || idle.0 < learnt - (learnt / 2).min(IDLE_MARGIN.0)
+    }
 
-        let is_disproved = idle.0 > 2 * learnt + IDLE_MARGIN.0;
-        if is_disproved {
+    /// Forgets the learnt time if a connection is still open after a much longer `idle`. That time
+    /// then came from a restart of the backend.
+    pub(crate) fn forget_if_disproved(&self, idle: Nanos) {
+        if idle.0 > 2 * self.0.load(Ordering::Relaxed) + IDLE_MARGIN.0 {
             self.0.store(0, Ordering::Relaxed);
         }
-        is_disproved
     }
 }
 
@@ -252,9 +265,10 @@ mod tests {
 
         time.learn(ms(5_000));
         assert!(time.allows(ms(3_999)));
-        assert!(!time.allows(ms(4_000)) && !time.allows(ms(11_000)));
+        time.forget_if_disproved(ms(11_000));
+        assert!(!time.allows(ms(4_000)));
 
-        assert!(time.allows(ms(11_001)));
+        time.forget_if_disproved(ms(11_001));
         assert!(time.allows(ms(5_000)));
     }
 }

@@ -110,8 +110,9 @@ impl UpstreamPool {
         let entry = self.entries.get_mut(slot as usize)?;
         let (key, since) = *entry.idle.last()?;
         if !entry.is_usable(since, now) {
-            // The oldest connection may show that the learnt idle time is wrong.
-            entry.is_usable(entry.idle[0].1, now);
+            let (shared, _) = entry.held.as_ref()?;
+            let (_, oldest_since) = entry.idle[0];
+            shared.idle_time.forget_if_disproved(now.since(oldest_since));
             return None;
         }
 

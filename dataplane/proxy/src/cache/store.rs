@@ -157,12 +157,14 @@ impl ShardCache {
         &mut self,
         state: &State,
         fetch: &Fetch,
-        Response { head, headers, date, is_replaced, is_from_other_backend, is_private, .. }: Response<'_>,
+        response: Response<'_>,
         arrival: Arrival,
     ) -> Result<NewResponse, NotStored> {
+        let Response { head, headers, date, is_replaced, is_from_other_backend, .. } = response;
         let new_head = || NewHead::new(headers.1, head, headers.0, date);
         let mut uncacheable = fetch.rule.config.uncacheable_headers.iter();
-        let is_excluded = is_private || uncacheable.any(|name| headers.has(name.as_bytes()));
+        let is_excluded =
+            response.is_private || uncacheable.any(|name| headers.has(name.as_bytes()));
         let is_about_stored = head.status == 304 || fetch.is_head;
         if let Some(Entry { object, .. }) = state.entry.as_deref().filter(|_| is_about_stored) {
             let merged = new_head().applied_to(object);

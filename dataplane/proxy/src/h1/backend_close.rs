@@ -117,7 +117,7 @@ impl HttpProxy {
                 if is_orderly
                     && (body.may_end() || fault::is_active("truncated_body_accepted")) =>
             {
-                backend.response.persistence = Persistence::None;
+                backend.response.persistence = Persistence::Unknown;
                 self.forward_response_end(id, &[]);
                 self.response_complete(cx, key, id, false);
             }
@@ -225,8 +225,10 @@ impl HttpProxy {
         backend: Box<BackendConn>,
         idle: IdlePeriod,
     ) {
-        debug_assert!(backend.client.is_none(), "a private connection is never shared");
-        if self.draining || !self.backends.pool.put(backend.target.slot, backend.key, idle.since) {
+        if backend.client.is_some()
+            || self.draining
+            || !self.backends.pool.put(backend.target.slot, backend.key, idle.since)
+        {
             return self.close_backend(cx, backend);
         }
 
@@ -287,6 +289,14 @@ impl HttpProxy {
         if let Some(backend) = self.h1.backends.take(key) {
             self.backends.pool.forget(backend.target.slot, key);
             self.close_backend(cx, backend);
+        }
+    }
+
+    /// Closes the connections that only wait for their backend to close, when the shard drains.
+    pub(crate) fn close_finished_backends<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let finished = self.h1.backends.iter().filter(|backend| backend.state == State::Closing);
+        for key in finished.map(|backend| backend.key).collect::<Vec<_>>() {
+            self.close_idle_backend(cx, key);
         }
     }
 

@@ -192,9 +192,10 @@ impl HttpProxy {
             let timeout = header
                 .and_then(|it| keep_alive_timeout(it.of(bytes)))
                 .map_or(own, |it| it.min(own));
-            let method = self.exchanges.peek(id).map(|it| it.request.head.method);
-            response.persistence =
-                Persistence::of(&head, &self.scratch.fields, method.unwrap_or_default(), timeout);
+            if let Some(exchange) = self.exchanges.peek(id) {
+                response.persistence =
+                    Persistence::of(&head, &self.scratch.fields, exchange, timeout);
+            }
             response.body = Some(Body::new(head.body, &self.limits, Sender::Server));
         }
         let is_last = response.body.as_ref().is_some_and(Body::is_done);

@@ -72,6 +72,14 @@ impl HttpProxy {
                 }
             }
         };
+        // Another stream may have authenticated the connection since this request was sent.
+        if !self.backends.private.is_empty()
+            && let Some(Side::Backend(backend)) = self.h2.table.peek(key).map(|conn| &conn.side)
+            && backend.client.is_some_and(|it| self.backends.private.is_authenticated(it, key))
+            && let Some(exchange) = self.exchanges.get(id)
+        {
+            exchange.attempt.reuse.set_authenticated();
+        }
         if self.exchanges.peek(id).is_some_and(|it| it.attempt.reuse.is_authenticated()) {
             self.claim_h2_backend(cx, id, key);
         }

@@ -58,7 +58,7 @@ pub(super) struct BackendSide {
     /// Whether the connection has left the pool, and closes after its last stream.
     pub(super) is_retired: bool,
     /// The client connection that this one belongs to, if it is private.
-    client: Option<ConnKey>,
+    pub(super) client: Option<ConnKey>,
     /// Exchanges that wait for the backend's SETTINGS.
     pub(super) waiting: Vec<ExchangeId>,
     /// When the oldest request that was sent after the backend's last received bytes went out. Used

@@ -124,8 +124,10 @@ impl<'a> FinishedRequest<'a> {
     fn phases(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let Exchange { attempt, response, deadlines, .. } = self.exchange;
         let attempted = attempt.target.as_ref().map(|_| attempt.started);
-        let is_connected =
-            !matches!(response.error, Some(ProxyError::ConnectFailed | ProxyError::ConnectTimeout));
+        let is_connected = !matches!(
+            response.error,
+            Some(ProxyError::ConnectFailed | ProxyError::NoPort | ProxyError::ConnectTimeout)
+        );
         let connected = attempted.filter(|_| is_connected).map(|at| at.max(attempt.connected));
         let starts = [
             ("proxy", Some(deadlines.started)),

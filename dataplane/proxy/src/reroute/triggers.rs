@@ -57,6 +57,7 @@ impl Exchange {
             Err(ProxyError::Malformed(_) | ProxyError::SlowBody) => return None,
             Err(
                 error @ (ProxyError::ConnectFailed
+                | ProxyError::NoPort
                 | ProxyError::ConnectTimeout
                 | ProxyError::UpstreamTls),
             ) => (error.status(), self.attempt.retries > 0),

@@ -11,7 +11,6 @@ use super::TcpProxy;
 use super::relay::{CloseReason, Relay, Side};
 use crate::Context;
 use crate::backend::dial::connect_error;
-use crate::error::ProxyError;
 use crate::observe::access_log;
 use crate::{ProxyError, dead_peers, timers};
 
