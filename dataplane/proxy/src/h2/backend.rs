@@ -26,7 +26,7 @@ impl HttpProxy {
         text: &[u8],
     ) {
         match event {
-            Event::Response { context: id, end } => self.h2_response_head(cx, id, text, end),
+            Event::Response { context: id, end } => self.h2_response_head(cx, key, id, text, end),
             Event::Data { context: id, range, end } => {
                 if !range.is_empty() {
                     self.forward_response_data(
@@ -57,6 +57,7 @@ impl HttpProxy {
     fn h2_response_head<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
+        key: ConnKey,
         id: ExchangeId,
         text: &[u8],
         end: bool,
@@ -71,6 +72,17 @@ impl HttpProxy {
                 }
             }
         };
+        // Another stream may have authenticated the connection since this request was sent.
+        if !self.backends.private.is_empty()
+            && let Some(Side::Backend(backend)) = self.h2.table.peek(key).map(|conn| &conn.side)
+            && backend.client.is_some_and(|it| self.backends.private.is_authenticated(it, key))
+            && let Some(exchange) = self.exchanges.get(id)
+        {
+            exchange.attempt.reuse.set_authenticated();
+        }
+        if self.exchanges.peek(id).is_some_and(|it| it.attempt.reuse.is_authenticated()) {
+            self.claim_h2_backend(cx, id, key);
+        }
         if end && head.body == Framing::UntilClose {
             let needs_length = self
                 .exchanges
