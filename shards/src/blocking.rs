@@ -13,10 +13,12 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use store::journal::RecordsMark;
-use store::{KeyHash, Kind, Stream};
+use store::{Key, Kind, Stream};
 
 use crate::command::{Args, CommandSpec, OwnedArgs, Shard};
 use crate::ids::{DbId, ShardId};
@@ -141,12 +143,20 @@ impl Shard {
     }
 }
 
+/// The waiters of one [`AwaitedKey`].
+#[derive(Debug)]
+struct KeyQueue {
+    numbers: BTreeSet<u64>,
+    /// See [`WaitQueue::required_key`].
+    required_key: Option<Box<[u8]>>,
+}
+
 /// The clients that are blocked on keys, as in BLPOP, queued per key in arrival order. `W` is the
 /// state of one blocked client.
 #[derive(Debug)]
 pub struct WaitQueue<W> {
     waiters: BTreeMap<u64, (W, Vec<AwaitedKey>)>,
-    keys: BTreeMap<AwaitedKey, BTreeSet<u64>>,
+    keys: BTreeMap<AwaitedKey, KeyQueue>,
     /// The timestamp, in microseconds, of the latest arrival sequence number that was issued here
     /// or seen on a blocked client from another shard.
     last_us: u64,
@@ -177,15 +187,55 @@ impl<W> WaitQueue<W> {
         self.last_us * u64::from(MAX_SHARDS) + u64::from(shard.0)
     }
 
-    /// Adds a blocked client to the queue of each of `keys`, at the place given by its arrival
-    /// sequence number `number`.
-    pub fn insert(&mut self, number: u64, db: DbId, keys: &[KeyHash], waiter: W) {
+    /// Adds a blocked client to the queue of each of its keys, at the place given by its arrival
+    /// sequence number `number`. Returns the keys that had no waiter before.
+    pub fn insert(
+        &mut self,
+        number: u64,
+        db: DbId,
+        waiter: W,
+        keys_of: impl FnOnce(&W) -> Vec<Key<'_>>,
+    ) -> Vec<AwaitedKey> {
         self.last_us = self.last_us.max(number / u64::from(MAX_SHARDS));
-        let keys: Vec<AwaitedKey> = keys.iter().map(|at| (db, at.short())).collect();
-        for key in &keys {
-            self.keys.entry(*key).or_default().insert(number);
+
+        let mut all_keys = Vec::new();
+        let mut new_keys = Vec::new();
+        for key in keys_of(&waiter) {
+            let awaited = (db, key.at.short());
+            all_keys.push(awaited);
+
+            match self.keys.entry(awaited) {
+                Entry::Vacant(entry) => {
+                    let numbers = BTreeSet::from([number]);
+                    entry.insert(KeyQueue { numbers, required_key: Some(key.bytes.into()) });
+                    new_keys.push(awaited);
+                }
+                Entry::Occupied(entry) => {
+                    let queue = entry.into_mut();
+                    queue.numbers.insert(number);
+                    queue.required_key.take_if(|name| **name != *key.bytes);
+                }
+            }
         }
-        self.waiters.insert(number, (waiter, keys));
+
+        self.waiters.insert(number, (waiter, all_keys));
+        new_keys
+    }
+
+    /// Records that the waiter `number` may also be woken by the deletion of one of its keys.
+    pub fn wake_on_deletion(&mut self, number: u64) {
+        let Some((_, keys)) = self.waiters.get(&number) else { return };
+        for key in keys {
+            if let Some(queue) = self.keys.get_mut(key) {
+                queue.required_key = None;
+            }
+        }
+    }
+
+    /// The name of the key that must exist for any waiter of `key` to be served. `None` if several
+    /// names share the hash, or if a deletion may wake a waiter.
+    pub fn required_key(&self, key: AwaitedKey) -> Option<&[u8]> {
+        self.keys.get(&key)?.required_key.as_deref()
     }
 
     /// All blocked clients with their arrival sequence numbers, oldest first.
@@ -193,9 +243,10 @@ impl<W> WaitQueue<W> {
         self.waiters.iter().map(|(number, (waiter, _))| (*number, waiter))
     }
 
-    /// The IDs of the blocked clients that wait for `key`, in arrival order.
-    pub fn of(&self, key: AwaitedKey) -> Vec<u64> {
-        self.keys.get(&key).into_iter().flatten().copied().collect()
+    /// The ID of the first client that waits for `key` and has arrived after the client `previous`.
+    pub fn next_waiter(&self, key: AwaitedKey, previous: Option<u64>) -> Option<u64> {
+        let start = previous.map_or(Bound::Unbounded, Bound::Excluded);
+        self.keys.get(&key)?.numbers.range((start, Bound::Unbounded)).next().copied()
     }
 
     /// The keys that the blocked client with the arrival sequence number `number` waits for.
@@ -223,8 +274,8 @@ impl<W> WaitQueue<W> {
         let (waiter, mut keys) = self.waiters.remove(&number)?;
         keys.retain(|key| {
             let Some(queue) = self.keys.get_mut(key) else { return false };
-            queue.remove(&number);
-            let last = queue.is_empty();
+            queue.numbers.remove(&number);
+            let last = queue.numbers.is_empty();
             if last {
                 self.keys.remove(key);
             }
@@ -240,23 +291,53 @@ mod tests {
 
     use super::*;
 
+    type Names = &'static [&'static str];
+
+    fn awaited(name: &str) -> AwaitedKey {
+        (DbId(0), Hasher::new(7).hash(name.as_bytes()).short())
+    }
+
+    fn keys_of(names: &Names) -> Vec<Key<'_>> {
+        names.iter().map(|name| Hasher::new(7).key(name.as_bytes())).collect()
+    }
+
+    fn waiters_of(queue: &WaitQueue<Names>, name: &str) -> Vec<u64> {
+        let next = |previous| queue.next_waiter(awaited(name), previous);
+        std::iter::successors(next(None), |number| next(Some(*number))).collect()
+    }
+
     #[test]
     fn waiters_are_fifo_per_key() {
-        let hasher = Hasher::new(7);
-        let key = |name: &str| hasher.hash(name.as_bytes());
-        let short = |name| (DbId(0), key(name).short());
-        let mut queue = WaitQueue::default();
+        let mut queue = WaitQueue::<Names>::default();
         let [first, second, other] = [2, 1, 0].map(|shard| queue.ticket(ShardId(shard), Nanos(5)));
-        queue.insert(second, DbId(0), &[key("b")], "second");
-        queue.insert(first, DbId(0), &[key("a"), key("b")], "first");
-        queue.insert(other, DbId(1), &[key("b")], "in another database");
-        assert_eq!(queue.of(short("b")), [first, second]);
-        assert!(queue.of(short("c")).is_empty());
-        assert_eq!(queue.find(|waiter| *waiter == "second"), Some(second));
-        assert_eq!(queue.remove(first), Some(("first", vec![short("a")])));
-        assert_eq!(queue.of(short("b")), [second]);
-        assert_eq!(queue.remove(second), Some(("second", vec![short("b")])));
+
+        assert_eq!(queue.insert(second, DbId(0), &["b"], keys_of), [awaited("b")]);
+        assert_eq!(queue.insert(first, DbId(0), &["a", "b"], keys_of), [awaited("a")]);
+        queue.insert(other, DbId(1), &["b", "c"], keys_of);
+        assert_eq!(waiters_of(&queue, "b"), [first, second]);
+        assert!(waiters_of(&queue, "c").is_empty());
+        assert_eq!(queue.find(|names| *names == ["b"]), Some(second));
+
+        assert_eq!(queue.remove(first).unwrap().1, [awaited("a")]);
+        assert_eq!(waiters_of(&queue, "b"), [second]);
+        assert_eq!(queue.remove(second).unwrap().1, [awaited("b")]);
         assert_eq!(queue.remove(second), None);
-        assert_eq!((queue.len(), queue.get(other)), (1, Some(&"in another database")));
+        assert_eq!(queue.len(), 1);
+    }
+
+    #[test]
+    fn no_key_is_required_after_a_collision_or_for_a_deletion() {
+        let mut queue = WaitQueue::<Names>::default();
+        queue.insert(1, DbId(0), &["a", "b"], keys_of);
+        queue.insert(2, DbId(0), &["b"], keys_of);
+        assert_eq!(queue.required_key(awaited("a")), Some(&b"a"[..]));
+        assert_eq!(queue.required_key(awaited("b")), Some(&b"b"[..]));
+
+        queue.wake_on_deletion(2);
+        assert_eq!(queue.required_key(awaited("b")), None);
+
+        let colliding = Key { bytes: b"other", ..Hasher::new(7).key(b"a") };
+        queue.insert(3, DbId(0), &[], |_| vec![colliding]);
+        assert_eq!(queue.required_key(awaited("a")), None);
     }
 }

@@ -184,15 +184,10 @@ impl Tracking {
         self.invalidate_readers(key, writer, notices);
     }
 
-    /// Sends invalidations for a key that has changed on another shard. If NOLOOP suppresses the
-    /// one for the writing client, the key stays tracked for that client, because it may have read
-    /// the key again before this notice arrived.
-    pub fn remote_key_changed(
-        &mut self,
-        key: &[u8],
-        writer: Option<u64>,
-        notices: &mut Vec<Notice>,
-    ) {
+    /// Invalidates a key whose write ran on another shard, in a group or after a wait. If NOLOOP
+    /// suppresses the invalidation for the writing client, the key stays tracked for that client,
+    /// because its later reads may already have been remembered.
+    pub fn key_changed_late(&mut self, key: &[u8], writer: Option<u64>, notices: &mut Vec<Notice>) {
         let kept = writer.filter(|writer| {
             self.get(*writer).is_some_and(|tracker| tracker.noloop)
                 && self.readers.get(key).is_some_and(|readers| readers.contains(writer))
@@ -268,9 +263,9 @@ mod tests {
         let (mut tracking, mut notices) = (Tracking::default(), Vec::new());
         tracking.enable(1, Tracker { noloop: true, ..Tracker::default() });
         tracking.remember(1, b"k");
-        tracking.remote_key_changed(b"k", Some(1), &mut notices);
+        tracking.key_changed_late(b"k", Some(1), &mut notices);
         assert!(notices.is_empty());
-        tracking.remote_key_changed(b"k", None, &mut notices);
+        tracking.key_changed_late(b"k", None, &mut notices);
         assert_eq!(notices.len(), 1);
     }
 

@@ -9,6 +9,7 @@
 mod cases;
 mod checks;
 mod client;
+mod client_order;
 mod combined;
 mod conversations;
 mod crashes;

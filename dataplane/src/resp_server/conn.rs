@@ -15,6 +15,7 @@ use shards::reply_queue::{ReplyQueue, Seq};
 use shards::session::Session;
 use shards::timer_wheel::TimerId;
 
+use super::blocking::guard::WaitGuard;
 use super::cross_shard::in_flight::{InFlight, QueuedRequest};
 use super::execute::batch::Fault;
 use super::input::input_buffer::Input;
@@ -95,6 +96,8 @@ pub(super) struct Conn {
     /// running multi-shard operation.
     pub(super) held_pushes: Option<Box<Reply>>,
     pub(super) in_flight: InFlight,
+    /// Lets another shard serve the client's blocked command. Dropped when the client stops waiting.
+    pub(super) wait_guard: Option<WaitGuard>,
     /// Requests that wait for earlier ones to complete.
     pub(super) queued: VecDeque<QueuedRequest>,
     /// Number of bytes at the start of the connection's buffered input whose requests are already
@@ -124,6 +127,9 @@ pub(super) struct Conn {
     pub(super) needs_credit: bool,
     /// Whether the peer has closed its sending side.
     pub(super) ended: bool,
+    /// Whether the connection was reset or a send has failed. Its received requests still run, and
+    /// their replies are discarded.
+    pub(super) has_failed: bool,
     /// Whether receiving is paused in the driver.
     pub(super) paused: bool,
     /// The reason for closing. Once set, no more commands execute, and the connection closes after
@@ -152,6 +158,7 @@ impl Conn {
             order: ReplyQueue::default(),
             held_pushes: None,
             in_flight: InFlight::default(),
+            wait_guard: None,
             queued: VecDeque::new(),
             consumed: 0,
             send: SendState::default(),
@@ -165,6 +172,7 @@ impl Conn {
             runnable: false,
             needs_credit: false,
             ended: false,
+            has_failed: false,
             paused: false,
             closing: None,
             timer: None,
@@ -180,6 +188,12 @@ impl Conn {
             + self.reply.len()
             + self.order.len()
             + self.held_pushes.as_ref().map_or(0, |held| held.len())
+    }
+
+    /// Whether the remaining requests are useless without a client. An export has no receiver, and a
+    /// postponed command may have been repeated elsewhere by the time that it could run.
+    pub(super) fn needs_peer(&self) -> bool {
+        self.export.is_some() || self.postponed
     }
 
     /// Closes the connection after EOF during a blocked command. As in Valkey, later requests are

@@ -92,6 +92,34 @@ impl RespServer {
         self.clients += 1;
     }
 
+    /// Executes the parsed requests that precede the end of a connection. A blocked client has none,
+    /// and must stop waiting before the pushes of other clients run.
+    pub(super) fn run_earlier_requests<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+    ) {
+        if !self.conns.peek(key).is_some_and(Conn::is_blocked_on_key) {
+            self.run_batch(cx);
+        }
+    }
+
+    /// Handles a reset or a failed send. The complete requests that have been received still run, as
+    /// after EOF, but without replies: a client may send writes and close without reading.
+    pub(super) fn connection_failed<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        let has_requests = conn.input.buffered() > 0 || !conn.queued.is_empty();
+        if !has_requests || conn.closing.is_some() || conn.needs_peer() {
+            return self.close(cx, key, Reason::Failed);
+        }
+
+        conn.has_failed = true;
+        conn.send.settle(cx.now.mono);
+        conn.send.enlist(key, &mut self.dirty);
+
+        self.peer_ended(cx, key);
+    }
+
     /// Handles EOF from a client. Its pending requests get their replies before the connection
     /// closes.
     pub(super) fn peer_ended<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
@@ -168,6 +196,7 @@ impl RespServer {
         self.pool.put(std::mem::take(&mut conn.reply.bytes));
         let stats = &self.stats;
         let counter = match reason {
+            Reason::Peer if conn.has_failed => &stats.closed_failed,
             Reason::Peer => &stats.closed_peer,
             Reason::Failed => &stats.closed_failed,
             Reason::Quit => &stats.closed_quit,

@@ -55,9 +55,11 @@ use store::{BlobSource, DumpChunk, DumpError};
 use crate::publish::Publisher;
 use crate::shard::NewAddresses;
 pub(crate) use backup::BackupSockets;
+pub(crate) use blocking::awaited_filter::AwaitedFilter;
 use blocking::blocked::BlockedClients;
 pub(crate) use blocking::blocked::WaitEnd;
-pub(crate) use blocking::reservations::WaiterCounts;
+use blocking::guard::WaitGuard;
+pub(crate) use blocking::reservations::ReservationProgress;
 use conn::Conn;
 use cross_shard::groups::GroupMessage;
 use cross_shard::in_flight::CrossShard;
@@ -184,6 +186,8 @@ pub enum Message {
     /// Asks the receiving shard to evict keys, because the node is above `maxmemory` and that shard
     /// has the best candidates.
     Evict,
+    /// A forwarded command of the receiver's client has blocked, and is served while this guard lives.
+    Waiting(ConnKey, WaitGuard),
     /// Unblocks a blocked command, unless it already has a reply.
     EndWait(ConnKey, Seq, WaitEnd),
     /// Adds a multi-shard blocking command to the wait queues of these keys.

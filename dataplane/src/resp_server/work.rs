@@ -10,7 +10,7 @@ use shards::command::CommandSpec;
 use shards::ids::{ClientId, ShardId};
 use shards::time::{Nanos, Now};
 
-use super::conn::{Conn, Gate, Reason};
+use super::conn::{Conn, Gate};
 use super::cross_shard::in_flight::CHECK_UNUSED_EVERY;
 use super::{Message, RespServer};
 use crate::shard::message::{AcceptedConn, ReplyTo};
@@ -48,11 +48,13 @@ impl<D: Driver> Protocol<D> for RespServer {
             }
             Event::Received(key, recv_buffer) => self.received(cx, key, recv_buffer)?,
             Event::PeerClosed(key) => {
-                // Requests that precede the EOF are executed first.
-                self.run_batch(cx);
+                self.run_earlier_requests(cx, key);
                 self.peer_ended(cx, key);
             }
-            Event::Reset(key, _) | Event::SendFailed(key, _) => self.close(cx, key, Reason::Failed),
+            Event::Reset(key, _) | Event::SendFailed(key, _) => {
+                self.run_earlier_requests(cx, key);
+                self.connection_failed(cx, key);
+            }
             Event::Sent(key, payload) => self.sent(cx, key, payload),
             // The event loop handles detached connections.
             Event::Connected(_) | Event::Detached(..) => {}

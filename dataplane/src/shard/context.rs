@@ -33,7 +33,7 @@ pub struct Context<'a, D> {
     /// The handles of all shards, by ID. The first also holds node-wide state, such as client
     /// counts.
     pub node: &'a [Arc<ShardHandle>],
-    /// When this event loop iteration began.
+    /// When this event loop iteration began, or last took commands from another shard.
     pub now: Now,
     pub(super) registry: &'a mut ConnRegistry,
     pub(super) departures: &'a mut Departures,
@@ -74,6 +74,12 @@ impl<D: Driver> Context<'_, D> {
     pub(crate) fn for_request(&mut self) -> RequestParts<'_, D> {
         let Self { driver, shard, mesh, node, now, .. } = self;
         RequestParts { driver, shard, node, mesh: mesh.as_deref_mut(), now: *now }
+    }
+
+    /// Reads the clock again, for commands from another shard. Their clients may have sent them after
+    /// this iteration began, and a command must not see a time before its request.
+    pub(crate) fn refresh_clock(&mut self) {
+        self.now = self.driver.now();
     }
 
     /// Applies newly published settings, and wakes the other shards, since some settings start

@@ -62,8 +62,10 @@ pub struct ShardHandle {
     pub(crate) backup_sockets: crate::resp_server::BackupSockets,
     /// The node's HTTP response cache. Used only on the first shard's handle.
     pub response_cache: Arc<proxy::ResponseCache>,
-    /// Clients that are blocked on keys of this shard.
-    pub(crate) waiters: crate::resp_server::WaiterCounts,
+    /// The node's keys on which clients are blocked. Used only on the first shard's handle.
+    pub(crate) awaited_keys: crate::resp_server::AwaitedFilter,
+    /// This shard's reservations of slots for blocked clients.
+    pub(crate) reservations: crate::resp_server::ReservationProgress,
     /// Whether Redis databases other than 0 had keys when the shard last reported its statistics.
     pub has_other_databases: AtomicBool,
     /// Counters of the event loop.

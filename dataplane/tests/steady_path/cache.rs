@@ -269,9 +269,10 @@ fn nor_is_it_across(driver: DriverKind, shards: u16) {
         // The last batch is rarely used, so warming up takes a while.
         until_steady(&server, || reads(&mut clients, 50));
     }
+    assert!(server.mesh.iter().all(|stats| stats.entries.get() >= 500), "pipelines use the log");
     one_step_operations_allocate_nothing(&server, &mut clients);
     let sent: u64 = server.mesh.iter().map(|stats| stats.requests.get()).sum();
-    assert!(sent > 100_000, "they are at home elsewhere: {sent}");
+    assert!(sent > 2_000, "single requests are forwarded: {sent}");
 }
 
 /// Checks MGET, MSET, EXISTS and pipelined writes whose keys belong to several shards.
@@ -290,12 +291,15 @@ fn one_step_operations_allocate_nothing(server: &Server, clients: &mut [TcpStrea
         cases.push((out, reply));
     }
     let mut buffer = Vec::new();
+    let entries_before: Vec<u64> = server.mesh.iter().map(|stats| stats.entries.get()).collect();
     until_steady(server, || {
         for (requests, reply) in cases.iter().cycle().take(40) {
             clients[..3].iter_mut().for_each(|it| exchange(it, requests, *reply, &mut buffer));
         }
     });
-    assert!(server.mesh.iter().all(|stats| stats.entries.get() >= 150), "they use the log");
+    for (stats, before) in server.mesh.iter().zip(entries_before) {
+        assert!(stats.entries.get() >= before + 150, "they use the log");
+    }
 }
 
 #[test]

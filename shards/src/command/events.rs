@@ -30,6 +30,9 @@ pub(super) fn notify(shard: &mut Shard, call: Option<(&Session, &'static Command
     if shard.has_trackers() {
         shard.invalidate(&changes, call.map(|(session, ..)| session));
     }
+    if command.is_some_and(|(spec, _)| matches!(spec.name, "rename" | "copy")) {
+        count_replaced_as_new(&mut changes);
+    }
     // For a moved key, the order is `new`, the source's event, then the destination's.
     if command.is_some_and(|(spec, _)| matches!(spec.name, "rename" | "renamenx" | "move")) {
         changes.reverse();
@@ -40,6 +43,21 @@ pub(super) fn notify(shard: &mut Shard, call: Option<(&Session, &'static Command
         each_event(command, &change, expired, |event| {
             publish_message(shard, change.db, &change.key, event)
         });
+    }
+}
+
+/// Adds the creation of the destination of a RENAME or COPY. As in Valkey, that key is new even if it
+/// replaces another one.
+fn count_replaced_as_new(changes: &mut Vec<KeyChange>) {
+    if changes.iter().any(|change| change.what == ChangeKind::Created) {
+        return;
+    }
+
+    let is_destination = |change: &KeyChange| matches!(change.what, ChangeKind::Changed { .. });
+    if let Some(index) = changes.iter().position(is_destination) {
+        let KeyChange { db, key, .. } = &changes[index];
+        let created = KeyChange { db: *db, key: key.clone(), what: ChangeKind::Created };
+        changes.insert(index, created);
     }
 }
 
@@ -84,8 +102,9 @@ pub(super) fn notify_missing(shard: &mut Shard, db: DbId, key: Key<'_>) {
 /// Publishes the keyspace event `name`, if given, for the source or the destination key of a
 /// cross-shard RENAME or COPY.
 pub(crate) fn notify_as(shard: &mut Shard, session: &Session, name: Option<&'static str>) {
-    let changes = shard.store.take_changes();
+    let mut changes = shard.store.take_changes();
     let Some(name) = name else { return };
+    count_replaced_as_new(&mut changes);
     if shard.has_trackers() {
         shard.invalidate(&changes, Some(session));
     }

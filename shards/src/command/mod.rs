@@ -731,6 +731,7 @@ pub fn count_operation(shard: &Shard, specs: &[&'static CommandSpec], reply: &Re
     let stats = &shard.stats;
     stats.commands.add(specs.len() as u64);
     specs.iter().for_each(|&spec| stats.count_call_elsewhere(spec));
+    shard.count_calls_of_scripts();
     let by_scripts = shard.count_errors_of_scripts();
     if let (Some(text), &[spec]) = (reply.bytes.strip_prefix(b"-"), specs) {
         // A script's own error reply has been counted already.

@@ -38,7 +38,8 @@ pub struct Observers {
 }
 
 impl Observers {
-    pub(super) fn has_monitors(&self) -> bool {
+    /// Whether any client of the node has sent MONITOR.
+    pub fn has_monitors(&self) -> bool {
         !self.monitors.is_empty() || !self.monitoring_shards.is_empty()
     }
 }
@@ -69,6 +70,8 @@ impl Shard {
     /// Sends invalidation messages for changed keys to tracking clients. `writer` is the session
     /// whose command changed the keys.
     pub(super) fn invalidate(&mut self, changes: &[KeyChange], writer: Option<&Session>) {
+        // The reads behind a routed write may have been remembered before it runs.
+        let was_routed = writer.is_some_and(|session| session.is_remote);
         let writer = writer.and_then(|session| match session.is_remote {
             true => session.stands_for.map(|(shard, connection)| Subscriber { shard, connection }),
             false => Some(Subscriber { shard: self.id, connection: session.connection }),
@@ -84,7 +87,11 @@ impl Shard {
             let writer = writer.filter(|_| !is_automatic);
             let own =
                 writer.filter(|writer| writer.shard == self.id).map(|writer| writer.connection);
-            self.tracking.key_changed(&change.key, own, &mut self.effects.notices);
+            if was_routed {
+                self.tracking.key_changed_late(&change.key, own, &mut self.effects.notices);
+            } else {
+                self.tracking.key_changed(&change.key, own, &mut self.effects.notices);
+            }
             if !self.observers.tracking_shards.is_empty() {
                 self.effects.notices.push(Notice::KeyChanged(change.key.as_ref().into(), writer));
             }

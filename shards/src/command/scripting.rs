@@ -150,6 +150,16 @@ impl Shard {
         errors.iter().for_each(|error| self.stats.count_error(error));
         errors.len()
     }
+
+    /// Adds the commands that scripts over several shards have called to the command statistics.
+    pub(super) fn count_calls_of_scripts(&self) {
+        for count in self.scripts.take_calls() {
+            self.stats.commands.add(count.calls);
+            self.stats.calls.of(count.spec).add(count.calls);
+            self.stats.covered_calls.of(count.spec).add(count.calls);
+            self.stats.failed_calls.of(count.spec).add(count.failures);
+        }
+    }
 }
 
 fn no_writes(shard: &Shard) -> Option<&'static str> {

@@ -131,7 +131,7 @@ impl ScriptOp {
                 _ => missing_reply(protocol),
             };
             self.reply(reply);
-            self.tap_call(spec);
+            self.record_call(spec);
         }
         match self.go_on() {
             Some(parts) => StageOutcome::Parts(parts),
@@ -182,9 +182,13 @@ impl ScriptOp {
         }
     }
 
-    /// Records the script's pending command, whose reply is complete, for `corelane tap`.
-    fn tap_call(&mut self, spec: &'static CommandSpec) {
-        if let (Some(calls), Some(run)) = (&self.tapped_calls, &mut self.run) {
+    /// Records the script's pending command, whose reply is complete, for the statistics and for
+    /// `corelane tap`.
+    fn record_call(&mut self, spec: &'static CommandSpec) {
+        let Some(run) = &mut self.run else { return };
+        run.count_call(spec);
+
+        if let Some(calls) = &self.tapped_calls {
             let (args, reply) = run.command();
             calls.record(spec, &args.as_args(), reply);
         }
@@ -209,7 +213,7 @@ impl ScriptOp {
                     if let Some(parts) = self.begin(spec) {
                         return Some(self.speaking(parts));
                     }
-                    self.tap_call(spec);
+                    self.record_call(spec);
                 }
             }
         }

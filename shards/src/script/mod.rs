@@ -50,7 +50,7 @@ pub use run::{Limits, RunControl, ScriptRequest, ScriptRun, check_key_count};
 pub use sha1::{Sha, from_hex, hex};
 pub use text::{Script, ScriptFlags};
 
-use crate::command::{Args, CommandError, OwnedArgs};
+use crate::command::{Args, CommandError, CommandSpec, OwnedArgs};
 use crate::rng::Rng;
 use crate::time::Nanos;
 use engine::Engine;
@@ -71,6 +71,14 @@ struct Known {
     used: u64,
 }
 
+/// How often scripts have called one command.
+#[derive(Debug)]
+pub(crate) struct CallCount {
+    pub(crate) spec: &'static CommandSpec,
+    pub(crate) calls: u64,
+    pub(crate) failures: u64,
+}
+
 /// State shared by a shard's scripts: idle Lua states, running scripts, and errors and events that
 /// the shard has yet to collect.
 #[derive(Debug, Default)]
@@ -81,6 +89,8 @@ pub(crate) struct Pool {
     running: RefCell<Vec<Rc<RunControl>>>,
     /// Error replies not yet counted in `INFO errorstats`.
     errors: RefCell<Vec<Vec<u8>>>,
+    /// Calls of scripts over several shards that are not yet counted in `INFO commandstats`.
+    calls: RefCell<Vec<CallCount>>,
     events: RefCell<Vec<ScriptEvent>>,
     unknown_commands: RefCell<UnknownCommands>,
     needs_heap_trim: Cell<bool>,
@@ -88,6 +98,18 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
+    fn count_call(&self, spec: &'static CommandSpec, has_failed: bool) {
+        let mut counts = self.calls.borrow_mut();
+        let failures = u64::from(has_failed);
+        match counts.iter_mut().find(|count| std::ptr::eq(count.spec, spec)) {
+            Some(count) => {
+                count.calls += 1;
+                count.failures += failures;
+            }
+            None => counts.push(CallCount { spec, calls: 1, failures }),
+        }
+    }
+
     fn take(&self) -> Result<Engine, CommandError> {
         if let Some(engine) = self.idle.borrow_mut().pop() {
             return Ok(engine);
@@ -307,6 +329,11 @@ impl Scripts {
     /// rejected commands, and the scripts' own error replies.
     pub(crate) fn take_errors(&self) -> Vec<Vec<u8>> {
         self.pool.errors.take()
+    }
+
+    /// Takes the calls of scripts over several shards that are not yet counted in `INFO commandstats`.
+    pub(crate) fn take_calls(&self) -> Vec<CallCount> {
+        self.pool.calls.take()
     }
 
     /// Whether a script has freed a large Lua heap since the last call.

@@ -353,6 +353,12 @@ impl ScriptRun {
         self.command().1
     }
 
+    /// Counts the pending command, whose reply is complete, if other shards have run it in pieces.
+    pub(crate) fn count_call(&mut self, spec: &'static CommandSpec) {
+        let has_failed = self.reply().bytes.starts_with(b"-");
+        self.pool.count_call(spec, has_failed);
+    }
+
     /// The protocol in which the script expects replies (`redis.setresp`).
     pub fn protocol(&mut self) -> Protocol {
         self.engine.as_mut().map_or(Protocol::Resp2, |engine| engine.exchange().protocol)

@@ -94,20 +94,38 @@ impl History {
         }
     }
 
-    /// Checks the recovered keys, the last of `steps`, and lets the crash lose reads of several keys.
+    /// Checks the recovered keys, the last of `steps`, and lets the crash lose the reads of groups:
+    /// those of several keys, and pipelined ones.
     fn check_with_lost_reads(&self, mut steps: Vec<Step<'_>>) -> Verdict {
-        for step in &mut steps {
+        for (index, operation) in self.operations.iter().enumerate() {
             let has_several_keys = matches!(
-                step.command,
+                operation.command,
                 Command::Mget(_) | Command::Exists(_) | Command::Transaction(_)
             );
-            step.may_be_lost = has_several_keys && step.command.is_read();
+            steps[index].may_be_lost = operation.command.is_read()
+                && (has_several_keys || self.is_pipelined_with_read(index));
         }
         match Search::run(&steps, self.initial) {
             Some(true) => Verdict::Valid,
             Some(false) => Verdict::WrongRecovery,
             None => Verdict::Undecided,
         }
+    }
+
+    /// Whether an operation was under way together with another read of its client.
+    fn is_pipelined_with_read(&self, index: usize) -> bool {
+        let precedes = |first: &Operation, second: &Operation| {
+            first.outcome.as_ref().is_some_and(|outcome| outcome.step < second.sent)
+        };
+        let this = &self.operations[index];
+
+        self.operations.iter().enumerate().any(|(other_index, other)| {
+            other_index != index
+                && other.client == this.client
+                && other.command.is_read()
+                && !precedes(this, other)
+                && !precedes(other, this)
+        })
     }
 
     fn set_of(&self, is_member: impl Fn(usize, &Operation) -> bool) -> Set {
@@ -121,9 +139,7 @@ impl History {
         let step = |(index, this): (usize, &'_ Operation)| {
             self.set_of(|other_index, other| {
                 let has_ended = other.outcome.as_ref().is_some_and(|it| it.step < this.sent);
-                // Two reads of one pipeline may overtake each other (docs/internals/cross-shard.md).
-                let are_reads = this.command.is_read() && other.command.is_read();
-                has_ended || other_index < index && other.client == this.client && !are_reads
+                has_ended || other_index < index && other.client == this.client
             })
         };
         let all = self.operations.iter().zip(self.operations.iter().enumerate().map(step));

@@ -121,11 +121,13 @@ fn a_record_that_is_replayed_twice_is_seen() {
 }
 
 #[test]
-fn a_pipeline_keeps_its_order_except_between_reads() {
+fn a_pipeline_keeps_its_order() {
     let writes = [operation(0, set(0, "a"), (1, 9), &[]), operation(0, set(1, "b"), (1, 9), &[])];
     assert_eq!(check(&writes, 0, &["", "b"]), Verdict::WrongRecovery);
     let get = |key, seen| operation(1, Command::Get(key), (2, 8), seen);
     let history = [&writes[..], &[get(1, &["a", "b"]), get(0, &[])]].concat();
+    assert_eq!(check(&history, 9, &["a", "b"]), Verdict::NotSerializable);
+    let history = [&writes[..], &[get(0, &[]), get(1, &["a", "b"])]].concat();
     assert_eq!(check(&history, 9, &["a", "b"]), Verdict::Valid);
 }
 

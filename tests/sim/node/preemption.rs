@@ -3,16 +3,36 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use shards::time::Nanos;
+
 use super::{Node, State};
+
+/// An interruption of a shard's turn.
+pub struct Preemption {
+    /// The shard that runs meanwhile.
+    pub other: usize,
+    pub turns: usize,
+    /// Number of clock reads of the interrupted shard before the interruption.
+    pub reads: usize,
+    /// Time that passes before the first of the `turns`.
+    pub delay: Nanos,
+}
 
 impl Node {
     /// Like [`Node::step`]. After `shard` has read its clock `reads` times, `other` has whole `turns`.
     /// No script may be running, since those turns would use its stack.
     pub fn step_preempted(&mut self, shard: usize, (other, turns): (usize, usize), reads: usize) {
+        self.step_delayed(shard, Preemption { other, turns, reads, delay: Nanos(0) });
+    }
+
+    /// Like [`Node::step_preempted`], but time may pass before the other shard runs.
+    pub fn step_delayed(&mut self, shard: usize, preemption: Preemption) {
+        let Preemption { other, turns, reads, delay } = preemption;
         let preempting = Rc::new(RefCell::new(self.shards.remove(other)));
         let (net, runner, left) = (self.net.clone(), preempting.clone(), Cell::new(reads));
         self.net.borrow_mut().preemption = Some(Rc::new(move || {
             if left.replace(left.get().wrapping_sub(1)) == 0 {
+                net.borrow_mut().advance(delay);
                 let mut runner = runner.borrow_mut();
                 for _ in 0..turns {
                     if runner.state == State::Working {

@@ -23,9 +23,10 @@ use shards::slot_routing::SLOT_HAS_NO_PRIMARY;
 use shards::time::Now;
 use shards::timer_wheel::TimerId;
 use store::lock_table::SlotSet;
-use store::{KeyHash, Kind, PinnedSlots};
+use store::{Hasher, Key, Kind, PinnedSlots};
 
 use super::Blocking;
+use super::guard::{GuardObserver, WaitGuard};
 use super::reservations::Holder;
 use crate::resp_server::Message;
 use crate::resp_server::conn::Place;
@@ -77,7 +78,13 @@ impl WaitEnd {
 
 pub(super) enum Waiter {
     /// A command that executes on this shard.
-    Command { reply_to: ReplyTo, command: Box<BlockedCommand>, timer: Option<TimerId> },
+    Command {
+        reply_to: ReplyTo,
+        command: Box<BlockedCommand>,
+        timer: Option<TimerId>,
+        /// Set if the client is on another shard.
+        guard: Option<GuardObserver>,
+    },
     /// A blocking command with keys on several shards, which the client's shard runs. That shard is
     /// notified when a key may have data.
     Elsewhere {
@@ -120,6 +127,18 @@ impl Waiter {
         matches!(self, Self::Command { command, .. } if command.spec.name == "xreadgroup")
     }
 
+    fn keys(&self, hasher: &Hasher) -> Vec<Key<'_>> {
+        match self {
+            Self::Command { command, .. } => {
+                let args = command.args.as_args();
+                awaited_keys(command.spec, &args).map(|n| hasher.key(args.at(n))).collect()
+            }
+            Self::Elsewhere { awaited, .. } => {
+                awaited.keys.iter().map(|key| hasher.key(key)).collect()
+            }
+        }
+    }
+
     fn kind(&self) -> Kind {
         match self {
             Self::Command { command, .. } => awaited_kind(command.spec),
@@ -136,6 +155,8 @@ pub(in crate::resp_server) struct BlockedClients {
     pub(in crate::resp_server) session: Session,
     /// Queued requests to unblock a client. They are applied after all earlier commands have run.
     ends: Vec<(RemoteConn, Seq, WaitEnd)>,
+    /// The commands of `ends` by client. No element is popped for them meanwhile.
+    ending: HashMap<RemoteConn, Seq>,
     /// Local clients whose commands have just moved to their keys' new shards.
     pub(super) placed: Vec<ConnKey>,
 }
@@ -147,6 +168,7 @@ impl BlockedClients {
             numbers: HashMap::new(),
             session: Session::remote(now),
             ends: Vec::new(),
+            ending: HashMap::new(),
             placed: Vec::new(),
         }
     }
@@ -171,6 +193,15 @@ impl BlockedClients {
     /// Queues a request to unblock `client`.
     pub(in crate::resp_server) fn ended(&mut self, client: RemoteConn, seq: Seq, end: WaitEnd) {
         self.ends.push((client, seq, end));
+        self.ending.insert(client, seq);
+    }
+
+    /// Whether a client has left or was unblocked, although its command is still in the queue.
+    fn has_stopped_waiting(&self, client: RemoteConn, waiter: &Waiter) -> bool {
+        let Waiter::Command { reply_to, guard, .. } = waiter else { return false };
+
+        self.ending.get(&client) == Some(&reply_to.seq)
+            || guard.as_ref().is_some_and(GuardObserver::is_dropped)
     }
 }
 
@@ -185,11 +216,17 @@ impl Blocking<'_> {
     ) {
         let until = command.until;
         let timer = until.map(|at| self.wheel.insert(at.0, Timer::Blocked(client)));
-        let hasher = *cx.shard.hasher();
-        let args = command.args.as_args();
-        let keys = awaited_keys(command.spec, &args).map(|n| hasher.key(args.at(n)).at);
-        let (db, keys) = (command.db, keys.collect());
-        self.enqueue(cx, (client, number), db, keys, Waiter::Command { reply_to, command, timer });
+
+        let mut guard = None;
+        if let Some(mesh) = cx.mesh.as_mut().filter(|_| client.shard != cx.shard.id) {
+            let for_client = WaitGuard::default();
+            guard = Some(for_client.observer());
+            let message = Message::Waiting(client.conn, for_client);
+            mesh.post(client.shard, message::Message::Resp(message));
+        }
+
+        let db = command.db;
+        self.enqueue(cx, client, number, db, Waiter::Command { reply_to, command, timer, guard });
     }
 
     /// Adds a blocking command whose keys span several shards to the wait queues of the keys that
@@ -202,9 +239,7 @@ impl Blocking<'_> {
         awaited: AwaitedKeys,
         number: Option<u64>,
     ) {
-        let hasher = *cx.shard.hasher();
-        let keys = awaited.keys.iter().map(|key| hasher.key(key).at);
-        let (db, keys) = (awaited.db, keys.collect());
+        let db = awaited.db;
         let waiter = Waiter::Elsewhere {
             awaited,
             offered: false,
@@ -212,21 +247,31 @@ impl Blocking<'_> {
             reservation: None,
         };
         let number = number.unwrap_or_else(|| self.blocked.queue.ticket(cx.shard.id, cx.now.mono));
-        self.enqueue(cx, (client, number), db, keys, waiter);
+        self.enqueue(cx, client, number, db, waiter);
     }
 
     fn enqueue<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        (client, number): (RemoteConn, u64),
+        client: RemoteConn,
+        number: u64,
         db: DbId,
-        keys: Vec<KeyHash>,
         waiter: Waiter,
     ) {
-        cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), 1);
         let claims = waiter.min_idle().is_some();
         let is_group_reader = waiter.is_group_reader();
-        self.blocked.queue.insert(number, db, &keys, (client, waiter));
+        let reads_stream = waiter.kind() == Kind::Stream;
+
+        let hasher = *cx.shard.hasher();
+        let new_keys =
+            self.blocked.queue.insert(number, db, (client, waiter), |entry| entry.1.keys(&hasher));
+        if reads_stream {
+            self.blocked.queue.wake_on_deletion(number);
+        }
+        if cx.mesh.is_some() {
+            new_keys.into_iter().for_each(|key| cx.node[0].awaited_keys.insert(key));
+        }
+
         for key in self.blocked.queue.keys_of(number) {
             cx.shard.store.watches.expect(*key);
             if claims {
@@ -251,7 +296,10 @@ impl Blocking<'_> {
         let number = self.blocked.numbers.remove(&client)?;
         let keys = self.blocked.queue.keys_of(number).to_vec();
         let ((_, waiter), unwanted) = self.blocked.queue.remove(number)?;
-        cx.node[usize::from(cx.shard.id.0)].waiters.add(waiter.kind(), -1);
+        if cx.mesh.is_some() {
+            unwanted.iter().for_each(|key| cx.node[0].awaited_keys.remove(*key));
+        }
+
         let watches = &mut cx.shard.store.watches;
         unwanted.iter().for_each(|key| watches.stop_expecting(*key));
         if waiter.is_group_reader() {
@@ -292,8 +340,8 @@ impl Blocking<'_> {
         locked.into_iter().for_each(|key| cx.shard.store.watches.make_ready(key));
     }
 
-    /// Serves the clients blocked on `key` in arrival order. Returns `false` if a multi-shard
-    /// operation has locked a hash slot that one of them needs.
+    /// Serves the clients blocked on `key` in arrival order, until the key is empty. Returns `false`
+    /// if a multi-shard operation has locked a hash slot that one of them needs.
     fn serve_key<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -302,8 +350,14 @@ impl Blocking<'_> {
     ) -> bool {
         // Consumer groups in which an earlier reader has an offer. Later ones await its outcome.
         let mut offered_groups: Vec<Box<[u8]>> = Vec::new();
-        for number in self.blocked.queue.of(key) {
+        let mut previous = None;
+        while let Some(number) = self.blocked.queue.next_waiter(key, previous) {
+            previous = Some(number);
             let Some((client, waiter)) = self.blocked.queue.get(number) else { continue };
+            if self.blocked.has_stopped_waiting(*client, waiter) {
+                continue;
+            }
+
             let (client, pins) = (*client, &cx.shard.store.pins);
             let home =
                 self.replies.cross.as_ref().map(|cross| &cross.home).filter(|home| !home.is_idle());
@@ -338,6 +392,9 @@ impl Blocking<'_> {
                     }
                     if !has_any(cx, awaited.db, awaited.keys.iter().map(|key| &**key), awaited.kind)
                     {
+                        if self.is_exhausted(cx, key) {
+                            return true;
+                        }
                         continue;
                     }
                     self.offer(cx, client, number);
@@ -361,11 +418,21 @@ impl Blocking<'_> {
                     };
                     if is_ready {
                         self.run_again(cx, client, number);
+                    } else if self.is_exhausted(cx, key) {
+                        return true;
                     }
                 }
             }
         }
         true
+    }
+
+    /// Whether `key` has nothing for any of its waiters. The caller must be allowed to use its slot.
+    fn is_exhausted<D: Driver>(&self, cx: &mut Context<'_, D>, key: AwaitedKey) -> bool {
+        let Some(name) = self.blocked.queue.required_key(key) else { return false };
+
+        let name = cx.shard.hasher().key(name);
+        cx.shard.store.entry(key.0, name, cx.now).is_none()
     }
 
     fn run_again<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
@@ -399,7 +466,7 @@ impl Blocking<'_> {
             {
                 let slots = SlotSet::new(awaited.keys.iter().map(|key| slot_of(key)).collect());
                 *reservation = slots.map(|slots| cross.home.reserve(slots));
-                cx.node[usize::from(cx.shard.id.0)].waiters.publish_reservations(&cross.home);
+                cx.node[usize::from(cx.shard.id.0)].reservations.publish(&cross.home);
             }
         }
         self.send_offer(cx, client);
@@ -495,6 +562,7 @@ impl Blocking<'_> {
     /// Applies the queued requests to unblock clients. A request stays queued if the client's
     /// command still waits for a lock.
     pub(in crate::resp_server) fn end_waits<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.blocked.ending.clear();
         for (client, seq, end) in std::mem::take(&mut self.blocked.ends) {
             let number = self.blocked.numbers.get(&client);
             let waiter = number.and_then(|number| self.blocked.queue.get(*number));
@@ -507,7 +575,7 @@ impl Blocking<'_> {
             if waits {
                 self.end_wait(cx, client, end);
             } else if parked {
-                self.blocked.ends.push((client, seq, end)); // the command has not run yet
+                self.blocked.ended(client, seq, end); // the command has not run yet
             }
         }
     }
@@ -527,6 +595,9 @@ impl Blocking<'_> {
                 self.blocked.ended(client, seq, end);
             }
             Some(Place::Home(home, seq)) => {
+                if let Some(conn) = self.replies.conns.get(key) {
+                    conn.wait_guard = None;
+                }
                 if let Some(mesh) = &mut cx.mesh {
                     let message = Message::EndWait(key, seq, end);
                     mesh.post(home, message::Message::Resp(message));

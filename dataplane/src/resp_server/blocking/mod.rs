@@ -1,7 +1,9 @@
 //! Blocking commands such as BLPOP and XREAD: waiting clients, and the order in which they are served.
 
+pub(super) mod awaited_filter;
 pub(super) mod blocked;
 pub(super) mod blocked_across;
+pub(super) mod guard;
 pub(super) mod moved;
 pub(super) mod reservations;
 
@@ -81,7 +83,7 @@ impl RespServer {
         self.apply_effects(cx);
         let Some(cross) = &mut self.cross else { return };
         let granted = cross.home.end_reservation(id);
-        cx.node[usize::from(cx.shard.id.0)].waiters.publish_reservations(&cross.home);
+        cx.node[usize::from(cx.shard.id.0)].reservations.publish(&cross.home);
         self.run_granted(cx, granted.into_iter().rev().collect(), None);
     }
 

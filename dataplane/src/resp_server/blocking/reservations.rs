@@ -1,29 +1,21 @@
 //! Lets blocked clients get a new element before later commands can take it.
 //!
-//! Three things could overtake them: the next holder of a hash slot lock, commands that arrive
-//! while a client blocked on several shards fetches its element, and later requests of the same
-//! pipeline.
+//! Two things could overtake them: the next holder of a hash slot lock, and commands that arrive
+//! while a client blocked on several shards fetches its element.
 
 #![forbid(unsafe_code)]
 
-use std::sync::Arc;
-
 use driver::Driver;
-use shards::command::{CommandSpec, Flags, Group};
 use shards::multi_shard::Participant;
-use store::Kind;
 use store::lock_table::OpId;
 use store::stats::Counter;
 
 use super::Blocking;
-use crate::shard::{Context, ShardHandle};
+use crate::shard::Context;
 
-/// Counts of the clients blocked on one shard's keys. Written only by that shard.
+/// How far one shard's reservations for blocked clients have come. Written only by that shard.
 #[derive(Debug, Default)]
-pub(crate) struct WaiterCounts {
-    lists: Counter,
-    sorted_sets: Counter,
-    streams: Counter,
+pub(crate) struct ReservationProgress {
     last_reservation: Counter,
     /// The number up to which all reservations have ended.
     ended_reservations: Counter,
@@ -41,14 +33,9 @@ pub(in crate::resp_server) enum Holder {
     Keeping(OpId),
 }
 
-impl WaiterCounts {
-    /// Whether any client is blocked on the shard's keys.
-    pub(in crate::resp_server) fn any(&self) -> bool {
-        self.lists.get() + self.sorted_sets.get() + self.streams.get() > 0
-    }
-
+impl ReservationProgress {
     /// Publishes the reservations of `home`, for operations that must not overtake them in the log.
-    pub(in crate::resp_server) fn publish_reservations(&self, home: &Participant) {
+    pub(in crate::resp_server) fn publish(&self, home: &Participant) {
         let (last, ended) = home.reservation_progress();
         self.ended_reservations.set(ended);
         self.last_reservation.set(last);
@@ -62,32 +49,6 @@ impl WaiterCounts {
     pub(in crate::resp_server) fn have_reservations_ended(&self, up_to: u64) -> bool {
         self.ended_reservations.get() >= up_to
     }
-
-    pub(in crate::resp_server) fn add(&self, kind: Kind, change: i64) {
-        let counter = match kind {
-            Kind::List => &self.lists,
-            Kind::SortedSet => &self.sorted_sets,
-            Kind::Stream => &self.streams,
-            _ => return,
-        };
-        counter.set(counter.get().saturating_add_signed(change));
-    }
-}
-
-/// Whether a command could take or see an element that a blocked client should get first. Such a
-/// command must not join a multi-shard pipeline, which serves blocked clients only when it ends.
-pub(in crate::resp_server) fn may_overtake_waiter(
-    spec: &CommandSpec,
-    node: &[Arc<ShardHandle>],
-) -> bool {
-    let waiters: fn(&WaiterCounts) -> u64 = match spec.group {
-        Group::List => |counts| counts.lists.get(),
-        Group::SortedSet => |counts| counts.sorted_sets.get(),
-        Group::Stream => |counts| counts.streams.get(),
-        _ => return false,
-    };
-    let only_adds = spec.flags.has(Flags::DENYOOM) && spec.keys.is_single();
-    !only_adds && node.iter().any(|shard| waiters(&shard.waiters) > 0)
 }
 
 impl Blocking<'_> {

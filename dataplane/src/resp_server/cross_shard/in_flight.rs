@@ -315,10 +315,9 @@ const MAX_DEFERRED: i32 = 64;
 
 /// A connection's requests that other shards have not answered yet.
 ///
-/// Reads may be in flight on several shards at once. A write waits until nothing is in flight on
-/// other shards, and requests for other shards wait for a write in flight. So anyone who sees a
-/// client's later write also sees its earlier ones. If too many requests are waiting for locks, all
-/// further ones are held back.
+/// They are all at one shard, which keeps their order. A request for another shard waits for them.
+/// Only the reads of a replica, which has no groups, may be at several shards at once. If too many
+/// requests are waiting for locks, all further ones are held back.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::resp_server) struct InFlight {
     count: u32,
@@ -337,11 +336,15 @@ impl InFlight {
 
     /// Whether a command may be sent to the shard `home` now, without breaking the connection's
     /// command order.
-    pub(in crate::resp_server) fn may_send(self, home: ShardId, write: bool) -> bool {
+    pub(in crate::resp_server) fn may_send(self, home: ShardId) -> bool {
         let all_there = !self.mixed && self.at == home.0;
-        let few = self.late < MAX_DEFERRED;
-        let free = self.count == 0 || few && (all_there || !write && self.writes == 0);
+        let free = self.count == 0 || self.late < MAX_DEFERRED && all_there;
         free || fault::is_active("order_ignored")
+    }
+
+    /// Whether a replica may send a read to any shard, because only reads are in flight.
+    pub(in crate::resp_server) fn may_overlap_replica_read(self) -> bool {
+        self.late < MAX_DEFERRED && self.writes == 0
     }
 
     /// Records a request sent to the shard `home`.
@@ -398,24 +401,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_keep_their_order_and_reads_overlap() {
-        let (a, b) = (ShardId(1), ShardId(2));
+    fn requests_for_another_shard_wait() {
+        let [a, b] = [1, 2].map(ShardId);
         let mut in_flight = InFlight::default();
-        assert!(in_flight.may_send(a, true) && in_flight.may_send(b, false));
+        assert!(in_flight.may_send(a) && in_flight.may_send(b));
+
         in_flight.sent(a, false);
-        assert!(in_flight.may_send(b, false), "reads overlap");
-        assert!(!in_flight.may_send(b, true), "a write waits for reads elsewhere");
-        assert!(in_flight.may_send(a, true), "one home keeps the order itself");
-        in_flight.sent(a, true);
-        assert!(!in_flight.may_send(b, false), "after a write, others wait");
-        assert!(in_flight.may_send(a, false));
+        assert!(in_flight.may_send(a), "one home keeps the order itself");
+        assert!(!in_flight.may_send(b));
+
         in_flight.completed(false);
+        assert!(in_flight.is_empty() && in_flight.may_send(b));
+    }
+
+    #[test]
+    fn the_reads_of_a_replica_overlap_only_with_reads() {
+        let [a, b] = [1, 2].map(ShardId);
+        let mut in_flight = InFlight::default();
+        in_flight.sent(a, true);
+        assert!(!in_flight.may_overlap_replica_read());
+
         in_flight.completed(true);
-        assert!(in_flight.is_empty() && in_flight.may_send(b, true));
         in_flight.sent(a, false);
+        assert!(in_flight.may_overlap_replica_read());
+
         in_flight.sent(b, false);
-        assert!(!in_flight.may_send(a, true) && !in_flight.may_send(b, true), "under way at both");
-        assert!(in_flight.may_send(a, false));
+        assert!(!in_flight.may_send(a) && !in_flight.may_send(b), "under way at both");
     }
 
     #[test]
@@ -435,19 +446,19 @@ mod tests {
 
     #[test]
     fn deferred_requests_are_bounded() {
-        let (a, b) = (ShardId(1), ShardId(2));
+        let a = ShardId(1);
         let mut in_flight = InFlight::default();
         for _ in 0..MAX_DEFERRED {
-            assert!(in_flight.may_send(a, false) && in_flight.may_send(b, false));
+            assert!(in_flight.may_send(a) && in_flight.may_overlap_replica_read());
             in_flight.sent(a, false);
             in_flight.deferred();
         }
         assert!(
-            !in_flight.may_send(a, false) && !in_flight.may_send(b, false),
+            !in_flight.may_send(a) && !in_flight.may_overlap_replica_read(),
             "enough of them wait"
         );
         in_flight.deferred_done();
         in_flight.completed(false);
-        assert!(in_flight.may_send(a, false) && in_flight.may_send(b, false));
+        assert!(in_flight.may_send(a) && in_flight.may_overlap_replica_read());
     }
 }

@@ -10,3 +10,4 @@ pub(super) mod outgoing;
 pub(super) mod pipelines;
 pub(super) mod remote;
 pub(super) mod route;
+mod subscriptions;

@@ -69,12 +69,12 @@ fn yields_to_waiters(
     homes: impl Iterator<Item = ShardId>,
     node: &[Arc<ShardHandle>],
 ) -> bool {
-    let waiters = |shard: ShardId| &node[usize::from(shard.0)].waiters;
+    let progress = |shard: ShardId| &node[usize::from(shard.0)].reservations;
     let reservations = reservations.get_or_insert_with(|| {
-        homes.filter_map(|home| Some((home, waiters(home).last_reservation()?))).collect()
+        homes.filter_map(|home| Some((home, progress(home).last_reservation()?))).collect()
     });
     // The blocked client may wait for a long script, which must not stop work on other keys.
-    reservations.iter().any(|(home, last)| !waiters(*home).have_reservations_ended(*last))
+    reservations.iter().any(|(home, last)| !progress(*home).have_reservations_ended(*last))
         && !node[0].long_scripts.any()
 }
 
@@ -114,13 +114,8 @@ impl Outgoing {
         new_id: impl FnOnce() -> OpId,
     ) -> &mut Group {
         let lane = &mut self.lanes[usize::from(writes)];
-        // A group waits as a whole, which must not tie other clients to a long script. And it serves
-        // blocked clients only when it ends.
-        let is_closed = |group: &mut Box<Group>| {
-            group.is_full()
-                || node[0].long_scripts.any()
-                || group.may_wake_clients() && node.iter().any(|shard| shard.waiters.any())
-        };
+        // A group waits as a whole, which must not tie other clients to a long script.
+        let is_closed = |group: &mut Box<Group>| group.is_full() || node[0].long_scripts.any();
         self.groups.extend(lane.open.take_if(is_closed).map(Queued::new));
         lane.open.get_or_insert_with(|| {
             let mut group = self.spare.pop().unwrap_or_default();

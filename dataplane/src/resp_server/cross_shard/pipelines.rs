@@ -1,7 +1,7 @@
 //! Turns pipelined requests for several shards into one operation of a group.
 //!
-//! A write waits for the connection's requests on other shards (`InFlight`), and so does a command
-//! such as MGET. A pipeline of them would cost a round trip each. This module adds such requests to a
+//! A request waits for the connection's requests on other shards (`InFlight`). A pipeline for several
+//! shards would thus cost a round trip for each request. This module adds such requests to a
 //! `shards::multi_shard::Group`, either from the current batch or from a connection's queue.
 
 #![forbid(unsafe_code)]
@@ -22,10 +22,13 @@ use store::fault;
 use super::in_flight::{CrossShard, QueuedRequest};
 use super::route::{Request, is_write, note_command, takes_no_reply};
 use crate::resp_server::RespServer;
-use crate::resp_server::blocking::reservations::may_overtake_waiter;
 use crate::resp_server::conn::{Conn, Gate};
 use crate::resp_server::execute::batch::{BATCH_MAX, Batch, BatchEntry};
 use crate::shard::{Context, ShardHandle};
+
+/// Number of requests for one shard at the end of a full batch from which the next ones are expected to
+/// have the same home.
+const MAX_CUT_TAIL: usize = 16;
 
 /// How to execute the first requests in a connection's queue.
 pub(in crate::resp_server) enum Lookahead {
@@ -43,35 +46,66 @@ pub(super) fn may_join_group(shard: &Shard, session: &Session) -> bool {
         && !shard.taps.is_active()
 }
 
-/// Whether the first request is a write for another shard that a later request for a different
-/// shard would have to wait for.
-fn starts_with_remote_write(shard: &Shard, entries: &[BatchEntry]) -> bool {
-    let [entry, behind @ ..] = entries else { return false };
-    let home = entry.home(shard.partition);
-    let together = |next: &&BatchEntry| next.origin == entry.origin && next.key != 0;
-    home != shard.id
-        && entry.spec.is_some_and(is_write)
-        && behind.iter().take_while(together).any(|next| home != next.home(shard.partition))
+/// Whether a pipeline may begin with a read. During a long script it does not, since a part gets BUSY
+/// as a whole.
+fn may_lead_with_read(shard: &Shard, node: &[Arc<ShardHandle>], spec: &CommandSpec) -> bool {
+    shard.partition.key_shards() > 1
+        && spec.flags.has(Flags::READONLY)
+        && !node[0].long_scripts.any()
 }
 
-/// Whether a script may be part of a pipeline. A group serves blocked clients only when it ends, and
-/// does not rewrite redirects.
-fn may_pipeline_script(
+/// Whether the first request is for another shard, and a later request for a different shard would
+/// have to wait for it. `entries` is the rest of `batch`.
+fn starts_with_remote_request(
     shard: &Shard,
     node: &[Arc<ShardHandle>],
-    session: &Session,
-    (spec, args): (&'static CommandSpec, &Args<'_>),
+    batch: &Batch,
+    entries: &[BatchEntry],
 ) -> bool {
-    may_join_group(shard, session)
-        && !shard.is_sharded()
-        && is_one_step_script(shard, spec, args)
-        && !node.iter().any(|shard| shard.waiters.any())
+    let [entry, behind @ ..] = entries else { return false };
+    let home = entry.home(shard.partition);
+    let may_lead = |spec: &CommandSpec| is_write(spec) || may_lead_with_read(shard, node, spec);
+    if home == shard.id || !entry.spec.is_some_and(may_lead) {
+        return false;
+    }
+
+    // Behind a forwarded request, the rest of the pipeline would be parsed and copied to the queue.
+    let continues_in_next_batch = batch.is_cut
+        && shard.partition.key_shards() > 1
+        && behind.len() < MAX_CUT_TAIL
+        && behind.last().is_none_or(|last| last.origin == entry.origin);
+    let together = |next: &&BatchEntry| next.origin == entry.origin && next.key != 0;
+
+    continues_in_next_batch
+        || behind.iter().take_while(together).any(|next| home != next.home(shard.partition))
 }
 
-/// Where a request runs, if it may be part of a pipeline.
+/// Whether a script may be part of a pipeline. A group does not rewrite redirects.
+fn may_pipeline_script(
+    shard: &Shard,
+    session: &Session,
+    spec: &'static CommandSpec,
+    args: &Args<'_>,
+) -> bool {
+    may_join_group(shard, session) && !shard.is_sharded() && is_one_step_script(shard, spec, args)
+}
+
+/// Where a request runs, if it may be part of a pipeline. A request for a key with blocked clients
+/// runs alone, so that its home serves them before the next one.
 fn destination(
     shard: &Shard,
     node: &[Arc<ShardHandle>],
+    session: &Session,
+    spec: &'static CommandSpec,
+    request: &Request<'_>,
+) -> Option<Destination> {
+    one_step_destination(shard, session, spec, request)
+        .filter(|_| !node[0].awaited_keys.matches(shard, spec, &request.args))
+}
+
+/// Where a request runs, if it is admitted and needs a single step.
+fn one_step_destination(
+    shard: &Shard,
     session: &Session,
     spec: &'static CommandSpec,
     request: &Request<'_>,
@@ -80,9 +114,10 @@ fn destination(
         && request.args.len() > 1
         && shard.limiter.is_managed(request.args.at(1));
     let is_admitted = admission(shard, session, spec, &request.args) == Admission::Serve;
-    if !is_admitted || may_wait_for_limit || may_overtake_waiter(spec, node) {
+    if !is_admitted || may_wait_for_limit {
         return None;
     }
+
     let first = request.first.map(|at| at.slot);
     let args = request.args.len();
     if !spec.flags.has(Flags::BLOCKING)
@@ -90,12 +125,11 @@ fn destination(
     {
         return Some(Destination::Home(home));
     }
+
     let alone = spec.flags.has(Flags::BLOCKING)
         || match resolve(spec, &request.args).request_policy {
             RequestPolicy::Watch | RequestPolicy::Exec => true,
-            RequestPolicy::Script => {
-                !may_pipeline_script(shard, node, session, (spec, &request.args))
-            }
+            RequestPolicy::Script => !may_pipeline_script(shard, session, spec, &request.args),
             _ => false,
         };
     match command_target(shard, session, spec, &request.args, first) {
@@ -128,7 +162,7 @@ pub(in crate::resp_server) fn look_ahead(
         let Some(spec) = request.spec else { break };
         let Some(to) = destination(shard, node, &conn.session, spec, &request) else { break };
         if let (0, Destination::Home(home)) = (count, to)
-            && (home == shard.id || !spec.may_write())
+            && (home == shard.id || !(spec.may_write() || may_lead_with_read(shard, node, spec)))
         {
             return Lookahead::Single(1);
         }
@@ -227,19 +261,24 @@ impl RespServer {
         batch: &Batch,
         entries: &[BatchEntry],
     ) -> usize {
-        let [first @ BatchEntry { spec: Some(spec), .. }, next, ..] = entries else { return 0 };
+        let [first @ BatchEntry { spec: Some(spec), .. }, behind @ ..] = entries else { return 0 };
+        let next = behind.first();
+        let is_pipelined = next.map_or(batch.is_cut, |next| next.origin == first.origin);
+        if !is_pipelined || !conn.in_flight.is_empty() || conn.is_blocked() {
+            return 0;
+        }
+
         let is_script = |spec: &CommandSpec| spec.request_policy == RequestPolicy::Script;
+        let next_spec = next.and_then(|next| next.spec);
         if first.key == 0
-            && !(is_script(spec) && spec.may_write() && next.spec.is_some_and(is_script))
+            && !(is_script(spec) && spec.may_write() && next_spec.is_some_and(is_script))
         {
             return 0;
         }
-        if next.origin != first.origin || !conn.in_flight.is_empty() || conn.is_blocked() {
-            return 0;
-        }
+
         let bytes = batch.bytes(batch.origins[first.origin as usize].source, cx.driver, unread);
         let saves_round_trips = first.key == 0
-            || starts_with_remote_write(cx.shard, entries)
+            || starts_with_remote_request(cx.shard, cx.node, batch, entries)
             || !spec.keys.is_single()
                 && is_split(cx.shard, &conn.session, spec, &batch.args(first, bytes));
         if !saves_round_trips || self.may_hold(cx.shard, conn) || fault::is_active("no_pipelines") {

@@ -214,6 +214,9 @@ impl RespServer {
             self.advance(cx); // completes pending subscriptions first
             return self.pushes().deliver(cx, &publication);
         }
+        if matches!(message, Message::Task(_) | Message::Client(..)) {
+            cx.refresh_clock();
+        }
         // These must not overtake the entry of their operation, or one that their client has seen.
         if matches!(message, Message::Task(_) | Message::TaskReply(..) | Message::Group(_)) {
             self.catch_up(cx);
@@ -250,6 +253,11 @@ impl RespServer {
             Message::DumpChunk(conn, chunk) => self.exports().dump_chunk_arrived(cx, conn, chunk),
             Message::EndDump(client) => cx.shard.store.end_dump(client),
             Message::Evict => {} // every turn evicts, so waking the shard is enough
+            Message::Waiting(key, guard) => {
+                if let Some(conn) = self.conns.get(key).filter(|conn| !conn.ended) {
+                    conn.wait_guard = Some(guard);
+                }
+            }
             Message::EndWait(conn, seq, end) => {
                 self.blocked.ended(RemoteConn { shard: from, conn }, seq, end);
             }

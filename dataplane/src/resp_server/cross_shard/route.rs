@@ -26,9 +26,9 @@ use store::lock_table::LockRequest;
 use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error, reply_to};
 use super::lock_queue::{RemoteConn, WaitingCommand};
 use super::pipelines::{Lookahead, Pipeline, look_ahead, may_join_group};
+use super::subscriptions::merge_subscriptions;
 use crate::resp_server::RespServer;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
-use crate::resp_server::blocking::reservations::may_overtake_waiter;
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::execute::batch::{Batch, BatchEntry};
 use crate::resp_server::execute::node_view::{NodeView, traffic};
@@ -211,6 +211,9 @@ impl RespServer {
                 }
             }
             looked_at -= 1;
+            if !self.may_hold(cx.shard, &conn) {
+                merge_subscriptions(cx.shard, &mut conn);
+            }
             let Some(next) = conn.queued.pop_front() else {
                 if matches!(conn.gate, Gate::AfterRemote) {
                     conn.gate = Gate::Open;
@@ -241,6 +244,14 @@ impl RespServer {
                         conn.gate = before;
                     }
                 }
+            }
+
+            // A blocked client is served before the next request, which could take its element.
+            if cx.shard.collect_effects()
+                && let Some(cross) = &mut self.cross
+            {
+                conn.make_runnable(&mut cross.runnable);
+                break;
             }
         }
         conn.send.enlist(key, &mut self.dirty);
@@ -318,9 +329,7 @@ impl<D: Driver> RequestContext<'_, D> {
                 self.refuse_busy(spec, &request.args)
             }
             CommandTarget::Local => self.here(request),
-            CommandTarget::Shard(home) if !self.conn.in_flight.may_send(home, is_write(spec)) => {
-                Routed::Queued
-            }
+            CommandTarget::Shard(home) if !self.conn.in_flight.may_send(home) => Routed::Queued,
             CommandTarget::Shard(home) if home != me => self.send(home, spec, request),
             CommandTarget::Shard(_) if self.cross.home.is_idle() => self.here(request),
             CommandTarget::Shard(_) => self.here_unless_locked(spec, request),
@@ -363,7 +372,8 @@ impl<D: Driver> RequestContext<'_, D> {
     ) -> Routed {
         let (me, is_ordered) = (self.shard.id, target == ReadTarget::Primary);
         let home = if let ReadTarget::Shard(home) = target { home } else { me };
-        if !self.conn.in_flight.may_send(home, is_ordered) {
+        let in_flight = self.conn.in_flight;
+        if !in_flight.may_send(home) && (is_ordered || !in_flight.may_overlap_replica_read()) {
             return Routed::Queued;
         } else if home != me {
             return self.send(home, spec, request);
@@ -518,12 +528,14 @@ impl<D: Driver> RequestContext<'_, D> {
         if let Some(to) = Destination::each_key(spec, args) {
             let group = cross.begin_operation((shard, handles), session, spec.may_write(), *now);
             group.push((shard, session), to, (spec, args), None, is_silent);
+            if spec.may_write() && handles[0].awaited_keys.matches(shard, spec, args) {
+                group.seal();
+            }
             return true;
         }
         let has_one_step = |(spec, args): &(&'static CommandSpec, OwnedArgs)| {
             let (args, spec) = (args.as_args(), command::resolve(spec, &args.as_args()));
             Destination::in_transaction(shard.partition, spec, &args).is_some()
-                && !may_overtake_waiter(spec, handles)
         };
         let is_unwatched_exec =
             spec.request_policy == RequestPolicy::Exec && session.watched.is_empty();
@@ -538,6 +550,12 @@ impl<D: Driver> RequestContext<'_, D> {
         let writes = transaction.queue.iter().any(|(spec, _)| !spec.flags.has(Flags::READONLY));
         let group = cross.begin_operation((shard, handles), session, writes, *now);
         group.push_transaction((shard, session), spec, &transaction, is_silent);
+
+        let awaited = &handles[0].awaited_keys;
+        let mut commands = transaction.queue.iter();
+        if writes && commands.any(|(spec, args)| awaited.matches(shard, spec, &args.as_args())) {
+            group.seal();
+        }
         true
     }
 

@@ -196,6 +196,8 @@ pub(in crate::resp_server) struct Batch {
     pub(in crate::resp_server) from_unread: Vec<ConnKey>,
     /// Requests that exceed the threshold of the large-request log.
     pub(in crate::resp_server) large_requests: Vec<SlowCommand>,
+    /// Whether parsing has stopped at the batch's capacity, so that the last pipeline may continue.
+    pub(in crate::resp_server) is_cut: bool,
 }
 
 impl Batch {
@@ -280,6 +282,7 @@ impl Batch {
         self.blobs.clear();
         self.faults.clear();
         self.from_unread.clear();
+        self.is_cut = false;
         debug_assert!(self.large_requests.is_empty(), "they have been logged");
     }
 }

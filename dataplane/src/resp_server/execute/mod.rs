@@ -38,6 +38,9 @@ impl RespServer {
         if self.batch.entries.is_empty() && self.batch.from_unread.is_empty() {
             return;
         }
+        if self.cross.as_ref().is_some_and(|cross| !cross.remote_batches.is_empty()) {
+            cx.refresh_clock();
+        }
         self.check_pause(cx); // another shard may have started a pause
         self.refresh_hooks(cx);
         cx.refresh_reads();

@@ -87,6 +87,7 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
     ) -> io::Result<()> {
+        self.batch.is_cut = true;
         self.run_batch(cx);
         self.flush_if_due(cx)
     }

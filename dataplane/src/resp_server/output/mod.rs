@@ -43,7 +43,9 @@ impl RespServer {
         for key in dirty.drain(..) {
             let Some(conn) = self.conns.get(key) else { continue };
             conn.send.unlist();
-            if conn.reply.is_empty() {
+            if conn.has_failed {
+                self.discard_replies(cx, key);
+            } else if conn.reply.is_empty() {
                 // Silenced replies leave a buffer behind.
                 self.pool.put(std::mem::take(&mut conn.reply.bytes));
             } else if conn.send.in_flight() == 0 && self.send(cx, key) {
@@ -52,6 +54,19 @@ impl RespServer {
             self.after_output(cx, key);
         }
         self.dirty.end_flush(dirty);
+    }
+
+    /// Drops the replies of a failed connection that is running its last requests.
+    #[cold]
+    fn discard_replies<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.conns.get(key) else { return };
+        if conn.needs_peer() {
+            return self.close(cx, key, Reason::Failed);
+        }
+
+        conn.reply.blobs.clear();
+        conn.reply.bytes.clear();
+        self.pool.put(std::mem::take(&mut conn.reply.bytes));
     }
 
     /// Sends a connection's replies. Returns `true` if the send completed synchronously.

@@ -93,7 +93,7 @@ impl Pushes<'_> {
             Notice::KeyChanged(key, writer) => {
                 let own = writer.filter(|writer| writer.shard == shard.id);
                 let own = own.map(|writer| writer.connection);
-                shard.tracking.remote_key_changed(&key, own, &mut caused);
+                shard.tracking.key_changed_late(&key, own, &mut caused);
             }
             Notice::Flushed => shard.tracking.flushed(&mut caused),
             Notice::RedirectTargetGone(target) => shard.tracking.break_redirects(target),

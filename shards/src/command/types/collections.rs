@@ -10,13 +10,22 @@ use store::number;
 use store::{Change, Collection, Key, View};
 
 use crate::command::cursors::MemberCursors;
-use crate::command::{CommandError, Context};
+use crate::command::{CommandError, CommandSpec, Context, Flags, Group, events};
 use crate::reply::Reply;
 use crate::rng::Rng;
 
 /// Maximum number of members that HRANDFIELD, SRANDMEMBER and ZRANDMEMBER return for a negative
 /// count, which allows repeats. Equals the limit on a request's arguments.
 const MAX_REPEATED: u64 = 1 << 20;
+
+/// Whether a command's lookups count as keyspace hits and misses. As in Redis, those of a command that
+/// only changes collections, such as BRPOP or LMOVE, do not.
+#[inline]
+fn counts_lookups(spec: &CommandSpec) -> bool {
+    !spec.flags.has(Flags::WRITE)
+        || !matches!(spec.group, Group::List | Group::Set | Group::SortedSet | Group::Hash)
+        || events::notifies_missing(spec)
+}
 
 impl Context<'_> {
     /// The key's collection, if it exists, together with the reply buffer.
@@ -37,7 +46,9 @@ impl Context<'_> {
         let touch = self.touch();
         let shard = &mut *self.shard;
         let found = shard.store.read::<T>(self.session.db, key, self.now, touch)?;
-        shard.stats.count_lookup(found.is_some());
+        if counts_lookups(self.spec) {
+            shard.stats.count_lookup(found.is_some());
+        }
         Ok((found, self.reply))
     }
 

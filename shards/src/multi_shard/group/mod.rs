@@ -131,7 +131,8 @@ pub enum Progress {
 pub struct Group {
     id: OpId,
     writes: bool,
-    may_wake_clients: bool,
+    /// Whether the group takes no further operation.
+    is_sealed: bool,
     /// The part of each shard, unless it is away or has never been needed.
     parts: Vec<Option<Box<Part>>>,
     /// The shards with requests.
@@ -157,7 +158,9 @@ pub struct Group {
 impl Group {
     /// Prepares an empty group for the operations that write, or for those that only read.
     pub fn open(&mut self, id: OpId, writes: bool, partition: Partition) {
-        (self.id, self.writes, self.may_wake_clients) = (id, writes, false);
+        self.id = id;
+        self.writes = writes;
+        self.is_sealed = false;
         self.parts.resize_with(partition.shards().into(), || None);
     }
 
@@ -171,9 +174,10 @@ impl Group {
         self.writes
     }
 
-    /// Whether a request may add an element that a blocked client waits for.
-    pub fn may_wake_clients(&self) -> bool {
-        self.may_wake_clients
+    /// Makes the current operation the last one, since it may wake a blocked client. Such a client is
+    /// served only when a part ends.
+    pub fn seal(&mut self) {
+        self.is_sealed = true;
     }
 
     /// The shards that have a part.
@@ -193,8 +197,9 @@ impl Group {
 
     /// Whether further operations should go into the next group.
     pub fn is_full(&self) -> bool {
-        self.order.len() + self.scripts * SCRIPT_WEIGHT
-            >= MAX_REQUESTS_PER_PART * self.homes.len().max(1)
+        self.is_sealed
+            || self.order.len() + self.scripts * SCRIPT_WEIGHT
+                >= MAX_REQUESTS_PER_PART * self.homes.len().max(1)
             || self.operations.len() >= MAX_OPERATIONS
             || self.copied_bytes.len() + self.other_bytes >= MAX_POOLED_BYTES / 2
     }
@@ -274,9 +279,6 @@ impl Group {
         first: Option<KeyHash>,
         is_piece: bool,
     ) {
-        use CommandGroup::{List, Scripting, SortedSet, Stream};
-        self.may_wake_clients |=
-            self.writes && matches!(command.0.group, List | Scripting | SortedSet | Stream);
         let part = self.part_for_request(home);
         let request = part.len() as u32;
         let added_bytes = part.push(requester_of(session), command, first, is_piece);

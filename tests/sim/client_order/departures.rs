@@ -1,0 +1,115 @@
+//! Closed, reset and killed connections lose no element and no write.
+
+use super::scene::{Peer, Scene, with_each_placement};
+
+/// Requests that push one element to `queue`: alone, in a pipeline or in a transaction.
+fn random_push(scene: &mut Scene<'_>, queue: &str) -> Vec<String> {
+    let push = format!("RPUSH {queue} job");
+    let set = format!("SET {} 1", Scene::key_on("other", scene.random_shard()));
+    match scene.world.rng.below(3) {
+        0 => vec![push],
+        1 => vec![set, push],
+        _ => vec!["MULTI".into(), set, push, "EXEC".into()],
+    }
+}
+
+/// A worker leaves while the home of its queue is busy, and then a job is pushed.
+fn leave_before_push(scene: &mut Scene<'_>, leave: fn(&mut Scene<'_>, &Peer)) {
+    let queue = Scene::key_on("queue", scene.random_shard());
+    let worker = scene.connect();
+    let producer = scene.connect();
+    scene.block(&worker, &format!("BLPOP {queue} 0"));
+
+    scene.stall_home(&queue);
+    leave(scene, &worker);
+    scene.world.settle();
+
+    let push = random_push(scene, &queue);
+    scene.send(&producer, &push);
+    scene.world.settle();
+
+    scene.receive(&producer, push.len());
+    scene.world.settle();
+    assert_eq!(scene.call(&producer, &format!("LLEN {queue}")), ":1", "{}", scene.label);
+}
+
+#[test]
+fn no_element_is_popped_for_a_closed_connection() {
+    with_each_placement(0..24, |scene| leave_before_push(scene, |scene, peer| scene.close(peer)));
+}
+
+#[test]
+fn no_element_is_popped_for_a_reset_connection() {
+    with_each_placement(0..24, |scene| leave_before_push(scene, |scene, peer| scene.reset(peer)));
+}
+
+#[test]
+fn the_next_worker_gets_the_element_after_kill_or_unblock() {
+    for command in ["CLIENT KILL ID", "CLIENT UNBLOCK"] {
+        with_each_placement(0..16, |scene| {
+            let queue = Scene::key_on("queue", scene.random_shard());
+            let [first, second, producer] = std::array::from_fn(|_| scene.connect());
+            let id = scene.call(&first, "CLIENT ID");
+            scene.block(&first, &format!("BLPOP {queue} 0"));
+            scene.block(&second, &format!("BLPOP {queue} 0"));
+
+            let mut requests = vec![format!("{command} {}", &id[1..])];
+            requests.extend(random_push(scene, &queue));
+            assert_eq!(scene.pipeline(&producer, &requests)[0], ":1", "{}", scene.label);
+
+            assert_eq!(scene.receive(&second, 1), [format!("[\"{queue}\" \"job\"]")]);
+        });
+    }
+}
+
+#[test]
+fn received_requests_run_after_a_reset() {
+    with_each_placement(0..12, |scene| {
+        let keys = [0, 1, 2].map(|shard| Scene::key_on("count", shard));
+        let [a, b, c] = keys.each_ref().map(|key| format!("INCR {key}"));
+        let round = ["MULTI", &a, &b, "EXEC", "KEYS none*", "SELECT 0", &c];
+        let mut requests = round.repeat(5);
+        if scene.world.rng.chance(50) {
+            requests.push("QUIT");
+        }
+        let sender = scene.connect();
+        let reader = scene.connect();
+        let connections = scene.open_connections();
+
+        scene.send(&sender, &requests);
+        for _ in 0..scene.world.rng.below(6) {
+            let shard = scene.world.rng.below(scene.world.node.len());
+            scene.turn(shard);
+        }
+        scene.reset(&sender);
+        scene.await_connections(connections - 1);
+        scene.world.settle();
+
+        let counts = scene.call(&reader, &format!("MGET {}", keys.join(" ")));
+        assert_eq!(counts, r#"["5" "5" "5"]"#, "{}", scene.label);
+    });
+}
+
+#[test]
+fn the_requests_of_a_reset_connection_end_at_one_that_blocks() {
+    with_each_placement(0..6, |scene| {
+        let [before, queue, after] = [0, 1, 2].map(|shard| Scene::key_on("key", shard));
+        let sender = scene.connect();
+        let reader = scene.connect();
+        let connections = scene.open_connections();
+
+        let requests = [
+            "KEYS none*".into(),
+            format!("INCR {before}"),
+            format!("BLPOP {queue} 0"),
+            format!("INCR {after}"),
+        ];
+        scene.send(&sender, &requests);
+        scene.reset(&sender);
+        scene.await_connections(connections - 1);
+
+        scene.call(&reader, &format!("RPUSH {queue} job"));
+        let state = [format!("MGET {before} {after}"), format!("LLEN {queue}")];
+        assert_eq!(scene.pipeline(&reader, &state), [r#"["1" $-1]"#, ":1"], "{}", scene.label);
+    });
+}

@@ -1,0 +1,8 @@
+//! Checks that the ends of connections, blocked clients, tracking and time have their place in the
+//! order of commands, with each placement. The seed selects the shards and the schedule.
+
+mod departures;
+mod pipelines;
+mod scene;
+mod statistics;
+mod waiters;
