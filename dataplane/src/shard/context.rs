@@ -78,6 +78,7 @@ impl<D: Driver> Context<'_, D> {
 
     /// Reads the clock again, for commands from another shard. Their clients may have sent them after
     /// this iteration began, and a command must not see a time before its request.
+    /// The shard must then catch up with the log, before any key expires by the new time.
     pub(crate) fn refresh_clock(&mut self) {
         self.now = self.driver.now();
     }

@@ -214,11 +214,12 @@ impl RespServer {
             self.advance(cx); // completes pending subscriptions first
             return self.pushes().deliver(cx, &publication);
         }
-        if matches!(message, Message::Task(_) | Message::Client(..)) {
+        let has_commands = matches!(message, Message::Task(_) | Message::Client(..));
+        if has_commands {
             cx.refresh_clock();
         }
         // These must not overtake the entry of their operation, or one that their client has seen.
-        if matches!(message, Message::Task(_) | Message::TaskReply(..) | Message::Group(_)) {
+        if has_commands || matches!(message, Message::TaskReply(..) | Message::Group(_)) {
             self.catch_up(cx);
         }
         let (Some(cross), Some(mesh)) = (&mut self.cross, &cx.mesh) else { return };
