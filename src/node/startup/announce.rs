@@ -73,6 +73,9 @@ impl Addresses {
         if !self.cluster.is_empty() {
             let ports = ports::described(&self.cluster);
             lines.push(format!("cluster listening on {ports}, a port for each shard"));
+            if self.cluster.len() > 1 {
+                lines.push("Redis Cluster clients need no hop between cores".into());
+            }
         }
         lines.extend(self.resp_direct.map(|address| format!("resp-direct listening on {address}")));
         lines.extend(self.sentinel.map(|address| format!("sentinel listening on {address}")));

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub(super) mod batch;
+mod direct;
 pub(super) mod eviction;
 pub(super) mod node_view;
 pub(super) mod pause;
@@ -12,7 +13,7 @@ pub(super) mod scripts;
 pub(super) mod slots;
 pub(super) mod throttle;
 
-use shards::command::{CommandSpec, ConnStats, Flow, Group, STEP_ENTRIES, Shard, dispatch};
+use shards::command::{CommandSpec, ConnStats, Flow, Group, STEP_ENTRIES, dispatch};
 use shards::effects::Slow;
 
 use super::RespServer;
@@ -118,7 +119,7 @@ impl RespServer {
                     }
                 }
                 // May run past `end`: remote requests need no prefetch.
-                Some(_) => match self.direct_requests(cx.shard, batch, &queue[at..end]) {
+                Some(_) => match self.direct_requests(cx, batch, &queue[at..end]) {
                     0 => self.execute_anywhere(cx, batch, &queue[at..], end - at),
                     count => self.execute_here(cx, batch, &queue[at..at + count]),
                 },
@@ -126,34 +127,6 @@ impl RespServer {
             self.apply_effects(cx);
         }
         at
-    }
-
-    /// Counts the leading requests of one local client that can run directly, because this shard
-    /// owns all their keys and no lock, pause or request on another shard can delay them.
-    #[inline]
-    fn direct_requests(&self, shard: &Shard, batch: &Batch, entries: &[BatchEntry]) -> usize {
-        let is_undisturbed = shard.partition.owns_all_keys(shard.id)
-            && self.cross.as_ref().is_some_and(|cross| cross.home.is_idle())
-            && shard.routing.as_ref().is_none_or(|routing| routing.held.is_empty());
-        let origin = entries[0].origin;
-        let is_ready = |conn: &Conn| {
-            !conn.is_blocked()
-                && conn.in_flight.is_empty()
-                && conn.order.is_empty()
-                && !self.may_hold(shard, conn)
-        };
-        if !is_undisturbed
-            || !self.conns.peek(batch.origins[origin as usize].conn).is_some_and(is_ready)
-        {
-            return 0;
-        }
-        // A slot move waits for multi-shard operations, but not for direct scans.
-        let stays_here = |spec: &CommandSpec| {
-            spec.stays_on_only_key_shard() || (spec.scans_keys() && !shard.is_sharded())
-        };
-        let is_direct =
-            |entry: &&BatchEntry| entry.origin == origin && entry.spec.is_some_and(stays_here);
-        entries.iter().take_while(is_direct).count()
     }
 
     /// Drops the part of a connection's buffered input whose requests have been executed.
