@@ -6,6 +6,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::cell::Cell;
+
 use store::EvictionPolicy;
 use store::stats::Counter;
 
@@ -15,6 +17,9 @@ use crate::time::{Nanos, Now};
 /// How long a shard's published eviction candidate is trusted. After that, the shard is woken to
 /// sample its keys again.
 const CANDIDATE_TTL: Nanos = Nanos::SECOND;
+
+/// Maximum growth of a shard between two checks of the node's memory use.
+const MAX_ALLOWANCE_BYTES: u64 = 64 << 10;
 
 #[derive(Debug, Default)]
 #[repr(align(128))] // avoids false sharing, even with adjacent-line prefetch
@@ -56,6 +61,43 @@ pub struct ShardUsage {
     pub expiring_keys: u64,
     /// Whether the shard has expired keys that it has not removed yet.
     pub has_overdue_keys: bool,
+}
+
+/// Memory that a shard may fill without publishing its use or reading that of the other shards.
+///
+/// It is a share of the node's free memory, so it shrinks to nothing at the limit. It ends when the
+/// shard publishes its use, and so at the latest with the event loop iteration.
+#[derive(Debug, Default)]
+pub(crate) struct Allowance(Cell<Option<Grant>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Grant {
+    /// The shard's memory use at which the allowance is spent.
+    ceiling: u64,
+    /// The `maxmemory` from which the allowance was derived.
+    limit: u64,
+}
+
+impl Allowance {
+    /// Whether a shard that uses `own_bytes` needs no check of the node's `limit`.
+    #[inline]
+    pub(crate) fn covers(&self, own_bytes: u64, limit: u64) -> bool {
+        self.0.get().is_some_and(|grant| own_bytes < grant.ceiling && limit == grant.limit)
+    }
+
+    /// Grants a share of the free memory to a shard that has just published `own_bytes`. Half of the
+    /// free memory is not shared out, since the published figures lag by the other allowances.
+    pub(crate) fn renew(&self, budget: &MemoryBudget, own_bytes: u64, limit: u64) {
+        let free = limit.saturating_sub(budget.total());
+        let share = free / (2 * budget.0.len() as u64);
+        let ceiling = own_bytes + share.min(MAX_ALLOWANCE_BYTES);
+
+        self.0.set(Some(Grant { ceiling, limit }));
+    }
+
+    pub(crate) fn end(&self) {
+        self.0.set(None);
+    }
 }
 
 /// The memory use and eviction candidates of all shards of a node.

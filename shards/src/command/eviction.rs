@@ -38,6 +38,7 @@ impl Shard {
     pub fn publish_memory_usage(&self) {
         if let Some(budget) = &self.budget {
             budget.set_usage(self.id, self.usage());
+            self.allowance.end();
         }
     }
 
@@ -73,10 +74,22 @@ impl Shard {
     }
 
     fn make_room(&mut self, now: Now) -> bool {
-        for _ in 0..EVICTIONS_PER_WRITE {
+        let limit = self.settings.maxmemory;
+        if self.budget.is_some() && self.allowance.covers(self.memory_for_limit(), limit) {
+            return true;
+        }
+
+        for attempt in 0..EVICTIONS_PER_WRITE {
             match self.evict_step(now) {
                 Step::Evicted => {}
-                Step::Fits | Step::Missed | Step::Postponed => return true,
+                Step::Fits => {
+                    // After an eviction the node is full, and there is nothing to share out.
+                    if let Some(budget) = self.budget.as_ref().filter(|_| attempt == 0) {
+                        self.allowance.renew(budget, self.memory_for_limit(), limit);
+                    }
+                    return true;
+                }
+                Step::Missed | Step::Postponed => return true,
                 Step::Exhausted => return false,
             }
         }

@@ -23,7 +23,7 @@ use super::{Availability, Observers, events};
 use crate::acl::{AclLog, Users};
 use crate::effects::Effects;
 use crate::ids::{ClientId, DbId, ShardId};
-use crate::memory_budget::MemoryBudget;
+use crate::memory_budget::{Allowance, MemoryBudget};
 use crate::multi_shard::WaitTime;
 use crate::partition::Partition;
 use crate::pubsub::Subscriptions;
@@ -54,6 +54,7 @@ pub struct Shard {
     pub partition: Partition,
     /// Memory use of all shards, for the node-wide `maxmemory`.
     pub budget: Option<Arc<MemoryBudget>>,
+    pub(super) allowance: Allowance,
     /// The node-wide state of CLIENT PAUSE.
     pub pause: Arc<SharedPause>,
     /// The cached Lua scripts and function libraries.
@@ -152,6 +153,7 @@ impl Shard {
             id: ShardId(0),
             partition,
             budget: None,
+            allowance: Allowance::default(),
             pause: Arc::default(),
             scripts: Scripts::new(seed),
             subscriptions: Subscriptions::default(),

@@ -101,6 +101,47 @@ fn two_shards(mib: u64, policy: EvictionPolicy) -> [Client; 2] {
     })
 }
 
+#[test]
+fn a_shard_far_below_the_limit_publishes_its_memory_rarely() {
+    let [mut client, _] = two_shards(16, EvictionPolicy::NoEviction);
+    let budget = client.shard.budget.clone().unwrap();
+    let value = "v".repeat(100);
+
+    let mut published = std::collections::BTreeSet::new();
+    for number in 0..2_000 {
+        assert_eq!(client.run_line(&format!("SET k{number} {value}")), "+OK");
+        published.insert(budget.total());
+    }
+
+    assert!((2..20).contains(&published.len()), "{published:?}");
+}
+
+#[test]
+fn allowances_keep_the_node_within_its_limit() {
+    let mut shards = two_shards(4, EvictionPolicy::NoEviction);
+    let value = "v".repeat(1_000);
+
+    let mut refused = 0;
+    for number in 0..6_000 {
+        let reply = shards[number % 2].run_line(&format!("SET k{number} {value}"));
+        refused += usize::from(reply.starts_with("-OOM"));
+    }
+
+    let used: usize = shards.iter().map(|client| client.shard.memory_used()).sum();
+    assert!(refused > 1_000 && used.abs_diff(4 << 20) < 20_000, "{refused} refused, {used} bytes");
+}
+
+#[test]
+fn a_lower_limit_ends_the_allowance() {
+    let [mut client, _] = two_shards(16, EvictionPolicy::NoEviction);
+    assert_eq!(client.run_line("SET k 1"), "+OK");
+    assert_eq!(client.run_line("SET k 2"), "+OK");
+
+    client.shard.settings.maxmemory = 1;
+
+    assert!(client.run_line("SET k 3").starts_with("-OOM"));
+}
+
 /// Runs a command on the first shard, and then runs eviction on each shard that was asked to evict.
 fn say_and_evict(shards: &mut [Client; 2], line: &str) -> String {
     let reply = shards[0].run_line(line);
