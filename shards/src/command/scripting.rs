@@ -155,8 +155,7 @@ impl Shard {
     pub(super) fn count_calls_of_scripts(&self) {
         for count in self.scripts.take_calls() {
             self.stats.commands.add(count.calls);
-            self.stats.calls.of(count.spec).add(count.calls);
-            self.stats.covered_calls.of(count.spec).add(count.calls);
+            (0..count.calls).for_each(|_| self.stats.count_call_elsewhere(count.spec));
             self.stats.failed_calls.of(count.spec).add(count.failures);
         }
     }
