@@ -318,6 +318,14 @@ fn large_replies_cross_shards(driver: &str) {
             let both = client.reply();
             assert!(both.items().iter().all(|one| one.text() == *value), "MGET {round}");
         }
+
+        // Only a pipeline for a single shard is forwarded. The one above has run in groups.
+        for n in (1..KEYS).step_by(4) {
+            client.send(&resp::request(&["GET", &format!("key:{n}")]).repeat(120));
+            for round in 0..120 {
+                assert!(client.reply().text() == values[n], "GET {round} of key {n}");
+            }
+        }
         assert!(node.metric("corelane_replies_apart_total") > 0.0, "some came by themselves");
     }
 }

@@ -1,6 +1,6 @@
 //! Closed, reset and killed connections lose no element and no write.
 
-use super::scene::{Peer, Scene, with_each_placement};
+use super::scene::{Peer, Placement, Scene, with_each_placement, with_placement};
 
 /// Requests that push one element to `queue`: alone, in a pipeline or in a transaction.
 fn random_push(scene: &mut Scene<'_>, queue: &str) -> Vec<String> {
@@ -111,5 +111,25 @@ fn the_requests_of_a_reset_connection_end_at_one_that_blocks() {
         scene.call(&reader, &format!("RPUSH {queue} job"));
         let state = [format!("MGET {before} {after}"), format!("LLEN {queue}")];
         assert_eq!(scene.pipeline(&reader, &state), [r#"["1" $-1]"#, ":1"], "{}", scene.label);
+    });
+}
+
+#[test]
+fn a_pop_that_waits_for_a_lock_is_dropped_with_its_connection() {
+    const SLOW_PUSH: &str = "EVAL for\ti=1,20000\tdo\tredis.call('EXISTS',KEYS[1])end;\
+                             redis.call('RPUSH',KEYS[1],'job') 1 queue";
+
+    with_placement(Placement::OneShard, 0..1, |scene| {
+        let [producer, worker, _] = scene.connect_to_each_shard();
+        scene.send(&producer, &[SLOW_PUSH]);
+        scene.turn(0);
+        scene.send(&worker, &["BLPOP queue 0"]);
+        scene.turn(0);
+        assert_eq!(scene.world.node.outstanding()[0].waiting, 1);
+
+        scene.reset(&worker);
+        scene.receive(&producer, 1);
+
+        assert_eq!(scene.call(&producer, "LLEN queue"), ":1");
     });
 }

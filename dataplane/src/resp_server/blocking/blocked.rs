@@ -196,6 +196,11 @@ impl BlockedClients {
         self.ending.insert(client, seq);
     }
 
+    /// Whether the connection of the command `seq` has been closed before that command could run.
+    pub(in crate::resp_server) fn is_gone(&self, client: RemoteConn, seq: Seq) -> bool {
+        self.ending.contains_key(&client) && self.ends.contains(&(client, seq, WaitEnd::Gone))
+    }
+
     /// Whether a client has left or was unblocked, although its command is still in the queue.
     fn has_stopped_waiting(&self, client: RemoteConn, waiter: &Waiter) -> bool {
         let Waiter::Command { reply_to, guard, .. } = waiter else { return false };

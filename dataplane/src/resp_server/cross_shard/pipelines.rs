@@ -26,8 +26,8 @@ use crate::resp_server::conn::{Conn, Gate};
 use crate::resp_server::execute::batch::{BATCH_MAX, Batch, BatchEntry};
 use crate::shard::{Context, ShardHandle};
 
-/// Number of requests for one shard at the end of a full batch from which the next ones are expected to
-/// have the same home.
+/// A shorter run of requests for one shard at the end of a full batch joins a group, since its pipeline
+/// probably continues on other shards.
 const MAX_CUT_TAIL: usize = 16;
 
 /// How to execute the first requests in a connection's queue.
@@ -90,7 +90,7 @@ fn may_pipeline_script(
     may_join_group(shard, session) && !shard.is_sharded() && is_one_step_script(shard, spec, args)
 }
 
-/// Where a request runs, if it may be part of a pipeline. A request for a key with blocked clients
+/// Where a request runs, if it may be part of a pipeline. A write of a key with blocked clients
 /// runs alone, so that its home serves them before the next one.
 fn destination(
     shard: &Shard,
@@ -100,7 +100,7 @@ fn destination(
     request: &Request<'_>,
 ) -> Option<Destination> {
     one_step_destination(shard, session, spec, request)
-        .filter(|_| !node[0].awaited_keys.matches(shard, spec, &request.args))
+        .filter(|_| !(may_change(spec) && node[0].awaited_keys.matches(shard, spec, &request.args)))
 }
 
 /// Where a request runs, if it is admitted and needs a single step.
@@ -157,7 +157,10 @@ pub(in crate::resp_server) fn look_ahead(
     if paused || !conn.in_flight.is_empty() {
         return Lookahead::Single(1);
     }
-    let (mut first, mut is_mixed, mut count) = (None, false, 0);
+
+    let mut first = None;
+    let mut is_mixed = false;
+    let mut count = 0;
     for request in conn.queued.iter().take(BATCH_MAX).map_while(queued) {
         let Some(spec) = request.spec else { break };
         let Some(to) = destination(shard, node, &conn.session, spec, &request) else { break };
@@ -169,6 +172,7 @@ pub(in crate::resp_server) fn look_ahead(
         is_mixed |= *first.get_or_insert(to) != to || count > 0 && to == Destination::EachKey;
         count += 1;
     }
+
     match is_mixed && !fault::is_active("no_pipelines") {
         true => Lookahead::Pipeline(count),
         false => Lookahead::Single(count),

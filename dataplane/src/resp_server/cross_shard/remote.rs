@@ -8,8 +8,8 @@
 
 use driver::{ConnKey, Driver};
 use shards::command::{
-    Args, CommandSpec, ConnStats, Flow, RequestPolicy, Shard, dispatch, each_slot, execute_read,
-    is_one_step_script, learn_script, needs_whole_shard, resolve,
+    Args, CommandSpec, ConnStats, Flags, Flow, RequestPolicy, Shard, dispatch, each_slot,
+    execute_read, is_one_step_script, learn_script, needs_whole_shard, resolve,
 };
 use shards::effects::Unsubscribed;
 use shards::ids::{ClientId, ShardId};
@@ -332,6 +332,13 @@ impl RespServer {
     ) -> Option<Reply> {
         let cross = self.cross.as_mut()?;
         let mut reply = Reply::new(waiting.protocol);
+        // The holder of the lock may have pushed an element since the connection was closed.
+        if waiting.spec.flags.has(Flags::BLOCKING)
+            && self.blocked.is_gone(client, waiting.reply_to.seq)
+        {
+            return Some(reply);
+        }
+
         cross.remote_session.impersonate(
             ClientId(0),
             waiting.protocol,
