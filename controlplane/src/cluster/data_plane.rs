@@ -13,7 +13,7 @@ use raft::peer::{LinkHandler, LinkTls};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use super::features::Feature;
+use super::features::{Feature, UNIQUE_EPOCHS};
 use super::member::Member;
 use super::member_reports::INTERVAL;
 use super::replication::proposer;
@@ -135,6 +135,7 @@ pub(super) fn start(runtime: &Handle, member: &Arc<Member>, data_plane: Arc<dyn 
     let (resolved, addresses) = watch::channel(Resolved::new());
     runtime.spawn(resolve(member.clone(), resolved));
     runtime.spawn(require_new_records(member.clone(), data_plane.clone()));
+    runtime.spawn(member.endpoint.until_closed(require_unique_epochs(member.clone())));
     let loading_replicas = super::loading_replicas::watch(member.clone(), data_plane.clone());
     runtime.spawn(member.endpoint.until_closed(loading_replicas));
     runtime.spawn(publish(member.clone(), data_plane, addresses));
@@ -144,6 +145,19 @@ pub(super) fn start(runtime: &Handle, member: &Arc<Member>, data_plane: Arc<dyn 
 /// node joins.
 async fn require_new_records(member: Arc<Member>, data_plane: Arc<dyn DataPlane>) {
     while !data_plane.has_new_records() || member.require_feature(NEW_RECORDS).await.is_err() {
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Raises the cluster's feature level once it is paired and all members are upgraded. The other
+/// cluster keeps positions in this one's log, and is not restored together with it.
+async fn require_unique_epochs(member: Arc<Member>) {
+    let mut replicated = member.replicated.clone();
+    loop {
+        let paired = replicated.wait_for(|it| it.pairing.as_ref().is_some_and(Pairing::is_live));
+        if paired.await.is_err() || member.enable_feature(UNIQUE_EPOCHS).await {
+            return;
+        }
         tokio::time::sleep(INTERVAL).await;
     }
 }

@@ -54,6 +54,9 @@ pub(super) const PIPELINE_RECORDS: u32 = 5;
 /// Older nodes would store an instance without its zone, so that the nodes' states differ.
 pub(super) const INSTANCE_ZONES: Feature = Feature { name: "the zone of a sidecar", level: 5 };
 
+/// Older nodes would read the random bits of an epoch as its set and its number.
+pub(super) const UNIQUE_EPOCHS: Feature = Feature { name: "epochs with a random part", level: 6 };
+
 const ROUTE_SYNTAX: Feature = Feature {
     name: "a filter for a forwarding header, a repeated header match, or RE2-only syntax",
     level: 2,
@@ -560,6 +563,12 @@ impl Member {
         self.check_feature(feature).await?;
         let raise = Command::RaiseFeatureLevel(feature.level);
         self.commit_with_retry(&raise).await.map(drop).map_err(FeatureError::Cluster)
+    }
+
+    /// Like [`Self::require_feature`], for a feature that is optional. Returns `false` while a
+    /// member may be too old.
+    pub(super) async fn enable_feature(&self, feature: Feature) -> bool {
+        !self.has_member_below(feature.level) && self.require_feature(feature).await.is_ok()
     }
 }
 

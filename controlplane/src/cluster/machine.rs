@@ -14,6 +14,7 @@ use raft::{NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::features::UNIQUE_EPOCHS;
 use super::light::{MeshCommand, MeshState};
 use crate::placement;
 
@@ -241,6 +242,10 @@ impl StateMachine for ConfigMachine {
             Ok(command) => self.run(command),
             Err(_) => Response::Unknown,
         };
+        if let Some(map) = &mut self.state.replica_map {
+            map.has_unique_epochs = self.state.feature_level >= UNIQUE_EPOCHS.level;
+        }
+
         self.watched.send_replace(self.state.clone());
         serde_json::to_vec(&response).unwrap_or_default()
     }

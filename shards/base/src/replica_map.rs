@@ -19,20 +19,43 @@ pub const MAX_REPLICAS: usize = 8;
 /// A replica set's epoch, which increases with each new primary. Each epoch has exactly one
 /// primary.
 ///
-/// The upper 32 bits are the ID of the set, so that the logs of two sets are never confused.
+/// An epoch names its set, so that the logs of two sets are never confused. It has one of two forms,
+/// and within a set, later epochs compare as greater:
+///
+/// ```text
+/// plain    0 | set: 31 bits | number: 32 bits
+/// unique   1 | set: 13 bits | number: 26 bits | random: 24 bits
+/// ```
+/// A cluster that returns from a disk snapshot repeats its numbers. The random bits tell its new
+/// history from the one that it has lost.
 pub type Epoch = u64;
 
 const EPOCH_BITS: u32 = 32;
 
+const UNIQUE_FLAG: Epoch = 1 << 63;
+const UNIQUE_SET_BITS: u32 = 13;
+const UNIQUE_NUMBER_BITS: u32 = 26;
+const UNIQUE_RANDOM_BITS: u32 = 24;
+
+const fn low_bits(value: u64, count: u32) -> u64 {
+    value & ((1 << count) - 1)
+}
+
 /// The ID of the replica set that an epoch belongs to. The first replica set has ID 0, and no ID is
 /// used twice.
 pub const fn set_id(epoch: Epoch) -> u32 {
-    (epoch >> EPOCH_BITS) as u32
+    if epoch & UNIQUE_FLAG == 0 {
+        return (epoch >> EPOCH_BITS) as u32;
+    }
+    low_bits(epoch >> (UNIQUE_NUMBER_BITS + UNIQUE_RANDOM_BITS), UNIQUE_SET_BITS) as u32
 }
 
 /// The epoch as displayed: the number of primaries that its replica set has had.
 pub const fn epoch_number(epoch: Epoch) -> u64 {
-    epoch as u32 as u64
+    if epoch & UNIQUE_FLAG == 0 {
+        return low_bits(epoch, EPOCH_BITS);
+    }
+    low_bits(epoch >> UNIQUE_RANDOM_BITS, UNIQUE_NUMBER_BITS)
 }
 
 /// A random number that identifies one node's current copy of the keys. It changes with a restart
@@ -181,6 +204,9 @@ pub struct ReplicaMap {
     /// have been.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub draining: BTreeSet<MemberId>,
+    /// Whether new epochs have the unique form of [`Epoch`], which older releases cannot read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unique_epochs: bool,
 }
 
 /// A change of the replica map. Each one applies only if its precondition still holds, because Raft
@@ -223,7 +249,28 @@ impl ReplicaMap {
     /// Creates a replica map whose only replica set, `first`, owns all hash slots.
     pub fn new(id: u64, spec: ClusterSpec, first: ReplicaSet) -> Self {
         let slots = (spec.primaries > 1).then(SlotMap::default);
-        Self { id, spec, sets: vec![first], slots, draining: BTreeSet::new() }
+        Self {
+            id,
+            spec,
+            sets: vec![first],
+            slots,
+            draining: BTreeSet::new(),
+            has_unique_epochs: false,
+        }
+    }
+
+    /// The epoch after `epoch`, for a primary whose copy of the keys has this `incarnation`.
+    pub fn next_epoch(&self, epoch: Epoch, incarnation: Incarnation) -> Epoch {
+        let set = u64::from(set_id(epoch));
+        let number = epoch_number(epoch) + 1;
+
+        let fits = set >> UNIQUE_SET_BITS == 0 && number >> UNIQUE_NUMBER_BITS == 0;
+        if epoch & UNIQUE_FLAG == 0 && !(self.has_unique_epochs && fits) {
+            return epoch + 1;
+        }
+
+        let counters = (set << UNIQUE_NUMBER_BITS) | number;
+        UNIQUE_FLAG | (counters << UNIQUE_RANDOM_BITS) | low_bits(incarnation, UNIQUE_RANDOM_BITS)
     }
 
     /// Whether the cache is sharded over replica sets, so that clients must follow Redis Cluster
@@ -338,5 +385,26 @@ impl ReplicaMap {
         }
         self.spec = spec;
         self.sets.iter_mut().for_each(|set| set.version += 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unique_epochs_keep_set_number_and_order() {
+        let mut map = ReplicaMap::new(1, ClusterSpec::default(), ReplicaSet::new(1, 1));
+        let plain: Epoch = (7 << EPOCH_BITS) | 41;
+        assert_eq!(map.next_epoch(plain, 5), plain + 1, "older nodes may be members");
+
+        map.has_unique_epochs = true;
+        let first = map.next_epoch(plain, u64::MAX);
+        let second = map.next_epoch(first, 0);
+
+        assert!(plain < first && first < second);
+        assert_eq!([first, second].map(set_id), [7, 7]);
+        assert_eq!([first, second].map(epoch_number), [42, 43]);
+        assert_ne!(map.next_epoch(plain, 5), first, "another process has another history");
     }
 }

@@ -250,7 +250,9 @@ impl Context {
             next.in_sync.remove(&next.primary);
         }
         next.members.insert(primary);
-        ReplicaSet { epoch: next.epoch + 1, primary, is_handover: false, ..next }
+
+        let epoch = self.view.map.next_epoch(next.epoch, incarnation);
+        ReplicaSet { epoch, primary, is_handover: false, ..next }
     }
 
     /// Appends replicated batches to the log, and has the caller apply them to the stores.

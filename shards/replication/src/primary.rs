@@ -162,6 +162,7 @@ impl Primary {
             databases: cx.databases,
             committed: confirmed.fold(end, Option::min),
             has_lease: gate.lease_until > cx.now,
+            has_leader: cx.view.has_leader,
             is_behind: gate.is_behind,
             is_resyncing: self.is_resyncing(),
         })

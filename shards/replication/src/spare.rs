@@ -76,7 +76,8 @@ impl Spare {
             Some(set) => {
                 // The removed primary may still hold leases.
                 cx.last_grant = cx.now;
-                let (version, epoch) = (set.version + 1, set.epoch + 1);
+                let version = set.version + 1;
+                let epoch = map.next_epoch(set.epoch, cx.incarnation);
                 self.takeover = Some(epoch);
                 let first = ReplicaSet::new(cx.me, cx.incarnation);
                 MapChange::Set(ReplicaSet { version, epoch, is_handover: false, ..first })

@@ -56,6 +56,8 @@ pub struct PrimaryView<'a> {
     pub(super) committed: Option<Offset>,
     /// Whether the primary may reply to clients.
     pub(super) has_lease: bool,
+    /// Whether the node is in contact with a Raft leader, and so would know of a successor.
+    pub(super) has_leader: bool,
     /// Whether the replicas are so far behind that writes must wait.
     pub(super) is_behind: bool,
     /// Whether the shards walk through their keys for the full resync of a replica.

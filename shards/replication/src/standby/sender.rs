@@ -109,10 +109,11 @@ impl Sender {
         let Some(source) = source.filter(|it| super::term_of(it) == pull.term) else {
             return Some(Response::OtherTerm.encode());
         };
-        // A position of a later epoch shows that this primary has been replaced.
-        if source.lineage.last != view.epoch
-            || pull.position.is_some_and(|at| at.epoch > view.epoch)
-        {
+
+        // A position of a later epoch shows that this primary has been replaced. If Raft knows no
+        // successor, the cluster has returned from a disk snapshot instead, and the copy has diverged.
+        let is_replaced = !view.has_leader && pull.position.is_some_and(|at| at.epoch > view.epoch);
+        if source.lineage.last != view.epoch || is_replaced {
             return None;
         }
         self.last = Some(request);

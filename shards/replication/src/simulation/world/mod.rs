@@ -97,6 +97,10 @@ impl World {
         let machines = (0..count).map(machine).collect();
         let mut checker = Checker::default();
         checker.is_lossless = acknowledge == Acknowledge::Replicas;
+
+        let mut map = ReplicaMap::new(0, spec, ReplicaSet::new(0, 0));
+        map.has_unique_epochs = seed % 2 == 1;
+
         Self {
             rng,
             time: 0,
@@ -109,7 +113,7 @@ impl World {
             has_delays: false,
             machines,
             channels: BTreeMap::new(),
-            maps: vec![Arc::new(ReplicaMap::new(0, spec, ReplicaSet::new(0, 0)))],
+            maps: vec![Arc::new(map)],
             proposals: Vec::new(),
             next_element: 0,
             trace: vec![format!("{spec:?}, always: {always}, {count} nodes")],

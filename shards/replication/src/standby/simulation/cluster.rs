@@ -42,6 +42,13 @@ pub(super) struct Cluster {
     pub(super) walk: Option<(u64, Walk)>,
 }
 
+/// A snapshot of all disks of a cluster.
+pub(super) struct DiskSnapshot {
+    map: ReplicaMap,
+    pairings: Vec<Option<Pairing>>,
+    journal: Vec<(Epoch, Vec<u8>)>,
+}
+
 fn new_store(epoch: Epoch) -> Store {
     Store::new(StoreConfig { databases: 1, seed: epoch, stats: Arc::default() })
 }
@@ -99,6 +106,7 @@ impl Cluster {
             databases: 1,
             committed: Some(self.committed),
             has_lease: self.access.is_some(),
+            has_leader: true,
             is_behind: false,
             is_resyncing: false,
         };
@@ -133,7 +141,7 @@ impl Cluster {
 
     /// Starts a new primary with the first `kept` batches, or without a log.
     pub(super) fn replace_primary(&mut self, kept: Option<Offset>, has_backlog: bool, now: Nanos) {
-        self.map.sets[0].epoch += 1;
+        self.map.sets[0].epoch = self.map.next_epoch(self.epoch(), now.0 >> 20);
         let mut journal = std::mem::take(&mut self.journal);
         journal.truncate(kept.unwrap_or(0) as usize);
         self.first_epoch = if kept.is_some() { self.first_epoch } else { self.epoch() };
@@ -150,6 +158,23 @@ impl Cluster {
         self.pair = Pair::new(now.0);
         // The new epoch is committed after all earlier changes of the pairing.
         self.knows = self.pairings.len() - 1;
+    }
+
+    pub(super) fn snapshot(&self) -> DiskSnapshot {
+        DiskSnapshot {
+            map: self.map.clone(),
+            pairings: self.pairings.clone(),
+            journal: self.journal.clone(),
+        }
+    }
+
+    /// Restarts the cluster from `snapshot`.
+    pub(super) fn restore(&mut self, snapshot: DiskSnapshot, now: Nanos) {
+        self.map = snapshot.map;
+        self.pairings = snapshot.pairings;
+        self.journal = snapshot.journal;
+
+        self.replace_primary(Some(self.journal.len() as Offset), false, now);
     }
 
     pub(super) fn step_walk(&mut self) {

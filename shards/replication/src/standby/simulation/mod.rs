@@ -186,3 +186,41 @@ fn a_sealed_source_stays_sealed_until_it_knows_the_outcome() {
     assert_eq!(world.clusters[EAST].access, Some(Access::ReadOnly));
     assert_eq!(world.settle(), Some(EAST));
 }
+
+/// The source restarts `restarts` times and takes writes. It then returns from an earlier snapshot, and
+/// takes more writes than it has lost before the link is up.
+fn restore_the_source(seed: u64, restarts: usize, has_unique_epochs: bool) {
+    let mut world = World::new(seed);
+    world.clusters[EAST].map.has_unique_epochs = has_unique_epochs;
+    assert_eq!(world.settle(), Some(EAST));
+    let snapshot = world.clusters[EAST].snapshot();
+
+    for _ in 0..restarts {
+        world.lose_primary(EAST, Loss::Restart);
+        world.run(1_500);
+        assert_eq!(world.settle(), Some(EAST));
+    }
+    let undone = world.clusters[WEST].keys();
+
+    world.cut_until = world.time + 10_000;
+    world.run(100);
+    world.restore(EAST, snapshot);
+    world.run(12_000);
+
+    assert_eq!(world.settle(), Some(EAST));
+    assert_eq!(world.saved[WEST].last(), Some(&(SavedKeys::Own, undone)));
+}
+
+#[test]
+fn a_standby_does_not_resume_in_the_new_history_of_a_restored_source() {
+    for seed in seeds(0..6) {
+        println!("seed {seed}");
+        restore_the_source(seed, 1 + seed as usize % 3, true);
+    }
+}
+
+#[test]
+#[should_panic(expected = "the copy differs")]
+fn the_simulation_notices_epochs_that_repeat_after_a_restore() {
+    restore_the_source(0, 1, false);
+}

@@ -10,7 +10,7 @@ use base::time::Now;
 use store::Section;
 use store::snapshot::Walk;
 
-use super::cluster::{Cluster, KEYS, Keys};
+use super::cluster::{Cluster, DiskSnapshot, KEYS, Keys};
 use crate::log::{LogPosition, Offset};
 use crate::millis;
 use crate::standby::{
@@ -94,6 +94,10 @@ impl World {
             may_lose_writes: false,
             totals: Totals::default(),
         };
+        for cluster in &mut world.clusters {
+            cluster.map.has_unique_epochs = seed % 4 < 2;
+        }
+
         world.run(500);
         world.clusters[1].pairings.push(Pairing::declare(None, Some("east"), 1));
         world
@@ -152,6 +156,14 @@ impl World {
     pub(super) fn lose_batches(&mut self, index: usize, count: Offset) {
         let (now, cluster) = (self.now().mono, &mut self.clusters[index]);
         cluster.replace_primary(Some(cluster.log.end() - count), false, now);
+        self.may_lose_writes = true;
+        self.record_state(index);
+    }
+
+    pub(super) fn restore(&mut self, index: usize, snapshot: DiskSnapshot) {
+        let now = self.now().mono;
+        self.clusters[index].restore(snapshot, now);
+
         self.may_lose_writes = true;
         self.record_state(index);
     }
