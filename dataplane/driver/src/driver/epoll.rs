@@ -73,6 +73,8 @@ pub struct Epoll {
     pending: Vec<Event>,
     waker: EventFd,
     retry: WaitRetry,
+    /// `TCP_NOTSENT_LOWAT` of new connections.
+    unsent_limit: Option<u32>,
 }
 
 impl Epoll {
@@ -95,7 +97,15 @@ impl Epoll {
             pending: Vec::new(),
             waker,
             retry: WaitRetry::default(),
+            unsent_limit: None,
         })
+    }
+
+    /// Limits the unsent bytes in the kernel's queue of each TCP connection that is opened later.
+    #[must_use]
+    pub fn with_unsent_limit(mut self, bytes: u32) -> Self {
+        self.unsent_limit = Some(bytes);
+        self
     }
 
     fn descriptor(&self, key: ConnKey) -> Option<BorrowedFd<'_>> {
@@ -227,6 +237,11 @@ impl Epoll {
 
     /// Adds a socket to the driver's connection table and the epoll set.
     fn admit(&mut self, fd: OwnedFd, connecting: bool) -> io::Result<ConnKey> {
+        if let Some(bytes) = self.unsent_limit {
+            // A sandbox may lack the option. The connection then works with a longer queue.
+            let _ = super::unsent_limit::set_unsent_limit(fd.as_fd(), bytes);
+        }
+
         let key = self.conns.next_key();
         let watched = if connecting { EventFlags::OUT } else { EventFlags::IN };
         epoll::add(&self.set, &fd, data_of(key), watched)?;

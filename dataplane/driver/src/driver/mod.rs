@@ -26,6 +26,7 @@ mod socket;
 #[doc(hidden)]
 pub mod test_support;
 mod tls;
+mod unsent_limit;
 pub mod uring;
 mod wait_retry;
 mod waker;

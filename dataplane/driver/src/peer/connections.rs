@@ -15,6 +15,9 @@ use crate::driver::{ConnKey, Driver, Event, Payload, Socket, Tls, Wait};
 pub const REDIAL_INTERVAL: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 /// Maximum number of links beyond two for each member. Most of them are in their handshake.
 const MAX_EXTRA_LINKS: usize = 64;
+/// Maximum unsent bytes of a link in the kernel. A heartbeat cannot overtake them, and the default of
+/// a megabyte or more would delay it beyond its lease on a slow link.
+const MAX_UNSENT_BYTES: u32 = 32 << 10;
 
 /// One data link, with the protocol's state `L`.
 pub struct Connection<L> {
@@ -69,7 +72,8 @@ pub struct Connections<L, D = Tls<Epoll>> {
 impl<L> Connections<L> {
     /// Creates an empty set of links with an epoll driver of its own.
     pub fn with_epoll() -> io::Result<Self> {
-        Ok(Self::new(Tls::new(Epoll::new()?, Default::default())))
+        let driver = Epoll::new()?.with_unsent_limit(MAX_UNSENT_BYTES);
+        Ok(Self::new(Tls::new(driver, Default::default())))
     }
 }
 
