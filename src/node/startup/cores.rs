@@ -21,6 +21,9 @@ const MEMORY_PER_SHARD: u64 = 32 << 20;
 /// machine. In such a benchmark on two cores, one shard served 1.5 times as many GETs as two.
 const FEW_CORES: usize = 2;
 
+/// Number of cores that an affinity mask can name (`CPU_SETSIZE`).
+const MAX_CORES: usize = 1_024;
+
 /// The CPU placement of a shard's thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placement {
@@ -52,7 +55,7 @@ pub(crate) fn choose(options: &ServeOptions) -> Result<Vec<Placement>, String> {
     };
     let cores = match &options.cpus {
         None => allowed,
-        Some(list) => listed(&list.0, &allowed)?,
+        Some(list) => listed(&list.0).map_err(|error| error.to_string())?,
     };
     let listed = options.cpus.as_ref().map(|_| cores.len());
     let (shards, notices) = machine.shards(options.shards.map(usize::from), listed)?;
@@ -175,17 +178,24 @@ fn too_many(shards: usize, max: usize, cores: usize, are_listed: bool) -> String
     )
 }
 
-fn listed(wanted: &[usize], allowed: &[CoreId]) -> Result<Vec<CoreId>, String> {
-    let known = |id: &usize| allowed.iter().find(|core| core.id == *id).copied();
-    wanted
-        .iter()
-        .map(|id| {
-            known(id).ok_or_else(|| {
-                let ids: Vec<usize> = allowed.iter().map(|core| core.id).collect();
-                format!("--cpus: core {id} is not among those this process may use ({ids:?})")
-            })
-        })
-        .collect()
+/// A core of `--cpus` to which no thread can be pinned.
+#[derive(Debug, thiserror::Error)]
+#[error("--cpus: core {0} is offline, or not in the cpuset of this process")]
+struct UnusableCore(usize);
+
+/// Checks the cores of `--cpus`. The inherited affinity mask is no limit: `isolcpus` and
+/// `CPUAffinity` leave out of it exactly the cores that are reserved for pinned threads.
+fn listed(wanted: &[usize]) -> Result<Vec<CoreId>, UnusableCore> {
+    let check = |&id: &usize| if can_pin(id) { Ok(CoreId { id }) } else { Err(UnusableCore(id)) };
+    wanted.iter().map(check).collect()
+}
+
+fn can_pin(id: usize) -> bool {
+    // On a thread of its own, since later threads would inherit the caller's mask.
+    let pin = move || core_affinity::set_for_current(CoreId { id });
+
+    id < MAX_CORES
+        && std::thread::Builder::new().spawn(pin).is_ok_and(|it| it.join().unwrap_or(false))
 }
 
 #[cfg(test)]
@@ -228,6 +238,22 @@ mod tests {
             assert_eq!(notices.is_empty(), message.is_empty(), "{notices:?}");
             assert!(format!("{notices:?}").contains(message), "{notices:?}");
         }
+    }
+
+    #[test]
+    fn a_listed_core_may_be_outside_the_inherited_mask() {
+        let cores = core_affinity::get_core_ids().unwrap();
+        let ids: Vec<usize> = cores.iter().map(|core| core.id).collect();
+
+        let pinned = std::thread::spawn(move || {
+            assert!(core_affinity::set_for_current(cores[0]));
+
+            assert_eq!(listed(&ids).unwrap(), cores);
+            assert_eq!(core_affinity::get_core_ids().unwrap(), cores[..1]);
+        });
+        pinned.join().unwrap();
+
+        assert!(listed(&[MAX_CORES]).is_err());
     }
 
     #[test]
