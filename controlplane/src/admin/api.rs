@@ -128,6 +128,13 @@ fn add_cluster_routes(routes: Routes) -> Routes {
             Role::Admin,
             |it, by, request| it.switch_over(by, request),
         )
+        // A route of its own, since an older node would ignore `dryRun` and switch over.
+        .write(
+            "/api/v1/cluster/switchover/preview",
+            "What a switchover would do.",
+            Role::Admin,
+            |it, _, request| it.preview_switchover(request),
+        )
         .write(
             "/api/v1/cluster/export",
             "Describe this cluster to others.",

@@ -89,7 +89,8 @@ pub use purge::{PurgeFailure, PurgeRequest};
 pub use renewing_programs::POLL_INTERVAL;
 pub(crate) use replication::ReplicationPlan;
 pub use standby::{
-    StandbyPlane, SwitchoverCompletion, SwitchoverFailure, SwitchoverRequest, SwitchoverResult,
+    StandbyPlane, SwitchoverCompletion, SwitchoverFailure, SwitchoverPreview, SwitchoverRequest,
+    SwitchoverResult,
 };
 pub use stats::ByNode;
 pub(crate) use stats::{NodeStats, SlowCommand, StatsSource, gateway_edges};

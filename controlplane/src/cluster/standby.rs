@@ -65,6 +65,18 @@ pub struct SwitchoverResult {
     pub lost_ms: Option<u64>,
 }
 
+/// Response of `POST /api/v1/cluster/switchover/preview`.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SwitchoverPreview {
+    /// The RemoteCluster that would become the standby.
+    pub old_source: String,
+    /// The age of this cluster's copy in milliseconds.
+    pub lag_ms: u64,
+    /// The data that a forced switchover would lose.
+    pub warnings: Vec<String>,
+}
+
 /// Receives the result of a switchover.
 pub type SwitchoverCompletion = Box<dyn FnOnce(Result<SwitchoverResult, SwitchoverFailure>) + Send>;
 

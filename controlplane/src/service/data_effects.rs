@@ -69,16 +69,22 @@ impl ControlPlane {
 
     /// Refuses a planned switchover to a standby whose keys exceed its `maxmemory`.
     pub(super) fn check_switchover(&self) -> Result<(), WriteError> {
-        let Some(DataEffect::EvictsKeys(memory)) =
-            placement::effect_of_switchover(&RunningCache(self))
+        match self.memory_shortage() {
+            Some(shortage) => {
+                Err(WriteError::Refused(format!("{shortage}. Raise its maxmemory, or add --force")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Describes the effect of a switchover on a standby whose keys exceed its `maxmemory`.
+    pub(super) fn memory_shortage(&self) -> Option<String> {
+        let DataEffect::EvictsKeys(memory) = placement::effect_of_switchover(&RunningCache(self))?
         else {
-            return Ok(());
+            return None;
         };
 
         let outcome = if memory.evicts { "evict keys in both clusters" } else { "reject writes" };
-        Err(WriteError::Refused(format!(
-            "this standby is too small: {memory}. As the source it would {outcome}. Raise its \
-             maxmemory, or add --force"
-        )))
+        Some(format!("this standby is too small: {memory}. As the source it would {outcome}"))
     }
 }

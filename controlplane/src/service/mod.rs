@@ -25,6 +25,7 @@ mod purge;
 mod replication;
 mod restore;
 mod stats;
+mod switchover_preview;
 mod tap;
 mod upgrade;
 mod views;

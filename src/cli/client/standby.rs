@@ -1,7 +1,7 @@
 //! `corelane cluster switchover`, and the line of `corelane status` about a standby.
 
 use clap::Args;
-use controlplane::cluster::{NodeStatus, SwitchoverRequest, SwitchoverResult};
+use controlplane::cluster::{NodeStatus, SwitchoverPreview, SwitchoverRequest, SwitchoverResult};
 use controlplane::placement::{PairingRole, PairingStatus};
 
 use super::{Server, error_message};
@@ -14,6 +14,9 @@ pub(super) struct SwitchoverOptions {
     /// if the keys exceed the standby's maxmemory.
     #[arg(long)]
     force: bool,
+    /// Only show whether the switchover would proceed now, and what it would lose.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     server: Server,
 }
@@ -22,10 +25,25 @@ fn seconds(millis: u64) -> String {
     format!("{:.2} s", millis as f64 / 1e3)
 }
 
-pub(super) fn switchover(
-    SwitchoverOptions { force, server }: &SwitchoverOptions,
-) -> Result<(), String> {
-    let request = SwitchoverRequest { force: *force };
+fn preview(server: &Server, request: &SwitchoverRequest) -> Result<(), String> {
+    let path = "/api/v1/cluster/switchover/preview";
+    let SwitchoverPreview { old_source, lag_ms, warnings } =
+        server.client()?.post(path, request).map_err(error_message)?;
+
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    print_text(&format!(
+        "this cluster would become the source, and {old_source} its standby; the lag is {} (dry run)\n",
+        seconds(lag_ms)
+    ))
+}
+
+pub(super) fn switchover(options: &SwitchoverOptions) -> Result<(), String> {
+    let server = &options.server;
+    let request = SwitchoverRequest { force: options.force };
+    if options.dry_run {
+        return preview(server, &request);
+    }
+
     let SwitchoverResult { old_source: old, generation, lost_ms } =
         server.client()?.post("/api/v1/cluster/switchover", &request).map_err(error_message)?;
     let outcome = match lost_ms {

@@ -87,6 +87,10 @@ fn a_standby_follows_through_a_failover_and_takes_over_without_a_loss() {
         await_value(west.node(primary), "after", "failover");
         west.wait_until_in_sync();
 
+        eventually("a dry run succeeds", SOON, || {
+            let output = run_with(west.node(1).admin, &["cluster", "switchover", "--dry-run"], "");
+            output.out.contains("would become the source, and east its standby")
+        });
         call(&east, "SET last write");
         switch_over(west.node(1));
         assert_eq!(call(west.node(2), "GET last"), Value::Bulk("write".into()));
