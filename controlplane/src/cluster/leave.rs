@@ -9,8 +9,8 @@ use jobs::export_standalone_jobs;
 use raft::replay;
 
 use super::files::{self, Files};
-use super::machine::ConfigMachine;
-use super::{CONFIG_DIR, JOBS_DIR, random};
+use super::machine::{ConfigMachine, Replicated};
+use super::{CONFIG_DIR, ClusterIdentity, JOBS_DIR, random};
 
 /// Reads the newest configuration from a member's Raft log. Its last change may not have been
 /// acknowledged.
@@ -18,6 +18,26 @@ use super::{CONFIG_DIR, JOBS_DIR, random};
 /// # Errors
 /// If the log is damaged.
 pub(crate) fn newest_in_log(directory: &Path) -> Result<Option<ConfigState>, String> {
+    Ok(replay_log(directory)?.map(|state| ConfigState::clone(&state.configuration)))
+}
+
+/// Stores the identity of a member's cluster, for the cluster that the node will bootstrap.
+///
+/// # Errors
+/// If a file of the member is damaged, or the identity cannot be stored.
+pub(crate) fn keep_identity(directory: &Path) -> Result<(), String> {
+    let Some(saved) = Files::read(directory).map_err(|error| error.to_string())? else {
+        return Ok(());
+    };
+    let files = Files::new(directory).map_err(|error| error.to_string())?;
+    let keys = files.authorities().map_err(|error| error.to_string())?;
+    let state = replay_log(directory)?.unwrap_or_default();
+
+    let identity = ClusterIdentity::of(&state, saved.identity.authorities, &keys);
+    identity.save(directory).map_err(|error| error.to_string())
+}
+
+fn replay_log(directory: &Path) -> Result<Option<Replicated>, String> {
     let dir = directory.join(CONFIG_DIR);
     if !dir.exists() {
         return Ok(None);
@@ -25,8 +45,8 @@ pub(crate) fn newest_in_log(directory: &Path) -> Result<Option<ConfigState>, Str
     let number = files::number(directory).map_err(|error| error.to_string())?;
     let (machine, replicated) = ConfigMachine::new(None);
     replay(&dir, number, random(), Box::new(machine))?;
-    let state = replicated.borrow().configuration.clone();
-    Ok(Some(ConfigState::clone(&state)))
+    let state = replicated.borrow().clone();
+    Ok(Some(state))
 }
 
 /// Copies the job runs from the Raft log into the node's own job store.

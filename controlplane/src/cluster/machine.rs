@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::features::UNIQUE_EPOCHS;
+use super::identity::{Inheritance, InheritedAuthorities};
 use super::light::{MeshCommand, MeshState};
 use crate::placement;
 
@@ -53,6 +54,8 @@ pub(super) enum Command {
     Acme(AcmeChange),
     /// Sets the secret that signs session cookies, unless a secret is already set.
     SessionKey(Secret),
+    /// Takes over the identity of a lost cluster, unless this one already uses its own.
+    Inherit(Inheritance),
 }
 
 /// The result of a [`Command`], encoded as JSON.
@@ -84,6 +87,9 @@ pub(super) struct Replicated {
     pub(super) leaving: BTreeSet<NodeId>,
     #[serde(default)]
     pub(super) trust: Trust,
+    /// The CAs of a lost cluster that workloads still trust, until the next rotation has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) inherited: Option<InheritedAuthorities>,
     /// The lowest feature level (compatibility version) that a cluster member may have.
     #[serde(default)]
     pub(super) feature_level: u32,
@@ -198,6 +204,7 @@ impl ConfigMachine {
                 }
                 Response::Revision(state.configuration.revision())
             }
+            Command::Inherit(inheritance) => state.inherit(inheritance),
             Command::NewNode => {
                 state.numbers = state.numbers.max(super::FIRST_NODE) + 1;
                 Response::Node(state.numbers)

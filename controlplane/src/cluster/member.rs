@@ -25,7 +25,7 @@ use super::join::JoinRequest;
 use super::machine::{Command, Replicated, Response};
 use super::member_reports::{MemberReports, OwnState, Report, named, plain};
 use super::renewing_programs::RenewingPrograms;
-use super::{NODES, NodeStatus, health, stats, tap};
+use super::{NODES, NodeStatus, health, identity, stats, tap};
 use crate::cluster::{CertificateRequest, IssuedCertificate};
 
 /// The RPC number of a join request. RPC numbers are part of the protocol between nodes.
@@ -528,6 +528,14 @@ impl Member {
             }
             AUTHORITIES => written(&*lock(&self.authorities)),
             HOLD => written(&self.hold(read(body)?)?),
+            identity::BACKUP_KEY => {
+                tracing::info!("node {node} fetches the key of the CA for a backup");
+                written(&self.workload_signer())
+            }
+            identity::ADOPT_IDENTITY => {
+                let adopted = self.adopt_identity(read(body)?).await;
+                written(&adopted.map_err(|error| error.to_string())?)
+            }
             ISSUE => written(&self.issue(&read(body)?)?),
             PING => written(&()),
             super::resignation::CALL_BACK => written(&self.call_back(node).await),
@@ -577,7 +585,7 @@ impl Member {
         &self,
         request: &CertificateRequest,
     ) -> Result<IssuedCertificate, String> {
-        if self.signer().is_some() {
+        if self.workload_signer().is_some() {
             return self.issue(request);
         }
         let status = self.group.status();
@@ -587,14 +595,13 @@ impl Member {
     }
 
     fn issue(&self, request: &CertificateRequest) -> Result<IssuedCertificate, String> {
-        let authority = self.signer();
+        let authority = self.workload_signer();
         let authority =
             authority.ok_or("the leader does not have the key of the CA yet; try again")?;
-        request.sign(&authority, &self.trusted())
+        request.sign(&authority, &self.workload_authorities())
     }
 
-    /// The trusted CA certificates. The signing CA comes first, so that programs notice when it
-    /// changes.
+    /// The CA certificates that nodes trust, the signing one first.
     pub(super) fn trusted(&self) -> Vec<Vec<u8>> {
         let mut all = lock(&self.saved).identity.authorities.clone();
         let trust = self.replicated.borrow().trust.clone();

@@ -19,6 +19,7 @@ pub mod features;
 mod files;
 mod fitness;
 pub(crate) mod health;
+mod identity;
 mod job_features;
 mod join;
 mod keys;
@@ -71,9 +72,10 @@ pub(crate) use discovery::Discovered;
 pub use discovery::Discovery;
 pub use edges::{Edge, TrafficReports};
 pub(crate) use files::{Files, Saved};
+pub(crate) use identity::{Adoption, ClusterIdentity, INHERITED_IDENTITY};
 pub use join::Join;
 pub(crate) use join::{check_join, join};
-pub(crate) use leave::{forget_cluster, keep_jobs, newest_in_log};
+pub(crate) use leave::{forget_cluster, keep_identity, keep_jobs, newest_in_log};
 pub(crate) use light::RoleError;
 pub use light::{CallCompletion, LinkedCluster, PullCompletion, RemoteKeys, RemoteLimits};
 pub use light::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
@@ -141,7 +143,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Bootstraps a cluster with this node as its first member and `state` as its configuration.
+    /// Bootstraps a cluster with this node as its first member and `state` as its configuration. It
+    /// inherits the identity that the directory keeps, if there is one.
     ///
     /// # Errors
     /// If the CA cannot be created or the state cannot be stored.
@@ -153,6 +156,7 @@ impl Cluster {
         own: OwnState,
         jobs: &JobService,
     ) -> Result<Self, String> {
+        let inherited = ClusterIdentity::read(directory).map_err(|error| error.to_string())?;
         let authority = Authority::create()?;
         let key = NodeKey::create()?;
         let (certificate, until_ms) = authority.sign(FIRST_NODE, &key.public())?;
@@ -178,10 +182,18 @@ impl Cluster {
                 member.require_feature(feature).await.map_err(|error| error.to_string())?;
             }
             let adopt = Command::Adopt(state.clone());
-            member.commit_with_retry(&adopt).await.map(drop).map_err(|error| error.to_string())
+            member.commit_with_retry(&adopt).await.map_err(|error| error.to_string())?;
+
+            // After the documents, so that no sidecar returns before its policies.
+            let Some(identity) = inherited else { return Ok(()) };
+            let adoption = Adoption { identity, keeps_own_authority: false };
+            member.adopt_identity(adoption).await.map_err(|error| error.to_string())
         })?;
         // Last: without this file the node is standalone, and can bootstrap again.
         files.save(&saved).map_err(|error| error.to_string())?;
+        if let Err(error) = ClusterIdentity::remove(directory) {
+            tracing::warn!(%error, "cannot remove the file with the cluster's inherited keys");
+        }
         Ok(cluster)
     }
 
@@ -426,7 +438,7 @@ impl Cluster {
     /// The trusted CA certificates in PEM, for an external workload that renews its certificate.
     pub(crate) fn authorities(&self) -> String {
         lock(&self.member.programs).note_request(Instant::now());
-        workload::authorities(&self.member.trusted())
+        workload::authorities(&self.member.workload_authorities())
     }
 
     /// This node's ID and its configuration Raft group.

@@ -48,8 +48,9 @@ impl Member {
         let old = lock(&self.saved).identity.authorities.clone();
         let new = Authority::create()?;
         let keys = {
+            let in_use = [old.clone(), self.workload_authorities()].concat();
             let mut keys = lock(&self.authorities).clone();
-            keys.retain(|key| old.contains(&key.certificate().to_vec()));
+            keys.retain(|key| in_use.contains(&key.certificate().to_vec()));
             keys.push(new.clone());
             keys
         };

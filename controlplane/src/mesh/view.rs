@@ -118,8 +118,24 @@ pub struct Common {
 pub struct Version {
     /// The revision of the configuration.
     pub revision: u64,
-    /// The number of changes of the mesh's state.
+    /// The number of changes of the mesh's state. The upper half is the time of the cluster's last
+    /// recovery in Unix seconds, or 0.
     pub mesh: u64,
+}
+
+impl Version {
+    const CHANGE_BITS: u32 = 32;
+
+    /// The first [`Self::mesh`] of a cluster that is recovered at `at_ms` from a state with `mesh`.
+    pub(crate) fn first_after_recovery(mesh: u64, at_ms: u64) -> u64 {
+        ((mesh >> Self::CHANGE_BITS) + 1).max(at_ms / 1_000) << Self::CHANGE_BITS
+    }
+
+    /// Whether this version is older than `other`. A recovered cluster is ahead of its predecessor, even
+    /// if its backup lacks the last revisions.
+    pub(crate) fn precedes(self, other: Self) -> bool {
+        (self.mesh >> Self::CHANGE_BITS, self) < (other.mesh >> Self::CHANGE_BITS, other)
+    }
 }
 
 /// A sidecar's view of the mesh.

@@ -1,5 +1,5 @@
 //! Backups of the control state, for recovery after the loss of all nodes. The file
-//! contains the documents with their secrets.
+//! contains the documents with their secrets, and the keys of the cluster's identity.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,8 +13,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ControlPlane, WriteError, now_ms};
-use crate::cluster::Cluster;
 use crate::cluster::quotas::{QuotaError, QuotaPage, QuotaStep};
+use crate::cluster::{Cluster, ClusterIdentity};
 use crate::placement::spec_of;
 
 /// The file kind in the header line.
@@ -33,6 +33,10 @@ pub struct Backup {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "Vec<String>")]
     pub(super) paused: BTreeSet<JobName>,
+    /// The cluster's CA, token key, trust domain and revocations. Older releases omit this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<serde_json::Value>")]
+    pub(super) identity: Option<ClusterIdentity>,
     /// In a request to restore: if this cluster has no `spec.cluster`, apply the backup's as far as the
     /// nodes suffice. By default such a cluster stays without one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -74,6 +78,26 @@ impl Backup {
         Self { replicates: true, ..self }
     }
 
+    /// Makes a restore of this backup leave the identity of the cluster alone.
+    #[must_use]
+    pub fn without_identity(self) -> Self {
+        Self { identity: Some(ClusterIdentity::default()), ..self }
+    }
+
+    /// The part of the cluster's identity that the backup lacks, and the reason.
+    #[must_use]
+    pub fn missing_identity(&self) -> Option<&'static str> {
+        match &self.identity {
+            None => Some(
+                "the backup lacks the cluster's identity, because the node is starting or runs an \
+                 older release",
+            ),
+            Some(identity) => identity
+                .lacks_key()
+                .then_some("the backup lacks the key of the CA, because no voter has provided it"),
+        }
+    }
+
     /// Atomically writes the backup to `path`, readable only by its owner.
     ///
     /// # Errors
@@ -100,6 +124,7 @@ impl ControlPlane {
             at_ms: now_ms(),
             state: self.known(),
             paused: self.jobs.paused().map_err(unavailable)?,
+            identity: self.identity_for_backup()?,
             replicates: false,
         })
     }

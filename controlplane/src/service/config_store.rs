@@ -8,7 +8,7 @@ use atomic_file::stored_file::{self, FileError, PreparedFile};
 use documents::configuration::ConfigState;
 
 use crate::api::AdminToken;
-use crate::cluster::{forget_cluster, keep_jobs, newest_in_log};
+use crate::cluster::{ClusterIdentity, forget_cluster, keep_identity, keep_jobs, newest_in_log};
 
 /// The configuration's file in the data directory.
 const FILE: &str = "configuration";
@@ -55,15 +55,38 @@ pub enum LeaveOutcome {
     Renamed(PathBuf),
 }
 
-/// Removes a stopped node's data directory from its cluster. With `keeps`, the newest known
-/// configuration is retained.
+/// What a node keeps of the cluster that it leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Keep {
+    /// Only the keys of the node's cache stay.
+    Nothing,
+    /// The newest known configuration, and the runs of jobs.
+    Configuration,
+    /// Also the cluster's CA, token key and trust domain.
+    ConfigurationAndIdentity,
+}
+
+/// Describes the identity that a data directory keeps for its next cluster, if it has one.
+pub fn describe_kept_identity(directory: &Path) -> Option<&'static str> {
+    let identity = ClusterIdentity::read(directory).ok()??;
+    Some(match identity.lacks_key() {
+        false => "it keeps the cluster's identity, which `corelane cluster token` puts into effect",
+        true => {
+            "it keeps the cluster's identity, which `corelane cluster token` puts into effect. It had \
+             no vote, so it lacks the key of the CA: run `corelane certificate issue` again for \
+             programs without --renew"
+        }
+    })
+}
+
+/// Removes a stopped node's data directory from its cluster.
 ///
 /// # Errors
 /// If the directory belongs to no cluster, or its files cannot be read or changed.
-pub fn leave_cluster(directory: &Path, keeps: bool) -> Result<LeaveOutcome, String> {
+pub fn leave_cluster(directory: &Path, keep: Keep) -> Result<LeaveOutcome, String> {
     let text = |error: io::Error| format!("{}: {error}", directory.display());
     let path = directory.join(FILE);
-    if keeps {
+    if keep != Keep::Nothing {
         let served = last_served(directory).map_err(|error| error.to_string())?;
         let logged = newest_in_log(directory)?;
         let newest = served.into_iter().chain(logged).max_by_key(ConfigState::revision);
@@ -72,13 +95,17 @@ pub fn leave_cluster(directory: &Path, keeps: bool) -> Result<LeaveOutcome, Stri
         let (was_replicated, newest) = (unreplicated.is_some(), unreplicated.unwrap_or(newest));
         prepare(directory, &newest).and_then(PreparedFile::commit).map_err(text)?;
         keep_jobs(directory)?;
+        match keep {
+            Keep::ConfigurationAndIdentity => keep_identity(directory)?,
+            _ => ClusterIdentity::remove(directory).map_err(text)?,
+        }
+
         // Root may run this for a service with another user, who must be able to read the files.
         let owner = std::fs::metadata(directory).map_err(text)?;
         let jobs = directory.join(jobs::DIR);
         let files = std::fs::read_dir(&jobs).into_iter().flatten().flatten();
-        for path in
-            files.map(|file| file.path()).chain([path.clone(), jobs]).filter(|path| path.exists())
-        {
+        let written = [path.clone(), jobs, ClusterIdentity::file(directory)];
+        for path in files.map(|file| file.path()).chain(written).filter(|path| path.exists()) {
             if owner.uid() != std::fs::metadata(&path).map_err(text)?.uid() {
                 chown(&path, Some(owner.uid()), Some(owner.gid())).map_err(text)?;
             }
@@ -89,6 +116,7 @@ pub fn leave_cluster(directory: &Path, keeps: bool) -> Result<LeaveOutcome, Stri
             false => Err("it belongs to no cluster".into()),
         };
     }
+    ClusterIdentity::remove(directory).map_err(text)?;
     let was_member = forget_cluster(directory).map_err(text)?;
     match (was_member, path.exists()) {
         (true, false) => Ok(LeaveOutcome::Empty),

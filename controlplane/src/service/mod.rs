@@ -16,6 +16,7 @@ mod config_store;
 mod data_effects;
 mod health;
 mod history;
+mod identity;
 mod job_options;
 mod light_members;
 mod loaded;
@@ -55,7 +56,9 @@ use crate::placement;
 pub use acme::{AcmeNames, ServeState};
 pub use backup::{Backup, QuotaRequest};
 pub use browse::Search;
-pub use config_store::{Home, LeaveOutcome, last_served, leave_cluster};
+pub use config_store::{
+    Home, Keep, LeaveOutcome, describe_kept_identity, last_served, leave_cluster,
+};
 use data_effects::OnEffect;
 pub(crate) use health::GroupHealth;
 pub use loaded::{DocumentSource, LoadedDocuments};

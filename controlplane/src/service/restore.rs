@@ -34,16 +34,31 @@ impl ControlPlane {
         writer: &Writer,
         backup: &Backup,
     ) -> Result<Written, WriteError> {
+        let identity = self.plan_identity(backup)?;
         let Fitted { state, warnings } = self.fit(backup)?;
         let mut written = self.write_documents(writer, &state, true)?;
 
         written.warnings.extend(warnings);
+        written.warnings.extend(identity.warnings);
+        Ok(written)
+    }
+
+    /// Restores a backup. A cluster that has no identity in use takes over that of the backup.
+    pub(crate) fn restore(
+        self: &Arc<Self>,
+        writer: &Writer,
+        backup: &Backup,
+    ) -> Result<Written, WriteError> {
+        let identity = self.plan_identity(backup)?;
+        let mut written = self.restore_with_jobs(writer, backup)?;
+
+        written.warnings.extend(self.restore_identity(identity)?);
         Ok(written)
     }
 
     /// Restores the documents and the paused jobs of a backup. Fencing tokens continue above all
     /// earlier ones.
-    pub(crate) fn restore(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
+    fn restore_with_jobs(&self, writer: &Writer, backup: &Backup) -> Result<Written, WriteError> {
         if backup.state.documents().jobs().is_empty() {
             return self.restore_configuration(writer, backup);
         }

@@ -5,11 +5,13 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use controlplane::api::{Management, MembersRequest, Written};
 use controlplane::placement::REPLICATION_DROPPED;
-use controlplane::{Backup, LeaveOutcome, leave_cluster};
+use controlplane::{Backup, Keep, LeaveOutcome, describe_kept_identity, leave_cluster};
 
 use super::{Server, error_message, report, standby, status, token};
 use crate::cli::salvage;
-use crate::cli::transfer::backup::{CacheAccess, FullBackup, backup_all, restore_all};
+use crate::cli::transfer::backup::{
+    CacheAccess, FullBackup, backup_all, report_secrets, restore_all,
+};
 use crate::stdout::print_text;
 
 /// Flags of `corelane cluster`.
@@ -55,11 +57,11 @@ enum ClusterCommand {
         #[command(flatten)]
         server: Server,
     },
-    /// Write the configuration with its history and its secrets to a file. With --all, write it to a directory
+    /// Write the configuration with its history, its secrets and the identity of the cluster to a file. With --all, write it to a directory
     /// together with the users, functions and keys of the cache.
     Backup(BackupFile),
     /// Restore the documents of a backup and delete all others. The cluster keeps its spec.cluster and its
-    /// standby or source. With --all, also restore the users, functions and
+    /// standby or source. Without tokens or links of its own, it takes over the backup's identity. With --all, also restore the users, functions and
     /// keys of the cache, and replicate it as far as the nodes suffice.
     Restore(RestoreOptions),
     /// Remove a stopped node from its cluster, so that it can join another one. With --keep-configuration it
@@ -68,9 +70,12 @@ enum ClusterCommand {
         /// Data directory of the node. Its keys stay.
         #[arg(value_name = "DIR")]
         directory: PathBuf,
-        /// Keep the newest configuration that the node knows.
+        /// Keep the newest configuration that the node knows, and the identity of the cluster.
         #[arg(long)]
         keep_configuration: bool,
+        /// Give the new cluster a new CA, token key and trust domain. All tokens become invalid.
+        #[arg(long, requires = "keep_configuration")]
+        new_identity: bool,
     },
 }
 
@@ -95,6 +100,9 @@ struct RestoreOptions {
     /// Restore into a cache that has keys, and overwrite those that the backup has too.
     #[arg(long, requires = "all")]
     replace: bool,
+    /// Do not take over the CA, token key and trust domain of the backup, as for a test copy of a cluster.
+    #[arg(long)]
+    new_identity: bool,
     /// Only show the changes of the documents, and their effects.
     #[arg(long)]
     dry_run: bool,
@@ -119,8 +127,13 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Rotate { server } => (Management::Rotate, server),
         ClusterCommand::Backup(options) => return backup(options),
         ClusterCommand::Restore(options) => return restore(options),
-        ClusterCommand::Leave { directory, keep_configuration } => {
-            return leave(directory, *keep_configuration);
+        ClusterCommand::Leave { directory, keep_configuration, new_identity } => {
+            let keep = match (keep_configuration, new_identity) {
+                (false, _) => Keep::Nothing,
+                (true, true) => Keep::Configuration,
+                (true, false) => Keep::ConfigurationAndIdentity,
+            };
+            return leave(directory, keep);
         }
         ClusterCommand::Promote(Node { node, server }) => (Management::Promote(*node), server),
         ClusterCommand::Remove(Node { node, server }) => (Management::Remove(*node), server),
@@ -158,21 +171,25 @@ fn backup(BackupFile { file, all, cache, server }: &BackupFile) -> Result<(), St
     print_text(&format!(
         "revision {revision} with {documents} documents is in {}\n",
         file.display()
-    ))
+    ))?;
+    report_secrets(&backup)
 }
 
 fn restore(options: &RestoreOptions) -> Result<(), String> {
     let BackupFile { file, all, cache, server } = &options.backup;
     let client = server.client()?;
 
+    let select = |it: Backup| if options.new_identity { it.without_identity() } else { it };
+
     let backup = if *all {
-        let backup = FullBackup::read(file)?;
+        let mut backup = FullBackup::read(file)?;
+        backup.configuration = select(backup.configuration);
         if !options.dry_run {
             return restore_all(file, &backup, &client, cache, options.replace);
         }
         backup.configuration
     } else {
-        Backup::read(file).map_err(|error| error.to_string())?
+        select(Backup::read(file).map_err(|error| error.to_string())?)
     };
 
     let path = match options.dry_run {
@@ -184,13 +201,13 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
     report(&restored, options.dry_run)
 }
 
-fn leave(directory: &Path, keeps: bool) -> Result<(), String> {
+fn leave(directory: &Path, keep: Keep) -> Result<(), String> {
     if !directory.join("node").exists() {
         return Err(format!("{} is no data directory", directory.display()));
     }
     // The lock fails while a node is running in the directory.
     let held = salvage::open(directory, "corelane cluster leave")?;
-    let kept = leave_cluster(directory, keeps);
+    let kept = leave_cluster(directory, keep);
     let kept = kept.map_err(|reason| format!("{}: {reason}", directory.display()))?;
     drop(held);
     print_text(&match kept {
@@ -210,5 +227,6 @@ fn leave(directory: &Path, keeps: bool) -> Result<(), String> {
                 "it was in no cluster; it has no configuration now. `mv {old} {new}` brings the old one back\n"
             )
         }
-    })
+    })?;
+    describe_kept_identity(directory).map_or(Ok(()), |text| print_text(&format!("{text}\n")))
 }

@@ -118,11 +118,23 @@ pub(crate) fn backup_all(
     }
     let contents = contents(&configuration, users.len(), &left_out, keys);
     print_text(&format!("{contents} are in {}\n", directory.display()))?;
+    report_secrets(&configuration)?;
+
     let down = status.nodes.iter().filter(|node| node.silent.is_some()).count();
     if down > 1 && !quotas.is_empty() {
         return Err(format!("{down} nodes are down, so the backup may lack some usage of quotas"));
     }
     Ok(())
+}
+
+/// Says that a new backup holds secrets, and warns if it lacks a part of the cluster's identity.
+pub(crate) fn report_secrets(backup: &Backup) -> Result<(), String> {
+    if let Some(missing) = backup.missing_identity() {
+        eprintln!("warning: {missing}");
+    }
+    print_text(
+        "the backup holds secrets and private keys unencrypted; only its owner can read it\n",
+    )
 }
 
 fn contents(configuration: &Backup, users: usize, left_out: &LeftOut, keys: u64) -> String {

@@ -181,7 +181,7 @@ impl Cluster {
             "metadata": {"name": name},
             "spec": {
                 "trustDomain": self.member.replicated.borrow().mesh.trust_domain.clone(),
-                "certificateAuthorities": workload::authorities(&self.member.trusted()),
+                "certificateAuthorities": workload::authorities(&self.member.workload_authorities()),
                 "addresses": addresses,
                 "token": token,
             },

@@ -163,7 +163,7 @@ impl LightServer {
             let state = replicated.borrow_and_update().clone();
             let common = Common {
                 trust_domain: state.mesh.trust_domain.clone(),
-                authorities: workload::authorities(&self.member.trusted()),
+                authorities: workload::authorities(&self.member.workload_authorities()),
                 nodes: self.nodes(),
                 remotes: Default::default(),
             };

@@ -41,7 +41,7 @@ impl Session<'_> {
         loop {
             let catalog = catalogs.borrow_and_update().clone();
             catalog.mesh.check_revocation(&self.claims)?;
-            let is_behind = catalog.version < poll.version || catalog.mesh.is_unused();
+            let is_behind = catalog.version.precedes(poll.version) || catalog.mesh.is_unused();
             if catalog.is_isolated || is_behind && is_due {
                 return Err(LightError::Unavailable("the node has no contact to a leader".into()));
             }

@@ -11,7 +11,7 @@ use raft::peer::Authority;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::machine::Response;
-use crate::mesh::{Instance, RemoteView};
+use crate::mesh::{Instance, RemoteView, Version};
 
 /// The network of virtual IPs, which are 240.240.0.1 to 240.240.255.254.
 const VIRTUAL_NETWORK: u32 = Ipv4Addr::new(240, 240, 0, 0).to_bits();
@@ -135,6 +135,21 @@ impl MeshState {
     /// Whether the cluster has never had a worker or sidecar.
     pub(in crate::cluster) fn is_unused(&self) -> bool {
         self.anchor.is_none()
+    }
+
+    pub(in crate::cluster) fn trust_domain(&self) -> &str {
+        &self.trust_domain
+    }
+
+    /// Whether both states sign tokens with the same key.
+    pub(in crate::cluster) fn has_anchor_of(&self, other: &Self) -> bool {
+        let anchors = self.anchor.as_ref().zip(other.anchor.as_ref());
+        anchors.is_some_and(|(own, other)| own.certificate() == other.certificate())
+    }
+
+    /// This state for a cluster that inherits it at `at_ms`.
+    pub(in crate::cluster) fn recovered(&self, at_ms: u64) -> Self {
+        Self { version: Version::first_after_recovery(self.version, at_ms), ..self.clone() }
     }
 
     pub(super) fn check_revocation(&self, claims: &Claims) -> Result<(), TokenError> {
