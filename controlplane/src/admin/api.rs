@@ -25,7 +25,7 @@ const CHANGES: &str = "/api/v1/changes";
 
 /// Builds the router of the `/api/v1` routes.
 pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
-    let mut routes = add_cluster_routes(add_configuration_routes(Routes::new()));
+    let mut routes = add_token_routes(add_cluster_routes(add_configuration_routes(Routes::new())));
     let after = [("after", "The last revision that is known; 0 for none.", false)];
     let summary =
         "Changes since a revision, each once and in order; waits for one for half a minute.";
@@ -165,6 +165,20 @@ fn add_cluster_routes(routes: Routes) -> Routes {
             "Change who belongs to the cluster, and how.",
             Role::Admin,
             |control, by, request: &MembersRequest| control.manage(by, request),
+        )
+}
+
+/// Adds the routes for single tokens with a role.
+fn add_token_routes(routes: Routes) -> Routes {
+    routes
+        .read("/api/v1/cluster/tokens", "The role tokens, without secrets.", &[], |control, _| {
+            Ok(control.tokens())
+        })
+        .write(
+            "/api/v1/cluster/tokens/revoke",
+            "End one role token.",
+            Role::Admin,
+            |it, by, request| it.revoke_token(by, request),
         )
 }
 

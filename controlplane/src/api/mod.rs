@@ -19,6 +19,7 @@ pub use crate::cluster::{
     RoleTokenRequest,
 };
 pub use crate::cluster::{Management, NodeStatus, POLL_INTERVAL};
+pub use crate::cluster::{RevokeTokenRequest, TokenList, TokenState, TokenStatus};
 
 use std::collections::BTreeMap;
 

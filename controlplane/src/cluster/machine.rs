@@ -10,6 +10,7 @@ use documents::configuration::{
     AuditEntry, Change, ConfigState, LoadedConfiguration, Secret, Stale,
 };
 use net::acme::{AcmeChange, AcmeState};
+use raft::peer::Authority;
 use raft::{NodeId, StateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -38,6 +39,8 @@ pub(super) enum Command {
     /// Sets the trusted CAs, as one step of a CA rotation. Rejected unless the step's sequence
     /// number is the next one.
     Trust(Trust),
+    /// Like `Trust`, for the first step of a rotation that also replaces the token anchor.
+    TrustWithAnchor(Trust, Authority),
     /// Raises the minimum feature level (compatibility version) that cluster members must support.
     RaiseFeatureLevel(u32),
     /// A configuration change that enables cache replication by adding `spec.cluster`, with the
@@ -87,7 +90,7 @@ pub(super) struct Replicated {
     pub(super) leaving: BTreeSet<NodeId>,
     #[serde(default)]
     pub(super) trust: Trust,
-    /// The CAs of a lost cluster that workloads still trust, until the next rotation has ended.
+    /// The CAs of a lost cluster that workloads trust in place of this one's first CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) inherited: Option<InheritedAuthorities>,
     /// The lowest feature level (compatibility version) that a cluster member may have.
@@ -127,6 +130,23 @@ impl Replicated {
             }
             Err(Stale) => Response::Stale,
         }
+    }
+
+    /// Takes the next step of a CA rotation. The last one ends the trust in all earlier keys.
+    fn rotate(&mut self, trust: Trust, anchor: Option<Authority>) -> Response {
+        if trust.number != self.trust.number + 1 {
+            return Response::Stale;
+        }
+
+        if let Some(anchor) = anchor {
+            Arc::make_mut(&mut self.mesh).replace_anchor(anchor);
+        }
+        if trust.authorities.len() == 1 {
+            Arc::make_mut(&mut self.mesh).drop_retiring_anchor();
+        }
+
+        self.trust = trust;
+        Response::Done
     }
 
     /// Whether this state includes the command that allocated a node's ID.
@@ -222,11 +242,8 @@ impl ConfigMachine {
                 state.replica_map.iter_mut().for_each(|map| _ = map.draining.insert(node));
                 Response::Done
             }
-            Command::Trust(trust) if trust.number == state.trust.number + 1 => {
-                state.trust = trust;
-                Response::Done
-            }
-            Command::Trust(_) => Response::Stale,
+            Command::Trust(trust) => state.rotate(trust, None),
+            Command::TrustWithAnchor(trust, anchor) => state.rotate(trust, Some(anchor)),
             Command::RaiseFeatureLevel(level) => {
                 state.feature_level = state.feature_level.max(level);
                 Response::Done

@@ -92,6 +92,8 @@ pub enum Management {
     Transfer(NodeId),
     /// Replace the authority that signs the nodes' certificates.
     Rotate,
+    /// Replace that authority, and the key that signs the tokens with a role.
+    RotateTokenKey,
     /// Make a replica the primary of its replica set. Without a node, any replica that is in sync.
     Failover(Option<NodeId>),
 }
@@ -153,6 +155,10 @@ impl Member {
                 saved.host.as_ref().map(|host| format!("{host}:{}", saved.listen.port()));
             (saved.identity.until_ms, saved.trust, host_address)
         };
+        if self.replicated.borrow().mesh.is_replacing_anchor() {
+            // Workers and linked clusters need time to fetch their new tokens, too.
+            lock(&self.programs).note_request(std::time::Instant::now());
+        }
         let trust = lock(&self.programs).followed(trust, std::time::Instant::now());
         let faults = (self.own.faults)();
         let served = self.own.served.borrow().clone();
@@ -400,7 +406,8 @@ impl Member {
             Management::Promote(node) | Management::Remove(node) | Management::Transfer(node) => {
                 node
             }
-            Management::Rotate => return self.rotate(&status).await,
+            Management::Rotate => return self.rotate(&status, None).await,
+            Management::RotateTokenKey => return self.rotate_with_token_key(&status).await,
             Management::Failover(_) => return Err("a failover is no task of the leader".into()),
         };
         if !status.members.contains_key(&node) {
@@ -453,7 +460,7 @@ impl Member {
             }
             Management::Transfer(_) if unfit.is_some() => Err(not_working("become the leader")),
             Management::Transfer(_) => self.group.transfer(node).await,
-            Management::Rotate | Management::Failover(_) => Ok(()),
+            Management::Rotate | Management::RotateTokenKey | Management::Failover(_) => Ok(()),
         }
     }
 

@@ -79,6 +79,7 @@ pub(crate) use leave::{forget_cluster, keep_identity, keep_jobs, newest_in_log};
 pub(crate) use light::RoleError;
 pub use light::{CallCompletion, LinkedCluster, PullCompletion, RemoteKeys, RemoteLimits};
 pub use light::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
+pub use light::{RevokeTokenRequest, TokenList, TokenState, TokenStatus};
 use machine::{Command, ConfigMachine, Response};
 pub(crate) use member::ClusterError;
 pub use member::Management;

@@ -13,9 +13,12 @@ use std::collections::BTreeSet;
 use raft::peer::Authority;
 use raft::{GroupStatus, NodeId, now_ms};
 
+use super::features::Feature;
 use super::machine::{Command, Response, Trust};
 use super::member::{HOLD, Member, SHORT, lock};
 use super::member_reports::named;
+
+const TOKEN_KEY: Feature = Feature { name: "--token-key", level: 6 };
 
 impl Trust {
     /// The next step of the CA rotation; `None` if no rotation is in progress.
@@ -35,8 +38,18 @@ impl Trust {
 }
 
 impl Member {
-    /// Starts a CA rotation. Call this on the leader.
-    pub(super) async fn rotate(&self, status: &GroupStatus) -> Result<(), String> {
+    /// Starts a rotation of the CA and of the token key. Call this on the leader.
+    pub(super) async fn rotate_with_token_key(&self, status: &GroupStatus) -> Result<(), String> {
+        self.require_feature(TOKEN_KEY).await.map_err(|error| error.to_string())?;
+        self.rotate(status, Some(Authority::create()?)).await
+    }
+
+    /// Starts a CA rotation, which also installs the token `anchor`. Call this on the leader.
+    pub(super) async fn rotate(
+        &self,
+        status: &GroupStatus,
+        anchor: Option<Authority>,
+    ) -> Result<(), String> {
         let trust = self.replicated.borrow().trust.clone();
         if trust.authorities.len() > 1 {
             let waits: Vec<String> = self.behind(&trust, status);
@@ -64,7 +77,13 @@ impl Member {
         }
         self.hold(keys)?;
         let authorities = old.into_iter().take(1).chain([new.certificate().to_vec()]).collect();
-        self.agree(Trust { number: trust.number + 1, signer: 0, authorities }).await
+        let first_step = Trust { number: trust.number + 1, signer: 0, authorities };
+
+        let command = match anchor {
+            Some(anchor) => Command::TrustWithAnchor(first_step, anchor),
+            None => Command::Trust(first_step),
+        };
+        self.agree(&command).await
     }
 
     /// Replaces the voter set. New voters get the CA keys first, since any of them may become the
@@ -91,8 +110,8 @@ impl Member {
         Ok(())
     }
 
-    async fn agree(&self, trust: Trust) -> Result<(), String> {
-        match self.decide(&Command::Trust(trust)).await {
+    async fn agree(&self, step: &Command) -> Result<(), String> {
+        match self.decide(step).await {
             Ok(Response::Stale) => Err("another rotation has already begun".into()),
             decided => decided.map(drop).map_err(|error| error.to_string()),
         }
@@ -113,7 +132,7 @@ impl Member {
             return;
         };
         let is_last = next.authorities.len() == 1;
-        match self.agree(next).await {
+        match self.agree(&Command::Trust(next)).await {
             Ok(()) if is_last => tracing::info!("the cluster's old authority is no longer trusted"),
             Ok(()) => tracing::info!("the cluster's new authority signs from now on"),
             Err(reason) => tracing::warn!("the authority's rotation does not go on yet: {reason}"),

@@ -8,7 +8,8 @@ use documents::light_member::Right;
 use super::{ControlPlane, WriteError};
 use crate::api::Invitation;
 use crate::cluster::{
-    Cluster, ExportRequest, InstanceList, RevokeRequest, RoleError, RoleTokenRequest,
+    Cluster, ExportRequest, InstanceList, RevokeRequest, RevokeTokenRequest, RoleError,
+    RoleTokenRequest, TokenList,
 };
 
 impl From<RoleError> for WriteError {
@@ -55,6 +56,21 @@ impl ControlPlane {
             writer,
             &format!("cluster revoke {}{}", request.name, flags(&request.share)),
         )
+    }
+
+    pub(crate) fn tokens(&self) -> TokenList {
+        self.cluster.get().map(Cluster::tokens).unwrap_or_default()
+    }
+
+    pub(crate) fn revoke_token(
+        &self,
+        writer: &Writer,
+        request: &RevokeTokenRequest,
+    ) -> Result<(), WriteError> {
+        let cluster = self.cluster()?.ok_or_else(|| RoleError::UnknownId(request.id.clone()))?;
+
+        cluster.revoke_token(&request.id)?;
+        self.record(cluster, writer, &format!("cluster revoke --id {}", request.id))
     }
 
     /// Returns the RemoteCluster document that other clusters apply to connect to this one. The

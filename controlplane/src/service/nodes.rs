@@ -367,6 +367,7 @@ impl ControlPlane {
             Management::Failover(Some(node)) => format!("cluster failover {node}"),
             Management::Failover(None) => "cluster failover".into(),
             Management::Rotate => "cluster rotate".into(),
+            Management::RotateTokenKey => "cluster rotate --token-key".into(),
         };
         cluster.manage(request.change)?;
         self.record(cluster, writer, &what)

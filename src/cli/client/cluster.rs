@@ -27,7 +27,9 @@ enum ClusterCommand {
     /// Print the command that starts a new node of the cluster. It is valid for a day. The first token
     /// turns a single node into a cluster. With --service or --worker the token is for a sidecar or a worker.
     Token(token::TokenOptions),
-    /// End all existing tokens of a service or of workers, and stop the members that use them.
+    /// List the tokens of sidecars, workers and linked clusters.
+    Tokens(token::ListOptions),
+    /// End all existing tokens of a service or of workers, or one token, and stop the members that use them.
     Revoke(token::RevokeOptions),
     /// Print a RemoteCluster document that describes this cluster, to apply in other clusters.
     Export(token::ExportOptions),
@@ -54,6 +56,10 @@ enum ClusterCommand {
     /// Replace the CA that signs the certificates of the nodes. A second call prints the nodes for which the
     /// change waits.
     Rotate {
+        /// Also replace the key that signs the tokens of sidecars, workers and linked clusters. Those that are
+        /// connected get new tokens, and all others need one.
+        #[arg(long)]
+        token_key: bool,
         #[command(flatten)]
         server: Server,
     },
@@ -124,7 +130,9 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Export(options) => return token::export(options),
         ClusterCommand::Revoke(options) => return token::revoke(options),
         ClusterCommand::Switchover(options) => return standby::switchover(options),
-        ClusterCommand::Rotate { server } => (Management::Rotate, server),
+        ClusterCommand::Tokens(options) => return token::list(options),
+        ClusterCommand::Rotate { token_key: false, server } => (Management::Rotate, server),
+        ClusterCommand::Rotate { token_key: true, server } => (Management::RotateTokenKey, server),
         ClusterCommand::Backup(options) => return backup(options),
         ClusterCommand::Restore(options) => return restore(options),
         ClusterCommand::Leave { directory, keep_configuration, new_identity } => {
@@ -147,11 +155,17 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         Management::Remove(node) => format!(
             "node {node} is removed; stop it, because it continues to serve its last configuration. \
              It keeps its join token, and a voter keeps the key of the CA: if you no longer trust the machine, run \
-             `corelane cluster rotate`\n"
+             `corelane cluster rotate --token-key`\n"
         ),
         Management::Transfer(node) => format!("node {node} becomes the leader\n"),
         Management::Failover(Some(node)) => format!("node {node} is the primary\n"),
         Management::Failover(None) => "a replica has become the primary\n".into(),
+        Management::RotateTokenKey => {
+            "the nodes replace the CA and the token key now, which takes a minute. Connected sidecars, \
+             workers and linked clusters get new tokens. For their next start, create new ones with \
+             `corelane cluster token`\n"
+                .into()
+        }
         Management::Rotate => {
             "the nodes replace the CA now, which takes some seconds, or a minute if \
             programs renew their certificates\n"

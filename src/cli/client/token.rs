@@ -1,10 +1,14 @@
-//! `corelane cluster token`, `revoke` and `export`.
+//! `corelane cluster token`, `tokens`, `revoke` and `export`.
 
 use clap::{ArgGroup, Args};
-use controlplane::api::{ExportRequest, Invitation, RevokeRequest, RoleTokenRequest};
+use controlplane::api::{
+    ExportRequest, Invitation, RevokeRequest, RevokeTokenRequest, RoleTokenRequest, TokenList,
+    TokenState, TokenStatus,
+};
+use controlplane::table::table;
 use documents::light_member::{InvalidName, MemberName, Right, Role, TokenParts, WorkerScope};
 
-use super::{Server, error_message, show};
+use super::{Format, Server, error_message, show};
 use crate::cli::namespace::{Namespace, local_name};
 use crate::durations::{DurationError, whole_seconds};
 use crate::node::options::label;
@@ -13,6 +17,8 @@ use crate::stdout::print_text;
 const DAY: u64 = 86_400;
 const DEFAULT_VALID_SECONDS: u64 = 365 * DAY;
 
+const CERTIFICATES_STAY: &str =
+    "their certificates stay valid for up to 72 hours, or until `corelane cluster rotate` is done";
 const SHARE_UNSUPPORTED: &str = "--share: the node runs an earlier release; upgrade it first";
 
 /// Flags of `corelane cluster token`.
@@ -47,12 +53,25 @@ pub(super) struct TokenOptions {
     server: Server,
 }
 
+/// Flags of `corelane cluster tokens`.
+#[derive(Debug, Args)]
+pub(super) struct ListOptions {
+    /// Output format.
+    #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Table)]
+    output: Format,
+    #[command(flatten)]
+    server: Server,
+}
+
 /// Flags of `corelane cluster revoke`.
 #[derive(Debug, Args)]
 pub(super) struct RevokeOptions {
     /// Name of the service or of the workers.
-    #[arg(value_name = "[NAMESPACE/]NAME", value_parser = member)]
-    name: String,
+    #[arg(value_name = "[NAMESPACE/]NAME", value_parser = member, required_unless_present = "id")]
+    name: Option<String>,
+    /// End only the token with this ID, which `cluster tokens` lists.
+    #[arg(long, value_name = "ID", conflicts_with_all = ["name", "share"])]
+    id: Option<String>,
     #[command(flatten)]
     namespace: Namespace,
     /// End only this right of the tokens of cluster/NAME: `limits` or `keys`.
@@ -119,8 +138,57 @@ pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
     })
 }
 
+pub(super) fn list(options: &ListOptions) -> Result<(), String> {
+    let list: TokenList =
+        options.server.client()?.get("/api/v1/cluster/tokens").map_err(error_message)?;
+
+    print_text(&match options.output {
+        Format::Table => {
+            let head = ["ID", "ROLE", "NAME", "CREATED", "EXPIRES", "STATE"].map(String::from);
+            let rows = std::iter::once(head.to_vec()).chain(list.items.iter().map(row));
+            table(&rows.collect::<Vec<_>>())
+        }
+        Format::Yaml => show::yaml_of(&list)?,
+        Format::Json => show::json_of(&list)?,
+    })
+}
+
+fn row(token: &TokenStatus) -> Vec<String> {
+    let time = |seconds: Option<u64>| {
+        let at = seconds.and_then(|it| jiff::Timestamp::from_second(it.try_into().ok()?).ok());
+        at.map_or_else(|| "never".into(), |at| at.to_string())
+    };
+    let state = match token.state {
+        TokenState::Valid => "valid",
+        TokenState::Expired => "expired",
+        TokenState::Replaced => "replaced",
+        TokenState::Revoked => "revoked",
+    };
+
+    vec![
+        token.id.clone(),
+        token.role.clone(),
+        token.name.to_string(),
+        time(Some(token.created)),
+        time(token.expires),
+        state.into(),
+    ]
+}
+
+fn revoke_by_id(server: &Server, id: &str) -> Result<(), String> {
+    let request = RevokeTokenRequest { id: id.into() };
+    server
+        .client()?
+        .post::<()>("/api/v1/cluster/tokens/revoke", &request)
+        .map_err(error_message)?;
+
+    print_text(&format!("token {id} is revoked, and its members stop; {CERTIFICATES_STAY}\n"))
+}
+
 pub(super) fn revoke(options: &RevokeOptions) -> Result<(), String> {
-    let RevokeOptions { name, namespace, share, server } = options;
+    let RevokeOptions { name, id, namespace, share, server } = options;
+    let Some(name) = name else { return revoke_by_id(server, id.as_deref().unwrap_or_default()) };
+
     let name = namespace.qualify(name)?.parse::<MemberName>().map_err(|error| error.to_string())?;
     let request = RevokeRequest { name: name.clone(), share: share.clone() };
     let client = server.client()?;
@@ -136,8 +204,7 @@ pub(super) fn revoke(options: &RevokeOptions) -> Result<(), String> {
         return print_text(&share.iter().map(line).collect::<String>());
     }
     print_text(&format!(
-        "the tokens of {name} are revoked, and its members stop; their certificates stay valid for up to 72 \
-         hours, or until `corelane cluster rotate` is done\n"
+        "the tokens of {name} are revoked, and its members stop; {CERTIFICATES_STAY}\n"
     ))
 }
 

@@ -115,3 +115,44 @@ fn only_a_cluster_without_tokens_takes_over_an_identity() {
     let _api = instance(&unused, "api", "");
     assert_eq!(instances(&unused, "api"), ["ready"]);
 }
+
+#[test]
+fn one_token_of_a_service_is_revoked_by_its_id() {
+    let dir = Folder::new();
+    let node = start(&dir, "a", &[]);
+    let (_program, mut first) = instance(&node, "api", "");
+    let listed = must(node.admin, &["cluster", "tokens"]);
+    let id = listed.lines().nth(1).and_then(|row| row.split(' ').next()).expect("a token");
+    let _second = instance(&node, "api", "");
+
+    must(node.admin, &["cluster", "revoke", "--id", id]);
+
+    assert!(!first.wait().success() && first.output().contains("revoked"));
+    eventually("the other instance stays", LIMIT, || instances(&node, "api") == ["ready"]);
+    let listed = must(node.admin, &["cluster", "tokens"]);
+    assert!(listed.contains(" revoked\n") && listed.contains(" valid\n"), "{listed}");
+    assert!(!run_with(node.admin, &["cluster", "revoke", "--id", "none"], "").good);
+}
+
+#[test]
+fn connected_members_outlast_a_new_token_key() {
+    let dir = Folder::new();
+    let node = start(&dir, "home", &[]);
+    let _api = instance(&node, "api", "");
+    let old_token = service_token(&node, "web");
+    let web = Sidecar::spawn(&old_token, "--upstream 0=api").ready();
+    let linked = start(&dir, "linked", &[]);
+    service_token(&linked, "web");
+    apply(linked.admin, &must(node.admin, &["cluster", "export", "home"]));
+
+    must(node.admin, &["cluster", "rotate", "--token-key"]);
+    eventually("the linked cluster stores its new token", LIMIT, || {
+        must(linked.admin, &["audit"]).contains("replace the token")
+    });
+    eventually("the old key is gone", 6 * LIMIT, || node.output().contains("no longer trusted"));
+
+    assert_rejected(&old_token, "invalid");
+    await_status(web.upstream("api"), "/head", 200);
+    apply(node.admin, &policy("Deny", "spiffe://none.test/ns/a/sa/b").replace("Allow", "Deny"));
+    await_status(web.upstream("api"), "/head", 403);
+}

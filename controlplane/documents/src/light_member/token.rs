@@ -67,6 +67,13 @@ pub struct Claims {
     /// raises.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rights: BTreeMap<Right, u64>,
+    /// The ID by which the token is listed and revoked. Tokens of older releases have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// In the token that a member gets at its enrolment: the expiry of the one that it has started
+    /// with, and needs for its next start.
+    #[serde(default, rename = "startExp", skip_serializing_if = "Option::is_none")]
+    pub start_expires: Option<u64>,
 }
 
 /// The decoded parts of a role token. Nothing in them is verified.

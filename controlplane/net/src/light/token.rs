@@ -3,7 +3,7 @@
 //! ```text
 //! role-HEX    HEX = fingerprint of the anchor (32), HMAC-SHA256 (16), claims as JSON
 //! ```
-//! Nodes store no tokens. A name has a generation, which `cluster revoke` raises.
+//! Nodes store only the IDs of tokens. A name has a generation, which `cluster revoke` raises.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +24,7 @@ pub const JOIN_VARIABLE: &str = "CORELANE_JOIN";
 pub enum TokenError {
     /// The signature or the anchor is wrong.
     #[error(
-        "the token is invalid: it is not of this cluster, or was changed; `corelane cluster token` makes a new one"
+        "the token is invalid: it is not of this cluster, is from before `cluster rotate --token-key`, or was changed; `corelane cluster token` makes a new one"
     )]
     Invalid,
     /// The token's validity period (`--valid`) has ended.
@@ -73,6 +73,8 @@ impl RoleToken {
             expires: Some(0),
             nodes: Vec::new(),
             rights: BTreeMap::new(),
+            id: None,
+            start_expires: None,
         };
         let signed = serde_json::to_vec(&claims).unwrap_or_default();
         Self { anchor: fingerprint(anchor), signature: [0; SIGNATURE_BYTES], signed, claims }
@@ -112,7 +114,8 @@ impl RoleToken {
         &self.claims.nodes
     }
 
-    pub(super) fn anchor(&self) -> Fingerprint {
+    /// The fingerprint of the token anchor that has signed the token.
+    pub fn anchor(&self) -> Fingerprint {
         self.anchor
     }
 
@@ -209,6 +212,8 @@ mod tests {
             expires: Some(100),
             nodes: Vec::new(),
             rights: BTreeMap::new(),
+            id: None,
+            start_expires: None,
         }
     }
 

@@ -1,14 +1,17 @@
 //! Connections from workers and sidecars ("light members", which take no part in Raft) to a node: a
 //! protocol preface, TLS 1.3 without a client certificate, and messages.
 //!
-//! The node's certificate is signed by the CA that also signs their tokens, which a rotation of the
-//! cluster's CA does not replace. The client proves its role with a token in its first message.
+//! The node's certificate is signed by the CA that also signs their tokens, which only `cluster rotate
+//! --token-key` replaces. The client proves its role with a token in its first message.
 
 use std::io;
 use std::sync::Arc;
 
 use base::link::{LinkKind, Preface};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::PrivateKeyDer;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{ServerConfig, crypto};
 use tokio::io::AsyncWriteExt;
@@ -18,7 +21,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use super::certificate::{ANY_NODE, Authority, NodeKey, expected_name};
 use super::dial::has_other_authority;
 use super::link::read_preface;
-use super::tls::{Fingerprint, pinned};
+use super::tls::{Fingerprint, fingerprint, pinned};
 use super::{receive, send};
 
 /// The first bytes that a worker or sidecar sends to a node's peer port. A `kind` of 128 or more
@@ -40,24 +43,64 @@ impl std::fmt::Debug for LightHandler {
 #[derive(Clone, Debug)]
 pub struct LightAcceptor(Arc<ServerConfig>);
 
+/// The ALPN name with which a client says which token anchor it pins. No server selects it.
+fn anchor_hint(anchor: &Fingerprint) -> Vec<u8> {
+    format!("anchor-{}", hex::encode(&anchor[..8])).into_bytes()
+}
+
+/// Selects a certificate by the client's [`anchor_hint`].
+#[derive(Debug)]
+struct CertificateByAnchor {
+    /// Each certificate with its hint. Clients of older releases send none, and get the first one.
+    certificates: Vec<(Vec<u8>, Arc<CertifiedKey>)>,
+}
+
+impl ResolvesServerCert for CertificateByAnchor {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let sent = hello.alpn().and_then(|mut names| names.next());
+        let hinted = self.certificates.iter().find(|(hint, _)| Some(&hint[..]) == sent);
+
+        hinted.or(self.certificates.first()).map(|(_, certificate)| certificate.clone())
+    }
+}
+
+fn issue(anchor: &Authority, provider: &CryptoProvider) -> io::Result<CertifiedKey> {
+    let key = NodeKey::create().map_err(io::Error::other)?;
+    let names = ("spiffe://corelane/node", &[ANY_NODE.to_owned()][..]);
+    let (certificate, _) =
+        anchor.sign_names(names, "corelane node", &key.public()).map_err(io::Error::other)?;
+
+    let chain = vec![certificate.into(), anchor.certificate()];
+    CertifiedKey::from_der(chain, PrivateKeyDer::Pkcs8(key.to_der().into()), provider)
+        .map_err(io::Error::other)
+}
+
 impl LightAcceptor {
     /// Generates a key, and issues its certificate from the token anchor (the light members' CA).
     ///
     /// # Errors
     /// When the system has no random numbers.
     pub fn new(anchor: &Authority) -> io::Result<Self> {
-        let key = NodeKey::create().map_err(io::Error::other)?;
-        let names = ("spiffe://corelane/node", &[ANY_NODE.to_owned()][..]);
-        let (certificate, _) =
-            anchor.sign_names(names, "corelane node", &key.public()).map_err(io::Error::other)?;
-        let chain = vec![certificate.into(), anchor.certificate()];
-        let mut config =
-            ServerConfig::builder_with_provider(Arc::new(crypto::aws_lc_rs::default_provider()))
-                .with_protocol_versions(&[&TLS13])
-                .map_err(io::Error::other)?
-                .with_no_client_auth()
-                .with_single_cert(chain, PrivateKeyDer::Pkcs8(key.to_der().into()))
-                .map_err(io::Error::other)?;
+        Self::with_anchors([anchor])
+    }
+
+    /// Like [`Self::new`], for clients that pin any of these anchors. The first one is the default.
+    ///
+    /// # Errors
+    /// When the system has no random numbers.
+    pub fn with_anchors<'a>(anchors: impl IntoIterator<Item = &'a Authority>) -> io::Result<Self> {
+        let provider = Arc::new(crypto::aws_lc_rs::default_provider());
+        let mut certificates = Vec::new();
+        for anchor in anchors {
+            let hint = anchor_hint(&fingerprint(&anchor.certificate()));
+            certificates.push((hint, Arc::new(issue(anchor, &provider)?)));
+        }
+
+        let mut config = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])
+            .map_err(io::Error::other)?
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(CertificateByAnchor { certificates }));
         config.send_tls13_tickets = 0;
         Ok(Self(Arc::new(config)))
     }
@@ -93,7 +136,10 @@ impl LightStream {
     /// # Errors
     /// `PermissionDenied` if the node belongs to another cluster.
     pub async fn connect(address: &str, anchor: Fingerprint) -> io::Result<Self> {
-        let connector = TlsConnector::from(pinned(anchor).map_err(io::Error::other)?);
+        let mut config = Arc::unwrap_or_clone(pinned(anchor).map_err(io::Error::other)?);
+        config.alpn_protocols = vec![anchor_hint(&anchor)];
+        let connector = TlsConnector::from(Arc::new(config));
+
         let mut stream = super::connect(address).await.map_err(|error| match error.kind() {
             io::ErrorKind::PermissionDenied => io::Error::other(error),
             _ => error,

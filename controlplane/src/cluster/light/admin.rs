@@ -13,7 +13,7 @@ use raft::peer::Authority;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::MeshCommand;
+use super::{MeshCommand, TokenList, TokenStatus};
 use crate::cluster::features::{Feature, FeatureError};
 use crate::cluster::machine::{Command, Response};
 use crate::cluster::member::Member;
@@ -22,6 +22,7 @@ use crate::mesh::AppProtocol;
 
 const LIGHT_MEMBERS: Feature = Feature { name: "a token with a role", level: 1 };
 const RIGHTS: Feature = Feature { name: "--share", level: 5 };
+const TOKEN_IDS: Feature = Feature { name: "a token with an ID", level: 6 };
 /// How long this node may take to apply a command that the leader has committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of a trust domain. It leaves room for a port, a name and a namespace in a TLS
@@ -53,6 +54,13 @@ pub struct RevokeRequest {
     /// Revokes only these rights of the tokens of `cluster/NAME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub share: Vec<Right>,
+}
+
+/// Body of `POST /api/v1/cluster/tokens/revoke`.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RevokeTokenRequest {
+    /// The ID of the token, as `GET /api/v1/cluster/tokens` lists it.
+    pub id: String,
 }
 
 /// Body of `POST /api/v1/cluster/export`.
@@ -97,6 +105,8 @@ pub(crate) enum RoleError {
     Reserved(MemberName),
     #[error("there has never been a token for {0}")]
     UnknownName(MemberName),
+    #[error("there is no token with the ID {0:?}; `corelane cluster tokens` lists them")]
+    UnknownId(String),
     #[error(
         "no token of {0} has ever had --share {1}; those of `cluster export NAME` are named cluster/NAME"
     )]
@@ -182,10 +192,16 @@ impl Member {
         let others = self.group.status().members.into_iter();
         let others = others.filter(|(node, _)| *node != self.id() && role != Role::Cluster);
         let nodes = others.map(|(_, address)| address).take(MAX_TOKEN_NODES).collect();
-        Ok((
-            RoleToken::sign(&anchor, Claims { role, name, generation, expires, nodes, rights }),
-            address,
-        ))
+
+        let has_id = self.enable_feature(TOKEN_IDS).await;
+        let id = has_id.then(|| format!("{:016x}", random()));
+        let claims =
+            Claims { role, name, generation, expires, nodes, rights, id, start_expires: None };
+        if let Some(token) = TokenStatus::new(&claims, now_ms() / 1_000) {
+            self.change_mesh(MeshCommand::AddToken(token)).await?;
+        }
+
+        Ok((RoleToken::sign(&anchor, claims), address))
     }
 }
 
@@ -202,6 +218,25 @@ impl Cluster {
         match self.runtime.block_on(revoke)? {
             Response::Done => Ok(()),
             _ => Err(RoleError::UnknownName(name.clone())),
+        }
+    }
+
+    /// The tokens that have an ID, as this node knows them.
+    pub(crate) fn tokens(&self) -> TokenList {
+        let tokens = self.member.replicated.borrow().mesh.tokens.clone();
+        tokens.list(now_ms() / 1_000)
+    }
+
+    /// Revokes the token with this ID.
+    pub(crate) fn revoke_token(&self, id: &str) -> Result<(), RoleError> {
+        let response = self.runtime.block_on(async {
+            self.member.require_feature(TOKEN_IDS).await?;
+            self.member.change_mesh(MeshCommand::RevokeToken(id.into())).await
+        })?;
+
+        match response {
+            Response::Done => Ok(()),
+            _ => Err(RoleError::UnknownId(id.into())),
         }
     }
 

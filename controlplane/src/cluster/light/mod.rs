@@ -22,12 +22,18 @@ mod shared_limits;
 mod sidecars;
 mod standby;
 mod state;
+mod token_key;
+mod token_registry;
 
 pub(crate) use admin::RoleError;
-pub use admin::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};
+pub use admin::{
+    ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RevokeTokenRequest,
+    RoleTokenRequest,
+};
 pub(super) use leases::Leases;
 pub use linked::LinkedCluster;
 pub(super) use server::start;
 pub use shared_limits::{CallCompletion, RemoteLimits};
 pub use standby::{PullCompletion, RemoteKeys};
 pub(super) use state::{MeshCommand, MeshState};
+pub use token_registry::{TokenList, TokenState, TokenStatus};

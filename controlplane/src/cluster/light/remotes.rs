@@ -112,6 +112,13 @@ impl LightServer {
             for (name, view) in join_all(polls).await.into_iter().flatten().chain(removed) {
                 self.store_remote(&name, known.get(&name), view).await;
             }
+            for (name, remote) in &remotes {
+                let issued = remote.client.enrolment().token;
+                let stored = remote.spec.token.as_ref();
+                if let Some(stored) = stored.filter(|stored| stored.anchor() != issued.anchor()) {
+                    self.member.store_remote_token(name, stored, &issued).await;
+                }
+            }
             let describe = |(name, it): (&String, &Remote)| {
                 LinkedCluster::new(name, &it.spec, it.error.as_ref(), it.reached)
             };

@@ -52,7 +52,8 @@ struct CachedAcceptor {
     acceptor: LightAcceptor,
     /// By the wall clock, so that a corrected clock replaces the certificate at once.
     created_ms: u64,
-    has_anchor: bool,
+    /// The certificates of the token anchors that the acceptor serves.
+    anchors: Vec<Vec<u8>>,
 }
 
 /// Accepts worker and sidecar connections from the peer port, and starts the mesh's background
@@ -124,20 +125,27 @@ impl LightServer {
     /// tokens, it uses a throwaway certificate that no token matches.
     pub(super) fn acceptor(&self) -> io::Result<LightAcceptor> {
         let mesh = self.member.replicated.borrow().mesh.clone();
-        let has_anchor = !mesh.is_unused();
+        let anchors = || mesh.key_history.retiring.iter().chain(&mesh.anchor);
+        let certificates: Vec<_> = anchors().map(|anchor| anchor.certificate().to_vec()).collect();
         let now_ms = raft::now_ms();
 
         let mut cached = lock(&self.acceptor);
         if let Some(cached) = &*cached
-            && cached.has_anchor == has_anchor
+            && cached.anchors == certificates
             && Duration::from_millis(now_ms.abs_diff(cached.created_ms)) < ACCEPTOR_LIFETIME
         {
             return Ok(cached.acceptor.clone());
         }
-        let anchor = mesh.anchor.clone().map_or_else(Authority::create, Ok);
-        let acceptor = LightAcceptor::new(&anchor.map_err(io::Error::other)?)?;
-        *cached =
-            Some(CachedAcceptor { acceptor: acceptor.clone(), created_ms: now_ms, has_anchor });
+
+        let acceptor = match mesh.is_unused() {
+            true => LightAcceptor::new(&Authority::create().map_err(io::Error::other)?)?,
+            false => LightAcceptor::with_anchors(anchors())?,
+        };
+        *cached = Some(CachedAcceptor {
+            acceptor: acceptor.clone(),
+            created_ms: now_ms,
+            anchors: certificates,
+        });
         Ok(acceptor)
     }
 

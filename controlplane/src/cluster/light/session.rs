@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use super::catalog::Sent;
 use super::server::LightServer;
+use super::state::Registration;
 
 /// Timeout of the handshake and the first call together.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,13 +38,15 @@ pub(super) struct Session<'a> {
     pub(super) sent: Sent,
     /// The connected process's worker ID, assigned at its first job-related call.
     worker: OnceLock<WorkerId>,
+    /// How often the token key had been replaced when this connection got its enrolment.
+    key_replacements: u64,
 }
 
 impl Session<'_> {
     /// Dispatches a call from a worker or sidecar. A call that the token's role does not permit is
     /// rejected.
     async fn dispatch(&mut self, call: u8, body: &[u8]) -> Result<Vec<u8>, LightError> {
-        self.server.member.replicated.borrow().mesh.check_revocation(&self.claims)?;
+        self.check_token()?;
         match (&self.claims.role, call) {
             (Role::Service, calls::POLL) => encode(&self.poll(decode(body)?).await?),
             (Role::Service, calls::CERTIFY) => encode(&self.certify(decode(body)?).await?),
@@ -60,6 +63,28 @@ impl Session<'_> {
         }
     }
 
+    fn check_token(&self) -> Result<(), LightError> {
+        let mesh = self.server.member.replicated.borrow().mesh.clone();
+        mesh.check_revocation(&self.claims)?;
+
+        // The client reconnects after this error, and so gets a token with the new key.
+        if mesh.key_history.replacements != self.key_replacements {
+            return Err(LightError::Unavailable("the token key is being replaced".into()));
+        }
+        Ok(())
+    }
+
+    /// Removes the instance of a sidecar whose token is revoked. If its lease expired instead, callers
+    /// could still use it as a last resort.
+    fn remove_instance(&self) {
+        let service = &self.claims.name;
+        let mesh = self.server.member.replicated.borrow().mesh.clone();
+
+        if self.claims.role == Role::Service && mesh.instance(service, self.instance).is_some() {
+            self.server.registrar.register(Registration::new(service.clone(), self.instance, None));
+        }
+    }
+
     async fn worker_call(
         &self,
         scope: &WorkerScope,
@@ -67,8 +92,8 @@ impl Session<'_> {
         body: &[u8],
     ) -> Result<Vec<u8>, LightError> {
         let (member, workers) = (&self.server.member, &self.server.workers);
-        let anchor = member.replicated.borrow().mesh.anchor.as_ref().map(|it| it.secret().to_vec());
-        let anchor_key = &anchor.ok_or(TokenError::Invalid)?;
+        let secret = member.replicated.borrow().mesh.worker_secret().map(<[u8]>::to_vec);
+        let anchor_key = &secret.ok_or(TokenError::Invalid)?;
         let token =
             WorkerToken { anchor_key, name: &self.claims.name, scope, worker: &self.worker };
         if call == calls::WORKER_HEARTBEAT {
@@ -110,6 +135,9 @@ pub(super) async fn serve(server: &LightServer, socket: std::net::TcpStream) -> 
         let (call, body) = timeout(IDLE_TIMEOUT, stream.receive(max_bytes)).await??;
         server.member.leases.record_contact(Instant::now());
         let response = session.dispatch(call, &body).await;
+        if matches!(response, Err(LightError::Rejected(_))) {
+            session.remove_instance();
+        }
         respond(&mut stream, response).await?;
     }
 }
@@ -124,12 +152,21 @@ fn admit<'a>(
     let Hello { token, instance, .. } = hello.ok_or(TokenError::Invalid)?;
     let mesh = server.member.replicated.borrow().mesh.clone();
     let anchor = mesh.anchor.as_ref().ok_or(TokenError::Invalid)?;
-    let claims = token.verify(anchor, now_ms())?.clone();
-    mesh.check_revocation(&claims)?;
-    let token =
-        RoleToken::sign(anchor, Claims { expires: None, nodes: Vec::new(), ..claims.clone() });
-    let session =
-        Session { server, claims, instance, from, sent: Sent::default(), worker: OnceLock::new() };
+    let mut claims = mesh.verify(&token, now_ms())?.clone();
+
+    claims.start_expires = claims.expires.take().or(claims.start_expires);
+    claims.nodes.clear();
+    let token = RoleToken::sign(anchor, claims.clone());
+
+    let session = Session {
+        server,
+        claims,
+        instance,
+        from,
+        sent: Sent::default(),
+        worker: OnceLock::new(),
+        key_replacements: mesh.key_history.replacements,
+    };
     Ok((session, Enrolment { token, nodes: server.nodes() }))
 }
 

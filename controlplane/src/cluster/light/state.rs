@@ -10,6 +10,8 @@ use net::light::TokenError;
 use raft::peer::Authority;
 use serde::{Deserialize, Serialize};
 
+use super::token_key::KeyHistory;
+use super::token_registry::{TokenRegistry, TokenStatus};
 use crate::cluster::machine::Response;
 use crate::mesh::{Instance, RemoteView, Version};
 
@@ -31,6 +33,10 @@ pub(in crate::cluster) enum MeshCommand {
     /// Revokes all tokens issued so far for a service or worker name, by incrementing its
     /// revocation counter, and removes its instances.
     Revoke(MemberName),
+    /// Lists a new token.
+    AddToken(TokenStatus),
+    /// Revokes the token with this ID.
+    RevokeToken(String),
     /// Adds, changes and removes instances.
     Register(Vec<Registration>),
     /// Assigns virtual IPs to the Services of the first list, and releases those of the second.
@@ -122,6 +128,10 @@ pub(in crate::cluster) struct MeshState {
     /// A revocation counter for each service or worker name. Tokens issued with a lower value are
     /// invalid.
     generations: BTreeMap<MemberName, u64>,
+    #[serde(skip_serializing_if = "TokenRegistry::is_empty")]
+    pub(super) tokens: Arc<TokenRegistry>,
+    #[serde(skip_serializing_if = "KeyHistory::is_empty")]
+    pub(super) key_history: KeyHistory,
     pub(super) services: BTreeMap<MemberName, Arc<ServiceState>>,
     /// The CAs, gateways and exported Services that each remote cluster has reported, by the name
     /// of its RemoteCluster document.
@@ -149,17 +159,30 @@ impl MeshState {
 
     /// This state for a cluster that inherits it at `at_ms`.
     pub(in crate::cluster) fn recovered(&self, at_ms: u64) -> Self {
-        Self { version: Version::first_after_recovery(self.version, at_ms), ..self.clone() }
+        let mut state = self.clone();
+        state.version = Version::first_after_recovery(self.version, at_ms);
+
+        // The new cluster has no rotation whose end would drop it.
+        state.drop_retiring_anchor();
+        state
+    }
+
+    /// Whether a token has ever been issued for `name`.
+    pub(super) fn has_invited(&self, name: &MemberName) -> bool {
+        self.generations.contains_key(name)
     }
 
     pub(super) fn check_revocation(&self, claims: &Claims) -> Result<(), TokenError> {
-        match self.generations.get(&claims.name) {
-            Some(oldest) if claims.generation < *oldest => Err(match claims.role {
-                Role::Cluster => TokenError::ExportRevoked(claims.name.clone()),
-                _ => TokenError::Revoked(claims.name.clone()),
-            }),
-            _ => Ok(()),
+        let oldest = self.generations.get(&claims.name).copied().unwrap_or(0);
+        let is_revoked = claims.id.as_ref().is_some_and(|id| self.tokens.is_revoked(id));
+        if claims.generation >= oldest && !is_revoked {
+            return Ok(());
         }
+
+        Err(match claims.role {
+            Role::Cluster => TokenError::ExportRevoked(claims.name.clone()),
+            _ => TokenError::Revoked(claims.name.clone()),
+        })
     }
 
     /// Checks that a token has a right, and that it has not been revoked.
@@ -201,10 +224,17 @@ impl MeshState {
                     return Response::Stale;
                 };
                 *generation += 1;
+                Arc::make_mut(&mut self.tokens).forget(&name);
                 if let Some(service) = self.services.get_mut(&name) {
                     let service = Arc::make_mut(service);
                     service.instances.clear();
                     service.expired.clear();
+                }
+            }
+            MeshCommand::AddToken(token) => Arc::make_mut(&mut self.tokens).add(token),
+            MeshCommand::RevokeToken(id) => {
+                if !Arc::make_mut(&mut self.tokens).revoke(&id) {
+                    return Response::Stale;
                 }
             }
             MeshCommand::Register(changes) => changes.into_iter().for_each(|it| self.register(it)),
@@ -277,6 +307,8 @@ mod tests {
             expires: None,
             nodes: Vec::new(),
             rights: BTreeMap::new(),
+            id: None,
+            start_expires: None,
         };
         assert_eq!(state.check_revocation(&claims(0)), Err(TokenError::Revoked(name("api"))));
         let error =
@@ -295,6 +327,8 @@ mod tests {
             expires: None,
             nodes: Vec::new(),
             rights: rights.iter().copied().collect(),
+            id: None,
+            start_expires: None,
         };
         let error = state.check_right(&claims(&[]), Right::Limits).unwrap_err();
         assert!(error.to_string().contains("export east --share limits"), "{error}");
