@@ -1,6 +1,7 @@
 //! The readiness and the metrics of a sidecar.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 
 use base::tap::{TapBatch, TapPoll};
 use controlplane::admin::exposition::Page;
@@ -30,6 +31,17 @@ struct Gauges {
     unready: Option<&'static str>,
     revision: u64,
     certificate_expiry: u64,
+}
+
+impl Gauges {
+    /// Why the sidecar is not ready, if it is not.
+    fn unready(&self) -> Option<&'static str> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
+        let has_expired = (1..=now).contains(&self.certificate_expiry);
+
+        self.unready
+            .or(has_expired.then_some("its certificate has expired, and no node has renewed it"))
+    }
 }
 
 /// Request metrics from one calling service to one port of a called service.
@@ -136,7 +148,7 @@ fn show_table<S>(page: &mut Page, metrics: &[Metric<S>], stats: &S) {
 
 impl SidecarStatus for Status {
     fn unready(&self) -> Option<&'static str> {
-        self.gauges().unready
+        self.gauges().unready()
     }
 
     fn traffic(&self) -> TrafficByCallee {
@@ -150,7 +162,7 @@ impl SidecarStatus for Status {
     fn metrics(&self) -> String {
         let (mut page, gauges, served) = (Page::default(), *self.gauges(), self.served.subscribe());
         for (name, help, value) in [
-            ("sidecar_ready", "1 while /readyz succeeds.", gauges.unready.is_none().into()),
+            ("sidecar_ready", "1 while /readyz succeeds.", gauges.unready().is_none().into()),
             (
                 "sidecar_revision",
                 "Revision of the configuration at the last change of the view.",

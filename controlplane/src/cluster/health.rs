@@ -49,6 +49,9 @@ pub struct NodeHealth {
     pub disk_stall: Option<DiskStall>,
     /// The share of its stored keys that the node has read, in percent, while it loads them.
     pub loaded_percent: Option<u8>,
+    /// The shared limits that a responsive cluster does not share in the same form, each with the names
+    /// of such clusters.
+    pub mismatched_limits: BTreeMap<String, Vec<String>>,
     /// What the node's host lacks; empty unless the caller has asked for it.
     pub host_warnings: Vec<HostWarning>,
 }

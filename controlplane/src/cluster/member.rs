@@ -122,6 +122,7 @@ pub(super) struct Member {
     pub(super) instance: u64,
     pub(super) levels: KnownLevels,
     pub(super) leases: super::light::Leases,
+    pub(super) expiring_tokens: super::light::ExpiringTokens,
     pub(super) served_acme: super::acme::ServedVersion,
 }
 
@@ -175,6 +176,7 @@ impl Member {
                 .max((self.own.job_log_blocked_for)())
                 .as_secs(),
             sees_second_source: lock(&self.second_source).exists(std::time::Instant::now()),
+            expiring_tokens: self.expiring_tokens.in_use(std::time::Instant::now()),
             host_address,
             instance: self.instance,
             feature_level: LEVEL,
@@ -328,6 +330,8 @@ impl Member {
         let mut nodes = reports.describe(status, self.replicated.borrow().feature_level);
         if let Some(leader) = nodes.iter_mut().find(|node| node.name == self.id().to_string()) {
             leader.linked_clusters = lock(&self.linked).clone();
+            let mesh = self.replicated.borrow().mesh.clone();
+            leader.lost_instances = self.leases.lost_instances(&mesh, std::time::Instant::now());
         }
         nodes
     }

@@ -67,6 +67,9 @@ pub(crate) struct Report {
     /// The node's availability zone; empty if it has none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) zone: String,
+    /// The tokens of connected sidecars and workers that expire soon; see [`NodeStatus`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) expiring_tokens: BTreeMap<String, u64>,
 }
 
 /// The local state from which this node builds its status [`Report`] for the leader.
@@ -224,6 +227,8 @@ impl MemberReports {
                 status.faults.push("its version lacks features that the cluster uses".into());
             }
             status.sees_second_source = contact.report.sees_second_source;
+            status.zone = contact.report.zone.clone();
+            status.expiring_tokens = contact.report.expiring_tokens.clone();
             status.clock_offset_ms = contact.offsets.notable();
             status.certified_until_ms = Some(contact.report.certified_until_ms);
             status.log_blocked_seconds = Some(contact.report.log_blocked_seconds)

@@ -242,6 +242,7 @@ impl Cluster {
             instance: random().max(1),
             levels: features::KnownLevels::default(),
             leases: light::Leases::default(),
+            expiring_tokens: light::ExpiringTokens::default(),
             served_acme: acme::ServedVersion::default(),
         });
         let (own, state) = (saved.identity.node, replicated.clone());

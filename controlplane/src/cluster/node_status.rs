@@ -1,5 +1,7 @@
 //! The state of one node, as `corelane status` and other nodes see it.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +54,16 @@ pub struct NodeStatus {
     /// On the leader, which polls them, the RemoteClusters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub linked_clusters: Vec<super::LinkedCluster>,
+    /// The node's availability zone, if it has one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
+    /// The names of the node's sidecars and workers whose token expires within 14 days, each with the
+    /// earliest expiry in Unix seconds.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub expiring_tokens: BTreeMap<String, u64>,
+    /// On the leader, the services that have only sidecars which no longer call, each with their number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub lost_instances: BTreeMap<String, usize>,
 }
 
 impl NodeStatus {

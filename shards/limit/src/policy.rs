@@ -108,7 +108,7 @@ impl Policies {
     }
 
     /// The rules of all managed limits.
-    pub(super) fn managed_rules(&self) -> impl Iterator<Item = &LimitRule> {
+    pub fn managed_rules(&self) -> impl Iterator<Item = &LimitRule> {
         self.managed.values().map(|index| &self.rules[*index])
     }
 

@@ -15,6 +15,7 @@ use controlplane::stats::{
     LimitStats, NodeHealth, NodeStats, RequestStats, Resources, RouteTraffic, ShardLoad,
     ShardStalled, SlowCommand, StatsSource, Usage,
 };
+use dataplane::limits::ClusterLinks;
 use dataplane::publish::Publisher;
 use dataplane::shard::ShardHandle;
 use driver::Waker;
@@ -26,6 +27,7 @@ use shards::settings::Settings;
 use store::EvictionPolicy;
 use store::persistence::{LoadProgress, Persistence};
 
+use crate::node::cluster::limits::mismatched_limits;
 use crate::node::cluster::scheduler::available_memory;
 use crate::node::config::reload::ConfigStats;
 use crate::node::observe::host::HostCheck;
@@ -60,6 +62,7 @@ pub(crate) struct NodeStatsSource {
     recorder: Mutex<Recorder>,
     taps: Arc<TapHub>,
     host: HostCheck,
+    clusters: ClusterLinks,
 }
 
 impl std::fmt::Debug for NodeStatsSource {
@@ -78,6 +81,7 @@ impl NodeStatsSource {
         jobs: Arc<JobService>,
         storage: &NodeStorage,
         host: HostCheck,
+        clusters: ClusterLinks,
     ) -> std::io::Result<Arc<Self>> {
         let started = Instant::now();
         let source = Arc::new(Self {
@@ -94,6 +98,7 @@ impl NodeStatsSource {
             recorder: Recorder::new(started).into(),
             taps: Arc::default(),
             host,
+            clusters,
         });
         let recorded = source.clone();
         std::thread::Builder::new().name("recorder".into()).spawn(move || recorded.record())?;
@@ -235,6 +240,8 @@ impl StatsSource for NodeStatsSource {
         let recent = self.recorder().recent_errors(&sample, MAX_NAMED);
         let (used_inodes, total_inodes) =
             self.data_dir.as_deref().and_then(process::inode_usage).unwrap_or_default();
+        let policies = self.served.subscribe().get().limit_policies();
+
         NodeHealth {
             resources: self.resources(),
             used_inodes,
@@ -247,6 +254,9 @@ impl StatsSource for NodeStatsSource {
             reload_errors: self.config.reload_errors(),
             disk_stall: self.journal.stall(),
             loaded_percent: self.load_progress().map(|it| it.percent() as u8),
+            mismatched_limits: mismatched_limits(&policies, &self.clusters)
+                .take(MAX_NAMED)
+                .collect(),
             host_warnings: Vec::new(),
         }
     }

@@ -206,6 +206,7 @@ impl ClusterSetup {
             node.jobs.service.clone(),
             node.storage,
             host,
+            node.limits.clusters().clone(),
         )
         .map_err(|error| format!("cannot start a thread: {error}"))?;
         let bridge = Arc::new(ClusterBridge {

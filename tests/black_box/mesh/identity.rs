@@ -125,6 +125,12 @@ fn one_token_of_a_service_is_revoked_by_its_id() {
     let id = listed.lines().nth(1).and_then(|row| row.split(' ').next()).expect("a token");
     let _second = instance(&node, "api", "");
 
+    let short = must(node.admin, &["cluster", "token", "--service", "web", "--valid", "1d", "-q"]);
+    let _web = Sidecar::spawn(short.trim(), "").ready();
+    eventually("a token that expires soon is a problem", LIMIT, || {
+        must(node.admin, &["status"]).contains("credential_expiring: Token of web")
+    });
+
     must(node.admin, &["cluster", "revoke", "--id", id]);
 
     assert!(!first.wait().success() && first.output().contains("revoked"));

@@ -47,8 +47,13 @@ fn two_clusters_share_a_quota_while_they_have_the_right() {
     let listed = must(east.admin, &["get", "RemoteCluster", "west", "-o", "yaml"]);
     assert!(listed.contains("***") && !listed.contains("role-"), "{listed}");
     apply_soon(east.admin, &policy("west", ""));
+    apply_soon(west.admin, &policy("east", "").replace("1000h", "999h"));
+    let differs = || must(east.admin, &["status"]).contains("shared_limit_differs: Limit quota");
+    eventually("the other period is a problem", LIMIT, differs);
+
     apply_soon(west.admin, &policy("east", "{kind: Service, name: api}"));
     await_explanation(&east, "west confirms");
+    assert!(!differs());
     await_explanation(&west, "east confirms");
 
     assert_eq!(throttle(&east, "a", 3), (true, QUOTA - 3));

@@ -163,3 +163,15 @@ tests:
     exp_alerts:
     - exp_labels: {job: c, peer: east, severity: warning}
       exp_annotations: {summary: 'The standby copy between c and east is over 30 s old. `corelane status` has the reason.'}
+- interval: 1m
+  input_series:
+  - {series: 'corelane_certificate_expiry_timestamp_seconds{job="c",instance="a"}', values: '87000x30'}
+  - {series: 'corelane_sidecar_ready{job="c",instance="a"}', values: '1x30'}
+  - {series: 'corelane_certificate_expiry_timestamp_seconds{job="c",instance="node"}', values: '87000x30'}
+  alert_rule_test:
+  - {alertname: CorelaneSidecarCutOff, eval_time: 9m}
+  - alertname: CorelaneSidecarCutOff
+    eval_time: 20m
+    exp_alerts:
+    - exp_labels: {job: c, instance: a, severity: critical}
+      exp_annotations: {summary: 'The certificate of the sidecar a expires within a day. Repair its network to the nodes.'}

@@ -3,7 +3,7 @@
 //!
 //! Leases live only in the leader's memory. A new leader grants every instance a full lease.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -31,6 +31,11 @@ const MAX_OUTAGE: Duration = Duration::from_secs(600);
 /// How long a service instance with an expired lease remains a fallback endpoint. By then its
 /// certificate has expired too.
 const LAST_RESORT: Duration = Duration::from_secs(72 * 3_600);
+
+/// How long all sidecars may be silent before `corelane status` reports them.
+const REPORTED_SILENCE: Duration = Duration::from_secs(8);
+/// Maximum number of services that are reported as lost.
+const MAX_REPORTED: usize = 20;
 
 /// The leader's record of the leases of all registered service instances.
 #[derive(Debug, Default)]
@@ -61,6 +66,28 @@ impl Leases {
     fn is_cut_off(&self, now: Instant) -> bool {
         let silence = lock(&self.last_contact).map(|at| now.saturating_duration_since(at));
         silence.is_some_and(|silence| (MAX_SILENCE..MAX_OUTAGE).contains(&silence))
+    }
+
+    /// The services that callers reach only through sidecars which no longer call the nodes, each with
+    /// the number of those. Their certificates will expire.
+    pub(in crate::cluster) fn lost_instances(
+        &self,
+        mesh: &MeshState,
+        now: Instant,
+    ) -> BTreeMap<String, usize> {
+        // No lease expires during such a silence, so the instances are still registered.
+        let silence = lock(&self.last_contact).map(|at| now.saturating_duration_since(at));
+        let are_all_silent = silence.is_some_and(|silence| silence >= REPORTED_SILENCE);
+
+        let gateway = MemberName::gateway();
+        let services = mesh.services.iter().filter(|(name, _)| **name != gateway);
+        let counts = services.map(|(name, service)| {
+            let registered = if are_all_silent { service.instances.len() } else { 0 };
+            (name, registered + service.last_resort().count())
+        });
+
+        let lost = counts.filter(|(_, count)| *count > 0).take(MAX_REPORTED);
+        lost.map(|(name, count)| (name.to_string(), count)).collect()
     }
 
     /// Returns removals for the instances whose lease, or whose time as a fallback endpoint, has
@@ -143,8 +170,8 @@ mod tests {
     fn mesh() -> MeshState {
         let register = |id: u16| {
             let address = ([10, 0, 0, 1], id).into();
-            let instance =
-                Instance { address, ports: Default::default(), ready: true, zone: String::new() };
+            let ports = [(80, Default::default())].into();
+            let instance = Instance { address, ports, ready: true, zone: String::new() };
             Registration::new("api".parse().unwrap(), id.into(), Some(instance))
         };
         let mut mesh = MeshState::default();
@@ -197,6 +224,27 @@ mod tests {
             }
         };
         assert_eq!(removals(700, none_returns), [(611, 1), (611, 2)]);
+    }
+
+    #[test]
+    fn a_service_is_lost_while_none_of_its_sidecars_calls() {
+        let mut mesh = mesh();
+        let leases = Leases::default();
+        let start = Instant::now();
+        let lost = |mesh: &MeshState, now| leases.lost_instances(mesh, now).remove("api");
+        let expire = |id| {
+            let removal = Registration::new("api".parse().unwrap(), id, None);
+            MeshCommand::Register(vec![Registration { has_expired: true, ..removal }])
+        };
+
+        poll(&leases, 1, start);
+        assert_eq!(lost(&mesh, start), None);
+        assert_eq!(lost(&mesh, start + REPORTED_SILENCE), Some(2));
+
+        mesh.apply(expire(1));
+        assert_eq!(lost(&mesh, start), None, "the other instance serves");
+        mesh.apply(expire(2));
+        assert_eq!(lost(&mesh, start), Some(2));
     }
 
     #[test]

@@ -11,6 +11,7 @@
 
 mod admin;
 mod catalog;
+mod expiring_tokens;
 mod feed;
 mod leases;
 mod linked;
@@ -30,6 +31,7 @@ pub use admin::{
     ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RevokeTokenRequest,
     RoleTokenRequest,
 };
+pub(super) use expiring_tokens::ExpiringTokens;
 pub(super) use leases::Leases;
 pub use linked::LinkedCluster;
 pub(super) use server::start;

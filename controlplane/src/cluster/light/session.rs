@@ -134,6 +134,11 @@ pub(super) async fn serve(server: &LightServer, socket: std::net::TcpStream) -> 
     loop {
         let (call, body) = timeout(IDLE_TIMEOUT, stream.receive(max_bytes)).await??;
         server.member.leases.record_contact(Instant::now());
+        server.member.expiring_tokens.record_call(
+            &session.claims,
+            now_ms() / 1_000,
+            Instant::now(),
+        );
         let response = session.dispatch(call, &body).await;
         if matches!(response, Err(LightError::Rejected(_))) {
             session.remove_instance();

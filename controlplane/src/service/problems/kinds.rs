@@ -68,6 +68,10 @@ kinds! {
     STANDBY "standby" Warning: "Correct the cause that is named. Until then the standby's copy gets older.";
     STANDBY_TOO_SMALL "standby_too_small" Warning: "Raise maxmemory of the standby to that of its source.";
     CACHE_SPLIT "cache_split" Warning: "Empty all nodes but one, and apply spec.cluster again. To keep separate caches, apply any other change of the Keyspace.";
+    COPIES_IN_ONE_ZONE "copies_in_one_zone" Warning: "Stop a replica in that zone until a spare has replaced it, which takes 30 s. Then start it again.";
+    SIDECARS_CUT_OFF "sidecars_cut_off" Warning: "Start the sidecars, or repair their network to the peer ports before their certificates expire. If the service is gone for good, run `corelane cluster revoke NAME`.";
+    CREDENTIAL_EXPIRING "credential_expiring" Warning: "Restart the sidecars or workers with a new token from `corelane cluster token`.";
+    SHARED_LIMIT_DIFFERS "shared_limit_differs" Warning: "Give the limit the same name, algorithm, period and timeZone in all clusters, and list each of them in the others' sharedWith.";
     MEMORY_HIGH "memory_high" Warning: "Delete keys or choose an eviction policy, or raise the limit that is named.";
     DISK_LOW "disk_low" Warning: "Free disk space or enlarge the volume. Writes fail when it is full.";
     SNAPSHOT_FAILED "snapshot_failed" Warning: "Correct the cause in the node's log, and run `BGSAVE`. Until then the journal grows.";

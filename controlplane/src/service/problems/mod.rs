@@ -6,6 +6,7 @@
 
 mod kinds;
 mod node;
+mod precautions;
 #[cfg(test)]
 mod tests;
 
@@ -96,6 +97,7 @@ impl Observations {
         let mut problems = self.cluster_problems();
         problems.extend(self.slow_replicas());
         problems.extend(self.lost_safety());
+        problems.extend(precautions::problems(&self.status.nodes, self.now));
         problems.extend(self.mesh_problems());
         problems.extend(self.unreachable_clusters());
         for status in &self.status.nodes {

@@ -33,6 +33,11 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
         let (kind, cause) = certificate_fault(*expiry, now)?;
         Some(kind.problem(format!("Certificate {name}"), cause))
     }));
+    problems.extend(health.mismatched_limits.iter().map(|(limit, clusters)| {
+        let cause =
+            format!("is not shared by {}, so each side admits all of it", clusters.join(", "));
+        kinds::SHARED_LIMIT_DIFFERS.problem(format!("Limit {limit}"), cause)
+    }));
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
     problems.extend(health.reload_errors.iter().map(rejected));
     problems.extend(inode_problem(subject, health.used_inodes, health.total_inodes));

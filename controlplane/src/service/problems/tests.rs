@@ -49,6 +49,7 @@ fn reports_become_problems_at_their_thresholds() {
         (json!({"certificates": {"a": NOW + 1}}), Some("certificate_expiring Certificate a")),
         (json!({"certificates": {"a": NOW}}), Some("certificate_invalid Certificate a")),
         (json!({"reloadErrors": ["a.yaml:1: no kind"]}), Some("reload_rejected Node 1")),
+        (json!({"mismatchedLimits": {"api": ["west"]}}), Some("shared_limit_differs Limit api")),
         (json!({"jobs": {"loading": true}}), Some("starting Node 1")),
         (json!({"jobs": {"absent": {"a": "its state is kept"}}}), Some("job_absent Job a")),
         (json!({"jobs": {"blocked": {"a": "no worker"}}}), Some("job_blocked Job a")),
@@ -98,4 +99,40 @@ fn an_expired_node_certificate_is_named_instead_of_a_lost_quorum() {
     let [problem] = &seen.problems()[..] else { panic!("one problem") };
     assert_eq!((&*problem.kind, &*problem.subject), ("certificate_invalid", "Node 4"));
     assert!(problem.remedy.contains("cluster leave"));
+}
+
+#[test]
+fn copies_in_one_zone_are_a_problem_if_a_spare_could_spread_them() {
+    let with_zones = |copies: &str, spares: &str| {
+        let node = |role: &str, zone: char| {
+            let cache = json!({
+                "role": role, "epoch": 1, "primary": 1, "inSync": true, "copies": 3, "lag": 0,
+                "usedBytes": 0, "limitBytes": 0,
+            });
+            (json!({"zone": zone, "cache": cache}), json!({}))
+        };
+        let copies = copies.chars().map(|zone| node("replica", zone));
+        let nodes: Vec<_> = copies.chain(spares.chars().map(|zone| node("spare", zone))).collect();
+        problems(&nodes)
+    };
+
+    assert_eq!(with_zones("aba", "bc"), ["copies_in_one_zone Cache [1,3]"]);
+    assert!(with_zones("abc", "abcd").is_empty());
+    assert!(with_zones("aab", "ab").is_empty(), "no copy could move");
+}
+
+#[test]
+fn lost_sidecars_and_expiring_credentials_are_listed() {
+    let in_hours = |hours: u64| (NOW + hours * 3_600) * 1_000;
+    let nodes = [
+        json!({"lostInstances": {"api": 2}, "expiringTokens": {"web": NOW + 1}}),
+        json!({"certifiedUntilMs": in_hours(35), "expiringTokens": {"web": NOW - 1}}),
+        json!({"certifiedUntilMs": in_hours(23)}),
+    ];
+    let expected = [
+        "sidecars_cut_off Service api []",
+        "credential_expiring Token of web []",
+        "credential_expiring Node 3 [3]",
+    ];
+    assert_eq!(problems(&nodes.map(|status| (status, json!({})))), expected);
 }

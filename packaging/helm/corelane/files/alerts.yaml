@@ -96,3 +96,10 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: 'The sidecar {{ $labels.instance }} is not ready. Its /readyz has the reason.'
+  # A sidecar renews its certificate when 36 hours are left.
+  - alert: CorelaneSidecarCutOff
+    expr: (corelane_certificate_expiry_timestamp_seconds > 0) - time() < 24 * 3600 and on (job, instance) corelane_sidecar_ready
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: 'The certificate of the sidecar {{ $labels.instance }} expires within a day. Repair its network to the nodes.'

@@ -26,6 +26,8 @@ use shards::partition::Partition;
 use shards::slot::slot_of;
 use shards::time::Nanos;
 
+pub(crate) use shared::mismatched_limits;
+
 /// Timeout of an admin API request about rate limits. Longer than the rate limit service's own
 /// timeout for a call to another node.
 const TIMEOUT: Duration = Duration::from_secs(10);

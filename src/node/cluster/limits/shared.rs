@@ -1,10 +1,26 @@
-//! Adds the other clusters of a shared limit to its guarantee.
+//! Reports whether the other clusters of a shared limit take part in it.
 
 use std::time::Duration;
 
 use controlplane::admin::limits::Guarantee;
-use dataplane::limits::ClusterStatus;
-use limit::{Algorithm, LimitRule};
+use dataplane::limits::{ClusterLinks, ClusterStatus};
+use limit::{Algorithm, LimitRule, Policies};
+
+/// The limits that a cluster in their `sharedWith` responds without, each with such clusters.
+pub(crate) fn mismatched_limits(
+    policies: &Policies,
+    clusters: &ClusterLinks,
+) -> impl Iterator<Item = (String, Vec<String>)> {
+    policies.managed_rules().filter_map(move |rule| {
+        let lacks_rule = |name: &&String| {
+            matches!(clusters.status(name), Some(ClusterStatus::Responsive { limits, .. })
+                if !limits.contains(&rule.fingerprint()))
+        };
+
+        let names: Vec<String> = rule.shared_with.iter().filter(lacks_rule).cloned().collect();
+        (!names.is_empty()).then(|| (rule.name.clone(), names))
+    })
+}
 
 /// Extends the guarantee within one cluster to all clusters of `sharedWith`.
 pub(super) fn extend(
