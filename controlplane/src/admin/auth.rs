@@ -17,6 +17,7 @@ use documents::configuration::Writer;
 use tokio::net::TcpListener;
 
 use super::access::{Access, Grant, Role};
+use super::rejection_log::log_rejected_token;
 use crate::api::{Rejection, USER_HEADER};
 
 /// Maximum length, in characters, of the user name that a client reports.
@@ -81,6 +82,10 @@ pub(super) async fn admit(
     let visitor = identify(&access, &remote, request.headers());
     let (is_anonymous, is_remote) =
         (visitor.role.is_none() && visitor.enqueue_jobs.is_none(), remote.names.is_some());
+    if is_anonymous && visitor.has_token {
+        log_rejected_token(remote.address.ip(), request.uri().path());
+    }
+
     let rejection = Some(&request)
         .filter(|_| is_anonymous)
         .and_then(|request| reject_anonymous(request, is_remote))

@@ -22,6 +22,7 @@ mod problem_metrics;
 pub mod purge;
 pub mod quotas;
 mod readiness;
+mod rejection_log;
 mod routes;
 mod secure;
 
