@@ -9,10 +9,10 @@ use support::{Node, Options, eventually};
 use super::{await_status, instance};
 use crate::control::control_plane::{start, token};
 
-/// Starts a node whose peer port is `port`, so that sidecars find its successor.
+/// Starts a node whose peer port has the number of `port`, so that sidecars find its successor.
 fn start_at(dir: &Folder, name: &str, port: &HeldPort) -> Node {
     let options = Options::default().arg("--data-dir").arg(dir.path(name).display().to_string());
-    Node::start_with(options.arg("--peer").arg(port.addr.to_string()))
+    Node::start_with(options.arg("--peer").arg(format!("127.0.0.40:{}", port.addr.port())))
 }
 
 fn policy(action: &str, identity: &str) -> String {
