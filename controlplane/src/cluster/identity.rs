@@ -134,6 +134,18 @@ impl ClusterIdentity {
         stored_file::prepare(&Self::file(directory), FILE, self)?.commit()
     }
 
+    /// Takes the file out of use without losing it, since it may have the last copy of the keys.
+    pub(crate) fn set_aside(directory: &Path) -> io::Result<()> {
+        match std::fs::rename(Self::file(directory), Self::unused_file(directory)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            renamed => renamed,
+        }
+    }
+
+    pub(crate) fn unused_file(directory: &Path) -> PathBuf {
+        Self::file(directory).with_extension("old")
+    }
+
     pub(crate) fn remove(directory: &Path) -> io::Result<()> {
         match std::fs::remove_file(Self::file(directory)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -156,13 +156,20 @@ fn better_spread_voters(member: &Member, status: &GroupStatus) -> Option<BTreeSe
 /// Fetches the CA keys on a voter that lacks them, so that any voter can admit nodes and renew certificates.
 async fn fetch_authorities(member: &Member, status: &GroupStatus) -> Result<(), String> {
     let own = member.id();
-    if !lock(&member.authorities).is_empty() || !status.voters.contains(&own) {
+    if member.workload_signer().is_some() || !status.voters.contains(&own) {
         return Ok(());
     }
+
+    // A node that was promoted during a restore has keys, but not the inherited one.
+    let signer = member.workload_authorities().into_iter().next().unwrap_or_default();
+    let has_no_key = lock(&member.authorities).is_empty();
+    let is_useful =
+        |keys: &Vec<Authority>| keys.iter().any(|key| has_no_key || *key.certificate() == *signer);
+
     for node in status.voters.iter().filter(|node| **node != own) {
         let Some(address) = status.members.get(node) else { continue };
         let keys = member.ask::<Vec<Authority>>((*node, address), AUTHORITIES, &(), SHORT).await;
-        if let Some(keys) = keys.ok().filter(|keys| !keys.is_empty()) {
+        if let Some(keys) = keys.ok().filter(is_useful) {
             return member.hold(keys);
         }
     }

@@ -68,7 +68,11 @@ pub enum Keep {
 
 /// Describes the identity that a data directory keeps for its next cluster, if it has one.
 pub fn describe_kept_identity(directory: &Path) -> Option<&'static str> {
-    let identity = ClusterIdentity::read(directory).ok()??;
+    let Some(identity) = ClusterIdentity::read(directory).ok()? else {
+        let text = "the identity of its former cluster is in identity.old; to use it, rename that to identity";
+        return ClusterIdentity::unused_file(directory).exists().then_some(text);
+    };
+
     Some(match identity.lacks_key() {
         false => "it keeps the cluster's identity, which `corelane cluster token` puts into effect",
         true => {
@@ -95,9 +99,10 @@ pub fn leave_cluster(directory: &Path, keep: Keep) -> Result<LeaveOutcome, Strin
         let (was_replicated, newest) = (unreplicated.is_some(), unreplicated.unwrap_or(newest));
         prepare(directory, &newest).and_then(PreparedFile::commit).map_err(text)?;
         keep_jobs(directory)?;
-        match keep {
-            Keep::ConfigurationAndIdentity => keep_identity(directory)?,
-            _ => ClusterIdentity::remove(directory).map_err(text)?,
+        if keep == Keep::ConfigurationAndIdentity {
+            keep_identity(directory)?;
+        } else {
+            ClusterIdentity::set_aside(directory).map_err(text)?;
         }
 
         // Root may run this for a service with another user, who must be able to read the files.
@@ -116,8 +121,10 @@ pub fn leave_cluster(directory: &Path, keep: Keep) -> Result<LeaveOutcome, Strin
             false => Err("it belongs to no cluster".into()),
         };
     }
-    ClusterIdentity::remove(directory).map_err(text)?;
     let was_member = forget_cluster(directory).map_err(text)?;
+    if was_member || path.exists() {
+        ClusterIdentity::set_aside(directory).map_err(text)?;
+    }
     match (was_member, path.exists()) {
         (true, false) => Ok(LeaveOutcome::Empty),
         (true, true) => std::fs::remove_file(&path).map(|()| LeaveOutcome::Empty).map_err(text),

@@ -9,7 +9,8 @@ use crate::api::Fault;
 use crate::cluster::{Adoption, Cluster, ClusterIdentity, INHERITED_IDENTITY};
 
 const NO_IDENTITY: &str = "the backup lacks the identity of its cluster, as those of older releases do. \
-    Its CA and its tokens are lost: give sidecars and workers new tokens, link other clusters again, \
+    If this is another cluster, its CA and its tokens are lost: \
+    give sidecars and workers new tokens, link other clusters again, \
     and issue the certificates of programs again. Rules with `identities` match only if the first new \
     token has the former --trust-domain";
 const NO_KEY: &str = "the backup lacks the key of the CA, so a new CA signs. Certificates of the former \
@@ -59,7 +60,6 @@ impl ControlPlane {
             || cluster.is_some_and(Cluster::has_replaced_authority);
 
         let identity = match &backup.identity {
-            None if is_in_use => return Ok(IdentityPlan::default()),
             None => return Ok(IdentityPlan::warn(NO_IDENTITY)),
             Some(identity) if own.includes(identity) => return Ok(IdentityPlan::default()),
             Some(identity) if is_in_use => return Ok(IdentityPlan::warn(conflict(identity, &own))),

@@ -63,12 +63,12 @@ enum ClusterCommand {
         #[command(flatten)]
         server: Server,
     },
-    /// Write the configuration with its history, its secrets and the identity of the cluster to a file. With --all, write it to a directory
-    /// together with the users, functions and keys of the cache.
+    /// Write the configuration with its history, its secrets and the identity of the cluster to a file. With
+    /// --all, write it to a directory together with the users, functions and keys of the cache.
     Backup(BackupFile),
     /// Restore the documents of a backup and delete all others. The cluster keeps its spec.cluster and its
-    /// standby or source. Without tokens or links of its own, it takes over the backup's identity. With --all, also restore the users, functions and
-    /// keys of the cache, and replicate it as far as the nodes suffice.
+    /// standby or source. Without tokens or links of its own, it takes over the backup's identity. With --all,
+    /// also restore the users, functions and keys of the cache, and replicate it as far as the nodes suffice.
     Restore(RestoreOptions),
     /// Remove a stopped node from its cluster, so that it can join another one. With --keep-configuration it
     /// can start a new cluster after the majority was lost.

@@ -209,6 +209,10 @@ fn a_wrong_token_is_called_unknown() {
             expect(&output, false, "does not know this token");
         }
     }
+
+    let is_logged = || node.output().contains("rejected an unknown admin token");
+    support::eventually("the log has the attempt", super::control_plane::SOON, is_logged);
+    assert!(!node.output().contains("mistyped"));
 }
 
 #[test]

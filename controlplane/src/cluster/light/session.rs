@@ -74,17 +74,6 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Removes the instance of a sidecar whose token is revoked. If its lease expired instead, callers
-    /// could still use it as a last resort.
-    fn remove_instance(&self) {
-        let service = &self.claims.name;
-        let mesh = self.server.member.replicated.borrow().mesh.clone();
-
-        if self.claims.role == Role::Service && mesh.instance(service, self.instance).is_some() {
-            self.server.registrar.register(Registration::new(service.clone(), self.instance, None));
-        }
-    }
-
     async fn worker_call(
         &self,
         scope: &WorkerScope,
@@ -104,6 +93,19 @@ impl Session<'_> {
         // Orders carry Secrets, and the token may have been revoked during the poll.
         member.replicated.borrow().mesh.check_revocation(&self.claims)?;
         orders
+    }
+}
+
+/// Removes the instance of a sidecar whose token is revoked. If its lease expired instead, callers
+/// could still use it as a last resort.
+fn remove_instance(server: &LightServer, claims: &Claims, instance: u64) {
+    let mesh = server.member.replicated.borrow().mesh.clone();
+    let is_known = mesh.services.get(&claims.name).is_some_and(|service| {
+        service.instances.contains_key(&instance) || service.expired.contains_key(&instance)
+    });
+
+    if claims.role == Role::Service && is_known {
+        server.registrar.register(Registration::new(claims.name.clone(), instance, None));
     }
 }
 
@@ -141,7 +143,7 @@ pub(super) async fn serve(server: &LightServer, socket: std::net::TcpStream) -> 
         );
         let response = session.dispatch(call, &body).await;
         if matches!(response, Err(LightError::Rejected(_))) {
-            session.remove_instance();
+            remove_instance(server, &session.claims, session.instance);
         }
         respond(&mut stream, response).await?;
     }
@@ -157,8 +159,13 @@ fn admit<'a>(
     let Hello { token, instance, .. } = hello.ok_or(TokenError::Invalid)?;
     let mesh = server.member.replicated.borrow().mesh.clone();
     let anchor = mesh.anchor.as_ref().ok_or(TokenError::Invalid)?;
-    let mut claims = mesh.verify(&token, now_ms())?.clone();
 
+    let verified = mesh.verify(&token, now_ms());
+    if matches!(verified, Err(TokenError::Revoked(_))) {
+        remove_instance(server, token.claims(), instance);
+    }
+
+    let mut claims = verified?.clone();
     claims.start_expires = claims.expires.take().or(claims.start_expires);
     claims.nodes.clear();
     let token = RoleToken::sign(anchor, claims.clone());

@@ -167,9 +167,16 @@ impl MeshState {
         state
     }
 
-    /// Whether a token has ever been issued for `name`.
-    pub(super) fn has_invited(&self, name: &MemberName) -> bool {
-        self.generations.contains_key(name)
+    /// Whether the cluster has ever issued the name and the rights of `claims`, in those generations.
+    pub(super) fn has_issued(&self, claims: &Claims) -> bool {
+        let has_reached = |name: &MemberName, generation: u64| {
+            self.generations.get(name).is_some_and(|current| generation <= *current)
+        };
+
+        let mut rights = claims.rights.iter();
+        has_reached(&claims.name, claims.generation)
+            && rights
+                .all(|(right, generation)| has_reached(&claims.name.of_right(*right), *generation))
     }
 
     pub(super) fn check_revocation(&self, claims: &Claims) -> Result<(), TokenError> {

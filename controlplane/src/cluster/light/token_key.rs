@@ -77,9 +77,9 @@ impl MeshState {
     ) -> Result<&'a Claims, TokenError> {
         let anchor = self.anchor.as_ref().ok_or(TokenError::Invalid)?;
 
-        // A thief of the retiring key must at least not get a token for a new name.
+        // A thief of the retiring key must at least get no token that `cluster revoke` cannot end.
         let retiring =
-            self.key_history.retiring.as_ref().filter(|_| self.has_invited(token.name()));
+            self.key_history.retiring.as_ref().filter(|_| self.has_issued(token.claims()));
         let claims = match (token.verify(anchor, now_ms), retiring) {
             (Err(TokenError::Invalid), Some(retiring)) => token.verify(retiring, now_ms)?,
             (verified, _) => verified?,
@@ -160,6 +160,9 @@ mod tests {
         mesh.replace_anchor(new.clone());
         assert!(is_valid(&mesh, &old, "api") && is_valid(&mesh, &new, "api"));
         assert!(!is_valid(&mesh, &old, "payments"));
+
+        let irrevocable = Claims { generation: u64::MAX, ..token(&old, "api").claims().clone() };
+        assert_eq!(mesh.verify(&RoleToken::sign(&old, irrevocable), 0), Err(TokenError::Invalid));
 
         mesh.drop_retiring_anchor();
         assert!(!is_valid(&mesh, &old, "api") && is_valid(&mesh, &new, "api"));

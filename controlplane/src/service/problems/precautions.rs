@@ -70,7 +70,7 @@ fn expiring_tokens(nodes: &[&NodeStatus], now: u64) -> Vec<Problem> {
     let problem = |(name, expiry): (&String, u64)| {
         let verb = if expiry <= now { "expired" } else { "expires" };
         let cause =
-            format!("{verb} at {}; after that, its members cannot start again", time(expiry));
+            format!("{verb} at {}; after that, no new member can start with it", time(expiry));
         kinds::CREDENTIAL_EXPIRING.problem(format!("Token of {name}"), cause)
     };
     earliest.into_iter().map(problem).collect()

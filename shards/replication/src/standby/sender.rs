@@ -148,14 +148,18 @@ impl Sender {
 /// Begins the stream of a new session.
 fn begin(cx: &mut Tick<'_>, source: &Pairing, pull: Pull) -> Result<OutgoingStream, Response> {
     let log = cx.view.log;
+
+    // A source that has returned from a snapshot may begin its lineage below the standby's epoch.
+    let first = source.lineage.first;
+    let is_before_lineage = |epoch| epoch < first || (first == cx.view.epoch && epoch != first);
+    let has_lost_keys = pull.source_epoch.is_some_and(is_before_lineage);
+
     match pull.position {
         _ if pull.received > 0 => Err(Response::UnknownSession),
         Some(at) if log.contains(at) && log.can_resume(at.offset) => {
             Ok(OutgoingStream::resume(pull.session, at.offset))
         }
-        _ if pull.source_epoch.is_some_and(|it| it < source.lineage.first) => {
-            Err(Response::LostKeys)
-        }
+        _ if has_lost_keys => Err(Response::LostKeys),
         _ if pull.may_resync && !cx.view.is_resyncing => {
             Ok(OutgoingStream::resync(pull.session, cx.next_id(), cx.view))
         }

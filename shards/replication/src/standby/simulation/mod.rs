@@ -224,3 +224,22 @@ fn a_standby_does_not_resume_in_the_new_history_of_a_restored_source() {
 fn the_simulation_notices_epochs_that_repeat_after_a_restore() {
     restore_the_source(0, 1, false);
 }
+
+#[test]
+fn a_source_that_is_restored_without_its_keys_does_not_wipe_its_standby() {
+    let mut world = following();
+    let snapshot = world.clusters[EAST].snapshot();
+    for _ in 0..3 {
+        world.lose_primary(EAST, Loss::Restart);
+        world.run(1_500);
+    }
+    assert_eq!(world.settle(), Some(EAST));
+    let keys = world.clusters[WEST].keys();
+
+    world.restore(EAST, snapshot);
+    world.lose_primary(EAST, Loss::Empty);
+    world.run(10_000);
+
+    assert_eq!(world.problem(WEST), Some(PairProblem::SourceLostKeys));
+    assert_eq!(world.clusters[WEST].keys(), keys);
+}
