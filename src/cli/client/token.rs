@@ -187,7 +187,11 @@ fn revoke_by_id(server: &Server, id: &str) -> Result<(), String> {
 
 pub(super) fn revoke(options: &RevokeOptions) -> Result<(), String> {
     let RevokeOptions { name, id, namespace, share, server } = options;
-    let Some(name) = name else { return revoke_by_id(server, id.as_deref().unwrap_or_default()) };
+    let name = match (name, id) {
+        (_, Some(id)) => return revoke_by_id(server, id),
+        (Some(name), None) => name,
+        (None, None) => return Err("give a name or --id".into()),
+    };
 
     let name = namespace.qualify(name)?.parse::<MemberName>().map_err(|error| error.to_string())?;
     let request = RevokeRequest { name: name.clone(), share: share.clone() };
