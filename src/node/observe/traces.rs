@@ -30,6 +30,10 @@ impl Write for SpanSink {
 }
 
 impl LogSink for SpanSink {
+    /// Each export takes a round trip. The size stays below the 1 MiB that proxies in front of a
+    /// collector often allow.
+    const MAX_JOINED_BYTES: usize = 960 << 10;
+
     fn truncate_last(&mut self, _: u64) -> io::Result<()> {
         Ok(()) // an export is never partial
     }

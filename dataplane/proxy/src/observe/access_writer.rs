@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -107,6 +108,10 @@ impl LogHandle {
 
 /// A destination for log lines.
 pub trait LogSink: io::Write {
+    /// The size up to which waiting batches are joined into one write. Only a sink whose writes are
+    /// slow gains more than the copy costs.
+    const MAX_JOINED_BYTES: usize = 0;
+
     /// Removes the last `bytes` bytes written.
     ///
     /// # Errors
@@ -137,6 +142,12 @@ struct ShardLink {
     from: Receiver<LineBatch>,
     back: Sender<LineBatch>,
     failed: Arc<AtomicU64>,
+}
+
+/// A batch that the writer has taken from a shard.
+struct Waiting {
+    shard: usize,
+    lines: Box<LineBatch>,
 }
 
 /// Writes the log batches of all shards. Runs on its own thread.
@@ -228,25 +239,53 @@ impl Writer {
         }
     }
 
+    /// Writes the waiting batches of all shards.
     fn write_all<W: LogSink>(&mut self, file: &mut Option<W>) {
-        for ShardLink { from, back, failed } in &mut self.shards {
-            while let Some(mut lines) = from.pop() {
-                let written = match file {
-                    Some(file) => write(file, &lines.bytes, &mut self.partial_line),
-                    None => Err((0, io::ErrorKind::NotFound.into())),
-                };
-                if let Err((whole, error)) = written {
-                    let lost = lines.count.saturating_sub(whole);
-                    let before = failed.fetch_add(lost, Ordering::Relaxed);
-                    if before == 0 {
-                        tracing::error!(target: LOG_TARGET, %error, "{} cannot be written; lines are lost", self.name);
-                    }
+        let mut group: Vec<Waiting> = Vec::new();
+        let mut group_bytes = 0;
+
+        for shard in 0..self.shards.len() {
+            // A busy shard must not keep the writer from the others.
+            for _ in 0..MAX_QUEUED_BATCHES {
+                let Some(lines) = self.shards[shard].from.pop() else { break };
+                if group_bytes + lines.bytes.len() > W::MAX_JOINED_BYTES {
+                    self.write_group(file, &mut group);
+                    group_bytes = 0;
                 }
-                lines.bytes.clear();
-                lines.count = 0;
-                // If the ring is full, the shard allocates a new batch.
-                let _ = back.push(lines);
+                group_bytes += lines.bytes.len();
+                group.push(Waiting { shard, lines });
             }
+        }
+
+        self.write_group(file, &mut group);
+    }
+
+    /// Writes batches with one call, counts their lost lines, and returns them to their shards.
+    fn write_group<W: LogSink>(&mut self, file: &mut Option<W>, group: &mut Vec<Waiting>) {
+        let bytes: Cow<'_, [u8]> = match &group[..] {
+            [] => return,
+            [only] => Cow::Borrowed(&only.lines.bytes),
+            all => all.iter().map(|it| &it.lines.bytes[..]).collect::<Vec<_>>().concat().into(),
+        };
+        let mut written = match file {
+            Some(file) => write(file, &bytes, &mut self.partial_line),
+            None => Err((0, io::ErrorKind::NotFound.into())),
+        };
+
+        for Waiting { shard, mut lines } in group.drain(..) {
+            let ShardLink { back, failed, .. } = &mut self.shards[shard];
+            if let Err((whole, error)) = &mut written {
+                let lost = lines.count.saturating_sub(*whole);
+                *whole = whole.saturating_sub(lines.count);
+                if lost > 0 && failed.fetch_add(lost, Ordering::Relaxed) == 0 {
+                    tracing::error!(target: LOG_TARGET, %error, "{} cannot be written; lines are lost", self.name);
+                }
+            }
+
+            lines.bytes.clear();
+            lines.count = 0;
+            // If the ring is full, the shard allocates a new batch.
+            let _ = back.push(lines);
         }
     }
 }

@@ -164,3 +164,46 @@ fn lines_that_cannot_be_written_are_counted() {
     writer.run(|| Err::<MemorySink, _>(io::ErrorKind::PermissionDenied.into()));
     assert_eq!(senders[0].failed(), 2);
 }
+
+/// Records each write, and rejects those with the line `bad`.
+#[derive(Default)]
+struct Collector(Vec<String>);
+
+impl io::Write for Collector {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(bytes).into_owned();
+        let is_bad = text.contains("bad");
+        self.0.push(text);
+        if is_bad { Err(io::ErrorKind::InvalidData.into()) } else { Ok(bytes.len()) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl LogSink for Collector {
+    const MAX_JOINED_BYTES: usize = 8;
+
+    fn truncate_last(&mut self, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn is_same_file(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+#[test]
+fn waiting_batches_are_joined_and_losses_count_for_their_shards() {
+    let (mut senders, mut writer, _handle) = access_log(4).unwrap();
+    for (sender, line) in senders.iter_mut().zip(["one\n", "two\n", "bad\n", "six\n"]) {
+        sender.send(Box::new(LineBatch { bytes: line.into(), count: 1 })).unwrap();
+    }
+
+    let mut collector = Some(Collector::default());
+    writer.write_all(&mut collector);
+
+    assert_eq!(collector.unwrap().0, ["one\ntwo\n", "bad\nsix\n"]);
+    assert_eq!(senders.iter().map(LogSender::failed).collect::<Vec<_>>(), [0, 0, 1, 1]);
+}
