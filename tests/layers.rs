@@ -190,7 +190,7 @@ const DOCUMENTS: &[&str] = &[
 ];
 
 const NET: &[&str] = &[
-    "instance_guard peer_services runtime",
+    "instance_guard peer_services percent runtime",
     "https_proxy",
     "http_client light",
     "http_pool",

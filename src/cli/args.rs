@@ -8,8 +8,10 @@ use documents::ProxyFlag;
 use jobs::LAUNCH;
 
 use crate::cli::client;
+use crate::cli::jobs::backfill::BackfillOptions;
 use crate::cli::jobs::commands::{Server, Show};
 use crate::cli::jobs::enqueue::EnqueueOptions;
+use crate::cli::jobs::tasks::TasksOptions;
 use crate::cli::jobs::workers::WorkerTarget;
 use crate::cli::namespace::Namespace;
 use crate::cli::salvage::SalvageOptions;
@@ -244,10 +246,14 @@ pub(crate) enum JobCommand {
     },
     /// Hand over tasks, which run once, now or later.
     Enqueue(EnqueueOptions),
-    /// Repeat all failed tasks of a job.
+    /// Show the backlog of a job and list its tasks, or show one task with its body.
+    Tasks(TasksOptions),
+    /// Repeat all failed tasks of a job, and end the backoff of those that wait for a retry.
     Retry {
         /// Name of the job.
         job: String,
+        /// Only this task, also if it is delayed: its ID, or the run of a task without one.
+        id: Option<String>,
         #[command(flatten)]
         namespace: Namespace,
         #[command(flatten)]
@@ -257,6 +263,8 @@ pub(crate) enum JobCommand {
     Purge {
         /// Name of the job.
         job: String,
+        /// Only this task, in any state: its ID, or the run of a task without one. The ID can then be used again.
+        id: Option<String>,
         #[command(flatten)]
         namespace: Namespace,
         #[command(flatten)]
@@ -351,22 +359,12 @@ pub(crate) enum JobCommand {
         tz: Option<String>,
     },
     /// Start the missing runs of a past period.
-    Backfill {
-        /// Name of the job.
-        job: String,
-        /// Start of the period, such as 2027-01-01 or 2027-01-01T12:00:00Z. A time without an offset is in the
-        /// job's time zone.
-        #[arg(long, value_name = "INSTANT", required_unless_present = "cancel")]
-        from: Option<String>,
-        /// End of the period, included: a day without a time is included as a whole.
-        #[arg(long, value_name = "INSTANT", required_unless_present = "cancel")]
-        to: Option<String>,
-        /// Also repeat the failed runs of the period, or all its runs.
-        #[arg(long, value_name = "failed|all", value_parser = crate::cli::jobs::commands::rerun)]
-        rerun: Option<jobs::Rerun>,
-        /// End the waiting and running runs of the job's backfills instead.
-        #[arg(long, conflicts_with_all = ["from", "to", "rerun"])]
-        cancel: bool,
+    Backfill(BackfillOptions),
+    /// Accept failed runs of backfills, so that `status` no longer reports them.
+    Dismiss {
+        /// Number of a run for its scheduled time, or name of a job for all its backfills.
+        #[arg(value_name = "RUN|JOB")]
+        what: String,
         #[command(flatten)]
         namespace: Namespace,
         #[command(flatten)]

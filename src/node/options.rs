@@ -154,7 +154,7 @@ pub(crate) struct ServeOptions {
     /// without TLS or a token, for probes on other machines. Default: none.
     #[arg(long, help_heading = ADMIN, value_name = "ADDRESS", value_parser = address_as_in("0.0.0.0:9903"))]
     pub(crate) health: Option<SocketAddr>,
-    /// File with the users of the admin port, one on each line: a name, its role (read, write, admin or enqueue:JOB), and
+    /// File with the users of the admin port, one on each line: a name, its role (read, write, admin, enqueue:JOB or tasks:JOB), and
     /// sha256: with the hash of a token, or `certificate`. Changes apply at once.
     #[arg(long, help_heading = ADMIN, value_name = "FILE")]
     pub(crate) admin_access: Option<PathBuf>,

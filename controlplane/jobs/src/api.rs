@@ -164,19 +164,24 @@ pub enum JobRequest {
         #[serde(deserialize_with = "crate::tasks::bounded_tasks")]
         tasks: Arc<[NewTask]>,
     },
-    /// Repeats all failed tasks of a job.
+    /// Repeats all failed tasks of a job, and ends the backoff of those that wait for a retry.
     RetryTasks(String),
     /// Deletes all failed tasks of a job.
     PurgeTasks(String),
     /// Drops the tasks and all other state of a job that is no longer in the configuration.
     Forget(String),
+    /// Accepts the failures of the backfilled instant to which a run belongs.
+    Dismiss(u64),
+    /// Accepts all failures of a job's backfills, also in the jobs that depend on it.
+    DismissAll(String),
 }
 
 impl JobRequest {
     /// The minimum feature level at which nodes support this request and its log records.
     pub fn feature_level(&self) -> u32 {
         match self {
-            Self::Forget(_) => 6,
+            Self::Forget(_) | Self::Dismiss(_) | Self::DismissAll(_) => 6,
+            Self::Enqueue { tasks, .. } if tasks.iter().any(|task| task.priority.is_some()) => 6,
             Self::CancelPipeline(_)
             | Self::RepeatPipeline(_)
             | Self::Enqueue { .. }
@@ -220,6 +225,8 @@ impl fmt::Display for JobRequest {
             Self::RetryTasks(job) => write!(f, "retry {job}"),
             Self::PurgeTasks(job) => write!(f, "purge {job}"),
             Self::Forget(job) => write!(f, "forget {job}"),
+            Self::Dismiss(run) => write!(f, "dismiss {run}"),
+            Self::DismissAll(job) => write!(f, "dismiss {job}"),
             Self::Drain(node) => write!(f, "drain {node}"),
             Self::Cordon(node) => write!(f, "cordon {node}"),
             Self::Undrain(node) => write!(f, "undrain {node}"),
@@ -235,9 +242,41 @@ impl fmt::Display for JobRequest {
 pub struct JobResponse {
     /// The numbers of the affected runs.
     pub runs: Vec<u64>,
+    /// For `enqueue`: the runs that existed before the request, since the job knew their `id`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub duplicates: Vec<u64>,
     /// Why the request will not have the intended effect, and what to change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+}
+
+/// The scheduler's response to `enqueue`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Submitted {
+    /// The number of each task.
+    pub runs: Vec<RunId>,
+    /// The runs that existed before the request.
+    pub duplicates: Vec<RunId>,
+}
+
+/// Applies a request like [`act`] or [`act_once`], and tells the earlier runs from the new ones.
+pub(super) fn submit(
+    scheduler: &mut Scheduler,
+    key: Option<&str>,
+    request: JobRequest,
+    now: Timestamp,
+) -> Result<Submitted, JobError> {
+    let first_new = match key.and_then(|key| scheduler.state().submission(key)) {
+        Some(earlier) => earlier.first_new.unwrap_or(RunId(0)),
+        None => scheduler.state().next_run(),
+    };
+    let runs = match key {
+        Some(key) => act_once(scheduler, key, request, now)?,
+        None => act(scheduler, request, now)?,
+    };
+
+    let duplicates = runs.iter().copied().filter(|run| *run < first_new).collect();
+    Ok(Submitted { runs, duplicates })
 }
 
 /// The error body of a rejected job request.
@@ -266,12 +305,15 @@ pub(super) fn act_once(
                 request,
                 JobRequest::Enqueue { .. } | JobRequest::RetryTasks(_) | JobRequest::PurgeTasks(_)
             );
+            let first_new =
+                matches!(request, JobRequest::Enqueue { .. }).then(|| scheduler.state().next_run());
             let runs = act(scheduler, request, now)?;
             let kept = if is_for_tasks { super::submissions::MAX_RUNS } else { usize::MAX };
             scheduler.remember(Submission {
                 key: key.into(),
                 checksum,
                 runs: runs.iter().take(kept).copied().collect(),
+                first_new: first_new.filter(|first| runs.iter().any(|run| run < first)),
                 at: now,
                 is_for_tasks,
             });
@@ -327,6 +369,8 @@ pub(super) fn act(
         JobRequest::RetryTasks(job) => Ok(scheduler.retry_tasks(&job, now)?),
         JobRequest::PurgeTasks(job) => Ok(scheduler.purge_tasks(&job, now)?),
         JobRequest::Forget(job) => scheduler.forget_job(&job).map(|()| Vec::new()),
+        JobRequest::Dismiss(run) => scheduler.dismiss(RunId(run)),
+        JobRequest::DismissAll(job) => scheduler.dismiss_all(&job),
         JobRequest::Drain(node) => without_runs(scheduler.drain(WorkerId(node), true)),
         JobRequest::Cordon(node) => without_runs(scheduler.cordon(WorkerId(node))),
         JobRequest::Undrain(node) => without_runs(scheduler.drain(WorkerId(node), false)),

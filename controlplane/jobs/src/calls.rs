@@ -6,7 +6,8 @@ use std::fmt::Display;
 use serde::{Deserialize, Serialize};
 
 use super::api::JobRequest;
-use super::scheduler::{JobSearch, RequestError, Restore, RunFilter};
+use super::queues::api::{TaskAction, TaskFilter, TaskRequest};
+use super::scheduler::{BackfillRange, JobSearch, RequestError, Restore, RunFilter};
 use super::state::{RunId, WorkerId};
 
 /// A query or request for the scheduler.
@@ -31,14 +32,23 @@ pub(super) enum SchedulerCall {
     Act(JobRequest),
     /// A request with its idempotency key, which makes it safe to send again.
     ActOnce(String, JobRequest),
+    /// A request with its optional idempotency key, whose response also names the duplicates.
+    Submit(Option<String>, JobRequest),
     Restore(Restore),
+    Tasks(TaskFilter),
+    Task(TaskRequest),
+    /// Selects those of these jobs that are used as queues.
+    WithQueue(Vec<String>),
+    PlanBackfill(BackfillRange),
 }
 
 impl SchedulerCall {
     /// The request, if the call is one to change something.
     pub(super) fn request(&self) -> Option<&JobRequest> {
         match self {
-            Self::Act(request) | Self::ActOnce(_, request) => Some(request),
+            Self::Act(request) | Self::ActOnce(_, request) | Self::Submit(_, request) => {
+                Some(request)
+            }
             _ => None,
         }
     }
@@ -47,7 +57,12 @@ impl SchedulerCall {
     pub(super) fn is_idempotent(&self) -> bool {
         match self {
             Self::Act(_) => false,
+            Self::Submit(key, _) => key.is_some(),
+            Self::Task(request) => request.action == TaskAction::Read,
             Self::Jobs
+            | Self::Tasks(_)
+            | Self::WithQueue(_)
+            | Self::PlanBackfill(_)
             | Self::JobsAfter(..)
             | Self::Runs(_)
             | Self::RunPage(_)

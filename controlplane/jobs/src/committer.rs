@@ -159,8 +159,8 @@ impl<L: Log> Writer<L> {
     /// Logs the runs that have failed, and counts all for the metrics.
     fn report(&self, ended_runs: &[EndedRun]) {
         let (mut results, now) = (lock(&self.shared.results), Timestamp::now());
-        for &EndedRun { ref job, run, batch, ending, ref detail, is_task } in ended_runs {
-            results.record(job, &RunEnd { run, batch, ending, detail, is_task }, now);
+        for &EndedRun { ref job, run, batch, ending, ref detail, stays_open } in ended_runs {
+            results.record(job, &RunEnd { run, batch, ending, detail, stays_open }, now);
             if ending.is_failure() {
                 tracing::warn!(target: LOG_TARGET, "run {} of job {job} ended as {ending:?}: {detail}", run.0);
             }

@@ -18,6 +18,7 @@ mod finished_spans;
 mod import;
 mod job_record;
 mod job_state;
+mod job_timers;
 mod leases;
 mod light;
 mod local_copy;
@@ -26,6 +27,7 @@ mod outbox;
 mod protocol;
 mod queries;
 mod queued_heartbeats;
+mod queues;
 mod replication;
 mod results;
 mod run_result;
@@ -43,7 +45,8 @@ mod unknown_fields;
 mod worker;
 
 pub use api::{
-    JobList, JobRejection, JobRequest, JobResponse, OutputPart, PoolList, RunList, WorkerList,
+    JobList, JobRejection, JobRequest, JobResponse, OutputPart, PoolList, RunList, Submitted,
+    WorkerList,
 };
 pub use browse::{JobBrowser, JobGraph, JobPage};
 pub use calls::JobError;
@@ -60,6 +63,10 @@ pub use notifications::{
 };
 pub use protocol::AttemptResult;
 pub use queries::JobQueries;
+pub use queues::api::{
+    CreatedTask, TaskAction, TaskFilter, TaskGroup, TaskPage, TaskRequest, TaskStatus,
+    UnknownTaskGroup,
+};
 pub use replication::leave::{DIR, export_standalone_jobs};
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
@@ -67,10 +74,10 @@ pub use results::JobHealth;
 pub use run_result::RunResult;
 pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
-    Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus, Lateness, Launch, Offer,
-    ParameterError, PipelineStatus, PoolStatus, RequestError, Rerun, RunFilter, RunStatus,
-    Scheduler, StepContext, TaskCounts, TaskMetrics, UnknownJob, UnknownWorker, WorkerHello,
-    WorkerStatus, WorkspaceUse,
+    BackfillPlan, BackfillRange, Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus,
+    Lateness, Launch, Offer, ParameterError, PipelineStatus, PoolStatus, RequestError, Rerun,
+    RunFilter, RunStatus, Scheduler, StepContext, TaskCounts, TaskMetrics, UnknownJob,
+    UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};

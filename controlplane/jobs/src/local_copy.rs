@@ -39,6 +39,7 @@ impl JobState {
                 | SchedulerCall::RunPage(_)
                 | SchedulerCall::Search(_)
                 | SchedulerCall::Attempts(_)
+                | SchedulerCall::Tasks(_)
         );
         let stale = self.staleness().filter(|_| is_read)?;
         let (state, now) = (State::clone(&self.member.get()?.machine.state()), Timestamp::now());

@@ -194,6 +194,9 @@ pub struct AttemptResult {
     /// The delay that the `Retry-After` of an unsuccessful response asks for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after: Option<Duration>,
+    /// The status of an unsuccessful response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<u16>,
 }
 
 impl AttemptResult {
@@ -211,6 +214,7 @@ impl AttemptResult {
             output_tail,
             tail_offset: None,
             retry_after: None,
+            status: None,
         }
     }
 }
@@ -273,6 +277,9 @@ pub(super) struct Assignment {
     pub(super) token: FencingToken,
     #[serde(with = "instant")]
     pub(super) scheduled: Timestamp,
+    /// The date of `scheduled` in the job's time zone. Tasks have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) date: Option<String>,
     pub(super) part: Option<Part>,
     /// The command or HTTP request to run. The run's parameters and the output values of the jobs
     /// it depends on are included, as environment variables or headers.
@@ -311,6 +318,7 @@ impl From<Launch> for Assignment {
             attempt,
             token,
             scheduled,
+            date: task.is_none().then(|| spec.zone.to_datetime(scheduled).date().to_string()),
             part,
             action: spec.action.clone(),
             timeout: spec.timeout,

@@ -1,22 +1,25 @@
 //! Queries and requests about jobs, forwarded to the scheduler's node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use documents::schedule::JobName;
 use documents::schedule::launch::ON_TIME;
+use documents::schedule::{Action, JobName, JobSpec, Target};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 
-use super::api::{JobList, JobRequest, OutputPart, RunList};
+use super::api::{JobList, JobRequest, OutputPart, RunList, Submitted};
 use super::calls::{AttemptList, JobError, SchedulerCall};
 use super::job_state::JobState;
 use super::protocol::OutputRequest;
+use super::queues::api::{TaskFilter, TaskPage, TaskRequest, TaskStatus};
 use super::scheduler::{
-    FoundJobs, JobSearch, JobStatus, PoolStatus, RunFilter, RunStatus, WorkerStatus, blocked,
-    passed_instant,
+    BackfillPlan, BackfillRange, FoundJobs, JobSearch, JobStatus, PoolStatus, RunFilter, RunStatus,
+    WorkerStatus, blocked, passed_instant,
 };
 use super::service::JobService;
 use super::state::RunId;
+use super::tasks::unsuitable_setting;
 use super::worker::{self, OUTPUT_PART};
 
 /// Number of jobs per query. The scheduler does nothing else while it builds a page.
@@ -35,6 +38,16 @@ impl JobQueries {
     async fn ask<T: DeserializeOwned>(&self, call: SchedulerCall) -> Result<T, JobError> {
         let value = self.0.ask(call).await?;
         serde_json::from_value(value).map_err(|error| JobError::unavailable(error.to_string()))
+    }
+
+    /// Like [`Self::ask`], for a call that the scheduler of an earlier release does not know.
+    async fn ask_new<T: DeserializeOwned>(&self, call: SchedulerCall) -> Result<T, JobError> {
+        self.ask(call).await.map_err(|error| match error.status {
+            501 => {
+                JobError::unknown("for this request, upgrade the node that schedules jobs".into())
+            }
+            _ => error,
+        })
     }
 
     /// Why responses may be stale: the cluster has no quorum, so they come from this node's copy of
@@ -137,6 +150,69 @@ impl JobQueries {
             Some(key) => self.ask(SchedulerCall::ActOnce(key, request)).await,
             None => self.ask(SchedulerCall::Act(request)).await,
         }
+    }
+
+    /// Like [`Self::act`], and also names the duplicates among the tasks of the request. A scheduler
+    /// of an earlier release rejects it with status 501.
+    pub async fn submit(
+        &self,
+        request: JobRequest,
+        idempotency_key: Option<String>,
+    ) -> Result<Submitted, JobError> {
+        self.ask_new(SchedulerCall::Submit(idempotency_key, request)).await
+    }
+
+    /// Lists one page of a job's tasks.
+    pub async fn task_page(&self, filter: TaskFilter) -> Result<TaskPage, JobError> {
+        let page: TaskPage = self.ask_new(SchedulerCall::Tasks(filter)).await?;
+        Ok(TaskPage { stale: self.staleness(), ..page })
+    }
+
+    /// Reads, retries or deletes one task.
+    pub async fn task(&self, request: TaskRequest) -> Result<TaskStatus, JobError> {
+        self.ask_new(SchedulerCall::Task(request)).await
+    }
+
+    /// Describes what a backfill would do.
+    pub async fn plan_backfill(&self, range: BackfillRange) -> Result<BackfillPlan, JobError> {
+        self.ask_new(SchedulerCall::PlanBackfill(range)).await
+    }
+
+    /// Returns the queues that take no more tasks because of the named jobs, each with the setting
+    /// that prevents it.
+    pub async fn closed_queues(
+        &self,
+        names: &[String],
+    ) -> Result<BTreeMap<String, &'static str>, JobError> {
+        let jobs = self.0.documents().jobs;
+        let upstream = |spec: &Arc<JobSpec>| jobs.get(spec.depends_on.first()?);
+
+        let mut closed = BTreeMap::new();
+        for spec in names.iter().filter_map(|name| jobs.get(name)) {
+            for (depth, spec) in std::iter::successors(Some(spec), upstream).enumerate() {
+                let setting = unsuitable_setting(&spec, depth > 0);
+                closed.extend(setting.map(|setting| (spec.name.to_string(), setting)));
+            }
+        }
+
+        if !closed.is_empty() {
+            let candidates = closed.keys().cloned().collect();
+            let queues: Vec<String> = self.ask(SchedulerCall::WithQueue(candidates)).await?;
+            closed.retain(|job, _| queues.contains(job));
+        }
+        Ok(closed)
+    }
+
+    /// Returns those of the named jobs whose requests use the node's own routes, each with its host.
+    pub fn routed_hosts(&self, names: &[String]) -> Vec<(String, String)> {
+        let jobs = self.0.documents().jobs;
+        let routed = |name: &String| match &jobs.get(name)?.action {
+            Action::Http(http) if matches!(http.url.target, Target::OwnPort(_)) => {
+                Some((name.clone(), http.url.host().to_ascii_lowercase()))
+            }
+            _ => None,
+        };
+        names.iter().filter_map(routed).collect()
     }
 
     /// The job with this name, or an error that suggests a similar name.

@@ -50,16 +50,20 @@ pub(super) struct RunEnd<'a> {
     pub(super) batch: RunId,
     pub(super) ending: Ending,
     pub(super) detail: &'a str,
-    /// A failed task is reported for as long as it is kept, and not until the next success.
-    pub(super) is_task: bool,
+    /// The scheduler itself reports a failed task or backfill, since the next success does not close it.
+    pub(super) stays_open: bool,
 }
 
 /// The jobs that need attention, by name, each with the cause. Only the scheduler's node has any.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JobHealth {
-    /// The jobs whose latest run has failed.
+    /// The jobs whose latest run has failed, or that have failed tasks or failed runs of backfills.
     pub failed: BTreeMap<String, String>,
+    /// The jobs whose unfinished tasks keep failing, or losing their workers.
+    pub failing_tasks: BTreeMap<String, String>,
+    /// The jobs that have dropped a scheduled run for lack of capacity.
+    pub dropped: BTreeMap<String, String>,
     /// The jobs that no worker can run.
     pub blocked: BTreeMap<String, String>,
     /// The jobs whose tasks are near a limit, as `Job NAME`, or `The scheduler` for all together.
@@ -141,7 +145,7 @@ impl JobResults {
                     batch: run.batch(id),
                     ending,
                     detail: &run.detail,
-                    is_task: run.task.is_some(),
+                    stays_open: run.task.is_some() || state.belongs_to_backfill(id, run),
                 };
                 self.record(&run.job, &end, at);
             }
@@ -187,7 +191,7 @@ impl JobResults {
 
     /// Counts an ended run for the per-job metrics.
     pub(super) fn record(&mut self, job: &JobName, end: &RunEnd<'_>, at: Timestamp) {
-        let RunEnd { run, batch, ending, detail, is_task } = *end;
+        let RunEnd { run, batch, ending, detail, stays_open } = *end;
         let Some(result) = self.entry(job, ending.is_failure()) else { return };
         result.failures += u64::from(ending.is_failure());
         if ending == Ending::Succeeded {
@@ -201,7 +205,7 @@ impl JobResults {
             result.latest_batch = Some(batch);
             // The success of another item does not make up for a failed one.
             result.failure.take_if(|failure| failure.batch != batch || failure.run == run);
-        } else if ending.is_failure() && !is_task {
+        } else if ending.is_failure() && !stays_open {
             result.latest_batch = Some(batch);
             let cause = format!("run {} ended as {ending:?}: {detail}", run.0);
             result.failure = Some(Failure { run, batch, cause, is_stopped: false });
@@ -214,7 +218,7 @@ mod tests {
     use super::*;
 
     fn end(run: u64, batch: u64, ending: Ending) -> RunEnd<'static> {
-        RunEnd { run: RunId(run), batch: RunId(batch), ending, detail: "", is_task: false }
+        RunEnd { run: RunId(run), batch: RunId(batch), ending, detail: "", stays_open: false }
     }
 
     #[test]

@@ -16,6 +16,7 @@ use super::job_state::{JobMetrics, JobState, lock};
 use super::notifications::Notifier;
 use super::protocol::{Channel, Heartbeat, ProtocolError};
 use super::queued_heartbeats::QueuedHeartbeat;
+use super::queues;
 use super::replication::log::{Log, LogError};
 use super::results::JobHealth;
 use super::scheduler::listing::Listing;
@@ -319,8 +320,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
             self.waiting = (self.scheduler.waiting_for_workers(), Instant::now());
             self.tasks = self.scheduler.task_metrics();
             let silent_workers = self.sessions.silent_workers();
-            *lock(&self.shared.health) =
-                JobHealth { silent_workers, ..self.scheduler.task_health() };
+            *lock(&self.shared.health) = JobHealth { silent_workers, ..self.scheduler.health() };
         }
         let (waiting, counts) = (self.waiting.0, *self.scheduler.counts());
         let metrics = JobMetrics { jobs, running, waiting, workers, counts, tasks: self.tasks };
@@ -383,6 +383,22 @@ pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Time
         }
         SchedulerCall::ActOnce(key, request) => {
             json(serde_json::to_value(super::api::act_once(scheduler, &key, request, now)?))
+        }
+        SchedulerCall::Submit(key, request) => {
+            json(serde_json::to_value(super::api::submit(scheduler, key.as_deref(), request, now)?))
+        }
+        SchedulerCall::Tasks(filter) => {
+            json(serde_json::to_value(queues::api::list(scheduler, &filter)?))
+        }
+        SchedulerCall::Task(request) => {
+            json(serde_json::to_value(queues::api::apply(scheduler, &request, now)?))
+        }
+        SchedulerCall::WithQueue(mut jobs) => {
+            jobs.retain(|job| scheduler.has_queue(job));
+            Ok(jobs.into())
+        }
+        SchedulerCall::PlanBackfill(range) => {
+            json(serde_json::to_value(scheduler.plan_backfill(&range, now)?))
         }
         SchedulerCall::Runs(None) => json(serde_json::to_value(scheduler.run_list(None))),
         SchedulerCall::Runs(Some(job)) => {

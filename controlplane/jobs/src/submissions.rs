@@ -21,6 +21,10 @@ pub struct Submission {
     /// CRC-32C of the request as JSON, to recognise a key that is reused for another request.
     pub(super) checksum: u32,
     pub(super) runs: Vec<RunId>,
+    /// For `enqueue` with duplicates: the number below which `runs` are such. Older releases ignore
+    /// this field.
+    #[serde(default, rename = "firstNew", skip_serializing_if = "Option::is_none")]
+    pub(super) first_new: Option<RunId>,
     #[serde(with = "instant")]
     pub(super) at: Timestamp,
     /// Requests about tasks have a limit of their own, so that they do not evict the keys of others.
@@ -84,7 +88,14 @@ mod tests {
         let mut keys_after = |key: &str, hour: i64, runs: usize| {
             let at = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(hour);
             let (runs, is_for_tasks) = (vec![RunId(1); runs], key == "task");
-            all.insert(Submission { key: key.into(), checksum: 0, runs, at, is_for_tasks });
+            all.insert(Submission {
+                key: key.into(),
+                checksum: 0,
+                runs,
+                first_new: None,
+                at,
+                is_for_tasks,
+            });
             ["a", "b", "c", "d"]
                 .into_iter()
                 .filter(|key| all.get(key).is_some())

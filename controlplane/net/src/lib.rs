@@ -15,4 +15,5 @@ pub mod jwks;
 pub mod light;
 pub mod otlp;
 pub mod peer_services;
+pub mod percent;
 pub mod runtime;

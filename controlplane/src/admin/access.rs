@@ -41,16 +41,24 @@ pub(super) enum Grant {
     Role(Role),
     /// May only enqueue tasks for the jobs with these names.
     Enqueue(Vec<String>),
+    /// May only use the routes `jobs/NAME/tasks` of the jobs with these names.
+    Tasks(Vec<String>),
 }
 
 impl Grant {
     fn called(name: &str) -> Option<Self> {
-        let Some(jobs) = name.strip_prefix("enqueue:") else {
+        let Some((role, jobs)) = name.split_once(':') else {
             return Role::called(name).map(Self::Role);
         };
+
         let name = |job: &str| job.strip_prefix("default/").unwrap_or(job).to_owned();
         let jobs: Vec<String> = jobs.split(',').map(name).collect();
-        jobs.iter().all(|job| !job.is_empty()).then_some(Self::Enqueue(jobs))
+        match role {
+            _ if jobs.iter().any(String::is_empty) => None,
+            "enqueue" => Some(Self::Enqueue(jobs)),
+            "tasks" => Some(Self::Tasks(jobs)),
+            _ => None,
+        }
     }
 }
 
@@ -163,7 +171,7 @@ fn read(text: &str) -> impl Iterator<Item = Result<Entry, String>> {
         Some(entry.ok_or_else(|| {
             format!(
                 "line {}: expected NAME, a role (read, write or admin), and {SUM} with the SHA-256 of \
-                 a token, or {CERTIFICATE}; the role can also be enqueue:JOB,JOB",
+                 a token, or {CERTIFICATE}; the role can also be enqueue:JOB,JOB or tasks:JOB,JOB",
                 n + 1
             )
         }))
@@ -200,6 +208,8 @@ mod tests {
             "bot read secret",
             "bot read sha256:12",
             "bot enqueue: certificate",
+            "bot tasks:mail, certificate",
+            "bot read:mail certificate",
         ] {
             let text = format!("{wrong}\nalice admin certificate");
             let lines: Vec<_> = read(&text).collect();

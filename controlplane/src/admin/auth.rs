@@ -48,6 +48,8 @@ pub(crate) struct Visitor {
     pub(crate) role: Option<Role>,
     /// The jobs for which a user without a role may enqueue tasks.
     pub(crate) enqueue_jobs: Option<Vec<String>>,
+    /// The jobs whose task routes a user without a role may use.
+    pub(crate) task_jobs: Option<Vec<String>>,
     /// Whether the request has a bearer token, valid or not.
     has_token: bool,
     /// Whether the client has connected from a loopback address.
@@ -79,13 +81,15 @@ pub(super) async fn admit(
     next: Next,
 ) -> Response {
     let visitor = identify(&access, &remote, request.headers());
-    let (is_anonymous, is_remote) =
-        (visitor.role.is_none() && visitor.enqueue_jobs.is_none(), remote.names.is_some());
+    let is_anonymous =
+        visitor.role.is_none() && visitor.enqueue_jobs.is_none() && visitor.task_jobs.is_none();
+    let is_remote = remote.names.is_some();
     let rejection = Some(&request)
         .filter(|_| is_anonymous)
         .and_then(|request| reject_anonymous(request, is_remote))
         .map(|(status, message)| (status, visitor.unauthenticated(message)))
         .or_else(|| visitor.enqueue_jobs.as_ref().and_then(|_| reject_beyond_enqueue(&request)))
+        .or_else(|| visitor.task_jobs.as_ref().and_then(|_| reject_beyond_tasks(&request)))
         .or_else(|| reject_cross_site(&request));
     // The job handlers accept only the node's own token.
     if visitor.role >= Some(Role::Write)
@@ -134,6 +138,15 @@ fn reject_beyond_enqueue(request: &Request) -> Option<(StatusCode, &'static str)
     (!is_allowed).then_some((StatusCode::FORBIDDEN, "this user may only enqueue tasks"))
 }
 
+/// Rejects a request of a user with the role `tasks`, unless it goes to a handler that checks the
+/// job.
+fn reject_beyond_tasks(request: &Request) -> Option<(StatusCode, &'static str)> {
+    let path = request.uri().path();
+    let is_allowed = HEALTH.contains(&path) || super::tasks::is_route(path);
+    let message = "this user may only use the routes /api/v1/jobs/NAME/tasks";
+    (!is_allowed).then_some((StatusCode::FORBIDDEN, message))
+}
+
 /// Rejects a cross-origin write from a web page (CSRF), to which a browser would add its client
 /// certificate. Other clients send neither `Origin` nor `Sec-Fetch-Site`.
 fn reject_cross_site(request: &Request) -> Option<(StatusCode, &'static str)> {
@@ -170,11 +183,17 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
     let presented = text("authorization").and_then(|value| value.strip_prefix("Bearer "));
     let known = presented.and_then(|token| access.by_token(token));
     let known = known.or_else(|| access.by_certificate(remote.names.as_deref()?));
-    let (mut name, role, enqueue_jobs) = match known {
-        Some((name, Grant::Role(role))) => (name, Some(role), None),
-        Some((name, Grant::Enqueue(jobs))) => (name, None, Some(jobs)),
-        None => (String::new(), None, None),
-    };
+    let (name, grant) = known.unzip();
+
+    let mut granted = Visitor::default();
+    match grant {
+        Some(Grant::Role(role)) => granted.role = Some(role),
+        Some(Grant::Enqueue(jobs)) => granted.enqueue_jobs = Some(jobs),
+        Some(Grant::Tasks(jobs)) => granted.task_jobs = Some(jobs),
+        None => {}
+    }
+
+    let mut name = name.unwrap_or_default();
     if let Some(user) = text(USER_HEADER).filter(|user| !user.is_empty()) {
         let user: String = user.chars().take(USER_LENGTH).collect();
         name += &format!(" ({user})");
@@ -184,11 +203,10 @@ fn identify(access: &Access, remote: &Remote, headers: &HeaderMap) -> Visitor {
     let is_local_to_tokenless_node = is_on_loopback && !access.has_credentials();
     Visitor {
         writer,
-        role,
-        enqueue_jobs,
         has_token: presented.is_some(),
         is_on_loopback,
         is_local_to_tokenless_node,
+        ..granted
     }
 }
 

@@ -10,12 +10,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
 use jobs::{
-    JobError, JobList, JobQueries, JobRejection, JobRequest, JobResponse, JobService,
-    MAX_TASK_REQUEST_BYTES, OutputPart, PoolList, RunFilter, RunId, RunList, WorkerList,
+    BackfillPlan, BackfillRange, JobError, JobList, JobQueries, JobRejection, JobRequest,
+    JobResponse, JobService, MAX_TASK_REQUEST_BYTES, OutputPart, PoolList, RunFilter, RunId,
+    RunList, RunStatus, Submitted, TaskAction, TaskRequest, WorkerList,
 };
 use serde::{Deserialize, Serialize};
 
-use super::routes::Routes;
+use super::routes::{Parameter, Routes};
 use super::{Role, Visitor};
 use crate::api::AdminToken;
 use crate::service::ControlPlane;
@@ -25,8 +26,14 @@ const RUNS: &str = "/api/v1/jobs/runs";
 const WORKERS: &str = "/api/v1/jobs/workers";
 const POOLS: &str = "/api/v1/jobs/pools";
 const OUTPUT: &str = "/api/v1/jobs/output";
+const BACKFILL: &str = "/api/v1/jobs/backfill";
 
 const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
+pub(super) const IDEMPOTENCY_HEADER: Parameter = (
+    IDEMPOTENCY_KEY,
+    "A repeated request with this key gets the first response, and has no second effect.",
+    false,
+);
 const MAX_KEY_BYTES: usize = 255;
 const MAX_PAGE_SIZE: usize = 1_000;
 
@@ -68,7 +75,9 @@ pub fn router(jobs: &JobService, token: Option<AdminToken>) -> Router {
         .route(WORKERS, get(workers))
         .route(POOLS, get(pools))
         .route(OUTPUT, get(output))
+        .route(BACKFILL, get(plan_backfill))
         .with_state(Arc::new(Api { jobs: JobQueries::new(jobs), token }))
+        .merge(super::tasks::router(JobQueries::new(jobs)))
 }
 
 /// Adds the `/api/v1/jobs` routes to the OpenAPI document.
@@ -92,9 +101,7 @@ pub(super) fn describe(routes: &mut Routes) {
     routes.describe::<(), JobList>(JOBS, "get", "Jobs by name.", &jobs, Role::Read);
     let summary = "Start and end runs, enqueue tasks, pause and resume jobs.";
     routes.describe::<JobRequest, JobResponse>(JOBS, "post", summary, &[], Role::Write);
-    let description =
-        "A repeated request with this key gets the first response, and has no second effect.";
-    routes.document.add_parameter(JOBS, "post", "header", (IDEMPOTENCY_KEY, description, false));
+    routes.document.add_parameter(JOBS, "post", "header", IDEMPOTENCY_HEADER);
     routes.describe::<(), RunList>(RUNS, "get", "Runs, the newest first.", &runs, Role::Read);
     routes.describe::<(), OutputPart>(OUTPUT, "get", "The output of a run.", &output, Role::Read);
     routes.describe::<(), WorkerList>(
@@ -105,10 +112,20 @@ pub(super) fn describe(routes: &mut Routes) {
         Role::Read,
     );
     routes.describe::<(), PoolList>(POOLS, "get", "Pools and their use.", &[], Role::Read);
+
+    let period = [
+        ("job", "The name of the job.", true),
+        ("first", "The first instant; without an offset, the time of the job's zone.", true),
+        ("last", "The last instant; a date without a time includes the whole day.", true),
+        ("rerun", "Also repeat `failed` or `all` runs.", false),
+    ];
+    let summary = "What a backfill would start.";
+    routes.describe::<(), BackfillPlan>(BACKFILL, "get", summary, &period, Role::Read);
+    super::tasks::describe(routes);
 }
 
 /// The size of a page, or the error for a `limit` outside `min..=MAX_PAGE_SIZE`.
-fn page_size(limit: Option<usize>, min: usize) -> Result<usize, JobError> {
+pub(super) fn page_size(limit: Option<usize>, min: usize) -> Result<usize, JobError> {
     Some(limit.unwrap_or(MAX_PAGE_SIZE)).filter(|it| (min..=MAX_PAGE_SIZE).contains(it)).ok_or_else(
         || bad_request(format!("limit: expected a number from {min} to {MAX_PAGE_SIZE}")),
     )
@@ -121,7 +138,7 @@ fn is_run_state(word: &str) -> bool {
     states.any(|state| state.eq_ignore_ascii_case(word))
 }
 
-fn bad_request(message: String) -> JobError {
+pub(super) fn bad_request(message: String) -> JobError {
     JobError { status: StatusCode::BAD_REQUEST.as_u16(), message }
 }
 
@@ -148,7 +165,11 @@ async fn list(State(api): State<Arc<Api>>, Query(query): Query<JobQuery>) -> Res
     answered(page.map(|(next, jobs)| JobList { jobs, next, stale: api.jobs.staleness(), ..list }))
 }
 
-async fn runs(State(api): State<Arc<Api>>, Query(query): Query<RunQuery>) -> Response {
+async fn runs(
+    State(api): State<Arc<Api>>,
+    Extension(visitor): Extension<Visitor>,
+    Query(query): Query<RunQuery>,
+) -> Response {
     let RunQuery { job, run, graph, state, before, limit } = query;
     if run.or(graph).or(before).is_none() && state.is_none() && limit.is_none() {
         let runs = api.jobs.runs(job).await;
@@ -158,11 +179,39 @@ async fn runs(State(api): State<Arc<Api>>, Query(query): Query<RunQuery>) -> Res
         if let Some(state) = state.as_ref().filter(|state| !is_run_state(state)) {
             return Err(bad_request(format!("state: no run can be '{}'", state.escape_debug())));
         }
-        api.jobs
-            .run_page(RunFilter { job, run, graph, state, before, limit: page_size(limit, 1)? })
-            .await
+        let filter = RunFilter { job, run, graph, state, before, limit: page_size(limit, 1)? };
+        let mut page = api.jobs.run_page(filter).await?;
+
+        if run.is_some()
+            && visitor.role >= Some(Role::Write)
+            && let Some(status) = page.runs.first_mut()
+        {
+            status.body = body_of_failed_task(&api.jobs, status).await;
+        }
+        Ok(page)
     };
     answered(page.await)
+}
+
+async fn body_of_failed_task(jobs: &JobQueries, run: &RunStatus) -> Option<String> {
+    if run.cause != "task" || !["Failed", "TimedOut", "Unknown"].contains(&&*run.state) {
+        return None;
+    }
+
+    let request = TaskRequest {
+        job: run.job.clone(),
+        name: run.task.clone().unwrap_or_else(|| run.run.to_string()),
+        action: TaskAction::Read,
+        with_body: true,
+    };
+    jobs.task(request).await.ok().filter(|task| task.run == run.run)?.body
+}
+
+async fn plan_backfill(
+    State(api): State<Arc<Api>>,
+    Query(range): Query<BackfillRange>,
+) -> Response {
+    answered(api.jobs.plan_backfill(range).await)
 }
 
 async fn pools(State(api): State<Arc<Api>>) -> Response {
@@ -210,29 +259,68 @@ async fn write(
     let (jobs, requested) = (api.jobs.clone(), request.clone());
     // On a task of its own: the request is recorded even if its client disconnects meanwhile.
     let task = tokio::spawn(async move {
-        let level = request.feature_level().max(key.is_some().into());
-        if level > 0 {
-            let control = control.clone();
-            let gate = tokio::task::spawn_blocking(move || control.require_job_level(level)).await;
-            gate.map_err(|error| JobError::unavailable(error.to_string()))??;
-        }
+        require_level(&control, request.feature_level().max(key.is_some().into())).await?;
         if matches!(request, JobRequest::Forget(_)) {
             let control = control.clone();
             let loaded =
                 tokio::task::spawn_blocking(move || control.jobs().load_absent_jobs()).await;
             loaded.map_err(|error| JobError::unavailable(error.to_string()))??;
         }
-        let runs = api.jobs.act(request, key).await?;
+        let submitted = submit(&api.jobs, request, key).await?;
         if let Some(what) = what {
             // It may wait for the disk, or for other nodes.
             let record = move || control.record_request(&visitor.writer, &what);
             let _ = tokio::task::spawn_blocking(record).await;
         }
-        Ok(runs)
+        Ok(submitted)
     });
-    let runs = task.await.unwrap_or_else(|error| Err(JobError::unavailable(error.to_string())));
-    let runs = runs.map(|runs| runs.into_iter().map(|run| run.0).collect());
-    answered(runs.map(|runs| JobResponse { runs, note: jobs.note(&requested).or(warning) }))
+
+    let result = task.await.unwrap_or_else(|error| Err(JobError::unavailable(error.to_string())));
+    let numbers = |runs: Vec<RunId>| runs.into_iter().map(|run| run.0).collect();
+    answered(result.map(|submitted| JobResponse {
+        runs: numbers(submitted.runs),
+        duplicates: numbers(submitted.duplicates),
+        note: jobs.note(&requested).or(warning),
+    }))
+}
+
+/// Raises the cluster's feature level to the one that a request needs.
+pub(super) async fn require_level(control: &Arc<ControlPlane>, level: u32) -> Result<(), JobError> {
+    if level == 0 {
+        return Ok(());
+    }
+
+    let control = control.clone();
+    let gate = tokio::task::spawn_blocking(move || control.require_job_level(level)).await;
+    gate.map_err(|error| JobError::unavailable(error.to_string()))?
+}
+
+async fn submit(
+    jobs: &JobQueries,
+    request: JobRequest,
+    key: Option<String>,
+) -> Result<Submitted, JobError> {
+    if matches!(request, JobRequest::Enqueue { .. }) {
+        match jobs.submit(request.clone(), key.clone()).await {
+            // The scheduler of an earlier release takes the tasks without naming the duplicates.
+            Err(error) if error.status == StatusCode::NOT_IMPLEMENTED => {}
+            result => return result,
+        }
+    }
+
+    Ok(Submitted { runs: jobs.act(request, key).await?, duplicates: Vec::new() })
+}
+
+pub(super) fn read_body(body: Result<Bytes, BytesRejection>) -> Result<Bytes, JobError> {
+    body.map_err(|error| {
+        let message = match error.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => {
+                format!("a request may have {} MiB", MAX_TASK_REQUEST_BYTES >> 20)
+            }
+            _ => error.body_text(),
+        };
+        JobError { status: error.status().as_u16(), message }
+    })
 }
 
 /// Parses and checks a request. Also returns a warning about its unknown fields.
@@ -241,15 +329,7 @@ fn read_request(
     query: Option<&str>,
     visitor: &Visitor,
 ) -> Result<(JobRequest, Option<String>), JobError> {
-    let body = body.map_err(|error| {
-        let message = match error.status() {
-            StatusCode::PAYLOAD_TOO_LARGE => {
-                format!("a request may have {} MiB", MAX_TASK_REQUEST_BYTES >> 20)
-            }
-            _ => error.body_text(),
-        };
-        JobError { status: error.status().as_u16(), message }
-    })?;
+    let body = read_body(body)?;
     let request =
         serde_json::from_slice(&body).map_err(|error| bad_request(format!("the body: {error}")))?;
     if let Some(allowed) = &visitor.enqueue_jobs {
@@ -273,7 +353,7 @@ fn read_request(
     Ok((request, warning))
 }
 
-fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, JobError> {
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, JobError> {
     let Some(value) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
     let key = value.to_str().ok().filter(|key| (1..=MAX_KEY_BYTES).contains(&key.len()));
     key.map(|key| Some(key.to_owned())).ok_or_else(|| {
@@ -281,7 +361,7 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, JobError> {
     })
 }
 
-fn answered(response: Result<impl Serialize, JobError>) -> Response {
+pub(super) fn answered(response: Result<impl Serialize, JobError>) -> Response {
     match response {
         Ok(value) => json(&value),
         Err(JobError { status, message }) => {

@@ -24,6 +24,7 @@ pub mod quotas;
 mod readiness;
 mod routes;
 mod secure;
+mod tasks;
 
 use std::io;
 use std::net::TcpListener;

@@ -143,14 +143,25 @@ impl Client {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, CallError> {
+        let body = serde_json::to_vec(body).map_err(|error| self.failed(&error))?;
+        self.call_with(token_file, Method::POST, path, body.into())
+    }
+
+    /// Sends a request with the configured token, or else with the one in `token_file`.
+    pub(super) fn call_with<T: DeserializeOwned>(
+        &self,
+        token_file: Option<String>,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<T, CallError> {
         let is_here = matches!(self.server, ServerAddress::Plain(_));
         let own = match (&self.token, token_file) {
             (None, Some(file)) if is_here => Some(read_token(Path::new(&file)).map_err(refused)?),
             _ => None,
         };
         let token = self.token.as_deref().or(own.as_deref());
-        let body = serde_json::to_vec(body).map_err(|error| self.failed(&error))?;
-        self.call(Method::POST, path, token, body.into())
+        self.call(method, path, token, body)
     }
 
     fn call<T: DeserializeOwned>(

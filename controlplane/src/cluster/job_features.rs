@@ -11,6 +11,8 @@ const GRAPH_OPTIONS: Feature = Feature { name: "overlapBackfills or allowMaskedO
 
 const TASK_OPTIONS: Feature = Feature { name: "notifyOnce, or a limit of tasks,", level: 5 };
 
+const QUEUE_POLICY: Feature = Feature { name: "spec.queue of a job", level: 6 };
+
 type Field = Option<IgnoredAny>;
 
 #[derive(Deserialize)]
@@ -39,6 +41,7 @@ struct Spec {
     notify_once: Field,
     max_tasks: Field,
     max_task_mebibytes: Field,
+    queue: Field,
     #[serde(alias = "http")]
     command: Action,
 }
@@ -56,6 +59,9 @@ struct Action {
 /// release accepts the job.
 pub(super) fn feature_of(text: &str) -> Option<Feature> {
     let Document { spec } = serde_json::from_str(text).ok()?;
+    if spec.queue.is_some() {
+        return Some(QUEUE_POLICY);
+    }
     if spec.overlap_backfills.is_some() || spec.allow_masked_outputs.is_some() {
         return Some(GRAPH_OPTIONS);
     }
@@ -99,6 +105,12 @@ pub(super) fn has_webhook_options(notify: &Value) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_queue_policy_needs_level_6() {
+        let text = r#"{"spec":{"queue":{"rate":5},"maxTasks":9,"http":{}}}"#;
+        assert_eq!(feature_of(text).map(|feature| feature.level), Some(6));
+    }
 
     #[test]
     fn graph_options_need_level_5() {

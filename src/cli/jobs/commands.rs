@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::client;
 use super::pipelines::only_pipelines;
+use super::tasks::one_line;
 use crate::cli::args::Output;
 pub(crate) use crate::cli::client::Server;
 use crate::cli::namespace::Namespace;
@@ -22,9 +23,9 @@ use crate::stdout::print_text;
 pub(crate) struct Show {
     /// Output format.
     #[arg(short = 'o', long, value_name = "FORMAT", value_enum, default_value_t = Output::Table)]
-    output: Output,
+    pub(super) output: Output,
     #[command(flatten)]
-    server: Server,
+    pub(super) server: Server,
 }
 
 /// Runs `corelane job ls`.
@@ -116,6 +117,13 @@ pub(crate) fn runs(
         row.splice(3..3, more(node, item));
         row
     }));
+
+    if runs.iter().any(|run| run.task.is_some()) {
+        let ids = runs.iter().map(|run| run.task.as_deref().unwrap_or("-"));
+        for (row, id) in rows.iter_mut().zip(["ID"].into_iter().chain(ids)) {
+            row.insert(row.len() - 1, one_line(id));
+        }
+    }
     print_text(&table(&rows))
 }
 
@@ -182,7 +190,7 @@ pub(crate) fn rerun(text: &str) -> Result<Rerun, &'static str> {
 
 /// Runs `corelane job run`, `pause`, `resume`, `cancel` or `backfill`.
 pub(crate) fn request(job_request: &JobRequest, server: &Server) -> Result<(), String> {
-    let JobResponse { runs, note } = client::request(&server.client()?, job_request)?;
+    let JobResponse { runs, note, .. } = client::request(&server.client()?, job_request)?;
     if let Some(note) = note {
         return print_text(&(note + "\n"));
     }
@@ -198,6 +206,9 @@ pub(crate) fn request(job_request: &JobRequest, server: &Server) -> Result<(), S
         (JobRequest::CancelPipeline(_), [run]) => format!("the pipeline of run {run} is ending\n"),
         (JobRequest::RetryTasks(job), _) => format!("repeated tasks of {job}: {}\n", runs.len()),
         (JobRequest::PurgeTasks(job), _) => format!("deleted tasks of {job}: {}\n", runs.len()),
+        (JobRequest::Dismiss(_) | JobRequest::DismissAll(_), _) => {
+            format!("dismissed runs: {}\n", runs.len())
+        }
         (JobRequest::Cancel(run), _) => format!("run {run} is ending\n"),
         (JobRequest::CancelAll(job) | JobRequest::CancelBackfill(job), _) => {
             format!("cancelled runs of {job}: {}\n", runs.len())
@@ -219,7 +230,7 @@ pub(super) fn runs_of(job: Option<&str>, client: &Client) -> Result<Vec<RunStatu
 }
 
 /// Warns once that the node responded from its local copy of the job state, which may be stale.
-fn warn_if_stale(stale: Option<String>) {
+pub(super) fn warn_if_stale(stale: Option<String>) {
     static WARNING: std::sync::Once = std::sync::Once::new();
     if let Some(reason) = stale {
         WARNING.call_once(|| eprintln!("warning: {reason}"));
@@ -287,7 +298,7 @@ fn query(job: Option<&str>) -> Result<String, String> {
     }
 }
 
-fn json(value: &impl Serialize) -> Result<String, String> {
+pub(super) fn json(value: &impl Serialize) -> Result<String, String> {
     serde_json::to_string_pretty(value).map(|text| text + "\n").map_err(|error| error.to_string())
 }
 
@@ -300,7 +311,7 @@ fn until(at: &str) -> String {
 }
 
 /// Formats a duration in one coarse unit, such as `90s` or `3h`.
-fn length(time: SignedDuration) -> String {
+pub(super) fn length(time: SignedDuration) -> String {
     match time.as_secs().max(0) {
         0 => format!("{}ms", time.as_millis().max(0)),
         seconds @ 1..120 => format!("{seconds}s"),
@@ -310,6 +321,6 @@ fn length(time: SignedDuration) -> String {
     }
 }
 
-fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
+pub(super) fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.map(str::to_owned).into()
 }

@@ -25,7 +25,7 @@ pub(crate) struct EnqueueOptions {
     job: String,
     #[command(flatten)]
     task: TaskFlags,
-    /// File with one task in JSON on each line; - for standard input. --delay, --at and --param are defaults
+    /// File with one task in JSON on each line; - for standard input. --delay, --at, --priority and --param are defaults
     /// for these tasks. If no flag describes a task, a pipe or file on standard input is read, too.
     #[arg(short = 'f', long, value_name = "FILE", conflicts_with_all = ["id", "body", "body_file"])]
     file: Option<PathBuf>,
@@ -55,6 +55,9 @@ struct TaskFlags {
     /// Earliest start, such as 2027-01-01T00:00:00Z.
     #[arg(long, value_name = "INSTANT", conflicts_with = "delay")]
     at: Option<String>,
+    /// From 0 to 1000. Of the due tasks of a job, those with the highest number start first.
+    #[arg(long, value_name = "N")]
+    priority: Option<u16>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -95,23 +98,27 @@ pub(super) fn run(options: EnqueueOptions) -> Result<(), String> {
                 ),
             })?;
         print_text(&response.runs.iter().map(|run| format!("run {run}\n")).collect::<String>())?;
+        for run in response.duplicates {
+            eprintln!("corelane: note: run {run} has the same ID already, so no task is added");
+        }
         rest = later;
     }
     Ok(())
 }
 
 fn tasks(flags: TaskFlags, file: Option<&Path>) -> Result<Vec<NewTask>, InputError> {
-    let TaskFlags { id, body, body_file, param, delay, at } = flags;
+    let TaskFlags { id, body, body_file, param, delay, at, priority } = flags;
     let body = match body_file {
         Some(path) => Some(String::from_utf8(read(&path)?).map_err(|_| InputError::BinaryBody)?),
         None => body,
     };
-    let own = NewTask { id, body, parameters: param.into_iter().collect(), delay, at };
+    let own = NewTask { id, body, parameters: param.into_iter().collect(), delay, at, priority };
     let has_content = own.id.is_some() || own.body.is_some() || !own.parameters.is_empty();
+    let has_options = own.delay.is_some() || own.at.is_some() || own.priority.is_some();
     let path = match file {
         Some(path) => path,
         None if !is_input_redirected() => return Ok(vec![own]),
-        None if !has_content && own.delay.is_none() && own.at.is_none() => Path::new("-"),
+        None if !has_content && !has_options => Path::new("-"),
         // The input may be that of a shell loop, or a pipe that never ends, so it stays unread.
         None => {
             match pending_input().filter(|_| own.body.is_none()) {
@@ -170,6 +177,7 @@ fn add_defaults(task: &mut NewTask, defaults: &NewTask) {
     if task.delay.is_none() && task.at.is_none() {
         (task.delay, task.at) = (defaults.delay.clone(), defaults.at.clone());
     }
+    task.priority = task.priority.or(defaults.priority);
     for (name, value) in &defaults.parameters {
         task.parameters.entry(name.clone()).or_insert_with(|| value.clone());
     }

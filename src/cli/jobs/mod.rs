@@ -1,5 +1,6 @@
 //! `corelane job` and its subcommands.
 
+pub(crate) mod backfill;
 mod client;
 pub(crate) mod commands;
 pub(crate) mod enqueue;
@@ -8,12 +9,13 @@ mod import;
 mod next;
 mod pipelines;
 mod streams;
+pub(crate) mod tasks;
 pub(crate) mod workers;
 
 use std::process::ExitCode;
 
 use documents::schedule::Variables;
-use jobs::JobRequest;
+use jobs::{JobRequest, TaskAction};
 
 use crate::cli::args::JobCommand;
 use crate::cli::client::Server;
@@ -94,10 +96,17 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
             return pipelines::wait(run, &server.client().map_err(Failure::without_result)?);
         }
         JobCommand::Enqueue(options) => enqueue::run(options),
-        JobCommand::Retry { job, namespace, server } => {
+        JobCommand::Tasks(options) => tasks::show(&options),
+        JobCommand::Retry { job, id: Some(id), namespace, server } => {
+            tasks::change(&namespace.qualify(&job)?, &id, TaskAction::Retry, &server)
+        }
+        JobCommand::Purge { job, id: Some(id), namespace, server } => {
+            tasks::change(&namespace.qualify(&job)?, &id, TaskAction::Delete, &server)
+        }
+        JobCommand::Retry { job, id: None, namespace, server } => {
             commands::request(&JobRequest::RetryTasks(namespace.qualify(&job)?), &server)
         }
-        JobCommand::Purge { job, namespace, server } => {
+        JobCommand::Purge { job, id: None, namespace, server } => {
             commands::request(&JobRequest::PurgeTasks(namespace.qualify(&job)?), &server)
         }
         JobCommand::Forget { job, namespace, server } => {
@@ -129,13 +138,10 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
             let request = if pipeline { JobRequest::CancelPipeline } else { JobRequest::Cancel };
             commands::request(&request(run), &server)
         }
-        JobCommand::Backfill { job, from, to, rerun, cancel, namespace, server } => {
-            let job = namespace.qualify(&job)?;
-            let request = match (from.zip(to).filter(|_| !cancel), rerun) {
-                (Some((from, to)), Some(runs)) => JobRequest::Rerun { job, from, to, runs },
-                (Some((from, to)), None) => JobRequest::Backfill { job, from, to },
-                (None, _) => JobRequest::CancelBackfill(job),
-            };
+        JobCommand::Backfill(options) => return backfill::run(options),
+        JobCommand::Dismiss { what, namespace, server } => {
+            let what = namespace.qualify_unless_run(&what)?;
+            let request = what.parse().map_or(JobRequest::DismissAll(what), JobRequest::Dismiss);
             commands::request(&request, &server)
         }
     }

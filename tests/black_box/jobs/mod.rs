@@ -11,4 +11,5 @@ mod pipelines;
 pub(crate) mod recovery;
 mod schedules;
 pub(crate) mod single_node;
+mod task_routes;
 mod tasks;

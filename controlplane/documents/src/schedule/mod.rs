@@ -11,6 +11,7 @@ pub(crate) mod dag;
 pub mod expression;
 pub mod launch;
 pub mod pipeline;
+pub(crate) mod queue;
 pub(crate) mod recurrence;
 pub(crate) mod secret_ref;
 pub mod spec;
@@ -27,6 +28,7 @@ pub use dag::{Dag, DagError, DagRun, Node, NodeId, Step};
 pub use expression::{Expression, Job, instant};
 pub use launch::{ConcurrencyPolicy, Decision, Dropped, LaunchPolicy, Launches, MissedRuns};
 pub use pipeline::{ItemSource, Pipeline, Volume, VolumeSource, WaitFor};
+pub use queue::QueuePolicy;
 pub use recurrence::{Interval, Schedule};
 pub use secret_ref::{EnvSource, SecretKeyRef, SecretValue};
 pub use spec::{

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::alerts::Alerts;
 use super::launch::LaunchPolicy;
 use super::pipeline::{Pipeline, Volume};
+use super::queue::QueuePolicy;
 use super::secret_ref::{EnvSource, SecretValue};
 use super::spread::spread;
 use super::trigger_rule::TriggerRule;
@@ -62,6 +63,8 @@ pub struct JobSpec {
     pub keep_runs_for: Option<Duration>,
     /// The job's `withItemsFrom`, `waitFor` and `workspace` settings.
     pub pipeline: Pipeline,
+    /// The policy for the job's tasks.
+    pub queue: QueuePolicy,
 }
 
 /// Limits on the concurrent runs of a job.

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 
 use super::Scheduler;
 use super::model::Model;
+use super::open_failures::delays_recovery;
 use super::status::state_name;
 use crate::notifications::{Alert, Incident, IncidentDetails, Notification, NotificationChange};
 use crate::state::{Change, Ending, Run, RunId};
@@ -72,7 +73,9 @@ impl Scheduler {
                 } else {
                     self.deadlines.is_overdue_after_success(&self.model, id, now)
                 };
-                let next = Alert { failed: false, overdue };
+                let failed = alert.failed
+                    && delays_recovery(&self.model, id, std::slice::from_ref(&run.job));
+                let next = Alert { failed, overdue };
                 if next == alert {
                     return;
                 }
@@ -133,10 +136,13 @@ impl Scheduler {
         let is_overdue = self.deadlines.is_overdue_after_success(&self.model, first, now);
         let Some(run) = self.model.state.run(first) else { return };
         let alert = self.model.state.notifications().alert(&run.job);
-        if alert.overdue && !is_overdue || alert.failed && notifies_once(&self.model, &run.job) {
+        let stays_failed = alert.failed
+            && delays_recovery(&self.model, first, self.model.graphs.steps_of(&run.job));
+        let recovers = alert.failed && !stays_failed && notifies_once(&self.model, &run.job);
+        if alert.overdue && !is_overdue || recovers {
             let cause = "all steps have ended".into();
             let incident = Incident { cause, ..incident(JobEvent::Recovered, first, run) };
-            self.raise(incident, Alert { failed: false, overdue: is_overdue }, now);
+            self.raise(incident, Alert { failed: stays_failed, overdue: is_overdue }, now);
         }
     }
 

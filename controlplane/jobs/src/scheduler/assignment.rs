@@ -19,6 +19,7 @@ use super::sensors::limit_check;
 use super::workers::{Demand, RunRequirements, Target};
 use super::{Effect, LATE, Launch, Offer, Scheduler};
 use crate::protocol::AttemptResult;
+use crate::queues::Queues;
 use crate::run_result::RunResult;
 use crate::secrets::SecretValues;
 use crate::state::{Cause, Change, Destination, Ending, FencingToken, Phase, Run, RunId, WorkerId};
@@ -45,6 +46,8 @@ pub(super) struct Reported {
     pub(super) token: FencingToken,
     pub(super) result: RunResult,
     pub(super) retry_after: Option<Duration>,
+    /// The status of the HTTP response.
+    pub(super) status: Option<u16>,
 }
 
 /// The error for a request that names a worker that the scheduler does not know.
@@ -59,8 +62,12 @@ fn running_on(model: &Model, run: RunId, worker: WorkerId) -> Option<(FencingTok
     run.token.filter(|_| is_there).map(|token| (token, run.session))
 }
 
-pub(super) fn rank(model: &Model, id: RunId, run: &Run, priority: i32) -> Rank {
-    Rank { priority: Reverse(priority), is_backfill: model.state.belongs_to_backfill(id, run) }
+pub(super) fn rank(model: &Model, queues: &Queues, id: RunId, run: &Run, priority: i32) -> Rank {
+    Rank {
+        priority: Reverse(priority),
+        is_backfill: model.state.belongs_to_backfill(id, run),
+        turn: if run.task.is_some() { queues.turn(&run.job) } else { 0 },
+    }
 }
 
 impl Scheduler {
@@ -198,6 +205,7 @@ impl Scheduler {
             token: result.token,
             result: produced,
             retry_after: result.retry_after,
+            status: result.status,
         });
         self.report(result.token, result.ending, result.detail, now);
         self.reported = None;
@@ -295,7 +303,7 @@ impl Scheduler {
             let run = self.model.state.run(id).filter(|_| self.has_place(id, at));
             if let Some((run, known)) = run.and_then(|run| Some((run, self.model.known(&run.job)?)))
             {
-                let rank = rank(&self.model, id, run, known.spec.placement.priority);
+                let rank = rank(&self.model, &self.queues, id, run, known.spec.placement.priority);
                 self.queue.insert(
                     self.workspaces.need(&self.model, id, run, &known.spec),
                     rank,
@@ -323,8 +331,7 @@ impl Scheduler {
             if !self.has_place(run, since) || self.dispatch(run, &need, priority, now) {
                 self.queue.remove(&need, (rank, since, run));
                 // The next task of the same job goes before runs of a lower priority.
-                if self.task_queue.has_budget()
-                    && self.task_queue.next_wakeup().is_some_and(|at| at <= now)
+                if self.queues.has_budget() && self.queues.next_wakeup().is_some_and(|at| at <= now)
                 {
                     self.queue_due(now);
                     has_more = true;
@@ -380,7 +387,7 @@ impl Scheduler {
     }
 
     fn launch(&mut self, id: RunId, (worker, need): (WorkerId, &RunRequirements), now: Timestamp) {
-        if !self.may_start(id) || self.slots.park_without_slot(&self.model, id) {
+        if !self.may_start(id) || self.slots.park_without_slot(&self.model, &self.queues, id) {
             // The run now waits for another run to end.
             self.turns.remove(&id);
             return;
@@ -403,6 +410,9 @@ impl Scheduler {
             let delay = now.duration_since(scheduled).saturating_sub(spec.policy.delay);
             self.counts.late += u64::from(delay > LATE);
             self.counts.lateness.add(delay.max(SignedDuration::ZERO));
+        }
+        if run.task.is_some() {
+            self.queues.started(&spec, now);
         }
         self.counts.started += 1;
         let session = self.workers.get(worker).map_or(0, |worker| worker.session);

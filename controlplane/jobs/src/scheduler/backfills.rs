@@ -2,6 +2,8 @@
 //! precedence than regular runs.
 
 use std::collections::{BTreeMap, HashSet};
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use documents::schedule::launch::just_before;
 use documents::schedule::{ConcurrencyPolicy, JobName, JobSpec, Schedule};
@@ -12,6 +14,7 @@ use super::Scheduler;
 use super::cancellation::BACKFILL_CANCELLED;
 use super::model::Model;
 use super::request_error::{RequestError, UnknownJob};
+use super::spec_cache::KnownJob;
 use crate::state::{Cause, Run, RunId};
 
 /// Maximum number of runs that one backfill may create.
@@ -27,6 +30,44 @@ pub enum Rerun {
     Failed,
     /// All instants that have no active run.
     All,
+}
+
+/// A backfill as the user writes it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackfillRange {
+    /// The name of the job.
+    pub job: String,
+    /// The first instant; without an offset, the time of the job's zone.
+    pub first: String,
+    /// The last instant; a date without a time includes the whole day.
+    pub last: String,
+    /// The runs to repeat.
+    pub rerun: Option<Rerun>,
+}
+
+/// Response of `GET /api/v1/jobs/backfill`: the scheduled times of a period that have not
+/// succeeded, or that would be repeated. They are in the job's time zone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct BackfillPlan {
+    /// The end of the period as an exact instant.
+    pub last: String,
+    /// The times that a backfill would start.
+    pub starts: Vec<String>,
+    /// The times whose latest run has failed, and that a backfill would leave out.
+    pub failed: Vec<String>,
+    /// The number of times with an unfinished run.
+    pub active: usize,
+}
+
+/// What a backfill has found in its period.
+struct Selection {
+    known: Arc<KnownJob>,
+    /// The result of [`due_instants`].
+    due: Vec<(Timestamp, Timestamp)>,
+    /// The history, with only those failed instants that are repeated.
+    instants: InstantsInHistory,
+    /// The failed instants that are not repeated.
+    left_failed: Vec<Timestamp>,
 }
 
 /// The graph runs of a job that are in the history, by their scheduled times.
@@ -118,41 +159,9 @@ impl Scheduler {
     ) -> Result<Vec<RunId>, RequestError> {
         let name = self.model.name(job)?;
         self.ensure_place(&name)?;
-        let known = self
-            .model
-            .known(&name)
-            .ok_or_else(|| UnknownJob { name: name.to_string(), hint: String::new() })?;
-        let (spec, schedule) = (&known.spec, known.schedule);
-        let schedule = schedule.ok_or_else(|| match spec.depends_on.is_empty() {
-            true => RequestError::NoSchedule(name.clone()),
-            false => RequestError::DependentJob(name.clone()),
-        })?;
-        if spec.policy.concurrency == ConcurrencyPolicy::Replace {
-            return Err(RequestError::ReplacePolicy(name));
-        }
-        if to > now {
-            return Err(RequestError::FutureRange(to));
-        }
-        if from > to {
-            return Err(RequestError::ReversedRange { from, to });
-        }
-        let mut instants = instants_in_history(&self.model, &name);
-        if rerun.is_none() {
-            let is_cancelled = |id: &RunId| {
-                self.model.state.run(*id).is_some_and(|run| run.detail == BACKFILL_CANCELLED)
-            };
-            instants.failed.retain(|_, runs| runs.iter().any(is_cancelled));
-        }
-        // The range may predate the job.
-        let schedule = schedule.since_before(from);
-        let is_all = rerun == Some(Rerun::All);
-        let due = due_instants(
-            &self.model,
-            (spec, &schedule),
-            (from, to),
-            &instants,
-            (is_all, self.runs_per_instant(spec)),
-        )?;
+        let Selection { due, mut instants, .. } =
+            self.select_instants(&name, from..=to, rerun, now)?;
+
         let first = self.model.state.next_run();
         for (after, at) in due {
             let failed = instants.failed.remove(&at).unwrap_or_default();
@@ -164,5 +173,78 @@ impl Scheduler {
             self.create(&name, at, Some(after), Cause::Backfill, now);
         }
         Ok(self.runs_since(first))
+    }
+
+    /// Describes what a backfill would do, and changes nothing.
+    ///
+    /// # Errors
+    /// As for [`Self::backfill`].
+    pub fn plan_backfill(
+        &self,
+        range: &BackfillRange,
+        now: Timestamp,
+    ) -> Result<BackfillPlan, RequestError> {
+        let name = self.model.name(&range.job)?;
+        let last = self.last_instant(&name, &range.last, now)?;
+        let period = self.instant(&name, &range.first)?..=last;
+        let selection = self.select_instants(&name, period.clone(), range.rerun, now)?;
+
+        let zone = &selection.known.spec.zone;
+        let local = |at: &Timestamp| at.display_with_offset(zone.to_offset(*at)).to_string();
+        let failed = selection.left_failed.iter().filter(|at| period.contains(at));
+        Ok(BackfillPlan {
+            last: last.to_string(),
+            starts: selection.due.iter().map(|(_, at)| local(at)).collect(),
+            failed: failed.map(local).collect(),
+            active: selection.instants.active.iter().filter(|at| period.contains(at)).count(),
+        })
+    }
+
+    fn select_instants(
+        &self,
+        name: &JobName,
+        period: RangeInclusive<Timestamp>,
+        rerun: Option<Rerun>,
+        now: Timestamp,
+    ) -> Result<Selection, RequestError> {
+        let (from, to) = period.into_inner();
+        let known = self
+            .model
+            .known(name)
+            .ok_or_else(|| UnknownJob { name: name.to_string(), hint: String::new() })?;
+        let (spec, schedule) = (&known.spec, known.schedule);
+        let schedule = schedule.ok_or_else(|| match spec.depends_on.is_empty() {
+            true => RequestError::NoSchedule(name.clone()),
+            false => RequestError::DependentJob(name.clone()),
+        })?;
+        if spec.policy.concurrency == ConcurrencyPolicy::Replace {
+            return Err(RequestError::ReplacePolicy(name.clone()));
+        }
+        if to > now {
+            return Err(RequestError::FutureRange(to));
+        }
+        if from > to {
+            return Err(RequestError::ReversedRange { from, to });
+        }
+        let mut instants = instants_in_history(&self.model, name);
+        let mut left_failed = Vec::new();
+        if rerun.is_none() {
+            let is_cancelled = |id: &RunId| {
+                self.model.state.run(*id).is_some_and(|run| run.detail == BACKFILL_CANCELLED)
+            };
+            let left = instants.failed.extract_if(.., |_, runs| !runs.iter().any(is_cancelled));
+            left_failed.extend(left.map(|(at, _)| at));
+        }
+        // The range may predate the job.
+        let schedule = schedule.since_before(from);
+        let is_all = rerun == Some(Rerun::All);
+        let due = due_instants(
+            &self.model,
+            (spec, &schedule),
+            (from, to),
+            &instants,
+            (is_all, self.runs_per_instant(spec)),
+        )?;
+        Ok(Selection { known, due, instants, left_failed })
     }
 }

@@ -15,6 +15,7 @@ use super::assignment::rank;
 use super::attempts::Attempts;
 use super::model::Model;
 use super::queue::Rank;
+use crate::queues::Queues;
 use crate::state::{Cause, FencingToken, Phase, Run, RunId};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -180,11 +181,11 @@ impl Slots {
     }
 
     /// Parks a run that is about to start if it lacks a slot, and returns whether it did.
-    pub(super) fn park_without_slot(&mut self, model: &Model, id: RunId) -> bool {
+    pub(super) fn park_without_slot(&mut self, model: &Model, queues: &Queues, id: RunId) -> bool {
         let Some(run) = model.state.run(id) else { return false };
         let Some(limit) = self.reached_limit(model, id, run) else { return false };
         let priority = model.known(&run.job).map_or(0, |known| known.spec.placement.priority);
-        let rank = rank(model, id, run, priority);
+        let rank = rank(model, queues, id, run, priority);
         self.parked.entry(limit).or_default().insert((rank, id));
         true
     }

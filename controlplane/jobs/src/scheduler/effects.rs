@@ -61,6 +61,6 @@ pub struct EndedRun {
     pub ending: Ending,
     /// The cause of the run's failure, if it failed.
     pub detail: String,
-    /// Whether the run is that of a task.
-    pub is_task: bool,
+    /// Whether a failure of the run outlasts later successes, as that of a task or a backfill does.
+    pub stays_open: bool,
 }

@@ -1,4 +1,5 @@
-//! Drops ended runs beyond the history limits of their jobs.
+//! Drops ended runs beyond the history limits of their jobs. A failed run of a backfill stays until
+//! it is repeated or dismissed.
 //!
 //! A graph run with a failed step is kept or dropped as a whole: `job run --again` needs all its
 //! steps, and `backfill` must repeat it once it is gone.
@@ -38,6 +39,10 @@ fn history(
     let ended = model.state.runs_of(job).ended.iter().rev();
     let runs = ended.filter_map(|id| Some((*id, model.state.run(*id)?)));
     let history = runs.enumerate().map(|(newer, (id, run))| {
+        if run.needs_attention() && model.state.belongs_to_backfill(id, run) {
+            return (id, newer < MAX_RETAINED_RUNS);
+        }
+
         let ((count, latest), limit) = match run.ending() {
             Some(Ending::Succeeded) => (&mut succeeded, limits.succeeded),
             // Skipped runs have no output, and must not displace runs that have.

@@ -12,10 +12,8 @@ use super::pipelines::{PIPELINE_CANCELLED, edit_pipeline};
 use super::queue::Turn;
 use super::retention::stored_result;
 use super::{Effect, EndedRun, Scheduler, absent, returning};
+use crate::queues::{MAX_RETRY_AFTER, Verdict};
 use crate::state::{Cause, Change, Ending, Part, Phase, RunId};
-
-/// Maximum delay that the `Retry-After` of a response can give a task.
-const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
 
 /// The items of a new step of the pipeline `first`, if it has `withItemsFrom`. An error holds
 /// the ending and the message of a step that does not run.
@@ -132,6 +130,7 @@ impl Scheduler {
     pub(super) fn over(&mut self, id: RunId, ending: Ending, detail: String, now: Timestamp) {
         // The retry delay counts from now, not from the last `advance`.
         self.clock = self.clock.max(now);
+        let verdict = self.judge_task(id, ending, &detail, now);
         let Some(run) = self.model.state.run(id) else { return };
         let failures = run.failures + 1;
         // The run was not cancelled, so a drain has stopped this attempt.
@@ -147,6 +146,10 @@ impl Scheduler {
             return self.end(id, ending, detail, now);
         };
         let spec = &known.spec;
+        let throttled_until = match verdict {
+            Verdict::Throttled(pause) => now.saturating_add(pause).ok(),
+            _ => None,
+        };
         let again = match ending {
             // A success that crossed a cancellation must not make its graph run look complete.
             Ending::Succeeded if !run.cancelled || !is_graph_cut_short(&self.model, id) => None,
@@ -154,6 +157,12 @@ impl Scheduler {
                 let reason = run.detail.clone();
                 return self.end(id, Ending::Cancelled, reason, now);
             }
+            _ if verdict == Verdict::Final => None,
+            _ if verdict == Verdict::TooManyLosses => {
+                let detail = format!("it has reached maxLostAttempts: {detail}");
+                return self.end(id, ending, detail, now);
+            }
+            _ if throttled_until.is_some() => throttled_until.map(|at| (at, run.failures)),
             Ending::Unknown if spec.delivery == Delivery::AtLeastOnce => Some((
                 now.saturating_add(returning::backoff(run)).unwrap_or(Timestamp::MAX),
                 run.failures,
@@ -257,7 +266,8 @@ impl Scheduler {
         self.counts.ended[ending as usize] += 1;
         if let Some(ended) = self.model.state.run(run) {
             let (job, batch) = (ended.job.clone(), ended.batch(run));
-            let is_task = ended.task.is_some();
+            let stays_open =
+                ended.task.is_some() || self.model.state.belongs_to_backfill(run, ended);
             self.waiters.wake(&job);
             self.ended_runs.0.push(EndedRun {
                 job,
@@ -265,12 +275,15 @@ impl Scheduler {
                 batch,
                 ending,
                 detail: detail.clone(),
-                is_task,
+                stays_open,
             });
         }
         let reported = self.take_result(run);
         let result = stored_result(&self.model, run, &reported);
         self.record(Change::End { run, ending, at, detail, result });
+        if ending == Ending::Succeeded {
+            self.close_failures_before(run);
+        }
         self.alert_ending(run, &reported.output, at);
     }
 
@@ -279,7 +292,7 @@ impl Scheduler {
         (self.later, self.queue, self.turns, self.waiters) = Default::default();
         self.release_workspaces();
         self.slots.recount_slots(&self.model);
-        self.task_queue.reset(self.model.state.tasks(), self.clock);
+        self.queues.reset(&self.model.state, self.clock);
         self.deadlines.reset_deadlines(&self.model, &self.held, self.clock);
         self.graph_progress.review(&self.model.state);
         let waiting =

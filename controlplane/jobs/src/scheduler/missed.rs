@@ -17,6 +17,29 @@ const MAX_WAITING: usize = 100;
 /// The minimum interval between two scheduled times of a job.
 const SHORT: SignedDuration = SignedDuration::from_secs(1);
 
+/// Number of dropped runs that are counted one by one. After an outage there can be millions.
+const MAX_COUNTED: u64 = 100;
+
+/// The number of a job's scheduled times up to `until` that have neither started nor been dropped.
+/// Beyond [`MAX_COUNTED`] it is extrapolated.
+pub(super) fn undecided_runs(model: &Model, job: &str, until: Timestamp) -> u64 {
+    let Some((known, record)) = model.known(job).zip(model.state.job(job)) else { return 0 };
+    let next = |after| known.schedule?.next(&known.spec.zone, after).filter(|at| *at <= until);
+    let Some(first) = next(record.decided) else { return 0 };
+
+    let mut last = first;
+    for count in 1..MAX_COUNTED {
+        match next(last) {
+            Some(at) => last = at,
+            None => return count,
+        }
+    }
+
+    let interval = last.duration_since(first).as_nanos() / i128::from(MAX_COUNTED - 1);
+    let rest = until.duration_since(last).as_nanos() / interval.max(1);
+    MAX_COUNTED + u64::try_from(rest).unwrap_or(0)
+}
+
 /// Whether a job run is still waiting for its first attempt, and is not a rerun that a user
 /// requested.
 pub(super) fn is_new(run: &Run) -> bool {
@@ -79,6 +102,9 @@ impl Scheduler {
             _ if next.is_some_and(|next| next <= due) => Dropped::Superseded,
             _ => return Some(id),
         };
+        if late > ON_TIME || reason == Dropped::TooLate {
+            self.dropped_runs.open(&spec.name, scheduled);
+        }
         self.drop_waiting(id, reason);
         if spec.policy.missed == MissedRuns::All {
             // Runs that already wait go before new ones.

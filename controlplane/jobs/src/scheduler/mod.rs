@@ -28,6 +28,7 @@ mod lifecycle;
 pub(super) mod listing;
 mod missed;
 mod model;
+mod open_failures;
 mod overdue;
 mod parameters;
 mod pipeline_run;
@@ -46,7 +47,6 @@ mod spec_cache;
 pub(super) mod standby;
 mod status;
 mod successes;
-mod task_queue;
 mod task_status;
 mod tasks;
 pub(super) mod timetable;
@@ -65,7 +65,7 @@ use self::absent::AbsenceClock;
 use self::assignment::Reported;
 pub use self::assignment::{UnknownWorker, WorkerHello};
 use self::attempts::Attempts;
-pub use self::backfills::Rerun;
+pub use self::backfills::{BackfillPlan, BackfillRange, Rerun};
 pub use self::concurrency::PoolStatus;
 use self::concurrency::Slots;
 pub use self::counts::{Counts, Lateness};
@@ -78,6 +78,7 @@ use self::graphs::Graphs;
 pub(crate) use self::job_search::{FoundJobs, JobOrder};
 pub use self::job_search::{JobCursor, JobSearch};
 use self::model::Model;
+use self::open_failures::DroppedRuns;
 use self::overdue::Deadlines;
 pub use self::parameters::ParameterError;
 pub use self::pipeline_run::PipelineStatus;
@@ -94,7 +95,6 @@ pub use self::run_pages::RunFilter;
 use self::sensors::Waiters;
 pub(super) use self::status::NO_SCHEDULER;
 pub use self::status::{JobStatus, RunStatus, WorkerStatus};
-use self::task_queue::TaskQueue;
 pub use self::task_status::{TaskCounts, TaskMetrics};
 use self::watched::Watched;
 pub use self::workers::Offer;
@@ -102,6 +102,7 @@ use self::workers::kind;
 pub use self::workspaces::WorkspaceUse;
 use self::workspaces::Workspaces;
 use super::FastMap;
+use super::queues::Queues;
 use super::scheduler::standby::Standby;
 use super::scheduler::timetable::Timetable;
 use super::state::{Cause, Change, DroppedRun, Ending, Phase, RunId, State, WorkerId};
@@ -151,7 +152,8 @@ pub struct Scheduler {
     readopted: HashSet<RunId>,
     deadlines: Deadlines,
     expiries: Expiries,
-    task_queue: TaskQueue,
+    queues: Queues,
+    dropped_runs: DroppedRuns,
     /// The result that a worker has just reported, while it is processed.
     reported: Option<Reported>,
     /// The highest ID of a webhook notification that was delivered or abandoned.
@@ -240,7 +242,8 @@ impl Scheduler {
             readopted: HashSet::new(),
             deadlines: Deadlines::default(),
             expiries: Expiries::default(),
-            task_queue: TaskQueue::default(),
+            queues: Queues::default(),
+            dropped_runs: DroppedRuns::default(),
             reported: None,
             last_notification: 0,
             watched: Watched::default(),
@@ -286,7 +289,7 @@ impl Scheduler {
             }
         });
         if !deleted.is_empty() {
-            self.task_queue.deleted_counts.clear();
+            self.queues.deleted_counts.clear();
         }
         self.mark_absent(&deleted, revision);
         self.remove_deleted(deleted);
@@ -335,12 +338,12 @@ impl Scheduler {
         }
         self.expire_waiters(now);
         self.settle(now);
-        self.task_queue.begin_pass();
+        self.queues.begin_pass(BUDGET);
         self.launch_within_limits(now);
         self.expire_task_ids(now, tasks::ID_EXPIRY_DELAY);
         self.check_deadlines(now);
         self.expire_history(now);
-        all && self.task_queue.has_budget()
+        all && self.queues.has_budget()
     }
 
     /// Applies a decision about a due job. Returns the run that it creates, if any.
@@ -351,8 +354,9 @@ impl Scheduler {
                 return Some(self.create(&job, scheduled, None, Cause::Schedule, now));
             }
             Decision::Drop { until, reason } => {
-                self.counts.due += 1;
-                self.counts.dropped += 1;
+                let count = missed::undecided_runs(&self.model, &job, until);
+                self.counts.due += count;
+                self.counts.dropped += count;
                 self.record(Change::Drop(job, DroppedRun { at: until, reason }));
             }
             Decision::WaitUntil(_) | Decision::WaitForEnd | Decision::Finished => {}
@@ -378,7 +382,7 @@ impl Scheduler {
     #[must_use]
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let waiting = self.later.first().map(|(at, _)| *at);
-        waiting.into_iter().chain(self.next_check()).chain(self.task_queue.next_wakeup()).min()
+        waiting.into_iter().chain(self.next_check()).chain(self.queues.next_wakeup()).min()
     }
 
     /// The current job state, including changes that have not been committed yet.
@@ -426,7 +430,7 @@ impl Scheduler {
             before.iter().for_each(|entry| self.model.index.remove(run, entry));
             after.iter().for_each(|entry| self.model.index.insert(run, entry));
             if let Some(entry) = before.as_ref().filter(|entry| entry.task_ready_at.is_some()) {
-                self.task_queue.wake(&entry.job, self.clock);
+                self.queues.wake(&entry.job, self.clock);
             }
             match (before.filter(|it| it.is_running), after.filter(|it| it.is_running)) {
                 (None, Some(started)) => {
@@ -494,6 +498,7 @@ impl Scheduler {
             }
             self.model.known.get_mut().forget(&name);
             self.held.remove(&name);
+            self.dropped_runs.close(&name);
 
             let is_absent = self.model.state.is_absent(&name);
             let is_kept = |id: &RunId| {
@@ -543,7 +548,7 @@ impl Scheduler {
             } else if self.model.state.job(&name).is_some() {
                 if let Some(tasks) = self.model.state.tasks().of(&name) {
                     tracing::warn!("job {name} is deleted, and with it {}", tasks.usage());
-                    self.task_queue.deleted_counts.insert(name.clone(), tasks.usage().tasks);
+                    self.queues.deleted_counts.insert(name.clone(), tasks.usage().tasks);
                 }
                 self.record(Change::Remove(name));
             }

@@ -1,4 +1,4 @@
-//! Runs that wait for a worker, by priority and then by age.
+//! Runs that wait for a worker, by priority, by the turns of task queues, and then by age.
 //!
 //! Runs with the same requirements share a queue, so that unsatisfiable requirements are checked
 //! once per pass.
@@ -18,6 +18,9 @@ pub(super) struct Rank {
     /// Whether the run belongs to a backfill. Such runs start after all others of the same
     /// priority.
     pub(super) is_backfill: bool,
+    /// For a task, the [turn](crate::queues::Queues::turn) of its queue. Other runs have 0, so that
+    /// they never wait for a backlog.
+    pub(super) turn: u64,
 }
 
 type Place = (Rank, Timestamp, RunId);

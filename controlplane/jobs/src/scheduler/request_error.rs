@@ -41,6 +41,8 @@ pub enum RequestError {
     NeedsWorkspace { job: JobName, root: JobName },
     #[error("{0} is in the configuration; delete its document first")]
     NotAbsent(JobName),
+    #[error("run {} belongs to no backfill with an open failure", .0.0)]
+    NothingToDismiss(RunId),
     #[error("run {} has not ended", .0.0)]
     StillActive(RunId),
     #[error(

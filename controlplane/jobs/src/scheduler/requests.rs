@@ -10,7 +10,6 @@ use super::workers::kind;
 use super::{RunStatus, Scheduler};
 use crate::state::{Change, Ending, Phase, RunId};
 use crate::submissions::Submission;
-use crate::tasks::{TaskChange, TaskError};
 
 impl Scheduler {
     /// Starts a run now, regardless of the schedule, or one per item of the job. Returns the first.
@@ -21,23 +20,19 @@ impl Scheduler {
         self.run_with(job, &Variables::new(), now)
     }
 
-    /// Repeats a failed run. In a graph, repeats all failed steps and then their dependents.
-    /// Returns a restarted run, `id` itself if possible.
+    /// Repeats a failed run, or ends the backoff of a task. In a graph, repeats all failed steps
+    /// and then their dependents. Returns a restarted run, `id` itself if possible.
     ///
     /// # Errors
     /// When the run is unknown or active, nothing has failed, or a later step is running.
     pub fn run_again(&mut self, id: RunId, now: Timestamp) -> Result<RunId, RequestError> {
         let run = self.model.state.run_or_task(id).ok_or(RequestError::UnknownRun(id))?;
         let (first, job) = (run.graph(id), run.job.clone());
-        let ending = run.ending().ok_or(RequestError::StillActive(id))?;
-        if run.task.is_some() {
-            if !ending.is_failure() {
-                return Err(TaskError::Deleted(id).into());
-            }
-            self.task_queue.wake(&job, now);
-            self.record(Change::Task(TaskChange::Repeat(job, vec![id], now)));
-            return Ok(id);
+        let is_in_backoff = matches!(run.phase, Phase::Waiting(_)) && run.tries.is_some();
+        if run.task.is_some() && (is_in_backoff || run.ending().is_some()) {
+            return self.retry_task(&job, id, now).map(|()| id);
         }
+        let ending = run.ending().ok_or(RequestError::StillActive(id))?;
         let is_removed = self.workspaces.is_workspace_removed(&self.model, first);
         let RunsToRepeat { mut failed, mut later } =
             self.model.pipeline(first).map(|it| it.runs_to_repeat(is_removed)).unwrap_or_default();
@@ -75,6 +70,11 @@ impl Scheduler {
             self.enqueue(id);
         }
         Ok(start)
+    }
+
+    /// The canonical name of an existing job.
+    pub(crate) fn job_name(&self, job: &str) -> Result<JobName, UnknownJob> {
+        self.model.name(job)
     }
 
     /// The IDs from `first` to the newest: the runs that the current request has created.

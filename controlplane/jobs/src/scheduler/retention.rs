@@ -1,6 +1,5 @@
 //! Retention of ended runs (`keepRunsFor`), and the run results that the state stores.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use documents::schedule::JobName;
@@ -8,7 +7,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::Scheduler;
 use super::model::Model;
-use crate::FastMap;
+use crate::job_timers::JobTimers;
 use crate::run_result::RunResult;
 use crate::state::{Phase, Run, RunId};
 
@@ -19,13 +18,6 @@ pub(super) const MAX_RETAINED_RUNS: usize = 10_000;
 const SWEEP_RUNS: usize = 500;
 const SWEEP_PAUSE: SignedDuration = SignedDuration::from_millis(100);
 
-/// At most one timer for each job.
-#[derive(Debug, Default)]
-pub(super) struct JobTimers {
-    timers: BTreeSet<(Timestamp, JobName)>,
-    by_job: FastMap<JobName, Timestamp>,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Expiries {
     /// When the history of each job is to be trimmed again. Each trim schedules the next one.
@@ -34,30 +26,6 @@ pub(super) struct Expiries {
     /// history. Setting them all up at once would delay a new scheduler's start.
     sweep: Option<RunId>,
     last_step: Timestamp,
-}
-
-impl JobTimers {
-    /// Sets the timer of a job, unless it has an earlier one.
-    pub(super) fn insert(&mut self, at: Timestamp, job: &JobName) {
-        if self.by_job.get(job).is_some_and(|earlier| *earlier <= at) {
-            return;
-        }
-        if let Some(later) = self.by_job.insert(job.clone(), at) {
-            self.timers.remove(&(later, job.clone()));
-        }
-        self.timers.insert((at, job.clone()));
-    }
-
-    pub(super) fn first(&self) -> Option<Timestamp> {
-        self.timers.first().map(|(at, _)| *at)
-    }
-
-    pub(super) fn pop_due(&mut self, now: Timestamp) -> Option<JobName> {
-        self.timers.first().filter(|(at, _)| *at <= now)?;
-        let (_, job) = self.timers.pop_first()?;
-        self.by_job.remove(&job);
-        Some(job)
-    }
 }
 
 impl Expiries {
@@ -70,7 +38,7 @@ impl Expiries {
     pub(super) fn review_history(&mut self, model: &Model, job: &str, now: Timestamp) {
         if !model.state.runs_of(job).ended.is_empty()
             && let Some(spec) = model.jobs.get(job)
-            && (model.retention(&spec).is_some() || self.timers.by_job.contains_key(job))
+            && (model.retention(&spec).is_some() || self.timers.contains(job))
         {
             self.timers.insert(now, &spec.name);
         }
@@ -127,18 +95,5 @@ impl Scheduler {
         self.expiries.sweep_history(&self.model, now);
         let jobs: Vec<JobName> = std::iter::from_fn(|| self.expiries.timers.pop_due(now)).collect();
         self.trim(&jobs);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_job_has_only_its_earliest_timer() {
-        let (mut expiries, job) = (JobTimers::default(), JobName::from("a"));
-        let at = |second| Timestamp::from_second(second).unwrap();
-        [5, 6, 3, 4].into_iter().for_each(|second| expiries.insert(at(second), &job));
-        assert_eq!([2, 3, 9].map(|second| expiries.pop_due(at(second))), [None, Some(job), None]);
     }
 }

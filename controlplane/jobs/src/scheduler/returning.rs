@@ -50,13 +50,20 @@ pub(super) fn is_given_up(run: &Run) -> bool {
         && run.detail == SILENT
 }
 
+/// The number of a run's lost attempts. Unless they are counted, all attempts that have not failed
+/// are taken for lost.
+pub(super) fn lost_attempts(run: &Run) -> u32 {
+    if run.losses > 0 {
+        return run.losses.into();
+    }
+
+    let attempts = run.tries.map_or(0, |tries| tries.count);
+    attempts.saturating_sub(run.failures + run.wait.map_or(0, |wait| wait.checks))
+}
+
 /// The backoff before a lost attempt is retried, in case the run itself is crashing its nodes.
 pub(super) fn backoff(run: &Run) -> Duration {
-    let lost = run
-        .tries
-        .map_or(0, |tries| tries.count)
-        .saturating_sub(run.failures + run.wait.map_or(0, |wait| wait.checks));
-    let exponent = lost.checked_sub(IMMEDIATE_REPEATS + 1);
+    let exponent = lost_attempts(run).checked_sub(IMMEDIATE_REPEATS + 1);
     exponent.map_or(Duration::ZERO, |exponent| {
         Duration::from_secs(1 << exponent.min(MAX_BACKOFF_EXPONENT))
     })
@@ -114,7 +121,8 @@ impl Scheduler {
             let (job, failures) = (run.job.clone(), run.failures);
             self.record(Change::Retry { run: id, at: now, failures, detail: String::new() });
             let Some(active) = self.model.state.run(id).cloned() else { continue };
-            self.record(Change::Run(id, Run { phase: Phase::Running, ..active }.into()));
+            let losses = active.losses.saturating_sub(1);
+            self.record(Change::Run(id, Run { phase: Phase::Running, losses, ..active }.into()));
             self.confirm(id, token, worker);
             self.has_changed(&job);
             if must_stop {

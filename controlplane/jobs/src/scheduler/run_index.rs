@@ -21,6 +21,8 @@ pub(super) struct Entry {
     graph: Option<RunId>,
     ending: Option<Ending>,
     is_backfill: bool,
+    /// The scheduled time, if the run [needs attention](Run::needs_attention).
+    failed_instant: Option<Timestamp>,
 }
 
 impl Entry {
@@ -41,6 +43,7 @@ impl Entry {
             graph: is_grouped.then(|| run.graph(id)),
             ending: run.ending(),
             is_backfill: state.belongs_to_backfill(id, run),
+            failed_instant: run.needs_attention().then_some(run.scheduled),
         })
     }
 }
@@ -112,6 +115,8 @@ pub(super) struct RunIndex {
     running: FastMap<JobName, BTreeMap<RunId, usize>>,
     /// The active runs of backfills, including those of dependent steps.
     backfills: FastMap<JobName, BTreeSet<RunId>>,
+    /// The failed runs of backfills that were not dismissed, by their scheduled times.
+    open_failures: FastMap<JobName, BTreeSet<(Timestamp, RunId)>>,
     /// The tasks that wait as runs, by the end of their backoff.
     queued_tasks: FastMap<JobName, BTreeSet<(Timestamp, RunId)>>,
 }
@@ -137,6 +142,9 @@ impl RunIndex {
         }
         if let Some(at) = entry.task_ready_at {
             self.queued_tasks.entry(job()).or_default().insert((at, id));
+        }
+        if let Some(at) = entry.failed_instant.filter(|_| entry.is_backfill) {
+            self.open_failures.entry(job()).or_default().insert((at, id));
         }
         if entry.is_backfill && entry.ending.is_none() {
             self.backfills.entry(job()).or_default().insert(id);
@@ -165,6 +173,9 @@ impl RunIndex {
             }
         }
         remove_from(&mut self.backfills, job, &id);
+        if let Some(at) = entry.failed_instant {
+            remove_from(&mut self.open_failures, job, &(at, id));
+        }
         if let Some(at) = entry.task_ready_at {
             remove_from(&mut self.queued_tasks, job, &(at, id));
         }
@@ -200,10 +211,18 @@ impl RunIndex {
         self.queued_tasks.get(job).into_iter().flatten().map(|(_, id)| *id)
     }
 
-    /// The number of [`Self::queued_tasks`] that are not in a backoff, up to `max`.
-    pub(super) fn ready_task_count(&self, job: &str, now: Timestamp, max: usize) -> usize {
-        let queued = self.queued_tasks.get(job).into_iter().flatten();
-        queued.take(max).take_while(|(at, _)| *at <= now).count()
+    /// The head of a job's queue: the first of [`Self::queued_tasks`], unless it is in a backoff.
+    pub(super) fn ready_task(&self, job: &str, now: Timestamp) -> Option<RunId> {
+        self.queued_tasks.get(job)?.first().filter(|(at, _)| *at <= now).map(|(_, id)| *id)
+    }
+
+    /// The failed runs of a job's backfills that were not dismissed, by their scheduled times.
+    pub(super) fn open_failures(&self, job: &str) -> Option<&BTreeSet<(Timestamp, RunId)>> {
+        self.open_failures.get(job)
+    }
+
+    pub(super) fn jobs_with_open_failures(&self) -> impl Iterator<Item = &JobName> {
+        self.open_failures.keys()
     }
 
     pub(super) fn backfills(&self, job: &str) -> Option<&BTreeSet<RunId>> {

@@ -89,6 +89,15 @@ impl Scheduler {
                 page.runs.push(self.run_status(id, &run));
             }
         }
+
+        if page.runs.is_empty() && graph.is_none() {
+            let run = filter.run.map(RunId).filter(|id| range.contains(id));
+            let outcome = run.and_then(|id| self.outcome_status(id)).filter(|outcome| {
+                job.as_deref().is_none_or(|job| job == outcome.job)
+                    && state.as_ref().is_none_or(|state| state.eq_ignore_ascii_case(&outcome.state))
+            });
+            page.runs.extend(outcome);
+        }
         Ok(page)
     }
 }

@@ -107,6 +107,9 @@ pub struct RunStatus {
     /// The `id` of a task that was enqueued with one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<String>,
+    /// The body of a failed task. Only the role `write` gets it, and only with the parameter `run`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body: Option<String>,
 }
 
 /// The status of a worker.
@@ -363,6 +366,7 @@ impl Scheduler {
                 format!("it is due at {}", whole_seconds(at))
             }
             _ => {
+                let is_paced = run.task.is_some() && spec.queue.interval.is_some();
                 let reason = self.workers.why_full(
                     &self.workspaces.need(&self.model, id, run, spec),
                     spec.placement.priority,
@@ -370,6 +374,7 @@ impl Scheduler {
                 self.slots
                     .no_slot_reason(&self.model, id, run)
                     .or(reason)
+                    .or_else(|| is_paced.then(|| "it waits for its turn (queue.rate)".into()))
                     .unwrap_or_else(|| "it starts now".into())
             }
         }
@@ -422,6 +427,7 @@ impl Scheduler {
                 .filter(|it| it.root.job == run.job)
                 .map(|it| it.status()),
             task: run.task.as_deref().filter(|id| !id.is_empty()).map(Into::into),
+            body: None,
         }
     }
 }

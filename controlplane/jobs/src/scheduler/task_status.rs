@@ -1,4 +1,4 @@
-//! Counts the tasks of jobs, for the API, the metrics and `corelane status`.
+//! Counts and describes the tasks of jobs, for the API and the metrics.
 
 use std::time::Duration;
 
@@ -6,14 +6,10 @@ use documents::schedule::JobName;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::absent;
 use super::run_index::RunIndex;
-use crate::results::JobHealth;
-use crate::state::{Phase, State};
-use crate::tasks::{JobTasks, Usage};
-
-/// Maximum number of jobs whose tasks are reported as problems of one kind.
-const MAX_REPORTED: usize = 100;
+use super::{RunStatus, Scheduler};
+use crate::state::{Phase, RunId};
+use crate::tasks::JobTasks;
 
 /// Numbers of tasks by state.
 #[derive(
@@ -49,44 +45,66 @@ pub struct TaskMetrics {
     pub id_window: Duration,
 }
 
-impl TaskMetrics {
-    pub(super) fn new(state: &State, index: &RunIndex, now: Timestamp) -> Self {
-        let (table, mut counts, mut oldest) = (state.tasks(), TaskCounts::default(), now);
-        for (job, tasks) in table.jobs() {
-            let own = TaskCounts::of(job, tasks, index);
-            counts.waiting += own.waiting;
-            counts.running += own.running;
-            counts.failed += own.failed;
-            let queued = index.queued_tasks(job).filter_map(|id| match state.run(id)?.phase {
-                Phase::Waiting(due) => Some(due),
-                _ => None,
-            });
-            oldest = queued.chain(tasks.next(now).map(|(_, due)| due)).fold(oldest, Timestamp::min);
-        }
-        let oldest_age = now.duration_since(oldest).unsigned_abs();
-        Self { counts, bytes: table.usage().bytes, oldest_age, id_window: table.id_window(now) }
-    }
+/// The unfinished and failed tasks of one job.
+pub(crate) struct Backlog {
+    pub(crate) counts: TaskCounts,
+    /// The time since which the oldest waiting task has been due, if one is.
+    pub(crate) oldest_due: Option<Timestamp>,
 }
 
-/// The jobs that are absent, have failed tasks, or are near a limit. `max_of` returns the limit of a job.
-pub(super) fn task_health(state: &State, max_of: impl Fn(&JobName) -> Option<Usage>) -> JobHealth {
-    let (table, mut health) = (state.tasks(), JobHealth::default());
-    health.absent = absent::describe(state, state.absent_jobs().map(|job| &**job));
+impl Scheduler {
+    pub(crate) fn backlog(&self, job: &str, tasks: &JobTasks) -> Backlog {
+        let due_at = |id: RunId| match self.model.state.run(id)?.phase {
+            Phase::Waiting(due) => Some(due),
+            _ => None,
+        };
+        let queued = self.model.index.queued_tasks(job).filter_map(due_at);
+        let earliest = queued.chain(tasks.earliest_due(self.clock)).min();
 
-    let failed = table.jobs().filter(|(job, it)| it.failed_count() > 0 && !state.is_absent(job));
-    let failed = failed.take(MAX_REPORTED);
-    health.failed.extend(failed.map(|(job, tasks)| {
-        let count = tasks.failed_count();
-        (job.to_string(), format!("{count} of its tasks; `corelane job retry {job}` repeats them"))
-    }));
-    let describe =
-        |used: Usage, max: Usage| used.is_near(max).then(|| format!("{used}, of at most {max}"));
-    let near = table
-        .jobs()
-        .filter_map(|(job, it)| Some((format!("Job {job}"), describe(it.usage(), max_of(job)?)?)));
-    health.task_limits.extend(near.take(MAX_REPORTED));
-    health
-        .task_limits
-        .extend(describe(table.usage(), Usage::MAX).map(|text| ("The scheduler".into(), text)));
-    health
+        Backlog {
+            counts: TaskCounts::of(job, tasks, &self.model.index),
+            oldest_due: earliest.filter(|due| *due <= self.clock),
+        }
+    }
+
+    /// The status of a task, also if only its outcome is left.
+    pub(crate) fn task_status(&self, job: &JobName, id: RunId) -> Option<RunStatus> {
+        let state = &self.model.state;
+        let run = state.run(id).map(|run| self.run_status(id, run));
+        run.or_else(|| Some(self.run_status(id, &state.tasks().parked_of(job, id)?)))
+            .or_else(|| self.outcome_status(id))
+    }
+
+    pub(super) fn outcome_status(&self, id: RunId) -> Option<RunStatus> {
+        let outcome = self.model.state.tasks().outcome(id)?;
+        Some(RunStatus { tries: outcome.attempts, ..self.run_status(id, &outcome.as_run()) })
+    }
+
+    /// Whether a job has tasks, or is known to have had some.
+    pub(crate) fn has_queue(&self, job: &str) -> bool {
+        self.model.state.tasks().of(job).is_some() || self.queues.contains(job)
+    }
+
+    /// The numbers and the age of all tasks.
+    #[must_use]
+    pub fn task_metrics(&self) -> TaskMetrics {
+        let table = self.model.state.tasks();
+        let mut counts = TaskCounts::default();
+        let mut oldest = self.clock;
+
+        for (job, tasks) in table.jobs() {
+            let backlog = self.backlog(job, tasks);
+            counts.waiting += backlog.counts.waiting;
+            counts.running += backlog.counts.running;
+            counts.failed += backlog.counts.failed;
+            oldest = oldest.min(backlog.oldest_due.unwrap_or(oldest));
+        }
+
+        TaskMetrics {
+            counts,
+            bytes: table.usage().bytes,
+            oldest_age: self.clock.duration_since(oldest).unsigned_abs(),
+            id_window: table.id_window(self.clock),
+        }
+    }
 }

@@ -1,18 +1,28 @@
 //! Adds, starts, repeats and deletes tasks. Between their start and their end they are ordinary runs.
 
-use documents::schedule::JobName;
+use documents::schedule::{JobName, QueuePolicy};
 use jiff::{SignedDuration, Timestamp};
 
+use super::model::Model;
 use super::parameters::check_parameters;
-use super::task_queue::{MAX_QUEUED, TaskStep};
-use super::task_status::task_health;
-use super::{Effect, RequestError, Scheduler, TaskMetrics, UnknownJob};
-use crate::results::JobHealth;
-use crate::state::{Change, RunId};
-use crate::tasks::{Admission, MAX_RUNS_PER_CHANGE, NewTask, TaskChange, Usage};
+use super::returning::lost_attempts;
+use super::{Effect, RequestError, Scheduler, UnknownJob};
+use crate::queues::{AttemptEnd, TaskStep, Verdict};
+use crate::state::{Change, Ending, Phase, Run, RunId};
+use crate::tasks::{Admission, JobTasks, MAX_RUNS_PER_CHANGE, NewTask, TaskChange, TaskError};
 
 /// How long expired IDs may stay in memory, so that one change forgets many.
 pub(super) const ID_EXPIRY_DELAY: SignedDuration = SignedDuration::from_mins(1);
+
+/// Whether a due task has a higher priority than the head of its queue, which has not started yet.
+fn is_outranked(model: &Model, tasks: &JobTasks, head: RunId, now: Timestamp) -> bool {
+    let Some(next) = tasks.next(now).filter(|next| next.priority > 0 && next.due <= now) else {
+        return false;
+    };
+
+    tasks.details(head).is_some_and(|head| head.priority < next.priority)
+        && model.state.run(head).is_some_and(|run| run.tries.is_none())
+}
 
 impl Scheduler {
     /// Adds all of the tasks or none, and returns their numbers. A known ID gets the number of its
@@ -42,24 +52,59 @@ impl Scheduler {
             now,
         )?;
         if let Some(rows) = rows {
+            if !self.model.state.tasks().of(&job).is_some_and(JobTasks::has_unfinished) {
+                self.queues.clear_health(&job);
+            }
             self.record(Change::Task(TaskChange::Add { rows }));
-            self.task_queue.wake(&job, now);
+            self.queues.wake(&job, now);
         }
         Ok(runs)
     }
 
-    /// Repeats all failed tasks of a job, and returns them.
+    /// Repeats all failed tasks of a job, ends the backoff of those that wait for a retry, and returns
+    /// both.
     ///
     /// # Errors
     /// When there is no such job.
     pub fn retry_tasks(&mut self, job: &str, now: Timestamp) -> Result<Vec<RunId>, UnknownJob> {
         let job = self.model.name(job)?;
-        let runs = self.model.state.tasks().failed_of(&job);
+        let mut runs = self.model.state.tasks().failed_of(&job);
+        if let Some(tasks) = self.model.state.tasks().of(&job) {
+            runs.extend(tasks.in_backoff(now));
+        }
+
         for runs in runs.chunks(MAX_RUNS_PER_CHANGE) {
             self.record(Change::Task(TaskChange::Repeat(job.clone(), runs.into(), now)));
         }
-        self.task_queue.wake(&job, now);
+        self.queues.wake(&job, now);
         Ok(runs)
+    }
+
+    /// Makes a failed or waiting task due now, with all its retries.
+    pub(crate) fn retry_task(
+        &mut self,
+        job: &JobName,
+        id: RunId,
+        now: Timestamp,
+    ) -> Result<(), RequestError> {
+        match self.model.state.run(id).map(|run| run.phase) {
+            Some(Phase::Running) => return Err(TaskError::Running(id).into()),
+            Some(Phase::Waiting(at)) if at <= now => return Ok(()),
+            Some(Phase::Waiting(_)) => _ = self.park_task(id),
+            Some(Phase::Ended(..)) | None => {}
+        }
+        if self.model.state.tasks().parked_of(job, id).is_none() {
+            return Err(TaskError::Deleted(id).into());
+        }
+
+        self.record(Change::Task(TaskChange::Repeat(job.clone(), vec![id], now)));
+        self.queues.wake(job, now);
+        Ok(())
+    }
+
+    /// Lets a new task have the ID of one that was deleted.
+    pub(crate) fn free_task_id(&mut self, job: JobName, id: String) {
+        self.record(Change::Task(TaskChange::FreeId(job, id)));
     }
 
     /// Deletes all failed tasks of a job, and returns them.
@@ -91,18 +136,24 @@ impl Scheduler {
         }
     }
 
-    /// Makes due tasks runs, as far as their jobs have room in the queue.
+    /// Gives each queue with a due task a head, and deletes the failed tasks that have expired.
     pub(super) fn start_tasks(&mut self, now: Timestamp) {
-        while let Some(job) = self.task_queue.pop_due(now) {
+        while let Some(job) = self.queues.pop_due(now) {
             if self.model.state.is_absent(&job) {
                 continue; // not even its failed tasks expire
             }
-            let is_open = self.model.known(&job).is_some_and(|known| !known.spec.suspended)
-                && self.model.state.job(&job).is_some_and(|record| !record.paused);
+            let is_paused = self.model.state.job(&job).is_none_or(|record| record.paused);
+            let open = self.model.known(&job).filter(|known| !known.spec.suspended && !is_paused);
+
             while let Some(tasks) = self.model.state.tasks().of(&job) {
-                let has_room = is_open
-                    && self.model.index.ready_task_count(&job, now, MAX_QUEUED) < MAX_QUEUED;
-                match self.task_queue.next_step(&job, tasks, has_room, now) {
+                let head = self.model.index.ready_task(&job, now);
+                if let Some(head) = head.filter(|id| is_outranked(&self.model, tasks, *id, now)) {
+                    self.park_task(head);
+                    continue;
+                }
+
+                let policy = open.as_ref().filter(|_| head.is_none()).map(|it| &it.spec.queue);
+                match self.queues.next_step(&job, tasks, policy, now) {
                     Some(TaskStep::Start(id)) => {
                         self.record(Change::Task(TaskChange::Start(job.clone(), id)));
                         self.enqueue(id);
@@ -115,6 +166,41 @@ impl Scheduler {
         }
     }
 
+    /// Lets the queue of a task judge the end of its attempt.
+    pub(super) fn judge_task(
+        &mut self,
+        id: RunId,
+        ending: Ending,
+        cause: &str,
+        now: Timestamp,
+    ) -> Verdict {
+        let run = self.model.state.run(id).filter(|run| run.task.is_some() && !run.cancelled);
+        let Some(run) = run else { return Verdict::Ordinary };
+        let Some(known) = self.model.known(&run.job) else { return Verdict::Ordinary };
+
+        let mut losses = lost_attempts(run);
+        if ending == Ending::Unknown && known.spec.queue != QueuePolicy::default() {
+            let counted = Run { losses: run.losses.saturating_add(1), ..run.clone() };
+            losses = counted.losses.into();
+            self.record(Change::Run(id, counted.into()));
+        }
+
+        let status = self.reported.as_ref().and_then(|reported| reported.status);
+        let retry_after = self.reported.as_ref().and_then(|reported| reported.retry_after);
+        let end = AttemptEnd { run: id, ending, cause, status, retry_after, losses };
+        let verdict = self.queues.judge(&known.spec, &end, now);
+
+        // The head has passed the pacer before this failure, which may have paused the queue.
+        if ending == Ending::Failed
+            && known.spec.queue.interval.is_some()
+            && let Some(head) = self.model.index.ready_task(&known.spec.name, now)
+            && self.model.state.run(head).is_some_and(|run| run.losses == 0)
+        {
+            self.park_task(head);
+        }
+        verdict
+    }
+
     /// Moves the run of a task back into the table, and returns whether the run is that of a task.
     pub(super) fn park_task(&mut self, id: RunId) -> bool {
         let Some(job) =
@@ -123,7 +209,7 @@ impl Scheduler {
             return false;
         };
         self.record(Change::Task(TaskChange::Park(id)));
-        self.task_queue.wake(&job, self.clock);
+        self.queues.wake(&job, self.clock);
         self.has_changed(&job);
         self.ended_jobs.insert(job);
         true
@@ -148,20 +234,8 @@ impl Scheduler {
     pub fn tasks_to_lose(&self, jobs: Vec<String>) -> Vec<(String, usize)> {
         let count = |job: &str| match self.model.jobs.contains(job) {
             true => Some(self.model.state.tasks().of(job)?.usage().tasks),
-            false => self.task_queue.deleted_counts.get(job).copied(),
+            false => self.queues.deleted_counts.get(job).copied(),
         };
         jobs.into_iter().filter_map(|job| count(&job).map(|count| (job, count))).collect()
-    }
-
-    /// The numbers and the age of all tasks.
-    #[must_use]
-    pub fn task_metrics(&self) -> TaskMetrics {
-        TaskMetrics::new(&self.model.state, &self.model.index, self.clock)
-    }
-
-    /// The jobs that have failed tasks, or are near a limit of their tasks.
-    #[must_use]
-    pub fn task_health(&self) -> JobHealth {
-        task_health(&self.model.state, |job| Some(Usage::max_of(&self.model.known(job)?.spec)))
     }
 }

@@ -36,6 +36,7 @@ impl State {
             Change::Retry { run, at, failures, detail } => {
                 self.with_run(run, |run| {
                     (run.failures, run.detail, run.cancelled) = (failures, detail, false);
+                    run.is_dismissed = false;
                     // An ended run that is repeated gets the whole timeout of `waitFor` again.
                     run.wait = run.wait.filter(|_| run.ending().is_none());
                 });
@@ -52,7 +53,7 @@ impl State {
                 if let Some(task) =
                     self.runs.get(&run).filter(|it| it.task.is_some() && !ending.is_failure())
                 {
-                    self.tasks.delete(&task.job, run, at);
+                    self.tasks.finish(run, task, at);
                 }
             }
             Change::Parameters(run, values) => self.with_run(run, |run| run.parameters = values),
@@ -114,6 +115,11 @@ impl State {
                 runs.into_iter().for_each(|run| self.tasks.delete(&job, run, at))
             }
             TaskChange::ExpireIds(now) => self.tasks.expire_ids(now),
+            TaskChange::FreeId(job, id) => {
+                if let Some(run) = self.tasks.free_id(&job, &id) {
+                    self.with_run(run, |run| run.task = Some("".into()));
+                }
+            }
         }
     }
 

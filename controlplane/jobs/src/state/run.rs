@@ -170,6 +170,18 @@ pub struct Run {
     /// For the run of a task: the application's ID, which is empty if it has given none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<Arc<str>>,
+    /// The number of a task's consecutive lost attempts. It is only counted for a job with
+    /// `spec.queue`, which requires feature level 6.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub losses: u16,
+    /// Whether this failed run of a backfill no longer needs attention. Older releases ignore this
+    /// field, and keep no such run beyond the history limits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_dismissed: bool,
+}
+
+fn is_zero(count: &u16) -> bool {
+    *count == 0
 }
 
 /// The number of most recent `waitFor` checks whose worker IDs and output are kept.
@@ -236,6 +248,8 @@ impl Run {
             workspace: None,
             pipeline: None,
             task: None,
+            losses: 0,
+            is_dismissed: false,
         }
     }
 
@@ -277,6 +291,11 @@ impl Run {
     #[must_use]
     pub fn ending(&self) -> Option<Ending> {
         if let Phase::Ended(ending, _) = self.phase { Some(ending) } else { None }
+    }
+
+    /// Whether the run has failed, and was not dismissed.
+    pub(crate) fn needs_attention(&self) -> bool {
+        self.ending().is_some_and(Ending::is_failure) && !self.is_dismissed
     }
 
     /// Whether the run has ended with a failure of its own, including a cancellation.

@@ -3,6 +3,7 @@
 use aws_lc_rs::digest::{Context, SHA256};
 use documents::shared_map::SharedMap;
 
+use super::outcomes::Outcomes;
 use super::task::Millis;
 use crate::state::RunId;
 
@@ -29,6 +30,7 @@ pub(super) struct TaskIds {
     runs: SharedMap<IdKey, RunId>,
     /// The IDs of tasks that are gone, by the time of that.
     remembered: SharedMap<(Millis, RunId), IdKey>,
+    pub(super) outcomes: Outcomes,
 }
 
 impl TaskIds {
@@ -53,6 +55,19 @@ impl TaskIds {
         }
     }
 
+    /// Forgets the ID and the outcome of a task that is gone.
+    pub(super) fn forget(&mut self, key: IdKey) {
+        let Some(run) = self.runs.remove(&key) else { return };
+
+        // A task that ended under an earlier release has no outcome.
+        let ended = self.outcomes.get(run).map(|outcome| outcome.ended);
+        let search = || self.remembered().find(|entry| entry.1 == run).map(|(.., at)| at);
+        if let Some(ended) = ended.or_else(search) {
+            self.remembered.remove(&(ended, run));
+        }
+        self.outcomes.remove(run);
+    }
+
     pub(super) fn remembered(&self) -> impl Iterator<Item = (IdKey, RunId, Millis)> {
         self.remembered.iter().map(|((at, run), key)| (*key, *run, *at))
     }
@@ -61,7 +76,7 @@ impl TaskIds {
         self.remembered().next().map(|(.., at)| at)
     }
 
-    /// Forgets up to `max` IDs whose retention has ended.
+    /// Forgets up to `max` IDs, and `max` outcomes of tasks without one, whose retention has ended.
     pub(super) fn expire(&mut self, now: Millis, max: usize) {
         for _ in 0..max {
             if self.oldest().is_none_or(|at| at + RETENTION_MS > now) {
@@ -69,12 +84,20 @@ impl TaskIds {
             }
             self.forget_oldest();
         }
+
+        for _ in 0..max {
+            if self.outcomes.oldest_without_id().is_none_or(|at| at + RETENTION_MS > now) {
+                break;
+            }
+            self.outcomes.forget_oldest_without_id();
+        }
     }
 
     fn forget_oldest(&mut self) {
         if let Some(&(position, key)) = self.remembered.first() {
             self.remembered.remove(&position);
             self.runs.remove(&key);
+            self.outcomes.remove(position.1);
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!            start                 success or cancellation
-//! waiting <---------> run ------------------------------------> only its ID is remembered
+//! waiting <---------> run ------------------------------------> its ID and outcome remain
 //!    ^     retry       | failure                                  ^
 //!    |                 v                                          |
 //!    +--- repeat --- failed --------- deletion or seven days -----+
@@ -10,16 +10,18 @@
 //! A task is a run only shortly before and during an attempt. Otherwise it is a row of `table`.
 
 mod ids;
+mod outcomes;
 mod request;
 mod rows;
 mod table;
 mod task;
+mod waiting;
 
-pub(crate) use self::request::{Admission, Usage, bounded_tasks};
+pub(crate) use self::request::{Admission, Usage, bounded_tasks, unsuitable_setting};
 pub use self::request::{
     InvalidTask, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, TaskError, check_tasks,
 };
 pub use self::rows::Rows;
-pub(crate) use self::table::{JobTasks, MAX_RUNS_PER_CHANGE};
+pub(crate) use self::table::{JobTasks, MAX_RUNS_PER_CHANGE, TaskDetails};
 pub use self::table::{TaskChange, Tasks};
 pub use self::task::TaskInput;

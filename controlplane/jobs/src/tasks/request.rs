@@ -21,6 +21,7 @@ pub const MAX_TASKS_PER_REQUEST: usize = 1_000;
 pub const MAX_TASK_REQUEST_BYTES: usize = 4 << 20;
 const MAX_BODY_BYTES: usize = 256 << 10;
 const MAX_ID_BYTES: usize = 255;
+const MAX_PRIORITY: u16 = 1_000;
 
 /// A task that an application hands over.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, schemars::JsonSchema)]
@@ -41,6 +42,9 @@ pub struct NewTask {
     /// The earliest start in RFC 3339, instead of `delay`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
+    /// From 0 to 1000; by default 0. Of the due tasks of a job, those with the highest number start first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<u16>,
 }
 
 /// Go encodes a map without entries as `null`.
@@ -92,6 +96,8 @@ pub enum InvalidTask {
     Time,
     #[error("at: expected delay or at, not both")]
     DelayAndTime,
+    #[error("priority: expected a number from 0 to {MAX_PRIORITY}")]
+    Priority,
 }
 
 /// Why a request about tasks has no effect. Tasks are numbered from 0.
@@ -110,6 +116,10 @@ pub enum TaskError {
     TableFull(Usage),
     #[error("run {} was a task that is deleted, with its body; enqueue it again", .0.0)]
     Deleted(RunId),
+    #[error("{job} has no task '{}'", name.escape_debug())]
+    NotFound { job: JobName, name: String },
+    #[error("run {} is running; retry it once its attempt has failed", .0.0)]
+    Running(RunId),
 }
 
 impl TaskError {
@@ -117,7 +127,8 @@ impl TaskError {
     #[must_use]
     pub fn status(&self) -> u16 {
         match self {
-            Self::UnsuitableJob { .. } | Self::Deleted(_) => 409,
+            Self::UnsuitableJob { .. } | Self::Deleted(_) | Self::Running(_) => 409,
+            Self::NotFound { .. } => 404,
             Self::TooManyInRequest | Self::Invalid(_, InvalidTask::BodyTooLarge) => 413,
             Self::Invalid(..) => 400,
             Self::JobFull { .. } | Self::TableFull(_) => 429,
@@ -176,6 +187,9 @@ impl NewTask {
         }
         if self.id.as_ref().is_some_and(|id| !(1..=MAX_ID_BYTES).contains(&id.len())) {
             return Err(InvalidTask::Id);
+        }
+        if self.priority.is_some_and(|priority| priority > MAX_PRIORITY) {
+            return Err(InvalidTask::Priority);
         }
         let due = match (&self.delay, &self.at) {
             (None, None) => now,
@@ -244,6 +258,7 @@ impl Admission {
                     delay,
                     id,
                     parameters,
+                    priority: task.priority.unwrap_or(0),
                     body: body.map(str::as_bytes),
                 };
                 added =
@@ -267,7 +282,7 @@ impl Admission {
 }
 
 /// The setting with which one task would not be exactly one run.
-fn unsuitable_setting(spec: &JobSpec, has_dependents: bool) -> Option<&'static str> {
+pub(crate) fn unsuitable_setting(spec: &JobSpec, has_dependents: bool) -> Option<&'static str> {
     let settings = [
         (spec.policy.concurrency == ConcurrencyPolicy::Replace, "concurrencyPolicy: Replace"),
         (!spec.items.is_empty(), "withItems"),

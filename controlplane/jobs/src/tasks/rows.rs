@@ -5,8 +5,9 @@ use std::sync::Arc;
 use documents::packed_map::{put_number, take_number};
 
 use super::ids::IdKey;
+use super::outcomes::Outcome;
 use super::task::{Millis, Stage, Task, put_bytes, take_bytes};
-use crate::state::RunId;
+use crate::state::{Ending, RunId};
 
 /// Size from which a snapshot begins further [`Rows`].
 const CHUNK_BYTES: usize = 256 << 10;
@@ -15,6 +16,8 @@ const NEW: u64 = 0;
 const STARTED: u64 = 1;
 const PARKED: u64 = 2;
 const REMEMBERED: u64 = 3;
+/// Earlier releases stop reading [`Rows`] at this tag, so outcomes share theirs with no other row.
+const OUTCOME: u64 = 4;
 
 /// The name of a job and some of its tasks, or the IDs of tasks that are gone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,11 +26,12 @@ pub struct Rows(pub(crate) Arc<[u8]>);
 pub(super) enum Row {
     Task(RunId, Task),
     Remembered(IdKey, RunId, Millis),
+    Outcome(RunId, Outcome),
 }
 
 impl Row {
     fn encode(&self, out: &mut Vec<u8>) {
-        let (Self::Task(run, _) | Self::Remembered(_, run, _)) = self;
+        let (Self::Task(run, _) | Self::Remembered(_, run, _) | Self::Outcome(run, _)) = self;
         put_number(run.0, out);
         match self {
             Self::Task(_, Task { packed, stage }) => {
@@ -46,6 +50,15 @@ impl Row {
                 put_number(*at, out);
                 out.extend_from_slice(key);
             }
+            Self::Outcome(_, outcome) => {
+                put_number(OUTCOME, out);
+                put_bytes(outcome.job.as_bytes(), out);
+                put_number(outcome.ending as u64, out);
+                put_number(outcome.attempts.into(), out);
+                put_number(outcome.has_id.into(), out);
+                put_number(outcome.due, out);
+                put_number(outcome.ended, out);
+            }
         }
     }
 
@@ -59,6 +72,17 @@ impl Row {
             REMEMBERED => {
                 let at = take_number(rest);
                 return Some(Self::Remembered(rest.split_off(..16)?.try_into().ok()?, run, at));
+            }
+            OUTCOME => {
+                let outcome = Outcome {
+                    job: std::str::from_utf8(take_bytes(rest)).ok()?.into(),
+                    ending: *Ending::ALL.get(take_number(rest) as usize)?,
+                    attempts: take_number(rest) as u32,
+                    has_id: take_number(rest) > 0,
+                    due: take_number(rest),
+                    ended: take_number(rest),
+                };
+                return Some(Self::Outcome(run, outcome));
             }
             _ => return None,
         };

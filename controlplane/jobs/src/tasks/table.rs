@@ -9,9 +9,13 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::ids::{RETENTION_MS, TaskIds, id_key};
+use super::outcomes::Outcome;
 use super::request::Usage;
 use super::rows::{Row, Rows};
-use super::task::{Millis, Stage, Task, TaskInput, millis, pack_progress, timestamp};
+use super::task::{
+    Fields, Millis, Priority, Stage, Task, TaskInput, millis, pack_progress, timestamp,
+};
+use super::waiting::{Place, WaitingTasks};
 use crate::state::{Ending, Phase, Run, RunId, instant};
 
 /// Maximum number of tasks or IDs that one change repeats or deletes. Applying it blocks Raft.
@@ -34,20 +38,38 @@ pub enum TaskChange {
     Start(JobName, RunId),
     /// Moves the run of a task that has failed or waits for a retry back into the table.
     Park(RunId),
-    /// Makes failed tasks of this job due at this time.
+    /// Makes failed or waiting tasks of this job due at this time.
     Repeat(JobName, Vec<RunId>, #[serde(with = "instant")] Timestamp),
     /// Deletes waiting or failed tasks of this job at this time.
     Delete(JobName, Vec<RunId>, #[serde(with = "instant")] Timestamp),
     /// Forgets the oldest IDs whose retention has ended by this time.
     ExpireIds(#[serde(with = "instant")] Timestamp),
+    /// Lets a new task of this job have this ID. A task that has it continues without one. Requires
+    /// all nodes to have feature level 6.
+    FreeId(JobName, String),
+}
+
+/// The waiting task that starts next.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NextTask {
+    pub(crate) run: RunId,
+    pub(crate) due: Timestamp,
+    pub(crate) priority: Priority,
+}
+
+/// The data of a task that its run lacks.
+pub(crate) struct TaskDetails<'a> {
+    pub(crate) has_id: bool,
+    pub(crate) priority: Priority,
+    pub(crate) body: Option<&'a [u8]>,
 }
 
 /// The tasks of one job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JobTasks {
     all: SharedMap<RunId, Task>,
-    /// The tasks that are no run, by the time at which they are due.
-    waiting: SharedMap<(Millis, RunId), ()>,
+    /// The tasks that are no run, and have not failed.
+    waiting: WaitingTasks,
     /// The failed tasks, by the time of their end.
     failed: SharedMap<(Millis, RunId), ()>,
     bytes: usize,
@@ -56,6 +78,11 @@ pub(crate) struct JobTasks {
 impl JobTasks {
     pub(crate) fn usage(&self) -> Usage {
         Usage { tasks: self.all.len(), bytes: self.bytes }
+    }
+
+    /// Whether a task is waiting or running.
+    pub(crate) fn has_unfinished(&self) -> bool {
+        self.all.len() > self.failed.len()
     }
 
     pub(crate) fn waiting_count(&self) -> usize {
@@ -67,7 +94,24 @@ impl JobTasks {
     }
 
     pub(crate) fn waiting(&self) -> impl Iterator<Item = RunId> {
-        self.waiting.iter().map(|((_, run), ())| *run)
+        self.waiting.due_from(0)
+    }
+
+    /// The tasks that wait for the end of a retry's backoff.
+    pub(crate) fn in_backoff(&self, now: Timestamp) -> impl Iterator<Item = RunId> {
+        let has_run = |run: &RunId| self.all.get(run).is_some_and(|task| task.stage != Stage::New);
+        self.waiting.due_from(millis(now) + 1).filter(has_run)
+    }
+
+    /// The tasks from the number `first` on, each with whether it has failed.
+    pub(crate) fn runs_from(&self, first: RunId) -> impl Iterator<Item = (RunId, bool)> {
+        let has_failed = |task: &Task| task.position().is_some_and(|(_, ending)| ending.is_some());
+        self.all.iter_from(&first).map(move |(run, task)| (*run, has_failed(task)))
+    }
+
+    pub(crate) fn details(&self, run: RunId) -> Option<TaskDetails<'_>> {
+        let Fields { id, priority, body, .. } = self.all.get(&run)?.fields();
+        Some(TaskDetails { has_id: !id.is_empty(), priority, body })
     }
 
     /// The failed tasks, the oldest first, each with the end of its retention.
@@ -75,40 +119,58 @@ impl JobTasks {
         self.failed.iter().map(|((at, run), ())| (*run, timestamp(at + FAILED_RETENTION_MS)))
     }
 
-    /// The next task to start, and when it is due.
-    pub(crate) fn next(&self, now: Timestamp) -> Option<(RunId, Timestamp)> {
-        let &((due, run), ()) = self.waiting.first()?;
+    /// The first waiting task of each priority, the highest priority first.
+    fn heads(&self, now: Timestamp) -> impl Iterator<Item = NextTask> {
         // A clock that was set back must not hold a task that has no delay.
         let is_immediate = |task: &Task| task.stage == Stage::New && task.fields().delay == 0;
-        let due = timestamp(due);
-        Some((
-            run,
-            if due > now && self.all.get(&run).is_some_and(is_immediate) { now } else { due },
-        ))
+
+        self.waiting.heads().map(move |Place { priority, due, run }| {
+            let due = timestamp(due);
+            let is_early = due > now && self.all.get(&run).is_some_and(is_immediate);
+            NextTask { run, priority, due: if is_early { now } else { due } }
+        })
     }
 
-    fn set_listed(&mut self, run: RunId, position: Option<(Millis, bool)>, is_listed: bool) {
-        let Some((at, has_failed)) = position else { return };
-        let list = if has_failed { &mut self.failed } else { &mut self.waiting };
-        if is_listed {
-            list.insert((at, run), ());
-        } else {
-            list.remove(&(at, run));
+    /// The due task with the highest priority, or else the task that is due first.
+    pub(crate) fn next(&self, now: Timestamp) -> Option<NextTask> {
+        let due = self.heads(now).find(|task| task.due <= now);
+        due.or_else(|| self.heads(now).min_by_key(|task| task.due))
+    }
+
+    /// The earliest time at which a waiting task is due.
+    pub(crate) fn earliest_due(&self, now: Timestamp) -> Option<Timestamp> {
+        self.heads(now).map(|task| task.due).min()
+    }
+
+    /// Adds a task to the waiting or the failed ones, unless it is a run.
+    fn list(&mut self, run: RunId, task: &Task) {
+        match task.position() {
+            Some((at, Some(_))) => _ = self.failed.insert((at, run), ()),
+            Some((due, None)) => {
+                self.waiting.insert(Place { priority: task.fields().priority, due, run });
+            }
+            None => {}
+        }
+    }
+
+    fn unlist(&mut self, run: RunId, task: &Task) {
+        match task.position() {
+            Some((at, Some(_))) => _ = self.failed.remove(&(at, run)),
+            Some((due, None)) => {
+                self.waiting.remove(Place { priority: task.fields().priority, due, run });
+            }
+            None => {}
         }
     }
 
     fn set_stage(&mut self, run: RunId, stage: Stage) {
         let Some(task) = self.all.get_mut(&run) else { return };
-        let before = position(task);
-        task.stage = stage;
-        let after = position(task);
-        self.set_listed(run, before, false);
-        self.set_listed(run, after, true);
-    }
-}
+        let after = Task { packed: task.packed.clone(), stage };
+        let before = std::mem::replace(task, after.clone());
 
-fn position(task: &Task) -> Option<(Millis, bool)> {
-    task.position().map(|(at, ending)| (at, ending.is_some()))
+        self.unlist(run, &before);
+        self.list(run, &after);
+    }
 }
 
 /// The tasks of all jobs.
@@ -131,6 +193,16 @@ impl Tasks {
     /// The jobs that have tasks.
     pub(crate) fn jobs(&self) -> impl Iterator<Item = (&JobName, &JobTasks)> {
         self.by_job.iter()
+    }
+
+    /// The number of the task with this ID, which may have finished.
+    pub(crate) fn run_with_id(&self, job: &str, id: &str) -> Option<RunId> {
+        self.ids.get(id_key(job, id.as_bytes())?)
+    }
+
+    /// How a task that is gone has ended.
+    pub(crate) fn outcome(&self, run: RunId) -> Option<&Outcome> {
+        self.ids.outcomes.get(run)
     }
 
     pub(crate) fn failed_of(&self, job: &str) -> Vec<RunId> {
@@ -200,9 +272,10 @@ impl Tasks {
         Duration::from_millis(self.ids.window(millis(now)))
     }
 
-    /// The time at which the oldest remembered ID is forgotten.
+    /// The time at which the oldest remembered ID or outcome is forgotten.
     pub(crate) fn next_id_expiry(&self) -> Option<Timestamp> {
-        self.ids.oldest().map(|at| timestamp(at + RETENTION_MS))
+        let oldest = self.ids.oldest().into_iter().chain(self.ids.outcomes.oldest_without_id());
+        oldest.min().map(|at| timestamp(at + RETENTION_MS))
     }
 
     /// Returns the highest number among the rows.
@@ -210,9 +283,17 @@ impl Tasks {
         let ((job, rows), mut highest) = (rows.decode(), None);
         let name =
             self.by_job.get_key_value(job).map_or_else(|| job.into(), |(name, _)| name.clone());
+        let mut shared_names = BTreeSet::<JobName>::new();
         for row in rows {
             match row {
                 Row::Remembered(key, run, at) => self.ids.remember(key, run, at),
+                Row::Outcome(run, mut outcome) => {
+                    match shared_names.get(&outcome.job) {
+                        Some(shared) => outcome.job = shared.clone(),
+                        None => _ = shared_names.insert(outcome.job.clone()),
+                    }
+                    self.ids.outcomes.insert(run, outcome);
+                }
                 Row::Task(run, task) => {
                     let (tasks, fields) =
                         (self.by_job.entry(name.clone()).or_default(), task.fields());
@@ -220,7 +301,7 @@ impl Tasks {
                     tasks.bytes += fields.counted_bytes();
                     self.usage.bytes += fields.counted_bytes();
                     self.usage.tasks += 1;
-                    tasks.set_listed(run, position(&task), true);
+                    tasks.list(run, &task);
                     tasks.all.insert(run, task);
                     highest = highest.max(Some(run));
                 }
@@ -248,18 +329,63 @@ impl Tasks {
         self.park(id, &Run { phase, failures: 0, wait: None, detail, ..run });
     }
 
-    pub(crate) fn delete(&mut self, job: &str, run: RunId, at: Timestamp) {
-        let Some(tasks) = self.by_job.get_mut(job) else { return };
-        let Some(task) = tasks.all.remove(&run) else { return };
+    /// Deletes a task that is no run. Unless it has failed, it counts as cancelled.
+    pub(crate) fn delete(&mut self, job: &JobName, id: RunId, at: Timestamp) {
+        if let Some(task) = self.of(job).and_then(|tasks| tasks.all.get(&id)) {
+            let run = task.run(job);
+            self.finish(id, &run, at);
+        }
+    }
+
+    /// Replaces a task with the outcome of its run.
+    pub(crate) fn finish(&mut self, id: RunId, run: &Run, at: Timestamp) {
+        // All outcomes share the name in the key.
+        let Some(job) = self.by_job.get_key_value(&run.job).map(|(job, _)| job.clone()) else {
+            return;
+        };
+        let Some(tasks) = self.by_job.get_mut(&job) else { return };
+        let Some(task) = tasks.all.remove(&id) else { return };
+
         let fields = task.fields();
-        tasks.set_listed(run, position(&task), false);
+        tasks.unlist(id, &task);
         tasks.bytes -= fields.counted_bytes();
         self.usage.bytes -= fields.counted_bytes();
         self.usage.tasks -= 1;
-        id_key(job, fields.id).into_iter().for_each(|key| self.ids.remember(key, run, millis(at)));
         if tasks.all.is_empty() {
-            self.by_job.remove(job);
+            self.by_job.remove(&job);
         }
+
+        let key = id_key(&job, fields.id);
+        let outcome = Outcome {
+            job,
+            ending: run.ending().unwrap_or(Ending::Cancelled),
+            attempts: run.tries.map_or(0, |tries| tries.count),
+            has_id: key.is_some(),
+            due: fields.created + fields.delay,
+            ended: millis(at),
+        };
+        self.ids.outcomes.insert(id, outcome);
+        if let Some(key) = key {
+            self.ids.remember(key, id, millis(at));
+        }
+    }
+
+    /// Applies [`TaskChange::FreeId`], and returns the task that had the ID.
+    pub(crate) fn free_id(&mut self, job: &str, id: &str) -> Option<RunId> {
+        let key = id_key(job, id.as_bytes())?;
+        let run = self.ids.get(key)?;
+
+        if let Some(tasks) = self.by_job.get_mut(job)
+            && let Some(task) = tasks.all.get_mut(&run)
+        {
+            task.packed = Fields { id: &[], ..task.fields() }.pack().into();
+            tasks.bytes -= id.len();
+            self.usage.bytes -= id.len();
+            self.ids.remove(key);
+        } else {
+            self.ids.forget(key);
+        }
+        Some(run)
     }
 
     pub(crate) fn expire_ids(&mut self, now: Timestamp) {
@@ -281,6 +407,7 @@ impl Tasks {
             Rows::chunks(job, tasks.all.iter().map(|(run, task)| Row::Task(*run, task.clone())))
         });
         let ids = self.ids.remembered().map(|(key, run, at)| Row::Remembered(key, run, at));
-        tasks.chain(Rows::chunks("", ids))
+        let outcomes = self.ids.outcomes.iter().map(|(run, it)| Row::Outcome(*run, it.clone()));
+        tasks.chain(Rows::chunks("", ids)).chain(Rows::chunks("", outcomes))
     }
 }

@@ -15,6 +15,14 @@ use crate::state::{
 /// Maximum length of the status message that a task keeps between attempts.
 const MAX_DETAIL_BYTES: usize = 120;
 
+/// Precedes the body in the packed [`Fields`].
+const BODY_TAG: u8 = 1;
+/// Precedes a priority other than 0 in the packed [`Fields`]. Requires feature level 6.
+const PRIORITY_TAG: u8 = 2;
+
+/// The precedence of a task among those of its job. Higher numbers start first.
+pub(super) type Priority = u16;
+
 /// Milliseconds since 1970.
 pub(super) type Millis = u64;
 
@@ -50,6 +58,10 @@ pub(super) fn take_bytes<'a>(rest: &mut &'a [u8]) -> &'a [u8] {
 pub struct TaskInput {
     /// The value of `Corelane-Task-Id`.
     pub id: String,
+    /// The value of `Corelane-Task-Name`: the application's ID, percent-encoded, or else the number
+    /// of the run. `None` from a scheduler of an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// The request's body or the command's standard input, if the task has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<Arc<str>>,
@@ -63,6 +75,7 @@ pub(super) struct Fields<'a> {
     pub(super) id: &'a [u8],
     /// Each name and each value, followed by NUL.
     pub(super) parameters: &'a [u8],
+    pub(super) priority: Priority,
     pub(super) body: Option<&'a [u8]>,
 }
 
@@ -73,8 +86,12 @@ impl Fields<'_> {
         put_number(self.delay, &mut out);
         put_bytes(self.id, &mut out);
         put_bytes(self.parameters, &mut out);
+        if self.priority > 0 {
+            out.push(PRIORITY_TAG);
+            put_number(self.priority.into(), &mut out);
+        }
         if let Some(body) = self.body {
-            out.push(1);
+            out.push(BODY_TAG);
             out.extend_from_slice(body);
         }
         out
@@ -112,7 +129,14 @@ impl Task {
         let rest = &mut &*self.packed;
         let (created, delay) = (take_number(rest), take_number(rest));
         let (id, parameters) = (take_bytes(rest), take_bytes(rest));
-        Fields { created, delay, id, parameters, body: rest.get(1..) }
+
+        let mut priority = 0;
+        if let Some(after_tag) = rest.strip_prefix(&[PRIORITY_TAG]) {
+            *rest = after_tag;
+            priority = take_number(rest) as Priority;
+        }
+
+        Fields { created, delay, id, parameters, priority, body: rest.get(1..) }
     }
 
     /// The time at which the task is due or has failed, with its ending. `None` while it is a run.
@@ -125,10 +149,19 @@ impl Task {
     }
 
     pub(super) fn input(&self, run: RunId) -> TaskInput {
-        let Fields { created, body, .. } = self.fields();
+        let Fields { created, id, body, .. } = self.fields();
+        let name = match id {
+            [] => run.0.to_string(),
+            id => net::percent::encode(&String::from_utf8_lossy(id)),
+        };
+
         // The numbers of runs start over when a backup is restored.
         let id = format!("{created:x}-{}", run.0);
-        TaskInput { id, body: body.map(|body| String::from_utf8_lossy(body).into()) }
+        TaskInput {
+            id,
+            name: Some(name),
+            body: body.map(|body| String::from_utf8_lossy(body).into()),
+        }
     }
 
     /// The run that the task is, or would be now.

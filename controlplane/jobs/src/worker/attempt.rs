@@ -148,6 +148,7 @@ mod tests {
             attempt: 1,
             token: FencingToken(1),
             scheduled: Timestamp::UNIX_EPOCH,
+            date: None,
             part: None,
             action: Action::Command(CommandSpec::default()),
             timeout: None,

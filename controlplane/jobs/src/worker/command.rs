@@ -260,10 +260,16 @@ impl CommandAttempt<'_> {
             ("CORELANE_FENCING_TOKEN", token.0.to_string()),
             (process_tree::VARIABLE, self.tree()),
         ];
-        let item = part.iter().map(|part| ("CORELANE_ITEM", part.item.clone()));
-        let task = self.assignment.task.iter().map(|task| ("CORELANE_TASK_ID", task.id.clone()));
-        let own =
-            own.into_iter().chain(item).chain(task).map(|(name, value)| (name.to_owned(), value));
+        let task = self.assignment.task.as_ref();
+        let optional = [
+            ("CORELANE_SCHEDULED_DATE", self.assignment.date.clone()),
+            ("CORELANE_ITEM", part.as_ref().map(|part| part.item.clone())),
+            ("CORELANE_TASK_ID", task.map(|task| task.id.clone())),
+            ("CORELANE_TASK_NAME", task.and_then(|task| task.name.clone())),
+        ];
+        let optional = optional.into_iter().filter_map(|(name, value)| Some((name, value?)));
+
+        let own = own.into_iter().chain(optional).map(|(name, value)| (name.to_owned(), value));
         let mut variables = BTreeMap::new();
         variables.extend(secrets.env.iter().chain(&self.spec.env).cloned().chain(own));
         variables

@@ -107,6 +107,7 @@ async fn exchange(
     let ending = if status.is_success() { Ending::Succeeded } else { Ending::Failed };
     Ok(AttemptResult {
         retry_after,
+        status: Some(status.as_u16()).filter(|_| ending == Ending::Failed),
         ..AttemptResult::new(assignment.token, ending, format!("answered {status}"))
     })
 }
@@ -129,12 +130,19 @@ fn request(assignment: &Assignment, http: &HttpSpec) -> Result<Request<Bytes>, h
         .header("host", &http.url.authority)
         .header("corelane-job", &*assignment.job)
         .header("corelane-scheduled", assignment.scheduled.to_string())
-        .header("corelane-fencing-token", assignment.token.0);
+        .header("corelane-fencing-token", assignment.token.0)
+        .header("corelane-attempt", assignment.attempt);
+    if let Some(date) = &assignment.date {
+        request = request.header("corelane-scheduled-date", date);
+    }
     if let Some(part) = &assignment.part {
         request = request.header("corelane-item", &part.item);
     }
     if let Some(task) = &assignment.task {
         request = request.header("corelane-task-id", &task.id);
+        if let Some(name) = &task.name {
+            request = request.header("corelane-task-name", name);
+        }
     }
     for (name, value) in http.headers.iter().chain(&assignment.secrets.headers) {
         request = request.header(name, value);

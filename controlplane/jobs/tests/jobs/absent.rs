@@ -17,7 +17,7 @@ fn with_tasks() -> Harness {
 }
 
 fn absent_jobs(harness: &Harness) -> Vec<String> {
-    harness.scheduler.task_health().absent.into_keys().collect()
+    harness.scheduler.health().absent.into_keys().collect()
 }
 
 fn pass_hours(harness: &mut Harness, hours: i64) {

@@ -179,6 +179,7 @@ fn edits_of_the_schedule_repeat_no_instant_that_has_succeeded() {
         (0..3).for_each(|_| _ = harness.end("bill", Succeeded));
         edit(&mut harness, &bill("schedule: '00 02 * * *'"));
         harness.end("bill", Failed);
+        harness.scheduler.dismiss_all("bill").expect("a job");
         harness.after(60);
         assert_eq!(complete(&mut harness), 1, "the failed day");
         edit(&mut harness, &bill("schedule: '0 2,14 * * *'"));

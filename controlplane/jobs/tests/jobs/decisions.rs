@@ -317,6 +317,7 @@ fn a_backfill_repeats_no_success_that_left_the_history() {
     script.report(4, Ending::Succeeded);
     script.report(5, Ending::Failed);
     script.report(6, Ending::Succeeded);
+    script.scheduler.dismiss(RunId(5)).expect("a failed day");
     script.after(0, "");
     script.runs("a#6:Succeeded");
     // A compacted log gives the same state.

@@ -15,11 +15,13 @@ mod harness;
 mod import;
 mod launches;
 mod missed;
+mod open_failures;
 mod outages;
 mod parameters;
 mod pipeline_crashes;
 mod pipelines;
 mod places;
+mod queues;
 mod recovery;
 mod reruns;
 mod retention;
@@ -73,6 +75,7 @@ fn job(name: &str, schedule: &str) -> JobSpec {
         alerts: Default::default(),
         keep_runs_for: None,
         pipeline: Default::default(),
+        queue: Default::default(),
     }
 }
 

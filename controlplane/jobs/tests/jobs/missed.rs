@@ -43,7 +43,7 @@ fn missed_runs_latest_keeps_one_waiting_run() {
         script.after(5, "a#2:1");
         script.runs("a#2:Running");
         assert_eq!(scheduled(&script, 2), "2027-01-01T00:10:00Z");
-        assert_eq!(script.scheduler.counts().dropped, 2, "the first, and those before the last");
+        assert_eq!(script.scheduler.counts().dropped, 9, "all before the last");
         script.report(1, Ending::Succeeded);
         script.after(55, "a#3:2");
     }

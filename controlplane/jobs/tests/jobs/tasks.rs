@@ -131,7 +131,7 @@ fn failed_tasks_stay_for_a_week_or_until_they_are_repeated_or_deleted() {
     harness.fail_over();
     harness.after(7 * DAY - 1);
     assert_eq!(harness.scheduler.run_list(Some("a")).len(), 21);
-    assert!(harness.scheduler.task_health().failed["a"].starts_with("20 of its tasks"));
+    assert!(harness.scheduler.health().failed["a"].starts_with("20 of its tasks"));
     harness.scheduler.cancel(RunId(1), harness.now).expect("a failed task");
     assert_eq!(
         harness.scheduler.run_again(RunId(1), harness.now),
@@ -216,7 +216,7 @@ fn a_request_is_accepted_whole_or_not_at_all() {
     assert_eq!(enqueue(&mut harness, "a", empty_tasks(5)), Err(429));
     let large = json!({"body": "x".repeat(256 << 10)});
     assert_eq!(enqueue(&mut harness, "a", json!([large, large, large])), Ok(vec![1, 2, 3]));
-    assert!(harness.scheduler.task_health().task_limits.contains_key("Job a"));
+    assert!(harness.scheduler.health().task_limits.contains_key("Job a"));
     assert_eq!(enqueue(&mut harness, "a", json!([{"id": "x", "body": large["body"]}])), Err(429));
     assert_eq!(enqueue(&mut harness, "a", json!([{"id": "x"}])), Ok(vec![4]));
     assert_eq!(

@@ -25,6 +25,12 @@ const OPERATION_IDS: &[(&str, &str, &str)] = &[
     ("get", "jobs/workers", "listWorkers"),
     ("get", "jobs/pools", "listPools"),
     ("get", "jobs/search", "searchJobs"),
+    ("get", "jobs/backfill", "planBackfill"),
+    ("post", "jobs/{name}/tasks", "createTask"),
+    ("get", "jobs/{name}/tasks", "listTasks"),
+    ("get", "jobs/{name}/tasks/{id}", "getTask"),
+    ("post", "jobs/{name}/tasks/{id}", "retryTask"),
+    ("delete", "jobs/{name}/tasks/{id}", "deleteTask"),
 ];
 
 /// The query parameters that are numbers in all operations. Others are described as text.

@@ -51,6 +51,8 @@ fn reports_become_problems_at_their_thresholds() {
         (json!({"reloadErrors": ["a.yaml:1: no kind"]}), Some("reload_rejected Node 1")),
         (json!({"jobs": {"loading": true}}), Some("starting Node 1")),
         (json!({"jobs": {"absent": {"a": "its state is kept"}}}), Some("job_absent Job a")),
+        (json!({"jobs": {"failing_tasks": {"a": "503"}}}), Some("job_tasks_failing Job a")),
+        (json!({"jobs": {"dropped": {"a": "no slot"}}}), Some("job_runs_dropped Job a")),
         (json!({"jobs": {"blocked": {"a": "no worker"}}}), Some("job_blocked Job a")),
     ] {
         let expected: Vec<_> = expected.iter().map(|text| format!("{text} [1]")).collect();

@@ -124,6 +124,27 @@ static RETRIES: &[Field] = &[
     with_default("maxBackoff", "6m", FieldType::Text(&DURATION), "Maximum wait."),
 ];
 
+static QUEUE: &[Field] = &[
+    optional(
+        "rate",
+        FieldType::Whole { least: 1, max: 1_000_000 },
+        "Attempts of tasks in each period, evenly spaced, in the whole cluster. With a rate, a \
+         response with status 429 or with Retry-After pauses the queue and uses no retry.",
+    ),
+    with_default("period", "1s", FieldType::Text(&DURATION), "Period of the rate."),
+    optional(
+        "maxLostAttempts",
+        FieldType::Whole { least: 1, max: 1_000 },
+        "A task fails once this many attempts in a row were lost with their worker. By default it \
+         is repeated without a limit.",
+    ),
+    optional(
+        "finalStatuses",
+        FieldType::List { of: &FieldType::Whole { least: 300, max: 599 }, least: 0 },
+        "HTTP statuses with which a task fails at once, without a retry.",
+    ),
+];
+
 const HISTORY: FieldType = FieldType::Whole { least: 0, max: 1_000 };
 
 static SPEC: &[Field] = &[
@@ -207,6 +228,7 @@ static SPEC: &[Field] = &[
         "Maximum size of the bodies, parameters and IDs of these tasks. All jobs together can have \
          128 MiB.",
     ),
+    optional("queue", FieldType::Object(QUEUE), "Policy for the tasks of the job."),
     with_default(
         "delivery",
         "atLeastOnce",

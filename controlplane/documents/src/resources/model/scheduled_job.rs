@@ -15,7 +15,8 @@ use crate::schedule;
 use crate::schedule::{
     Action, ActiveLimits, Alerts, CommandSpec, ConcurrencyPolicy, Delivery, Expression,
     HistoryLimits, HttpSpec, Job, JobName, JobSpec, LaunchPolicy, Limits, MissedRuns, Placement,
-    Retries, Strategy, TriggerRule, Url, Variables, check_header_value, check_variable,
+    QueuePolicy, Retries, Strategy, TriggerRule, Url, Variables, check_header_value,
+    check_variable,
 };
 
 /// A parsed ScheduledJob.
@@ -152,6 +153,7 @@ fn spec(
         },
         keep_runs_for: job_settings::keep_runs_for(node),
         pipeline: job_pipeline::read(&id.namespace, node, !depends_on.is_empty(), reader),
+        queue: queue_policy(node, reader),
         name,
     })
 }
@@ -176,6 +178,32 @@ fn launch_policy(name: &str, node: &Node) -> LaunchPolicy {
         deadline: deadline
             .map(|seconds| SignedDuration::from_secs(seconds.clamp(1, 1 << 40) as i64)),
         delay: schedule::jitter(name, jitter),
+    }
+}
+
+fn queue_policy(spec: &Node, reader: &mut ModelReader<'_>) -> QueuePolicy {
+    let Some(queue) = spec.get("queue") else { return QueuePolicy::default() };
+    let count = |field: &str| u32::try_from(queue.get(field)?.whole()?).ok();
+
+    let period = length(queue, "period").unwrap_or(Duration::from_secs(1));
+    if let Some(node) = queue.get("period") {
+        if queue.get("rate").is_none() {
+            reader.error(node.at, "spec.queue.period needs rate");
+        } else if period.is_zero() {
+            reader.error(node.at, "spec.queue.period: expected more than 0s");
+        }
+    }
+
+    let statuses = queue.get("finalStatuses");
+    if let Some(node) = statuses.filter(|_| spec.get("command").is_some()) {
+        reader.error(node.at, "spec.queue.finalStatuses needs http, since a command has no status");
+    }
+    let statuses = statuses.map_or(&[][..], Node::items).iter();
+
+    QueuePolicy {
+        interval: count("rate").and_then(|rate| period.checked_div(rate)),
+        max_lost_attempts: count("maxLostAttempts"),
+        final_statuses: statuses.filter_map(|node| u16::try_from(node.whole()?).ok()).collect(),
     }
 }
 

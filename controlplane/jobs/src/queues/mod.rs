@@ -1,0 +1,164 @@
+//! The queues of tasks, one for each job: whose turn it is, how fast tasks start, and whether they
+//! get through. They only read the replicated state; the scheduler records what they decide.
+//!
+//! Only the head of a queue waits as a run, for limits and workers like any other. When it starts,
+//! the next task takes its place behind the heads of the other queues.
+
+pub(crate) mod api;
+mod health;
+mod pacer;
+mod queue;
+
+use std::collections::BTreeMap;
+
+use documents::schedule::{JobName, JobSpec, QueuePolicy};
+use jiff::Timestamp;
+
+use self::queue::Queue;
+pub(crate) use self::queue::{AttemptEnd, MAX_RETRY_AFTER, Verdict};
+use crate::FastMap;
+use crate::job_timers::JobTimers;
+use crate::state::{RunId, State};
+use crate::tasks::{JobTasks, MAX_RUNS_PER_CHANGE};
+
+/// What the scheduler is to do with the tasks of a job.
+pub(crate) enum TaskStep {
+    /// Makes this task the head of its queue.
+    Start(RunId),
+    /// Deletes these failed tasks, whose retention has ended.
+    Expire(Vec<RunId>),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Queues {
+    /// The queues that have started a task.
+    by_job: FastMap<JobName, Queue>,
+    /// The number of attempts that all queues have started.
+    starts: u64,
+    /// When to look at the tasks of each job next.
+    timers: JobTimers,
+    /// The number of steps that this pass of the scheduler may still take.
+    budget: usize,
+    /// The number of tasks that each job lost in the latest change of the documents.
+    pub(crate) deleted_counts: BTreeMap<JobName, usize>,
+}
+
+impl Queues {
+    /// Looks at all jobs again, after a takeover or a change of their pauses or documents.
+    pub(crate) fn reset(&mut self, state: &State, now: Timestamp) {
+        self.by_job.retain(|job, _| state.job(job).is_some());
+
+        // A new scheduler continues the pace of the last one.
+        for (_, run) in state.runs().filter(|(_, run)| run.task.is_some()) {
+            if let Some(tries) = run.tries {
+                self.queue(&run.job).pacer.observe_start(tries.latest);
+            }
+        }
+
+        self.timers = JobTimers::default();
+        for (job, _) in state.tasks().jobs() {
+            self.wake(job, now);
+        }
+    }
+
+    fn queue(&mut self, job: &JobName) -> &mut Queue {
+        self.by_job.entry(job.clone()).or_default()
+    }
+
+    /// Whether a job is known to have started tasks.
+    pub(crate) fn contains(&self, job: &str) -> bool {
+        self.by_job.contains_key(job)
+    }
+
+    pub(crate) fn wake(&mut self, job: &JobName, now: Timestamp) {
+        self.timers.insert(now, job);
+    }
+
+    pub(crate) fn next_wakeup(&self) -> Option<Timestamp> {
+        self.timers.first()
+    }
+
+    pub(crate) fn begin_pass(&mut self, budget: usize) {
+        self.budget = budget;
+    }
+
+    pub(crate) fn has_budget(&self) -> bool {
+        self.budget > 0
+    }
+
+    /// A job whose tasks need [`Self::next_step`].
+    pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<JobName> {
+        self.has_budget().then(|| self.timers.pop_due(now)).flatten()
+    }
+
+    /// The next step for the tasks of a job. Without one, sets the job's timer. `policy` is `None`
+    /// if the queue is stopped or has a head already.
+    pub(crate) fn next_step(
+        &mut self,
+        job: &JobName,
+        tasks: &JobTasks,
+        policy: Option<&QueuePolicy>,
+        now: Timestamp,
+    ) -> Option<TaskStep> {
+        let next = policy.and_then(|policy| {
+            let task = tasks.next(now)?;
+            let paced = policy.interval.map(|it| self.queue(job).pacer.next_start(it, now));
+            Some((task.run, task.due.max(paced.unwrap_or(Timestamp::MIN))))
+        });
+        let expiry = tasks.failed().next().map(|(_, at)| at);
+
+        let at = next.map(|(_, start)| start).into_iter().chain(expiry).min()?;
+        if at > now || !self.has_budget() {
+            self.timers.insert(at, job);
+            return None;
+        }
+
+        if let Some((run, _)) = next.filter(|(_, start)| *start <= now) {
+            self.budget -= 1;
+            return Some(TaskStep::Start(run));
+        }
+
+        let expired = tasks.failed().take_while(|(_, at)| *at <= now).take(MAX_RUNS_PER_CHANGE);
+        let runs: Vec<RunId> = expired.map(|(run, _)| run).collect();
+        self.budget = self.budget.saturating_sub(runs.len());
+        Some(TaskStep::Expire(runs))
+    }
+
+    /// The place of a job's tasks among those of the same priority. The queue that has waited
+    /// longest since its last start has the lowest number.
+    pub(crate) fn turn(&self, job: &str) -> u64 {
+        self.by_job.get(job).map_or(0, |queue| queue.turn)
+    }
+
+    /// Notes that an attempt of a task has started, which ends the turn of its queue.
+    pub(crate) fn started(&mut self, spec: &JobSpec, now: Timestamp) {
+        self.starts += 1;
+        let turn = self.starts;
+
+        let queue = self.queue(&spec.name);
+        queue.turn = turn;
+        queue.pacer.count_start(spec.queue.interval.unwrap_or_default(), now);
+    }
+
+    /// Notes the end of a task's attempt, and applies the queue's policy to it.
+    pub(crate) fn judge(
+        &mut self,
+        spec: &JobSpec,
+        end: &AttemptEnd<'_>,
+        now: Timestamp,
+    ) -> Verdict {
+        self.queue(&spec.name).judge(spec, end, now)
+    }
+
+    /// Forgets the failures of a queue that has run empty.
+    pub(crate) fn clear_health(&mut self, job: &str) {
+        if let Some(queue) = self.by_job.get_mut(job) {
+            queue.health = Default::default();
+        }
+    }
+
+    /// Why the unfinished tasks of a job do not get through, if that is so.
+    pub(crate) fn problem(&self, job: &str, state: &State) -> Option<String> {
+        self.by_job.get(job)?.health.problem(state)
+    }
+}

@@ -1,0 +1,239 @@
+//! Tests of the queues of tasks: turns, priorities, rates, final statuses, losses and health.
+
+use std::time::Duration;
+
+use jobs::Ending::{Failed, Succeeded};
+use jobs::{AttemptResult, RunId, WorkerHello};
+use serde_json::json;
+
+use super::harness::{Harness, WORKER, document, job};
+use super::tasks::{counts, empty_tasks, enqueue, running};
+
+fn http_job(name: &str, fields: &str) -> String {
+    document("ScheduledJob", name, &format!("http: {{url: 'http://10.0.0.7/'}}, {fields}"))
+}
+
+/// Fails the oldest running attempt with an HTTP response.
+fn respond(harness: &mut Harness, status: u16, retry_after: Option<u64>) {
+    let result = AttemptResult {
+        status: Some(status),
+        retry_after: retry_after.map(Duration::from_secs),
+        ..AttemptResult::new(harness.running.remove(0).token, Failed, format!("answered {status}"))
+    };
+    harness.scheduler.report_result(WORKER, result, harness.now);
+    harness.after(0);
+}
+
+/// Loses the running attempts, and lets their backoff pass.
+fn lose_worker(harness: &mut Harness) {
+    harness.running.clear();
+    harness.scheduler.give_up(WORKER, harness.now);
+
+    let hello = WorkerHello { offer: harness.offer.clone(), ..WorkerHello::default() };
+    harness.scheduler.join(WORKER, &hello, harness.now);
+    harness.after(60);
+}
+
+/// Three jobs that compete for one slot, of a pool or of the worker.
+fn one_slot(is_pool: bool, third: &str) -> Harness {
+    let pool = if is_pool { "pool: db," } else { "" };
+    let mut harness = Harness::new(&[
+        document("JobPool", "db", "slots: 1"),
+        job("bulk", pool),
+        job("reset", pool),
+        job("third", &format!("{pool} {third}")),
+    ]);
+    harness.offer.commands = if is_pool { 100 } else { 1 };
+    harness.fail_over();
+    harness
+}
+
+#[test]
+fn jobs_take_turns_whatever_their_backlog() {
+    for is_pool in [true, false] {
+        let mut harness = one_slot(is_pool, "");
+        enqueue(&mut harness, "bulk", empty_tasks(900)).expect("room");
+        let mut current = harness.after(0);
+        enqueue(&mut harness, "reset", empty_tasks(2)).expect("room");
+        enqueue(&mut harness, "third", empty_tasks(3)).expect("room");
+        harness.after(1);
+
+        for expected in
+            ["reset", "third", "bulk", "reset", "third", "bulk", "third", "bulk", "bulk"]
+        {
+            current = harness.end(&current, Succeeded);
+            assert_eq!(current, expected, "pool: {is_pool}");
+        }
+    }
+}
+
+#[test]
+fn a_scheduled_run_takes_the_next_slot_beside_backlogs() {
+    for is_pool in [true, false] {
+        let mut harness = one_slot(is_pool, "schedule: '* * * * *'");
+        enqueue(&mut harness, "bulk", empty_tasks(100)).expect("room");
+        enqueue(&mut harness, "reset", empty_tasks(100)).expect("room");
+        harness.after(0);
+        harness.end("bulk", Succeeded);
+
+        assert_eq!(harness.after(60), "reset");
+        assert_eq!(harness.end("reset", Succeeded), "third");
+        assert_eq!(harness.end("third", Succeeded), "bulk");
+    }
+}
+
+#[test]
+fn free_slots_are_shared_equally() {
+    let mut harness = Harness::new(&[job("a", ""), job("b", "")]);
+    enqueue(&mut harness, "a", empty_tasks(500)).expect("room");
+    enqueue(&mut harness, "b", empty_tasks(500)).expect("room");
+
+    assert_eq!(harness.after(0), ["a b"; 50].join(" "));
+}
+
+#[test]
+fn a_due_task_of_a_higher_priority_goes_first() {
+    for limit in ["maxActiveRuns: 1", "concurrencyPolicy: Forbid"] {
+        let mut harness = Harness::new(&[job("a", limit)]);
+        enqueue(&mut harness, "a", empty_tasks(3)).expect("room");
+        harness.after(0);
+        let urgent = json!([
+            {"priority": 1, "body": "\u{2}"},
+            {"priority": 300},
+            {"priority": 1000, "delay": "1h"},
+        ]);
+        enqueue(&mut harness, "a", urgent).expect("room");
+        harness.after(0);
+        harness.fail_over();
+
+        for run in [5, 4, 2, 3] {
+            harness.end("a", Succeeded);
+            assert_eq!(running(&harness), [run], "{limit}");
+            let body = harness.running[0].task.as_ref().expect("a task").body.as_deref();
+            assert_eq!(body, (run == 4).then_some("\u{2}"));
+        }
+        assert_eq!(enqueue(&mut harness, "a", json!([{"priority": 1001}])), Err(400));
+    }
+}
+
+#[test]
+fn a_rate_spaces_the_attempts_across_a_failover() {
+    let mut harness = Harness::new(&[job("a", "queue: {rate: 6, period: 1m}")]);
+    enqueue(&mut harness, "a", empty_tasks(50)).expect("room");
+
+    for (seconds, started) in [(0, 1), (9, 1), (1, 2), (3_600, 3), (0, 3), (10, 4)] {
+        harness.after(seconds);
+        assert_eq!(harness.running.len(), started);
+        harness.fail_over();
+    }
+}
+
+#[test]
+fn throttling_pauses_a_queue_with_a_rate_and_uses_no_retry() {
+    let mut harness = Harness::new(&[http_job("a", "queue: {rate: 1}")]);
+    enqueue(&mut harness, "a", empty_tasks(2)).expect("room");
+    harness.after(0);
+
+    for (status, retry_after) in [(429, Some(30)), (503, Some(5)), (429, None)] {
+        respond(&mut harness, status, retry_after);
+        assert_eq!(harness.after(retry_after.unwrap_or(1) as i64 - 1), "");
+        assert_eq!(harness.after(1), "a");
+        assert_eq!(counts(&harness), [1, 1, 0]);
+    }
+
+    respond(&mut harness, 503, None);
+    assert_eq!(counts(&harness), [1, 0, 1]);
+}
+
+#[test]
+fn throttling_repeats_nothing_without_a_rate_or_with_at_most_once() {
+    for fields in ["", "queue: {rate: 1}, delivery: atMostOnce"] {
+        let mut harness = Harness::new(&[http_job("a", fields)]);
+        enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+        harness.after(0);
+
+        respond(&mut harness, 429, Some(1));
+        assert_eq!(counts(&harness), [0, 0, 1], "{fields}");
+    }
+}
+
+#[test]
+fn a_final_status_skips_the_retries() {
+    let fields = "retries: {limit: 5}, queue: {finalStatuses: [422]}";
+    let mut harness = Harness::new(&[http_job("a", fields)]);
+    enqueue(&mut harness, "a", empty_tasks(2)).expect("room");
+    harness.after(0);
+
+    respond(&mut harness, 422, Some(1));
+    respond(&mut harness, 500, None);
+    assert_eq!(counts(&harness), [1, 0, 1]);
+}
+
+#[test]
+fn a_task_fails_at_the_bound_of_lost_attempts() {
+    let mut harness = Harness::new(&[job("a", "queue: {maxLostAttempts: 3}")]);
+    enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+
+    for _ in 0..2 {
+        harness.after(0);
+        for expected in [[0, 1, 0], [0, 1, 0], [0, 0, 1]] {
+            lose_worker(&mut harness);
+            harness.fail_over();
+            assert_eq!(counts(&harness), expected);
+        }
+        harness.scheduler.retry_tasks("a", harness.now).expect("a job");
+    }
+}
+
+#[test]
+fn a_task_that_keeps_losing_its_worker_is_reported() {
+    let mut harness = Harness::new(&[job("a", "")]);
+    enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+    harness.after(0);
+
+    for is_reported in [false, false, true] {
+        lose_worker(&mut harness);
+        assert_eq!(harness.scheduler.health().failing_tasks.contains_key("a"), is_reported);
+    }
+    assert_eq!(harness.scheduler.health().failing_tasks["a"], "run 1 has lost its worker 3 times");
+
+    enqueue(&mut harness, "a", empty_tasks(1)).expect("room");
+    harness.end("a", Succeeded);
+    assert!(harness.scheduler.health().failing_tasks.is_empty());
+}
+
+#[test]
+fn an_outage_is_reported_and_a_retry_ends_the_backoff() {
+    let mut harness = Harness::new(&[job("a", "retries: {limit: 5, backoff: 1m}")]);
+    enqueue(&mut harness, "a", empty_tasks(10)).expect("room");
+    enqueue(&mut harness, "a", json!([{"delay": "1h"}])).expect("room");
+    harness.after(0);
+
+    for _ in 0..10 {
+        assert!(harness.scheduler.health().failing_tasks.is_empty());
+        harness.end("a", Failed);
+    }
+    let problem = &harness.scheduler.health().failing_tasks["a"];
+    assert_eq!(problem, "the last 10 attempts have failed: exit");
+
+    harness.scheduler.run_again(RunId(3), harness.now).expect("a task in its backoff");
+    assert_eq!(harness.after(0), "a");
+    harness.scheduler.retry_tasks("a", harness.now).expect("a job");
+    harness.after(0);
+    assert_eq!(counts(&harness), [1, 10, 0], "the delayed task still waits");
+
+    harness.end("a", Succeeded);
+    assert!(harness.scheduler.health().failing_tasks.is_empty());
+}
+
+#[test]
+fn a_pause_also_holds_the_task_that_waits_for_the_freed_slot() {
+    let mut harness = Harness::new(&[http_job("a", "maxActiveRuns: 1, queue: {rate: 1}")]);
+    enqueue(&mut harness, "a", empty_tasks(2)).expect("room");
+    harness.after(0);
+    harness.after(5);
+
+    respond(&mut harness, 429, Some(60));
+    assert_eq!(harness.after(59), "");
+    assert_eq!(harness.after(1), "a");
+}
