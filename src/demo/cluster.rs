@@ -10,7 +10,7 @@ use controlplane::api::{
     CallError, Client, Invitation, ServerAddress, Status, TOKEN_FILE, Written,
 };
 use documents::light_member::Role;
-use jobs::{JobList, JobRequest, JobResponse};
+use jobs::{JobList, JobRequest, JobResponse, NewTask};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -32,6 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const ACCESS_FILE: &str = "admin-access";
 const SHOP: &str = include_str!("shop.yaml");
 const JOBS: &str = include_str!("jobs.yaml");
+/// Number of tasks in the demo's queue, which last for over an hour at its rate.
+const MAIL_TASKS: usize = 500;
 const KEYSPACE: &str = include_str!("keyspace.yaml");
 
 pub(super) struct Node {
@@ -128,6 +130,16 @@ impl Cluster {
         for job in ["export-orders", "sync-rates"] {
             api.post::<JobResponse>("/api/v1/jobs", &JobRequest::Run(job.into()))?;
         }
+        let mail = |number| NewTask {
+            id: Some(format!("customer-{number}")),
+            body: Some(format!("Welcome, customer {number}!")),
+            ..NewTask::default()
+        };
+        let tasks = (1..=MAIL_TASKS).map(mail).collect();
+        api.post::<JobResponse>(
+            "/api/v1/jobs",
+            &JobRequest::Enqueue { job: "welcome-mail".into(), tasks },
+        )?;
         let primary = api.wait_for_replicas(nodes.len())?;
         // The failed first run stays in the history, and the demo starts without a problem.
         api.wait_for_runs("sync-rates")?;

@@ -37,3 +37,10 @@ metadata: {name: sync-rates}
 spec:
   schedule: '@every 24h'
   http: {url: 'http://JOB_SERVER/rates'}
+---
+apiVersion: corelane.dev/v1
+kind: ScheduledJob
+metadata: {name: welcome-mail}
+spec:
+  queue: {rate: 6, period: 1m}
+  http: {method: POST, url: 'http://JOB_SERVER/steps/welcome-mail'}

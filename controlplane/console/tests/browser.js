@@ -166,6 +166,12 @@ async function controlsJobs() {
   await clickFor(button("Run now"), button("Retry"));
   flakyStatus = 200;
   await clickFor(button("Retry"), card("Runs").getByText("Succeeded"));
+
+  flakyStatus = 500;
+  await demo.call("jobs", { enqueue: { job: "team/flaky", tasks: [{ id: "order-7", body: MARKUP }] } });
+  await seeRow("Queue", MARKUP);
+  flakyStatus = 200;
+  await clickFor(button("Retry all"), card("Runs").getByRole("row").filter({ hasText: /order-7\s*Succeeded/ }));
 }
 
 async function rejectsOtherOrigins() {

@@ -274,6 +274,29 @@ export interface Job {
   lastItems?: Record<string, number>;
   reason: string | null;
   parameters?: Record<string, string>;
+  tasks?: TaskCounts;
+}
+
+export interface TaskCounts {
+  waiting: number;
+  running: number;
+  failed: number;
+}
+
+export interface Task {
+  run: number;
+  id?: string;
+  attempts: number;
+  detail: string;
+  bodyBytes?: number;
+  /** Only the role `write` gets it. */
+  body?: string;
+}
+
+export interface TaskPage {
+  counts: TaskCounts;
+  oldestDue?: string;
+  tasks: Task[];
 }
 
 export interface Run {
@@ -311,7 +334,7 @@ export interface OutputPart {
   onlyTail?: string;
 }
 
-export type JobRequest = { run: string } | { start: { job: string; parameters: Record<string, string> } } | { pause: string } | { resume: string } | { again: number } | { cancel: number } | { cancelPipeline: number } | { repeatPipeline: number };
+export type JobRequest = { run: string } | { start: { job: string; parameters: Record<string, string> } } | { pause: string } | { resume: string } | { again: number } | { cancel: number } | { cancelPipeline: number } | { repeatPipeline: number } | { retryTasks: string };
 
 export interface DocumentKey {
   kind: string;

@@ -32,7 +32,7 @@ export function RunState({ run }: { run: Run }) {
   );
 }
 
-function send(body: JobRequest, success: string, onRun?: (run: number) => void) {
+export function send(body: JobRequest, success: string, onRun?: (run: number) => void) {
   return perform(async () => {
     const { runs, note } = await request<{ runs: number[]; note?: string }>("jobs", { body });
     if (runs[0] !== undefined) onRun?.(runs[0]);

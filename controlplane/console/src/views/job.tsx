@@ -10,6 +10,7 @@ import { representative, runDurationMs, runTone, stateLabel, wholeRuns } from ".
 import { Link, navigate, urlWith, useNumberParam, viewUrl, withQuery } from "../router";
 import { JobActions, JobState, RunActions, RunState, triggerOf } from "./job-controls";
 import { Output } from "./job-output";
+import { Queue } from "./job-queue";
 
 const RUNS_PER_PAGE = 10;
 const MAX_RUNS = 500;
@@ -112,6 +113,7 @@ export function JobDetails({ name }: { name: string }) {
           <>
             {stale && <Notice tone="warn">{stale}</Notice>}
             {job?.reason && <Notice tone="warn">{job.reason}</Notice>}
+            {job?.tasks && <Queue job={name} />}
             <Steps job={name} run={wanted || selected?.run} />
             <div class="grid top">
               <Card title="Runs">

@@ -2,7 +2,7 @@
 
 import { useQuery } from "../api/poll";
 import type { Job, JobPage, Run } from "../api/types";
-import { Card, Choice, Continuation, Empty, Loaded, Notice, PageHeader, Pager, SearchBox, Table, Tabs, Time } from "../components/basics";
+import { Badge, Card, Choice, Continuation, Empty, Loaded, Notice, PageHeader, Pager, SearchBox, Table, Tabs, Time } from "../components/basics";
 import { plural, UNKNOWN } from "../format";
 import { lastRun } from "../model/runs";
 import { Link, useNumberParam, useParam, useSegments, viewUrl, withQuery } from "../router";
@@ -23,7 +23,11 @@ function JobRow({ job }: { job: Job }) {
       </th>
       <td class={job.schedule ? "mono" : "muted wrap"}>{triggerOf(job)}</td>
       <td>
-        <JobState job={job} />
+        <span class="row">
+          <JobState job={job} />
+          {job.tasks && job.tasks.waiting > 0 && <Badge tone="neutral">{job.tasks.waiting} waiting</Badge>}
+          {job.tasks && job.tasks.failed > 0 && <Badge tone="bad">{plural(job.tasks.failed, "failed task")}</Badge>}
+        </span>
       </td>
       <td>
         {last ? (
