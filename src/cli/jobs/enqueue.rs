@@ -98,9 +98,6 @@ pub(super) fn run(options: EnqueueOptions) -> Result<(), String> {
                 ),
             })?;
         print_text(&response.runs.iter().map(|run| format!("run {run}\n")).collect::<String>())?;
-        for run in response.duplicates {
-            eprintln!("corelane: note: run {run} has the same ID already, so no task is added");
-        }
         rest = later;
     }
     Ok(())
