@@ -25,6 +25,7 @@ mod readiness;
 mod rejection_log;
 mod routes;
 mod secure;
+mod tasks;
 
 use std::io;
 use std::net::TcpListener;
