@@ -22,8 +22,10 @@ mod problem_metrics;
 pub mod purge;
 pub mod quotas;
 mod readiness;
+mod rejection_log;
 mod routes;
 mod secure;
+mod tasks;
 
 use std::io;
 use std::net::TcpListener;

@@ -25,7 +25,7 @@ use super::join::JoinRequest;
 use super::machine::{Command, Replicated, Response};
 use super::member_reports::{MemberReports, OwnState, Report, named, plain};
 use super::renewing_programs::RenewingPrograms;
-use super::{NODES, NodeStatus, health, stats, tap};
+use super::{NODES, NodeStatus, health, identity, stats, tap};
 use crate::cluster::{CertificateRequest, IssuedCertificate};
 
 /// The RPC number of a join request. RPC numbers are part of the protocol between nodes.
@@ -92,6 +92,8 @@ pub enum Management {
     Transfer(NodeId),
     /// Replace the authority that signs the nodes' certificates.
     Rotate,
+    /// Replace that authority, and the key that signs the tokens with a role.
+    RotateTokenKey,
     /// Make a replica the primary of its replica set. Without a node, any replica that is in sync.
     Failover(Option<NodeId>),
 }
@@ -120,6 +122,7 @@ pub(super) struct Member {
     pub(super) instance: u64,
     pub(super) levels: KnownLevels,
     pub(super) leases: super::light::Leases,
+    pub(super) expiring_tokens: super::light::ExpiringTokens,
     pub(super) served_acme: super::acme::ServedVersion,
 }
 
@@ -153,6 +156,10 @@ impl Member {
                 saved.host.as_ref().map(|host| format!("{host}:{}", saved.listen.port()));
             (saved.identity.until_ms, saved.trust, host_address)
         };
+        if self.replicated.borrow().mesh.is_replacing_anchor() {
+            // Workers and linked clusters need time to fetch their new tokens, too.
+            lock(&self.programs).note_request(std::time::Instant::now());
+        }
         let trust = lock(&self.programs).followed(trust, std::time::Instant::now());
         let faults = (self.own.faults)();
         let served = self.own.served.borrow().clone();
@@ -169,6 +176,7 @@ impl Member {
                 .max((self.own.job_log_blocked_for)())
                 .as_secs(),
             sees_second_source: lock(&self.second_source).exists(std::time::Instant::now()),
+            expiring_tokens: self.expiring_tokens.in_use(std::time::Instant::now()),
             host_address,
             instance: self.instance,
             feature_level: LEVEL,
@@ -322,6 +330,8 @@ impl Member {
         let mut nodes = reports.describe(status, self.replicated.borrow().feature_level);
         if let Some(leader) = nodes.iter_mut().find(|node| node.name == self.id().to_string()) {
             leader.linked_clusters = lock(&self.linked).clone();
+            let mesh = self.replicated.borrow().mesh.clone();
+            leader.lost_instances = self.leases.lost_instances(&mesh, std::time::Instant::now());
         }
         nodes
     }
@@ -400,7 +410,8 @@ impl Member {
             Management::Promote(node) | Management::Remove(node) | Management::Transfer(node) => {
                 node
             }
-            Management::Rotate => return self.rotate(&status).await,
+            Management::Rotate => return self.rotate(&status, None).await,
+            Management::RotateTokenKey => return self.rotate_with_token_key(&status).await,
             Management::Failover(_) => return Err("a failover is no task of the leader".into()),
         };
         if !status.members.contains_key(&node) {
@@ -453,7 +464,7 @@ impl Member {
             }
             Management::Transfer(_) if unfit.is_some() => Err(not_working("become the leader")),
             Management::Transfer(_) => self.group.transfer(node).await,
-            Management::Rotate | Management::Failover(_) => Ok(()),
+            Management::Rotate | Management::RotateTokenKey | Management::Failover(_) => Ok(()),
         }
     }
 
@@ -528,6 +539,14 @@ impl Member {
             }
             AUTHORITIES => written(&*lock(&self.authorities)),
             HOLD => written(&self.hold(read(body)?)?),
+            identity::BACKUP_KEY => {
+                tracing::info!("node {node} fetches the key of the CA for a backup");
+                written(&self.workload_signer())
+            }
+            identity::ADOPT_IDENTITY => {
+                let adopted = self.adopt_identity(read(body)?).await;
+                written(&adopted.map_err(|error| error.to_string())?)
+            }
             ISSUE => written(&self.issue(&read(body)?)?),
             PING => written(&()),
             super::resignation::CALL_BACK => written(&self.call_back(node).await),
@@ -577,7 +596,7 @@ impl Member {
         &self,
         request: &CertificateRequest,
     ) -> Result<IssuedCertificate, String> {
-        if self.signer().is_some() {
+        if self.workload_signer().is_some() {
             return self.issue(request);
         }
         let status = self.group.status();
@@ -587,14 +606,13 @@ impl Member {
     }
 
     fn issue(&self, request: &CertificateRequest) -> Result<IssuedCertificate, String> {
-        let authority = self.signer();
+        let authority = self.workload_signer();
         let authority =
             authority.ok_or("the leader does not have the key of the CA yet; try again")?;
-        request.sign(&authority, &self.trusted())
+        request.sign(&authority, &self.workload_authorities())
     }
 
-    /// The trusted CA certificates. The signing CA comes first, so that programs notice when it
-    /// changes.
+    /// The CA certificates that nodes trust, the signing one first.
     pub(super) fn trusted(&self) -> Vec<Vec<u8>> {
         let mut all = lock(&self.saved).identity.authorities.clone();
         let trust = self.replicated.borrow().trust.clone();

@@ -5,11 +5,13 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use controlplane::api::{Management, MembersRequest, Written};
 use controlplane::placement::REPLICATION_DROPPED;
-use controlplane::{Backup, LeaveOutcome, leave_cluster};
+use controlplane::{Backup, Keep, LeaveOutcome, describe_kept_identity, leave_cluster};
 
 use super::{Server, error_message, report, standby, status, token};
 use crate::cli::salvage;
-use crate::cli::transfer::backup::{CacheAccess, FullBackup, backup_all, restore_all};
+use crate::cli::transfer::backup::{
+    CacheAccess, FullBackup, backup_all, report_secrets, restore_all,
+};
 use crate::stdout::print_text;
 
 /// Flags of `corelane cluster`.
@@ -25,7 +27,9 @@ enum ClusterCommand {
     /// Print the command that starts a new node of the cluster. It is valid for a day. The first token
     /// turns a single node into a cluster. With --service or --worker the token is for a sidecar or a worker.
     Token(token::TokenOptions),
-    /// End all existing tokens of a service or of workers, and stop the members that use them.
+    /// List the tokens of sidecars, workers and linked clusters.
+    Tokens(token::ListOptions),
+    /// End all existing tokens of a service or of workers, or one token, and stop the members that use them.
     Revoke(token::RevokeOptions),
     /// Print a RemoteCluster document that describes this cluster, to apply in other clusters.
     Export(token::ExportOptions),
@@ -52,15 +56,19 @@ enum ClusterCommand {
     /// Replace the CA that signs the certificates of the nodes. A second call prints the nodes for which the
     /// change waits.
     Rotate {
+        /// Also replace the key that signs the tokens of sidecars, workers and linked clusters. Those that are
+        /// connected get new tokens, and all others need one.
+        #[arg(long)]
+        token_key: bool,
         #[command(flatten)]
         server: Server,
     },
-    /// Write the configuration with its history and its secrets to a file. With --all, write it to a directory
-    /// together with the users, functions and keys of the cache.
+    /// Write the configuration with its history, its secrets and the identity of the cluster to a file. With
+    /// --all, write it to a directory together with the users, functions and keys of the cache.
     Backup(BackupFile),
     /// Restore the documents of a backup and delete all others. The cluster keeps its spec.cluster and its
-    /// standby or source. With --all, also restore the users, functions and
-    /// keys of the cache, and replicate it as far as the nodes suffice.
+    /// standby or source. Without tokens or links of its own, it takes over the backup's identity. With --all,
+    /// also restore the users, functions and keys of the cache, and replicate it as far as the nodes suffice.
     Restore(RestoreOptions),
     /// Remove a stopped node from its cluster, so that it can join another one. With --keep-configuration it
     /// can start a new cluster after the majority was lost.
@@ -68,9 +76,12 @@ enum ClusterCommand {
         /// Data directory of the node. Its keys stay.
         #[arg(value_name = "DIR")]
         directory: PathBuf,
-        /// Keep the newest configuration that the node knows.
+        /// Keep the newest configuration that the node knows, and the identity of the cluster.
         #[arg(long)]
         keep_configuration: bool,
+        /// Give the new cluster a new CA, token key and trust domain. All tokens become invalid.
+        #[arg(long, requires = "keep_configuration")]
+        new_identity: bool,
     },
 }
 
@@ -95,6 +106,9 @@ struct RestoreOptions {
     /// Restore into a cache that has keys, and overwrite those that the backup has too.
     #[arg(long, requires = "all")]
     replace: bool,
+    /// Do not take over the CA, token key and trust domain of the backup, as for a test copy of a cluster.
+    #[arg(long)]
+    new_identity: bool,
     /// Only show the changes of the documents, and their effects.
     #[arg(long)]
     dry_run: bool,
@@ -116,11 +130,18 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Export(options) => return token::export(options),
         ClusterCommand::Revoke(options) => return token::revoke(options),
         ClusterCommand::Switchover(options) => return standby::switchover(options),
-        ClusterCommand::Rotate { server } => (Management::Rotate, server),
+        ClusterCommand::Tokens(options) => return token::list(options),
+        ClusterCommand::Rotate { token_key: false, server } => (Management::Rotate, server),
+        ClusterCommand::Rotate { token_key: true, server } => (Management::RotateTokenKey, server),
         ClusterCommand::Backup(options) => return backup(options),
         ClusterCommand::Restore(options) => return restore(options),
-        ClusterCommand::Leave { directory, keep_configuration } => {
-            return leave(directory, *keep_configuration);
+        ClusterCommand::Leave { directory, keep_configuration, new_identity } => {
+            let keep = match (keep_configuration, new_identity) {
+                (false, _) => Keep::Nothing,
+                (true, true) => Keep::Configuration,
+                (true, false) => Keep::ConfigurationAndIdentity,
+            };
+            return leave(directory, keep);
         }
         ClusterCommand::Promote(Node { node, server }) => (Management::Promote(*node), server),
         ClusterCommand::Remove(Node { node, server }) => (Management::Remove(*node), server),
@@ -134,11 +155,17 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         Management::Remove(node) => format!(
             "node {node} is removed; stop it, because it continues to serve its last configuration. \
              It keeps its join token, and a voter keeps the key of the CA: if you no longer trust the machine, run \
-             `corelane cluster rotate`\n"
+             `corelane cluster rotate --token-key`\n"
         ),
         Management::Transfer(node) => format!("node {node} becomes the leader\n"),
         Management::Failover(Some(node)) => format!("node {node} is the primary\n"),
         Management::Failover(None) => "a replica has become the primary\n".into(),
+        Management::RotateTokenKey => {
+            "the nodes replace the CA and the token key now, which takes a minute. Connected sidecars, \
+             workers and linked clusters get new tokens. For their next start, create new ones with \
+             `corelane cluster token`\n"
+                .into()
+        }
         Management::Rotate => {
             "the nodes replace the CA now, which takes some seconds, or a minute if \
             programs renew their certificates\n"
@@ -158,21 +185,25 @@ fn backup(BackupFile { file, all, cache, server }: &BackupFile) -> Result<(), St
     print_text(&format!(
         "revision {revision} with {documents} documents is in {}\n",
         file.display()
-    ))
+    ))?;
+    report_secrets(&backup)
 }
 
 fn restore(options: &RestoreOptions) -> Result<(), String> {
     let BackupFile { file, all, cache, server } = &options.backup;
     let client = server.client()?;
 
+    let select = |it: Backup| if options.new_identity { it.without_identity() } else { it };
+
     let backup = if *all {
-        let backup = FullBackup::read(file)?;
+        let mut backup = FullBackup::read(file)?;
+        backup.configuration = select(backup.configuration);
         if !options.dry_run {
             return restore_all(file, &backup, &client, cache, options.replace);
         }
         backup.configuration
     } else {
-        Backup::read(file).map_err(|error| error.to_string())?
+        select(Backup::read(file).map_err(|error| error.to_string())?)
     };
 
     let path = match options.dry_run {
@@ -184,13 +215,13 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
     report(&restored, options.dry_run)
 }
 
-fn leave(directory: &Path, keeps: bool) -> Result<(), String> {
+fn leave(directory: &Path, keep: Keep) -> Result<(), String> {
     if !directory.join("node").exists() {
         return Err(format!("{} is no data directory", directory.display()));
     }
     // The lock fails while a node is running in the directory.
     let held = salvage::open(directory, "corelane cluster leave")?;
-    let kept = leave_cluster(directory, keeps);
+    let kept = leave_cluster(directory, keep);
     let kept = kept.map_err(|reason| format!("{}: {reason}", directory.display()))?;
     drop(held);
     print_text(&match kept {
@@ -210,5 +241,6 @@ fn leave(directory: &Path, keeps: bool) -> Result<(), String> {
                 "it was in no cluster; it has no configuration now. `mv {old} {new}` brings the old one back\n"
             )
         }
-    })
+    })?;
+    describe_kept_identity(directory).map_or(Ok(()), |text| print_text(&format!("{text}\n")))
 }

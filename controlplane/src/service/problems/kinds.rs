@@ -68,6 +68,10 @@ kinds! {
     STANDBY "standby" Warning: "Correct the cause that is named. Until then the standby's copy gets older.";
     STANDBY_TOO_SMALL "standby_too_small" Warning: "Raise maxmemory of the standby to that of its source.";
     CACHE_SPLIT "cache_split" Warning: "Empty all nodes but one, and apply spec.cluster again. To keep separate caches, apply any other change of the Keyspace.";
+    COPIES_IN_ONE_ZONE "copies_in_one_zone" Warning: "Stop a replica in that zone until a spare has replaced it, which takes 30 s. Then start it again.";
+    SIDECARS_CUT_OFF "sidecars_cut_off" Warning: "Start the sidecars, or repair their network to the peer ports before their certificates expire. If the service is gone for good, run `corelane cluster revoke NAME`.";
+    CREDENTIAL_EXPIRING "credential_expiring" Warning: "Restart the sidecars or workers with a new token from `corelane cluster token`.";
+    SHARED_LIMIT_DIFFERS "shared_limit_differs" Warning: "Give the limit the same name, algorithm, period and timeZone in all clusters, and list each of them in the others' sharedWith.";
     MEMORY_HIGH "memory_high" Warning: "Delete keys or choose an eviction policy, or raise the limit that is named.";
     DISK_LOW "disk_low" Warning: "Free disk space or enlarge the volume. Writes fail when it is full.";
     SNAPSHOT_FAILED "snapshot_failed" Warning: "Correct the cause in the node's log, and run `BGSAVE`. Until then the journal grows.";
@@ -75,6 +79,8 @@ kinds! {
     CERTIFICATE_EXPIRING "certificate_expiring" Warning: "Renew the certificate. With ACME, the log says why it was not renewed.";
     JOB_FAILED "job_failed" Warning: "Read `corelane job logs RUN`, and repeat the run with `corelane job run --again RUN`.";
     JOB_ABSENT "job_absent" Warning: "Load its document again, or drop its state with `corelane job forget JOB`.";
+    JOB_TASKS_FAILING "job_tasks_failing" Warning: "Repair the handler, and end the backoff with `corelane job retry JOB`. `queue.maxLostAttempts` stops a task that ends its workers.";
+    JOB_RUNS_DROPPED "job_runs_dropped" Warning: "Add workers or slots, or raise the job's priority. `corelane job backfill` starts the missing runs.";
     JOB_TASKS_HIGH "job_tasks_high" Warning: "Add workers, repeat or purge failed tasks, or raise maxTasks and maxTaskMebibytes. At the limit, new tasks are rejected.";
     JOB_WORKERS_SILENT "job_workers_silent" Warning: "Check the network between workers and nodes. Their runs are repeated elsewhere unless they return soon.";
     JOB_BLOCKED "job_blocked" Warning: "Add a suitable worker, or change the job. `corelane job workers` lists the workers.";

@@ -33,6 +33,11 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
         let (kind, cause) = certificate_fault(*expiry, now)?;
         Some(kind.problem(format!("Certificate {name}"), cause))
     }));
+    problems.extend(health.mismatched_limits.iter().map(|(limit, clusters)| {
+        let cause =
+            format!("is not shared by {}, so each side admits all of it", clusters.join(", "));
+        kinds::SHARED_LIMIT_DIFFERS.problem(format!("Limit {limit}"), cause)
+    }));
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
     problems.extend(health.reload_errors.iter().map(rejected));
     problems.extend(inode_problem(subject, health.used_inodes, health.total_inodes));
@@ -47,6 +52,8 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     }
     let jobs = [
         (kinds::JOB_FAILED, "has failed", &health.jobs.failed),
+        (kinds::JOB_TASKS_FAILING, "has tasks that keep failing", &health.jobs.failing_tasks),
+        (kinds::JOB_RUNS_DROPPED, "has dropped runs", &health.jobs.dropped),
         (kinds::JOB_BLOCKED, "cannot start", &health.jobs.blocked),
         (kinds::JOB_ABSENT, "is not in the configuration", &health.jobs.absent),
     ];

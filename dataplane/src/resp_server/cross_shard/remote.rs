@@ -8,8 +8,8 @@
 
 use driver::{ConnKey, Driver};
 use shards::command::{
-    Args, CommandSpec, ConnStats, Flow, RequestPolicy, Shard, dispatch, each_slot, execute_read,
-    is_one_step_script, learn_script, needs_whole_shard, resolve,
+    Args, CommandSpec, ConnStats, Flags, Flow, RequestPolicy, Shard, dispatch, each_slot,
+    execute_read, is_one_step_script, learn_script, needs_whole_shard, resolve,
 };
 use shards::effects::Unsubscribed;
 use shards::ids::{ClientId, ShardId};
@@ -214,8 +214,12 @@ impl RespServer {
             self.advance(cx); // completes pending subscriptions first
             return self.pushes().deliver(cx, &publication);
         }
+        let has_commands = matches!(message, Message::Task(_) | Message::Client(..));
+        if has_commands {
+            cx.refresh_clock();
+        }
         // These must not overtake the entry of their operation, or one that their client has seen.
-        if matches!(message, Message::Task(_) | Message::TaskReply(..) | Message::Group(_)) {
+        if has_commands || matches!(message, Message::TaskReply(..) | Message::Group(_)) {
             self.catch_up(cx);
         }
         let (Some(cross), Some(mesh)) = (&mut self.cross, &cx.mesh) else { return };
@@ -250,6 +254,11 @@ impl RespServer {
             Message::DumpChunk(conn, chunk) => self.exports().dump_chunk_arrived(cx, conn, chunk),
             Message::EndDump(client) => cx.shard.store.end_dump(client),
             Message::Evict => {} // every turn evicts, so waking the shard is enough
+            Message::Waiting(key, guard) => {
+                if let Some(conn) = self.conns.get(key).filter(|conn| !conn.ended) {
+                    conn.wait_guard = Some(guard);
+                }
+            }
             Message::EndWait(conn, seq, end) => {
                 self.blocked.ended(RemoteConn { shard: from, conn }, seq, end);
             }
@@ -323,6 +332,13 @@ impl RespServer {
     ) -> Option<Reply> {
         let cross = self.cross.as_mut()?;
         let mut reply = Reply::new(waiting.protocol);
+        // The holder of the lock may have pushed an element since the connection was closed.
+        if waiting.spec.flags.has(Flags::BLOCKING)
+            && self.blocked.is_gone(client, waiting.reply_to.seq)
+        {
+            return Some(reply);
+        }
+
         cross.remote_session.impersonate(
             ClientId(0),
             waiting.protocol,
