@@ -1,4 +1,4 @@
-//! Nodes that become slow instead of failing. `shards::replication::simulation` covers the rules.
+//! Nodes that become slow instead of failing. `replication::simulation` covers the rules.
 
 use serde_json::Value;
 use support::commands::run_with;
