@@ -10,7 +10,7 @@ const NOW: u64 = 2_000_000_000;
 fn problems(nodes: &[(Value, Value)]) -> Vec<String> {
     let mut seen = Observations { now: NOW, ..Observations::default() };
     for (number, (fields, health)) in (1..).zip(nodes) {
-        let mut status = json!({"name": format!("{number}"), "role": "member", "serves": 0});
+        let mut status = json!({"name": format!("{number}"), "role": "voter", "serves": 0});
         fields.as_object().unwrap().iter().for_each(|(name, it)| status[name] = it.clone());
         seen.status.nodes.push(serde_json::from_value(status).unwrap());
         seen.health.insert(format!("{number}"), serde_json::from_value(health.clone()).unwrap());
