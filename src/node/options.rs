@@ -11,6 +11,7 @@ use documents::ProxyFlag;
 use driver::net::trusted::{AddressEntry, Network, TrustedProxies};
 use net::light::JOIN_VARIABLE;
 use net::otlp::Collector;
+use routing::config::ConnectionReuse;
 use store::persistence;
 
 use crate::durations::seconds_in;
@@ -94,6 +95,10 @@ pub(crate) struct ServeOptions {
     /// Cache the responses of all --proxy routes, as far as their headers allow.
     #[arg(long, help_heading = PROXY, requires = "proxy")]
     pub(crate) proxy_cache: bool,
+    /// Which requests may use a connection to a --proxy backend again: those of any client (shared, the
+    /// default), those of one client connection (private), or none (never).
+    #[arg(long, help_heading = PROXY, value_name = "POLICY", requires = "proxy", value_parser = connection_reuse)]
+    pub(crate) proxy_connection_reuse: Option<ConnectionReuse>,
     /// Maximum memory of the node's HTTP response cache. It does not count towards --maxmemory.
     #[arg(long, help_heading = PROXY, value_name = "BYTES", default_value = "256mb", value_parser = bytes)]
     pub(crate) proxy_cache_memory: u64,
@@ -371,6 +376,15 @@ fn address_entry(text: &str) -> Result<AddressEntry, &'static str> {
         "last" => Ok(AddressEntry::Last),
         "first" => Ok(AddressEntry::First),
         _ => Err("expected last-untrusted, last or first"),
+    }
+}
+
+fn connection_reuse(text: &str) -> Result<ConnectionReuse, &'static str> {
+    match text {
+        "shared" => Ok(ConnectionReuse::Shared),
+        "private" => Ok(ConnectionReuse::Private),
+        "never" => Ok(ConnectionReuse::Never),
+        _ => Err("expected shared, private or never"),
     }
 }
 

@@ -63,6 +63,7 @@ const ROUTE_SYNTAX: Feature = Feature {
 };
 
 const BACKEND_URL: Feature = Feature { name: "the url of a backend", level: 3 };
+const URL_OPTIONS: Feature = Feature { name: "this option of a backend's url", level: 6 };
 
 const RULE_EXTENSIONS: Feature =
     Feature { name: "this filter, or the retry or sessionPersistence of a rule,", level: 3 };
@@ -263,6 +264,8 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         kind: "TrafficPolicy",
         is_used: |policy| has_any(&policy["spec"], &["connectionReuse"]),
     },
+    DocumentFeature { feature: URL_OPTIONS, kind: "HTTPRoute", is_used: has_url_options },
+    DocumentFeature { feature: URL_OPTIONS, kind: "GRPCRoute", is_used: has_url_options },
     identity_feature("AuthPolicy"),
     identity_feature("AccessPolicy"),
     identity_feature("RateLimitPolicy"),
@@ -354,6 +357,11 @@ fn has_backend_url(route: &Value) -> bool {
         let mirrors = items(&rule["filters"]).map(|it| &it["requestMirror"]["backendRef"]);
         items(&rule["backendRefs"]).chain(mirrors).any(|backend| backend.get("url").is_some())
     })
+}
+
+fn has_url_options(route: &Value) -> bool {
+    let mut backends = items(&route["spec"]["rules"]).flat_map(|rule| items(&rule["backendRefs"]));
+    backends.any(|backend| has_any(backend, &["connectionReuse"]))
 }
 
 fn has_mirror(route: &Value) -> bool {

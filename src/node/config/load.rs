@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use documents::configuration::ConfigState;
 use documents::resources::{Diagnostic, SourceLocation};
 use documents::{
-    CertificateSource, Compiler, ListenerCertificate, Loaded, PROXY_FLAG, Rejected, STDIN, Sources,
+    CertificateSource, Compiler, ListenerCertificate, Loaded, PROXY_FLAG, ProxyOptions, Rejected,
+    STDIN, Sources,
 };
 use proxy::path_policy::PathPolicy;
 use routing::config::{BackendId, EndpointId};
@@ -63,7 +64,12 @@ pub(crate) fn load_applied(
 
 /// The configuration sources that the flags name.
 pub(crate) fn sources(options: &ServeOptions) -> Result<Sources, Rejected> {
-    let proxy = options.proxy.iter().map(|flag| flag.clone().with_cache(options.proxy_cache));
+    let proxy_options = ProxyOptions {
+        has_cache: options.proxy_cache,
+        reuse: options.proxy_connection_reuse.unwrap_or_default(),
+    };
+    let proxy = options.proxy.iter().map(|flag| flag.clone().with_options(&proxy_options));
+
     let sources = Sources { paths: options.config.clone(), proxy: proxy.collect() };
     if sources.paths.iter().any(|path| path.as_os_str() == STDIN) {
         let text = "standard input cannot be read again at SIGHUP; write it to a file";

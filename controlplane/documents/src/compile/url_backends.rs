@@ -1,6 +1,6 @@
 //! Builds the backends that routes name by `url` instead of by a Service.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use routing::config::input::Backend;
 
@@ -22,7 +22,8 @@ fn urls(model: &Model) -> impl Iterator<Item = (&BackendUrl, &SourceLocation)> {
 
 /// The `url` backends of a configuration, collected in one pass over its routes.
 pub(crate) struct UrlBackends<'m> {
-    /// Each URL that is no directory, once, in the order of the files.
+    /// Each URL that is no directory, once, in the order of the files. Of several references to a
+    /// URL, this has the one with the strictest `connectionReuse`.
     pub(super) distinct: Vec<&'m BackendUrl>,
     /// The upstream and the source location of every `url`.
     pub(crate) locations: Vec<(Upstream, SourceLocation)>,
@@ -30,13 +31,24 @@ pub(crate) struct UrlBackends<'m> {
 
 impl<'m> UrlBackends<'m> {
     pub(crate) fn of(model: &'m Model) -> Self {
-        let (mut distinct, mut locations, mut seen) = (Vec::new(), Vec::new(), HashSet::new());
+        let mut distinct: Vec<&BackendUrl> = Vec::new();
+        let mut positions = HashMap::new();
+        let mut locations = Vec::new();
+
         for (url, location) in urls(model) {
-            if url.directory().is_none() && seen.insert(&url.name) {
-                distinct.push(url);
-            }
             locations.push((url.upstream.clone(), location.clone()));
+            if url.directory().is_some() {
+                continue;
+            }
+
+            let position = *positions.entry(&url.name).or_insert(distinct.len());
+            match distinct.get_mut(position) {
+                Some(earlier) if earlier.reuse < url.reuse => *earlier = url,
+                Some(_) => {}
+                None => distinct.push(url),
+            }
         }
+
         Self { distinct, locations }
     }
 }
@@ -56,7 +68,8 @@ pub(super) fn check_mesh(model: &Model, faults: &mut Vec<Diagnostic>) {
 
 pub(super) fn backend(url: &BackendUrl) -> Backend {
     let is_http2 = url.security == Security::H2c;
-    let mut backend = Backend { name: url.name.clone(), is_http2, ..Backend::default() };
+    let mut backend =
+        Backend { name: url.name.clone(), is_http2, reuse: url.reuse, ..Backend::default() };
     match &url.upstream {
         Upstream::Address(address) => backend.endpoints.push(*address),
         Upstream::Name(name, port) => backend.names.push((name.clone(), port.unwrap_or(0))),
@@ -77,4 +90,36 @@ pub(super) fn tls(url: &BackendUrl) -> Option<BackendTls> {
         alternatives: Vec::new(),
         authorities: None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use routing::config::{BackendId, ConnectionReuse};
+
+    fn route(backend_refs: &str) -> String {
+        format!(
+            "apiVersion: gateway.networking.k8s.io/v1\nkind: HTTPRoute\nmetadata: {{name: r}}\n\
+             spec: {{rules: [{{backendRefs: [{backend_refs}]}}]}}\n"
+        )
+    }
+
+    #[test]
+    fn the_strictest_connection_reuse_of_a_url_applies() {
+        let text = route(
+            "{url: 'http://a'}, {url: 'http://b'}, {url: 'http://a', connectionReuse: never}, \
+             {url: 'http://a', connectionReuse: private}",
+        );
+        let config = crate::load_text("test", &text, 1).expect("a valid route").config;
+
+        let policies = [0, 1].map(|n| config.backend(BackendId(n)).reuse());
+        assert_eq!(policies, [ConnectionReuse::Never, ConnectionReuse::Shared]);
+    }
+
+    #[test]
+    fn connection_reuse_needs_a_url() {
+        let text = route("{name: a, port: 80, connectionReuse: never}");
+        let Err(errors) = crate::load_text("test", &text, 1) else { panic!("it was accepted") };
+
+        assert!(errors.iter().any(|it| it.to_string().contains("connectionReuse: needs url")));
+    }
 }

@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use routing::config::ConnectionReuse;
+
 use crate::resources::backend_url::{FILE, GRAMMAR, Security, UNIX, Upstream, upstream};
 
 /// A parsed `--proxy` flag.
@@ -13,8 +15,27 @@ pub struct ProxyFlag {
     place: Place,
     upstream: Upstream,
     security: Security,
-    /// Whether the generated route caches responses (`--proxy-cache`).
-    has_cache: bool,
+    options: ProxyOptions,
+}
+
+/// The flags that apply to the HTTP routes of all `--proxy` flags.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProxyOptions {
+    /// Whether the routes cache responses (`--proxy-cache`).
+    pub has_cache: bool,
+    /// Which requests may use a backend connection again (`--proxy-connection-reuse`).
+    pub reuse: ConnectionReuse,
+}
+
+impl ProxyOptions {
+    /// The field `connectionReuse` in YAML, unless it has its default value.
+    fn reuse_field(&self) -> Option<&'static str> {
+        match self.reuse {
+            ConnectionReuse::Shared => None,
+            ConnectionReuse::Private => Some("connectionReuse: private"),
+            ConnectionReuse::Never => Some("connectionReuse: never"),
+        }
+    }
 }
 
 /// The requests or connections that a `--proxy` flag matches.
@@ -50,7 +71,12 @@ impl std::str::FromStr for ProxyFlag {
                 format!("expected a port from 1 to 65535, as in :5432, not '{place}'")
             })?;
             let (upstream, security) = upstream(url)?;
-            return Ok(Self { place: Place::Tcp(port), upstream, security, has_cache: false });
+            return Ok(Self {
+                place: Place::Tcp(port),
+                upstream,
+                security,
+                options: ProxyOptions::default(),
+            });
         }
         if is_tcp {
             return Err(format!("expected the port to listen on, as in :5432={url}, not '{text}'"));
@@ -62,15 +88,18 @@ impl std::str::FromStr for ProxyFlag {
         let path = if path.is_empty() { "/" } else { path };
         let place = Place::Http { host: host.into(), path: path.into() };
         let (upstream, security) = upstream(url)?;
-        Ok(Self { place, upstream, security, has_cache: false })
+        Ok(Self { place, upstream, security, options: ProxyOptions::default() })
     }
 }
 
 impl ProxyFlag {
-    /// Gives the flag's HTTP route a Cache filter if `has_cache`, for `--proxy-cache`.
+    /// Applies `options` to the flag's route, unless it is a TCP route.
     #[must_use]
-    pub fn with_cache(self, has_cache: bool) -> Self {
-        Self { has_cache, ..self }
+    pub fn with_options(self, options: &ProxyOptions) -> Self {
+        match self.place {
+            Place::Http { .. } => Self { options: options.clone(), ..self },
+            Place::Tcp(_) => self,
+        }
     }
 
     /// Returns an error if `--proxy` flags with the same host and path cannot be merged into one
@@ -101,13 +130,16 @@ pub(crate) fn manifests(
     flags: &[ProxyFlag],
     is_taken: impl Fn(&'static str, &str) -> bool,
 ) -> String {
-    let mut places: Vec<(&Place, &Security, Vec<&Upstream>)> = Vec::new();
+    // The first flag of each place, and the upstreams of all its flags.
+    let mut places: Vec<(&ProxyFlag, Vec<&Upstream>)> = Vec::new();
     for flag in flags {
-        match places.iter_mut().find(|(place, ..)| *place == &flag.place) {
-            Some((.., upstreams)) => upstreams.push(&flag.upstream),
-            None => places.push((&flag.place, &flag.security, vec![&flag.upstream])),
+        match places.iter_mut().find(|(first, _)| first.place == flag.place) {
+            Some((_, upstreams)) => upstreams.push(&flag.upstream),
+            None => places.push((flag, vec![&flag.upstream])),
         }
     }
+
+    let has_policies = flags.iter().any(|flag| flag.options.reuse_field().is_some());
     // Each family and port of the upstreams has a slice.
     let is_free = |name: &str| {
         let mut slices = (1..=flags.len()).map(|n| format!("{name}-{n}"));
@@ -115,6 +147,7 @@ pub(crate) fn manifests(
             .iter()
             .any(|kind| is_taken(kind, name))
             && !slices.any(|slice| is_taken("EndpointSlice", &slice))
+            && !(has_policies && is_taken("TrafficPolicy", name))
     };
     let mut gateway_name = "proxy".to_owned();
     for n in 2.. {
@@ -124,12 +157,13 @@ pub(crate) fn manifests(
         gateway_name = format!("proxy-{n}");
     }
     let mut text = String::new();
-    let ports: Vec<u16> = places.iter().filter_map(|(place, ..)| place.port()).collect();
+    let ports: Vec<u16> = places.iter().filter_map(|(flag, _)| flag.place.port()).collect();
     if !ports.is_empty() {
         gateway(&mut text, &gateway_name, &ports);
     }
     let mut spare = (places.len() + 1..).map(|n| format!("proxy-{n}")).filter(|name| is_free(name));
-    for (n, (place, security, upstreams)) in places.iter().enumerate() {
+    for (n, (flag, upstreams)) in places.iter().enumerate() {
+        let ProxyFlag { place, security, options, .. } = flag;
         let own = Some(format!("proxy-{}", n + 1)).filter(|name| is_free(name));
         let name = own.or_else(|| spare.next()).unwrap_or_default();
         match place {
@@ -139,12 +173,13 @@ pub(crate) fn manifests(
         let (sockets, servers): (Vec<_>, Vec<_>) = upstreams
             .iter()
             .partition(|upstream| matches!(upstream, Upstream::Socket(_) | Upstream::Directory(_)));
-        backend_refs(&mut text, &name, &sockets, servers.len());
-        if place.port().is_none() && flags.iter().any(|flag| flag.has_cache) {
+        backend_refs(&mut text, &name, &sockets, servers.len(), options);
+        if options.has_cache {
             text += "    filters: [{type: Cache}]\n";
         }
         if !servers.is_empty() {
             service(&mut text, &name, security, &servers);
+            traffic_policy(&mut text, &name, options);
         }
     }
     text
@@ -213,14 +248,21 @@ spec:
 
 /// Writes a route's `backendRefs`: one for each Unix socket or directory in `sockets`, and one for
 /// the Service `name`, which has `servers` network endpoints.
-fn backend_refs(text: &mut String, name: &str, sockets: &[&Upstream], servers: usize) {
+fn backend_refs(
+    text: &mut String,
+    name: &str,
+    sockets: &[&Upstream],
+    servers: usize,
+    options: &ProxyOptions,
+) {
+    let reuse = options.reuse_field().map(|field| format!(", {field}")).unwrap_or_default();
     for socket in sockets {
         let url = match socket {
             Upstream::Socket(path) => format!("{UNIX}{path}"),
             Upstream::Directory(path) => format!("{FILE}{path}"),
             Upstream::Address(_) | Upstream::Name(..) => continue,
         };
-        let _ = writeln!(text, "    - {{url: {}}}", quoted(&url));
+        let _ = writeln!(text, "    - {{url: {}{reuse}}}", quoted(&url));
     }
     let _ = match (servers, sockets) {
         (0, _) => Ok(()),
@@ -293,6 +335,24 @@ endpoints:
     }
 }
 
+/// Writes the TrafficPolicy of the Service `name`, if `options` need one.
+fn traffic_policy(text: &mut String, name: &str, options: &ProxyOptions) {
+    let Some(reuse) = options.reuse_field() else { return };
+
+    let _ = write!(
+        text,
+        "---
+apiVersion: corelane.dev/v1
+kind: TrafficPolicy
+metadata: {{name: {name}}}
+spec:
+  targetRefs:
+  - {{kind: Service, name: {name}}}
+  {reuse}
+"
+    );
+}
+
 fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
@@ -347,6 +407,22 @@ mod tests {
         let taken = [("Gateway", "proxy"), ("HTTPRoute", "proxy-1"), ("Service", "proxy-4")];
         assert_eq!(names(&taken), ["proxy-2", "proxy-5", "proxy-2", "proxy-3"]);
         assert_eq!(names(&[("EndpointSlice", "proxy-2-1")])[2], "proxy-4");
+    }
+
+    #[test]
+    fn connection_reuse_applies_to_all_http_backends() {
+        let options = ProxyOptions { reuse: ConnectionReuse::Never, ..ProxyOptions::default() };
+        let flags = ["/a=http://10.0.0.1", ":81=tcp://10.0.0.1:82", "/b=unix:/run/b.sock"];
+        let flags = flags.map(|flag| flag.parse::<ProxyFlag>().unwrap().with_options(&options));
+
+        let text = manifests(&flags, |_, _| false);
+        let config = crate::load_text("test", &text, 1).expect("valid documents").config;
+
+        let policies = [0, 1, 2].map(|n| config.backend(routing::config::BackendId(n)).reuse());
+        assert_eq!(
+            policies,
+            [ConnectionReuse::Never, ConnectionReuse::Shared, ConnectionReuse::Never]
+        );
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use routing::config::ConnectionReuse;
+
 use super::formats::{ADDRESS, is_server_name};
 use crate::srv_name::is_service;
 
@@ -53,6 +55,8 @@ pub struct BackendUrl {
     pub upstream: Upstream,
     /// The transport to the backend.
     pub security: Security,
+    /// The `connectionReuse` of the `backendRef`.
+    pub(crate) reuse: ConnectionReuse,
 }
 
 impl BackendUrl {
@@ -72,7 +76,7 @@ impl BackendUrl {
             Upstream::Socket(path) => format!("{UNIX}{path}"),
             _ => url.trim_end_matches('/').to_ascii_lowercase(),
         };
-        Ok(Self { name, upstream, security })
+        Ok(Self { name, upstream, security, reuse: ConnectionReuse::Shared })
     }
 
     /// The root directory of a `file://` URL, which is served by a StaticFiles filter instead of a

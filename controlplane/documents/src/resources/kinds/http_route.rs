@@ -138,6 +138,12 @@ pub(super) static BACKEND: FieldType = FieldType::Object(&[
         FieldType::List { of: &FILTER, least: 0 },
         "Filters for the requests to this backend, with the fields of the rule's filters. They apply after those.",
     ),
+    optional(
+        "connectionReuse",
+        one_of(&["shared", "private", "never"]),
+        "Which requests may use a connection to the url again, as in a TrafficPolicy. The \
+         strictest value of all references to a URL applies.",
+    ),
 ]);
 
 static RULE: FieldType = FieldType::Object(&[

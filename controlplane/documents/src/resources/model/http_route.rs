@@ -8,6 +8,7 @@ use routing::config::input::{Filters, Match, Path};
 use routing::config::{RoutePathError, route_path};
 use routing::route::check_pattern;
 
+use super::traffic_policy::connection_reuse;
 use super::{
     BackendFilters, ExtensionRef, Id, ModelReader, ServiceRef, SourceLocation, Spanned, filters,
     grpc_route, is_misspelt, mesh, named, rule_options,
@@ -434,8 +435,10 @@ pub(super) fn backend_of(
     if let Some(given) = node.get("url") {
         let name = reader.is_valid(reader.text(node, "url"))?;
         let url = BackendUrl::parse(&name.value, is_tcp);
-        let url =
+        let mut url =
             url.map_err(|reason| reader.error(given.at, format!("{path}.url: {reason}"))).ok()?;
+        url.reuse = connection_reuse(node.get("connectionReuse"));
+
         return Some(BackendRef {
             path,
             namespace: None,
@@ -446,9 +449,15 @@ pub(super) fn backend_of(
             filters: None,
         });
     }
+
+    if !is_tcp && let Some(field) = node.get("connectionReuse") {
+        let text = format!("{path}.connectionReuse: needs url; a Service has a TrafficPolicy");
+        reader.error(field.at, text);
+    }
     if !reader.are_valid(node, &["group", "kind", "namespace", "name"]) {
         return None;
     }
+
     Some(BackendRef {
         path,
         namespace: reader.text(node, "namespace"),

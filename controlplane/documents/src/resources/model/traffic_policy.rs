@@ -43,6 +43,15 @@ pub struct TrafficPolicy {
     pub fault: Option<Fault>,
 }
 
+/// Reads the field `connectionReuse` of a TrafficPolicy or a `backendRef`.
+pub(super) fn connection_reuse(field: Option<&Node>) -> ConnectionReuse {
+    match field.and_then(Node::text) {
+        Some("private") => ConnectionReuse::Private,
+        Some("never") => ConnectionReuse::Never,
+        _ => ConnectionReuse::Shared,
+    }
+}
+
 pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> TrafficPolicy {
     let spec = document.get("spec");
     let targets = spec.and_then(|spec| spec.get("targetRefs")).map_or(&[][..], Node::items);
@@ -71,11 +80,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Tra
             .is_some_and(|it| it.get("adaptiveConcurrency").is_some()),
         queue: part("circuitBreaker").and_then(|node| queue(node, reader)),
         trip: part("circuitBreaker").and_then(|node| trip(node, reader)),
-        reuse: match part("connectionReuse").and_then(Node::text) {
-            Some("private") => ConnectionReuse::Private,
-            Some("never") => ConnectionReuse::Never,
-            _ => ConnectionReuse::Shared,
-        },
+        reuse: connection_reuse(part("connectionReuse")),
         slow_start: part("slowStart").and_then(Node::text).and_then(duration),
         hash_key: part("hashKey").and_then(Node::text).and_then(key),
         retry: part("retry").map(|node| retry(node, reader)),
