@@ -1,5 +1,7 @@
 //! Mirrored requests obey the balancing and the limits of their Service.
 
+use driver::sim::Read;
+
 use super::scene::Scene;
 use super::silence::service;
 
@@ -56,4 +58,24 @@ fn a_stalled_mirror_leaves_room_for_others() {
     let mut scene = scene("");
     assert_eq!(copies(&mut scene, "/a", 270).len(), 256);
     assert_eq!(copies(&mut scene, "/b", 5).len(), 5);
+}
+
+#[test]
+fn the_connection_of_a_copy_with_ntlm_is_closed() {
+    for (scheme, is_kept) in [("Basic", true), ("NTLM", false)] {
+        let mut scene = scene("");
+        let client = scene.connect();
+        let request = format!("GET /b HTTP/1.1\r\nHost: a\r\nAuthorization: {scheme} YW5u\r\n\r\n");
+        scene.write(client, request.as_bytes());
+
+        let (mirror, _) = std::iter::from_fn(|| scene.0.net.borrow_mut().next_connect())
+            .find(|(_, to)| to.to_string().starts_with("127.0.3."))
+            .expect("a connection to the mirror");
+        scene.0.net.borrow_mut().answer_connect(mirror, true);
+        scene.settle();
+        assert!(scene.read(mirror).0.starts_with(b"GET /b "));
+
+        scene.write(mirror, b"HTTP/1.1 204 No Content\r\n\r\n");
+        assert_eq!(scene.read(mirror).1 == Read::Open, is_kept, "{scheme}");
+    }
 }

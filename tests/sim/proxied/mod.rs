@@ -9,6 +9,7 @@ mod client;
 mod holdings;
 mod http2;
 mod limits;
+mod local_ports;
 mod mirrors;
 mod plan;
 mod policies;

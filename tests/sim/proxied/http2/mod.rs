@@ -5,6 +5,7 @@ mod clients;
 mod errors;
 mod grpc_routes;
 mod peers;
+mod private_connections;
 mod raw;
 mod seeds;
 mod translation;

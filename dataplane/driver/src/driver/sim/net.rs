@@ -192,6 +192,14 @@ impl Net {
         self.hosts[driver].pending.push(event);
     }
 
+    /// Fails an outgoing connect as the kernel does when no local port is free.
+    pub fn fail_connect_without_port(&mut self, link: usize) {
+        let Server::Open(driver, key) = self.links[link].server else { return };
+
+        self.links[link].reset_by_client(true);
+        self.hosts[driver].pending.push(Event::Reset(key, Errno::ADDRNOTAVAIL.into()));
+    }
+
     /// Writes from the client's side, and returns how many bytes fitted.
     pub fn write(&mut self, link: usize, bytes: &[u8]) -> usize {
         let n = bytes.len().min(self.room(link));
