@@ -33,7 +33,7 @@ const YEAR: Nanos = Nanos(365 * DAY.0);
 /// none without a sidecar; routes can set their own.
 pub(crate) fn settings() -> ProxySettings {
     ProxySettings {
-        body_timeout: YEAR,
+        body_timeout: Some(YEAR),
         response_timeout: YEAR,
         tunnel_timeout: DAY,
         ..ProxySettings::default()

@@ -10,6 +10,7 @@ use super::HttpProxy;
 use super::backend::connect::RetryReason;
 use super::downstream::ClientStatus;
 use super::error::ProxyError;
+use super::exchange::upload_credit::UploadProgress;
 use super::exchange::{Downstream, Exchange, ExchangeId, Upstream, Wait};
 use super::phases::Resume;
 use crate::Context;
@@ -45,6 +46,41 @@ impl Exchange {
     /// Whether the proxy is waiting for the client to send more of the request body.
     fn owes_body(&self, client: ClientStatus) -> bool {
         !client.is_paused && !self.may_be_quiet() && self.awaits_body()
+    }
+
+    /// When the rate of the upload must be checked next.
+    fn body_deadline(&self, body_timeout: Option<Nanos>) -> Nanos {
+        let since = self.deadlines.body_checked_at;
+        match body_timeout {
+            Some(timeout) => since.after(timeout),
+            None => self.deadlines.upload_credit.deadline(since),
+        }
+    }
+
+    /// Checks the upload against an explicit `bodyTimeout`, which applies to each request alone.
+    fn misses_body_timeout(&mut self, timeout: Nanos, now: Nanos) -> bool {
+        if now < self.body_deadline(Some(timeout)) {
+            return false;
+        }
+
+        let new_bytes =
+            self.received_body_bytes().saturating_sub(self.deadlines.body_checked_bytes);
+        self.restart_body_check(now);
+
+        new_bytes < MIN_BODY_BYTES
+    }
+
+    /// Checks the upload against the time that its connection has earned. `connection` is `None`
+    /// for HTTP/1, where the request has the connection to itself.
+    fn has_spent_upload_credit(&mut self, connection: Option<UploadProgress>, now: Nanos) -> bool {
+        // Only forwarded bytes count as progress, so buffered ones have no arrival time.
+        let at = if self.is_buffering() { now } else { self.deadlines.last_progress };
+        let stream = UploadProgress { bytes: self.received_body_bytes(), at };
+
+        let since = self.deadlines.body_checked_at;
+        self.deadlines.upload_credit.update(since, stream, connection.unwrap_or(stream));
+
+        self.body_deadline(None) <= now
     }
 
     /// When the backend counts as stalled.
@@ -96,8 +132,7 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         let deadlines = &exchange.deadlines;
         let mut at = if exchange.owes_body(client) {
-            let deadline = deadlines.body_checked_at.after(self.settings.body_timeout);
-            deadline.min(now.after(MAX_CHECK_INTERVAL))
+            exchange.body_deadline(self.settings.body_timeout).min(now.after(MAX_CHECK_INTERVAL))
         } else if client.is_blocked {
             now.after(OUTPUT_CHECK_INTERVAL)
         } else {
@@ -230,14 +265,15 @@ impl HttpProxy {
             return Some(late);
         }
         if owes_body {
-            if deadlines.body_checked_at.after(self.settings.body_timeout) <= now {
-                let received = exchange.received_body_bytes();
-                if received.saturating_sub(deadlines.body_checked_bytes) < MIN_BODY_BYTES {
-                    return Some(ProxyError::SlowBody);
-                }
-                exchange.restart_body_check(now);
-            }
-            return None;
+            let connection = match exchange.downstream {
+                Downstream::Http2(key, _) => self.h2.uploads(key),
+                _ => None,
+            };
+            let is_slow = match self.settings.body_timeout {
+                Some(timeout) => exchange.misses_body_timeout(timeout, now),
+                None => exchange.has_spent_upload_credit(connection, now),
+            };
+            return is_slow.then_some(ProxyError::SlowBody);
         }
         let (deadline, error) = match (client.is_blocked, client.is_half_closed) {
             (true, true) if exchange.peer.direction.is_none() => {

@@ -105,7 +105,7 @@ fn slow_clients_get_408(driver: &str) {
     while sent < 24 {
         // Ignore errors: the proxy closes connections that have timed out.
         let _ = head.stream.write_all(&slow[sent..=sent]);
-        let _ = body.stream.write_all(&[b'x'; 200]);
+        let _ = body.stream.write_all(&[b'x'; 20]);
         steady.send(&content[sent * 1_000..(sent + 1) * 1_000]);
         sent += 1;
         std::thread::sleep(Duration::from_millis(500));

@@ -3,6 +3,8 @@
 use base::time::Nanos;
 use routing::config::Timeouts;
 
+use super::upload_credit::UploadCredit;
+
 /// An effectively infinite duration that is still safe to add to the current time.
 pub(crate) const FOREVER: Nanos = Nanos(u64::MAX / 4);
 
@@ -40,6 +42,8 @@ pub(crate) struct Deadlines {
     /// Start of the interval over which the request body's transfer rate is measured.
     pub(crate) body_checked_at: Nanos,
     pub(crate) body_checked_bytes: u64,
+    /// Limits slow uploads unless `bodyTimeout` is set.
+    pub(crate) upload_credit: UploadCredit,
 }
 
 impl RuleTimeouts {

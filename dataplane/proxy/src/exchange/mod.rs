@@ -6,6 +6,7 @@
 mod deadlines;
 mod replay;
 mod slab;
+pub(crate) mod upload_credit;
 
 use std::net::IpAddr;
 use std::rc::Rc;

@@ -11,6 +11,7 @@ use super::{Codec, Conn, Side};
 use crate::Context;
 use crate::HttpProxy;
 use crate::error::ProxyError;
+use crate::exchange::upload_credit::UploadProgress;
 use crate::exchange::{Downstream, ExchangeId};
 use crate::input::{BodyData, Located};
 use crate::output::Output;
@@ -32,7 +33,7 @@ impl HttpProxy {
         let mut out = Output::default();
         let codec =
             Codec::new(Role::Server, self.limits.head_bytes, out.prepare(key, &mut self.io));
-        let side = Side::Client { peer, goaway_deadline: None };
+        let side = Side::Client { peer, goaway_deadline: None, uploads: UploadProgress::default() };
         self.h2.table.put(Conn::new(key, codec, side, out, self.now.mono));
         self.read_frames(cx, key, input);
     }
@@ -51,6 +52,7 @@ impl HttpProxy {
             Event::Request { stream, end } => self.begin_h2_request(cx, (key, stream), text, end),
             Event::Data { context: id, range, end } => {
                 let data = &input.get(cx.driver)[range];
+                self.h2.count_upload(key, data.len(), self.now.mono);
                 if let Err(error) = self.request_body_received(id, data, end.then_some(&[])) {
                     self.abort_exchange(cx, id, error);
                 }

@@ -17,6 +17,7 @@ use http_codec::h2::{self, StreamId};
 
 use super::buffers::LARGE_BUFFER_BYTES;
 use super::exchange::ExchangeId;
+use super::exchange::upload_credit::UploadProgress;
 use super::input::{BodyData, SPLICE_FROM_BYTES};
 use super::output::Output;
 use super::peer::Peer;
@@ -68,6 +69,8 @@ enum Side {
         peer: Rc<Peer>,
         /// When the final GOAWAY is sent if the client does not acknowledge our PING.
         goaway_deadline: Option<Nanos>,
+        /// The request body bytes of all streams.
+        uploads: UploadProgress,
     },
     Backend(Box<pool::BackendSide>),
 }
@@ -127,6 +130,21 @@ impl Connections {
         len: usize,
     ) -> Option<(&mut Codec, &mut Vec<u8>)> {
         Some(self.table.get(key)?.writer(io, len))
+    }
+
+    /// The request body bytes that a client has sent on all streams of its connection.
+    pub(super) fn uploads(&self, key: ConnKey) -> Option<UploadProgress> {
+        match self.table.peek(key)?.side {
+            Side::Client { uploads, .. } => Some(uploads),
+            Side::Backend(_) => None,
+        }
+    }
+
+    fn count_upload(&mut self, key: ConnKey, len: usize, now: Nanos) {
+        if let Some(Conn { side: Side::Client { uploads, .. }, .. }) = self.table.get(key) {
+            uploads.bytes += len as u64;
+            uploads.at = now;
+        }
     }
 
     /// Whether a client has so many streams that their backends may read only a little ahead.

@@ -9,7 +9,8 @@ pub struct ProxySettings {
     /// Time from the first byte of a request head to its last (`client_header_timeout`).
     pub head_timeout: Nanos,
     /// Interval in which a client must make progress on a request body (`client_body_timeout`).
-    pub body_timeout: Nanos,
+    /// With `None`, the bytes that a connection receives earn time for pauses.
+    pub body_timeout: Option<Nanos>,
     /// Idle time between two requests of a client (`keepalive_timeout`).
     pub idle_timeout: Nanos,
     /// How long a client may read nothing of a response (`send_timeout`).
@@ -37,7 +38,7 @@ impl Default for ProxySettings {
         let seconds = |n: u64| Nanos(n * Nanos::SECOND.0);
         Self {
             head_timeout: seconds(10),
-            body_timeout: seconds(10),
+            body_timeout: None,
             idle_timeout: seconds(75),
             send_timeout: seconds(60),
             connect_timeout: seconds(5),

@@ -103,6 +103,25 @@ fn slow_and_idle_clients_time_out() {
 }
 
 #[test]
+fn the_rate_of_uploads_is_judged_for_the_connection() {
+    let mut scene = scene("http", WINDOW, 1);
+    let client = RawPeer::client(&mut scene, &[]);
+    client.send(&mut scene, &[1, 3, 5].map(|stream| headers(stream, POST, false)));
+    while accept(&mut scene).is_some() {}
+
+    for _ in 0..11 {
+        client.send(&mut scene, &[data(1, &[0; 4_000], false), data(3, b"x", false)]);
+        scene.pass(5);
+    }
+    assert_eq!(client.receive(&mut scene), [""; 0]);
+
+    scene.pass(6);
+    let mut responses = client.receive(&mut scene);
+    responses.retain(|frame| frame.starts_with("HEADERS"));
+    assert_eq!(responses, ["HEADERS 5 :status=408"], "only the silent stream");
+}
+
+#[test]
 fn a_shutdown_serves_the_streams_in_flight() {
     let mut scene = scene("http", WINDOW, 1);
     let client = RawPeer::client(&mut scene, &[]);

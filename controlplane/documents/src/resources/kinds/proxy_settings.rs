@@ -1,7 +1,7 @@
 //! The schema of ProxySettings: timeouts and size limits.
 
 use crate::resources::formats::DURATION;
-use crate::resources::schema::{Field, FieldType, Kind, required, with_default};
+use crate::resources::schema::{Field, FieldType, Kind, optional, required, with_default};
 
 const SPAN: FieldType = FieldType::Text(&DURATION);
 
@@ -12,11 +12,11 @@ static SPEC: &[Field] = &[
         SPAN,
         "Time to receive a request head. Then the client gets 408.",
     ),
-    with_default(
+    optional(
         "bodyTimeout",
-        "10s",
         SPAN,
-        "Time in which a client must send 5,000 bytes of a request body, or its end. Then it gets 408.",
+        "Time in which a client must send 5,000 bytes of a request body, or its end. Then it gets 408. \
+         By default a connection must send 500 bytes a second on average, and may pause for up to 60 s.",
     ),
     with_default(
         "keepAliveTimeout",

@@ -27,9 +27,10 @@ pub(super) fn read(
     }
     let spec = document.get("spec")?;
     let mut settings = ProxySettings::default();
+    let mut body_timeout = Nanos(0);
     for (field, place) in [
         ("headTimeout", &mut settings.head_timeout),
-        ("bodyTimeout", &mut settings.body_timeout),
+        ("bodyTimeout", &mut body_timeout),
         ("keepAliveTimeout", &mut settings.idle_timeout),
         ("sendTimeout", &mut settings.send_timeout),
         ("connectTimeout", &mut settings.connect_timeout),
@@ -46,6 +47,8 @@ pub(super) fn read(
             None => {} // already reported
         }
     }
+    settings.body_timeout = (body_timeout > Nanos(0)).then_some(body_timeout);
+
     let size = |field: &str| {
         let node = spec.get(field)?;
         let size = match &node.value {
