@@ -242,6 +242,7 @@ fn run_control_thread(
                 reload.collect();
                 reload.renew_certificates();
                 reload.retry_listeners();
+                crate::node::config::dns::refresh_failed(&reload.names, &reload.served);
                 trimmer.look();
                 if TRIMS.contains(&idle_ticks) {
                     dataplane::trim::trim_heap();

@@ -70,7 +70,7 @@ pub(super) struct Routing {
     pub(super) proxy: MeshProxy,
     pub(super) tls: Option<MeshTls>,
     /// Resolves the host names in EndpointSlices.
-    names: Names,
+    pub(super) names: Names,
     affinities: Affinities,
     auth: AuthInputs,
 }

@@ -148,6 +148,10 @@ impl Sidecar {
             if has_changed {
                 self.serve();
             }
+            crate::node::config::dns::refresh_failed(
+                &self.routing.names,
+                &self.routing.proxy.served,
+            );
             match self.phase {
                 Phase::Serving => self.follow_health(),
                 Phase::Leaving(until) if until <= Instant::now() => {
@@ -190,7 +194,10 @@ impl Sidecar {
                 self.routing.proxy.order(RunState::Stop);
                 self.phase = Phase::Draining;
             }
-            Event::Signal(SIGHUP) => self.access_log.iter().for_each(|log| log.handle().reopen()),
+            Event::Signal(SIGHUP) => {
+                self.access_log.iter().for_each(|log| log.handle().reopen());
+                self.routing.names.refresh_all();
+            }
             Event::Signal(_) if self.phase == Phase::Serving => {
                 tracing::info!("draining");
                 self.status.set_unready(Some("draining"));

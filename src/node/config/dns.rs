@@ -5,8 +5,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use net::dns::{Answer, NamedAddress};
-use proxy::ResolvedName;
+use dataplane::publish::Publisher;
+use net::dns::{Answer, NamedAddress, Names};
+use proxy::{ActiveConfig, ResolvedName};
 use routing::config::{BackendId, CompiledConfig};
 
 use crate::node::config::listeners::Listeners;
@@ -26,6 +27,15 @@ fn all(config: &CompiledConfig) -> impl Iterator<Item = (&str, u16)> {
 /// The backend host names in `config`.
 pub(crate) fn of(config: &CompiledConfig) -> BTreeSet<String> {
     all(config).map(|(name, _)| name.to_owned()).collect()
+}
+
+/// Looks up the names of the backends that have failed since the last call, since they may have
+/// moved to other addresses.
+pub(crate) fn refresh_failed(names: &Names, served: &Publisher<ActiveConfig>) {
+    let active = served.subscribe();
+    for name in active.get().take_failed_names() {
+        names.refresh(name);
+    }
 }
 
 /// The addresses of each backend name, without the node's own listeners, where requests would loop.

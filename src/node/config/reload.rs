@@ -214,6 +214,7 @@ impl Reload {
         if let Some(log) = &self.access_log {
             log.reopen();
         }
+        self.names.refresh_all();
         self.renew_certificates();
         if self.options.kubernetes.is_enabled {
             return;

@@ -1,8 +1,8 @@
 //! Resolves the DNS names of backends for as long as a configuration uses them.
 //!
-//! Each name is refreshed after its TTL, and keeps its last addresses when a lookup fails. Lookups
-//! run on their own thread, which starts with the first name. Only startup and configuration
-//! changes wait for DNS, and only briefly.
+//! Each name is refreshed after its TTL or on request, and keeps its last addresses when a lookup
+//! fails. Lookups run on their own thread, which starts with the first name. Only startup and
+//! configuration changes wait for DNS, and only briefly.
 //!
 //! ```text
 //! follow(names) -> one task each: lookup -> store -> changed() -> sleep -> lookup ...
@@ -23,6 +23,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Handle};
+use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 use client::LookupError;
@@ -34,7 +35,7 @@ pub use system::ResolvConf;
 /// log consumers depend on it.
 const LOG_TARGET: &str = "controlplane::names";
 
-/// Lower bound of the refresh interval, whatever the TTL.
+/// Lower bound of the refresh interval, whatever the TTL and however often a refresh is requested.
 const SHORTEST: Duration = Duration::from_secs(1);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 /// Retry delay after a failed lookup. It doubles up to [`MAX_RETRY_DELAY`].
@@ -61,6 +62,8 @@ struct Known {
     /// Error of the last lookup, if it failed.
     failure: Option<LookupError>,
     task: Option<AbortHandle>,
+    /// Ends the task's wait for the TTL.
+    refresh: Arc<Notify>,
 }
 
 struct Shared {
@@ -113,8 +116,8 @@ impl Names {
         for name in wanted {
             let known = names.entry(name.clone()).or_default();
             if known.task.is_none() {
-                let task =
-                    follow(self.shared.clone(), Lookup::new(self.servers.clone()), name.clone());
+                let lookup = Lookup::new(self.servers.clone());
+                let task = follow(self.shared.clone(), lookup, name.clone(), known.refresh.clone());
                 known.task = Some(runtime.spawn(task).abort_handle());
             }
         }
@@ -130,6 +133,21 @@ impl Names {
             names = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         Ok(())
+    }
+
+    /// Looks `name` up again before its TTL has passed, but at most once a second. Does not wait
+    /// for the result.
+    pub fn refresh(&self, name: &str) {
+        if let Some(known) = self.shared.lock().get(name) {
+            known.refresh.notify_one();
+        }
+    }
+
+    /// Calls [`Self::refresh`] for every name.
+    pub fn refresh_all(&self) {
+        for known in self.shared.lock().values() {
+            known.refresh.notify_one();
+        }
     }
 
     /// Stops resolving all names except `wanted`.
@@ -163,7 +181,7 @@ fn start() -> io::Result<Handle> {
 }
 
 /// Resolves a name repeatedly until the task is aborted.
-async fn follow(shared: Arc<Shared>, mut lookup: Lookup, name: String) {
+async fn follow(shared: Arc<Shared>, mut lookup: Lookup, name: String, refresh: Arc<Notify>) {
     let mut retry = MIN_RETRY_DELAY;
     loop {
         let outcome = lookup.resolve(&name).await;
@@ -181,7 +199,10 @@ async fn follow(shared: Arc<Shared>, mut lookup: Lookup, name: String) {
         if shared.note(&name, outcome.map(|(answer, _)| answer)) {
             (shared.changed)();
         }
-        tokio::time::sleep(pause).await;
+
+        tokio::time::sleep(SHORTEST).await;
+        // A request and the timeout both lead to the next lookup.
+        let _ = tokio::time::timeout(pause.saturating_sub(SHORTEST), refresh.notified()).await;
     }
 }
 
@@ -257,7 +278,7 @@ mod tests {
     use super::*;
 
     /// Starts a DNS server that returns one A record, or SERVFAIL while `is_silent` is set.
-    fn server(is_silent: Arc<AtomicBool>) -> SocketAddr {
+    fn server(is_silent: Arc<AtomicBool>, ttl: u8) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
         let at = socket.local_addr().expect("its address");
         std::thread::spawn(move || {
@@ -269,8 +290,9 @@ mod tests {
                     answer[3] |= 2; // SERVFAIL
                 } else if answer[len - 3] == 1 {
                     answer[7] = 1;
-                    answer
-                        .extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 1, 0, 4, 10, 0, 0, 7]);
+                    answer.extend_from_slice(&[
+                        0xc0, 12, 0, 1, 0, 1, 0, 0, 0, ttl, 0, 4, 10, 0, 0, 7,
+                    ]);
                 }
                 let _ = socket.send_to(&answer, from);
             }
@@ -283,9 +305,26 @@ mod tests {
     }
 
     #[test]
+    fn a_refresh_does_not_wait_for_the_ttl_and_has_a_bounded_rate() {
+        let mut names = Names::new(vec![server(Arc::default(), 255)], Box::new(|| ()));
+        let start = Instant::now();
+        let limit = Duration::from_secs(60);
+        names.follow(&set(&["shop.test"]), limit).expect("a thread");
+
+        let stats = names.stats();
+        while stats.answered.load(Ordering::Relaxed) < 3 {
+            assert!(start.elapsed() < limit, "the name is not looked up again");
+            names.refresh("shop.test");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+
+        assert!(start.elapsed() >= 2 * SHORTEST);
+    }
+
+    #[test]
     fn a_failed_look_up_keeps_the_last_answer() {
         let is_silent: Arc<AtomicBool> = Arc::default();
-        let mut names = Names::new(vec![server(is_silent.clone())], Box::new(|| ()));
+        let mut names = Names::new(vec![server(is_silent.clone(), 1)], Box::new(|| ()));
         let limit = Duration::from_secs(30);
         names.follow(&set(&["shop.test", "localhost"]), limit).expect("a thread");
         let ip = |text: &str| NamedAddress {

@@ -1,13 +1,15 @@
-//! Records the last failure of each endpoint for the admin port, and logs failures at a limited
-//! rate.
+//! Records the last failure of each endpoint for the admin port and the resolver, and logs failures
+//! at a limited rate.
 
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use base::time::Nanos;
 use routing::balance::FAILURES;
+use routing::config::BackendId;
 
 use crate::active_config::ActiveConfig;
 use crate::backend::target::Target;
@@ -61,6 +63,8 @@ pub(crate) struct LastFailure {
     /// The encoded [`Failure`]; 0 before the first failure.
     number: AtomicU32,
     silent_until: AtomicU64,
+    /// Whether the failure has happened since the last [`ActiveConfig::take_failed_names`].
+    is_new: AtomicBool,
 }
 
 impl LastFailure {
@@ -85,6 +89,12 @@ impl LastFailure {
             Failure::Error(error) => FIRST_ERROR + error.index() as u32,
         };
         self.number.store(number, Ordering::Relaxed);
+        self.is_new.store(true, Ordering::Relaxed);
+    }
+
+    fn take_new(&self) -> bool {
+        // Load first, so that the shards keep the cache line of a healthy endpoint.
+        self.is_new.load(Ordering::Relaxed) && self.is_new.swap(false, Ordering::Relaxed)
     }
 
     /// Rate-limits the log of an endpoint's failures. Returns whether one may be logged now, and if
@@ -128,6 +138,34 @@ impl ActiveConfig {
         is_ejected
     }
 
+    /// The DNS names of the backends at which a request or a health check has failed since the last
+    /// call. Their addresses may be outdated.
+    pub fn take_failed_names(&self) -> BTreeSet<&str> {
+        let mut names = BTreeSet::new();
+        // Backends share endpoints, and a failure can only be taken once.
+        let mut failed_endpoints = BTreeSet::new();
+
+        for backend in (0..self.config.backends()).map(BackendId) {
+            let view = self.config.backend(backend);
+            if view.names().len() == 0 {
+                continue;
+            }
+
+            for index in self.members(backend) {
+                let state = &self.endpoints[index as usize].shared;
+                if state.failure.take_new() | state.failed_check.take_new() {
+                    failed_endpoints.insert(index);
+                }
+            }
+
+            if self.members(backend).any(|index| failed_endpoints.contains(&index)) {
+                names.extend(view.names().map(|(name, _)| name));
+            }
+        }
+
+        names
+    }
+
     /// Records a success (a response or an accepted connection) in an endpoint's health state.
     /// `sent_at` is when the request started.
     pub(crate) fn endpoint_succeeded(&self, target: &Target, sent_at: Nanos) {
@@ -139,7 +177,38 @@ impl ActiveConfig {
 
 #[cfg(test)]
 mod tests {
+    use std::net::SocketAddr;
+
+    use routing::config::RuleId;
+    use routing::config::input::{Backend, ConfigInput};
+
     use super::*;
+    use crate::{ActiveInputs, EndpointRegistry, ResolvedName};
+
+    #[test]
+    fn a_failure_reports_the_names_of_its_endpoint_once() {
+        let backend = |name: &str| Backend {
+            name: name.into(),
+            names: vec![(name.into(), 80)],
+            ..Backend::default()
+        };
+        let mut config = ConfigInput::default();
+        let mut inputs = ActiveInputs::default();
+        for (name, host) in [("app.test", 1), ("alias.test", 1), ("other.test", 2)] {
+            let first = vec![(SocketAddr::from(([192, 0, 2, host], 80)), 1)];
+            inputs.resolved.insert((name.into(), 80), ResolvedName { first, reserve: Vec::new() });
+            config.backends.push(backend(name));
+        }
+
+        let config = config.compile().unwrap();
+        let served = EndpointRegistry::new(1).activate_with(config, &[], &inputs).unwrap();
+        assert!(served.take_failed_names().is_empty());
+
+        let target = served.target(0, RuleId(0), BackendId(0));
+        served.endpoint_failed(&target, ProxyError::ConnectFailed.into(), Nanos::SECOND);
+        assert_eq!(served.take_failed_names(), BTreeSet::from(["alias.test", "app.test"]));
+        assert!(served.take_failed_names().is_empty());
+    }
 
     #[test]
     fn last_failure_is_stored_and_logging_is_rate_limited() {
