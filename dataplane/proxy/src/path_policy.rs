@@ -4,10 +4,15 @@
 
 #![forbid(unsafe_code)]
 
-use std::fs::{self, Metadata};
+mod path_set;
+
+use std::fs;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+pub use path_set::PathSet;
+use path_set::ResolvedPaths;
 
 /// Maximum number of symbolic links followed in one path, as in Linux.
 const MAX_LINKS: usize = 40;
@@ -21,9 +26,9 @@ pub struct PathPolicy {
     pub allowed: Vec<PathBuf>,
     /// Paths that configuration documents must never use or serve: the node's data directory, keys,
     /// passwords, sockets and configuration files.
-    pub protected: Vec<PathBuf>,
+    pub protected: PathSet,
     /// The `keyFile` of each Gateway listener, which only listeners may use.
-    pub listener_keys: Vec<PathBuf>,
+    pub listener_keys: PathSet,
     /// The directories of `--config`. Configuration files in them are never served, including files
     /// created later.
     pub config_directories: Vec<PathBuf>,
@@ -31,7 +36,13 @@ pub struct PathPolicy {
 
 /// A [`PathPolicy`] in whose paths all symbolic links have been resolved.
 #[derive(Debug)]
-pub(crate) struct ResolvedPolicy(PathPolicy);
+pub(crate) struct ResolvedPolicy {
+    is_unrestricted: bool,
+    allowed: Vec<PathBuf>,
+    protected: Arc<ResolvedPaths>,
+    listener_keys: Arc<ResolvedPaths>,
+    config_directories: Vec<PathBuf>,
+}
 
 /// Why a path must not be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,13 +74,20 @@ impl PathPolicy {
     /// targets.
     pub(crate) fn resolved(&self) -> ResolvedPolicy {
         let all = |paths: &[PathBuf]| paths.iter().filter_map(|path| resolve(path)).collect();
-        ResolvedPolicy(Self {
+        ResolvedPolicy {
             is_unrestricted: self.is_unrestricted,
             allowed: all(&self.allowed),
-            protected: all(&self.protected),
-            listener_keys: all(&self.listener_keys),
+            protected: self.protected.resolved(),
+            listener_keys: self.listener_keys.resolved(),
             config_directories: all(&self.config_directories),
-        })
+        }
+    }
+
+    /// Follows changed links among the protected paths, where they are too many to be resolved for
+    /// each check. The control thread calls this regularly.
+    pub fn refresh(&self) {
+        self.protected.refresh();
+        self.listener_keys.refresh();
     }
 
     /// Checks the `certFile` or `keyFile` of a listener. Only the operator's own documents may name
@@ -79,7 +97,7 @@ impl PathPolicy {
     /// See [`PathError`].
     pub fn check_listener_file(&self, path: &Path) -> Result<(), PathError> {
         let path = self.resolve_allowed(path)?;
-        let is_protected = !self.is_unrestricted && is_below_any(&path, &self.protected);
+        let is_protected = !self.is_unrestricted && self.protected.resolved().covers(&path);
         if is_protected { Err(PathError::Protected) } else { Ok(()) }
     }
 
@@ -99,11 +117,13 @@ impl PathPolicy {
         let actual = actual.as_deref().unwrap_or(opened_as);
         // A key that was replaced after it was opened is only recognized by its former name.
         let former = actual.to_str().and_then(|path| path.strip_suffix(" (deleted)"));
-        self.check(former.map_or(actual, Path::new))?;
-        let inode = |about: Metadata| (about.dev(), about.ino());
-        let own = inode(file.metadata().map_err(|_| PathError::Protected)?);
-        let is_same = |path: &PathBuf| fs::metadata(path).is_ok_and(|about| inode(about) == own);
-        if self.protected.iter().chain(&self.listener_keys).any(is_same) {
+        let path = resolve(former.map_or(actual, Path::new)).ok_or(PathError::NotAllowed)?;
+
+        let policy = self.resolved();
+        policy.check(&path)?;
+
+        let metadata = file.metadata().map_err(|_| PathError::Protected)?;
+        if policy.protected.has_file(&metadata) || policy.listener_keys.has_file(&metadata) {
             Err(PathError::Protected)
         } else {
             Ok(())
@@ -114,17 +134,15 @@ impl PathPolicy {
 impl ResolvedPolicy {
     /// Checks a path that has no links and no dot segments, without access to the file system.
     pub(crate) fn check(&self, path: &Path) -> Result<(), PathError> {
-        let Self(policy) = self;
-        let is_below = |roots: &[PathBuf]| roots.iter().any(|root| path.starts_with(root));
-        if !policy.is_unrestricted && !is_below(&policy.allowed) {
+        if !self.is_unrestricted && !self.allowed.iter().any(|root| path.starts_with(root)) {
             return Err(PathError::NotAllowed);
         }
+
         let is_document =
             path.extension().is_some_and(|it| it == "yaml" || it == "yml" || it == "json");
-        let is_protected = is_below(&policy.protected)
-            || is_below(&policy.listener_keys)
-            || is_document
-                && policy.config_directories.iter().any(|it| Some(&**it) == path.parent());
+        let is_protected = self.protected.covers(path)
+            || self.listener_keys.covers(path)
+            || is_document && self.config_directories.iter().any(|it| Some(&**it) == path.parent());
         if is_protected { Err(PathError::Protected) } else { Ok(()) }
     }
 }
@@ -181,8 +199,8 @@ mod tests {
         let policy = PathPolicy {
             is_unrestricted: false,
             allowed,
-            protected,
-            listener_keys,
+            protected: protected.into(),
+            listener_keys: listener_keys.into(),
             config_directories,
         };
         assert_eq!(policy.check_listener_file(&at("srv/site.key")), Ok(()));

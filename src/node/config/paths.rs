@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use documents::{CertificateSource, Loaded};
-use proxy::path_policy::PathPolicy;
+use proxy::path_policy::{PathPolicy, PathSet};
 
 use crate::node::config::certificates::may_hold_key;
 use crate::node::options::ServeOptions;
@@ -50,18 +50,22 @@ pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy>
     let mut policy = PathPolicy {
         is_unrestricted,
         allowed: options.allow_path.clone(),
-        protected,
-        listener_keys: Vec::new(),
+        protected: protected.into(),
+        listener_keys: PathSet::default(),
         config_directories,
     };
+
+    let mut keys = Vec::new();
     for certificate in &loaded.certificates {
         // A Gateway must not be able to hide the files of other routes.
         if let CertificateSource::Files { paths, .. } = &certificate.source
             && policy.check(&paths.key).is_ok()
             && may_hold_key(&paths.key)
         {
-            policy.listener_keys.push(paths.key.clone());
+            keys.push(paths.key.clone());
         }
     }
+    policy.listener_keys = keys.into();
+
     Arc::new(policy)
 }

@@ -411,6 +411,7 @@ impl Reload {
 
     /// Reloads certificate files that have changed.
     pub(crate) fn renew_certificates(&mut self) {
+        self.inputs.paths.refresh();
         if self.certificates.awaits_validity() {
             self.serve_acme(None);
         }
