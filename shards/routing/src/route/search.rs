@@ -14,6 +14,9 @@ use crate::config::{
 /// match no route.
 const MAX_HOST_BYTES: usize = 253;
 
+/// Maximum number of listeners of a port that are tried in turn. More are searched by bisection.
+const MAX_SCANNED_LISTENERS: usize = 8;
+
 pub(super) fn find<H: Headers + ?Sized>(
     config: &ArchivedConfig,
     patterns: &Patterns,
@@ -68,6 +71,12 @@ pub(super) fn listener<'a>(
     host: &[u8],
 ) -> Option<(u32, &'a ArchivedListener)> {
     let range = &config.ports.get(port.0 as usize)?.listeners;
+    let listeners = range.of(&config.listeners);
+    if listeners.len() > MAX_SCANNED_LISTENERS {
+        let index = bisect_listeners(config, listeners, host)?;
+        return Some((range.start.to_native() + index as u32, &listeners[index]));
+    }
+
     let takes = |(_, listener): &(u32, &ArchivedListener)| match listener.kind {
         ArchivedHostKind::Any => true,
         ArchivedHostKind::Exact => host.eq_ignore_ascii_case(config.bytes(&listener.hostname)),
@@ -76,7 +85,38 @@ pub(super) fn listener<'a>(
             suffix(host, hostname.len()).is_some_and(|suffix| suffix.eq_ignore_ascii_case(hostname))
         }
     };
-    (range.start.to_native()..).zip(range.of(&config.listeners)).find(takes)
+    (range.start.to_native()..).zip(listeners).find(takes)
+}
+
+/// The index of the most specific of a port's `listeners` that matches `host`. They are sorted by
+/// descending kind and length, and then by their lower-case hostnames.
+#[inline(never)]
+fn bisect_listeners(
+    config: &ArchivedConfig,
+    listeners: &[ArchivedListener],
+    host: &[u8],
+) -> Option<usize> {
+    let position = |kind: HostKind, name: &[u8]| {
+        let compare = |listener: &ArchivedListener| {
+            let own_name = config.bytes(&listener.hostname);
+            let own_kind = match listener.kind {
+                ArchivedHostKind::Any => HostKind::Any,
+                ArchivedHostKind::Wildcard => HostKind::Wildcard,
+                ArchivedHostKind::Exact => HostKind::Exact,
+            };
+            let by_name = || own_name.iter().copied().cmp(name.iter().map(u8::to_ascii_lowercase));
+
+            (kind, name.len()).cmp(&(own_kind, own_name.len())).then_with(by_name)
+        };
+        listeners.binary_search_by(compare).ok()
+    };
+
+    let wildcard = || {
+        let mut suffixes = (0..host.len()).rev().filter_map(|len| suffix(host, len));
+        suffixes.find_map(|suffix| position(HostKind::Wildcard, suffix))
+    };
+
+    position(HostKind::Exact, host).or_else(wildcard).or_else(|| position(HostKind::Any, b""))
 }
 
 /// The last `len` bytes of `host`, if at least one label precedes them.
@@ -247,4 +287,36 @@ fn meets<H: Headers + ?Sized>(
         && route_match.params.of(&config.field_matches).iter().all(|condition| {
             query::has(request.query, bytes(&condition.name), bytes(&condition.value))
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::PortId;
+    use crate::config::input::{ConfigInput, Listener};
+    use crate::route::is_misdirected;
+
+    #[test]
+    fn the_most_specific_of_many_listeners_is_found() {
+        let sites = (0..100).map(|n| Some(format!("s{n}.a.test")));
+        let wildcards = [Some("*.a.test".to_owned()), Some("*.test".to_owned()), None];
+        let listener = |hostname: Option<String>| Listener { hostname, ..Listener::default() };
+        let listeners = sites.chain(wildcards).map(listener).collect();
+        let config = ConfigInput { listeners, ..ConfigInput::default() }.compile().unwrap();
+
+        let share_listener = |one: &str, other: &str| {
+            !is_misdirected(&config, PortId(0), one.as_bytes(), other.as_bytes())
+        };
+
+        for n in 0..100 {
+            let site = format!("s{n}.a.test");
+            assert!(share_listener(&site, &site.to_uppercase()), "{site}");
+            assert!(!share_listener(&site, "x.a.test"), "{site}");
+            assert!(!share_listener(&site, &format!("s{}.a.test", n + 1)), "{site}");
+        }
+        assert!(share_listener("x.a.test", "y.s1.a.test"));
+        assert!(share_listener("a.test", "x.b.test"));
+        assert!(share_listener("test", "example.com"));
+        assert!(!share_listener("x.a.test", "a.test"));
+        assert!(!share_listener("a.test", "example.com"));
+    }
 }
