@@ -73,13 +73,15 @@ pub(crate) fn certificates(
 ) -> Vec<ListenerCertificate> {
     let mut all = Vec::new();
     let mut ports: HashMap<u16, Option<String>> = HashMap::new();
+    let secrets: HashMap<&Id, &Secret> = model.secrets.iter().map(|it| (&it.id, &**it)).collect();
+
     for gateway in &model.gateways {
         for listener in &gateway.listeners {
             let Some(reference) = &listener.certificate else { continue };
             let own = &gateway.id.namespace;
             let namespace = reference.namespace.as_ref().unwrap_or(own).clone();
             let id = Id { namespace, name: reference.name.value.clone() };
-            let secret = model.secrets.iter().find(|secret| secret.id == id).map(|it| &**it);
+            let secret = secrets.get(&id).copied();
             let fault = |text: String| {
                 Diagnostic::new(&reference.name.location, format!("{}: {text}", reference.path))
             };

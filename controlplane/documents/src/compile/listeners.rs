@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use routing::config::input::{Listener, Protocol};
 
+use super::listener_index::ListenerIndex;
 use crate::resources::model::{Gateway, GatewayRef, HttpRoute, Id, Model, ParentRef, TcpRoute};
 use crate::resources::{Diagnostic, DocumentIndex, SourceLocation, Spanned};
 use crate::suggest::hint;
@@ -62,7 +63,9 @@ pub(super) struct Listeners {
     infos: Vec<ListenerInfo>,
     /// Whether the implicit default Gateway exists.
     pub(super) implicit: bool,
-    gateways: Vec<Id>,
+    /// The Gateways by name, in file order.
+    gateways: HashMap<String, Vec<Id>>,
+    index: ListenerIndex,
     /// Listener indexes by port and hostname.
     places: HashMap<(u16, Option<String>), usize>,
 }
@@ -78,6 +81,17 @@ struct ListenerInfo {
     has_tls: bool,
 }
 
+impl ListenerInfo {
+    /// Whether `route` attaches to this listener, given that `parent` names its Gateway and section.
+    fn accepts(&self, route: &Attaching<'_>, parent: &ParentRef) -> bool {
+        self.protocol == route.protocol
+            && (self.has_tls || !route.needs_tls)
+            && parent.port.as_ref().is_none_or(|port| port.value == self.port)
+            && (self.all_namespaces || self.gateway.namespace == route.id.namespace)
+            && fits(route, self)
+    }
+}
+
 impl Listeners {
     pub(super) fn of(
         model: &Model,
@@ -87,12 +101,21 @@ impl Listeners {
     ) -> Self {
         let targets = model.gateways.iter().chain(&partial.gateways).filter(|it| it.is_target);
         let implicit = has_default(model, partial, known);
-        let gateways = targets.clone().map(|gateway| gateway.id.clone()).collect();
-        let (inputs, infos, places) = (Vec::new(), Vec::new(), HashMap::new());
-        let mut all = Self { inputs, infos, implicit, gateways, places };
+        let mut all = Self {
+            inputs: Vec::new(),
+            infos: Vec::new(),
+            implicit,
+            gateways: HashMap::new(),
+            index: ListenerIndex::default(),
+            places: HashMap::new(),
+        };
+        for gateway in targets.clone() {
+            all.add_gateway(&gateway.id);
+        }
+
         if implicit {
             let id = Id { namespace: DEFAULT.into(), name: DEFAULT.into() };
-            all.gateways.push(id.clone());
+            all.add_gateway(&id);
             all.add(ListenerInfo {
                 gateway: id,
                 name: "http".into(),
@@ -142,7 +165,14 @@ impl Listeners {
         all
     }
 
+    fn add_gateway(&mut self, id: &Id) {
+        self.gateways.entry(id.name.clone()).or_default().push(id.clone());
+    }
+
     fn add(&mut self, listener_info: ListenerInfo) {
+        let ListenerInfo { gateway, name, hostname, .. } = &listener_info;
+        self.index.add(self.infos.len(), gateway, name, hostname.as_deref());
+
         let name = format!("{}/{}", listener_info.gateway, listener_info.name);
         let (port, hostname) = (listener_info.port, listener_info.hostname.clone());
         self.places.entry((port, hostname.clone())).or_insert(self.infos.len());
@@ -197,9 +227,12 @@ impl Listeners {
                 && it.protocol == Protocol::Http
                 && section.as_ref().is_none_or(|section| section.value == it.name)
         };
-        let selected: Vec<_> =
-            (0..self.infos.len()).filter(|n| is_selected(&self.infos[*n])).collect();
-        let (location, text) = match (self.gateways.contains(&id), section) {
+        let section_name = section.as_ref().map(|section| section.value.as_str());
+        let mut selected = self.index.candidates(&id, section_name, &[]);
+        selected.retain(|n| is_selected(&self.infos[*n]));
+
+        let exists = self.gateways.get(&id.name).is_some_and(|ids| ids.contains(&id));
+        let (location, text) = match (exists, section) {
             _ if !selected.is_empty() => return selected,
             (false, _) if known.has("Gateway", &id) => return selected,
             (false, _) => (
@@ -284,6 +317,26 @@ impl Listeners {
             }
             return;
         };
+
+        let section = parent.section.as_ref().map(|section| section.value.as_str());
+        let mut listeners = self.index.candidates(gateway, section, route.hostnames);
+        listeners.retain(|n| self.infos[*n].accepts(route, parent));
+
+        if listeners.is_empty() {
+            self.report_unattached(route, parent, gateway, faults);
+        }
+        attached.extend(listeners);
+    }
+
+    /// Reports the first condition that leaves `route` without a listener of `gateway`.
+    fn report_unattached(
+        &self,
+        route: &Attaching<'_>,
+        parent: &ParentRef,
+        gateway: &Id,
+        faults: &mut Vec<Diagnostic>,
+    ) {
+        let path = &parent.path;
         let of_it = || {
             self.infos
                 .iter()
@@ -333,10 +386,7 @@ impl Listeners {
             return;
         }
         let is_own = gateway.namespace == route.id.namespace;
-        let allowed =
-            on_port.into_iter().filter(|(_, listener_info)| listener_info.all_namespaces || is_own);
-        let allowed: Vec<_> = allowed.collect();
-        if allowed.is_empty() {
+        if !on_port.iter().any(|(_, listener_info)| listener_info.all_namespaces || is_own) {
             let text = format!(
                 "{path}.name: Gateway {gateway} takes no routes of namespace {} \
                  (allowedRoutes.namespaces.from)",
@@ -345,11 +395,7 @@ impl Listeners {
             faults.push(Diagnostic::new(&parent.name.location, text));
             return;
         }
-        let before = attached.len();
-        attached.extend(
-            allowed.iter().filter(|(_, listener_info)| fits(route, listener_info)).map(|(n, _)| *n),
-        );
-        if let (true, Some(first)) = (attached.len() == before, route.hostnames.first()) {
+        if let Some(first) = route.hostnames.first() {
             let text = format!("spec.hostnames: no listener of Gateway {gateway} has any of them");
             faults.push(Diagnostic::new(&first.location, text));
         }
@@ -360,9 +406,9 @@ impl Listeners {
         let namespace = parent.namespace.as_ref().unwrap_or(&route.id.namespace);
         let is = |id: &&Id| {
             let is_everywhere = self.implicit && id.name == DEFAULT;
-            id.name == parent.name.value && (is_everywhere || id.namespace == *namespace)
+            is_everywhere || id.namespace == *namespace
         };
-        self.gateways.iter().find(is)
+        self.gateways.get(&parent.name.value)?.iter().find(is)
     }
 }
 

@@ -17,6 +17,7 @@ mod extensions;
 mod gateway_policies;
 pub(crate) mod jobs;
 mod limits;
+mod listener_index;
 mod listeners;
 mod mesh;
 mod mesh_warnings;

@@ -1,5 +1,6 @@
 //! Reads and watches the `certFile` and `keyFile` of Gateway listeners.
 
+use std::collections::{HashMap, HashSet};
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -27,9 +28,10 @@ impl WatchedPair {
     /// Creates watchers for the already loaded files of `certificates`.
     pub(super) fn of(certificates: &[ListenerCertificate]) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
+        let mut seen = HashSet::new();
         for one in certificates {
             if let CertificateSource::Files { paths, error } = &one.source
-                && all.iter().all(|other| other.paths != *paths)
+                && seen.insert(paths)
             {
                 let contents = error
                     .clone()
@@ -56,17 +58,20 @@ pub(crate) fn read_files(certificates: &mut [ListenerCertificate], policy: &Path
 /// Replaces invalid certificate files in `new` with their valid contents from `in_use`, since a
 /// renewal may be half written at this moment. The watcher reloads the files once they are valid.
 pub(super) fn keep_valid(new: &mut [ListenerCertificate], in_use: &[ListenerCertificate]) {
+    let mut by_paths = HashMap::new();
     for old in in_use {
-        if let CertificateSource::Files { paths, .. } = &old.source
-            && super::identity(old).is_ok()
-        {
-            for one in new.iter_mut().filter(|one| super::identity(one).is_err()) {
-                replace(
-                    std::slice::from_mut(one),
-                    paths,
-                    &(old.certificate.clone(), old.key.clone()),
-                );
-            }
+        if let CertificateSource::Files { paths, .. } = &old.source {
+            by_paths.entry(paths).or_insert(old);
+        }
+    }
+
+    for one in new {
+        let CertificateSource::Files { paths, .. } = &one.source else { continue };
+        let Some(old) = by_paths.get(paths).copied() else { continue };
+
+        if super::identity(one).is_err() && super::identity(old).is_ok() {
+            let paths = paths.clone();
+            replace(std::slice::from_mut(one), &paths, &(old.certificate.clone(), old.key.clone()));
         }
     }
 }

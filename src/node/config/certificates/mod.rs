@@ -173,11 +173,14 @@ impl CertificateStore {
     /// an expired one would replace a valid one. Other errors disable only their listener, as at
     /// startup.
     pub(crate) fn reload_faults(&self, new: &[ListenerCertificate]) -> Vec<Diagnostic> {
+        let mut in_use: HashMap<(&[u8], &[u8]), Vec<&ListenerCertificate>> = HashMap::new();
+        for old in &self.documents {
+            in_use.entry((&old.certificate[..], &old.key[..])).or_default().push(old);
+        }
+
         let is_unchanged = |one: &ListenerCertificate| {
-            self.documents.iter().any(|old| {
-                (&old.certificate, &old.key, &old.clients)
-                    == (&one.certificate, &one.key, &one.clients)
-            })
+            let same_pair = in_use.get(&(&one.certificate[..], &one.key[..]));
+            same_pair.is_some_and(|olds| olds.iter().any(|old| old.clients == one.clients))
         };
         let blocks = |one: &&ListenerCertificate| match identity(one) {
             _ if is_unchanged(one) => false,

@@ -55,7 +55,7 @@ pub struct CertificateRef {
 }
 
 /// The `certFile` and `keyFile` of a listener. Each node reads them itself.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CertificateFiles {
     /// The certificate chain in PEM.
     pub certificate: PathBuf,
