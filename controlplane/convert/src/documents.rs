@@ -5,10 +5,11 @@ use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use super::filters::filters;
-use super::model::{Action, Conversion, Handler, Matcher, Rule, Site};
+use super::model::{Conversion, Handler, Matcher, Site};
 use super::policies::Policies;
 use super::precedence::{PADDING, PathMatch, path_matches, simplified};
 use super::received::match_as_received;
+use super::routes::{Route, routes};
 use super::services::Services;
 use super::yaml::{filled, list, map, quoted};
 
@@ -16,15 +17,6 @@ use super::yaml::{filled, list, map, quoted};
 const MAX_REPEATED_FILTER_BYTES: usize = 1_000;
 /// The default and the maximum of `responseTimeout` in a generated document, in seconds.
 const RESPONSE_TIMEOUTS: (u64, u64) = (60, 99_999);
-
-/// An HTTPRoute to write: sites that share the same rules, on each of `ports` for each of `hosts`.
-struct Route<'a> {
-    ports: BTreeSet<u16>,
-    /// Hostnames of the route; empty for default sites.
-    hosts: Vec<&'a str>,
-    rules: &'a [Rule],
-    named: &'a [(String, Action)],
-}
 
 pub(super) fn write(mut conversion: Conversion) -> String {
     for site in &mut conversion.sites {
@@ -156,46 +148,6 @@ fn write_gateway(out: &mut String, sites: &[Site]) {
             let _ = writeln!(out, "  - {listener}");
         }
     }
-}
-
-fn routes(conversion: &Conversion) -> Vec<Route<'_>> {
-    let mut by_port: BTreeMap<u16, Vec<&Site>> = BTreeMap::new();
-    conversion.sites.iter().for_each(|site| by_port.entry(site.port).or_default().push(site));
-    let mut routes: Vec<Route<'_>> = Vec::new();
-    for (port, sites) in by_port {
-        let default = sites.iter().find(|it| it.host.is_none());
-        let has_wildcard =
-            sites.iter().any(|it| it.host.as_ref().is_some_and(|host| host.starts_with('*')));
-        let is_needed = |site: &&&Site| {
-            site.host.is_none()
-                || site.is_automatic
-                || has_wildcard
-                || default.is_none_or(|it| (&it.rules, &it.named) != (&site.rules, &site.named))
-        };
-        let mut of_port: Vec<Route<'_>> = Vec::new();
-        for Site { host, rules, named, .. } in sites.iter().filter(is_needed) {
-            match of_port.iter_mut().find(|it| {
-                it.rules == *rules && it.named == *named && host.is_some() && !it.hosts.is_empty()
-            }) {
-                Some(same) => same.hosts.extend(host.as_deref()),
-                None => of_port.push(Route {
-                    ports: [port].into(),
-                    hosts: host.as_deref().into_iter().collect(),
-                    rules,
-                    named,
-                }),
-            }
-        }
-        for route in of_port {
-            match routes.iter_mut().find(|it| {
-                (&it.hosts, it.rules, it.named) == (&route.hosts, route.rules, route.named)
-            }) {
-                Some(same) => same.ports.extend(route.ports),
-                None => routes.push(route),
-            }
-        }
-    }
-    routes
 }
 
 fn write_route<'a>(

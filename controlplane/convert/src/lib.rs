@@ -26,6 +26,7 @@ mod precedence;
 mod received;
 mod regex;
 mod report;
+mod routes;
 mod services;
 mod steps;
 mod text;

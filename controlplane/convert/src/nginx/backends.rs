@@ -129,8 +129,7 @@ impl Converter<'_> {
             }
         };
         let mut backend = Backend::default();
-        let Some(upstream) = scope.levels[0].children("upstream").find(|it| it.first() == server)
-        else {
+        let Some(upstream) = scope.http.upstreams.get(server).copied() else {
             return backend.add(url(server), 1).map(|()| backend);
         };
         for member in upstream.children("server").filter(|it| !it.args().contains(&"down")) {

@@ -8,6 +8,7 @@ mod certbot;
 mod condition;
 mod files;
 mod handlers;
+mod http_block;
 mod locations;
 mod maps;
 mod parse;
@@ -19,7 +20,7 @@ mod script;
 mod settings;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
@@ -30,6 +31,7 @@ use super::received::reject_invalid_methods;
 use super::regex::{anchored, for_host_header};
 use super::report::{Directive, Line, Report, SyntaxError, Unsupported, unsupported};
 use super::{absolute, includes, is_hostname, restrict_to_address};
+use http_block::HttpBlock;
 use scope::Scope;
 
 /// State of one nginx configuration conversion.
@@ -78,8 +80,10 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     let ports = converter.ports(&http);
     let addresses: Vec<IpAddr> = ports.values().flatten().map(|it| it.address).collect();
     converter.output.borrow_mut().bind = super::common_address(&addresses);
+
+    let shared = HttpBlock::of(&http);
     for (port, listens) in &ports {
-        converter.convert_port(&http, *port, listens);
+        converter.convert_port(&shared, *port, listens);
     }
     Ok(converter.output.into_inner())
 }
@@ -199,7 +203,7 @@ impl Converter<'_> {
         ports
     }
 
-    fn convert_port(&self, http: &Directive, port: u16, listens: &[Listen<'_>]) {
+    fn convert_port(&self, http: &HttpBlock<'_>, port: u16, listens: &[Listen<'_>]) {
         let is_tls = listens.iter().any(|it| it.is_tls);
         let is_public = |it: &&Listen<'_>| it.address.is_unspecified();
         let default = listens
@@ -208,60 +212,78 @@ impl Converter<'_> {
             .or(listens.iter().find(is_public))
             .unwrap_or(&listens[0])
             .server;
-        for (host, server) in self.hosts(listens, default) {
+        let has_proxy_protocol = listens.iter().any(|it| it.has_proxy_protocol);
+
+        for (host, own) in self.hosts(listens, default) {
+            let server = own[0].server;
             let scope = Scope {
-                levels: vec![http, server],
+                http,
+                levels: vec![&http.settings, server],
                 port,
                 is_tls,
-                has_proxy_protocol: listens.iter().any(|it| it.has_proxy_protocol),
+                has_proxy_protocol,
                 host: host.as_deref(),
                 variables: BTreeMap::new(),
                 has_backend: false,
             };
             let certificate = is_tls.then(|| {
                 self.certificate(&scope).or_else(|_| {
-                    self.certificate(&Scope { levels: vec![http, default], ..scope.clone() })
+                    self.certificate(&Scope {
+                        levels: vec![&http.settings, default],
+                        ..scope.clone()
+                    })
                 })
             });
             if let Some(certificate) = self.report.check(server, certificate.transpose()) {
-                self.add_site(&scope, listens, certificate);
+                self.add_site(&scope, own, listens, certificate);
             }
         }
     }
 
-    /// Lists the hostnames of a port, each with its server. The last entry is the `default` server.
-    fn hosts<'a>(
+    /// Lists the hostnames of a port, each with the `listen` directives of its server. The last entry
+    /// is the `default` server.
+    fn hosts<'l, 'a>(
         &self,
-        listens: &[Listen<'a>],
-        default: &'a Directive,
-    ) -> Vec<(Option<String>, &'a Directive)> {
-        let mut hosts: Vec<(Option<String>, &Directive)> = Vec::new();
-        for Listen { server, .. } in listens {
-            for name in self.names(server, std::ptr::eq(*server, default)) {
+        listens: &'l [Listen<'a>],
+        default: &Directive,
+    ) -> Vec<(Option<String>, &'l [Listen<'a>])> {
+        let mut hosts: Vec<(Option<String>, &'l [Listen<'a>])> = Vec::new();
+        let mut default_host = None;
+        let mut taken = HashSet::new();
+
+        for own in listens.chunk_by(|one, next| std::ptr::eq(one.server, next.server)) {
+            let is_default = std::ptr::eq(own[0].server, default);
+            if is_default {
+                default_host = Some((None, own));
+            }
+
+            for name in self.names(own[0].server, is_default) {
                 // As in nginx, the first server with a name gets it.
-                if hosts.iter().all(|(host, _)| host.as_ref() != Some(&name)) {
-                    hosts.push((Some(name), server));
+                if taken.insert(name.clone()) {
+                    hosts.push((Some(name), own));
                 }
             }
         }
-        hosts.push((None, default));
+
+        hosts.extend(default_host);
         hosts
     }
 
+    /// `own` are the `listen` directives of the site's server, among all `listens` of its port.
     fn add_site(
         &self,
         scope: &Scope<'_>,
+        own: &[Listen<'_>],
         listens: &[Listen<'_>],
         certificate: Option<(String, String)>,
     ) {
         let server = scope.server();
-        let (own, others): (Vec<&Listen<'_>>, Vec<_>) =
-            listens.iter().partition(|it| std::ptr::eq(it.server, server));
         self.steps.set(0);
         self.note_lost_variables(server);
         let mut rules = reject_invalid_methods(self.server_rules(scope));
         if scope.host.is_none() {
-            rules.splice(..0, others.iter().flat_map(|it| deny_unconverted_names(it.server)));
+            let others = listens.iter().filter(|it| !std::ptr::eq(it.server, server));
+            rules.splice(..0, others.flat_map(|it| deny_unconverted_names(it.server)));
         }
         if self.steps.get() > script::MAX_STEPS {
             let reason = "its conditions have too many combinations; all its requests are denied";

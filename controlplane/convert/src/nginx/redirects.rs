@@ -38,7 +38,7 @@ fn only_responds(scope: &Scope<'_>, name: &str) -> bool {
         own.children("return").next().is_some()
             && own.block.iter().all(is_plain)
             && !scope.is_on("recursive_error_pages")
-            && !mentions(scope.levels[0], "request_method")
+            && !scope.http.reads_method
     })
 }
 
@@ -149,7 +149,7 @@ impl Converter<'_> {
     ) -> String {
         let mut scope = scope.of_server();
         scope.clear_groups();
-        let settings = scope.levels[0].block.iter().filter(|it| it.name != "server");
+        let settings = scope.levels[0].block.iter();
         let readers: Vec<_> = settings.chain(readers.iter().copied()).collect();
         scope.variables.retain(|name, _| readers.iter().any(|it| mentions(it, name)));
         let is_same = |it: &&Instance| it.0 == location && it.1 == scope.variables;

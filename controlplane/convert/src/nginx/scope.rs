@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use documents::nginx;
 
+use super::http_block::HttpBlock;
 use crate::received::is_dropped;
 use crate::regex::group_names;
 use crate::report::{Directive, Unsupported, unsupported};
@@ -15,7 +16,8 @@ pub(super) type Variables = BTreeMap<String, Result<Text, Unsupported>>;
 /// A point in the nginx configuration, as reached by requests for one host and port.
 #[derive(Clone)]
 pub(super) struct Scope<'a> {
-    /// The enclosing blocks, from `http` inwards.
+    pub(super) http: &'a HttpBlock<'a>,
+    /// The enclosing blocks, from the settings of `http` inwards.
     pub(super) levels: Vec<&'a Directive>,
     pub(super) port: u16,
     pub(super) is_tls: bool,

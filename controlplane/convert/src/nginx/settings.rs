@@ -167,15 +167,11 @@ impl Converter<'_> {
         }
         // A policy cannot read a header before it knows whether an authentication service sets it.
         let precedes_auth = key.as_ref().is_none_or(|it| !it.starts_with("header:"))
-            || !has_directive(scope.levels[0], "auth_request_set");
+            || !scope.http.has_auth_variables;
         if !precedes_auth {
             self.report.note(directive, "requests that fail to authenticate are not counted");
         }
         let burst = u32::from(burst) + 1;
         Ok(Limit { name: name.into(), rate, period, burst, key, precedes_auth })
     }
-}
-
-fn has_directive(block: &Directive, name: &str) -> bool {
-    block.block.iter().any(|it| it.name == name || has_directive(it, name))
 }
