@@ -8,6 +8,7 @@ use clap::error::ErrorKind;
 use clap::{ArgGroup, Args, ValueEnum};
 use controlplane::Join;
 use documents::ProxyFlag;
+use documents::resources::verification::Fingerprint;
 use driver::net::trusted::{AddressEntry, Network, TrustedProxies};
 use net::light::JOIN_VARIABLE;
 use net::otlp::Collector;
@@ -99,6 +100,14 @@ pub(crate) struct ServeOptions {
     /// default), those of one client connection (private), or none (never).
     #[arg(long, help_heading = PROXY, value_name = "POLICY", requires = "proxy", value_parser = connection_reuse)]
     pub(crate) proxy_connection_reuse: Option<ConnectionReuse>,
+    /// SHA-256 fingerprint of the only certificate that the https:// backends of --proxy may have. Its
+    /// issuer, names and dates are not checked.
+    #[arg(long, help_heading = TLS, value_name = "SHA256", requires = "proxy")]
+    pub(crate) proxy_tls_pin: Option<Fingerprint>,
+    /// Accept any certificate from the https:// backends of --proxy. Anyone on the network path can then
+    /// pose as such a backend.
+    #[arg(long, help_heading = TLS, requires = "proxy", conflicts_with = "proxy_tls_pin")]
+    pub(crate) proxy_tls_insecure: bool,
     /// Maximum memory of the node's HTTP response cache. It does not count towards --maxmemory.
     #[arg(long, help_heading = PROXY, value_name = "BYTES", default_value = "256mb", value_parser = bytes)]
     pub(crate) proxy_cache_memory: u64,

@@ -361,7 +361,7 @@ fn has_backend_url(route: &Value) -> bool {
 
 fn has_url_options(route: &Value) -> bool {
     let mut backends = items(&route["spec"]["rules"]).flat_map(|rule| items(&rule["backendRefs"]));
-    backends.any(|backend| has_any(backend, &["connectionReuse"]))
+    backends.any(|backend| has_any(backend, &["connectionReuse", "tls"]))
 }
 
 fn has_mirror(route: &Value) -> bool {

@@ -11,6 +11,7 @@ mod identity;
 mod key_exchange;
 mod mesh;
 mod names;
+mod pinned;
 mod resumption;
 mod servers;
 mod unverified;

@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use documents::configuration::ConfigState;
+use documents::resources::verification::Verification;
 use documents::resources::{Diagnostic, SourceLocation};
 use documents::{
     CertificateSource, Compiler, ListenerCertificate, Loaded, PROXY_FLAG, ProxyOptions, Rejected,
@@ -67,6 +68,11 @@ pub(crate) fn sources(options: &ServeOptions) -> Result<Sources, Rejected> {
     let proxy_options = ProxyOptions {
         has_cache: options.proxy_cache,
         reuse: options.proxy_connection_reuse.unwrap_or_default(),
+        verification: match options.proxy_tls_pin {
+            Some(fingerprint) => Verification::Pinned(fingerprint),
+            None if options.proxy_tls_insecure => Verification::Skipped,
+            None => Verification::Authorities,
+        },
     };
     let proxy = options.proxy.iter().map(|flag| flag.clone().with_options(&proxy_options));
 

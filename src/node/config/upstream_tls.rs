@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use documents::BackendTls;
+use documents::resources::verification::Verification;
 use driver::tls::{self, Identity, RootCertStore, ServerIdentity, UpstreamTls};
 use jobs::Trusted;
 
@@ -147,6 +148,17 @@ impl Trust {
     }
 
     fn upstream(&self, backend: &BackendTls) -> Result<UpstreamTls, String> {
+        let name = backend.hostname.clone();
+        let upstream = match backend.verification {
+            Verification::Authorities => return self.verified_upstream(backend),
+            Verification::Pinned(pin) => UpstreamTls::pinned(pin.0, name, self.own.as_ref()),
+            Verification::Skipped => UpstreamTls::unverified_for(name, self.own.as_ref()),
+        };
+
+        upstream.map_err(|reason| format!("TLS to {}: {reason}", backend.backend))
+    }
+
+    fn verified_upstream(&self, backend: &BackendTls) -> Result<UpstreamTls, String> {
         let (authorities, roots) = match &backend.authorities {
             Some((pem, location)) => {
                 let roots = tls::authorities(pem.as_bytes());

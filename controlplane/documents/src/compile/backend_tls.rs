@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::url_backends::{self, UrlBackends};
 use crate::resources::model::{BackendTlsPolicy, Id, Model, Service};
+use crate::resources::verification::Verification;
 use crate::resources::{Diagnostic, DocumentIndex, SourceLocation};
 
 /// TLS settings for connecting to one Service port.
@@ -21,6 +22,8 @@ pub struct BackendTls {
     pub alternatives: Vec<String>,
     /// CA certificates in PEM and their source location; `None` for the system's CAs.
     pub authorities: Option<(String, SourceLocation)>,
+    /// Whether CAs decide at all. If not, `hostname` is only sent as the server name.
+    pub verification: Verification,
 }
 
 /// TLS settings of all backends that use TLS.
@@ -70,6 +73,7 @@ pub(crate) fn backend_tls(
                 hostname: policy.map(|policy| policy.hostname.clone()),
                 alternatives: policy.map_or_else(Vec::new, |policy| policy.alternatives.clone()),
                 authorities: policy.and_then(|policy| authorities(policy, model)),
+                verification: Verification::Authorities,
             })
         };
         let ports = service.ports.iter().map(|port| (port.port, port.is_https));

@@ -89,12 +89,15 @@ pub(super) fn tls(url: &BackendUrl) -> Option<BackendTls> {
         hostname,
         alternatives: Vec::new(),
         authorities: None,
+        verification: url.verification,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use routing::config::{BackendId, ConnectionReuse};
+
+    use crate::resources::verification::{Fingerprint, Verification};
 
     fn route(backend_refs: &str) -> String {
         format!(
@@ -113,6 +116,21 @@ mod tests {
 
         let policies = [0, 1].map(|n| config.backend(BackendId(n)).reuse());
         assert_eq!(policies, [ConnectionReuse::Never, ConnectionReuse::Shared]);
+    }
+
+    #[test]
+    fn each_reference_to_a_url_keeps_its_own_verification() {
+        let text = route(&format!(
+            "{{url: 'https://a', tls: {{insecureSkipVerify: true}}}}, {{url: 'https://a'}}, \
+             {{url: 'https://a', tls: {{certificateSHA256: '{}'}}}}",
+            "0a".repeat(32)
+        ));
+        let loaded = crate::load_text("test", &text, 1).expect("a valid route");
+
+        let checks: Vec<_> = loaded.backend_tls.iter().map(|it| it.verification).collect();
+        let pinned = Verification::Pinned(Fingerprint([10; 32]));
+        assert_eq!(checks, [Verification::Skipped, Verification::Authorities, pinned]);
+        assert!(loaded.warnings.iter().any(|it| it.to_string().contains("insecureSkipVerify")));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 use routing::config::ConnectionReuse;
 
 use crate::resources::backend_url::{FILE, GRAMMAR, Security, UNIX, Upstream, upstream};
+use crate::resources::verification::Verification;
 
 /// A parsed `--proxy` flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +26,9 @@ pub struct ProxyOptions {
     pub has_cache: bool,
     /// Which requests may use a backend connection again (`--proxy-connection-reuse`).
     pub reuse: ConnectionReuse,
+    /// The check of the certificates of `https://` backends (`--proxy-tls-pin` and
+    /// `--proxy-tls-insecure`).
+    pub verification: Verification,
 }
 
 impl ProxyOptions {
@@ -93,6 +97,16 @@ impl std::str::FromStr for ProxyFlag {
 }
 
 impl ProxyFlag {
+    /// The field `tls` of the flag's `backendRefs` in YAML, if they need one.
+    fn tls_field(&self) -> Option<String> {
+        match self.options.verification {
+            _ if matches!(self.security, Security::Plain | Security::H2c) => None,
+            Verification::Authorities => None,
+            Verification::Pinned(pin) => Some(format!("tls: {{certificateSHA256: '{pin}'}}")),
+            Verification::Skipped => Some("tls: {insecureSkipVerify: true}".into()),
+        }
+    }
+
     /// Applies `options` to the flag's route, unless it is a TCP route.
     #[must_use]
     pub fn with_options(self, options: &ProxyOptions) -> Self {
@@ -170,10 +184,13 @@ pub(crate) fn manifests(
             Place::Http { host, path } => http_route(&mut text, &name, host, path),
             Place::Tcp(port) => tcp_route(&mut text, &name, &gateway_name, *port),
         }
-        let (sockets, servers): (Vec<_>, Vec<_>) = upstreams
-            .iter()
-            .partition(|upstream| matches!(upstream, Upstream::Socket(_) | Upstream::Directory(_)));
-        backend_refs(&mut text, &name, &sockets, servers.len(), options);
+
+        // Only a backend with a `url` can replace the check of its certificate.
+        let has_tls_field = flag.tls_field().is_some();
+        let (urls, servers): (Vec<_>, Vec<_>) = upstreams.iter().partition(|upstream| {
+            has_tls_field || matches!(upstream, Upstream::Socket(_) | Upstream::Directory(_))
+        });
+        backend_refs(&mut text, &name, &urls, servers.len(), flag);
         if options.has_cache {
             text += "    filters: [{type: Cache}]\n";
         }
@@ -246,25 +263,32 @@ spec:
     );
 }
 
-/// Writes a route's `backendRefs`: one for each Unix socket or directory in `sockets`, and one for
-/// the Service `name`, which has `servers` network endpoints.
+/// Writes a route's `backendRefs`: one for each of `urls`, and one for the Service `name`, which
+/// has `servers` network endpoints. Network addresses in `urls` use TLS.
 fn backend_refs(
     text: &mut String,
     name: &str,
-    sockets: &[&Upstream],
+    urls: &[&Upstream],
     servers: usize,
-    options: &ProxyOptions,
+    flag: &ProxyFlag,
 ) {
-    let reuse = options.reuse_field().map(|field| format!(", {field}")).unwrap_or_default();
-    for socket in sockets {
-        let url = match socket {
+    let fields = flag.options.reuse_field().map(String::from).into_iter().chain(flag.tls_field());
+    let fields: Vec<String> = fields.collect();
+
+    for upstream in urls {
+        let url = match upstream {
             Upstream::Socket(path) => format!("{UNIX}{path}"),
             Upstream::Directory(path) => format!("{FILE}{path}"),
-            Upstream::Address(_) | Upstream::Name(..) => continue,
+            Upstream::Address(address) => format!("https://{address}"),
+            Upstream::Name(host, Some(port)) => format!("https://{host}:{port}"),
+            Upstream::Name(host, None) => format!("https://{host}"),
         };
-        let _ = writeln!(text, "    - {{url: {}{reuse}}}", quoted(&url));
+        let mut all = vec![format!("url: {}", quoted(&url))];
+        all.extend_from_slice(&fields);
+        let _ = writeln!(text, "    - {{{}}}", all.join(", "));
     }
-    let _ = match (servers, sockets) {
+
+    let _ = match (servers, urls) {
         (0, _) => Ok(()),
         (_, []) => writeln!(text, "    - {{name: {name}, port: 80}}"),
         _ => writeln!(text, "    - {{name: {name}, port: 80, weight: {servers}}}"),
@@ -423,6 +447,21 @@ mod tests {
             policies,
             [ConnectionReuse::Never, ConnectionReuse::Shared, ConnectionReuse::Never]
         );
+    }
+
+    #[test]
+    fn verification_applies_to_https_backends() {
+        let options =
+            ProxyOptions { verification: Verification::Skipped, ..ProxyOptions::default() };
+        let flags = ["/a=http://10.0.0.1", "/b=https://10.0.0.1", "/c=https://nas.test:8443"];
+        let flags = flags.map(|flag| flag.parse::<ProxyFlag>().unwrap().with_options(&options));
+
+        let text = manifests(&flags, |_, _| false);
+        let backends = crate::load_text("test", &text, 1).expect("valid documents").backend_tls;
+
+        let names: Vec<_> = backends.iter().map(|it| it.hostname.as_deref()).collect();
+        assert_eq!(names, [None, Some("nas.test")]);
+        assert!(backends.iter().all(|it| it.verification == Verification::Skipped));
     }
 
     #[test]

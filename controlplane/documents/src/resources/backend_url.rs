@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use routing::config::ConnectionReuse;
 
 use super::formats::{ADDRESS, is_server_name};
+use super::verification::Verification;
 use crate::srv_name::is_service;
 
 /// Syntax of `--proxy`, for errors and help.
@@ -57,6 +58,7 @@ pub struct BackendUrl {
     pub security: Security,
     /// The `connectionReuse` of the `backendRef`.
     pub(crate) reuse: ConnectionReuse,
+    pub(crate) verification: Verification,
 }
 
 impl BackendUrl {
@@ -76,7 +78,24 @@ impl BackendUrl {
             Upstream::Socket(path) => format!("{UNIX}{path}"),
             _ => url.trim_end_matches('/').to_ascii_lowercase(),
         };
-        Ok(Self { name, upstream, security, reuse: ConnectionReuse::Shared })
+        Ok(Self {
+            name,
+            upstream,
+            security,
+            reuse: ConnectionReuse::Shared,
+            verification: Verification::Authorities,
+        })
+    }
+
+    /// Replaces the check of the backend's certificate. The backend gets another name, so that other
+    /// references to its URL keep their own check.
+    pub(crate) fn set_verification(&mut self, verification: Verification) {
+        self.verification = verification;
+        match verification {
+            Verification::Authorities => {}
+            Verification::Pinned(fingerprint) => self.name += &format!("+{fingerprint}"),
+            Verification::Skipped => self.name += "+unverified",
+        }
     }
 
     /// The root directory of a `file://` URL, which is served by a StaticFiles filter instead of a

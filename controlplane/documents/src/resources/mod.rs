@@ -40,6 +40,7 @@ mod stored_documents;
 mod stored_jobs;
 mod syntax;
 pub(crate) mod tree;
+pub mod verification;
 mod yaml;
 
 pub use diagnostic::{Diagnostic, PROXY_FLAG, SourceLocation, Spanned};

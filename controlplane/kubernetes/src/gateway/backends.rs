@@ -7,6 +7,7 @@ use controlplane::mesh::View;
 use documents::compile::{BackendTls, ListenerPolicies, backend};
 use documents::resources::SourceLocation;
 use documents::resources::model::{BackendRef, Id, ServicePort};
+use documents::resources::verification::Verification;
 use routing::config::filters::Fault;
 use routing::config::input::{Backend, Rule};
 
@@ -237,6 +238,7 @@ impl<'a, 's> Backends<'a, 's> {
             hostname: None,
             alternatives: Vec::new(),
             authorities: None,
+            verification: Verification::Authorities,
         };
         match tls_policy(attached, port) {
             Some(Attachment { object, policy, .. }) => {

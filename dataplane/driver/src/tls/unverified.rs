@@ -9,7 +9,7 @@ use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-use super::{ServerIdentity, UpstreamSettings, UpstreamTls, provider};
+use super::{Identity, ServerIdentity, UpstreamSettings, UpstreamTls, provider};
 
 impl UpstreamTls {
     /// Creates a configuration that accepts any certificate.
@@ -17,28 +17,39 @@ impl UpstreamTls {
     /// # Errors
     /// A one-line message for the operator, if rustls rejects the settings.
     pub fn unverified() -> Result<Self, String> {
+        Self::unverified_for(None, None)
+    }
+
+    /// Like [`Self::unverified`], with a server name for SNI and a client certificate.
+    ///
+    /// # Errors
+    /// A one-line message for the operator, if the name is invalid.
+    pub fn unverified_for(name: Option<String>, own: Option<&Identity>) -> Result<Self, String> {
         // No verifying configuration has an empty CA bundle, so they share no connections with this one.
         let identity =
-            ServerIdentity { name: None, alternatives: Vec::new(), authorities: Some(Vec::new()) };
+            ServerIdentity { name, alternatives: Vec::new(), authorities: Some(Vec::new()) };
+        Self::with_verifier(identity, own, &any_certificate())
+    }
+
+    /// Creates a configuration in which `verifier` alone judges certificates. The `authorities` of
+    /// `identity` only keep its connections apart from those of other configurations.
+    pub(super) fn with_verifier(
+        identity: ServerIdentity,
+        own: Option<&Identity>,
+        verifier: &Arc<dyn ServerCertVerifier>,
+    ) -> Result<Self, String> {
         let roots = Arc::new(RootCertStore::empty());
         let strict =
-            Self::new(ServerIdentity { authorities: None, ..identity.clone() }, roots, None)?;
-        let verifier = any_certificate();
+            Self::new(ServerIdentity { authorities: None, ..identity.clone() }, roots, own)?;
+
         let [http, http2, tcp] = [&strict.0.http, &strict.0.http2, &strict.0.tcp].map(|config| {
             let mut config = ClientConfig::clone(config);
             config.dangerous().set_certificate_verifier(verifier.clone());
             config.resumption = rustls::client::Resumption::default();
             Arc::new(config)
         });
-        Ok(Self(Arc::new(UpstreamSettings {
-            identity,
-            name: None,
-            http,
-            http2,
-            tcp,
-            tunnel: None,
-            is_mesh: false,
-        })))
+
+        Ok(Self(Arc::new(UpstreamSettings { identity, http, http2, tcp, ..(*strict.0).clone() })))
     }
 
     /// The rustls client configuration without ALPN, for connections that are made outside the

@@ -144,6 +144,23 @@ pub(super) static BACKEND: FieldType = FieldType::Object(&[
         "Which requests may use a connection to the url again, as in a TrafficPolicy. The \
          strictest value of all references to a URL applies.",
     ),
+    optional(
+        "tls",
+        FieldType::Object(&[
+            optional(
+                "certificateSHA256",
+                FieldType::Text(&ANY),
+                "Accepts only the certificate with this fingerprint, whatever its issuer, names \
+                 and dates. 64 hexadecimal digits, with or without colons.",
+            ),
+            optional(
+                "insecureSkipVerify",
+                FieldType::Bool,
+                "Accepts any certificate, so that anyone on the network path can pose as the backend.",
+            ),
+        ]),
+        "Replaces the check of the certificate of a url with https://.",
+    ),
 ]);
 
 static RULE: FieldType = FieldType::Object(&[

@@ -8,10 +8,9 @@ use routing::config::input::{Filters, Match, Path};
 use routing::config::{RoutePathError, route_path};
 use routing::route::check_pattern;
 
-use super::traffic_policy::connection_reuse;
 use super::{
     BackendFilters, ExtensionRef, Id, ModelReader, ServiceRef, SourceLocation, Spanned, filters,
-    grpc_route, is_misspelt, mesh, named, rule_options,
+    grpc_route, is_misspelt, mesh, named, rule_options, url_options,
 };
 use crate::resources::advice::{of_format, pattern_of};
 use crate::resources::backend_url::BackendUrl;
@@ -437,7 +436,7 @@ pub(super) fn backend_of(
         let url = BackendUrl::parse(&name.value, is_tcp);
         let mut url =
             url.map_err(|reason| reader.error(given.at, format!("{path}.url: {reason}"))).ok()?;
-        url.reuse = connection_reuse(node.get("connectionReuse"));
+        url_options::read(&path, node, &mut url, reader);
 
         return Some(BackendRef {
             path,
@@ -450,10 +449,7 @@ pub(super) fn backend_of(
         });
     }
 
-    if !is_tcp && let Some(field) = node.get("connectionReuse") {
-        let text = format!("{path}.connectionReuse: needs url; a Service has a TrafficPolicy");
-        reader.error(field.at, text);
-    }
+    url_options::reject(&path, node, reader);
     if !reader.are_valid(node, &["group", "kind", "namespace", "name"]) {
         return None;
     }

@@ -31,6 +31,7 @@ mod secret;
 mod service;
 mod tcp_route;
 mod traffic_policy;
+mod url_options;
 
 use std::collections::HashSet;
 use std::fmt;
