@@ -114,6 +114,10 @@ pub(crate) struct ServeOptions {
     /// Compress the responses of all HTTP routes that have no Compression filter of their own.
     #[arg(long, help_heading = PROXY)]
     pub(crate) compress: bool,
+    /// Send paths to backends as clients have spelled them, as signed URLs and S3 need. Dots beside %2F or
+    /// %5C are forwarded too, unless a route, policy or file depends on the path.
+    #[arg(long, help_heading = PROXY)]
+    pub(crate) preserve_path: bool,
     /// File with a secret of at least 16 bytes that signs the cookies of sessionPersistence. Give all nodes that share
     /// sessions the same file. Routes from `corelane apply` get a random secret without it.
     #[arg(long, help_heading = PROXY, value_name = "FILE")]

@@ -117,6 +117,8 @@ pub struct ActiveConfig {
     pub(super) has_access_policies: bool,
     /// Whether any rule has `decodePath`.
     pub(super) has_path_decoding: bool,
+    /// Whether the node has `--preserve-path`.
+    pub(super) preserves_all_paths: bool,
     /// Whether any rule has `visibility: Named`.
     pub(super) has_named_rules: bool,
     /// Whether any rule has a Cache filter.

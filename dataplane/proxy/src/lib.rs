@@ -50,6 +50,7 @@ pub mod path_policy;
 mod peer;
 mod phases;
 mod policy;
+mod preserved_path;
 mod protocol;
 mod request;
 mod request_head;

@@ -125,12 +125,17 @@ impl Matcher<'_> {
             PathForm::Normal => checked.and_then(|()| http_codec::path::routable(received, buffer)),
             PathForm::Decoded | PathForm::Merged => Ok(&buffer[..]),
         };
+        let port = served.ports.get(usize::from(peer.listener)).copied().flatten();
+        let may_match = |error| {
+            let host = head.host.of(bytes);
+            self.exchange.trail().is_none()
+                && port.is_some_and(|it| served.may_match_unnormalized(it, host, received, error))
+        };
         let path = match normalized {
             Ok(path) => path,
-            Err(_) if peer.direction.is_some() => received,
+            Err(error) if peer.direction.is_some() || may_match(error) => received,
             Err(error) => return Err(ProxyError::Malformed(error)),
         };
-        let port = served.ports.get(usize::from(peer.listener)).copied().flatten();
         let Some(port) = port else { return Ok(None) };
         let query = route::Request {
             host: head.host.of(bytes),
@@ -153,8 +158,10 @@ impl Matcher<'_> {
                 .map_err(|reason| ProxyError::of_no_route(reason, &served.config))?,
         };
         let is_irregular = normalized.is_err() || path.as_ptr() != received.as_ptr();
-        let is_preserved =
-            || normalized.is_ok() && served.options(found.rule).is_some_and(|it| it.preserves_path);
+        let is_preserved = || match normalized {
+            Ok(_) => served.preserves_path(found.rule),
+            Err(_) => peer.direction.is_none() && served.rule_ignores_path(found.rule),
+        };
         let is_path_normalized = match form {
             PathForm::Normal => {
                 is_irregular && !served.forwards_path_unchanged(peer, found) && !is_preserved()

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use driver::tls::UpstreamTls;
 use http_codec::Fields;
-use routing::config::{BackendId, KeyPart, RuleId};
+use routing::config::{BackendId, RuleId};
 use routing::route::RouteMatch;
 
 use super::active_config::ActiveConfig;
@@ -128,24 +128,9 @@ impl ActiveConfig {
     #[cold]
     pub(super) fn forwards_path_unchanged(&self, peer: &Peer, found: RouteMatch) -> bool {
         let Some(direction) = peer.direction else { return false };
-        let filters = &self.rule_plans[found.rule.0 as usize].filters;
-        let has_path_filter = filters.as_ref().is_some_and(|filters| {
-            let mut rules = filters.access.iter().flat_map(|access| &access.rules);
-            filters.uses_path() || rules.any(|rule| !rule.paths.is_empty())
-        });
-        let limits = self.config.rule(found.rule).limits();
-        let mut plans = self
-            .config
-            .rule(found.rule)
-            .limits()
-            .filter_map(|it| self.limit_plans[it.0 as usize].as_ref());
-        let mut keys = limits.flat_map(|limit| self.config.limit(limit).keys());
         // An inbound rule for a specific path may be exempt from the port's policies.
         let is_exemption = direction == Direction::Inbound && found.path(&self.config) != b"/";
-        !has_path_filter
-            && !is_exemption
-            && !keys.any(|key| key == KeyPart::Path)
-            && !plans.any(|plan| plan.uses_path())
+        !is_exemption && self.rule_ignores_path(found.rule)
     }
 
     /// The backend that a request would have reached had the sidecar not responded itself. Used to

@@ -300,6 +300,7 @@ impl Reload {
             paths,
             acme: self.inputs.acme.clone(),
             compresses: self.options.compress,
+            preserves_paths: self.options.preserve_path,
             auth: auth::inputs(
                 &loaded.auth,
                 &self.inputs.auth,

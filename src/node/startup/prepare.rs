@@ -86,6 +86,7 @@ impl Prepared {
             paths,
             acme: certificates.plan_acme(&loaded.config, &sockets.http),
             compresses: options.compress,
+            preserves_paths: options.preserve_path,
             auth: auth::inputs(&loaded.auth, &Default::default(), options.upstream_ca.as_deref()),
             session_key,
         };

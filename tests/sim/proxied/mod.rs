@@ -13,6 +13,7 @@ mod local_ports;
 mod mirrors;
 mod plan;
 mod policies;
+mod preserved_paths;
 mod reader;
 mod request_log;
 mod response;

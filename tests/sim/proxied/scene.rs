@@ -29,7 +29,7 @@ impl Scene {
         Self::serving(served.expect("a valid configuration"), window, seed)
     }
 
-    fn serving(served: ActiveConfig, window: usize, seed: u64) -> Self {
+    pub(super) fn serving(served: ActiveConfig, window: usize, seed: u64) -> Self {
         let rates = FaultRates {
             window,
             buffers: 256,

@@ -344,6 +344,7 @@ impl EndpointRegistry {
             rule_plans,
             has_access_policies,
             has_path_decoding,
+            preserves_all_paths: inputs.preserves_paths,
             has_named_rules,
             has_caches,
             patterns,

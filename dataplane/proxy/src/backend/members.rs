@@ -41,6 +41,8 @@ pub struct ActiveInputs {
     pub paths: Arc<crate::path_policy::PathPolicy>,
     /// Whether rules without a Compression filter get the default one.
     pub compresses: bool,
+    /// Whether backends get paths as clients have spelled them (`--preserve-path`).
+    pub preserves_paths: bool,
     /// The credentials and the issuers' keys of AuthPolicies.
     pub auth: credentials::AuthInputs,
     /// The secret that signs session cookies.

@@ -76,6 +76,8 @@ struct Walk<'a> {
     fields: Fields,
     query: route::Request<'a>,
     path_form: PathForm,
+    /// Why the path has no normal form, if `--preserve-path` may forward it anyway.
+    path_error: Option<http_codec::ParseError>,
     client_address: Address,
     identity: Identity,
     /// The AuthPolicies whose forward authentication service would be asked.
@@ -131,9 +133,22 @@ impl<'a> Walk<'a> {
         let head = http_codec::request(bytes, &mut HeadScan::default(), &limits, &mut fields)?;
         let head = head.ok_or(ExplainError::Incomplete)?;
         fields.omit_forwarding_headers(bytes);
+
+        let received = head.target.path(bytes);
+        let may_match = |error| {
+            let host = head.host.of(bytes);
+            let mut ports = served.ports.iter().flatten();
+            ports.any(|port| served.may_match_unnormalized(*port, host, received, error))
+        };
+        let (path, path_error) = match http_codec::path::routable(received, path) {
+            Ok(normal) => (normal, None),
+            Err(error) if may_match(error) => (received, Some(error)),
+            Err(error) => return Err(error.into()),
+        };
+
         let query = route::Request {
             host: head.host.of(bytes),
-            path: http_codec::path::routable(head.target.path(bytes), path)?,
+            path,
             query: head.target.query.map_or(b"", |query| query.of(bytes)),
             method: head.name.of(bytes),
         };
@@ -144,6 +159,7 @@ impl<'a> Walk<'a> {
             fields,
             query,
             path_form: PathForm::Normal,
+            path_error,
             client_address: Address::of(request.client),
             identity: Identity::default(),
             asked_services: Vec::new(),
@@ -157,7 +173,9 @@ impl<'a> Walk<'a> {
     fn run(&mut self, decoded: &'a mut Vec<u8>) -> Option<Vec<u8>> {
         let matched = self.choose_listener().and_then(|port| {
             self.decode_path(port, decoded)?;
-            Ok((port, self.match_rule(port)?))
+            let rule = self.match_rule(port)?;
+            self.check_unnormalized_path(port, rule)?;
+            Ok((port, rule))
         });
         let (port, rule) = matched.inspect_err(|error| self.fail(*error)).ok()?;
         let mut filters = FilterRun::new(port, rule);
@@ -166,6 +184,16 @@ impl<'a> Walk<'a> {
             end = self.check_deferred_limits(rule).and(end);
         }
         self.conclude(&mut filters, end)
+    }
+
+    fn check_unnormalized_path(&self, port: PortId, rule: RuleId) -> Result<(), ProxyError> {
+        let Some(error) = self.path_error else { return Ok(()) };
+
+        let route::Request { host, path, .. } = self.query;
+        let is_forwarded = self.served.may_match_unnormalized(port, host, path, error)
+            && self.served.rule_ignores_path(rule);
+
+        if is_forwarded { Ok(()) } else { Err(ProxyError::Malformed(error)) }
     }
 
     fn run_phases(&mut self, port: PortId, filters: &mut FilterRun) -> Result<RuleEnd, ProxyError> {

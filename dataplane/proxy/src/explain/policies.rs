@@ -145,7 +145,7 @@ impl Walk<'_> {
         }
         let received = self.head.target.path(self.request.head);
         let is_preserved = match self.path_form {
-            PathForm::Normal => self.served.options(rule).is_some_and(|it| it.preserves_path),
+            PathForm::Normal => self.served.preserves_path(rule),
             PathForm::Decoded => true,
             PathForm::Merged => false,
         };

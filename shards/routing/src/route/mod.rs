@@ -171,6 +171,12 @@ pub fn find_named(
     search::find_named(config, port, host, key)
 }
 
+/// Whether two requests for `host` can get different rules because their paths differ.
+#[must_use]
+pub fn depends_on_path(config: &ArchivedConfig, port: PortId, host: &[u8]) -> bool {
+    search::depends_on_path(config, port, host)
+}
+
 /// Whether a request is misdirected (HTTP 421): `host` belongs to a different listener of the port
 /// than the TLS server name does.
 #[must_use]

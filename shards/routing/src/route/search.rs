@@ -64,6 +64,33 @@ pub(super) fn find_named(
     })
 }
 
+pub(super) fn depends_on_path(config: &ArchivedConfig, port: PortId, name: &[u8]) -> bool {
+    let name = name.strip_suffix(b".").unwrap_or(name);
+    let Some((row, listener)) = listener(config, port, name) else { return false };
+
+    let is_target = |name: &[u8]| matches!(Selector::parse(name), Selector::Target);
+    let tests_path = |one: &ArchivedRouteMatch| {
+        let mut values = one.headers.of(&config.field_matches).iter();
+        let mut patterns = one.header_patterns.of(&config.field_patterns).iter();
+
+        one.string_prefix.len.to_native() > 0
+            || values.any(|it| is_target(config.bytes(&it.name)))
+            || patterns.any(|it| is_target(config.bytes(&it.name)))
+    };
+
+    let most_specific = host(config, row, listener, name).map(|(_, host)| host);
+    let mut hosts =
+        std::iter::successors(most_specific, |host| config.host(host.parent.to_native()));
+
+    hosts.any(|host| {
+        let root = config.path(host.root.to_native());
+        host.has_exact
+            || host.patterns.len.to_native() > 0
+            || host.depths.to_native() > 1
+            || root.is_some_and(|root| root.matches.of(&config.matches).iter().any(tests_path))
+    })
+}
+
 /// The most specific listener of a port that matches `host`.
 pub(super) fn listener<'a>(
     config: &'a ArchivedConfig,

@@ -75,3 +75,21 @@ fn check(routes: Vec<Route>, requests: &[(&str, &str)]) {
         assert_eq!(reply(&config, 0, request), *expect, "{request}");
     }
 }
+
+#[test]
+fn a_host_depends_on_the_path_if_any_of_its_routes_does() {
+    let routes = vec![
+        route(&["plain.test", "a.wide.test"], &["/", "POST /"]),
+        route(&["prefix.test", "*.wide.test"], &["/", "/admin"]),
+        route(&["exact.test"], &["/", "=/admin"]),
+        route(&["target.test"], &["/", "/ :path=/admin"]),
+    ];
+    let config = draft(routes).compile().unwrap();
+    let depends =
+        |host: &str| super::depends_on_path(&config, crate::config::PortId(0), host.as_bytes());
+
+    assert!(!depends("plain.test"));
+    for host in ["prefix.test", "exact.test", "target.test", "a.wide.test"] {
+        assert!(depends(host), "{host}");
+    }
+}
