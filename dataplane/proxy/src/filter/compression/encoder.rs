@@ -14,6 +14,9 @@ use crate::filter::Flush;
 
 /// Memory limit for a shard's encoders. While it is reached, further responses are not compressed.
 const MAX_POOL_BYTES: usize = 64 << 20;
+/// Memory in use above which event streams are not compressed. They hold their encoders for hours,
+/// and would leave none for pages.
+const MAX_BYTES_FOR_EVENT_STREAMS: usize = MAX_POOL_BYTES / 2;
 /// The gzip compression level. Level 1 of zlib-rs has only fixed Huffman codes; its level 2
 /// corresponds to level 1 of zlib.
 const GZIP_LEVEL: i32 = 2;
@@ -84,6 +87,17 @@ impl EncoderPool {
         self.unused = self.unused.min(self.idle.len());
         *(if encoder.is_some() { &mut self.taken } else { &mut self.denied }) += 1;
         encoder
+    }
+
+    /// Like [`Self::take`], but leaves half of the pool to other responses.
+    pub(super) fn take_for_event_stream(&mut self, encoding: Encoding) -> Option<Encoder> {
+        let idle_bytes: usize = self.idle.iter().map(|it| memory_bytes(it.encoding())).sum();
+        if self.bytes - idle_bytes + memory_bytes(encoding) > MAX_BYTES_FOR_EVENT_STREAMS {
+            self.denied += 1;
+            return None;
+        }
+
+        self.take(encoding)
     }
 
     fn create(&mut self, encoding: Encoding) -> Option<Encoder> {
@@ -326,6 +340,18 @@ mod tests {
                 "{bytes} for {alphabet} symbols"
             );
         }
+    }
+
+    #[test]
+    fn event_streams_leave_encoders_for_other_responses() {
+        let mut pool = EncoderPool::default();
+        let streams: Vec<_> =
+            std::iter::from_fn(|| pool.take_for_event_stream(Encoding::Zstd)).collect();
+        let pages: Vec<_> = std::iter::from_fn(|| pool.take(Encoding::Zstd)).collect();
+        assert_eq!((streams.len(), pages.len()), (25, 26));
+
+        streams.into_iter().chain(pages).for_each(|encoder| pool.put(encoder));
+        assert!(pool.take_for_event_stream(Encoding::Zstd).is_some(), "idle ones do not count");
     }
 
     #[test]

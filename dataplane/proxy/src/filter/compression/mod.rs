@@ -105,7 +105,12 @@ impl Compression {
     /// Takes an encoder from the shard's pool, and adjusts the response headers for compression.
     /// Returns `None` if no encoder is available.
     pub(crate) fn encode(cx: &mut ResponseContext<'_>, encoding: Encoding) -> Option<Encoder> {
-        let encoder = cx.services.encoders.take(encoding)?;
+        let encoder = if is_event_stream(cx) {
+            cx.services.encoders.take_for_event_stream(encoding)?
+        } else {
+            cx.services.encoders.take(encoding)?
+        };
+
         Self::mark_encoded(cx, encoding);
         Some(encoder)
     }
@@ -131,6 +136,13 @@ impl Compression {
             && cx.headers(b"content-encoding").all(|it| it.eq_ignore_ascii_case(b"identity"))
             && !forbids_transform(cx.headers(b"cache-control"))
     }
+}
+
+fn is_event_stream(cx: &ResponseContext<'_>) -> bool {
+    const MEDIA_TYPE: &[u8] = b"text/event-stream";
+
+    let content_type = cx.headers(b"content-type").next().unwrap_or_default();
+    content_type.get(..MEDIA_TYPE.len()).is_some_and(|it| it.eq_ignore_ascii_case(MEDIA_TYPE))
 }
 
 /// Whether `Cache-Control` contains `no-transform` (RFC 9111 sections 5.2.1.6 and 5.2.2.6).
