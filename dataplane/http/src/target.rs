@@ -80,7 +80,8 @@ pub(crate) fn any(
         return Err(ParseError::Fragment);
     }
     if !bytes::all(text, QUERY) {
-        return Err(ParseError::Target);
+        let target = with_utf8_query(window, span).filter(|_| !connect);
+        return target.map(|target| (target, None)).ok_or(ParseError::Target);
     }
     let (start, end) = (span.start as usize, span.start as usize + text.len());
     if connect {
@@ -112,6 +113,17 @@ pub(crate) fn any(
     let authority = authority::authority(window, Span::new(start + skip, start + skip + len))?;
     let target = Target { form: Form::Absolute, ..whole(window, start + skip + len, end)? };
     Ok((target, Some(authority)))
+}
+
+/// Parses an origin-form target whose query has unencoded UTF-8, as curl sends what was typed.
+fn with_utf8_query(window: &[u8], span: Span) -> Option<Target> {
+    let lenient = lenient_origin(window, span)?;
+    std::str::from_utf8(lenient.query?.of(window)).ok()?;
+
+    let start = span.start as usize;
+    let path = whole(window, start, start + lenient.path.len as usize).ok()?;
+
+    Some(Target { query: lenient.query, ..path })
 }
 
 /// Parses `window[start..end]` as a path with an optional query.
