@@ -134,6 +134,13 @@ impl HttpProxy {
         exchange.deadlines.last_progress = now;
         if head.is_interim() {
             self.stats.answered_1xx.add(1);
+            // Some clients send their body again for a second 100.
+            if is_continue
+                && exchange.request.head.has_requested_body
+                && exchange.response.has_continued
+            {
+                return;
+            }
             if is_continue {
                 exchange.response.has_continued = true;
                 exchange.restart_body_check(now);

@@ -5,10 +5,11 @@
 
 use base::time::Nanos;
 use driver::Driver;
+use http_codec::Version;
 
 use super::HttpProxy;
 use super::backend::connect::RetryReason;
-use super::downstream::ClientStatus;
+use super::downstream::{ClientStatus, ClientWriter};
 use super::error::ProxyError;
 use super::exchange::upload_credit::UploadProgress;
 use super::exchange::{Downstream, Exchange, ExchangeId, Upstream, Wait};
@@ -30,6 +31,8 @@ pub(super) const DRAIN_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 pub(super) const SLOW_CONNECT: Nanos = Nanos(400 * Nanos::MILLISECOND.0);
 /// Minimum number of body bytes that a client must send per `bodyTimeout`.
 const MIN_BODY_BYTES: u64 = 5_000;
+/// How long a backend has to react to `Expect: 100-continue`. Then the proxy asks for the body.
+const CONTINUE_TIMEOUT: Nanos = Nanos::SECOND;
 /// If a client pauses its upload for at least this long and the backend then closes the connection,
 /// the backend is not counted as failed.
 const LATE_CLIENT: Nanos = Nanos::SECOND;
@@ -46,6 +49,22 @@ impl Exchange {
     /// Whether the proxy is waiting for the client to send more of the request body.
     fn owes_body(&self, client: ClientStatus) -> bool {
         !client.is_paused && !self.may_be_quiet() && self.awaits_body()
+    }
+
+    /// When the proxy sends `100 Continue` itself, if the client waits for that of a backend.
+    #[inline]
+    fn continue_deadline(&self) -> Option<Nanos> {
+        let is_awaited = self.request.head.expects_continue
+            && self.request.head.version != Version::Http10
+            && !self.request.is_complete
+            && self.received_body_bytes() == 0
+            && !self.response.has_continued
+            && self.response.status == 0
+            && self.attempt.upstream.is_some()
+            && !self.is_waiting()
+            && matches!(self.downstream, Downstream::Http1(_) | Downstream::Http2(..));
+
+        is_awaited.then(|| self.attempt.started.after(CONTINUE_TIMEOUT))
     }
 
     /// When the rate of the upload must be checked next.
@@ -150,7 +169,28 @@ impl HttpProxy {
         {
             at = at.min(until);
         }
+        if let Some(deadline) = exchange.continue_deadline() {
+            at = at.min(deadline);
+        }
         self.exchanges.set_timer(id, at.min(deadlines.request));
+    }
+
+    /// Sends `100 Continue` if the backend ignores `Expect`, since both sides would wait otherwise.
+    fn continue_if_due(&mut self, id: ExchangeId) {
+        let now = self.now.mono;
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        if exchange.continue_deadline().is_none_or(|deadline| now < deadline) {
+            return;
+        }
+
+        self.stats.answered_1xx.add(1);
+        exchange.request.head.has_requested_body = true;
+        exchange.response.has_continued = true;
+        exchange.restart_body_check(now);
+        exchange.await_client(now);
+
+        let mut client = ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io };
+        client.write_continue(exchange.downstream);
     }
 
     /// Whether the client has kept the backend waiting for the body unusually long.
@@ -188,6 +228,7 @@ impl HttpProxy {
             // The client's connection has the tunnel's idle timer.
             return self.watch_unacknowledged_tunnel(cx.driver, id);
         }
+        self.continue_if_due(id);
         self.poll_send_progress(cx, id);
         let client = self.client_status(id);
         let Some(error) = self.expired_timeout(id, client) else { return self.arm_exchange(id) };
