@@ -157,6 +157,9 @@ pub(crate) struct ServeOptions {
     /// DNS server for the host names of backends. Default: those in /etc/resolv.conf. Can be repeated.
     #[arg(long, help_heading = PROXY, value_name = "ADDRESS", value_parser = dns_server)]
     pub(crate) dns: Vec<SocketAddr>,
+    /// Longest time after which the host name of a backend is resolved again, whatever its TTL.
+    #[arg(long, help_heading = PROXY, value_name = "DURATION", default_value = "5m", value_parser = seconds_in(1..=300_u32))]
+    pub(crate) dns_max_ttl: u32,
     /// Print the configuration documents for the --proxy flags and exit.
     #[arg(long, help_heading = PROXY)]
     pub(crate) print: bool,

@@ -50,18 +50,7 @@ pub(super) fn write(mut conversion: Conversion) -> String {
     share_long_filters(&mut text);
     services.write(&mut text);
     policies.write(&mut text, conversion.flags.iter().any(|(name, _)| *name == "--trusted-proxy"));
-    if conversion.response_timeout > RESPONSE_TIMEOUTS.0 {
-        let seconds = conversion.response_timeout.min(RESPONSE_TIMEOUTS.1);
-        let tunnel =
-            if seconds > 3_600 { format!(", tunnelTimeout: {seconds}s") } else { String::new() };
-        let _ = write!(
-            text,
-            "---\napiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {{name: default}}\nspec: {{responseTimeout: {seconds}s{tunnel}}}\n"
-        );
-    }
-    if conversion.has_endless_tunnels {
-        text += "---\napiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {name: default}\nspec: {tunnelTimeout: 365d}\n";
-    }
+    write_settings(&mut text, &conversion);
     let padding = match text.contains(PADDING) {
         true => format!(
             "# Of two regular expressions that match a path, the longer one wins. {PADDING} only adds length.\n"
@@ -69,6 +58,31 @@ pub(super) fn write(mut conversion: Conversion) -> String {
         false => String::new(),
     };
     format!("# flags: {}\n{padding}{text}", flags(&conversion).join(" "))
+}
+
+/// Writes the ProxySettings, if any differ from their defaults.
+fn write_settings(out: &mut String, conversion: &Conversion) {
+    let duration = |seconds: u64| Some(format!("{}s", seconds.min(RESPONSE_TIMEOUTS.1)));
+
+    let response = conversion.response_timeout;
+    let tunnel = match conversion.has_endless_tunnels {
+        true => Some("365d".to_owned()),
+        false => duration(response).filter(|_| response > 3_600),
+    };
+    let fields = [
+        ("responseTimeout", duration(response).filter(|_| response > RESPONSE_TIMEOUTS.0)),
+        ("tunnelTimeout", tunnel),
+        ("maxHeadSize", conversion.max_head_bytes.map(|bytes| bytes.to_string())),
+    ];
+    let timeouts = conversion.timeouts.iter().map(|(field, seconds)| (*field, duration(*seconds)));
+
+    let spec = map(fields.into_iter().chain(timeouts));
+    if spec != "{}" {
+        let _ = write!(
+            out,
+            "---\napiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {{name: default}}\nspec: {spec}\n"
+        );
+    }
 }
 
 /// Replaces each long filter that occurs several times by a reference to an HTTPFilter.
@@ -103,6 +117,7 @@ fn flags(conversion: &Conversion) -> Vec<String> {
         flags.extend(((http, *https) != (80, 443)).then(|| format!("--https {}", at(*https))));
         flags.push(format!("--acme {email}"));
     }
+    flags.extend(conversion.dns_max_ttl.map(|seconds| format!("--dns-max-ttl {seconds}s")));
     let has = |flag| conversion.flags.iter().any(|(name, _)| *name == flag);
     let is_usable = |name: &str| match name {
         "--proxy-protocol" => has("--trusted-proxy"),

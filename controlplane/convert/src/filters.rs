@@ -224,14 +224,36 @@ fn handler(handler: &Handler, response: &mut Headers) -> Option<String> {
     }
 }
 
+/// Adds the changes that replace `Via` by `CDN-Loop`. The originals send no `Via`, and a backend
+/// such as nginx does not compress its responses to requests that have one.
+fn without_via(request: &Headers) -> Headers {
+    let is_changed = |name: &str| {
+        request.changes.iter().any(|it| it.name().eq_ignore_ascii_case(name))
+            || request.rules.iter().any(|it| it.name.eq_ignore_ascii_case(name))
+    };
+
+    let mut headers = request.clone();
+    if !is_changed("via") {
+        headers.changes.push(HeaderChange::Remove("Via".into()));
+    }
+    if !is_changed("cdn-loop") {
+        headers.changes.push(HeaderChange::Add("CDN-Loop".into(), Template::literal("corelane")));
+    }
+
+    headers
+}
+
 /// The filters of an action, in the order in which they must run.
 pub(super) fn filters(action: &Action, is_named: bool, keeps_escapes: bool) -> Vec<String> {
-    let (mut response, unchanged) = (action.response_headers.clone(), Headers::default());
-    let has_backend = matches!(action.handler, Handler::Proxy(_));
+    let mut response = action.response_headers.clone();
     let last = handler(&action.handler, &mut response);
+    let request = match action.handler {
+        Handler::Proxy(_) => without_via(&action.request_headers),
+        _ => Headers::default(),
+    };
+
     let mut all = vec![request_options(action, is_named, keeps_escapes)];
-    let request = if has_backend { &action.request_headers } else { &unchanged };
-    all.extend(header_filters::filters(request, &response));
+    all.extend(header_filters::filters(&request, &response));
     all.push(action.compression.as_ref().and_then(compression));
     all.push(action.cache.as_ref().and_then(cache));
     all.push(error_routes(&action.errors));

@@ -1,7 +1,7 @@
 //! The intermediate model that the nginx and Caddy converters produce: an ordered list of rules for
 //! each port and host, in which the first match wins.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use routing::config::header_rules::HeaderRule;
@@ -29,6 +29,11 @@ pub(super) struct Conversion {
     pub(super) trusts: Vec<(Directive, Trust)>,
     /// Timeout for a backend's response, in seconds.
     pub(super) response_timeout: u64,
+    /// Further timeouts in seconds, by their fields of ProxySettings.
+    pub(super) timeouts: BTreeMap<&'static str, u64>,
+    pub(super) max_head_bytes: Option<u64>,
+    /// The value of `--dns-max-ttl`, in seconds.
+    pub(super) dns_max_ttl: Option<u64>,
     /// Whether a WebSocket may be silent for any time.
     pub(super) has_endless_tunnels: bool,
     /// Whether rewrites keep the escapes of a path, as in Caddy. nginx decodes them.
@@ -170,6 +175,10 @@ pub(super) struct Backend {
     pub(super) hash_key: Option<String>,
     /// The path of an active health check.
     pub(super) health_path: Option<String>,
+    /// Whether each request gets a connection of its own.
+    pub(super) never_reuses: bool,
+    /// Whether the certificates of `https://` servers are accepted without a check.
+    pub(super) skips_verification: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

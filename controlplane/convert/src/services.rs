@@ -32,6 +32,16 @@ impl Backend {
             .all(|(url, weight)| endpoint(url).is_some() && *weight == self.servers[0].1)
     }
 
+    fn connection_reuse(&self) -> Option<String> {
+        self.never_reuses.then(|| "never".into())
+    }
+
+    /// The field `tls` of the `backendRef` for one of the servers.
+    fn tls_of(&self, url: &str) -> Option<String> {
+        let is_unverified = self.skips_verification && url.starts_with("https://");
+        is_unverified.then(|| "{insecureSkipVerify: true}".into())
+    }
+
     /// Reports the features that are lost if the backend's servers cannot form one Service.
     pub(super) fn report_losses(&self, report: &Report, directive: &Directive) {
         match self.hash_key.as_ref().or(self.health_path.as_ref()) {
@@ -56,6 +66,8 @@ impl Services {
             let reference = |(url, weight): &(String, u32)| {
                 map([
                     ("url", Some(quoted(url))),
+                    ("connectionReuse", backend.connection_reuse()),
+                    ("tls", backend.tls_of(url)),
                     ("weight", (*weight != 1).then(|| weight.to_string())),
                 ])
             };
@@ -91,9 +103,10 @@ impl Services {
                     quoted(&host.to_ascii_lowercase())
                 );
             }
-            if backend.hash_key.is_some() || backend.health_path.is_some() {
+            if backend.hash_key.is_some() || backend.health_path.is_some() || backend.never_reuses {
                 let spec = map([
                     ("targetRefs", Some(format!("[{{name: {name}}}]"))),
+                    ("connectionReuse", backend.connection_reuse()),
                     ("hashKey", backend.hash_key.as_deref().map(quoted)),
                     (
                         "healthCheck",

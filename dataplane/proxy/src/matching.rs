@@ -16,7 +16,7 @@ use super::state::Scratch;
 
 /// Maximum number of Corelane proxies that a request may have passed, for loop detection (RFC 9110
 /// section 7.6).
-const MAX_HOPS: usize = 10;
+pub(super) const MAX_HOPS: usize = 10;
 
 /// Finds the rule of one request.
 pub(super) struct Matcher<'m> {

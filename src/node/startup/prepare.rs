@@ -58,7 +58,8 @@ impl Prepared {
         let stats: Arc<ConfigStats> = Arc::default();
         let orders = signals::orders(stats.clone());
         let renamed = orders.0.clone();
-        let mut names = Names::new(options.dns.clone(), Box::new(move || renamed.follow_names()));
+        let mut names = Names::new(options.dns.clone(), Box::new(move || renamed.follow_names()))
+            .with_max_ttl(std::time::Duration::from_secs(options.dns_max_ttl.into()));
         let cores = inherited.preloaded_cores().map_or_else(|| cores::choose(options), Ok)?;
         settings.has_dynamic_key_shards = cores.len() > 1 && options.key_shards.fixed().is_none();
         let max_connections = node_settings::limit_clients(&mut settings, cores.len())?;

@@ -255,6 +255,36 @@ fn a_timeout_can_be_in_milliseconds() {
     assert!(documents.contains("responseTimeout: 300s"), "{documents}");
 }
 
+#[test]
+fn behaviour_across_requests_is_converted() {
+    let dir = Folder::new();
+    let pooled = "proxy_pass http://pool; proxy_http_version 1.1;";
+    let reused = format!("{pooled} proxy_set_header Connection '';");
+
+    for (directives, field, is_written) in [
+        ("proxy_pass http://a;", "connectionReuse: never", true),
+        (pooled, "connectionReuse: never", true),
+        (&*reused, "connectionReuse", false),
+        ("proxy_pass https://a;", "insecureSkipVerify: true", true),
+        ("proxy_pass https://a; proxy_ssl_verify on;", "insecureSkipVerify", false),
+        ("proxy_pass http://a;", "add: [{name: CDN-Loop, value: corelane}], remove: [Via]", true),
+        ("proxy_buffer_size 64k;", "maxHeadSize: 65536", true),
+        ("large_client_header_buffers 2 64k;", "maxHeadSize: 262144", true),
+        ("keepalive_timeout 10m; client_body_timeout 5s;", "{keepAliveTimeout: 600s}", true),
+        ("resolver 127.0.0.11 valid=2s;", "--dns-max-ttl 2s", true),
+    ] {
+        let site = format!(
+            "upstream pool {{ server a:1; server b:1; keepalive 8; }} \
+             server {{ location / {{ {directives} }} }}"
+        );
+        let converted = convert("nginx", &dir.write("site", &site));
+
+        let documents = String::from_utf8_lossy(&converted.stdout);
+        assert!(documents.contains("kind: HTTPRoute"), "{directives}");
+        assert_eq!(documents.contains(field), is_written, "{directives}\n{documents}");
+    }
+}
+
 /// The Caddy of Debian 12 is too old for `client_ip`, so this test has no original.
 #[test]
 fn client_ip_is_the_first_address_of_its_header() {

@@ -133,6 +133,7 @@ pub(super) fn audit(block: &Directive, report: &Report) {
                 report.note(directive, "only the requests of auth_request have no body")
             }
             ("types" | "satisfy", _) => {}
+            _ if block.name != "upstream" && super::limits::is_converted(directive) => {}
             (name, _) if is_in(TUNING, name) => report.tuning(directive),
             // Turning off what Corelane does not do.
             (_, ["off"]) => {}

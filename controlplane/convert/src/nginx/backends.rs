@@ -25,6 +25,24 @@ fn changes_paths(block: &Directive) -> bool {
     block.block.iter().any(changes)
 }
 
+/// Whether nginx 1.22 keeps its connections to `server` open. That takes an upstream with
+/// `keepalive`, and a `Connection` header other than nginx's own `close`.
+fn reuses_connections(scope: &Scope<'_>, server: &str) -> bool {
+    let upstream = scope.http.upstreams.get(server);
+    let has_pool = upstream.is_some_and(|it| it.children("keepalive").next().is_some());
+
+    let is_http11 = scope.setting("proxy_http_version").is_some_and(|it| it.first() == "1.1");
+    let keeps_alive = |header: &Directive| match header.args()[..] {
+        [name, value] if name.eq_ignore_ascii_case("connection") => {
+            value.eq_ignore_ascii_case("keep-alive")
+                || is_http11 && !value.eq_ignore_ascii_case("close")
+        }
+        _ => false,
+    };
+
+    has_pool && scope.inherited(&["proxy_set_header"]).into_iter().any(keeps_alive)
+}
+
 impl Converter<'_> {
     /// `is_rewritten` says that a `rewrite` with `break` has matched.
     pub(super) fn proxy(
@@ -55,8 +73,20 @@ impl Converter<'_> {
         target.template.0[0] = Part::Text(uri.into());
         let uri = Text::joined([target])?;
         let steps = vec![Step::Rewrite(backend_path(scope, pass, &uri, is_rewritten)?)];
-        let mut action =
-            self.responding(scope, Handler::Proxy(self.backend(scope, scheme, server)?));
+
+        let mut backend = self.backend(scope, scheme, server)?;
+        backend.never_reuses = pass.name == "proxy_pass" && !reuses_connections(scope, server);
+        backend.skips_verification = scheme == "https" && !scope.is_on("proxy_ssl_verify");
+        if backend.skips_verification {
+            let text = "as in nginx, the backend's certificate is not verified; remove \
+                        insecureSkipVerify to verify it";
+            self.report.note(pass, text);
+        } else if scheme == "https" {
+            self.report
+                .note(pass, "the backend's certificate is verified; --upstream-ca adds its CA");
+        }
+
+        let mut action = self.responding(scope, Handler::Proxy(backend));
         let is_socket = server.starts_with("unix:");
         let default_port = if scheme == "https" { ":443" } else { ":80" };
         let own_host = if is_socket {
@@ -71,10 +101,6 @@ impl Converter<'_> {
             self.edit_backend_response(scope, url, &mut action.response_headers);
             action.errors.includes_backends = scope.is_on("proxy_intercept_errors");
             action.cache = self.cache(scope);
-        }
-        if scheme == "https" {
-            self.report
-                .note(pass, "the backend's certificate is verified; --upstream-ca adds its CA");
         }
         Ok(Action { steps, ..action })
     }

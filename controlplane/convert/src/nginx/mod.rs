@@ -9,6 +9,7 @@ mod condition;
 mod files;
 mod handlers;
 mod http_block;
+mod limits;
 mod locations;
 mod maps;
 mod parse;
@@ -80,6 +81,8 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     let ports = converter.ports(&http);
     let addresses: Vec<IpAddr> = ports.values().flatten().map(|it| it.address).collect();
     converter.output.borrow_mut().bind = super::common_address(&addresses);
+
+    limits::convert(&http, &mut converter.output.borrow_mut(), report);
 
     let shared = HttpBlock::of(&http);
     for (port, listens) in &ports {

@@ -81,6 +81,7 @@ pub struct Names {
     shared: Arc<Shared>,
     /// Runtime of the resolver thread, once it has started.
     runtime: Option<Handle>,
+    max_ttl: Duration,
 }
 
 impl Names {
@@ -90,7 +91,13 @@ impl Names {
     pub fn new(servers: Vec<SocketAddr>, changed: Box<dyn Fn() + Send + Sync>) -> Self {
         let (names, tried, stats) = (Mutex::default(), Condvar::new(), Arc::default());
         let shared = Arc::new(Shared { names, tried, stats, changed });
-        Self { servers, shared, runtime: None }
+        Self { servers, shared, runtime: None, max_ttl: MAX_REFRESH_INTERVAL }
+    }
+
+    /// Looks each name up again after at most `max_ttl`, instead of five minutes.
+    #[must_use]
+    pub fn with_max_ttl(self, max_ttl: Duration) -> Self {
+        Self { max_ttl: max_ttl.max(SHORTEST), ..self }
     }
 
     /// The shared lookup counters.
@@ -117,7 +124,8 @@ impl Names {
             let known = names.entry(name.clone()).or_default();
             if known.task.is_none() {
                 let lookup = Lookup::new(self.servers.clone());
-                let task = follow(self.shared.clone(), lookup, name.clone(), known.refresh.clone());
+                let refresh = known.refresh.clone();
+                let task = follow(self.shared.clone(), lookup, name.clone(), self.max_ttl, refresh);
                 known.task = Some(runtime.spawn(task).abort_handle());
             }
         }
@@ -181,14 +189,20 @@ fn start() -> io::Result<Handle> {
 }
 
 /// Resolves a name repeatedly until the task is aborted.
-async fn follow(shared: Arc<Shared>, mut lookup: Lookup, name: String, refresh: Arc<Notify>) {
+async fn follow(
+    shared: Arc<Shared>,
+    mut lookup: Lookup,
+    name: String,
+    max_ttl: Duration,
+    refresh: Arc<Notify>,
+) {
     let mut retry = MIN_RETRY_DELAY;
     loop {
         let outcome = lookup.resolve(&name).await;
         let pause = match &outcome {
             Ok((_, ttl)) => {
                 retry = MIN_RETRY_DELAY;
-                (*ttl).clamp(SHORTEST, MAX_REFRESH_INTERVAL)
+                (*ttl).clamp(SHORTEST, max_ttl)
             }
             Err(_) => {
                 let pause = retry;

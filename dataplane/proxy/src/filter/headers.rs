@@ -4,9 +4,11 @@ use routing::config::extension_filters as config;
 use routing::config::filters::HeaderChange;
 use routing::config::template::Template;
 
+use super::context::list_members;
 use super::template::{Syntax, lacks_identity, render};
 use super::{HeaderEdits, RequestContext, Verdict};
 use crate::error::ProxyError;
+use crate::matching::MAX_HOPS;
 use crate::views::ClientRequest;
 
 /// Changes headers to literal values.
@@ -42,8 +44,21 @@ impl HeaderModifier {
     }
 
     pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
+        if self.detects_loop(&cx.request) {
+            return Verdict::Fail(ProxyError::Loop);
+        }
+
         self.apply(&mut cx.state.request.headers);
         Verdict::Continue
+    }
+
+    /// Whether the request already has the `CDN-Loop` entry (RFC 8586) that this filter adds too
+    /// often. That header stands in for a `Via` that the filter removes.
+    fn detects_loop(&self, request: &ClientRequest<'_>) -> bool {
+        self.0.added_values(b"cdn-loop").any(|own| {
+            let entries = list_members(request.headers(b"cdn-loop"));
+            entries.filter(|entry| *entry == own).count() >= MAX_HOPS
+        })
     }
 }
 
