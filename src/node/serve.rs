@@ -36,7 +36,7 @@ use crate::node::startup::sockets::Addresses;
 use crate::node::startup::storage::{Journal, NodeStorage, StorageOptions};
 use crate::node::startup::{data_dir, early_start};
 use crate::node::upgrade::requests::Requests;
-use crate::node::upgrade::{Inheritance, RunningNode};
+use crate::node::upgrade::{Inheritance, NodeFlags, RunningNode};
 
 const LOG_TARGET: &str = "corelane::serve";
 
@@ -187,6 +187,7 @@ fn serve(
         kubernetes,
         sockets,
         program,
+        flags: NodeFlags::new(options.clone()),
     };
     let outcome = node.run(&requests);
     let saved = redis_server.map_or(Ok(()), |server| server.finish());

@@ -11,7 +11,7 @@ use rustix::net::sockopt::socket_peercred;
 
 use super::Server;
 use crate::node::upgrade::requests::{
-    REQUEST, REQUEST_WITH_NOTICES, Response, WARNINGS_REQUEST, socket_address,
+    REQUEST, REQUEST_WITH_FLAGS, REQUEST_WITH_NOTICES, Response, WARNINGS_REQUEST, socket_address,
 };
 use crate::stdout::print_text;
 
@@ -23,6 +23,9 @@ const NOTICEABLE_KEY_BYTES: u64 = 16 << 20;
 const OLD_NODE_NOTICE: &str = "Redis clients wait until the keys are loaded again, since the running \
     release cannot serve while the new one loads them";
 
+const FLAGS_WARNING: &str = "the new flags last until the node is restarted; also put them into its \
+    service file or start script";
+
 /// Flags of `corelane upgrade`.
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeOptions {
@@ -31,6 +34,9 @@ pub(crate) struct UpgradeOptions {
     pid: Option<u32>,
     #[command(flatten)]
     server: Server,
+    /// Flags of `corelane serve` that replace all flags of the node, until it is restarted.
+    #[arg(last = true, value_name = "FLAGS")]
+    flags: Vec<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +52,8 @@ enum RequestError {
     NoSocket(u32),
     #[error("the node has ended without reporting the outcome; see its log")]
     NoResponse,
+    #[error("the running release takes no new flags; run `corelane upgrade` without them first")]
+    FlagsUnsupported,
 }
 
 pub(crate) fn upgrade(options: &UpgradeOptions) -> ExitCode {
@@ -53,7 +61,9 @@ pub(crate) fn upgrade(options: &UpgradeOptions) -> ExitCode {
     eprintln!("corelane: {error}");
     match error {
         RequestError::OldNode(_) | RequestError::NoSocket(_) => UNSUPPORTED.into(),
-        RequestError::Failed(_) | RequestError::NoResponse => ExitCode::FAILURE,
+        RequestError::Failed(_) | RequestError::NoResponse | RequestError::FlagsUnsupported => {
+            ExitCode::FAILURE
+        }
     }
 }
 
@@ -61,12 +71,22 @@ fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
     let old = options.pid.map_or_else(|| pid_of(&options.server), Ok)?;
     let stream = connect(old).map_err(|_| RequestError::NoSocket(old))?;
     let mut notes = String::new();
-    let outcome = request(stream, REQUEST_WITH_NOTICES, &mut notes).unwrap_or_else(|| {
-        print_note(OLD_NODE_NOTICE);
-        let outcome = connect(old).ok().and_then(|stream| request(stream, REQUEST, &mut notes));
-        outcome.unwrap_or(Err(RequestError::NoResponse))
-    });
+    let outcome = if options.flags.is_empty() {
+        request(stream, REQUEST_WITH_NOTICES, &mut notes).unwrap_or_else(|| {
+            print_note(OLD_NODE_NOTICE);
+            let outcome = connect(old).ok().and_then(|stream| request(stream, REQUEST, &mut notes));
+            outcome.unwrap_or(Err(RequestError::NoResponse))
+        })
+    } else {
+        let line = format!("{}\n", serde_json::Value::from(options.flags.clone()));
+        let bytes = [&REQUEST_WITH_FLAGS[..], line.as_bytes()].concat();
+        request(stream, &bytes, &mut notes).unwrap_or(Err(RequestError::FlagsUnsupported))
+    };
     let pid = outcome.inspect_err(|_| eprint!("{notes}"))?;
+
+    if !options.flags.is_empty() {
+        eprintln!("warning: {FLAGS_WARNING}");
+    }
     // The old process may be of a release that knows no warnings, so the new one is asked.
     for warning in warnings_of(pid).unwrap_or_default() {
         eprintln!("warning: {warning}");

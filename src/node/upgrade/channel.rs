@@ -70,6 +70,9 @@ pub(super) struct Offer {
     /// The position at which the old process has closed its journal, for a new one that follows it.
     #[serde(default)]
     pub(super) journal_end: Option<u64>,
+    /// The arguments with which the process is started, unless it gets those of this one.
+    #[serde(skip)]
+    pub(super) arguments: Option<Vec<String>>,
 }
 
 /// Asks the new process to load the keys while the old one serves.

@@ -23,7 +23,7 @@ use super::channel::{Offer, Purpose, SharedSocket};
 use super::preloading::Preloaded;
 use super::requests::{Client, Event, Requests};
 use super::successor::{Launch, MemoryFiles, Successor, memory_file};
-use super::{StartError, UpgradeError};
+use super::{NodeFlags, StartError, UpgradeError};
 use crate::node::cluster::mesh::MeshInbox;
 use crate::node::cluster::scheduler::Jobs;
 use crate::node::signals::Orders;
@@ -56,6 +56,7 @@ pub(crate) struct RunningNode {
     pub(crate) served: Publisher<ActiveConfig>,
     /// The binary that an upgrade starts.
     pub(crate) program: PathBuf,
+    pub(crate) flags: NodeFlags,
 }
 
 /// Sets the upgrade phase of all shards.
@@ -106,6 +107,7 @@ impl RunningNode {
 
     /// Performs an upgrade and returns the PID of the new process.
     fn upgrade(&mut self, client: &mut Client) -> Result<u32, UpgradeError> {
+        self.flags.plan(client.flags.take(), self.journal.is_some())?;
         self.check_preconditions()?;
         tracing::info!("upgrade: checking {}", self.program.display());
         let (can_preload, checked_at) = (self.check_program()?.can_preload, Instant::now());
@@ -206,6 +208,7 @@ impl RunningNode {
             replaced_settings: super::settings::changes(&current, &configured),
             failing_endpoints: (failing.len() <= MAX_FAILING_ENDPOINTS).then_some(failing),
             journal_end: None,
+            arguments: self.flags.next().filter(|_| purpose != Purpose::Rollback),
         }
     }
 

@@ -12,6 +12,7 @@
 
 mod catch_up;
 mod channel;
+mod flags;
 mod handover;
 mod inheritance;
 mod issuer_keys;
@@ -26,6 +27,7 @@ use std::io;
 use std::path::PathBuf;
 
 pub(crate) use channel::SharedSocket;
+pub(crate) use flags::NodeFlags;
 pub(crate) use handover::RunningNode;
 pub(crate) use inheritance::Inheritance;
 
@@ -67,6 +69,8 @@ pub(crate) enum UpgradeError {
     NoSuccessor { new: StartError, previous: StartError },
     #[error("process {pid} serves, but keys or recent writes were lost: {cause}")]
     KeysLost { pid: u32, cause: String },
+    #[error("the node was not upgraded: {0}")]
+    Flags(#[from] flags::FlagError),
     #[error("the node was not upgraded: {0}")]
     Io(#[from] io::Error),
 }

@@ -2,7 +2,7 @@
 //! process. The socket needs no admin port and no token. Releases that cannot upgrade in place do
 //! not open it.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,9 +22,12 @@ pub(crate) const REQUEST: &[u8; 8] = b"upgrade\n";
 /// Like [`REQUEST`], from a client that also reads [`Response::Accepted`] and [`Response::Notice`].
 /// An earlier release closes the connection instead.
 pub(crate) const REQUEST_WITH_NOTICES: &[u8; 8] = b"notices\n";
+/// Like [`REQUEST_WITH_NOTICES`], followed by a line with a JSON list of the new process's flags.
+pub(crate) const REQUEST_WITH_FLAGS: &[u8; 8] = b"reflags\n";
 /// The bytes with which `corelane upgrade` asks the new process for the routes that it treats
 /// differently from earlier releases. The response is a JSON list of messages.
 pub(crate) const WARNINGS_REQUEST: &[u8; 8] = b"warning\n";
+const MAX_FLAGS_BYTES: u64 = 4 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -53,6 +56,8 @@ pub(crate) enum Response {
 pub(crate) struct Client {
     stream: Option<UnixStream>,
     reads_notices: bool,
+    /// The flags that replace those of the running process.
+    pub(super) flags: Option<Vec<String>>,
 }
 
 /// An event for the main thread of a running node.
@@ -122,7 +127,7 @@ impl Requester {
             };
             let own = rustix::process::geteuid();
             if !socket_peercred(&client).is_ok_and(|peer| peer.uid == own || peer.uid.is_root()) {
-                Client { stream: Some(client), reads_notices: false }
+                Client { stream: Some(client), ..Client::default() }
                     .respond(&Err(UpgradeError::Forbidden));
                 continue;
             }
@@ -130,9 +135,16 @@ impl Requester {
             let read = client
                 .set_read_timeout(Some(REQUEST_TIMEOUT))
                 .and_then(|()| client.read_exact(&mut request));
-            let reads_notices = request == *REQUEST_WITH_NOTICES;
+
+            let mut flags = None;
+            if read.is_ok() && request == *REQUEST_WITH_FLAGS {
+                let Ok(received) = read_flags(&client) else { continue };
+                flags = Some(received);
+            }
+
+            let reads_notices = request == *REQUEST_WITH_NOTICES || flags.is_some();
             if read.is_ok() && (reads_notices || request == *REQUEST) {
-                let mut client = Client { stream: Some(client), reads_notices };
+                let mut client = Client { stream: Some(client), reads_notices, flags };
                 if reads_notices {
                     client.send(&Response::Accepted);
                 }
@@ -144,6 +156,13 @@ impl Requester {
             }
         }
     }
+}
+
+fn read_flags(client: &UnixStream) -> io::Result<Vec<String>> {
+    let mut line = String::new();
+    BufReader::new(client.take(MAX_FLAGS_BYTES)).read_line(&mut line)?;
+
+    Ok(serde_json::from_str(&line)?)
 }
 
 impl Client {

@@ -65,7 +65,7 @@ pub(super) fn memory_file(name: &str) -> io::Result<File> {
 }
 
 impl Launch<'_> {
-    /// Starts the new process with this process's flags, unless it is `preloaded`. Waits until it has
+    /// Starts the new process, unless it is `preloaded`. Waits until it has
     /// passed the check or become ready.
     pub(super) fn run(&self, preloaded: Option<Successor>) -> Result<Successor, StartError> {
         let mut successor = preloaded.map_or_else(|| Successor::spawn(&self.offer), Ok)?;
@@ -157,7 +157,11 @@ impl Successor {
             Purpose::Check | Purpose::Upgrade => offer.program.as_path(),
             Purpose::Rollback => Path::new(program::RUNNING),
         });
-        command.arg0(&offer.program).args(std::env::args_os().skip(1));
+        command.arg0(&offer.program);
+        match &offer.arguments {
+            Some(arguments) => command.args(arguments),
+            None => command.args(std::env::args_os().skip(1)),
+        };
         command.env(PARENT_VARIABLE, std::process::id().to_string()).stdin(other);
         let output = (offer.purpose == Purpose::Check).then(|| memory_file("check")).transpose()?;
         if let Some(output) = &output {
