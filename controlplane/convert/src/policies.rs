@@ -21,9 +21,10 @@ pub(super) struct Policies<'a> {
     limits: Vec<(&'a Limit, Vec<String>)>,
 }
 
+/// Adds `target` to a policy. All policies of one target must be attached before those of the next.
 fn attach<P: PartialEq>(policies: &mut Vec<(P, Vec<String>)>, policy: P, target: &str) {
     match policies.iter_mut().find(|(known, _)| *known == policy) {
-        Some((_, targets)) if targets.iter().any(|it| it == target) => {}
+        Some((_, targets)) if targets.last().is_some_and(|last| last == target) => {}
         Some((_, targets)) => targets.push(target.into()),
         None => policies.push((policy, vec![target.into()])),
     }

@@ -331,29 +331,45 @@ impl CertificateStore {
         self.files = all;
     }
 
+    /// Publishes all changed files at once, since each publication parses every certificate.
     fn renew_gateway_files(&mut self, policy: &PathPolicy) -> bool {
-        let (mut files, mut has_changed) = (std::mem::take(&mut self.gateway_files), false);
-        for WatchedPair { paths, watched } in &mut files {
+        let mut changed = Vec::new();
+        for (index, WatchedPair { paths, watched }) in self.gateway_files.iter_mut().enumerate() {
             let outcome = watched.look(gateway_files::read(paths, policy), |contents| {
                 Identity::from_pem(&contents.0, &contents.1)
                     .map_err(|error| file_error(paths, &error))?;
                 gateway_files::replace(&mut self.documents, paths, contents);
-                has_changed = true;
-                self.offer()
+                Ok(())
             });
-            let path = paths.certificate.display();
+
             match outcome {
-                Some(Ok(())) => {
-                    tracing::info!(target: LOG_TARGET, "certFile {path}: new clients get the changed certificate")
-                }
+                Some(Ok(())) => changed.push(index),
                 Some(Err(reason)) => {
                     tracing::error!(target: LOG_TARGET, "{reason}; the old certificate stays in use")
                 }
                 None => {}
             }
         }
-        self.gateway_files = files;
-        has_changed
+        if changed.is_empty() {
+            return false;
+        }
+
+        let published = self.offer();
+        for index in changed {
+            let WatchedPair { paths, watched } = &mut self.gateway_files[index];
+            let path = paths.certificate.display();
+            match &published {
+                Ok(()) => {
+                    tracing::info!(target: LOG_TARGET, "certFile {path}: new clients get the changed certificate")
+                }
+                Err(reason) => {
+                    tracing::error!(target: LOG_TARGET, "certFile {path}: {reason}");
+                    watched.try_again();
+                }
+            }
+        }
+
+        true
     }
 
     fn renew_secrets(&mut self) -> bool {
