@@ -203,6 +203,37 @@ fn keys_survive_without_a_journal(driver: &str) {
 }
 
 #[test]
+fn an_upgrade_replaces_the_flags() {
+    let installation = Installation::new();
+    let dir = Folder::new();
+    let mut node = Node::start_with(installation.options(Options::default()));
+    assert_eq!(node.client().call("SET key0 v").text(), "OK");
+
+    let pid = node.pid().to_string();
+    let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).expect("its flags");
+    let upgrade_with = |flag: &str, value: &str| {
+        let mut command = Command::new(installation.program());
+        command.args(["upgrade", "--pid", &pid, "--"]);
+        command.args(command_line.split_terminator('\0').skip(1)).args([flag, value]);
+
+        let output = tools::run(&mut command, 3 * SOON);
+        (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+
+    let socket = dir.path("socket").display().to_string();
+    let (is_upgraded, errors) = upgrade_with("--resp-socket", &socket);
+    assert!(!is_upgraded && errors.contains("--resp-socket needs a restart"), "{errors}");
+    assert_eq!(serving_pid(&node), node.pid());
+
+    let (is_upgraded, errors) = upgrade_with("--maxmemory", "123456789");
+    assert!(is_upgraded && errors.contains("until the node is restarted"), "{errors}");
+    assert!(node.wait(SOON).success());
+
+    assert!(node.client().call("INFO memory").text().contains("maxmemory:123456789"));
+    expect_keys(&node, 1);
+}
+
+#[test]
 fn a_binary_that_fails_does_no_harm() {
     let (installation, dir, backend) = (Installation::new(), Folder::new(), Upstream::start());
     let node = Node::start_with(installation.options(flags(Options::default(), &[backend.addr])));
