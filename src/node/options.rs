@@ -8,9 +8,11 @@ use clap::error::ErrorKind;
 use clap::{ArgGroup, Args, ValueEnum};
 use controlplane::Join;
 use documents::ProxyFlag;
+use documents::resources::verification::Fingerprint;
 use driver::net::trusted::{AddressEntry, Network, TrustedProxies};
 use net::light::JOIN_VARIABLE;
 use net::otlp::Collector;
+use routing::config::ConnectionReuse;
 use store::persistence;
 
 use crate::durations::seconds_in;
@@ -94,12 +96,28 @@ pub(crate) struct ServeOptions {
     /// Cache the responses of all --proxy routes, as far as their headers allow.
     #[arg(long, help_heading = PROXY, requires = "proxy")]
     pub(crate) proxy_cache: bool,
+    /// Which requests may use a connection to a --proxy backend again: those of any client (shared, the
+    /// default), those of one client connection (private), or none (never).
+    #[arg(long, help_heading = PROXY, value_name = "POLICY", requires = "proxy", value_parser = connection_reuse)]
+    pub(crate) proxy_connection_reuse: Option<ConnectionReuse>,
+    /// SHA-256 fingerprint of the only certificate that the https:// backends of --proxy may have. Its
+    /// issuer, names and dates are not checked.
+    #[arg(long, help_heading = TLS, value_name = "SHA256", requires = "proxy")]
+    pub(crate) proxy_tls_pin: Option<Fingerprint>,
+    /// Accept any certificate from the https:// backends of --proxy. Anyone on the network path can then
+    /// pose as such a backend.
+    #[arg(long, help_heading = TLS, requires = "proxy", conflicts_with = "proxy_tls_pin")]
+    pub(crate) proxy_tls_insecure: bool,
     /// Maximum memory of the node's HTTP response cache. It does not count towards --maxmemory.
     #[arg(long, help_heading = PROXY, value_name = "BYTES", default_value = "256mb", value_parser = bytes)]
     pub(crate) proxy_cache_memory: u64,
     /// Compress the responses of all HTTP routes that have no Compression filter of their own.
     #[arg(long, help_heading = PROXY)]
     pub(crate) compress: bool,
+    /// Send paths to backends as clients have spelled them, as signed URLs and S3 need. Dots beside %2F or
+    /// %5C are forwarded too, unless a route, policy or file depends on the path.
+    #[arg(long, help_heading = PROXY)]
+    pub(crate) preserve_path: bool,
     /// File with a secret of at least 16 bytes that signs the cookies of sessionPersistence. Give all nodes that share
     /// sessions the same file. Routes from `corelane apply` get a random secret without it.
     #[arg(long, help_heading = PROXY, value_name = "FILE")]
@@ -139,6 +157,9 @@ pub(crate) struct ServeOptions {
     /// DNS server for the host names of backends. Default: those in /etc/resolv.conf. Can be repeated.
     #[arg(long, help_heading = PROXY, value_name = "ADDRESS", value_parser = dns_server)]
     pub(crate) dns: Vec<SocketAddr>,
+    /// Longest time after which the host name of a backend is resolved again, whatever its TTL.
+    #[arg(long, help_heading = PROXY, value_name = "DURATION", default_value = "5m", value_parser = seconds_in(1..=300_u32))]
+    pub(crate) dns_max_ttl: u32,
     /// Print the configuration documents for the --proxy flags and exit.
     #[arg(long, help_heading = PROXY)]
     pub(crate) print: bool,
@@ -371,6 +392,15 @@ fn address_entry(text: &str) -> Result<AddressEntry, &'static str> {
         "last" => Ok(AddressEntry::Last),
         "first" => Ok(AddressEntry::First),
         _ => Err("expected last-untrusted, last or first"),
+    }
+}
+
+fn connection_reuse(text: &str) -> Result<ConnectionReuse, &'static str> {
+    match text {
+        "shared" => Ok(ConnectionReuse::Shared),
+        "private" => Ok(ConnectionReuse::Private),
+        "never" => Ok(ConnectionReuse::Never),
+        _ => Err("expected shared, private or never"),
     }
 }
 

@@ -5,10 +5,11 @@ use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use super::filters::filters;
-use super::model::{Action, Conversion, Handler, Matcher, Rule, Site};
+use super::model::{Conversion, Handler, Matcher, Site};
 use super::policies::Policies;
 use super::precedence::{PADDING, PathMatch, path_matches, simplified};
 use super::received::match_as_received;
+use super::routes::{Route, routes};
 use super::services::Services;
 use super::yaml::{filled, list, map, quoted};
 
@@ -16,15 +17,6 @@ use super::yaml::{filled, list, map, quoted};
 const MAX_REPEATED_FILTER_BYTES: usize = 1_000;
 /// The default and the maximum of `responseTimeout` in a generated document, in seconds.
 const RESPONSE_TIMEOUTS: (u64, u64) = (60, 99_999);
-
-/// An HTTPRoute to write: sites that share the same rules, on each of `ports` for each of `hosts`.
-struct Route<'a> {
-    ports: BTreeSet<u16>,
-    /// Hostnames of the route; empty for default sites.
-    hosts: Vec<&'a str>,
-    rules: &'a [Rule],
-    named: &'a [(String, Action)],
-}
 
 pub(super) fn write(mut conversion: Conversion) -> String {
     for site in &mut conversion.sites {
@@ -58,18 +50,7 @@ pub(super) fn write(mut conversion: Conversion) -> String {
     share_long_filters(&mut text);
     services.write(&mut text);
     policies.write(&mut text, conversion.flags.iter().any(|(name, _)| *name == "--trusted-proxy"));
-    if conversion.response_timeout > RESPONSE_TIMEOUTS.0 {
-        let seconds = conversion.response_timeout.min(RESPONSE_TIMEOUTS.1);
-        let tunnel =
-            if seconds > 3_600 { format!(", tunnelTimeout: {seconds}s") } else { String::new() };
-        let _ = write!(
-            text,
-            "---\napiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {{name: default}}\nspec: {{responseTimeout: {seconds}s{tunnel}}}\n"
-        );
-    }
-    if conversion.has_endless_tunnels {
-        text += "---\napiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {name: default}\nspec: {tunnelTimeout: 365d}\n";
-    }
+    write_settings(&mut text, &conversion);
     let padding = match text.contains(PADDING) {
         true => format!(
             "# Of two regular expressions that match a path, the longer one wins. {PADDING} only adds length.\n"
@@ -77,6 +58,31 @@ pub(super) fn write(mut conversion: Conversion) -> String {
         false => String::new(),
     };
     format!("# flags: {}\n{padding}{text}", flags(&conversion).join(" "))
+}
+
+/// Writes the ProxySettings, if any differ from their defaults.
+fn write_settings(out: &mut String, conversion: &Conversion) {
+    let duration = |seconds: u64| Some(format!("{}s", seconds.min(RESPONSE_TIMEOUTS.1)));
+
+    let response = conversion.response_timeout;
+    let tunnel = match conversion.has_endless_tunnels {
+        true => Some("365d".to_owned()),
+        false => duration(response).filter(|_| response > 3_600),
+    };
+    let fields = [
+        ("responseTimeout", duration(response).filter(|_| response > RESPONSE_TIMEOUTS.0)),
+        ("tunnelTimeout", tunnel),
+        ("maxHeadSize", conversion.max_head_bytes.map(|bytes| bytes.to_string())),
+    ];
+    let timeouts = conversion.timeouts.iter().map(|(field, seconds)| (*field, duration(*seconds)));
+
+    let spec = map(fields.into_iter().chain(timeouts));
+    if spec != "{}" {
+        let _ = write!(
+            out,
+            "---\napiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {{name: default}}\nspec: {spec}\n"
+        );
+    }
 }
 
 /// Replaces each long filter that occurs several times by a reference to an HTTPFilter.
@@ -111,6 +117,7 @@ fn flags(conversion: &Conversion) -> Vec<String> {
         flags.extend(((http, *https) != (80, 443)).then(|| format!("--https {}", at(*https))));
         flags.push(format!("--acme {email}"));
     }
+    flags.extend(conversion.dns_max_ttl.map(|seconds| format!("--dns-max-ttl {seconds}s")));
     let has = |flag| conversion.flags.iter().any(|(name, _)| *name == flag);
     let is_usable = |name: &str| match name {
         "--proxy-protocol" => has("--trusted-proxy"),
@@ -156,46 +163,6 @@ fn write_gateway(out: &mut String, sites: &[Site]) {
             let _ = writeln!(out, "  - {listener}");
         }
     }
-}
-
-fn routes(conversion: &Conversion) -> Vec<Route<'_>> {
-    let mut by_port: BTreeMap<u16, Vec<&Site>> = BTreeMap::new();
-    conversion.sites.iter().for_each(|site| by_port.entry(site.port).or_default().push(site));
-    let mut routes: Vec<Route<'_>> = Vec::new();
-    for (port, sites) in by_port {
-        let default = sites.iter().find(|it| it.host.is_none());
-        let has_wildcard =
-            sites.iter().any(|it| it.host.as_ref().is_some_and(|host| host.starts_with('*')));
-        let is_needed = |site: &&&Site| {
-            site.host.is_none()
-                || site.is_automatic
-                || has_wildcard
-                || default.is_none_or(|it| (&it.rules, &it.named) != (&site.rules, &site.named))
-        };
-        let mut of_port: Vec<Route<'_>> = Vec::new();
-        for Site { host, rules, named, .. } in sites.iter().filter(is_needed) {
-            match of_port.iter_mut().find(|it| {
-                it.rules == *rules && it.named == *named && host.is_some() && !it.hosts.is_empty()
-            }) {
-                Some(same) => same.hosts.extend(host.as_deref()),
-                None => of_port.push(Route {
-                    ports: [port].into(),
-                    hosts: host.as_deref().into_iter().collect(),
-                    rules,
-                    named,
-                }),
-            }
-        }
-        for route in of_port {
-            match routes.iter_mut().find(|it| {
-                (&it.hosts, it.rules, it.named) == (&route.hosts, route.rules, route.named)
-            }) {
-                Some(same) => same.ports.extend(route.ports),
-                None => routes.push(route),
-            }
-        }
-    }
-    routes
 }
 
 fn write_route<'a>(

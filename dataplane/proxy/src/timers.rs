@@ -5,11 +5,13 @@
 
 use base::time::Nanos;
 use driver::Driver;
+use http_codec::Version;
 
 use super::HttpProxy;
 use super::backend::connect::RetryReason;
-use super::downstream::ClientStatus;
+use super::downstream::{ClientStatus, ClientWriter};
 use super::error::ProxyError;
+use super::exchange::upload_credit::UploadProgress;
 use super::exchange::{Downstream, Exchange, ExchangeId, Upstream, Wait};
 use super::phases::Resume;
 use crate::Context;
@@ -29,6 +31,8 @@ pub(super) const DRAIN_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 pub(super) const SLOW_CONNECT: Nanos = Nanos(400 * Nanos::MILLISECOND.0);
 /// Minimum number of body bytes that a client must send per `bodyTimeout`.
 const MIN_BODY_BYTES: u64 = 5_000;
+/// How long a backend has to react to `Expect: 100-continue`. Then the proxy asks for the body.
+const CONTINUE_TIMEOUT: Nanos = Nanos::SECOND;
 /// If a client pauses its upload for at least this long and the backend then closes the connection,
 /// the backend is not counted as failed.
 const LATE_CLIENT: Nanos = Nanos::SECOND;
@@ -45,6 +49,57 @@ impl Exchange {
     /// Whether the proxy is waiting for the client to send more of the request body.
     fn owes_body(&self, client: ClientStatus) -> bool {
         !client.is_paused && !self.may_be_quiet() && self.awaits_body()
+    }
+
+    /// When the proxy sends `100 Continue` itself, if the client waits for that of a backend.
+    #[inline]
+    fn continue_deadline(&self) -> Option<Nanos> {
+        let is_awaited = self.request.head.expects_continue
+            && self.request.head.version != Version::Http10
+            && !self.request.is_complete
+            && self.received_body_bytes() == 0
+            && !self.response.has_continued
+            && self.response.status == 0
+            && self.attempt.upstream.is_some()
+            && !self.is_waiting()
+            && matches!(self.downstream, Downstream::Http1(_) | Downstream::Http2(..));
+
+        is_awaited.then(|| self.attempt.started.after(CONTINUE_TIMEOUT))
+    }
+
+    /// When the rate of the upload must be checked next.
+    fn body_deadline(&self, body_timeout: Option<Nanos>) -> Nanos {
+        let since = self.deadlines.body_checked_at;
+        match body_timeout {
+            Some(timeout) => since.after(timeout),
+            None => self.deadlines.upload_credit.deadline(since),
+        }
+    }
+
+    /// Checks the upload against an explicit `bodyTimeout`, which applies to each request alone.
+    fn misses_body_timeout(&mut self, timeout: Nanos, now: Nanos) -> bool {
+        if now < self.body_deadline(Some(timeout)) {
+            return false;
+        }
+
+        let new_bytes =
+            self.received_body_bytes().saturating_sub(self.deadlines.body_checked_bytes);
+        self.restart_body_check(now);
+
+        new_bytes < MIN_BODY_BYTES
+    }
+
+    /// Checks the upload against the time that its connection has earned. `connection` is `None`
+    /// for HTTP/1, where the request has the connection to itself.
+    fn has_spent_upload_credit(&mut self, connection: Option<UploadProgress>, now: Nanos) -> bool {
+        // Only forwarded bytes count as progress, so buffered ones have no arrival time.
+        let at = if self.is_buffering() { now } else { self.deadlines.last_progress };
+        let stream = UploadProgress { bytes: self.received_body_bytes(), at };
+
+        let since = self.deadlines.body_checked_at;
+        self.deadlines.upload_credit.update(since, stream, connection.unwrap_or(stream));
+
+        self.body_deadline(None) <= now
     }
 
     /// When the backend counts as stalled.
@@ -96,8 +151,7 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         let deadlines = &exchange.deadlines;
         let mut at = if exchange.owes_body(client) {
-            let deadline = deadlines.body_checked_at.after(self.settings.body_timeout);
-            deadline.min(now.after(MAX_CHECK_INTERVAL))
+            exchange.body_deadline(self.settings.body_timeout).min(now.after(MAX_CHECK_INTERVAL))
         } else if client.is_blocked {
             now.after(OUTPUT_CHECK_INTERVAL)
         } else {
@@ -115,7 +169,28 @@ impl HttpProxy {
         {
             at = at.min(until);
         }
+        if let Some(deadline) = exchange.continue_deadline() {
+            at = at.min(deadline);
+        }
         self.exchanges.set_timer(id, at.min(deadlines.request));
+    }
+
+    /// Sends `100 Continue` if the backend ignores `Expect`, since both sides would wait otherwise.
+    fn continue_if_due(&mut self, id: ExchangeId) {
+        let now = self.now.mono;
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        if exchange.continue_deadline().is_none_or(|deadline| now < deadline) {
+            return;
+        }
+
+        self.stats.answered_1xx.add(1);
+        exchange.request.head.has_requested_body = true;
+        exchange.response.has_continued = true;
+        exchange.restart_body_check(now);
+        exchange.await_client(now);
+
+        let mut client = ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io };
+        client.write_continue(exchange.downstream);
     }
 
     /// Whether the client has kept the backend waiting for the body unusually long.
@@ -153,6 +228,7 @@ impl HttpProxy {
             // The client's connection has the tunnel's idle timer.
             return self.watch_unacknowledged_tunnel(cx.driver, id);
         }
+        self.continue_if_due(id);
         self.poll_send_progress(cx, id);
         let client = self.client_status(id);
         let Some(error) = self.expired_timeout(id, client) else { return self.arm_exchange(id) };
@@ -230,14 +306,15 @@ impl HttpProxy {
             return Some(late);
         }
         if owes_body {
-            if deadlines.body_checked_at.after(self.settings.body_timeout) <= now {
-                let received = exchange.received_body_bytes();
-                if received.saturating_sub(deadlines.body_checked_bytes) < MIN_BODY_BYTES {
-                    return Some(ProxyError::SlowBody);
-                }
-                exchange.restart_body_check(now);
-            }
-            return None;
+            let connection = match exchange.downstream {
+                Downstream::Http2(key, _) => self.h2.uploads(key),
+                _ => None,
+            };
+            let is_slow = match self.settings.body_timeout {
+                Some(timeout) => exchange.misses_body_timeout(timeout, now),
+                None => exchange.has_spent_upload_credit(connection, now),
+            };
+            return is_slow.then_some(ProxyError::SlowBody);
         }
         let (deadline, error) = match (client.is_blocked, client.is_half_closed) {
             (true, true) if exchange.peer.direction.is_none() => {

@@ -214,6 +214,7 @@ impl Reload {
         if let Some(log) = &self.access_log {
             log.reopen();
         }
+        self.names.refresh_all();
         self.renew_certificates();
         if self.options.kubernetes.is_enabled {
             return;
@@ -299,6 +300,7 @@ impl Reload {
             paths,
             acme: self.inputs.acme.clone(),
             compresses: self.options.compress,
+            preserves_paths: self.options.preserve_path,
             auth: auth::inputs(
                 &loaded.auth,
                 &self.inputs.auth,
@@ -410,6 +412,7 @@ impl Reload {
 
     /// Reloads certificate files that have changed.
     pub(crate) fn renew_certificates(&mut self) {
+        self.inputs.paths.refresh();
         if self.certificates.awaits_validity() {
             self.serve_acme(None);
         }

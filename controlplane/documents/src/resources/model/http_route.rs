@@ -10,7 +10,7 @@ use routing::route::check_pattern;
 
 use super::{
     BackendFilters, ExtensionRef, Id, ModelReader, ServiceRef, SourceLocation, Spanned, filters,
-    grpc_route, is_misspelt, mesh, named, rule_options,
+    grpc_route, is_misspelt, mesh, named, rule_options, url_options,
 };
 use crate::resources::advice::{of_format, pattern_of};
 use crate::resources::backend_url::BackendUrl;
@@ -434,8 +434,10 @@ pub(super) fn backend_of(
     if let Some(given) = node.get("url") {
         let name = reader.is_valid(reader.text(node, "url"))?;
         let url = BackendUrl::parse(&name.value, is_tcp);
-        let url =
+        let mut url =
             url.map_err(|reason| reader.error(given.at, format!("{path}.url: {reason}"))).ok()?;
+        url_options::read(&path, node, &mut url, reader);
+
         return Some(BackendRef {
             path,
             namespace: None,
@@ -446,9 +448,12 @@ pub(super) fn backend_of(
             filters: None,
         });
     }
+
+    url_options::reject(&path, node, reader);
     if !reader.are_valid(node, &["group", "kind", "namespace", "name"]) {
         return None;
     }
+
     Some(BackendRef {
         path,
         namespace: reader.text(node, "namespace"),
