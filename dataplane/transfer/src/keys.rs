@@ -9,7 +9,7 @@ use redis::{Pipeline, Value};
 use shards::time::UnixMs;
 use store::ItemMeta;
 use store::json::Json;
-use store::rdb::{Entry, Value as Held, parse_payload};
+use store::rdb::{Entry, Value as Held, import_payload};
 
 use super::server::{Server, string, strings};
 use crate::now;
@@ -56,7 +56,7 @@ impl KeyScan {
     pub(super) fn libraries(&mut self) -> Result<Vec<Vec<u8>>, String> {
         let replies = self.server.ask(Pipeline::new().cmd("FUNCTION").arg("DUMP"))?;
         let Some(Value::BulkString(payload)) = replies.first() else { return Ok(Vec::new()) };
-        store::rdb::parse_libraries(payload).map_err(|error| format!("FUNCTION DUMP: {error}"))
+        store::rdb::import_libraries(payload).map_err(|error| format!("FUNCTION DUMP: {error}"))
     }
 
     /// The number of keys when the scan began.
@@ -223,10 +223,10 @@ fn held(kind: &[u8], reply: Value) -> Option<Option<Held>> {
             Held::SortedSet(pairs(reply)?.into_iter().map(score).collect::<Option<_>>()?)
         }
         (b"stream", reply) => {
-            parse_payload(&string(reply)?).unwrap_or(Held::Foreign("stream in an unknown format"))
+            import_payload(&string(reply)?).unwrap_or(Held::Foreign("stream in an unknown format"))
         }
         (b"MBbloom--" | b"CMSk-TYPE", reply) => {
-            parse_payload(&string(reply)?).unwrap_or(Held::Foreign("value of a module"))
+            import_payload(&string(reply)?).unwrap_or(Held::Foreign("value of a module"))
         }
         _ => Held::Foreign("value of a module"),
     };

@@ -25,6 +25,7 @@ pub mod target;
 pub mod users;
 
 use std::collections::BTreeMap;
+use std::io::{self, Write};
 use std::time::UNIX_EPOCH;
 
 use shards::time::UnixMs;
@@ -44,10 +45,15 @@ pub struct LeftOut {
 }
 
 impl LeftOut {
-    /// Removes and counts the entries of unsupported types.
+    /// Removes and counts the entries of unsupported types, and names each on standard error.
     fn remove_unsupported(&mut self, entries: &mut Vec<Entry>) {
         entries.retain(|entry| match entry.value {
             Value::Foreign(what) => {
+                let key = entry.key.escape_ascii();
+                // A closed pipe must not end an import that still has to restore expiry times.
+                let _ =
+                    writeln!(io::stderr(), "left out: \"{key}\" of database {} ({what})", entry.db);
+
                 *self.keys.entry(what).or_default() += 1;
                 false
             }

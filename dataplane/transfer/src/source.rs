@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use store::rdb::{Entry, RdbReader, Value};
+use store::rdb::{Entry, RdbError, RdbReader, Value};
 
 use super::address::Address;
 use super::keys::KeyScan;
@@ -208,11 +208,20 @@ pub(super) fn read_rdb<R: Read>(
     left_out: &mut LeftOut,
     sink: Sink<'_>,
 ) -> Result<RdbReader<R>, String> {
-    let failed = |error| format!("{name}: {error}");
+    let failed = |error: RdbError| format!("{name}: {error}");
     let mut reader = RdbReader::new(input).map_err(failed)?;
     let (progress, mut entries, mut bytes) = (progress(len, "bytes"), Vec::new(), 0);
     loop {
-        let entry = reader.next_entry().map_err(failed)?;
+        let entry = match reader.next_entry() {
+            // The file is not damaged, so the keys before the unknown part are valid.
+            Err(error @ (RdbError::UnknownKey { .. } | RdbError::Unknown { .. })) => {
+                left_out.remove_unsupported(&mut entries);
+                sink(&entries)?;
+                return Err(failed(error));
+            }
+            entry => entry.map_err(failed)?,
+        };
+
         let ended = entry.is_none();
         bytes += entry.as_ref().map_or(0, size);
         entries.extend(entry);

@@ -3,7 +3,7 @@
 //! A primary replicates only writes that took effect, so their conditional options and work limits
 //! can be dropped. That also removes such options that only newer servers know.
 
-use store::rdb::{Entry, Value, parse_payload};
+use store::rdb::{Entry, Value, import_payload, is_newer_payload};
 
 use super::encode::key_commands;
 use super::words::{Words, is, is_any, number};
@@ -93,15 +93,25 @@ fn filter_options(command: &mut Words, mut at: usize, step: fn(&[u8], Option<&[u
 }
 
 /// Turns the RESTORE of a hash with field TTLs into plain commands, so that the TTLs are arguments
-/// that an import can rewrite.
+/// that an import can rewrite. Does the same with a payload whose version RESTORE would reject.
 fn expand_restore(command: &Words) -> Option<Vec<Words>> {
     let [_, key, ttl, payload, options @ ..] = &command[..] else { return None };
     if !is(command, "RESTORE") {
         return None;
     }
-    let Value::Hash(fields) = parse_payload(payload).ok()? else { return None };
-    fields.iter().find(|(.., expires)| expires.is_some())?;
-    let entry = Entry { db: 0, key: key.clone(), expires: None, value: Value::Hash(fields) };
+
+    let value = import_payload(payload).ok()?;
+    let needs_expansion = match &value {
+        // The target rejects the command, which ends the import with an error.
+        Value::Foreign(_) => false,
+        Value::Hash(fields) if fields.iter().any(|(.., expires)| expires.is_some()) => true,
+        _ => is_newer_payload(payload),
+    };
+    if !needs_expansion {
+        return None;
+    }
+
+    let entry = Entry { db: 0, key: key.clone(), expires: None, value };
     let mut commands = key_commands(&entry, true, usize::MAX);
     if number(ttl)? > 0 {
         let is_absolute = options.iter().any(|option| is_any(option, &["ABSTTL"]));

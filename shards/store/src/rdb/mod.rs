@@ -27,8 +27,9 @@ pub(crate) use item::put_meta;
 pub use json::json_payload;
 pub(crate) use json::put_json;
 pub use payload::{
-    PayloadError, libraries_payload, parse_libraries, parse_payload, parse_payload_within,
-    seal_payload, stream_commands, stream_payload,
+    PayloadError, import_libraries, import_payload, is_newer_payload, libraries_payload,
+    parse_libraries, parse_payload, parse_payload_within, seal_payload, stream_commands,
+    stream_payload,
 };
 pub use read::{RdbError, RdbReader};
 pub(crate) use sketch::put_sketch;

@@ -13,6 +13,8 @@ use super::{SUM, Value, kind, mark, put_stream, put_string};
 
 /// The RDB version of Redis 7.2, which Valkey reads as well.
 const VERSION: u16 = 11;
+/// Length of the RDB version and the checksum at the end of a payload.
+const FOOTER_BYTES: usize = 10;
 /// Maximum size of a decompressed string. It leaves room for a listpack around a value of the
 /// maximum size. Without a limit, a compressed element could overflow the 32-bit length of its
 /// journal record.
@@ -75,6 +77,30 @@ pub fn parse_payload(payload: &[u8]) -> Result<Value, PayloadError> {
 /// # Errors
 /// If the payload is damaged, comes from a newer server, or exceeds the budget.
 pub fn parse_payload_within(payload: &[u8], budget: usize) -> Result<Value, PayloadError> {
+    if is_newer_payload(payload) {
+        return Err(PayloadError::Footer);
+    }
+
+    decode(payload, budget)
+}
+
+/// Decodes a payload of any RDB version, for imports.
+///
+/// # Errors
+/// If the payload is damaged or its type is unknown.
+pub fn import_payload(payload: &[u8]) -> Result<Value, PayloadError> {
+    decode(payload, usize::MAX)
+}
+
+/// Whether RESTORE and FUNCTION RESTORE reject a payload because of its RDB version.
+pub fn is_newer_payload(payload: &[u8]) -> bool {
+    let Some([low, high, ..]) = payload.last_chunk::<FOOTER_BYTES>() else { return false };
+    let version = u32::from(u16::from_le_bytes([*low, *high]));
+
+    version > REDIS && version != VALKEY
+}
+
+fn decode(payload: &[u8], budget: usize) -> Result<Value, PayloadError> {
     let (body, version) = unseal(payload)?;
     let (kind, value) = body.split_first().ok_or(PayloadError::Format)?;
     let mut reader = RdbReader::without_header(value, version);
@@ -97,7 +123,22 @@ pub fn libraries_payload<'a>(codes: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
 /// # Errors
 /// If the payload is damaged or comes from a newer server.
 pub fn parse_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
-    let ((mut body, version), mut codes, mut total) = (unseal(payload)?, Vec::new(), 0);
+    if is_newer_payload(payload) {
+        return Err(PayloadError::Footer);
+    }
+
+    import_libraries(payload)
+}
+
+/// The code of each library in a payload of FUNCTION DUMP of any RDB version, for imports.
+///
+/// # Errors
+/// If the payload is damaged.
+pub fn import_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
+    let (mut body, version) = unseal(payload)?;
+    let mut codes = Vec::new();
+    let mut total = 0;
+
     while let Some(first) = body.split_off_first() {
         let mut reader = RdbReader::without_header(&mut body, version);
         reader.budget = MAX_VALUE_BYTES.saturating_sub(total);
@@ -111,12 +152,12 @@ pub fn parse_libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, PayloadError> {
     Ok(codes)
 }
 
-/// Verifies the footer, and returns the body and the RDB version.
+/// Verifies the checksum, and returns the body and the RDB version.
 fn unseal(payload: &[u8]) -> Result<(&[u8], u32), PayloadError> {
     let (checked, sum) = payload.split_last_chunk().ok_or(PayloadError::Footer)?;
     let (body, version) = checked.split_last_chunk().ok_or(PayloadError::Footer)?;
     let version = u32::from(u16::from_le_bytes(*version));
-    if (version > REDIS && version != VALKEY) || SUM.checksum(checked) != u64::from_le_bytes(*sum) {
+    if SUM.checksum(checked) != u64::from_le_bytes(*sum) {
         return Err(PayloadError::Footer);
     }
     Ok((body, version))
@@ -142,6 +183,29 @@ mod tests {
     #[test]
     fn a_stream_survives_its_payload() {
         assert_eq!(parse_payload(&stream_payload(&stream())), Ok(Value::Stream(stream().into())));
+    }
+
+    fn with_version(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
+        payload.truncate(payload.len() - FOOTER_BYTES);
+        payload.extend(version.to_le_bytes());
+        payload.extend(SUM.checksum(&payload).to_le_bytes());
+        payload
+    }
+
+    #[test]
+    fn only_imports_accept_newer_versions() {
+        for version in [15, 81] {
+            let mut value = with_version(stream_payload(&stream()), version);
+            assert_eq!(parse_payload(&value), Err(PayloadError::Footer));
+            assert_eq!(import_payload(&value), Ok(Value::Stream(stream().into())));
+
+            value[1] ^= 1;
+            assert_eq!(import_payload(&value), Err(PayloadError::Footer));
+
+            let libraries = with_version(libraries_payload([&b"code"[..]].into_iter()), version);
+            assert_eq!(parse_libraries(&libraries), Err(PayloadError::Footer));
+            assert_eq!(import_libraries(&libraries), Ok(vec![b"code".to_vec()]));
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Reads RDB files: Redis versions 1 to 14, and Valkey's.
+//! Reads the RDB files of Redis and Valkey.
 //!
+//! Any version is accepted, because a new encoding always gets a new type code.
 //! Memory is allocated as bytes arrive, never for a length that the file merely claims.
 
 #![forbid(unsafe_code)]
@@ -15,10 +16,12 @@ use super::{Digest, Entry, Field, SUM, Value, kind, mark, packed};
 
 /// Estimated memory overhead of a decoded item, in addition to its bytes.
 const ITEM_BYTES: usize = 32;
-/// The newest supported RDB version of Redis.
+/// The newest RDB version of Redis whose types are all known.
 pub(super) const REDIS: u32 = 14;
 /// The first RDB version that is specific to Valkey.
 pub(super) const VALKEY: u32 = 80;
+/// Type codes count up from 0, and opcodes down from 255. An unknown code from here on is an opcode.
+const FIRST_OPCODE: u8 = 0x80;
 
 /// Why an RDB file cannot be read.
 #[derive(Debug)]
@@ -27,9 +30,16 @@ pub enum RdbError {
     Io(io::Error),
     /// The input is not an RDB file.
     NotRdb,
-    /// The RDB version is too new.
-    Version(String),
-    /// The file contains an unknown value type.
+    /// A key has an unknown type. RDB values have no length, so the rest of the file is unreadable.
+    UnknownKey {
+        /// The key's database.
+        db: u32,
+        /// The key's name.
+        key: Vec<u8>,
+        /// The unknown RDB type code.
+        kind: u8,
+    },
+    /// The data contains an unknown opcode, or a value of an unknown type without a key.
     Unknown {
         /// The unknown RDB type code.
         kind: u8,
@@ -53,10 +63,11 @@ impl fmt::Display for RdbError {
             }
             Self::Io(error) => error.fmt(f),
             Self::NotRdb => f.write_str("this is no RDB file"),
-            Self::Version(version) => write!(
+            Self::UnknownKey { db, key, kind } => write!(
                 f,
-                "the file has version {version}, and those up to {REDIS} of Redis and {VALKEY} of \
-                 Valkey are read: import from the running server instead, as in redis://HOST:PORT"
+                "the key \"{}\" of database {db} has the unknown type {kind}, so the rest of the file \
+                 cannot be read: import from the running server instead, as in redis://HOST:PORT",
+                key.escape_ascii()
             ),
             Self::Unknown { kind, at } => write!(
                 f,
@@ -105,7 +116,7 @@ impl<R: Read> RdbReader<R> {
     /// Reads the header. `input` should be buffered.
     ///
     /// # Errors
-    /// If the input is not an RDB file of a supported version.
+    /// If the input is not an RDB file.
     pub fn new(input: R) -> Outcome<Self> {
         let mut reader = Self::without_header(input, 0);
         let head = reader.array::<9>().map_err(|error| match error {
@@ -116,9 +127,8 @@ impl<R: Read> RdbReader<R> {
         let version = std::str::from_utf8(version.ok_or(RdbError::NotRdb)?);
         let version = version.map_err(|_| RdbError::NotRdb)?;
         reader.version = version.parse().map_err(|_| RdbError::NotRdb)?;
-        let newest = if head.starts_with(b"REDIS") { REDIS } else { VALKEY };
-        if reader.version == 0 || reader.version > newest {
-            return Err(RdbError::Version(version.trim_start_matches('0').into()));
+        if reader.version == 0 {
+            return Err(RdbError::NotRdb);
         }
         Ok(reader)
     }
@@ -223,13 +233,19 @@ impl<R: Read> RdbReader<R> {
                     expires = Some(UnixMs(u64::from(seconds) * 1_000));
                 }
                 mark::EXPIRES_MS => expires = Some(UnixMs(u64::from_le_bytes(self.array()?))),
+                kind @ FIRST_OPCODE.. => return Err(RdbError::Unknown { kind, at: self.at }),
                 kind => {
-                    let (db, key) = (self.db, self.string()?);
-                    let value = match (self.value(kind)?, meta) {
-                        (Value::String(bytes), Some(meta)) if !meta.is_empty() => {
+                    let db = self.db;
+                    let key = self.string()?;
+
+                    let value = match (self.value(kind), meta) {
+                        (Ok(Value::String(bytes)), Some(meta)) if !meta.is_empty() => {
                             Value::Item(bytes, meta)
                         }
-                        (value, _) => value,
+                        (Err(RdbError::Unknown { .. }), _) => {
+                            return Err(RdbError::UnknownKey { db, key, kind });
+                        }
+                        (value, _) => value?,
                     };
                     return Ok(Some(Entry { db, key, expires, value }));
                 }
@@ -251,6 +267,11 @@ impl<R: Read> RdbReader<R> {
     }
 
     pub(super) fn value(&mut self, kind: u8) -> Outcome<Value> {
+        // Since their fork, Redis and Valkey assign type codes independently.
+        if self.version > VALKEY && kind > kind::HASH_EXPIRING {
+            return Err(RdbError::Unknown { kind, at: self.at });
+        }
+
         Ok(match kind {
             kind::STRING => Value::String(self.string()?),
             kind::LIST => Value::List(self.strings()?),

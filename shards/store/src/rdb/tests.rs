@@ -76,6 +76,39 @@ fn field_ttls_are_written_in_the_chosen_dialect() {
     assert_eq!(Dialect::of_writer(b"REDIS0011\xfa\x0avalkey-ver"), Some(Dialect::Valkey));
 }
 
+/// A file without a checksum that has the string `a`, followed by `rest`.
+fn file_with(header: &[u8], rest: &[u8]) -> Vec<u8> {
+    [header, b"\x00\x01a\x01v", rest, b"\xFF\0\0\0\0\0\0\0\0"].concat()
+}
+
+#[test]
+fn known_types_of_newer_versions_are_read() {
+    for header in [b"REDIS0015", b"VALKEY081"] {
+        let entries = read(&file_with(header, b"")).unwrap();
+
+        assert_eq!(entries.len(), 1);
+        assert_eq!(entries[0].value, Value::String(b"v".to_vec()));
+    }
+}
+
+#[test]
+fn a_key_of_an_unknown_type_is_named() {
+    // Type 24 is a hash in Redis, but not in Valkey.
+    for (header, kind) in [(b"REDIS0015", 29), (b"VALKEY081", 24)] {
+        let error = read(&file_with(header, &[kind, 2, b'k', b'\n', 0])).unwrap_err();
+
+        let expected = format!(r#"the key "k\n" of database 0 has the unknown type {kind},"#);
+        assert!(error.to_string().starts_with(&expected), "{error}");
+    }
+}
+
+#[test]
+fn an_unknown_opcode_is_not_taken_for_a_key() {
+    let error = read(&file_with(b"REDIS0015", b"\xF2\x01k")).unwrap_err();
+
+    assert!(matches!(error, RdbError::Unknown { kind: 0xF2, .. }), "{error}");
+}
+
 #[test]
 fn compressed_strings() {
     // Two literal bytes and a back reference of six; then a reference with an extra length byte.
