@@ -4,6 +4,7 @@
 
 #![forbid(unsafe_code)]
 
+mod client_memory;
 pub(crate) mod config_file;
 pub mod lasting;
 mod parameters;
@@ -16,6 +17,7 @@ mod unused;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+pub use client_memory::ClientMemory;
 use parameters::POLICIES;
 pub(crate) use parameters::percentiles;
 pub use parameters::{PARAMETERS, Parameter, Rejection, parameter};
@@ -33,7 +35,7 @@ pub struct OutputLimit {
     pub hard: u64,
     /// Bytes above which the client's commands are suspended.
     pub soft: u64,
-    /// Seconds without progress above `soft`, after which the client is closed.
+    /// Seconds without progress above `soft`, after which the client is closed. 0 is never.
     pub soft_seconds: u32,
 }
 
@@ -85,6 +87,8 @@ impl BindAddress {
 pub struct Settings {
     /// Maximum memory of keys and values in bytes. 0 is no limit.
     pub maxmemory: u64,
+    /// Maximum memory of the buffers of all clients; see [`Self::client_memory_limit`].
+    pub maxmemory_clients: ClientMemory,
     /// The eviction policy (`maxmemory-policy`).
     pub policy: EvictionPolicy,
     /// Keys sampled per eviction.
@@ -217,6 +221,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             maxmemory: 0,
+            maxmemory_clients: ClientMemory::Bytes(0),
             policy: EvictionPolicy::NoEviction,
             samples: 5,
             requirepass: Vec::new(),
@@ -230,7 +235,7 @@ impl Default for Settings {
             client_query_buffer_limit: 1 << 30,
             packing: Packing::default(),
             list_compress_depth: 0,
-            output_limit: OutputLimit { hard: 0, soft: 32 << 20, soft_seconds: 10 },
+            output_limit: OutputLimit { hard: 0, soft: 32 << 20, soft_seconds: 0 },
             pubsub_limit: OutputLimit { hard: 32 << 20, soft: 8 << 20, soft_seconds: 60 },
             notify: EventClasses::default(),
             broadcasts_key_events: false,

@@ -94,9 +94,10 @@ pub(crate) struct ServeOptions {
     /// Cache the responses of all --proxy routes, as far as their headers allow.
     #[arg(long, help_heading = PROXY, requires = "proxy")]
     pub(crate) proxy_cache: bool,
-    /// Maximum memory of the node's HTTP response cache. It does not count towards --maxmemory.
-    #[arg(long, help_heading = PROXY, value_name = "BYTES", default_value = "256mb", value_parser = bytes)]
-    pub(crate) proxy_cache_memory: u64,
+    /// Maximum memory of the node's HTTP response cache. It does not count towards --maxmemory. The
+    /// default is 256mb, and at most an eighth of a container's memory limit.
+    #[arg(long, help_heading = PROXY, value_name = "BYTES", value_parser = bytes)]
+    pub(crate) proxy_cache_memory: Option<u64>,
     /// Compress the responses of all HTTP routes that have no Compression filter of their own.
     #[arg(long, help_heading = PROXY)]
     pub(crate) compress: bool,

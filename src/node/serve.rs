@@ -29,6 +29,7 @@ use crate::node::sentinel;
 use crate::node::signals::EarlyHangup;
 use crate::node::startup::announce::Announcement;
 use crate::node::startup::control_setup::{ConfigSetup, Control, NodeServices};
+use crate::node::startup::memory_shares::MemoryShares;
 use crate::node::startup::prepare::Prepared;
 use crate::node::startup::proxy_setup::ProxySetups;
 use crate::node::startup::shard_threads::{ShardSetup, ShardThreads};
@@ -81,7 +82,8 @@ fn serve(
     let percent = options.trace_percent;
     let tracers = tracers.into_iter().map(|sender| TraceSetup { sender, percent }).collect();
     let mut storage = open_storage(options, inherited, &shards, &control.config, &addresses)?;
-    shards.handles[0].response_cache.set_limit(options.proxy_cache_memory as usize);
+    let cache_memory = options.proxy_cache_memory.unwrap_or(MemoryShares::detect().response_cache);
+    shards.handles[0].response_cache.set_limit(cache_memory as usize);
     let keys = KeySources::prepare(options, inherited, &mut shards, &mut storage)?;
     if addresses.resp.is_some() {
         scheduler::check_memory_limit(shards.settings.maxmemory);

@@ -75,6 +75,7 @@ pub(super) enum Reason {
     Query,
     Http,
     Output,
+    Evicted,
     Idle,
     Killed,
     Memory,

@@ -181,6 +181,7 @@ impl RespServer {
         self.stats.departed_connections.add(1);
         cx.node[0].clients.of(Owner::Resp).leave();
         conn.send.account(0, &mut self.pending_output);
+        self.client_budget.release(key);
         self.paused -= usize::from(conn.paused);
         if let Some(timer) = conn.timer.take() {
             self.wheel.cancel(timer);
@@ -205,6 +206,7 @@ impl RespServer {
             Reason::Query => &stats.closed_query,
             Reason::Http => &stats.closed_http,
             Reason::Output => &stats.closed_output,
+            Reason::Evicted => &stats.closed_evicted,
             Reason::Idle => &stats.closed_idle,
             Reason::Killed => &stats.closed_killed,
             Reason::Failover => &stats.closed_failover,
@@ -251,6 +253,7 @@ impl RespServer {
 fn log_exceeded_limit(conn: &Conn, reason: Reason) {
     let setting = match reason {
         Reason::Output => "client-output-buffer-limit",
+        Reason::Evicted => "maxmemory-clients",
         Reason::Query => "client-query-buffer-limit",
         _ => return,
     };

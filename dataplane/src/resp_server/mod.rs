@@ -15,6 +15,7 @@
 
 mod backup;
 mod blocking;
+mod client_budget;
 mod conn;
 mod cross_shard;
 mod execute;
@@ -60,6 +61,8 @@ use blocking::blocked::BlockedClients;
 pub(crate) use blocking::blocked::WaitEnd;
 use blocking::guard::WaitGuard;
 pub(crate) use blocking::reservations::ReservationProgress;
+use client_budget::ClientBudget;
+pub(crate) use client_budget::PublishedUsage;
 use conn::Conn;
 use cross_shard::groups::GroupMessage;
 use cross_shard::in_flight::CrossShard;
@@ -127,6 +130,7 @@ pub(crate) struct RespServer {
     export_queue: ExportQueue,
     pool: Pool,
     pending_output: usize,
+    client_budget: ClientBudget,
     paused: usize,
     wheel: TimerWheel<Timer>,
     /// When blocked commands are next retried even if their keys have not changed.
@@ -273,6 +277,7 @@ impl RespServer {
             export_queue: ExportQueue::default(),
             pool: Pool::new(MAX_RETAINED_BUFFER_BYTES),
             pending_output: 0,
+            client_budget: ClientBudget::default(),
             paused: 0,
             wheel: TimerWheel::new(now.mono.0),
             next_retry: None,

@@ -144,6 +144,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         };
         let wait = self.next_retry.map_or(wait, |at| wait.at_most(at.since(now.mono).0));
         let wait = self.rebalance.wait(wait, now);
+        let wait = self.client_budget.limit_wait(wait);
         let wait = self.cross.as_ref().map_or(wait, |cross| cross.limit_wait(wait, now));
         let has_reads = self.cross.as_ref().is_some_and(|cross| !cross.reads.is_empty());
         let wait = if has_reads { wait.at_most(10 * POLL_INTERVAL_NS) } else { wait };

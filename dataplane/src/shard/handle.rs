@@ -64,6 +64,8 @@ pub struct ShardHandle {
     pub response_cache: Arc<proxy::ResponseCache>,
     /// The node's keys on which clients are blocked. Used only on the first shard's handle.
     pub(crate) awaited_keys: crate::resp_server::AwaitedFilter,
+    /// The memory of this shard's Redis clients, for `maxmemory-clients`.
+    pub(crate) client_memory: crate::resp_server::PublishedUsage,
     /// This shard's reservations of slots for blocked clients.
     pub(crate) reservations: crate::resp_server::ReservationProgress,
     /// Whether Redis databases other than 0 had keys when the shard last reported its statistics.

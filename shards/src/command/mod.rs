@@ -225,6 +225,8 @@ pub struct Traffic {
     pub closed_input: u64,
     /// Clients disconnected for exceeding the output buffer limit.
     pub closed_output: u64,
+    /// Clients disconnected because of `maxmemory-clients`.
+    pub evicted: u64,
 }
 
 /// Static information about a running node.

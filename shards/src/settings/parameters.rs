@@ -11,7 +11,7 @@ use store::notify::EventClasses;
 use store::persistence::Durability;
 
 use super::unused::place;
-use super::{BindAddress, OutputLimit, Settings, UNUSED, Unused};
+use super::{BindAddress, ClientMemory, OutputLimit, Settings, UNUSED, Unused};
 
 /// Why a value was rejected, in Valkey's words.
 pub type Rejection = &'static str;
@@ -514,9 +514,14 @@ pub const PARAMETERS: &[Parameter] = &[
     ),
     settable(
         "maxmemory-clients",
-        |_| "0".into(),
-        set_maxmemory_clients,
-        "Always 0. Corelane closes no client because others need memory.",
+        |s| s.maxmemory_clients.to_string().into(),
+        |s, value| {
+            s.maxmemory_clients = ClientMemory::parse(value)?;
+            Ok(())
+        },
+        "Maximum memory of the buffers of all clients, in bytes or as a percentage of maxmemory. \
+         Above it, the largest clients are closed. 0 is no limit. In a container, the default is a \
+         quarter of its memory limit.",
     ),
     unused!("maxmemory-eviction-tenacity"),
     settable(
@@ -792,21 +797,6 @@ fn set_bind(settings: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
     settings.bind = bind;
     settings.is_reachable |= !settings.is_on_loopback();
     Ok(())
-}
-
-/// Sets `maxmemory-clients`. Accepts only 0, because there is no limit on the buffers of all
-/// clients together.
-fn set_maxmemory_clients(_: &mut Settings, value: &[u8]) -> Result<(), Rejection> {
-    if let Some(percent) = value.strip_suffix(b"%") {
-        let percent: u64 = whole(percent, 0, "argument must be a memory or percent value")?;
-        if percent > 100 {
-            return Err("percentage argument must be less or equal to 100");
-        }
-    }
-    match value {
-        b"0" | b"0%" => Ok(()),
-        _ => Err("this server closes no client because others need memory"),
-    }
 }
 
 /// Changes how often the journal is synced. Without a journal, only `no` is accepted.

@@ -44,6 +44,8 @@ fn set_values_read_back() {
         ("maxmemory", "10mb", "10485760"),
         ("maxmemory-policy", "allkeys-lru", "allkeys-lru"),
         ("maxmemory-samples", "7", "7"),
+        ("maxmemory-clients", "16mb", "16777216"),
+        ("maxmemory-clients", "5%", "5%"),
         ("maxclients", "12", "12"),
         ("timeout", "5", "5"),
         ("tcp-keepalive", "0", "0"),

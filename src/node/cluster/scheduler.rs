@@ -13,6 +13,7 @@ use crate::node::config::upstream_tls;
 use crate::node::options::ServeOptions;
 use crate::node::random::{random, random_hex};
 use crate::node::startup::data_dir;
+use crate::node::startup::memory_shares::container_memory;
 
 /// The log target of this module, which log filters and JSON logs depend on.
 const LOG_TARGET: &str = "corelane::node::scheduler";
@@ -23,11 +24,6 @@ const COMMANDS: u32 = 256;
 const COMMANDS_DRY: u32 = 100 * COMMANDS;
 /// Maximum concurrent HTTP jobs.
 const REQUESTS: u32 = 1_024;
-
-/// The memory limit of the node's cgroup, if that is below the memory of the machine.
-fn container_memory() -> Option<u64> {
-    jobs::memory_limit().filter(|limit| *limit < host_info::total_memory())
-}
 
 /// The memory of the node's cgroup or machine.
 pub(crate) fn available_memory() -> u64 {

@@ -17,7 +17,7 @@ const IGNORED: &str = "always-show-logo aof_rewrite_cpulist availability_zone bg
     extended-redis-compatibility gopher-enabled hide-user-data-from-log ignore-warnings import-mode \
     jemalloc-bg-thread lazyexpire-nested-arbitrary-keys loading-process-events-interval-bytes \
     loadmodule locale-collate lookahead max-new-connections-per-cycle \
-    max-new-tls-connections-per-cycle maxmemory-clients mptcp proc-title-template \
+    max-new-tls-connections-per-cycle mptcp proc-title-template \
     propagation-error-behavior req-res-logfile sanitize-dump-payload server-cpulist server_cpulist \
     set-proc-title slaveof slowlog-entry-max-argc slowlog-entry-max-string-len \
     slot-migration-max-failover-repl-bytes socket-mark-id tcp-backlog \

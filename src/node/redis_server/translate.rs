@@ -112,7 +112,7 @@ impl Parameters {
             || ["list-compress-depth", "repl-backlog-size"].contains(&name);
         match add_value(values, name, value.as_bytes()) {
             Ok(()) if !is_unused => {}
-            _ if is_unused || name == "maxmemory-clients" => drop(self.ignored.insert(name.into())),
+            _ if is_unused => drop(self.ignored.insert(name.into())),
             Err(SettingError::Invalid(reason)) => return Err(directive.error(reason)),
             _ if known::is_ignored(name) => drop(self.ignored.insert(name.into())),
             _ => return Err(directive.error("bad directive or wrong number of arguments")),

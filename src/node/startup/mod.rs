@@ -6,6 +6,7 @@ pub(crate) mod cores;
 pub(crate) mod data_dir;
 pub(crate) mod early_start;
 pub(crate) mod memcached;
+pub(crate) mod memory_shares;
 pub(crate) mod node_settings;
 pub(crate) mod preload;
 pub(crate) mod prepare;

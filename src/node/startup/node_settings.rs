@@ -12,6 +12,7 @@ use shards::settings::lasting::add_value;
 pub(crate) use store::config_text::first_line;
 use store::persistence::Durability;
 
+use super::memory_shares::MemoryShares;
 use crate::node::config::{flag_file, keyspace};
 use crate::node::options::{ClusterKeyEvents, ServeOptions};
 use crate::node::random::{random, random_hex};
@@ -46,6 +47,9 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
         Durability::None => ("appendfsync", "no".into()),
         durability => ("appendfsync", durability.name().into()),
     };
+    if let Some(bytes) = MemoryShares::detect().clients {
+        settings.sources.defaults.insert("maxmemory-clients", bytes.to_string().into());
+    }
     if let Some(server) = &options.redis_server {
         settings.sources.defaults.extend([appendfsync]);
         server.configure(&mut settings);

@@ -86,7 +86,34 @@ fn a_subscriber_that_never_reads_is_closed(driver: &str) {
     assert_eq!(client.call("PUBSUB NUMSUB news").items()[1].int(), 1);
 }
 
+/// The client with the most unread messages is closed, unless it has opted out.
+fn maxmemory_clients_closes_a_slow_subscriber(driver: &str) {
+    let node = Node::start(driver);
+    let mut client = node.client();
+    let mut slow = node.client();
+    let mut exempt = node.client();
+
+    assert_eq!(client.call("CLIENT NO-EVICT ON"), Value::ok());
+    assert_eq!(exempt.call("CLIENT NO-EVICT ON"), Value::ok());
+    assert_eq!(
+        client.command(&["CONFIG", "SET", "client-output-buffer-limit", "pubsub 0 0 0"]),
+        Value::ok()
+    );
+    assert_eq!(client.call("CONFIG SET maxmemory-clients 2mb"), Value::ok());
+    slow.call("SUBSCRIBE news");
+    exempt.call("SUBSCRIBE news");
+
+    // Kernel buffers absorb several megabytes first.
+    let message = "m".repeat(100_000);
+    let is_closed = (0..1_000).any(|_| client.command(&["PUBLISH", "news", &message]).int() == 1);
+
+    assert!(is_closed);
+    assert!(client.call("INFO stats").text().contains("evicted_clients:1\r\n"));
+    assert!(client.call("CLIENT LIST TYPE pubsub").text().contains("flags=Pe"));
+}
+
 on_each_driver!(
+    maxmemory_clients_closes_a_slow_subscriber,
     client_unblock_releases_a_blocked_client,
     a_disconnected_client_pops_nothing,
     a_subscriber_that_never_reads_is_closed

@@ -109,6 +109,7 @@ counts! {
     counter closed_drained ["closed_connections", "reason" = "drained"]: "Connections closed, by reason.";
     counter closed_http ["closed_connections", "reason" = "http_request"]: "Connections closed, by reason.";
     counter closed_output ["closed_connections", "reason" = "output_limit"]: "Connections closed, by reason.";
+    counter closed_evicted ["closed_connections", "reason" = "evicted"]: "Connections closed, by reason.";
     counter closed_idle ["closed_connections", "reason" = "idle"]: "Connections closed, by reason.";
     counter closed_killed ["closed_connections", "reason" = "killed"]: "Connections closed, by reason.";
     counter closed_failed ["closed_connections", "reason" = "failed"]: "Connections closed, by reason.";

@@ -178,6 +178,7 @@ impl<D: Driver> NodeApi for NodeView<'_, D> {
             busy: Nanos(stats.busy_ns.get()),
             closed_input: stats.closed_query.get(),
             closed_output: stats.closed_output.get(),
+            evicted: stats.closed_evicted.get(),
         }
     }
 }

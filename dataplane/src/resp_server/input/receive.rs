@@ -35,10 +35,17 @@ impl RespServer {
             self.migrations.mark(cx.shard, self.conns.get(key));
         }
         if recv_buffer.is_notification() {
-            return self.read_large_value(cx, key);
+            self.read_large_value(cx, key)?;
+        } else {
+            self.parse_buffer(cx, key, recv_buffer)?;
+            self.choose_receive_path(cx, key);
         }
-        self.parse_buffer(cx, key, recv_buffer)?;
-        self.choose_receive_path(cx, key);
+
+        if self.client_budget.is_enabled()
+            && let Some(conn) = self.conns.peek(key)
+        {
+            self.client_budget.update(conn);
+        }
         Ok(())
     }
 

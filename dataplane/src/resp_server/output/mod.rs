@@ -54,6 +54,8 @@ impl RespServer {
             self.after_output(cx, key);
         }
         self.dirty.end_flush(dirty);
+
+        self.enforce_client_budget(cx);
     }
 
     /// Drops the replies of a failed connection that is running its last requests.
@@ -154,6 +156,7 @@ impl RespServer {
         let Some(conn) = self.conns.get(key) else { return };
         let pending = conn.pending_output();
         conn.send.account(pending, &mut self.pending_output);
+        self.client_budget.update(conn);
         if pending > 0 || conn.over_output_limit || conn.closing.is_some() {
             self.limit_output(cx, key, pending);
         }

@@ -311,6 +311,7 @@ fn stats(c: &Context<'_>, out: &mut String) {
     line(out, "expired_keys", since(|stats| &stats.expired_keys));
     line(out, "expired_fields", since(|stats| &stats.expired_fields));
     line(out, "evicted_keys", since(|stats| &stats.evicted_keys));
+    line(out, "evicted_clients", traffic.evicted);
     line(out, "keyspace_hits", since(|stats| &stats.keyspace_hits));
     line(out, "keyspace_misses", since(|stats| &stats.keyspace_misses));
     line(out, "pubsub_channels", own_topics(c, Topic::Channel));

@@ -70,6 +70,7 @@ fn join_of(name: &str) -> Join {
         | "lazyfree_pending_objects"
         | "lazyfreed_objects"
         | "evicted_keys"
+        | "evicted_clients"
         | "rdb_changes_since_last_save"
         | "keyspace_hits"
         | "keyspace_misses"
