@@ -380,7 +380,7 @@ impl ShardMember {
             return None;
         }
         if self.is_dumping {
-            let chunk = shard.store.read_dump(BACKUP);
+            let chunk = shard.store.read_dump_entries(BACKUP);
             self.is_dumping = chunk.as_ref().is_ok_and(|chunk| !chunk.is_last);
             self.send_chunk(StreamBuffer { dump: Some(chunk), ..StreamBuffer::default() });
             return None;

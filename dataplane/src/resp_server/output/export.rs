@@ -279,8 +279,11 @@ impl Exports<'_> {
 impl Export {
     /// Appends a dump chunk from the shard that is currently being read.
     fn add(&mut self, chunk: &DumpChunk) {
-        let shard = self.shards.pop_front();
-        self.shards.extend(shard.filter(|_| !chunk.is_last));
+        // No other shard gets a turn within an entry.
+        if !chunk.is_partial {
+            let shard = self.shards.pop_front();
+            self.shards.extend(shard.filter(|_| !chunk.is_last));
+        }
         if let Some(envelope) = &mut self.envelope {
             envelope.append(&chunk.bytes, &mut self.unsent);
         }

@@ -34,7 +34,7 @@ pub use payload::{
 pub use read::{RdbError, RdbReader};
 pub(crate) use sketch::put_sketch;
 pub use sketch::sketch_payload;
-pub(crate) use stream::put_stream;
+pub(crate) use stream::{put_stream, put_stream_nodes, put_stream_trailer};
 pub(crate) use write::put_length;
 pub use write::{Dialect, Envelope, RdbWriter, put_string};
 

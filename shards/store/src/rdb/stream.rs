@@ -153,11 +153,36 @@ impl<R: Read> RdbReader<R> {
 
 /// Appends a stream as a value of the type `kind`, which is `STREAM_2` or `STREAM_3`.
 pub(crate) fn put_stream(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
-    let mut entries = stream.entries.range(StreamId::MIN, StreamId::MAX);
     put_length(out, stream.entries.blocks().len() as u64);
-    for (len, _) in stream.entries.blocks() {
+    put_stream_nodes(out, stream, 0, usize::MAX);
+    put_stream_trailer(out, stream, kind);
+}
+
+/// Appends a stream's nodes from the index `first`, until `out` has `max_len` bytes. Returns the index
+/// of the next node, or `None` after the last one.
+pub(crate) fn put_stream_nodes(
+    out: &mut Vec<u8>,
+    stream: &Stream,
+    first: usize,
+    max_len: usize,
+) -> Option<usize> {
+    let mut blocks = stream.entries.blocks().enumerate();
+    let previous = first.checked_sub(1).and_then(|index| blocks.nth(index));
+    let first_id = previous.and_then(|(_, (_, last))| last.next()).unwrap_or(StreamId::MIN);
+    let mut entries = stream.entries.range(first_id, StreamId::MAX);
+
+    for (index, (len, _)) in blocks {
+        if out.len() >= max_len {
+            return Some(index);
+        }
         put_node(out, &entries.by_ref().take(len).collect::<Vec<_>>());
     }
+
+    None
+}
+
+/// Appends the counters and consumer groups, which follow a stream's nodes.
+pub(crate) fn put_stream_trailer(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
     put_length(out, stream.entries.len() as u64);
     for id in [stream.counters.last_id, stream.first_id(), stream.counters.max_deleted] {
         put_length(out, id.ms);
@@ -271,6 +296,27 @@ mod tests {
             put_length(&mut out, number);
         }
         out
+    }
+
+    #[test]
+    fn a_stream_in_parts_has_the_same_bytes() {
+        let mut stream = Stream::new();
+        for ms in 1..1_000 {
+            let strings = [&b"field"[..], b"value"];
+            stream.append(StreamId { ms, seq: 0 }, strings.into_iter(), &Packing::default());
+        }
+        let mut whole = Vec::new();
+        assert_eq!(put_stream_nodes(&mut whole, &stream, 0, usize::MAX), None);
+
+        let mut parts = Vec::new();
+        let mut next = Some(0);
+        while let Some(first) = next {
+            let max_len = parts.len() + 1;
+            next = put_stream_nodes(&mut parts, &stream, first, max_len);
+        }
+
+        assert!(stream.entries.blocks().len() > 1);
+        assert_eq!(parts, whole);
     }
 
     #[test]

@@ -508,6 +508,10 @@ impl Store {
     /// Lazy expiry: removes the key if it has expired, or else its expired hash fields. Returns `true`
     /// if the key has expired but stays ([`Self::keeps_expired`]), so that a read must not find it.
     fn expire_if_due(&mut self, db: DbId, key: Key<'_>, now: Now) -> bool {
+        if !self.dumps.is_empty() && self.is_due(db, key, now) {
+            self.finish_for_dumps(db, key.bytes);
+        }
+
         let expiring = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
         if (expiring.expires() != 0 || expiring.parts_expire) && !self.hidden.contains(key.at.slot)
         {
@@ -555,7 +559,6 @@ impl Store {
 
     /// Empties a database at once. [`Store::tick`] frees its memory later.
     pub fn flush(&mut self, db: DbId) {
-        self.save_database_for_dumps(db);
         let (old, hasher) = (&self.dbs[usize::from(db.0)], &self.hasher);
         if old.parts().all(Db::is_untouched) {
             return;
@@ -565,8 +568,10 @@ impl Store {
         self.memory.note_move();
         let old = std::mem::replace(&mut self.dbs[usize::from(db.0)], fresh);
         let mut expiry_index = self.active_expiry.forget(db);
-        let used = old.into_parts().filter(|part| !part.is_untouched());
-        self.freeing.extend(used.map(|part| part.into_freeing(expiry_index.take())));
+        if let Some(old) = self.retain_for_dumps(db, old) {
+            let used = old.into_parts().filter(|part| !part.is_untouched());
+            self.freeing.extend(used.map(|part| part.into_freeing(expiry_index.take())));
+        }
         self.note_emptied(db, keys);
         // Release memory now, so that alternating fills and flushes within one tick cannot pile up.
         self.release(0);
@@ -607,7 +612,7 @@ impl Store {
     /// Removes up to `budget` keys of a slot; `true` when none is left.
     pub fn drop_slot(&mut self, slot: SlotId, budget: usize) -> bool {
         self.note_slot_emptied(slot);
-        self.dumps.clear(); // their readers get an error
+        self.abort_dumps();
         let mut left = budget;
         for (number, db) in self.dbs.iter_mut().enumerate() {
             let watches = &mut self.watches;

@@ -133,6 +133,10 @@ impl Store {
         now: UnixMs,
     ) -> (Due, Option<UnixMs>) {
         let name = self.name_at(db, at, ptr);
+        if let Some(name) = name.as_ref().filter(|_| self.has_dumps()) {
+            self.finish_for_dumps(db, name);
+        }
+
         let (due, next) =
             self.dbs[usize::from(db.0)].part_mut(at.slot).expire_at(at, ptr, &self.hasher, now);
         self.note_expired(db, at, due);

@@ -1,18 +1,22 @@
 //! Point-in-time RDB dumps of a store, read in chunks while writes continue.
 //!
 //! A dump scans the hash slots in order. Before a key that the scan has not reached changes for the
-//! first time, the dump saves its old value and remembers to skip the key.
+//! first time, the dump saves its old value and remembers to skip the key. A large value is read from
+//! the store in parts, and its remainder is copied if it is about to change. A flushed database stays
+//! in memory until the dumps that need it have ended.
 
 #![forbid(unsafe_code)]
 
 use std::collections::HashSet;
+use std::rc::Rc;
 
 use base::ids::{ClientId, DbId, SlotId};
 use base::stripes::StripeSet;
 use base::time::{Now, UnixMs};
 
-use super::rdb::Encoder;
+use super::dump_output::{DumpOutput, LargeKey};
 use crate::journal::SlotRange;
+use crate::store::database::Database;
 use crate::store::index::leaf::TAG_BITS;
 use crate::store::{Key, ScanCursor, Section, Store, StoredEntry};
 
@@ -41,13 +45,24 @@ pub enum DumpError {
 /// One chunk of a dump.
 #[derive(Debug)]
 pub struct DumpChunk {
-    /// Complete RDB entries, the first of which selects its database. May be empty.
+    /// RDB entries. May be empty. Unless the previous chunk was partial, the first entry selects its
+    /// database.
     pub bytes: Vec<u8>,
+    /// Whether the bytes may end within an entry, so that this dump's next chunk must directly follow
+    /// them in the file.
+    pub is_partial: bool,
     /// Whether the dump is complete.
     pub is_last: bool,
 }
 
-#[derive(Debug)]
+/// A flushed database whose keys a dump still needs.
+#[derive(Clone)]
+struct FlushedDatabase {
+    /// The number that the database had when the dump started.
+    origin: DbId,
+    keys: Rc<Database>,
+}
+
 pub(in crate::store) struct Dump {
     client: ClientId,
     started: UnixMs,
@@ -60,12 +75,13 @@ pub(in crate::store) struct Dump {
     /// For each database, the number that it had when the dump started, which differs after SWAPDB;
     /// `None` once it has been flushed.
     origins: Vec<Option<DbId>>,
+    flushed: Vec<FlushedDatabase>,
     /// Keys that the dump's scan must skip, because their old value has been saved already or they
     /// were created after the dump started. Indexed by the databases' numbers at the start.
     skipped: Vec<HashSet<Box<[u8]>, rapidhash::fast::RandomState>>,
     skipped_bytes: usize,
     max_bytes: usize,
-    out: Encoder,
+    out: DumpOutput,
 }
 
 impl Dump {
@@ -74,50 +90,129 @@ impl Dump {
         self.origins.push(None);
     }
 
-    fn add(&mut self, entry: &StoredEntry<'_>) {
-        if let Some(origin) = self.origins[usize::from(entry.db.0)]
-            && !self.hidden.contains(entry.slot)
+    /// Whether `entry`, of the database that had the number `origin`, still belongs into the dump.
+    fn wants(&self, origin: DbId, entry: &StoredEntry<'_>) -> bool {
+        !self.hidden.contains(entry.slot)
             && self.slots.contains(&entry.slot)
             && entry.expires.is_none_or(|at| at > self.started)
             && !self.skipped[usize::from(origin.0)].contains(entry.key.bytes())
-        {
+    }
+
+    /// Adds an entry that the scan has reached.
+    fn add(&mut self, origin: DbId, entry: &StoredEntry<'_>) {
+        if self.wants(origin, entry) {
             self.out.add(origin, entry);
         }
     }
 
-    fn save_key(&mut self, store: &Store, db: DbId, key: Key<'_>) {
-        let Some(origin) = self.origins[usize::from(db.0)] else { return };
-        let origin = usize::from(origin.0);
-        if self.hidden.contains(key.at.slot)
-            || ScanCursor(key.at.short()) < self.cursor
-            || self.skipped[origin].contains(key.bytes)
-        {
-            return;
+    /// Encodes a whole entry, because it is about to change.
+    fn copy(&mut self, origin: DbId, entry: &StoredEntry<'_>) {
+        if self.wants(origin, entry) {
+            self.out.entries.add(origin, entry);
         }
-        if let Some(entry) = store.stored_entry(db, key) {
-            self.add(&entry);
-        }
-        self.skipped[origin].insert(key.bytes.into());
-        self.skipped_bytes += key.bytes.len() + SKIP_ENTRY_BYTES;
     }
 
-    fn step(&mut self, store: &Store) -> DumpChunk {
+    fn save_key(&mut self, store: &Store, db: DbId, key: Key<'_>) -> Result<(), DumpError> {
+        if ScanCursor(key.at.short()) < self.cursor {
+            return self.finish_large_keys(store, db, |name| name == key.bytes);
+        }
+
+        let Some(origin) = self.origins[usize::from(db.0)] else { return Ok(()) };
+        let skipped = usize::from(origin.0);
+        if self.hidden.contains(key.at.slot) || self.skipped[skipped].contains(key.bytes) {
+            return Ok(());
+        }
+
+        if let Some(entry) = store.stored_entry(db, key) {
+            self.copy(origin, &entry);
+        }
+        self.skipped[skipped].insert(key.bytes.into());
+        self.skipped_bytes += key.bytes.len() + SKIP_ENTRY_BYTES;
+        Ok(())
+    }
+
+    /// Encodes the remainder of the unfinished large keys of `db` whose names match `is_changing`.
+    fn finish_large_keys(
+        &mut self,
+        store: &Store,
+        db: DbId,
+        is_changing: impl Fn(&[u8]) -> bool,
+    ) -> Result<(), DumpError> {
+        let Some(origin) = self.origins[usize::from(db.0)] else { return Ok(()) };
+        let is_affected = |key: &LargeKey| key.origin == origin && is_changing(&key.name);
+
+        while let Some(index) = self.out.large_keys().iter().position(&is_affected) {
+            let name = self.out.large_keys()[index].name.clone();
+            self.out.finish_key(index, store.stored_entry(db, store.hasher.key(&name)))?;
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, store: &Store) -> Result<DumpChunk, DumpError> {
+        if !self.out.has_ready_bytes() {
+            match self.out.large_keys().front().cloned() {
+                Some(key) => self.write_part(store, &key)?,
+                None => self.scan(store),
+            }
+        }
+
+        let bytes = self.out.take_chunk();
+        let is_last =
+            self.cursor.slot().is_none() && self.out.len() == 0 && self.out.large_keys().is_empty();
+
+        Ok(DumpChunk { bytes, is_partial: self.out.is_partial(), is_last })
+    }
+
+    fn write_part(&mut self, store: &Store, large: &LargeKey) -> Result<(), DumpError> {
+        let origin = large.origin;
+        let key = store.hasher.key(&large.name);
+
+        let entry = match self.flushed.iter().find(|flushed| flushed.origin == origin) {
+            Some(flushed) => store.stored_entry_in(flushed.keys.part(key.at.slot), origin, key),
+            None => {
+                let db = self.origins.iter().position(|it| *it == Some(origin));
+                db.and_then(|db| store.stored_entry(DbId(db as u8), key))
+            }
+        };
+
+        self.out.write_part(origin, &entry.ok_or(DumpError::Aborted)?);
+        Ok(())
+    }
+
+    fn scan(&mut self, store: &Store) {
+        let flushed = self.flushed.clone();
         let mut visits = 0;
+
         while visits < STEP_VISITS
             && self.out.len() < STEP_BYTES
+            && self.out.large_keys().is_empty()
             && let Some(slot) = self.cursor.slot()
         {
-            let parts = store.slot_len(slot).div_ceil(PART_KEYS).max(1) as u64;
-            let part_end = ScanCursor(self.cursor.0 + (1_u64 << TAG_BITS).div_ceil(parts));
-            let (from, to) = (self.cursor, part_end.min(ScanCursor::within(slot, 1, 1)));
+            let flushed_keys: usize =
+                flushed.iter().map(|it| it.keys.part(slot).slot_len(slot)).sum();
+            let parts = (store.slot_len(slot) + flushed_keys).div_ceil(PART_KEYS).max(1) as u64;
+            let from = self.cursor;
+            let part_end = ScanCursor(from.0 + (1_u64 << TAG_BITS).div_ceil(parts));
+            let to = part_end.min(ScanCursor::within(slot, 1, 1));
+
             visits += 1;
             store.export(from, to, &mut |entry| {
                 visits += 1;
-                self.add(&entry);
+                if let Some(origin) = self.origins[usize::from(entry.db.0)] {
+                    self.add(origin, &entry);
+                }
             });
+            for FlushedDatabase { origin, keys } in &flushed {
+                store.export_database(keys, *origin, from, to, &mut |entry| {
+                    visits += 1;
+                    self.add(*origin, &entry);
+                });
+            }
+
             self.cursor = to;
         }
-        DumpChunk { bytes: self.out.take(), is_last: self.cursor.slot().is_none() }
+
+        self.out.flush_entries();
     }
 }
 
@@ -139,10 +234,11 @@ impl Store {
             slots: SlotId::FIRST..=SlotId::LAST,
             cursor: ScanCursor::default(),
             origins: dbs.clone().map(Some).collect(),
+            flushed: Vec::new(),
             skipped: dbs.clone().map(|_| HashSet::default()).collect(),
             skipped_bytes: 0,
             max_bytes: BASE_BYTES + 2 * self.memory_used(),
-            out: Encoder::default(),
+            out: DumpOutput::default(),
         });
         Ok(dbs.map(|db| self.with_expiring_fields(db)).sum())
     }
@@ -169,7 +265,9 @@ impl Store {
     /// shard, since all shards have the same libraries.
     pub fn add_libraries_to_dump(&mut self, client: ClientId) {
         if let Some(dump) = self.dumps.iter_mut().find(|dump| dump.client == client) {
-            self.catalog.iter(Section::Library).for_each(|(_, code)| dump.out.add_library(code));
+            self.catalog
+                .iter(Section::Library)
+                .for_each(|(_, code)| dump.out.entries.add_library(code));
         }
     }
 
@@ -181,15 +279,54 @@ impl Store {
         let place = self.dumps.iter().position(|dump| dump.client == client);
         let mut dump = self.dumps.swap_remove(place.ok_or(DumpError::Aborted)?);
         let chunk = dump.step(self);
-        if !chunk.is_last {
+
+        if chunk.as_ref().is_ok_and(|chunk| !chunk.is_last) {
             self.dumps.push(dump);
+        } else {
+            self.discard_dump(dump);
+        }
+        chunk
+    }
+
+    /// Like [`Self::read_dump`], but the chunk is never partial, so that the chunks of several shards
+    /// can be written in any order. A large value is copied in one step.
+    ///
+    /// # Errors
+    /// When the dump has been aborted.
+    pub fn read_dump_entries(&mut self, client: ClientId) -> Result<DumpChunk, DumpError> {
+        let mut chunk = self.read_dump(client)?;
+
+        while chunk.is_partial {
+            let next = self.read_dump(client)?;
+            chunk.bytes.extend_from_slice(&next.bytes);
+            chunk.is_partial = next.is_partial;
+            chunk.is_last = next.is_last;
         }
         Ok(chunk)
     }
 
     /// Abandons the dump of `client`, if there is one.
     pub fn end_dump(&mut self, client: ClientId) {
-        self.dumps.retain(|dump| dump.client != client);
+        self.update_dumps(
+            |dump, _| if dump.client == client { Err(DumpError::Aborted) } else { Ok(()) },
+        );
+    }
+
+    /// Aborts all dumps. Their readers get an error.
+    pub(in crate::store) fn abort_dumps(&mut self) {
+        self.update_dumps(|_, _| Err(DumpError::Aborted));
+    }
+
+    /// Ends a dump, and starts to free the flushed databases that no other dump needs.
+    fn discard_dump(&mut self, dump: Dump) {
+        for database in dump.flushed.into_iter().filter_map(|it| Rc::into_inner(it.keys)) {
+            for mut part in database.into_parts() {
+                part.rebind(&self.memory, &Rc::default());
+                if !part.is_untouched() {
+                    self.freeing.push(part.into_freeing(None));
+                }
+            }
+        }
     }
 
     /// Saves a key's old value for running dumps. Must be called before a key is created, changed
@@ -201,31 +338,55 @@ impl Store {
         }
     }
 
-    /// Encodes all remaining keys of a database for running dumps at once. Must be called before
-    /// the database is flushed.
-    pub(in crate::store) fn save_database_for_dumps(&mut self, db: DbId) {
-        self.update_dumps(|dump, store| {
-            if store.len(db) > 0 && dump.origins[usize::from(db.0)].is_some() {
-                store.export(dump.cursor, ScanCursor::END, &mut |entry| {
-                    if entry.db == db {
-                        dump.add(&entry);
-                    }
-                });
+    /// Lets running dumps finish a large value that they write in parts. Must be called before a key
+    /// or some of its fields expire.
+    #[cold]
+    pub(in crate::store) fn finish_for_dumps(&mut self, db: DbId, name: &[u8]) {
+        self.update_dumps(|dump, store| dump.finish_large_keys(store, db, |it| it == name));
+    }
+
+    /// Hands the keys that a flush has taken out of `db` to the running dumps. Returns them if no
+    /// dump needs them.
+    pub(in crate::store) fn retain_for_dumps(
+        &mut self,
+        db: DbId,
+        mut keys: Database,
+    ) -> Option<Database> {
+        let index = usize::from(db.0);
+        if keys.len() == 0 || self.dumps.iter().all(|dump| dump.origins[index].is_none()) {
+            return Some(keys);
+        }
+
+        // Separate counters, because flushed keys must not count against `maxmemory`.
+        let memory = Rc::default();
+        let totals = Rc::default();
+        keys.parts_mut().for_each(|part| part.rebind(&memory, &totals));
+
+        let keys = Rc::new(keys);
+        for dump in &mut self.dumps {
+            if let Some(origin) = dump.origins[index].take() {
+                dump.flushed.push(FlushedDatabase { origin, keys: keys.clone() });
             }
-            dump.origins[usize::from(db.0)] = None;
-        });
+        }
+        None
     }
 
     /// Encodes the remaining keys of `slots` for running dumps at once, before they are flushed.
     pub(in crate::store) fn save_slots_for_dumps(&mut self, db: DbId, slots: &SlotRange) {
-        let (start, end) =
-            (ScanCursor::of_slot(*slots.start()), ScanCursor::within(*slots.end(), 1, 1));
+        let start = ScanCursor::of_slot(*slots.start());
+        let end = ScanCursor::within(*slots.end(), 1, 1);
+
         self.update_dumps(|dump, store| {
+            let Some(origin) = dump.origins[usize::from(db.0)] else { return Ok(()) };
+
             store.export(dump.cursor.clamp(start, end), end, &mut |entry| {
                 if entry.db == db {
-                    dump.add(&entry);
+                    dump.copy(origin, &entry);
                 }
             });
+            dump.finish_large_keys(store, db, |name| {
+                slots.contains(&store.hasher.key(name).at.slot)
+            })
         });
     }
 
@@ -233,13 +394,17 @@ impl Store {
         self.dumps.iter_mut().for_each(|dump| dump.origins.swap(a.0.into(), b.0.into()));
     }
 
+    /// Applies `update` to each dump, and aborts those that fail or exceed their memory limit.
     #[cold]
-    fn update_dumps(&mut self, update: impl Fn(&mut Dump, &Self)) {
+    fn update_dumps(&mut self, update: impl Fn(&mut Dump, &Self) -> Result<(), DumpError>) {
         let mut dumps = std::mem::take(&mut self.dumps);
-        dumps.retain_mut(|dump| {
-            update(dump, self);
-            dump.out.len() + dump.skipped_bytes <= dump.max_bytes
-        });
+
+        let is_aborted = |dump: &mut Dump| {
+            update(dump, self).is_err() || dump.out.len() + dump.skipped_bytes > dump.max_bytes
+        };
+        let aborted: Vec<Dump> = dumps.extract_if(.., is_aborted).collect();
+
         self.dumps = dumps;
+        aborted.into_iter().for_each(|dump| self.discard_dump(dump));
     }
 }

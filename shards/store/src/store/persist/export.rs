@@ -99,8 +99,20 @@ impl Store {
     /// not yet removed.
     pub fn export(&self, from: ScanCursor, to: ScanCursor, visit: &mut dyn FnMut(StoredEntry<'_>)) {
         for (db, number) in self.dbs.iter().zip(0..).filter(|(db, _)| db.len() > 0) {
-            walk_between(db, from, to, &mut |db, seen| visit(self.stored(db, DbId(number), &seen)));
+            self.export_database(db, DbId(number), from, to, visit);
         }
+    }
+
+    /// Like [`Self::export`] for one database, which need not be part of the store any more.
+    pub(super) fn export_database(
+        &self,
+        database: &Database,
+        number: DbId,
+        from: ScanCursor,
+        to: ScanCursor,
+        visit: &mut dyn FnMut(StoredEntry<'_>),
+    ) {
+        walk_between(database, from, to, &mut |db, seen| visit(self.stored(db, number, &seen)));
     }
 
     /// Visits each key in the scan cursor range `from..to` with its cursor, the bytes that encoding
@@ -183,7 +195,16 @@ impl Store {
 
     /// Returns the entry at `key`, even if it has expired. Used to journal a write.
     pub fn stored_entry(&self, db: DbId, key: Key<'_>) -> Option<StoredEntry<'_>> {
-        let content = self.db(db, key.at.slot);
+        self.stored_entry_in(self.db(db, key.at.slot), db, key)
+    }
+
+    /// Like [`Self::stored_entry`], in `content`, which need not be part of the store any more.
+    pub(super) fn stored_entry_in<'a>(
+        &'a self,
+        content: &'a Db,
+        db: DbId,
+        key: Key<'_>,
+    ) -> Option<StoredEntry<'a>> {
         let entry = Entry::read(&content.slab, content.find(key)?.ptr);
         Some(StoredEntry {
             db,

@@ -2,6 +2,9 @@
 
 pub(super) mod catalog;
 pub(super) mod dump;
+mod dump_output;
+#[cfg(test)]
+mod dump_tests;
 pub(super) mod export;
 pub(super) mod rdb;
 pub(super) mod recording;
