@@ -117,13 +117,15 @@ impl Shard {
         let Some(view) = self.store.peek::<Stream>(db, key, now) else { return false };
         let stream = view.stream();
         let Some(group) = stream.groups.get(group) else { return false };
-        let mut delay = min_idle.max(MIN_RETRY_MS);
-        for (id, entry) in &group.pending {
-            let left = min_idle.saturating_sub(now.unix_ms().0.saturating_sub(entry.delivery.at));
-            if left < delay && stream.entries.get(*id).is_some() {
-                delay = left;
+
+        let oldest = group.pending_by_delivery().find(|(id, _)| stream.entries.get(*id).is_some());
+        let delay = match oldest {
+            Some((_, delivery)) => {
+                min_idle.saturating_sub(now.unix_ms().0.saturating_sub(delivery.at))
             }
-        }
+            None => min_idle.max(MIN_RETRY_MS),
+        };
+
         if delay > 0 {
             let at = now.mono.0.saturating_add(delay.saturating_mul(Nanos::MILLISECOND.0));
             self.store.watches.retry_at((db, key.at.short()), Nanos(at));

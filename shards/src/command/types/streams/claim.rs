@@ -15,13 +15,14 @@ pub(super) fn idle_entries(
     min_idle: u64,
     count: usize,
 ) -> Vec<(StreamId, Delivery)> {
-    let pending = caller.group_of(stream).into_iter().flat_map(|group| &group.pending);
-    let mut idle: Vec<_> = pending
-        .map(|(id, entry)| (*id, entry.delivery))
-        .filter(|(_, delivery)| caller.now.saturating_sub(delivery.at) >= min_idle)
-        .collect();
-    idle.sort_by_key(|(_, delivery)| delivery.at);
-    idle.into_iter().filter(|(id, _)| stream.entries.get(*id).is_some()).take(count).collect()
+    let Some(group) = caller.group_of(stream) else { return Vec::new() };
+
+    group
+        .pending_by_delivery()
+        .take_while(|(_, delivery)| caller.now.saturating_sub(delivery.at) >= min_idle)
+        .filter(|(id, _)| stream.entries.get(*id).is_some())
+        .take(count)
+        .collect()
 }
 
 /// Encodes an entry with its idle time and the number of its earlier deliveries.

@@ -8,7 +8,7 @@ use super::StreamId;
 /// Estimated memory of a group or consumer, excluding its name.
 const NAMED_BYTES: usize = 256;
 /// Estimated memory of a pending entry.
-const PENDING_BYTES: usize = 112;
+const PENDING_BYTES: usize = 160;
 
 /// The read position of a consumer group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,10 +60,17 @@ pub struct ConsumerGroup {
     pub pending: BTreeMap<StreamId, PendingEntry>,
     /// The group's consumers, by name.
     pub consumers: BTreeMap<Arc<[u8]>, Consumer>,
+    /// The time of the last delivery and the ID of each pending entry.
+    by_delivery: BTreeSet<(u64, StreamId)>,
     name_bytes: usize,
 }
 
 impl ConsumerGroup {
+    /// The pending entries, longest pending first.
+    pub fn pending_by_delivery(&self) -> impl Iterator<Item = (StreamId, Delivery)> {
+        self.by_delivery.iter().map(|(_, id)| (*id, self.pending[id].delivery))
+    }
+
     pub(super) fn bytes(&self) -> usize {
         (1 + self.consumers.len()) * NAMED_BYTES
             + self.pending.len() * PENDING_BYTES
@@ -83,7 +90,9 @@ impl ConsumerGroup {
         let Some(consumer) = self.consumers.remove(name) else { return false };
         self.name_bytes -= name.len();
         for id in &consumer.pending {
-            self.pending.remove(id);
+            if let Some(entry) = self.pending.remove(id) {
+                self.by_delivery.remove(&(entry.delivery.at, *id));
+            }
         }
         true
     }
@@ -95,6 +104,7 @@ impl ConsumerGroup {
         if let Some(previous) = self.pending.insert(id, entry) {
             self.unlist(id, &previous);
         }
+        self.by_delivery.insert((delivery.at, id));
         if let Some(consumer) = self.consumers.get_mut(name) {
             consumer.pending.insert(id);
         }
@@ -106,6 +116,7 @@ impl ConsumerGroup {
     }
 
     fn unlist(&mut self, id: StreamId, entry: &PendingEntry) {
+        self.by_delivery.remove(&(entry.delivery.at, id));
         if let Some(consumer) = self.consumers.get_mut(&entry.consumer) {
             consumer.pending.remove(&id);
         }
@@ -120,5 +131,38 @@ impl ConsumerGroup {
             })
             .count()
             > 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn deliver(group: &mut ConsumerGroup, ms: u64, consumer: &[u8], at: u64) {
+        group.set_consumer(consumer, Activity::default());
+        group.assign(StreamId { ms, seq: 0 }, consumer, Delivery { at, count: 1 });
+    }
+
+    fn order(group: &ConsumerGroup) -> Vec<u64> {
+        group.pending_by_delivery().map(|(id, _)| id.ms).collect()
+    }
+
+    #[test]
+    fn pending_entries_stay_ordered_by_their_last_delivery() {
+        let mut group = ConsumerGroup::default();
+        deliver(&mut group, 1, b"a", 30);
+        deliver(&mut group, 2, b"a", 10);
+        deliver(&mut group, 3, b"b", 10);
+        assert_eq!(order(&group), [2, 3, 1]);
+
+        deliver(&mut group, 2, b"b", 40);
+        deliver(&mut group, 3, b"b", 10);
+        assert_eq!(order(&group), [3, 1, 2]);
+
+        group.acknowledge(StreamId { ms: 3, seq: 0 });
+        assert_eq!(order(&group), [1, 2]);
+
+        group.remove_consumer(b"b");
+        assert_eq!(order(&group), [1]);
     }
 }
