@@ -107,6 +107,12 @@ fn add_cluster_routes(routes: Routes) -> Routes {
             Role::Admin,
             |it, by, request| it.issue(by, request),
         )
+        .write(
+            "/api/v1/cluster/workload-ca",
+            "Change the CA of sidecars and programs.",
+            Role::Admin,
+            |it, by, request| it.set_workload_ca(by, request),
+        )
         .write("/api/v1/cluster/token", "Invite a node.", Role::Admin, |it, by, (): &()| {
             it.invite(by)
         })

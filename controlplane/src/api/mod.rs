@@ -14,6 +14,7 @@ pub use token::{AdminToken, TOKEN_FILE, read_token};
 pub use crate::cluster::RedisPort;
 pub use crate::cluster::stats::{HostWarning, ShardPlacement};
 pub use crate::cluster::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
+pub use crate::cluster::{CaExpiry, ExternalCa, WorkloadCa, WorkloadCaChange, WorkloadCaRequest};
 pub use crate::cluster::{
     CallCompletion, ExportRequest, InstanceList, InstanceStatus, RemoteLimits, RevokeRequest,
     RoleTokenRequest,

@@ -15,6 +15,7 @@ use raft::peer::Authority;
 use serde::{Deserialize, Serialize};
 
 use super::features::{Feature, FeatureError};
+use super::issuers::Issuer;
 use super::light::MeshState;
 use super::machine::{Command, Replicated, Response};
 use super::member::{HOLD, Member, SHORT, lock};
@@ -70,6 +71,9 @@ pub(super) struct InheritedAuthorities {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Inheritance {
     authorities: InheritedAuthorities,
+    /// The signing CA, if it is the user's own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    issuer: Option<Issuer>,
     mesh: Option<Arc<MeshState>>,
     at_ms: u64,
 }
@@ -92,8 +96,8 @@ pub(crate) enum AdoptionError {
 impl ClusterIdentity {
     /// The identity of a member that trusts the node CAs `trusted`, and holds these `keys`.
     pub(super) fn of(state: &Replicated, trusted: Vec<Certificate>, keys: &[Authority]) -> Self {
+        let signer = state.workload_signer(&trusted, keys);
         let authorities = state.workload_authorities(trusted);
-        let signer = authorities.first().and_then(|certificate| key_of(keys, certificate));
         let mesh = Some(state.mesh.clone()).filter(|mesh| !mesh.is_unused());
 
         Self { authorities, signer, mesh }
@@ -166,14 +170,49 @@ impl Replicated {
 
         let for_workloads = |certificate: Certificate| match &self.inherited {
             Some(inherited) if inherited.replaces == certificate => inherited.certificates.clone(),
-            _ => vec![certificate],
+            _ => match self.issuers.get(&certificate) {
+                Some(issuer) => issuer.roots.clone(),
+                None => vec![certificate],
+            },
         };
-        trusted.into_iter().flat_map(for_workloads).collect()
+
+        let mut authorities = Vec::new();
+        for certificate in trusted.into_iter().flat_map(for_workloads) {
+            if !authorities.contains(&certificate) {
+                authorities.push(certificate);
+            }
+        }
+        authorities
+    }
+
+    /// The user's own CA, if it signs for workloads while the nodes trust `trusted`.
+    fn workload_issuer(&self, trusted: &[Certificate]) -> Option<&Issuer> {
+        let signer = trusted.iter().find(|it| self.trust.signer() == Some(&it[..]));
+        self.issuers.get(signer.or(trusted.first())?)
+    }
+
+    /// The CA among `keys` that signs for workloads while the nodes trust `trusted`.
+    fn workload_signer(&self, trusted: &[Certificate], keys: &[Authority]) -> Option<Authority> {
+        match self.workload_issuer(trusted) {
+            Some(issuer) => keys.iter().find(|key| issuer.matches(key)).cloned(),
+            None => key_of(keys, self.workload_authorities(trusted.to_vec()).first()?),
+        }
+    }
+
+    /// Whether voters need `key`, for nodes or workloads, while the nodes trust `trusted`.
+    pub(super) fn needs_key(&self, trusted: &[Certificate], key: &Authority) -> bool {
+        if key.chain_validity().is_some() {
+            return trusted.iter().filter_map(|it| self.issuers.get(it)).any(|it| it.matches(key));
+        }
+
+        let certificate = key.certificate().to_vec();
+        trusted.contains(&certificate)
+            || self.workload_authorities(trusted.to_vec()).contains(&certificate)
     }
 
     /// Applies [`Command::Inherit`]. An interrupted bootstrap repeats it with another CA of the nodes.
     pub(super) fn inherit(&mut self, inheritance: Inheritance) -> Response {
-        let Inheritance { authorities, mesh, at_ms } = inheritance;
+        let Inheritance { authorities, issuer, mesh, at_ms } = inheritance;
         let is_repeated = mesh.as_ref().is_some_and(|mesh| self.mesh.has_anchor_of(mesh));
 
         // After a rotation, an older CA may be compromised.
@@ -181,6 +220,7 @@ impl Replicated {
             return Response::Stale;
         }
 
+        self.issuers.bind(&authorities.replaces, issuer);
         self.inherited = Some(authorities);
         if let Some(mesh) = mesh.filter(|_| !is_repeated) {
             self.mesh = Arc::new(mesh.recovered(at_ms));
@@ -198,8 +238,30 @@ impl Member {
 
     /// The CA that signs the certificates of workloads, if this node holds its key.
     pub(super) fn workload_signer(&self) -> Option<Authority> {
-        let certificate = self.workload_authorities().into_iter().next()?;
-        key_of(&lock(&self.authorities), &certificate)
+        let keys = lock(&self.authorities).clone();
+        self.workload_signer_among(&keys)
+    }
+
+    /// The CA among `keys` that signs the certificates of workloads.
+    pub(super) fn workload_signer_among(&self, keys: &[Authority]) -> Option<Authority> {
+        let trusted = lock(&self.saved).identity.authorities.clone();
+        self.replicated.borrow().workload_signer(&trusted, keys)
+    }
+
+    /// The user's own CA, if it signs the certificates of workloads.
+    pub(super) fn workload_issuer(&self) -> Option<Issuer> {
+        let trusted = lock(&self.saved).identity.authorities.clone();
+        self.replicated.borrow().workload_issuer(&trusted).cloned()
+    }
+
+    /// The CAs that workloads trust, as they receive them.
+    pub(super) fn trust_bundle(&self) -> String {
+        let trusted = self.workload_authorities();
+
+        match self.workload_issuer() {
+            Some(issuer) => super::workload::trust_bundle(&trusted, &issuer.certificate),
+            None => super::workload::authorities(&trusted),
+        }
     }
 
     fn identity(&self) -> ClusterIdentity {
@@ -218,7 +280,7 @@ impl Member {
             };
             let keys =
                 self.ask::<Option<Authority>>((*node, address), BACKUP_KEY, &(), SHORT).await;
-            identity.signer = key_of(keys.ok().flatten().as_slice(), &identity.authorities[0]);
+            identity.signer = self.workload_signer_among(keys.ok().flatten().as_slice());
         }
         identity
     }
@@ -234,6 +296,7 @@ impl Member {
         }
         self.require_feature(INHERITED_IDENTITY).await?;
 
+        let issuer = signer.as_ref().and_then(Issuer::of);
         match signer {
             Some(signer) => {
                 certificates.extend(adoption.keeps_own_authority.then(|| replaces.clone()));
@@ -244,7 +307,7 @@ impl Member {
         }
 
         let authorities = InheritedAuthorities { replaces, certificates };
-        let command = Command::Inherit(Inheritance { authorities, mesh, at_ms: now_ms() });
+        let command = Command::Inherit(Inheritance { authorities, issuer, mesh, at_ms: now_ms() });
         match self.commit_with_retry(&command).await.map_err(AdoptionError::Cluster)? {
             Response::Done => {
                 tracing::info!("the cluster has taken over the identity of its predecessor");
@@ -320,7 +383,7 @@ mod tests {
     /// The inheritance of `lost`, whose CA is `[1]`, by a cluster whose CA is `[2]`.
     fn inheritance(lost: &Replicated) -> Inheritance {
         let authorities = InheritedAuthorities { replaces: vec![2], certificates: vec![vec![1]] };
-        Inheritance { authorities, mesh: Some(lost.mesh.clone()), at_ms: 1_000 }
+        Inheritance { authorities, issuer: None, mesh: Some(lost.mesh.clone()), at_ms: 1_000 }
     }
 
     #[test]

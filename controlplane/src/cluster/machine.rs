@@ -17,6 +17,7 @@ use tokio::sync::watch;
 
 use super::features::UNIQUE_EPOCHS;
 use super::identity::{Inheritance, InheritedAuthorities};
+use super::issuers::{Issuer, Issuers};
 use super::light::{MeshCommand, MeshState};
 use crate::placement;
 
@@ -41,6 +42,11 @@ pub(super) enum Command {
     Trust(Trust),
     /// Like `Trust`, for the first step of a rotation that also replaces the token anchor.
     TrustWithAnchor(Trust, Authority),
+    /// Like `Trust`, for the first step of a rotation that also changes the CA of workloads. With
+    /// `None`, the new CA of the nodes signs for them.
+    TrustWithIssuer(Trust, Option<Issuer>),
+    /// Replaces the external CA of workloads with another one under the same roots.
+    ReplaceIssuer(Issuer),
     /// Raises the minimum feature level (compatibility version) that cluster members must support.
     RaiseFeatureLevel(u32),
     /// A configuration change that enables cache replication by adding `spec.cluster`, with the
@@ -93,6 +99,9 @@ pub(super) struct Replicated {
     /// The CAs of a lost cluster that workloads trust in place of this one's first CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) inherited: Option<InheritedAuthorities>,
+    /// The user's own CAs, which sign for workloads in place of the CAs of the nodes.
+    #[serde(default, skip_serializing_if = "Issuers::is_empty")]
+    pub(super) issuers: Issuers,
     /// The lowest feature level (compatibility version) that a cluster member may have.
     #[serde(default)]
     pub(super) feature_level: u32,
@@ -144,9 +153,24 @@ impl Replicated {
         if trust.authorities.len() == 1 {
             Arc::make_mut(&mut self.mesh).drop_retiring_anchor();
         }
+        if let ([old, new], 0) = (&trust.authorities[..], trust.signer) {
+            self.issuers.begin_rotation(old, new);
+        }
 
         self.trust = trust;
         Response::Done
+    }
+
+    /// Begins a CA rotation, after which `issuer` signs for workloads.
+    fn rotate_to_issuer(&mut self, trust: Trust, issuer: Option<Issuer>) -> Response {
+        let response = self.rotate(trust, None);
+
+        if response == Response::Done
+            && let Some(new) = self.trust.authorities.last()
+        {
+            self.issuers.bind(new, issuer);
+        }
+        response
     }
 
     /// Whether this state includes the command that allocated a node's ID.
@@ -244,6 +268,11 @@ impl ConfigMachine {
             }
             Command::Trust(trust) => state.rotate(trust, None),
             Command::TrustWithAnchor(trust, anchor) => state.rotate(trust, Some(anchor)),
+            Command::TrustWithIssuer(trust, issuer) => state.rotate_to_issuer(trust, issuer),
+            Command::ReplaceIssuer(issuer) => {
+                let is_done = state.issuers.replace_intermediate(&issuer);
+                if is_done { Response::Done } else { Response::Stale }
+            }
             Command::RaiseFeatureLevel(level) => {
                 state.feature_level = state.feature_level.max(level);
                 Response::Done

@@ -25,6 +25,7 @@ use super::join::JoinRequest;
 use super::machine::{Command, Replicated, Response};
 use super::member_reports::{MemberReports, OwnState, Report, named, plain};
 use super::renewing_programs::RenewingPrograms;
+use super::rotation::Rotation;
 use super::{NODES, NodeStatus, health, identity, stats, tap};
 use crate::cluster::{CertificateRequest, IssuedCertificate};
 
@@ -323,6 +324,7 @@ impl Member {
     /// is due.
     fn describe(&self, status: &GroupStatus) -> Vec<NodeStatus> {
         let own = self.report();
+        let ca_expiries = self.ca_expiries();
         let mut reports = lock(&self.reports);
         if !reports.is_here(self.id()) {
             reports.receive(self.id(), own, now_ms());
@@ -330,6 +332,7 @@ impl Member {
         let mut nodes = reports.describe(status, self.replicated.borrow().feature_level);
         if let Some(leader) = nodes.iter_mut().find(|node| node.name == self.id().to_string()) {
             leader.linked_clusters = lock(&self.linked).clone();
+            leader.ca_expiries = ca_expiries;
             let mesh = self.replicated.borrow().mesh.clone();
             leader.lost_instances = self.leases.lost_instances(&mesh, std::time::Instant::now());
         }
@@ -410,8 +413,12 @@ impl Member {
             Management::Promote(node) | Management::Remove(node) | Management::Transfer(node) => {
                 node
             }
-            Management::Rotate => return self.rotate(&status, None).await,
-            Management::RotateTokenKey => return self.rotate_with_token_key(&status).await,
+            Management::Rotate => {
+                return self.rotate(&status, Rotation::NodeCa).await.map_err(|it| it.to_string());
+            }
+            Management::RotateTokenKey => {
+                return self.rotate_with_token_key(&status).await.map_err(|it| it.to_string());
+            }
             Management::Failover(_) => return Err("a failover is no task of the leader".into()),
         };
         if !status.members.contains_key(&node) {
@@ -546,6 +553,10 @@ impl Member {
             identity::ADOPT_IDENTITY => {
                 let adopted = self.adopt_identity(read(body)?).await;
                 written(&adopted.map_err(|error| error.to_string())?)
+            }
+            super::workload_ca::SET_WORKLOAD_CA => {
+                let ca = read(body)?;
+                written(&self.set_workload_ca(&ca).await.map_err(|error| error.to_string())?)
             }
             ISSUE => written(&self.issue(&read(body)?)?),
             PING => written(&()),

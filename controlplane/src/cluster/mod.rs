@@ -10,6 +10,7 @@
 
 mod acme;
 mod address;
+mod ca_expiry;
 mod data_plane;
 mod detector;
 mod discovery;
@@ -20,6 +21,7 @@ mod files;
 mod fitness;
 pub(crate) mod health;
 mod identity;
+mod issuers;
 mod job_features;
 mod join;
 mod keys;
@@ -48,6 +50,7 @@ mod tasks;
 mod upgrade;
 mod voter_spread;
 mod workload;
+mod workload_ca;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -67,6 +70,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 pub(crate) use address::own_address;
+pub use ca_expiry::CaExpiry;
 pub use data_plane::{ClusterState, DataPlane, PeerAddress, RedisPort};
 pub(crate) use discovery::Discovered;
 pub use discovery::Discovery;
@@ -99,8 +103,9 @@ pub use stats::ByNode;
 pub(crate) use stats::{NodeStats, SlowCommand, StatsSource, gateway_edges};
 pub use workload::{
     AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey,
-    authorities as authorities_pem,
+    authorities as authorities_pem, certificates_of, trust_bundle,
 };
+pub use workload_ca::{ExternalCa, WorkloadCa, WorkloadCaChange, WorkloadCaRequest};
 
 /// Number of nodes that become voters automatically. Three tolerate one failure; more need
 /// `cluster promote`.
@@ -440,7 +445,7 @@ impl Cluster {
     /// The trusted CA certificates in PEM, for an external workload that renews its certificate.
     pub(crate) fn authorities(&self) -> String {
         lock(&self.member.programs).note_request(Instant::now());
-        workload::authorities(&self.member.workload_authorities())
+        self.member.trust_bundle()
     }
 
     /// This node's ID and its configuration Raft group.

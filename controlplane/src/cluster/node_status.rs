@@ -64,6 +64,9 @@ pub struct NodeStatus {
     /// On the leader, the services that have only sidecars which no longer call, each with their number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lost_instances: BTreeMap<String, usize>,
+    /// On the leader, the expiry of the CAs that sign.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ca_expiries: Vec<super::CaExpiry>,
 }
 
 impl NodeStatus {

@@ -10,15 +10,52 @@
 
 use std::collections::BTreeSet;
 
-use raft::peer::Authority;
-use raft::{GroupStatus, NodeId, now_ms};
+use raft::peer::{Authority, ExternalCaError};
+use raft::{GroupStatus, NodeId, ProposeError, now_ms};
 
-use super::features::Feature;
+use super::features::{Feature, FeatureError};
+use super::issuers::Issuer;
 use super::machine::{Command, Response, Trust};
 use super::member::{HOLD, Member, SHORT, lock};
 use super::member_reports::named;
 
 const TOKEN_KEY: Feature = Feature { name: "--token-key", level: 6 };
+
+/// What a rotation replaces besides the CA of the nodes.
+pub(super) enum Rotation {
+    /// Nothing else.
+    NodeCa,
+    /// The anchor of tokens, with this one.
+    TokenKey(Authority),
+    /// The CA of workloads, with an external one or with the new CA of the nodes.
+    WorkloadCa(Option<Authority>),
+}
+
+/// Why the cluster's CAs have not changed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RotationError {
+    #[error("the last rotation is not done; it waits for {}", .0.join(", "))]
+    InProgress(Vec<String>),
+    #[error("another rotation has already begun")]
+    Concurrent,
+    #[error("the cluster has no leader just now; try again")]
+    NoLeader,
+    #[error("a voter has no address")]
+    NoAddress,
+    #[error("{node} does not take the new key: {reason}")]
+    Voter { node: String, reason: String },
+    #[error("{0}")]
+    NewKey(String),
+    /// The error of a forwarded request.
+    #[error("{0}")]
+    Leader(String),
+    #[error("{0}")]
+    Raft(ProposeError),
+    #[error(transparent)]
+    ExternalCa(#[from] ExternalCaError),
+    #[error(transparent)]
+    Feature(#[from] FeatureError),
+}
 
 impl Trust {
     /// The next step of the CA rotation; `None` if no rotation is in progress.
@@ -39,51 +76,75 @@ impl Trust {
 
 impl Member {
     /// Starts a rotation of the CA and of the token key. Call this on the leader.
-    pub(super) async fn rotate_with_token_key(&self, status: &GroupStatus) -> Result<(), String> {
-        self.require_feature(TOKEN_KEY).await.map_err(|error| error.to_string())?;
-        self.rotate(status, Some(Authority::create()?)).await
+    pub(super) async fn rotate_with_token_key(
+        &self,
+        status: &GroupStatus,
+    ) -> Result<(), RotationError> {
+        self.require_feature(TOKEN_KEY).await?;
+
+        let anchor = Authority::create().map_err(RotationError::NewKey)?;
+        self.rotate(status, Rotation::TokenKey(anchor)).await
     }
 
-    /// Starts a CA rotation, which also installs the token `anchor`. Call this on the leader.
+    /// Starts a CA rotation. Call this on the leader.
     pub(super) async fn rotate(
         &self,
         status: &GroupStatus,
-        anchor: Option<Authority>,
-    ) -> Result<(), String> {
+        rotation: Rotation,
+    ) -> Result<(), RotationError> {
         let trust = self.replicated.borrow().trust.clone();
         if trust.authorities.len() > 1 {
-            let waits: Vec<String> = self.behind(&trust, status);
-            return Err(format!(
-                "the last rotation is not done; it waits for {}",
-                waits.join(", ")
-            ));
+            return Err(RotationError::InProgress(self.behind(&trust, status)));
         }
+
         let old = lock(&self.saved).identity.authorities.clone();
-        let new = Authority::create()?;
-        let keys = {
-            let in_use = [old.clone(), self.workload_authorities()].concat();
-            let mut keys = lock(&self.authorities).clone();
-            keys.retain(|key| in_use.contains(&key.certificate().to_vec()));
-            keys.push(new.clone());
-            keys
-        };
-        // Any voter may become the leader, so all need the key first.
-        for node in status.voters.iter().filter(|node| **node != self.id()) {
-            let address = status.members.get(node).ok_or("a voter has no address")?;
-            let held = self.ask::<()>((*node, address), HOLD, &keys, SHORT).await;
-            held.map_err(|reason| {
-                format!("{} does not take the new key: {reason}", named(&status.members, *node))
-            })?;
-        }
-        self.hold(keys)?;
-        let authorities = old.into_iter().take(1).chain([new.certificate().to_vec()]).collect();
+        let old = trust.authorities.first().or(old.first()).cloned();
+        let new = Authority::create().map_err(RotationError::NewKey)?;
+        let authorities = old.into_iter().chain([new.certificate().to_vec()]).collect();
         let first_step = Trust { number: trust.number + 1, signer: 0, authorities };
 
-        let command = match anchor {
-            Some(anchor) => Command::TrustWithAnchor(first_step, anchor),
-            None => Command::Trust(first_step),
+        let mut keys = vec![new];
+        let command = match rotation {
+            Rotation::NodeCa => Command::Trust(first_step),
+            Rotation::TokenKey(anchor) => Command::TrustWithAnchor(first_step, anchor),
+            Rotation::WorkloadCa(authority) => {
+                let issuer = authority.as_ref().and_then(Issuer::of);
+                keys.extend(authority);
+                Command::TrustWithIssuer(first_step, issuer)
+            }
         };
+
+        self.add_keys(keys, status).await?;
         self.agree(&command).await
+    }
+
+    /// Stores `added` and the CA keys that are in use on all voters, since any of them may become
+    /// the leader.
+    pub(super) async fn add_keys(
+        &self,
+        added: Vec<Authority>,
+        status: &GroupStatus,
+    ) -> Result<(), RotationError> {
+        let mut trusted = lock(&self.saved).identity.authorities.clone();
+        let state = self.replicated.borrow().clone();
+        trusted.extend(state.trust.authorities.iter().cloned());
+
+        let mut keys = lock(&self.authorities).clone();
+        keys.retain(|key| {
+            state.needs_key(&trusted, key) && !added.iter().any(|it| it.has_certificates_of(key))
+        });
+        keys.extend(added);
+
+        let rejected = |node: NodeId, reason: String| RotationError::Voter {
+            node: named(&status.members, node),
+            reason,
+        };
+        for node in status.voters.iter().filter(|node| **node != self.id()) {
+            let address = status.members.get(node).ok_or(RotationError::NoAddress)?;
+            let held = self.ask::<()>((*node, address), HOLD, &keys, SHORT).await;
+            held.map_err(|reason| rejected(*node, reason))?;
+        }
+        self.hold(keys).map_err(|reason| rejected(self.id(), reason))
     }
 
     /// Replaces the voter set. New voters get the CA keys first, since any of them may become the
@@ -110,10 +171,11 @@ impl Member {
         Ok(())
     }
 
-    async fn agree(&self, step: &Command) -> Result<(), String> {
+    /// Commits a change of the cluster's CAs.
+    pub(super) async fn agree(&self, step: &Command) -> Result<(), RotationError> {
         match self.decide(step).await {
-            Ok(Response::Stale) => Err("another rotation has already begun".into()),
-            decided => decided.map(drop).map_err(|error| error.to_string()),
+            Ok(Response::Stale) => Err(RotationError::Concurrent),
+            decided => decided.map(drop).map_err(RotationError::Raft),
         }
     }
 
@@ -162,7 +224,7 @@ impl Member {
         *lock(&self.saved) = saved;
         if trust.authorities.len() == 1 {
             let mut keys = lock(&self.authorities).clone();
-            keys.retain(|key| trust.authorities.contains(&key.certificate().to_vec()));
+            keys.retain(|key| self.replicated.borrow().needs_key(&trust.authorities, key));
             if !keys.is_empty() {
                 self.hold(keys)?;
             }

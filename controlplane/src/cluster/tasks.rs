@@ -161,10 +161,10 @@ async fn fetch_authorities(member: &Member, status: &GroupStatus) -> Result<(), 
     }
 
     // A node that was promoted during a restore has keys, but not the inherited one.
-    let signer = member.workload_authorities().into_iter().next().unwrap_or_default();
     let has_no_key = lock(&member.authorities).is_empty();
-    let is_useful =
-        |keys: &Vec<Authority>| keys.iter().any(|key| has_no_key || *key.certificate() == *signer);
+    let is_useful = |keys: &Vec<Authority>| {
+        has_no_key && !keys.is_empty() || member.workload_signer_among(keys).is_some()
+    };
 
     for node in status.voters.iter().filter(|node| **node != own) {
         let Some(address) = status.members.get(node) else { continue };

@@ -33,7 +33,7 @@ pub struct CertificateRequest {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct IssuedCertificate {
-    /// The certificate in PEM.
+    /// The certificate in PEM, followed by the intermediates of an external CA.
     pub certificate: String,
     /// The CA certificates that the cluster trusts, in PEM.
     pub authorities: String,
@@ -98,14 +98,36 @@ impl CertificateRequest {
             public_key_of(public_key).ok_or("publicKey: expected a P-256 public key in PEM")?;
         let names = (name.as_str(), &dns_names[..]);
         let (certificate, until_ms) = authority.sign_names(names, "corelane workload", &key)?;
-        let certificate = pem("CERTIFICATE", &certificate);
-        Ok(IssuedCertificate { certificate, authorities: authorities(trusted), until_ms })
+
+        let certificate =
+            pem("CERTIFICATE", &certificate) + &authorities(authority.intermediates());
+        let authorities = trust_bundle(trusted, &authority.certificate());
+        Ok(IssuedCertificate { certificate, authorities, until_ms })
     }
 }
 
 /// Encodes DER certificates as a PEM bundle.
 pub fn authorities(trusted: &[Vec<u8>]) -> String {
     trusted.iter().map(|certificate| pem("CERTIFICATE", certificate)).collect()
+}
+
+/// Encodes the CAs that workloads trust. `signer` is the certificate of the CA that signs now.
+///
+/// Workloads renew their certificate when the text up to the end of the first CA changes. So unless
+/// that CA is the signer, a line of explanatory text (RFC 7468 section 5.2) identifies the signer.
+pub fn trust_bundle(trusted: &[Vec<u8>], signer: &[u8]) -> String {
+    let bundle = authorities(trusted);
+    if trusted.first().is_none_or(|first| first == signer) {
+        return bundle;
+    }
+
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, signer);
+    format!("Signer: {}\n{bundle}", hex::encode(digest.as_ref()))
+}
+
+/// The certificates of a [`trust_bundle`], without the line that identifies the signer.
+pub fn certificates_of(bundle: &str) -> &str {
+    &bundle[bundle.find("-----BEGIN").unwrap_or(0)..]
 }
 
 /// Checks that `name` is a SPIFFE ID that is not reserved for nodes.
@@ -164,6 +186,17 @@ mod tests {
         ] {
             assert_eq!(check_name(name).is_ok(), is_right, "{name}");
         }
+    }
+
+    #[test]
+    fn a_new_intermediate_changes_the_start_of_the_bundle() {
+        let roots = [vec![1]];
+        let first_line =
+            |signer: u8| trust_bundle(&roots, &[signer]).lines().next().map(String::from);
+
+        assert_eq!(trust_bundle(&roots, &[1]), authorities(&roots));
+        assert_ne!(first_line(2), first_line(3));
+        assert!(trust_bundle(&roots, &[2]).ends_with(&authorities(&roots)));
     }
 
     #[test]

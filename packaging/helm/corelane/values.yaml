@@ -96,6 +96,8 @@ mesh:
   enabled: false
   replicas: 2
   trustDomain: cluster.local
+  # A Secret in this namespace with tls.crt, tls.key and ca.crt of your own CA, which then signs for pods.
+  issuerSecret: ""
   # The control plane listens on this host. Use '[::]' if the cluster's primary address family is IPv6.
   listenHost: 0.0.0.0
   # Ports without appProtocol take their protocol from their name, such as http-web or grpc.

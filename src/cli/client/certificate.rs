@@ -109,9 +109,9 @@ fn issue(options: &IssueOptions) -> Result<Issued, String> {
     let text = |error: io::Error| format!("{}: {error}", out.display());
     fs::create_dir_all(out).map_err(text)?;
     for (file, content, mode) in [
-        ("ca.crt", &authorities, 0o644),
-        ("tls.key", &key.private, 0o600),
-        ("tls.crt", &certificate, 0o644),
+        ("ca.crt", controlplane::cluster::certificates_of(&authorities), 0o644),
+        ("tls.key", key.private.as_str(), 0o600),
+        ("tls.crt", certificate.as_str(), 0o644),
     ] {
         replace(&out.join(file), content, mode).map_err(text)?;
     }

@@ -60,6 +60,13 @@ enum ClusterCommand {
         /// connected get new tokens, and all others need one.
         #[arg(long)]
         token_key: bool,
+        /// Let your own CA sign for sidecars and programs. The directory has its tls.crt and tls.key, and
+        /// the roots in ca.crt.
+        #[arg(long, value_name = "DIR", conflicts_with = "token_key")]
+        workload_ca: Option<PathBuf>,
+        /// Let the CA of the nodes sign for sidecars and programs again.
+        #[arg(long, conflicts_with_all = ["token_key", "workload_ca"])]
+        builtin_workload_ca: bool,
         #[command(flatten)]
         server: Server,
     },
@@ -131,8 +138,16 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Revoke(options) => return token::revoke(options),
         ClusterCommand::Switchover(options) => return standby::switchover(options),
         ClusterCommand::Tokens(options) => return token::list(options),
-        ClusterCommand::Rotate { token_key: false, server } => (Management::Rotate, server),
-        ClusterCommand::Rotate { token_key: true, server } => (Management::RotateTokenKey, server),
+        ClusterCommand::Rotate { workload_ca, builtin_workload_ca, server, .. }
+            if workload_ca.is_some() || *builtin_workload_ca =>
+        {
+            let changed = super::workload_ca::set(workload_ca.as_deref(), server);
+            return print_text(changed.map_err(|error| error.to_string())?);
+        }
+        ClusterCommand::Rotate { token_key: false, server, .. } => (Management::Rotate, server),
+        ClusterCommand::Rotate { token_key: true, server, .. } => {
+            (Management::RotateTokenKey, server)
+        }
         ClusterCommand::Backup(options) => return backup(options),
         ClusterCommand::Restore(options) => return restore(options),
         ClusterCommand::Leave { directory, keep_configuration, new_identity } => {

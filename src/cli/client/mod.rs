@@ -13,6 +13,7 @@ mod standby;
 mod tap;
 mod token;
 mod upgrade;
+mod workload_ca;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};

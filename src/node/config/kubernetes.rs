@@ -81,6 +81,10 @@ pub(crate) struct KubernetesOptions {
     /// Time that sidecars have to follow each of the two steps of a rotation of the mesh's CA.
     #[arg(long, help_heading = HEADING, value_name = "DURATION", requires = "mesh", default_value = "5m", value_parser = crate::durations::seconds_in(5..=u32::MAX))]
     rotation_step: u32,
+    /// Secret with tls.crt, tls.key and ca.crt of your own CA, which then signs for pods. It must be in the
+    /// namespace of --publish-service.
+    #[arg(long, help_heading = HEADING, value_name = "NAME", requires = "mesh")]
+    issuer_secret: Option<String>,
     /// Container image of injected sidecars.
     #[arg(long, help_heading = HEADING, value_name = "IMAGE", requires = "mesh", default_value = "corelane")]
     sidecar_image: String,
@@ -172,6 +176,7 @@ pub(crate) fn start(
                 uses_cni: flags.cni,
             },
             rotation_step: Duration::from_secs(flags.rotation_step.into()),
+            issuer_secret: flags.issuer_secret.clone(),
             infers_protocols: flags.protocol_from_port_names,
             trust_domain: options.trust_domain.clone().unwrap_or_else(|| "cluster.local".into()),
         })

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use controlplane::LoadedDocuments;
 use controlplane::admin::browse::{RoutePage, Search};
 use controlplane::admin::exposition::Page;
 use controlplane::admin::loaded::RouteList;
 use controlplane::admin::{Router, Source};
 use controlplane::api::AdminToken;
 use controlplane::stats::Resources;
+use controlplane::{ControlPlane, LoadedDocuments};
 use dataplane::publish::Publisher;
 use dataplane::replication::Replication;
 use dataplane::shard::links::ShardLinkStats;
@@ -45,6 +45,7 @@ pub(crate) struct NodeView {
     /// Statistics of each shard's channels to the other shards. Empty with one shard.
     pub(crate) mesh: Vec<Arc<ShardLinkStats>>,
     pub(crate) config: Arc<ConfigStats>,
+    pub(crate) plane: Arc<ControlPlane>,
     pub(crate) journal: Arc<JournalView>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) names: Arc<NameStats>,
@@ -132,6 +133,10 @@ impl Source for NodeView {
         family(&mut page, "certificate_expiry_timestamp_seconds", false, help);
         for (name, expiry) in self.config.certificate_expiries() {
             page.sample("", &[("certificate", &name)], expiry);
+        }
+        for ca in self.plane.ca_expiries() {
+            let name = if ca.external { "ca:workload" } else { "ca:cluster" };
+            page.sample("", &[("certificate", name)], ca.expires_at);
         }
         family(
             &mut page,

@@ -156,7 +156,8 @@ impl ControlSetup {
             health: admin.health,
             access: Access::new(node.jobs.token.clone(), options.admin_access.clone())?,
         };
-        let admin = admin::spawn(ports, Arc::new(node.view(&config, &bridge)), plane.clone())
+        let view = node.view(&config, &bridge, plane.clone());
+        let admin = admin::spawn(ports, Arc::new(view), plane.clone())
             .map_err(|error| format!("cannot serve the admin port: {error}"))?;
         let timeout = Nanos(u64::from(options.drain_timeout) * 1_000_000_000);
         shards.handles.iter().for_each(|shard| shard.limit_drain(timeout));
@@ -271,9 +272,15 @@ impl ConfigSetup {
 
 impl NodeServices<'_> {
     /// Builds the node state that the admin port exposes.
-    fn view(&self, config: &ConfigSetup, bridge: &ClusterBridge) -> NodeView {
+    fn view(
+        &self,
+        config: &ConfigSetup,
+        bridge: &ClusterBridge,
+        plane: Arc<ControlPlane>,
+    ) -> NodeView {
         NodeView {
             source: bridge.stats.clone(),
+            plane,
             was_in_sync: false.into(),
             node: self.shards.handles.clone(),
             wakers: self.shards.wakers.clone(),

@@ -7,6 +7,7 @@ mod machines;
 mod policies;
 mod shared_limits;
 mod traffic;
+mod workload_ca;
 mod zones;
 
 use std::io;

@@ -49,7 +49,10 @@ fn the_dashboard_and_the_alerts_query_only_existing_metrics() {
 const LATE_LABELS: &[(&str, &str)] = &[
     ("corelane_job_last_success_timestamp_seconds", "`job_name`"),
     ("corelane_job_failures_total", "`job_name`"),
-    ("corelane_certificate_expiry_timestamp_seconds", "`certificate`: a file or a Secret"),
+    (
+        "corelane_certificate_expiry_timestamp_seconds",
+        "`certificate`: a file, a Secret, `ca:cluster` or `ca:workload`",
+    ),
     ("corelane_http_errors_total", "`cause`, `status`: see [errors](errors.md)"),
     (
         "corelane_limit_decisions_total",

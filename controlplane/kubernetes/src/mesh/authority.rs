@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use controlplane::cluster::authorities_pem;
+use controlplane::cluster::{authorities_pem, trust_bundle};
 use raft::peer::{Authority, LightAcceptor, NodeKey};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
@@ -64,6 +64,7 @@ impl PartialEq for AuthorityKeys {
     fn eq(&self, other: &Self) -> bool {
         self.anchor.certificate() == other.anchor.certificate()
             && self.signers.certificates() == other.signers.certificates()
+            && self.signers.current.has_certificates_of(&other.signers.current)
     }
 }
 
@@ -98,7 +99,7 @@ impl Certificates {
         Ok(Self {
             for_sidecars: LightAcceptor::new(authority).map_err(failed)?,
             for_webhook: Arc::new(for_webhook),
-            bundle: authorities_pem(&keys.signers.certificates()),
+            bundle: trust_bundle(&keys.signers.certificates(), &keys.signers.current.certificate()),
             keys,
             created: Instant::now(),
         })
@@ -118,7 +119,8 @@ pub(super) async fn maintain(server: Arc<MeshServer>) {
         let current = server.certificates.borrow().clone();
         let known = current.as_ref().map(|it| it.keys.clone());
         let is_step_over = current.is_some() && step_start.elapsed() >= server.rotation_step;
-        let stored = load_or_store(&server, known.clone(), is_step_over).await;
+        let issuer = load_issuer(&server).await;
+        let stored = load_or_store(&server, known.clone(), issuer, is_step_over).await;
         if !matches!((&stored, &known), (Ok(stored), Some(known)) if stored == known) {
             step_start = Instant::now();
         }
@@ -143,6 +145,15 @@ pub(super) async fn maintain(server: Arc<MeshServer>) {
     }
 }
 
+/// The user's own CA, if one is configured and usable. Otherwise the stored CA goes on signing.
+async fn load_issuer(server: &MeshServer) -> Option<Authority> {
+    let name = server.issuer_secret.as_deref()?;
+    let loaded = super::issuer::load(server, name).await;
+
+    let action = format!("use the CA in the Secret {name}");
+    loaded.map_err(|error| server.client.report(&action, &error)).ok()
+}
+
 /// Deserializes one data entry of the CA Secret.
 fn entry<T: DeserializeOwned>(
     secret: &Value,
@@ -157,6 +168,7 @@ fn entry<T: DeserializeOwned>(
 async fn load_or_store(
     server: &MeshServer,
     known: Option<AuthorityKeys>,
+    issuer: Option<Authority>,
     is_step_over: bool,
 ) -> Result<AuthorityKeys, AuthorityError> {
     let collection = format!("/api/v1/namespaces/{}/secrets", server.service.namespace);
@@ -166,19 +178,28 @@ async fn load_or_store(
     let (keys, change) = match (entry(&secret, ANCHOR_KEY)?, known) {
         (Some(anchor), known) => {
             let mut keys = AuthorityKeys::new(anchor, entry(&secret, SIGNERS_KEY)?);
-            let is_requested = secret["metadata"]["annotations"][ROTATE_ANNOTATION] == "true";
-            match keys.signers.is_rotating() {
-                true if is_step_over && known.as_ref() == Some(&keys) => {}
-                false if is_requested => metadata["annotations"] = json!({ROTATE_ANNOTATION: null}),
-                _ => return Ok(keys),
+            if let Some(signers) = issuer.and_then(|issuer| keys.signers.towards(&issuer)) {
+                keys.signers = signers;
+                (keys, "the CA of --issuer-secret is stored")
+            } else {
+                let is_requested = server.issuer_secret.is_none()
+                    && secret["metadata"]["annotations"][ROTATE_ANNOTATION] == "true";
+                match keys.signers.is_rotating() {
+                    true if is_step_over && known.as_ref() == Some(&keys) => {}
+                    false if is_requested => {
+                        metadata["annotations"] = json!({ROTATE_ANNOTATION: null});
+                    }
+                    _ => return Ok(keys),
+                }
+
+                keys.signers = keys.signers.step().map_err(failed)?;
+                let phase = keys.signers.phase();
+                (keys, phase)
             }
-            keys.signers = keys.signers.step().map_err(failed)?;
-            let phase = keys.signers.phase();
-            (keys, phase)
         }
         (None, Some(known)) => (known, "the mesh's CA is stored"),
         (None, None) => (
-            AuthorityKeys::new(Authority::create().map_err(failed)?, None),
+            AuthorityKeys::new(Authority::create().map_err(failed)?, issuer.map(Signers::only)),
             "the mesh's CA is stored",
         ),
     };

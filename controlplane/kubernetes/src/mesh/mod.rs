@@ -11,6 +11,7 @@ mod endpoints;
 mod family;
 mod graph;
 mod inject;
+mod issuer;
 mod older_sidecars;
 mod probes;
 mod resources;
@@ -83,6 +84,8 @@ pub struct MeshOptions {
     pub trust_domain: String,
     /// The time that sidecars have to follow each step of a rotation of the CA.
     pub rotation_step: Duration,
+    /// The name of the Secret with the user's own CA for pod certificates.
+    pub issuer_secret: Option<String>,
 }
 
 /// State shared by the mesh's tasks.
@@ -96,6 +99,7 @@ pub(super) struct MeshServer {
     template: SidecarTemplate,
     trust_domain: String,
     rotation_step: Duration,
+    issuer_secret: Option<String>,
     /// The current certificates; `None` until the CA is read.
     certificates: watch::Sender<Option<Arc<Certificates>>>,
     /// The current mesh configuration of all sidecars; `None` until the initial list of every
@@ -126,6 +130,7 @@ impl Mesh {
             template,
             trust_domain,
             rotation_step,
+            issuer_secret,
             ..
         } = options;
         let port = sidecar_listener.local_addr()?.port();
@@ -136,6 +141,7 @@ impl Mesh {
             template,
             trust_domain,
             rotation_step,
+            issuer_secret,
             certificates: watch::Sender::default(),
             catalog: watch::Sender::default(),
             traffic: Mutex::default(),

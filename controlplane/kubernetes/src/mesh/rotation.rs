@@ -29,7 +29,23 @@ impl Signers {
     /// The certificates of all trusted CAs in DER, with the signer first.
     pub(super) fn certificates(&self) -> Vec<Vec<u8>> {
         let all = [&self.current].into_iter().chain(&self.next).chain(&self.previous);
-        all.map(|authority| authority.certificate().to_vec()).collect()
+        all.flat_map(|authority| authority.roots().iter().cloned()).collect()
+    }
+
+    /// The signers that lead to the user's own CA `issuer`; `None` if nothing changes now. Under a
+    /// trusted root, it replaces its predecessor at once. A new root waits for a running rotation.
+    pub(super) fn towards(&self, issuer: &Authority) -> Option<Self> {
+        let mut signers = self.clone();
+        let target = signers.next.as_mut().unwrap_or(&mut signers.current);
+
+        if target.has_certificates_of(issuer) {
+            return None;
+        }
+        if target.roots() == issuer.roots() {
+            *target = issuer.clone();
+            return Some(signers);
+        }
+        (!self.is_rotating()).then(|| Self { next: Some(issuer.clone()), ..signers })
     }
 
     pub(super) fn is_rotating(&self) -> bool {
@@ -59,6 +75,21 @@ impl Signers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_issuer_with_another_root_is_trusted_before_it_signs() {
+        let own = Signers::only(Authority::create().unwrap());
+        let issuer = Authority::create().unwrap();
+
+        let first_step = own.towards(&issuer).unwrap();
+        assert_eq!(first_step.certificates(), [own.current.roots(), issuer.roots()].concat());
+        assert!(first_step.towards(&issuer).is_none());
+        assert!(first_step.towards(&Authority::create().unwrap()).is_none());
+
+        let second_step = first_step.step().unwrap();
+        assert!(second_step.current.has_certificates_of(&issuer));
+        assert!(second_step.towards(&issuer).is_none());
+    }
 
     #[test]
     fn neighbouring_steps_trust_each_other() {

@@ -9,6 +9,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime};
 
+use super::external_ca::{self, Chain};
 use crate::NodeId;
 
 /// A DNS name in every node's certificate, for joining nodes that do not know the server's node ID.
@@ -38,13 +39,16 @@ fn text(error: rcgen::Error) -> String {
     format!("a certificate cannot be made: {error}")
 }
 
-/// The cluster's CA: its certificate and private key. Only voters hold it.
+/// A CA with its private key: the cluster's own, or an external one. Only voters hold it.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Authority {
     /// The CA certificate, in DER.
-    certificate: Vec<u8>,
-    /// The private key, as PKCS #8 in PEM.
-    key: String,
+    pub(super) certificate: Vec<u8>,
+    /// The private key in PEM. That of a generated CA is PKCS #8.
+    pub(super) key: String,
+    /// The path to the roots of an external CA; `None` for a generated one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) chain: Option<Box<Chain>>,
 }
 
 impl std::fmt::Debug for Authority {
@@ -63,7 +67,7 @@ impl Authority {
         let mut parameters = authority_parameters();
         parameters.subject_alt_names.push(SanType::URI(TRUST_DOMAIN.try_into().map_err(text)?));
         let certificate = parameters.self_signed(&key).map_err(text)?;
-        Ok(Self { certificate: certificate.der().to_vec(), key: key.serialize_pem() })
+        Ok(Self { certificate: certificate.der().to_vec(), key: key.serialize_pem(), chain: None })
     }
 
     /// The CA certificate, which every node trusts.
@@ -97,9 +101,7 @@ impl Authority {
         title: &str,
         public_key: &[u8],
     ) -> Result<(Vec<u8>, u64), String> {
-        let key = KeyPair::from_pem(&self.key).map_err(text)?;
-        let parameters = authority_parameters();
-        let issuer = Issuer::from_params(&parameters, &key);
+        let issuer = self.issuer().map_err(text)?;
         let public_key = PublicKey(public_key);
         if public_key.0.len() != 65 || public_key.0[0] != 4 {
             return Err("expected the public key of a P-256 key pair".into());
@@ -108,7 +110,8 @@ impl Authority {
         wanted.subject_alt_names.push(SanType::URI(uri.try_into().map_err(text)?));
         wanted.distinguished_name.push(DnType::CommonName, title);
         let now = OffsetDateTime::now_utc();
-        (wanted.not_before, wanted.not_after) = (now - SKEW, now + VALID);
+        wanted.not_before = now - SKEW;
+        wanted.not_after = self.limit_expiry(now, now + VALID).map_err(|it| it.to_string())?;
         wanted.is_ca = IsCa::ExplicitNoCa; // X509-SVID, section 4.1
         wanted.use_authority_key_identifier_extension = true;
         wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -117,6 +120,15 @@ impl Authority {
         let certificate = wanted.signed_by(&public_key, &issuer).map_err(text)?.der().to_vec();
         let until_ms = wanted.not_after.unix_timestamp().unsigned_abs() * 1_000;
         Ok((certificate, until_ms))
+    }
+
+    fn issuer(&self) -> Result<Issuer<'static, KeyPair>, rcgen::Error> {
+        let key = external_ca::parse_key(&self.key)?;
+
+        match self.chain {
+            Some(_) => Issuer::from_ca_cert_der(&self.certificate(), key),
+            None => Ok(Issuer::new(authority_parameters(), key)),
+        }
     }
 }
 

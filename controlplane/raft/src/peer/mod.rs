@@ -11,6 +11,7 @@
 mod certificate;
 mod connect;
 mod dial;
+mod external_ca;
 mod light;
 mod link;
 mod probe;
@@ -22,6 +23,7 @@ mod token;
 pub use certificate::{ANY_NODE, Authority, NodeKey, SPIFFE, VALID, is_premature};
 pub use connect::connect;
 pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, rejection_message, time_for};
+pub use external_ca::{ExternalCaError, ExternalCaFiles, Validity};
 pub use light::{LightAcceptor, LightHandler, LightStream};
 pub use link::{LinkHandler, LinkTls};
 pub use probe::{PeerState, ProbeResponder, SharedSecret, probe};

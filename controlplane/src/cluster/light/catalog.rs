@@ -144,7 +144,7 @@ impl Catalog {
         let gateways = gateways.into_iter().flat_map(|it| it.distinct_instances());
         RemoteView {
             trust_domain: self.mesh.trust_domain.clone(),
-            authorities: self.common().authorities.clone(),
+            authorities: crate::cluster::certificates_of(&self.common().authorities).to_owned(),
             gateways: gateways.map(|gateway| gateway.address).collect(),
             exports: exports.filter(|(_, ports)| !ports.is_empty()).collect(),
             nodes: Vec::new(),

@@ -17,7 +17,6 @@ use super::leases::expire_leases;
 use super::registrar::Registrar;
 use super::session;
 use crate::cluster::member::{Member, lock};
-use crate::cluster::workload;
 use crate::mesh::Common;
 
 /// Maximum number of worker and sidecar connections to one node. They may use at most half of its
@@ -171,7 +170,7 @@ impl LightServer {
             let state = replicated.borrow_and_update().clone();
             let common = Common {
                 trust_domain: state.mesh.trust_domain.clone(),
-                authorities: workload::authorities(&self.member.workload_authorities()),
+                authorities: self.member.trust_bundle(),
                 nodes: self.nodes(),
                 remotes: Default::default(),
             };

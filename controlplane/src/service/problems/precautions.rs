@@ -4,13 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::kinds;
-use crate::api::{NodeStatus, Problem};
+use crate::api::{CaExpiry, NodeStatus, Problem};
 use crate::placement::CacheRole;
 
 /// Remaining validity below which a node's certificate is reported. It is renewed at 36 hours.
 const NODE_CERTIFICATE_SECONDS: u64 = 24 * 3_600;
 const RENEW_NODE: &str = "Start a voter, and check the clocks. The node's log says why its certificate \
     was not renewed.";
+const ROTATE_CA: &str = "Run `corelane cluster rotate`.";
+const REPLACE_EXTERNAL_CA: &str =
+    "Get a new certificate for the CA, and run `corelane cluster rotate --workload-ca DIR`.";
 
 /// The problems in the status of these nodes. `now` is in Unix seconds.
 pub(super) fn problems(nodes: &[NodeStatus], now: u64) -> Vec<Problem> {
@@ -20,6 +23,9 @@ pub(super) fn problems(nodes: &[NodeStatus], now: u64) -> Vec<Problem> {
     problems.extend(lost_services(&running));
     problems.extend(expiring_tokens(&running, now));
     problems.extend(running.iter().filter_map(|node| expiring_certificate(node, now)));
+
+    let ca_expiries = running.iter().flat_map(|node| &node.ca_expiries);
+    problems.extend(ca_expiries.filter_map(|ca| expiring_ca(ca, now)));
     problems
 }
 
@@ -88,6 +94,39 @@ fn expiring_certificate(node: &NodeStatus, now: u64) -> Option<Problem> {
     Some(Problem { remedy: RENEW_NODE.into(), nodes: vec![node.name.clone()], ..problem })
 }
 
+fn expiring_ca(ca: &CaExpiry, now: u64) -> Option<Problem> {
+    if now < ca.warn_at {
+        return None;
+    }
+
+    let subject = if ca.external { "Workload CA" } else { "Cluster CA" };
+    let expiry = time(ca.expires_at);
+    let problem = if now < ca.expires_at {
+        kinds::CREDENTIAL_EXPIRING.problem(subject, format!("expires at {expiry}"))
+    } else {
+        kinds::CERTIFICATE_INVALID.problem(subject, format!("expired at {expiry}"))
+    };
+
+    let remedy = if ca.external { REPLACE_EXTERNAL_CA } else { ROTATE_CA };
+    Some(Problem { remedy: remedy.into(), ..problem })
+}
+
 fn time(unix_seconds: u64) -> jiff::Timestamp {
     jiff::Timestamp::from_second(unix_seconds as i64).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ca_is_reported_before_and_after_it_expires() {
+        let ca = CaExpiry { external: true, expires_at: 300, warn_at: 200 };
+        let nodes = [NodeStatus { ca_expiries: vec![ca], ..NodeStatus::default() }];
+
+        assert!(problems(&nodes, 199).is_empty());
+        assert_eq!(problems(&nodes, 200)[0].kind, "credential_expiring");
+        assert_eq!(problems(&nodes, 300)[0].kind, "certificate_invalid");
+        assert!(problems(&nodes, 300)[0].remedy.contains("--workload-ca"));
+    }
 }

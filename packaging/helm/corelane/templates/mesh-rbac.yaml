@@ -52,6 +52,12 @@ rules:
   resources: [secrets]
   resourceNames: [{{ $name }}, {{ $name }}-replicas]
   verbs: [get, patch]
+{{- with .Values.mesh.issuerSecret }}
+- apiGroups: [""]
+  resources: [secrets]
+  resourceNames: [{{ quote . }}]
+  verbs: [get]
+{{- end }}
 - apiGroups: [coordination.k8s.io]
   resources: [leases]
   verbs: [create]

@@ -34,6 +34,9 @@ spec:
         - --sidecar-image={{ include "corelane.image" . }}
         - {{ printf "--sidecar-resources=%s" (toJson $mesh.sidecarResources) | quote }}
         - --trust-domain={{ $mesh.trustDomain }}
+        {{- with $mesh.issuerSecret }}
+        - {{ printf "--issuer-secret=%s" . | quote }}
+        {{- end }}
         {{- $host := $mesh.listenHost | default "0.0.0.0" }}
         - --health={{ $host }}:9903
         - --replica-listen={{ $host }}:15013

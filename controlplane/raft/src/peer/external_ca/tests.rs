@@ -1,0 +1,94 @@
+//! Tests of the import of an external CA.
+
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer};
+use time::Duration;
+
+use super::*;
+
+struct TestCa {
+    certificate: String,
+    key: String,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+fn create(name: &str, parent: Option<&TestCa>, edit: fn(&mut CertificateParams)) -> TestCa {
+    let mut parameters = CertificateParams::default();
+    parameters.distinguished_name.push(DnType::CommonName, name);
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    edit(&mut parameters);
+
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    let certificate = match parent {
+        Some(parent) => parameters.signed_by(&key, &parent.issuer),
+        None => parameters.self_signed(&key),
+    };
+
+    TestCa {
+        certificate: certificate.unwrap().pem(),
+        key: key.serialize_pem(),
+        issuer: Issuer::new(parameters, key),
+    }
+}
+
+fn import(signer: &TestCa, root: &TestCa) -> Result<Authority, ExternalCaError> {
+    let files = ExternalCaFiles {
+        certificate: &signer.certificate,
+        key: &signer.key,
+        roots: &root.certificate,
+    };
+    Authority::import(files, "shop.test")
+}
+
+#[test]
+fn a_leaf_never_outlives_its_issuer() {
+    let root = create("root", None, |_| {});
+    let signer = create("mesh", Some(&root), |it| {
+        it.not_after = OffsetDateTime::now_utc() + Duration::hours(5);
+    });
+    let authority = import(&signer, &root).unwrap();
+    assert_eq!(authority.intermediates(), [authority.certificate().to_vec()]);
+
+    let key = NodeKey::create().unwrap().public();
+    let (leaf, until_ms) = authority.sign_names(("spiffe://shop.test/a", &[]), "a", &key).unwrap();
+
+    let expiry = authority.chain_validity().unwrap().not_after;
+    assert_eq!(Validity::of_certificate(&leaf).unwrap().not_after, expiry);
+    assert_eq!(until_ms, expiry.unsigned_abs() * 1_000);
+}
+
+#[test]
+fn a_root_signs_without_intermediates() {
+    let root = create("root", None, |_| {});
+    let authority = import(&root, &root).unwrap();
+
+    assert!(authority.intermediates().is_empty());
+    assert_eq!(authority.roots(), [authority.certificate().to_vec()]);
+}
+
+#[test]
+fn each_rejection_names_its_cause() {
+    let root = create("root", None, |_| {});
+    let error = |edit: fn(&mut CertificateParams)| {
+        import(&create("mesh", Some(&root), edit), &root).unwrap_err()
+    };
+
+    assert_eq!(error(|it| it.is_ca = IsCa::ExplicitNoCa), ExternalCaError::NotCa);
+    assert_eq!(
+        error(|it| it.not_after = rcgen::date_time_ymd(2001, 1, 1)),
+        ExternalCaError::Expired
+    );
+    assert_eq!(
+        error(|it| it.not_before = rcgen::date_time_ymd(3001, 1, 1)),
+        ExternalCaError::NotValidYet
+    );
+
+    let mut signer = create("mesh", Some(&root), |_| {});
+    let stranger = create("stranger", None, |_| {});
+    assert!(matches!(import(&signer, &stranger), Err(ExternalCaError::BrokenChain(_))));
+
+    signer.key = stranger.key;
+    assert_eq!(import(&signer, &root).unwrap_err(), ExternalCaError::KeyMismatch);
+
+    signer.certificate.clear();
+    assert_eq!(import(&signer, &root).unwrap_err(), ExternalCaError::Malformed("tls.crt"));
+}

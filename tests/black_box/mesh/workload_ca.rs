@@ -1,0 +1,77 @@
+//! The user's own CA signs for sidecars and programs.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use support::certificates::Authority;
+use support::commands::{must, refused};
+use support::http_node::Folder;
+use support::sidecar::{LIMIT, Sidecar};
+use support::{Node, eventually, tools};
+
+use super::{await_status, instance};
+use crate::control::control_plane::start;
+
+/// Creates a directory for `--workload-ca`, with an RSA intermediate under `root`.
+fn intermediate(root: &Authority, name: &str) -> String {
+    let dir = root.dir.path(name);
+    fs::create_dir(&dir).unwrap();
+    fs::copy(root.file(), dir.join("ca.crt")).unwrap();
+
+    let arguments = format!(
+        "req -x509 -newkey rsa:2048 -nodes -days 20 -keyout tls.key -out tls.crt -subj /CN={name} \
+         -addext basicConstraints=critical,CA:TRUE -CA ../ca.crt -CAkey ../ca.key"
+    );
+    openssl(&dir, &arguments);
+    dir.display().to_string()
+}
+
+fn openssl(dir: &std::path::Path, arguments: &str) -> String {
+    let mut command = Command::new("openssl");
+    tools::must(command.current_dir(dir).args(arguments.split(' ')), Duration::from_secs(60))
+}
+
+/// Issues a certificate, verifies its chain with OpenSSL, and returns the name of its issuer.
+fn verified_issuer(node: &Node, root: &Authority) -> String {
+    let out = root.dir.path("program");
+    let path = out.display().to_string();
+    must(node.admin, &["certificate", "issue", "--name", "spiffe://shop.test/a", "--out", &path]);
+
+    assert_eq!(fs::read(out.join("ca.crt")).unwrap(), fs::read(root.file()).unwrap());
+    openssl(&out, "verify -CAfile ca.crt -untrusted tls.crt tls.crt");
+    openssl(&out, "x509 -in tls.crt -noout -issuer")
+}
+
+#[test]
+fn an_external_ca_signs_and_its_intermediate_is_replaced_at_once() {
+    let dir = Folder::new();
+    let node = start(&dir, "home", &[]);
+    must(node.admin, &["cluster", "token"]);
+    let root = Authority::new();
+
+    let first = intermediate(&root, "first");
+    must(node.admin, &["cluster", "rotate", "--workload-ca", &first]);
+    eventually("only the new root is trusted", 6 * LIMIT, || {
+        let bundle = support::http::get(node.admin, "/api/v1/certificates/authorities").2;
+        bundle.contains("Signer: ") && bundle.matches("BEGIN CERTIFICATE").count() == 1
+    });
+    assert!(verified_issuer(&node, &root).contains("first"));
+
+    let _api = instance(&node, "api", "");
+    let web = Sidecar::start(&node, "web", "--upstream 0=api");
+    await_status(web.upstream("api"), "/head", 200);
+
+    let second = intermediate(&root, "second");
+    assert!(
+        must(node.admin, &["cluster", "rotate", "--workload-ca", &second]).contains("from now on")
+    );
+    assert!(verified_issuer(&node, &root).contains("second"));
+    eventually("the sidecar renews", LIMIT, || web.output().contains("certificate is renewed"));
+    await_status(web.upstream("api"), "/head", 200);
+
+    fs::copy(format!("{second}/tls.key"), format!("{first}/tls.key")).unwrap();
+    let rejection = refused(node.admin, &["cluster", "rotate", "--workload-ca", &first]);
+    assert!(rejection.contains("does not match"), "{rejection}");
+    assert!(verified_issuer(&node, &root).contains("second"));
+}
