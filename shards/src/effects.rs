@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use store::latency::Spike;
@@ -16,9 +17,10 @@ use store::watch::ReadyKeys;
 
 use crate::acl::LogEntry;
 use crate::blocking::BlockedCommand;
-use crate::ids::{ClientId, ShardId};
+use crate::ids::{ClientId, DbId, ShardId};
 use crate::pubsub::{Publication, Subscriber, Topic};
 use crate::script::Script;
+use crate::session::Session;
 use crate::slow_log::SlowCommand;
 use crate::tracking::Invalidation;
 
@@ -83,6 +85,45 @@ pub enum Slow {
     Spike(Spike),
     /// An entry for ACL LOG.
     Denied(Box<LogEntry>),
+    /// A line for the node's log, which the client's shard writes.
+    Audit(Box<AuditEntry>),
+}
+
+/// A command that has flushed keys, or changed users or settings.
+#[derive(Debug)]
+pub struct AuditEntry {
+    /// The command with the names of its users or settings, in printable ASCII.
+    pub command: String,
+    /// The client's database.
+    pub db: DbId,
+    /// The client that has sent the command.
+    pub client: AuditedClient,
+}
+
+/// The client of an [`AuditEntry`].
+#[derive(Debug)]
+pub enum AuditedClient {
+    /// A client whose user is known.
+    Known {
+        /// The name of the ACL user, in printable ASCII.
+        user: String,
+        /// The client's address, where it has one.
+        peer: Option<SocketAddr>,
+    },
+    /// A client whose user only its own shard knows.
+    Remote {
+        /// The client's shard.
+        shard: ShardId,
+        /// The number of the client's connection on that shard.
+        connection: u64,
+    },
+}
+
+impl AuditedClient {
+    /// The client of a local `session`.
+    pub fn of(session: &Session) -> Self {
+        Self::Known { user: session.username().escape_ascii().to_string(), peer: session.peer }
+    }
 }
 
 /// A subscription that has ended.

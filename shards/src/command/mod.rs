@@ -8,6 +8,7 @@
 
 mod access;
 mod args;
+mod audit;
 mod availability;
 mod catalog_changes;
 mod cluster_port;

@@ -6,7 +6,7 @@
 
 use driver::{ConnKey, Driver};
 use shards::command::{ConnStats, count_error_in_transaction, count_operation, run_local};
-use shards::effects::{Effects, Slow};
+use shards::effects::{AuditEntry, AuditedClient, Effects, Slow};
 use shards::ids::{ShardId, SlotId};
 use shards::multi_shard::{
     Granted, MultiShardOp, Outcome, RunningTask, ShardTask, Step, TaskReply, WaitTime,
@@ -30,6 +30,17 @@ const LONG_STEPS: usize = 8;
 /// Number of per-shard parts from which a multi-shard operation counts as large. Such an operation
 /// leaves megabytes of freed memory in the allocator when it ends.
 const MANY_PARTS: usize = 4_096;
+
+/// Logs an administrative command. A shard's log lines go through a queue that never blocks.
+fn write_audit_line(entry: &AuditEntry) {
+    let (user, peer) = match &entry.client {
+        AuditedClient::Known { user, peer } => (user.as_str(), *peer),
+        AuditedClient::Remote { .. } => ("(disconnected)", None),
+    };
+    let client = peer.map(tracing::field::display);
+
+    tracing::info!(target: "audit", user, client, db = entry.db.0, "{}", entry.command);
+}
 
 impl RespServer {
     /// Advances all operations until they need a message from another shard.
@@ -370,6 +381,22 @@ impl RespServer {
                     }
                 } else {
                     to = shard;
+                }
+            }
+            if let Slow::Audit(entry) = &mut slow {
+                to = cx.shard.id;
+                if let AuditedClient::Remote { shard, connection } = entry.client {
+                    to = shard;
+                    if shard == cx.shard.id
+                        && let Some(conn) = self.conns.get(key_of(connection))
+                    {
+                        entry.client = AuditedClient::of(&conn.session);
+                    }
+                }
+
+                if to == cx.shard.id || cx.mesh.is_none() {
+                    write_audit_line(entry);
+                    continue;
                 }
             }
             match &mut cx.mesh {

@@ -106,6 +106,7 @@ fn change_user(c: &mut Context<'_>) -> Done {
     c.shard.define(Section::User, name, &body);
     close_denied_subscribers(c, name);
     c.reply.ok();
+    crate::command::audit::record(c);
     Ok(())
 }
 
@@ -128,6 +129,7 @@ fn delete_users(c: &mut Context<'_>) -> Done {
         }
     }
     c.reply.count(removed);
+    crate::command::audit::record(c);
     Ok(())
 }
 

@@ -43,6 +43,7 @@ pub(crate) fn load(c: &mut Context<'_>) -> Result<(), CommandError> {
         super::acl::close_denied_subscribers(c, name);
     }
     c.reply.ok();
+    crate::command::audit::record(c);
     Ok(())
 }
 

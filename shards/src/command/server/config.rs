@@ -55,6 +55,7 @@ pub(crate) fn config_set(c: &mut Context<'_>) -> Done {
     })?;
     c.shard.set_settings(settings);
     c.reply.ok();
+    crate::command::audit::record(c);
     Ok(())
 }
 

@@ -266,6 +266,7 @@ pub(crate) fn flushdb(c: &mut Context<'_>) -> Done {
     flush_for_client(c, c.session.db);
     c.shard.invalidate_all(c.session);
     c.reply.ok();
+    crate::command::audit::record(c);
     Ok(())
 }
 
@@ -279,6 +280,7 @@ pub(crate) fn flushall(c: &mut Context<'_>) -> Done {
     }
     c.shard.invalidate_all(c.session);
     c.reply.ok();
+    crate::command::audit::record(c);
     Ok(())
 }
 
