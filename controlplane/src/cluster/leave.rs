@@ -4,6 +4,7 @@
 use std::io;
 use std::path::Path;
 
+use atomic_file::stored_file::FileError;
 use documents::configuration::ConfigState;
 use jobs::export_standalone_jobs;
 use raft::replay;
@@ -12,39 +13,52 @@ use super::files::{self, Files};
 use super::machine::{ConfigMachine, Replicated};
 use super::{CONFIG_DIR, ClusterIdentity, JOBS_DIR, random};
 
+/// Why the state of a stopped member cannot be kept.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LeaveError {
+    #[error("{0}")]
+    File(FileError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The Raft log cannot be replayed.
+    #[error("{0}")]
+    Log(String),
+}
+
 /// Reads the newest configuration from a member's Raft log. Its last change may not have been
 /// acknowledged.
 ///
 /// # Errors
 /// If the log is damaged.
 pub(crate) fn newest_in_log(directory: &Path) -> Result<Option<ConfigState>, String> {
-    Ok(replay_log(directory)?.map(|state| ConfigState::clone(&state.configuration)))
+    let state = replay_log(directory).map_err(|error| error.to_string())?;
+    Ok(state.map(|state| ConfigState::clone(&state.configuration)))
 }
 
 /// Stores the identity of a member's cluster, for the cluster that the node will bootstrap.
 ///
 /// # Errors
 /// If a file of the member is damaged, or the identity cannot be stored.
-pub(crate) fn keep_identity(directory: &Path) -> Result<(), String> {
-    let Some(saved) = Files::read(directory).map_err(|error| error.to_string())? else {
+pub(crate) fn keep_identity(directory: &Path) -> Result<(), LeaveError> {
+    let Some(saved) = Files::read(directory).map_err(LeaveError::File)? else {
         return Ok(());
     };
-    let files = Files::new(directory).map_err(|error| error.to_string())?;
-    let keys = files.authorities().map_err(|error| error.to_string())?;
+    let files = Files::new(directory)?;
+    let keys = files.authorities().map_err(LeaveError::File)?;
     let state = replay_log(directory)?.unwrap_or_default();
 
     let identity = ClusterIdentity::of(&state, saved.identity.authorities, &keys);
-    identity.save(directory).map_err(|error| error.to_string())
+    Ok(identity.save(directory)?)
 }
 
-fn replay_log(directory: &Path) -> Result<Option<Replicated>, String> {
+fn replay_log(directory: &Path) -> Result<Option<Replicated>, LeaveError> {
     let dir = directory.join(CONFIG_DIR);
     if !dir.exists() {
         return Ok(None);
     }
-    let number = files::number(directory).map_err(|error| error.to_string())?;
+    let number = files::number(directory)?;
     let (machine, replicated) = ConfigMachine::new(None);
-    replay(&dir, number, random(), Box::new(machine))?;
+    replay(&dir, number, random(), Box::new(machine)).map_err(LeaveError::Log)?;
     let state = replicated.borrow().clone();
     Ok(Some(state))
 }

@@ -2,8 +2,8 @@
 //! its dates.
 
 use raft::peer::{
-    CallRejection, Identity, NodeKey, RenewalRequest, VALID, call_before_joining, fingerprint,
-    is_premature,
+    CallRejection, Identity, NodeKey, RenewalError, RenewalRequest, VALID, call_before_joining,
+    fingerprint, is_premature,
 };
 use raft::{GroupStatus, now_ms};
 
@@ -15,6 +15,28 @@ pub(super) const RENEW_INVALID: u8 = 81;
 
 /// A certificate in DER, and its expiry in Unix milliseconds.
 type Certified = (Vec<u8>, u64);
+
+/// Why this node has not obtained a new certificate.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CertifyError {
+    #[error("no leader is known")]
+    NoLeader,
+    #[error("the leader's address is not known")]
+    NoLeaderAddress,
+    #[error("no other node is known")]
+    NoOtherNode,
+    #[error("{0}")]
+    NewKey(String),
+    /// The error of the call to the leader.
+    #[error("{0}")]
+    Leader(String),
+    #[error("{address}: {source}")]
+    Member { address: String, source: std::io::Error },
+    #[error(transparent)]
+    Request(#[from] RenewalError),
+    #[error(transparent)]
+    Encoding(#[from] serde_json::Error),
+}
 
 /// Why other nodes reject a certificate that expires at `until_ms`, if they do.
 pub(super) fn date_fault(until_ms: u64, now_ms: u64) -> Option<&'static str> {
@@ -36,17 +58,19 @@ impl Member {
         &self,
         identity: &mut Identity,
         status: &GroupStatus,
-    ) -> Result<(), String> {
-        let key = NodeKey::create()?;
+    ) -> Result<(), CertifyError> {
+        let key = NodeKey::create().map_err(CertifyError::NewKey)?;
 
         let certified = if let Ok(certified) = self.certify(identity.node, &key.public()) {
             certified
         } else if date_fault(identity.until_ms, now_ms()).is_some() {
             self.ask_without_certificate(identity, &key, status).await?
         } else {
-            let leader = status.leader.ok_or("no leader is known")?;
-            let address = status.members.get(&leader).ok_or("the leader's address is not known")?;
-            self.ask((leader, address), RENEW, &key.public(), SHORT).await?
+            let leader = status.leader.ok_or(CertifyError::NoLeader)?;
+            let address = status.members.get(&leader).ok_or(CertifyError::NoLeaderAddress)?;
+            self.ask((leader, address), RENEW, &key.public(), SHORT)
+                .await
+                .map_err(CertifyError::Leader)?
         };
 
         (identity.certificate, identity.until_ms) = certified;
@@ -60,9 +84,9 @@ impl Member {
         identity: &Identity,
         key: &NodeKey,
         status: &GroupStatus,
-    ) -> Result<Certified, String> {
-        let request = RenewalRequest::new(identity, key).map_err(|error| error.to_string())?;
-        let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
+    ) -> Result<Certified, CertifyError> {
+        let request = RenewalRequest::new(identity, key)?;
+        let body = serde_json::to_vec(&request)?;
 
         let mut others: Vec<_> =
             status.members.iter().filter(|it| *it.0 != identity.node).collect();
@@ -77,12 +101,17 @@ impl Member {
                 self.record_contact(&response);
 
                 match response {
-                    Ok(body) => return serde_json::from_slice(&body).map_err(|it| it.to_string()),
-                    Err(error) => _ = first_error.get_or_insert(format!("{address}: {error}")),
+                    Ok(body) => return Ok(serde_json::from_slice(&body)?),
+                    Err(source) => {
+                        first_error.get_or_insert(CertifyError::Member {
+                            address: address.clone(),
+                            source,
+                        });
+                    }
                 }
             }
         }
-        Err(first_error.unwrap_or_else(|| "no other node is known".into()))
+        Err(first_error.unwrap_or(CertifyError::NoOtherNode))
     }
 
     /// Serves [`RENEW_INVALID`].

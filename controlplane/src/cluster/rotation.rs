@@ -217,7 +217,7 @@ impl Member {
         }
         let has_new_signer = has_changed && trust.signer == 1;
         if is_old || has_new_signer {
-            self.certify_again(&mut saved.identity, status).await?;
+            self.certify_again(&mut saved.identity, status).await.map_err(|it| it.to_string())?;
         }
         self.endpoint.identify(&saved.identity)?;
         self.files.save(&saved).map_err(|error| error.to_string())?;

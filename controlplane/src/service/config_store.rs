@@ -100,7 +100,7 @@ pub fn leave_cluster(directory: &Path, keep: Keep) -> Result<LeaveOutcome, Strin
         prepare(directory, &newest).and_then(PreparedFile::commit).map_err(text)?;
         keep_jobs(directory)?;
         if keep == Keep::ConfigurationAndIdentity {
-            keep_identity(directory)?;
+            keep_identity(directory).map_err(|error| error.to_string())?;
         } else {
             ClusterIdentity::set_aside(directory).map_err(text)?;
         }
