@@ -210,6 +210,16 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         items(&policy["spec"]["limits"]).any(|limit| has_any(limit, &["beforeAuthentication"]))
     }),
     DocumentFeature {
+        feature: Feature { name: "a list or a sum in jsonField", level: 6 },
+        kind: "RateLimitPolicy",
+        is_used: |policy| {
+            items(&policy["spec"]["limits"]).any(|limit| {
+                let field = &limit["chargeAfter"]["jsonField"];
+                field.is_array() || field.as_str().is_some_and(|text| text.contains(" + "))
+            })
+        },
+    },
+    DocumentFeature {
         feature: Feature { name: "sharedWith of a limit", level: 5 },
         kind: "RateLimitPolicy",
         is_used: |policy| items(&policy["spec"]["limits"]).any(|it| has_any(it, &["sharedWith"])),

@@ -100,6 +100,9 @@ fn rewrite(node: &mut Node, field_type: &FieldType, has_empty: bool) {
             }
         }
         (FieldType::Either(_, map), Value::Map(_)) => rewrite(node, map, has_empty),
+        (FieldType::Either(_, list), Value::List(_)) if matches!(list, FieldType::List { .. }) => {
+            rewrite(node, list, has_empty);
+        }
         (FieldType::Either(one, _), _) => rewrite(node, one, has_empty),
         (FieldType::List { of, .. }, Value::List(items)) => {
             items.iter_mut().for_each(|item| rewrite(item, of, has_empty));

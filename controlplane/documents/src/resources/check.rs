@@ -96,6 +96,9 @@ fn value(node: &Node, field_type: &FieldType, path: &Path<'_>, errors: &mut Vec<
             object(node, &fields.iter().collect::<Vec<_>>(), open, path, errors);
         }
         (FieldType::Either(_, map), Value::Map(_)) => value(node, map, path, errors),
+        (FieldType::Either(_, list), Value::List(_)) if matches!(list, FieldType::List { .. }) => {
+            value(node, list, path, errors);
+        }
         (FieldType::Either(one, _), _) => value(node, one, path, errors),
         (FieldType::Scalars, Value::Map(entries)) => {
             for entry in

@@ -81,7 +81,7 @@ pub enum FieldType {
     Object(&'static [Field]),
     /// A map with these fields and any others.
     Open(&'static [Field]),
-    /// A field that accepts either a single value of the first type or a map of the second type.
+    /// A field that accepts either a single value of the first type or a map or list of the second.
     Either(&'static FieldType, &'static FieldType),
     /// A map of strings to strings.
     Texts,

@@ -133,7 +133,10 @@ impl Walk<'_> {
             None if cost == 0 => return (true, "the request costs nothing".into()),
             None => String::new(),
             Some(LateCharge::Header(name)) => format!(" and the response's {name}"),
-            Some(LateCharge::JsonField(path)) => format!(" and the response's {}", path.join(".")),
+            Some(LateCharge::JsonField(sums)) => {
+                let sums: Vec<String> = sums.iter().map(ToString::to_string).collect();
+                format!(" and the response's {}", sums.join(" or "))
+            }
         };
 
         // A header or a parameter may be an API key.

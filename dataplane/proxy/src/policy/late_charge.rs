@@ -12,7 +12,8 @@ use limit::managed::Operation;
 use routing::config::limits::LateCharge;
 
 use super::body_decoder::BodyDecoder;
-use super::json_field::{JsonField, parse_tokens};
+use super::json_field::parse_tokens;
+use super::json_usage::JsonUsage;
 use super::managed_limits::Releases;
 use crate::exchange::Exchange;
 
@@ -30,7 +31,7 @@ pub(crate) struct LateCharges {
 struct PendingCharge {
     bucket: Vec<u8>,
     source: Arc<LateCharge>,
-    body: JsonField,
+    body: JsonUsage,
 }
 
 impl Exchange {
@@ -72,7 +73,7 @@ impl LateCharges {
         self.pending.push(PendingCharge {
             bucket: bucket.into(),
             source: source.clone(),
-            body: JsonField::default(),
+            body: JsonUsage::default(),
         });
     }
 
@@ -85,7 +86,12 @@ impl LateCharges {
                 .get(..EVENT_STREAM.len())
                 .is_some_and(|it| it.eq_ignore_ascii_case(EVENT_STREAM))
         });
-        self.pending.iter_mut().for_each(|it| it.body = JsonField::new(is_event_stream));
+        for PendingCharge { source, body, .. } in &mut self.pending {
+            if let LateCharge::JsonField(sums) = &**source {
+                *body = JsonUsage::new(sums, is_event_stream);
+            }
+        }
+
         let reads_body = self.pending.iter().any(PendingCharge::reads_body);
         self.decoder =
             (reads_body && codings(fields, bytes).next().is_some()).then(BodyDecoder::new);
@@ -98,8 +104,8 @@ impl LateCharges {
     pub(crate) fn read_body(&mut self, data: &[u8]) {
         let mut read = |data: &[u8]| {
             for PendingCharge { source, body, .. } in &mut self.pending {
-                if let LateCharge::JsonField(path) = &**source {
-                    body.read(path, data);
+                if let LateCharge::JsonField(sums) = &**source {
+                    body.read(sums, data);
                 }
             }
         };
@@ -138,8 +144,10 @@ impl LateCharges {
 
 impl Drop for LateCharges {
     fn drop(&mut self) {
-        for PendingCharge { bucket, body, .. } in &mut self.pending {
-            charge(&self.releases, bucket, body.value());
+        for PendingCharge { bucket, source, body } in &mut self.pending {
+            if let LateCharge::JsonField(sums) = &**source {
+                charge(&self.releases, bucket, body.tokens(sums));
+            }
         }
     }
 }

@@ -5,6 +5,7 @@ pub(super) mod adaptive_concurrency;
 mod body_decoder;
 pub(super) mod circuit_breaker;
 mod json_field;
+mod json_usage;
 pub(super) mod judged_paths;
 pub(super) mod late_charge;
 pub(super) mod ledger;

@@ -120,8 +120,31 @@ pub enum Condition {
 pub enum LateCharge {
     /// A header or trailer with this name.
     Header(String),
-    /// A number in the JSON body, identified by its path of member names.
-    JsonField(Vec<String>),
+    /// The largest of these alternatives in the JSON body.
+    JsonField(Vec<JsonSum>),
+}
+
+/// A sum of numbers in a JSON body.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct JsonSum {
+    /// The member names that lead to each number.
+    pub paths: Vec<Vec<String>>,
+}
+
+impl JsonSum {
+    /// Parses text such as `usage.input_tokens + usage.output_tokens`.
+    #[must_use]
+    pub fn parse(text: &str) -> Self {
+        let paths = text.split(" + ").map(|path| path.split('.').map(String::from).collect());
+        Self { paths: paths.collect() }
+    }
+}
+
+impl std::fmt::Display for JsonSum {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let paths: Vec<String> = self.paths.iter().map(|path| path.join(".")).collect();
+        f.write_str(&paths.join(" + "))
+    }
 }
 
 impl Limit {

@@ -39,9 +39,13 @@ static COSTS: FieldType = FieldType::Object(&[
 ]);
 
 static JSON_FIELD: Format = Format {
-    expect: "at most 8 names with dots between them, as in usage.total_tokens",
+    expect: "at most 8 names with dots between them, as in usage.total_tokens, or up to 4 such \
+        fields with ' + ' between them",
     accepts: |text| {
-        text.len() <= 256 && text.split('.').count() <= 8 && !text.split('.').any(str::is_empty)
+        let is_path = |path: &str| {
+            path.len() <= 256 && path.split('.').count() <= 8 && !path.split('.').any(str::is_empty)
+        };
+        text.split(" + ").count() <= 4 && text.split(" + ").all(is_path)
     },
 };
 
@@ -54,9 +58,12 @@ static LATE_CHARGE: FieldType = FieldType::Object(&[
     ),
     optional(
         "jsonField",
-        FieldType::Text(&JSON_FIELD),
+        FieldType::Either(
+            &FieldType::Text(&JSON_FIELD),
+            &FieldType::List { of: &FieldType::Text(&JSON_FIELD), least: 1 },
+        ),
         "Field of the JSON body with the number of tokens. Of server-sent events, the last one with this \
-         field counts.",
+         field counts. Of a list of up to 8 alternatives, the largest counts.",
     ),
 ]);
 

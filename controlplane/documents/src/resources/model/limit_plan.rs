@@ -1,7 +1,7 @@
 //! The fields of a rate limit that depend on the request: `when`, `cost` and `chargeAfter`.
 
 use routing::config::input::{Key, Limit};
-use routing::config::limits::{Condition, LateCharge, Plan};
+use routing::config::limits::{Condition, JsonSum, LateCharge, Plan};
 use routing::config::route_path;
 
 use super::ModelReader;
@@ -10,9 +10,14 @@ use super::policy::key_named;
 use crate::resources::formats::LIMIT_KEY;
 use crate::resources::tree::{Entry, Node, Value, shortened};
 
+/// Maximum number of alternatives in `chargeAfter.jsonField`. Each of their fields scans the body.
+const MAX_JSON_ALTERNATIVES: usize = 8;
+
 /// Reads `when`, `cost` and `chargeAfter` of the limit at `node`. `namespace` is the namespace of
 /// the limit's policy.
 pub(super) fn read(path: &str, node: &Node, namespace: &str, reader: &mut ModelReader<'_>) -> Plan {
+    let field = json_field(path, node, reader);
+
     let path = format!("{path}.when");
     let conditions = value_map(&path, node.get("when"), reader).into_iter();
     let conditions = conditions.filter_map(|(entry, values)| {
@@ -21,14 +26,27 @@ pub(super) fn read(path: &str, node: &Node, namespace: &str, reader: &mut ModelR
             .ok()
     });
     let text = |field: &str| node.get("chargeAfter")?.get(field)?.text();
-    let field = text("jsonField")
-        .map(|it| LateCharge::JsonField(it.split('.').map(String::from).collect()));
     Plan {
         conditions: conditions.collect(),
         method_costs: method_costs(node).collect(),
         late_charge: field.or(text("header").map(|name| LateCharge::Header(name.into()))),
         is_before_authentication: is_true(node, "beforeAuthentication"),
     }
+}
+
+/// Reads `chargeAfter.jsonField` of the limit at `node`: one sum of fields, or a list of them.
+fn json_field(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option<LateCharge> {
+    let field = node.get("chargeAfter")?.get("jsonField")?;
+    if field.items().len() > MAX_JSON_ALTERNATIVES {
+        let text = format!(
+            "{path}.chargeAfter.jsonField: expected at most {MAX_JSON_ALTERNATIVES} alternatives"
+        );
+        reader.error(field.at, text);
+    }
+
+    let texts = field.text().into_iter().chain(field.items().iter().filter_map(Node::text));
+    let sums: Vec<JsonSum> = texts.map(JsonSum::parse).collect();
+    (!sums.is_empty()).then_some(LateCharge::JsonField(sums))
 }
 
 /// Rejects `beforeAuthentication` in the limit at `node` if the limit needs the result of
