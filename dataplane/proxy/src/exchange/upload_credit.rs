@@ -21,7 +21,7 @@ pub(crate) struct UploadProgress {
 }
 
 /// The time that a client has earned for sending the rest of one request body.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct UploadCredit {
     earned_until: Nanos,
     /// The bytes of the connection that `earned_until` includes.
