@@ -157,11 +157,12 @@ pub(crate) fn manifests(
     // Each family and port of the upstreams has a slice.
     let is_free = |name: &str| {
         let mut slices = (1..=flags.len()).map(|n| format!("{name}-{n}"));
-        !["HTTPRoute", "TCPRoute", "Service", "BackendTLSPolicy"]
-            .iter()
-            .any(|kind| is_taken(kind, name))
-            && !slices.any(|slice| is_taken("EndpointSlice", &slice))
-            && !(has_policies && is_taken("TrafficPolicy", name))
+        let kinds = ["HTTPRoute", "TCPRoute", "Service", "BackendTLSPolicy"];
+        let is_in_use = kinds.iter().any(|kind| is_taken(kind, name))
+            || slices.any(|slice| is_taken("EndpointSlice", &slice))
+            || (has_policies && is_taken("TrafficPolicy", name));
+
+        !is_in_use
     };
     let mut gateway_name = "proxy".to_owned();
     for n in 2.. {
