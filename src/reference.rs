@@ -240,10 +240,7 @@ const REMEDIES: &[(&str, &str)] = &[
         "bad_accel_redirect",
         "let the backend send one `X-Accel-Redirect`, with a path without `..` or with `@NAME`",
     ),
-    (
-        "body_not_kept",
-        "raise `maxSize` of [`bufferBody`](../proxy/filters.md#buffering-of-request-bodies)",
-    ),
+    ("body_not_kept", "give the rule a [`spool`](../proxy/slow-clients.md)"),
     (
         "no_file",
         "check `root` and `stripPrefix`; some files are [never served](../proxy/static-files.md#files-that-are-never-served)",
@@ -255,6 +252,11 @@ const REMEDIES: &[(&str, &str)] = &[
         "files_busy",
         "raise the limits of open files (`LimitNOFILE`) and threads (`TasksMax`), and check the disk",
     ),
+    (
+        "spool_full",
+        "see which [limit of the spool](../proxy/slow-clients.md#limits) `corelane_http_spool_limited_bodies_total` counts",
+    ),
+    ("spool_unreadable", "read the log, and check the disk of `--spool-dir`"),
     ("file_changed", "replace files by renaming new ones, instead of writing to them"),
     ("encoding_failed", "check the node's memory"),
     ("unresolved", "read the log, and check the name with `getent hosts NAME`"),

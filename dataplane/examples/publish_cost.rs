@@ -90,6 +90,7 @@ fn setup(served: Publisher<ActiveConfig>) -> Setup {
         stats: control.protocols.http.clone(),
         causes: control.protocols.http_errors.clone(),
         log: None,
+        body_storage: Arc::default(),
         descriptors: 1_000,
         seed: 1,
     };

@@ -96,6 +96,19 @@ pub(crate) struct ServeOptions {
     /// Cache the responses of all --proxy routes, as far as their headers allow.
     #[arg(long, help_heading = PROXY, requires = "proxy")]
     pub(crate) proxy_cache: bool,
+    /// Spool the requests and responses of all --proxy routes, in memory and then on disk, so that a slow
+    /// client never holds a worker of the backend.
+    #[arg(long, help_heading = PROXY, requires = "proxy")]
+    pub(crate) buffer: bool,
+    /// Directory for the nameless files of spooled bodies. Default: the data directory, or else $TMPDIR.
+    #[arg(long, help_heading = PROXY, value_name = "DIR")]
+    pub(crate) spool_dir: Option<PathBuf>,
+    /// Maximum disk space of all spooled bodies. The spool also leaves room for the node's own data.
+    #[arg(long, help_heading = PROXY, value_name = "BYTES", default_value = "16gb", value_parser = bytes)]
+    pub(crate) spool_size: u64,
+    /// Maximum disk space of the spooled bodies of one client address. Default: half of --spool-size.
+    #[arg(long, help_heading = PROXY, value_name = "BYTES", value_parser = bytes)]
+    pub(crate) spool_client_size: Option<u64>,
     /// Which requests may use a connection to a --proxy backend again: those of any client (shared, the
     /// default), those of one client connection (private), or none (never).
     #[arg(long, help_heading = PROXY, value_name = "POLICY", requires = "proxy", value_parser = connection_reuse)]

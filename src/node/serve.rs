@@ -35,7 +35,7 @@ use crate::node::startup::proxy_setup::ProxySetups;
 use crate::node::startup::shard_threads::{ShardSetup, ShardThreads};
 use crate::node::startup::sockets::Addresses;
 use crate::node::startup::storage::{Journal, NodeStorage, StorageOptions};
-use crate::node::startup::{data_dir, early_start};
+use crate::node::startup::{body_storage, data_dir, early_start};
 use crate::node::upgrade::requests::Requests;
 use crate::node::upgrade::{Inheritance, NodeFlags, RunningNode};
 
@@ -69,6 +69,7 @@ fn serve(
         mesh_gateway,
         sentinel,
     } = Prepared::new(options, inherited)?;
+    body_storage::check_directory(options).map_err(|error| error.to_string())?;
     inherited.check_threads()?;
     inherited.report_checked();
     if inherited.is_check() {
@@ -90,6 +91,7 @@ fn serve(
     }
     let jobs =
         Jobs::new(options, storage.path.as_deref(), &control.config.listeners, &shards.handles)?;
+    let bodies = body_storage::default_settings(max_connections, u64::from_ne_bytes(random()?));
     let proxies = ProxySetups::new(
         &control.config.listeners,
         (routes, &control.config.inputs),
@@ -98,6 +100,7 @@ fn serve(
         (log_senders, tracers),
         // Not the stored hash seed, with which request IDs would repeat after a restart.
         (max_connections, u64::from_ne_bytes(random()?)),
+        &body_storage::of_node(options, storage.path.as_deref(), bodies),
     )?;
     let served = proxies.served.clone();
     replication::drop_stale_checkpoint(options, storage.path.as_deref())?;

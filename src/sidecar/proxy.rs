@@ -25,7 +25,7 @@ use shards::time::Nanos;
 use crate::node::observe::logging::{self, Log, ShardLogs};
 use crate::node::options::DriverFlag;
 use crate::node::random::random;
-use crate::node::startup::{node_settings, shard_threads};
+use crate::node::startup::{body_storage, node_settings, shard_threads};
 
 /// Pause between attempts to publish a configuration while the shard still uses older versions.
 const PUBLISH_PAUSE: Duration = Duration::from_millis(5);
@@ -125,13 +125,16 @@ impl MeshProxy {
         let (handle, tls) = (Arc::<ShardHandle>::default(), publication(TlsConfigs::default()));
         handle.limit_drain(Nanos(options.drain_timeout.as_nanos() as u64));
         let mut settings = Settings::default();
+        let descriptors = node_settings::limit_clients(&mut settings, 1)?;
+        let bodies = body_storage::default_settings(descriptors, u64::from_ne_bytes(random()?));
         let proxy = proxy::Setup {
             served: served.clone(),
             stats: handle.protocols.http.clone(),
             causes: handle.protocols.http_errors.clone(),
             log: options.access_log,
             traces: options.traces,
-            descriptors: node_settings::limit_clients(&mut settings, 1)?,
+            descriptors,
+            body_storage: Arc::new(proxy::BodyStorage::new(bodies)),
             seed: u64::from_ne_bytes(random()?),
         };
         let (limits, mut limit_ports) = LimitService::start(LimitServiceSetup {

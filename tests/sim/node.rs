@@ -116,6 +116,7 @@ fn proxy_of(
         causes: control.protocols.http_errors.clone(),
         log: None,
         traces: None,
+        body_storage: Arc::default(),
         descriptors: 2_000,
         seed: seed.rotate_left(n as u32),
     }

@@ -100,6 +100,7 @@ impl Shards {
                 causes: handle.protocols.http_errors.clone(),
                 log: None,
                 traces: None,
+                body_storage: Arc::default(),
                 descriptors: MAX_CONNECTIONS.into(),
                 seed: SEED + core as u64,
             };

@@ -75,6 +75,7 @@ const MATCH_SELECTORS: Feature =
 
 const WEB_OPTIONS: Feature =
     Feature { name: "header rules, body buffering and options of static files", level: 5 };
+const SPOOL: Feature = Feature { name: "the spool of a rule", level: 6 };
 const REROUTES: Feature = Feature { name: "routing a request again", level: 5 };
 
 /// A version-gated feature, and the kind of configuration document that can use it.
@@ -244,6 +245,12 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         is_used: |route| route_filters(route).any(reroutes),
     },
     DocumentFeature { feature: REROUTES, kind: "HTTPFilter", is_used: |it| reroutes(&it["spec"]) },
+    DocumentFeature {
+        feature: SPOOL,
+        kind: "HTTPRoute",
+        is_used: |it| route_filters(it).any(has_spool),
+    },
+    DocumentFeature { feature: SPOOL, kind: "HTTPFilter", is_used: |it| has_spool(&it["spec"]) },
     DocumentFeature {
         feature: WEB_OPTIONS,
         kind: "HTTPRoute",
@@ -429,6 +436,10 @@ fn has_web_options(filter: &Value) -> bool {
         || has_any(&filter["regexRewrite"], &["splitRequestURI"])
         || has_any(&filter["staticFiles"], &OF_FILES)
         || has_any(&filter["cache"], &["defaultTTLStatuses", "uncacheableHeaders"])
+}
+
+fn has_spool(filter: &Value) -> bool {
+    has_any(&filter["requestOptions"], &["spool"])
 }
 
 fn reroutes(filter: &Value) -> bool {

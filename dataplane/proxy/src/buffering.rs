@@ -1,8 +1,9 @@
-//! The `bufferBody` phase: reads a request's body before a backend is chosen, so that a slow client
-//! holds no backend connection.
+//! The phase of `bufferBody` and `spool`: reads a request's body before a backend is chosen, so that
+//! a slow client holds no backend connection.
 //!
 //! The bytes collect in the exchange's [`EarlyBody`], and are forwarded from there like those that
-//! an HTTP/2 client has sent during any other wait.
+//! an HTTP/2 client has sent during any other wait. A body that outgrows the memory is streamed with
+//! `bufferBody`, and continues in a [`SpooledUpload`] with `spool`.
 //!
 //! ```text
 //! begin --> Wait::Body --the end, or a limit--> Wait::Buffered --> the next phase
@@ -12,20 +13,23 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use base::time::Nanos;
 use driver::telemetry::ProxyStats;
 use http_codec::{Body, BodyEvent, Framing, Version};
+use routing::config::extension_filters::BodyBuffering;
 
 use super::buffers::Buffers;
 use super::downstream::ClientWriter;
 use super::error::ProxyError;
-use super::exchange::{EarlyBody, Exchange, ExchangeId, Wait};
+use super::exchange::{EarlyBody, Exchange, ExchangeId, FOREVER, Request, Wait};
 use super::phases::Stop;
 use super::rule_phases::{PhaseContext, PhaseResult};
+use super::spool::{BodyKind, BodyStorage, Owner, SpooledUpload, Spools, UploadLimits};
 
-/// Memory for the buffered bodies of a node. Each shard has an equal share.
-const MAX_NODE_BYTES: usize = 256 << 20;
+/// The limits of a rule that has `spool` without `bufferBody`. Its short bodies need no spool.
+const BEFORE_SPOOLING: BodyBuffering = BodyBuffering { max_bytes: 64 << 10, timeout_ns: FOREVER.0 };
 
 /// The buffered request bodies of one shard.
 #[derive(Debug)]
@@ -34,6 +38,7 @@ pub(super) struct BodyBuffers {
     max_bytes: usize,
     /// The requests that can go on to their next phase.
     ready: Vec<ExchangeId>,
+    pub(super) spools: Spools,
 }
 
 /// One request's share of the memory for buffered bodies.
@@ -45,6 +50,10 @@ pub(super) struct BufferedBody {
     max_buffered_bytes: u64,
     /// The rule's limit for bodies.
     max_body_bytes: u64,
+    /// The rule's limit for spooling, if a longer body is spooled instead of streamed.
+    max_spooled_bytes: Option<u64>,
+    /// Whether the rule has `bufferBody`, whose metrics count the outcome.
+    is_counted: bool,
 }
 
 impl BufferedBody {
@@ -69,18 +78,35 @@ impl Drop for BufferedBody {
 }
 
 impl BodyBuffers {
-    pub(super) fn new(shards: u16) -> Self {
-        let max_bytes = MAX_NODE_BYTES / usize::from(shards.max(1));
-        Self { used_bytes: Rc::default(), max_bytes, ready: Vec::new() }
+    pub(super) fn new(storage: Arc<BodyStorage>, stats: Arc<ProxyStats>, shards: u16) -> Self {
+        Self {
+            used_bytes: Rc::default(),
+            max_bytes: storage.settings.buffer_memory as usize / usize::from(shards.max(1)),
+            ready: Vec::new(),
+            spools: Spools::new(storage, stats, shards),
+        }
     }
 
-    /// Makes a request wait for its body, if its rule buffers bodies.
+    /// Makes a request wait for its body, if its rule buffers or spools bodies.
     #[inline]
     pub(super) fn begin(&mut self, cx: &mut PhaseContext<'_>) -> PhaseResult {
         if cx.exchange.request.is_complete {
             return Ok(());
         }
-        let Some(limits) = cx.plan().and_then(|plan| plan.options.buffering) else { return Ok(()) };
+        // An earlier rule may have begun to spool the body.
+        if cx.exchange.request.early_body.spooled.is_some() {
+            return self.wait_for_body(cx, FOREVER);
+        }
+
+        let Some(options) = cx.plan().map(|plan| &plan.options) else { return Ok(()) };
+        let incoming = cx.routed.incoming;
+        let has_trailers = || cx.scratch.fields.named(incoming.bytes, b"trailer").next().is_some();
+        let spooling = options.spooling.and_then(|it| it.max_request_bytes);
+        let max_spooled_bytes = spooling.filter(|_| !cx.exchange.request.head.is_chunked || !has_trailers());
+        let Some(limits) = options.buffering.or(max_spooled_bytes.map(|_| BEFORE_SPOOLING)) else {
+            return Ok(());
+        };
+
         let max_body_bytes = cx.exchange.max_body_bytes(&cx.served.settings);
         let Exchange { request, routing, .. } = &mut *cx.exchange;
         let slot = routing.filters.as_mut().map(|it| &mut it.state.buffered);
@@ -94,17 +120,29 @@ impl BodyBuffers {
             reserved_bytes: 0,
             max_buffered_bytes: limits.max_bytes,
             max_body_bytes,
+            max_spooled_bytes,
+            is_counted: options.buffering.is_some(),
         });
-        if matches!(cx.routed.incoming.head.body, Framing::Length(len) if len > limits.max_bytes) {
-            cx.stats.bodies_too_long.add(1);
+
+        match (incoming.head.body, max_spooled_bytes) {
+            (Framing::Length(len), Some(max_bytes)) => self.spools.check_length(len, max_bytes)?,
+            (Framing::Length(len), None) if len > limits.max_bytes => {
+                cx.stats.bodies_too_long.add(1);
+                return Ok(());
+            }
+            _ => {}
+        }
+        self.wait_for_body(cx, Nanos(limits.timeout_ns))
+    }
+
+    fn wait_for_body(&self, cx: &mut PhaseContext<'_>, timeout: Nanos) -> PhaseResult {
+        if self.update(cx.routed.incoming.id, cx.exchange, cx.stats)? {
             return Ok(());
         }
-        if self.update(cx.exchange, cx.stats)? {
-            return Ok(());
-        }
+
         cx.apply_timeouts();
         cx.exchange.restart_body_check(cx.now.mono);
-        Err(Stop::Wait(Wait::Body(cx.now.mono.after(Nanos(limits.timeout_ns)))))
+        Err(Stop::Wait(Wait::Body(cx.now.mono.after(timeout))))
     }
 
     /// Tells the client to send the body, once its request waits for it.
@@ -149,7 +187,7 @@ impl BodyBuffers {
         (id, exchange): (ExchangeId, &mut Exchange),
         stats: &ProxyStats,
     ) -> Result<(), ProxyError> {
-        if self.update(exchange, stats)? {
+        if self.update(id, exchange, stats)? {
             exchange.routing.wait = Some(Wait::Buffered);
             self.ready.push(id);
         }
@@ -157,23 +195,32 @@ impl BodyBuffers {
     }
 
     /// Accounts for the bytes so far. Returns whether buffering is over, and then counts its outcome.
-    fn update(&self, exchange: &mut Exchange, stats: &ProxyStats) -> Result<bool, ProxyError> {
-        let Exchange { request, routing, .. } = exchange;
+    fn update(
+        &self,
+        id: ExchangeId,
+        exchange: &mut Exchange,
+        stats: &ProxyStats,
+    ) -> Result<bool, ProxyError> {
+        if exchange.request.early_body.spooled.is_some() {
+            return update_spooled(exchange);
+        }
+
+        let Exchange { request, routing, client_ip, .. } = exchange;
         let own = routing.filters.as_mut().and_then(|it| it.state.buffered.as_mut());
         let Some(own) = own else { return Ok(true) };
-        let EarlyBody { data, trailers, has_ended } = &request.early_body;
+        let EarlyBody { data, has_ended, .. } = &request.early_body;
         let len = data.len() as u64;
         own.resize(data.capacity());
-        if len > own.max_body_bytes {
+
+        let exceeds = |max_bytes| len > max_bytes && self.spools.check_length(len, max_bytes).is_err();
+        if len > own.max_body_bytes || own.max_spooled_bytes.is_some_and(exceeds) {
             // The body counts as consumed, so that no error route reads it again.
             request.body_bytes += len;
             return Err(ProxyError::BodyTooLarge);
         }
+
         let outcome = if *has_ended {
-            // Some application servers take no chunked bodies.
-            if request.head.is_chunked && trailers.trim_ascii().is_empty() {
-                (request.head.is_chunked, request.head.buffered_len) = (false, Some(len as u32));
-            }
+            announce_length(request, len);
             &stats.bodies_buffered
         } else if len > own.max_buffered_bytes {
             &stats.bodies_too_long
@@ -182,8 +229,18 @@ impl BodyBuffers {
         } else {
             return Ok(false);
         };
-        outcome.add(1);
-        Ok(true)
+        outcome.add(own.is_counted.into());
+
+        let body = &mut request.early_body;
+        let Some(max_spooled_bytes) = own.max_spooled_bytes.filter(|_| !body.has_ended) else {
+            return Ok(true);
+        };
+        let owner = Owner { exchange: id, client: *client_ip, kind: BodyKind::Request };
+        let limits = UploadLimits { max_body_bytes: own.max_body_bytes, max_spooled_bytes };
+        let spool = self.spools.open(owner, u64::MAX);
+        body.spooled = Some(SpooledUpload::new(spool, std::mem::take(&mut body.data), limits));
+        own.release();
+        Ok(false)
     }
 
     #[inline]
@@ -195,5 +252,28 @@ impl BodyBuffers {
     #[inline]
     pub(super) fn next_ready(&mut self) -> Option<ExchangeId> {
         self.ready.pop()
+    }
+}
+
+/// Checks a spooled body against its limits. Returns whether it is complete.
+fn update_spooled(exchange: &mut Exchange) -> Result<bool, ProxyError> {
+    let EarlyBody { spooled: Some(upload), has_ended, .. } = &exchange.request.early_body else {
+        return Ok(true);
+    };
+    let has_ended = *has_ended;
+    let len = upload.len();
+
+    upload.check(has_ended).inspect_err(|_| exchange.drop_upload())?;
+    if has_ended {
+        announce_length(&mut exchange.request, len);
+    }
+    Ok(has_ended)
+}
+
+/// Gives a complete chunked body a `Content-Length`, since some application servers take no other.
+fn announce_length(request: &mut Request, len: u64) {
+    if request.head.is_chunked && request.early_body.trailers.trim_ascii().is_empty() {
+        request.head.is_chunked = false;
+        request.head.buffered_len = Some(len);
     }
 }

@@ -92,6 +92,8 @@ causes! {
     FileForbidden 403 "file_forbidden": "The server has no permission to read this file.";
     FileUnreadable 500 "file_unreadable": "The server could not read this file.";
     FilesBusy 503 "files_busy": "The server has too many open files or waiting requests for files.";
+    SpoolFull 503 "spool_full": "The server has no room for the request body now.";
+    SpoolUnreadable 500 "spool_unreadable": "The server could not read a body back from its disk.";
     NoEndpoint 503 "no_endpoint": "The Service has no ready endpoint.";
     Unresolved 503 "unresolved": "The host name of the backend has no address yet. The log has the reason.";
     Overloaded 503 "overloaded": "The Service has reached the limit of parallel requests in its TrafficPolicy.";
@@ -170,7 +172,7 @@ impl ProxyError {
     /// request is unknown: the body was truncated, or the client believes that it has a tunnel (RFC
     /// 9931).
     pub(super) fn loses_framing(self) -> bool {
-        matches!(self, Self::Malformed(_) | Self::SlowBody | Self::BodyTooLarge | Self::NoConnect)
+        matches!(self, Self::Malformed(_) | Self::SlowBody | Self::BodyTooLarge | Self::SpoolFull | Self::NoConnect)
     }
 
     /// The error's index in the counter table: first [`ERRORS`], then the `Malformed` variants.

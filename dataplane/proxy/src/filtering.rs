@@ -8,7 +8,7 @@ use driver::telemetry::ProxyStats;
 use http_codec::{Framing, Method, ResponseHead};
 
 use super::HttpProxy;
-use super::body_stream::{BodyStream, Source};
+use super::body_stream::{BodyStream, Source, forbids_spooling};
 use super::buffering::BufferedBody;
 use super::buffers::Buffers;
 use super::cache::ShardCache;
@@ -259,6 +259,9 @@ impl HttpProxy {
             return None;
         }
         let exchange = self.exchanges.get(id)?;
+        if exchange.request.is_complete {
+            exchange.drop_upload();
+        }
         let Filtering { plan, backend, state, stream, .. } =
             exchange.routing.filters.as_deref_mut()?;
         // The backend has taken the body, or does not want it.
@@ -303,18 +306,22 @@ impl HttpProxy {
             self.responder(id)?.write_filter_response(Some(Source::whole(page)));
             return None;
         }
+        let framing = head.body;
         if let Some(filter) = plan.on_response(*backend, &mut cx) {
             *stream = Some(BodyStream::new(Source::backend()).with_filter(Some(filter)));
             head.body = Framing::Chunked;
         }
+        if plan.options.spooling.is_some() && !forbids_spooling(&self.scratch.fields, bytes) {
+            exchange.spool_response(id, framing, &self.bodies.spools);
+        }
         Some(head)
     }
 
-    /// Whether a file I/O thread has a result. This must be polled, since a result wakes the shard
+    /// Whether a file or spool thread has a result. This must be polled, since a result wakes the shard
     /// without an I/O event.
     #[inline]
     pub fn has_file_completions(&self) -> bool {
-        self.filters.services.files.has_completions()
+        self.filters.services.files.has_completions() || self.bodies.spools.has_work()
     }
 
     /// Continues the requests and responses that have waited for a file thread.

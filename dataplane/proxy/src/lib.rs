@@ -60,6 +60,7 @@ mod response;
 mod rls;
 mod rule_phases;
 mod shared_counters;
+mod spool;
 mod state;
 mod subrequest;
 mod tcp;
@@ -99,6 +100,7 @@ pub use observe::access_writer::{LogHandle, LogSender, LogSink, Writer, access_l
 pub use observe::request_counts::{BOUNDS_MS, CLASSES, RequestMetrics};
 pub use observe::traces::TraceSetup;
 pub use policy::session::SessionKey;
+pub use spool::{BodyStorage, BodyStorageSettings};
 pub use tcp::{Setup as TcpSetup, TcpProxy};
 pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
 
@@ -139,6 +141,8 @@ pub struct Setup {
     pub traces: Option<TraceSetup>,
     /// Number of file descriptors that the node may use for connections of all kinds.
     pub descriptors: u64,
+    /// The node's memory and disk space for buffered and spooled bodies.
+    pub body_storage: Arc<BodyStorage>,
     /// Seed of the random number generator for request IDs and load balancing.
     pub seed: u64,
 }
@@ -193,7 +197,7 @@ impl HttpProxy {
         let limits = HeadLimits::default();
         let log = AccessLog::new(setup.log, MAX_LINE_AGE);
         let auth = auth::AuthRuntime::new(setup.seed, cache.shard_count());
-        let bodies = buffering::BodyBuffers::new(cache.shard_count());
+        let bodies = buffering::BodyBuffers::new(setup.body_storage, setup.stats.clone(), cache.shard_count());
         Self {
             exchanges: Exchanges::new(now.mono),
             h1: h1::Connections::default(),
@@ -301,6 +305,9 @@ impl HttpProxy {
         self.io.arrivals = arrivals;
         self.admit_pending(cx);
         self.fire_timers(cx);
+        if self.bodies.spools.has_work() {
+            self.advance_spools(cx);
+        }
         self.resume_h1_clients(cx);
         while let Some(id) = self.bodies.next_ready() {
             self.resume_request(cx, id, Wait::Buffered, Resume::Start);

@@ -142,7 +142,7 @@ fn changed_head(
             false => head.target,
         },
         body: match info.buffered_len {
-            Some(len) => Framing::Length(len.into()),
+            Some(len) => Framing::Length(len),
             None if is_chunked => Framing::Chunked,
             None => head.body,
         },

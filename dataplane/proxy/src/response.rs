@@ -233,7 +233,10 @@ impl HttpProxy {
         if let Some(charges) = exchange.holdings.limits.late_charges_mut() {
             charges.read_body(data.bytes);
         }
-        if exchange.stream().is_some() {
+        if let Some(stream) = exchange.stream() {
+            if stream.is_spooled() {
+                return self.responder(id).into_iter().for_each(|mut it| it.spool_data(data, is_last));
+            }
             return self.streams.queue_backend_data(
                 (id, exchange),
                 data.bytes,

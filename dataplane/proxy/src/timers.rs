@@ -294,7 +294,9 @@ impl HttpProxy {
         if deadlines.request <= now {
             return Some(if owes_body { ProxyError::SlowBody } else { ProxyError::RequestTimeout });
         }
-        let late = if exchange.response.status == 0 {
+        let late = if exchange.awaits_disk() {
+            ProxyError::SpoolFull
+        } else if exchange.response.status == 0 {
             ProxyError::ResponseTimeout
         } else {
             ProxyError::Stalled

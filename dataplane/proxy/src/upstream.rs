@@ -96,7 +96,8 @@ impl HttpProxy {
                 let bytes = self.h2.backlog(key, stream);
                 Backlog { bytes, is_full: bytes > MAX_STREAM_BACKLOG }
             }
-            Some(Upstream::Http2Pending(_)) | None => Backlog::default(),
+            Some(Upstream::Http2Pending(_)) => Backlog::default(),
+            None => Backlog { bytes: 0, is_full: exchange.awaits_disk() },
         }
     }
 

@@ -143,6 +143,7 @@ impl Server {
             causes: control.protocols.http_errors.clone(),
             log: senders.pop(),
             traces: None,
+            body_storage: Arc::default(),
             descriptors: 2_000,
             seed: 1,
         };

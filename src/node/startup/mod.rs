@@ -1,6 +1,7 @@
 //! The steps that start a node: cores, sockets, the data directory and the shard threads.
 
 pub(crate) mod announce;
+pub(crate) mod body_storage;
 pub(crate) mod control_setup;
 pub(crate) mod cores;
 pub(crate) mod data_dir;

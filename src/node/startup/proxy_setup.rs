@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use dataplane::publish::{Publisher, publication};
 use dataplane::shard::ShardHandle;
-use proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogSender, Setup, TraceSetup};
+use proxy::{
+    ActiveConfig, ActiveInputs, BodyStorage, EndpointRegistry, LogSender, Setup, TraceSetup,
+};
 use routing::config::CompiledConfig;
 
 use crate::node::config::listeners::Listeners;
@@ -25,6 +27,7 @@ impl ProxySetups {
         node: &[Arc<ShardHandle>],
         (senders, tracers): (Vec<LogSender>, Vec<TraceSetup>),
         (files, seed): (u64, u64),
+        body_storage: &Arc<BodyStorage>,
     ) -> Result<Self, String> {
         let served = publication(listeners.serve(config, endpoints, inputs)?);
         let (mut senders, mut tracers) = (senders.into_iter(), tracers.into_iter());
@@ -35,6 +38,7 @@ impl ProxySetups {
             log: senders.next(),
             traces: tracers.next(),
             descriptors: files,
+            body_storage: body_storage.clone(),
             seed: seed.rotate_left(n),
         });
         let setups: Vec<Setup> = setups.collect();

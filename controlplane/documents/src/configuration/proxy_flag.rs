@@ -24,6 +24,8 @@ pub struct ProxyFlag {
 pub struct ProxyOptions {
     /// Whether the routes cache responses (`--proxy-cache`).
     pub has_cache: bool,
+    /// Whether the routes spool the bodies of requests and responses (`--buffer`).
+    pub has_spool: bool,
     /// Which requests may use a backend connection again (`--proxy-connection-reuse`).
     pub reuse: ConnectionReuse,
     /// The check of the certificates of `https://` backends (`--proxy-tls-pin` and
@@ -32,6 +34,15 @@ pub struct ProxyOptions {
 }
 
 impl ProxyOptions {
+    /// The filters of a rule in YAML, if it has any.
+    fn filters(&self) -> Option<String> {
+        let spool = self.has_spool.then_some("{type: RequestOptions, requestOptions: {spool: {}}}");
+        let cache = self.has_cache.then_some("{type: Cache}");
+
+        let filters: Vec<_> = spool.into_iter().chain(cache).collect();
+        (!filters.is_empty()).then(|| filters.join(", "))
+    }
+
     /// The field `connectionReuse` in YAML, unless it has its default value.
     fn reuse_field(&self) -> Option<&'static str> {
         match self.reuse {
@@ -191,8 +202,8 @@ pub(crate) fn manifests(
             has_tls_field || matches!(upstream, Upstream::Socket(_) | Upstream::Directory(_))
         });
         backend_refs(&mut text, &name, &urls, servers.len(), flag);
-        if options.has_cache {
-            text += "    filters: [{type: Cache}]\n";
+        if let Some(filters) = options.filters() {
+            text += &format!("    filters: [{filters}]\n");
         }
         if !servers.is_empty() {
             service(&mut text, &name, security, &servers);

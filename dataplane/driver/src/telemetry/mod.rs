@@ -226,6 +226,14 @@ counts! {
     counter bodies_buffered ["http_buffered_bodies", "outcome" = "buffered"]: "Request bodies of rules with bufferBody, by outcome. They are streamed if they exceed maxSize or the memory for all of them.";
     counter bodies_too_long ["http_buffered_bodies", "outcome" = "too_long"]: "Request bodies of rules with bufferBody, by outcome. They are streamed if they exceed maxSize or the memory for all of them.";
     counter bodies_without_memory ["http_buffered_bodies", "outcome" = "no_memory"]: "Request bodies of rules with bufferBody, by outcome. They are streamed if they exceed maxSize or the memory for all of them.";
+    gauge spool_memory ["http_spool_bytes", "place" = "memory"]: "Bytes of bodies in the spool, by place.";
+    gauge spool_disk ["http_spool_bytes", "place" = "disk"]: "Bytes of bodies in the spool, by place.";
+    counter spool_request_files ["http_spool_files", "body" = "request"]: "Files that the spool has begun, by the kind of their body.";
+    counter spool_response_files ["http_spool_files", "body" = "response"]: "Files that the spool has begun, by the kind of their body.";
+    counter spool_request_limits ["http_spool_limited_bodies", "limit" = "request"]: "Bodies that the spool could not take whole, by the limit that they reached. A request then gets 413 or 503, and a response goes on at the pace of its client.";
+    counter spool_client_limits ["http_spool_limited_bodies", "limit" = "client"]: "Bodies that the spool could not take whole, by the limit that they reached. A request then gets 413 or 503, and a response goes on at the pace of its client.";
+    counter spool_node_limits ["http_spool_limited_bodies", "limit" = "node"]: "Bodies that the spool could not take whole, by the limit that they reached. A request then gets 413 or 503, and a response goes on at the pace of its client.";
+    counter spool_disk_limits ["http_spool_limited_bodies", "limit" = "disk"]: "Bodies that the spool could not take whole, by the limit that they reached. A request then gets 413 or 503, and a response goes on at the pace of its client.";
     counter rls_ok ["rls_descriptors", "result" = "ok"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_over_limit ["rls_descriptors", "result" = "over_limit"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_unknown ["rls_descriptors", "result" = "unknown"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";

@@ -1,4 +1,4 @@
-//! Response bodies that a filter generates or transforms.
+//! Response bodies that a filter generates or transforms, or that are spooled.
 //!
 //! Such a body is sent in short steps, few per event loop iteration, and only while its client
 //! keeps up. So neither a slow reader nor an expensive encoding holds memory or time that other
@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! backend, file thread --> queue --+
+//! backend --> spool ---------------+
 //! memory, page cache --------------+--> BodyFilter --> client
 //! page cache --> pipe -------------------------------> client (HTTP/1.1 without TLS)
 //! ```
@@ -13,6 +14,7 @@
 mod cached;
 mod local_head;
 mod run_queue;
+mod spooled;
 mod step;
 
 use std::ops::Range;
@@ -20,6 +22,7 @@ use std::sync::Arc;
 
 pub(super) use local_head::write_framing;
 use run_queue::RunQueue;
+pub(super) use spooled::forbids_spooling;
 
 use super::buffers::Buffers;
 use super::cache::CachedBodyReader;
@@ -27,6 +30,7 @@ use super::downstream::Backlog;
 use super::exchange::{Exchange, ExchangeId};
 use super::files::Content;
 use super::filter::{BodyFilter, Services};
+use super::spool::Spool;
 
 /// Number of queued response bytes at which reading from the backend is paused.
 const MAX_QUEUED_BYTES: usize = 64 << 10;
@@ -51,6 +55,8 @@ pub(super) struct BodyStream {
     /// have already been sent to the client.
     queue: Vec<u8>,
     consumed: usize,
+    /// Takes the place of `queue` if the rule spools responses.
+    spool: Option<Box<Spool>>,
     filter: Option<BodyFilter>,
     /// Whether the body stream is in [`BodyStreams::queue`], the queue of streams that can make
     /// progress.
@@ -91,8 +97,15 @@ impl Source {
 
 impl BodyStream {
     pub(super) fn new(source: Source) -> Self {
-        let (queue, filter) = (Vec::new(), None);
-        Self { source, queue, consumed: 0, filter, is_scheduled: false, is_reading: false }
+        Self {
+            source,
+            queue: Vec::new(),
+            consumed: 0,
+            spool: None,
+            filter: None,
+            is_scheduled: false,
+            is_reading: false,
+        }
     }
 
     pub(super) fn with_filter(self, filter: Option<BodyFilter>) -> Self {
@@ -120,6 +133,10 @@ impl BodyStream {
 
     /// The backend's response bytes that are queued and not yet sent to the client.
     pub(super) fn backlog(&self) -> Backlog {
+        if let Some(is_full) = self.spool.as_deref().map(Spool::is_full) {
+            return Backlog { bytes: is_full.into(), is_full };
+        }
+
         Backlog { bytes: self.queued(), is_full: self.queued() > MAX_QUEUED_BYTES }
     }
 }
@@ -146,7 +163,8 @@ impl BodyStreams {
         if let Some(stream) = exchange.stream_mut()
             && !std::mem::replace(&mut stream.is_scheduled, true)
         {
-            let input = stream.queued() as u64 + stream.source.remaining().unwrap_or(0);
+            let spooled = stream.spool.as_deref().map_or(0, Spool::unread);
+            let input = stream.queued() as u64 + spooled + stream.source.remaining().unwrap_or(0);
             self.queue.push(id, stream.filter.is_some() && input > step::FILTER_STEP_BYTES as u64);
         }
     }

@@ -16,7 +16,7 @@ use crate::responder::Responder;
 /// Input bytes that a body filter processes per step. An encoder takes about 50 us for this amount.
 pub(super) const FILTER_STEP_BYTES: usize = 8 << 10;
 /// Body bytes copied per step when there is no body filter.
-const COPY_STEP_BYTES: usize = 64 << 10;
+pub(super) const COPY_STEP_BYTES: usize = 64 << 10;
 /// Number of unsent bytes at which a body stream pauses until the client has read them.
 const MAX_CLIENT_BACKLOG: usize = 16 << 10;
 /// Minimum remaining file size for using `splice`. Copying is cheaper for less.
@@ -59,13 +59,13 @@ impl HttpProxy {
         }
         let Some(mut responder) = self.responder(id) else { return };
         let step = responder.step_stream(cx.driver);
-        let queued = responder.exchange.stream().map_or(0, BodyStream::queued);
+        let backlog = responder.exchange.stream().map(BodyStream::backlog).unwrap_or_default();
         match step {
             Err(error) => self.abort_exchange(cx, id, error),
             Ok(Step::Finished) => self.response_sent(id),
             Ok(Step::Ready | Step::Blocked) => {
-                if queued <= MAX_QUEUED_BYTES / 2 {
-                    self.resume_backend(cx, id, queued);
+                if !backlog.is_full && backlog.bytes <= MAX_QUEUED_BYTES / 2 {
+                    self.resume_backend(cx, id, backlog.bytes);
                 }
                 self.arm_exchange(id);
             }
@@ -81,6 +81,7 @@ impl Responder<'_> {
         let is_short = match &stream.source {
             Source::Local(Content::File(_), _) => false,
             Source::Cached(_) if stream.filter.is_none() => self.is_client_ready(),
+            _ if stream.is_spooled() && !self.is_client_ready() => false,
             source => {
                 stream.queued() as u64 + source.remaining().unwrap_or(0) <= stream.step_bytes()
             }
@@ -97,6 +98,7 @@ impl Responder<'_> {
         let Some(stream) = self.exchange.stream_mut() else { return };
         if let Source::Backend { trailers: own } = &mut stream.source {
             *own = Some(trailers.to_vec());
+            self.end_spooled_body();
             self.start_stream();
         }
     }
@@ -146,6 +148,11 @@ impl BodyStream {
         driver: &mut impl Driver,
         out: &mut Responder<'_>,
     ) -> Option<Result<Step, ProxyError>> {
+        if let Downstream::Http1(key) = out.exchange.downstream
+            && self.is_spooled()
+        {
+            return self.splice_spooled(driver, out, key).map(Ok);
+        }
         let (exchange, is_plain) =
             (&mut *out.exchange, self.filter.is_none() && self.queued() == 0);
         let (Source::Local(Content::File(file), range), Downstream::Http1(key)) =
@@ -184,7 +191,10 @@ impl BodyStream {
         }
         let BodyStreams { piece, output, .. } = out.streams;
         let (mut piece, mut output) = (std::mem::take(piece), std::mem::take(output));
-        let step = self.copy_with(out, &mut piece, &mut output);
+        let step = match self.spool {
+            Some(_) => self.copy_spooled(out, &mut piece, &mut output),
+            None => self.copy_with(out, &mut piece, &mut output),
+        };
         (out.streams.piece, out.streams.output) = (piece, output);
         if self.queued() == 0 {
             self.consumed = 0;
@@ -256,7 +266,7 @@ impl BodyStream {
         (if self.filter.is_some() { FILTER_STEP_BYTES } else { COPY_STEP_BYTES }) as u64
     }
 
-    fn trailers(&self) -> &[u8] {
+    pub(super) fn trailers(&self) -> &[u8] {
         match &self.source {
             Source::Backend { trailers: Some(trailers) } => trailers,
             _ => &[],

@@ -38,6 +38,7 @@ use super::observe::request_id::RequestId;
 use super::peer::Peer;
 use super::reroute::Rerouting;
 use super::rls::RlsCall;
+use super::spool::SpooledUpload;
 
 /// Where the request comes from and the response goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +119,7 @@ pub(super) struct HeadInfo {
     /// Whether the proxy has asked for the body itself, so that no backend must.
     pub(super) has_requested_body: bool,
     /// The length of a chunked body that was read whole, and is sent with `Content-Length`.
-    pub(super) buffered_len: Option<u32>,
+    pub(super) buffered_len: Option<u64>,
 }
 
 /// The part of an HTTP/2 request body that arrived before the request could be forwarded. The
@@ -127,6 +128,8 @@ pub(super) struct HeadInfo {
 #[derive(Debug, Default)]
 pub(super) struct EarlyBody {
     pub(super) data: Vec<u8>,
+    /// Takes the place of `data` for a long body of a rule that spools requests.
+    pub(super) spooled: Option<Box<SpooledUpload>>,
     pub(super) trailers: Vec<u8>,
     pub(super) has_ended: bool,
 }
@@ -134,8 +137,12 @@ pub(super) struct EarlyBody {
 impl EarlyBody {
     /// Appends `data`. `trailers` is `Some`, possibly empty, if the body ends here.
     pub(super) fn push(&mut self, buffers: &mut Buffers, data: &[u8], trailers: Option<&[u8]>) {
-        buffers.fill(&mut self.data);
-        self.data.extend_from_slice(data);
+        if let Some(upload) = &mut self.spooled {
+            upload.push(buffers, data);
+        } else {
+            buffers.fill(&mut self.data);
+            self.data.extend_from_slice(data);
+        }
         self.trailers.extend_from_slice(trailers.unwrap_or_default());
         self.has_ended = trailers.is_some();
     }
@@ -144,6 +151,11 @@ impl EarlyBody {
     #[inline]
     pub(super) fn is_pending(&self) -> bool {
         self.has_ended || !self.data.is_empty()
+    }
+
+    /// The number of bytes that have yet to be forwarded.
+    pub(super) fn pending_bytes(&self) -> u64 {
+        self.data.len() as u64 + self.spooled.as_ref().map_or(0, |upload| upload.unread())
     }
 }
 
@@ -287,6 +299,7 @@ impl Exchange {
         buffers.put(&mut self.routing.held_head);
         buffers.put(&mut self.request.early_body.data);
         buffers.put(&mut self.request.early_body.trailers);
+        self.request.early_body.spooled = None;
         (self.routing.filters, self.routing.invalidation) = (None, None);
         self.holdings.release();
     }
@@ -326,10 +339,10 @@ impl Exchange {
 
     /// Whether the client is expected to send body bytes now.
     pub(super) fn awaits_body(&self) -> bool {
-        let Request { head, body_bytes, is_complete, .. } = &self.request;
+        let Request { head, body_bytes, is_complete, early_body, .. } = &self.request;
         let awaits_continue =
             head.expects_continue && *body_bytes == 0 && !self.response.has_continued;
-        !is_complete && !awaits_continue && (!self.is_waiting() || self.is_buffering())
+        !is_complete && !early_body.has_ended && !awaits_continue && (!self.is_waiting() || self.is_buffering())
     }
 
     /// Whether the body is being read before a backend is chosen.
@@ -338,9 +351,14 @@ impl Exchange {
         matches!(self.routing.wait, Some(Wait::Body(_)))
     }
 
+    /// Whether the client must wait with its body until the spool has written the earlier bytes.
+    pub(super) fn awaits_disk(&self) -> bool {
+        self.is_buffering() && self.request.early_body.spooled.as_ref().is_some_and(|it| it.is_full())
+    }
+
     /// The bytes of the body that have arrived, whether or not they were forwarded.
     pub(super) fn received_body_bytes(&self) -> u64 {
-        self.request.body_bytes + self.request.early_body.data.len() as u64
+        self.request.body_bytes + self.request.early_body.pending_bytes()
     }
 
     /// Pauses the attempt timeout while the proxy waits for more of the request body.

@@ -53,7 +53,7 @@ impl Version {
 impl OpenFile {
     pub(super) fn new(file: File, metadata: &Metadata) -> Self {
         let version = Version::of(metadata);
-        let is_in_memory = fstatfs(&file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC);
+        let is_in_memory = is_in_memory(&file);
         let mut open = Self {
             fingerprint: fingerprint(&file, version.len),
             watch: Watch::new(&file),
@@ -66,6 +66,21 @@ impl OpenFile {
             open.watch = None;
         }
         open
+    }
+
+    /// Wraps a file that no other program can change.
+    pub(crate) fn nameless(file: File) -> std::io::Result<Self> {
+        Ok(Self {
+            version: Version::of(&file.metadata()?),
+            fingerprint: None,
+            watch: None,
+            is_in_memory: is_in_memory(&file),
+            file,
+        })
+    }
+
+    pub(crate) fn file(&self) -> &File {
+        &self.file
     }
 
     pub(crate) fn fd(&self) -> BorrowedFd<'_> {
@@ -127,6 +142,10 @@ impl OpenFile {
         self.file.read_exact_at(&mut bytes, offset).map_err(|_| ProxyError::FileChanged)?;
         if self.is_intact() { Ok(bytes) } else { Err(ProxyError::FileChanged) }
     }
+}
+
+fn is_in_memory(file: &File) -> bool {
+    fstatfs(file).is_ok_and(|it| it.f_type == libc::TMPFS_MAGIC)
 }
 
 /// Hashes evenly spaced blocks of the first `len` bytes, including the first and the last one.

@@ -177,6 +177,9 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.get(id) else { return Ok(0) };
         if exchange.is_waiting() || exchange.request.early_body.is_pending() {
             let Some(client) = self.h1.clients.get(key) else { return Ok(0) };
+            if exchange.is_buffering() {
+                exchange.deadlines.last_progress = self.now.mono;
+            }
             let (source, shard) =
                 ((&mut client.body, input.bytes), (&mut self.io.buffers, &*self.stats));
             return self.bodies.read((id, exchange), source, shard);

@@ -145,14 +145,25 @@ impl HttpProxy {
         }
         early.push(&mut self.io.buffers, data, trailers);
         if exchange.is_buffering() {
+            exchange.deadlines.last_progress = self.now.mono;
             self.bodies.received((id, exchange), &self.stats)?;
-        }
-        if let Downstream::Http2(key, stream) = exchange.downstream
-            && exchange.is_buffering()
-        {
-            self.h2.grant_credit(&mut self.io, key, stream);
+            self.request_more_body(id);
         }
         Ok(())
+    }
+
+    /// Lets an HTTP/2 client send more of a body that is being buffered, unless the disk is behind.
+    pub(crate) fn request_more_body(&mut self, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.get(id).filter(|it| it.is_buffering()) else { return };
+        let Downstream::Http2(key, stream) = exchange.downstream else { return };
+
+        let must_wait = exchange.awaits_disk();
+        if std::mem::replace(&mut exchange.request.is_credit_withheld, must_wait) != must_wait {
+            exchange.restart_body_check(self.now.mono);
+        }
+        if !must_wait {
+            self.h2.grant_credit(&mut self.io, key, stream);
+        }
     }
 
     fn forward_stream_body(
@@ -192,6 +203,14 @@ impl HttpProxy {
         while let Some(id) = self.h2.resumed.pop() {
             let Some(exchange) = self.exchanges.get(id) else { continue };
             if exchange.is_waiting() || exchange.request.is_complete {
+                continue;
+            }
+            if exchange.attempt.upstream.is_none() {
+                exchange.drop_upload();
+            } else if exchange.request.early_body.spooled.is_some() {
+                if let Err(error) = self.forward_upload(cx, id) {
+                    self.abort_exchange(cx, id, error);
+                }
                 continue;
             }
             let mut early = std::mem::take(&mut exchange.request.early_body);

@@ -4,7 +4,7 @@ use crate::buffering::BufferedBody;
 use crate::exchange::{Exchange, Request};
 
 /// Maximum bytes of a body that can be sent to the next rule after a backend has taken them,
-/// unless the body was buffered.
+/// unless the body was buffered or spooled.
 const MAX_KEPT_BYTES: usize = 64 << 10;
 /// The capacity that the copy keeps for the next request.
 const RETAINED_BYTES: usize = 4 << 10;
@@ -47,6 +47,10 @@ impl KeptBody {
     /// Whether the next rule can get the whole body. `may_resend` says whether that includes the
     /// bytes that were read for the last attempt.
     pub(super) fn is_available(&self, request: &Request, may_resend: bool) -> bool {
+        if request.early_body.spooled.is_some() {
+            return may_resend || request.body_bytes == 0;
+        }
+
         self.is_dropped || self.is_whole(request) && (may_resend || self.data.is_empty())
     }
 
@@ -66,11 +70,13 @@ impl Exchange {
     pub(crate) fn keeps_body(&self) -> bool {
         let body = self.routing.reroute.as_ref().map(|state| &state.body);
         body.is_some_and(|body| body.is_wanted && body.is_whole(&self.request))
+            && self.request.early_body.spooled.is_none()
     }
 
     /// The bytes of the body that were read for an earlier rule, and that the next one gets.
     pub(crate) fn kept_body_len(&self) -> u64 {
-        self.routing.reroute.as_ref().map_or(0, |state| state.body.data.len() as u64)
+        let kept = self.routing.reroute.as_ref().map_or(0, |state| state.body.data.len() as u64);
+        kept + self.request.early_body.spooled.as_ref().map_or(0, |upload| upload.len())
     }
 
     /// Copies a chunk of the body, before it is counted.

@@ -129,7 +129,7 @@ impl Exchange {
     /// unread, so an HTTP/1 connection closes after the response.
     pub(super) fn change_payload(&mut self, payload: Payload, h1: &mut h1::Connections) {
         if payload == Payload::Kept {
-            return;
+            return self.rewind_upload();
         }
         self.routing.reroute.iter_mut().for_each(|state| state.body.discard());
         let (head, request) = (self.request.head, &mut self.request);

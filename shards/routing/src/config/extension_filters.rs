@@ -201,6 +201,8 @@ pub struct RequestOptions {
     pub is_client_path_only: bool,
     /// If set, request bodies are read before a backend is chosen.
     pub buffering: Option<BodyBuffering>,
+    /// If set, bodies are kept in memory and on disk, so that no backend waits for a client.
+    pub spooling: Option<BodySpooling>,
 }
 
 /// When a rule sees a path with its delimiters decoded and repeated slashes merged, such as `/a/b`
@@ -232,6 +234,15 @@ pub struct BodyBuffering {
     pub max_bytes: u64,
     /// The time in which the client must send the body, in nanoseconds.
     pub timeout_ns: u64,
+}
+
+/// The bodies that a rule spools, and their limits. `None` for those that it does not spool.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BodySpooling {
+    /// A longer request body is rejected.
+    pub max_request_bytes: Option<u64>,
+    /// The most that a response has on disk. The rest goes on at the client's pace.
+    pub max_response_bytes: Option<u64>,
 }
 
 /// Exceptions to the rule that a root has exactly the files below it.

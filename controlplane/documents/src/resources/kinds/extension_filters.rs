@@ -232,6 +232,33 @@ static BUFFER_BODY_FIELDS: &[Field] = &[
     ),
 ];
 
+static SPOOL_FIELDS: &[Field] = &[
+    with_default(
+        "requests",
+        "true",
+        FieldType::Bool,
+        "Whether a request's body is read before a backend is chosen, which gets it with Content-Length.",
+    ),
+    with_default(
+        "responses",
+        "true",
+        FieldType::Bool,
+        "Whether a response is read from the backend faster than its client takes it.",
+    ),
+    with_default(
+        "maxRequestSize",
+        "1gb",
+        FieldType::Bytes,
+        "A longer request body gets 413. 0 is no limit.",
+    ),
+    with_default(
+        "maxResponseSize",
+        "1gb",
+        FieldType::Bytes,
+        "Disk space for one response. The rest goes on at the client's pace. 0 is no limit.",
+    ),
+];
+
 static REQUEST_OPTIONS_FIELDS: &[Field] = &[
     optional(
         "maxBodySize",
@@ -299,6 +326,11 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "bufferBody",
         FieldType::Object(BUFFER_BODY_FIELDS),
         "Reads a request's body into memory before a backend is chosen. gRPC calls and upgrades are never buffered.",
+    ),
+    optional(
+        "spool",
+        FieldType::Object(SPOOL_FIELDS),
+        "Keeps bodies in memory and then on disk, so that no backend waits for a slow client. gRPC calls, upgrades and requests that announce trailers are never spooled.",
     ),
 ];
 

@@ -2,9 +2,9 @@
 
 use base::time::Nanos;
 use routing::config::extension_filters::{
-    BodyBuffering, Cache, Compression, DirectResponse, Encoding, ErrorPage, ErrorPages, FileAccess,
-    HeaderTemplate, IgnoredQuery, PageSource, PathDecoding, RegexRewrite, RequestOptions,
-    StaticFiles,
+    BodyBuffering, BodySpooling, Cache, Compression, DirectResponse, Encoding, ErrorPage,
+    ErrorPages, FileAccess, HeaderTemplate, IgnoredQuery, PageSource, PathDecoding, RegexRewrite,
+    RequestOptions, StaticFiles,
 };
 use routing::config::filters::Filter;
 use routing::config::reroute_filters::Visibility;
@@ -21,6 +21,7 @@ const DEFAULT_BUFFER_BYTES: u64 = 1 << 20;
 /// A body is copied to its backend in one step, which must stay short.
 const MAX_BUFFER_BYTES: u64 = 16 << 20;
 const DEFAULT_BUFFER_TIMEOUT: Nanos = Nanos(300 * Nanos::SECOND.0);
+const DEFAULT_SPOOL_BYTES: u64 = 1 << 30;
 
 /// An HTTPFilter document: a filter that routes refer to with an ExtensionRef.
 #[derive(Clone, Debug)]
@@ -81,6 +82,7 @@ pub(super) fn read(
             follows_accel_redirect: is_true(node, "accelRedirect"),
             is_client_path_only: is_true(node, "clientPathOnly"),
             buffering: node.get("bufferBody").map(|it| buffering(path, it, reader)),
+            spooling: node.get("spool").map(spooling),
         }),
         "reroute" => Filter::Reroute(reroute_filters::reroute(path, node, reader)?),
         "tryFiles" => Filter::TryFiles(reroute_filters::try_files(path, node, reader)?),
@@ -109,6 +111,18 @@ fn buffering(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> BodyBuffe
         reader.error(node.at, format!("{path}.bufferBody.timeout: expected more than 0"));
     }
     BodyBuffering { max_bytes, timeout_ns: timeout.unwrap_or(DEFAULT_BUFFER_TIMEOUT).0 }
+}
+
+fn spooling(node: &Node) -> BodySpooling {
+    let limit = |switch: &str, size: &str| {
+        let is_on = node.get(switch).is_none() || is_true(node, switch);
+        is_on.then(|| body_limit(node, size).unwrap_or(DEFAULT_SPOOL_BYTES))
+    };
+
+    BodySpooling {
+        max_request_bytes: limit("requests", "maxRequestSize"),
+        max_response_bytes: limit("responses", "maxResponseSize"),
+    }
 }
 
 fn cache(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Cache {
