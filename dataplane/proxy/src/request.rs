@@ -125,6 +125,7 @@ impl HttpProxy {
         if !(target.is_http2 || exchange.routing.has_borrowed || self.draining)
             && exchange.attempt.reuse.scope() == Scope::AnyClient
             && let Some(lender) = self.backends.lender(served, &target, self.shard)
+            && !self.backends.private.serves_client(exchange.downstream, &target)
         {
             exchange.routing.has_borrowed = true;
             let wait = self.backends.shares.request(id, target, lender);

@@ -67,6 +67,12 @@ impl PrivatePool {
         self.of(client).filter(move |it| it.slot == target.slot && it.is_http2 == target.is_http2)
     }
 
+    /// Whether a client has an authenticated connection to `target`, and so needs no shared one.
+    pub(crate) fn serves_client(&self, client: Downstream, target: &Target) -> bool {
+        let (Downstream::Http1(key) | Downstream::Http2(key, _)) = client else { return false };
+        self.to_target(key, *target).any(|conn| conn.is_authenticated)
+    }
+
     /// Whether a client's connection `key` has carried NTLM or Negotiate.
     pub(crate) fn is_authenticated(&self, client: ConnKey, key: ConnKey) -> bool {
         self.of(client).any(|conn| conn.key == key && conn.is_authenticated)
