@@ -13,6 +13,7 @@ from pathlib import Path
 
 from run import SOURCE
 
+from converted import converted_site
 from stacks import TIMEOUT_SECONDS, Failure, Stack, corelane_binary, eventually, expect, link_packages
 from visitor import Visitor
 
@@ -89,4 +90,4 @@ def output_of(stack: Stack, command: list[str]) -> str:
     return result.stdout
 
 
-ALL = [newsletter, nightly_pipeline, launcher]
+ALL = [newsletter, nightly_pipeline, launcher, converted_site]

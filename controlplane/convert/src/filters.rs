@@ -6,7 +6,7 @@ use super::encoded;
 use super::file_root::FileRoot;
 use super::header_filters::{self, conditions};
 use super::headers::rule;
-use super::model::{Action, Cache, Compression, Files, Handler, HeaderChange, Headers};
+use super::model::{Action, Cache, Compression, Files, Handler, HeaderChange, Headers, Options};
 use super::path_change::{ANY_PATH, PathChange};
 use super::path_set::{encode, escape};
 use super::steps::{ErrorRoute, ErrorRoutes, ErrorStatus, Found, Step, Target, TryFiles};
@@ -158,9 +158,28 @@ fn request_options(action: &Action, is_named: bool, keeps_escapes: bool) -> Opti
         ("continueAfterDenial", flag(options.is_internal || !action.errors.routes.is_empty())),
         ("dropUnderscoreHeaders", flag(has_backend && options.drops_underscore_headers)),
         ("accelRedirect", flag(has_backend && options.follows_accel_redirect)),
-        ("bufferBody", (has_backend && options.buffers_body).then(|| "{}".into())),
+        ("spool", spool(options).filter(|_| has_backend)),
     ]);
     filter("RequestOptions", settings)
+}
+
+fn spool(options: &Options) -> Option<String> {
+    const DEFAULT_MAX_BYTES: u64 = 1 << 30;
+    let response_limit = options.max_spooled_response_bytes;
+    if !options.spools_requests && response_limit.is_none() {
+        return None;
+    }
+
+    // Only `maxBodySize` limits a request, as in the original.
+    let has_long_requests = options.spools_requests
+        && options.max_body_bytes.is_none_or(|limit| limit > DEFAULT_MAX_BYTES);
+    let own_response_limit = response_limit.filter(|limit| *limit != DEFAULT_MAX_BYTES);
+    Some(map([
+        ("requests", (!options.spools_requests).then(|| "false".into())),
+        ("responses", response_limit.is_none().then(|| "false".into())),
+        ("maxRequestSize", has_long_requests.then(|| "0".into())),
+        ("maxResponseSize", own_response_limit.map(|limit| limit.to_string())),
+    ]))
 }
 
 fn compression(it: &Compression) -> Option<String> {

@@ -104,7 +104,9 @@ pub(super) struct Options {
     /// Whether backends get no request headers with an underscore in their name.
     pub(super) drops_underscore_headers: bool,
     pub(super) follows_accel_redirect: bool,
-    pub(super) buffers_body: bool,
+    pub(super) spools_requests: bool,
+    /// The disk space for one response, unless responses are streamed.
+    pub(super) max_spooled_response_bytes: Option<u64>,
     /// Whether the backend may be silent for any time.
     pub(super) has_no_timeout: bool,
     /// Whether only requests that were routed again reach the rule.

@@ -3,7 +3,7 @@
 use crate::arguments::Arguments;
 
 const SWITCHES: &str = "absolute_redirect etag gzip gzip_static ignore_invalid_headers \
-    port_in_redirect proxy_intercept_errors proxy_request_buffering real_ip_recursive \
+    port_in_redirect proxy_buffering proxy_intercept_errors proxy_request_buffering real_ip_recursive \
     recursive_error_pages server_name_in_redirect underscores_in_headers";
 
 pub(super) const ARGUMENTS: [Arguments; 21] = [

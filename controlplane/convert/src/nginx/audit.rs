@@ -13,6 +13,7 @@ const INHERITED: &str = "absolute_redirect add_header allow auth_basic auth_basi
     gzip_min_length gzip_static gzip_types ignore_invalid_headers index limit_req limit_req_status port_in_redirect proxy_cache \
     proxy_cache_valid proxy_cookie_domain proxy_cookie_flags proxy_cookie_path proxy_hide_header \
     proxy_ignore_headers proxy_intercept_errors proxy_pass_header proxy_read_timeout proxy_redirect \
+    proxy_buffering proxy_max_temp_file_size \
     proxy_request_buffering proxy_set_header real_ip_header real_ip_recursive recursive_error_pages root \
     server_name_in_redirect set_real_ip_from ssl_certificate ssl_certificate_key underscores_in_headers";
 

@@ -2,7 +2,7 @@
 
 use super::Converter;
 use super::locations::{Kind, kind_of};
-use super::scope::{Scope, seconds};
+use super::scope::{Scope, seconds, size};
 use crate::model::{Action, Backend, Handler, HeaderChange, Options};
 use crate::path_change::PathChange;
 use crate::path_set::encode_decoded;
@@ -12,6 +12,8 @@ use crate::text::{Part, REQUEST_URI, Template, Text, Variable};
 
 /// The default of `proxy_read_timeout`, in seconds.
 const READ_TIMEOUT: u64 = 60;
+/// The default of `proxy_max_temp_file_size`.
+const MAX_TEMP_FILE_BYTES: u64 = 1 << 30;
 
 /// Whether nginx may choose a location of `block` for another path than the client's.
 fn changes_paths(block: &Directive) -> bool {
@@ -118,16 +120,11 @@ impl Converter<'_> {
             let longest = &mut self.output.borrow_mut().response_timeout;
             *longest = own.max(*longest);
         }
-        let buffers_body = is_http && !scope.is_off("proxy_request_buffering");
-        if buffers_body && options.max_body_bytes.is_none_or(|limit| limit > 1 << 20) {
-            self.report
-                .note(pass, "request bodies are buffered in memory; those over 1 MiB are streamed");
-        } else if buffers_body {
-            self.report.note(
-                pass,
-                "request bodies are buffered in memory, and streamed while that is full",
-            );
-        }
+        let max_file_bytes = scope
+            .setting("proxy_max_temp_file_size")
+            .and_then(|limit| self.report.check(limit, size(limit.first())))
+            .unwrap_or(MAX_TEMP_FILE_BYTES);
+        let spools_responses = is_http && !scope.is_off("proxy_buffering") && max_file_bytes > 0;
         let mut ignored =
             scope.inherited(&["proxy_ignore_headers"]).into_iter().flat_map(Directive::args);
         Options {
@@ -135,7 +132,8 @@ impl Converter<'_> {
                 && !scope.is_off("ignore_invalid_headers"),
             follows_accel_redirect: is_http
                 && !ignored.any(|it| it.eq_ignore_ascii_case("x-accel-redirect")),
-            buffers_body,
+            spools_requests: is_http && !scope.is_off("proxy_request_buffering"),
+            max_spooled_response_bytes: spools_responses.then_some(max_file_bytes),
             max_chunked_body_bytes: Some(options.max_body_bytes.unwrap_or(0)),
             ..options
         }
