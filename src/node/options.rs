@@ -310,6 +310,10 @@ pub(crate) struct ServeOptions {
     /// after which a service manager kills the node: `docker stop` waits for 10 s. Maximum: 1d.
     #[arg(long, help_heading = CPU, value_name = "DURATION", default_value = "30s", overrides_with = "drain_timeout", value_parser = seconds_in(0..=86_400_u32))]
     pub(crate) drain_timeout: u32,
+    /// Time for which WebSockets, event streams, downloads and TCP connections may run out in the old
+    /// process after an upgrade, if that is longer than --drain-timeout. Maximum: 7d.
+    #[arg(long, help_heading = CPU, value_name = "DURATION", value_parser = stream_seconds)]
+    pub(crate) keep_streams: Option<u32>,
     /// Microseconds for which an idle shard polls for work before it sleeps.
     #[arg(long, help_heading = CPU, value_name = "US", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub(crate) spin: u32,
@@ -407,6 +411,11 @@ fn address_entry(text: &str) -> Result<AddressEntry, &'static str> {
         "first" => Ok(AddressEntry::First),
         _ => Err("expected last-untrusted, last or first"),
     }
+}
+
+/// Parses the value of `--keep-streams`.
+pub(crate) fn stream_seconds(text: &str) -> Result<u32, crate::durations::DurationError> {
+    seconds_in(0..=604_800_u32)(text)
 }
 
 fn connection_reuse(text: &str) -> Result<ConnectionReuse, &'static str> {

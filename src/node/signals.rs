@@ -190,7 +190,11 @@ pub(crate) fn spawn(
         orders.request_reload(); // at worst one redundant reload
     }
     let order = move |order: RunState| {
-        node.iter().zip(&wakers).for_each(|(control, waker)| control.order(order, waker));
+        for (control, waker) in node.iter().zip(&wakers) {
+            // After a signal, the streams of an earlier upgrade get no extra time.
+            control.upgrade.keep_streams(base::time::Nanos(0));
+            control.order(order, waker);
+        }
     };
     thread("signals", move || {
         follow_signals(signals, &orders, &upgrades, timeout, order, delays_exit)

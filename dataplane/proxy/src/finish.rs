@@ -124,6 +124,21 @@ impl HttpProxy {
         self.close_exchange(id);
     }
 
+    /// Ends the requests of clients whose response has not begun, because their time to drain is over.
+    pub fn abort_unanswered<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.now = cx.now;
+
+        for id in self.exchanges.open_ids() {
+            let is_unanswered = self.exchanges.peek(id).is_some_and(|exchange| {
+                exchange.response.status == 0
+                    && matches!(exchange.downstream, Downstream::Http1(_) | Downstream::Http2(..))
+            });
+            if is_unanswered {
+                self.abort_exchange(cx, id, ProxyError::Draining);
+            }
+        }
+    }
+
     /// Reports the requests that are still open when the shard stops, and resets the connections on
     /// which an EOF would look like a complete transfer.
     pub fn abort_unfinished(&mut self, driver: &mut impl Driver, now: Now) {

@@ -539,6 +539,11 @@ impl Protocols {
         with(&mut self.http, (), |http| http.end_keep_alive(&mut cx.for_proxy(), clients));
     }
 
+    /// Responds with an error to the HTTP requests whose response has not begun.
+    pub(super) fn abort_unanswered<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        with(&mut self.http, (), |http| http.abort_unanswered(&mut cx.for_proxy()));
+    }
+
     /// Logs the requests and connections that are still open when the shard stops, and resets those
     /// whose peers would take an EOF for a complete transfer.
     pub(super) fn abort_unfinished<D: Driver>(&mut self, driver: &mut D, now: Now) {

@@ -35,9 +35,12 @@ impl<D: Driver> EventLoop<D> {
     /// Closes idle clients. Returns `true` once all shards have stopped accepting, and the node has
     /// no clients or the drain deadline has passed.
     pub(super) fn drain(&mut self) -> bool {
-        let late = self.draining.is_some_and(|end| self.now.mono >= end)
-            || self.node[0].skips_drain.load(Ordering::Acquire);
-        if !self.upgrade.is_retiring() {
+        let is_over = self.draining.is_some_and(|end| self.now.mono >= end);
+        let keeps_streams = is_over && self.keeps_streams();
+        let late = is_over && !keeps_streams || self.node[0].skips_drain.load(Ordering::Acquire);
+        if keeps_streams {
+            self.drain_all_but_streams();
+        } else if !self.upgrade.is_retiring() {
             let start = self.draining.map(|end| end.since(self.handle.drain_limit()));
             let is_in_grace = self.handle.has_keep_alive_grace.load(Ordering::Relaxed)
                 && start.is_some_and(|start| self.now.mono < start.after(KEEP_ALIVE_GRACE));

@@ -10,7 +10,7 @@
 
 use std::fs::File;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use driver::{Driver, Wait};
@@ -38,6 +38,8 @@ const MESH_GRACE: Nanos = millis(50);
 /// Grace period for idle HTTP/1 connections. Closing an idle HTTP/1 connection races with its next
 /// request. Most clients send one within this time, and get `Connection: close`.
 pub(super) const KEEP_ALIVE_GRACE: Nanos = millis(2_000);
+/// How often a process that only stays for its streams looks for other connections to close.
+const SWEEP_INTERVAL: Nanos = Nanos::SECOND;
 const POLL_INTERVAL: Nanos = Nanos::MILLISECOND;
 
 /// The phase of an upgrade that a shard must follow.
@@ -78,6 +80,8 @@ pub struct UpgradeHandle {
     stage: AtomicU8,
     export_file: OnceLock<Weak<File>>,
     released: OnceLock<io::Result<()>>,
+    /// How long the old process serves its streams, in nanoseconds.
+    stream_timeout: AtomicU64,
     /// Whether a script was running when the shard last reported its gauges.
     pub runs_script: AtomicBool,
 }
@@ -86,6 +90,12 @@ impl UpgradeHandle {
     /// Sets the upgrade phase. The caller wakes the shard.
     pub fn set_phase(&self, phase: UpgradePhase) {
         self.phase.store(phase as u8, Ordering::Release);
+    }
+
+    /// Lets responses that have begun, tunnels and TCP connections go on for `timeout` from the start
+    /// of [`UpgradePhase::Retire`], even beyond the drain deadline.
+    pub fn keep_streams(&self, timeout: Nanos) {
+        self.stream_timeout.store(timeout.0, Ordering::Release);
     }
 
     /// The current upgrade phase.
@@ -122,6 +132,8 @@ pub(super) struct Upgrade {
     stage: Stage,
     /// When the node's last Redis client left.
     empty_since: Option<Nanos>,
+    /// When the shard next closes the connections that are no streams.
+    next_sweep: Nanos,
     import: Option<LoadPort>,
     export: Option<Box<KeyExport>>,
     /// The store's change recorder after the journal has closed. Kept alive because storage threads
@@ -256,6 +268,25 @@ impl<D: Driver> EventLoop<D> {
             self.upgrade.detached_recorder = Some(recorder);
         }
         self.shard.store.flush_all();
+    }
+
+    /// Whether the old process of an upgrade still has time for its streams.
+    pub(super) fn keeps_streams(&self) -> bool {
+        let timeout = Nanos(self.handle.upgrade.stream_timeout.load(Ordering::Acquire));
+        self.upgrade.is_retiring() && self.now.mono < self.upgrade.since.after(timeout)
+    }
+
+    /// Ends the requests without a response, and closes idle connections. That visits all clients, and
+    /// the streams may stay for hours, so it does not happen in each turn.
+    pub(super) fn drain_all_but_streams(&mut self) {
+        if self.now.mono < self.upgrade.next_sweep {
+            return;
+        }
+        self.upgrade.next_sweep = self.now.mono.after(SWEEP_INTERVAL);
+
+        let (mut cx, protocols, _) = self.split();
+        protocols.abort_unanswered(&mut cx);
+        self.drain_retiring();
     }
 
     /// Drains the proxy connections of the old process after an upgrade. Returns whether no

@@ -10,8 +10,10 @@ use controlplane::api::{CallError, Process};
 use rustix::net::sockopt::socket_peercred;
 
 use super::Server;
+use crate::node::options::stream_seconds;
 use crate::node::upgrade::requests::{
-    REQUEST, REQUEST_WITH_FLAGS, REQUEST_WITH_NOTICES, Response, WARNINGS_REQUEST, socket_address,
+    REQUEST, REQUEST_WITH_NOTICES, REQUEST_WITH_SETTINGS, Response, UpgradeSettings,
+    WARNINGS_REQUEST, socket_address,
 };
 use crate::stdout::print_text;
 
@@ -34,6 +36,10 @@ pub(crate) struct UpgradeOptions {
     pid: Option<u32>,
     #[command(flatten)]
     server: Server,
+    /// Time for which WebSockets, event streams, downloads and TCP connections may run out in the old
+    /// process. Default: the node's --keep-streams, or else its --drain-timeout. Maximum: 7d.
+    #[arg(long, value_name = "DURATION", value_parser = stream_seconds)]
+    keep_streams: Option<u32>,
     /// Flags of `corelane serve` that replace all flags of the node, until it is restarted.
     #[arg(last = true, value_name = "FLAGS")]
     flags: Vec<String>,
@@ -52,7 +58,9 @@ enum RequestError {
     NoSocket(u32),
     #[error("the node has ended without reporting the outcome; see its log")]
     NoResponse,
-    #[error("the running release takes no new flags; run `corelane upgrade` without them first")]
+    #[error(
+        "the running release takes no new flags and no --keep-streams; run `corelane upgrade` without them first"
+    )]
     FlagsUnsupported,
 }
 
@@ -71,15 +79,19 @@ fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
     let old = options.pid.map_or_else(|| pid_of(&options.server), Ok)?;
     let stream = connect(old).map_err(|_| RequestError::NoSocket(old))?;
     let mut notes = String::new();
-    let outcome = if options.flags.is_empty() {
+    let outcome = if options.flags.is_empty() && options.keep_streams.is_none() {
         request(stream, REQUEST_WITH_NOTICES, &mut notes).unwrap_or_else(|| {
             print_note(OLD_NODE_NOTICE);
             let outcome = connect(old).ok().and_then(|stream| request(stream, REQUEST, &mut notes));
             outcome.unwrap_or(Err(RequestError::NoResponse))
         })
     } else {
-        let line = format!("{}\n", serde_json::Value::from(options.flags.clone()));
-        let bytes = [&REQUEST_WITH_FLAGS[..], line.as_bytes()].concat();
+        let settings = UpgradeSettings {
+            flags: Some(options.flags.clone()).filter(|flags| !flags.is_empty()),
+            keep_streams_seconds: options.keep_streams,
+        };
+        let line = format!("{}\n", serde_json::json!(settings));
+        let bytes = [&REQUEST_WITH_SETTINGS[..], line.as_bytes()].concat();
         request(stream, &bytes, &mut notes).unwrap_or(Err(RequestError::FlagsUnsupported))
     };
     let pid = outcome.inspect_err(|_| eprint!("{notes}"))?;

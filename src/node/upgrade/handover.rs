@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use base::time::Nanos;
 use controlplane::ControlPlane;
 use controlplane::admin::AdminHandle;
 use dataplane::limits::LimitService;
@@ -107,7 +108,11 @@ impl RunningNode {
 
     /// Performs an upgrade and returns the PID of the new process.
     fn upgrade(&mut self, client: &mut Client) -> Result<u32, UpgradeError> {
-        self.flags.plan(client.flags.take(), self.journal.is_some())?;
+        self.flags.plan(client.settings.flags.take(), self.journal.is_some())?;
+        let seconds = client.settings.keep_streams_seconds.or(self.flags.keep_streams());
+        let stream_timeout = Nanos(u64::from(seconds.unwrap_or(0)) * Nanos::SECOND.0);
+        self.shards.handles.iter().for_each(|shard| shard.upgrade.keep_streams(stream_timeout));
+
         self.check_preconditions()?;
         tracing::info!("upgrade: checking {}", self.program.display());
         let (can_preload, checked_at) = (self.check_program()?.can_preload, Instant::now());

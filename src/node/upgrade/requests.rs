@@ -22,8 +22,8 @@ pub(crate) const REQUEST: &[u8; 8] = b"upgrade\n";
 /// Like [`REQUEST`], from a client that also reads [`Response::Accepted`] and [`Response::Notice`].
 /// An earlier release closes the connection instead.
 pub(crate) const REQUEST_WITH_NOTICES: &[u8; 8] = b"notices\n";
-/// Like [`REQUEST_WITH_NOTICES`], followed by a line with a JSON list of the new process's flags.
-pub(crate) const REQUEST_WITH_FLAGS: &[u8; 8] = b"reflags\n";
+/// Like [`REQUEST_WITH_NOTICES`], followed by a line with [`UpgradeSettings`] as JSON.
+pub(crate) const REQUEST_WITH_SETTINGS: &[u8; 8] = b"options\n";
 /// The bytes with which `corelane upgrade` asks the new process for the routes that it treats
 /// differently from earlier releases. The response is a JSON list of messages.
 pub(crate) const WARNINGS_REQUEST: &[u8; 8] = b"warning\n";
@@ -51,13 +51,22 @@ pub(crate) enum Response {
     },
 }
 
+/// The options of one upgrade.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct UpgradeSettings {
+    /// The flags that replace those of the running process.
+    pub(crate) flags: Option<Vec<String>>,
+    /// Replaces the node's `--keep-streams`.
+    pub(crate) keep_streams_seconds: Option<u32>,
+}
+
 /// The sender of an upgrade request. By default that is a signal, which gets no response.
 #[derive(Default)]
 pub(crate) struct Client {
     stream: Option<UnixStream>,
     reads_notices: bool,
-    /// The flags that replace those of the running process.
-    pub(super) flags: Option<Vec<String>>,
+    pub(super) settings: UpgradeSettings,
 }
 
 /// An event for the main thread of a running node.
@@ -136,15 +145,16 @@ impl Requester {
                 .set_read_timeout(Some(REQUEST_TIMEOUT))
                 .and_then(|()| client.read_exact(&mut request));
 
-            let mut flags = None;
-            if read.is_ok() && request == *REQUEST_WITH_FLAGS {
-                let Ok(received) = read_flags(&client) else { continue };
-                flags = Some(received);
+            let mut settings = None;
+            if read.is_ok() && request == *REQUEST_WITH_SETTINGS {
+                let Ok(received) = read_settings(&client) else { continue };
+                settings = Some(received);
             }
 
-            let reads_notices = request == *REQUEST_WITH_NOTICES || flags.is_some();
+            let reads_notices = request == *REQUEST_WITH_NOTICES || settings.is_some();
             if read.is_ok() && (reads_notices || request == *REQUEST) {
-                let mut client = Client { stream: Some(client), reads_notices, flags };
+                let settings = settings.unwrap_or_default();
+                let mut client = Client { stream: Some(client), reads_notices, settings };
                 if reads_notices {
                     client.send(&Response::Accepted);
                 }
@@ -158,7 +168,7 @@ impl Requester {
     }
 }
 
-fn read_flags(client: &UnixStream) -> io::Result<Vec<String>> {
+fn read_settings(client: &UnixStream) -> io::Result<UpgradeSettings> {
     let mut line = String::new();
     BufReader::new(client.take(MAX_FLAGS_BYTES)).read_line(&mut line)?;
 

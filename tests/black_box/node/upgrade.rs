@@ -234,6 +234,51 @@ fn an_upgrade_replaces_the_flags() {
 }
 
 #[test]
+fn a_rollback_uses_the_old_flags() {
+    let (installation, dir) = (Installation::new(), Folder::new());
+    let mut node = Node::start_with(installation.options(Options::default()));
+    assert_eq!(node.client().call("SET key0 v").text(), "OK");
+
+    let pid = node.pid().to_string();
+    let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).expect("its flags");
+    let mut command = Command::new(installation.program());
+    command.args(["upgrade", "--pid", &pid, "--"]);
+    command.args(command_line.split_terminator('\0').skip(1));
+    // The check does not open the access log, so this fails after the old process has released its keys.
+    command.args(["--maxmemory", "123456789", "--access-log"]).arg(dir.path("missing/access.log"));
+
+    let output = tools::run(&mut command, 3 * SOON);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && errors.contains("serves again"), "{errors}");
+    assert!(node.wait(SOON).success());
+
+    assert!(!node.client().call("INFO memory").text().contains("maxmemory:123456789"));
+    expect_keys(&node, 1);
+}
+
+#[test]
+fn kept_streams_run_out_in_the_old_process() {
+    let (installation, backend) = (Installation::new(), Upstream::start());
+    let options = flags(Options::default(), &[backend.addr]).arg("--drain-timeout").arg("1s");
+    let mut node = Node::start_with(installation.options(options));
+
+    let mut tunnel = HttpClient::connect(node.http[0]);
+    tunnel.send("GET /upgrade HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n");
+    assert_eq!(tunnel.head().expect("a head").status, 101);
+    let mut unanswered = HttpClient::connect(node.http[0]);
+    unanswered.send("GET /hold HTTP/1.1\r\nHost: a\r\n\r\n");
+    eventually("the backend has both requests", SOON, || backend.requests() == 2);
+
+    must(node.admin, &["upgrade", "--keep-streams", "1h"]);
+    assert_eq!(unanswered.response().status, 503, "the drain timeout has passed");
+    tunnel.send("ping");
+    assert_eq!(tunnel.take(4).expect("an echo"), b"ping");
+
+    drop((tunnel, unanswered));
+    assert!(node.wait(SOON).success());
+}
+
+#[test]
 fn a_binary_that_fails_does_no_harm() {
     let (installation, dir, backend) = (Installation::new(), Folder::new(), Upstream::start());
     let node = Node::start_with(installation.options(flags(Options::default(), &[backend.addr])));
