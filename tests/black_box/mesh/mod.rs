@@ -5,6 +5,7 @@ mod identity;
 mod lifecycle;
 mod machines;
 mod policies;
+mod private_connections;
 mod shared_limits;
 mod traffic;
 mod workload_ca;

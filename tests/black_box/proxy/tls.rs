@@ -524,6 +524,30 @@ fn a_self_signed_backend(driver: &str) {
     assert_eq!((status(&files.certificate), status(&authority.file())), (200, 502));
 }
 
+#[test]
+fn a_pin_accepts_one_certificate_whatever_its_name_and_dates() {
+    let authority = Authority::new();
+    let pinned = authority.issue_expired("pinned");
+    let other = authority.issue("other", "localhost");
+
+    let mut openssl = Command::new("openssl");
+    openssl.args(["x509", "-noout", "-fingerprint", "-sha256", "-in"]).arg(&pinned.certificate);
+    let output = String::from_utf8(tools::run(&mut openssl, LIMIT).stdout).expect("text");
+    let (_, fingerprint) = output.trim().split_once('=').expect("a fingerprint");
+    let pin = format!("--proxy-tls-pin={fingerprint}");
+
+    let status = |files: &Certificate, flag: &str| {
+        let server = SecureServer::start(files);
+        let options = Options::default().arg("--upstream-ca").arg(path(&authority.file()));
+        let url = format!("https://localhost:{}", server.port);
+        let node = Node::start_with(options.arg(flag).arg("--proxy").arg(url));
+        HttpClient::connect(node.http[0]).get("/").status
+    };
+    assert_eq!(status(&pinned, &pin), 200);
+    assert_eq!(status(&other, &pin), 502, "a trusted CA does not replace the pin");
+    assert_eq!(status(&pinned, "--proxy-tls-insecure"), 200);
+}
+
 /// A BackendTLSPolicy sets the expected hostname and the CA.
 fn a_policy_for_a_service(driver: &str) {
     let authority = Authority::new();
