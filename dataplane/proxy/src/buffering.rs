@@ -102,7 +102,8 @@ impl BodyBuffers {
         let incoming = cx.routed.incoming;
         let has_trailers = || cx.scratch.fields.named(incoming.bytes, b"trailer").next().is_some();
         let spooling = options.spooling.and_then(|it| it.max_request_bytes);
-        let max_spooled_bytes = spooling.filter(|_| !cx.exchange.request.head.is_chunked || !has_trailers());
+        let max_spooled_bytes =
+            spooling.filter(|_| !cx.exchange.request.head.is_chunked || !has_trailers());
         let Some(limits) = options.buffering.or(max_spooled_bytes.map(|_| BEFORE_SPOOLING)) else {
             return Ok(());
         };
@@ -212,7 +213,8 @@ impl BodyBuffers {
         let len = data.len() as u64;
         own.resize(data.capacity());
 
-        let exceeds = |max_bytes| len > max_bytes && self.spools.check_length(len, max_bytes).is_err();
+        let exceeds =
+            |max_bytes| len > max_bytes && self.spools.check_length(len, max_bytes).is_err();
         if len > own.max_body_bytes || own.max_spooled_bytes.is_some_and(exceeds) {
             // The body counts as consumed, so that no error route reads it again.
             request.body_bytes += len;

@@ -172,7 +172,14 @@ impl ProxyError {
     /// request is unknown: the body was truncated, or the client believes that it has a tunnel (RFC
     /// 9931).
     pub(super) fn loses_framing(self) -> bool {
-        matches!(self, Self::Malformed(_) | Self::SlowBody | Self::BodyTooLarge | Self::SpoolFull | Self::NoConnect)
+        matches!(
+            self,
+            Self::Malformed(_)
+                | Self::SlowBody
+                | Self::BodyTooLarge
+                | Self::SpoolFull
+                | Self::NoConnect
+        )
     }
 
     /// The error's index in the counter table: first [`ERRORS`], then the `Malformed` variants.

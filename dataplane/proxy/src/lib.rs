@@ -197,7 +197,11 @@ impl HttpProxy {
         let limits = HeadLimits::default();
         let log = AccessLog::new(setup.log, MAX_LINE_AGE);
         let auth = auth::AuthRuntime::new(setup.seed, cache.shard_count());
-        let bodies = buffering::BodyBuffers::new(setup.body_storage, setup.stats.clone(), cache.shard_count());
+        let bodies = buffering::BodyBuffers::new(
+            setup.body_storage,
+            setup.stats.clone(),
+            cache.shard_count(),
+        );
         Self {
             exchanges: Exchanges::new(now.mono),
             h1: h1::Connections::default(),

@@ -235,7 +235,10 @@ impl HttpProxy {
         }
         if let Some(stream) = exchange.stream() {
             if stream.is_spooled() {
-                return self.responder(id).into_iter().for_each(|mut it| it.spool_data(data, is_last));
+                return self
+                    .responder(id)
+                    .into_iter()
+                    .for_each(|mut it| it.spool_data(data, is_last));
             }
             return self.streams.queue_backend_data(
                 (id, exchange),

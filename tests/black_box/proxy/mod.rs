@@ -27,6 +27,7 @@ mod services;
 pub(crate) mod settings;
 mod short_configurations;
 pub(crate) mod smuggling;
+mod spool;
 mod static_files;
 pub(crate) mod tls;
 pub(crate) mod tls_routes;

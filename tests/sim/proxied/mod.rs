@@ -21,6 +21,7 @@ mod scene;
 mod scenes;
 mod server;
 mod silence;
+mod spool;
 mod teardown;
 mod world;
 

@@ -23,12 +23,7 @@ const CROWDED_BYTES: usize = 16 << 10;
 impl Exchange {
     /// Gives the body of a backend's response a spool, if the rule asks for that and the body could
     /// make the backend wait. `framing` is that of the backend.
-    pub(crate) fn spool_response(
-        &mut self,
-        id: ExchangeId,
-        framing: Framing,
-        spools: &Spools,
-    ) {
+    pub(crate) fn spool_response(&mut self, id: ExchangeId, framing: Framing, spools: &Spools) {
         let Some(filtering) = self.routing.filters.as_deref_mut() else { return };
         let spooling = filtering.plan.options.spooling;
         let Some(max_bytes) = spooling.and_then(|it| it.max_response_bytes) else { return };

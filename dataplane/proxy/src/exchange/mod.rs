@@ -342,7 +342,10 @@ impl Exchange {
         let Request { head, body_bytes, is_complete, early_body, .. } = &self.request;
         let awaits_continue =
             head.expects_continue && *body_bytes == 0 && !self.response.has_continued;
-        !is_complete && !early_body.has_ended && !awaits_continue && (!self.is_waiting() || self.is_buffering())
+        !is_complete
+            && !early_body.has_ended
+            && !awaits_continue
+            && (!self.is_waiting() || self.is_buffering())
     }
 
     /// Whether the body is being read before a backend is chosen.
@@ -353,7 +356,8 @@ impl Exchange {
 
     /// Whether the client must wait with its body until the spool has written the earlier bytes.
     pub(super) fn awaits_disk(&self) -> bool {
-        self.is_buffering() && self.request.early_body.spooled.as_ref().is_some_and(|it| it.is_full())
+        self.is_buffering()
+            && self.request.early_body.spooled.as_ref().is_some_and(|it| it.is_full())
     }
 
     /// The bytes of the body that have arrived, whether or not they were forwarded.

@@ -198,7 +198,8 @@ impl BodyStorage {
         let device = |path: &Path| rustix::fs::stat(path).ok().map(|stat| stat.st_dev);
         let own_device = device(&self.settings.directory);
         let directories = self.settings.protected_directories.iter();
-        let bytes = directories.filter(|it| device(it) == own_device).map(|it| directory_bytes(it)).sum();
+        let bytes =
+            directories.filter(|it| device(it) == own_device).map(|it| directory_bytes(it)).sum();
 
         *measured = Some((bytes, Instant::now()));
         bytes
