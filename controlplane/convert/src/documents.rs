@@ -94,10 +94,21 @@ fn share_long_filters(text: &mut String) {
             *counts.entry(filter.into()).or_default() += 1;
         }
     }
-    for ((filter, _), n) in counts.iter().filter(|(_, count)| **count > 1).zip(1..) {
-        let reference =
-            format!("    - {{type: ExtensionRef, extensionRef: {{name: filter-{n}}}}}\n");
-        *text = text.replace(&format!("    - {filter}\n"), &reference);
+
+    let repeated = counts.iter().filter(|(_, count)| **count > 1);
+    let numbers: BTreeMap<&str, usize> =
+        repeated.map(|(filter, _)| filter.as_str()).zip(1..).collect();
+    let original = std::mem::take(text);
+    for line in original.lines() {
+        let _ = match line.strip_prefix("    - ").and_then(|filter| numbers.get(filter)) {
+            Some(n) => {
+                writeln!(text, "    - {{type: ExtensionRef, extensionRef: {{name: filter-{n}}}}}")
+            }
+            None => writeln!(text, "{line}"),
+        };
+    }
+
+    for (filter, n) in numbers {
         let _ = write!(
             text,
             "---\napiVersion: corelane.dev/v1\nkind: HTTPFilter\nmetadata: {{name: filter-{n}}}\nspec: {filter}\n"

@@ -169,7 +169,7 @@ pub(super) enum Handler {
     Reroute(Target),
 }
 
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Backend {
     /// The URLs of the backend's servers, in the form that `--proxy` takes, each with its weight.
     pub(super) servers: Vec<(String, u32)>,

@@ -1,6 +1,7 @@
 //! Writes the policies of converted rules: access lists, authentication and rate limits.
 
-use std::fmt::Write as _;
+use std::collections::HashMap;
+use std::fmt::{Debug, Write as _};
 use std::net::Ipv4Addr;
 
 use routing::config::access::Network;
@@ -16,17 +17,36 @@ const CLIENT_PATH_ONLY: &str = "  clientPathOnly: true\n";
 /// The `targetRefs` of each generated policy: the route rules that the policy applies to.
 #[derive(Default)]
 pub(super) struct Policies<'a> {
-    access: Vec<(AccessList, Vec<String>)>,
-    auth: Vec<(&'a Auth, Vec<String>)>,
-    limits: Vec<(&'a Limit, Vec<String>)>,
+    access: DistinctPolicies<AccessList>,
+    auth: DistinctPolicies<&'a Auth>,
+    limits: DistinctPolicies<&'a Limit>,
 }
 
-/// Adds `target` to a policy. All policies of one target must be attached before those of the next.
-fn attach<P: PartialEq>(policies: &mut Vec<(P, Vec<String>)>, policy: P, target: &str) {
-    match policies.iter_mut().find(|(known, _)| *known == policy) {
-        Some((_, targets)) if targets.last().is_some_and(|last| last == target) => {}
-        Some((_, targets)) => targets.push(target.into()),
-        None => policies.push((policy, vec![target.into()])),
+/// The policies of one kind, in the order of their first use, each with its targets.
+struct DistinctPolicies<P> {
+    list: Vec<(P, Vec<String>)>,
+    /// The position of each policy in `list`, by its debug text, which has all its fields.
+    positions: HashMap<String, usize>,
+}
+
+impl<P> Default for DistinctPolicies<P> {
+    fn default() -> Self {
+        Self { list: Vec::new(), positions: HashMap::new() }
+    }
+}
+
+impl<P: Debug> DistinctPolicies<P> {
+    /// Adds `target` to a policy. All policies of one target must be attached before those of the next.
+    fn attach(&mut self, policy: P, target: &str) {
+        let position = *self.positions.entry(format!("{policy:?}")).or_insert(self.list.len());
+        if position == self.list.len() {
+            self.list.push((policy, Vec::new()));
+        }
+
+        let (_, targets) = &mut self.list[position];
+        if targets.last().is_none_or(|last| last != target) {
+            targets.push(target.into());
+        }
     }
 }
 
@@ -88,18 +108,18 @@ impl<'a> Policies<'a> {
             true => vec![AccessList { entries: vec![(false, None)], ..AccessList::default() }],
             false => action.access.clone(),
         };
-        access.into_iter().for_each(|list| attach(&mut self.access, list, target));
-        action.auth.iter().for_each(|auth| attach(&mut self.auth, auth, target));
-        action.limits.iter().for_each(|limit| attach(&mut self.limits, limit, target));
+        access.into_iter().for_each(|list| self.access.attach(list, target));
+        action.auth.iter().for_each(|auth| self.auth.attach(auth, target));
+        action.limits.iter().for_each(|limit| self.limits.attach(limit, target));
         denies || action.has_policies()
     }
 
     pub(super) fn write(&self, out: &mut String, has_trusted_proxies: bool) {
-        for ((auth, targets), n) in self.auth.iter().zip(1..) {
+        for ((auth, targets), n) in self.auth.list.iter().zip(1..) {
             write_auth(out, &format!("auth-{n}"), auth, targets);
         }
         let action = |allows: bool| if allows { "Allow" } else { "Deny" };
-        for ((access, targets), n) in self.access.iter().zip(1..) {
+        for ((access, targets), n) in self.access.list.iter().zip(1..) {
             *out += &head("AccessPolicy", format!("access-{n}"), targets);
             *out += CLIENT_PATH_ONLY;
             let is_forwarded =
@@ -125,7 +145,7 @@ impl<'a> Policies<'a> {
             let _ =
                 write!(out, "  rules: {}\n  defaultAction: {}\n", list(listed), action(default));
         }
-        for ((limit, targets), n) in self.limits.iter().zip(1..) {
+        for ((limit, targets), n) in self.limits.list.iter().zip(1..) {
             *out += &head("RateLimitPolicy", format!("limit-{n}"), targets);
             let _ = writeln!(out, "  limits: [{}]", limit_settings(limit, n));
         }

@@ -1,6 +1,7 @@
 //! Writes the backends of converted rules: as a plain URL where possible, or else as a Service with
 //! its endpoints.
 
+use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
@@ -8,10 +9,9 @@ use super::model::Backend;
 use super::report::{Directive, Report};
 use super::yaml::{list, map, quoted};
 
-/// The backends for which a Service is generated. Each Service is named after its index in this
-/// list.
+/// The backends for which a Service is generated, each with the number in its name.
 #[derive(Default)]
-pub(super) struct Services(Vec<Backend>);
+pub(super) struct Services(HashMap<Backend, usize>);
 
 /// Splits an `http://` URL into host and port. `None` for other schemes.
 fn endpoint(url: &str) -> Option<(&str, &str)> {
@@ -73,15 +73,18 @@ impl Services {
             };
             return list(backend.servers.iter().map(reference));
         }
-        let known = self.0.iter().position(|it| it == backend).unwrap_or_else(|| {
-            self.0.push(backend.clone());
-            self.0.len() - 1
-        });
-        format!("[{{name: upstream-{}, port: 80}}]", known + 1)
+
+        let next = self.0.len() + 1;
+        let number = self.0.entry(backend.clone()).or_insert(next);
+        format!("[{{name: upstream-{number}, port: 80}}]")
     }
 
     pub(super) fn write(&self, out: &mut String) {
-        for (backend, name) in self.0.iter().zip((1..).map(|n| format!("upstream-{n}"))) {
+        let mut services: Vec<_> = self.0.iter().collect();
+        services.sort_unstable_by_key(|(_, number)| **number);
+
+        for (backend, number) in services {
+            let name = format!("upstream-{number}");
             let balance =
                 if backend.hash_key.is_some() { "consistent-hash" } else { "round-robin" };
             let _ = write!(

@@ -106,7 +106,8 @@ impl ConfigStats {
         let paths = served.subscribe().get().path_errors().to_vec();
         let now = [listeners.faults(), certificates.faults(), paths].concat();
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
-        for new in now.iter().filter(|fault| !faults.contains(fault)) {
+        let known: std::collections::HashSet<_> = faults.iter().collect();
+        for new in now.iter().filter(|fault| !known.contains(fault)) {
             tracing::error!(target: LOG_TARGET, "{new}; the rest of the configuration is served");
         }
         *faults = now;

@@ -15,6 +15,8 @@ struct GatewayListeners {
     by_name: HashMap<String, Vec<usize>>,
     /// Listeners without a hostname have the empty one.
     by_hostname: HashMap<String, Vec<usize>>,
+    /// The listeners below each domain, such as `.b.test` and `.test` for `a.b.test`.
+    by_domain: HashMap<String, Vec<usize>>,
 }
 
 impl ListenerIndex {
@@ -29,7 +31,12 @@ impl ListenerIndex {
 
         listeners.all.push(position);
         listeners.by_name.entry(name.into()).or_default().push(position);
-        listeners.by_hostname.entry(hostname.unwrap_or("").into()).or_default().push(position);
+
+        let hostname = hostname.unwrap_or("");
+        listeners.by_hostname.entry(hostname.into()).or_default().push(position);
+        for (dot, _) in hostname.match_indices('.') {
+            listeners.by_domain.entry(hostname[dot..].into()).or_default().push(position);
+        }
     }
 
     /// The listeners of `gateway`, in ascending order, without most of those that do not have the
@@ -44,7 +51,7 @@ impl ListenerIndex {
         if let Some(section) = section {
             return listeners.by_name.get(section).cloned().unwrap_or_default();
         }
-        if hostnames.is_empty() || hostnames.iter().any(|name| name.value.starts_with('*')) {
+        if hostnames.is_empty() || hostnames.iter().any(|name| name.value == "*") {
             return listeners.all.clone();
         }
 
@@ -53,6 +60,8 @@ impl ListenerIndex {
         let mut positions = with_hostname("").to_vec();
         for Spanned { value: name, .. } in hostnames {
             positions.extend(with_hostname(name));
+            let below = name.strip_prefix('*').and_then(|domain| listeners.by_domain.get(domain));
+            positions.extend(below.into_iter().flatten());
             for (dot, _) in name.match_indices('.') {
                 positions.extend(with_hostname(&format!("*{}", &name[dot..])));
             }
@@ -85,6 +94,7 @@ mod tests {
         assert_eq!(candidates(None, "a.b.test"), [0, 1, 2, 3]);
         assert_eq!(candidates(None, "b.test"), [0, 3]);
         assert_eq!(candidates(None, "*.test"), [0, 1, 2, 3, 4]);
+        assert_eq!(candidates(None, "*.b.test"), [0, 1, 2, 3]);
         assert_eq!(candidates(Some("l4"), "c.test"), [4]);
     }
 }

@@ -70,24 +70,29 @@ pub(super) fn keep_valid(new: &mut [ListenerCertificate], in_use: &[ListenerCert
         let Some(old) = by_paths.get(paths).copied() else { continue };
 
         if super::identity(one).is_err() && super::identity(old).is_ok() {
-            let paths = paths.clone();
-            replace(std::slice::from_mut(one), &paths, &(old.certificate.clone(), old.key.clone()));
+            set_contents(one, (old.certificate.clone(), old.key.clone()));
         }
     }
 }
 
-/// Sets `contents` as the certificate and key of every listener that uses the files `paths`.
+/// Gives each listener the new certificate and key of its files, if `renewed` has them.
 pub(super) fn replace(
     certificates: &mut [ListenerCertificate],
-    paths: &CertificateFiles,
-    contents: &Contents,
+    renewed: &HashMap<CertificateFiles, Contents>,
 ) {
     for one in certificates {
-        if let CertificateSource::Files { paths: own, error } = &mut one.source
-            && own == paths
+        if let CertificateSource::Files { paths, .. } = &one.source
+            && let Some(contents) = renewed.get(paths)
         {
-            ((one.certificate, one.key), *error) = (contents.clone(), None);
+            set_contents(one, contents.clone());
         }
+    }
+}
+
+fn set_contents(listener: &mut ListenerCertificate, contents: Contents) {
+    (listener.certificate, listener.key) = contents;
+    if let CertificateSource::Files { error, .. } = &mut listener.source {
+        *error = None;
     }
 }
 

@@ -7,7 +7,7 @@ mod issued;
 mod secret_files;
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use controlplane::admin::TlsSource;
@@ -334,11 +334,12 @@ impl CertificateStore {
     /// Publishes all changed files at once, since each publication parses every certificate.
     fn renew_gateway_files(&mut self, policy: &PathPolicy) -> bool {
         let mut changed = Vec::new();
+        let mut renewed = HashMap::new();
         for (index, WatchedPair { paths, watched }) in self.gateway_files.iter_mut().enumerate() {
             let outcome = watched.look(gateway_files::read(paths, policy), |contents| {
                 Identity::from_pem(&contents.0, &contents.1)
                     .map_err(|error| file_error(paths, &error))?;
-                gateway_files::replace(&mut self.documents, paths, contents);
+                renewed.insert(paths.clone(), contents.clone());
                 Ok(())
             });
 
@@ -354,6 +355,7 @@ impl CertificateStore {
             return false;
         }
 
+        gateway_files::replace(&mut self.documents, &renewed);
         let published = self.offer();
         for index in changed {
             let WatchedPair { paths, watched } = &mut self.gateway_files[index];
@@ -429,10 +431,7 @@ pub(crate) fn faults(certificates: &[ListenerCertificate]) -> Vec<Diagnostic> {
         if let Some((pem, location)) = &one.clients
             && let Err(reason) = tls::authorities(pem.as_bytes())
         {
-            let fault = Diagnostic::new(location, format!("data.ca.crt: {reason}"));
-            if !faults.contains(&fault) {
-                faults.push(fault);
-            }
+            faults.push(Diagnostic::new(location, format!("data.ca.crt: {reason}")));
         }
         let Err(error) = identity(one) else { continue };
         let fault = match &one.source {
@@ -444,10 +443,12 @@ pub(crate) fn faults(certificates: &[ListenerCertificate]) -> Vec<Diagnostic> {
                 Diagnostic::new(&one.location, file_error(paths, &error))
             }
         };
-        if !faults.contains(&fault) {
-            faults.push(fault); // once, however many listeners have it
-        }
+        faults.push(fault);
     }
+
+    // Each is reported once, however many listeners have it.
+    let mut seen = BTreeSet::new();
+    faults.retain(|fault| seen.insert(fault.clone()));
     faults
 }
 
