@@ -259,13 +259,11 @@ impl BodyBuffers {
 
 /// Checks a spooled body against its limits. Returns whether it is complete.
 fn update_spooled(exchange: &mut Exchange) -> Result<bool, ProxyError> {
-    let EarlyBody { spooled: Some(upload), has_ended, .. } = &exchange.request.early_body else {
-        return Ok(true);
-    };
-    let has_ended = *has_ended;
+    let Some(upload) = &exchange.request.early_body.spooled else { return Ok(true) };
+    let has_ended = upload.holds_end();
     let len = upload.len();
 
-    upload.check(has_ended).inspect_err(|_| exchange.drop_upload())?;
+    upload.check().inspect_err(|_| exchange.drop_upload())?;
     if has_ended {
         announce_length(&mut exchange.request, len);
     }

@@ -131,6 +131,7 @@ pub(super) struct EarlyBody {
     /// Takes the place of `data` for a long body of a rule that spools requests.
     pub(super) spooled: Option<Box<SpooledUpload>>,
     pub(super) trailers: Vec<u8>,
+    /// Whether `data` reaches to the end of the body. Never set while the body is spooled.
     pub(super) has_ended: bool,
 }
 
@@ -138,19 +139,25 @@ impl EarlyBody {
     /// Appends `data`. `trailers` is `Some`, possibly empty, if the body ends here.
     pub(super) fn push(&mut self, buffers: &mut Buffers, data: &[u8], trailers: Option<&[u8]>) {
         if let Some(upload) = &mut self.spooled {
-            upload.push(buffers, data);
+            upload.push(buffers, data, trailers.is_some());
         } else {
             buffers.fill(&mut self.data);
             self.data.extend_from_slice(data);
+            self.has_ended = trailers.is_some();
         }
         self.trailers.extend_from_slice(trailers.unwrap_or_default());
-        self.has_ended = trailers.is_some();
     }
 
     /// Whether data or the body's end have yet to be forwarded.
     #[inline]
     pub(super) fn is_pending(&self) -> bool {
-        self.has_ended || !self.data.is_empty()
+        self.holds_end() || !self.data.is_empty()
+    }
+
+    /// Whether the body's end has arrived, and has yet to be forwarded.
+    #[inline]
+    fn holds_end(&self) -> bool {
+        self.has_ended || self.spooled.as_ref().is_some_and(|upload| upload.holds_end())
     }
 
     /// The number of bytes that have yet to be forwarded.
@@ -343,7 +350,7 @@ impl Exchange {
         let awaits_continue =
             head.expects_continue && *body_bytes == 0 && !self.response.has_continued;
         !is_complete
-            && !early_body.has_ended
+            && !early_body.holds_end()
             && !awaits_continue
             && (!self.is_waiting() || self.is_buffering())
     }

@@ -30,6 +30,16 @@ pub(crate) struct UploadLimits {
 pub(crate) struct SpooledUpload {
     spool: Spool,
     limits: UploadLimits,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Receiving,
+    /// The client has sent the whole body.
+    Forwarding,
+    /// A backend has the whole body, which stays for a later rule.
+    Forwarded,
 }
 
 impl SpooledUpload {
@@ -39,11 +49,19 @@ impl SpooledUpload {
         spool.memory.tail = start;
         spool.memory.seal();
 
-        Box::new(Self { spool, limits })
+        Box::new(Self { spool, limits, stage: Stage::Receiving })
     }
 
-    pub(crate) fn push(&mut self, buffers: &mut Buffers, data: &[u8]) {
+    pub(crate) fn push(&mut self, buffers: &mut Buffers, data: &[u8], is_last: bool) {
         self.spool.push(buffers, data);
+        if is_last {
+            self.stage = Stage::Forwarding;
+        }
+    }
+
+    /// Whether the body's end has arrived, and has yet to be forwarded.
+    pub(crate) fn holds_end(&self) -> bool {
+        self.stage == Stage::Forwarding
     }
 
     /// The length of the body so far.
@@ -62,13 +80,14 @@ impl SpooledUpload {
     }
 
     /// Checks the body against its limits. A body that has ended needs no more room.
-    pub(crate) fn check(&self, has_ended: bool) -> Result<(), ProxyError> {
+    pub(crate) fn check(&self) -> Result<(), ProxyError> {
         if self.len() > self.limits.max_body_bytes {
             return Err(ProxyError::BodyTooLarge);
         }
         self.spool.shard.check_length(self.len(), self.limits.max_spooled_bytes)?;
 
-        if self.spool.is_refused() && !has_ended { Err(ProxyError::SpoolFull) } else { Ok(()) }
+        let lacks_room = self.spool.is_refused() && self.stage == Stage::Receiving;
+        if lacks_room { Err(ProxyError::SpoolFull) } else { Ok(()) }
     }
 }
 
@@ -79,7 +98,9 @@ impl Exchange {
         let Some(upload) = &mut request.early_body.spooled else { return };
 
         upload.spool.rewind();
-        request.early_body.has_ended |= request.is_complete;
+        if upload.stage == Stage::Forwarded {
+            upload.stage = Stage::Forwarding;
+        }
         request.is_complete = false;
         request.body_bytes = 0;
     }
@@ -89,6 +110,7 @@ impl Exchange {
     pub(crate) fn drop_upload(&mut self) {
         if let Some(upload) = self.request.early_body.spooled.take() {
             self.request.body_bytes += upload.unread();
+            self.request.early_body.has_ended = upload.holds_end();
         }
     }
 }
@@ -126,11 +148,12 @@ impl HttpProxy {
 
         let Some(exchange) = self.exchanges.get(id) else { return Ok(()) };
         let body = &mut exchange.request.early_body;
-        if body.spooled.as_ref().is_none_or(|upload| upload.unread() > 0) {
+        let Some(upload) = body.spooled.as_mut().filter(|it| it.holds_end() && it.unread() == 0)
+        else {
             return Ok(());
-        }
+        };
 
-        body.has_ended = false;
+        upload.stage = Stage::Forwarded;
         let trailers = body.trailers.clone();
         if exchange.routing.reroute.is_none() || exchange.response.status != 0 {
             exchange.drop_upload();
