@@ -134,7 +134,7 @@ impl MeshProxy {
             log: options.access_log,
             traces: options.traces,
             descriptors,
-            body_storage: Arc::new(proxy::BodyStorage::new(bodies)),
+            body_storage: body_storage::create(bodies),
             seed: u64::from_ne_bytes(random()?),
         };
         let (limits, mut limit_ports) = LimitService::start(LimitServiceSetup {

@@ -94,7 +94,8 @@ impl BodyBuffers {
             return Ok(());
         }
         // An earlier rule may have begun to spool the body.
-        if cx.exchange.request.early_body.spooled.is_some() {
+        if let Some(upload) = &cx.exchange.request.early_body.spooled {
+            upload.follow(cx.routed.incoming.id);
             return self.wait_for_body(cx, FOREVER);
         }
 
@@ -143,7 +144,8 @@ impl BodyBuffers {
 
         cx.apply_timeouts();
         cx.exchange.restart_body_check(cx.now.mono);
-        Err(Stop::Wait(Wait::Body(cx.now.mono.after(timeout))))
+        let is_spooled = cx.exchange.request.early_body.spooled.is_some();
+        Err(Stop::Wait(Wait::Body(if is_spooled { FOREVER } else { cx.now.mono.after(timeout) })))
     }
 
     /// Tells the client to send the body, once its request waits for it.
@@ -191,6 +193,9 @@ impl BodyBuffers {
         if self.update(id, exchange, stats)? {
             exchange.routing.wait = Some(Wait::Buffered);
             self.ready.push(id);
+        } else if exchange.request.early_body.spooled.is_some() {
+            // The timeout of `bufferBody` is meant for short bodies.
+            exchange.routing.wait = Some(Wait::Body(FOREVER));
         }
         Ok(())
     }
@@ -213,13 +218,12 @@ impl BodyBuffers {
         let len = data.len() as u64;
         own.resize(data.capacity());
 
-        let exceeds =
-            |max_bytes| len > max_bytes && self.spools.check_length(len, max_bytes).is_err();
-        if len > own.max_body_bytes || own.max_spooled_bytes.is_some_and(exceeds) {
-            // The body counts as consumed, so that no error route reads it again.
-            request.body_bytes += len;
-            return Err(ProxyError::BodyTooLarge);
+        let mut checked = (len <= own.max_body_bytes).then_some(()).ok_or(ProxyError::BodyTooLarge);
+        if let Some(max_bytes) = own.max_spooled_bytes {
+            checked = checked.and_then(|()| self.spools.check_length(len, max_bytes));
         }
+        // A rejected body counts as consumed, so that no error route reads it again.
+        checked.inspect_err(|_| request.body_bytes += len)?;
 
         let outcome = if *has_ended {
             announce_length(request, len);
@@ -231,7 +235,9 @@ impl BodyBuffers {
         } else {
             return Ok(false);
         };
-        outcome.add(own.is_counted.into());
+        if own.is_counted {
+            outcome.add(1);
+        }
 
         let body = &mut request.early_body;
         let Some(max_spooled_bytes) = own.max_spooled_bytes.filter(|_| !body.has_ended) else {

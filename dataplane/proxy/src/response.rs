@@ -235,10 +235,8 @@ impl HttpProxy {
         }
         if let Some(stream) = exchange.stream() {
             if stream.is_spooled() {
-                return self
-                    .responder(id)
-                    .into_iter()
-                    .for_each(|mut it| it.spool_data(data, is_last));
+                let Some(mut responder) = self.responder(id) else { return };
+                return responder.spool_data(data, is_last);
             }
             return self.streams.queue_backend_data(
                 (id, exchange),

@@ -92,8 +92,7 @@ impl Exchange {
     /// Checks the upload against the time that its connection has earned. `connection` is `None`
     /// for HTTP/1, where the request has the connection to itself.
     fn has_spent_upload_credit(&mut self, connection: Option<UploadProgress>, now: Nanos) -> bool {
-        // Only forwarded bytes count as progress, so buffered ones have no arrival time.
-        let at = if self.is_buffering() { now } else { self.deadlines.last_progress };
+        let at = self.deadlines.last_progress;
         let stream = UploadProgress { bytes: self.received_body_bytes(), at };
 
         let since = self.deadlines.body_checked_at;
@@ -249,7 +248,13 @@ impl HttpProxy {
         let is_client_at_fault = client.is_blocked
             || deadlines.awaiting_client_since.is_some()
             || deadlines.client <= now;
-        if is_backend_slow && !is_client_at_fault && exchange.attempt.upstream.is_some() {
+        let is_disk_slow =
+            exchange.stream().is_some_and(|it| it.is_spooled() && it.backlog().is_full);
+        if is_backend_slow
+            && !is_client_at_fault
+            && !is_disk_slow
+            && exchange.attempt.upstream.is_some()
+        {
             self.attempts().blame(id, error);
         }
         if is_attempt_over && self.retry(cx, id, RetryReason::Timeout) {

@@ -13,6 +13,11 @@ use crate::node::options::ServeOptions;
 const REWRITTEN_DIRECTORIES: [&str; 4] = ["journal", "snapshots", "raft", "jobs"];
 /// The spool may use one of this many file descriptors.
 const DESCRIPTORS_PER_FILE: u64 = 4;
+/// Free space for the writes that arrive during a snapshot. With less, snapshots begin early.
+const HEADROOM_BYTES: u64 = 768 << 20;
+/// Files on a tmpfs may take this fraction of a container's memory limit.
+const TMPFS_DIVISOR: u64 = 8;
+const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
 /// `--spool-dir` is of no use.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +35,7 @@ pub(crate) fn default_settings(descriptors: u64, seed: u64) -> BodyStorageSettin
         buffer_memory: shares.buffers,
         spool_memory: shares.spool,
         max_files: descriptors / DESCRIPTORS_PER_FILE,
+        headroom_bytes: HEADROOM_BYTES,
         seed,
         ..BodyStorageSettings::default()
     }
@@ -57,11 +63,24 @@ pub(crate) fn of_node(
     let directory = options.spool_dir.as_deref().or(data_directory).unwrap_or(&defaults.directory);
     let protected = data_directory.map(|root| REWRITTEN_DIRECTORIES.map(|name| root.join(name)));
 
-    Arc::new(BodyStorage::new(BodyStorageSettings {
+    create(BodyStorageSettings {
         directory: super::data_dir::absolute(directory),
         protected_directories: protected.into_iter().flatten().collect(),
         max_node_bytes: options.spool_size,
         max_client_bytes: options.spool_client_size.unwrap_or(options.spool_size / 2),
         ..defaults
-    }))
+    })
+}
+
+/// Creates the storage. Files on a tmpfs count as the memory of a container, so they get a share of it.
+pub(crate) fn create(mut settings: BodyStorageSettings) -> Arc<BodyStorage> {
+    let is_in_memory =
+        rustix::fs::statfs(&settings.directory).is_ok_and(|it| it.f_type == TMPFS_MAGIC);
+    if let Some(limit) = container_memory().filter(|_| is_in_memory) {
+        let share = limit / TMPFS_DIVISOR;
+        settings.max_node_bytes = settings.max_node_bytes.min(share);
+        settings.max_client_bytes = settings.max_client_bytes.min(share / 2);
+    }
+
+    Arc::new(BodyStorage::new(settings))
 }

@@ -43,10 +43,10 @@ impl NodeFlags {
         self.next.clone()
     }
 
-    /// The `--keep-streams` of the upgrade in progress. That of the new flags counts first.
+    /// The `--keep-streams` of the upgrade in progress. New flags replace it, too.
     pub(super) fn keep_streams(&self) -> Option<u32> {
         let next = self.next.as_deref().and_then(|arguments| parse(arguments).ok());
-        next.and_then(|options| options.keep_streams).or(self.running.keep_streams)
+        next.as_ref().unwrap_or(&self.running).keep_streams
     }
 
     /// Sets the flags of the upgrade that begins. Without `flags`, the running ones stay.

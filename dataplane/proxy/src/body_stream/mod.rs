@@ -134,6 +134,7 @@ impl BodyStream {
     /// The backend's response bytes that are queued and not yet sent to the client.
     pub(super) fn backlog(&self) -> Backlog {
         if let Some(is_full) = self.spool.as_deref().map(Spool::is_full) {
+            // A backend that is read in bulk pauses for any backlog, so spooled bytes do not count.
             return Backlog { bytes: is_full.into(), is_full };
         }
 

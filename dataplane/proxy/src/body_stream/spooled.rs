@@ -21,6 +21,12 @@ const CROWDED_SHARD_BYTES: usize = 4 << 20;
 const CROWDED_BYTES: usize = 16 << 10;
 
 impl Exchange {
+    #[inline]
+    pub(crate) fn may_spool_response(&self) -> bool {
+        let spooling = self.routing.filters.as_ref().and_then(|it| it.plan.options.spooling);
+        spooling.is_some_and(|it| it.max_response_bytes.is_some())
+    }
+
     /// Gives the body of a backend's response a spool, if the rule asks for that and the body could
     /// make the backend wait. `framing` is that of the backend.
     pub(crate) fn spool_response(&mut self, id: ExchangeId, framing: Framing, spools: &Spools) {
@@ -98,6 +104,11 @@ impl Responder<'_> {
 impl BodyStream {
     pub(crate) fn is_spooled(&self) -> bool {
         self.spool.is_some()
+    }
+
+    /// Whether the body goes to a spool that is short of memory.
+    pub(crate) fn lacks_memory(&self) -> bool {
+        self.spool.as_ref().is_some_and(|spool| spool.lacks_memory())
     }
 
     /// Splices a part of the spool's file to the client `key`. `None` if it must be copied instead.

@@ -102,6 +102,10 @@ impl Exchanges {
         ExchangeId { generation: entry.generation, ..id }
     }
 
+    pub(crate) fn open_count(&self) -> usize {
+        self.entries.len() - self.free.len()
+    }
+
     pub(crate) fn open_ids(&self) -> Vec<ExchangeId> {
         let open = (0..).zip(&self.entries).filter(|(_, entry)| entry.is_open);
         open.map(|(index, entry)| ExchangeId { index, generation: entry.generation }).collect()

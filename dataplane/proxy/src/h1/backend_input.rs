@@ -15,6 +15,7 @@ use crate::error::ProxyError;
 use crate::exchange::{Downstream, ExchangeId};
 use crate::input::{BodyData, Input};
 use crate::response::Rejection;
+use crate::spool::SMALL_PIECE_BYTES;
 
 /// Minimum length of a response body that is received from the backend in a few large reads, one
 /// buffer at a time.
@@ -251,7 +252,12 @@ impl HttpProxy {
     /// The size of the receives of a long body. The largest pay only for data that goes straight to a
     /// client, and cannot be spliced to it.
     fn max_bulk_bytes(&self, driver: &impl Driver, id: ExchangeId) -> usize {
-        let exchange = self.exchanges.peek(id).filter(|it| it.stream().is_none());
+        let stream = self.exchanges.peek(id).and_then(|it| it.stream());
+        if stream.is_some_and(|stream| stream.lacks_memory()) {
+            return SMALL_PIECE_BYTES;
+        }
+
+        let exchange = self.exchanges.peek(id).filter(|_| stream.is_none());
         let is_large = exchange.is_some_and(|exchange| match exchange.downstream {
             Downstream::Http1(client) => !driver.is_plain_socket(client),
             Downstream::Http2(client, _) => !self.h2.has_many_streams(client),

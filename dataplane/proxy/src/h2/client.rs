@@ -17,7 +17,10 @@ use crate::input::{BodyData, Located};
 use crate::output::Output;
 use crate::peer::Peer;
 use crate::phases::Resume;
+use crate::spool::SMALL_PIECE_BYTES;
 
+/// Number of open exchanges of a shard above which spooled responses are read one buffer at a time.
+const MAX_READ_AHEAD_SPOOLS: usize = 32;
 /// How long a client may take to acknowledge the PING of a graceful shutdown.
 const SHUTDOWN_PING_TIMEOUT: Nanos = Nanos::SECOND;
 
@@ -232,7 +235,7 @@ impl HttpProxy {
     }
 
     /// Makes an HTTP/1 backend connection receive one buffer at a time if its HTTP/2 client has
-    /// many open streams, to bound memory. A multishot receive would drain each backend's socket
+    /// many open streams, or if many responses may be spooled, to bound memory. A multishot receive would drain each backend's socket
     /// buffer before a pause takes effect, even if the client is not reading.
     #[inline]
     pub(crate) fn limit_read_ahead<D: Driver>(
@@ -241,11 +244,19 @@ impl HttpProxy {
         id: ExchangeId,
         backend_key: ConnKey,
     ) {
-        if let Some(Downstream::Http2(key, _)) = self.exchanges.peek(id).map(|it| it.downstream)
-            && self.h2.has_many_streams(key)
-            && let Some(backend) = self.h1.backends.get(backend_key)
-        {
-            backend.is_bulk = cx.driver.set_bulk_receive(backend_key, Some(PACKET_BODY_BYTES));
+        let Some(exchange) = self.exchanges.peek(id) else { return };
+        let max_bytes = match exchange.downstream {
+            _ if exchange.may_spool_response()
+                && self.exchanges.open_count() > MAX_READ_AHEAD_SPOOLS =>
+            {
+                SMALL_PIECE_BYTES
+            }
+            Downstream::Http2(key, _) if self.h2.has_many_streams(key) => PACKET_BODY_BYTES,
+            _ => return,
+        };
+
+        if let Some(backend) = self.h1.backends.get(backend_key) {
+            backend.is_bulk = cx.driver.set_bulk_receive(backend_key, Some(max_bytes));
         }
     }
 

@@ -125,7 +125,7 @@ impl Exchange {
         routing.reroute = Some(state);
     }
 
-    /// Takes the body from a request, unless it keeps its payload. The unread part of the body stays
+    /// Takes the body from a request, unless it keeps its payload, which a spool then gives again. The unread part of the body stays
     /// unread, so an HTTP/1 connection closes after the response.
     pub(super) fn change_payload(&mut self, payload: Payload, h1: &mut h1::Connections) {
         if payload == Payload::Kept {

@@ -2,12 +2,15 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
-use super::storage::{BodyStorage, Refusal, WriteError};
+use rustix::fs::{FallocateFlags, fallocate};
+
+use super::storage::{BodyStorage, SpoolLimit, WriteError};
 use crate::error::ProxyError;
 use crate::files::OpenFile;
 
@@ -21,27 +24,33 @@ pub(super) struct SpoolFile {
     reserved_bytes: AtomicU64,
 }
 
+/// The size of the page cache's largest folio: 2 MiB with pages of 4 KiB. A hole in a part of a folio
+/// would zero bytes that a socket has yet to send.
+pub(super) fn hole_alignment() -> u64 {
+    const MAX_FOLIO_PAGES: u64 = 2_048;
+    let page_bytes = rustix::param::page_size() as u64;
+
+    page_bytes * (page_bytes / size_of::<u64>() as u64).min(MAX_FOLIO_PAGES)
+}
+
 impl SpoolFile {
-    pub(super) fn reserve(storage: &Arc<BodyStorage>, client: IpAddr) -> Result<Self, Refusal> {
-        storage.reserve_file()?;
+    pub(super) fn reserve(storage: &Arc<BodyStorage>, client: IpAddr) -> Result<Self, SpoolLimit> {
+        let client_counter = storage.counter_of(client);
+        storage.reserve_file(client_counter)?;
 
         Ok(Self {
             file: OnceLock::new(),
             storage: storage.clone(),
-            client_counter: storage.counter_of(client),
+            client_counter,
             reserved_bytes: AtomicU64::new(0),
         })
     }
 
     /// Counts `bytes` more towards the limits of the client and the node.
-    pub(super) fn grow(&self, bytes: u64) -> Result<(), Refusal> {
+    pub(super) fn grow(&self, bytes: u64) -> Result<(), SpoolLimit> {
         self.storage.reserve_bytes(self.client_counter, bytes)?;
         self.reserved_bytes.fetch_add(bytes, Relaxed);
         Ok(())
-    }
-
-    pub(super) fn reserved_bytes(&self) -> u64 {
-        self.reserved_bytes.load(Relaxed)
     }
 
     pub(super) fn opened(&self) -> Option<&OpenFile> {
@@ -49,10 +58,10 @@ impl SpoolFile {
     }
 
     /// Writes `blocks` from `offset` on, and waits for the disk if necessary.
-    pub(super) fn write(&self, offset: u64, blocks: &[Arc<Vec<u8>>]) -> Result<(), Refusal> {
+    pub(super) fn write(&self, offset: u64, blocks: &[Arc<Vec<u8>>]) -> Result<(), SpoolLimit> {
         self.try_write(offset, blocks).map_err(|error| {
             self.storage.warn(&error);
-            Refusal::Disk
+            SpoolLimit::Disk
         })
     }
 
@@ -74,6 +83,18 @@ impl SpoolFile {
         Ok(())
     }
 
+    /// Frees the disk space of `range`, whose ends are multiples of [`hole_alignment`]. On a file system
+    /// without holes, it stays in use until the file is closed.
+    pub(super) fn free(&self, range: Range<u64>) {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let len = range.end - range.start;
+
+        if self.opened().is_some_and(|file| fallocate(file.fd(), flags, range.start, len).is_ok()) {
+            self.reserved_bytes.fetch_sub(len, Relaxed);
+            self.storage.release_bytes(self.client_counter, len);
+        }
+    }
+
     /// Reads exactly `len` bytes, and waits for the disk if necessary.
     pub(super) fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, ProxyError> {
         let mut bytes = vec![0; len];
@@ -91,6 +112,7 @@ impl SpoolFile {
 
 impl Drop for SpoolFile {
     fn drop(&mut self) {
-        self.storage.release_file(self.client_counter, self.reserved_bytes());
+        self.storage.release_bytes(self.client_counter, *self.reserved_bytes.get_mut());
+        self.storage.release_file(self.client_counter);
     }
 }

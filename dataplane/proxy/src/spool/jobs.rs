@@ -5,6 +5,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use driver::telemetry::ProxyStats;
 use driver::{Driver, DriverKind};
 
 use super::file::SpoolFile;
-use super::storage::{BodyStorage, Refusal};
+use super::storage::{BodyStorage, SpoolLimit};
 use super::{BodyKind, MAX_MEMORY_BYTES, Owner, Spool};
 use crate::error::ProxyError;
 use crate::exchange::ExchangeId;
@@ -26,13 +27,15 @@ const SPOOL_THREAD: ThreadSettings = ThreadSettings { name: "spool", max_outstan
 pub(super) enum Job {
     Write { file: Arc<SpoolFile>, offset: u64, blocks: Vec<Arc<Vec<u8>>> },
     Read { file: Arc<SpoolFile>, offset: u64, len: usize },
+    Free { file: Arc<SpoolFile>, range: Range<u64> },
     Close(Arc<SpoolFile>),
 }
 
 /// The result of a [`Job`].
 enum Done {
-    Write(Result<(), Refusal>),
+    Write(Result<(), SpoolLimit>),
     Read(Result<Vec<u8>, ProxyError>),
+    Free,
     Close,
 }
 
@@ -40,8 +43,9 @@ enum Done {
 /// may hold after the spool is gone.
 pub(super) struct Mailbox {
     pub(super) owner: Cell<ExchangeId>,
-    pub(super) written: Cell<Option<Result<(), Refusal>>>,
+    pub(super) written: Cell<Option<Result<(), SpoolLimit>>>,
     pub(super) loaded: Cell<Option<Result<Vec<u8>, ProxyError>>>,
+    pub(super) has_freed: Cell<bool>,
     memory_bytes: Cell<u64>,
     stats: Arc<ProxyStats>,
 }
@@ -53,7 +57,7 @@ pub(super) struct ShardSpools {
     pub(super) stats: Arc<ProxyStats>,
     /// The shard's share of the memory for spools.
     pub(super) max_memory: u64,
-    /// At most a write, a read and a close for each open file.
+    /// At most three jobs for each open file.
     queued: RefCell<VecDeque<(Job, Rc<Mailbox>)>>,
     /// The exchanges whose spools can make progress.
     woken: RefCell<Vec<ExchangeId>>,
@@ -77,6 +81,10 @@ impl Job {
         match self {
             Self::Write { file, offset, blocks } => Done::Write(file.write(offset, &blocks)),
             Self::Read { file, offset, len } => Done::Read(file.read(offset, len)),
+            Self::Free { file, range } => {
+                file.free(range);
+                Done::Free
+            }
             Self::Close(file) => {
                 drop(file);
                 Done::Close
@@ -87,8 +95,9 @@ impl Job {
     /// The result if no thread can be started. No file has been created then.
     fn fail(self) -> Done {
         match self {
-            Self::Write { .. } => Done::Write(Err(Refusal::Disk)),
+            Self::Write { .. } => Done::Write(Err(SpoolLimit::Disk)),
             Self::Read { .. } => Done::Read(Err(ProxyError::SpoolUnreadable)),
+            Self::Free { .. } => Done::Free,
             Self::Close(_) => Done::Close,
         }
     }
@@ -100,6 +109,7 @@ impl Mailbox {
             owner: Cell::new(owner),
             written: Cell::new(None),
             loaded: Cell::new(None),
+            has_freed: Cell::new(false),
             memory_bytes: Cell::new(0),
             stats,
         }
@@ -141,7 +151,7 @@ impl ShardSpools {
         &self,
         client: IpAddr,
         kind: BodyKind,
-    ) -> Result<Arc<SpoolFile>, Refusal> {
+    ) -> Result<Arc<SpoolFile>, SpoolLimit> {
         let file = SpoolFile::reserve(&self.storage, client)?;
 
         match kind {
@@ -151,16 +161,15 @@ impl ShardSpools {
         Ok(Arc::new(file))
     }
 
-    pub(super) fn grow_file(&self, file: &SpoolFile, bytes: u64) -> Result<(), Refusal> {
+    pub(super) fn grow_file(&self, file: &SpoolFile, bytes: u64) -> Result<(), SpoolLimit> {
         file.grow(bytes)?;
         self.stats.spool_disk.add(bytes);
         Ok(())
     }
 
-    pub(super) fn close_file(&self, file: Arc<SpoolFile>, mailbox: &Rc<Mailbox>) {
+    pub(super) fn count_freed(&self, bytes: u64) {
         let gauge = &self.stats.spool_disk;
-        gauge.set(gauge.get() - file.reserved_bytes());
-        self.queue(Job::Close(file), mailbox);
+        gauge.set(gauge.get() - bytes);
     }
 
     pub(super) fn check_length(&self, len: u64, max_bytes: u64) -> Result<(), ProxyError> {
@@ -169,20 +178,20 @@ impl ShardSpools {
             return Ok(());
         }
 
-        self.count_refusal(match &self.storage.settings {
-            _ if len > max_bytes => Refusal::Request,
-            settings if len > settings.max_node_bytes => Refusal::Node,
-            _ => Refusal::Client,
+        self.count_limit(match &self.storage.settings {
+            _ if len > max_bytes => SpoolLimit::Request,
+            settings if len > settings.max_node_bytes => SpoolLimit::Node,
+            _ => SpoolLimit::Client,
         });
         Err(ProxyError::BodyTooLarge)
     }
 
-    pub(super) fn count_refusal(&self, refusal: Refusal) {
-        let counter = match refusal {
-            Refusal::Request => &self.stats.spool_request_limits,
-            Refusal::Client => &self.stats.spool_client_limits,
-            Refusal::Node => &self.stats.spool_node_limits,
-            Refusal::Disk => &self.stats.spool_disk_limits,
+    pub(super) fn count_limit(&self, limit: SpoolLimit) {
+        let counter = match limit {
+            SpoolLimit::Request => &self.stats.spool_request_limits,
+            SpoolLimit::Client => &self.stats.spool_client_limits,
+            SpoolLimit::Node => &self.stats.spool_node_limits,
+            SpoolLimit::Disk => &self.stats.spool_disk_limits,
         };
         counter.add(1);
     }
@@ -191,6 +200,7 @@ impl ShardSpools {
         match done {
             Done::Write(result) => mailbox.written.set(Some(result)),
             Done::Read(result) => mailbox.loaded.set(Some(result)),
+            Done::Free => mailbox.has_freed.set(true),
             Done::Close => return,
         }
         self.wake(mailbox.owner.get());

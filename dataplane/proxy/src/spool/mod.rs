@@ -22,6 +22,7 @@ mod upload;
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -36,7 +37,7 @@ use crate::error::ProxyError;
 use crate::exchange::ExchangeId;
 use file::SpoolFile;
 use jobs::{Job, Mailbox, ShardSpools};
-use storage::Refusal;
+use storage::SpoolLimit;
 
 /// Size of the blocks in memory, and of a usual write.
 const BLOCK_BYTES: usize = 256 << 10;
@@ -44,6 +45,8 @@ const BLOCK_BYTES: usize = 256 << 10;
 const MAX_MEMORY_BYTES: usize = 1 << 20;
 /// Bytes that a body may keep in memory even if the shard's share is used up.
 const MIN_MEMORY_BYTES: usize = 16 << 10;
+/// Size of a receive that, with its framing, fits a small pooled buffer.
+pub(crate) const SMALL_PIECE_BYTES: usize = 31 << 10;
 /// Size of a read that has to wait for the disk.
 const LOAD_BYTES: u64 = 64 << 10;
 /// Minimum length of a part of the file that is spliced. Copying is cheaper for less.
@@ -80,8 +83,10 @@ pub(crate) struct Spool {
     /// The offset of the next byte to read.
     position: u64,
     has_ended: bool,
-    /// Why no more bytes go to the disk. Those that were accepted stay readable.
-    refusal: Option<Refusal>,
+    /// Why no more bytes go to the disk. Those that were accepted stay readable. A response tries
+    /// again when its client has made room.
+    limit: Option<SpoolLimit>,
+    has_been_limited: bool,
 }
 
 #[derive(Debug)]
@@ -89,6 +94,9 @@ struct StoredPart {
     file: Arc<SpoolFile>,
     /// The offset of the file's first byte.
     start: u64,
+    /// The part of the file that counts towards the limits. The bytes before it have been freed.
+    reserved: Range<u64>,
+    is_freeing: bool,
     /// Number of blocks at the front of the memory part that are being written.
     writing_blocks: usize,
     /// Bytes that the spool thread has read from the file, and their offset.
@@ -181,8 +189,17 @@ impl Spool {
             memory: MemoryPart::default(),
             position: 0,
             has_ended: false,
-            refusal: None,
+            limit: None,
+            has_been_limited: false,
         }
+    }
+
+    /// Fills an empty spool with the first bytes of its body, without copying them.
+    fn with_start(mut self, bytes: Vec<u8>) -> Self {
+        self.memory.end = bytes.len() as u64;
+        self.memory.tail = bytes;
+        self.memory.seal();
+        self
     }
 
     /// Number of bytes that have been pushed.
@@ -198,21 +215,32 @@ impl Spool {
     /// Whether the sender must pause, because the disk is behind or takes no more. [`Self::push`]
     /// still accepts the bytes that are under way.
     pub(crate) fn is_full(&self) -> bool {
-        if self.refusal.is_some() {
+        if self.limit.is_some() {
             return self.unread() > 0;
         }
 
         let writing = self.memory.blocks.iter().take(self.writing_blocks());
         let writing_bytes: usize = writing.map(|block| block.len()).sum();
-        writing_bytes > 0 && self.memory.len() - writing_bytes >= self.memory_limit()
+        let waiting_bytes = self.memory.len() - writing_bytes;
+        writing_bytes > 0 && (waiting_bytes >= BLOCK_BYTES || self.lacks_memory())
+    }
+
+    /// Whether the shard's spools have used up their memory, so that senders should deliver no more
+    /// than [`SMALL_PIECE_BYTES`] at a time.
+    pub(crate) fn lacks_memory(&self) -> bool {
+        self.shard.used_memory() >= self.shard.max_memory
     }
 
     /// Whether a limit or a failure keeps further bytes from the disk.
-    pub(crate) fn is_refused(&self) -> bool {
-        self.refusal.is_some()
+    pub(crate) fn is_limited(&self) -> bool {
+        self.limit.is_some()
     }
 
     pub(crate) fn push(&mut self, buffers: &mut Buffers, data: &[u8]) {
+        if self.lacks_memory() {
+            // A pooled buffer may have far more resident pages than these bytes need.
+            self.memory.tail.reserve_exact(data.len());
+        }
         self.memory.push(buffers, data);
         self.maintain(buffers);
     }
@@ -279,7 +307,9 @@ impl Spool {
     /// Whether [`Self::splice`] is worth a try for the next bytes.
     pub(crate) fn may_splice(&self) -> bool {
         // On XFS, a splice would wait for the write in progress.
-        let is_idle = |stored: &StoredPart| stored.writing_blocks == 0 && !stored.is_loading;
+        let is_idle = |stored: &StoredPart| {
+            stored.writing_blocks == 0 && !stored.is_loading && !stored.is_freeing
+        };
         self.position + MIN_SPLICE_BYTES <= self.memory.start
             && self.stored.as_ref().is_some_and(is_idle)
     }
@@ -318,36 +348,48 @@ impl Spool {
             stored.loaded = loaded.unwrap_or_default();
         }
 
+        if self.mailbox.has_freed.take() {
+            stored.is_freeing = false;
+            self.limit = None;
+        }
+
         if let Some(written) = self.mailbox.written.take() {
             let blocks = std::mem::take(&mut stored.writing_blocks);
             match written {
                 Ok(()) => (0..blocks).for_each(|_| self.memory.pop_block(buffers)),
-                Err(refusal) => self.refuse(refusal),
+                Err(limit) => self.stop_at(limit),
             }
         }
 
         self.maintain(buffers);
     }
 
-    /// Wakes the exchange in the next turn.
-    pub(crate) fn wake_later(&self) {
-        self.shard.wake(self.mailbox.owner.get());
+    /// Wakes the spool's exchange, whose ID is now `exchange`, in the next turn.
+    pub(crate) fn wake_later(&self, exchange: ExchangeId) {
+        self.mailbox.owner.set(exchange);
+        self.shard.wake(exchange);
     }
 
     /// Frees what has been read, and writes what exceeds the memory limit.
     fn maintain(&mut self, buffers: &mut Buffers) {
-        if self.writing_blocks() == 0 {
+        let is_changing = |stored: &StoredPart| stored.writing_blocks > 0 || stored.is_freeing;
+        if !self.stored.as_ref().is_some_and(is_changing) {
             if self.kind == BodyKind::Response && self.position >= self.memory.start {
                 // A socket may still refer to pages of the file, so it is never written again.
                 self.close_file();
                 self.memory.discard_before(buffers, self.position);
+                self.limit.take_if(|_| self.position == self.memory.end);
             }
 
-            if self.refusal.is_none()
+            if self.limit.is_none()
                 && self.memory.len() >= self.memory_limit()
-                && let Err(refusal) = self.start_write()
+                && let Err(limit) = self.start_write()
             {
-                self.refuse(refusal);
+                self.stop_at(limit);
+            }
+
+            if self.kind == BodyKind::Response && self.limit.is_some() {
+                self.free_read_part();
             }
         }
 
@@ -368,10 +410,12 @@ impl Spool {
         }
     }
 
-    fn start_write(&mut self) -> Result<(), Refusal> {
+    fn start_write(&mut self) -> Result<(), SpoolLimit> {
         let start = self.stored.as_ref().map_or(self.memory.start, |stored| stored.start);
-        if self.memory.end - start > self.max_file_bytes {
-            return Err(Refusal::Request);
+        let freed_bytes = self.stored.as_ref().map_or(0, |stored| stored.reserved.start);
+        let file_len = self.memory.end - start;
+        if file_len - freed_bytes > self.max_file_bytes {
+            return Err(SpoolLimit::Request);
         }
 
         let stored = match &mut self.stored {
@@ -379,6 +423,8 @@ impl Spool {
             empty => empty.insert(StoredPart {
                 file: self.shard.create_file(self.client, self.kind)?,
                 start,
+                reserved: 0..0,
+                is_freeing: false,
                 writing_blocks: 0,
                 loaded: Vec::new(),
                 loaded_start: 0,
@@ -386,7 +432,8 @@ impl Spool {
                 is_unreadable: false,
             }),
         };
-        self.shard.grow_file(&stored.file, self.memory.len() as u64)?;
+        self.shard.grow_file(&stored.file, file_len - stored.reserved.end)?;
+        stored.reserved.end = file_len;
 
         self.memory.seal();
         stored.writing_blocks = self.memory.blocks.len();
@@ -399,18 +446,37 @@ impl Spool {
         Ok(())
     }
 
+    /// Frees the part of the file that has been read, so that the backend of a response at a limit need
+    /// not wait until the client has read all of it.
+    fn free_read_part(&mut self) {
+        let Some(stored) = &mut self.stored else { return };
+        let read_bytes = self.position - stored.start;
+        let range = stored.reserved.start..read_bytes - read_bytes % file::hole_alignment();
+        if range.is_empty() {
+            return;
+        }
+
+        stored.reserved.start = range.end;
+        stored.is_freeing = true;
+        self.shard.count_freed(range.end - range.start);
+        self.shard.queue(Job::Free { file: stored.file.clone(), range }, &self.mailbox);
+    }
+
     fn writing_blocks(&self) -> usize {
         self.stored.as_ref().map_or(0, |stored| stored.writing_blocks)
     }
 
-    fn refuse(&mut self, refusal: Refusal) {
-        self.refusal = Some(refusal);
-        self.shard.count_refusal(refusal);
+    fn stop_at(&mut self, limit: SpoolLimit) {
+        self.limit = Some(limit);
+        if !std::mem::replace(&mut self.has_been_limited, true) {
+            self.shard.count_limit(limit);
+        }
     }
 
     fn close_file(&mut self) {
         if let Some(stored) = self.stored.take() {
-            self.shard.close_file(stored.file, &self.mailbox);
+            self.shard.count_freed(stored.reserved.end - stored.reserved.start);
+            self.shard.queue(Job::Close(stored.file), &self.mailbox);
         }
     }
 }

@@ -14,9 +14,7 @@ use rustix::io::Errno;
 
 /// Number of counters for the disk use of clients. Clients whose addresses collide share a limit.
 const CLIENT_COUNTERS: usize = 8 << 10;
-/// Free space for the writes that arrive during a snapshot. With less, snapshots begin early.
-const MAX_HEADROOM_BYTES: u64 = 768 << 20;
-/// A small file system keeps this fraction of its size free instead.
+/// The headroom is at most this fraction of the file system's size.
 const HEADROOM_DIVISOR: u64 = 4;
 /// How long the measured size of the node's own files is used.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,11 +31,13 @@ pub struct BodyStorageSettings {
     pub directory: PathBuf,
     /// Directories whose content must fit on their disk once more, as for a new snapshot.
     pub protected_directories: Vec<PathBuf>,
+    /// Disk space that stays free besides that.
+    pub headroom_bytes: u64,
     /// Maximum size of all files.
     pub max_node_bytes: u64,
     /// Maximum size of the files of one client address.
     pub max_client_bytes: u64,
-    /// Maximum number of open files.
+    /// Maximum number of open files. One client address may have half of them.
     pub max_files: u64,
     /// Keeps clients from choosing addresses that share the limit of another client.
     pub seed: u64,
@@ -50,6 +50,7 @@ impl Default for BodyStorageSettings {
             spool_memory: 32 << 20,
             directory: std::env::temp_dir(),
             protected_directories: Vec::new(),
+            headroom_bytes: 0,
             max_node_bytes: 16 << 30,
             max_client_bytes: 8 << 30,
             max_files: 256,
@@ -60,7 +61,7 @@ impl Default for BodyStorageSettings {
 
 /// Why bytes cannot go to the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(super) enum SpoolLimit {
     /// The body has reached the limit of its rule.
     Request,
     Client,
@@ -83,12 +84,17 @@ pub(super) enum WriteError {
 #[derive(Debug)]
 pub struct BodyStorage {
     pub(crate) settings: BodyStorageSettings,
-    files: AtomicU64,
-    node_bytes: AtomicU64,
-    client_bytes: Box<[AtomicU64]>,
+    node: Usage,
+    clients: Box<[Usage]>,
     /// The size of the protected directories, and when it was measured. Shards never lock it.
     protected_bytes: Mutex<Option<(u64, Instant)>>,
     last_warning: Mutex<Option<Instant>>,
+}
+
+#[derive(Debug, Default)]
+struct Usage {
+    files: AtomicU64,
+    bytes: AtomicU64,
 }
 
 impl Default for BodyStorage {
@@ -102,9 +108,8 @@ impl BodyStorage {
     pub fn new(settings: BodyStorageSettings) -> Self {
         Self {
             settings,
-            files: AtomicU64::new(0),
-            node_bytes: AtomicU64::new(0),
-            client_bytes: (0..CLIENT_COUNTERS).map(|_| AtomicU64::new(0)).collect(),
+            node: Usage::default(),
+            clients: (0..CLIENT_COUNTERS).map(|_| Usage::default()).collect(),
             protected_bytes: Mutex::default(),
             last_warning: Mutex::default(),
         }
@@ -149,26 +154,30 @@ impl BodyStorage {
         hash as usize % CLIENT_COUNTERS
     }
 
-    pub(super) fn reserve_file(&self) -> Result<(), Refusal> {
-        try_add(&self.files, 1, self.settings.max_files).then_some(()).ok_or(Refusal::Node)
+    pub(super) fn reserve_file(&self, counter: usize) -> Result<(), SpoolLimit> {
+        let max_files = self.settings.max_files;
+        let client = Quota { used: &self.clients[counter].files, max: max_files.div_ceil(2) };
+        let node = Quota { used: &self.node.files, max: max_files };
+
+        reserve(client, node, 1)
     }
 
-    pub(super) fn reserve_bytes(&self, counter: usize, bytes: u64) -> Result<(), Refusal> {
-        if !try_add(&self.client_bytes[counter], bytes, self.settings.max_client_bytes) {
-            return Err(Refusal::Client);
-        }
+    pub(super) fn reserve_bytes(&self, counter: usize, bytes: u64) -> Result<(), SpoolLimit> {
+        let client =
+            Quota { used: &self.clients[counter].bytes, max: self.settings.max_client_bytes };
+        let node = Quota { used: &self.node.bytes, max: self.settings.max_node_bytes };
 
-        if !try_add(&self.node_bytes, bytes, self.settings.max_node_bytes) {
-            self.client_bytes[counter].fetch_sub(bytes, Relaxed);
-            return Err(Refusal::Node);
-        }
-        Ok(())
+        reserve(client, node, bytes)
     }
 
-    pub(super) fn release_file(&self, counter: usize, bytes: u64) {
-        self.client_bytes[counter].fetch_sub(bytes, Relaxed);
-        self.node_bytes.fetch_sub(bytes, Relaxed);
-        self.files.fetch_sub(1, Relaxed);
+    pub(super) fn release_file(&self, counter: usize) {
+        self.clients[counter].files.fetch_sub(1, Relaxed);
+        self.node.files.fetch_sub(1, Relaxed);
+    }
+
+    pub(super) fn release_bytes(&self, counter: usize, bytes: u64) {
+        self.clients[counter].bytes.fetch_sub(bytes, Relaxed);
+        self.node.bytes.fetch_sub(bytes, Relaxed);
     }
 
     /// Checks that `bytes` more leave room for the node's own data. Blocks.
@@ -180,7 +189,8 @@ impl BodyStorage {
 
         let size = volume.f_blocks.saturating_mul(volume.f_frsize);
         let available = volume.f_bavail.saturating_mul(volume.f_frsize);
-        let reserve = MAX_HEADROOM_BYTES.min(size / HEADROOM_DIVISOR) + self.protected_bytes();
+        let reserve =
+            self.settings.headroom_bytes.min(size / HEADROOM_DIVISOR) + self.protected_bytes();
         if available < reserve + bytes {
             return Err(WriteError::Reserve { available, reserve });
         }
@@ -205,9 +215,9 @@ impl BodyStorage {
         bytes
     }
 
-    /// Logs a failure of the disk, at most once a minute. Blocks.
+    /// Logs a failure of the disk, at most once a minute.
     pub(super) fn warn(&self, error: &dyn std::error::Error) {
-        let mut last = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        let Ok(mut last) = self.last_warning.try_lock() else { return };
         if last.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *last = Some(Instant::now());
             let directory = self.settings.directory.display();
@@ -216,10 +226,31 @@ impl BodyStorage {
     }
 }
 
-/// Adds `amount` to `counter`, unless the sum would exceed `max`.
-fn try_add(counter: &AtomicU64, amount: u64, max: u64) -> bool {
-    let add = |used: u64| used.checked_add(amount).filter(|sum| *sum <= max);
-    counter.fetch_update(Relaxed, Relaxed, add).is_ok()
+/// A counter and its limit.
+#[derive(Clone, Copy)]
+struct Quota<'a> {
+    used: &'a AtomicU64,
+    max: u64,
+}
+
+impl Quota<'_> {
+    fn try_add(self, amount: u64) -> bool {
+        let add = |used: u64| used.checked_add(amount).filter(|sum| *sum <= self.max);
+        self.used.fetch_update(Relaxed, Relaxed, add).is_ok()
+    }
+}
+
+/// Takes `amount` from both quotas, or from neither.
+fn reserve(client: Quota<'_>, node: Quota<'_>, amount: u64) -> Result<(), SpoolLimit> {
+    if !client.try_add(amount) {
+        return Err(SpoolLimit::Client);
+    }
+
+    if !node.try_add(amount) {
+        client.used.fetch_sub(amount, Relaxed);
+        return Err(SpoolLimit::Node);
+    }
+    Ok(())
 }
 
 /// The size of the files below a directory. Files that vanish meanwhile do not count.

@@ -14,8 +14,10 @@ struct Shard {
     stats: Arc<ProxyStats>,
 }
 
-fn byte_at(offset: u64) -> u8 {
-    (offset % 251) as u8
+/// The bytes of every test body from `offset` on.
+fn content(offset: u64, len: usize) -> Vec<u8> {
+    let pattern: Vec<u8> = (0..251).collect();
+    pattern.repeat(len / 251 + 2)[(offset % 251) as usize..][..len].to_vec()
 }
 
 impl Shard {
@@ -26,13 +28,12 @@ impl Shard {
     }
 
     fn open(&self, kind: BodyKind, client: &str, max_bytes: u64) -> Spool {
-        let owner = Owner { exchange: ID, client: client.parse().unwrap(), kind };
+        let owner = Owner { exchange: ID, client: client.parse().expect("an address"), kind };
         self.spools.open(owner, max_bytes)
     }
 
     fn push(&mut self, spool: &mut Spool, len: u64) {
-        let data: Vec<u8> = (spool.len()..spool.len() + len).map(byte_at).collect();
-        spool.push(&mut self.buffers, &data);
+        spool.push(&mut self.buffers, &content(spool.len(), len as usize));
     }
 
     fn run_jobs(&mut self, spool: &mut Spool) {
@@ -52,9 +53,9 @@ impl Shard {
     fn read(&mut self, spool: &mut Spool, max: usize) {
         let start = spool.position;
         let mut piece = vec![0; max];
-        let len = spool.read(&mut self.buffers, &mut piece).unwrap();
+        let len = spool.read(&mut self.buffers, &mut piece).expect("a readable file");
 
-        assert!(piece[..len].iter().zip(start..).all(|(byte, at)| *byte == byte_at(at)));
+        assert!(piece[..len] == content(start, len));
     }
 
     fn read_all(&mut self, spool: &mut Spool) {
@@ -116,7 +117,7 @@ fn a_stalled_disk_pauses_the_sender_and_not_the_receiver() {
 }
 
 #[test]
-fn each_limit_refuses_further_bytes_and_loses_none() {
+fn each_limit_stops_further_bytes_and_loses_none() {
     let settings = BodyStorageSettings {
         max_node_bytes: 7 * MIB,
         max_client_bytes: 4 * MIB,
@@ -125,14 +126,14 @@ fn each_limit_refuses_further_bytes_and_loses_none() {
     let mut shard = Shard::new(settings);
     let mut spools = Vec::new();
 
-    for (client, max_bytes, refusal) in [
-        ("2001:db8::1", 2 * MIB, Refusal::Request),
-        ("2001:db8::2", u64::MAX, Refusal::Client),
-        ("10.0.0.1", u64::MAX, Refusal::Node),
+    for (client, max_bytes, limit) in [
+        ("2001:db8::1", 2 * MIB, SpoolLimit::Request),
+        ("2001:db8::2", u64::MAX, SpoolLimit::Client),
+        ("10.0.0.1", u64::MAX, SpoolLimit::Node),
     ] {
         let mut spool = shard.open(BodyKind::Response, client, max_bytes);
         shard.fill(&mut spool, 8 * MIB);
-        assert_eq!(spool.refusal, Some(refusal));
+        assert_eq!(spool.limit, Some(limit));
         spools.push(spool);
     }
     assert_eq!(shard.stats.spool_disk.get(), 7 * MIB);
@@ -145,7 +146,45 @@ fn each_limit_refuses_further_bytes_and_loses_none() {
 
     let mut next = shard.open(BodyKind::Response, "2001:db8::3", u64::MAX);
     shard.fill(&mut next, 4 * MIB);
-    assert_eq!(next.refusal, None, "the room is free again");
+    assert_eq!(next.limit, None, "the room is free again");
+}
+
+#[test]
+fn a_response_at_its_limit_takes_bytes_as_the_client_reads() {
+    let step = file::hole_alignment();
+    let mut shard = Shard::new(BodyStorageSettings::default());
+    let mut spool = shard.open(BodyKind::Response, "10.0.0.1", 3 * step);
+
+    for round in 0..4 {
+        shard.fill(&mut spool, u64::MAX);
+        assert_eq!(shard.stats.spool_disk.get(), 3 * step);
+        assert_eq!(spool.len(), (3 + round) * step + BLOCK_BYTES as u64);
+
+        while spool.position < (round + 1) * step {
+            shard.read(&mut spool, 64 << 10);
+            shard.run_jobs(&mut spool);
+        }
+    }
+
+    shard.read_all(&mut spool);
+    assert_eq!(shard.stats.spool_request_limits.get(), 1);
+    shard.expect_nothing_held();
+}
+
+#[test]
+fn one_client_gets_half_of_the_files() {
+    let settings = BodyStorageSettings { max_files: 4, spool_memory: 0, ..Default::default() };
+    let mut shard = Shard::new(settings);
+    let mut spools = Vec::new();
+
+    for client in [1, 1, 1, 2, 2, 3] {
+        let mut spool = shard.open(BodyKind::Request, &format!("10.0.0.{client}"), u64::MAX);
+        shard.fill(&mut spool, 1);
+        spools.push(spool);
+    }
+
+    let limits: Vec<_> = spools.iter().map(|spool| spool.limit).collect();
+    assert_eq!(limits, [None, None, Some(SpoolLimit::Client), None, None, Some(SpoolLimit::Node)]);
 }
 
 #[test]
@@ -155,7 +194,7 @@ fn a_failing_disk_loses_no_accepted_byte() {
     let mut spool = shard.open(BodyKind::Response, "10.0.0.1", u64::MAX);
 
     shard.fill(&mut spool, 8 * MIB);
-    assert_eq!((spool.refusal, spool.len()), (Some(Refusal::Disk), MIB));
+    assert_eq!((spool.limit, spool.len()), (Some(SpoolLimit::Disk), MIB));
     assert_eq!(shard.stats.spool_disk_limits.get(), 1);
 
     shard.read_all(&mut spool);

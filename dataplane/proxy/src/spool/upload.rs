@@ -44,12 +44,13 @@ enum Stage {
 
 impl SpooledUpload {
     /// Continues a body whose first bytes are `start`, in an empty spool.
-    pub(crate) fn new(mut spool: Spool, start: Vec<u8>, limits: UploadLimits) -> Box<Self> {
-        spool.memory.end = start.len() as u64;
-        spool.memory.tail = start;
-        spool.memory.seal();
+    pub(crate) fn new(spool: Spool, start: Vec<u8>, limits: UploadLimits) -> Box<Self> {
+        Box::new(Self { spool: spool.with_start(start), limits, stage: Stage::Receiving })
+    }
 
-        Box::new(Self { spool, limits, stage: Stage::Receiving })
+    /// Directs the results of the spool's jobs to a request that has got a new ID.
+    pub(crate) fn follow(&self, exchange: ExchangeId) {
+        self.spool.wake_later(exchange);
     }
 
     pub(crate) fn push(&mut self, buffers: &mut Buffers, data: &[u8], is_last: bool) {
@@ -86,7 +87,7 @@ impl SpooledUpload {
         }
         self.spool.shard.check_length(self.len(), self.limits.max_spooled_bytes)?;
 
-        let lacks_room = self.spool.is_refused() && self.stage == Stage::Receiving;
+        let lacks_room = self.spool.is_limited() && self.stage == Stage::Receiving;
         if lacks_room { Err(ProxyError::SpoolFull) } else { Ok(()) }
     }
 }
@@ -184,7 +185,7 @@ impl HttpProxy {
             }
 
             if step == MAX_STEPS_PER_TURN {
-                upload.spool.wake_later();
+                upload.spool.wake_later(id);
             }
             self.forward_request_data(id, BodyData::copied(&piece[..len]), false)?;
         }
