@@ -247,7 +247,7 @@ impl Inheritance {
             tracing::warn!(target: "corelane::serve", %error, "cannot notify the service manager that the node is ready");
         }
         self.report(&Message::Ready { pid: std::process::id() });
-        *self = Self::default();
+        super::unused_listeners::shut_down(std::mem::take(self).sockets);
     }
 
     pub(crate) fn report_failure(&self, reason: &str) {

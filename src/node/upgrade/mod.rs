@@ -22,6 +22,7 @@ mod program;
 pub(crate) mod requests;
 mod settings;
 mod successor;
+mod unused_listeners;
 
 use std::io;
 use std::path::PathBuf;
