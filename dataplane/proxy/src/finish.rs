@@ -62,6 +62,11 @@ impl HttpProxy {
             return self.backends.checks.report(id, Err(error.into()));
         }
         self.abandon_upstream(cx, id);
+        if error == ProxyError::Truncated
+            && self.responder(id).is_some_and(|mut it| it.defer_truncation())
+        {
+            return self.arm_exchange(id);
+        }
         let Some(exchange) = self.exchanges.peek(id) else { return };
         if exchange.response.status == 0 && error.status() != 0 {
             return self.respond_with_error(id, error);

@@ -21,6 +21,10 @@ fn wsgi(line: &mut Line, request: &ScriptRequest) -> std::io::Result<bool> {
     if request.field("transfer-encoding").is_some() {
         return line.write("HTTP/1.1 411 X\r\nContent-Length: 0\r\n\r\n").map(|()| false);
     }
+    if request.target == "/cut" {
+        line.head(&format!("Content-Length: {}\r\n", 2 * LONG))?;
+        return line.content("/cut", LONG).map(|()| false);
+    }
     site(line, request).map(|_| false)
 }
 
@@ -55,6 +59,12 @@ fn slow_clients_hold_no_backend(driver: &str) {
     eventually("the backend is done", SOON, || backend.open() == 0 && disk_bytes(&node) > 0);
     assert_eq!(std::fs::read_dir(&spool.0).expect("the directory").count(), 0);
     finish_download(client);
+
+    let mut cut = HttpClient::connect(node.http[0]);
+    cut.send("GET /cut HTTP/1.1\r\nHost: a\r\n\r\n");
+    cut.head().expect("a head");
+    eventually("the backend has closed", SOON, || backend.open() == 0);
+    assert!(cut.until_closed(SOON) == content("/cut", LONG), "all that the backend has sent");
 
     let body = content("upload", 5 << 20);
     std::fs::write(files.path("body"), &body).expect("write");

@@ -57,6 +57,8 @@ pub(super) struct BodyStream {
     consumed: usize,
     /// Takes the place of `queue` if the rule spools responses.
     spool: Option<Box<Spool>>,
+    /// Whether the backend has failed, so that the response is cut after the spooled bytes.
+    is_truncated: bool,
     filter: Option<BodyFilter>,
     /// Whether the body stream is in [`BodyStreams::queue`], the queue of streams that can make
     /// progress.
@@ -102,6 +104,7 @@ impl BodyStream {
             queue: Vec::new(),
             consumed: 0,
             spool: None,
+            is_truncated: false,
             filter: None,
             is_scheduled: false,
             is_reading: false,

@@ -96,6 +96,18 @@ impl Responder<'_> {
         self.exchange.deadlines.attempt = self.now.mono.after(FOREVER);
     }
 
+    /// Lets the client have the spooled bytes of a response that its backend has cut. Returns `false`
+    /// if there are none.
+    pub(crate) fn defer_truncation(&mut self) -> bool {
+        let has_unread = |it: &&mut BodyStream| it.spool.as_ref().is_some_and(|it| it.unread() > 0);
+        let Some(stream) = self.exchange.stream_mut().filter(has_unread) else { return false };
+        stream.is_truncated = true;
+
+        self.end_spooled_body();
+        self.streams.schedule(self.id, self.exchange);
+        true
+    }
+
     fn is_crowded(&self) -> bool {
         self.client.io.pending > CROWDED_SHARD_BYTES
     }
@@ -159,6 +171,8 @@ impl BodyStream {
         let len = spool.read(&mut out.client.io.buffers, &mut piece[..max_bytes])?;
         let (flush, step) = match spool.unread() {
             0 if has_ended => (Flush::Finish, Step::Finished),
+            0 if self.is_truncated && len == 0 => return Err(ProxyError::Truncated),
+            0 if self.is_truncated => (Flush::Sync, Step::Ready),
             _ if len == 0 => return Ok(Step::Blocked),
             0 => (Flush::Sync, Step::Blocked),
             _ => (Flush::No, Step::Ready),
