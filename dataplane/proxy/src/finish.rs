@@ -62,6 +62,11 @@ impl HttpProxy {
             return self.backends.checks.report(id, Err(error.into()));
         }
         self.abandon_upstream(cx, id);
+        if error == ProxyError::Truncated
+            && self.responder(id).is_some_and(|mut it| it.defer_truncation())
+        {
+            return self.arm_exchange(id);
+        }
         let Some(exchange) = self.exchanges.peek(id) else { return };
         if exchange.response.status == 0 && error.status() != 0 {
             return self.respond_with_error(id, error);
@@ -122,6 +127,21 @@ impl HttpProxy {
             Downstream::Mirror | Downstream::Subrequest(_) | Downstream::CacheFill => {}
         }
         self.close_exchange(id);
+    }
+
+    /// Ends the requests of clients whose response has not begun, because their time to drain is over.
+    pub fn abort_unanswered<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.now = cx.now;
+
+        for id in self.exchanges.open_ids() {
+            let is_unanswered = self.exchanges.peek(id).is_some_and(|exchange| {
+                exchange.response.status == 0
+                    && matches!(exchange.downstream, Downstream::Http1(_) | Downstream::Http2(..))
+            });
+            if is_unanswered {
+                self.abort_exchange(cx, id, ProxyError::Draining);
+            }
+        }
     }
 
     /// Reports the requests that are still open when the shard stops, and resets the connections on

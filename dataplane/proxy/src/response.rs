@@ -233,7 +233,11 @@ impl HttpProxy {
         if let Some(charges) = exchange.holdings.limits.late_charges_mut() {
             charges.read_body(data.bytes);
         }
-        if exchange.stream().is_some() {
+        if let Some(stream) = exchange.stream() {
+            if stream.is_spooled() {
+                let Some(mut responder) = self.responder(id) else { return };
+                return responder.spool_data(data, is_last);
+            }
             return self.streams.queue_backend_data(
                 (id, exchange),
                 data.bytes,

@@ -17,7 +17,10 @@ use crate::input::{BodyData, Located};
 use crate::output::Output;
 use crate::peer::Peer;
 use crate::phases::Resume;
+use crate::spool::SMALL_PIECE_BYTES;
 
+/// Number of open exchanges of a shard above which spooled responses are read one buffer at a time.
+const MAX_READ_AHEAD_SPOOLS: usize = 32;
 /// How long a client may take to acknowledge the PING of a graceful shutdown.
 const SHUTDOWN_PING_TIMEOUT: Nanos = Nanos::SECOND;
 
@@ -145,14 +148,25 @@ impl HttpProxy {
         }
         early.push(&mut self.io.buffers, data, trailers);
         if exchange.is_buffering() {
+            exchange.deadlines.last_progress = self.now.mono;
             self.bodies.received((id, exchange), &self.stats)?;
-        }
-        if let Downstream::Http2(key, stream) = exchange.downstream
-            && exchange.is_buffering()
-        {
-            self.h2.grant_credit(&mut self.io, key, stream);
+            self.request_more_body(id);
         }
         Ok(())
+    }
+
+    /// Lets an HTTP/2 client send more of a body that is being buffered, unless the disk is behind.
+    pub(crate) fn request_more_body(&mut self, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.get(id).filter(|it| it.is_buffering()) else { return };
+        let Downstream::Http2(key, stream) = exchange.downstream else { return };
+
+        let must_wait = exchange.awaits_disk();
+        if std::mem::replace(&mut exchange.request.is_credit_withheld, must_wait) != must_wait {
+            exchange.restart_body_check(self.now.mono);
+        }
+        if !must_wait {
+            self.h2.grant_credit(&mut self.io, key, stream);
+        }
     }
 
     fn forward_stream_body(
@@ -194,6 +208,14 @@ impl HttpProxy {
             if exchange.is_waiting() || exchange.request.is_complete {
                 continue;
             }
+            if exchange.attempt.upstream.is_none() {
+                exchange.drop_upload();
+            } else if exchange.request.early_body.spooled.is_some() {
+                if let Err(error) = self.forward_upload(cx, id) {
+                    self.abort_exchange(cx, id, error);
+                }
+                continue;
+            }
             let mut early = std::mem::take(&mut exchange.request.early_body);
             let is_http1 = matches!(exchange.downstream, Downstream::Http1(_));
             if exchange.attempt.upstream.is_none() && exchange.request.head.has_requested_body {
@@ -213,7 +235,7 @@ impl HttpProxy {
     }
 
     /// Makes an HTTP/1 backend connection receive one buffer at a time if its HTTP/2 client has
-    /// many open streams, to bound memory. A multishot receive would drain each backend's socket
+    /// many open streams, or if many responses may be spooled, to bound memory. A multishot receive would drain each backend's socket
     /// buffer before a pause takes effect, even if the client is not reading.
     #[inline]
     pub(crate) fn limit_read_ahead<D: Driver>(
@@ -222,11 +244,19 @@ impl HttpProxy {
         id: ExchangeId,
         backend_key: ConnKey,
     ) {
-        if let Some(Downstream::Http2(key, _)) = self.exchanges.peek(id).map(|it| it.downstream)
-            && self.h2.has_many_streams(key)
-            && let Some(backend) = self.h1.backends.get(backend_key)
-        {
-            backend.is_bulk = cx.driver.set_bulk_receive(backend_key, Some(PACKET_BODY_BYTES));
+        let Some(exchange) = self.exchanges.peek(id) else { return };
+        let max_bytes = match exchange.downstream {
+            _ if exchange.may_spool_response()
+                && self.exchanges.open_count() > MAX_READ_AHEAD_SPOOLS =>
+            {
+                SMALL_PIECE_BYTES
+            }
+            Downstream::Http2(key, _) if self.h2.has_many_streams(key) => PACKET_BODY_BYTES,
+            _ => return,
+        };
+
+        if let Some(backend) = self.h1.backends.get(backend_key) {
+            backend.is_bulk = cx.driver.set_bulk_receive(backend_key, Some(max_bytes));
         }
     }
 
