@@ -99,6 +99,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         is_used: |document| document["spec"].get("protected").is_some(),
     },
     DocumentFeature {
+        feature: Feature { name: "maxmemory-clients or an adaptive eviction policy", level: 6 },
+        kind: "Keyspace",
+        is_used: has_new_memory_settings,
+    },
+    DocumentFeature {
         feature: Feature { name: "spec.cluster.standbyOf of a Keyspace", level: 5 },
         kind: "Keyspace",
         is_used: |document| document["spec"]["cluster"].get("standbyOf").is_some(),
@@ -312,6 +317,21 @@ const fn mesh_feature(kind: &'static str, is_used: fn(&Value) -> bool) -> Docume
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
+}
+
+fn has_new_memory_settings(keyspace: &Value) -> bool {
+    let is_adaptive = |policy: &Value| {
+        policy.as_str().is_some_and(|name| name.to_ascii_lowercase().ends_with("-adaptive"))
+    };
+    let is_new = |name: &str, value: &Value| match name.to_ascii_lowercase().as_str() {
+        "maxmemory-policy" => is_adaptive(value),
+        // Older nodes accept only 0.
+        "maxmemory-clients" => value != 0 && value != "0",
+        _ => false,
+    };
+
+    let mut settings = keyspace["spec"]["settings"].as_object().into_iter().flatten();
+    is_adaptive(&keyspace["spec"]["eviction"]) || settings.any(|(name, value)| is_new(name, value))
 }
 
 fn has_service(references: &Value) -> bool {
@@ -617,6 +637,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn memory_settings_that_older_nodes_reject_need_level_6() {
+        for (spec, is_new) in [
+            (json!({"eviction": "allkeys-adaptive"}), true),
+            (json!({"eviction": "allkeys-lfu"}), false),
+            (json!({"settings": {"maxmemory-policy": "Volatile-Adaptive"}}), true),
+            (json!({"settings": {"MaxMemory-Clients": "5%"}}), true),
+            (json!({"settings": {"maxmemory-clients": 1024}}), true),
+            (json!({"settings": {"maxmemory-clients": 0}}), false),
+            (json!({"settings": {"maxmemory-clients": "0", "timeout": 5}}), false),
+        ] {
+            let keyspace = json!({"spec": spec});
+            assert_eq!(exceeds_level("Keyspace", &keyspace, 5), is_new, "{keyspace}");
+        }
+    }
 
     #[test]
     fn route_syntax_that_older_nodes_reject_is_detected() {
