@@ -199,7 +199,7 @@ impl Scheduler {
             Some((format!("Job {job}"), describe(tasks.usage(), max)?))
         });
         health.task_limits.extend(near_limit.take(MAX_REPORTED));
-        if let Some(usage) = describe(table.usage(), Usage::MAX) {
+        if let Some(usage) = describe(table.usage(), Usage::default_max()) {
             health.task_limits.insert("The scheduler".into(), usage);
         }
     }

@@ -1,7 +1,7 @@
 //! The tasks of an `enqueue` request: their checks, the limits of the table, and repeated IDs.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use documents::schedule::{ConcurrencyPolicy, JobName, JobSpec, Variables};
@@ -112,8 +112,8 @@ pub enum TaskError {
     UnsuitableJob { job: JobName, setting: &'static str },
     #[error("{job} may have {} tasks with {} MiB (maxTasks, maxTaskMebibytes), and has {used}", max.tasks, max.bytes >> 20)]
     JobFull { job: JobName, used: Usage, max: Usage },
-    #[error("all jobs together may have {} tasks with {} MiB, and have {}", Usage::MAX.tasks, Usage::MAX.bytes >> 20, .0)]
-    TableFull(Usage),
+    #[error("all jobs together may have {} tasks with {} MiB, and have {used}", max.tasks, max.bytes >> 20)]
+    TableFull { used: Usage, max: Usage },
     #[error("run {} was a task that is deleted, with its body; enqueue it again", .0.0)]
     Deleted(RunId),
     #[error("{job} has no task '{}'", name.escape_debug())]
@@ -131,7 +131,7 @@ impl TaskError {
             Self::NotFound { .. } => 404,
             Self::TooManyInRequest | Self::Invalid(_, InvalidTask::BodyTooLarge) => 413,
             Self::Invalid(..) => 400,
-            Self::JobFull { .. } | Self::TableFull(_) => 429,
+            Self::JobFull { .. } | Self::TableFull { .. } => 429,
         }
     }
 }
@@ -147,10 +147,38 @@ impl Usage {
     /// The limit of all jobs together.
     pub(crate) const MAX: Self = Self { tasks: 1_000_000, bytes: 128 << 20 };
 
+    /// The limit of all jobs together in this process, for jobs that set no limit of their own.
+    pub(crate) fn default_max() -> Self {
+        static MAX: LazyLock<Usage> = LazyLock::new(|| Usage::within(crate::memory_limit()));
+        *MAX
+    }
+
+    /// Gives tasks an eighth of a container's memory: half for their data, half for their records.
+    fn within(container: Option<u64>) -> Self {
+        const RECORD_BYTES: usize = 128;
+        let half_share = (container.unwrap_or(u64::MAX) / 16) as usize;
+
+        Self {
+            tasks: Self::MAX.tasks.min(half_share / RECORD_BYTES),
+            bytes: Self::MAX.bytes.min(half_share),
+        }
+    }
+
     pub(crate) fn max_of(spec: &JobSpec) -> Self {
         Self {
-            tasks: spec.active.max_tasks.unwrap_or(Self::MAX.tasks / 2),
-            bytes: spec.active.max_task_bytes.unwrap_or(Self::MAX.bytes / 2),
+            tasks: spec.active.max_tasks.unwrap_or(Self::default_max().tasks / 2),
+            bytes: spec.active.max_task_bytes.unwrap_or(Self::default_max().bytes / 2),
+        }
+    }
+
+    /// The limit of all jobs together that a job's new tasks must keep. The job's own limits win over
+    /// the share of a container.
+    fn table_max_for(spec: &JobSpec) -> Self {
+        let default = Self::default_max();
+
+        Self {
+            tasks: spec.active.max_tasks.map_or(default.tasks, |_| Self::MAX.tasks),
+            bytes: spec.active.max_task_bytes.map_or(default.bytes, |_| Self::MAX.bytes),
         }
     }
 
@@ -273,8 +301,8 @@ impl Admission {
             () if !used.has_room(added, max) => {
                 Err(TaskError::JobFull { job: job.clone(), used, max })
             }
-            () if !table.usage().has_room(added, Usage::MAX) => {
-                Err(TaskError::TableFull(table.usage()))
+            () if !table.usage().has_room(added, Usage::table_max_for(spec)) => {
+                Err(TaskError::TableFull { used: table.usage(), max: Usage::table_max_for(spec) })
             }
             () => Ok(Self { runs, rows: Rows::encode(job, &mut rows.into_iter(), usize::MAX) }),
         }
@@ -292,4 +320,16 @@ pub(crate) fn unsuitable_setting(spec: &JobSpec, has_dependents: bool) -> Option
         (has_dependents, "dependent jobs, and begins a graph"),
     ];
     settings.into_iter().find(|(is_set, _)| *is_set).map(|(_, setting)| setting)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_of_all_tasks_shrinks_only_in_a_small_container() {
+        assert_eq!(Usage::within(None), Usage::MAX);
+        assert_eq!(Usage::within(Some(2 << 30)), Usage::MAX);
+        assert_eq!(Usage::within(Some(256 << 20)), Usage { tasks: 131_072, bytes: 16 << 20 });
+    }
 }
