@@ -7,14 +7,16 @@
 
 #![forbid(unsafe_code)]
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use store::glob;
 use store::{Blob, Value};
 
-use crate::ids::ShardId;
+use crate::ids::{ShardId, SlotId};
 use crate::reply::{Protocol, Reply};
+use crate::slot::slot_of;
 
 /// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +75,27 @@ type Audience = BTreeMap<Box<[u8]>, BTreeSet<Subscriber>>;
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     audiences: [Audience; 3],
+    name_counts: [NameCounts; 3],
     len: usize,
+}
+
+/// The number of channels or patterns in each slot, so that INFO need not visit them.
+#[derive(Debug, Default)]
+struct NameCounts(BTreeMap<SlotId, usize>);
+
+impl NameCounts {
+    fn add(&mut self, name: &[u8]) {
+        *self.0.entry(slot_of(name)).or_default() += 1;
+    }
+
+    fn remove(&mut self, name: &[u8]) {
+        let Entry::Occupied(mut count) = self.0.entry(slot_of(name)) else { return };
+
+        *count.get_mut() -= 1;
+        if *count.get() == 0 {
+            count.remove();
+        }
+    }
 }
 
 impl Subscriptions {
@@ -93,12 +115,21 @@ impl Subscriptions {
         self.audiences[topic as usize].iter().map(|(name, subscribers)| (&**name, subscribers))
     }
 
+    /// The number of channels or patterns of one kind whose slot matches `includes`.
+    pub fn count_in(&self, topic: Topic, includes: impl Fn(SlotId) -> bool) -> usize {
+        let counts = self.name_counts[topic as usize].0.iter();
+        counts.filter(|(slot, _)| includes(**slot)).map(|(_, count)| count).sum()
+    }
+
     /// Adds a subscription.
     pub fn add(&mut self, topic: Topic, name: &[u8], subscriber: Subscriber) {
         let audience = &mut self.audiences[topic as usize];
         let is_new = match audience.get_mut(name) {
             Some(subscribers) => subscribers.insert(subscriber),
-            None => audience.insert(name.into(), BTreeSet::from([subscriber])).is_none(),
+            None => {
+                self.name_counts[topic as usize].add(name);
+                audience.insert(name.into(), BTreeSet::from([subscriber])).is_none()
+            }
         };
         self.len += usize::from(is_new);
     }
@@ -110,6 +141,7 @@ impl Subscriptions {
             self.len -= usize::from(subscribers.remove(&subscriber));
             if subscribers.is_empty() {
                 audience.remove(name);
+                self.name_counts[topic as usize].remove(name);
             }
         }
     }
@@ -124,6 +156,9 @@ impl Subscriptions {
                 self.len -= subscribers.len();
                 filter(topic, name, subscribers);
                 self.len += subscribers.len();
+                if subscribers.is_empty() {
+                    self.name_counts[topic as usize].remove(name);
+                }
                 !subscribers.is_empty()
             });
         }
@@ -247,6 +282,7 @@ mod tests {
         subscriptions.remove(Topic::Channel, b"news", b);
         assert_eq!(receivers(&subscriptions, &news), [(a, Some("n*".into()))]);
         assert_eq!(subscriptions.all(Topic::Channel).count(), 0, "nothing is left of it");
+        assert_eq!(subscriptions.count_in(Topic::Channel, |_| true), 0);
     }
 
     #[test]

@@ -8,6 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use store::heap;
+
 use crate::effects::Notice;
 use crate::ids::ClientId;
 use crate::reply::{Protocol, Reply};
@@ -100,6 +102,8 @@ pub struct Tracking {
     trackers: BTreeMap<u64, Tracker>,
     readers: BTreeMap<Box<[u8]>, BTreeSet<u64>>,
     key_bytes: usize,
+    /// Number of (key, client) pairs in `readers`.
+    items: usize,
     broadcasts: BTreeMap<Box<[u8]>, Broadcast>,
     /// The connection number of each client of this shard that is the target of a CLIENT TRACKING
     /// REDIRECT.
@@ -118,8 +122,28 @@ impl Tracking {
 
     /// The numbers of tracking clients, tracked keys, (key, client) pairs and broadcast prefixes.
     pub(crate) fn counts(&self) -> [usize; 4] {
-        let items = self.readers.values().map(BTreeSet::len).sum();
-        [self.clients(), self.readers.len(), items, self.broadcasts.len()]
+        [self.clients(), self.readers.len(), self.items, self.broadcasts.len()]
+    }
+
+    /// Memory of the table of tracked keys, in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        let keys = self.readers.len();
+        if keys == 0 {
+            return 0;
+        }
+
+        let table = heap::btree::<Box<[u8]>, BTreeSet<u64>>(keys);
+        let names = self.key_bytes + keys * heap::allocation(1) / 2;
+        let readers = keys * heap::btree::<u64, ()>(1)
+            + self.items.saturating_sub(keys) * 2 * size_of::<u64>();
+
+        table + names + readers
+    }
+
+    fn forget_keys(&mut self) {
+        self.readers = BTreeMap::new();
+        self.key_bytes = 0;
+        self.items = 0;
     }
 
     pub(crate) fn clients(&self) -> usize {
@@ -144,7 +168,7 @@ impl Tracking {
             }
         }
         if self.trackers.is_empty() {
-            (self.readers, self.key_bytes) = (BTreeMap::new(), 0);
+            self.forget_keys();
         }
     }
 
@@ -152,14 +176,18 @@ impl Tracking {
     pub(crate) fn remember(&mut self, connection: u64, key: &[u8]) {
         let Some(readers) = self.readers.get_mut(key) else {
             self.key_bytes += key.len();
+            self.items += 1;
             self.readers.insert(key.into(), BTreeSet::from([connection]));
             return;
         };
+
+        self.items -= readers.len();
         readers.insert(connection);
         // A key that never changes would otherwise collect the readers that have disconnected.
         if readers.len() > 2 * self.trackers.len() {
             readers.retain(|reader| self.trackers.contains_key(reader));
         }
+        self.items += readers.len();
     }
 
     /// Invalidates keys until the table has at most `max_keys`; 0 is no limit.
@@ -201,6 +229,7 @@ impl Tracking {
     fn invalidate_readers(&mut self, key: &[u8], writer: Option<u64>, notices: &mut Vec<Notice>) {
         let Some(readers) = self.readers.remove(key) else { return };
         self.key_bytes -= key.len();
+        self.items -= readers.len();
         for reader in readers {
             if let Some(tracker) = self.trackers.get(&reader)
                 && tracker.mode != TrackingMode::Broadcast
@@ -213,7 +242,7 @@ impl Tracking {
 
     /// Invalidates all keys of all clients, after a database was flushed.
     pub fn flushed(&mut self, notices: &mut Vec<Notice>) {
-        (self.readers, self.key_bytes) = (BTreeMap::new(), 0);
+        self.forget_keys();
         let all = self.trackers.keys();
         notices.extend(all.map(|connection| Notice::Invalidate(*connection, Invalidation(None))));
     }

@@ -35,7 +35,7 @@ use crate::node::startup::proxy_setup::ProxySetups;
 use crate::node::startup::shard_threads::{ShardSetup, ShardThreads};
 use crate::node::startup::sockets::Addresses;
 use crate::node::startup::storage::{Journal, NodeStorage, StorageOptions};
-use crate::node::startup::{data_dir, early_start};
+use crate::node::startup::{data_dir, early_start, eviction_state, loaded_size};
 use crate::node::upgrade::requests::Requests;
 use crate::node::upgrade::{Inheritance, NodeFlags, RunningNode};
 
@@ -148,6 +148,9 @@ fn serve(
     };
     let load = || keys.load(inherited, &shards, &mut storage, &replication);
     let (journal, has_started) = early_start::load(is_member, load, start_control)?;
+    if let Some(warning) = loaded_size::warning(&shards) {
+        requests.warn_about_load(warning);
+    }
     let server = options.redis_server.as_deref();
     let redis_server = server.map(|server| server.start(&shards, &storage)).transpose()?;
     if !has_started {
@@ -230,6 +233,9 @@ impl KeySources {
         if let Some(preload) = inherited.take_preload() {
             storage.continue_loading(preload.journal)?;
             shards.preloaded = preload.threads;
+        }
+        if let Some(keys) = &storage.keys {
+            eviction_state::take_from(keys.directory().path(), &shards.handles);
         }
         let predecessor = inherited.stand_by(&shards.handles, storage);
         let redis_files = match options.redis_server.as_deref() {

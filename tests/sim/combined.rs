@@ -24,13 +24,15 @@ const REQUEST_BYTES: usize = 16 << 10;
 /// Total number of evicted keys and rejected writes after which the simulation ends.
 const PRESSURE: u64 = 250;
 
-const POLICIES: [EvictionPolicy; 6] = [
+const POLICIES: [EvictionPolicy; 8] = [
     EvictionPolicy::AllKeysLru,
     EvictionPolicy::AllKeysLfu,
     EvictionPolicy::AllKeysRandom,
     EvictionPolicy::VolatileLru,
     EvictionPolicy::VolatileRandom,
     EvictionPolicy::VolatileTtl,
+    EvictionPolicy::AllKeysAdaptive,
+    EvictionPolicy::VolatileAdaptive,
 ];
 
 #[test]

@@ -14,7 +14,6 @@
 
 use std::sync::Arc;
 
-use driver::conn::Table;
 use driver::{ConnKey, Driver, MovedTls, Owner, RecvBuffer, Socket};
 use shards::command::{CommandSpec, RequestPolicy, Shard};
 use shards::ids::ShardId;
@@ -27,6 +26,7 @@ use super::cross_shard::in_flight::CrossShard;
 use super::output::pubsub::number_of;
 use super::output::replies::Replies;
 use super::relayed::is_dead_relay;
+use crate::resp_server::client_table::ClientTable;
 use crate::shard::{Context, SharedPlacement, TransitGuard, shard_of_client};
 
 /// Number of Redis connections that may begin to move to another shard in one event loop iteration,
@@ -200,7 +200,7 @@ impl Migrations {
     pub(super) fn wants_move<D: Driver>(
         &self,
         cx: &Context<'_, D>,
-        conns: &mut Table<Conn>,
+        conns: &mut ClientTable,
         key: ConnKey,
         received: RecvBuffer,
     ) -> bool {

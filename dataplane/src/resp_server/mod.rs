@@ -16,6 +16,7 @@
 mod backup;
 mod blocking;
 mod client_budget;
+mod client_table;
 mod conn;
 mod cross_shard;
 mod execute;
@@ -34,7 +35,7 @@ mod work;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use driver::conn::{Pool, SendList, Table};
+use driver::conn::{Pool, SendList};
 use driver::telemetry::{LoopStats, StageTimes};
 use driver::{ConnKey, Socket};
 use shards::blocking::AwaitedKeys;
@@ -63,7 +64,7 @@ use blocking::guard::WaitGuard;
 pub(crate) use blocking::reservations::ReservationProgress;
 use client_budget::ClientBudget;
 pub(crate) use client_budget::PublishedUsage;
-use conn::Conn;
+use client_table::ClientTable;
 use cross_shard::groups::GroupMessage;
 use cross_shard::in_flight::CrossShard;
 pub(crate) use cross_shard::long_scripts::LongScripts;
@@ -110,7 +111,7 @@ pub(crate) struct RespServer {
     node: Node,
     stats: Arc<LoopStats>,
     blobs: BlobSource,
-    conns: Table<Conn>,
+    conns: ClientTable,
     clients: usize,
     batch: Box<Batch>,
     /// A second request batch that takes the place of `batch` while that one executes. Swapping
@@ -264,7 +265,7 @@ impl RespServer {
             ),
             stats: setup.stats,
             blobs: setup.blobs,
-            conns: Table::default(),
+            conns: ClientTable::default(),
             clients: 0,
             batch: Box::default(),
             spare_batch: None,

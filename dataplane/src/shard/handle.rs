@@ -85,6 +85,8 @@ pub struct ShardHandle {
     pub(super) inspection: Inspection,
     /// The shard's state in a live upgrade, shared with the control plane.
     pub upgrade: UpgradeHandle,
+    /// The idle times and counters of the shard's keys, for the next process or from the previous one.
+    pub eviction_state: super::EvictionStateHandle,
 }
 
 impl ShardHandle {

@@ -20,6 +20,7 @@ mod commit;
 mod context;
 mod departures;
 mod dispatch;
+mod eviction_state;
 mod handle;
 mod inline_storage;
 mod inspection;
@@ -66,6 +67,7 @@ pub(crate) use addresses::NewAddresses;
 pub use commit::ShardStorage;
 pub use context::Context;
 pub(crate) use context::RequestParts;
+pub use eviction_state::EvictionStateHandle;
 pub use handle::{RunState, ShardHandle};
 pub use inline_storage::{InlineJournal, InlineShards, InlineStorage, StartError};
 pub use outstanding::Outstanding;
@@ -80,6 +82,7 @@ use crate::publish::{Publisher, Subscriber};
 use accept::Acceptor;
 use commit::Commit;
 use departures::Departures;
+use eviction_state::StateTransfer;
 use links::{Mesh, MeshEndpoint};
 use load_monitor::LoadMonitor;
 use protocols::{Protocols, SharedSetup};
@@ -133,6 +136,7 @@ pub struct EventLoop<D> {
     /// The drain deadline, once shutdown has begun.
     draining: Option<Nanos>,
     upgrade: upgrade::Upgrade,
+    eviction_state: Option<Box<StateTransfer>>,
     spin: Spin,
     /// How long the pending work allows the shard to sleep.
     wait: Wait,
@@ -206,6 +210,7 @@ impl<D: Driver> EventLoop<D> {
             load_monitor,
             commit: Commit::default(),
             peers: None,
+            eviction_state: StateTransfer::inherited(&handle.eviction_state),
             handle,
             stats,
             events: Vec::new(),

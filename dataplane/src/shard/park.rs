@@ -30,7 +30,9 @@ impl<D: Driver> EventLoop<D> {
                 self.protocols.abort_unfinished(&mut self.driver, self.now);
                 // The limit service takes the buckets over now, not after the keys have been freed.
                 self.protocols.limits = None;
-                return self.end_commit();
+                self.end_commit()?;
+                self.export_eviction_state();
+                return Ok(());
             }
         }
     }

@@ -67,6 +67,7 @@ impl<D: Driver> EventLoop<D> {
         self.begin_placement();
         self.begin_replication();
         self.take_links();
+        self.transfer_eviction_state();
         let (loading, follows) =
             (self.is_loading(), self.follows_primary() || self.upgrade.holds_keys());
         let loads_soon = loading && self.now.mono < self.commit.loads_until();
@@ -164,7 +165,8 @@ impl<D: Driver> EventLoop<D> {
 
     fn next_wait(&self, tick: NextTick) -> Wait {
         let reported = self.shard.effects.cannot_wait();
-        if tick == NextTick::Soon || self.acceptor.waiting() > 0 || reported {
+        let is_transferring = self.eviction_state.as_ref().is_some_and(|it| it.is_running());
+        if tick == NextTick::Soon || self.acceptor.waiting() > 0 || reported || is_transferring {
             return Wait::Poll;
         }
         let mut wait = self.protocols.wait::<Tls<D>>(self.now);

@@ -140,7 +140,7 @@ impl KeyScan {
             match value.ok_or_else(|| unexpected("a read"))? {
                 // The key was deleted meanwhile.
                 None => {}
-                Some(value) => entries.push(Entry { db, key, expires, value }),
+                Some(value) => entries.push(Entry { db, key, expires, usage: None, value }),
             }
         }
         if self.fields_expire {

@@ -15,7 +15,7 @@ use super::expiry_hold::ExpiryHold;
 use super::server::Server;
 use crate::counts::keys as counted;
 use crate::now;
-use crate::restore::encode::key_commands;
+use crate::restore::encode::{key_commands, restore_command};
 use crate::restore::words::{Words, words};
 
 /// The default `proto-max-bulk-len`.
@@ -49,6 +49,8 @@ pub struct Target {
     max_argument_bytes: usize,
     /// Whether the target can store the memcached metadata of strings.
     has_items: bool,
+    /// Whether the target allows RESTORE; `None` until a key has an idle time or an LFU counter.
+    allows_restore: Option<bool>,
     /// The database that gets all keys, if the URL names one.
     db: Option<u32>,
     /// The source database of the first key.
@@ -83,6 +85,7 @@ impl Target {
             destination,
             on_existing,
             has_items,
+            allows_restore: None,
             max_argument_bytes: limit.unwrap_or(DEFAULT_MAX_ARGUMENT_BYTES),
             db,
             source_db: None,
@@ -115,7 +118,9 @@ impl Target {
     ) -> Result<(), String> {
         let (memory, (id, evicted)) = (server.info("memory")?, evicted_keys(server)?);
         let evicts = !memory.0.contains("maxmemory_policy:noeviction");
-        let is_over_limit = (1..memory.number("used_memory")).contains(&memory.number("maxmemory"));
+        let counted_bytes =
+            memory.number("used_memory").saturating_sub(memory.number("mem_not_counted_for_evict"));
+        let is_over_limit = (1..counted_bytes).contains(&memory.number("maxmemory"));
         let advice = "so imported keys may be missing: raise maxmemory and import again";
         match evicted.saturating_sub(evicted_before.get(&id).copied().unwrap_or(0)) {
             0 if evicts && is_over_limit => {
@@ -215,9 +220,15 @@ impl Target {
 
     /// Encodes the commands that write a key. Fails if one of them would make the server close the
     /// connection.
-    fn commands_of(&self, entry: &Entry) -> Result<Vec<Words>, String> {
+    fn commands_of(&mut self, entry: &Entry) -> Result<Vec<Words>, String> {
         let limit = self.max_argument_bytes;
-        let mut commands = key_commands(entry, self.on_existing == OnExisting::Replace, limit);
+        let replace = self.on_existing == OnExisting::Replace;
+
+        let restore = restore_command(entry, replace, limit);
+        let mut commands = match restore.filter(|_| self.probe_restore(&entry.key)) {
+            Some(restore) => vec![restore],
+            None => key_commands(entry, replace, limit),
+        };
         commands.retain(|command| self.has_items || command[0] != b"CL.SETMETA");
         match commands.iter().flatten().map(Vec::len).find(|len| *len > limit) {
             None => Ok(commands),
@@ -226,6 +237,19 @@ impl Target {
                 String::from_utf8_lossy(&entry.key)
             )),
         }
+    }
+
+    /// Tries a RESTORE that fails in any case, because of its TTL. Hosted servers and ACL users often
+    /// lack that command, and then only lose the usage of their keys.
+    fn probe_restore(&mut self, key: &[u8]) -> bool {
+        *self.allows_restore.get_or_insert_with(|| {
+            let mut probe = redis::cmd("RESTORE");
+            probe.arg(key).arg(-1).arg("").arg("REPLACE");
+
+            let mut servers = self.destination.servers().into_iter();
+            servers
+                .any(|it| it.query_one(probe.clone()).is_err_and(|it| it.contains("Invalid TTL")))
+        })
     }
 
     fn write_in_pieces(&mut self, key: &[u8], commands: Vec<Words>) -> Result<(), String> {

@@ -11,6 +11,7 @@ mod args;
 mod audit;
 mod availability;
 mod catalog_changes;
+mod client_totals;
 mod cluster_port;
 mod connection;
 mod cursors;
@@ -56,6 +57,7 @@ use std::sync::Arc;
 pub use access::{caller_of, recheck_transaction};
 pub use args::{Args, OwnedArgs, SendArgs, Span};
 pub use availability::Availability;
+pub use client_totals::ClientTotals;
 pub(crate) use cluster_port::covers_unnamed_keys;
 pub use cluster_port::{ClusterPort, covers_port, may_use_keys};
 pub use connection::handshake::REDIS_VERSION;
@@ -150,6 +152,12 @@ pub trait NodeApi {
     fn info(&self) -> &NodeInfo;
     /// Visits all clients but the one whose command is being executed.
     fn each_client(&self, visit: &mut dyn FnMut(&Session, ConnStats));
+    /// The sums over the clients of [`Self::each_client`].
+    fn client_totals(&self) -> ClientTotals {
+        let mut totals = ClientTotals::default();
+        self.each_client(&mut |session, stats| totals.add(session, stats));
+        totals
+    }
     /// Connection state of the client whose command is being executed.
     fn own_stats(&self) -> ConnStats;
     /// Changes the settings of the whole node. `change` derives new settings from the current ones,
@@ -338,6 +346,17 @@ impl<'a> Context<'a> {
                 visit(session, stats);
             }
         });
+    }
+
+    /// The sums over the clients of [`Self::each_client`].
+    fn client_totals(&self) -> ClientTotals {
+        if self.shard.effects.close.is_empty() {
+            return self.node.client_totals();
+        }
+
+        let mut totals = ClientTotals::default();
+        self.each_client(&mut |session, stats| totals.add(session, stats));
+        totals
     }
 
     #[inline]

@@ -230,6 +230,7 @@ impl Shard {
         self.tracking.shrink(self.settings.tracking_table_max_keys, &mut self.effects.notices);
         let counting = UseCounting { log_factor: lfu_log_factor, decay_minutes: lfu_decay_time };
         self.store.count_uses(policy.counts_uses().then_some(counting));
+        self.store.rank_adaptively(policy.is_adaptive());
         self.store.replay_packing = self.settings.packing;
         self.choose_timed_calls();
     }

@@ -148,6 +148,8 @@ impl Hasher for FirstBytes {
 #[derive(Debug, Default)]
 pub struct Scripts {
     known: HashMap<Sha, Known, BuildHasherDefault<FirstBytes>>,
+    /// Total length of the texts in `known`.
+    text_bytes: usize,
     /// Maps a fast hash of the source to its SHA-1, so that EVAL need not compute the digest each
     /// time.
     by_text: HashMap<u64, Sha>,
@@ -181,7 +183,7 @@ impl Scripts {
 
     /// Total size of the cached sources.
     pub fn text_bytes(&self) -> usize {
-        self.known.values().map(|known| known.script.text.len()).sum()
+        self.text_bytes
     }
 
     /// Looks up a script by its SHA-1.
@@ -202,7 +204,7 @@ impl Scripts {
     /// Removes a script that SCRIPT LOAD has added from the cache.
     pub(crate) fn unload(&mut self, sha: &Sha) {
         if let Some(script) = self.get_loaded(sha).cloned() {
-            self.known.remove(sha);
+            self.text_bytes -= self.known.remove(sha).map_or(0, |known| known.script.text.len());
             self.by_text.remove(&text_hash(&script.text));
         }
     }
@@ -263,6 +265,7 @@ impl Scripts {
         }
         self.uses += 1;
         self.by_text.insert(text_hash(&script.text), script.sha);
+        self.text_bytes += script.text.len();
         self.known.insert(script.sha, Known { script, stays, used: self.uses });
     }
 
@@ -275,6 +278,7 @@ impl Scripts {
     /// Removes a script that EVAL has added.
     pub(crate) fn forget(&mut self, sha: &Sha) {
         if let Some(known) = self.known.remove(sha) {
+            self.text_bytes -= known.script.text.len();
             self.by_text.remove(&text_hash(&known.script.text));
             self.evaluated -= 1;
         }
@@ -283,6 +287,7 @@ impl Scripts {
     /// Empties the cache (SCRIPT FLUSH).
     pub fn flush(&mut self) {
         self.known.clear();
+        self.text_bytes = 0;
         self.by_text.clear();
         self.evaluated = 0;
         self.pool.idle.borrow_mut().clear();

@@ -31,7 +31,7 @@ pub struct Parameter {
     pub summary: &'static str,
 }
 
-pub(super) const POLICIES: [(&str, EvictionPolicy); 8] = [
+pub(super) const POLICIES: [(&str, EvictionPolicy); 10] = [
     ("noeviction", EvictionPolicy::NoEviction),
     ("allkeys-lru", EvictionPolicy::AllKeysLru),
     ("volatile-lru", EvictionPolicy::VolatileLru),
@@ -40,6 +40,8 @@ pub(super) const POLICIES: [(&str, EvictionPolicy); 8] = [
     ("allkeys-random", EvictionPolicy::AllKeysRandom),
     ("volatile-random", EvictionPolicy::VolatileRandom),
     ("volatile-ttl", EvictionPolicy::VolatileTtl),
+    ("allkeys-adaptive", EvictionPolicy::AllKeysAdaptive),
+    ("volatile-adaptive", EvictionPolicy::VolatileAdaptive),
 ];
 
 const NO_PRIMARY: &str =
@@ -532,7 +534,7 @@ pub const PARAMETERS: &[Parameter] = &[
                 POLICIES.iter().find(|(name, _)| value.eq_ignore_ascii_case(name.as_bytes()));
             let error_message = "argument(s) must be one of the following: volatile-lru, volatile-lfu, \
                              volatile-random, volatile-ttl, allkeys-lru, allkeys-lfu, \
-                             allkeys-random, noeviction";
+                             allkeys-random, noeviction, volatile-adaptive, allkeys-adaptive";
             s.policy = named.ok_or(error_message)?.1;
             Ok(())
         },

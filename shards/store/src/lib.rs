@@ -8,6 +8,7 @@ pub mod counter;
 pub mod fault;
 pub mod fetch_leases;
 pub mod glob;
+pub mod heap;
 pub mod journal;
 pub mod json;
 pub mod latency;

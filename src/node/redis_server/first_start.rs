@@ -22,6 +22,7 @@ use super::RedisServerSetup;
 use super::offline_shard::OfflineShard;
 use super::source::Format;
 use super::stored_copies::CopyError;
+use crate::node::startup::eviction_state;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::{NodeStorage, now};
 
@@ -69,6 +70,7 @@ pub(crate) fn prepare(
             tracing::info!("loaded {}", path.display());
         }
         copies.make_room(&files).map_err(text)?;
+        eviction_state::pass_to(shards, shard.eviction_state());
         pending = store(&shard, storage, shards)
             .map_err(|error| format!("cannot store the keys of Redis: {error}"))?;
     }

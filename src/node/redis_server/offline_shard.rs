@@ -9,6 +9,7 @@ use shards::reply::Reply;
 use shards::session::Session;
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
+use store::UsageExport;
 use store::rdb::{Entry, Value};
 use transfer::restore::encode::key_commands;
 use transfer::restore::rewrite::client_commands;
@@ -71,7 +72,18 @@ impl OfflineShard {
         key_commands(entry, false, usize::MAX)
             .iter()
             .try_for_each(|it| self.execute(it))
-            .map_err(failed)
+            .map_err(failed)?;
+
+        if let Some(usage) = entry.usage {
+            let key = self.shard.hasher().key(&entry.key);
+            self.shard.store.set_usage(self.session.db, key, usage, EPOCH);
+        }
+        Ok(())
+    }
+
+    /// Encodes the idle times and LFU counters that the files had.
+    pub(super) fn eviction_state(&self) -> Vec<u8> {
+        UsageExport::whole(&self.shard.store, EPOCH)
     }
 
     /// Executes a command of an append-only file.

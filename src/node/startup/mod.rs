@@ -5,6 +5,8 @@ pub(crate) mod control_setup;
 pub(crate) mod cores;
 pub(crate) mod data_dir;
 pub(crate) mod early_start;
+pub(crate) mod eviction_state;
+pub(crate) mod loaded_size;
 pub(crate) mod memcached;
 pub(crate) mod memory_shares;
 pub(crate) mod node_settings;

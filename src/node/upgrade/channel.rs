@@ -103,6 +103,8 @@ pub(super) enum Message {
     IssuerKeys,
     /// Passes a memfd in which the old process counts the URLs that its last requests invalidate.
     Invalidations,
+    /// Passes a memfd with the idle times and counters of the keys.
+    EvictionState,
     /// The old process's final message, which carries its state and starts the new process.
     Start(Offer),
     /// The old process's first message, if the check has shown that the new one understands it.

@@ -27,6 +27,7 @@ use super::{NodeFlags, StartError, UpgradeError};
 use crate::node::cluster::mesh::MeshInbox;
 use crate::node::cluster::scheduler::Jobs;
 use crate::node::signals::Orders;
+use crate::node::startup::eviction_state;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::{Journal, NodeStorage};
 
@@ -97,6 +98,10 @@ impl RunningNode {
         self.replication.close();
         self.jobs.close();
         self.plane.close();
+        // The journal holds the lock of the data directory.
+        if let Some(path) = self.storage.path.as_deref().filter(|_| self.journal.is_some()) {
+            eviction_state::save_to(path, &self.shards.handles);
+        }
         self.journal.take().into_iter().for_each(Journal::close);
         outcome
     }
@@ -144,6 +149,7 @@ impl RunningNode {
             quotas: Some(quotas.clone()),
             issuer_keys,
             invalidations: Some(self.shards.handles[0].response_cache.export_invalidations()?),
+            eviction_state: self.export_eviction_state(),
         };
 
         // From here on, this process cannot take its keys back.
@@ -220,6 +226,16 @@ impl RunningNode {
         preloaded: Option<Successor>,
     ) -> Result<Successor, StartError> {
         Launch { offer, sockets, files, is_interrupted: &|| self.is_stopping() }.run(preloaded)
+    }
+
+    /// Runs while the shards serve, so that it does not lengthen the pause of Redis clients.
+    fn export_eviction_state(&self) -> Option<File> {
+        let exported = memory_file("eviction")
+            .and_then(|file| eviction_state::export(&self.shards, &file).map(|()| file));
+
+        exported
+            .inspect_err(|error| tracing::warn!(%error, "upgrade: cannot pass the eviction state"))
+            .ok()
     }
 
     /// Creates one memfd per shard for passing its keys to the new process, unless the journal or

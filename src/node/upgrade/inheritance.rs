@@ -28,6 +28,7 @@ use crate::node::cluster::mesh::MeshInbox;
 use crate::node::options::ServeOptions;
 use crate::node::signals::Orders;
 use crate::node::startup::cores::Placement;
+use crate::node::startup::eviction_state;
 use crate::node::startup::preload::Preload;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::NodeStorage;
@@ -51,6 +52,7 @@ pub(crate) struct Inheritance {
     quotas: Option<Arc<File>>,
     issuer_keys: Option<File>,
     invalidations: Option<File>,
+    eviction_state: Option<File>,
     /// The keys that this process has loaded while the previous one served.
     preload: Option<Preload>,
 }
@@ -69,6 +71,7 @@ impl Inheritance {
                 (Message::Quotas, Some(fd)) => inherited.quotas = Some(Arc::new(fd.into())),
                 (Message::IssuerKeys, Some(fd)) => inherited.issuer_keys = Some(fd.into()),
                 (Message::Invalidations, Some(fd)) => inherited.invalidations = Some(fd.into()),
+                (Message::EvictionState, Some(fd)) => inherited.eviction_state = Some(fd.into()),
                 (Message::Listener { .. } | Message::Keys, None) => {
                     return Err(io::Error::other("too few file descriptors; raise `ulimit -n`"));
                 }
@@ -178,6 +181,7 @@ impl Inheritance {
     ) -> Option<LoadRouter> {
         let offer = self.offer()?;
         shards.iter().for_each(|shard| shard.upgrade.set_phase(UpgradePhase::Standby));
+        self.eviction_state.iter().for_each(|file| eviction_state::load(file, shards));
         if self.keys.is_empty() {
             return None;
         }

@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 use dataplane::publish::Publisher;
@@ -25,7 +25,7 @@ pub(crate) const REQUEST_WITH_NOTICES: &[u8; 8] = b"notices\n";
 /// Like [`REQUEST_WITH_NOTICES`], followed by a line with a JSON list of the new process's flags.
 pub(crate) const REQUEST_WITH_FLAGS: &[u8; 8] = b"reflags\n";
 /// The bytes with which `corelane upgrade` asks the new process for the routes that it treats
-/// differently from earlier releases. The response is a JSON list of messages.
+/// differently from earlier releases, and about keys above `maxmemory`. The response is a JSON list of messages.
 pub(crate) const WARNINGS_REQUEST: &[u8; 8] = b"warning\n";
 const MAX_FLAGS_BYTES: u64 = 4 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,6 +77,8 @@ pub(crate) struct Requester {
 pub(crate) struct Requests {
     pub(super) events: mpsc::Receiver<Event>,
     pub(crate) requester: Requester,
+    /// A warning about the loaded keys, for the `corelane upgrade` that has started this process.
+    load_warning: Arc<OnceLock<String>>,
 }
 
 pub(crate) fn socket_address(pid: u32) -> io::Result<SocketAddr> {
@@ -89,16 +91,23 @@ impl Requests {
         let (sender, events) = mpsc::channel();
         let requester = Requester { events: sender, is_busy: Arc::default() };
         let own = requester.clone();
+        let load_warning = Arc::<OnceLock<String>>::default();
+        let warning = load_warning.clone();
         let started = socket_address(std::process::id())
             .and_then(|address| UnixListener::bind_addr(&address))
             .and_then(|listener| {
                 let thread = std::thread::Builder::new().name("upgrade".into());
-                thread.spawn(move || own.accept(&listener, &served))
+                thread.spawn(move || own.accept(&listener, &served, &warning))
             });
         if let Err(error) = started {
             tracing::info!(%error, "`corelane upgrade` cannot reach this process; use SIGUSR2");
         }
-        Self { events, requester }
+        Self { events, requester, load_warning }
+    }
+
+    /// Logs a warning about the loaded keys, and passes it to `corelane upgrade`.
+    pub(crate) fn warn_about_load(&self, warning: String) {
+        tracing::warn!("{}", self.load_warning.get_or_init(|| warning));
     }
 
     /// Starts the thread that reports the end of the shards to the main thread.
@@ -119,7 +128,12 @@ impl Requester {
         let _ = self.events.send(Event::Upgrade(client));
     }
 
-    fn accept(&self, listener: &UnixListener, served: &Publisher<ActiveConfig>) {
+    fn accept(
+        &self,
+        listener: &UnixListener,
+        served: &Publisher<ActiveConfig>,
+        load_warning: &OnceLock<String>,
+    ) {
         for client in listener.incoming() {
             let Ok(mut client) = client else {
                 std::thread::sleep(ACCEPT_BACKOFF);
@@ -150,7 +164,8 @@ impl Requester {
                 }
                 self.request(client);
             } else if read.is_ok() && request == *WARNINGS_REQUEST {
-                let warnings = documents::rewrite_warnings(served.subscribe().get().config());
+                let mut warnings = documents::rewrite_warnings(served.subscribe().get().config());
+                warnings.extend(load_warning.get().cloned());
                 let _ = client.set_write_timeout(Some(REQUEST_TIMEOUT));
                 let _ = serde_json::to_writer(client, &warnings); // the client may have left
             }

@@ -58,6 +58,7 @@ pub(super) struct MemoryFiles {
     pub(super) quotas: Option<Arc<File>>,
     pub(super) issuer_keys: Option<File>,
     pub(super) invalidations: Option<File>,
+    pub(super) eviction_state: Option<File>,
 }
 
 pub(super) fn memory_file(name: &str) -> io::Result<File> {
@@ -111,6 +112,9 @@ impl Launch<'_> {
         }
         if let Some(file) = &self.files.invalidations {
             channel.send(&Message::Invalidations, Some(file.as_fd()))?;
+        }
+        if let Some(file) = &self.files.eviction_state {
+            channel.send(&Message::EvictionState, Some(file.as_fd()))?;
         }
         for file in &self.files.keys {
             channel.send(&Message::Keys, Some(file.as_fd()))?;

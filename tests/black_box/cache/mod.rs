@@ -7,6 +7,7 @@ pub(crate) mod cluster_differential;
 pub(crate) mod cluster_isolation;
 pub(crate) mod crashes;
 pub(crate) mod durability;
+mod eviction_state;
 pub(crate) mod follow;
 mod json;
 mod key_shards;

@@ -76,6 +76,11 @@ impl<T: Keyed> Table<T> {
         self.0.iter().flatten().map(|conn| &**conn)
     }
 
+    /// The connections whose index is `first` plus a multiple of `step`.
+    pub fn iter_every(&self, first: usize, step: usize) -> impl Iterator<Item = &T> {
+        self.0.iter().skip(first).step_by(step).flatten().map(|conn| &**conn)
+    }
+
     /// All connections, mutably.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.0.iter_mut().flatten().map(|conn| &mut **conn)

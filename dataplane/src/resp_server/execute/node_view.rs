@@ -7,15 +7,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use driver::Driver;
-use driver::conn::Table;
 use driver::telemetry::LoopStats;
-use shards::command::{CommandError, ConnStats, NodeApi, NodeInfo, Traffic};
+use shards::command::{ClientTotals, CommandError, ConnStats, NodeApi, NodeInfo, Traffic};
 use shards::session::Session;
 use shards::settings::Settings;
 use shards::time::Nanos;
 use store::stats::ShardStats;
 
 use crate::publish::{Publisher, UpdateError};
+use crate::resp_server::client_table::ClientTable;
 use crate::resp_server::conn::Conn;
 use crate::shard::NewAddresses;
 
@@ -35,7 +35,7 @@ pub(in crate::resp_server) struct Node {
 /// connection is not in `conns`, because it is taken out of the table while its command runs.
 pub(in crate::resp_server) struct NodeView<'a, D> {
     node: &'a Node,
-    conns: &'a Table<Conn>,
+    conns: &'a ClientTable,
     driver: &'a D,
     own: ConnStats,
 }
@@ -54,7 +54,7 @@ impl Node {
     #[inline]
     pub(in crate::resp_server) fn view<'a, D>(
         &'a self,
-        conns: &'a Table<Conn>,
+        conns: &'a ClientTable,
         driver: &'a D,
         own: ConnStats,
     ) -> NodeView<'a, D> {
@@ -83,6 +83,14 @@ impl<D: Driver> NodeApi for NodeView<'_, D> {
         for conn in self.conns.iter().filter(|conn| conn.closing.is_none()) {
             visit(&conn.session, traffic(conn, self.driver));
         }
+    }
+
+    fn client_totals(&self) -> ClientTotals {
+        self.conns.totals(|totals, conn| {
+            if conn.closing.is_none() {
+                totals.add(&conn.session, traffic(conn, self.driver));
+            }
+        })
     }
 
     fn own_stats(&self) -> ConnStats {

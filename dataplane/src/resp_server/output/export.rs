@@ -7,7 +7,6 @@
 
 use std::collections::VecDeque;
 
-use driver::conn::Table;
 use driver::{ConnKey, Driver};
 use shards::command::{CommandSpec, ExportFraming};
 use shards::ids::{ClientId, ShardId};
@@ -17,6 +16,7 @@ use store::rdb::Envelope;
 use store::{DumpChunk, DumpError};
 
 use crate::resp_server::Message;
+use crate::resp_server::client_table::ClientTable;
 use crate::resp_server::conn::{Conn, Gate, Reason};
 use crate::resp_server::cross_shard::in_flight::{CrossShard, StartedOperation};
 use crate::resp_server::output::replies::Replies;
@@ -86,7 +86,7 @@ impl ExportQueue {
     }
 
     /// Whether some export can read its next chunk without waiting for its client.
-    pub(in crate::resp_server) fn has_work(&self, conns: &Table<Conn>) -> bool {
+    pub(in crate::resp_server) fn has_work(&self, conns: &ClientTable) -> bool {
         let mut conns = self.0.iter().filter_map(|key| conns.peek(*key));
         conns.any(|conn| conn.pending_output() <= MAX_PENDING_BYTES)
     }

@@ -5,14 +5,14 @@
 
 #![forbid(unsafe_code)]
 
-use driver::conn::{Pool, SendList, Table};
+use driver::conn::{Pool, SendList};
 use driver::{ConnKey, Driver};
 use shards::pubsub::{Publication, Subscriber};
 use shards::reply::{Protocol, Reply};
 use shards::session::{KEY_EVENT_LINK_NAME, ServerMode};
 use store::{Blob, BlobSource};
 
-use crate::resp_server::conn::Conn;
+use crate::resp_server::client_table::ClientTable;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::{Context, message};
 
@@ -30,7 +30,7 @@ pub(in crate::resp_server) fn key_of(number: u64) -> ConnKey {
 
 /// The connections that get messages without a request: subscribers, monitors and tracking clients.
 pub(in crate::resp_server) struct Pushes<'a> {
-    pub(super) conns: &'a mut Table<Conn>,
+    pub(super) conns: &'a mut ClientTable,
     pub(super) dirty: &'a mut SendList,
     pool: &'a mut Pool,
     blobs: &'a BlobSource,

@@ -3,11 +3,12 @@
 
 #![forbid(unsafe_code)]
 
-use driver::conn::{Pool, SendList, Table};
+use driver::conn::{Pool, SendList};
 use driver::{ConnKey, Driver};
 use shards::reply::Reply;
 use shards::reply_queue::EncodedReply;
 
+use crate::resp_server::client_table::ClientTable;
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
@@ -17,7 +18,7 @@ use crate::shard::message::{self, ReplyTo};
 
 /// The connections of a shard, with the lists that schedule their next work.
 pub(in crate::resp_server) struct Replies<'a> {
-    pub(in crate::resp_server) conns: &'a mut Table<Conn>,
+    pub(in crate::resp_server) conns: &'a mut ClientTable,
     pub(in crate::resp_server) pool: &'a mut Pool,
     pub(in crate::resp_server) dirty: &'a mut SendList,
     pub(in crate::resp_server) waiting: &'a mut Vec<ConnKey>,

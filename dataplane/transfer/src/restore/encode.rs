@@ -1,8 +1,9 @@
 //! Encodes an imported key as the commands that create it, each of a bounded size.
 
 use shards::time::UnixMs;
-use store::rdb::json_payload;
+use store::KeyUsage;
 use store::rdb::{Entry, Value, sketch_payload, stream_commands, stream_payload};
+use store::rdb::{json_payload, value_payload};
 
 use super::words::{Words, text, words};
 
@@ -57,6 +58,30 @@ pub fn key_commands(entry: &Entry, replace: bool, max_argument_bytes: usize) -> 
     }
     commands.extend(expiry.map(|at| words(&[b"PEXPIREAT", key, &at])));
     commands
+}
+
+/// The RESTORE that creates an imported key with its idle time or LFU counter. `None` if the key has
+/// neither, or needs [`key_commands`] because of its type or size.
+pub fn restore_command(entry: &Entry, replace: bool, max_argument_bytes: usize) -> Option<Words> {
+    let (option, number) = match entry.usage? {
+        KeyUsage::Idle(seconds) => ("IDLETIME", text(seconds.min(u32::MAX.into()))),
+        KeyUsage::Frequency(counter) => ("FREQ", text(counter)),
+    };
+
+    if matches!(&entry.value, Value::String(bytes) if bytes.len() > COMMAND_BYTES) {
+        return None;
+    }
+
+    let payload = value_payload(&entry.value)?;
+    if payload.len() > COMMAND_BYTES.min(max_argument_bytes) {
+        return None;
+    }
+
+    let expiry = text(entry.expires.map_or(0, |UnixMs(at)| at.max(1)));
+    let mut command = words(&[b"RESTORE", &entry.key, &expiry, &payload, b"ABSTTL"]);
+    command.extend([option.into(), number]);
+    command.extend(replace.then(|| "REPLACE".into()));
+    Some(command)
 }
 
 /// Appends commands that start with `head` and together carry all `items`.

@@ -111,7 +111,7 @@ fn expand_restore(command: &Words) -> Option<Vec<Words>> {
         return None;
     }
 
-    let entry = Entry { db: 0, key: key.clone(), expires: None, value };
+    let entry = Entry { db: 0, key: key.clone(), expires: None, usage: None, value };
     let mut commands = key_commands(&entry, true, usize::MAX);
     if number(ttl)? > 0 {
         let is_absolute = options.iter().any(|option| is_any(option, &["ABSTTL"]));

@@ -14,7 +14,6 @@ use crate::ids::DbId;
 use crate::pubsub::Topic;
 use crate::session::ServerMode;
 use crate::settings::percentiles;
-use crate::slot::slot_of;
 
 pub(crate) use joined::joined;
 
@@ -53,6 +52,10 @@ pub(crate) fn info(c: &mut Context<'_>) -> Done {
     let has = |name: &[u8]| wanted.iter().any(|word| word == name);
     let all = has(b"all") || has(b"everything");
     let usual = wanted.is_empty() || has(b"default");
+
+    // Only INFO sums the buffers of clients, and the peak must not fall below what it has shown.
+    c.shard.measured.peak_memory = c.shard.measured.peak_memory.max(used_memory(c));
+
     let mut text = String::new();
     for (name, by_default, section) in SECTIONS {
         if all || usual && *by_default || has(name.to_ascii_lowercase().as_bytes()) {
@@ -137,28 +140,17 @@ fn server(c: &Context<'_>, out: &mut String) {
 fn clients(c: &Context<'_>, out: &mut String) {
     // A session that stands in for another shard's client is not counted.
     let own = usize::from(!c.session.is_remote);
-    let (mut connected, mut watching, mut max_unread, mut max_unsent) = (own, 0, 0, 0);
-    let (mut blocked, mut subscribers) = (0, usize::from(c.session.is_subscriber()));
-    let mut watched = c.session.watched.len();
-    c.each_client(&mut |session, stats| {
-        connected += 1;
-        blocked += usize::from(stats.blocked || stats.postponed);
-        subscribers += usize::from(session.is_subscriber());
-        watching += usize::from(!session.watched.is_empty());
-        watched += session.watched.len();
-        max_unread = max_unread.max(stats.unread);
-        max_unsent = max_unsent.max(stats.unsent);
-    });
-    watching += usize::from(!c.session.watched.is_empty());
-    line(out, "connected_clients", connected);
+    let others = c.client_totals();
+
+    line(out, "connected_clients", others.connected + own);
     line(out, "cluster_connections", 0);
     line(out, "maxclients", c.shard.settings.maxclients);
-    line(out, "client_recent_max_input_buffer", max_unread);
-    line(out, "client_recent_max_output_buffer", max_unsent);
-    line(out, "blocked_clients", blocked);
-    line(out, "pubsub_clients", subscribers);
-    line(out, "watching_clients", watching);
-    line(out, "total_watched_keys", watched);
+    line(out, "client_recent_max_input_buffer", others.max_unread);
+    line(out, "client_recent_max_output_buffer", others.max_unsent);
+    line(out, "blocked_clients", others.blocked);
+    line(out, "pubsub_clients", others.subscribers + usize::from(c.session.is_subscriber()));
+    line(out, "watching_clients", others.watching + usize::from(!c.session.watched.is_empty()));
+    line(out, "total_watched_keys", others.watched_keys + c.session.watched.len());
     line(out, "tracking_clients", c.shard.tracking.clients());
     line(out, "total_blocking_keys", c.shard.store.watches.awaited());
     line(out, "total_blocking_keys_on_nokey", c.shard.store.watches.awaited_by_groups());
@@ -194,8 +186,17 @@ fn ratio(part: u64, whole: u64) -> String {
     format!("{:.2}", part as f64 / whole.max(1) as f64)
 }
 
+/// The memory of keys and values, and of what `maxmemory` does not limit: client buffers, the
+/// tracking table, scripts and exports.
+fn used_memory(c: &Context<'_>) -> u64 {
+    let beside_keys =
+        c.client_totals().buffered + c.shard.tracking.memory() + c.shard.scripts.text_bytes();
+
+    (c.shard.memory_used() + beside_keys + c.shard.store.memory_of_dumps()) as u64
+}
+
 fn memory(c: &Context<'_>, out: &mut String) {
-    let used = c.shard.memory_used() as u64;
+    let used = used_memory(c);
     let resident = c.node.resident_bytes();
     let limit = c.shard.settings.maxmemory;
     line(out, "used_memory", used);
@@ -206,8 +207,9 @@ fn memory(c: &Context<'_>, out: &mut String) {
     line(out, "used_memory_peak", peak);
     line(out, "used_memory_peak_human", human(peak));
     line(out, "used_memory_peak_perc", percent(used, peak));
-    let overhead = (STARTUP_BYTES + c.shard.store.memory_of_index()) as u64;
-    let dataset = used.saturating_sub(overhead);
+    let dataset =
+        c.shard.store.memory_used().saturating_sub(c.shard.store.memory_of_index()) as u64;
+    let overhead = used - dataset;
     line(out, "used_memory_overhead", overhead);
     line(out, "used_memory_startup", STARTUP_BYTES);
     line(out, "used_memory_dataset", dataset);
@@ -229,11 +231,8 @@ fn memory(c: &Context<'_>, out: &mut String) {
     line(out, "maxmemory_human", human(limit));
     line(out, "maxmemory_policy", c.shard.settings.policy_name());
     line(out, "mem_fragmentation_ratio", ratio(resident, used));
-    let mut clients = 0;
-    c.each_client(&mut |_, stats| clients += stats.unread + stats.unsent);
-    let not_counted = c.shard.memory_used() as u64 - c.shard.memory_for_limit();
-    line(out, "mem_not_counted_for_evict", not_counted);
-    line(out, "mem_clients_normal", clients);
+    line(out, "mem_not_counted_for_evict", used - c.shard.memory_for_limit());
+    line(out, "mem_clients_normal", c.client_totals().buffered);
     line(out, "mem_allocator", "corelane-slab");
     let (waiting, all) = c.shard.store.freed_later();
     line(out, "lazyfree_pending_objects", waiting);
@@ -277,8 +276,7 @@ fn persistence(c: &Context<'_>, out: &mut String) {
 
 /// The number of Pub/Sub channels that this shard owns and that have subscribers.
 fn own_topics(c: &Context<'_>, topic: Topic) -> usize {
-    let here = |name: &[u8]| c.shard.partition.home(slot_of(name)) == c.shard.id;
-    c.shard.subscriptions.all(topic).filter(|(name, _)| here(name)).count()
+    c.shard.subscriptions.count_in(topic, |slot| c.shard.partition.home(slot) == c.shard.id)
 }
 
 fn stats(c: &Context<'_>, out: &mut String) {
@@ -288,11 +286,9 @@ fn stats(c: &Context<'_>, out: &mut String) {
     };
     let accepted = c.node.connections_accepted().saturating_sub(baseline.accepted);
     let refused = c.node.connections_refused().saturating_sub(baseline.refused);
-    let (mut received, mut sent) = (c.node.own_stats().received, c.node.own_stats().sent);
-    c.each_client(&mut |_, stats| {
-        received += stats.received;
-        sent += stats.sent;
-    });
+    let mut clients = c.client_totals();
+    clients.add(c.session, c.node.own_stats());
+
     line(out, "total_connections_received", accepted);
     line(out, "total_commands_processed", since(|stats| &stats.commands));
     let traffic = c.node.traffic();
@@ -315,7 +311,7 @@ fn stats(c: &Context<'_>, out: &mut String) {
     line(out, "keyspace_hits", since(|stats| &stats.keyspace_hits));
     line(out, "keyspace_misses", since(|stats| &stats.keyspace_misses));
     line(out, "pubsub_channels", own_topics(c, Topic::Channel));
-    line(out, "pubsub_patterns", c.shard.subscriptions.all(Topic::Pattern).count());
+    line(out, "pubsub_patterns", c.shard.subscriptions.count_in(Topic::Pattern, |_| true));
     line(out, "pubsubshard_channels", own_topics(c, Topic::Sharded));
     line(out, "latest_fork_usec", 0);
     line(out, "total_forks", 0);
@@ -333,8 +329,8 @@ fn stats(c: &Context<'_>, out: &mut String) {
     line(out, "total_writes_processed", traffic.sends);
     line(out, "client_query_buffer_limit_disconnections", traffic.closed_input);
     line(out, "client_output_buffer_limit_disconnections", traffic.closed_output);
-    line(out, "current_clients_net_input_bytes", received);
-    line(out, "current_clients_net_output_bytes", sent);
+    line(out, "current_clients_net_input_bytes", clients.received);
+    line(out, "current_clients_net_output_bytes", clients.sent);
 }
 
 fn cpu(c: &Context<'_>, out: &mut String) {

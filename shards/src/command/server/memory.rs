@@ -30,8 +30,7 @@ const NONE: [&str; 5] =
 
 fn own(c: &Context<'_>) -> [u64; OWN.len()] {
     let store = &c.shard.store;
-    let mut clients = 0;
-    c.each_client(&mut |_, stats| clients += stats.unread + stats.unsent);
+    let clients = c.client_totals().buffered;
     let keys = (0..store.databases()).map(|db| store.len(DbId(db)) as u64).sum();
     let used = c.shard.memory_used() as u64;
     [

@@ -297,6 +297,41 @@ fn evicting_a_large_value_frees_memory_at_once() {
 }
 
 #[test]
+fn restore_sets_the_usage_that_the_policy_tracks() {
+    let payload = store::rdb::value_payload(&store::rdb::Value::String(b"v".to_vec())).unwrap();
+    let restore = |client: &mut Client, option: &[u8], number: &[u8]| {
+        client.run(&[b"RESTORE", b"k", b"0", &payload, b"REPLACE", option, number], false);
+    };
+
+    let mut client = limited(4, EvictionPolicy::AllKeysLru);
+    restore(&mut client, b"IDLETIME", b"1000");
+    assert_eq!(client.run_line("OBJECT IDLETIME k"), ":1000");
+
+    let mut client = limited(4, EvictionPolicy::AllKeysLfu);
+    restore(&mut client, b"FREQ", b"100");
+    assert_eq!(client.run_line("OBJECT FREQ k"), ":100");
+}
+
+#[test]
+fn tracked_keys_are_used_memory_that_evicts_nothing() {
+    let field = |client: &mut Client, name: &str| -> u64 {
+        let info = client.run_line("INFO memory");
+        info.split(' ').find_map(|line| line.strip_prefix(name)).unwrap().parse().unwrap()
+    };
+
+    let mut client = limited(1, EvictionPolicy::NoEviction);
+    for n in 0..10_000_u32 {
+        client.shard.tracking.remember(1, &n.to_le_bytes());
+    }
+    assert_eq!(client.run_line("SET k v"), "+OK");
+
+    let used = field(&mut client, "used_memory:");
+    let not_counted = field(&mut client, "mem_not_counted_for_evict:");
+    assert!(not_counted > 1 << 20, "{not_counted}");
+    assert_eq!(used - not_counted, client.shard.memory_used() as u64);
+}
+
+#[test]
 fn lfu_keeps_frequently_used_keys() {
     let mut client = limited(4, EvictionPolicy::AllKeysLfu);
     let value = "v".repeat(1_000);

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use store::Document;
+use store::KeyUsage::{Frequency, Idle};
 use store::notify::EventClass;
 use store::rdb::{self, PayloadError, Value};
 use store::{
@@ -39,8 +40,9 @@ pub(crate) fn dump(c: &mut Context<'_>) -> Done {
 }
 
 pub(crate) fn restore(c: &mut Context<'_>) -> Done {
-    let (mut replaces, mut is_absolute, mut has_idle_time, mut has_frequency) =
-        (false, false, false, false);
+    let mut replaces = false;
+    let mut is_absolute = false;
+    let mut usage = None;
     let mut n = 4;
     while let Some(word) = c.args.get(n) {
         let has_value = n + 1 < c.args.len();
@@ -48,13 +50,14 @@ pub(crate) fn restore(c: &mut Context<'_>) -> Done {
             replaces = true;
         } else if is(word, "absttl") {
             is_absolute = true;
-        } else if is(word, "idletime") && has_value && !has_frequency {
-            (has_idle_time, n) = (true, n + 1);
-            require(c.integer(n)? >= 0, "ERR Invalid IDLETIME value, must be >= 0")?;
-        } else if is(word, "freq") && has_value && !has_idle_time {
-            (has_frequency, n) = (true, n + 1);
-            let error = "ERR Invalid FREQ value, must be >= 0 and <= 255";
-            require((0..=255).contains(&c.integer(n)?), error)?;
+        } else if is(word, "idletime") && has_value && !matches!(usage, Some(Frequency(_))) {
+            n += 1;
+            let error = CommandError::Text("ERR Invalid IDLETIME value, must be >= 0");
+            usage = Some(Idle(c.integer(n)?.try_into().map_err(|_| error)?));
+        } else if is(word, "freq") && has_value && !matches!(usage, Some(Idle(_))) {
+            n += 1;
+            let error = CommandError::Text("ERR Invalid FREQ value, must be >= 0 and <= 255");
+            usage = Some(Frequency(c.integer(n)?.try_into().map_err(|_| error)?));
         } else {
             return Err(CommandError::Syntax);
         }
@@ -77,6 +80,12 @@ pub(crate) fn restore(c: &mut Context<'_>) -> Done {
     } else {
         store_value(c, key, value)?;
         c.shard.store.set_expiry(db, key, (ttl > 0).then_some(at), c.now)?;
+
+        // As in Redis, each option applies only under the policies that track it.
+        let is_lfu = c.shard.settings.policy.counts_uses();
+        if let Some(usage) = usage.filter(|usage| matches!(usage, Frequency(_)) == is_lfu) {
+            c.shard.store.set_usage(db, key, usage, c.now);
+        }
         c.notify(key, EventClass::Generic, "restore");
     }
     c.reply.ok();

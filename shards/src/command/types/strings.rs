@@ -130,8 +130,8 @@ pub(crate) fn set(c: &mut Context<'_>) -> Done {
         Some(option) => Expiry::At(parse_expiry(c, option, "set", 1)?),
     };
     let key = c.key(1);
-    // Under LFU the write itself counts as a use, so the read must not.
-    let touch = c.touch() && !c.shard.settings.policy.counts_uses();
+    // Where uses are counted, the write itself counts as one, so the read must not.
+    let touch = c.touch() && !c.shard.settings.policy.ranks_by_frequency();
     let (db, now, mark) = (c.session.db, c.now, c.reply.mark());
     let old = c.shard.store.get(db, key, now, touch);
     let holds = condition.holds(old)?;

@@ -23,6 +23,8 @@ pub use select::Match;
 pub use string::JsonString;
 pub use text::{Style, TextWriter};
 
+use crate::heap::allocation;
+
 /// Maximum nesting of arrays and objects, which is also that of `serde_json`.
 pub const MAX_DEPTH: usize = 127;
 /// Maximum memory of a JSON document. It is limited because a snapshot must serialize a document
@@ -74,11 +76,6 @@ pub enum JsonError {
     /// The document would exceed [`MAX_BYTES`], or a text [`MAX_TEXT_BYTES`].
     #[error("a JSON document is limited to 128 MiB, and a reply to 512 MiB")]
     TooLarge,
-}
-
-/// Memory of a heap allocation, with the allocator's overhead.
-pub(crate) fn allocation(len: usize) -> usize {
-    if len == 0 { 0 } else { (len + 8).next_multiple_of(16).max(32) }
 }
 
 impl Json {

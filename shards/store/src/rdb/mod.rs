@@ -29,11 +29,11 @@ pub(crate) use json::put_json;
 pub use payload::{
     PayloadError, import_libraries, import_payload, is_newer_payload, libraries_payload,
     parse_libraries, parse_payload, parse_payload_within, seal_payload, stream_commands,
-    stream_payload,
+    stream_payload, value_payload,
 };
 pub use read::{RdbError, RdbReader};
-pub(crate) use sketch::put_sketch;
 pub use sketch::sketch_payload;
+pub(crate) use sketch::{put_sketch, put_sketch_part};
 pub(crate) use stream::{put_stream, put_stream_nodes, put_stream_trailer};
 pub(crate) use write::put_length;
 pub use write::{Dialect, Envelope, RdbWriter, put_string};
@@ -42,7 +42,7 @@ use base::time::UnixMs;
 
 use crate::json::Json;
 use crate::store::ItemMeta;
-use crate::store::{Kind, Stream};
+use crate::store::{KeyUsage, Kind, Stream};
 
 /// A key with its database, expiry and value.
 #[derive(Clone, Debug, PartialEq)]
@@ -53,6 +53,8 @@ pub struct Entry {
     pub key: Vec<u8>,
     /// The key's expiry time, if any.
     pub expires: Option<UnixMs>,
+    /// The key's idle time or LFU counter, if the source has stored one.
+    pub usage: Option<KeyUsage>,
     /// The key's value.
     pub value: Value,
 }

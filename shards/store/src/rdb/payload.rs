@@ -9,7 +9,7 @@ use crate::store::{MAX_VALUE_BYTES, Stream};
 
 use super::read::{REDIS, RdbReader, VALKEY};
 use super::stream::put_stream_without_entries;
-use super::{SUM, Value, kind, mark, put_stream, put_string};
+use super::{SUM, Value, kind, mark, put_length, put_stream, put_string};
 
 /// The RDB version of Redis 7.2, which Valkey reads as well.
 const VERSION: u16 = 11;
@@ -38,6 +38,47 @@ pub fn seal_payload(mut payload: Vec<u8>) -> Vec<u8> {
     payload.extend(if needs_valkey { VALKEY as u16 } else { VERSION }.to_le_bytes());
     payload.extend(SUM.checksum(&payload).to_le_bytes());
     payload
+}
+
+/// The payload from which RESTORE creates `value`. `None` if not every server reads that, or if it
+/// would omit a part of the value.
+pub fn value_payload(value: &Value) -> Option<Vec<u8>> {
+    let head = |kind: u8, len: usize| {
+        let mut payload = vec![kind];
+        put_length(&mut payload, len as u64);
+        payload
+    };
+
+    let mut payload;
+    match value {
+        Value::String(bytes) => {
+            payload = head(kind::STRING, bytes.len());
+            payload.extend_from_slice(bytes);
+        }
+        Value::List(items) | Value::Set(items) if !items.is_empty() => {
+            let kind = if matches!(value, Value::List(_)) { kind::LIST } else { kind::SET };
+            payload = head(kind, items.len());
+            items.iter().for_each(|item| put_string(&mut payload, item));
+        }
+        Value::SortedSet(members) if !members.is_empty() => {
+            payload = head(kind::SORTED_SET, members.len());
+            for (score, member) in members {
+                put_string(&mut payload, member);
+                payload.extend_from_slice(&score.to_le_bytes());
+            }
+        }
+        Value::Hash(fields) if !fields.is_empty() && fields.iter().all(|it| it.2.is_none()) => {
+            payload = head(kind::HASH, fields.len());
+            for (field, value, _) in fields {
+                put_string(&mut payload, field);
+                put_string(&mut payload, value);
+            }
+        }
+        Value::Stream(stream) => return Some(stream_payload(stream)),
+        _ => return None,
+    }
+
+    Some(seal_payload(payload))
 }
 
 /// The payload from which RESTORE creates `stream`.

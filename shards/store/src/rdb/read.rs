@@ -13,6 +13,7 @@ use base::time::UnixMs;
 use super::item;
 use super::lzf::decompress;
 use super::{Digest, Entry, Field, SUM, Value, kind, mark, packed};
+use crate::store::KeyUsage;
 
 /// Estimated memory overhead of a decoded item, in addition to its bytes.
 const ITEM_BYTES: usize = 32;
@@ -199,6 +200,7 @@ impl<R: Read> RdbReader<R> {
     /// If the file is corrupt or cannot be read.
     pub fn next_entry(&mut self) -> Outcome<Option<Entry>> {
         let (mut expires, mut meta) = (None, None);
+        let mut usage = None;
         loop {
             match self.byte()? {
                 mark::END => return self.end().map(|()| None),
@@ -207,8 +209,8 @@ impl<R: Read> RdbReader<R> {
                 }
                 mark::SIZES => self.skip_lengths(2)?,
                 mark::SLOT_INFO => self.skip_lengths(3)?,
-                mark::IDLE => self.skip_lengths(1)?,
-                mark::FREQUENCY => drop(self.byte()?),
+                mark::IDLE => usage = Some(KeyUsage::Idle(self.length()?)),
+                mark::FREQUENCY => usage = Some(KeyUsage::Frequency(self.byte()?)),
                 mark::FUNCTION => {
                     let code = self.string()?;
                     self.libraries.push(code);
@@ -247,7 +249,7 @@ impl<R: Read> RdbReader<R> {
                         }
                         (value, _) => value?,
                     };
-                    return Ok(Some(Entry { db, key, expires, value }));
+                    return Ok(Some(Entry { db, key, expires, usage, value }));
                 }
             }
         }

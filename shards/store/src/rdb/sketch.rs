@@ -5,7 +5,7 @@
 use std::io::Read;
 
 use super::read::{Outcome, RdbReader};
-use super::{Value, kind, put_length, put_string, seal_payload};
+use super::{Value, kind, put_length, seal_payload};
 use crate::sketch::count_min::Counters;
 use crate::store::{Kind, MAX_SKETCH_BYTES};
 
@@ -21,10 +21,34 @@ fn module_id(sketch: Kind) -> u64 {
 }
 
 pub(crate) fn put_sketch(out: &mut Vec<u8>, sketch: Kind, buffer: &[u8]) {
-    put_length(out, module_id(sketch));
-    put_length(out, OPCODE_STRING);
-    put_string(out, buffer);
+    put_sketch_part(out, sketch, buffer, 0, usize::MAX);
+}
+
+/// Appends a sketch from the offset `from` of its buffer, until `out` has about `max_len` bytes.
+/// Returns the next offset, or `None` at the end.
+pub(crate) fn put_sketch_part(
+    out: &mut Vec<u8>,
+    sketch: Kind,
+    buffer: &[u8],
+    from: usize,
+    max_len: usize,
+) -> Option<usize> {
+    if from == 0 {
+        put_length(out, module_id(sketch));
+        put_length(out, OPCODE_STRING);
+        put_length(out, buffer.len() as u64);
+    }
+
+    // At least one byte, so that the next part does not repeat the head.
+    let room = max_len.saturating_sub(out.len()).max(1);
+    let end = from + room.min(buffer.len() - from);
+    out.extend_from_slice(&buffer[from..end]);
+    if end < buffer.len() {
+        return Some(end);
+    }
+
     put_length(out, OPCODE_END);
+    None
 }
 
 /// The payload from which RESTORE creates a filter or sketch.
@@ -53,5 +77,27 @@ impl<R: Read> RdbReader<R> {
             && (1..=MAX_SKETCH_BYTES).contains(&buffer.len())
             && (sketch == Kind::Bloom || Counters::open(&buffer).is_some());
         if is_valid { Ok(Value::Sketch(sketch, buffer)) } else { Err(self.damaged()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_of_a_sketch_add_up_to_its_encoding() {
+        let buffer: Vec<u8> = (0..=255).collect();
+        let mut whole = Vec::new();
+        put_sketch(&mut whole, Kind::Bloom, &buffer);
+
+        for part_bytes in [1, 12, 100, 256] {
+            let mut joined = Vec::new();
+            let mut next = Some(0);
+            while let Some(from) = next {
+                let max_len = joined.len() + part_bytes;
+                next = put_sketch_part(&mut joined, Kind::Bloom, &buffer, from, max_len);
+            }
+            assert_eq!(joined, whole);
+        }
     }
 }

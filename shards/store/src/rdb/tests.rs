@@ -7,7 +7,7 @@ use base::time::Now;
 use proptest::prelude::*;
 
 use super::*;
-use crate::store::{EvictionPolicy, Expiry, NewValue, Store, StoreConfig};
+use crate::store::{EvictionPolicy, Expiry, KeyUsage, NewValue, Store, StoreConfig};
 
 fn string() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![prop::collection::vec(any::<u8>(), 0..80), Just(vec![b'x'; 20_000])]
@@ -26,12 +26,12 @@ fn entries() -> impl Strategy<Value = Vec<Entry>> {
         prop::collection::vec((-1e300..1e300f64, string()), 1..9).prop_map(Value::SortedSet),
         prop::collection::vec((string(), string(), time()), 1..9).prop_map(Value::Hash),
     ];
-    let entry = (0..20u32, string(), time(), value).prop_map(|(db, key, expires, value)| Entry {
-        db,
-        key,
-        expires,
-        value,
-    });
+    let usage = prop::option::of(prop_oneof![
+        any::<u64>().prop_map(KeyUsage::Idle),
+        any::<u8>().prop_map(KeyUsage::Frequency),
+    ]);
+    let entry = (0..20u32, string(), time(), usage, value)
+        .prop_map(|(db, key, expires, usage, value)| Entry { db, key, expires, usage, value });
     prop::collection::vec(entry, 0..6)
 }
 
@@ -64,7 +64,8 @@ proptest! {
 fn field_ttls_are_written_in_the_chosen_dialect() {
     let field = |name: &str, at: Option<u64>| (name.into(), b"v".to_vec(), at.map(UnixMs));
     let fields = vec![field("a", Some(9_000)), field("b", None), field("c", Some(1_000))];
-    let entry = Entry { db: 0, key: b"h".to_vec(), expires: None, value: Value::Hash(fields) };
+    let entry =
+        Entry { db: 0, key: b"h".to_vec(), expires: None, usage: None, value: Value::Hash(fields) };
     for dialect in [Dialect::Redis, Dialect::Valkey] {
         let mut writer = RdbWriter::in_dialect(Cursor::new(Vec::new()), dialect).unwrap();
         writer.add(&entry).unwrap();
@@ -158,7 +159,13 @@ fn check_dump(changes: &[(u8, u8, u16)]) {
     for (db, n) in (0..2).flat_map(|db| (0..600).map(move |n| (db, n))) {
         let (key, value) = (name(n).into_bytes(), vec![db; 300]);
         store.set(DbId(db), hasher.key(&key), NewValue::Bytes(&value), Expiry::Never, now).unwrap();
-        expected.push(Entry { db: db.into(), key, expires: None, value: Value::String(value) });
+        expected.push(Entry {
+            db: db.into(),
+            key,
+            expires: None,
+            usage: None,
+            value: Value::String(value),
+        });
     }
     store.begin_dump(client, now).unwrap();
     let mut file = Vec::new();

@@ -10,6 +10,7 @@ use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 use base::time::UnixMs;
 
 use super::{Digest, Entry, Field, SUM, Value, kind, mark, put_sketch, put_stream};
+use crate::store::KeyUsage;
 
 const REDIS_7: &[u8; 9] = b"REDIS0010";
 const VALKEY_9: &[u8; 9] = b"VALKEY080";
@@ -108,7 +109,7 @@ impl<W: Write + Seek> RdbWriter<W> {
     /// # Errors
     /// If writing fails.
     pub fn add(&mut self, entry: &Entry) -> io::Result<()> {
-        let Entry { db, key, expires, value } = entry;
+        let Entry { db, key, expires, usage, value } = entry;
         let kind = match value {
             Value::String(_) | Value::Item(..) => kind::STRING,
             Value::List(_) => kind::LIST,
@@ -136,6 +137,14 @@ impl<W: Write + Seek> RdbWriter<W> {
         if let Some(UnixMs(at)) = expires {
             self.put(&[mark::EXPIRES_MS])?;
             self.put(&at.to_le_bytes())?;
+        }
+        match *usage {
+            Some(KeyUsage::Idle(seconds)) => {
+                self.put(&[mark::IDLE])?;
+                self.length(seconds as usize)?;
+            }
+            Some(KeyUsage::Frequency(counter)) => self.put(&[mark::FREQUENCY, counter])?,
+            None => {}
         }
         self.put(&[kind])?;
         self.string(key)?;

@@ -16,7 +16,6 @@ use super::entry::{
     Entry, Header, INLINE_KEY, LastUse, NewEntry, NewEntryValue, has_key, inline_room, plain_value,
 };
 use super::expiry::expiry_index::ExpiryIndex;
-use super::expiry::use_count::NEW_KEY;
 use super::index::leaf::Tag;
 use super::index::{Index, IndexHit, TagBound};
 use super::key::DbGeneration;
@@ -27,7 +26,7 @@ use super::memory::lazy_free::FreeingDb;
 use super::memory::size_classes::{MAX_BYTES, SizeClass};
 use super::memory::slab::{Slab, SlabPtr};
 use super::types::field_names::{FieldNames, list_of};
-use super::types::object::{Kind, Object, WrongKind};
+use super::types::object::{Kind, WrongKind};
 use super::{
     EntryHint, EntryInfo, Expiry, Hasher, Key, KeyHash, NewValue, OutOfMemory, ScanCursor, Value,
 };
@@ -46,6 +45,8 @@ pub(super) struct Db {
     totals: Rc<KeyCounts>,
     /// Whether any Redis hash in this database has ever had a field with a TTL.
     pub(super) parts_expire: bool,
+    /// Number of packed hashes that have fields with an expiry.
+    pub(super) packed_expiring: usize,
     /// The names of the most recently expired hash fields, encoded as in the journal.
     pub(super) expired_parts: Vec<u8>,
     /// Whether a key was created since the last keyspace notification.
@@ -71,6 +72,7 @@ impl Db {
             expires: 0,
             totals,
             parts_expire: false,
+            packed_expiring: 0,
             expired_parts: Vec::new(),
             created: false,
             scratch: Vec::new(),
@@ -93,6 +95,7 @@ impl Db {
             totals,
             names,
             parts_expire: _,
+            packed_expiring: _,
             expired_parts: _,
             created,
             scratch: _,
@@ -124,7 +127,7 @@ impl Db {
 
     /// Number of hashes that have fields with an expiry.
     pub(super) fn with_expiring_parts(&self) -> usize {
-        self.large_values.expiring()
+        self.large_values.expiring() + self.packed_expiring
     }
 
     /// The lowest hash slot at or after `from` that has keys, or 16384 if there is none.
@@ -361,7 +364,8 @@ impl Db {
         let (old_key, old_expiry) = (old.map(|old| old.key().err()), old.and_then(|e| e.expiry()));
         let old_names = old.and_then(|old| old.shared_names());
         let uses = old.map(|old| self.memory.uses.after_use(old.header, now).uses());
-        let uses = uses.unwrap_or(NEW_KEY);
+        let uses = uses.unwrap_or_else(|| self.memory.uses.of_new_key(key.at));
+        let was_expiring = found.is_some_and(|found| self.is_packed_and_expiring(found.ptr));
         let at = match expiry {
             Expiry::Keep => old_expiry,
             Expiry::Never => None,
@@ -392,6 +396,10 @@ impl Db {
         };
         draft.write(&mut self.slab, target);
         self.names.recount(old_names, draft.shared_names());
+        self.packed_expiring -= usize::from(was_expiring);
+        if let NewEntryValue::Inline(bytes) = value {
+            self.packed_expiring += usize::from(self.packed_expiry(kind, marked, bytes).is_some());
+        }
         self.count(0, isize::from(at.is_some()) - isize::from(old_expiry.is_some()));
         Ok(at.filter(|at| old_expiry.is_none_or(|old| *at < old)))
     }
@@ -434,6 +442,8 @@ impl Db {
         if kind == Kind::Hash {
             let before = Entry::read(&self.slab, ptr).shared_names();
             self.names.recount(before, list_of(kind, marked, value));
+            self.packed_expiring -= usize::from(self.is_packed_and_expiring(ptr));
+            self.packed_expiring += usize::from(self.packed_expiry(kind, marked, value).is_some());
         }
         let entry = self.slab.bytes_mut(ptr, new);
         entry[..8].copy_from_slice(&header.rewritten(value.len(), marked, LastUse::at(now)));
@@ -513,7 +523,8 @@ impl Db {
         })
     }
 
-    fn remove_found(&mut self, at: KeyHash, found: IndexHit) {
+    pub(super) fn remove_found(&mut self, at: KeyHash, found: IndexHit) {
+        self.packed_expiring -= usize::from(self.is_packed_and_expiring(found.ptr));
         let entry = Entry::read(&self.slab, found.ptr);
         let (class, expiring) = (entry.class(), entry.header.expires());
         self.names.recount(entry.shared_names(), None);
@@ -532,11 +543,7 @@ impl Db {
     pub(super) fn is_due(&self, key: Key<'_>, now: UnixMs) -> bool {
         let Some(ptr) = self.locate(key) else { return false };
         let entry = Entry::read(&self.slab, ptr);
-        let object = entry.value().err().and_then(|number| self.large_values.object(number));
-        [entry.expiry(), object.and_then(Object::next_expiry)]
-            .into_iter()
-            .flatten()
-            .any(|at| at <= now)
+        [entry.expiry(), self.next_field_expiry(entry)].into_iter().flatten().any(|at| at <= now)
     }
 
     /// Removes a key if it has expired, or else its expired hash fields.
@@ -547,22 +554,29 @@ impl Db {
             self.remove_found(key.at, found);
             return Due::Key;
         }
-        self.remove_due_parts(key.at, found, hasher, now)
+        if entry.header.kind() != Kind::Hash {
+            return Due::Nothing;
+        }
+        self.remove_due_parts(key.at, found, hasher, now).0
     }
 
-    /// Removes a bounded number of expired hash fields, and the key if none is left.
+    /// Removes a bounded number of expired hash fields, and the key if none is left. Also returns
+    /// the entry's new location.
     fn remove_due_parts(
         &mut self,
         at: KeyHash,
         found: IndexHit,
         hasher: &Hasher,
         now: UnixMs,
-    ) -> Due {
-        let Err(number) = Entry::read(&self.slab, found.ptr).value() else { return Due::Nothing };
-        let next = self.large_values.object(number).and_then(Object::next_expiry);
-        if next.is_none_or(|next| next > now) {
-            return Due::Nothing;
+    ) -> (Due, SlabPtr) {
+        let entry = Entry::read(&self.slab, found.ptr);
+        if self.next_field_expiry(entry).is_none_or(|next| next > now) {
+            return (Due::Nothing, found.ptr);
         }
+        let Err(number) = entry.value() else {
+            return self.remove_packed_fields(at, found, hasher, now);
+        };
+
         let names = &mut self.expired_parts;
         names.clear();
         let (parts, is_empty) =
@@ -570,7 +584,7 @@ impl Db {
         if is_empty {
             self.remove_found(at, found);
         }
-        Due::Parts(parts)
+        (Due::Parts(parts), found.ptr)
     }
 
     /// Removes the entry at `ptr` if it still exists and has expired, or else its expired hash
@@ -589,11 +603,10 @@ impl Db {
             self.remove_found(at, found);
             return (Due::Key, None);
         }
-        let due = self.remove_due_parts(at, found, hasher, now);
+        let (due, ptr) = self.remove_due_parts(at, found, hasher, now);
         let mut next = None;
         self.look(at, ptr, |entry| {
-            let object = entry.value().err().and_then(|number| self.large_values.object(number));
-            next = object.and_then(Object::next_expiry).into_iter().chain(entry.expiry()).min();
+            next = self.next_field_expiry(entry).into_iter().chain(entry.expiry()).min();
         });
         (due, next)
     }
@@ -688,14 +701,6 @@ impl<'a> ScannedEntry<'a> {
 
     /// The earliest expiry of the key and its fields.
     pub(super) fn deadline(&self) -> Option<UnixMs> {
-        self.entry.expiry().into_iter().chain(self.next_part_expiry()).min()
-    }
-
-    /// The earliest expiry of a field, if the entry is a large hash.
-    pub(super) fn next_part_expiry(&self) -> Option<UnixMs> {
-        if self.entry.header.kind() != Kind::Hash {
-            return None;
-        }
-        self.db.large_values.object(self.entry.value().err()?).and_then(Object::next_expiry)
+        self.entry.expiry().into_iter().chain(self.db.next_field_expiry(self.entry)).min()
     }
 }

@@ -60,6 +60,13 @@ impl LastUse {
         Self(((now.mono.0 / 1_000_000_000) & USE_MASK) as u32)
     }
 
+    /// A use `seconds` before `now`. Longer times than 24 days are shortened, so that they do not
+    /// wrap soon.
+    pub(super) fn before(now: Now, seconds: u64) -> Self {
+        let seconds = seconds.min(USE_MASK / 2) as u32;
+        Self(Self::at(now).0.wrapping_sub(seconds) & USE_MASK as u32)
+    }
+
     /// Seconds since the last use.
     pub(super) fn idle(self, now: Now) -> u64 {
         let now = Self::at(now).0;

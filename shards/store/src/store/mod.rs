@@ -37,6 +37,7 @@ use base::time::{Now, UnixMs};
 
 pub use expiry::evict::{Eviction, EvictionPolicy};
 pub use expiry::pins::PinnedSlots;
+pub use expiry::usage::{KeyUsage, UsageExport, UsageImport};
 pub use expiry::use_count::UseCounting;
 pub use handover::MovedSlots;
 pub use item::{Item, ItemMeta};
@@ -573,6 +574,7 @@ impl Store {
             self.freeing.extend(used.map(|part| part.into_freeing(expiry_index.take())));
         }
         self.note_emptied(db, keys);
+        self.shrink_evicted_keys();
         // Release memory now, so that alternating fills and flushes within one tick cannot pile up.
         self.release(0);
     }

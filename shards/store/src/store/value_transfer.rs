@@ -227,9 +227,11 @@ impl Store {
         let content = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
         let (outcome, parts) = match value {
             MovedValue::Bytes(bytes) => {
+                let parts = content.packed_expiry(kind, marked, &bytes);
                 let outcome =
                     content.put_packed(&self.hasher, key, (kind, marked), &bytes, at, now);
-                (outcome.map_err(|OutOfMemory| MovedValue::Bytes(bytes)), None)
+                content.parts_expire |= parts.is_some();
+                (outcome.map_err(|OutOfMemory| MovedValue::Bytes(bytes)), parts)
             }
             MovedValue::Blob(blob) => {
                 let outcome = content.put_held(key, (kind, marked), HeldValue::Blob(blob), at, now);

@@ -69,6 +69,8 @@ pub(super) static KIND: Kind = Kind {
                     "allkeys-random",
                     "volatile-random",
                     "volatile-ttl",
+                    "allkeys-adaptive",
+                    "volatile-adaptive",
                 ]),
                 "Keys that are evicted at the limit. The same as CONFIG SET maxmemory-policy.",
             ),

@@ -2,14 +2,16 @@
 //!
 //! Each call samples a few random entries, keeps the best sixteen candidates seen so far, and
 //! evicts the best one that is unchanged. There is no global order of keys, so an entry needs only
-//! 22 bits for its last use and 8 for its LFU counter.
+//! 22 bits for its last use and 8 for its LFU counter or its state in [`super::adaptive`].
 
 #![forbid(unsafe_code)]
 
 use base::ids::{DbId, SlotId};
 use base::time::{Nanos, Now};
 
-use crate::store::entry::LastUse;
+use super::adaptive::{Ranking, UseState};
+use super::evicted_keys::EvictedKeys;
+use crate::store::entry::{Header, LastUse};
 use crate::store::index::TagBound;
 use crate::store::key_changes::ChangeKind;
 use crate::store::memory::slab::SlabPtr;
@@ -23,6 +25,9 @@ const MAX_VOLATILE_SEARCH: usize = 1_024;
 const VOLATILE_DRAWS: usize = 8;
 /// Size of the pool of eviction candidates.
 const KEPT: usize = 16;
+/// The adaptive policies sample this multiple of `maxmemory-samples`, since samples are also their
+/// clock.
+const ADAPTIVE_SAMPLES: usize = 2;
 
 /// The `maxmemory-policy`: which keys may be evicted, and in which order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,6 +49,10 @@ pub enum EvictionPolicy {
     VolatileRandom,
     /// Evict the key that expires first.
     VolatileTtl,
+    /// Evict the key that is least likely to be used soon, judged by recent hits.
+    AllKeysAdaptive,
+    /// Evict the key with an expiry that is least likely to be used soon.
+    VolatileAdaptive,
 }
 
 impl EvictionPolicy {
@@ -51,6 +60,7 @@ impl EvictionPolicy {
     pub fn is_volatile(self) -> bool {
         use EvictionPolicy::{VolatileLfu, VolatileLru, VolatileRandom, VolatileTtl};
         matches!(self, VolatileLru | VolatileLfu | VolatileRandom | VolatileTtl)
+            || self == Self::VolatileAdaptive
     }
 
     /// Whether an eviction candidate with `score` is nearly as suitable for eviction as the best
@@ -73,6 +83,21 @@ impl EvictionPolicy {
     /// Whether this is an LFU policy.
     pub fn counts_uses(self) -> bool {
         matches!(self, Self::AllKeysLfu | Self::VolatileLfu)
+    }
+
+    /// Whether this is `allkeys-adaptive` or `volatile-adaptive`.
+    pub fn is_adaptive(self) -> bool {
+        matches!(self, Self::AllKeysAdaptive | Self::VolatileAdaptive)
+    }
+
+    /// Whether the number of a key's uses affects its eviction.
+    pub fn ranks_by_frequency(self) -> bool {
+        self.counts_uses() || self.is_adaptive()
+    }
+
+    /// Whether the time or the number of a key's uses affects its eviction.
+    pub fn ranks_by_use(self) -> bool {
+        self.ranks_by_frequency() || matches!(self, Self::AllKeysLru | Self::VolatileLru)
     }
 }
 
@@ -98,9 +123,19 @@ struct EvictionCandidate {
 pub(in crate::store) struct EvictionPool {
     kept: Vec<EvictionCandidate>,
     policy: EvictionPolicy,
+    /// `Some` under an adaptive policy.
+    ranking: Option<Box<Ranking>>,
+    /// Whether an adaptive policy has taken the samples for the next eviction.
+    is_sampled: bool,
+    /// The new headers of the keys that an adaptive policy has just sampled.
+    aged: Vec<(SlabPtr, Header)>,
 }
 
 impl EvictionPool {
+    fn new(policy: EvictionPolicy) -> Self {
+        Self { policy, ranking: policy.is_adaptive().then(Box::default), ..Self::default() }
+    }
+
     fn offer(&mut self, new: EvictionCandidate) {
         if self.kept.iter().any(|old| old.db == new.db && old.ptr == new.ptr) {
             return;
@@ -158,9 +193,13 @@ impl Store {
             return None;
         }
         if self.eviction_pool.policy != policy {
-            self.eviction_pool = EvictionPool { kept: Vec::new(), policy };
+            self.eviction_pool = EvictionPool::new(policy);
         }
         self.drop_outdated_candidates();
+        if policy.is_adaptive() {
+            return self.find_adaptive_candidate(samples, now);
+        }
+
         for db in (0..self.databases()).map(DbId) {
             match self.evictable_keys(db, policy) {
                 0 => {}
@@ -171,6 +210,78 @@ impl Store {
         let is_random =
             matches!(policy, EvictionPolicy::AllKeysRandom | EvictionPolicy::VolatileRandom);
         self.eviction_pool.kept.last().map(|best| if is_random { 1 } else { best.score })
+    }
+
+    /// Returns only the recency of the best candidate as its score, because the priorities of
+    /// different shards are not comparable.
+    fn find_adaptive_candidate(&mut self, samples: usize, now: Now) -> Option<u64> {
+        // Samples age keys, so a shard that lets another one evict takes no further ones.
+        if !self.eviction_pool.is_sampled || self.eviction_pool.kept.is_empty() {
+            self.sample_adaptively(samples * ADAPTIVE_SAMPLES, now);
+        }
+
+        self.eviction_pool.kept.last().map(|best| u64::from(best.score as u32))
+    }
+
+    /// Samples one database, chosen in proportion to its keys, so that all keys age equally fast.
+    fn sample_adaptively(&mut self, samples: usize, now: Now) {
+        let policy = self.eviction_pool.policy;
+        let keys = (0..self.databases()).map(|db| self.evictable_keys(DbId(db), policy)).sum();
+        let Some(mut rank) = (self.random() as usize).checked_rem(keys) else { return };
+
+        let mut db = DbId(0);
+        while let Some(rest) = rank.checked_sub(self.evictable_keys(db, policy)) {
+            rank = rest;
+            db.0 += 1;
+        }
+
+        let pool = &mut self.eviction_pool;
+        pool.is_sampled = true;
+        if pool.ranking.as_mut().is_some_and(|it| it.advance(&self.memory.uses.hits, keys)) {
+            pool.kept.clear();
+            self.grow_evicted_keys();
+        }
+
+        if policy.is_volatile() {
+            self.sample_expiring(db, samples, now);
+        } else {
+            self.sample(db, samples, now);
+        }
+    }
+
+    /// Makes uses of keys update the state of the adaptive policies, or stops that.
+    pub fn rank_adaptively(&mut self, is_on: bool) {
+        self.memory.uses.set_adaptive(is_on);
+        if !is_on {
+            self.replace_evicted_keys(0);
+        }
+    }
+
+    /// Frees the table of evicted keys if most keys have been deleted.
+    pub(in crate::store) fn shrink_evicted_keys(&mut self) {
+        let bytes = self.memory.uses.evicted.borrow().bytes();
+        if bytes > 0 && bytes > 2 * self.wanted_evicted_bytes() {
+            self.replace_evicted_keys(0);
+        }
+    }
+
+    fn grow_evicted_keys(&mut self) {
+        let bytes = self.memory.uses.evicted.borrow().bytes();
+        let wanted = self.wanted_evicted_bytes();
+        if wanted > bytes + bytes / 2 {
+            self.replace_evicted_keys(wanted);
+        }
+    }
+
+    fn wanted_evicted_bytes(&self) -> usize {
+        let keys = self.dbs.iter().map(|db| db.len()).sum();
+        EvictedKeys::bytes_for(keys, self.memory_used())
+    }
+
+    fn replace_evicted_keys(&mut self, bytes: usize) {
+        let table = EvictedKeys::with_bytes(bytes);
+        self.memory.grow(table.bytes());
+        self.memory.shrink(self.memory.uses.evicted.replace(table).bytes());
     }
 
     /// Removes candidates from the top of the eviction pool until the best one is a key that has
@@ -188,6 +299,11 @@ impl Store {
     /// Evicts the key that [`Store::find_candidate`] has just found; `false` if it found none.
     pub fn evict_candidate(&mut self) -> bool {
         let Some(best) = self.eviction_pool.kept.pop() else { return false };
+        if std::mem::take(&mut self.eviction_pool.is_sampled) {
+            let frequency = UseState::of_counter(best.uses).frequency();
+            self.memory.uses.evicted.borrow_mut().insert(best.at, frequency);
+        }
+
         let name = self.name_at(best.db, best.at, best.ptr);
         if let Some(name) = &name {
             self.save_for_dumps(best.db, self.hasher.key(name));
@@ -285,12 +401,20 @@ impl Store {
             (self.dbs[usize::from(number.0)].part(slot), &mut self.eviction_pool);
         let (counter, is_pinned) =
             (&self.memory.uses, self.pins.contains(slot) || self.hidden.contains(slot));
-        db.walk(slot, bound, |found| {
+        let next = db.walk(slot, bound, |found| {
             let expiry = found.entry.expiry();
             if !takes(expiry.is_some()) || is_pinned {
                 return;
             }
-            let header = found.entry.header;
+            let mut header = found.entry.header;
+            let mut priority = 0;
+            if let Some(ranking) = &mut candidates.ranking {
+                let state = ranking.sample(UseState::of_counter(header.uses()));
+                priority = ranking.priority(state);
+                header = header.with_uses(state.counter());
+                candidates.aged.push((found.ptr, header));
+            }
+
             let (last_use, uses) = (header.last_use(), header.uses());
             let recency = recency_score(last_use.idle(now), now);
             let score = match candidates.policy {
@@ -299,12 +423,21 @@ impl Store {
                 EvictionPolicy::AllKeysLfu | EvictionPolicy::VolatileLfu => {
                     u64::from(u8::MAX - counter.left(header, now)) << 32 | recency
                 }
+                EvictionPolicy::AllKeysAdaptive | EvictionPolicy::VolatileAdaptive => {
+                    u64::from(priority) << 32 | recency
+                }
                 EvictionPolicy::VolatileTtl => u64::MAX - expiry.map_or(u64::MAX, |at| at.0),
                 _ => noise ^ found.at.short().rotate_left(17),
             };
             let (at, ptr) = (found.at, found.ptr);
             candidates.offer(EvictionCandidate { db: number, at, ptr, last_use, uses, score });
-        })
+        });
+
+        let slab = &mut self.dbs[usize::from(number.0)].part_mut(slot).slab;
+        for (ptr, header) in self.eviction_pool.aged.drain(..) {
+            header.write(slab, ptr);
+        }
+        next
     }
 
     /// Picks a random cache line of a database's key hash tables, for sampling keys. Hash slots are

@@ -2,15 +2,18 @@
 //!
 //! As in Valkey (<https://valkey.io/topics/lru-cache/>), the counter grows logarithmically with
 //! uses and decays by one per idle period. It is updated only under an LFU policy, so that reads
-//! otherwise need not write to the entry.
+//! otherwise need not write to the entry. The adaptive policies keep their own state in its bits.
 
 #![forbid(unsafe_code)]
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 use base::rng::Rng;
 use base::time::{Nanos, Now};
 
+use super::adaptive::{HitCounts, UseState};
+use super::evicted_keys::EvictedKeys;
+use crate::store::KeyHash;
 use crate::store::entry::{Header, LastUse};
 
 /// Initial LFU counter of a new key. It is above 0 so that the key is not evicted before it can be
@@ -31,30 +34,68 @@ pub struct UseCounting {
 /// Updates the LFU counters of all databases of a store.
 #[derive(Debug)]
 pub(in crate::store) struct UseCounter {
-    /// Whether the LFU counters are updated.
-    on: Cell<bool>,
+    mode: Cell<Mode>,
     how: Cell<UseCounting>,
     random: Cell<Rng>,
+    pub(super) hits: HitCounts,
+    pub(super) evicted: RefCell<EvictedKeys>,
+}
+
+/// What a use of a key does to its counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Off,
+    Lfu,
+    Adaptive,
 }
 
 impl Default for UseCounter {
     fn default() -> Self {
         let how = UseCounting { log_factor: 10, decay_minutes: 1 };
-        Self { on: Cell::new(false), how: Cell::new(how), random: Cell::new(Rng::new(1)) }
+        Self {
+            mode: Cell::new(Mode::Off),
+            how: Cell::new(how),
+            random: Cell::new(Rng::new(1)),
+            hits: HitCounts::default(),
+            evicted: RefCell::default(),
+        }
     }
 }
 
 impl UseCounter {
     /// Enables the LFU counters with these settings, or disables them.
     pub(in crate::store) fn set(&self, how: Option<UseCounting>) {
-        self.on.set(how.is_some());
+        self.switch(Mode::Lfu, how.is_some());
         self.how.set(how.unwrap_or(self.how.get()));
     }
 
-    /// Whether LFU counting is enabled, so that every use of a key must update its counter.
+    pub(super) fn set_adaptive(&self, is_on: bool) {
+        self.switch(Mode::Adaptive, is_on);
+    }
+
+    fn switch(&self, mode: Mode, is_on: bool) {
+        if is_on {
+            self.mode.set(mode);
+        } else if self.mode.get() == mode {
+            self.mode.set(Mode::Off);
+        }
+    }
+
+    /// The counter of a key that is being created.
+    #[inline]
+    pub(in crate::store) fn of_new_key(&self, key: KeyHash) -> u8 {
+        if self.mode.get() != Mode::Adaptive {
+            return NEW_KEY;
+        }
+
+        let evicted_with = self.evicted.borrow_mut().remove(key);
+        UseState::fresh(evicted_with.map_or(0, |frequency| frequency + 1)).counter()
+    }
+
+    /// Whether every use of a key must update its counter.
     #[inline]
     pub(in crate::store) fn is_on(&self) -> bool {
-        self.on.get()
+        self.mode.get() != Mode::Off
     }
 
     /// A key's LFU counter at `now`, after decay.
@@ -72,9 +113,15 @@ impl UseCounter {
     /// Returns the header with its last use and LFU counter updated for one use.
     pub(in crate::store) fn after_use(&self, header: Header, now: Now) -> Header {
         let used = header.used_at(LastUse::at(now));
-        if !self.is_on() {
-            return used;
+        match self.mode.get() {
+            Mode::Off => return used,
+            Mode::Adaptive => {
+                let state = self.hits.record(UseState::of_counter(header.uses()));
+                return used.with_uses(state.counter());
+            }
+            Mode::Lfu => {}
         }
+
         let mut uses = self.left(header, now);
         if uses < u8::MAX {
             let mut random = self.random.get();

@@ -57,7 +57,9 @@ impl Store {
         }
         state.is_compacting =
             self.dbs.iter_mut().flat_map(Database::parts_mut).any(|db| db.compact_step(budget));
-        state.is_compacting
+
+        self.shrink_evicted_keys();
+        self.defrag.is_compacting
     }
 }
 

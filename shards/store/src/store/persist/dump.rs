@@ -18,7 +18,8 @@ use super::dump_output::{DumpOutput, LargeKey};
 use crate::journal::SlotRange;
 use crate::store::database::Database;
 use crate::store::index::leaf::TAG_BITS;
-use crate::store::{Key, ScanCursor, Section, Store, StoredEntry};
+use crate::store::memory::Memory;
+use crate::store::{Key, KeyHash, ScanCursor, Section, Store, StoredEntry};
 
 const MAX_DUMPS: usize = 4;
 const STEP_BYTES: usize = 64 << 10;
@@ -61,6 +62,7 @@ struct FlushedDatabase {
     /// The number that the database had when the dump started.
     origin: DbId,
     keys: Rc<Database>,
+    bytes: usize,
 }
 
 pub(in crate::store) struct Dump {
@@ -202,7 +204,7 @@ impl Dump {
                     self.add(origin, &entry);
                 }
             });
-            for FlushedDatabase { origin, keys } in &flushed {
+            for FlushedDatabase { origin, keys, .. } in &flushed {
                 store.export_database(keys, *origin, from, to, &mut |entry| {
                     visits += 1;
                     self.add(*origin, &entry);
@@ -259,6 +261,21 @@ impl Store {
     /// Whether a dump is running.
     pub fn has_dumps(&self) -> bool {
         !self.dumps.is_empty()
+    }
+
+    /// Bytes that running dumps hold: flushed databases, old values, and the names of changed keys.
+    pub fn memory_of_dumps(&self) -> usize {
+        let buffers: usize = self.dumps.iter().map(|it| it.out.len() + it.skipped_bytes).sum();
+        // Dumps share flushed databases, and the oldest dump has nearly all of them.
+        let flushed = self.dumps.iter().map(|dump| dump.flushed.iter().map(|it| it.bytes).sum());
+
+        buffers + flushed.max().unwrap_or(0)
+    }
+
+    /// Whether a dump has yet to finish a large value whose key has this hash.
+    pub(in crate::store) fn is_being_dumped(&self, key: KeyHash) -> bool {
+        let mut unfinished = self.dumps.iter().flat_map(|dump| dump.out.large_keys());
+        unfinished.any(|large| self.hasher.hash(&large.name) == key)
     }
 
     /// Adds the function libraries to the RDB dump that `client` is reading. Call this on only one
@@ -358,14 +375,18 @@ impl Store {
         }
 
         // Separate counters, because flushed keys must not count against `maxmemory`.
-        let memory = Rc::default();
+        let memory = Rc::<Memory>::default();
         let totals = Rc::default();
         keys.parts_mut().for_each(|part| part.rebind(&memory, &totals));
 
         let keys = Rc::new(keys);
         for dump in &mut self.dumps {
             if let Some(origin) = dump.origins[index].take() {
-                dump.flushed.push(FlushedDatabase { origin, keys: keys.clone() });
+                dump.flushed.push(FlushedDatabase {
+                    origin,
+                    keys: keys.clone(),
+                    bytes: memory.living(),
+                });
             }
         }
         None

@@ -134,6 +134,7 @@ fn a_flush_hands_its_database_to_the_dump() {
         store.swap(DB, DbId(1));
         store.flush_all();
         assert!(store.memory_used() < used / 10);
+        assert!(store.memory_of_dumps() > used / 2);
     });
     assert!(max_chunk_bytes < 70 << 10, "{max_chunk_bytes}");
 

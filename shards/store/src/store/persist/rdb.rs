@@ -8,7 +8,7 @@ use base::ids::DbId;
 
 use crate::rdb::put_json;
 use crate::rdb::put_meta;
-use crate::rdb::{kind, mark, put_length, put_sketch, put_string, seal_payload};
+use crate::rdb::{kind, mark, put_length, put_sketch_part, put_string, seal_payload};
 use crate::rdb::{put_stream_nodes, put_stream_trailer};
 use crate::store::{End, Hash, StoredCollection, StoredEntry, View};
 
@@ -117,7 +117,7 @@ fn put_head(out: &mut Vec<u8>, entry: &StoredEntry<'_>, stream_kind: u8) -> u8 {
 }
 
 /// Appends about `max_bytes` of a value for an RDB file. Returns where to continue, or `None` at the
-/// value's end. Sketches and JSON documents are never divided.
+/// value's end. JSON documents are never divided.
 pub(super) fn put_part(
     out: &mut Vec<u8>,
     entry: &StoredEntry<'_>,
@@ -180,8 +180,8 @@ fn put_items(
             return next.map(|node| Position(node as u64));
         }
         Some(StoredCollection::Sketch(sketch, buffer)) => {
-            put_sketch(out, sketch, buffer);
-            return None;
+            let next = put_sketch_part(out, sketch, buffer, index, max_len);
+            return next.map(|offset| Position(offset as u64));
         }
         Some(StoredCollection::Json(document)) => {
             put_json(out, document.root());

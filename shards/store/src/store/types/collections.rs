@@ -184,11 +184,17 @@ impl Store {
             }
         }
         let mut value = T::unpack(packed, marked);
+        let scheduled = value.next_expiry();
         let mut change =
             Change { value: &mut value, hasher, packing, now: unix, changed: false, log };
         let result = work(&mut change);
         let changed = change.changed;
+        let next = value.next_expiry().filter(|at| scheduled.is_none_or(|old| *at < old));
+
         self.store_back(db, key, value, changed, now)?;
+        if changed {
+            self.note_change(db, key, next);
+        }
         Ok(result)
     }
 
@@ -203,7 +209,7 @@ impl Store {
         now: Now,
     ) -> Result<(), Refused> {
         let content = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
-        let (is_empty, next) = (value.is_empty(), value.next_expiry());
+        let is_empty = value.is_empty();
         match value.pack() {
             Ok((packed, marked)) => {
                 let outcome = match (changed, is_empty) {
@@ -228,9 +234,6 @@ impl Store {
                 let outcome = content.put_held(key, (T::KIND, false), held, Expiry::Keep, now);
                 outcome.map_err(|_| Refused::OutOfMemory)?;
             }
-        }
-        if changed {
-            self.note_change(db, key, next);
         }
         Ok(())
     }
@@ -288,7 +291,9 @@ impl Store {
         }
         // The new value does not inherit the old expiry.
         self.set_expiry(db, key, None, now)?;
+        let next = value.next_expiry();
         self.store_back(db, key, value, true, now)?;
+        self.note_change(db, key, next);
         self.note_set(db, key, None);
         Ok(())
     }

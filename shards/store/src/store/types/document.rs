@@ -7,8 +7,9 @@ use std::ops::Range;
 use super::collections::{Change, View};
 use super::field_names::FieldNames;
 use super::object::{Collection, Kind, in_object};
+use crate::heap::allocation;
 use crate::journal::{Bytes, Part, put_string, take_string};
-use crate::json::{Json, JsonError, JsonString, MAX_DEPTH, Match, Path, allocation, cbor};
+use crate::json::{Json, JsonError, JsonString, MAX_DEPTH, Match, Path, cbor};
 
 /// Number of JSON values freed in one incremental step.
 const FREED_PER_STEP: usize = 256;

@@ -16,7 +16,7 @@
 use std::rc::Rc;
 
 use super::object::Kind;
-use super::packed::{string, string_end};
+use super::packed::{MARKER, string, string_end};
 use crate::store::memory::Memory;
 use crate::store::{Hasher, Key};
 
@@ -287,7 +287,7 @@ impl Drop for FieldNames {
 }
 
 /// A view of a small hash with interned field names.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(in crate::store) struct NamedValues<'a> {
     names: &'a [u8],
     values: &'a [u8],
@@ -306,6 +306,15 @@ impl<'a> NamedValues<'a> {
             (name, value) = (next, string_end(self.values, value));
         }
         None
+    }
+
+    /// If the first field is the [`MARKER`]: its value, and the other fields.
+    #[inline]
+    pub(in crate::store) fn split_marker(self) -> Option<(&'a [u8], Self)> {
+        let names = self.names.strip_prefix(&MARKER)?;
+        let (value, end) = string(self.values, 0);
+
+        Some((value, Self { names, values: &self.values[end..] }))
     }
 
     /// All fields and values.

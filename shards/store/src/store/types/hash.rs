@@ -2,13 +2,14 @@
 //!
 //! A small hash is stored inside its key's entry in insertion order and searched linearly; the
 //! `field_names` module may intern its names. A large hash looks fields up by their hash codes (the
-//! `fields` module). Field expiries require the large form, and are kept in a sorted set scored by
-//! Unix milliseconds.
+//! `fields` module). It keeps field expiries in a sorted set scored by Unix milliseconds, and a small
+//! hash in its first pair (the `extended_hash` module).
 
 #![forbid(unsafe_code)]
 
 use base::time::UnixMs;
 
+use super::extended_hash::{self, ExtendedHash};
 use super::field_names::{FieldNames, NamedValues};
 use super::fields::Fields;
 use super::object::{Collection, Kind, PACKED_BYTES, in_object};
@@ -76,6 +77,26 @@ enum FormRef<'a> {
     Large(&'a Large),
 }
 
+impl<'a> HashRef<'a> {
+    #[inline]
+    fn extended(self) -> Option<ExtendedHash<'a>> {
+        match self.0 {
+            FormRef::Small(pairs) => ExtendedHash::of_pairs(pairs.first()),
+            FormRef::Named(hash) => ExtendedHash::of_named(hash),
+            FormRef::Large(_) => None,
+        }
+    }
+
+    /// The earliest expiry of a field, if any.
+    #[inline]
+    pub(in crate::store) fn next_expiry(self) -> Option<UnixMs> {
+        match self.0 {
+            FormRef::Large(large) => large.expiring.as_ref()?.first_score().map(instant),
+            _ => self.extended()?.next_expiry(),
+        }
+    }
+}
+
 impl Collection for Hash {
     const KIND: Kind = Kind::Hash;
     type Ref<'a> = HashRef<'a>;
@@ -110,14 +131,16 @@ impl Collection for Hash {
 
     fn is_empty(&self) -> bool {
         match &self.0 {
-            Form::Small(pairs) => pairs.by_ref().is_empty(),
+            Form::Small(pairs) => match extended_hash::view(pairs) {
+                Some(hash) => hash.fields().next().is_none(),
+                None => pairs.by_ref().is_empty(),
+            },
             Form::Large(large) => large.fields.is_empty(),
         }
     }
 
     fn next_expiry(&self) -> Option<UnixMs> {
-        let Form::Large(Large { expiring: Some(expiring), .. }) = &self.0 else { return None };
-        expiring.first_score().map(instant)
+        self.by_ref().next_expiry()
     }
 
     fn bytes(&self) -> usize {
@@ -152,6 +175,16 @@ impl Hash {
         names: &mut Vec<u8>,
     ) -> usize {
         let mut removed = 0;
+        while let Form::Small(pairs) = &mut self.0
+            && let Some(hash) = extended_hash::view(pairs)
+            && let Some((rank, field)) = hash.first_expired(now)
+        {
+            put_string(names, field.name);
+            pairs.remove(pairs.by_ref().at(rank + 1));
+            extended_hash::forget_rank(pairs, rank);
+            removed += 1;
+        }
+
         if let Form::Large(large) = &mut self.0
             && let Some(expiring) = &mut large.expiring
         {
@@ -195,6 +228,10 @@ impl<'a> View<'a, Hash> {
     /// Number of fields.
     #[expect(clippy::len_without_is_empty, reason = "an empty collection is deleted")]
     pub fn len(self) -> usize {
+        if let Some(hash) = self.value.extended() {
+            return hash.fields().filter(|field| field.lives(self.now)).count();
+        }
+
         match self.value.0 {
             FormRef::Small(pairs) => pairs.len(),
             FormRef::Named(hash) => hash.pairs().count(),
@@ -210,12 +247,16 @@ impl<'a> View<'a, Hash> {
     /// The name that OBJECT ENCODING reports.
     pub fn encoding(self) -> &'static str {
         let beyond = matches!(self.value.0, FormRef::Large(Large { beyond: true, .. }));
-        if beyond { "hashtable" } else { "listpack" }
+        if beyond || self.value.extended().is_some() { "hashtable" } else { "listpack" }
     }
 
     /// The value of a field.
     #[inline]
     pub fn get(self, field: &[u8]) -> Option<&'a [u8]> {
+        if let Some(hash) = self.value.extended() {
+            return hash.field(field).filter(|it| it.lives(self.now)).map(|it| it.value);
+        }
+
         match self.value.0 {
             FormRef::Small(pairs) => {
                 let mut found = None;
@@ -236,6 +277,10 @@ impl<'a> View<'a, Hash> {
 
     /// A field's optional expiry time. The outer `None` means that the field does not exist.
     pub fn expiry(self, field: &[u8]) -> Option<Option<UnixMs>> {
+        if let Some(hash) = self.value.extended() {
+            return hash.field(field).filter(|it| it.lives(self.now)).map(|it| it.expiry);
+        }
+
         self.get(field)?;
         let FormRef::Large(large) = self.value.0 else { return Some(None) };
         Some(large.expiry(self.hasher, field))
@@ -248,11 +293,20 @@ impl<'a> View<'a, Hash> {
 
     /// Whether any field has an expiry.
     pub(crate) fn has_expiring(self) -> bool {
-        matches!(self.value.0, FormRef::Large(Large { expiring: Some(_), .. }))
+        match self.value.extended() {
+            Some(hash) => hash.expiries().next().is_some(),
+            None => matches!(self.value.0, FormRef::Large(Large { expiring: Some(_), .. })),
+        }
     }
 
     /// Visits the fields that expire.
     pub(crate) fn walk_expiries(self, mut visit: impl FnMut(&'a [u8], UnixMs)) {
+        for field in self.value.extended().into_iter().flat_map(ExtendedHash::fields) {
+            if let Some(at) = field.expiry {
+                visit(field.name, at);
+            }
+        }
+
         if let FormRef::Large(Large { expiring: Some(expiring), .. }) = self.value.0 {
             let expiring = expiring.view(self.hasher);
             expiring.walk(0..expiring.len(), false, |field, at| {
@@ -265,6 +319,11 @@ impl<'a> View<'a, Hash> {
     /// Visits about `count` fields from `cursor`, and returns the next cursor; 0 is both start and
     /// end. A field that exists throughout is visited once. A small hash is scanned in one call.
     pub fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&'a [u8], &'a [u8])) -> u64 {
+        if let Some(hash) = self.value.extended() {
+            hash.fields().filter(|it| it.lives(self.now)).for_each(|it| visit(it.name, it.value));
+            return 0;
+        }
+
         match self.value.0 {
             FormRef::Small(pairs) => {
                 pairs.walk(Place::default(), |item| {
@@ -289,6 +348,11 @@ impl<'a> View<'a, Hash> {
     /// Returns the field and value at `rank`, or `None` if it has expired. The order is stable
     /// while the hash is unchanged. Ranks are below [`View::ranks`].
     pub fn nth(self, rank: usize) -> Option<(&'a [u8], &'a [u8])> {
+        if let Some(hash) = self.value.extended() {
+            let field = hash.fields().nth(rank)?;
+            return field.lives(self.now).then_some((field.name, field.value));
+        }
+
         match self.value.0 {
             FormRef::Small(pairs) => pairs.item(pairs.at(rank)).map(pair),
             FormRef::Named(hash) => hash.pairs().nth(rank),
@@ -301,6 +365,10 @@ impl<'a> View<'a, Hash> {
 
     /// Number of stored fields, including expired ones not yet removed.
     pub fn ranks(self) -> usize {
+        if let Some(hash) = self.value.extended() {
+            return hash.fields().count();
+        }
+
         match self.value.0 {
             FormRef::Small(pairs) => pairs.len(),
             FormRef::Named(hash) => hash.pairs().count(),
@@ -341,15 +409,7 @@ impl Change<'_, Hash> {
         self.changed = true;
         let is_new = match &mut self.value.0 {
             Form::Small(pairs) => {
-                let (mut at, mut found) = (Place::default(), false);
-                let all = pairs.by_ref();
-                while let Some(item) = all.item(at) {
-                    if pair(item).0 == field {
-                        found = true;
-                        break;
-                    }
-                    at = all.after(at);
-                }
+                let Lookup { place: at, rank, found } = Lookup::of(pairs, field);
                 let (before, between) = (Length::before(field.len()), Length::before(value.len()));
                 let item = [before.bytes(), field, between.bytes(), value];
                 if found {
@@ -357,7 +417,12 @@ impl Change<'_, Hash> {
                 } else {
                     pairs.insert(at, &item);
                 }
-                !found
+
+                let gone = extended_hash::expiry(pairs, rank).is_some_and(|at| at <= self.now);
+                if gone {
+                    extended_hash::set_expiry(pairs, rank, None);
+                }
+                !found || gone
             }
             Form::Large(large) => {
                 let gone = !large.lives(self.hasher, field, self.now);
@@ -372,51 +437,58 @@ impl Change<'_, Hash> {
         is_new
     }
 
-    /// Converts the hash from its compact encoding to the large form if it has exceeded a size
-    /// limit.
+    /// Updates the encoding after a field was set, and converts the hash to the large form if it no
+    /// longer fits its entry.
     fn outgrow(&mut self, longest: usize, has_more: bool) {
         if matches!(&self.value.0, Form::Large(Large { beyond: true, .. })) {
             return;
         }
-        let limits = self.packing;
-        let beyond = longest as u64 > limits.hash_value
-            || has_more && self.view().ranks() as u64 > limits.hash_entries;
+
+        let is_long = longest as u64 > self.packing.hash_value;
+        let count = if has_more || is_long { self.view().ranks() } else { 0 };
+        let has_too_many = has_more && count as u64 > self.packing.hash_entries;
+
         match &mut self.value.0 {
-            Form::Large(large) => large.beyond = beyond,
-            Form::Small(pairs) if beyond || pairs.packed_bytes() > Some(PACKED_BYTES) => {
-                self.enlarge(beyond);
+            Form::Large(large) => large.beyond = is_long || has_too_many,
+            Form::Small(pairs) => {
+                let is_extended = is_long || extended_hash::view(pairs).is_some();
+                let fits = pairs.packed_bytes() <= Some(PACKED_BYTES)
+                    && (!is_extended || count <= extended_hash::MAX_FIELDS);
+
+                if has_too_many || !fits {
+                    self.enlarge(is_extended || has_too_many);
+                } else if is_extended {
+                    extended_hash::extend(pairs);
+                }
             }
-            Form::Small(_) => {}
         }
     }
 
     fn enlarge(&mut self, beyond: bool) {
-        let Form::Small(pairs) = &self.value.0 else { return };
-        let mut fields = Fields::new();
-        pairs.by_ref().walk(Place::default(), |item| {
-            let (field, value) = pair(item);
-            fields.put(self.hasher, field, value);
-            true
-        });
-        self.value.0 = Form::Large(Large { fields, expiring: None, beyond });
+        if matches!(self.value.0, Form::Large(_)) {
+            return;
+        }
+
+        let mut large = Large { fields: Fields::new(), expiring: None, beyond };
+        let with_expired = View { now: UnixMs(0), ..self.view() };
+        with_expired.walk(|field, value| _ = large.fields.put(self.hasher, field, value));
+        with_expired.walk_expiries(|field, at| large.expire(self.hasher, self.packing, field, at));
+
+        self.value.0 = Form::Large(large);
     }
 
     /// Removes a field. Returns `false` if it did not exist.
     pub fn remove(&mut self, field: &[u8]) -> bool {
         let removed = match &mut self.value.0 {
             Form::Small(pairs) => {
-                let (mut at, all) = (Place::default(), pairs.by_ref());
-                let found = loop {
-                    match all.item(at) {
-                        None => break false,
-                        Some(item) if pair(item).0 == field => break true,
-                        Some(_) => at = all.after(at),
-                    }
-                };
+                let Lookup { place, rank, found } = Lookup::of(pairs, field);
+                let lives = extended_hash::expiry(pairs, rank).is_none_or(|at| at > self.now);
                 if found {
-                    pairs.remove(at);
+                    pairs.remove(place);
+                    extended_hash::forget_rank(pairs, rank);
                 }
-                found
+                self.changed |= found; // even if the field had expired
+                found && lives
             }
             Form::Large(large) => {
                 let lives = large.lives(self.hasher, field, self.now);
@@ -440,24 +512,67 @@ impl Change<'_, Hash> {
     }
 
     fn expire_field(&mut self, field: &[u8], at: Option<UnixMs>) {
-        if at.is_some() {
-            self.enlarge(true);
-        }
         self.changed = true;
+        if at.is_none() && self.value.next_expiry().is_none() {
+            return;
+        }
+
+        let is_small = matches!(self.value.0, Form::Small(_));
+        let fits = is_small && self.view().ranks() <= extended_hash::MAX_FIELDS;
+        if let Form::Small(pairs) = &mut self.value.0 {
+            let Lookup { rank, found, .. } = Lookup::of(pairs, field);
+            // The time must survive `enlarge`, which drops 0 and rounds it as a score.
+            let at = at.map(|at| instant(at.0.max(1) as f64));
+            if found && fits {
+                extended_hash::extend(pairs);
+                return extended_hash::set_expiry(pairs, rank, at);
+            }
+        }
+
+        self.enlarge(true);
         let Form::Large(large) = &mut self.value.0 else { return };
         match at {
             None => large.forget_expiry(self.hasher, self.packing, field),
-            Some(at) => {
-                large.beyond = true;
-                let empty = || Box::new(SortedSet::unpack(Vec::new(), false));
-                let expiring = large.expiring.get_or_insert_with(empty);
-                expiring.edit(self.hasher, self.packing).set(field, at.0 as f64);
-            }
+            Some(at) => large.expire(self.hasher, self.packing, field, at),
         }
     }
 }
 
+/// The position of a field in a small hash, or the end if it is missing.
+struct Lookup {
+    place: Place,
+    rank: usize,
+    found: bool,
+}
+
+impl Lookup {
+    #[inline]
+    fn of(pairs: &Sequence<Pairs>, field: &[u8]) -> Self {
+        let all = pairs.by_ref();
+        let mut lookup = Self { place: Place::default(), rank: 0, found: false };
+        if extended_hash::view(pairs).is_some() {
+            lookup.place = all.after(lookup.place);
+        }
+
+        while let Some(item) = all.item(lookup.place) {
+            if pair(item).0 == field {
+                return Self { found: true, ..lookup };
+            }
+            lookup.place = all.after(lookup.place);
+            lookup.rank += 1;
+        }
+        lookup
+    }
+}
+
 impl Large {
+    fn expire(&mut self, hasher: &Hasher, packing: &Packing, field: &[u8], at: UnixMs) {
+        self.beyond = true;
+
+        let empty = || Box::new(SortedSet::unpack(Vec::new(), false));
+        self.expiring.get_or_insert_with(empty).edit(hasher, packing).set(field, at.0 as f64);
+    }
+
     fn forget_expiry(&mut self, hasher: &Hasher, packing: &Packing, field: &[u8]) {
         let Some(expiring) = &mut self.expiring else { return };
         expiring.edit(hasher, packing).remove(field);

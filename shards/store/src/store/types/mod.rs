@@ -2,6 +2,7 @@
 
 pub(super) mod collections;
 pub(super) mod document;
+mod extended_hash;
 pub(super) mod field_names;
 pub(super) mod fields;
 pub(super) mod hash;

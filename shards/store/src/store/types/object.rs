@@ -21,6 +21,10 @@ use crate::store::Hasher;
 /// searching it linearly and rewriting it on each change is as fast as using an index.
 pub(in crate::store) const PACKED_BYTES: usize = 4 << 10;
 
+/// Memory of an [`Object`] beside its collection: the allocator's header, and its place in the table
+/// of large values, which grows by doubling.
+const OBJECT_COST: usize = 48;
+
 /// The type of a value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kind {
@@ -137,7 +141,7 @@ macro_rules! each {
 impl Object {
     /// Memory used, in bytes.
     pub fn bytes(&self) -> usize {
-        each!(self, it => it.bytes())
+        each!(self, it => it.bytes()) + OBJECT_COST
     }
 
     /// The earliest expiry of a hash field, if any.

@@ -18,6 +18,10 @@ const LONG: u8 = u8::MAX;
 /// Encoded size of a length of 255 or more.
 const LONG_BYTES: usize = 5;
 
+/// An empty string with a 32-bit length, which no user's string is encoded as. It begins a packed
+/// hash or set that has exceeded the limits of Redis' compact encoding.
+pub(in crate::store) const MARKER: [u8; LONG_BYTES] = [LONG, 0, 0, 0, 0];
+
 /// Encoded size of the length `len`.
 const fn prefix(len: usize) -> usize {
     if len < LONG as usize { 1 } else { LONG_BYTES }

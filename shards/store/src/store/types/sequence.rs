@@ -178,7 +178,7 @@ impl<'a, I: Items> SequenceRef<'a, I> {
     }
 
     /// The first leaf, which starts with the first item.
-    fn first(self) -> &'a [u8] {
+    pub(in crate::store) fn first(self) -> &'a [u8] {
         self.leaf(Place::default())
     }
 

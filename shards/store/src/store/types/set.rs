@@ -11,7 +11,7 @@ use crate::number;
 use super::field_names::FieldNames;
 use super::fields::Fields;
 use super::object::{Collection, Kind, PACKED_BYTES, in_object};
-use super::packed::{Length, string, string_end};
+use super::packed::{Length, MARKER, splice, string, string_end};
 use super::sequence::{Items, Place, Sequence, SequenceRef};
 use crate::store::{Change, Packing, View};
 
@@ -84,9 +84,14 @@ enum FormRef<'a> {
     Large(&'a Fields<false>),
 }
 
-/// The encoding of a set that is packed into its entry, from the flag in the entry's header.
-fn packed_as(marked: bool) -> Packed {
-    if marked { Packed::Strings } else { Packed::Integers }
+/// The encoding of a set that is packed into its entry, and the offset of its members. `marked` is
+/// the flag in the entry's header.
+fn packed_as(bytes: &[u8], marked: bool) -> (Packed, usize) {
+    match marked {
+        false => (Packed::Integers, 0),
+        true if bytes.starts_with(&MARKER) => (Packed::Beyond, MARKER.len()),
+        true => (Packed::Strings, 0),
+    }
 }
 
 impl Collection for Set {
@@ -94,7 +99,8 @@ impl Collection for Set {
     type Ref<'a> = SetRef<'a>;
 
     fn packed_ref<'a>(bytes: &'a [u8], marked: bool, _: &'a FieldNames) -> SetRef<'a> {
-        SetRef { form: FormRef::Small(SequenceRef::packed(bytes)), packed: packed_as(marked) }
+        let (packed, start) = packed_as(bytes, marked);
+        SetRef { form: FormRef::Small(SequenceRef::packed(&bytes[start..])), packed }
     }
 
     fn by_ref(&self) -> SetRef<'_> {
@@ -105,15 +111,22 @@ impl Collection for Set {
         SetRef { form, packed: self.packed }
     }
 
-    fn unpack(bytes: Vec<u8>, marked: bool) -> Self {
-        Self { form: Form::Small(Sequence::packed(bytes)), packed: packed_as(marked) }
+    fn unpack(mut bytes: Vec<u8>, marked: bool) -> Self {
+        let (packed, start) = packed_as(&bytes, marked);
+        bytes.drain(..start);
+        Self { form: Form::Small(Sequence::packed(bytes)), packed }
     }
 
     fn pack(self) -> Result<(Vec<u8>, bool), Self> {
         let Self { form, packed } = self;
         match form {
             Form::Small(members) => match members.into_packed() {
-                Ok(bytes) => Ok((bytes, packed == Packed::Strings)),
+                Ok(mut bytes) => {
+                    if packed == Packed::Beyond {
+                        splice(&mut bytes, 0..0, &[&MARKER]);
+                    }
+                    Ok((bytes, packed != Packed::Integers))
+                }
                 Err(members) => Err(Self { form: Form::Small(members), packed }),
             },
             form => Err(Self { form, packed }),
@@ -246,8 +259,13 @@ impl Change<'_, Set> {
         if self.value.packed != Packed::Beyond {
             self.value.packed = self.value.packed.with(member, self.view().len(), self.packing);
         }
+
+        let has_too_many = || {
+            self.value.packed == Packed::Beyond
+                && self.view().len() as u64 > self.packing.set_entries
+        };
         if let Form::Small(small) = &self.value.form
-            && (self.value.packed == Packed::Beyond || small.packed_bytes() > Some(PACKED_BYTES))
+            && (has_too_many() || small.packed_bytes() > Some(PACKED_BYTES))
         {
             let mut members = Fields::new();
             small

@@ -87,7 +87,11 @@ pub struct SortedSet(Form);
 
 #[derive(Clone, Debug)]
 enum Form {
-    Small(Sequence<Small>),
+    Small {
+        order: Sequence<Small>,
+        /// Whether the set has had a member longer than `zset-max-listpack-value`.
+        beyond: bool,
+    },
     Large(Large),
 }
 
@@ -106,7 +110,7 @@ pub struct SortedSetRef<'a>(FormRef<'a>);
 
 #[derive(Clone, Copy, Debug)]
 enum FormRef<'a> {
-    Small(SequenceRef<'a, Small>),
+    Small { order: SequenceRef<'a, Small>, beyond: bool },
     Large(&'a Large),
 }
 
@@ -208,26 +212,28 @@ impl Collection for SortedSet {
     const KIND: Kind = Kind::SortedSet;
     type Ref<'a> = SortedSetRef<'a>;
 
-    fn packed_ref<'a>(bytes: &'a [u8], _: bool, _: &'a FieldNames) -> SortedSetRef<'a> {
-        SortedSetRef(FormRef::Small(SequenceRef::packed(bytes)))
+    fn packed_ref<'a>(bytes: &'a [u8], beyond: bool, _: &'a FieldNames) -> SortedSetRef<'a> {
+        SortedSetRef(FormRef::Small { order: SequenceRef::packed(bytes), beyond })
     }
 
     fn by_ref(&self) -> SortedSetRef<'_> {
         match &self.0 {
-            Form::Small(order) => SortedSetRef(FormRef::Small(order.by_ref())),
+            Form::Small { order, beyond } => {
+                SortedSetRef(FormRef::Small { order: order.by_ref(), beyond: *beyond })
+            }
             Form::Large(large) => SortedSetRef(FormRef::Large(large)),
         }
     }
 
-    fn unpack(bytes: Vec<u8>, _: bool) -> Self {
-        Self(Form::Small(Sequence::packed(bytes)))
+    fn unpack(bytes: Vec<u8>, beyond: bool) -> Self {
+        Self(Form::Small { order: Sequence::packed(bytes), beyond })
     }
 
     fn pack(self) -> Result<(Vec<u8>, bool), Self> {
         match self.0 {
-            Form::Small(order) => match order.into_packed() {
-                Ok(bytes) => Ok((bytes, false)),
-                Err(order) => Err(Self(Form::Small(order))),
+            Form::Small { order, beyond } => match order.into_packed() {
+                Ok(bytes) => Ok((bytes, beyond)),
+                Err(order) => Err(Self(Form::Small { order, beyond })),
             },
             Form::Large(_) => Err(self),
         }
@@ -235,7 +241,7 @@ impl Collection for SortedSet {
 
     fn is_empty(&self) -> bool {
         match &self.0 {
-            Form::Small(order) => order.by_ref().is_empty(),
+            Form::Small { order, .. } => order.by_ref().is_empty(),
             Form::Large(large) => large.order.by_ref().is_empty(),
         }
     }
@@ -243,7 +249,7 @@ impl Collection for SortedSet {
     fn bytes(&self) -> usize {
         size_of::<Self>()
             + match &self.0 {
-                Form::Small(order) => order.bytes(),
+                Form::Small { order, .. } => order.bytes(),
                 Form::Large(Large { members, by_hash, order, .. }) => {
                     members.bytes() + by_hash.bytes() + order.bytes()
                 }
@@ -252,7 +258,7 @@ impl Collection for SortedSet {
 
     fn free_step(&mut self) -> bool {
         match &mut self.0 {
-            Form::Small(order) => order.drop_leaf() > 0,
+            Form::Small { order, .. } => order.drop_leaf() > 0,
             Form::Large(Large { members, by_hash, order, .. }) => {
                 members.free_step() || by_hash.drop_leaf() > 0 || order.drop_leaf() > 0
             }
@@ -267,7 +273,7 @@ impl Collection for SortedSet {
 macro_rules! ordered {
     ($value:expr, ($order:ident, $read:ident) => $do:expr) => {
         match $value {
-            FormRef::Small($order) => {
+            FormRef::Small { order: $order, .. } => {
                 let $read = ranking::read;
                 $do
             }
@@ -289,14 +295,17 @@ impl<'a> View<'a, SortedSet> {
 
     /// The name that OBJECT ENCODING reports.
     pub fn encoding(self) -> &'static str {
-        let beyond = matches!(self.value.0, FormRef::Large(Large { beyond: true, .. }));
+        let beyond = matches!(
+            self.value.0,
+            FormRef::Large(Large { beyond: true, .. }) | FormRef::Small { beyond: true, .. }
+        );
         if beyond { "skiplist" } else { "listpack" }
     }
 
     /// The score of a member.
     pub fn score(self, name: &[u8]) -> Option<f64> {
         match self.value.0 {
-            FormRef::Small(order) => {
+            FormRef::Small { order, .. } => {
                 let mut found = None;
                 order.walk(Place::default(), |item| {
                     let (score, other) = ranking::read(item);
@@ -360,7 +369,7 @@ impl<'a> View<'a, SortedSet> {
     pub fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&'a [u8], f64)) -> u64 {
         match self.value.0 {
             FormRef::Large(large) => large.members.scan(cursor, count, visit),
-            FormRef::Small(order) => {
+            FormRef::Small { order, .. } => {
                 order.walk(Place::default(), |item| {
                     let (score, name) = ranking::read(item);
                     visit(name, score);
@@ -378,7 +387,7 @@ impl Change<'_, SortedSet> {
     pub fn set(&mut self, name: &[u8], score: f64) -> Option<f64> {
         let old = match &mut self.value.0 {
             Form::Large(large) => large.set(self.hasher, name, score),
-            Form::Small(_) => self.view().score(name),
+            Form::Small { .. } => self.view().score(name),
         };
         if old == Some(score) {
             return old;
@@ -388,7 +397,7 @@ impl Change<'_, SortedSet> {
             out.extend_from_slice(&score.to_le_bytes());
             put_string(out, name);
         });
-        if let Form::Small(order) = &mut self.value.0 {
+        if let Form::Small { order, .. } = &mut self.value.0 {
             if let Some(old) = old {
                 let place = place_of(order.by_ref(), ranking::read, old, name);
                 order.remove(place);
@@ -428,15 +437,19 @@ impl Change<'_, SortedSet> {
                     large.beyond = passed;
                 }
             }
-            Form::Small(order) => {
-                let beyond = beyond();
-                if beyond || order.packed_bytes() > Some(PACKED_BYTES) {
+            Form::Small { .. } => {
+                let passed = beyond();
+                let has_too_many = passed && self.view().len() as u64 > limits.sorted_set_entries;
+                let Form::Small { order, beyond } = &mut self.value.0 else { return };
+                *beyond |= passed;
+
+                if has_too_many || order.packed_bytes() > Some(PACKED_BYTES) {
                     let mut members = Vec::new();
                     order.by_ref().walk(Place::default(), |item| {
                         members.push(ranking::read(item));
                         true
                     });
-                    self.value.0 = Form::Large(Large::of(self.hasher, &members, beyond));
+                    self.value.0 = Form::Large(Large::of(self.hasher, &members, *beyond));
                 }
             }
         }
@@ -446,9 +459,9 @@ impl Change<'_, SortedSet> {
     pub fn remove(&mut self, name: &[u8]) -> Option<f64> {
         let score = match &mut self.value.0 {
             Form::Large(large) => large.remove(self.hasher, name)?,
-            Form::Small(_) => {
+            Form::Small { .. } => {
                 let (rank, score) = self.view().rank(name)?;
-                if let Form::Small(order) = &mut self.value.0 {
+                if let Form::Small { order, .. } = &mut self.value.0 {
                     order.remove_range(rank, 1);
                 }
                 score
@@ -472,7 +485,7 @@ impl Change<'_, SortedSet> {
         match &mut self.value.0 {
             _ if ranks.is_empty() => {}
             Form::Large(large) => large.remove_ranks(self.hasher, ranks),
-            Form::Small(order) => order.remove_range(ranks.start, ranks.len()),
+            Form::Small { order, .. } => order.remove_range(ranks.start, ranks.len()),
         }
     }
 }

@@ -3,13 +3,15 @@
 
 #![forbid(unsafe_code)]
 
-use super::{ALL_PAGES, GRANULE, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, Slab, SlabPtr};
+use super::{
+    ALL_PAGES, GRANULE, PAGE_BYTES, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, Slab, SlabPtr,
+};
 
 /// Bytes of wasted slab memory below which no compaction pass starts. Some waste is unavoidable,
 /// since each size class can have one nearly empty page.
 const MIN_WASTE_BYTES: usize = 8 << 20;
 /// Compaction empties only slab segments with fewer live bytes than this.
-const SPARSE_BYTES: usize = SEGMENT_BYTES / 4 * 3;
+const SPARSE_BYTES: usize = SEGMENT_BYTES / 8 * 7;
 /// Maximum segments in one compaction pass, which bounds the time to start the pass.
 const MAX_SEGMENTS_PER_PASS: usize = 4_096;
 
@@ -30,7 +32,7 @@ impl Slab {
     /// whether any segment was marked.
     pub(in crate::store) fn begin_draining(&mut self) -> bool {
         let waste = (self.mapped - self.waiting()).saturating_sub(self.allocated);
-        if waste < MIN_WASTE_BYTES + self.allocated / 2 {
+        if waste < MIN_WASTE_BYTES + self.allocated / 5 {
             return false;
         }
         let mut sparse: Vec<(usize, usize)> = (1..self.segments.len())
@@ -78,9 +80,12 @@ impl Slab {
         }
     }
 
+    /// Includes the end of each page that no piece fits into, since compaction cannot free it.
     fn live_bytes(&self, segment: usize) -> usize {
-        let pages = self.segments[segment].pages.iter();
-        pages.map(|page| usize::from(page.used) * page.class.bytes()).sum()
+        let share =
+            |page: &Page| usize::from(page.used) * PAGE_BYTES / (PAGE_BYTES / page.class.bytes());
+
+        self.segments[segment].pages.iter().map(share).sum()
     }
 
     /// Numbers of the pages of a segment that are in use and have room.

@@ -12,6 +12,8 @@ use crate::store::types::packed;
 const FANOUT: usize = 64;
 /// Memory overhead of a B+ tree leaf: its entry in the parent node, and the allocator's header.
 const LEAF_COST: usize = 64;
+/// Memory of a B+ tree's root node, without its entries for the children.
+const ROOT_COST: usize = 48;
 
 const _: () = assert!(FANOUT * 2 <= u8::MAX as usize, "a step fits, before its node divides too");
 
@@ -61,7 +63,10 @@ impl<I: Items> Sequence<I> {
 
     /// Memory used, in bytes.
     pub(in crate::store) fn bytes(&self) -> usize {
-        self.bytes
+        match self.root {
+            Below::Leaf(_) => self.bytes,
+            Below::Node(_) => self.bytes + ROOT_COST,
+        }
     }
 
     /// Borrows the sequence for reading.
@@ -261,15 +266,35 @@ fn overflow<I: Items>(
     let (start, end) = (change.gone.start, change.gone.start + change.len());
     if end == leaf.len() {
         let more = divide::<I>(leaf, start, true);
-        leaf.shrink_to(packed::room(leaf.len()));
+        shrink::<I>(leaf);
         return more;
     }
     if start == 0 {
-        return divide::<I>(leaf, end, false);
+        let more = divide::<I>(leaf, end, false);
+        // Further inserts at the front will use the capacity, unless a long item has left it.
+        if leaf.capacity() > I::LEAF_BYTES.saturating_mul(2) {
+            shrink::<I>(leaf);
+        }
+        return more;
     }
     let more = divide::<I>(leaf, leaf.len() / 2, false);
-    leaf.shrink_to(packed::room(leaf.len()));
+    shrink::<I>(leaf);
     more
+}
+
+/// Frees the unused capacity of a leaf that has been split.
+fn shrink<I: Items>(leaf: &mut Vec<u8>) {
+    let room = packed::room(leaf.len());
+
+    // Shrinking in place after a long item has left would leave a hole in the heap that is just too
+    // small for the next such item.
+    if leaf.capacity().saturating_sub(room) > I::LEAF_BYTES.saturating_mul(2) {
+        let mut moved = Vec::with_capacity(room);
+        moved.extend_from_slice(leaf);
+        *leaf = moved;
+    } else {
+        leaf.shrink_to(room);
+    }
 }
 
 /// Keeps about the first `keep` bytes in `leaf`, and returns the remaining items as new leaves.

@@ -17,6 +17,8 @@ use super::StreamId;
 /// Maximum size in bytes of a block of stream entries, even if `stream-node-max-bytes` allows more,
 /// because a change copies the whole block.
 const MAX_BLOCK_BYTES: u64 = 1 << 20;
+/// The allocator's header and padding for the data of one block.
+const BLOCK_COST: usize = 16;
 
 /// One entry of a stream.
 #[derive(Clone, Copy, Debug)]
@@ -135,7 +137,8 @@ impl Entries {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.data_bytes + self.blocks.capacity() * size_of::<Block>()
+        let blocks = crate::heap::allocation(self.blocks.capacity() * size_of::<Block>());
+        self.data_bytes + self.blocks.len() * BLOCK_COST + blocks
     }
 
     /// The number of entries and the last ID of each block.

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::StreamId;
+use crate::heap::{allocation, btree};
 
-/// Estimated memory of a group or consumer, excluding its name.
-const NAMED_BYTES: usize = 256;
-/// Estimated memory of a pending entry.
-const PENDING_BYTES: usize = 160;
+/// Memory of the name of a group or consumer, beside its bytes.
+const NAME_COST: usize = allocation(1);
 
 /// The read position of a consumer group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,9 +71,18 @@ impl ConsumerGroup {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        (1 + self.consumers.len()) * NAMED_BYTES
-            + self.pending.len() * PENDING_BYTES
-            + self.name_bytes
+        let pending = self.pending.len();
+        let consumers = self.consumers.len();
+
+        let names = (1 + consumers) * NAME_COST + self.name_bytes;
+        let of_group =
+            btree::<StreamId, PendingEntry>(pending) + btree::<(u64, StreamId), ()>(pending);
+        // As if one consumer had all pending entries, and the others had had some.
+        let of_consumers = btree::<Arc<[u8]>, Consumer>(consumers)
+            + btree::<StreamId, ()>(pending)
+            + consumers.saturating_sub(1) * btree::<StreamId, ()>(0);
+
+        names + of_group + of_consumers
     }
 
     pub(super) fn set_consumer(&mut self, name: &[u8], activity: Activity) {

@@ -74,7 +74,12 @@ impl Stream {
     /// Bytes of memory that the stream uses.
     pub fn memory(&self) -> usize {
         let remembered = self.idempotency.as_deref().map_or(0, Idempotency::bytes);
-        size_of::<Self>() + self.entries.bytes() + self.group_bytes + remembered
+        let groups = match self.groups.len() {
+            0 => 0,
+            len => crate::heap::btree::<Box<[u8]>, ConsumerGroup>(len),
+        };
+
+        size_of::<Self>() + self.entries.bytes() + groups + self.group_bytes + remembered
     }
 
     /// The ID of the first entry, or `0-0`.

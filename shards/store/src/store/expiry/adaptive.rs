@@ -1,0 +1,176 @@
+//! The ranking of the adaptive eviction policies, which learn how soon keys are used again.
+//!
+//! The eight counter bits of an entry hold a [`UseState`]: how often the key was used, and how often
+//! eviction has sampled it since. The store counts the hits and the samples of each state, and evicts
+//! the state with the fewest expected hits for the time that it occupies memory. This is the hit
+//! density of LHD (Beckmann, Chen, Cidon, NSDI 2018), with samples as the clock.
+
+#![forbid(unsafe_code)]
+
+use std::array;
+use std::cell::Cell;
+
+use super::use_count::NEW_KEY;
+
+const AGE_BITS: u32 = 5;
+const AGES: usize = 1 << AGE_BITS;
+const MAX_AGE: u8 = AGES as u8 - 1;
+const STATES: usize = 256;
+pub(super) const MAX_FREQUENCY: u8 = 7;
+/// Frequency from which a use counts only if the key has aged, so that a burst does not look like
+/// lasting popularity.
+const BURST_FREQUENCY: u8 = 2;
+
+/// Evictions after which an observation has half of its weight, as a share of the store's keys.
+const HALF_LIFE: f32 = 0.25;
+/// Number of samples that the initial guess of a state's hit rate is worth.
+const GUESS_SAMPLES: f32 = 20.0;
+/// Number of evictions between two updates of the ranking, which takes about 15 us.
+const UPDATE_INTERVAL: u32 = 256;
+
+/// A key's frequency (3 bits) and age (5 bits) under an adaptive policy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct UseState(u8);
+
+impl UseState {
+    /// A key with this frequency that has just been used.
+    pub(super) fn fresh(frequency: u8) -> Self {
+        Self(frequency.min(MAX_FREQUENCY) << AGE_BITS)
+    }
+
+    /// Decodes an entry's counter. The counter of a new key has frequency and age 0.
+    pub(super) fn of_counter(counter: u8) -> Self {
+        Self(counter.wrapping_sub(NEW_KEY))
+    }
+
+    pub(super) fn counter(self) -> u8 {
+        self.0.wrapping_add(NEW_KEY)
+    }
+
+    pub(super) fn frequency(self) -> u8 {
+        self.0 >> AGE_BITS
+    }
+
+    fn age(self) -> u8 {
+        self.0 & MAX_AGE
+    }
+}
+
+/// The hits of each [`UseState`] since the last update of the [`Ranking`].
+#[derive(Debug)]
+pub(super) struct HitCounts([Cell<u32>; STATES]);
+
+impl Default for HitCounts {
+    fn default() -> Self {
+        Self(array::from_fn(|_| Cell::new(0)))
+    }
+}
+
+impl HitCounts {
+    /// Counts a hit, and returns the key's next state.
+    #[inline]
+    pub(super) fn record(&self, state: UseState) -> UseState {
+        let hits = &self.0[usize::from(state.0)];
+        hits.set(hits.get().saturating_add(1));
+
+        let counts = state.frequency() < BURST_FREQUENCY || state.age() > 0;
+        UseState::fresh(state.frequency() + u8::from(counts))
+    }
+}
+
+/// The recent observations of one [`UseState`].
+#[derive(Clone, Copy, Debug, Default)]
+struct Observed {
+    hits: f32,
+    samples: f32,
+}
+
+/// The hit density of each [`UseState`].
+#[derive(Debug)]
+pub(super) struct Ranking {
+    observed: [Observed; STATES],
+    densities: [f32; STATES],
+    evictions_until_update: u32,
+}
+
+impl Default for Ranking {
+    fn default() -> Self {
+        Self {
+            observed: [Observed::default(); STATES],
+            densities: [0.0; STATES],
+            evictions_until_update: 0,
+        }
+    }
+}
+
+impl Ranking {
+    /// Counts a sample of a key, and returns the key's next state.
+    pub(super) fn sample(&mut self, state: UseState) -> UseState {
+        self.observed[usize::from(state.0)].samples += 1.0;
+
+        UseState(state.0 + u8::from(state.age() < MAX_AGE))
+    }
+
+    /// The eviction priority of a state. Keys with a higher one are evicted first.
+    pub(super) fn priority(&self, state: UseState) -> u32 {
+        // The bits of positive floats have the order of their values.
+        u32::MAX - self.densities[usize::from(state.0)].to_bits()
+    }
+
+    /// Prepares one eviction from a store with `keys` keys. Returns `true` if the priorities have
+    /// changed.
+    pub(super) fn advance(&mut self, hits: &HitCounts, keys: usize) -> bool {
+        let is_due = self.evictions_until_update == 0;
+        if is_due {
+            self.evictions_until_update = UPDATE_INTERVAL;
+            self.update(hits, keys);
+        }
+
+        self.evictions_until_update -= 1;
+        is_due
+    }
+
+    fn update(&mut self, new_hits: &HitCounts, keys: usize) {
+        let decay = 0.5_f32.powf(UPDATE_INTERVAL as f32 / (HALF_LIFE * keys as f32));
+        let mut hit_rates = [0.0; STATES];
+
+        for (index, observed) in self.observed.iter_mut().enumerate() {
+            observed.hits += new_hits.0[index].take() as f32;
+
+            let guess = guessed_hit_rate(UseState(index as u8));
+            hit_rates[index] =
+                (observed.hits + GUESS_SAMPLES * guess) / (observed.samples + GUESS_SAMPLES);
+
+            observed.hits *= decay;
+            observed.samples *= decay;
+        }
+
+        for (index, density) in self.densities.iter_mut().enumerate() {
+            let end_of_frequency = (index / AGES + 1) * AGES;
+            *density = best_density(&hit_rates[index..end_of_frequency]);
+        }
+    }
+}
+
+/// The hit rate of a state without observations: it rises with the frequency, and falls with the age.
+fn guessed_hit_rate(state: UseState) -> f32 {
+    0.1 * (f32::from(state.frequency()) + 0.5) / (f32::from(state.age()) + 1.0)
+}
+
+/// The hits for each unit of time in memory, if a key is kept for the best number of further ages.
+/// Looking ahead keeps the keys of a loop, which get no hit until they are old.
+fn best_density(hit_rates_by_age: &[f32]) -> f32 {
+    let mut without_hit = 1.0;
+    let mut hits = 0.0;
+    let mut time = 0.0;
+    let mut best = 0.0_f32;
+
+    for rate in hit_rates_by_age {
+        without_hit /= 1.0 + rate;
+        hits += without_hit * rate;
+        time += without_hit;
+        best = best.max(hits / time);
+    }
+
+    best
+}

@@ -1,0 +1,140 @@
+//! Compares the hit ratios of the eviction policies on seeded traces, at equal memory.
+
+use base::ids::DbId;
+use base::rng::Rng;
+use base::time::{Nanos, Now, UnixMs};
+
+use crate::store::{Eviction, EvictionPolicy, Expiry, NewValue, Store, StoreConfig, UseCounting};
+
+const DB: DbId = DbId(0);
+const VALUE: [u8; 200] = [0; 200];
+/// About the number of keys that fit into [`LIMIT_BYTES`].
+const CAPACITY: usize = 3_000;
+const LIMIT_BYTES: usize = 1_100_000;
+const READS: usize = 20 * CAPACITY;
+/// Keys from this number on belong to scans, whose misses no policy can avoid.
+const FIRST_SCANNED: usize = 1 << 30;
+
+struct Cache {
+    store: Store,
+    policy: EvictionPolicy,
+}
+
+impl Cache {
+    fn new(policy: EvictionPolicy) -> Self {
+        let mut store = Store::new(StoreConfig { databases: 1, seed: 7, stats: <_>::default() });
+        let counting = UseCounting { log_factor: 10, decay_minutes: 0 };
+        store.count_uses(policy.counts_uses().then_some(counting));
+        store.rank_adaptively(policy.is_adaptive());
+
+        Self { store, policy }
+    }
+
+    /// Reads a key, and stores it after a miss. Returns whether it was a hit.
+    fn read(&mut self, number: usize, expiry: Expiry, now: Now) -> bool {
+        let name = number.to_le_bytes();
+        let key = self.store.hasher().key(&name);
+        if self.store.touch(DB, key, now) {
+            return true;
+        }
+
+        while self.store.memory_used() > LIMIT_BYTES {
+            assert_ne!(self.store.evict_one(self.policy, 5, now), Eviction::NoneLeft);
+        }
+        self.store.set(DB, key, NewValue::Bytes(&VALUE), expiry, now).unwrap();
+        false
+    }
+}
+
+/// The hits of a trace in percent.
+fn hit_ratio(policy: EvictionPolicy, trace: &[usize]) -> f64 {
+    let mut cache = Cache::new(policy);
+    let mut hits = 0;
+
+    for (index, number) in trace.iter().enumerate() {
+        let now = Now { mono: Nanos(index as u64 * Nanos::SECOND.0 / 100), ..Now::default() };
+        hits += usize::from(cache.read(*number, Expiry::Never, now));
+    }
+
+    100.0 * hits as f64 / trace.iter().filter(|number| **number < FIRST_SCANNED).count() as f64
+}
+
+/// Returns the hit ratios of the adaptive policy, LRU and LFU.
+fn compare(key_of_read: impl FnMut(usize) -> usize) -> [f64; 3] {
+    use EvictionPolicy::{AllKeysAdaptive, AllKeysLfu, AllKeysLru};
+
+    let trace: Vec<usize> = (0..READS).map(key_of_read).collect();
+    let ratios = [AllKeysAdaptive, AllKeysLru, AllKeysLfu].map(|it| hit_ratio(it, &trace));
+    println!("adaptive, LRU, LFU: {ratios:.1?}");
+    ratios
+}
+
+/// Draws the ranks of a Zipf distribution with the exponent 0.9.
+fn zipf() -> impl FnMut() -> usize {
+    let mut random = Rng::new(3);
+    let mut total = 0.0;
+    let mut sums = Vec::new();
+    for rank in 1..=8 * CAPACITY {
+        total += (rank as f64).powf(-0.9);
+        sums.push(total);
+    }
+
+    move || {
+        let point = total * random.below(1 << 30) as f64 / f64::from(1 << 30);
+        sums.partition_point(|sum| *sum < point)
+    }
+}
+
+#[test]
+fn adaptive_eviction_resists_scans() {
+    let mut draw = zipf();
+    let is_scan = |read| read % (5 * CAPACITY) >= 4 * CAPACITY;
+    let [adaptive, lru, lfu] =
+        compare(|read| if is_scan(read) { FIRST_SCANNED + read } else { draw() });
+
+    assert!(adaptive > lru + 3.0 && adaptive > lfu - 1.0, "{adaptive}, {lru}, {lfu}");
+}
+
+#[test]
+fn adaptive_eviction_keeps_a_part_of_a_loop() {
+    let [adaptive, lru, lfu] = compare(|read| read % (CAPACITY * 3 / 2));
+
+    assert!(adaptive > lru + 30.0 && adaptive > lfu, "{adaptive}, {lru}, {lfu}");
+}
+
+#[test]
+fn adaptive_eviction_follows_a_hot_set_that_moves() {
+    let mut draw = zipf();
+    let [adaptive, lru, lfu] = compare(|read| draw() + read / (5 * CAPACITY) * 8 * CAPACITY);
+
+    assert!(adaptive > lru - 1.5 && adaptive > lfu + 2.0, "{adaptive}, {lru}, {lfu}");
+}
+
+#[test]
+fn volatile_adaptive_eviction_keeps_keys_without_an_expiry() {
+    let mut cache = Cache::new(EvictionPolicy::VolatileAdaptive);
+    let now = Now::default();
+    let is_lasting = |number: &usize| number.is_multiple_of(10);
+
+    for number in 0..3 * CAPACITY {
+        let expiry = if is_lasting(&number) { Expiry::Never } else { Expiry::At(UnixMs(1 << 40)) };
+        cache.read(number, expiry, now);
+    }
+
+    assert!(cache.store.len(DB) < 2 * CAPACITY);
+    assert!((0..3 * CAPACITY).filter(is_lasting).all(|it| cache.read(it, Expiry::Never, now)));
+}
+
+#[test]
+fn the_table_of_evicted_keys_is_counted_and_freed() {
+    let mut cache = Cache::new(EvictionPolicy::AllKeysAdaptive);
+    for number in 0..2 * CAPACITY {
+        cache.read(number, Expiry::Never, Now::default());
+    }
+
+    let before = cache.store.memory_used();
+    cache.store.rank_adaptively(false);
+    let table_bytes = before - cache.store.memory_used();
+
+    assert!((2 * CAPACITY..LIMIT_BYTES / 50).contains(&table_bytes), "{table_bytes}");
+}
