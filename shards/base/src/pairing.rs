@@ -56,11 +56,16 @@ pub struct Handover {
 
 /// The epochs whose logs continue one another. A cache that restarts empty begins a new lineage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Lineage {
     /// The first epoch of the lineage.
     pub first: Epoch,
     /// The latest epoch that is known to belong to it.
     pub last: Epoch,
+    /// Whether it has replaced another lineage since this cluster was last promoted. After the
+    /// restore of a disk snapshot, the epochs of that one can be higher than `first`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_replacement: bool,
 }
 
 /// One cluster's state of a pairing. The JSON form is part of the Raft log.
@@ -216,6 +221,7 @@ impl Pairing {
             generation: self.generation + step,
             handover,
             is_declared_by_standby: false,
+            lineage: Lineage { is_replacement: false, ..self.lineage },
             ..self.with_role(PairRole::Source)
         }
     }
@@ -223,8 +229,11 @@ impl Pairing {
     /// The change that adds a primary's `epoch` to the lineage. `oldest` is the first epoch of its log.
     #[must_use]
     pub fn with_epoch(&self, epoch: Epoch, oldest: Epoch) -> Self {
-        let first = if oldest <= self.lineage.last { self.lineage.first } else { epoch };
-        Self { lineage: Lineage { first, last: epoch }, ..self.with_role(self.role) }
+        let lineage = match oldest <= self.lineage.last {
+            true => Lineage { last: epoch, ..self.lineage },
+            false => Lineage { first: epoch, last: epoch, is_replacement: self.lineage.last != 0 },
+        };
+        Self { lineage, ..self.with_role(self.role) }
     }
 }
 

@@ -149,6 +149,11 @@ impl Log {
         self.history.position_at(position.offset) == Some(position)
     }
 
+    /// Whether the log's history has batches of `epoch`.
+    pub(super) fn has_epoch(&self, epoch: Epoch) -> bool {
+        self.history.starts.iter().any(|start| start.epoch == epoch)
+    }
+
     /// Whether the backlog has all batches after `offset`.
     pub(super) fn can_resume(&self, offset: Offset) -> bool {
         offset + 1 >= self.backlog.front().map_or(self.end() + 1, |(_, block)| block.first)

@@ -150,8 +150,9 @@ fn begin(cx: &mut Tick<'_>, source: &Pairing, pull: Pull) -> Result<OutgoingStre
     let log = cx.view.log;
 
     // A source that has returned from a snapshot may begin its lineage below the standby's epoch.
-    let first = source.lineage.first;
-    let is_before_lineage = |epoch| epoch < first || (first == cx.view.epoch && epoch != first);
+    let lineage = source.lineage;
+    let is_new = lineage.is_replacement || lineage.first == cx.view.epoch;
+    let is_before_lineage = |epoch| epoch < lineage.first || (is_new && !log.has_epoch(epoch));
     let has_lost_keys = pull.source_epoch.is_some_and(is_before_lineage);
 
     match pull.position {

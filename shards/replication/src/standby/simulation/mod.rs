@@ -227,19 +227,26 @@ fn the_simulation_notices_epochs_that_repeat_after_a_restore() {
 
 #[test]
 fn a_source_that_is_restored_without_its_keys_does_not_wipe_its_standby() {
-    let mut world = following();
-    let snapshot = world.clusters[EAST].snapshot();
-    for _ in 0..3 {
-        world.lose_primary(EAST, Loss::Restart);
-        world.run(1_500);
+    for failovers in 0..5 {
+        let mut world = following();
+        let snapshot = world.clusters[EAST].snapshot();
+        for _ in 0..3 {
+            world.lose_primary(EAST, Loss::Restart);
+            world.run(1_500);
+        }
+        assert_eq!(world.settle(), Some(EAST));
+        let keys = world.clusters[WEST].keys();
+
+        world.cut_until = world.time + 1_000 * failovers;
+        world.restore(EAST, snapshot);
+        world.lose_primary(EAST, Loss::Empty);
+        for _ in 0..failovers {
+            world.run(900);
+            world.lose_primary(EAST, Loss::Failover);
+        }
+        world.run(10_000);
+
+        assert_eq!(world.problem(WEST), Some(PairProblem::SourceLostKeys), "{failovers} failovers");
+        assert_eq!(world.clusters[WEST].keys(), keys);
     }
-    assert_eq!(world.settle(), Some(EAST));
-    let keys = world.clusters[WEST].keys();
-
-    world.restore(EAST, snapshot);
-    world.lose_primary(EAST, Loss::Empty);
-    world.run(10_000);
-
-    assert_eq!(world.problem(WEST), Some(PairProblem::SourceLostKeys));
-    assert_eq!(world.clusters[WEST].keys(), keys);
 }
