@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::config::ELECTION_MS;
+use super::mutant::Mutant;
 use super::network::Raft;
 
 /// The heartbeat interval, well below the election timeout.
@@ -81,7 +82,8 @@ pub(super) fn is_paused(raft: &Raft, last_contact: &LastContact) -> bool {
 
     // On a leader, the last contact is its election.
     let unconfirmed = metrics.last_quorum_acked.map(|acked| acked.elapsed());
-    is_in_pause(unconfirmed.unwrap_or_else(|| last_contact.silence()))
+    let is_paused = is_in_pause(unconfirmed.unwrap_or_else(|| last_contact.silence()));
+    Mutant::NeverPauses.replace(is_paused, false)
 }
 
 fn is_in_pause(unconfirmed: Duration) -> bool {

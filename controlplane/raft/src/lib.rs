@@ -18,6 +18,7 @@ mod joint_consensus;
 mod log_file;
 mod log_store;
 mod machine;
+mod mutant;
 mod network;
 pub mod peer;
 mod pool;

@@ -21,6 +21,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::vote::leader_id_std::CommittedLeaderId;
 use tokio::sync::watch;
 
+use crate::mutant::Mutant;
 use crate::network::Raft;
 use crate::snapshot::invalid;
 use crate::types::{LogId, Vote};
@@ -83,6 +84,10 @@ impl Floor {
 
     /// Whether this member may help to elect a candidate whose log ends at `last`.
     pub(crate) fn admits(&self, last: Option<LogId>) -> bool {
+        Mutant::VotesBelowFloor.replace(self.is_reached_by(last), true)
+    }
+
+    fn is_reached_by(&self, last: Option<LogId>) -> bool {
         last >= *self.entry.borrow()
     }
 
@@ -105,7 +110,7 @@ impl Floor {
     /// Drops the floor unless it has risen above `applied` meanwhile, blocking the thread.
     fn lift(&self, applied: Option<LogId>) {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.admits(applied) {
+        if self.is_reached_by(applied) {
             // A file that stays is lifted again after the next start.
             let _ = std::fs::remove_file(&self.file);
             self.entry.send_replace(None);
@@ -133,7 +138,7 @@ pub(crate) async fn lift_floors(raft: Raft, floor: Arc<Floor>) {
         }
 
         let applied = metrics.borrow_watched().last_applied;
-        if floor.admits(applied) {
+        if floor.is_reached_by(applied) {
             let floor = floor.clone();
             if tokio::task::spawn_blocking(move || floor.lift(applied)).await.is_err() {
                 return;

@@ -12,6 +12,7 @@ use tokio::net::TcpListener;
 
 use super::groups::{run, until};
 use super::{Folder, Memory};
+use crate::mutant::{MUTANT, Mutant};
 use crate::network::APPEND;
 use crate::peer::tests::endpoint;
 use crate::peer::{Authority, CallRejection, Caller, Service, Services, serve};
@@ -161,19 +162,45 @@ fn copy_files(from: &Path, to: &Path) {
     }
 }
 
+/// Stops one voter, and cuts the leader off from two others. Returns the connected majority.
+async fn partition_partially(cluster: &Cluster, seed: u64) -> [NodeId; 3] {
+    let [leader, bridge, one, two, dead] = cluster.roles(seed).await;
+
+    cluster.stop(dead).await;
+    cluster.cut(&[leader], &[one, two]);
+    [bridge, one, two]
+}
+
 #[test]
 fn a_connected_majority_elects_a_leader() {
     for seed in SEEDS {
         run(async {
             let cluster = Cluster::new().await;
-            let [leader, bridge, one, two, dead] = cluster.roles(seed).await;
+            let majority = partition_partially(&cluster, seed).await;
 
-            cluster.stop(dead).await;
-            cluster.cut(&[leader], &[one, two]);
-
-            cluster.commit(&[bridge, one, two]).await;
+            cluster.commit(&majority).await;
         });
     }
+}
+
+/// On a busy machine, a late heartbeat can start an election all the same. So further seeds are tried.
+#[test]
+fn the_partial_partition_finds_a_leader_that_never_pauses() {
+    MUTANT.set(Some(Mutant::NeverPauses));
+
+    let is_found = (0..24).any(|seed| {
+        let mut has_no_leader = false;
+        run(async {
+            let cluster = Cluster::new().await;
+            let majority = partition_partially(&cluster, seed).await;
+
+            let elected = tokio::time::timeout(2 * ELECTIONS, cluster.commit(&majority)).await;
+            has_no_leader = elected.is_err();
+        });
+        has_no_leader
+    });
+
+    assert!(is_found);
 }
 
 /// Commits an entry on three of five voters, and takes it from one of them. That member has learned
@@ -208,28 +235,50 @@ async fn lose_entry(cluster: &Cluster, seed: u64) -> Option<([NodeId; 5], u64)> 
     has_same_leader().then_some((roles, index))
 }
 
+/// Leaves only the restored member of [`lose_entry`] running, and the two that never had the entry.
+async fn leave_majority_without_entry(seed: u64) -> (Cluster, [NodeId; 5], u64) {
+    let (cluster, roles, index) = loop {
+        let cluster = Cluster::new().await;
+        if let Some((roles, index)) = lose_entry(&cluster, seed).await {
+            break (cluster, roles, index);
+        }
+        for node in 1..=5 {
+            cluster.stop(node).await;
+        }
+    };
+
+    let [leader, restored, witness, ..] = roles;
+    for node in [leader, witness, restored] {
+        cluster.stop(node).await;
+    }
+    cluster.start(restored).await;
+    cluster.network.lock().unwrap().cuts.clear();
+    cluster.network.lock().unwrap().starved = None;
+
+    (cluster, roles, index)
+}
+
+#[test]
+fn the_restored_disk_finds_a_member_that_votes_below_its_floor() {
+    run(async {
+        let (cluster, roles, _) = leave_majority_without_entry(SEEDS[0]).await;
+        let [_, restored, _, one, two] = roles;
+
+        MUTANT.set(Some(Mutant::VotesBelowFloor));
+        let majority = [restored, one, two];
+        let elected = tokio::time::timeout(15 * ELECTIONS, cluster.commit(&majority)).await;
+
+        assert!(elected.is_ok(), "the scenario elects nobody, even without the floor");
+    });
+}
+
 #[test]
 fn a_restored_member_catches_up_and_elects_nobody_who_lacks_its_lost_entries() {
     for seed in SEEDS {
         run(async {
-            let (cluster, roles, index) = loop {
-                let cluster = Cluster::new().await;
-                if let Some((roles, index)) = lose_entry(&cluster, seed).await {
-                    break (cluster, roles, index);
-                }
-                for node in 1..=5 {
-                    cluster.stop(node).await;
-                }
-            };
-            let [leader, restored, witness, one, two] = roles;
+            let (cluster, roles, index) = leave_majority_without_entry(seed).await;
+            let [_, restored, witness, one, two] = roles;
 
-            // A majority without the entry is left, and the restored member restarts.
-            for node in [leader, witness, restored] {
-                cluster.stop(node).await;
-            }
-            cluster.start(restored).await;
-            cluster.network.lock().unwrap().cuts.clear();
-            cluster.network.lock().unwrap().starved = None;
             let majority = [restored, one, two];
             let elected = tokio::time::timeout(ELECTIONS, cluster.commit(&majority)).await;
             assert!(elected.is_err(), "seed {seed}: {elected:?} leads without a committed entry");

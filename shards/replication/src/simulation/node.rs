@@ -26,7 +26,7 @@ const DB: DbId = DbId(0);
 const ALL_SLOTS: SlotRange = SlotId::FIRST..=SlotId::LAST;
 
 /// A node's persistent state, which survives a crash.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     pub(super) journal: Vec<Vec<u8>>,
     /// Number of batches that are synced and survive a crash.

@@ -213,3 +213,55 @@ fn a_handover_waits_for_the_read_lease_of_an_unreachable_replica() {
         world.machines[0].process.as_mut().unwrap().health = Health::Leaving;
     }));
 }
+
+/// Returns one node to an earlier snapshot of its disk. The seed chooses the node, the times, and
+/// whether another node has become the primary in between.
+fn restore_disk(seed: u64, mutant: Option<Mutant>) -> Result<(), Violation> {
+    MUTANT.set(None);
+    let mut world = World::formed(2, Acknowledge::Replicas, 3);
+    world.rng = Rng::new(Rng::new(seed).draw());
+    let node = world.rng.below(3);
+    let [before, after] = [(); 2].map(|()| world.rng.between(100, 1_500));
+
+    world.run_for(true, before);
+    let disk = world.machines[node].disk.clone();
+    let knows = world.machines[node].knows;
+
+    if world.rng.chance(50) {
+        world.crash(0);
+        world.run_until(true, |world| world.map().sets[0].primary != 0);
+        world.run_until(true, |world| world.survives_crash() && world.map().missing_copies() == 0);
+    }
+    world.run_for(true, after);
+
+    MUTANT.set(mutant);
+    world.crash(node);
+    world.machines[node].disk = disk;
+    world.machines[node].knows = knows;
+    world.machines[node].down_until = world.time + STEP;
+
+    for _ in 0..250 {
+        world.commit_proposals()?;
+        (0..3).try_for_each(|node| world.step(node, true))?;
+        world.time += STEP;
+    }
+    world.run()
+}
+
+#[test]
+fn a_restored_primary_or_replica_loses_no_write() {
+    for seed in crate::simulation::seeds(0..12) {
+        if let Err(violation) = restore_disk(seed, None) {
+            panic!("seed {seed} failed: {violation}");
+        }
+    }
+}
+
+#[test]
+fn trusting_a_restored_node_is_noticed() {
+    let is_noticed = |seed| {
+        let violation = restore_disk(seed, Some(Mutant::TrustsRestartedNode)).err();
+        violation.is_some_and(|violation| !matches!(violation, Violation::NoRecovery))
+    };
+    assert!((0..50).any(is_noticed));
+}
