@@ -33,6 +33,10 @@ pub(crate) fn record(c: &mut Context<'_>) {
 }
 
 fn describe(spec_name: &str, args: &Args<'_>) -> String {
+    if spec_name == "memcached|flush" {
+        return "flush_all".into();
+    }
+
     let mut command = spec_name.replace('|', " ").to_ascii_uppercase();
     let names: Vec<&[u8]> = match spec_name {
         "config|set" => args.from(2).step_by(2).take(MAX_NAMES).collect(),

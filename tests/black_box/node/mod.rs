@@ -2,6 +2,7 @@
 
 pub(crate) mod alerts;
 mod architectures;
+mod command_log;
 pub(crate) mod data_directory;
 pub(crate) mod demo;
 pub(crate) mod driver_choice;

@@ -53,6 +53,7 @@ pub(crate) fn flush(c: &mut Context<'_>) -> Done {
     if outcome.is_ok() {
         c.shard.store.flush(c.session.db);
         c.shard.invalidate_all(c.session);
+        crate::command::audit::record(c);
     }
     if c.shard.id.0 == 0 {
         c.count(Stat::Flushes);

@@ -1,0 +1,68 @@
+//! The log of commands that flush keys, or change users or settings.
+
+use std::time::Duration;
+
+use support::peer::free_address;
+use support::{Client, Node, Options, eventually};
+
+const LIMIT: Duration = Duration::from_secs(20);
+
+/// The lines of the target `audit`, once there are `count` of them.
+#[track_caller]
+fn await_lines(node: &Node, count: usize) -> Vec<String> {
+    let mut lines = Vec::new();
+
+    eventually(&format!("the log has {count} commands"), LIMIT, || {
+        lines = node.output().lines().filter(|it| it.contains(" user=")).map(Into::into).collect();
+        lines.len() >= count
+    });
+    lines
+}
+
+#[test]
+fn each_command_is_logged_once_with_its_user_and_without_secrets() {
+    let memcached = free_address();
+    let flags = ["--shards", "4", "--key-shards", "4", "--memcached-flush-all", "--memcached"];
+    let options = flags.into_iter().fold(Options::default(), Options::arg);
+    let node = Node::start_with(options.arg(memcached.to_string()));
+
+    let mut admin = node.client();
+    admin.call("ACL SETUSER ann on >hunter2 ~* +@all");
+    let mut expected = vec![("ACL SETUSER ann", "default")];
+    await_lines(&node, 1);
+
+    // The connections go to different shards.
+    let mut clients: Vec<Client> = (0..4).map(|_| node.client()).collect();
+    for client in &mut clients {
+        client.call("AUTH ann hunter2");
+
+        for (commands, logged) in [
+            (&["FLUSHALL"][..], "FLUSHALL"),
+            (&["CONFIG SET masterauth hunter2"], "CONFIG SET masterauth"),
+            (&["MULTI", "SET a 1", "FLUSHDB", "EXEC"], "FLUSHDB"),
+            (&["FLUSHDB NONSENSE", "EVAL return(redis.call('flushall')) 0"], "FLUSHALL"),
+            (&["ACL DELUSER nobody"], "ACL DELUSER nobody"),
+        ] {
+            let replies: Vec<_> = commands.iter().map(|command| client.call(command)).collect();
+            assert!(!replies.last().unwrap().is_error(), "{replies:?}");
+
+            expected.push((logged, "ann"));
+            await_lines(&node, expected.len());
+        }
+    }
+
+    let mut flusher = Client::connect(memcached);
+    flusher.send(b"flush_all\r\n");
+    expected.push(("flush_all", "default"));
+    await_lines(&node, expected.len());
+
+    admin.call("ACL DELUSER ann");
+    expected.push(("ACL DELUSER ann", "default"));
+
+    let lines = await_lines(&node, expected.len());
+    assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+    for (line, (command, user)) in lines.iter().zip(expected) {
+        assert!(line.contains(command) && line.contains(user), "{command} of {user}: {lines:#?}");
+    }
+    assert!(!node.output().contains("hunter2"));
+}
