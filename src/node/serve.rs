@@ -82,8 +82,7 @@ fn serve(
     let percent = options.trace_percent;
     let tracers = tracers.into_iter().map(|sender| TraceSetup { sender, percent }).collect();
     let mut storage = open_storage(options, inherited, &shards, &control.config, &addresses)?;
-    let cache_memory = options.proxy_cache_memory.unwrap_or(MemoryShares::detect().response_cache);
-    shards.handles[0].response_cache.set_limit(cache_memory as usize);
+    limit_response_cache(options, &shards);
     let keys = KeySources::prepare(options, inherited, &mut shards, &mut storage)?;
     if addresses.resp.is_some() {
         scheduler::check_memory_limit(shards.settings.maxmemory);
@@ -101,12 +100,7 @@ fn serve(
     )?;
     let served = proxies.served.clone();
     replication::drop_stale_checkpoint(options, storage.path.as_deref())?;
-    let awaited = replication::awaited_revision(
-        options,
-        storage.path.as_deref(),
-        control.config.applied.as_deref(),
-    )
-    .max(options.bootstrap.awaited_revision());
+    let awaited = awaited_revision(options, &storage, &control.config);
     let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
     shards.replication = shard_ports;
     let limits = start_limits(options, &mut shards, &control.cluster.links, &storage)?;
@@ -195,6 +189,21 @@ fn serve(
     let saved = redis_server.map_or(Ok(()), |server| server.finish());
     drop((access_log, traces)); // writes the last lines and spans
     outcome.and(saved.map_err(|error| error.to_string()))
+}
+
+fn limit_response_cache(options: &ServeOptions, shards: &ShardSetup) {
+    let bytes = options.proxy_cache_memory.unwrap_or(MemoryShares::detect().response_cache);
+    shards.handles[0].response_cache.set_limit(bytes as usize);
+}
+
+/// The revision that a member must have applied before it serves Redis clients, if any.
+fn awaited_revision(
+    options: &ServeOptions,
+    storage: &NodeStorage,
+    config: &ConfigSetup,
+) -> Option<u64> {
+    replication::awaited_revision(options, storage.path.as_deref(), config.applied.as_deref())
+        .max(options.bootstrap.awaited_revision())
 }
 
 fn open_storage(

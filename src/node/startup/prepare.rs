@@ -57,9 +57,7 @@ impl Prepared {
         let tls = upstream_certificates.of(&loaded.backend_tls)?;
         let stats: Arc<ConfigStats> = Arc::default();
         let orders = signals::orders(stats.clone());
-        let renamed = orders.0.clone();
-        let mut names = Names::new(options.dns.clone(), Box::new(move || renamed.follow_names()))
-            .with_max_ttl(std::time::Duration::from_secs(options.dns_max_ttl.into()));
+        let mut names = resolver(options, orders.0.clone());
         let cores = inherited.preloaded_cores().map_or_else(|| cores::choose(options), Ok)?;
         settings.has_dynamic_key_shards = cores.len() > 1 && options.key_shards.fixed().is_none();
         let max_connections = node_settings::limit_clients(&mut settings, cores.len())?;
@@ -162,6 +160,12 @@ impl Prepared {
             sentinel: sockets.sentinel,
         })
     }
+}
+
+/// Creates the resolver of backends' host names, which reports changed addresses to `orders`.
+fn resolver(options: &ServeOptions, orders: signals::Orders) -> Names {
+    Names::new(options.dns.clone(), Box::new(move || orders.follow_names()))
+        .with_max_ttl(std::time::Duration::from_secs(options.dns_max_ttl.into()))
 }
 
 /// Loads the initial configuration: the one stored by `corelane apply`, or else that of the files
