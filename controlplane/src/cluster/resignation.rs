@@ -33,6 +33,16 @@ pub(super) struct CallBack {
     has_leader: bool,
 }
 
+/// Whether other nodes can call this one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reachability {
+    Called,
+    /// A majority of the voters has a leader and responds to this node, but none can call it.
+    Deaf,
+    /// Nobody has called, but nobody could succeed this node either.
+    Unknown,
+}
+
 /// Watches whether this node works, and passes its roles on while it does not.
 pub(super) async fn resign_while_unfit(member: Arc<Member>) {
     let mut failed_checks = 0;
@@ -40,14 +50,25 @@ pub(super) async fn resign_while_unfit(member: Arc<Member>) {
         tokio::time::sleep(INTERVAL).await;
         let status = member.group.status();
 
-        failed_checks = if member.is_deaf(&status).await { failed_checks + 1 } else { 0 };
-        if failed_checks == FAILED_CHECKS {
+        // Stepping down resets the leader's silence, so after that only a call back counts.
+        let has_resigned = failed_checks >= FAILED_CHECKS;
+        let reachability = match !has_resigned && member.is_called(&status) {
+            true => Reachability::Called,
+            false => member.ask_for_calls(&status).await,
+        };
+
+        failed_checks = match reachability {
+            Reachability::Deaf => failed_checks + 1,
+            Reachability::Unknown if has_resigned => failed_checks,
+            Reachability::Called | Reachability::Unknown => 0,
+        };
+        if failed_checks == FAILED_CHECKS && !has_resigned {
             tracing::error!(
                 "no other node can call this one on its peer port; giving up its roles"
             );
         }
 
-        if failed_checks >= FAILED_CHECKS {
+        if failed_checks >= FAILED_CHECKS && reachability == Reachability::Deaf {
             // The verdict is renewed between the steps, since together they can outlast it.
             member.mark_unresponsive();
             member.hand_over_cache().await;
@@ -74,29 +95,34 @@ impl Member {
         lock(&self.verdict).set(Some(Unfit::Unresponsive), Instant::now());
     }
 
-    /// Whether other nodes have a leader and respond to this one, but none of them can call it. They
-    /// must be a majority of the voters, or nobody could succeed this node.
-    async fn is_deaf(&self, status: &GroupStatus) -> bool {
-        let own = self.id();
-        let others = || status.members.iter().filter(move |(node, _)| **node != own);
-        let is_called = match status.leader == Some(own) {
-            true => others().any(|(node, _)| lock(&self.reports).is_here(*node)),
-            false => self.group.silence() < SILENCE,
-        };
-        if is_called {
-            return false;
-        }
+    /// Whether another node has called this one recently.
+    fn is_called(&self, status: &GroupStatus) -> bool {
+        let mut others = status.members.keys().filter(|node| **node != self.id());
 
+        match status.leader == Some(self.id()) {
+            true => others.any(|node| lock(&self.reports).is_here(*node)),
+            false => self.group.silence() < SILENCE,
+        }
+    }
+
+    async fn ask_for_calls(&self, status: &GroupStatus) -> Reachability {
+        let own = self.id();
+        let others = status.members.iter().filter(|(node, _)| **node != own);
         let ask = async |(node, address): (&NodeId, &String)| {
             let response = self.ask::<CallBack>((*node, address), CALL_BACK, &(), 3 * SHORT / 2);
             Some((*node, response.await.ok()?))
         };
-        let responses: Vec<_> = join_all(others().map(ask)).await.into_iter().flatten().collect();
+        let responses: Vec<_> = join_all(others.map(ask)).await.into_iter().flatten().collect();
         let voters = responses.iter().filter(|(node, _)| status.voters.contains(node)).count();
 
-        2 * voters > status.voters.len()
-            && responses.iter().any(|(_, it)| it.has_leader)
-            && responses.iter().all(|(_, it)| !it.is_reached)
+        let has_successor =
+            2 * voters > status.voters.len() && responses.iter().any(|(_, it)| it.has_leader);
+
+        match responses.iter().any(|(_, it)| it.is_reached) {
+            true => Reachability::Called,
+            false if has_successor => Reachability::Deaf,
+            false => Reachability::Unknown,
+        }
     }
 
     /// Asks this node's cache to hand over if it is a primary with a replica. That needs a commit, and
