@@ -5,6 +5,7 @@ use base::pairing::Pairing;
 use documents::configuration::{ConfigState, DocumentChange};
 use serde_json::Value;
 
+use super::links::trust_domain_of;
 use super::{KIND, changed_maxmemory, follow_standby_of, keyspace_of, spec_of};
 
 /// The excess over a limit that is ignored, as a fraction of it. A full cache hovers around its limit,
@@ -107,6 +108,20 @@ pub(crate) fn is_protected(state: &ConfigState) -> bool {
     keyspace_of(state).is_some_and(|keyspace| keyspace["spec"]["protected"] == true)
 }
 
+/// Whether `changes` remove the Keyspace's protection together with another change of its spec, as
+/// a file that merely lacks the field would.
+pub(crate) fn drops_protection_in_passing(state: &ConfigState, changes: &[DocumentChange]) -> bool {
+    let Some(next) = changed_state(state, changes) else { return false };
+    let other_fields = |state| {
+        let spec = keyspace_of(state).and_then(|keyspace| keyspace["spec"].as_object().cloned());
+        let mut spec = spec.unwrap_or_default();
+        spec.remove("protected");
+        spec
+    };
+
+    is_protected(state) && !is_protected(&next) && other_fields(state) != other_fields(&next)
+}
+
 /// The effects of writing `changes` over `state`.
 pub(crate) fn effects_of_change(
     state: &ConfigState,
@@ -139,6 +154,19 @@ pub(crate) fn effects_of_change(
         effects.extend(eviction(state, &next, changed_maxmemory(state, changes), cache));
     }
     effects
+}
+
+/// The source or standby whose RemoteCluster `changes` replace with that of another cluster. That stops
+/// the stream, but loses nothing, and a region that was rebuilt needs it.
+pub(crate) fn replaced_peer(
+    state: &ConfigState,
+    changes: &[DocumentChange],
+    cache: &impl CacheFacts,
+) -> Option<String> {
+    let next = changed_state(state, changes)?;
+    let peer = cache.pairing()?.peer;
+
+    (trust_domain_of(state, &peer)? != trust_domain_of(&next, &peer)?).then_some(peer)
 }
 
 /// The effect of making a standby the source: only then does its `maxmemory` apply.
@@ -248,6 +276,19 @@ mod tests {
         let empties = DataEffect::BecomesStandby { source: "west".into(), has_keys: true };
         assert_eq!(effects(&replicated, None, keyspace(&standby)), [empties]);
         assert_eq!(effects(&replicated, as_source, keyspace(&standby)), [], "the roles stay");
+    }
+
+    #[test]
+    fn protection_is_removed_only_by_a_change_of_its_own() {
+        let stored = vec![keyspace(&json!({"maxmemory": "1gb", "protected": true}))];
+        let state = super::super::with_changes(&ConfigState::default(), stored, "", 0).unwrap();
+        let is_refused = |spec: Value| drops_protection_in_passing(&state, &[keyspace(&spec)]);
+
+        assert!(is_refused(json!({"maxmemory": "2gb"})));
+        assert!(is_refused(json!({"maxmemory": "2gb", "protected": false})));
+        assert!(!is_refused(json!({"maxmemory": "2gb", "protected": true})));
+        assert!(!is_refused(json!({"maxmemory": "1gb", "protected": false})));
+        assert!(!is_refused(json!({"maxmemory": "1gb"})));
     }
 
     #[test]

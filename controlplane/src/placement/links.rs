@@ -1,12 +1,56 @@
-//! Fits the RemoteClusters of a backup to the cluster that restores it.
+//! Fits the RemoteClusters of a backup or an earlier revision to the running cluster.
 
+use documents::configuration::plan::Plan;
 use documents::configuration::{ConfigState, DocumentChange};
+use documents::light_member::{Right, TokenParts};
 use documents::resources::Key;
 use serde_json::Value;
 
 use super::with_changes;
 
 const REMOTE_CLUSTER: &str = "RemoteCluster";
+/// The operation in the history with which a cluster stores a linked cluster's new token.
+pub(crate) const TOKEN_REPLACED: &str = "replace the token";
+
+/// The author in the history of the revision that stores the new token of the RemoteCluster `name`.
+pub(crate) fn token_author(name: &str) -> String {
+    format!("{REMOTE_CLUSTER} {name}")
+}
+
+/// Makes a rollback to `revision` leave the RemoteClusters as they are whose cluster has replaced its
+/// token key since. Their earlier tokens are invalid.
+pub(crate) fn keep_replaced_tokens(plan: &mut Plan, state: &ConfigState, revision: u64) {
+    let is_kept = |change: &mut DocumentChange| {
+        let author = token_author(&change.key.name);
+        let mut later = state.history().filter(|later| later.number > revision);
+
+        change.key.kind == REMOTE_CLUSTER
+            && change.text.is_some()
+            && state.documents().get(&change.key).is_some()
+            && later.any(|later| later.what == TOKEN_REPLACED && later.by == author)
+    };
+
+    let kept = plan.changes.extract_if(.., is_kept).map(|change| Key::clone(&change.key));
+    plan.unchanged.extend(kept);
+}
+
+/// The trust domain of the RemoteCluster `name` in `state`.
+pub(super) fn trust_domain_of(state: &ConfigState, name: &str) -> Option<String> {
+    let text = &state.documents().get(&remote_key(name))?.text;
+    let document: Value = serde_json::from_str(text).ok()?;
+    Some(document["spec"]["trustDomain"].as_str()?.to_owned())
+}
+
+/// The names of the RemoteClusters in `state` that share their keys.
+pub(crate) fn remotes_sharing_keys(state: &ConfigState) -> Vec<String> {
+    let shares_keys = |document: &Value| {
+        let token = document["spec"]["token"].as_str().and_then(TokenParts::decode);
+        token.is_some_and(|token| token.claims.rights.contains_key(&Right::Keys))
+    };
+
+    let remotes = documents_of(state, &[REMOTE_CLUSTER]).into_iter();
+    remotes.filter(|(_, document)| shares_keys(document)).map(|(key, _)| key.name).collect()
+}
 
 /// The name of the RemoteCluster in `state` that has `trust_domain`.
 pub(crate) fn remote_with_domain(state: &ConfigState, trust_domain: &str) -> Option<String> {
@@ -76,9 +120,39 @@ fn remove_name(object: &mut Value, name: &str, fields: &[&str]) {
 
 #[cfg(test)]
 mod tests {
+    use documents::configuration::Change;
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_rollback_keeps_only_a_token_that_the_linked_cluster_has_replaced() {
+        let write = |token: &str| {
+            let text = json!({"spec": {"token": token}}).to_string();
+            vec![DocumentChange::to(remote_key("west"), text.into())]
+        };
+        let mut state = with_changes(&ConfigState::default(), write("old"), "apply", 0).unwrap();
+        let replacement = Change {
+            base: 1,
+            id: 1,
+            at_ms: 0,
+            by: token_author("west"),
+            from: String::new(),
+            what: TOKEN_REPLACED.into(),
+            documents: write("new"),
+        };
+        state.write(replacement).unwrap();
+        let state = with_changes(&state, write("newer"), "apply", 0).unwrap();
+
+        let changes_of_rollback = |revision, changes| {
+            let mut plan = Plan { changes, unchanged: Vec::new(), warnings: Vec::new() };
+            keep_replaced_tokens(&mut plan, &state, revision);
+            plan.changes.len()
+        };
+        assert_eq!(changes_of_rollback(1, write("old")), 0);
+        assert_eq!(changes_of_rollback(2, write("new")), 1);
+        assert_eq!(changes_of_rollback(0, vec![DocumentChange::delete(remote_key("west"))]), 1);
+    }
 
     #[test]
     fn a_cluster_skips_its_own_document_and_the_references_to_it() {

@@ -17,9 +17,13 @@ use documents::resources::Key;
 use serde_json::Value;
 
 pub(crate) use effects::{
-    CacheFacts, DataEffect, Memory, effect_of_switchover, effects_of_change, is_protected,
+    CacheFacts, DataEffect, Memory, drops_protection_in_passing, effect_of_switchover,
+    effects_of_change, is_protected, replaced_peer,
 };
-pub(crate) use links::{remote_with_domain, with_remote_of, without_remote};
+pub(crate) use links::{
+    TOKEN_REPLACED, keep_replaced_tokens, remote_with_domain, remotes_sharing_keys, token_author,
+    with_remote_of, without_remote,
+};
 pub use pairing::{PairingRole, PairingStatus};
 pub(crate) use pairing::{check_pairing, declared_source, follow_standby_of, lone_node_error};
 pub(crate) use rebalancing::{check_rebalancing, check_removal, describe_plan};

@@ -55,6 +55,14 @@ impl ControlPlane {
             )));
         }
 
+        if placement::drops_protection_in_passing(state, changes) {
+            return Err(WriteError::Refused(
+                "Keyspace default is protected, and this change would also remove `protected: true`. \
+                 Keep that field, or first apply the Keyspace with nothing changed but `protected: false`"
+                    .into(),
+            ));
+        }
+
         let irreversible = effects.iter().find(|it| !matches!(it, DataEffect::EvictsKeys(_)));
         if let Some(effect) = irreversible.filter(|_| on_effect == OnEffect::RefuseRollback) {
             return Err(WriteError::Refused(format!(
@@ -64,7 +72,14 @@ impl ControlPlane {
             )));
         }
 
-        Ok(destructive().map(|effect| warning(&effect.warning())).collect())
+        let replaced = placement::replaced_peer(state, changes, &RunningCache(self)).map(|peer| {
+            format!(
+                "RemoteCluster {peer} now describes a cluster with another trust domain, so the \
+                 standby no longer follows until the two are linked anew"
+            )
+        });
+        let warnings = destructive().map(DataEffect::warning).chain(replaced);
+        Ok(warnings.map(|text| warning(&text)).collect())
     }
 
     /// Refuses a planned switchover to a standby whose keys exceed its `maxmemory`.

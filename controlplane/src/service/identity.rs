@@ -68,7 +68,7 @@ impl ControlPlane {
 
         if let Some(cluster) = cluster {
             cluster.require_feature(INHERITED_IDENTITY, true).map_err(|error| {
-                WriteError::Refused(format!("{error}; or restore with --new-identity"))
+                WriteError::Refused(format!("{error}. If a node is still joining, try again"))
             })?;
         }
 

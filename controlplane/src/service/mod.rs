@@ -250,7 +250,10 @@ impl ControlPlane {
                     "the configuration has changed since the preview; preview the rollback again";
                 return Err(PlanError::Conflict(message.into()));
             }
-            plan_rollback(&self.compiler, state, request.revision)
+
+            let mut plan = plan_rollback(&self.compiler, state, request.revision)?;
+            placement::keep_replaced_tokens(&mut plan, state, request.revision);
+            Ok(plan)
         })
     }
 

@@ -27,6 +27,13 @@ struct Fitted {
     warnings: Vec<Fault>,
 }
 
+fn unpaired(remote: &str) -> Fault {
+    warning(&format!(
+        "a backup has no pairing. If {remote} was the standby, it keeps its copy, which may be newer. \
+         To let it follow this cluster again, remove its standbyOf, and then apply that again"
+    ))
+}
+
 impl ControlPlane {
     /// Reports what [`Self::restore`] would do.
     pub(crate) fn preview_restore(
@@ -105,7 +112,7 @@ impl ControlPlane {
 
     fn fit(&self, backup: &Backup) -> Result<Fitted, WriteError> {
         let pairing = self.cluster.get().and_then(Cluster::pairing);
-        if backup.replicates && pairing.is_some_and(|pairing| pairing.role.is_standby()) {
+        if backup.replicates && pairing.as_ref().is_some_and(|pairing| pairing.role.is_standby()) {
             return Err(WriteError::Refused(
                 "this cluster is a standby, and takes no keys. Run `corelane cluster switchover` first, \
                  or restore only the backup's configuration file, without --all"
@@ -116,6 +123,10 @@ impl ControlPlane {
         let Fitted { state, mut warnings } = self.fit_links(&backup.state);
         let current = self.known();
         let saved = spec_of(&state);
+        if pairing.is_none() && saved.is_some() && declared_source(&state).is_none() {
+            warnings.extend(placement::remotes_sharing_keys(&state).iter().map(|it| unpaired(it)));
+        }
+
         let fitting = || fit_spec(saved.filter(|_| backup.replicates)?, self.nodes().0.len());
 
         // The replica map is not in a backup, and its nodes may be gone.

@@ -24,7 +24,7 @@ pub const JOIN_VARIABLE: &str = "CORELANE_JOIN";
 pub enum TokenError {
     /// The signature or the anchor is wrong.
     #[error(
-        "the token is invalid: it is not of this cluster, is from before `cluster rotate --token-key`, or was changed; `corelane cluster token` makes a new one"
+        "the token is invalid: it is not of this cluster, is from before `cluster rotate --token-key`, or was changed; `corelane cluster token` makes a new one, and `cluster export` one for a RemoteCluster"
     )]
     Invalid,
     /// The token's validity period (`--valid`) has ended.

@@ -113,9 +113,9 @@ impl Member {
             base: state.revision(),
             id: random(),
             at_ms: now_ms(),
-            by: format!("RemoteCluster {name}"),
+            by: crate::placement::token_author(name),
             from: String::new(),
-            what: "replace the token".into(),
+            what: crate::placement::TOKEN_REPLACED.into(),
             documents,
         };
         if let Ok(Response::Revision(_)) = self.commit_with_retry(&Command::Write(change)).await {

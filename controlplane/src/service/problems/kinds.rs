@@ -42,7 +42,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    NO_QUORUM "no_quorum" Critical: "Start the stopped nodes, or repair the network between them.";
+    NO_QUORUM "no_quorum" Critical: "Start the stopped nodes, or repair the network between them. If most voters are gone for good, stop a survivor, and start a new cluster from it with `corelane cluster leave DIR --keep-configuration`.";
     NODE_DOWN "node_down" Critical: "Start the node. If it is gone for good, run `corelane cluster remove`.";
     NODE_NOT_WORKING "node_not_working" Critical: "Check the node's disk, and that other nodes can connect to its peer port. Its log has the details.";
     TASK_FAILED "task_failed" Critical: "Free disk space, or repair the disk and restart the node. Its log has the details.";

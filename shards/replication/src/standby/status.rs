@@ -38,7 +38,8 @@ pub enum PairProblem {
     /// The other cluster has ended or forgotten the pairing.
     #[error(
         "no longer has this pairing. Remove standbyOf to unlink, or run `corelane cluster switchover \
-         --force` at a standby to make it the source. A rebuilt cluster needs standbyOf to follow again"
+         --force` at a standby to make it the source. To follow a source that was recovered, apply the \
+         Keyspace with standbyOf, then without it, and then with it again. A rebuilt cluster needs standbyOf to follow again"
     )]
     Unlinked,
     /// The source has restarted empty.

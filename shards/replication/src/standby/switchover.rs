@@ -77,7 +77,14 @@ pub enum SwitchoverError {
 }
 
 fn describe_progress(source: &str, problem: Option<&PairProblem>) -> String {
-    problem.map_or("`corelane status` shows the progress".into(), |it| format!("{source} {it}"))
+    match problem {
+        None => "`corelane status` shows the progress".into(),
+        Some(problem @ PairProblem::Unreachable(_)) => format!(
+            "{source} {problem}. If it is lost, remove standbyOf, and import the RDB file with this \
+             cluster's earlier keys, such as before-resync.rdb in its primary's data directory"
+        ),
+        Some(problem) => format!("{source} {problem}"),
+    }
 }
 
 /// What a switchover needs next.
