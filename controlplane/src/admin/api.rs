@@ -26,6 +26,7 @@ const CHANGES: &str = "/api/v1/changes";
 /// Builds the router of the `/api/v1` routes.
 pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     let mut routes = add_token_routes(add_cluster_routes(add_configuration_routes(Routes::new())));
+    routes = add_verify_route(routes);
     let after = [("after", "The last revision that is known; 0 for none.", false)];
     let summary =
         "Changes since a revision, each once and in order; waits for one for half a minute.";
@@ -172,6 +173,15 @@ fn add_cluster_routes(routes: Routes) -> Routes {
             Role::Admin,
             |control, by, request: &MembersRequest| control.manage(by, request),
         )
+}
+
+fn add_verify_route(routes: Routes) -> Routes {
+    routes.write(
+        "/api/v1/cluster/verify",
+        "Compare the copies of a range of the cache's slots.",
+        Role::Admin,
+        |it, _, request| it.verify(request),
+    )
 }
 
 /// Adds the routes for single tokens with a role.

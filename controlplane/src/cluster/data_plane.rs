@@ -17,6 +17,7 @@ use super::features::{Feature, UNIQUE_EPOCHS};
 use super::member::Member;
 use super::member_reports::INTERVAL;
 use super::replication::proposer;
+use super::verify::{CopyDigests, CopyError, CopyRequest};
 use crate::placement::{CacheReport, CacheStatus};
 
 /// Time without contact after which the known Raft leader counts as unreachable.
@@ -52,6 +53,13 @@ pub trait DataPlane: LinkHandler + super::StandbyPlane {
     /// Reports whether this node's cache holds any keys; `None` if a shard does not respond. This
     /// method may block.
     fn cache_report(&self) -> Option<CacheReport>;
+
+    /// Runs a step of `cluster verify` on this node's keys. This method blocks.
+    ///
+    /// # Errors
+    /// If the shards cannot run the step.
+    fn verify_keys(&self, request: CopyRequest) -> Result<CopyDigests, CopyError>;
+
     /// Called when the instances of services, the CAs or the node's mesh certificate have changed.
     fn update_mesh(&self, snapshot: Arc<crate::mesh::Snapshot>);
     /// Evaluates a sidecar's rate limit operations and returns the encoded responses. This method

@@ -122,7 +122,9 @@ pub(super) struct Member {
     /// A random ID of this process.
     pub(super) instance: u64,
     pub(super) levels: KnownLevels,
+    pub(super) handshake_faults: super::handshake_faults::HandshakeFaults,
     pub(super) leases: super::light::Leases,
+    pub(super) paired_cluster: super::light::PairedCluster,
     pub(super) expiring_tokens: super::light::ExpiringTokens,
     pub(super) served_acme: super::acme::ServedVersion,
 }
@@ -207,6 +209,8 @@ impl Member {
     ) -> Result<A, String> {
         let mut peer = Peer::new(self.endpoint.clone(), node, address);
         let response = peer.call(NODES, call, body, limit).await;
+        self.handshake_faults.record(node, &response);
+
         let response = response.map_err(|error| error.to_string())?;
         serde_json::from_slice(&response).map_err(|error| error.to_string())
     }
@@ -381,6 +385,12 @@ impl Member {
                 self.fail_over(successor).await.map_err(|it| ClusterError::Failed(it.to_string()))
             }
             Management::Remove(node) => self.remove(node).await,
+            Management::RotateTokenKey => {
+                // An older leader would not decode the request.
+                let checked = self.check_feature(super::rotation::TOKEN_KEY).await;
+                checked.map_err(|error| ClusterError::Failed(error.to_string()))?;
+                self.manage_by_leader(change).await
+            }
             _ => self.manage_by_leader(change).await,
         }
     }
@@ -563,6 +573,7 @@ impl Member {
             super::resignation::CALL_BACK => written(&self.call_back(node).await),
             FAILOVER => read(body).map(|it| self.request_failover(it)).and_then(|()| written(&())),
             super::standby::SWITCHOVER => written(&self.switch_over_here(read(body)?).await),
+            super::verify::VERIFY => written(&self.verify_here(read(body)?).await),
             stats::STATS => written(&self.stats().await),
             stats::SLOW_COMMANDS => written(&self.slow_commands().await),
             stats::EDGES => written(&self.edges().await),

@@ -19,6 +19,7 @@ mod failover;
 pub mod features;
 mod files;
 mod fitness;
+mod handshake_faults;
 pub(crate) mod health;
 mod identity;
 mod issuers;
@@ -48,6 +49,7 @@ pub mod stats;
 pub(crate) mod tap;
 mod tasks;
 mod upgrade;
+pub mod verify;
 mod voter_spread;
 mod workload;
 mod workload_ca;
@@ -246,7 +248,9 @@ impl Cluster {
             traffic: Mutex::default(),
             instance: random().max(1),
             levels: features::KnownLevels::default(),
+            handshake_faults: handshake_faults::HandshakeFaults::default(),
             leases: light::Leases::default(),
+            paired_cluster: light::PairedCluster::default(),
             expiring_tokens: light::ExpiringTokens::default(),
             served_acme: acme::ServedVersion::default(),
         });

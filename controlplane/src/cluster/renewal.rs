@@ -2,8 +2,8 @@
 //! its dates.
 
 use raft::peer::{
-    CallRejection, Identity, NodeKey, RenewalError, RenewalRequest, VALID, call_before_joining,
-    fingerprint, is_premature,
+    CallRejection, GenerateError, Identity, NodeKey, RenewalError, RenewalRequest, VALID,
+    call_before_joining, fingerprint, is_premature,
 };
 use raft::{GroupStatus, now_ms};
 
@@ -25,8 +25,8 @@ pub(super) enum CertifyError {
     NoLeaderAddress,
     #[error("no other node is known")]
     NoOtherNode,
-    #[error("{0}")]
-    NewKey(String),
+    #[error(transparent)]
+    NewKey(#[from] GenerateError),
     /// The error of the call to the leader.
     #[error("{0}")]
     Leader(String),
@@ -59,7 +59,7 @@ impl Member {
         identity: &mut Identity,
         status: &GroupStatus,
     ) -> Result<(), CertifyError> {
-        let key = NodeKey::create().map_err(CertifyError::NewKey)?;
+        let key = NodeKey::create()?;
 
         let certified = if let Ok(certified) = self.certify(identity.node, &key.public()) {
             certified

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use raft::peer::{Authority, ExternalCaError};
+use raft::peer::{Authority, ExternalCaError, GenerateError};
 use raft::{GroupStatus, NodeId, ProposeError, now_ms};
 
 use super::features::{Feature, FeatureError};
@@ -19,7 +19,7 @@ use super::machine::{Command, Response, Trust};
 use super::member::{HOLD, Member, SHORT, lock};
 use super::member_reports::named;
 
-const TOKEN_KEY: Feature = Feature { name: "--token-key", level: 6 };
+pub(super) const TOKEN_KEY: Feature = Feature { name: "--token-key", level: 6 };
 
 /// What a rotation replaces besides the CA of the nodes.
 pub(super) enum Rotation {
@@ -42,10 +42,10 @@ pub(super) enum RotationError {
     NoLeader,
     #[error("a voter has no address")]
     NoAddress,
-    #[error("{node} does not take the new key: {reason}")]
+    #[error("{node} does not take the new key: {reason}; start or remove it, and try again")]
     Voter { node: String, reason: String },
-    #[error("{0}")]
-    NewKey(String),
+    #[error(transparent)]
+    NewKey(#[from] GenerateError),
     /// The error of a forwarded request.
     #[error("{0}")]
     Leader(String),
@@ -82,7 +82,7 @@ impl Member {
     ) -> Result<(), RotationError> {
         self.require_feature(TOKEN_KEY).await?;
 
-        let anchor = Authority::create().map_err(RotationError::NewKey)?;
+        let anchor = Authority::create()?;
         self.rotate(status, Rotation::TokenKey(anchor)).await
     }
 
@@ -99,7 +99,7 @@ impl Member {
 
         let old = lock(&self.saved).identity.authorities.clone();
         let old = trust.authorities.first().or(old.first()).cloned();
-        let new = Authority::create().map_err(RotationError::NewKey)?;
+        let new = Authority::create()?;
         let authorities = old.into_iter().chain([new.certificate().to_vec()]).collect();
         let first_step = Trust { number: trust.number + 1, signer: 0, authorities };
 

@@ -247,7 +247,8 @@ impl Poller {
         if self.credentials.as_ref().is_some_and(|it| !it.is_due(&self.view.common, now_ms)) {
             return Ok(());
         }
-        let (private, public) = NodeKey::create().map_err(LightError::Failed)?.to_pem();
+        let key = NodeKey::create().map_err(|error| LightError::Failed(error.into()))?;
+        let (private, public) = key.to_pem();
         let signed = self.client.call_json(calls::CERTIFY, &public, CALL_TIMEOUT).await?;
         if self.credentials.replace(Arc::new(Credentials::new(private, signed, now_ms))).is_some() {
             tracing::info!("the certificate is renewed");

@@ -5,6 +5,7 @@ use documents::configuration::{ConfigState, DocumentChange, Writer};
 
 use super::{ControlPlane, WriteError};
 use crate::api::Fault;
+use crate::cluster::verify::{VerifiedRange, VerifyFailure, VerifyRequest};
 use crate::cluster::{ReplicationPlan, SwitchoverFailure, SwitchoverRequest, SwitchoverResult};
 use crate::placement::{self, TopologyError};
 
@@ -76,6 +77,16 @@ impl ControlPlane {
             tracing::warn!(?error, "the audit log lacks a switchover");
         }
         Ok(result)
+    }
+
+    /// Compares the copies of a range of slots.
+    pub(crate) fn verify(&self, request: &VerifyRequest) -> Result<VerifiedRange, WriteError> {
+        let cluster = self.cluster()?.ok_or(VerifyFailure::NotReplicated);
+
+        cluster.and_then(|cluster| cluster.verify(request)).map_err(|failure| match failure {
+            VerifyFailure::Primary(..) => WriteError::Unavailable(failure.to_string()),
+            _ => WriteError::Refused(failure.to_string()),
+        })
     }
 
     /// Waits until newly written cache replication settings (`spec.cluster`) are in effect, so that

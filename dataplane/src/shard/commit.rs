@@ -289,27 +289,33 @@ impl<D: Driver> Context<'_, D> {
         self.commit.behind
     }
 
-    /// Advances a running snapshot or full resync by one step. Returns the locked hash slot that it
-    /// has to wait for, if any.
+    /// Advances a running snapshot or full resync by one step, and writes a requested marker of
+    /// `cluster verify`. Returns the locked hash slot that one of them has to wait for, if any.
     #[inline]
     pub(crate) fn step_snapshot(&mut self) -> Option<SlotId> {
         let is_replicated = self.commit.is_replicated();
         if !is_replicated && !self.commit.has_journal() {
             return None;
         }
+
+        let member = self.commit.member.as_mut();
+        let unmarked = member.and_then(|it| it.verification.write_marker(self.shard, self.now));
         self.end_batch();
+
         let end = match &mut self.mesh {
             Some(mesh) if self.shard.partition.key_shards() > 1 => {
-                self.commit.chunk_position(self.shard, &mut mesh.log)?
+                self.commit.chunk_position(self.shard, &mut mesh.log)
             }
-            _ => self.commit.end(),
+            _ => Some(self.commit.end()),
         };
+        let Some(end) = end else { return unmarked };
+
         self.commit.take_snapshot(self.shard, end);
         let member = self.commit.member.as_mut().filter(|_| is_replicated);
         let held = member.and_then(|it| it.step_walk(self.shard, it.applied.unwrap_or(end)));
         match self.commit.snapshot {
             Some(SnapshotStep::Held(slot)) => Some(slot),
-            _ => held,
+            _ => held.or(unmarked),
         }
     }
 

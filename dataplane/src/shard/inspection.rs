@@ -1,4 +1,5 @@
-//! Requests through which the control plane polls a shard's taps, reads its keys and checks passwords.
+//! Requests through which the control plane polls a shard's taps, reads or verifies its keys, and
+//! checks passwords.
 
 #![forbid(unsafe_code)]
 
@@ -10,11 +11,14 @@ use shards::command::{KeyQuery, KeyReport};
 use shards::ids::DbId;
 use store::tap::{TapBatch, TapPoll, TapProtocol};
 
+use super::verification::{self, VerifyError};
 use super::{EventLoop, ShardHandle};
 
 /// Age at which a shard ignores an inspection request from the control plane, so that it does not
 /// consume `corelane tap` events for a caller that has stopped waiting.
 const TIMEOUT: Duration = Duration::from_millis(250);
+/// Like `TIMEOUT`, for a step of `cluster verify`, which cannot be repeated.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long beyond `TIMEOUT` the control plane waits for the response to an inspection request,
 /// which the shard may already be building.
 const GRACE: Duration = Duration::from_millis(50);
@@ -29,6 +33,8 @@ pub(super) struct Inspection {
     keys: Mailbox<Form<(DbId, KeyQuery), KeyReport>>,
     /// A user name and a password.
     logins: Mailbox<Form<[Vec<u8>; 2], Option<bool>>>,
+    /// The ID of a verification, and a request of it.
+    verification: Mailbox<Form<(u64, verification::Request), verification::Response>>,
 }
 
 /// An inspection request from the control plane to a shard, with its deadline and the field in
@@ -47,7 +53,16 @@ impl<Q, R> Form<Q, R> {
 }
 
 fn ask<Q: Send, R: Send>(mailbox: &Mailbox<Form<Q, R>>, request: Q, waker: &Waker) -> Option<R> {
-    let deadline = Instant::now() + TIMEOUT;
+    ask_within(mailbox, request, waker, TIMEOUT)
+}
+
+fn ask_within<Q: Send, R: Send>(
+    mailbox: &Mailbox<Form<Q, R>>,
+    request: Q,
+    waker: &Waker,
+    timeout: Duration,
+) -> Option<R> {
+    let deadline = Instant::now() + timeout;
     let pause = || {
         std::thread::sleep(POLL_INTERVAL);
         Instant::now() < deadline + GRACE
@@ -75,6 +90,17 @@ impl ShardHandle {
     /// is stalled, or is loading its keys.
     pub fn check_login(&self, user: &[u8], password: &[u8], waker: &Waker) -> Option<bool> {
         ask(&self.inspection.logins, [user, password].map(Vec::from), waker).flatten()
+    }
+
+    /// Runs a step of the verification `id`, and blocks until the shard responds.
+    pub(super) fn verify(
+        &self,
+        id: u64,
+        request: verification::Request,
+        waker: &Waker,
+    ) -> verification::Response {
+        ask_within(&self.inspection.verification, (id, request), waker, VERIFY_TIMEOUT)
+            .unwrap_or(Err(VerifyError::Stalled))
     }
 }
 
@@ -104,6 +130,12 @@ impl<D: Driver> EventLoop<D> {
         let is_replica = self.follows_primary() && self.commit.loading.is_none();
         inspection.keys.respond(|form| {
             form.fill(|(db, query)| self.shard.browse_keys(*db, query, is_replica, now))
+        });
+        inspection.verification.respond(|form| {
+            form.fill(|(id, request)| {
+                let member = self.commit.member.as_mut().ok_or(VerifyError::Interrupted)?;
+                member.verification.respond(*id, request, &mut self.shard, member.mode, now.mono)
+            });
         });
     }
 }

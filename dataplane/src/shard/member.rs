@@ -21,6 +21,7 @@ use store::snapshot::{Chunk, Walk};
 
 use super::slots::ShardSlots;
 use super::standby::DeferredBatches;
+use super::verification::Verification;
 use crate::replication::port::{Directive, Mode, Route, StreamBuffer};
 use crate::replication::{ReplicationPort, lease_clock};
 
@@ -83,6 +84,7 @@ pub(super) struct ShardMember {
     /// Replies to reads that wait until the changes before them are recorded by key.
     pub(super) gated_reads: VecDeque<(ReadSet, HeldReply)>,
     pub(super) slots: ShardSlots,
+    pub(super) verification: Verification,
 }
 
 impl ShardMember {
@@ -106,6 +108,7 @@ impl ShardMember {
             gated,
             gated_reads: VecDeque::new(),
             slots: ShardSlots::default(),
+            verification: Verification::default(),
         }
     }
 
@@ -119,6 +122,10 @@ impl ShardMember {
         now: Now,
     ) -> bool {
         let Directive { generation, mode, route, end, topology, slots, upstream } = directive;
+        if mode != self.mode || self.verification.has_expired(now.mono) {
+            self.verification.end(&mut shard.store);
+        }
+
         // No reply is in doubt if the node has served no slots, or has moved them all away.
         let has_no_slots =
             shard.routing.as_ref().is_some_and(|it| (it.executed | it.held).is_empty());
@@ -183,12 +190,21 @@ impl ShardMember {
     /// Applies batches of replicated writes to the store, after the replication thread has added
     /// them to the write-ahead log.
     pub(super) fn apply(&mut self, batches: &Batches, shard: &mut Shard, now: Now) {
-        let (loader, store) = (Loader::new(shard.partition.slots(shard.id)), &mut shard.store);
+        let slots = shard.partition.slots(shard.id);
+        let loader = Loader::new(slots.clone());
+        let store = &mut shard.store;
         // A snapshot that is amid a large collection must see its changes, which only the recorder shows.
         let idle_recorder = store.recorder.take_if(|recorder| !recorder.is_following());
         let mark = store.recorder.as_mut().map(|recorder| recorder.mark());
         let load = |store: &mut Store| {
-            batches.iter().try_for_each(|(at, records)| loader.batch(store, at, records, now))
+            batches.iter().try_for_each(|(at, mut records)| {
+                if let Some((marker, end)) = self.verification.find_marker(records) {
+                    loader.batch(store, at, &records[..end], now)?;
+                    self.verification.begin_dump(marker, &slots, store);
+                    records = &records[end..];
+                }
+                loader.batch(store, at, records, now)
+            })
         };
         let applied = match self.mode {
             Mode::Standby => shard.with_invalidations(load),
@@ -359,6 +375,7 @@ impl ShardMember {
             || self.unsettled.is_some()
             || self.walk.is_some()
             || self.is_dumping
+            || self.verification.is_prepared()
             || !self.slots.is_idle()
     }
 

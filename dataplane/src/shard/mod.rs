@@ -47,6 +47,8 @@ mod spin;
 mod standby;
 mod turn;
 mod upgrade;
+mod verification;
+mod verifier;
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -75,6 +77,8 @@ pub use protocols::{ProtocolSetup, ProtocolStats};
 pub(crate) use rebalance::{KeyShardPin, Phase, PortFallback, Progress, SharedRebalance};
 pub use runner::ShardRunner;
 pub use upgrade::{UpgradeHandle, UpgradePhase};
+pub use verification::VerifyError;
+pub use verifier::Verifier;
 
 use crate::publish::{Publisher, Subscriber};
 use accept::Acceptor;

@@ -33,6 +33,7 @@ mod simulation;
 mod spare;
 pub mod standby;
 mod topology;
+pub mod verification;
 mod wire;
 
 pub use backlog_size::BacklogSize;

@@ -7,7 +7,7 @@ use controlplane::api::{Management, MembersRequest, Written};
 use controlplane::placement::REPLICATION_DROPPED;
 use controlplane::{Backup, Keep, LeaveOutcome, describe_kept_identity, leave_cluster};
 
-use super::{Server, error_message, report, standby, status, token};
+use super::{Server, error_message, report, standby, status, token, verify};
 use crate::cli::salvage;
 use crate::cli::transfer::backup::{
     CacheAccess, FullBackup, backup_all, report_secrets, restore_all,
@@ -53,6 +53,9 @@ enum ClusterCommand {
     /// Make this standby cluster the source of the cache, and the source its standby, without losing a write.
     /// Redis clients must reconnect.
     Switchover(standby::SwitchoverOptions),
+    /// Compare the keys of the cache's primary with those of its replicas and its standby, while they serve.
+    /// Exits with 1 if a slot differs, or if a copy was not compared completely.
+    Verify(verify::VerifyOptions),
     /// Replace the CA that signs the certificates of the nodes. A second call prints the nodes for which the
     /// change waits.
     Rotate {
@@ -136,8 +139,13 @@ pub(crate) fn cluster(options: &ClusterOptions) -> Result<(), String> {
         ClusterCommand::Token(options) => return token::token(options),
         ClusterCommand::Export(options) => return token::export(options),
         ClusterCommand::Revoke(options) => return token::revoke(options),
-        ClusterCommand::Switchover(options) => return standby::switchover(options),
-        ClusterCommand::Tokens(options) => return token::list(options),
+        ClusterCommand::Switchover(options) => return print_text(&standby::switchover(options)?),
+        ClusterCommand::Tokens(options) => return print_text(&token::list(options)?),
+        ClusterCommand::Verify(options) => {
+            let verification = verify::verify(options)?;
+            print_text(&verification.format(options)?)?;
+            return verification.verdict().map_err(|failure| failure.to_string());
+        }
         ClusterCommand::Rotate { workload_ca, builtin_workload_ca, server, .. }
             if workload_ca.is_some() || *builtin_workload_ca =>
         {
@@ -201,17 +209,23 @@ fn backup(BackupFile { file, all, cache, server }: &BackupFile) -> Result<(), St
         "revision {revision} with {documents} documents is in {}\n",
         file.display()
     ))?;
-    report_secrets(&backup)
+    print_text(report_secrets(&backup))
 }
 
 fn restore(options: &RestoreOptions) -> Result<(), String> {
     let BackupFile { file, all, cache, server } = &options.backup;
     let client = server.client()?;
 
+    match (*all, file.is_dir(), file.is_file()) {
+        (false, true, _) => return Err(format!("{} is a directory; add --all", file.display())),
+        (true, _, true) => return Err(format!("{} is a file; leave out --all", file.display())),
+        _ => {}
+    }
+
     let select = |it: Backup| if options.new_identity { it.without_identity() } else { it };
 
     let backup = if *all {
-        let mut backup = FullBackup::read(file)?;
+        let mut backup = FullBackup::read(file).map_err(|error| error.to_string())?;
         backup.configuration = select(backup.configuration);
         if !options.dry_run {
             return restore_all(file, &backup, &client, cache, options.replace);
@@ -227,6 +241,9 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
     };
     let restored: Written = client.post(path, &backup).map_err(error_message)?;
     restored.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
+    if restored.documents.is_empty() {
+        return print_text("no document differs from the backup\n");
+    }
     report(&restored, options.dry_run)
 }
 

@@ -3,6 +3,7 @@
 mod audit;
 mod certificate;
 mod cluster;
+mod error;
 mod explain;
 mod instances;
 mod limit;
@@ -13,6 +14,7 @@ mod standby;
 mod tap;
 mod token;
 mod upgrade;
+mod verify;
 mod workload_ca;
 
 use std::cell::LazyCell;

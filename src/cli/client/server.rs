@@ -1,5 +1,6 @@
 //! Flags that select which node a CLI command connects to, and with which credentials.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -31,8 +32,26 @@ pub(crate) struct Server {
     cert: Option<PathBuf>,
 }
 
+/// Why the flags of [`Server`] yield no client.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectError {
+    #[error("{flag} {}: {source}", path.display())]
+    File { flag: &'static str, path: PathBuf, source: io::Error },
+    #[error("--ca {}: {reason}", path.display())]
+    Authorities { path: PathBuf, reason: String },
+    #[error("{reason}")]
+    ClientCertificate { reason: String },
+    #[error(transparent)]
+    Runtime(io::Error),
+}
+
 impl Server {
+    /// Like [`Self::connect`], with a message as the error.
     pub(crate) fn client(&self) -> Result<Client, String> {
+        self.connect().map_err(|error| error.to_string())
+    }
+
+    pub(super) fn connect(&self) -> Result<Client, ConnectError> {
         let token = self.token.clone().or_else(|| std::env::var(TOKEN).ok());
         let token = token.map(|token| token.trim().to_owned()).filter(|token| !token.is_empty());
         let tls = match &self.server {
@@ -40,16 +59,18 @@ impl Server {
             ServerAddress::Secure(..) => {
                 let client_pem =
                     self.cert.as_deref().map(|file| read("--cert", file)).transpose()?;
-                Some(tls_config(self.trusted()?, client_pem.as_deref())?)
+                let config = tls_config(self.trusted()?, client_pem.as_deref());
+                Some(config.map_err(|reason| ConnectError::ClientCertificate { reason })?)
             }
         };
-        Client::new(self.server.clone(), token, tls).map_err(|error| error.to_string())
+        Client::new(self.server.clone(), token, tls).map_err(ConnectError::Runtime)
     }
 
-    fn trusted(&self) -> Result<Arc<RootCertStore>, String> {
+    fn trusted(&self) -> Result<Arc<RootCertStore>, ConnectError> {
         if let Some(file) = &self.ca {
             let roots = authorities(&read("--ca", file)?);
-            return roots.map_err(|reason| format!("--ca {}: {reason}", file.display()));
+            return roots
+                .map_err(|reason| ConnectError::Authorities { path: file.clone(), reason });
         }
         let mut roots = RootCertStore::empty();
         // Unreadable system CAs are skipped; the handshake reports a missing one.
@@ -58,6 +79,6 @@ impl Server {
     }
 }
 
-fn read(flag: &str, file: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(file).map_err(|error| format!("{flag} {}: {error}", file.display()))
+fn read(flag: &'static str, file: &Path) -> Result<Vec<u8>, ConnectError> {
+    std::fs::read(file).map_err(|source| ConnectError::File { flag, path: file.into(), source })
 }

@@ -87,6 +87,20 @@ pub(super) fn yaml_of(value: &impl Serialize) -> Result<String, String> {
     Ok(if text.ends_with('\n') { text } else { text + "\n" })
 }
 
+/// Formats a value in the chosen output format. `table` produces the summary.
+pub(super) fn formatted<T: Serialize>(
+    value: &T,
+    format: super::Format,
+    table: impl FnOnce(&T) -> String,
+) -> Result<String, super::error::CommandError> {
+    let text = match format {
+        super::Format::Table => table(value),
+        super::Format::Yaml => serde_saphyr::to_string(value)?,
+        super::Format::Json => serde_json::to_string_pretty(value)?,
+    };
+    Ok(if text.ends_with('\n') { text } else { text + "\n" })
+}
+
 /// Serializes a value as JSON.
 pub(super) fn json_of(value: &impl Serialize) -> Result<String, String> {
     serde_json::to_string_pretty(value).map(|text| text + "\n").map_err(|error| error.to_string())

@@ -4,8 +4,8 @@ use clap::Args;
 use controlplane::cluster::{NodeStatus, SwitchoverPreview, SwitchoverRequest, SwitchoverResult};
 use controlplane::placement::{PairingRole, PairingStatus};
 
-use super::{Server, error_message};
-use crate::stdout::print_text;
+use super::Server;
+use super::error::CommandError;
 
 /// Flags of `corelane cluster switchover`.
 #[derive(Debug, Args)]
@@ -25,19 +25,19 @@ fn seconds(millis: u64) -> String {
     format!("{:.2} s", millis as f64 / 1e3)
 }
 
-fn preview(server: &Server, request: &SwitchoverRequest) -> Result<(), String> {
+fn preview(server: &Server, request: &SwitchoverRequest) -> Result<String, CommandError> {
     let path = "/api/v1/cluster/switchover/preview";
     let SwitchoverPreview { old_source, lag_ms, warnings } =
-        server.client()?.post(path, request).map_err(error_message)?;
+        server.connect()?.post(path, request)?;
 
     warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-    print_text(&format!(
+    Ok(format!(
         "this cluster would become the source, and {old_source} its standby; the lag is {} (dry run)\n",
         seconds(lag_ms)
     ))
 }
 
-pub(super) fn switchover(options: &SwitchoverOptions) -> Result<(), String> {
+pub(super) fn switchover(options: &SwitchoverOptions) -> Result<String, CommandError> {
     let server = &options.server;
     let request = SwitchoverRequest { force: options.force };
     if options.dry_run {
@@ -45,7 +45,7 @@ pub(super) fn switchover(options: &SwitchoverOptions) -> Result<(), String> {
     }
 
     let SwitchoverResult { old_source: old, generation, lost_ms } =
-        server.client()?.post("/api/v1/cluster/switchover", &request).map_err(error_message)?;
+        server.connect()?.post("/api/v1/cluster/switchover", &request)?;
     let outcome = match lost_ms {
         None => format!("{old} is its standby, and no write was lost"),
         Some(0) => format!(
@@ -58,7 +58,7 @@ pub(super) fn switchover(options: &SwitchoverOptions) -> Result<(), String> {
             seconds(lag)
         ),
     };
-    print_text(&format!("this cluster is the source, in generation {generation}\n{outcome}\n"))
+    Ok(format!("this cluster is the source, in generation {generation}\n{outcome}\n"))
 }
 
 /// Describes the cluster's pairing as the cache's primary reports it, or else as another node does.

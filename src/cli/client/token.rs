@@ -8,6 +8,7 @@ use controlplane::api::{
 use controlplane::table::table;
 use documents::light_member::{InvalidName, MemberName, Right, Role, TokenParts, WorkerScope};
 
+use super::error::CommandError;
 use super::{Format, Server, error_message, show};
 use crate::cli::namespace::{Namespace, local_name};
 use crate::durations::{DurationError, whole_seconds};
@@ -138,18 +139,13 @@ pub(super) fn token(options: &TokenOptions) -> Result<(), String> {
     })
 }
 
-pub(super) fn list(options: &ListOptions) -> Result<(), String> {
-    let list: TokenList =
-        options.server.client()?.get("/api/v1/cluster/tokens").map_err(error_message)?;
+pub(super) fn list(options: &ListOptions) -> Result<String, CommandError> {
+    let list: TokenList = options.server.connect()?.get("/api/v1/cluster/tokens")?;
 
-    print_text(&match options.output {
-        Format::Table => {
-            let head = ["ID", "ROLE", "NAME", "CREATED", "EXPIRES", "STATE"].map(String::from);
-            let rows = std::iter::once(head.to_vec()).chain(list.items.iter().map(row));
-            table(&rows.collect::<Vec<_>>())
-        }
-        Format::Yaml => show::yaml_of(&list)?,
-        Format::Json => show::json_of(&list)?,
+    show::formatted(&list, options.output, |list| {
+        let head = ["ID", "ROLE", "NAME", "CREATED", "EXPIRES", "STATE"].map(String::from);
+        let rows = std::iter::once(head.to_vec()).chain(list.items.iter().map(row));
+        table(&rows.collect::<Vec<_>>())
     })
 }
 
@@ -175,20 +171,17 @@ fn row(token: &TokenStatus) -> Vec<String> {
     ]
 }
 
-fn revoke_by_id(server: &Server, id: &str) -> Result<(), String> {
+fn revoke_by_id(server: &Server, id: &str) -> Result<String, CommandError> {
     let request = RevokeTokenRequest { id: id.into() };
-    server
-        .client()?
-        .post::<()>("/api/v1/cluster/tokens/revoke", &request)
-        .map_err(error_message)?;
+    server.connect()?.post::<()>("/api/v1/cluster/tokens/revoke", &request)?;
 
-    print_text(&format!("token {id} is revoked, and its members stop; {CERTIFICATES_STAY}\n"))
+    Ok(format!("token {id} is revoked, and its members stop; {CERTIFICATES_STAY}\n"))
 }
 
 pub(super) fn revoke(options: &RevokeOptions) -> Result<(), String> {
     let RevokeOptions { name, id, namespace, share, server } = options;
     let name = match (name, id) {
-        (_, Some(id)) => return revoke_by_id(server, id),
+        (_, Some(id)) => return print_text(&revoke_by_id(server, id)?),
         (Some(name), None) => name,
         (None, None) => return Err("give a name or --id".into()),
     };

@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 
 use controlplane::api::{ExternalCa, WorkloadCa, WorkloadCaChange, WorkloadCaRequest};
 
-use super::{Server, error_message};
+use super::Server;
+use super::error::CommandError;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WorkloadCaError {
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
-    #[error("{0}")]
-    Request(String),
+    #[error(transparent)]
+    Request(#[from] CommandError),
 }
 
 /// Lets the CA in `directory` sign for workloads, or without one the CA of the nodes. Returns the
@@ -26,10 +27,10 @@ pub(super) fn set(
         None => WorkloadCa::Builtin,
     };
 
-    let client = server.client().map_err(WorkloadCaError::Request)?;
+    let client = server.connect().map_err(CommandError::from)?;
     let change: WorkloadCaChange = client
         .post("/api/v1/cluster/workload-ca", &WorkloadCaRequest { ca })
-        .map_err(|error| WorkloadCaError::Request(error_message(error)))?;
+        .map_err(CommandError::from)?;
 
     Ok(if change.rotates {
         "the nodes replace the CA of sidecars and programs now, which takes up to a minute\n"

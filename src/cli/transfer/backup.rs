@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use atomic_file::stored_file::FileError;
 use clap::Args;
 use controlplane::Backup;
 use controlplane::api::{Client, ServerAddress, Status, Written};
@@ -16,7 +17,7 @@ use transfer::target::{OnExisting, Target};
 use transfer::{LeftOut, source, users};
 
 use super::address::{TlsFiles, parse_address};
-use super::backup_dir::{CONFIGURATION, KEYS, NewBackup, USERS, locate, verify};
+use super::backup_dir::{BackupDirError, CONFIGURATION, KEYS, NewBackup, USERS, locate, verify};
 use super::export_to_file;
 use super::quotas::QuotaClient;
 use crate::stdout::print_text;
@@ -118,7 +119,7 @@ pub(crate) fn backup_all(
     }
     let contents = contents(&configuration, users.len(), &left_out, keys);
     print_text(&format!("{contents} are in {}\n", directory.display()))?;
-    report_secrets(&configuration)?;
+    print_text(report_secrets(&configuration))?;
 
     let down = status.nodes.iter().filter(|node| node.silent.is_some()).count();
     if down > 1 && !quotas.is_empty() {
@@ -127,14 +128,12 @@ pub(crate) fn backup_all(
     Ok(())
 }
 
-/// Says that a new backup holds secrets, and warns if it lacks a part of the cluster's identity.
-pub(crate) fn report_secrets(backup: &Backup) -> Result<(), String> {
+/// Warns if a new backup lacks a part of the cluster's identity. Returns the note about its secrets.
+pub(crate) fn report_secrets(backup: &Backup) -> &'static str {
     if let Some(missing) = backup.missing_identity() {
         eprintln!("warning: {missing}");
     }
-    print_text(
-        "the backup holds secrets and private keys unencrypted; only its owner can read it\n",
-    )
+    "the backup holds secrets and private keys unencrypted; only its owner can read it\n"
 }
 
 fn contents(configuration: &Backup, users: usize, left_out: &LeftOut, keys: u64) -> String {
@@ -155,15 +154,23 @@ pub(crate) struct FullBackup {
     quotas: String,
 }
 
+/// Why a directory of [`backup_all`] cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FullBackupError {
+    #[error(transparent)]
+    Directory(#[from] BackupDirError),
+    #[error(transparent)]
+    Configuration(#[from] FileError),
+}
+
 impl FullBackup {
     /// Checks all files of the directory, and reads these parts.
     ///
     /// # Errors
     /// If a file is missing or damaged.
-    pub(crate) fn read(directory: &Path) -> Result<Self, String> {
+    pub(crate) fn read(directory: &Path) -> Result<Self, FullBackupError> {
         let quotas = verify(directory)?;
-        let configuration = Backup::read(&locate(directory, CONFIGURATION));
-        let configuration = configuration.map_err(|error| error.to_string())?.with_replication();
+        let configuration = Backup::read(&locate(directory, CONFIGURATION))?.with_replication();
 
         Ok(Self { configuration, quotas })
     }

@@ -26,7 +26,7 @@ const COMPLETE: &str = ".complete";
 const CONTENTS: [&str; 3] = [CONFIGURATION, USERS, KEYS];
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum BackupDirError {
+pub(crate) enum BackupDirError {
     #[error("{}: {error}", path.display())]
     Io { path: PathBuf, error: io::Error },
     #[error("{} exists and belongs to no complete backup; choose another directory", .0.display())]

@@ -8,3 +8,4 @@ pub(crate) mod ports;
 pub(crate) mod replication;
 pub(crate) mod scheduler;
 mod standby;
+mod verify;

@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use ::replication::Successor;
 use base::link::Preface;
 use controlplane::admin::purge::{PurgeFailure, PurgeRequest};
+use controlplane::cluster::verify::{CopyDigests, CopyError, CopyRequest};
 use controlplane::placement::{CacheReport, CacheStatus};
 use controlplane::{ClusterState, DataPlane, LinkHandler, LinkTls};
 use dataplane::replication::{ClusterUpdate, Replication};
-use dataplane::shard::ShardHandle;
+use dataplane::shard::{ShardHandle, Verifier};
 use driver::Waker;
 use driver::peer::{IncomingLink, LinkSecurity, Member, PeerDirectory, PeerLinks};
 use kubernetes::{Membership, ReplicaLinks};
@@ -129,6 +130,12 @@ impl DataPlane for ClusterBridge {
         let (shards, wakers) = &self.shards;
         let purged = shards[0].response_cache.purge(purge, wakers);
         purged.map_err(|error| PurgeFailure::Unavailable(error.to_string()))
+    }
+
+    fn verify_keys(&self, request: CopyRequest) -> Result<CopyDigests, CopyError> {
+        let (shards, wakers) = &self.shards;
+        let digests = super::verify::run(Verifier { id: request.id, shards, wakers }, request.step);
+        digests.map_err(|error| CopyError::DataPlane(error.to_string()))
     }
 
     fn stats(&self) -> Arc<dyn controlplane::stats::StatsSource> {

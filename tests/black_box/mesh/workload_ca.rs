@@ -5,13 +5,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use support::certificates::Authority;
-use support::commands::{must, refused};
+use support::commands::{must, must_soon, refused};
 use support::http_node::Folder;
 use support::sidecar::{LIMIT, Sidecar};
 use support::{Node, eventually, tools};
 
-use super::{await_status, instance};
-use crate::control::control_plane::start;
+use super::{await_status, instance, try_get};
+use crate::control::control_plane::{settled, start, token};
 
 /// Creates a directory for `--workload-ca`, with an RSA intermediate under `root`.
 fn intermediate(root: &Authority, name: &str) -> String {
@@ -43,6 +43,14 @@ fn verified_issuer(node: &Node, root: &Authority) -> String {
     openssl(&out, "x509 -in tls.crt -noout -issuer")
 }
 
+#[track_caller]
+fn await_external_root(node: &Node) {
+    eventually("only the new root is trusted", 6 * LIMIT, || {
+        let bundle = support::http::get(node.admin, "/api/v1/certificates/authorities").2;
+        bundle.contains("Signer: ") && bundle.matches("BEGIN CERTIFICATE").count() == 1
+    });
+}
+
 #[test]
 fn an_external_ca_signs_and_its_intermediate_is_replaced_at_once() {
     let dir = Folder::new();
@@ -52,10 +60,7 @@ fn an_external_ca_signs_and_its_intermediate_is_replaced_at_once() {
 
     let first = intermediate(&root, "first");
     must(node.admin, &["cluster", "rotate", "--workload-ca", &first]);
-    eventually("only the new root is trusted", 6 * LIMIT, || {
-        let bundle = support::http::get(node.admin, "/api/v1/certificates/authorities").2;
-        bundle.contains("Signer: ") && bundle.matches("BEGIN CERTIFICATE").count() == 1
-    });
+    await_external_root(&node);
     assert!(verified_issuer(&node, &root).contains("first"));
 
     let _api = instance(&node, "api", "");
@@ -74,4 +79,51 @@ fn an_external_ca_signs_and_its_intermediate_is_replaced_at_once() {
     let rejection = refused(node.admin, &["cluster", "rotate", "--workload-ca", &first]);
     assert!(rejection.contains("does not match"), "{rejection}");
     assert!(verified_issuer(&node, &root).contains("second"));
+}
+
+#[test]
+fn three_nodes_replace_the_intermediate_under_load_and_a_backup_keeps_it() {
+    let dir = Folder::new();
+    let first = start(&dir, "a", &[]);
+    let join = token(&first);
+    let [second, third] = ["b", "c"].map(|name| start(&dir, name, &["--join", &join]));
+    settled(&first, 3);
+
+    let root = Authority::new();
+    let rotate = |node: &Node, name: &str| {
+        let directory = intermediate(&root, name);
+        must_soon(node.admin, &["cluster", "rotate", "--workload-ca", &directory]);
+    };
+    rotate(&second, "first");
+    [&first, &second, &third].into_iter().for_each(await_external_root);
+
+    let (_program, api) = instance(&second, "api", "");
+    let web = Sidecar::start(&third, "web", "--upstream 0=api");
+    let upstream = web.upstream("api");
+    await_status(upstream, "/head", 200);
+
+    let renewals = || [&api, &web].map(|it| it.output().matches("certificate is renewed").count());
+    let before = renewals();
+    std::thread::scope(|scope| {
+        let replacement = scope.spawn(|| {
+            rotate(&third, "second");
+            eventually("both sidecars renew", 2 * LIMIT, || {
+                renewals().iter().zip(before).all(|(now, before)| *now > before)
+            });
+        });
+
+        let mut is_last = false;
+        while !is_last {
+            is_last = replacement.is_finished();
+            assert_eq!(try_get(upstream, "/head").map(|response| response.status), Some(200));
+        }
+    });
+
+    let backup = dir.path("backup").display().to_string();
+    must_soon(first.admin, &["cluster", "backup", &backup]);
+    drop((first, second, third));
+
+    let restored = start(&dir, "restored", &[]);
+    must(restored.admin, &["cluster", "restore", &backup]);
+    assert!(verified_issuer(&restored, &root).contains("second"));
 }

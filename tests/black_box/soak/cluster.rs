@@ -106,6 +106,20 @@ impl Cluster {
         serde_json::from_str(&output).expect("JSON")
     }
 
+    /// Compares the copies of the cache, unless a node still runs the earlier release. Only an
+    /// incomplete comparison is repeated.
+    pub(super) fn verify_copies(&self) {
+        let machine = self.members().next().expect("a member");
+        let is_final = |message: &Message| {
+            assert!(!message.out.contains("differs"), "{}", message.out);
+
+            let is_old = ["earlier release", "needs a newer version"];
+            std::env::var_os("CORELANE_OLD_BINARY").is_some()
+                && is_old.iter().any(|text| message.err.contains(text))
+        };
+        print!("{}", self.command_until(machine, &["cluster", "verify"], "", is_final));
+    }
+
     /// Adds a node with an empty data directory, and with one, two or four shards.
     pub(super) fn join(&mut self) {
         let machine = (0..MAX_NODES).find(|n| self.members[*n].is_none()).expect("a free machine");

@@ -2,7 +2,7 @@
 //! configuration changes.
 //!
 //! After each change, every node's keys, users, quota, job history and routes must match a model of
-//! the expected state. Run it with `./test soak`; CONTRIBUTING.md lists its environment variables.
+//! the expected state, and `cluster verify` must find equal copies. Run it with `./test soak`; CONTRIBUTING.md lists its environment variables.
 //! `./test previous` runs `rolling_upgrade`, with the same checks.
 
 mod changes;
@@ -54,6 +54,7 @@ fn random_changes() {
         notify(&format!("seed {seed}, step {count}: {change:?} on machine {machine}"));
         change.perform(machine, &mut cluster, &mut model, &traffic);
         check_all_nodes(&cluster, &mut model, &traffic);
+        cluster.verify_copies();
     }
     traffic.check(&cluster);
 }
@@ -82,6 +83,7 @@ fn rolling_upgrade() {
             check_all_nodes(&cluster, &mut model, &traffic);
         }
     }
+    cluster.verify_copies();
     traffic.check(&cluster);
 }
 

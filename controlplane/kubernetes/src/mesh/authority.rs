@@ -115,6 +115,7 @@ pub(super) async fn maintain(server: Arc<MeshServer>) {
     };
     // A step of a rotation counts only from when this replica serves it.
     let mut step_start = Instant::now();
+    let mut expiry_warning = super::issuer::ExpiryWarning::default();
     loop {
         let current = server.certificates.borrow().clone();
         let known = current.as_ref().map(|it| it.keys.clone());
@@ -135,6 +136,8 @@ pub(super) async fn maintain(server: Arc<MeshServer>) {
         let renewed =
             renewed.and_then(|it| it.map_err(|error| report("issue certificates", error)).ok());
         if let Some(certificates) = renewed.map(Arc::new).or(current) {
+            expiry_warning.check(&certificates.keys.signers.current);
+
             let anchor = authorities_pem(&[certificates.keys.anchor.certificate().to_vec()]);
             if let Err(error) = publish_bundle(&server, &anchor).await {
                 report("update the webhook's caBundle", error);

@@ -1,5 +1,7 @@
 //! Reads the user's own CA from the Secret that `--issuer-secret` names.
 
+use std::time::{Duration, Instant};
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use raft::peer::{Authority, ExternalCaError, ExternalCaFiles};
@@ -8,6 +10,30 @@ use serde_json::Value;
 use super::MeshServer;
 use crate::client::ApiError;
 use crate::objects::text;
+
+const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// Logs, once in [`WARNING_INTERVAL`], that the signing CA is in the last third of its life.
+#[derive(Debug, Default)]
+pub(super) struct ExpiryWarning {
+    logged_at: Option<Instant>,
+}
+
+impl ExpiryWarning {
+    pub(super) fn check(&mut self, signer: &Authority) {
+        let Some(validity) = signer.chain_validity() else { return };
+        let seconds_left = validity.not_after - (raft::now_ms() / 1_000) as i64;
+        let is_due = self.logged_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+
+        if is_due && seconds_left < (validity.not_after - validity.not_before) / 3 {
+            self.logged_at = Some(Instant::now());
+            tracing::warn!(
+                "the CA of --issuer-secret expires in {} hours; renew the Secret",
+                seconds_left.max(0) / 3_600
+            );
+        }
+    }
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum IssuerError {

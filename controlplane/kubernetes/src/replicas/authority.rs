@@ -61,7 +61,7 @@ async fn load_or_create(client: &ApiClient, id: &Id) -> Result<Authority, Secret
         let json = STANDARD.decode(text(encoded)).map_err(|_| SecretError::Damaged)?;
         return serde_json::from_slice(&json).map_err(|_| SecretError::Damaged);
     }
-    let authority = Authority::create().map_err(SecretError::Certificate)?;
+    let authority = Authority::create().map_err(|error| SecretError::Certificate(error.into()))?;
     let data = json!({AUTHORITY_KEY: STANDARD.encode(json!(authority).to_string())});
     match secret {
         Some(secret) => {

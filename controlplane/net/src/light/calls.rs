@@ -32,6 +32,9 @@ pub const SHARE_LIMITS: u8 = 33;
 pub const PAIRING: u8 = 34;
 /// The RPC code with which a standby fetches the changes of the cache. It needs the right `keys`.
 pub const PULL_KEYS: u8 = 35;
+/// The RPC code with which the other cluster of a pairing runs `cluster verify` on this cluster's
+/// nodes. It needs the right `keys`.
+pub const VERIFY_KEYS: u8 = 36;
 /// The RPC code of a worker's heartbeat, which renews its lease and delivers the results of job
 /// attempts.
 pub const WORKER_HEARTBEAT: u8 = 64;

@@ -34,9 +34,21 @@ pub fn is_premature(until_ms: u64, now_ms: u64) -> bool {
     i128::from(until_ms) - i128::from(now_ms) > longest.whole_milliseconds()
 }
 
+/// Why a key or a CA cannot be generated.
+#[derive(Debug, thiserror::Error)]
+#[error("a certificate cannot be made: {0}")]
+pub struct GenerateError(#[from] rcgen::Error);
+
+/// Lets callers that still return a message use `?`.
+impl From<GenerateError> for String {
+    fn from(error: GenerateError) -> Self {
+        error.to_string()
+    }
+}
+
 /// Formats an error from generating a key or certificate.
 fn text(error: rcgen::Error) -> String {
-    format!("a certificate cannot be made: {error}")
+    GenerateError(error).into()
 }
 
 /// A CA with its private key: the cluster's own, or an external one. Only voters hold it.
@@ -62,11 +74,11 @@ impl Authority {
     ///
     /// # Errors
     /// If the random number generator fails.
-    pub fn create() -> Result<Self, String> {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(text)?;
+    pub fn create() -> Result<Self, GenerateError> {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut parameters = authority_parameters();
-        parameters.subject_alt_names.push(SanType::URI(TRUST_DOMAIN.try_into().map_err(text)?));
-        let certificate = parameters.self_signed(&key).map_err(text)?;
+        parameters.subject_alt_names.push(SanType::URI(TRUST_DOMAIN.try_into()?));
+        let certificate = parameters.self_signed(&key)?;
         Ok(Self { certificate: certificate.der().to_vec(), key: key.serialize_pem(), chain: None })
     }
 
@@ -150,8 +162,8 @@ impl NodeKey {
     ///
     /// # Errors
     /// If the random number generator fails.
-    pub fn create() -> Result<Self, String> {
-        KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map(Self).map_err(text)
+    pub fn create() -> Result<Self, GenerateError> {
+        Ok(Self(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
     }
 
     /// The public key, as an uncompressed point.

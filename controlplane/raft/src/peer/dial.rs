@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use rustls::{CertificateError, ClientConfig};
+use rustls::{AlertDescription, CertificateError, ClientConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -157,6 +157,31 @@ async fn exchange(
 pub(super) fn has_other_authority(error: &io::Error) -> bool {
     let reason = error.get_ref().and_then(|reason| reason.downcast_ref());
     matches!(reason, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)))
+}
+
+/// Why two nodes that reach each other cannot connect. Neither can tell which of them is wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HandshakeFault {
+    /// One node does not trust the CA of the other's certificate.
+    OtherAuthority,
+    /// By one node's clock, the other's certificate has expired or is not valid yet.
+    Dates,
+}
+
+impl HandshakeFault {
+    /// The fault that has made a call fail, if it is one.
+    pub fn of(error: &io::Error) -> Option<Self> {
+        use CertificateError::{BadSignature, ExpiredContext, NotValidYetContext, UnknownIssuer};
+        use rustls::Error::{AlertReceived, InvalidCertificate};
+
+        match error.get_ref()?.downcast_ref()? {
+            // All CAs of nodes have the same name, so only the signature tells them apart.
+            InvalidCertificate(UnknownIssuer | BadSignature) => Some(Self::OtherAuthority),
+            InvalidCertificate(ExpiredContext { .. } | NotValidYetContext { .. })
+            | AlertReceived(AlertDescription::CertificateExpired) => Some(Self::Dates),
+            _ => None,
+        }
+    }
 }
 
 /// Whether the node at `address` has a certificate from the CA with this fingerprint.

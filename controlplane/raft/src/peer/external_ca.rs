@@ -174,7 +174,7 @@ impl Authority {
     }
 
     fn verify_trial_certificate(&self, trust_domain: &str) -> Result<(), ExternalCaError> {
-        let key = NodeKey::create().map_err(ExternalCaError::Signing)?;
+        let key = NodeKey::create().map_err(|error| ExternalCaError::Signing(error.into()))?;
         let name = format!("spiffe://{trust_domain}/ns/default/sa/default");
         let signed = self.sign_names((&name, &[]), "corelane workload", &key.public());
         let leaf = CertificateDer::from(signed.map_err(ExternalCaError::Signing)?.0);

@@ -20,9 +20,12 @@ mod serve;
 mod tls;
 mod token;
 
-pub use certificate::{ANY_NODE, Authority, NodeKey, SPIFFE, VALID, is_premature};
+pub use certificate::{ANY_NODE, Authority, GenerateError, NodeKey, SPIFFE, VALID, is_premature};
 pub use connect::connect;
-pub use dial::{Peer, call_before_joining, is_cluster_at, is_removed, rejection_message, time_for};
+pub use dial::{
+    HandshakeFault, Peer, call_before_joining, is_cluster_at, is_removed, rejection_message,
+    time_for,
+};
 pub use external_ca::{ExternalCaError, ExternalCaFiles, Validity};
 pub use light::{LightAcceptor, LightHandler, LightStream};
 pub use link::{LinkHandler, LinkTls};

@@ -36,6 +36,7 @@ pub(super) use leases::Leases;
 pub use linked::LinkedCluster;
 pub(super) use server::start;
 pub use shared_limits::{CallCompletion, RemoteLimits};
+pub(super) use standby::PairedCluster;
 pub use standby::{PullCompletion, RemoteKeys};
 pub(super) use state::{MeshCommand, MeshState};
 pub use token_registry::{TokenList, TokenState, TokenStatus};

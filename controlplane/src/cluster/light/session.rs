@@ -56,6 +56,7 @@ impl Session<'_> {
             (Role::Cluster, calls::SHARE_LIMITS) => self.share_limits(body).await,
             (Role::Cluster, calls::PAIRING) => encode(&self.pairing(body)?),
             (Role::Cluster, calls::PULL_KEYS) => self.pull_keys(body).await,
+            (Role::Cluster, calls::VERIFY_KEYS) => self.verify_keys(body).await,
             (Role::Worker(scope), calls::WORKER_HEARTBEAT | calls::WORKER_POLL) => {
                 self.worker_call(scope, call, body).await
             }

@@ -2,7 +2,7 @@
 //! this module checks the right, and knows where each RemoteCluster is.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use base::pairing::Pairing;
@@ -89,12 +89,29 @@ impl RemoteKeys {
     }
 }
 
+/// Creates clients of the clusters that share their keys with this one.
+#[derive(Debug, Default)]
+pub(in crate::cluster) struct PairedCluster(OnceLock<watch::Receiver<Arc<Catalog>>>);
+
+impl PairedCluster {
+    /// Creates a client of the RemoteCluster `name`, without connecting it.
+    pub(in crate::cluster) fn client(&self, name: &str) -> Result<LightClient, LightError> {
+        let catalog = self.0.get().ok_or_else(|| missing_token(name))?.borrow().clone();
+        let spec = catalog.remote_specs().get(name).filter(|spec| shares_keys(spec));
+        let client = spec.and_then(|spec| connect(spec, 0)).ok_or_else(|| missing_token(name))?;
+
+        catalog.add_reported_nodes(name, &client);
+        Ok(client)
+    }
+}
+
 impl LightServer {
     /// Connects the data plane to the clusters that share their keys, and keeps asking them for
     /// their pairings.
     pub(super) async fn link_standby(&self, plane: &dyn StandbyPlane) {
         let (runtime, mut catalog) = (Handle::current(), self.catalog.subscribe());
         plane.link_source(RemoteKeys { runtime, catalog: catalog.clone(), idle: Arc::default() });
+        self.member.paired_cluster.0.get_or_init(|| catalog.clone());
         let sharing = |catalog: &Catalog| -> BTreeMap<String, RemoteSpec> {
             let specs = catalog.remote_specs().iter().filter(|(_, spec)| shares_keys(spec));
             specs.map(|(name, spec)| (name.clone(), spec.clone())).collect()
@@ -175,6 +192,12 @@ impl Session<'_> {
             _ => return Ok(None),
         };
         Err(LightError::Failed(reason.into()))
+    }
+
+    /// Serves `VERIFY_KEYS`.
+    pub(super) async fn verify_keys(&self, request: &[u8]) -> Result<Vec<u8>, LightError> {
+        self.check_keys_right()?;
+        Ok(self.server.member.verify_for_peer(request).await?)
     }
 
     /// Serves `PULL_KEYS`.

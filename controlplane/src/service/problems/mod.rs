@@ -13,6 +13,8 @@ mod tests;
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 
+use raft::peer::HandshakeFault;
+
 use super::ControlPlane;
 use crate::api::{InstanceStatus, NodeStatus, Problem, Status};
 use crate::cluster::health::{HostWarning, NodeHealth, health_with_host};
@@ -28,6 +30,12 @@ const EDGE_SECONDS: f64 = 15.0;
 /// The remedy for a node whose certificate for other nodes is not valid now.
 const REJOIN: &str = "Correct the clocks, and start a voter: it renews the certificate. If the node was \
     removed, stop it, run `corelane cluster leave DIR`, and let it join with a new token.";
+/// The remedy for two nodes that trust different CAs.
+const REPLACE: &str = "A node whose disk is from before a `corelane cluster rotate`, or of another \
+    cluster, cannot return. Run `corelane cluster remove` for it, stop it, run `corelane cluster leave \
+    DIR`, and let it join with a new token.";
+/// The remedy for two nodes that disagree about the dates of a certificate.
+const CORRECT_CLOCKS: &str = "Correct the clocks of both nodes. They then connect by themselves.";
 
 /// The cluster status, node health reports and mesh traffic from which the problems in
 /// `corelane status` are derived.
@@ -40,6 +48,8 @@ struct Observations {
     edges: Vec<Edge>,
     /// The name of this node and the reason, if other nodes reject the dates of its certificate.
     rejected_node: Option<(String, &'static str)>,
+    /// The nodes, by name, whose TLS handshake with this one fails.
+    handshake_faults: BTreeMap<String, HandshakeFault>,
     /// Whether the last change of the Keyspace has ended replication.
     is_cache_split: bool,
     /// The current time in Unix seconds.
@@ -76,6 +86,7 @@ impl ControlPlane {
         let rejected = |cluster: &Cluster| Some((cluster.own_name(), cluster.certificate_fault()?));
         let seen = Observations {
             rejected_node: self.cluster.get().and_then(rejected),
+            handshake_faults: self.cluster.get().map(Cluster::handshake_faults).unwrap_or_default(),
             is_cache_split: self.cluster.get().is_some_and(Cluster::is_cache_split),
             status,
             health,
@@ -178,7 +189,7 @@ impl Observations {
         // Without a leader all other nodes count as silent, although some may respond.
         match &node.silent {
             Some(_) if !responds => {
-                return vec![kinds::NODE_DOWN.problem(subject, "is down or unreachable")];
+                return vec![node_down(subject, self.handshake_faults.get(&node.name))];
             }
             Some(silence) if self.status.stale.is_none() => {
                 let cause = format!("does not report to the cluster: {silence}");
@@ -290,6 +301,20 @@ impl Observations {
         });
         down.chain(failing).collect()
     }
+}
+
+fn node_down(subject: &str, fault: Option<&HandshakeFault>) -> Problem {
+    let (cause, remedy) = match fault {
+        None => return kinds::NODE_DOWN.problem(subject, "is down or unreachable"),
+        Some(HandshakeFault::OtherAuthority) => {
+            ("runs, but it and this node trust different CAs", REPLACE)
+        }
+        Some(HandshakeFault::Dates) => (
+            "runs, but its clock or this node's is so far off that a certificate is not valid",
+            CORRECT_CLOCKS,
+        ),
+    };
+    Problem { remedy: remedy.into(), ..kinds::NODE_DOWN.problem(subject, cause) }
 }
 
 fn cache_faults(cache: &CacheStatus) -> Vec<(kinds::Kind, String)> {

@@ -5,9 +5,8 @@
 
 use base::replica_map::Epoch;
 use base::time::UnixMs;
-use store::STORED_SCRIPT_PREFIX;
 use store::journal::{Bytes, Record, RecordError};
-use store::{Catalog, STANDBY_CURSOR, Section};
+use store::{Catalog, STANDBY_CURSOR, STORED_SCRIPT_PREFIX, Section, VERIFY_MARKER_PREFIX};
 
 use super::wire::{Term, encode_words, position_of, position_words};
 use crate::log::LogPosition;
@@ -43,11 +42,11 @@ impl Cursor {
     }
 }
 
-/// Whether a record belongs to one cluster. Keys, users, functions and scripts are copied; stored
-/// settings, such as `maxmemory`, are not.
+/// Whether a record belongs to one cluster. Keys, users, functions, scripts and the markers of
+/// `cluster verify` are copied; stored settings, such as `maxmemory`, are not.
 fn is_local(record: &Record<'_>) -> bool {
     matches!(record, Record::Defined { section: Section::Setting, name, .. }
-        if !name.starts_with(STORED_SCRIPT_PREFIX))
+        if !name.starts_with(STORED_SCRIPT_PREFIX) && !name.starts_with(VERIFY_MARKER_PREFIX))
 }
 
 /// The entries of a catalog that are not copied between clusters.

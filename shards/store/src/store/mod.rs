@@ -45,7 +45,9 @@ pub use key_changes::{ChangeKind, KeyChange};
 pub use memory::blob::{Blob, BlobBuilder, SendBlob};
 pub use memory::remote_blob::{BlobExports, ExportId, ExportedBlob, ReleaseQueue};
 pub use memory::slab::prefetch;
-pub use persist::catalog::{Catalog, STANDBY_CURSOR, STORED_SCRIPT_PREFIX, Section};
+pub use persist::catalog::{
+    Catalog, STANDBY_CURSOR, STORED_SCRIPT_PREFIX, Section, VERIFY_MARKER_PREFIX,
+};
 pub use persist::dump::{DumpChunk, DumpError};
 pub use persist::export::{StoredCollection, StoredEntry};
 pub use send_entry::SendEntry;

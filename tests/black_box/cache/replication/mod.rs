@@ -18,6 +18,7 @@ mod standby;
 mod switching;
 mod transitions;
 mod upgrade;
+mod verify;
 
 use std::io::Write;
 use std::net::SocketAddr;

@@ -12,7 +12,7 @@ use super::{Cluster, SOON, apply_until, call, isolated, try_call};
 use crate::cache::memcached::ask;
 use crate::control::control_plane;
 
-const ALONE: &str = "replicas: 0, acknowledge: primary";
+pub(super) const ALONE: &str = "replicas: 0, acknowledge: primary";
 const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
 fn start_east(dir: &Folder) -> Node {
@@ -22,7 +22,7 @@ fn start_east(dir: &Folder) -> Node {
     )
 }
 
-fn link(from: &Node, name: &str, to: &Node, flags: &[&str]) {
+pub(super) fn link(from: &Node, name: &str, to: &Node, flags: &[&str]) {
     apply_soon(to.admin, &must_soon(from.admin, &[&["cluster", "export", name], flags].concat()));
 }
 
@@ -32,7 +32,7 @@ fn await_status(node: &Node, text: &str) {
 }
 
 #[track_caller]
-fn await_value(node: &Node, key: &str, value: &str) {
+pub(super) fn await_value(node: &Node, key: &str, value: &str) {
     let expected = Some(Value::Bulk(value.into()));
     eventually(key, SOON, || try_call(node.resp, &format!("GET {key}")) == expected);
 }

@@ -82,6 +82,15 @@ fn each_rejection_names_its_cause() {
         ExternalCaError::NotValidYet
     );
 
+    let constrained = error(|it| {
+        let mut name = rcgen::DistinguishedName::new();
+        name.push(DnType::OrganizationName, "another department");
+        let permitted_subtrees = vec![rcgen::GeneralSubtree::DirectoryName(name)];
+        it.name_constraints =
+            Some(rcgen::NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+    });
+    assert_eq!(constrained, ExternalCaError::NameConstraints("shop.test".into()));
+
     let mut signer = create("mesh", Some(&root), |_| {});
     let stranger = create("stranger", None, |_| {});
     assert!(matches!(import(&signer, &stranger), Err(ExternalCaError::BrokenChain(_))));

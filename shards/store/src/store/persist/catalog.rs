@@ -37,6 +37,10 @@ impl Section {
 /// The name in [`Section::Setting`] of a standby's position in the log of its source.
 pub const STANDBY_CURSOR: &[u8] = b"standby cursor";
 
+/// Prefix of the names in [`Section::Setting`] whose removal marks a position in the replication
+/// stream for `cluster verify`. No such name is ever stored.
+pub const VERIFY_MARKER_PREFIX: &[u8] = b"verify marker ";
+
 /// The kind and name of a node-wide definition, such as an ACL user or function library.
 type DefinitionId = (Section, Box<[u8]>);
 
@@ -72,8 +76,8 @@ impl Catalog {
             self.definitions.insert(id.clone(), body.into());
         }
         if section == Section::Setting {
-            // The cursor changes with each batch, and the command layer does not use it.
-            if name == STANDBY_CURSOR {
+            // The command layer uses neither, and the cursor changes with each batch.
+            if name == STANDBY_CURSOR || name.starts_with(VERIFY_MARKER_PREFIX) {
                 return;
             }
             self.changed_settings.insert(name.into());

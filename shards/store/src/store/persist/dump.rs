@@ -24,6 +24,8 @@ const MAX_DUMPS: usize = 4;
 const STEP_BYTES: usize = 64 << 10;
 /// Maximum keys and empty slots that a dump visits in one step.
 const STEP_VISITS: usize = 512;
+/// Like [`STEP_VISITS`], for an exact dump. No client waits for it, so short steps matter more.
+const EXACT_STEP_VISITS: usize = 96;
 /// Approximate number of keys that an RDB dump encodes at a time from a hash slot with many keys.
 const PART_KEYS: usize = 64;
 /// Memory that a dump may use, in addition to twice the store's memory at its start.
@@ -66,6 +68,8 @@ struct FlushedDatabase {
 pub(in crate::store) struct Dump {
     client: ClientId,
     started: UnixMs,
+    /// Whether keys and fields that expire during the dump stay in it.
+    is_exact: bool,
     /// The slots that this node did not serve when the dump started.
     hidden: StripeSet,
     /// The slots to export.
@@ -90,10 +94,13 @@ impl Dump {
         self.origins.push(None);
     }
 
+    fn covers(&self, slot: SlotId) -> bool {
+        !self.hidden.contains(slot) && self.slots.contains(&slot)
+    }
+
     /// Whether `entry`, of the database that had the number `origin`, still belongs into the dump.
     fn wants(&self, origin: DbId, entry: &StoredEntry<'_>) -> bool {
-        !self.hidden.contains(entry.slot)
-            && self.slots.contains(&entry.slot)
+        self.covers(entry.slot)
             && entry.expires.is_none_or(|at| at > self.started)
             && !self.skipped[usize::from(origin.0)].contains(entry.key.bytes())
     }
@@ -119,7 +126,7 @@ impl Dump {
 
         let Some(origin) = self.origins[usize::from(db.0)] else { return Ok(()) };
         let skipped = usize::from(origin.0);
-        if self.hidden.contains(key.at.slot) || self.skipped[skipped].contains(key.bytes) {
+        if !self.covers(key.at.slot) || self.skipped[skipped].contains(key.bytes) {
             return Ok(());
         }
 
@@ -181,9 +188,11 @@ impl Dump {
 
     fn scan(&mut self, store: &Store) {
         let flushed = self.flushed.clone();
+        let end = ScanCursor::within(*self.slots.end(), 1, 1);
+        let max_visits = if self.is_exact { EXACT_STEP_VISITS } else { STEP_VISITS };
         let mut visits = 0;
 
-        while visits < STEP_VISITS
+        while visits < max_visits
             && self.out.len() < STEP_BYTES
             && self.out.large_keys().is_empty()
             && let Some(slot) = self.cursor.slot()
@@ -209,7 +218,7 @@ impl Dump {
                 });
             }
 
-            self.cursor = to;
+            self.cursor = if to < end { to } else { ScanCursor::END };
         }
 
         self.out.flush_entries();
@@ -230,6 +239,7 @@ impl Store {
         self.dumps.push(Dump {
             client,
             started: now.unix_ms(),
+            is_exact: false,
             hidden: self.hidden,
             slots: SlotId::FIRST..=SlotId::LAST,
             cursor: ScanCursor::default(),
@@ -243,6 +253,28 @@ impl Store {
         Ok(dbs.map(|db| self.with_expiring_fields(db)).sum())
     }
 
+    /// Begins a dump of `slots`, also of hidden ones, with exactly the keys that are unexpired at
+    /// `time`. Two stores with the same keys dump the same ones, however long each of them takes.
+    ///
+    /// # Errors
+    /// When too many dumps are running.
+    pub fn begin_exact_dump(
+        &mut self,
+        client: ClientId,
+        slots: &SlotRange,
+        time: UnixMs,
+    ) -> Result<(), DumpError> {
+        self.begin_dump(client, Now::default())?;
+        self.dump_hidden_slots(client);
+        self.restrict_dump(client, slots);
+
+        if let Some(dump) = self.dumps.last_mut() {
+            dump.started = time;
+            dump.is_exact = true;
+        }
+        Ok(())
+    }
+
     /// Makes the dump of `client` include the slots that this node does not serve. Call this
     /// directly after the dump starts.
     pub fn dump_hidden_slots(&mut self, client: ClientId) {
@@ -252,8 +284,10 @@ impl Store {
 
     /// Makes the dump of `client` leave out all keys beyond `slots`. Call this directly after its start.
     pub fn restrict_dump(&mut self, client: ClientId, slots: &SlotRange) {
-        let dumps = self.dumps.iter_mut().filter(|dump| dump.client == client);
-        dumps.for_each(|dump| dump.slots = slots.clone());
+        for dump in self.dumps.iter_mut().filter(|dump| dump.client == client) {
+            dump.slots = slots.clone();
+            dump.cursor = ScanCursor::of_slot(*slots.start());
+        }
     }
 
     /// Whether a dump is running.
@@ -338,11 +372,14 @@ impl Store {
         }
     }
 
-    /// Lets running dumps finish a large value that they write in parts. Must be called before a key
-    /// or some of its fields expire.
+    /// Lets running dumps finish a large value that they write in parts, and exact ones save any
+    /// value. Must be called before a key or some of its fields expire.
     #[cold]
     pub(in crate::store) fn finish_for_dumps(&mut self, db: DbId, name: &[u8]) {
-        self.update_dumps(|dump, store| dump.finish_large_keys(store, db, |it| it == name));
+        self.update_dumps(|dump, store| match dump.is_exact {
+            true => dump.save_key(store, db, store.hasher.key(name)),
+            false => dump.finish_large_keys(store, db, |it| it == name),
+        });
     }
 
     /// Hands the keys that a flush has taken out of `db` to the running dumps. Returns them if no

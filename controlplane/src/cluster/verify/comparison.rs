@@ -1,0 +1,239 @@
+//! Runs the verification of one range of slots on all copies, and compares their digests.
+
+use std::time::Duration;
+
+use base::ids::SlotId;
+use futures_util::future::join_all;
+use net::light::{LightClient, LightError, calls};
+use net::runtime::random;
+use raft::NodeId;
+
+use super::node::{
+    CopyDigests, CopyError, CopyRequest, CopyResult, CopyStep, Holders, PairedRequest,
+};
+use super::report::{CopyId, CopyReport, CopyRole, VerifiedRange, VerifyRequest};
+use crate::cluster::Cluster;
+use crate::cluster::features::{Feature, FeatureError};
+use crate::cluster::member::Member;
+
+const VERIFICATION: Feature = Feature { name: "cluster verify", level: 6 };
+/// Time for the call to the other cluster, in addition to that for its own call to a node.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why no copy has been compared.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VerifyFailure {
+    #[error("firstSlot and lastSlot must be a range within 0 to 16383")]
+    InvalidRange,
+    #[error("the cache has only one copy; spec.cluster of its Keyspace replicates it")]
+    NotReplicated,
+    #[error(transparent)]
+    Feature(#[from] FeatureError),
+    #[error("the primary's keys cannot be read at {0}: {1}")]
+    Primary(CopyId, CopyError),
+}
+
+/// A node that takes part in a verification.
+struct Participant {
+    id: CopyId,
+    role: CopyRole,
+    /// Whether the node is the primary of its own cluster.
+    is_primary: bool,
+    /// The connection to the node's cluster; `None` for this cluster.
+    client: Option<LightClient>,
+    /// The result of the last step. No step follows an error.
+    result: CopyResult,
+}
+
+impl Participant {
+    fn new(id: CopyId, is_source: bool, is_primary: bool) -> Self {
+        let role = match (is_source, is_primary) {
+            (true, true) => CopyRole::Primary,
+            (true, false) => CopyRole::Replica,
+            (false, _) => CopyRole::Standby,
+        };
+        Self { id, role, is_primary, client: None, result: Ok(CopyDigests::default()) }
+    }
+
+    async fn call(&mut self, member: &Member, request: CopyRequest) -> CopyResult {
+        let node: NodeId = self.id.node.ok_or(CopyError::NotInSync)?;
+        let Some(client) = &mut self.client else { return member.verify_on(node, request).await };
+
+        let timeout = request.timeout() + RELAY_TIMEOUT;
+        let request = PairedRequest::Run { node, request };
+        client.call_json(calls::VERIFY_KEYS, &request, timeout).await.map_err(peer_error)?
+    }
+
+    async fn run(&mut self, member: &Member, request: CopyRequest) {
+        if self.result.is_ok() {
+            self.result = self.call(member, request).await;
+        }
+    }
+
+    fn report(self, first_slot: u16, reference: &CopyDigests) -> CopyReport {
+        let Self { id, role, result, .. } = self;
+        let mut report = CopyReport { id, role, keys: 0, differing_slots: Vec::new(), error: None };
+
+        match result {
+            Ok(digests) => {
+                let differs =
+                    |index: &usize| digests.slots.get(*index) != reference.slots.get(*index);
+                let indexes = (0..reference.slots.len()).filter(differs);
+
+                report.differing_slots = indexes.map(|index| first_slot + index as u16).collect();
+                report.keys = digests.keys;
+            }
+            Err(error) => report.error = Some(error.to_string()),
+        }
+        report
+    }
+}
+
+fn peer_error(error: LightError) -> CopyError {
+    match error {
+        // An older release has no other response to a call that it does not know.
+        LightError::Failed(reason) if reason.contains("may not make call") => CopyError::OldRelease,
+        error => CopyError::Unreachable(error.to_string()),
+    }
+}
+
+/// The verification of one range of slots.
+struct Comparison<'a> {
+    member: &'a Member,
+    id: u64,
+    participants: Vec<Participant>,
+}
+
+impl Comparison<'_> {
+    fn add(&mut self, cluster: Option<&str>, holders: &Holders, is_source: bool) {
+        for node in &holders.nodes {
+            let id = CopyId { cluster: cluster.map(Into::into), node: Some(*node) };
+            self.participants.push(Participant::new(id, is_source, *node == holders.primary));
+        }
+    }
+
+    /// Adds the nodes of the RemoteCluster `name`, or else that cluster with its error.
+    async fn add_paired(&mut self, name: &str, slot: SlotId, is_source: bool) {
+        match self.list_paired(name, slot).await {
+            Ok((client, holders)) => {
+                self.add(Some(name), &holders, is_source);
+
+                let added = self.participants.iter_mut().filter(|it| it.id.cluster.is_some());
+                added.for_each(|participant| participant.client = Some(client.another()));
+            }
+            Err(error) => {
+                let id = CopyId { cluster: Some(name.into()), node: None };
+                let cluster = Participant::new(id, is_source, true);
+                self.participants.push(Participant { result: Err(error), ..cluster });
+            }
+        }
+    }
+
+    async fn list_paired(
+        &self,
+        name: &str,
+        slot: SlotId,
+    ) -> Result<(LightClient, Holders), CopyError> {
+        let mut client = self.member.paired_cluster.client(name).map_err(peer_error)?;
+        let request = PairedRequest::ListHolders { slot: slot.get() };
+
+        let mut response = client.call_json(calls::VERIFY_KEYS, &request, RELAY_TIMEOUT).await;
+        if matches!(response, Err(LightError::Unavailable(_))) {
+            // The client has moved on to another node.
+            response = client.call_json(calls::VERIFY_KEYS, &request, RELAY_TIMEOUT).await;
+        }
+
+        let holders: Result<Holders, CopyError> = response.map_err(peer_error)?;
+        Ok((client, holders?))
+    }
+
+    /// Runs a step at once on all participants that `is_concerned` selects.
+    async fn run(&mut self, step: CopyStep, is_concerned: impl Fn(&Participant) -> bool) {
+        let request = CopyRequest { id: self.id, step };
+        let concerned = self.participants.iter_mut().filter(|it| is_concerned(it));
+        join_all(concerned.map(|participant| participant.run(self.member, request))).await;
+    }
+
+    /// Ends the verification on the participants that have failed, which may be prepared all the same.
+    async fn release_failed(&mut self) {
+        let request = CopyRequest { id: self.id, step: CopyStep::End };
+        let may_respond = |participant: &&mut Participant| {
+            participant.result.as_ref().is_err_and(|it| !matches!(it, CopyError::Unreachable(_)))
+        };
+
+        let failed = self.participants.iter_mut().filter(may_respond);
+        join_all(failed.map(|participant| participant.call(self.member, request))).await;
+    }
+
+    /// The replicas of a standby are in sync with their primary even if it has half a copy.
+    fn fail_replicas_of_failed_standby(&mut self) {
+        let mut standbys: Vec<_> =
+            self.participants.iter_mut().filter(|it| it.role == CopyRole::Standby).collect();
+
+        if standbys.iter().any(|it| it.is_primary && it.result.is_err()) {
+            standbys.retain(|it| it.result.is_ok());
+            standbys.into_iter().for_each(|it| it.result = Err(CopyError::PrimaryFailed));
+        }
+    }
+
+    /// The result of the last step on the primary that takes the writes.
+    fn reference(&self) -> Result<CopyDigests, VerifyFailure> {
+        let primary = self.participants.iter().find(|it| it.role == CopyRole::Primary);
+        let primary = primary.ok_or(VerifyFailure::NotReplicated)?;
+
+        primary.result.clone().map_err(|error| VerifyFailure::Primary(primary.id.clone(), error))
+    }
+
+    async fn compare(mut self, first: u16, last: u16) -> Result<VerifiedRange, VerifyFailure> {
+        self.run(CopyStep::Prepare, |_| true).await;
+        self.fail_replicas_of_failed_standby();
+        self.run(CopyStep::Mark { first, last }, |it| it.role == CopyRole::Primary).await;
+
+        let is_marked = self.reference().is_ok();
+        self.run(if is_marked { CopyStep::Collect } else { CopyStep::End }, |_| true).await;
+        self.fail_replicas_of_failed_standby();
+        self.release_failed().await;
+
+        let reference = self.reference()?;
+        let copies = self.participants.into_iter().map(|it| it.report(first, &reference));
+        let last_slot = first + reference.slots.len().saturating_sub(1) as u16;
+        Ok(VerifiedRange { last_slot, copies: copies.collect() })
+    }
+}
+
+impl Member {
+    async fn verify(&self, request: &VerifyRequest) -> Result<VerifiedRange, VerifyFailure> {
+        let last = SlotId::new(request.last_slot).ok_or(VerifyFailure::InvalidRange)?;
+        let first = SlotId::new(request.first_slot).filter(|first| *first <= last);
+        let first = first.ok_or(VerifyFailure::InvalidRange)?;
+
+        let holders = self.holders(first).map_err(|_| VerifyFailure::NotReplicated)?;
+        self.check_feature(VERIFICATION).await?;
+
+        let pairing = self.pairing().filter(|pairing| pairing.is_live());
+        let is_source = pairing.as_ref().is_none_or(|pairing| pairing.role.is_source());
+        let mut comparison = Comparison { member: self, id: random(), participants: Vec::new() };
+        comparison.add(None, &holders, is_source);
+
+        if let Some(pairing) = &pairing {
+            let peer = CopyId { cluster: Some(pairing.peer.clone()), node: None };
+            if !is_source || !request.skip.contains(&peer) {
+                comparison.add_paired(&pairing.peer, first, !is_source).await;
+            }
+        }
+
+        // A skipped node may have become the primary since.
+        comparison
+            .participants
+            .retain(|it| it.role == CopyRole::Primary || !request.skip.contains(&it.id));
+
+        comparison.compare(first.get(), last.get().min(holders.last_slot)).await
+    }
+}
+
+impl Cluster {
+    /// Compares all copies of the first slots of `request`.
+    pub(crate) fn verify(&self, request: &VerifyRequest) -> Result<VerifiedRange, VerifyFailure> {
+        self.runtime.block_on(self.member.verify(request))
+    }
+}

@@ -1,0 +1,174 @@
+//! The steps of a verification on one node, and the calls that reach that node.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use base::ids::SlotId;
+use raft::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::member::{Member, unknown_call};
+
+/// The RPC number with which a member runs a [`CopyRequest`] on another one.
+pub(in crate::cluster) const VERIFY: u8 = 85;
+
+/// Longer than the data plane's own timeout of [`CopyStep::Collect`].
+const COLLECT_TIMEOUT: Duration = Duration::from_secs(40);
+const STEP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A step of a verification.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum CopyStep {
+    /// Wait for the marker in the replication stream.
+    Prepare,
+    /// On the primary, write the marker. It may end before `last`.
+    Mark {
+        /// The first slot.
+        first: u16,
+        /// The last slot.
+        last: u16,
+    },
+    /// Digest the keys as of the marker, and end the verification.
+    Collect,
+    /// End the verification without a result.
+    End,
+}
+
+/// A request to one copy.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct CopyRequest {
+    /// The random ID of the verification.
+    pub id: u64,
+    /// The step to run.
+    pub step: CopyStep,
+}
+
+impl CopyRequest {
+    pub(super) fn timeout(&self) -> Duration {
+        if self.step == CopyStep::Collect { COLLECT_TIMEOUT } else { STEP_TIMEOUT }
+    }
+}
+
+/// The result of [`CopyStep::Collect`]. Other steps have an empty one.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct CopyDigests {
+    /// The number of keys.
+    pub keys: u64,
+    /// The digest of each of the marker's slots.
+    pub slots: Vec<u64>,
+}
+
+/// Why a copy cannot be compared.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "camelCase")]
+pub enum CopyError {
+    /// The node holds no current copy.
+    #[error("it is not in sync")]
+    NotInSync,
+    /// The standby has only a part of the keys.
+    #[error("the standby has no complete copy")]
+    Incomplete,
+    /// The node gets its changes from a standby's primary that cannot be compared.
+    #[error("its primary was not compared")]
+    PrimaryFailed,
+    /// The other cluster has no replica map.
+    #[error("its cache is not replicated")]
+    NotReplicated,
+    /// The node does not know the call.
+    #[error("it runs an older release")]
+    OldRelease,
+    /// The call has failed with this message.
+    #[error("it is not available: {0}")]
+    Unreachable(String),
+    /// The data plane has failed with this message.
+    #[error("{0}")]
+    DataPlane(String),
+}
+
+pub(super) type CopyResult = Result<CopyDigests, CopyError>;
+
+/// The nodes that hold a slot.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Holders {
+    pub(super) primary: NodeId,
+    pub(super) nodes: BTreeSet<NodeId>,
+    /// The end of the run of slots that the same nodes hold.
+    pub(super) last_slot: u16,
+}
+
+/// The body of `VERIFY_KEYS`, with which the other cluster of a pairing reaches this one's nodes.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum PairedRequest {
+    ListHolders { slot: u16 },
+    Run { node: NodeId, request: CopyRequest },
+}
+
+impl Member {
+    pub(super) fn holders(&self, slot: SlotId) -> Result<Holders, CopyError> {
+        let map = self.replica_map().ok_or(CopyError::NotReplicated)?;
+        let owner = |slot| map.slots.as_ref().map_or(0, |slots| slots.owner(slot));
+        let set = map.sets.get(owner(slot)).ok_or(CopyError::NotReplicated)?;
+
+        let later = (slot.get()..).map_while(SlotId::new);
+        let last = later.take_while(|later| owner(*later) == owner(slot)).last().unwrap_or(slot);
+
+        Ok(Holders { primary: set.primary, nodes: set.members.clone(), last_slot: last.get() })
+    }
+
+    /// Runs a step on a member of this cluster.
+    pub(super) async fn verify_on(&self, node: NodeId, request: CopyRequest) -> CopyResult {
+        if node == self.id() {
+            return self.verify_here(request).await;
+        }
+
+        let address = self.group.status().members.remove(&node).ok_or(CopyError::NotInSync)?;
+        match self.ask((node, &address), VERIFY, &request, request.timeout()).await {
+            Ok(result) => result,
+            Err(error) if error.contains(&unknown_call(VERIFY)) => Err(CopyError::OldRelease),
+            Err(error) => Err(CopyError::Unreachable(error)),
+        }
+    }
+
+    pub(in crate::cluster) async fn verify_here(&self, request: CopyRequest) -> CopyResult {
+        if request.step == CopyStep::Prepare {
+            self.check_copy()?;
+        }
+
+        let data_plane = self.own.data_plane.clone().ok_or(CopyError::NotInSync)?;
+        let step = tokio::task::spawn_blocking(move || data_plane.verify_keys(request));
+        let digests = step.await.map_err(|error| CopyError::DataPlane(error.to_string()))??;
+
+        // A full resync that has begun meanwhile also carries the marker.
+        if request.step == CopyStep::Collect {
+            self.check_copy()?;
+        }
+        Ok(digests)
+    }
+
+    fn check_copy(&self) -> Result<(), CopyError> {
+        let status = self.cache_status().filter(|it| it.in_sync).ok_or(CopyError::NotInSync)?;
+
+        match status.pairing.and_then(|pairing| pairing.resync_percent) {
+            Some(_) => Err(CopyError::Incomplete),
+            None => Ok(()),
+        }
+    }
+
+    /// Serves `VERIFY_KEYS`, and returns the encoded response.
+    pub(in crate::cluster) async fn verify_for_peer(
+        &self,
+        request: &[u8],
+    ) -> serde_json::Result<Vec<u8>> {
+        match serde_json::from_slice(request)? {
+            PairedRequest::ListHolders { slot } => {
+                serde_json::to_vec(&self.holders(SlotId::of_crc(slot)))
+            }
+            PairedRequest::Run { node, request } => {
+                serde_json::to_vec(&self.verify_on(node, request).await)
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Digests of the logical values of keys. They depend on no encoding, hash seed or order of keys.
+
+use base::slot::slot_of;
+use base::time::UnixMs;
+use rapidhash::v3::rapidhash_v3;
+use store::Stream;
+use store::rdb::{Entry, Field, Value};
+use store::types::stream::{ConsumerGroup, StreamId};
+
+use super::Marker;
+
+/// One digest for each slot of a [`Marker`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SlotDigests {
+    marker: Marker,
+    /// The number of keys in all slots.
+    pub keys: u64,
+    /// For each slot, the sum of the digests of its keys.
+    pub sums: Vec<u64>,
+}
+
+impl SlotDigests {
+    /// Creates the digests of empty slots.
+    pub fn new(marker: Marker) -> Self {
+        let slots = marker.slots.start().get()..=marker.slots.end().get();
+        Self { marker, keys: 0, sums: vec![0; slots.len()] }
+    }
+
+    /// Adds an entry of the dump that began at the marker.
+    pub fn add(&mut self, entry: &Entry) {
+        let index = slot_of(&entry.key).get().checked_sub(self.marker.slots.start().get());
+        let Some(sum) = index.and_then(|index| self.sums.get_mut(usize::from(index))) else {
+            return;
+        };
+        let Some(value) = value_digest(&entry.value, self.marker.time) else { return };
+
+        let digest = value.number(entry.db.into()).bytes(&entry.key).expiry(entry.expires);
+        *sum = sum.wrapping_add(digest.0);
+        self.keys += 1;
+    }
+}
+
+/// A hash of a sequence of items.
+#[derive(Clone, Copy)]
+struct Digest(u64);
+
+impl Digest {
+    fn of(bytes: &[u8]) -> Self {
+        Self(rapidhash_v3(bytes))
+    }
+
+    fn number(self, number: u64) -> Self {
+        Self::of(&(u128::from(self.0) << u64::BITS | u128::from(number)).to_le_bytes())
+    }
+
+    fn bytes(self, bytes: &[u8]) -> Self {
+        self.number(rapidhash_v3(bytes))
+    }
+
+    fn expiry(self, expires: Option<UnixMs>) -> Self {
+        self.number(expires.map_or(0, |at| at.0))
+    }
+
+    fn stream_id(self, id: StreamId) -> Self {
+        self.number(id.ms).number(id.seq)
+    }
+
+    fn ordered(self, items: impl Iterator<Item = Self>) -> Self {
+        items.fold(self, |digest, item| digest.number(item.0))
+    }
+
+    fn unordered(self, items: impl Iterator<Item = Self>) -> Self {
+        self.number(items.fold(0, |sum, item| sum.wrapping_add(item.0)))
+    }
+}
+
+/// Returns `None` for a hash whose fields have all expired at `time`.
+fn value_digest(value: &Value, time: UnixMs) -> Option<Digest> {
+    let string = |bytes: &[u8], flags: u32| Digest::of(b"string").bytes(bytes).number(flags.into());
+
+    Some(match value {
+        Value::String(bytes) => string(bytes, 0),
+        Value::Item(bytes, meta) => string(bytes, meta.flags),
+        Value::List(items) => Digest::of(b"list").ordered(items.iter().map(|it| Digest::of(it))),
+        Value::Set(items) => Digest::of(b"set").unordered(items.iter().map(|it| Digest::of(it))),
+        Value::SortedSet(members) => {
+            // Adding 0 turns -0 into 0, as a compact encoding may.
+            let scored = members.iter().map(|(score, name)| (name, (score + 0.0).to_bits()));
+            Digest::of(b"zset").unordered(scored.map(|(name, bits)| Digest::of(name).number(bits)))
+        }
+        Value::Hash(fields) => hash_digest(fields, time)?,
+        Value::Stream(stream) => stream_digest(stream),
+        Value::Sketch(kind, bytes) => Digest::of(kind.name().as_bytes()).bytes(bytes),
+        Value::Json(document) => Digest::of(b"json").bytes(&document.to_text()),
+        Value::Foreign(name) => Digest::of(name.as_bytes()),
+    })
+}
+
+fn hash_digest(fields: &[Field], time: UnixMs) -> Option<Digest> {
+    let unexpired = fields.iter().filter(|(.., expires)| expires.is_none_or(|at| at > time));
+    let mut digests = unexpired
+        .map(|(name, value, expires)| Digest::of(name).bytes(value).expiry(*expires))
+        .peekable();
+
+    digests.peek()?;
+    Some(Digest::of(b"hash").unordered(digests))
+}
+
+fn stream_digest(stream: &Stream) -> Digest {
+    let entries = stream.entries.range(StreamId::MIN, StreamId::MAX).map(|entry| {
+        Digest::of(b"entry").stream_id(entry.id).ordered(entry.strings().map(Digest::of))
+    });
+    let groups = stream.groups.iter().map(|(name, group)| group_digest(name, group));
+
+    Digest::of(b"stream")
+        .stream_id(stream.counters.last_id)
+        .number(stream.counters.entries_added)
+        .ordered(entries)
+        .ordered(groups)
+}
+
+/// Leaves out the times of consumers, which a read without a result changes only on the primary.
+fn group_digest(name: &[u8], group: &ConsumerGroup) -> Digest {
+    let pending = group
+        .pending
+        .iter()
+        .map(|(id, entry)| Digest::of(&entry.consumer).stream_id(*id).number(entry.delivery.count));
+
+    Digest::of(name)
+        .stream_id(group.position.last_delivered)
+        .ordered(group.consumers.keys().map(|consumer| Digest::of(consumer)))
+        .ordered(pending)
+}

@@ -1,0 +1,242 @@
+//! `corelane cluster verify`: requests one range of slots after the other, and sums up the results.
+
+use std::time::Duration;
+
+use base::ids::SLOTS;
+use clap::Args;
+use controlplane::api::{CallError, Client};
+use controlplane::cluster::verify::{CopyId, CopyReport, CopyRole, VerifiedRange, VerifyRequest};
+use controlplane::table::table;
+use serde::Serialize;
+
+use super::error::CommandError;
+use super::{Format, Server, show};
+
+/// The number of keys that one request should compare, which takes a few seconds.
+const RANGE_KEYS: u64 = 250_000;
+const FIRST_RANGE_SLOTS: u16 = 64;
+const MAX_RANGE_SLOTS: u16 = 2_048;
+/// Attempts for a range with an error or a difference. A failover or a resync can cause either.
+const ATTEMPTS: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(700);
+
+/// Flags of `corelane cluster verify`.
+#[derive(Debug, Args)]
+pub(super) struct VerifyOptions {
+    /// Output format.
+    #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Table)]
+    output: Format,
+    /// Short for `-o json`.
+    #[arg(long, conflicts_with = "output")]
+    json: bool,
+    #[command(flatten)]
+    server: Server,
+}
+
+/// Why the copies are not known to be equal.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum VerifyFailure {
+    #[error("the copies differ")]
+    Differs,
+    #[error("only {compared} of {SLOTS} slots were compared: {reason}")]
+    Aborted { compared: u16, reason: String },
+    #[error("{0} was not compared completely")]
+    Incomplete(CopyId),
+}
+
+/// The results of all ranges so far.
+#[derive(Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Verification {
+    /// Whether all slots of all copies were compared, and none differs.
+    equal: bool,
+    /// The slots before this number were compared.
+    compared_slots: u16,
+    copies: Vec<CopyReport>,
+    /// Why the later slots were not compared.
+    error: Option<String>,
+}
+
+impl Verification {
+    fn add(&mut self, range: VerifiedRange) {
+        self.compared_slots = range.last_slot + 1;
+
+        for copy in range.copies {
+            let Some(total) = self.copies.iter_mut().find(|total| total.id == copy.id) else {
+                self.copies.push(copy);
+                continue;
+            };
+
+            total.role = copy.role;
+            total.keys += copy.keys;
+            total.differing_slots.extend(copy.differing_slots);
+            total.error = total.error.take().or(copy.error);
+        }
+    }
+
+    fn failed_copies(&self) -> impl Iterator<Item = CopyId> {
+        self.copies.iter().filter(|copy| copy.error.is_some()).map(|copy| copy.id.clone())
+    }
+
+    pub(super) fn verdict(&self) -> Result<(), VerifyFailure> {
+        if let Some(reason) = self.error.clone() {
+            return Err(VerifyFailure::Aborted { compared: self.compared_slots, reason });
+        }
+        if self.copies.iter().any(|copy| !copy.differing_slots.is_empty()) {
+            return Err(VerifyFailure::Differs);
+        }
+        self.failed_copies().next().map_or(Ok(()), |copy| Err(VerifyFailure::Incomplete(copy)))
+    }
+
+    pub(super) fn format(&self, options: &VerifyOptions) -> Result<String, CommandError> {
+        let format = if options.json { Format::Json } else { options.output };
+        show::formatted(self, format, Self::summary)
+    }
+
+    fn summary(&self) -> String {
+        let head = ["COPY", "ROLE", "KEYS", "RESULT"].map(String::from).to_vec();
+        let rows = std::iter::once(head).chain(self.copies.iter().map(row));
+        let table = table(&rows.collect::<Vec<_>>());
+
+        match self.copies.iter().all(|copy| copy.role == CopyRole::Primary) {
+            _ if !self.equal => table,
+            true => table + "the cache has no other copy to compare\n",
+            false => table + &format!("all copies are equal in all {SLOTS} slots\n"),
+        }
+    }
+}
+
+fn row(copy: &CopyReport) -> Vec<String> {
+    let role = match copy.role {
+        CopyRole::Primary => "primary",
+        CopyRole::Replica => "replica",
+        CopyRole::Standby => "standby",
+    };
+
+    let mut results = Vec::new();
+    match &copy.differing_slots[..] {
+        [] => {}
+        [slot] => results.push(format!("differs in slot {slot}")),
+        slots => results.push(format!("differs in {} slots: {}", slots.len(), runs(slots))),
+    }
+    results.extend(copy.error.iter().map(|error| format!("not compared: {error}")));
+    if results.is_empty() {
+        results.push(if copy.role == CopyRole::Primary { "reference" } else { "equal" }.into());
+    }
+
+    vec![copy.id.to_string(), role.into(), copy.keys.to_string(), results.join("; ")]
+}
+
+/// Lists ascending slots, as in `3, 7-9`.
+fn runs(slots: &[u16]) -> String {
+    let runs = slots.chunk_by(|slot, next| slot + 1 == *next).map(|run| match run {
+        [first, .., last] => format!("{first}-{last}"),
+        _ => run[0].to_string(),
+    });
+    runs.collect::<Vec<_>>().join(", ")
+}
+
+/// The number of slots that should hold [`RANGE_KEYS`], given the `keys` of the last `slots`.
+fn next_range_slots(slots: u16, keys: u64) -> u16 {
+    let wanted = u64::from(slots) * RANGE_KEYS / keys.max(1);
+    wanted.clamp(1, MAX_RANGE_SLOTS.into()) as u16
+}
+
+/// Compares the first slots of `request`. Repeats that with fewer slots after an error, and once
+/// after a difference.
+fn compare_range(client: &Client, mut request: VerifyRequest) -> Result<VerifiedRange, CallError> {
+    let mut has_differed = false;
+
+    for _ in 1..ATTEMPTS {
+        match client.post::<VerifiedRange>("/api/v1/cluster/verify", &request) {
+            Ok(range) if range.copies.iter().all(|copy| copy.error.is_none()) => {
+                let differs = range.copies.iter().any(|copy| !copy.differing_slots.is_empty());
+                if !differs || has_differed {
+                    return Ok(range);
+                }
+                has_differed = true;
+            }
+            Ok(_) | Err(CallError::Refused(_)) => {
+                request.last_slot =
+                    request.first_slot + (request.last_slot - request.first_slot) / 8;
+                std::thread::sleep(RETRY_DELAY);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    client.post("/api/v1/cluster/verify", &request)
+}
+
+/// Compares all slots.
+///
+/// # Errors
+/// If not even the first range can be compared. A later failure is part of the result.
+pub(super) fn verify(options: &VerifyOptions) -> Result<Verification, CommandError> {
+    let client = options.server.connect()?;
+    let mut verification = Verification::default();
+    let mut slots = FIRST_RANGE_SLOTS;
+
+    while verification.compared_slots < SLOTS {
+        let first_slot = verification.compared_slots;
+        let last_slot = (first_slot + slots).min(SLOTS) - 1;
+        let skip = verification.failed_copies().collect();
+
+        match compare_range(&client, VerifyRequest { first_slot, last_slot, skip }) {
+            Ok(range) => {
+                let keys = range.copies.iter().map(|copy| copy.keys).max().unwrap_or_default();
+                slots = next_range_slots(range.last_slot + 1 - first_slot, keys);
+                verification.add(range);
+            }
+            Err(error) if first_slot == 0 => return Err(error.into()),
+            Err(error) => {
+                verification.error = Some(error.to_string());
+                break;
+            }
+        }
+    }
+
+    verification.equal = verification.verdict().is_ok();
+    Ok(verification)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(last_slot: u16, differing_slots: &[u16], error: Option<&str>) -> VerifiedRange {
+        let copy = CopyReport {
+            id: CopyId { cluster: Some("west".into()), node: Some(2) },
+            role: CopyRole::Standby,
+            keys: 5,
+            differing_slots: differing_slots.into(),
+            error: error.map(Into::into),
+        };
+        VerifiedRange { last_slot, copies: vec![copy] }
+    }
+
+    #[test]
+    fn an_error_or_a_difference_in_any_range_fails_the_whole() {
+        let mut verification = Verification::default();
+        verification.add(range(99, &[], None));
+        assert_eq!(verification.verdict(), Ok(()));
+
+        verification.add(range(199, &[], Some("it is not in sync")));
+        verification.add(range(299, &[], None));
+        let failure = verification.verdict().unwrap_err();
+        assert_eq!(failure.to_string(), "node 2 of west was not compared completely");
+
+        verification.add(range(399, &[303, 398, 399], None));
+        verification.add(range(499, &[400], None));
+        assert_eq!(verification.verdict(), Err(VerifyFailure::Differs));
+        assert_eq!(
+            row(&verification.copies[0])[2..],
+            ["25", "differs in 4 slots: 303, 398-400; not compared: it is not in sync"]
+        );
+    }
+
+    #[test]
+    fn ranges_shrink_as_slots_get_fuller() {
+        let slots = [0, 125_000, 1_000_000, u64::MAX].map(|keys| next_range_slots(64, keys));
+        assert_eq!(slots, [MAX_RANGE_SLOTS, 128, 16, 1]);
+    }
+}

@@ -1,0 +1,155 @@
+//! `corelane cluster verify` on a source with two replicas and its standby.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use support::commands::{refused, run_with};
+use support::http_node::Folder;
+use support::{Client, Node, Options, eventually};
+
+use super::standby::{ALONE, await_value, link};
+use super::{Cluster, SOON, apply_until, call, isolated, try_call};
+
+/// One key of each type. Repeating a command after a failover does no harm.
+const TYPES: [&str; 11] = [
+    "SET string v EX 9000",
+    "RPUSH list a b c",
+    "SADD set 1 2 x",
+    "ZADD zset 1 a -0 b",
+    "HSETEX hash EX 9000 FIELDS 1 f v",
+    "XADD stream * f v",
+    "XREADGROUP GROUP readers ann STREAMS stream >",
+    "PFADD visitors a b",
+    "BF.ADD filter a",
+    "JSON.SET document $ {\"a\":[1,2.5]}",
+    "SETRANGE long 300000 x",
+];
+
+/// Writes to hot keys, across shards, and to keys that expire at once.
+const LOAD: [&str; 5] = [
+    "INCR counter",
+    "MSET a 1 b 2 c 3 d 4",
+    "EVAL redis.call('incr',KEYS[1])return(redis.call('incr',KEYS[2])) 2 e f",
+    "RPOPLPUSH list list",
+    "SET brief v PX 2",
+];
+
+/// Ends a load when it is dropped, also after a failed assertion.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+fn write_until(is_stopped: &AtomicBool, address: SocketAddr) {
+    for command in LOAD.iter().cycle().take_while(|_| !is_stopped.load(Ordering::Relaxed)) {
+        try_call(address, command);
+    }
+}
+
+/// Returns the first report without an error. A busy machine can take a copy out of sync.
+#[track_caller]
+fn complete_report(node: &Node) -> Value {
+    let mut report = Value::Null;
+
+    eventually("all copies are compared", 6 * SOON, || {
+        let output = run_with(node.admin, &["cluster", "verify", "-o", "json"], "");
+        println!("{}", output.err);
+        report = serde_json::from_str(&output.out).unwrap_or_default();
+        assert_eq!(output.good, report["equal"] == true);
+
+        let copies = report["copies"].as_array();
+        report["comparedSlots"] == 16_384
+            && copies.is_some_and(|copies| copies.iter().all(|copy| copy["error"].is_null()))
+    });
+    report
+}
+
+fn start_standby(dir: &Folder) -> Node {
+    let options = Options::default().arg("--data-dir").arg(dir.path("west").display().to_string());
+    let flags = ["--peer=127.0.0.1:7911", "--shards", "4", "--key-shards", "4"];
+    Node::start_with(flags.into_iter().fold(options, Options::arg))
+}
+
+fn stop(mut node: Node) {
+    node.signal(Signal::TERM);
+    assert!(node.wait(SOON).success(), "{}", node.output());
+}
+
+/// Changes the keys of the stopped standby, through a node that belongs to no cluster.
+fn change_offline(dir: &Folder, command: &str) {
+    let move_keys = |from: &str, to: &str| {
+        for name in ["node", "journal", "snapshots"] {
+            fs::rename(dir.path(from).join(name), dir.path(to).join(name)).unwrap();
+        }
+    };
+
+    fs::create_dir(dir.path("alone")).unwrap();
+    move_keys("west", "alone");
+
+    let directory = dir.path("alone").display().to_string();
+    let node = Node::start_with(Options::default().arg("--data-dir").arg(directory));
+    call(&node, command);
+    assert!(refused(node.admin, &["cluster", "verify"]).contains("only one copy"));
+    stop(node);
+
+    move_keys("alone", "west");
+}
+
+#[test]
+fn copies_are_equal_under_load_and_a_changed_slot_or_a_missing_copy_fails() {
+    isolated(|| {
+        let dir = Folder::new();
+        let east = Cluster::start(|_, options| options);
+        let west = start_standby(&dir);
+        link(east.node(0), "east", &west, &["--share", "keys"]);
+        link(&west, "west", east.node(0), &["--share", "keys"]);
+
+        call(east.node(0), "XGROUP CREATE stream readers 0 MKSTREAM");
+        for command in TYPES {
+            call(east.node(0), command);
+        }
+        east.replicate("replicas: 2");
+        apply_until(&west, &format!("{ALONE}, standbyOf: east"), |output| output.good);
+        await_value(&west, "string", "v");
+
+        let is_stopped = AtomicBool::new(false);
+        let address = east.node(0).resp;
+        std::thread::scope(|scope| {
+            let _stop = Stop(&is_stopped);
+            scope.spawn(|| write_until(&is_stopped, address));
+
+            for node in [east.node(1), &west] {
+                let report = complete_report(node);
+                assert_eq!(report["equal"], true, "{report:#}");
+
+                let copies = report["copies"].as_array().unwrap();
+                assert_eq!(copies.len(), 4, "{report:#}");
+                assert!(copies.iter().all(|copy| copy["keys"].as_u64() >= Some(10)), "{report:#}");
+            }
+        });
+
+        call(east.node(0), "SET last write");
+        await_value(&west, "last", "write");
+        stop(west);
+
+        let without_standby = run_with(east.node(0).admin, &["cluster", "verify"], "");
+        assert!(!without_standby.good && !without_standby.out.contains("all copies are equal"));
+
+        change_offline(&dir, "SADD set stray");
+        let peer_port = SocketAddr::from(([127, 0, 0, 1], 7911));
+        eventually("the port is free", SOON, || Client::try_connect(peer_port).is_err());
+        let west = start_standby(&dir);
+
+        // A failover of the source meanwhile can end its backlog, and the resync repairs the copy.
+        let report = complete_report(east.node(0));
+        let is_repaired = call(&west, "SISMEMBER set stray").int() == 0;
+        let standby = report["copies"].as_array().unwrap().last().unwrap();
+        assert!(is_repaired || standby["differingSlots"] == json!([2964]), "{report:#}");
+    });
+}
