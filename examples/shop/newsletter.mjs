@@ -1,9 +1,12 @@
 // Enqueues one task of the job `mail` for each recipient.
 // Usage: node newsletter.mjs SUBJECT ADDRESS...
+// `npm run generate` writes the types of the client, api.d.ts, from the OpenAPI document.
 
 import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
+
+import createClient from "openapi-fetch";
 
 const MAX_ATTEMPTS = 7;
 const MAX_TASKS_PER_REQUEST = 1000;
@@ -11,24 +14,22 @@ const MAX_TASKS_PER_REQUEST = 1000;
 const state = process.env.SHOP_STATE ?? `${import.meta.dirname}/.state`;
 /** @type {{url: string, token: string}} */
 const api = JSON.parse(readFileSync(`${state}/tasks-api.json`, "utf8"));
+/** @type {import("openapi-fetch").Client<import("./api.js").paths>} */
+const client = createClient({ baseUrl: api.url, headers: { Authorization: `Bearer ${api.token}` } });
 
 /**
  * Retries while Corelane is unavailable. That is safe, because a repeated ID starts nothing.
- * @param {{id: string, body: string}[]} tasks
+ * @param {import("./api.js").components["schemas"]["NewTask"][]} tasks
  */
 async function enqueue(tasks) {
-  const request = {
-    method: "POST",
-    headers: { Authorization: `Bearer ${api.token}` },
-    body: JSON.stringify({ enqueue: { job: "mail", tasks } }),
-  };
+  const send = () => client.POST("/api/v1/jobs", { body: { enqueue: { job: "mail", tasks } } });
 
   for (let attempt = 1; attempt < MAX_ATTEMPTS; attempt++) {
-    const response = await fetch(api.url, request).catch(() => undefined);
-    if (response && response.status !== 503) return response;
+    const result = await send().catch(() => undefined);
+    if (result && result.response.status !== 503) return result;
     await sleep(250 * 2 ** attempt);
   }
-  return fetch(api.url, request);
+  return send();
 }
 
 const [subject, ...addresses] = process.argv.slice(2);
@@ -42,7 +43,7 @@ const tasks = addresses.map((to) => {
   return { id: createHash("sha256").update(body).digest("hex"), body };
 });
 while (tasks.length > 0) {
-  const response = await enqueue(tasks.splice(0, MAX_TASKS_PER_REQUEST));
-  if (!response.ok) throw new Error(`${response.status}: ${await response.text()}`);
-  console.log(await response.text());
+  const result = await enqueue(tasks.splice(0, MAX_TASKS_PER_REQUEST));
+  if (!result.data) throw new Error(`${result.response.status}: ${result.error?.message}`);
+  console.log(JSON.stringify(result.data));
 }

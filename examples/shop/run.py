@@ -92,7 +92,7 @@ class Shop:
         token = secrets.token_hex()
         digest = hashlib.sha256(token.encode()).hexdigest()
         (self.state / "access").write_text(f"newsletter enqueue:mail sha256:{digest}\n")
-        api = {"url": f"http://127.0.0.1:{self.admin_port}/api/v1/jobs", "token": token}
+        api = {"url": f"http://127.0.0.1:{self.admin_port}", "token": token}
         (self.state / "tasks-api.json").write_text(json.dumps(api))
 
     def corelane(self, program: str) -> list[str]:

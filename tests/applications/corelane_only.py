@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import ssl
 import subprocess
@@ -19,8 +20,11 @@ from visitor import Visitor
 
 def newsletter(stack: Stack) -> None:
     """Each recipient gets one mail, although the Node program runs twice."""
+    program = shutil.copy(SOURCE / "newsletter.mjs", stack.shop.state)
+    (stack.shop.state / "node_modules").symlink_to(Path.home() / ".cache/corelane/clients/node_modules")
+
     addresses = [f"reader{number}@example.com" for number in range(6)]
-    command = ["node", str(SOURCE / "newsletter.mjs"), "Tea; $(new)", *addresses]
+    command = ["node", str(program), "Tea; $(new)", *addresses]
     runs = json.loads(output_of(stack, command))["runs"]
     expect("the number of tasks", len(set(runs)), len(addresses))
     expect("the tasks of a repeated newsletter", json.loads(output_of(stack, command))["runs"], runs)

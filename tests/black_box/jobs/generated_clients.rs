@@ -54,4 +54,12 @@ fn generated_clients_enqueue_and_read_tasks() {
     );
     let output = node_js(&format!("generated_client.mjs {server}"));
     assert_eq!(output.trim(), "from-typescript Waiting");
+
+    // The shop's program has its types from the document, too.
+    fs::copy(root().join("examples/shop/newsletter.mjs"), work.join("newsletter.mjs"))
+        .expect("a copy");
+    node_js(
+        "node_modules/typescript/bin/tsc --noEmit --strict --allowJs --checkJs --skipLibCheck \
+         --target es2022 --module node16 --types node newsletter.mjs",
+    );
 }
