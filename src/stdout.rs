@@ -35,9 +35,14 @@ impl Write for Stdout {
 }
 
 /// Writes to standard output. A broken pipe is not an error.
-pub(crate) fn print_text(text: &str) -> Result<(), String> {
+pub(crate) fn print(text: &str) -> io::Result<()> {
     match io::stdout().lock().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.to_string()),
-        _ => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        result => result,
     }
+}
+
+/// Like [`print`], with the error as a message.
+pub(crate) fn print_text(text: &str) -> Result<(), String> {
+    print(text).map_err(|error| error.to_string())
 }

@@ -181,7 +181,11 @@ impl JobRequest {
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::Forget(_) | Self::Dismiss(_) | Self::DismissAll(_) => 6,
-            Self::Enqueue { tasks, .. } if tasks.iter().any(|task| task.priority.is_some()) => 6,
+            Self::Enqueue { tasks, .. }
+                if tasks.iter().any(|task| task.priority.is_some() || !task.headers.is_empty()) =>
+            {
+                6
+            }
             Self::CancelPipeline(_)
             | Self::RepeatPipeline(_)
             | Self::Enqueue { .. }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +10,7 @@ use super::api::JobRequest;
 use super::queues::api::{TaskAction, TaskFilter, TaskRequest};
 use super::scheduler::{BackfillRange, JobSearch, RequestError, Restore, RunFilter};
 use super::state::{RunId, WorkerId};
+use super::tasks::NewTask;
 
 /// A query or request for the scheduler.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -34,6 +36,8 @@ pub(super) enum SchedulerCall {
     ActOnce(String, JobRequest),
     /// A request with its optional idempotency key, whose response also names the duplicates.
     Submit(Option<String>, JobRequest),
+    /// Adds tasks to a job, and responds with the result of each. Requires feature level 6.
+    EnqueueEach(String, Arc<[NewTask]>),
     Restore(Restore),
     Tasks(TaskFilter),
     Task(TaskRequest),
@@ -53,11 +57,22 @@ impl SchedulerCall {
         }
     }
 
+    /// The tasks that the call adds.
+    pub(super) fn new_tasks(&self) -> Option<&[NewTask]> {
+        match (self, self.request()) {
+            (Self::EnqueueEach(_, tasks), _) | (_, Some(JobRequest::Enqueue { tasks, .. })) => {
+                Some(tasks)
+            }
+            _ => None,
+        }
+    }
+
     /// Whether the call may be sent again if its outcome is unknown.
     pub(super) fn is_idempotent(&self) -> bool {
         match self {
             Self::Act(_) => false,
             Self::Submit(key, _) => key.is_some(),
+            Self::EnqueueEach(_, tasks) => tasks.iter().all(|task| task.id.is_some()),
             Self::Task(request) => request.action == TaskAction::Read,
             Self::Jobs
             | Self::Tasks(_)

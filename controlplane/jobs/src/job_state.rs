@@ -19,6 +19,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::calls::{JobError, Reply, SchedulerCall};
+use super::idle_peers::IdlePeers;
 use super::light::Relay;
 use super::outbox::Outboxes;
 use super::protocol::{ASK, OUTPUT, OutputRequest, ProtocolError};
@@ -76,6 +77,7 @@ pub(super) struct JobState {
     pub(super) queued_heartbeats: Arc<QueuedHeartbeats>,
     pub(super) outboxes: Outboxes,
     pub(super) relay: Relay,
+    idle_peers: Mutex<IdlePeers>,
     /// Whether the job documents are loaded. Calls can arrive earlier.
     has_started: AtomicBool,
     metrics: Mutex<JobMetrics>,
@@ -118,6 +120,7 @@ impl JobState {
             queued_heartbeats: Arc::default(),
             outboxes: Outboxes::default(),
             relay: Relay::default(),
+            idle_peers: Mutex::default(),
             has_started: AtomicBool::new(false),
             metrics: Mutex::default(),
             own_listeners: Arc::default(),
@@ -349,7 +352,12 @@ impl JobState {
         lead: &SchedulerLocation,
         request: &SchedulerCall,
     ) -> io::Result<Option<Reply>> {
-        let mut peer = self.peer(lead).ok_or(io::ErrorKind::NotConnected)?;
+        // Only tasks come often enough to be worth an idle connection.
+        let is_pooled = request.new_tasks().is_some();
+        let idle = if is_pooled { lock(&self.idle_peers).take(lead) } else { None };
+        let mut peer = idle.or_else(|| self.peer(lead)).ok_or(io::ErrorKind::NotConnected)?;
+        peer.set_resend(request.is_idempotent());
+
         // A frozen node keeps its connections open, so only the timeout would end the call.
         let fallback = async {
             loop {
@@ -360,10 +368,15 @@ impl JobState {
                 }
             }
         };
-        tokio::select! {
-            reply = call(&mut peer, ASK, request, LONG) => reply.map(Some),
-            local = fallback, if request.is_idempotent() => Ok(local),
+        let reply = tokio::select! {
+            reply = call(&mut peer, ASK, request, LONG) => reply?,
+            local = fallback, if request.is_idempotent() => return Ok(local),
+        };
+
+        if is_pooled {
+            lock(&self.idle_peers).put(lead.clone(), peer);
         }
+        Ok(Some(reply))
     }
 
     /// Reads a chunk of an attempt's output from the worker that ran it.

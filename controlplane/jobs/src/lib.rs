@@ -15,6 +15,7 @@ mod browse;
 mod calls;
 mod committer;
 mod finished_spans;
+mod idle_peers;
 mod import;
 mod job_record;
 mod job_state;
@@ -67,6 +68,7 @@ pub use queues::api::{
     CreatedTask, TaskAction, TaskFilter, TaskGroup, TaskPage, TaskRequest, TaskStatus,
     UnknownTaskGroup,
 };
+pub use queues::intake::TaskRejection;
 pub use replication::leave::{DIR, export_standalone_jobs};
 pub use replication::log::{Log, LogError};
 pub use replication::log_file::{LogFile, LogFileError};
@@ -87,8 +89,8 @@ pub use state::{
 };
 pub use submissions::Submission;
 pub use tasks::{
-    InvalidTask, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows, TaskChange,
-    TaskError, TaskInput, Tasks, check_tasks,
+    InvalidTask, MAX_ID_BYTES, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows,
+    TaskChange, TaskError, TaskInput, Tasks, check_tasks,
 };
 pub use unknown_fields::{UnknownField, check_fields};
 pub use worker::{

@@ -16,7 +16,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use documents::schedule::{Action, ConcurrencyPolicy, Delivery, JobName};
+use documents::schedule::{Action, ConcurrencyPolicy, Delivery, HttpSpec, JobName, is_own_header};
 use jiff::Timestamp;
 use raft::peer::{is_removed, rejection_message};
 use serde::{Deserialize, Serialize};
@@ -309,24 +309,43 @@ impl Assignment {
 
 impl From<Launch> for Assignment {
     fn from(launch: Launch) -> Self {
-        let Launch { run, attempt, token, scheduled, part, spec, secrets, step, task } = launch;
+        let Launch { run, attempt, token, scheduled, date, part, spec, secrets, step, task } =
+            launch;
         let needs_lease = spec.delivery == Delivery::AtMostOnce
             && spec.policy.concurrency != ConcurrencyPolicy::Allow;
+
+        let mut action = spec.action.clone();
+        if let (Action::Http(http), Some(task)) = (&mut action, &task) {
+            add_task_headers(http, task);
+        }
+
         Self {
             job: spec.name.clone(),
             run,
             attempt,
             token,
             scheduled,
-            date: task.is_none().then(|| spec.zone.to_datetime(scheduled).date().to_string()),
+            date: date.map(|date| date.to_string()),
             part,
-            action: spec.action.clone(),
+            action,
             timeout: spec.timeout,
             needs_lease,
             may_resend: spec.delivery == Delivery::AtLeastOnce,
             secrets,
             step,
             task,
+        }
+    }
+}
+
+/// Adds the headers of a task that neither the job nor the node sends.
+fn add_task_headers(http: &mut HttpSpec, task: &TaskInput) {
+    for (name, value) in task.headers.iter().filter(|(name, _)| !is_own_header(name)) {
+        let from_secrets = http.headers_from.iter().map(|header| &header.name);
+        let mut taken = http.headers.iter().map(|(own, _)| own).chain(from_secrets);
+
+        if !taken.any(|own| own.eq_ignore_ascii_case(name)) {
+            http.headers.push((name.clone(), value.clone()));
         }
     }
 }

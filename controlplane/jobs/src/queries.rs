@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use documents::schedule::launch::ON_TIME;
-use documents::schedule::{Action, JobName, JobSpec, Target};
+use documents::schedule::{Action, JobName, JobSpec, Target, unsuitable_setting};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 
@@ -13,13 +13,14 @@ use super::calls::{AttemptList, JobError, SchedulerCall};
 use super::job_state::JobState;
 use super::protocol::OutputRequest;
 use super::queues::api::{TaskFilter, TaskPage, TaskRequest, TaskStatus};
+use super::queues::intake::TaskRejection;
 use super::scheduler::{
     BackfillPlan, BackfillRange, FoundJobs, JobSearch, JobStatus, PoolStatus, RunFilter, RunStatus,
     WorkerStatus, blocked, passed_instant,
 };
 use super::service::JobService;
 use super::state::RunId;
-use super::tasks::unsuitable_setting;
+use super::tasks::NewTask;
 use super::worker::{self, OUTPUT_PART};
 
 /// Number of jobs per query. The scheduler does nothing else while it builds a page.
@@ -162,6 +163,16 @@ impl JobQueries {
         self.ask_new(SchedulerCall::Submit(idempotency_key, request)).await
     }
 
+    /// Adds tasks that do not depend on each other, and returns the result of each once they are
+    /// committed. After an error, they may or may not exist.
+    pub async fn enqueue_each(
+        &self,
+        job: String,
+        tasks: Vec<NewTask>,
+    ) -> Result<Vec<Result<RunId, TaskRejection>>, JobError> {
+        self.ask_new(SchedulerCall::EnqueueEach(job, tasks.into())).await
+    }
+
     /// Lists one page of a job's tasks.
     pub async fn task_page(&self, filter: TaskFilter) -> Result<TaskPage, JobError> {
         let page: TaskPage = self.ask_new(SchedulerCall::Tasks(filter)).await?;
@@ -170,7 +181,8 @@ impl JobQueries {
 
     /// Reads, retries or deletes one task.
     pub async fn task(&self, request: TaskRequest) -> Result<TaskStatus, JobError> {
-        self.ask_new(SchedulerCall::Task(request)).await
+        let task: TaskStatus = self.ask_new(SchedulerCall::Task(request)).await?;
+        Ok(TaskStatus { stale: self.staleness(), ..task })
     }
 
     /// Describes what a backfill would do.

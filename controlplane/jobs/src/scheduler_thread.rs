@@ -249,7 +249,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
         }
         let mut task_bytes = 0;
         for (call, reply) in std::mem::take(&mut self.early) {
-            if let Some(JobRequest::Enqueue { tasks, .. }) = call.request() {
+            if let Some(tasks) = call.new_tasks() {
                 if task_bytes > MAX_TASK_BYTES_PER_COMMIT {
                     self.has_deferred_tasks = true;
                     self.early.push((call, reply));
@@ -386,6 +386,9 @@ pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Time
         }
         SchedulerCall::Submit(key, request) => {
             json(serde_json::to_value(super::api::submit(scheduler, key.as_deref(), request, now)?))
+        }
+        SchedulerCall::EnqueueEach(job, tasks) => {
+            json(serde_json::to_value(queues::intake::enqueue_each(scheduler, &job, &tasks, now)))
         }
         SchedulerCall::Tasks(filter) => {
             json(serde_json::to_value(queues::api::list(scheduler, &filter)?))

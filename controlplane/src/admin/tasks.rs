@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use axum::body::Bytes;
-use axum::extract::rejection::BytesRejection;
+use axum::extract::rejection::{BytesRejection, QueryRejection};
 use axum::extract::{DefaultBodyLimit, Path, Query, RawQuery, State};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::Response;
@@ -130,10 +130,11 @@ async fn list(
     State(jobs): State<JobQueries>,
     Extension(visitor): Extension<Visitor>,
     Path(job): Path<String>,
-    Query(query): Query<ListQuery>,
+    query: Result<Query<ListQuery>, QueryRejection>,
 ) -> Response {
     let page = async {
         let with_bodies = check_reader(&visitor, &job)?;
+        let Query(query) = query.map_err(|error| bad_request(error.body_text()))?;
         let group = query.state.as_deref().map(str::parse).transpose();
         let group = group.map_err(|error| bad_request(format!("state: {error}")))?;
         let limit = page_size(query.limit, 0)?;

@@ -7,12 +7,13 @@ use controlplane::api::Client;
 use jobs::{BackfillPlan, BackfillRange, JobRequest, Rerun};
 use net::percent::encode;
 
+use super::Failure;
 use super::commands::{self, Server};
+use super::error::CommandError;
 use super::follow::with_retries;
 use super::streams::report;
-use super::{Failure, client};
 use crate::cli::namespace::Namespace;
-use crate::stdout::print_text;
+use crate::stdout::print;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -63,7 +64,8 @@ pub(super) fn run(options: BackfillOptions) -> Result<(), Failure> {
     let plan = plan(&range, &server.client()?);
     if dry_run {
         let plan = plan?;
-        print_text(&plan.starts.iter().map(|at| format!("{at}\n")).collect::<String>())?;
+        let lines: String = plan.starts.iter().map(|at| format!("{at}\n")).collect();
+        print(&lines).map_err(CommandError::Output)?;
         report(&format!("scheduled times that would start: {}", plan.starts.len()));
         report_left_out(&plan);
         return Ok(());
@@ -92,7 +94,7 @@ fn request(range: &BackfillRange) -> JobRequest {
     }
 }
 
-fn plan(range: &BackfillRange, client: &Client) -> Result<BackfillPlan, String> {
+fn plan(range: &BackfillRange, client: &Client) -> Result<BackfillPlan, CommandError> {
     let rerun = match range.rerun {
         Some(Rerun::Failed) => "&rerun=failed",
         Some(Rerun::All) => "&rerun=all",
@@ -104,7 +106,7 @@ fn plan(range: &BackfillRange, client: &Client) -> Result<BackfillPlan, String> 
         encode(&range.first),
         encode(&range.last)
     );
-    client::read(client, &path)
+    Ok(client.get(&path)?)
 }
 
 /// Watches the period instead of the runs, since successful ones soon leave the history.

@@ -298,7 +298,7 @@ fn query(job: Option<&str>) -> Result<String, String> {
     }
 }
 
-pub(super) fn json(value: &impl Serialize) -> Result<String, String> {
+fn json(value: &impl Serialize) -> Result<String, String> {
     serde_json::to_string_pretty(value).map(|text| text + "\n").map_err(|error| error.to_string())
 }
 

@@ -109,7 +109,8 @@ fn tasks(flags: TaskFlags, file: Option<&Path>) -> Result<Vec<NewTask>, InputErr
         Some(path) => Some(String::from_utf8(read(&path)?).map_err(|_| InputError::BinaryBody)?),
         None => body,
     };
-    let own = NewTask { id, body, parameters: param.into_iter().collect(), delay, at, priority };
+    let parameters = param.into_iter().collect();
+    let own = NewTask { id, body, parameters, delay, at, priority, ..NewTask::default() };
     let has_content = own.id.is_some() || own.body.is_some() || !own.parameters.is_empty();
     let has_options = own.delay.is_some() || own.at.is_some() || own.priority.is_some();
     let path = match file {

@@ -281,10 +281,10 @@ fn why_silent(status: &RunStatus, is_empty: bool) -> Option<String> {
 
 /// Sends a request with `ask`. With `is_patient`, retries while the node restarts or the job
 /// scheduler fails over.
-pub(super) fn with_retries<T>(
+pub(super) fn with_retries<T, E: std::fmt::Display>(
     is_patient: bool,
-    ask: impl Fn() -> Result<T, String>,
-) -> Result<T, String> {
+    ask: impl Fn() -> Result<T, E>,
+) -> Result<T, E> {
     let mut since = None;
     loop {
         let reason = match ask() {

@@ -4,6 +4,7 @@ pub(crate) mod backfill;
 mod client;
 pub(crate) mod commands;
 pub(crate) mod enqueue;
+mod error;
 mod follow;
 mod import;
 mod next;
@@ -30,8 +31,8 @@ struct Failure {
 impl Failure {
     /// Creates the failure for a run whose result is unknown. Exits with 125, as `docker run` and
     /// `timeout` do for their own failures.
-    fn without_result(message: String) -> Self {
-        Self { message, status: 125 }
+    fn without_result(cause: impl std::fmt::Display) -> Self {
+        Self { message: cause.to_string(), status: 125 }
     }
 
     /// Combines failures. A failed run takes precedence over an unknown result.
@@ -96,12 +97,16 @@ fn dispatch(command: JobCommand) -> Result<(), Failure> {
             return pipelines::wait(run, &server.client().map_err(Failure::without_result)?);
         }
         JobCommand::Enqueue(options) => enqueue::run(options),
-        JobCommand::Tasks(options) => tasks::show(&options),
+        JobCommand::Tasks(options) => {
+            return Ok(tasks::show(&options, &options.show.server.client()?)?);
+        }
         JobCommand::Retry { job, id: Some(id), namespace, server } => {
-            tasks::change(&namespace.qualify(&job)?, &id, TaskAction::Retry, &server)
+            let job = namespace.qualify(&job)?;
+            return Ok(tasks::change(&server.client()?, &job, &id, TaskAction::Retry)?);
         }
         JobCommand::Purge { job, id: Some(id), namespace, server } => {
-            tasks::change(&namespace.qualify(&job)?, &id, TaskAction::Delete, &server)
+            let job = namespace.qualify(&job)?;
+            return Ok(tasks::change(&server.client()?, &job, &id, TaskAction::Delete)?);
         }
         JobCommand::Retry { job, id: None, namespace, server } => {
             commands::request(&JobRequest::RetryTasks(namespace.qualify(&job)?), &server)

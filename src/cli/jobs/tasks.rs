@@ -1,15 +1,16 @@
 //! `corelane job tasks`, and the retry and deletion of one task.
 
 use clap::Args;
-use controlplane::api::{Client, jobs as api};
+use controlplane::api::{CallError, Client, jobs as api};
 use controlplane::table::table;
 use jiff::Timestamp;
 use jobs::{TaskAction, TaskCounts, TaskGroup, TaskPage, TaskStatus};
 
-use super::commands::{Server, Show, json, length, row, warn_if_stale};
+use super::commands::{Show, length, row, warn_if_stale};
+use super::error::CommandError;
 use crate::cli::args::Output;
 use crate::cli::namespace::Namespace;
-use crate::stdout::print_text;
+use crate::stdout::print;
 
 const MAX_PAGE_SIZE: usize = 1_000;
 /// Number of characters of a body that a list shows.
@@ -31,45 +32,45 @@ pub(crate) struct TasksOptions {
     #[command(flatten)]
     namespace: Namespace,
     #[command(flatten)]
-    show: Show,
+    pub(super) show: Show,
 }
 
-pub(super) fn show(options: &TasksOptions) -> Result<(), String> {
+pub(super) fn show(options: &TasksOptions, client: &Client) -> Result<(), CommandError> {
     let job = options.namespace.qualify(&options.job)?;
-    let client = options.show.server.client()?;
     let is_json = options.show.output == Output::Json;
 
-    if let Some(id) = &options.id {
-        let task = api::task(&client, &job, id, TaskAction::Read).map_err(|it| it.to_string())?;
-        return print_text(&if is_json { json(&task)? } else { describe_task(&task) });
-    }
-
-    let page = list(&client, &job, options)?;
-    warn_if_stale(page.stale.clone());
-    print_text(&if is_json { json(&page)? } else { describe_page(&page) })
+    let text = if let Some(id) = &options.id {
+        let task = api::task(client, &job, id, TaskAction::Read)?;
+        warn_if_stale(task.stale.clone());
+        if is_json { serde_json::to_string_pretty(&task)? + "\n" } else { describe_task(&task) }
+    } else {
+        let page = list(client, &job, options)?;
+        warn_if_stale(page.stale.clone());
+        if is_json { serde_json::to_string_pretty(&page)? + "\n" } else { describe_page(&page) }
+    };
+    Ok(print(&text)?)
 }
 
 /// Retries or deletes one task.
 pub(super) fn change(
+    client: &Client,
     job: &str,
     id: &str,
     action: TaskAction,
-    server: &Server,
-) -> Result<(), String> {
-    let task = api::task(&server.client()?, job, id, action).map_err(|it| it.to_string())?;
+) -> Result<(), CommandError> {
+    let task = api::task(client, job, id, action)?;
     let effect = if action == TaskAction::Delete { "is deleted" } else { "is due now" };
-    print_text(&format!("the task of run {} {effect}\n", task.run))
+    Ok(print(&format!("the task of run {} {effect}\n", task.run))?)
 }
 
 /// Joins pages up to the limit.
-fn list(client: &Client, job: &str, options: &TasksOptions) -> Result<TaskPage, String> {
+fn list(client: &Client, job: &str, options: &TasksOptions) -> Result<TaskPage, CallError> {
     let mut tasks = Vec::new();
     let mut from = 0;
 
     loop {
         let limit = options.limit.saturating_sub(tasks.len()).min(MAX_PAGE_SIZE);
-        let page = api::task_page(client, job, options.state, from, limit);
-        let mut page = page.map_err(|error| error.to_string())?;
+        let mut page = api::task_page(client, job, options.state, from, limit)?;
 
         tasks.append(&mut page.tasks);
         match page.next {
@@ -135,8 +136,10 @@ fn describe_task(task: &TaskStatus) -> String {
     ];
     let fields = fields.into_iter().filter_map(|(name, value)| Some((name, value?)));
     let parameters = task.parameters.iter().map(|(name, it)| ("param", format!("{name}={it}")));
+    let headers = task.headers.iter().map(|(name, it)| ("header", format!("{name}: {it}")));
     let mut text: String = fields
         .chain(parameters)
+        .chain(headers)
         .map(|(name, value)| format!("{name:<9} {}\n", one_line(&value)))
         .collect();
 

@@ -16,6 +16,7 @@ pub(crate) mod recurrence;
 pub(crate) mod secret_ref;
 pub mod spec;
 pub mod spread;
+pub(crate) mod task_headers;
 pub(crate) mod text;
 pub(crate) mod trigger_rule;
 pub(crate) mod variables;
@@ -28,7 +29,7 @@ pub use dag::{Dag, DagError, DagRun, Node, NodeId, Step};
 pub use expression::{Expression, Job, instant};
 pub use launch::{ConcurrencyPolicy, Decision, Dropped, LaunchPolicy, Launches, MissedRuns};
 pub use pipeline::{ItemSource, Pipeline, Volume, VolumeSource, WaitFor};
-pub use queue::QueuePolicy;
+pub use queue::{QueuePolicy, unsuitable_setting};
 pub use recurrence::{Interval, Schedule};
 pub use secret_ref::{EnvSource, SecretKeyRef, SecretValue};
 pub use spec::{
@@ -36,6 +37,7 @@ pub use spec::{
     Placement, Retries, Strategy, Target, Url,
 };
 pub use spread::jitter;
+pub use task_headers::{InvalidTaskHeader, check_task_header, is_own_header};
 pub use text::ExpressionError;
 pub use trigger_rule::{Outcome, TriggerRule, Upstream, Verdict};
 pub use variables::{InvalidVariable, Variables, check_header_value, check_variable};

@@ -1,6 +1,8 @@
-//! The policy of a job's queue of tasks (`spec.queue`).
+//! The policy of a job's queue of tasks (`spec.queue`), and the jobs that can have a queue.
 
 use std::time::Duration;
+
+use super::{ConcurrencyPolicy, JobSpec};
 
 /// How the tasks of a job are paced, and when they are given up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -11,4 +13,18 @@ pub struct QueuePolicy {
     pub max_lost_attempts: Option<u32>,
     /// The HTTP statuses with which a task fails without a retry.
     pub final_statuses: Vec<u16>,
+}
+
+/// The setting with which one task would not be exactly one run.
+#[must_use]
+pub fn unsuitable_setting(spec: &JobSpec, has_dependents: bool) -> Option<&'static str> {
+    let settings = [
+        (spec.policy.concurrency == ConcurrencyPolicy::Replace, "concurrencyPolicy: Replace"),
+        (!spec.items.is_empty(), "withItems"),
+        (spec.pipeline.items_from.is_some(), "withItemsFrom"),
+        (spec.placement.every_node, "everyNode"),
+        (!spec.depends_on.is_empty(), "dependsOn, and is a step of a graph"),
+        (has_dependents, "dependent jobs, and begins a graph"),
+    ];
+    settings.into_iter().find(|(is_set, _)| *is_set).map(|(_, setting)| setting)
 }

@@ -25,6 +25,9 @@ pub struct CreatedTask {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TaskStatus {
+    /// Why this response may be outdated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale: Option<String>,
     /// The number of the task's run.
     pub run: u64,
     /// The application's ID, if it has given one.
@@ -55,6 +58,9 @@ pub struct TaskStatus {
     /// The body. Only the roles `tasks` and `write` get it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<String>,
+    /// The task's headers. Only the roles `tasks` and `write` get them.
+    #[serde(default, skip_serializing_if = "Variables::is_empty")]
+    pub headers: Variables,
 }
 
 /// Response of `GET /api/v1/jobs/NAME/tasks`.
@@ -178,6 +184,7 @@ pub(crate) fn list(scheduler: &Scheduler, filter: &TaskFilter) -> Result<TaskPag
 
         let task = status(scheduler, &job, run, filter.with_bodies);
         bytes += task.body.as_ref().map_or(0, String::len);
+        bytes += task.headers.values().map(String::len).sum::<usize>();
         page.tasks.push(task);
     }
     Ok(page)
@@ -268,7 +275,9 @@ fn status(scheduler: &Scheduler, job: &JobName, run: RunId, with_body: bool) -> 
 
     let details = details(scheduler.state(), job, run);
     let body = details.as_ref().and_then(|task| task.body);
+    let headers = details.as_ref().filter(|_| with_body).map(TaskDetails::headers);
     TaskStatus {
+        stale: None,
         run: run.0,
         id: known.task,
         state: known.state,
@@ -280,6 +289,7 @@ fn status(scheduler: &Scheduler, job: &JobName, run: RunId, with_body: bool) -> 
         parameters: known.parameters,
         body_bytes: body.map(<[u8]>::len),
         body: body.filter(|_| with_body).map(|body| String::from_utf8_lossy(body).into()),
+        headers: headers.unwrap_or_default(),
     }
 }
 

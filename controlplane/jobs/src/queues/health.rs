@@ -12,8 +12,12 @@ pub(super) struct QueueHealth {
     /// The number of failed attempts since the last success.
     failures: u64,
     latest_cause: String,
+    /// The task that all these attempts belong to, if it is one.
+    only_failure: Option<RunId>,
     /// The latest task that keeps losing its worker, and its number of lost attempts.
     suspect: Option<(RunId, u32)>,
+    /// The latest task that alone is throttled, and its number of attempts.
+    throttled: Option<(RunId, u32)>,
 }
 
 impl QueueHealth {
@@ -21,7 +25,8 @@ impl QueueHealth {
         self.failures = 0;
     }
 
-    pub(super) fn count_failure(&mut self, job: &str, cause: &str) {
+    pub(super) fn count_failure(&mut self, job: &str, run: RunId, cause: &str) {
+        self.only_failure = (self.failures == 0 || self.is_only_failure(run)).then_some(run);
         self.failures += 1;
         cause.clone_into(&mut self.latest_cause);
 
@@ -30,6 +35,21 @@ impl QueueHealth {
                 "the last {MIN_FAILURES} attempts of tasks of job {job} have failed: {cause}"
             );
         }
+    }
+
+    /// Continues the count of an earlier scheduler.
+    pub(super) fn restore(&mut self, failures: u64, latest_cause: String) {
+        self.failures = failures;
+        self.latest_cause = latest_cause;
+    }
+
+    /// Whether no other task than `run` has failed since the last success.
+    pub(super) fn is_only_failure(&self, run: RunId) -> bool {
+        self.only_failure == Some(run)
+    }
+
+    pub(super) fn count_throttled(&mut self, run: RunId, attempts: u32) {
+        self.throttled = Some((run, attempts));
     }
 
     pub(super) fn count_loss(&mut self, run: RunId, losses: u32) {
@@ -43,6 +63,14 @@ impl QueueHealth {
             return Some(format!(
                 "the last {} attempts have failed: {}",
                 self.failures, self.latest_cause
+            ));
+        }
+
+        let is_unfinished = |run| state.run_or_task(run).is_some_and(|it| it.ending().is_none());
+        if let Some((run, attempts)) = self.throttled.filter(|(run, _)| is_unfinished(*run)) {
+            return Some(format!(
+                "run {} was throttled {attempts} times, and pauses its queue each time",
+                run.0
             ));
         }
 

@@ -6,16 +6,20 @@
 
 pub(crate) mod api;
 mod health;
+pub(crate) mod intake;
 mod pacer;
 mod queue;
+mod streak;
 
 use std::collections::BTreeMap;
 
+use documents::job_index::Jobs;
 use documents::schedule::{JobName, JobSpec, QueuePolicy};
 use jiff::Timestamp;
 
 use self::queue::Queue;
 pub(crate) use self::queue::{AttemptEnd, MAX_RETRY_AFTER, Verdict};
+use self::streak::Streak;
 use crate::FastMap;
 use crate::job_timers::JobTimers;
 use crate::state::{RunId, State};
@@ -148,6 +152,31 @@ impl Queues {
         now: Timestamp,
     ) -> Verdict {
         self.queue(&spec.name).judge(spec, end, now)
+    }
+
+    /// The end of the pause that a handler has asked for, if one is under way.
+    pub(crate) fn paused_until(&self, job: &str, now: Timestamp) -> Option<Timestamp> {
+        self.by_job.get(job)?.pacer.paused_until().filter(|end| *end > now)
+    }
+
+    /// Ends the pause that a handler has asked for, and looks at the job's tasks.
+    pub(crate) fn resume(&mut self, job: &JobName, now: Timestamp) {
+        if let Some(queue) = self.by_job.get_mut(job) {
+            queue.pacer.end_pause(now);
+        }
+        self.wake(job, now);
+    }
+
+    /// Derives the failed attempts since each job's last success from its unfinished tasks.
+    pub(crate) fn restore_health(&mut self, state: &State, jobs: &Jobs) {
+        for (job, tasks) in state.tasks().jobs() {
+            let spec = jobs.get(job).filter(|spec| spec.check_interval().is_none());
+            let streak = spec.and_then(|spec| streak::of(state, &spec, tasks));
+
+            if let Some(Streak { failures, latest_cause }) = streak {
+                self.queue(job).health.restore(failures, latest_cause);
+            }
+        }
     }
 
     /// Forgets the failures of a queue that has run empty.

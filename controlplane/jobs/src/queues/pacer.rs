@@ -28,13 +28,23 @@ impl Pacer {
         self.pause = self.pause.map(|(start, length)| (start.min(now), length));
 
         let paced = self.last_start.map(|start| after(start, interval));
-        let resumed = self.pause.map(|(start, length)| after(start, length));
-        paced.max(resumed).unwrap_or(now)
+        paced.max(self.paused_until()).unwrap_or(now)
+    }
+
+    /// The end of the latest pause, which may have passed.
+    pub(super) fn paused_until(&self) -> Option<Timestamp> {
+        self.pause.map(|(start, length)| after(start, length))
+    }
+
+    pub(super) fn end_pause(&mut self, now: Timestamp) {
+        self.pause = self.pause.map(|_| (now, Duration::ZERO));
     }
 
     pub(super) fn count_start(&mut self, interval: Duration, now: Timestamp) {
         let earliest = now.saturating_sub(MAX_CATCH_UP.saturating_sub(interval)).unwrap_or(now);
-        let planned = self.last_start.map_or(now, |start| after(start, interval));
+        // The time of a pause is not caught up on.
+        let resumed = self.paused_until().map_or(earliest, |end| end.min(now));
+        let planned = self.last_start.map_or(now, |start| after(start, interval)).max(resumed);
         self.last_start = Some(planned.clamp(earliest, now));
     }
 
@@ -72,6 +82,18 @@ mod tests {
 
             assert_eq!(starts, 10 * rate + 1);
         }
+    }
+
+    #[test]
+    fn a_pause_ends_without_a_burst() {
+        let interval = Duration::from_millis(10);
+        let end = Timestamp::UNIX_EPOCH + Duration::from_secs(1);
+        let mut pacer = Pacer::default();
+        pacer.count_start(interval, Timestamp::UNIX_EPOCH);
+        pacer.pause(Duration::from_secs(1), Timestamp::UNIX_EPOCH);
+
+        pacer.count_start(interval, end);
+        assert_eq!(pacer.next_start(interval, end), end + interval);
     }
 
     #[test]

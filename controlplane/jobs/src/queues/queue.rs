@@ -14,6 +14,8 @@ use crate::state::{Ending, RunId};
 pub(crate) const MAX_RETRY_AFTER: Duration = Duration::from_secs(3_600);
 /// Minimum pause of a throttled queue.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// Number of throttled attempts from which a task is to blame, unless other tasks fail, too.
+const MIN_OWN_THROTTLES: u32 = 5;
 
 /// How an attempt of a task has ended.
 pub(crate) struct AttemptEnd<'a> {
@@ -26,6 +28,8 @@ pub(crate) struct AttemptEnd<'a> {
     pub(crate) retry_after: Option<Duration>,
     /// The number of the task's lost attempts, including this one.
     pub(crate) losses: u32,
+    /// The number of the task's attempts that have used no retry, including this one.
+    pub(crate) free_attempts: u32,
 }
 
 /// What follows the end of an attempt.
@@ -37,7 +41,7 @@ pub(crate) enum Verdict {
     Final,
     /// The task has reached `maxLostAttempts`.
     TooManyLosses,
-    /// The handler has asked for a pause of this length. The attempt uses no retry.
+    /// The handler has asked for a pause. The task waits this long, and the attempt uses no retry.
     Throttled(Duration),
 }
 
@@ -69,7 +73,7 @@ impl Queue {
             }
             // The checks of `waitFor` are expected to fail.
             Ending::Failed | Ending::TimedOut if spec.check_interval().is_none() => {
-                self.health.count_failure(&spec.name, end.cause);
+                self.health.count_failure(&spec.name, end.run, end.cause);
                 self.judge_failure(spec, end, now)
             }
             _ => Verdict::Ordinary,
@@ -90,8 +94,20 @@ impl Queue {
         let pause = end.retry_after.unwrap_or_default().clamp(MIN_PAUSE, MAX_RETRY_AFTER);
         self.pacer.pause(pause, now);
         match spec.delivery {
-            Delivery::AtLeastOnce => Verdict::Throttled(pause),
+            Delivery::AtLeastOnce => Verdict::Throttled(self.own_delay(end, pause)),
             Delivery::AtMostOnce => Verdict::Ordinary,
         }
+    }
+
+    /// How long a throttled task waits. One that alone is throttled again and again waits ever longer,
+    /// since each of its attempts pauses them all.
+    fn own_delay(&mut self, end: &AttemptEnd<'_>, pause: Duration) -> Duration {
+        let excess = end.free_attempts.checked_sub(MIN_OWN_THROTTLES);
+        let Some(excess) = excess.filter(|_| self.health.is_only_failure(end.run)) else {
+            return pause;
+        };
+
+        self.health.count_throttled(end.run, end.free_attempts);
+        pause.saturating_mul(2_u32.saturating_pow(excess + 1)).min(MAX_RETRY_AFTER)
     }
 }

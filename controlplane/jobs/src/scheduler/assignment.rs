@@ -62,6 +62,15 @@ fn running_on(model: &Model, run: RunId, worker: WorkerId) -> Option<(FencingTok
     run.token.filter(|_| is_there).map(|token| (token, run.session))
 }
 
+/// The day that a run is for, which is the same for all steps of a graph. `None` for a task.
+fn local_date(model: &Model, id: RunId) -> Option<jiff::civil::Date> {
+    let run = model.state.run(id).filter(|run| run.task.is_none())?;
+    let root = model.state.run(run.graph(id)).and_then(|root| model.known(&root.job));
+    let known = root.or_else(|| model.known(&run.job))?;
+
+    Some(known.spec.zone.to_datetime(run.scheduled).date())
+}
+
 pub(super) fn rank(model: &Model, queues: &Queues, id: RunId, run: &Run, priority: i32) -> Rank {
     Rank {
         priority: Reverse(priority),
@@ -435,8 +444,19 @@ impl Scheduler {
         match secrets.and_then(|secrets| Ok((secrets, step?))) {
             Ok((secrets, step)) => {
                 let task = self.model.state.tasks().input(&spec.name, id);
-                let launch =
-                    Launch { run: id, attempt, token, scheduled, part, spec, secrets, step, task };
+                let date = local_date(&self.model, id);
+                let launch = Launch {
+                    run: id,
+                    attempt,
+                    token,
+                    scheduled,
+                    date,
+                    part,
+                    spec,
+                    secrets,
+                    step,
+                    task,
+                };
                 self.workers.order_sent(worker);
                 self.effects.push(Effect::Launch(worker, launch));
             }

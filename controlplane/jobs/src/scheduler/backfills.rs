@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::Scheduler;
 use super::cancellation::BACKFILL_CANCELLED;
 use super::model::Model;
+use super::open_failures::is_open_failure;
 use super::request_error::{RequestError, UnknownJob};
 use super::spec_cache::KnownJob;
 use crate::state::{Cause, Run, RunId};
@@ -118,6 +119,36 @@ fn due_instants(
     Ok(due)
 }
 
+/// Repeats the open failures whose times an edit has removed from the schedule: with a due instant of
+/// the same day, or else at their own times.
+fn add_rescheduled_failures(
+    model: &Model,
+    spec: &JobSpec,
+    period: RangeInclusive<Timestamp>,
+    instants: &mut InstantsInHistory,
+    due: &mut Vec<(Timestamp, Timestamp)>,
+) {
+    let day = |at: Timestamp| spec.zone.to_datetime(at).date();
+    let is_left_out = |at: &Timestamp, runs: &mut Vec<RunId>| {
+        due.binary_search_by_key(at, |(_, at)| *at).is_err()
+            && runs.iter().any(|id| is_open_failure(model, *id))
+    };
+    let left_out: Vec<_> = instants.failed.extract_if(period, is_left_out).collect();
+
+    for (failed_at, runs) in left_out {
+        let position = due.partition_point(|(_, at)| *at < failed_at);
+        let neighbours = due.iter().skip(position.saturating_sub(1)).take(2);
+        let is_free =
+            |at: &Timestamp| day(*at) == day(failed_at) && !instants.failed.contains_key(at);
+
+        let same_day = neighbours.map(|(_, at)| *at).find(is_free);
+        if same_day.is_none() {
+            due.insert(position, (just_before(failed_at), failed_at));
+        }
+        instants.failed.insert(same_day.unwrap_or(failed_at), runs);
+    }
+}
+
 fn instants_in_history(model: &Model, job: &JobName) -> InstantsInHistory {
     let mut graph_runs: BTreeMap<RunId, Vec<(RunId, &Run)>> = BTreeMap::new();
     for id in model.graphs.steps_of(job).iter().flat_map(|step| model.state.runs_of(step).all()) {
@@ -137,7 +168,9 @@ fn instants_in_history(model: &Model, job: &JobName) -> InstantsInHistory {
             continue;
         }
         instants.ended.insert(at);
-        if runs.iter().any(|(_, run)| run.has_failed()) {
+        let is_dismissed = runs.iter().any(|(_, run)| run.is_dismissed)
+            && !runs.iter().any(|(_, run)| run.needs_attention());
+        if !is_dismissed && runs.iter().any(|(_, run)| run.has_failed()) {
             instants.failed.insert(at, runs.iter().map(|(id, _)| *id).collect());
         }
     }
@@ -169,8 +202,13 @@ impl Scheduler {
             let periods = failed.iter().filter_map(|id| self.model.state.run(*id)?.after);
             let after = periods.fold(after, Timestamp::min);
             // Dropping a failed run later would mark the instant as missing again.
+            let is_open = failed.iter().any(|id| is_open_failure(&self.model, *id));
             failed.into_iter().for_each(|id| self.forget(id));
-            self.create(&name, at, Some(after), Cause::Backfill, now);
+
+            let run = self.create(&name, at, Some(after), Cause::Backfill, now);
+            if is_open {
+                self.mark_repetition(run);
+            }
         }
         Ok(self.runs_since(first))
     }
@@ -238,13 +276,14 @@ impl Scheduler {
         // The range may predate the job.
         let schedule = schedule.since_before(from);
         let is_all = rerun == Some(Rerun::All);
-        let due = due_instants(
+        let mut due = due_instants(
             &self.model,
             (spec, &schedule),
             (from, to),
             &instants,
             (is_all, self.runs_per_instant(spec)),
         )?;
+        add_rescheduled_failures(&self.model, spec, from..=to, &mut instants, &mut due);
         Ok(Selection { known, due, instants, left_failed })
     }
 }

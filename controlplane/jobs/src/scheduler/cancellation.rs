@@ -8,6 +8,7 @@ use super::Scheduler;
 use super::history::{OldestSuccesses, supersedes_success};
 use super::missed::is_new;
 use super::model::Model;
+use super::open_failures::repeats_failure;
 use super::pipelines::edit_pipeline;
 use super::request_error::UnknownJob;
 use crate::state::{Cause, Change, RunId};
@@ -82,7 +83,10 @@ impl Scheduler {
             let has_started = started.contains(first);
             if has_started && !only_backfills {
                 self.stop(*id, "cancelled on request".into(), now);
-            } else if has_started || supersedes_success(&self.model, *id, &mut successes) {
+            } else if has_started
+                || repeats_failure(&self.model, *id)
+                || supersedes_success(&self.model, *id, &mut successes)
+            {
                 self.stop(*id, BACKFILL_CANCELLED.into(), now);
             } else {
                 // Without a trace in the history, the next backfill starts this instant again.

@@ -226,14 +226,22 @@ impl Slots {
         })
     }
 
-    /// The active run whose batch starts next when runs must not overlap: the oldest regular run,
-    /// or else the oldest backfill run. An [admitted](Self::admitted_backfill) one precedes both.
+    /// The active run whose batch starts next when runs must not overlap: the oldest scheduled or
+    /// manual run, then the oldest task, and then the oldest backfill run. An
+    /// [admitted](Self::admitted_backfill) one precedes them all.
     pub(super) fn next_in_turn(&self, model: &Model, job: &str) -> Option<RunId> {
         if let Some(admitted) = self.admitted_backfill(model, job) {
             return Some(admitted);
         }
         let (active, regular) =
             (&model.state.runs_of(job).active, model.index.regular_run_count(&model.state, job));
+
+        if (1..regular).contains(&model.index.task_run_count(job)) {
+            let is_backfill = |id| model.index.backfills(job).is_some_and(|runs| runs.contains(id));
+            let is_task = |id: &RunId| model.state.run(*id).is_some_and(|run| run.task.is_some());
+            return active.iter().find(|id| !is_backfill(*id) && !is_task(id)).copied();
+        }
+
         let first = *active.first()?;
         match model.index.backfills(job).filter(|runs| regular > 0 && runs.contains(&first)) {
             // Searching from the newest run skips the fewest runs of the backfill.
@@ -316,7 +324,8 @@ impl Scheduler {
         let status = |(name, slots): (&Arc<str>, &usize)| {
             let limit = Limit::Pool(name.clone());
             let parked = self.slots.parked.get(&limit).into_iter().flatten();
-            let waiting = parked.filter(|(_, id)| self.model.waits(*id)).count();
+            let waiting = parked.filter(|(_, id)| self.model.waits(*id));
+            let waiting = waiting.map(|(_, id)| 1 + self.tasks_waiting_beside(*id)).sum();
             PoolStatus {
                 name: name.to_string(),
                 slots: *slots,

@@ -201,7 +201,8 @@ impl Scheduler {
         let due = blocked
             .flat_map(|(_, it)| it.peek(&mut Cursor::default(), self.clock, MAX_COUNTED_JOBS));
         let queued = self.queue.runs().filter(|(at, id)| self.has_place(*id, *at));
-        queued.count() + due.filter(is_due).collect::<HashSet<_>>().len()
+        let queued: usize = queued.map(|(_, id)| 1 + self.tasks_waiting_beside(id)).sum();
+        queued + due.filter(is_due).collect::<HashSet<_>>().len()
     }
 
     pub(super) fn decide(
@@ -228,7 +229,9 @@ impl Scheduler {
         if kind(spec) != own {
             return self.timetables[kind(spec)].insert(now, &name);
         }
-        let active = self.model.index.regular_run_count(&self.model.state, &name) as u32;
+        // A queue with a backlog always has an active task, which would hold the schedule forever.
+        let regular = self.model.index.regular_run_count(&self.model.state, &name);
+        let active = regular.saturating_sub(self.model.index.task_run_count(&name)) as u32;
         if self.awaits_restart(spec, active) {
             return;
         }

@@ -35,6 +35,8 @@ pub struct Launch {
     pub token: FencingToken,
     /// The scheduled time of the run.
     pub scheduled: Timestamp,
+    /// The date of `scheduled` in the time zone of the graph's first job. Tasks have none.
+    pub date: Option<jiff::civil::Date>,
     /// The run's item and position, if it was created by `withItems` or `everyNode`.
     pub part: Option<Part>,
     /// The job, with the run's parameters applied.

@@ -171,8 +171,12 @@ impl Scheduler {
         if steps.iter().any(is_needed) {
             return;
         }
-        if let Some(run) =
-            self.model.state.run(first).filter(|run| run.ending() == Some(Ending::Succeeded))
+
+        let is_dismissed =
+            steps.iter().filter_map(|id| self.model.state.run(*id)).any(|it| it.is_dismissed);
+        if !is_dismissed
+            && let Some(run) =
+                self.model.state.run(first).filter(|run| run.ending() == Some(Ending::Succeeded))
             && let Some((after, mut record)) = run.after.zip(self.model.state.job(&run.job))
         {
             record.mark_missing(Span { after, until: run.scheduled });
@@ -183,7 +187,16 @@ impl Scheduler {
 
     /// Drops a run with its output.
     pub(super) fn forget(&mut self, run: RunId) {
+        // The change marks the time of a failed run as missing, but a dismissed one counts as done.
+        let dismissed =
+            self.model.state.run(run).filter(|it| it.is_dismissed && it.after.is_some());
+        let before =
+            dismissed.and_then(|it| Some((it.job.clone(), self.model.state.job(&it.job)?)));
+
         self.discard(run);
         self.record(Change::Forget(run));
+        if let Some((job, record)) = before {
+            self.record(Change::Job(job, record));
+        }
     }
 }

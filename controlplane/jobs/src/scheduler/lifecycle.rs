@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use super::cancellation::is_graph_cut_short;
 use super::fan_out::listed_items;
 use super::model::Model;
+use super::open_failures::repeats_failure;
 use super::pipelines::{PIPELINE_CANCELLED, edit_pipeline};
 use super::queue::Turn;
 use super::retention::stored_result;
@@ -277,6 +278,9 @@ impl Scheduler {
                 detail: detail.clone(),
                 stays_open,
             });
+        }
+        if ending == Ending::Cancelled && repeats_failure(&self.model, run) {
+            self.mark_repetition(run);
         }
         let reported = self.take_result(run);
         let result = stored_result(&self.model, run, &reported);

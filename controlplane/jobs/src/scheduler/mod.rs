@@ -191,6 +191,7 @@ impl Scheduler {
 
         scheduler.set_jobs(jobs, revision, now);
         scheduler.remove_deleted(gone);
+        scheduler.queues.restore_health(&scheduler.model.state, &scheduler.model.jobs);
         scheduler
     }
 
@@ -205,6 +206,7 @@ impl Scheduler {
         (scheduler.model.jobs, scheduler.timetables) = (jobs, timetables);
         scheduler.model.graphs = Graphs::new(&scheduler.model.jobs);
         scheduler.requeue_waiting();
+        scheduler.queues.restore_health(&scheduler.model.state, &scheduler.model.jobs);
         scheduler.expiries.restart_sweep();
         scheduler
     }

@@ -42,6 +42,18 @@ pub(super) fn delays_recovery(model: &Model, id: RunId, jobs: &[JobName]) -> boo
         || backfill.is_some_and(|root| continues(&root.job) || jobs.iter().any(continues))
 }
 
+/// Whether a run is the failed run of a backfill, and was not dismissed.
+pub(super) fn is_open_failure(model: &Model, id: RunId) -> bool {
+    let run = model.state.run(id);
+    run.is_some_and(|run| run.needs_attention() && model.state.belongs_to_backfill(id, run))
+}
+
+/// Whether a run belongs to the repetition of an open failure.
+pub(super) fn repeats_failure(model: &Model, id: RunId) -> bool {
+    let root = model.state.run(id).and_then(|run| model.state.run(run.graph(id)));
+    root.is_some_and(|root| root.repeats_failure)
+}
+
 /// Whether a job has a failed run of a backfill, or another failure since its latest success.
 fn has_failure(model: &Model, job: &JobName) -> bool {
     let newest = model.state.runs_of(job).ended.iter().rev().filter_map(|id| model.state.run(*id));
@@ -50,17 +62,24 @@ fn has_failure(model: &Model, job: &JobName) -> bool {
     model.index.open_failures(job).is_some() || since_success.any(Run::needs_attention)
 }
 
-fn describe_backfill(model: &Model, job: &JobName) -> Option<String> {
+pub(super) fn describe_backfill(model: &Model, job: &JobName) -> Option<String> {
     let open = model.index.open_failures(job)?;
-    let (scheduled, id) = open.first()?;
+    let (first, id) = open.first()?;
+    let (last, _) = open.last()?;
     let detail = &model.state.run(*id)?.detail;
-    let root = model.first_job_of(job)?.spec.name.clone();
+
+    let known = model.first_job_of(job)?;
+    let root = &known.spec.name;
+    let zone = &known.spec.zone;
+    let [from, to] = [first, last].map(|at| zone.to_datetime(*at).date());
 
     Some(format!(
-        "{} runs of backfills, the first is run {} for {scheduled}: {detail}; `corelane job backfill \
-         {root} --rerun failed` repeats them, and `corelane job dismiss {root}` accepts them",
+        "{} runs of backfills, the first is run {} for {}: {detail}; `corelane job backfill {root} \
+         --from {from} --to {to} --rerun failed` repeats them, and `corelane job dismiss {root}` \
+         accepts them",
         open.len(),
-        id.0
+        id.0,
+        first.display_with_offset(zone.to_offset(*first)),
     ))
 }
 
@@ -80,6 +99,14 @@ impl Scheduler {
         let same_instant = open.range((run.scheduled, RunId(0))..(run.scheduled, id));
         let earlier: Vec<RunId> = same_instant.map(|(_, id)| *id).collect();
         self.mark_dismissed(&earlier);
+    }
+
+    /// Keeps an open failure open if this run, which repeats it, is cancelled.
+    pub(super) fn mark_repetition(&mut self, id: RunId) {
+        if let Some(run) = self.model.state.run(id).filter(|run| !run.repeats_failure) {
+            let repetition = Run { repeats_failure: true, ..run.clone() };
+            self.record(Change::Run(id, repetition.into()));
+        }
     }
 
     fn mark_dismissed(&mut self, runs: &[RunId]) {

@@ -4,6 +4,7 @@ use documents::schedule::{JobName, Outcome, Variables, instant};
 use jiff::civil::DateTime;
 use jiff::{SignedDuration, Timestamp};
 
+use super::open_failures::is_open_failure;
 use super::pipeline_run::RunsToRepeat;
 use super::request_error::{RequestError, UnknownJob};
 use super::workers::kind;
@@ -63,6 +64,9 @@ impl Scheduler {
             self.forget(id);
         }
         for id in failed {
+            if is_open_failure(&self.model, id) {
+                self.mark_repetition(id);
+            }
             let detail = "asked for once more".into();
             self.record(Change::Retry { run: id, at: now, failures: 0, detail });
             let job = self.model.state.run(id).map(|run| run.job.clone());

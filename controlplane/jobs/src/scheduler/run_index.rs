@@ -16,6 +16,7 @@ pub(super) struct Entry {
     pub(super) is_running: bool,
     /// For the waiting run of a task: the end of its backoff.
     pub(super) task_ready_at: Option<Timestamp>,
+    is_active_task: bool,
     batch: RunId,
     /// The first run of the graph; `None` for a run that is neither a step nor an item.
     graph: Option<RunId>,
@@ -39,6 +40,7 @@ impl Entry {
                 }
                 _ => None,
             },
+            is_active_task: run.task.is_some() && run.ending().is_none(),
             batch: run.batch(id),
             graph: is_grouped.then(|| run.graph(id)),
             ending: run.ending(),
@@ -119,6 +121,8 @@ pub(super) struct RunIndex {
     open_failures: FastMap<JobName, BTreeSet<(Timestamp, RunId)>>,
     /// The tasks that wait as runs, by the end of their backoff.
     queued_tasks: FastMap<JobName, BTreeSet<(Timestamp, RunId)>>,
+    /// The waiting and running runs of tasks.
+    active_tasks: FastMap<JobName, BTreeSet<RunId>>,
 }
 
 impl RunIndex {
@@ -142,6 +146,9 @@ impl RunIndex {
         }
         if let Some(at) = entry.task_ready_at {
             self.queued_tasks.entry(job()).or_default().insert((at, id));
+        }
+        if entry.is_active_task {
+            self.active_tasks.entry(job()).or_default().insert(id);
         }
         if let Some(at) = entry.failed_instant.filter(|_| entry.is_backfill) {
             self.open_failures.entry(job()).or_default().insert((at, id));
@@ -173,6 +180,7 @@ impl RunIndex {
             }
         }
         remove_from(&mut self.backfills, job, &id);
+        remove_from(&mut self.active_tasks, job, &id);
         if let Some(at) = entry.failed_instant {
             remove_from(&mut self.open_failures, job, &(at, id));
         }
@@ -227,6 +235,11 @@ impl RunIndex {
 
     pub(super) fn backfills(&self, job: &str) -> Option<&BTreeSet<RunId>> {
         self.backfills.get(job)
+    }
+
+    /// The number of a job's active runs that are tasks.
+    pub(super) fn task_run_count(&self, job: &str) -> usize {
+        self.active_tasks.get(job).map_or(0, BTreeSet::len)
     }
 
     /// The number of a job's active runs that belong to no backfill.

@@ -10,6 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::missed::is_new;
+use super::open_failures::describe_backfill;
 use super::parameters::requested_parameters;
 use super::run_pages::MAX_LISTED_TASKS;
 use super::sensors::missing_run_reason;
@@ -236,10 +237,10 @@ impl Scheduler {
             depends_on: spec.depends_on.iter().map(|on| on.to_string()).collect(),
             state: state.into(),
             next: next.filter(|_| state == "Scheduled").map(|at| at.to_string()),
-            active: runs.active.len(),
+            active: runs.active.len() + self.tasks_behind_head(name),
             last: last.map(|(id, run)| self.run_status(id, run)),
             last_items,
-            reason: self.reason(spec, &job),
+            reason: self.reason(spec, &job).or_else(|| describe_backfill(&self.model, &spec.name)),
             parameters: masked_variables(&spec.parameters),
             tasks: self
                 .model
@@ -366,6 +367,14 @@ impl Scheduler {
                 format!("it is due at {}", whole_seconds(at))
             }
             _ => {
+                let pause = self.queues.paused_until(&run.job, self.clock);
+                if let Some(end) = pause.filter(|_| run.task.is_some()) {
+                    let end = whole_seconds(end);
+                    return format!(
+                        "the handler has throttled the queue until {end}; `job retry` ends that"
+                    );
+                }
+
                 let is_paced = run.task.is_some() && spec.queue.interval.is_some();
                 let reason = self.workers.why_full(
                     &self.workspaces.need(&self.model, id, run, spec),

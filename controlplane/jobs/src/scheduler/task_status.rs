@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use documents::schedule::JobName;
+use documents::schedule::{ConcurrencyPolicy, JobName};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +10,10 @@ use super::run_index::RunIndex;
 use super::{RunStatus, Scheduler};
 use crate::state::{Phase, RunId};
 use crate::tasks::JobTasks;
+
+/// Maximum number of a job's due tasks that count as waiting runs, in metrics and in lists of jobs
+/// and pools.
+const MAX_COUNTED_AS_RUNS: usize = 16;
 
 /// Numbers of tasks by state.
 #[derive(
@@ -64,6 +68,26 @@ impl Scheduler {
         Backlog {
             counts: TaskCounts::of(job, tasks, &self.model.index),
             oldest_due: earliest.filter(|due| *due <= self.clock),
+        }
+    }
+
+    /// The number of due tasks that count as runs although only the head of their queue is one.
+    pub(super) fn tasks_behind_head(&self, job: &str) -> usize {
+        let has_head = self.model.index.ready_task(job, self.clock).is_some();
+        let tasks = self.model.state.tasks().of(job).filter(|_| has_head);
+        tasks.map_or(0, |tasks| tasks.due(self.clock).take(MAX_COUNTED_AS_RUNS - 1).count())
+    }
+
+    /// If a run is the head of a queue, the number of further tasks that could start with it.
+    pub(super) fn tasks_waiting_beside(&self, id: RunId) -> usize {
+        let Some(run) = self.model.state.run(id).filter(|run| run.task.is_some()) else { return 0 };
+        let is_head = self.model.index.ready_task(&run.job, self.clock) == Some(id);
+        let policy = self.model.known(&run.job).map(|known| known.spec.policy.concurrency);
+
+        if is_head && policy == Some(ConcurrencyPolicy::Allow) {
+            self.tasks_behind_head(&run.job)
+        } else {
+            0
         }
     }
 

@@ -76,7 +76,7 @@ impl Scheduler {
         for runs in runs.chunks(MAX_RUNS_PER_CHANGE) {
             self.record(Change::Task(TaskChange::Repeat(job.clone(), runs.into(), now)));
         }
-        self.queues.wake(&job, now);
+        self.queues.resume(&job, now);
         Ok(runs)
     }
 
@@ -98,7 +98,7 @@ impl Scheduler {
         }
 
         self.record(Change::Task(TaskChange::Repeat(job.clone(), vec![id], now)));
-        self.queues.wake(job, now);
+        self.queues.resume(job, now);
         Ok(())
     }
 
@@ -178,6 +178,9 @@ impl Scheduler {
         let Some(run) = run else { return Verdict::Ordinary };
         let Some(known) = self.model.known(&run.job) else { return Verdict::Ordinary };
 
+        let attempts = run.tries.map_or(0, |tries| tries.count);
+        let free_attempts = attempts.saturating_sub(run.failures + u32::from(run.losses));
+
         let mut losses = lost_attempts(run);
         if ending == Ending::Unknown && known.spec.queue != QueuePolicy::default() {
             let counted = Run { losses: run.losses.saturating_add(1), ..run.clone() };
@@ -187,7 +190,7 @@ impl Scheduler {
 
         let status = self.reported.as_ref().and_then(|reported| reported.status);
         let retry_after = self.reported.as_ref().and_then(|reported| reported.retry_after);
-        let end = AttemptEnd { run: id, ending, cause, status, retry_after, losses };
+        let end = AttemptEnd { run: id, ending, cause, status, retry_after, losses, free_attempts };
         let verdict = self.queues.judge(&known.spec, &end, now);
 
         // The head has passed the pacer before this failure, which may have paused the queue.

@@ -178,6 +178,10 @@ pub struct Run {
     /// field, and keep no such run beyond the history limits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_dismissed: bool,
+    /// Whether this run of a backfill has replaced an open failure, which its cancellation must not
+    /// close. Older releases ignore this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub repeats_failure: bool,
 }
 
 fn is_zero(count: &u16) -> bool {
@@ -250,6 +254,7 @@ impl Run {
             task: None,
             losses: 0,
             is_dismissed: false,
+            repeats_failure: false,
         }
     }
 
@@ -293,9 +298,11 @@ impl Run {
         if let Phase::Ended(ending, _) = self.phase { Some(ending) } else { None }
     }
 
-    /// Whether the run has failed, and was not dismissed.
+    /// Whether the run has failed or is the cancelled repetition of a failure, and was not dismissed.
     pub(crate) fn needs_attention(&self) -> bool {
-        self.ending().is_some_and(Ending::is_failure) && !self.is_dismissed
+        let is_open =
+            |it: Ending| it.is_failure() || it == Ending::Cancelled && self.repeats_failure;
+        self.ending().is_some_and(is_open) && !self.is_dismissed
     }
 
     /// Whether the run has ended with a failure of its own, including a cancellation.

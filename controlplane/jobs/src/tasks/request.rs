@@ -1,10 +1,12 @@
 //! The tasks of an `enqueue` request: their checks, the limits of the table, and repeated IDs.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use documents::schedule::{ConcurrencyPolicy, JobName, JobSpec, Variables};
+use documents::schedule::{
+    InvalidTaskHeader, JobName, JobSpec, Variables, check_task_header, unsuitable_setting,
+};
 use jiff::{Span, SpanRelativeTo, Timestamp};
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize};
@@ -12,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::ids::id_key;
 use super::rows::{Row, Rows};
 use super::table::{JobTasks, Tasks};
-use super::task::{Fields, Millis, Stage, Task, millis, millis_not_before, pack_parameters};
+use super::task::{Fields, Millis, Stage, Task, millis, millis_not_before, pack_pairs};
 use crate::state::RunId;
 
 /// Maximum number of tasks in one request.
@@ -20,7 +22,9 @@ pub const MAX_TASKS_PER_REQUEST: usize = 1_000;
 /// Maximum size of a request's JSON.
 pub const MAX_TASK_REQUEST_BYTES: usize = 4 << 20;
 const MAX_BODY_BYTES: usize = 256 << 10;
-const MAX_ID_BYTES: usize = 255;
+/// Maximum length of a task's ID.
+pub const MAX_ID_BYTES: usize = 255;
+const MAX_HEADER_BYTES: usize = 8 << 10;
 const MAX_PRIORITY: u16 = 1_000;
 
 /// A task that an application hands over.
@@ -36,6 +40,10 @@ pub struct NewTask {
     /// Values for parameters of the job.
     #[serde(skip_serializing_if = "Variables::is_empty", deserialize_with = "null_as_empty")]
     pub parameters: Variables,
+    /// Headers for the request of an HTTP job; up to 8 KiB. The job's own headers win, and names with
+    /// `Corelane-` are not sent.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty", deserialize_with = "null_as_empty")]
+    pub headers: BTreeMap<String, String>,
     /// The time before the task starts, such as 30s, 1h30m or 2d.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay: Option<String>,
@@ -90,6 +98,10 @@ pub enum InvalidTask {
     BodyTooLarge,
     #[error("id: expected 1 to {MAX_ID_BYTES} bytes")]
     Id,
+    #[error("headers: {0}")]
+    Header(#[from] InvalidTaskHeader),
+    #[error("headers: expected at most {MAX_HEADER_BYTES} bytes of names and values")]
+    HeadersTooLarge,
     #[error("delay: expected a duration that ends before the year 9999, as in 30s, 1h30m or 2d")]
     Delay,
     #[error("at: expected a time in RFC 3339 before the year 9999, as in 2027-01-01T00:00:00Z")]
@@ -136,7 +148,7 @@ impl TaskError {
     }
 }
 
-/// A number of tasks, and the size of their bodies, parameters and IDs.
+/// A number of tasks, and the size of their bodies, headers, parameters and IDs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub(crate) tasks: usize,
@@ -172,9 +184,11 @@ impl std::fmt::Display for Usage {
 
 impl NewTask {
     /// The approximate size in the log.
-    pub(crate) fn size(&self) -> usize {
-        let parameters = self.parameters.iter().flat_map(|(name, value)| [name, value]);
-        16 + self.id.iter().chain(&self.body).chain(parameters).map(String::len).sum::<usize>()
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let pairs = self.parameters.iter().chain(&self.headers);
+        let texts = pairs.flat_map(|(name, value)| [name, value]);
+        16 + self.id.iter().chain(&self.body).chain(texts).map(String::len).sum::<usize>()
     }
 
     /// Checks the sizes and the times, and returns the delay in milliseconds.
@@ -191,6 +205,8 @@ impl NewTask {
         if self.priority.is_some_and(|priority| priority > MAX_PRIORITY) {
             return Err(InvalidTask::Priority);
         }
+        self.check_headers()?;
+
         let due = match (&self.delay, &self.at) {
             (None, None) => now,
             (Some(delay), None) => after(delay, now).ok_or(InvalidTask::Delay)?,
@@ -198,6 +214,15 @@ impl NewTask {
             (Some(_), Some(_)) => return Err(InvalidTask::DelayAndTime),
         };
         Ok(if due > now { millis_not_before(due) - millis(now) } else { 0 })
+    }
+
+    fn check_headers(&self) -> Result<(), InvalidTask> {
+        let bytes: usize = self.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+        if bytes > MAX_HEADER_BYTES {
+            return Err(InvalidTask::HeadersTooLarge);
+        }
+
+        Ok(self.headers.iter().try_for_each(|(name, value)| check_task_header(name, value))?)
     }
 }
 
@@ -252,14 +277,16 @@ impl Admission {
             });
             runs.push(first.unwrap_or(new));
             if first.is_none_or(|first| first == new) {
-                let (parameters, body) = (&pack_parameters(&task.parameters), task.body.as_deref());
+                let parameters = &pack_pairs(&task.parameters);
+                let headers = &pack_pairs(&task.headers);
                 let fields = Fields {
                     created: millis(now),
                     delay,
                     id,
                     parameters,
                     priority: task.priority.unwrap_or(0),
-                    body: body.map(str::as_bytes),
+                    headers,
+                    body: task.body.as_deref().map(str::as_bytes),
                 };
                 added =
                     Usage { tasks: added.tasks + 1, bytes: added.bytes + fields.counted_bytes() };
@@ -279,17 +306,4 @@ impl Admission {
             () => Ok(Self { runs, rows: Rows::encode(job, &mut rows.into_iter(), usize::MAX) }),
         }
     }
-}
-
-/// The setting with which one task would not be exactly one run.
-pub(crate) fn unsuitable_setting(spec: &JobSpec, has_dependents: bool) -> Option<&'static str> {
-    let settings = [
-        (spec.policy.concurrency == ConcurrencyPolicy::Replace, "concurrencyPolicy: Replace"),
-        (!spec.items.is_empty(), "withItems"),
-        (spec.pipeline.items_from.is_some(), "withItemsFrom"),
-        (spec.placement.every_node, "everyNode"),
-        (!spec.depends_on.is_empty(), "dependsOn, and is a step of a graph"),
-        (has_dependents, "dependent jobs, and begins a graph"),
-    ];
-    settings.into_iter().find(|(is_set, _)| *is_set).map(|(_, setting)| setting)
 }

@@ -14,6 +14,7 @@ use super::request::Usage;
 use super::rows::{Row, Rows};
 use super::task::{
     Fields, Millis, Priority, Stage, Task, TaskInput, millis, pack_progress, timestamp,
+    unpack_pairs,
 };
 use super::waiting::{Place, WaitingTasks};
 use crate::state::{Ending, Phase, Run, RunId, instant};
@@ -62,6 +63,13 @@ pub(crate) struct TaskDetails<'a> {
     pub(crate) has_id: bool,
     pub(crate) priority: Priority,
     pub(crate) body: Option<&'a [u8]>,
+    packed_headers: &'a [u8],
+}
+
+impl TaskDetails<'_> {
+    pub(crate) fn headers(&self) -> documents::schedule::Variables {
+        unpack_pairs(self.packed_headers)
+    }
 }
 
 /// The tasks of one job.
@@ -97,6 +105,19 @@ impl JobTasks {
         self.waiting.due_from(0)
     }
 
+    /// The waiting tasks that are due.
+    pub(crate) fn due(&self, now: Timestamp) -> impl Iterator<Item = RunId> {
+        self.waiting.due_until(millis(now))
+    }
+
+    /// The tasks that wait after an attempt, and are no runs.
+    pub(crate) fn attempted(&self) -> impl Iterator<Item = RunId> {
+        let waits = |task: &Task| {
+            task.stage != Stage::New && task.position().is_some_and(|(_, ending)| ending.is_none())
+        };
+        self.all.iter().filter(move |(_, task)| waits(task)).map(|(run, _)| *run)
+    }
+
     /// The tasks that wait for the end of a retry's backoff.
     pub(crate) fn in_backoff(&self, now: Timestamp) -> impl Iterator<Item = RunId> {
         let has_run = |run: &RunId| self.all.get(run).is_some_and(|task| task.stage != Stage::New);
@@ -110,8 +131,8 @@ impl JobTasks {
     }
 
     pub(crate) fn details(&self, run: RunId) -> Option<TaskDetails<'_>> {
-        let Fields { id, priority, body, .. } = self.all.get(&run)?.fields();
-        Some(TaskDetails { has_id: !id.is_empty(), priority, body })
+        let Fields { id, priority, headers, body, .. } = self.all.get(&run)?.fields();
+        Some(TaskDetails { has_id: !id.is_empty(), priority, body, packed_headers: headers })
     }
 
     /// The failed tasks, the oldest first, each with the end of its retention.

@@ -19,6 +19,8 @@ const MAX_DETAIL_BYTES: usize = 120;
 const BODY_TAG: u8 = 1;
 /// Precedes a priority other than 0 in the packed [`Fields`]. Requires feature level 6.
 const PRIORITY_TAG: u8 = 2;
+/// Precedes the headers in the packed [`Fields`], if there are any. Requires feature level 6.
+const HEADERS_TAG: u8 = 3;
 
 /// The precedence of a task among those of its job. Higher numbers start first.
 pub(super) type Priority = u16;
@@ -65,6 +67,10 @@ pub struct TaskInput {
     /// The request's body or the command's standard input, if the task has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<Arc<str>>,
+    /// The task's headers. A worker gets them among those of the job, so that one of any release
+    /// sends them.
+    #[serde(skip)]
+    pub headers: Variables,
 }
 
 /// The unchanging data of a task.
@@ -76,6 +82,8 @@ pub(super) struct Fields<'a> {
     /// Each name and each value, followed by NUL.
     pub(super) parameters: &'a [u8],
     pub(super) priority: Priority,
+    /// Packed like `parameters`.
+    pub(super) headers: &'a [u8],
     pub(super) body: Option<&'a [u8]>,
 }
 
@@ -90,6 +98,10 @@ impl Fields<'_> {
             out.push(PRIORITY_TAG);
             put_number(self.priority.into(), &mut out);
         }
+        if !self.headers.is_empty() {
+            out.push(HEADERS_TAG);
+            put_bytes(self.headers, &mut out);
+        }
         if let Some(body) = self.body {
             out.push(BODY_TAG);
             out.extend_from_slice(body);
@@ -99,13 +111,23 @@ impl Fields<'_> {
 
     /// The size that counts towards the limits.
     pub(super) fn counted_bytes(&self) -> usize {
-        self.id.len() + self.parameters.len() + self.body.map_or(0, <[u8]>::len)
+        self.id.len()
+            + self.parameters.len()
+            + self.headers.len()
+            + self.body.map_or(0, <[u8]>::len)
     }
 }
 
-pub(super) fn pack_parameters(parameters: &Variables) -> Vec<u8> {
-    let texts = parameters.iter().flat_map(|(name, value)| [name, value]);
+/// Packs parameters or headers.
+pub(super) fn pack_pairs(pairs: &Variables) -> Vec<u8> {
+    let texts = pairs.iter().flat_map(|(name, value)| [name, value]);
     texts.flat_map(|text| text.bytes().chain([0])).collect()
+}
+
+/// Reverses [`pack_pairs`].
+pub(super) fn unpack_pairs(packed: &[u8]) -> Variables {
+    let mut texts = packed.split(|byte| *byte == 0).map(|it| String::from_utf8_lossy(it).into());
+    std::iter::from_fn(|| texts.next().zip(texts.next())).collect()
 }
 
 /// Whether a task is a run, and its progress if it is not.
@@ -136,7 +158,13 @@ impl Task {
             priority = take_number(rest) as Priority;
         }
 
-        Fields { created, delay, id, parameters, priority, body: rest.get(1..) }
+        let mut headers = &[][..];
+        if let Some(after_tag) = rest.strip_prefix(&[HEADERS_TAG]) {
+            *rest = after_tag;
+            headers = take_bytes(rest);
+        }
+
+        Fields { created, delay, id, parameters, priority, headers, body: rest.get(1..) }
     }
 
     /// The time at which the task is due or has failed, with its ending. `None` while it is a run.
@@ -149,7 +177,7 @@ impl Task {
     }
 
     pub(super) fn input(&self, run: RunId) -> TaskInput {
-        let Fields { created, id, body, .. } = self.fields();
+        let Fields { created, id, headers, body, .. } = self.fields();
         let name = match id {
             [] => run.0.to_string(),
             id => net::percent::encode(&String::from_utf8_lossy(id)),
@@ -161,6 +189,7 @@ impl Task {
             id,
             name: Some(name),
             body: body.map(|body| String::from_utf8_lossy(body).into()),
+            headers: unpack_pairs(headers),
         }
     }
 
@@ -169,10 +198,7 @@ impl Task {
         let Fields { created, delay, id, parameters, .. } = self.fields();
         let mut run = Run::new(job.clone(), timestamp(created + delay), Cause::Request);
         run.task = Some(String::from_utf8_lossy(id).into());
-        let mut texts = parameters.split(|byte| *byte == 0).map(String::from_utf8_lossy);
-        while let Some((name, value)) = texts.next().zip(texts.next()) {
-            run.parameters.insert(name.into(), value.into());
-        }
+        run.parameters = unpack_pairs(parameters);
         if let Stage::Parked(progress) = &self.stage {
             unpack_progress(progress, &mut run);
         }

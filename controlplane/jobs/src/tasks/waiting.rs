@@ -45,6 +45,14 @@ impl WaitingTasks {
         })
     }
 
+    /// The tasks that are due at `latest` or earlier.
+    pub(super) fn due_until(&self, latest: Millis) -> impl Iterator<Item = RunId> {
+        let lists = self.0.values().rev();
+        let due =
+            lists.flat_map(move |list| list.iter().take_while(move |((at, _), ())| *at <= latest));
+        due.map(|((_, run), ())| *run)
+    }
+
     /// The tasks that are due at `earliest` or later.
     pub(super) fn due_from(&self, earliest: Millis) -> impl Iterator<Item = RunId> {
         let lists = self.0.values().rev();

@@ -1,7 +1,7 @@
 //! Tests of the failures that stay open: failed days of backfills, and dropped runs.
 
 use documents::schedule::JobEvent;
-use jobs::Ending::{Failed, Succeeded};
+use jobs::Ending::{Cancelled, Failed, Succeeded};
 use jobs::{BackfillPlan, BackfillRange, Rerun, RunId};
 
 use super::at;
@@ -156,4 +156,84 @@ fn a_repetition_that_fails_again_posts_no_recovery() {
         assert_eq!(failed_runs(&harness).len(), 1);
         assert_eq!(recoveries(&harness), 0);
     }
+}
+
+#[test]
+fn a_cancelled_repetition_leaves_its_day_open() {
+    let mut harness = three_failed_days(false);
+    assert_eq!(backfill(&mut harness, Some(Rerun::Failed)), 3);
+
+    // One day is at its second step, and two have not started.
+    harness.end("etl", Succeeded);
+    harness.scheduler.cancel_all("etl", true, harness.now).expect("a job");
+    harness.end("load", Cancelled);
+    harness.fail_over();
+    harness.after(2 * 3_600);
+    run_all(&mut harness, &[]);
+
+    let problems = harness.scheduler.health().failed;
+    assert!(problems["etl"].starts_with("2 runs of backfills"), "{problems:?}");
+    assert!(problems["load"].starts_with("1 runs of backfills"), "{problems:?}");
+    assert_eq!(recoveries(&harness), 0);
+
+    assert_eq!(backfill(&mut harness, None), 3);
+    run_all(&mut harness, &[]);
+    assert!(harness.scheduler.health().failed.is_empty());
+}
+
+#[test]
+fn a_cancelled_repetition_of_one_step_leaves_its_day_open() {
+    let mut harness = three_failed_days(false);
+    let run =
+        harness.scheduler.run_again(failed_runs(&harness)[0], harness.now).expect("a failure");
+    harness.scheduler.cancel(run, harness.now).expect("a waiting run");
+    harness.after(0);
+
+    assert!(harness.scheduler.health().failed["load"].starts_with("3 runs of backfills"));
+}
+
+#[test]
+fn no_backfill_repeats_a_dismissed_day() {
+    let alone = || {
+        let mut harness = Harness::new(&[job("etl", "schedule: '0 2 * * *'")]);
+        backfill(&mut harness, None);
+        (0..10).for_each(|_| _ = harness.end("etl", Failed));
+        harness
+    };
+
+    for mut harness in [three_failed_days(false), alone()] {
+        harness.scheduler.dismiss_all("etl").expect("a job");
+        harness.after(60);
+
+        assert_eq!(backfill(&mut harness, None), 0);
+        assert_eq!(backfill(&mut harness, Some(Rerun::Failed)), 0);
+        assert_eq!(backfill(&mut harness, Some(Rerun::All)), 10);
+    }
+}
+
+#[test]
+fn a_rerun_closes_failed_days_after_an_edit_of_the_schedule() {
+    for schedule in ["0 1 * * *", "0 3 * * *", "0 2 1 * *"] {
+        let mut harness = three_failed_days(false);
+        let root = job("etl", &format!("schedule: '{schedule}'"));
+        harness.apply(&[root, job("load", "dependsOn: [etl]")]);
+
+        backfill(&mut harness, Some(Rerun::Failed));
+        run_all(&mut harness, &[]);
+        assert!(harness.scheduler.health().failed.is_empty(), "{schedule}");
+    }
+}
+
+#[test]
+fn steps_and_problems_have_the_local_date_of_the_first_job() {
+    let root = job("etl", "schedule: '0 0 2 * *', timeZone: Asia/Shanghai");
+    let mut harness = Harness::new(&[root, job("load", "dependsOn: [etl]")]);
+    backfill(&mut harness, None);
+
+    for (job, ending) in [("etl", Succeeded), ("load", Failed)] {
+        assert_eq!(harness.running[0].date, Some(jiff::civil::date(2026, 12, 2)));
+        harness.end(job, ending);
+    }
+    let problem = &harness.scheduler.health().failed["load"];
+    assert!(problem.contains("etl --from 2026-12-02 --to 2026-12-02 --rerun failed"), "{problem}");
 }

@@ -237,3 +237,121 @@ fn a_pause_also_holds_the_task_that_waits_for_the_freed_slot() {
     assert_eq!(harness.after(59), "");
     assert_eq!(harness.after(1), "a");
 }
+
+#[test]
+fn a_schedule_with_forbid_does_not_wait_for_the_backlog_of_its_own_job() {
+    for missed in ["latest", "skip"] {
+        let fields =
+            format!("schedule: '* * * * *', concurrencyPolicy: Forbid, missedRuns: {missed}");
+        let mut harness = Harness::new(&[job("a", &fields)]);
+        enqueue(&mut harness, "a", empty_tasks(100)).expect("room");
+        harness.after(0);
+        let is_task_next = |harness: &mut Harness| {
+            assert_eq!(harness.end("a", Succeeded), "a");
+            harness.running[0].task.is_some()
+        };
+
+        assert_eq!(harness.after(60), "a");
+        assert_eq!([(); 2].map(|()| is_task_next(&mut harness)), [false, true], "{missed}");
+
+        assert_eq!(harness.run("a"), "a");
+        assert_eq!([(); 2].map(|()| is_task_next(&mut harness)), [false, true], "{missed}");
+    }
+}
+
+#[test]
+fn up_to_sixteen_due_tasks_count_as_waiting_runs() {
+    for (tasks, waiting) in [(5, 4), (100, 16)] {
+        for is_pool in [true, false] {
+            let mut harness = one_slot(is_pool, "");
+            enqueue(&mut harness, "bulk", empty_tasks(tasks)).expect("room");
+            enqueue(&mut harness, "bulk", json!([{"delay": "1h"}])).expect("room");
+            harness.after(0);
+
+            let scheduler = &harness.scheduler;
+            assert_eq!(scheduler.job_list(None, 1, harness.now)[0].active, 1 + waiting);
+            assert_eq!(scheduler.pool_list()[0].waiting, if is_pool { waiting } else { 0 });
+            assert_eq!(scheduler.waiting_for_workers(), if is_pool { 0 } else { waiting });
+        }
+    }
+}
+
+#[test]
+fn a_new_scheduler_continues_the_streak_of_failures() {
+    let mut harness = Harness::new(&[job("a", "retries: {limit: 5, backoff: 1h, maxBackoff: 1h}")]);
+    enqueue(&mut harness, "a", empty_tasks(11)).expect("room");
+    harness.after(0);
+
+    for _ in 0..10 {
+        assert!(harness.scheduler.health().failing_tasks.is_empty());
+        harness.end("a", Failed);
+        harness.fail_over();
+    }
+    assert_eq!(
+        harness.scheduler.health().failing_tasks["a"],
+        "the last 10 attempts have failed: exit"
+    );
+
+    harness.after(1);
+    harness.end("a", Succeeded);
+    harness.fail_over();
+    assert!(harness.scheduler.health().failing_tasks.is_empty());
+}
+
+#[test]
+fn a_task_that_alone_is_throttled_waits_ever_longer_and_is_reported() {
+    let mut harness = Harness::new(&[http_job("a", "queue: {rate: 1}")]);
+    enqueue(&mut harness, "a", json!([{"priority": 1}])).expect("room");
+    enqueue(&mut harness, "a", empty_tasks(200)).expect("room");
+
+    let mut throttled = 0;
+    for _ in 0..100 {
+        harness.after(1);
+        if running(&harness) == [1] {
+            respond(&mut harness, 429, None);
+            throttled += 1;
+        } else {
+            harness.end("a", Succeeded);
+        }
+    }
+
+    assert!(throttled < 20, "{throttled}");
+    assert!(harness.scheduler.health().failing_tasks["a"].starts_with("run 1 was throttled"));
+}
+
+#[test]
+fn a_retry_ends_a_pause_that_the_tasks_name() {
+    let mut harness = Harness::new(&[http_job("a", "queue: {rate: 1}")]);
+    enqueue(&mut harness, "a", empty_tasks(2)).expect("room");
+    harness.after(0);
+    respond(&mut harness, 429, Some(3_600));
+
+    assert_eq!(harness.after(60), "");
+    let detail = harness.scheduler.run_list(Some("a")).remove(0).detail;
+    assert!(detail.contains("throttled the queue until 2027-01-01T01:00:00Z"), "{detail}");
+
+    harness.scheduler.retry_tasks("a", harness.now).expect("a job");
+    assert_eq!(harness.after(0), "a");
+}
+
+#[test]
+fn headers_are_stored_with_their_task_and_checked() {
+    let mut harness = Harness::new(&[http_job("a", "")]);
+    let task =
+        json!({"headers": {"X-Event": "pusé", "X-Empty": ""}, "priority": 3, "body": "\u{3}"});
+    enqueue(&mut harness, "a", json!([task])).expect("room");
+    harness.fail_over();
+    harness.after(0);
+
+    let input = harness.running[0].task.as_ref().expect("a task");
+    assert_eq!(json!(input.headers), task["headers"]);
+    assert_eq!(input.body.as_deref(), Some("\u{3}"));
+
+    let long = "x".repeat(8 << 10);
+    for (name, value) in
+        [("Host", "a"), ("cookie", "a"), ("a b", "c"), ("A", "b\r\nC: d"), ("A", &long)]
+    {
+        let task = json!([{"headers": {name: value}}]);
+        assert_eq!(enqueue(&mut harness, "a", task), Err(400), "{name}");
+    }
+}

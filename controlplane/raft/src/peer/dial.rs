@@ -23,6 +23,8 @@ pub struct Peer {
     address: String,
     /// Whether to dial `address` even if a newer address of the node is known.
     is_fixed: bool,
+    /// Whether a call that fails on a reused connection is sent again on a new one.
+    may_resend: bool,
     connection: Option<TlsStream<TcpStream>>,
 }
 
@@ -30,12 +32,19 @@ impl Peer {
     /// Creates an RPC client for `node`. It dials `address`, unless `endpoint` has learned a newer
     /// address of that node.
     pub fn new(endpoint: Arc<Endpoint>, node: NodeId, address: &str) -> Self {
-        Self { endpoint, node, address: address.into(), is_fixed: false, connection: None }
+        let address = address.into();
+        Self { endpoint, node, address, is_fixed: false, may_resend: true, connection: None }
     }
 
     /// A client that dials only `address`, to probe whether the node is there.
     pub fn at(endpoint: Arc<Endpoint>, node: NodeId, address: &str) -> Self {
         Self { is_fixed: true, ..Self::new(endpoint, node, address) }
+    }
+
+    /// Sets whether a call that fails on a reused connection is sent again, as it is by default. The
+    /// node may then execute it twice.
+    pub fn set_resend(&mut self, may_resend: bool) {
+        self.may_resend = may_resend;
     }
 
     /// Whether the next call can reuse a connection.
@@ -68,10 +77,12 @@ impl Peer {
         // the next call would read the old one.
         let connection = self.connection.take();
         let exchange = async {
-            if let Some(mut connection) = connection
-                && let Ok(response) = exchange(&mut connection, service, call, body).await
-            {
-                return io::Result::Ok((connection, response));
+            if let Some(mut connection) = connection {
+                match exchange(&mut connection, service, call, body).await {
+                    Ok(response) => return Ok((connection, response)),
+                    Err(error) if !self.may_resend => return Err(error),
+                    Err(_) => {}
+                }
             }
             // The idle connection failed: the node may have restarted.
             let mut connection = self.connect().await?;
