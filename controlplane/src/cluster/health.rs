@@ -52,6 +52,8 @@ pub struct NodeHealth {
     /// The shared limits that a responsive cluster does not share in the same form, each with the names
     /// of such clusters.
     pub mismatched_limits: BTreeMap<String, Vec<String>>,
+    /// The limits whose `chargeAfter` has recently found no number in a response, and has no default.
+    pub uncharged_limits: Vec<String>,
     /// What the node's host lacks; empty unless the caller has asked for it.
     pub host_warnings: Vec<HostWarning>,
 }

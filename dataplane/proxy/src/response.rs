@@ -174,6 +174,7 @@ impl HttpProxy {
         };
         exchange.holdings.finish_slot(is_served, now);
         if let Some(charges) = exchange.holdings.limits.late_charges_mut() {
+            charges.read_status(head.status, &self.stats, self.now);
             charges.read_head(fields, bytes);
         }
         if let Some(invalidation) = exchange.routing.invalidation.take() {

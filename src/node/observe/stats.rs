@@ -205,6 +205,12 @@ impl NodeStatsSource {
         unhealthy.into_values().take(MAX_NAMED).collect()
     }
 
+    fn uncharged_limits(&self) -> Vec<String> {
+        let served = self.served.subscribe();
+        let limits = served.get().uncharged_limits(driver::clock::now());
+        limits.take(MAX_NAMED).map(String::from).collect()
+    }
+
     fn each_limit(&self) -> BTreeMap<String, LimitStats> {
         let served = self.served.subscribe();
         let mut limits: Vec<_> = served.get().counted_limits().collect();
@@ -257,6 +263,7 @@ impl StatsSource for NodeStatsSource {
             mismatched_limits: mismatched_limits(&policies, &self.clusters)
                 .take(MAX_NAMED)
                 .collect(),
+            uncharged_limits: self.uncharged_limits(),
             host_warnings: Vec::new(),
         }
     }

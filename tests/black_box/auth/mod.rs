@@ -4,6 +4,7 @@
 mod early_checks;
 mod explain;
 mod forward;
+mod model_apis;
 mod plans;
 mod preflights;
 mod quotas;

@@ -38,6 +38,10 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
             format!("is not shared by {}, so each side admits all of it", clusters.join(", "));
         kinds::SHARED_LIMIT_DIFFERS.problem(format!("Limit {limit}"), cause)
     }));
+    problems.extend(health.uncharged_limits.iter().map(|limit| {
+        let cause = "has charged nothing for responses without a number in the last 10 minutes";
+        kinds::USAGE_MISSING.problem(format!("Limit {limit}"), cause)
+    }));
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
     problems.extend(health.reload_errors.iter().map(rejected));
     problems.extend(inode_problem(subject, health.used_inodes, health.total_inodes));

@@ -49,6 +49,7 @@ fn reports_become_problems_at_their_thresholds() {
         (json!({"certificates": {"a": NOW + 1}}), Some("certificate_expiring Certificate a")),
         (json!({"certificates": {"a": NOW}}), Some("certificate_invalid Certificate a")),
         (json!({"reloadErrors": ["a.yaml:1: no kind"]}), Some("reload_rejected Node 1")),
+        (json!({"unchargedLimits": ["tokens"]}), Some("usage_missing Limit tokens")),
         (json!({"mismatchedLimits": {"api": ["west"]}}), Some("shared_limit_differs Limit api")),
         (json!({"jobs": {"loading": true}}), Some("starting Node 1")),
         (json!({"jobs": {"absent": {"a": "its state is kept"}}}), Some("job_absent Job a")),

@@ -129,7 +129,7 @@ impl Walk<'_> {
             return (false, "blocks the request with the rate 0".into());
         }
         let cost = plan.and_then(|plan| plan.method_cost(source.method)).unwrap_or(limit.cost());
-        let late = match plan.and_then(|plan| plan.late_charge.as_deref()) {
+        let late = match plan.and_then(|plan| Some(&plan.late_charge.as_ref()?.place)) {
             None if cost == 0 => return (true, "the request costs nothing".into()),
             None => String::new(),
             Some(LateCharge::Header(name)) => format!(" and the response's {name}"),

@@ -7,11 +7,14 @@
 
 use std::sync::Arc;
 
+use base::time::Now;
+use driver::telemetry::ProxyStats;
 use http_codec::{Fields, KnownHeader};
 use limit::managed::Operation;
 use routing::config::limits::LateCharge;
 
 use super::body_decoder::BodyDecoder;
+use super::charge_source::ChargeSource;
 use super::json_field::parse_tokens;
 use super::json_usage::JsonUsage;
 use super::managed_limits::Releases;
@@ -25,12 +28,20 @@ pub(crate) struct LateCharges {
     releases: Releases,
     /// The decoder of a compressed body.
     decoder: Option<BodyDecoder>,
+    /// Set for a successful response. Only such a one is expected to report a cost.
+    success: Option<Success>,
+}
+
+#[derive(Debug)]
+struct Success {
+    unix_seconds: u64,
+    stats: Arc<ProxyStats>,
 }
 
 #[derive(Debug)]
 struct PendingCharge {
     bucket: Vec<u8>,
-    source: Arc<LateCharge>,
+    source: Arc<ChargeSource>,
     body: JsonUsage,
 }
 
@@ -60,21 +71,32 @@ fn codings<'a>(fields: &'a Fields, bytes: &'a [u8]) -> impl Iterator<Item = &'a 
 
 impl PendingCharge {
     fn reads_body(&self) -> bool {
-        matches!(*self.source, LateCharge::JsonField(_))
+        matches!(self.source.place, LateCharge::JsonField(_))
     }
 }
 
 impl LateCharges {
     pub(super) fn new(releases: &Releases) -> Box<Self> {
-        Box::new(Self { pending: Vec::new(), releases: releases.clone(), decoder: None })
+        Box::new(Self {
+            pending: Vec::new(),
+            releases: releases.clone(),
+            decoder: None,
+            success: None,
+        })
     }
 
-    pub(super) fn add(&mut self, bucket: &[u8], source: &Arc<LateCharge>) {
+    pub(super) fn add(&mut self, bucket: &[u8], source: &Arc<ChargeSource>) {
         self.pending.push(PendingCharge {
             bucket: bucket.into(),
             source: source.clone(),
             body: JsonUsage::default(),
         });
+    }
+
+    /// Notes the status of the backend's final response, which has arrived at `now`.
+    pub(crate) fn read_status(&mut self, status: u16, stats: &Arc<ProxyStats>, now: Now) {
+        let success = || Success { unix_seconds: now.unix_seconds(), stats: stats.clone() };
+        self.success = (200..300).contains(&status).then(success);
     }
 
     /// Scans the backend's final response head for the costs of `chargeAfter` limits.
@@ -87,7 +109,7 @@ impl LateCharges {
                 .is_some_and(|it| it.eq_ignore_ascii_case(EVENT_STREAM))
         });
         for PendingCharge { source, body, .. } in &mut self.pending {
-            if let LateCharge::JsonField(sums) = &**source {
+            if let LateCharge::JsonField(sums) = &source.place {
                 *body = JsonUsage::new(sums, is_event_stream);
             }
         }
@@ -104,7 +126,7 @@ impl LateCharges {
     pub(crate) fn read_body(&mut self, data: &[u8]) {
         let mut read = |data: &[u8]| {
             for PendingCharge { source, body, .. } in &mut self.pending {
-                if let LateCharge::JsonField(sums) = &**source {
+                if let LateCharge::JsonField(sums) = &source.place {
                     body.read(sums, data);
                 }
             }
@@ -134,7 +156,7 @@ impl LateCharges {
     /// returns a token count for that header's name.
     fn charge_headers(&mut self, tokens_in: impl Fn(&[u8]) -> Option<u32>) {
         self.pending.retain_mut(|PendingCharge { bucket, source, .. }| {
-            let LateCharge::Header(name) = &**source else { return true };
+            let LateCharge::Header(name) = &source.place else { return true };
             let tokens = tokens_in(name.as_bytes());
             charge(&self.releases, bucket, tokens);
             tokens.is_none()
@@ -145,9 +167,17 @@ impl LateCharges {
 impl Drop for LateCharges {
     fn drop(&mut self) {
         for PendingCharge { bucket, source, body } in &mut self.pending {
-            if let LateCharge::JsonField(sums) = &**source {
-                charge(&self.releases, bucket, body.tokens(sums));
-            }
+            let reported = match &source.place {
+                LateCharge::JsonField(sums) => body.tokens(sums),
+                LateCharge::Header(_) => None,
+            };
+
+            let tokens = reported.or_else(|| {
+                let success = self.success.as_ref()?;
+                success.stats.missing_usage.add(1);
+                source.note_missing(success.unix_seconds)
+            });
+            charge(&self.releases, bucket, tokens);
         }
     }
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use limit::Tokens;
 use routing::config::LimitView;
-use routing::config::limits::LateCharge;
 use store::Hasher;
 
+use super::charge_source::ChargeSource;
 use super::late_charge::LateCharges;
 use super::managed_limits::{Releases, Reservation};
 use crate::error::ProxyError;
@@ -102,7 +102,7 @@ impl LimitLedger {
     }
 
     /// Records that the cost which the response reports is owed to `bucket` (`chargeAfter`).
-    pub(super) fn owe(&mut self, bucket: &[u8], source: &Arc<LateCharge>, releases: &Releases) {
+    pub(super) fn owe(&mut self, bucket: &[u8], source: &Arc<ChargeSource>, releases: &Releases) {
         self.late_charges.get_or_insert_with(|| LateCharges::new(releases)).add(bucket, source);
     }
 

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use http_codec::Fields;
 use routing::config::access::is_below;
 use routing::config::input::Key;
-use routing::config::limits::{Condition, LateCharge, Plan};
+use routing::config::limits::{Condition, Plan};
 use routing::config::{KeyPart, LimitId, LimitView};
 use routing::route::aliases::Alias;
 use routing::route::query;
 
+use super::charge_source::ChargeSource;
 use super::limit_keys::KeySource;
 use crate::ActiveConfig;
 use crate::auth::RuleAuth;
@@ -24,19 +25,18 @@ pub(crate) struct LimitPlan {
     method_costs: Vec<(String, u32)>,
     /// Where a response reports its cost (`chargeAfter`). Shared with the requests that wait for
     /// their responses.
-    pub(crate) late_charge: Option<Arc<LateCharge>>,
+    pub(crate) late_charge: Option<Arc<ChargeSource>>,
     is_before_authentication: bool,
 }
 
 impl From<Plan> for LimitPlan {
-    fn from(
-        Plan { conditions, method_costs, late_charge, is_before_authentication }: Plan,
-    ) -> Self {
+    fn from(plan: Plan) -> Self {
+        let source = |place| Arc::new(ChargeSource::new(place, plan.default_late_charge));
         Self {
-            conditions,
-            method_costs,
-            late_charge: late_charge.map(Arc::new),
-            is_before_authentication,
+            conditions: plan.conditions,
+            method_costs: plan.method_costs,
+            late_charge: plan.late_charge.map(source),
+            is_before_authentication: plan.is_before_authentication,
         }
     }
 }

@@ -3,6 +3,7 @@
 pub(super) mod access;
 pub(super) mod adaptive_concurrency;
 mod body_decoder;
+mod charge_source;
 pub(super) mod circuit_breaker;
 mod json_field;
 mod json_usage;

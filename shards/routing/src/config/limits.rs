@@ -101,6 +101,8 @@ pub struct Plan {
     /// The response header or JSON field that reports an additional cost, which is charged
     /// afterwards (`chargeAfter`).
     pub late_charge: Option<LateCharge>,
+    /// The late charge of a successful response that reports no cost (`chargeAfter.default`).
+    pub default_late_charge: Option<u32>,
     /// Whether the limit applies before the AuthPolicies (`beforeAuthentication`).
     pub is_before_authentication: bool,
 }

@@ -65,6 +65,12 @@ static LATE_CHARGE: FieldType = FieldType::Object(&[
         "Field of the JSON body with the number of tokens. Of server-sent events, the last one with this \
          field counts. Of a list of up to 8 alternatives, the largest counts.",
     ),
+    optional(
+        "default",
+        TOKENS_OR_ZERO,
+        "Tokens for a successful response without the number. Without this field, such a response is \
+         free, and `corelane status` reports it.",
+    ),
 ]);
 
 /// The format of one value of a rate limit key. A missing header or query parameter has the empty

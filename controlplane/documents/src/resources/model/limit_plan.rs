@@ -25,11 +25,15 @@ pub(super) fn read(path: &str, node: &Node, namespace: &str, reader: &mut ModelR
         read.map_err(|it| reader.error(entry.at, format!("{path}.{}: {it}", shortened(&entry.key))))
             .ok()
     });
+    let conditions = conditions.collect();
+
     let text = |field: &str| node.get("chargeAfter")?.get(field)?.text();
+    let default_charge = node.get("chargeAfter").and_then(|it| reader.number(it, "default"));
     Plan {
-        conditions: conditions.collect(),
+        conditions,
         method_costs: method_costs(node).collect(),
         late_charge: field.or(text("header").map(|name| LateCharge::Header(name.into()))),
+        default_late_charge: default_charge.map(|tokens| tokens.value),
         is_before_authentication: is_true(node, "beforeAuthentication"),
     }
 }
