@@ -245,6 +245,18 @@ const REMEDIES: &[(&str, &str)] = &[
         "raise `maxSize` of [`bufferBody`](../proxy/filters.md#buffering-of-request-bodies)",
     ),
     (
+        "bad_signature",
+        "compare the sender's key with the [Secret](../jobs/webhooks.md), and check the clocks",
+    ),
+    ("task_loop", "give the job a URL that does not lead to an Enqueue filter"),
+    (
+        "tasks_full",
+        "repair the job's handler, purge failed tasks, or raise the [limits](../jobs/tasks.md#limits)",
+    ),
+    ("tasks_busy", "check the disk, and `corelane status`"),
+    ("tasks_unavailable", "`corelane status` shows a missing quorum or a full disk"),
+    ("tasks_closed", "remove the jobs that depend on the route's job"),
+    (
         "no_file",
         "check `root` and `stripPrefix`; some files are [never served](../proxy/static-files.md#files-that-are-never-served)",
     ),

@@ -85,6 +85,7 @@ fn report(what: &str, mut times: Vec<f64>) {
 fn setup(served: Publisher<ActiveConfig>) -> Setup {
     let control: Arc<ShardHandle> = Arc::default();
     let proxy = proxy::Setup {
+        tasks: None,
         traces: None,
         served,
         stats: control.protocols.http.clone(),

@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod config;
+pub(crate) mod enqueue;
 pub(crate) mod observe;
 pub(crate) mod options;
 pub(crate) mod random;

@@ -20,6 +20,7 @@ use crate::node::cluster::mesh::MeshInbox;
 use crate::node::cluster::replication;
 use crate::node::cluster::scheduler::{self, Jobs};
 use crate::node::config::{acme, keyspace};
+use crate::node::enqueue::TaskBridge;
 use crate::node::observe::logging::Log;
 use crate::node::observe::{access_log, traces};
 use crate::node::options::ServeOptions;
@@ -90,7 +91,9 @@ fn serve(
     }
     let jobs =
         Jobs::new(options, storage.path.as_deref(), &control.config.listeners, &shards.handles)?;
-    let proxies = ProxySetups::new(
+    let (tasks, task_ports) =
+        TaskBridge::new(&jobs.service, cores.len()).map_err(|error| error.to_string())?;
+    let mut proxies = ProxySetups::new(
         &control.config.listeners,
         (routes, &control.config.inputs),
         &mut control.config.endpoints,
@@ -99,6 +102,7 @@ fn serve(
         // Not the stored hash seed, with which request IDs would repeat after a restart.
         (max_connections, u64::from_ne_bytes(random()?)),
     )?;
+    proxies.connect_tasks(task_ports);
     let served = proxies.served.clone();
     replication::drop_stale_checkpoint(options, storage.path.as_deref())?;
     let awaited = replication::awaited_revision(
@@ -112,6 +116,7 @@ fn serve(
     let limits = start_limits(options, &mut shards, &control.cluster.links, &storage)?;
     let certificates = shards.certificates.clone();
     let mut shards = shards.start(proxies, &mut storage, log)?;
+    tasks.prepare_for(served.subscribe().get(), &shards.wakers).map_err(|it| it.to_string())?;
     let directory = control.cluster.links.directory().clone();
     let replication = replication::set_up(
         ports,
@@ -128,6 +133,7 @@ fn serve(
         served: &served,
         configured: &configured,
         jobs: &jobs,
+        tasks: &Arc::new(tasks),
         storage: &storage,
         replication: &replication,
         limits: &limits,

@@ -127,6 +127,7 @@ impl MeshProxy {
         let mut settings = Settings::default();
         let proxy = proxy::Setup {
             served: served.clone(),
+            tasks: None,
             stats: handle.protocols.http.clone(),
             causes: handle.protocols.http_errors.clone(),
             log: options.access_log,

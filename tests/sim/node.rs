@@ -112,6 +112,7 @@ fn proxy_of(
 ) -> proxy::Setup {
     proxy::Setup {
         served,
+        tasks: None,
         stats: control.protocols.http.clone(),
         causes: control.protocols.http_errors.clone(),
         log: None,

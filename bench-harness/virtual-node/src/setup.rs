@@ -96,6 +96,7 @@ impl Shards {
         let start = |(core, (endpoint, handle)): (usize, (MeshEndpoint, &Arc<ShardHandle>))| {
             let proxy = proxy::Setup {
                 served: routes.clone(),
+                tasks: None,
                 stats: handle.protocols.http.clone(),
                 causes: handle.protocols.http_errors.clone(),
                 log: None,

@@ -40,6 +40,17 @@ pub(super) fn named_by<'s>(
     references(route).filter_map(move |reference| object(store, route, &reference.name.value))
 }
 
+/// Rejects a route with a filter that gateways and sidecars cannot apply.
+pub(super) fn check_supported(store: &Store, route: &Object) -> Result<(), Problem> {
+    let mut filters = references(route).filter_map(|it| find(store, route, &it.name.value));
+    if filters.any(|filter| matches!(filter, Filter::Enqueue(_))) {
+        let message =
+            "the Enqueue filter needs a node with jobs, which a gateway or sidecar is not";
+        return Err(Problem::new("UnsupportedValue", message));
+    }
+    Ok(())
+}
+
 /// Describes the first ExtensionRef of a route whose HTTPFilter is missing or invalid.
 pub(super) fn unresolved(store: &Store, route: &Object) -> Option<Problem> {
     references(route).find_map(|reference| {

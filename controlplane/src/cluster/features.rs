@@ -75,6 +75,7 @@ const MATCH_SELECTORS: Feature =
 
 const WEB_OPTIONS: Feature =
     Feature { name: "header rules, body buffering and options of static files", level: 5 };
+const ENQUEUE: Feature = Feature { name: "the Enqueue filter", level: 6 };
 const REROUTES: Feature = Feature { name: "routing a request again", level: 5 };
 
 /// A version-gated feature, and the kind of configuration document that can use it.
@@ -219,6 +220,23 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
                 field.is_array() || field.as_str().is_some_and(|text| text.contains(" + "))
             })
         },
+    },
+    DocumentFeature {
+        feature: Feature { name: "chargeAfter.default", level: 6 },
+        kind: "RateLimitPolicy",
+        is_used: |policy| {
+            items(&policy["spec"]["limits"]).any(|it| has_any(&it["chargeAfter"], &["default"]))
+        },
+    },
+    DocumentFeature {
+        feature: ENQUEUE,
+        kind: "HTTPRoute",
+        is_used: |route| route_filters(route).any(|filter| filter["type"] == "Enqueue"),
+    },
+    DocumentFeature {
+        feature: ENQUEUE,
+        kind: "HTTPFilter",
+        is_used: |filter| filter["spec"]["type"] == "Enqueue",
     },
     DocumentFeature {
         feature: Feature { name: "sharedWith of a limit", level: 5 },

@@ -1,4 +1,5 @@
-//! Verifies credentials: JSON Web Tokens, API keys and the passwords of htpasswd files.
+//! Verifies credentials: JSON Web Tokens, API keys, the passwords of htpasswd files, and the signatures
+//! of webhooks.
 //!
 //! The control plane builds the tables and fetches the keys, and the proxy looks requests up in them.
 //! Nothing here does I/O, and no table holds a key or password in the clear.
@@ -13,6 +14,7 @@ mod key_store;
 mod secret;
 #[cfg(test)]
 mod tests;
+mod webhook;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,6 +27,7 @@ pub use jwk::{KeySet, KeySetError};
 pub use jwt::{TokenError, TokenVerifier, VerifiedToken};
 pub use key_store::KeyStore;
 pub use secret::{Credentials, EntryError, HTPASSWD};
+pub use webhook::{SigningKeyError, SigningKeys, SigningKeysByName, WebhookSignature};
 
 /// The credentials of Secrets, by `namespace/name`.
 pub type SecretsByName = HashMap<String, Arc<Credentials>>;
@@ -36,6 +39,8 @@ pub struct AuthInputs {
     pub secrets: SecretsByName,
     /// The public keys of each issuer of tokens.
     pub key_stores: HashMap<Issuer, Arc<KeyStore>>,
+    /// The keys of the Enqueue filters with a signature. Without its keys, a filter accepts nothing.
+    pub signing_keys: SigningKeysByName,
 }
 
 /// A text without the byte order mark that some editors write.

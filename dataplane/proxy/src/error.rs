@@ -87,6 +87,16 @@ causes! {
     NoRerouteTarget 500 "no_reroute_target": "The request was routed again, to a rule that its host and namespace do not have.";
     BadAccelRedirect 404 "bad_accel_redirect": "The backend has redirected the request internally, to a path that is not valid.";
     BodyNotKept 502 "body_not_kept": "The backend has handed the request on, but its body was too large to be sent again.";
+    BadSignature 401 "bad_signature": "The signature of the request is missing or wrong, or its time is more than five minutes away.";
+    BodyNotText 415 "body_not_text": "The request body must be UTF-8, without a Content-Encoding.";
+    BadTaskId 400 "bad_task_id": "The request must have an ID of 1 to 255 bytes of text.";
+    BadTaskValue 400 "bad_task_value": "A header or a parameter for the task is not UTF-8, or the parameter is too long.";
+    TaskHeadersTooLarge 431 "task_headers_too_large": "The headers for the task exceed 8 KiB.";
+    TaskLoop 508 "task_loop": "The request is the delivery of a task, and would become a task again.";
+    TasksFull 429 "tasks_full": "Too many tasks wait for their delivery. Retry-After has the number of seconds to wait.";
+    TasksBusy 503 "tasks_busy": "Too many requests wait to be stored as tasks. This one was not stored.";
+    TasksUnavailable 503 "tasks_unavailable": "The task was not committed in time, and may or may not exist. Repeat the request with the same ID.";
+    TasksClosed 500 "tasks_closed": "The job of the route takes no tasks. The log has the reason.";
     NoFile 404 "no_file": "No file has this path.";
     FileMethod 405 "file_method": "Files can only be requested with GET and HEAD.";
     FileForbidden 403 "file_forbidden": "The server has no permission to read this file.";

@@ -28,6 +28,7 @@ mod date;
 mod dead_peers;
 mod decoded_path;
 mod downstream;
+pub mod enqueue;
 mod error;
 mod error_response;
 mod exchange;
@@ -137,6 +138,8 @@ pub struct Setup {
     pub log: Option<LogSender>,
     /// The channel to the trace exporter, if tracing is on.
     pub traces: Option<TraceSetup>,
+    /// The rings to the node's job scheduler, if it has one.
+    pub tasks: Option<enqueue::TaskPort>,
     /// Number of file descriptors that the node may use for connections of all kinds.
     pub descriptors: u64,
     /// Seed of the random number generator for request IDs and load balancing.
@@ -164,6 +167,7 @@ pub struct HttpProxy {
     bodies: buffering::BodyBuffers,
     auth: auth::AuthRuntime,
     subrequests: subrequest::Subrequests,
+    tasks: Option<enqueue::TaskPort>,
     scratch: Scratch,
     served: Subscriber<ActiveConfig>,
     settings: ProxySettings,
@@ -212,6 +216,7 @@ impl HttpProxy {
             bodies,
             auth,
             subrequests: subrequest::Subrequests::default(),
+            tasks: setup.tasks,
             scratch: Scratch::new(&limits),
             served: setup.served.subscribe(),
             settings: ProxySettings::default(),
@@ -282,6 +287,7 @@ impl HttpProxy {
         self.close_removed_backends(cx);
         self.conclude_checks(cx);
         self.resume_limited_requests(cx);
+        self.receive_task_outcomes();
         self.complete_file_jobs(cx);
         while let Some(id) = self.auth.next_verified(&mut self.exchanges, self.now) {
             self.resume_request(cx, id, Wait::Filter, Resume::Start);
@@ -316,6 +322,7 @@ impl HttpProxy {
         self.send_mirrors(cx);
         self.send_subrequests(cx);
         self.auth.submit_verifications(cx.driver, &mut self.exchanges, self.now.mono);
+        self.tasks.iter_mut().for_each(enqueue::TaskPort::flush);
         self.begin_checks(cx);
         self.flush(cx);
         self.filters.maintain(cx.driver, &self.stats, self.now.mono);
@@ -355,6 +362,7 @@ impl HttpProxy {
             || self.reroutes.has_planned()
             || self.has_file_completions()
             || self.has_verified_credentials()
+            || self.has_task_outcomes()
             || self.subrequests.has_work()
             || !self.backends.removed.is_empty()
             || self.backends.checks.has_results()

@@ -16,6 +16,7 @@ use super::backend::selection::EndpointSelector;
 use super::backend::target::Target;
 use super::buffering::BodyBuffers;
 use super::cache::ShardCache;
+use super::enqueue::{self, TaskPort};
 use super::error::ProxyError;
 use super::exchange::{Exchange, Wait};
 use super::filter::FilterPlan;
@@ -70,6 +71,7 @@ pub(super) struct RulePhases<'a> {
     limits: LimitCheck<'a>,
     filters: &'a mut FilterRuntime,
     bodies: &'a mut BodyBuffers,
+    tasks: Option<&'a mut TaskPort>,
     cache: &'a mut ShardCache,
     endpoints: EndpointSelector<'a>,
 }
@@ -101,6 +103,7 @@ impl HttpProxy {
             limits: LimitCheck::new(buckets, &mut self.limit_checks),
             filters: &mut self.filters,
             bodies: &mut self.bodies,
+            tasks: self.tasks.as_mut(),
             cache: &mut self.cache,
             endpoints: EndpointSelector::new(&mut self.backends, &mut self.pending_requests),
         })
@@ -124,7 +127,9 @@ impl RulePhases<'_> {
         self.cx.check_body_length()?;
         self.charge_limits(client_target, Stage::All)?;
         self.run_filters()?;
+        enqueue::admit(&self.cx)?;
         self.bodies.begin(&mut self.cx)?;
+        enqueue::submit(&mut self.cx, self.tasks.as_deref_mut())?;
         self.cache.consult(&mut self.cx)?;
         let target = self.endpoints.select(&mut self.cx)?;
         adaptive_concurrency::admit(&mut self.cx, target.backend)?;

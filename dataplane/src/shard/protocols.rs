@@ -455,6 +455,7 @@ impl Protocols {
         if let Some(http) = &mut self.http
             && (http.is_due(cx.now)
                 || http.get().has_file_completions()
+                || http.get().has_task_outcomes()
                 || http.get().cache.has_new_purge()
                 || http.get().has_verified_credentials())
         {

@@ -139,6 +139,7 @@ impl Server {
         std::thread::spawn(move || writer.run(null));
         let proxy = proxy::Setup {
             served,
+            tasks: None,
             stats: control.protocols.http.clone(),
             causes: control.protocols.http_errors.clone(),
             log: senders.pop(),

@@ -18,5 +18,9 @@ pub(crate) fn inputs(
 ) -> AuthInputs {
     let trusted = trusted(upstream_ca.map(Path::to_owned));
     let key_stores = jwks::follow(&sources.issuers, &previous.key_stores, &trusted);
-    AuthInputs { secrets: sources.secrets.clone(), key_stores }
+    AuthInputs {
+        secrets: sources.secrets.clone(),
+        key_stores,
+        signing_keys: sources.signing_keys.clone(),
+    }
 }

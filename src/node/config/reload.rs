@@ -128,6 +128,7 @@ pub(crate) struct Reload {
     pub(crate) compiler: Arc<Compiler>,
     pub(crate) endpoints: EndpointRegistry,
     pub(crate) served: Publisher<ActiveConfig>,
+    pub(crate) tasks: Arc<crate::node::enqueue::TaskBridge>,
     pub(crate) settings: Publisher<Settings>,
     /// The settings from flags and files, without the values of CONFIG SET.
     pub(crate) configured: Arc<Mutex<Settings>>,
@@ -328,6 +329,7 @@ impl Reload {
     }
 
     fn publish(&mut self, read: Read, generation: u64) -> Result<String, String> {
+        self.tasks.prepare_for(&read.served, &self.wakers).map_err(|error| error.to_string())?;
         // Certificates first, because the new routes may enable TLS on a listener.
         let are_from_files = matches!(read.source, DocumentSource::Files(_));
         let uses_tls = read.listeners.tls_ports();

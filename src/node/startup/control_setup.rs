@@ -33,6 +33,7 @@ use crate::node::config::listeners::Listeners;
 use crate::node::config::reload::{self, ConfigStats, Reload};
 use crate::node::config::upstream_tls::UpstreamCertificates;
 use crate::node::config::{control, kubernetes};
+use crate::node::enqueue::TaskBridge;
 use crate::node::observe::access_log::LogThread;
 use crate::node::observe::host::HostCheck;
 use crate::node::observe::metrics::NodeView;
@@ -97,6 +98,7 @@ pub(crate) struct NodeServices<'a> {
     pub(crate) served: &'a Publisher<ActiveConfig>,
     pub(crate) configured: &'a Arc<Mutex<Settings>>,
     pub(crate) jobs: &'a Jobs,
+    pub(crate) tasks: &'a Arc<TaskBridge>,
     pub(crate) storage: &'a NodeStorage,
     pub(crate) replication: &'a Arc<Replication>,
     pub(crate) limits: &'a Arc<LimitService>,
@@ -266,6 +268,7 @@ impl ConfigSetup {
             shards: shards.handles.clone(),
             applied: self.applied,
             jobs: jobs.service.clone(),
+            tasks: node.tasks.clone(),
         }
     }
 }

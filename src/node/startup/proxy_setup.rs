@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use dataplane::publish::{Publisher, publication};
 use dataplane::shard::ShardHandle;
+use proxy::enqueue::TaskPort;
 use proxy::{ActiveConfig, ActiveInputs, EndpointRegistry, LogSender, Setup, TraceSetup};
 use routing::config::CompiledConfig;
 
@@ -34,11 +35,19 @@ impl ProxySetups {
             causes: control.protocols.http_errors.clone(),
             log: senders.next(),
             traces: tracers.next(),
+            tasks: None,
             descriptors: files,
             seed: seed.rotate_left(n),
         });
         let setups: Vec<Setup> = setups.collect();
         Ok(Self { served, setups: setups.into_iter() })
+    }
+
+    /// Gives each shard its rings to the job scheduler.
+    pub(crate) fn connect_tasks(&mut self, ports: Vec<TaskPort>) {
+        for (setup, port) in self.setups.as_mut_slice().iter_mut().zip(ports) {
+            setup.tasks = Some(port);
+        }
     }
 
     /// Takes the initial proxy state for the next shard.

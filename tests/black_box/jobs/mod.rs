@@ -13,3 +13,4 @@ mod schedules;
 pub(crate) mod single_node;
 mod task_routes;
 mod tasks;
+mod webhooks;

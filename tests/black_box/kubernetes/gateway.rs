@@ -141,6 +141,8 @@ fn applies_filters(api: &ApiServer) {
     api.apply("HTTPFilter", "shop/teapot", &filter("status: 418"));
     api.wait_for("HTTPRoute", "shop/tea", "web.ResolvedRefs=True");
     await_outcome(proxy(), "tea.test/", "418");
+    api.apply("HTTPFilter", "shop/teapot", "spec: {type: Enqueue, enqueue: {job: events}}");
+    api.wait_for("HTTPRoute", "shop/tea", "web.Accepted=False:UnsupportedValue");
     api.apply("HTTPFilter", "shop/teapot", &filter("status: tea"));
     api.wait_for("HTTPRoute", "shop/tea", "web.ResolvedRefs=False:InvalidFilter");
     await_outcome(proxy(), "tea.test/", "500");

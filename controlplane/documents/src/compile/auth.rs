@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use credentials::{Credentials, EntryError, SecretsByName};
+use credentials::{Credentials, EntryError, SecretsByName, SigningKeysByName};
 use routing::config::auth::{Auth, Issuer};
 use routing::config::input::{Backend, Route};
 
@@ -34,6 +34,8 @@ pub struct AuthSources {
     pub issuers: HashSet<Issuer>,
     /// TLS settings of the forward authentication services with `https://`.
     pub backend_tls: Vec<BackendTls>,
+    /// The keys of the Enqueue filters with a signature.
+    pub signing_keys: SigningKeysByName,
 }
 
 impl<'m> AuthRules<'m> {

@@ -103,6 +103,12 @@ impl DocumentIndex {
             || kind == JOB && self.jobs.contains(&job_name(&id.namespace, &id.name))
     }
 
+    /// The spec of a job that was stored with `apply`.
+    pub(crate) fn stored_job(&self, id: &Id) -> Option<Arc<crate::schedule::JobSpec>> {
+        let name = job_name(&id.namespace, &id.name);
+        super::read_spec(&name, &self.jobs.text(&name)?)
+    }
+
     pub(super) fn set_jobs(&mut self, jobs: &JobDocuments) {
         self.jobs = jobs.clone();
     }

@@ -187,6 +187,7 @@ impl<'a, 's> Routes<'a, 's> {
         mut listeners: BTreeSet<usize>,
         gateways: &[&'s Id],
     ) -> Result<(), Problem> {
+        filters::check_supported(self.resolver.store, object)?;
         if matches!(route.rules, RouteRules::Tcp(_)) {
             // Only server names tell connections apart, so the oldest TCPRoute gets all of them.
             listeners.retain(|position| match self.claimed.get(position) {

@@ -323,7 +323,9 @@ fn attach_route<'s>(
     let mut parents = Vec::new();
     for parent in route.parents.iter().filter(|parent| parent.is(Kind::Service)) {
         let service = parent.id(&object.id.namespace);
-        let rejected = check_parent(resolver, route, parent, &service).err().or_else(|| {
+        let checked = check_parent(resolver, route, parent, &service)
+            .and_then(|()| filters::check_supported(resolver.store, object));
+        let rejected = checked.err().or_else(|| {
             let ports = resolver.service(&service).map_or(0, |it| it.model.ports.len());
             let rows = match &route.rules {
                 RouteRules::Http(route) => {

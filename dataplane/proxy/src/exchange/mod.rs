@@ -189,6 +189,8 @@ pub(super) enum Wait {
     Body(Nanos),
     /// Waiting to be resumed in this turn, after the body has ended or has reached a limit.
     Buffered,
+    /// Waiting for the commit of the task that an Enqueue filter has submitted, until this time.
+    Commit(Nanos),
     /// Waiting for the planned step to the next rule. The head is not in `held_head` yet.
     Reroute,
     /// Waiting for the retry backoff to end. Meanwhile the request is kept in the retry buffer, not

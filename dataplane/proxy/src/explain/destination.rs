@@ -74,6 +74,15 @@ impl Walk<'_> {
                 RuleEnd::Status(status)
             }));
         }
+        if let Some(enqueue) = plan.and_then(|plan| plan.enqueue.as_ref()) {
+            let signed = enqueue.settings.signature.as_ref().map(|_| ", if its signature is valid");
+            self.history.explanation.result = format!(
+                "the request is stored as a task of the job {}{}",
+                enqueue.job,
+                signed.unwrap_or_default()
+            );
+            return Ok(Some(RuleEnd::Served));
+        }
         Ok(None)
     }
 

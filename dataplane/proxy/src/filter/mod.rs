@@ -136,6 +136,7 @@ impl Filter {
             Config::Compression(it) => Ok(Self::Compression(it.into())),
             Config::Cors(it) => Ok(Self::Cors(it.into())),
             Config::DirectResponse(it) => Ok(Self::DirectResponse(it.into())),
+            Config::Enqueue(_) => return None,
             Config::ErrorPages(it) => {
                 error_pages::ErrorPages::new(it, inputs).map(Self::ErrorPages)
             }

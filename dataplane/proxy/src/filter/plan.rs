@@ -18,6 +18,7 @@ use crate::auth::RuleAuth;
 use crate::backend::members::Members;
 use crate::body_stream::BodyStream;
 use crate::cache::CacheRule;
+use crate::enqueue::EnqueuePlan;
 use crate::error::ProxyError;
 use crate::files::Root;
 use crate::path_policy::PathPolicy;
@@ -41,6 +42,8 @@ pub(crate) struct FilterPlan {
     /// if the rule has an AuthPolicy.
     pub(crate) filters_before_caller: usize,
     pub(crate) options: RequestOptions,
+    /// The Enqueue filter, which takes the place of a backend.
+    pub(crate) enqueue: Option<Arc<EnqueuePlan>>,
     pub(crate) retry: Option<RuleRetry>,
     pub(crate) session: Option<SessionPlan>,
     filters: Vec<Filter>,
@@ -67,6 +70,7 @@ pub(crate) struct PlanInputs<'a> {
     pub(crate) paths: &'a Arc<PathPolicy>,
     /// The secret that signs session cookies. Empty if the node has none.
     pub(crate) session_key: &'a SessionKey,
+    pub(crate) signing_keys: &'a credentials::SigningKeysByName,
     /// Collects an error message for each file or directory that a filter names but cannot use.
     pub(crate) path_errors: &'a mut Vec<String>,
 }
@@ -115,8 +119,15 @@ impl PlanInputs<'_> {
 impl FilterPlan {
     pub(crate) fn new(filters: Filters, auth: RuleAuth, inputs: &mut PlanInputs<'_>) -> Self {
         let has_cache = filters.all().any(|filter| matches!(filter, config::Filter::Cache(_)));
+        let enqueue = filters.enqueues().next();
+        let enqueue =
+            enqueue.map(|it| EnqueuePlan::new(it, inputs.rule.route(), inputs.signing_keys));
         let Filters { list, backends: mut own_lists, access, faults, retry, session, .. } = filters;
-        let options = options_of(&list);
+        let mut options = options_of(&list);
+        if enqueue.is_some() {
+            let options = options.get_or_insert_default();
+            options.buffering = Some(EnqueuePlan::buffering(options.buffering));
+        }
         let mut backends = Vec::new();
         if !own_lists.is_empty() || !faults.is_empty() || session.is_some() {
             own_lists.resize(inputs.rule.backends().len(), Vec::new());
@@ -141,6 +152,7 @@ impl FilterPlan {
                 || auth.has_forward(),
             auth,
             options: options.unwrap_or_default(),
+            enqueue: enqueue.map(Arc::new),
             retry,
             session: session.map(|session| SessionPlan::new(session, inputs)),
             filters: build(list, inputs),

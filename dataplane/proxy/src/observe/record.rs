@@ -88,6 +88,14 @@ impl Record {
         }
     }
 
+    /// Records the run of the task that an Enqueue filter has stored.
+    pub(crate) fn set_run(&mut self, run: u64) {
+        if !self.line.is_empty() {
+            self.line.extend_from_slice(b",\"run\":");
+            http_codec::write::decimal(&mut self.line, run);
+        }
+    }
+
     /// Appends the decisions of the cache and of the AccessPolicies to the log line.
     pub(super) fn write_decisions(&mut self) {
         let line = &mut self.line;

@@ -9,6 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::access::Access;
 use super::auth::Auth;
+use super::enqueue::Enqueue;
 use super::extension_filters::{
     Cache, Compression, DirectResponse, ErrorPages, HeaderTemplate, RegexRewrite, RequestOptions,
     StaticFiles,
@@ -78,6 +79,8 @@ pub enum Filter {
     TryFiles(TryFiles),
     /// Routes the request again after an error.
     ErrorRoutes(ErrorRoutes),
+    /// Stores the request as a task, after all other filters.
+    Enqueue(Enqueue),
     /// Changes headers depending on conditions.
     HeaderRules(HeaderRules),
 }

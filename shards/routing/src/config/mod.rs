@@ -17,6 +17,7 @@ pub mod auth;
 mod build;
 mod check;
 mod compiled;
+pub mod enqueue;
 pub mod extension_filters;
 pub mod filters;
 pub(crate) mod hash_table;

@@ -1,5 +1,6 @@
 //! The schemas of the filters that Corelane adds to those of the Gateway API, and of HTTPFilter.
 
+use super::enqueue::ENQUEUE;
 use super::header_rules::HEADER_RULES;
 use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
 use crate::resources::formats::{ANY, BODY, DURATION, HEADER, HEADER_VALUE, ROUTED_PATH};
@@ -405,6 +406,7 @@ pub(super) static KIND: Kind = Kind {
                     "Cache",
                     "Compression",
                     "DirectResponse",
+                    "Enqueue",
                     "ErrorPages",
                     "ErrorRoutes",
                     "HeaderRules",
@@ -420,6 +422,7 @@ pub(super) static KIND: Kind = Kind {
             CACHE,
             COMPRESSION,
             DIRECT_RESPONSE,
+            ENQUEUE,
             ERROR_PAGES,
             ERROR_ROUTES,
             HEADER_RULES,

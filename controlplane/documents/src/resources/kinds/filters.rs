@@ -1,5 +1,6 @@
 //! The schema of HTTPRoute filters.
 
+use super::enqueue::ENQUEUE;
 use super::extension_filters::{
     CACHE, COMPRESSION, DIRECT_RESPONSE, ERROR_PAGES, HEADER_TEMPLATE, REGEX_REWRITE,
     REQUEST_OPTIONS, STATIC_FILES,
@@ -203,6 +204,7 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
                 "Cache",
                 "Compression",
                 "DirectResponse",
+                "Enqueue",
                 "ErrorPages",
                 "ErrorRoutes",
                 "HeaderRules",
@@ -247,6 +249,7 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
     CACHE,
     COMPRESSION,
     DIRECT_RESPONSE,
+    ENQUEUE,
     ERROR_PAGES,
     ERROR_ROUTES,
     HEADER_RULES,

@@ -3,6 +3,7 @@
 mod access_policy;
 mod auth_policy;
 mod backend_tls_policy;
+mod enqueue;
 mod extension_filters;
 mod filters;
 mod gateway;

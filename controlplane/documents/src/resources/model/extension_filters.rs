@@ -52,6 +52,7 @@ pub(super) fn read(
         "cache" => Filter::Cache(cache(path, node, reader)),
         "compression" => Filter::Compression(compression(node)),
         "directResponse" => Filter::DirectResponse(direct_response(path, node, reader)),
+        "enqueue" => Filter::Enqueue(super::enqueue::read(path, node, reader)?),
         "errorPages" => Filter::ErrorPages(error_pages(path, node, reader)),
         "headerTemplate" => Filter::HeaderTemplate(HeaderTemplate {
             request: templates(path, node, "request", reader),

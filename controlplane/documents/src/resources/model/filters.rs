@@ -10,7 +10,7 @@ use super::{BackendRef, ModelReader, RouteKind, Spanned, Value, http_route};
 use crate::resources::tree::Node;
 
 /// Each filter type, and the field that holds its settings.
-const FIELDS: [(&str, &str); 19] = [
+const FIELDS: [(&str, &str); 20] = [
     ("RequestMirror", "requestMirror"),
     ("RequestHeaderModifier", "requestHeaderModifier"),
     ("ResponseHeaderModifier", "responseHeaderModifier"),
@@ -21,6 +21,7 @@ const FIELDS: [(&str, &str); 19] = [
     ("Cache", "cache"),
     ("Compression", "compression"),
     ("DirectResponse", "directResponse"),
+    ("Enqueue", "enqueue"),
     ("ErrorPages", "errorPages"),
     ("HeaderRules", "headerRules"),
     ("HeaderTemplate", "headerTemplate"),
@@ -35,7 +36,8 @@ const FIELDS: [(&str, &str); 19] = [
 /// The filter types that may appear more than once in a list.
 const REPEATABLE: [&str; 4] = ["ExtensionRef", "RegexRewrite", "Reroute", "TryFiles"];
 /// The filter types that a `backendRef` cannot have.
-const ONLY_FOR_RULES: [&str; 4] = ["RequestOptions", "Reroute", "TryFiles", "ErrorRoutes"];
+const ONLY_FOR_RULES: [&str; 5] =
+    ["Enqueue", "RequestOptions", "Reroute", "TryFiles", "ErrorRoutes"];
 /// The filter types whose settings all have defaults, and may be left out.
 const WITH_DEFAULTS: [&str; 3] = ["Cache", "Compression", "DirectResponse"];
 /// The filter types that a GRPCRoute supports.

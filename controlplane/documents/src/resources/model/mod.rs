@@ -7,6 +7,7 @@ mod access_policy;
 mod auth_policy;
 mod backend_tls_policy;
 mod endpoint_slice;
+mod enqueue;
 mod extension_filters;
 mod filters;
 mod gateway;

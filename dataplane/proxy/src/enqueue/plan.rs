@@ -1,0 +1,62 @@
+//! The Enqueue filter of one rule, with its references resolved off the shards.
+
+use std::sync::Arc;
+
+use base::time::{Nanos, Now};
+use credentials::{SigningKeys, SigningKeysByName, WebhookSignature};
+use routing::config::enqueue::Enqueue;
+use routing::config::extension_filters::BodyBuffering;
+
+use crate::error::ProxyError;
+use crate::views::ClientRequest;
+
+/// Maximum size of a task's body.
+pub(super) const MAX_BODY_BYTES: usize = 256 << 10;
+/// Time in which a client must send the body, unless the rule's `bufferBody` has a timeout.
+const BODY_TIMEOUT: Nanos = Nanos(300 * Nanos::SECOND.0);
+
+/// The Enqueue filter of one rule.
+#[derive(Debug)]
+pub struct EnqueuePlan {
+    /// The job's `namespace/name`.
+    pub job: Arc<str>,
+    /// The filter as it is configured.
+    pub settings: Enqueue,
+    /// The keys of `settings.signature`.
+    pub(super) keys: Arc<SigningKeys>,
+}
+
+impl EnqueuePlan {
+    /// Resolves the names in `settings` in the namespace of `route`, which is `namespace/name`.
+    pub(crate) fn new(settings: &Enqueue, route: &str, keys: &SigningKeysByName) -> Self {
+        let (namespace, _) = route.split_once('/').unwrap_or_default();
+        let keys = settings.signature.as_ref().and_then(|signature| {
+            keys.get(&(format!("{namespace}/{}", signature.secret), signature.scheme))
+        });
+
+        Self {
+            job: format!("{namespace}/{}", settings.job).into(),
+            settings: settings.clone(),
+            keys: keys.cloned().unwrap_or_default(),
+        }
+    }
+
+    /// The buffering that the filter needs, in place of the rule's own.
+    pub(crate) fn buffering(own: Option<BodyBuffering>) -> BodyBuffering {
+        let timeout_ns = own.map_or(BODY_TIMEOUT.0, |own| own.timeout_ns);
+        BodyBuffering { max_bytes: MAX_BODY_BYTES as u64, timeout_ns }
+    }
+
+    /// The signature that the body must have; `None` if the filter needs none.
+    pub(super) fn read_signature(
+        &self,
+        request: &ClientRequest<'_>,
+        now: Now,
+    ) -> Result<Option<WebhookSignature>, ProxyError> {
+        let Some(signature) = &self.settings.signature else { return Ok(None) };
+
+        let header = |name: &[u8]| request.header(name);
+        let claimed = WebhookSignature::read(signature.scheme, header, now.unix_seconds());
+        claimed.map(Some).ok_or(ProxyError::BadSignature)
+    }
+}

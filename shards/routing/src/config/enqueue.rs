@@ -1,0 +1,67 @@
+//! The settings of the Enqueue filter. The types are stored unchanged in the compiled configuration
+//! (an rkyv archive), and refer to the Secret only by name.
+
+#![forbid(unsafe_code)]
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::filters::{Filter, Filters};
+use super::template::Template;
+
+/// Stores a request as a task of a job, instead of forwarding it.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Enqueue {
+    /// The name of a ScheduledJob in the route's namespace.
+    pub job: String,
+    /// The source of the task's ID. Without one, each request is a new task.
+    pub id: Option<IdSource>,
+    /// The names of the request headers that the task keeps.
+    pub headers: Vec<String>,
+    /// The names and value templates of the job's parameters.
+    pub parameters: Vec<(String, Template)>,
+    /// The time before the task starts, in milliseconds.
+    pub delay_ms: u64,
+    /// The response status once the task is committed, from 200 to 299.
+    pub status: u16,
+    /// The signature that a request must have.
+    pub signature: Option<Signature>,
+}
+
+/// Where the ID of an enqueued task comes from.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum IdSource {
+    /// A template with variables of the request (`id`).
+    Template(Template),
+    /// The member names that lead to a field of the JSON body (`idField`).
+    JsonField(Vec<String>),
+}
+
+/// How the requests of a webhook are signed.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Signature {
+    /// The sender's format.
+    pub scheme: SignatureScheme,
+    /// The name of the Secret with the keys, in the route's namespace.
+    pub secret: String,
+}
+
+/// A format of webhook signatures. All of them use HMAC-SHA256.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum SignatureScheme {
+    /// `X-Hub-Signature-256` signs the body.
+    GitHub,
+    /// `Stripe-Signature` signs a time and the body.
+    Stripe,
+    /// `webhook-signature` signs `webhook-id`, `webhook-timestamp` and the body.
+    StandardWebhooks,
+}
+
+impl Filters {
+    /// The Enqueue filters of the rule itself. A valid rule has at most one.
+    pub fn enqueues(&self) -> impl Iterator<Item = &Enqueue> {
+        self.list.iter().filter_map(|filter| match filter {
+            Filter::Enqueue(enqueue) => Some(enqueue),
+            _ => None,
+        })
+    }
+}
