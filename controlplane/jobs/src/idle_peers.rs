@@ -11,6 +11,7 @@ use super::job_state::SchedulerLocation;
 
 const MAX_IDLE: usize = 64;
 /// Time after which a connection is not reused. If it has broken, a request without IDs fails.
+/// The next request closes such connections.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Default)]

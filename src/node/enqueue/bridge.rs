@@ -21,8 +21,10 @@ use super::task::new_task;
 const MAX_BATCHES_IN_FLIGHT: usize = 4;
 /// Size from which a batch takes no further task. Large log entries delay the heartbeats of Raft.
 const MAX_BATCH_BYTES: usize = 256 << 10;
-/// Maximum number of submissions that one shard hands over before the next shard's turn.
-const MAX_RECEIVED_PER_TURN: usize = 256;
+/// Size of one shard's submissions after which the others, and the commits, get their turn.
+const MAX_BYTES_PER_TURN: usize = 256 << 10;
+/// What a submission counts towards [`MAX_BYTES_PER_TURN`] beside its body.
+const OVERHEAD_BYTES: usize = 1 << 10;
 const WARNING_INTERVAL: Nanos = Nanos(10 * Nanos::SECOND.0);
 
 /// The bridge's access to one shard.
@@ -115,11 +117,11 @@ impl Bridge {
         let mut has_more = false;
 
         for (index, shard) in self.shards.iter_mut().enumerate() {
-            let mut count = 0;
-            while count < MAX_RECEIVED_PER_TURN
+            let mut bytes = 0;
+            while bytes < MAX_BYTES_PER_TURN
                 && let Some(submission) = shard.port.receive()
             {
-                count += 1;
+                bytes += OVERHEAD_BYTES + submission.body.len();
                 let job = submission.plan.job.clone();
                 let client = Client {
                     shard: index,
@@ -134,7 +136,7 @@ impl Bridge {
                     Err(error) => shard.reply(client.ticket, Err(error)),
                 }
             }
-            has_more |= count == MAX_RECEIVED_PER_TURN;
+            has_more |= bytes >= MAX_BYTES_PER_TURN;
         }
         has_more
     }

@@ -42,13 +42,20 @@ impl TaskBridge {
         shards: usize,
     ) -> Result<(Self, Vec<TaskPort>), BridgeError> {
         let doorbell = EventFd::new()?;
-        let (of_shards, own): (Vec<_>, Vec<_>) =
+        let (shard_ports, bridge_ports): (Vec<_>, Vec<_>) =
             (0..shards).map(|_| task_ports(doorbell.clone(), shards)).unzip();
 
-        Ok((Self { jobs: JobQueries::new(jobs), doorbell, ports: Mutex::new(own) }, of_shards))
+        Ok((
+            Self { jobs: JobQueries::new(jobs), doorbell, ports: Mutex::new(bridge_ports) },
+            shard_ports,
+        ))
     }
 
     /// Starts the thread if `config` is the first to need it. `wakers` are those of the shards.
+    #[expect(
+        deprecated,
+        reason = "its successor is unsafe for descriptors that change; this one is owned"
+    )]
     pub(crate) fn prepare_for(
         &self,
         config: &ActiveConfig,

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
 use serde_json::{Value, json};
@@ -299,19 +299,32 @@ fn accepted_requests_survive_the_loss_of_the_leader_and_of_the_handler() {
     let handler = Handler::start();
     handler.is_down.store(true, Ordering::SeqCst);
     let mut nodes = cluster(&dir, start(&dir, "a", &["--worker"]));
-    let job = handler.job("retries: {limit: 100, backoff: 2s, maxBackoff: 4s}");
+    let job = handler.job("retries: {limit: 20, backoff: 2s, maxBackoff: 20s}");
     apply_soon(nodes[0].admin, &(route(&[("/id", "id: '${header:Key}'")]) + &job));
 
     // Each event goes to all three nodes at once.
     let addresses = nodes.each_ref().map(|node| node.http[0]);
+    let (halfway, arrivals) = mpsc::sync_channel(0);
     let runs = thread::scope(|scope| {
+        // A panic drops the receiver, which releases the senders.
+        let arrivals = arrivals;
         let senders = [0, 1, 2].map(|first| {
-            let send = move |event| send_until_accepted(&addresses, first, event);
+            let halfway = &halfway;
+            let send = move |event| {
+                if event == EVENTS / 2 {
+                    _ = halfway.send(());
+                }
+                send_until_accepted(&addresses, first, event)
+            };
             scope.spawn(move || (0..EVENTS).map(send).collect::<Vec<_>>())
         });
 
         send_until_accepted(&addresses, 0, 0);
         let leader = scheduler(&nodes);
+        // The senders wait for this, so the leader fails amid their second half.
+        for _ in &senders {
+            arrivals.recv_timeout(SOON).expect("a sender");
+        }
         kill(&mut nodes[leader]);
         senders.map(|sender| sender.join().expect("a sender"))
     });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use credentials::{SigningKeyError, SigningKeys, SigningKeysByName};
 use routing::config::enqueue::{Enqueue, Signature};
+use routing::config::filters::Filter;
 use routing::config::input::Route;
 
 use crate::resources::model::{HttpRoute, Id, Model, RouteKind};
@@ -17,6 +18,8 @@ use crate::suggest::hint;
 enum EnqueueError {
     #[error("there is an Enqueue already")]
     Repeated,
+    #[error("Enqueue would store nothing, since another filter responds before it")]
+    Unreachable,
     #[error("a GRPCRoute cannot have Enqueue, which takes only text")]
     Grpc,
     #[error("the route of a Service cannot have Enqueue, since a sidecar stores no tasks")]
@@ -59,6 +62,9 @@ pub(super) fn resolve(
 
             let result = match filters.next() {
                 Some(_) => Err(EnqueueError::Repeated),
+                None if rule.filters.iter().flat_map(|it| &it.list).any(always_responds) => {
+                    Err(EnqueueError::Unreachable)
+                }
                 None => resolver.check(document, filter),
             };
             if let Err(error) = result {
@@ -68,6 +74,13 @@ pub(super) fn resolve(
         }
     }
     resolver.keys
+}
+
+fn always_responds(filter: &Filter) -> bool {
+    match filter {
+        Filter::StaticFiles(files) => !files.continues,
+        other => matches!(other, Filter::DirectResponse(_) | Filter::Redirect(_)),
+    }
 }
 
 impl Resolver<'_> {
@@ -209,6 +222,10 @@ spec: {ports: [{port: 80}]}
 
         for (spec, expected) in [
             (format!("rules: [{{filters: [{shared}, {shared}]}}]"), "there is an Enqueue already"),
+            (
+                format!("rules: [{{filters: [{shared}, {{type: DirectResponse}}]}}]"),
+                "would store nothing",
+            ),
             (format!("{parent}, {}", rule("job: events")), "a sidecar stores no tasks"),
             (
                 format!(

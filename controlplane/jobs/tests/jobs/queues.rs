@@ -355,3 +355,16 @@ fn headers_are_stored_with_their_task_and_checked() {
         assert_eq!(enqueue(&mut harness, "a", task), Err(400), "{name}");
     }
 }
+
+#[test]
+fn a_lost_task_gives_the_turn_of_a_job_with_forbid_to_its_schedule() {
+    let mut harness = Harness::new(&[job("a", "schedule: '@hourly', concurrencyPolicy: Forbid")]);
+    enqueue(&mut harness, "a", empty_tasks(2)).expect("room");
+    harness.after(0);
+    harness.after(3_600);
+
+    lose_worker(&mut harness);
+    assert_eq!(running(&harness), [3]);
+    harness.end("a", Succeeded);
+    assert_eq!(running(&harness), [1]);
+}

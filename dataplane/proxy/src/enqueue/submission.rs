@@ -25,7 +25,7 @@ pub struct Submission {
     pub plan: Arc<EnqueuePlan>,
     /// The monotonic time from which the client no longer waits.
     pub deadline: Nanos,
-    /// The authenticated caller; empty for an anonymous request.
+    /// The consumer, or else the name in the client's certificate; empty for an anonymous request.
     pub consumer: Vec<u8>,
     /// The result of the template `id`; empty if the request lacks a value for it.
     pub id: Vec<u8>,
@@ -58,7 +58,7 @@ impl Submission {
             ticket: Ticket::new(cx.routed.incoming.id, body.len() + request.head.len),
             plan: plan.clone(),
             deadline,
-            consumer: request.identity.consumer().into(),
+            consumer: caller(&request).into(),
             id,
             headers: headers.collect(),
             parameters: parameters.collect(),
@@ -97,6 +97,13 @@ fn whole_body(exchange: &Exchange, framing: Framing) -> Result<Vec<u8>, ProxyErr
     }
 }
 
+fn caller<'a>(request: &ClientRequest<'a>) -> &'a [u8] {
+    match request.identity.consumer() {
+        [] => request.identities.first().map_or(&[][..], |name| name.as_bytes()),
+        consumer => consumer,
+    }
+}
+
 /// All lines of a header as one list.
 fn header(request: BackendRequest<'_>, name: &str) -> Option<Vec<u8>> {
     let lines = request.headers().filter(|(own, _)| own.eq_ignore_ascii_case(name.as_bytes()));
@@ -110,13 +117,12 @@ fn rendered(template: &Template, request: &ClientRequest<'_>) -> Vec<u8> {
     text
 }
 
-/// Whether a header, parameter or claim of a template is empty. All such requests would get the same
+/// Whether a variable of a template is empty. All such requests would get the same
 /// ID, and all but the first would be dropped as repetitions.
 fn lacks_value(template: &Template, request: &ClientRequest<'_>) -> bool {
     template.0.iter().any(|part| match part {
-        Part::Variable(Variable::Header(_) | Variable::QueryParameter(_) | Variable::Claim(_)) => {
-            rendered(&Template(vec![part.clone()]), request).is_empty()
-        }
-        _ => false,
+        // This one only continues a path.
+        Part::Variable(Variable::Search) | Part::Text(_) => false,
+        _ => rendered(&Template(vec![part.clone()]), request).is_empty(),
     })
 }
