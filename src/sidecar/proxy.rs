@@ -129,6 +129,7 @@ impl MeshProxy {
         let bodies = body_storage::default_settings(descriptors, u64::from_ne_bytes(random()?));
         let proxy = proxy::Setup {
             served: served.clone(),
+            tasks: None,
             stats: handle.protocols.http.clone(),
             causes: handle.protocols.http_errors.clone(),
             log: options.access_log,
