@@ -24,6 +24,8 @@ use node::observe::logging;
 use node::{serve, signals};
 
 fn main() -> ExitCode {
+    node::config::lua_syntax::install();
+
     let ended = match args::read() {
         args::Command::Serve(options) if options.print => config::print(&options),
         args::Command::Serve(options) => return serve(options),

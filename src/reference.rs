@@ -223,6 +223,10 @@ const REMEDIES: &[(&str, &str)] = &[
     ("no_backend", "add the Service that the route names, or give it a weight above 0"),
     ("path_not_allowed", "start the node with --allow-path for the directory, or use another path"),
     ("no_filter", "create the HTTPFilter that the route names, or correct its `spec`"),
+    ("lua_not_allowed", "start the node with --allow-lua for the namespace and the user"),
+    ("lua_error", "correct the [script](../proxy/lua.md); the log has its rule and line"),
+    ("lua_unavailable", "see `corelane status`, or raise the `timeout` of the filter"),
+    ("lua_no_body", "try again; `readBody` does not work for gRPC and upgrades"),
     ("bad_rewrite", "correct the client, or the filter of the route that builds the path"),
     (
         "missing_identity",

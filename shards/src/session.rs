@@ -138,6 +138,9 @@ pub struct Session {
     pub is_direct: bool,
     /// The purpose of the connection, if it carries the commands of many clients of a node.
     pub link: Option<SharedLink>,
+    /// Whether the connection carries the commands of Lua filters. Unlike a client that has logged
+    /// in, it may run nothing while its user is `off`.
+    pub is_for_filters: bool,
     /// Whether this is a shard's internal session for running commands that other shards forward,
     /// rather than the session of a connected client.
     pub is_remote: bool,
@@ -198,6 +201,7 @@ impl Session {
             no_evict: false,
             no_touch: false,
             readonly: false,
+            is_for_filters: false,
             is_relayed: false,
             is_direct: false,
             link: None,

@@ -127,6 +127,10 @@ pub(crate) struct ServeOptions {
     /// Can be repeated. Default: none. --config and --proxy do not need it.
     #[arg(long, help_heading = PROXY, value_name = "DIR")]
     pub(crate) allow_path: Vec<PathBuf>,
+    /// Namespace whose documents from `corelane apply` or Kubernetes may have Lua filters, and an ACL user that
+    /// these may name. Either may be *. Can be repeated. Default: none. --config does not need it.
+    #[arg(long, help_heading = PROXY, value_name = "NAMESPACE[:USER]")]
+    pub(crate) allow_lua: Vec<proxy::script_policy::ScriptGrant>,
     /// PEM file with CA certificates for TLS backends, in addition to the CAs of the system. The node reloads
     /// a changed file within seconds.
     #[arg(long, help_heading = TLS, value_name = "FILE")]

@@ -76,6 +76,7 @@ const MATCH_SELECTORS: Feature =
 const WEB_OPTIONS: Feature =
     Feature { name: "header rules, body buffering and options of static files", level: 5 };
 const REROUTES: Feature = Feature { name: "routing a request again", level: 5 };
+const LUA_FILTER: Feature = Feature { name: "the Lua filter", level: 6 };
 
 /// A version-gated feature, and the kind of configuration document that can use it.
 struct DocumentFeature {
@@ -285,6 +286,16 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     mesh_feature("TLSRoute", |_| true),
     mesh_feature("ServiceExport", |_| true),
     mesh_feature("RemoteCluster", |_| true),
+    DocumentFeature {
+        feature: LUA_FILTER,
+        kind: "HTTPRoute",
+        is_used: |route| route_filters(route).any(needs_lua),
+    },
+    DocumentFeature {
+        feature: LUA_FILTER,
+        kind: "HTTPFilter",
+        is_used: |filter| needs_lua(&filter["spec"]),
+    },
 ];
 
 /// Whether a document of this kind uses a feature that nodes with feature level (compatibility
@@ -438,6 +449,10 @@ fn reroutes(filter: &Value) -> bool {
             &["visibility", "accelRedirect", "continueAfterDenial"],
         )
         || filter.to_string().contains("${previousResponse:")
+}
+
+fn needs_lua(filter: &Value) -> bool {
+    has_any(filter, &["lua"]) || filter.to_string().contains("${var:")
 }
 
 fn is_level_4_filter(filter: &Value) -> bool {

@@ -81,6 +81,10 @@ causes! {
     NoBackend 500 "no_backend": "The route names no existing Service, or all its backends have the weight 0.";
     PathNotAllowed 500 "path_not_allowed": "The route names a file or a socket that the node does not allow. The log has the reason.";
     NoFilter 500 "no_filter": "The route names a filter that does not exist or is invalid.";
+    LuaNotAllowed 500 "lua_not_allowed": "The route has a Lua filter that the node does not allow. The log has the reason.";
+    LuaError 500 "lua_error": "A script of the route has failed or exceeded a limit. The log has its line.";
+    LuaUnavailable 503 "lua_unavailable": "A script of the route has not ended in time, or could not reach the cache.";
+    LuaNoBody 503 "lua_no_body": "A script of the route needs the request body, which could not be read in advance.";
     BadRewrite 400 "bad_rewrite": "The path is not valid after the rewrite of its route.";
     MissingIdentity 403 "missing_identity": "The route builds the URL from a claim, consumer or certificate name that the request lacks.";
     RerouteLoop 500 "reroute_loop": "The request was routed again more than ten times.";

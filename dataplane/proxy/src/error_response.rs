@@ -65,6 +65,13 @@ pub(super) fn write(
     sent
 }
 
+/// The body of the response for an error, for a caller that writes the head itself.
+pub(super) fn problem(cause: ProxyError, request_id: &[u8]) -> Vec<u8> {
+    let mut body = Vec::new();
+    content(&mut body, (cause, cause.status()), None, request_id, REPORT);
+    body
+}
+
 /// Writes a response whose body is plain text, or empty. Returns the length of the body that is sent.
 pub(super) fn write_text(
     out: &mut Vec<u8>,

@@ -15,7 +15,8 @@ use super::cache::ShardCache;
 use super::exchange::{Exchange, ExchangeId, FOREVER, Wait};
 use super::files::Completion;
 use super::filter::{
-    FilterPlan, FilterState, Filtering, Origin, RequestContext, ResponseContext, Services, Verdict,
+    Filter, FilterPlan, FilterState, Filtering, Origin, RequestContext, ResponseContext, Services,
+    Verdict,
 };
 use super::grpc::GrpcStatus;
 use super::phases::{Resume, Stop};
@@ -82,6 +83,9 @@ impl FilterRuntime {
             None => Box::new(Filtering::new(plan.clone(), None)),
         };
         let Filtering { backend, state, .. } = &mut *filtering;
+        if let Some(scripts) = cx.exchange.holdings.scripts.get() {
+            scripts.begin_filters(&mut state.request.headers, cx.exchange.identity());
+        }
         for (name, value) in cx.exchange.identity().headers.iter() {
             state.request.headers.add_trusted(name, value);
         }
@@ -140,6 +144,10 @@ impl FilterRuntime {
                 Stop::Wait(Wait::Delay(cx.now.mono.after(delay)))
             }
             Verdict::Wait => Stop::Wait(Wait::Filter),
+            Verdict::Script(deadline) => {
+                exchange.deadlines.idle_timeout = FOREVER;
+                Stop::Wait(Wait::Script(deadline))
+            }
         })
     }
 
@@ -157,8 +165,10 @@ impl FilterRuntime {
         let is_delayed = matches!(cx.resume, Resume::Delayed);
         let Filtering { plan, backend, passed, state, .. } = filtering;
         for filter in plan.chain(*backend).take(count).skip(*passed) {
-            let mut verdict =
-                self.with_context(cx, (plan, state), is_delayed, |cx| filter.on_request(cx));
+            let mut verdict = match filter {
+                Filter::Lua(lua) => self.run_script(cx, lua, plan, *backend, state),
+                _ => self.with_context(cx, (plan, state), is_delayed, |cx| filter.on_request(cx)),
+            };
             if let Verdict::CheckFile = verdict {
                 let is_rewritten = !state.request.target.is_empty();
                 verdict = match AccessCheck::new(cx).check_file(&state.file_path, is_rewritten) {
@@ -176,7 +186,7 @@ impl FilterRuntime {
         Verdict::Continue
     }
 
-    fn with_context<T>(
+    pub(super) fn with_context<T>(
         &mut self,
         cx: &mut PhaseContext<'_>,
         (plan, state): (&FilterPlan, &mut FilterState),
@@ -225,8 +235,12 @@ impl FilterRuntime {
         if next_sweep.take_if(|at| *at <= now).is_some() {
             services.files.sweep(now);
             services.encoders.trim();
+            services.scripts.iter_mut().for_each(|runtime| runtime.sweep());
         }
-        if services.files.holds_resources() || services.encoders.has_idle() {
+        if services.files.holds_resources()
+            || services.encoders.has_idle()
+            || services.scripts.as_ref().is_some_and(|runtime| runtime.has_spare())
+        {
             next_sweep.get_or_insert(now.after(SWEEP_INTERVAL));
         }
         stats.compressed.set(services.encoders.taken);
@@ -299,6 +313,10 @@ impl HttpProxy {
         let status = std::mem::replace(&mut cx.status, head.status);
         plan.edit_response(*backend, &mut cx, self.now);
         cx.status = status;
+        if cx.state.scripts.has_failed() {
+            self.responder(id)?.write_script_failure();
+            return None;
+        }
         if let Some(page) = page {
             self.responder(id)?.write_filter_response(Some(Source::whole(page)));
             return None;

@@ -17,6 +17,7 @@ use routing::config::{BackendId, RuleId};
 use super::ActiveConfig;
 use super::backend::target::Target;
 use super::cache::Claim;
+use super::filter::HeldScripts;
 use super::policy::adaptive_concurrency::AdaptiveSlot;
 use super::policy::circuit_breaker::Ticket;
 use super::policy::ledger::LimitLedger;
@@ -31,6 +32,8 @@ pub(super) struct Holdings {
     slot: Option<AdaptiveSlot>,
     /// The claim on a fetch for the response cache, for which other requests may wait.
     claim: Option<Claim>,
+    /// The runs of Lua filters, whose commands must not be repeated.
+    pub(super) scripts: HeldScripts,
 }
 
 impl Holdings {
@@ -106,6 +109,7 @@ impl Holdings {
     #[inline]
     pub(super) fn release_backend(&mut self) {
         (self.permit, self.slot, self.claim) = (None, None, None);
+        self.scripts.end_runs();
     }
 
     /// Moves the parts that belong to the backend request to `fill`, which continues that request
@@ -121,5 +125,6 @@ impl Holdings {
     pub(super) fn release(&mut self) {
         self.release_backend();
         self.limits.settle();
+        self.scripts.release();
     }
 }

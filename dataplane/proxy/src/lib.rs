@@ -59,6 +59,8 @@ mod responder;
 mod response;
 mod rls;
 mod rule_phases;
+pub mod script_policy;
+pub mod scripting;
 mod shared_counters;
 mod state;
 mod subrequest;
@@ -289,6 +291,9 @@ impl HttpProxy {
         while let Some(parent) = self.subrequests.next_resumable() {
             self.resume_request(cx, parent, Wait::Filter, Resume::Start);
         }
+        if self.has_runnable_scripts() {
+            self.resume_scripts(cx);
+        }
         let mut arrivals = std::mem::take(&mut self.io.arrivals);
         for (key, recv_buffer) in arrivals.drain(..) {
             match recv_buffer {
@@ -358,6 +363,7 @@ impl HttpProxy {
             || self.subrequests.has_work()
             || !self.backends.removed.is_empty()
             || self.backends.checks.has_results()
+            || self.has_runnable_scripts()
     }
 
     /// Copies counts maintained by other threads into the proxy's metrics.

@@ -14,6 +14,8 @@ use std::sync::Arc;
 pub use path_set::PathSet;
 use path_set::ResolvedPaths;
 
+use crate::script_policy::ScriptPolicy;
+
 /// Maximum number of symbolic links followed in one path, as in Linux.
 const MAX_LINKS: usize = 40;
 
@@ -32,6 +34,8 @@ pub struct PathPolicy {
     /// The directories of `--config`. Configuration files in them are never served, including files
     /// created later.
     pub config_directories: Vec<PathBuf>,
+    /// The Lua filters that the documents may have.
+    pub scripts: ScriptPolicy,
 }
 
 /// A [`PathPolicy`] in whose paths all symbolic links have been resolved.
@@ -202,6 +206,7 @@ mod tests {
             protected: protected.into(),
             listener_keys: listener_keys.into(),
             config_directories,
+            ..PathPolicy::default()
         };
         assert_eq!(policy.check_listener_file(&at("srv/site.key")), Ok(()));
         assert_eq!(policy.check_listener_file(&at("srv/data/key")), Err(PathError::Protected));

@@ -135,6 +135,8 @@ impl HttpProxy {
         matching::admit(incoming, &mut self.scratch.fields)?;
         let (served, is_lenient) = (self.served.get(), self.limits.is_lenient);
         let exchange = self.exchanges.get(incoming.id).ok_or(ProxyError::ClientGone)?;
+        // A reload may have removed the filter of a script that has yet to end.
+        let has_script = exchange.holdings.scripts.is_active();
         let matcher = Matcher { served, exchange, scratch: &mut self.scratch, is_lenient };
         let Some(routed) = matcher.find_rule(incoming, path)? else {
             return Err(self.listener_without_routes(incoming).into());
@@ -142,7 +144,7 @@ impl HttpProxy {
         let rule = routed.rule;
         // The policies and caches of other rules concern this one, too.
         let shortcut = served.rule_plans[rule.0 as usize].shortcut.as_ref().filter(|_| {
-            !(served.has_access_policies || routed.is_rerouted)
+            !(served.has_access_policies || routed.is_rerouted || has_script)
                 && (!served.has_caches || incoming.head.method == Method::Get)
         });
         if shortcut.is_some() {

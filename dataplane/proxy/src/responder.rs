@@ -113,6 +113,10 @@ impl Responder<'_> {
         }
         cx.status = exchange.response.status;
         plan.edit_response(*backend, &mut cx, self.now);
+        if cx.state.scripts.has_failed() {
+            self.write_script_failure();
+            return true;
+        }
         if is_error && page.is_none() {
             return false;
         }

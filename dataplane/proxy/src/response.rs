@@ -89,6 +89,9 @@ impl HttpProxy {
         if may_retry && is_listed() {
             return Err(Rejection::Retry(head.status));
         }
+        if head.status == 101 || request.is_grpc && !head.is_interim() {
+            self.run_early_response_scripts(id, head.status, bytes).map_err(Rejection::Invalid)?;
+        }
         Ok(Some(head))
     }
 
@@ -269,7 +272,10 @@ impl HttpProxy {
         id: ExchangeId,
         error: ProxyError,
     ) {
-        if !matches!(error, ProxyError::EarlySwitch | ProxyError::UnreadableUsage) {
+        if !matches!(
+            error,
+            ProxyError::EarlySwitch | ProxyError::UnreadableUsage | ProxyError::LuaError
+        ) {
             self.attempts().blame(id, error);
         }
         self.abort_exchange(cx, id, error);

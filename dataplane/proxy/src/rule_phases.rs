@@ -213,6 +213,13 @@ impl RulePhases<'_> {
     #[inline]
     fn run_filters_up_to(&mut self, count: usize) -> PhaseResult {
         self.cx.exchange.set_policies_passed(true);
+        if self.cx.exchange.holdings.scripts.is_active() {
+            self.filters.continue_script(&mut self.cx)?;
+        }
+        if self.cx.plan().is_some_and(|plan| plan.reads_body) {
+            self.filters.begin(&mut self.cx);
+            self.bodies.begin(&mut self.cx)?;
+        }
         while let Some(target) = self.filters.run(&mut self.cx, count)? {
             let result = self.check_rewrite(RequestTarget::parse(&target));
             self.cx.exchange.set_policies_passed(result.is_ok());

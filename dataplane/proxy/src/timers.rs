@@ -164,8 +164,9 @@ impl HttpProxy {
             let last_activity = deadlines.last_progress.max(client.last_read);
             at = at.min(last_activity.after(self.h1.half_closed_timeout(exchange)));
         }
-        if let Some(Wait::Delay(until) | Wait::Backoff(until) | Wait::Body(until)) =
-            exchange.routing.wait
+        if let Some(
+            Wait::Delay(until) | Wait::Backoff(until) | Wait::Body(until) | Wait::Script(until),
+        ) = exchange.routing.wait
         {
             at = at.min(until);
         }
@@ -211,6 +212,9 @@ impl HttpProxy {
             }
             Some(wait @ Wait::Delay(until)) if until <= self.now.mono => {
                 return self.resume_request(cx, id, wait, Resume::Delayed);
+            }
+            Some(wait @ Wait::Script(deadline)) if deadline <= self.now.mono => {
+                return self.resume_request(cx, id, wait, Resume::Start);
             }
             Some(Wait::Backoff(until)) if until <= self.now.mono => {
                 return self.backoff_ended(cx, id);

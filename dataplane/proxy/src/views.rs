@@ -17,7 +17,7 @@ use routing::identity::Identity;
 use super::ActiveConfig;
 use super::cache::Lines;
 use super::exchange::Exchange;
-use super::filter::RequestEdits;
+use super::filter::{RequestEdits, RequestScripts};
 use super::phases::{Incoming, Routed};
 use super::reroute::Trail;
 
@@ -57,6 +57,8 @@ pub(super) struct ClientRequest<'a> {
     pub(super) id: &'a [u8],
     /// The headers of the backend's response that has routed the request again.
     pub(super) previous_response: Lines<'a>,
+    /// The results of the request's Lua filters, once it has reached one.
+    pub(super) scripts: Option<&'a RequestScripts>,
 }
 
 /// A request as its backend will get it, after the filters that have run so far.
@@ -197,6 +199,7 @@ impl<'a> Routed<'a> {
             route: served.config.rule(self.rule).route_bytes(),
             id: exchange.request.id_text(),
             previous_response: exchange.previous_response(),
+            scripts: exchange.holdings.scripts.get(),
         }
     }
 }

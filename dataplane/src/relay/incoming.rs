@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 
 use driver::peer::IncomingLink;
 use driver::{ConnKey, Driver, Event, Owner, Payload};
@@ -27,6 +28,8 @@ pub(crate) struct RelayedClient {
     /// The client's address, and the one that it has connected to.
     pub(crate) addresses: Addresses,
     pub(crate) kind: ClientKind,
+    /// The ACL user of [`ClientKind::Filters`].
+    pub(crate) user: Option<Arc<[u8]>>,
 }
 
 /// The port that a relayed client has connected to.
@@ -49,10 +52,14 @@ pub(crate) enum ClientKind {
     Proxy {
         can_drain: bool,
     },
+    /// The commands of Lua filters. The header has the name of their ACL user in place of addresses,
+    /// and the primary trusts it.
+    Filters,
 }
 
 impl ClientKind {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
+        Self::Filters,
         Self::Definitions,
         Self::Memcached { skips_auth: false },
         Self::Memcached { skips_auth: true },
@@ -68,6 +75,7 @@ impl ClientKind {
         match self {
             Self::Redis => "\n",
             Self::Definitions => " definitions\n",
+            Self::Filters => " filters\n",
             Self::ReplicaReads => " replica-reads\n",
             // An older primary ignores the first word, as a part of the empty addresses.
             Self::Proxy { can_drain: true } => " drainable proxy\n",
@@ -94,7 +102,7 @@ pub(crate) fn open_local_link<D: Driver>(
     };
     let id = cx.node[0].clients.of(Owner::Resp).admit(u64::MAX)?;
     cx.loop_stats().relay_links.add(1);
-    Some((near, RelayedClient { key, id, addresses: (None, None), kind }))
+    Some((near, RelayedClient { key, id, addresses: (None, None), kind, user: None }))
 }
 
 fn takes_clients<D: Driver>(cx: &Context<'_, D>) -> bool {
@@ -137,8 +145,12 @@ impl Relay {
                         .and_then(|text| text.split_once(' '))
                         .unwrap_or_default();
                     let addresses = (client.parse().ok(), local.parse().ok());
-                    if kind != (ClientKind::Proxy { can_drain: true }) || !cx.drains_proxy_links() {
-                        return self.admit(cx, key, addresses, kind);
+                    let user = (kind == ClientKind::Filters).then(|| Arc::from(text));
+                    let can_drain =
+                        matches!(kind, ClientKind::Proxy { can_drain: true } | ClientKind::Filters);
+                    if !can_drain || !cx.drains_proxy_links() {
+                        let client = self.admit(cx, key, addresses, kind)?;
+                        return Some(RelayedClient { user, ..client });
                     }
                 } else if header.len() < MAX_HEADER_BYTES {
                     return None;
@@ -169,6 +181,6 @@ impl Relay {
         };
         cx.loop_stats().relay_links.add(1);
         cx.set_owner(key, Owner::Resp);
-        Some(RelayedClient { key, id, addresses, kind })
+        Some(RelayedClient { key, id, addresses, kind, user: None })
     }
 }

@@ -16,7 +16,7 @@ mod incoming;
 mod pipe;
 pub(crate) mod primary_link;
 mod read_splitter;
-mod reply_reader;
+pub(crate) mod reply_reader;
 pub(crate) mod send_buffer;
 mod split_client;
 
@@ -45,6 +45,9 @@ pub(crate) const MEMCACHED_PREFACE: Preface = Preface { kind: LinkKind::RELAY, v
 /// The preface of a connection over which one primary sends its ACL users, functions and scripts to
 /// another ([`ClientKind::Definitions`]). A primary of an older release rejects it.
 pub(crate) const DEFINITIONS_PREFACE: Preface = Preface { kind: LinkKind::DEFINITIONS, version: 1 };
+/// The preface of a connection that carries the commands of Lua filters ([`ClientKind::Filters`]). A
+/// primary of an older release rejects it, instead of running them as its default user.
+pub(crate) const FILTERS_PREFACE: Preface = Preface { kind: LinkKind::RELAY, version: 3 };
 /// The byte with which the primary accepts a connection that relays a client from another node.
 pub(crate) const ACCEPTED: u8 = b'+';
 /// The last frame on a proxy port's link before a handover: no request without a reply has been

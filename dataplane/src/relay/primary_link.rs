@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use driver::{ConnKey, Driver, Payload};
 
 use super::reply_reader::{InvalidReply, ReplyReader};
-use super::send_buffer::SendBuffer;
+use super::send_buffer::{SendBuffer, recycle};
 use super::{ClientKind, LINK_DRAINED};
 
 /// Why a link must be closed.
@@ -113,7 +113,12 @@ impl<R: Copy> PrimaryLink<R> {
     /// Call this when the TLS handshake completes. Queues the header that opens a relayed connection,
     /// leaving its client addresses empty.
     pub(crate) fn connected(&mut self, kind: ClientKind) {
-        self.output.extend(b" ");
+        self.connected_as(b" ", kind);
+    }
+
+    /// Like [`Self::connected`], with `text` in place of the addresses.
+    pub(crate) fn connected_as(&mut self, text: &[u8], kind: ClientKind) {
+        self.output.extend(text);
         self.output.extend(kind.suffix().as_bytes());
     }
 
@@ -137,6 +142,22 @@ impl<R: Copy> PrimaryLink<R> {
             self.pending.unsent = 0;
         }
         has_requests
+    }
+
+    /// Whether a flush would send bytes.
+    pub(crate) fn has_output(&self) -> bool {
+        !self.output.queued.bytes.is_empty()
+    }
+
+    /// Like [`Self::flush`], for a link without a socket: passes the queued bytes to `receive`.
+    pub(crate) fn flush_to<T>(&mut self, receive: impl FnOnce(&[u8]) -> T) -> T {
+        if self.is_ready() {
+            self.pending.unsent = 0;
+        }
+
+        let result = receive(&self.output.queued.bytes);
+        recycle(&mut self.output.queued.bytes);
+        result
     }
 
     pub(crate) fn sent(&mut self, payload: Payload) {

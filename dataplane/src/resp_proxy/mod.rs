@@ -12,6 +12,7 @@
 
 mod client;
 mod definition_sync;
+mod filters;
 mod frames;
 mod input;
 mod link;
@@ -36,6 +37,7 @@ use client::{Client, CloseReason, NextWake};
 use definition_sync::DefinitionSync;
 use driver::conn::{Keyed, Table};
 use driver::{ConnKey, Driver, Event, Owner, Wait};
+pub(crate) use filters::FilterClient;
 use link::{Delivery, RequestFailure, Requester};
 use links::Links;
 use round::RoundError;

@@ -55,7 +55,7 @@ const BLOCKED_TIME: Nanos = millis(250);
 const DENIED_TIMEOUT: Nanos = millis(1_000);
 
 const NO_PRIMARY: &[u8] = b"-CLUSTERDOWN The slot has no primary; `corelane status` shows why\r\n";
-const OUTCOME_UNKNOWN: &[u8] =
+pub(super) const OUTCOME_UNKNOWN: &[u8] =
     b"-ERR The connection to the primary was lost; the command may or may not have been executed\r\n";
 const OVERTAKEN: &[u8] =
     b"-TRYAGAIN The command was not executed, because its slot was changing its primary\r\n";
@@ -235,6 +235,20 @@ impl Round {
 
     pub(super) fn is_waiting(&self) -> bool {
         self.wave.in_flight > 0
+    }
+
+    /// Whether a request of an unfinished command has its reply, and so may have taken effect.
+    pub(super) fn has_replies(&self) -> bool {
+        self.requests.iter().any(|request| matches!(request.state, RequestState::Done(_)))
+    }
+
+    /// Forgets unfinished commands and lost writes, for use by another client.
+    pub(super) fn reset(&mut self) {
+        if self.is_empty() {
+            self.lost_writes = LostWrites::default();
+        } else {
+            *self = Self::default();
+        }
     }
 
     /// Adds a request for a primary, written by `encode`, to the command that is being built.

@@ -88,6 +88,11 @@ impl Session {
         }
     }
 
+    /// A session whose links have their own logins.
+    pub(super) fn authenticated() -> Self {
+        Self { authenticated: Some(true), ..Self::new(ClientId(0)) }
+    }
+
     pub(super) fn is_authenticated(&self) -> bool {
         self.authenticated == Some(true)
     }

@@ -102,6 +102,11 @@ impl ClientBudget {
     }
 
     fn charge(&mut self, key: ConnKey, charge: Charge) {
+        // The limits of Lua filters bound their connections.
+        if key.is_socketless() {
+            return;
+        }
+
         let index = key.index as usize;
         if index >= self.charges.len() {
             self.charges.resize(index + 1, 0);

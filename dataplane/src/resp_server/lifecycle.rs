@@ -213,7 +213,11 @@ impl RespServer {
             Reason::Memory => &stats.closed_memory,
         };
         counter.add(1);
-        cx.driver.close(key);
+        if key.is_socketless() {
+            self.socketless.close(key);
+        } else {
+            cx.driver.close(key);
+        }
     }
 
     /// Closes all idle connections, while draining.

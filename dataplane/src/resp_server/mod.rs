@@ -28,6 +28,7 @@ mod output;
 mod rebalance;
 mod relayed;
 mod replica;
+mod socketless;
 mod timers;
 mod work;
 
@@ -78,6 +79,7 @@ pub(crate) use migration::MovedClient;
 use output::export::ExportQueue;
 use output::replies::Replies;
 use rebalance::{Moved, Rebalance};
+pub(crate) use socketless::SocketlessEvent;
 use timers::Timer;
 
 /// Maximum size of a buffer that is kept for reuse. Larger ones are freed.
@@ -111,6 +113,7 @@ pub(crate) struct RespServer {
     stats: Arc<LoopStats>,
     blobs: BlobSource,
     conns: Table<Conn>,
+    socketless: socketless::Socketless,
     clients: usize,
     batch: Box<Batch>,
     /// A second request batch that takes the place of `batch` while that one executes. Swapping
@@ -265,6 +268,7 @@ impl RespServer {
             stats: setup.stats,
             blobs: setup.blobs,
             conns: Table::default(),
+            socketless: socketless::Socketless::default(),
             clients: 0,
             batch: Box::default(),
             spare_batch: None,

@@ -4,7 +4,7 @@
 #![forbid(unsafe_code)]
 
 use driver::{ConnKey, Driver};
-use shards::acl::BACKUP_USER;
+use shards::acl::{BACKUP_USER, DEFAULT_USER};
 use shards::session::{Session, SharedLink};
 
 use super::RespServer;
@@ -31,7 +31,7 @@ impl RespServer {
         cx: &mut Context<'_, D>,
         client: RelayedClient,
     ) {
-        let RelayedClient { key, id, addresses, kind } = client;
+        let RelayedClient { key, id, addresses, kind, user } = client;
         self.refresh_hooks(cx);
         let mut session = Session::new(id, cx.shard.users.default_user().is_open(), cx.now);
         (session.peer, session.local) = addresses;
@@ -45,6 +45,13 @@ impl RespServer {
                 (session.authenticated, session.link) = (true, Some(SharedLink::ReplicaReads))
             }
             ClientKind::Proxy { can_drain } => session.link = Some(SharedLink::Proxy { can_drain }),
+            ClientKind::Filters => {
+                let known = user.as_deref().and_then(|name| cx.shard.users.get(name));
+                session.authenticated = known.is_some_and(|it| it.is_enabled());
+                session.user = user.filter(|name| session.authenticated && **name != *DEFAULT_USER);
+                session.link = Some(SharedLink::Proxy { can_drain: true });
+                session.is_for_filters = true;
+            }
             ClientKind::Definitions => {
                 (session.authenticated, session.user) = (true, Some(BACKUP_USER.into()))
             }

@@ -325,7 +325,7 @@ impl<D: Driver> Context<'_, D> {
         if self.commit.is_replicated() || replies_wait(&self.commit.held, &self.shard.settings) {
             // A replica's replies reflect only committed changes.
             if self.shard.replica.is_some() && self.commit.holds_no_replies() {
-                return self.driver.send(key, payload);
+                return self.send_to_client(key, payload);
             }
             let end = self.commit.end();
             if let Some(member) = &mut self.commit.member
@@ -344,7 +344,14 @@ impl<D: Driver> Context<'_, D> {
                 return None;
             }
         }
-        self.driver.send(key, payload)
+        self.send_to_client(key, payload)
+    }
+
+    /// Sends a reply that need not wait. Returns the payload if the send completed synchronously,
+    /// which for a connection without a socket means that the caller must pass it on.
+    #[inline]
+    pub(crate) fn send_to_client(&mut self, key: ConnKey, payload: Payload) -> Option<Payload> {
+        if key.is_socketless() { Some(payload) } else { self.driver.send(key, payload) }
     }
 
     /// Whether connections must record the keys that they read, for [`Self::send_reply`].

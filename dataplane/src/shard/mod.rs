@@ -193,6 +193,7 @@ impl<D: Driver> EventLoop<D> {
             seed: setup.seed,
         };
         let protocols = Protocols::new(setup.protocols, shared, now);
+        let upgrade = upgrade::Upgrade::starting_in(handle.upgrade.phase());
         let mut new = Self {
             driver,
             shard,
@@ -210,7 +211,7 @@ impl<D: Driver> EventLoop<D> {
             stats,
             events: Vec::new(),
             draining: None,
-            upgrade: upgrade::Upgrade::default(),
+            upgrade,
             spin: Spin::new(setup.spin),
             wait: Wait::Poll,
             pending_wait: None,

@@ -33,7 +33,7 @@ use super::{Context, Outstanding, Protocol, RemoteReply, ShardHandle};
 use crate::limits::LimitPort;
 use crate::publish::Publisher;
 use crate::relay::{self, Relay};
-use crate::resp_proxy::RespProxy;
+use crate::resp_proxy::{FilterClient, RespProxy};
 use crate::resp_server::{self, RespServer};
 
 /// Maximum number of commands from other shards that a shard accepts per event loop iteration:
@@ -127,6 +127,8 @@ pub(super) struct Protocols {
     /// The Redis proxy (`--resp-proxy`) for clients without Redis Cluster support. It is created
     /// when its first client connects, and also on the first shard of a sharded cache.
     resp_proxy: Option<Box<RespProxy>>,
+    /// The Redis client of the HTTP proxy's Lua filters.
+    pub(super) filter_client: Box<FilterClient>,
     /// When the shard last executed or forwarded a cache command, or decided a limit check.
     last_command: Nanos,
     /// The shard's buckets of managed limits. `None` in a simulation.
@@ -155,6 +157,7 @@ impl Protocols {
             descriptors: http.descriptors,
             seed: !http.seed,
         });
+        let filter_client = Box::new(FilterClient::new());
         Self {
             resp: RespServer::new(resp, now),
             relay: None,
@@ -166,8 +169,12 @@ impl Protocols {
                 let (id, shards) = (shared.shard.unwrap_or(ShardId(0)), shared.node.len() as u16);
                 let cache =
                     ShardCache::new(shared.node[0].response_cache.clone(), id, shards, setup.seed);
-                LazyProtocol::new(HttpProxy::new(setup, cache, now))
+                let causes = setup.causes.clone();
+                let mut proxy = HttpProxy::new(setup, cache, now);
+                proxy.enable_scripts(filter_client.interpreters(), causes);
+                LazyProtocol::new(proxy)
             }),
+            filter_client,
         }
     }
 
@@ -234,6 +241,10 @@ impl Protocols {
                 }
                 Ok(())
             }
+            Some(Owner::RespProxy) if self.filter_client.owns(conn) => {
+                self.filter_client.event(cx, conn, event);
+                Ok(())
+            }
             Some(Owner::RespProxy) => {
                 self.last_command = cx.now.mono;
                 self.resp_proxy(cx.now).event(cx, conn, event);
@@ -279,9 +290,10 @@ impl Protocols {
     /// unsupported.
     pub(super) fn incoming_link<D: Driver>(&mut self, cx: &mut Context<'_, D>, link: IncomingLink) {
         match link.preface {
-            relay::PREFACE | relay::MEMCACHED_PREFACE | relay::DEFINITIONS_PREFACE => {
-                self.relay(cx.now).accept(cx, link)
-            }
+            relay::PREFACE
+            | relay::MEMCACHED_PREFACE
+            | relay::DEFINITIONS_PREFACE
+            | relay::FILTERS_PREFACE => self.relay(cx.now).accept(cx, link),
             preface => tracing::debug!(?preface, "closed a data link of an unknown kind"),
         }
     }
@@ -474,8 +486,33 @@ impl Protocols {
                 self.resp.adopt_local_link(cx, link);
             }
         }
-        self.resp.work(cx)?;
+        if self.filter_client.is_active() {
+            self.work_with_filters(cx)?;
+        } else {
+            self.resp.work(cx)?;
+        }
         self.limits.iter_mut().for_each(|port| port.flush(cx));
+        Ok(())
+    }
+
+    /// Runs the Redis server with the commands of Lua filters, and continues their scripts in the
+    /// same event loop iteration.
+    fn work_with_filters<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
+        self.filter_client.send(cx, &mut self.resp)?;
+        self.resp.work(cx)?;
+        self.filter_client.receive(cx, &mut self.resp);
+
+        let Some(http) = &mut self.http else { return Ok(()) };
+        let mut has_replies = false;
+        while let Some(waiter) = self.filter_client.next_waiter() {
+            http.get_mut().command_ended(waiter);
+            has_replies = true;
+        }
+
+        if has_replies {
+            http.get_mut().work(cx)?;
+            http.rest::<D>(cx.now);
+        }
         Ok(())
     }
 
@@ -502,6 +539,11 @@ impl Protocols {
         let resp = Protocol::<D>::wait(&self.resp, now);
         let resp = self.relay.as_ref().map_or(resp, |relay| relay.wait(resp, now));
         let resp = self.resp_proxy.as_ref().map_or(resp, |proxy| proxy.wait(resp, now));
+        let resp = match self.filter_client.is_active() {
+            true if self.resp.has_socketless_events() => Wait::Poll,
+            true => self.filter_client.wait(resp, now),
+            false => resp,
+        };
         let resp = self.limits.as_ref().map_or(resp, |limits| limits.wait(resp, now.mono));
         http.into_iter().chain(tcp).fold(resp, |all, one| match one {
             Wait::Poll => Wait::Poll,
@@ -600,7 +642,8 @@ impl Protocols {
 
     /// Updates the gauges at the end of an event loop iteration.
     pub(super) fn end_turn(&mut self, started: Nanos, ended: Nanos) {
-        if self.resp.requests() > 0 {
+        // The commands of Lua filters belong to proxied requests, which may be gathered.
+        if self.resp.requests() > self.filter_client.take_local_commands() {
             self.last_command = started;
         }
         self.resp.end_turn(started, ended);

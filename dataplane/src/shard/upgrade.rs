@@ -10,8 +10,9 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use driver::{Driver, Wait};
 use driver::{Owner, Service};
@@ -80,6 +81,15 @@ pub struct UpgradeHandle {
     released: OnceLock<io::Result<()>>,
     /// Whether a script was running when the shard last reported its gauges.
     pub runs_script: AtomicBool,
+    filter_sockets: Mutex<FilterSockets>,
+}
+
+/// The sockets that carry the commands of Lua filters between the processes of an upgrade. The shard
+/// takes them when its phase changes.
+#[derive(Debug, Default)]
+struct FilterSockets {
+    predecessors: Vec<OwnedFd>,
+    successor: Option<OwnedFd>,
 }
 
 impl UpgradeHandle {
@@ -106,6 +116,22 @@ impl UpgradeHandle {
         self.export_file.get_or_init(|| Arc::downgrade(file));
     }
 
+    /// Makes the shard run the commands that the previous process's Lua filters send over `socket`.
+    /// Call this before [`UpgradePhase::Serve`].
+    pub fn serve_filters_of(&self, socket: OwnedFd) {
+        self.filter_sockets().predecessors.push(socket);
+    }
+
+    /// Makes the shard send the commands of its Lua filters over `socket` to the new process. Call
+    /// this before [`UpgradePhase::Retire`].
+    pub fn send_filters_to(&self, socket: OwnedFd) {
+        self.filter_sockets().successor = Some(socket);
+    }
+
+    fn filter_sockets(&self) -> MutexGuard<'_, FilterSockets> {
+        self.filter_sockets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The result of handing the shard's keys over to the new process
     /// ([`UpgradePhase::ReleaseCache`]); `None` until that has finished.
     pub fn released(&self) -> Option<&io::Result<()>> {
@@ -130,6 +156,11 @@ pub(super) struct Upgrade {
 }
 
 impl Upgrade {
+    /// The state of a new shard, which must notice the end of `phase` even before its first turn.
+    pub(super) fn starting_in(phase: UpgradePhase) -> Self {
+        Self { phase, ..Self::default() }
+    }
+
     /// Whether keys must not expire, because an upgrade is transferring them from the old process
     /// to the new one.
     #[inline]
@@ -168,6 +199,7 @@ impl<D: Driver> EventLoop<D> {
         if std::mem::replace(&mut self.upgrade.phase, phase) != phase {
             self.upgrade.since = self.now.mono;
             self.wait = Wait::Poll;
+            self.adopt_filter_sockets(phase);
         }
         // In each turn, since a new configuration may have added listeners.
         self.acceptor.set_accepting(&mut self.driver, |service| match phase {
@@ -185,6 +217,21 @@ impl<D: Driver> EventLoop<D> {
             UpgradePhase::DropKeys | UpgradePhase::Retire => self.drop_keys(),
         }
         Ok(())
+    }
+
+    fn adopt_filter_sockets(&mut self, phase: UpgradePhase) {
+        if phase == UpgradePhase::Standby {
+            return;
+        }
+
+        let sockets = std::mem::take(&mut *self.handle.upgrade.filter_sockets());
+        let (mut cx, protocols, _) = self.split();
+        for socket in sockets.predecessors {
+            protocols.filter_client.add_predecessor(&mut cx, socket);
+        }
+        if let Some(socket) = sockets.successor {
+            protocols.filter_client.set_successor(&mut cx, socket);
+        }
     }
 
     fn import_keys(&mut self) {

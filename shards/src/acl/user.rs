@@ -160,6 +160,11 @@ impl User {
         self.is_enabled && (*nopass || hashes.contains(&hash(password)))
     }
 
+    /// Whether the user is `on`.
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
     /// Whether the user is enabled and needs no password. If that holds for the default user, new
     /// connections are authenticated automatically.
     pub fn is_open(&self) -> bool {

@@ -241,8 +241,8 @@ fn check<'a>(
     let request = Request { spec, args, db, databases: databases(shard, session) };
     let verdict = match shard.users.get(session.username()) {
         _ if session.link == Some(SharedLink::ReplicaReads) => Ok(()),
-        Some(user) => user.check(&request),
-        None => User::new(session.username(), false).check(&request),
+        Some(user) if user.is_enabled() || !session.is_for_filters => user.check(&request),
+        _ => User::new(session.username(), false).check(&request),
     };
     verdict.map_err(|denial| (denial, request))
 }

@@ -70,7 +70,7 @@ pub(super) unsafe fn push_error(lua: *mut lua_State, text: &[u8]) {
     }
 }
 
-unsafe fn raise(lua: *mut lua_State, text: &str) -> c_int {
+pub(super) unsafe fn raise(lua: *mut lua_State, text: &str) -> c_int {
     // SAFETY: nothing here has to be dropped.
     unsafe {
         push_error(lua, text.as_bytes());
@@ -105,7 +105,7 @@ unsafe fn take_arguments(lua: *mut lua_State) -> bool {
     }
 }
 
-unsafe fn command(lua: *mut lua_State, raises: bool) -> c_int {
+pub(super) unsafe fn command(lua: *mut lua_State, raises: bool) -> c_int {
     // SAFETY: no reference into the exchange is held across `suspend`.
     unsafe {
         let fault = if ffi::lua_gettop(lua) == 0 {

@@ -114,11 +114,12 @@ unsafe extern "C" fn allocate(
             }
         }
         let (inner, data) = (lists.inner, lists.inner_data);
-        let resized = inner(data, block, old, new);
+        let mut resized = inner(data, block, old, new);
         if resized.is_null() && new > 0 && lists.bytes > 0 {
             lists.release_all();
-            return inner(data, block, old, new);
+            resized = inner(data, block, old, new);
         }
+        super::filter::note_allocation(new, resized.is_null() && new > 0);
         resized
     }
 }

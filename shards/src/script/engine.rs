@@ -24,6 +24,7 @@ use std::sync::Arc;
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
 
+use super::filter::{self, FilterExchange};
 use super::json;
 use super::library::Registration;
 use super::matcher::Failure;
@@ -36,7 +37,7 @@ use crate::reply::{Protocol, Reply};
 pub const DEFAULT_MEMORY_LIMIT: usize = 128 << 20;
 /// Maximum size of a string that a Lua library function written in Rust may build. Such buffers do
 /// not count against Lua's own memory limit.
-pub(super) const MAX_RESULT_BYTES: usize = 128 << 20;
+const MAX_RESULT_BYTES: usize = 128 << 20;
 /// Maximum capacity that [`Exchange::scratch`] keeps between scripts.
 const KEPT_SCRATCH_BYTES: usize = 64 << 10;
 /// Virtual size of a coroutine stack; pages are committed on use. Lua nests up to 200 C calls, and
@@ -113,12 +114,27 @@ pub(super) struct Exchange {
     pub(super) is_allowed: bool,
     /// The functions of the library that was just loaded.
     registrations: Vec<Registration>,
+    pub(super) filter: FilterExchange,
 }
 
 /// Maximum command errors recorded per script, which may loop on a failing call for minutes.
 const MAX_ERRORS: usize = 10_000;
 
+/// Whether a library function must not build a string of `bytes`.
+#[inline]
+pub(super) fn is_too_large(bytes: usize) -> bool {
+    bytes > filter::MAX_MEMORY_BYTES && (filter::exceeds_memory(bytes) || bytes > MAX_RESULT_BYTES)
+}
+
 impl Exchange {
+    /// Forgets all that the previous script of the Lua filter has left.
+    pub(super) fn reset_for_filter(&mut self, seed: u64) {
+        self.killed = None;
+        self.json = json::Options::default();
+        self.random = seed & ((1 << 48) - 1);
+        self.filter.reset();
+    }
+
     /// Records a command's error for `INFO errorstats`.
     pub(super) fn note_error(&mut self, text: Vec<u8>) {
         if self.errors.len() < MAX_ERRORS {
@@ -201,6 +217,14 @@ const NO_MEMORY: CommandError = CommandError::Text("OOM there is no memory to ru
 impl Engine {
     /// Creates a Lua state. `seed` seeds `math.random`.
     pub(super) fn new(seed: u64) -> Result<Self, CommandError> {
+        Self::with_body(seed, serve)
+    }
+
+    /// Creates a coroutine that runs `body`, which must yield once it has a Lua state.
+    pub(super) fn with_body(
+        seed: u64,
+        body: impl FnOnce() + 'static,
+    ) -> Result<Self, CommandError> {
         let stack = DefaultStack::new(STACK_BYTES).map_err(|_| NO_MEMORY)?;
         let exchange = Box::into_raw(Box::new(Exchange {
             yielder: ptr::null(),
@@ -224,8 +248,13 @@ impl Engine {
             registered: Registered::default(),
             is_allowed: false,
             registrations: Vec::new(),
+            filter: FilterExchange::default(),
         }));
-        let stack = Coroutine::with_stack(stack, move |yielder, ()| serve(yielder, exchange));
+        let stack = Coroutine::with_stack(stack, move |yielder: &Yielder<(), Event>, ()| {
+            // SAFETY: the host is suspended while this runs, and the yielder outlives `body`.
+            unsafe { (*exchange).yielder = yielder };
+            body();
+        });
         let mut new = Self { stack, exchange, idle: true };
         new.resume();
         if new.stack.done() { Err(NO_MEMORY) } else { Ok(new) }
@@ -235,6 +264,12 @@ impl Engine {
     pub(super) fn exchange(&mut self) -> &mut Exchange {
         // SAFETY: the script is suspended while its host runs.
         unsafe { &mut *self.exchange }
+    }
+
+    /// Like [`Self::exchange`], but read-only.
+    pub(super) fn peek(&self) -> &Exchange {
+        // SAFETY: the script is suspended while its host runs.
+        unsafe { &*self.exchange }
     }
 
     /// Runs the coroutine until it yields.
@@ -319,14 +354,14 @@ impl Drop for Engine {
 
 /// The body of the coroutine that owns a Lua state: compiles and runs scripts on request until the
 /// engine is dropped.
-fn serve(yielder: &Yielder<(), Event>, exchange: *mut Exchange) {
-    // SAFETY: the host is suspended while this runs, and the yielder outlives it.
-    unsafe { (*exchange).yielder = yielder };
+fn serve() {
+    let exchange = current();
     let Ok((mut state, registered)) = State::new() else { return };
-    // SAFETY: as above.
+    // SAFETY: this runs on the coroutine's stack, while the host is suspended.
     unsafe { (*exchange).registered = registered };
     loop {
-        yielder.suspend(Event::Idle);
+        // SAFETY: as above.
+        unsafe { suspend(Event::Idle) };
         // SAFETY: as above; the references end before the state runs, which uses the exchange itself.
         let (request, script) = unsafe { ((*exchange).request, (*exchange).script.clone()) };
         match (request, script) {

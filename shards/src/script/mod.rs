@@ -18,6 +18,7 @@ mod block_cache;
 mod caller;
 mod convert;
 mod engine;
+pub mod filter;
 mod idle_states;
 mod json;
 mod key_analysis;

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use mlua::{Lua, Table};
 
 use super::arguments::Failed;
-use super::engine::MAX_RESULT_BYTES;
+use super::engine::is_too_large;
 use super::native::{self, Body, Call};
 use super::stack::{Builder, Item, TableRef};
 
@@ -70,7 +70,7 @@ fn write_number(out: &mut Vec<u8>, n: f64) {
 }
 
 fn write(out: &mut Vec<u8>, value: Item<'_>, depth: u32) -> Result<(), Failed> {
-    if out.len() > MAX_RESULT_BYTES {
+    if is_too_large(out.len()) {
         return Err("not enough memory".into());
     }
     match value {

@@ -158,7 +158,7 @@ fn pack(arguments: &Arguments<'_>) -> Result<Vec<u8>, Failed> {
             }
         }
         argument += usize::from(item.letter != b'x');
-        if out.len() > super::engine::MAX_RESULT_BYTES {
+        if super::engine::is_too_large(out.len()) {
             return Err("not enough memory".into());
         }
     }

@@ -152,9 +152,6 @@ fn put_template(
     Ok(())
 }
 
-/// Maximum size of the result of `gsub`.
-const MAX_LEN: usize = super::engine::MAX_RESULT_BYTES;
-
 fn replace(lua: &Lua, arguments: &Arguments<'_>) -> Done {
     let (text, pattern) = (arguments.text(1)?, arguments.text(2)?);
     if !matches!(arguments.get(3), Value::String(_) | Value::Integer(_) | Value::Number(_)) {
@@ -174,7 +171,7 @@ fn replace(lua: &Lua, arguments: &Arguments<'_>) -> Done {
             count += 1;
             let captures = matcher.captures(at..end)?;
             put_template(&template, (&text, at..end), &captures, &mut out)?;
-            if out.len() > MAX_LEN {
+            if super::engine::is_too_large(out.len()) {
                 return Err("not enough memory".into());
             }
         }

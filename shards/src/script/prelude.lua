@@ -1,8 +1,8 @@
 -- Builds the sandbox of scripts: the libraries of Redis, and read-only globals.
 --
 -- Runs once per Lua state. Receives the Rust functions, and returns the environment of scripts,
--- its backing table, and the library loader. Everything here is a local, because
--- scripts can inspect the environment of any function.
+-- its backing table, the library loader, and the helpers for filter/prelude.lua. Everything here is a
+-- local, because scripts can inspect the environment of any function.
 
 local native = ...
 local error, type, tostring, rawget, rawset, next = error, type, tostring, rawget, rawset, next
@@ -376,4 +376,5 @@ for face in rawpairs(shown) do
     hide(shown[face])
 end
 
-return environment, globals, load_library
+local internals = {protect = protect, checked_all = checked_all, strings = strings, tables = tables}
+return environment, globals, load_library, internals

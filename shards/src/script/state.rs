@@ -52,15 +52,33 @@ pub(super) struct State {
     libraries: HashMap<Sha, Table, BuildHasherDefault<FirstBytes>>,
 }
 
-impl State {
-    /// Creates a state, and returns it with its registry references.
-    pub(super) fn new() -> mlua::Result<(Self, Registered)> {
+/// A new Lua state with the results of `prelude.lua`.
+pub(super) struct Sandbox {
+    pub(super) lua: Lua,
+    /// The read-only globals that scripts see.
+    pub(super) environment: Table,
+    /// The backing table of `environment`.
+    pub(super) globals: Table,
+    library_loader: Function,
+    /// The helpers with which another prelude extends the sandbox.
+    pub(super) internals: Table,
+}
+
+impl Sandbox {
+    pub(super) fn new() -> mlua::Result<Self> {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::new().catch_rust_panics(true))?;
         let natives = natives(&lua)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=corelane");
-        let (environment, globals, library_loader): (Table, Table, Function) =
-            prelude.call(natives)?;
+        let (environment, globals, library_loader, internals) = prelude.call(natives)?;
+        Ok(Self { lua, environment, globals, library_loader, internals })
+    }
+}
+
+impl State {
+    /// Creates a state, and returns it with its registry references.
+    pub(super) fn new() -> mlua::Result<(Self, Registered)> {
+        let Sandbox { lua, environment, globals, library_loader, .. } = Sandbox::new()?;
         // SAFETY: a function that expects an error as its argument.
         let describe = unsafe { lua.create_c_function(api::describe) }?;
         // SAFETY: takes both from the stack, and leaves it as it was.
@@ -181,7 +199,7 @@ impl State {
 }
 
 /// Extracts the message of a Lua error.
-fn message(error: &mlua::Error) -> String {
+pub(super) fn message(error: &mlua::Error) -> String {
     match error {
         mlua::Error::SyntaxError { message, .. } | mlua::Error::RuntimeError(message) => {
             message.clone()
@@ -193,7 +211,12 @@ fn message(error: &mlua::Error) -> String {
 
 /// Compiles source text; bytecode is rejected. The garbage collector is stopped meanwhile, because
 /// Lua 5.1 may free the chunk name while parsing (CVE-2025-49844).
-fn compile(lua: &Lua, code: &[u8], name: &str, environment: &Table) -> Result<Function, String> {
+pub(super) fn compile(
+    lua: &Lua,
+    code: &[u8],
+    name: &str,
+    environment: &Table,
+) -> Result<Function, String> {
     lua.gc_stop();
     let chunk = lua.load(code).set_name(name).set_mode(ChunkMode::Text);
     let function = chunk.set_environment(environment.clone()).into_function();

@@ -10,6 +10,7 @@ pub(crate) mod keyspace;
 pub(crate) mod kubernetes;
 pub(crate) mod listeners;
 pub(crate) mod load;
+pub(crate) mod lua_syntax;
 pub(crate) mod paths;
 pub(crate) mod reload;
 pub(crate) mod session_key;

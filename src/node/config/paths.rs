@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use documents::{CertificateSource, Loaded};
 use proxy::path_policy::{PathPolicy, PathSet};
+use proxy::script_policy::{ScriptGrant, ScriptPolicy};
 
 use crate::node::config::certificates::may_hold_key;
 use crate::node::options::ServeOptions;
@@ -53,6 +54,13 @@ pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy>
         protected: protected.into(),
         listener_keys: PathSet::default(),
         config_directories,
+        scripts: ScriptPolicy {
+            grants: match is_unrestricted {
+                true => vec![ScriptGrant::everything()],
+                false => options.allow_lua.clone(),
+            },
+            lacks_cache: options.kubernetes.is_enabled,
+        },
     };
 
     let mut keys = Vec::new();

@@ -103,6 +103,8 @@ pub(super) enum Message {
     IssuerKeys,
     /// Passes a memfd in which the old process counts the URLs that its last requests invalidate.
     Invalidations,
+    /// Passes a socket over which one shard of the old process sends the commands of Lua filters.
+    Filters,
     /// The old process's final message, which carries its state and starts the new process.
     Start(Offer),
     /// The old process's first message, if the check has shown that the new one understands it.

@@ -144,6 +144,7 @@ impl RunningNode {
             quotas: Some(quotas.clone()),
             issuer_keys,
             invalidations: Some(self.shards.handles[0].response_cache.export_invalidations()?),
+            filters: super::filter_sockets::FilterSockets::new(self.shards.handles.len())?,
         };
 
         // From here on, this process cannot take its keys back.
@@ -180,6 +181,7 @@ impl RunningNode {
             }
         };
         if let Ok((pid, _)) = &outcome {
+            files.filters.connect(&self.shards.handles);
             self.retire(*pid);
         }
         for (shard, waker) in self.shards.handles.iter().zip(&self.shards.wakers) {

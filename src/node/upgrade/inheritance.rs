@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io;
 use std::net::TcpListener;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -51,6 +51,8 @@ pub(crate) struct Inheritance {
     quotas: Option<Arc<File>>,
     issuer_keys: Option<File>,
     invalidations: Option<File>,
+    /// The sockets over which the previous process sends the commands of its Lua filters.
+    filter_sockets: Vec<OwnedFd>,
     /// The keys that this process has loaded while the previous one served.
     preload: Option<Preload>,
 }
@@ -69,6 +71,7 @@ impl Inheritance {
                 (Message::Quotas, Some(fd)) => inherited.quotas = Some(Arc::new(fd.into())),
                 (Message::IssuerKeys, Some(fd)) => inherited.issuer_keys = Some(fd.into()),
                 (Message::Invalidations, Some(fd)) => inherited.invalidations = Some(fd.into()),
+                (Message::Filters, Some(fd)) => inherited.filter_sockets.push(fd),
                 (Message::Listener { .. } | Message::Keys, None) => {
                     return Err(io::Error::other("too few file descriptors; raise `ulimit -n`"));
                 }
@@ -230,6 +233,7 @@ impl Inheritance {
             tracing::warn!(%error, "cannot follow the cache invalidations of the previous process");
         }
         self.quotas.iter().for_each(|quotas| limits.inherit(quotas.clone()));
+        super::filter_sockets::serve(&self.filter_sockets, &shards.handles);
         set_phase(shards, UpgradePhase::Serve);
         mesh.set_upgrade_phase(UpgradePhase::Serve);
     }

@@ -12,6 +12,7 @@
 
 mod catch_up;
 mod channel;
+mod filter_sockets;
 mod flags;
 mod handover;
 mod inheritance;

@@ -50,7 +50,7 @@ pub(super) struct Successor {
     pub(super) can_preload: bool,
 }
 
-/// The memfds with the state that an upgrade passes to the new process.
+/// The memfds and sockets with the state that an upgrade passes to the new process.
 #[derive(Debug, Default)]
 pub(super) struct MemoryFiles {
     /// One memfd per shard with its keys, used if the node has no journal.
@@ -58,6 +58,7 @@ pub(super) struct MemoryFiles {
     pub(super) quotas: Option<Arc<File>>,
     pub(super) issuer_keys: Option<File>,
     pub(super) invalidations: Option<File>,
+    pub(super) filters: super::filter_sockets::FilterSockets,
 }
 
 pub(super) fn memory_file(name: &str) -> io::Result<File> {
@@ -111,6 +112,9 @@ impl Launch<'_> {
         }
         if let Some(file) = &self.files.invalidations {
             channel.send(&Message::Invalidations, Some(file.as_fd()))?;
+        }
+        for socket in &self.files.filters.offered {
+            channel.send(&Message::Filters, Some(socket.as_fd()))?;
         }
         for file in &self.files.keys {
             channel.send(&Message::Keys, Some(file.as_fd()))?;

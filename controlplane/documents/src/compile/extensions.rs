@@ -48,6 +48,9 @@ impl<'m> Extensions<'m> {
                 Some(Filter::RequestOptions(_)) if reference.is_of_backend => {
                     format!("HTTPFilter {id} has RequestOptions, which only a rule can have")
                 }
+                Some(Filter::Lua(_)) if reference.is_of_backend => {
+                    format!("HTTPFilter {id} has Lua scripts, which only a rule can have")
+                }
                 Some(filter) if filter.reroutes() && reference.is_of_backend => {
                     format!("HTTPFilter {id} routes requests again, which only a rule can do")
                 }

@@ -9,7 +9,11 @@ use crate::driver::{ConnKey, make_room};
 
 /// Boxed connections, indexed by [`ConnKey::index`].
 #[derive(Debug)]
-pub struct Table<T>(Vec<Option<Box<T>>>);
+pub struct Table<T> {
+    sockets: Vec<Option<Box<T>>>,
+    /// The connections from [`ConnKey::FIRST_SOCKETLESS`] on.
+    socketless: Vec<Option<Box<T>>>,
+}
 
 /// A connection that knows its own key in the I/O driver's connection table.
 pub trait Keyed {
@@ -19,21 +23,35 @@ pub trait Keyed {
 
 impl<T> Default for Table<T> {
     fn default() -> Self {
-        Self(Vec::new())
+        Self { sockets: Vec::new(), socketless: Vec::new() }
     }
 }
 
+/// The position of a connection without a socket. For any other key it is beyond all tables.
+#[inline]
+fn socketless_index(key: ConnKey) -> usize {
+    (key.index ^ ConnKey::FIRST_SOCKETLESS) as usize
+}
+
 impl<T: Keyed> Table<T> {
+    #[inline]
+    fn slot(&mut self, key: ConnKey) -> Option<&mut Option<Box<T>>> {
+        let slot = self.sockets.get_mut(key.index as usize);
+        slot.or_else(|| self.socketless.get_mut(socketless_index(key)))
+    }
+
     /// The connection with this key, unless it has been closed.
     #[inline]
     pub fn get(&mut self, key: ConnKey) -> Option<&mut T> {
-        self.0.get_mut(key.index as usize)?.as_deref_mut().filter(|conn| conn.key() == key)
+        self.slot(key)?.as_deref_mut().filter(|conn| conn.key() == key)
     }
 
     /// Like [`Self::get`], but read-only.
     #[inline]
     pub fn peek(&self, key: ConnKey) -> Option<&T> {
-        self.0.get(key.index as usize)?.as_deref().filter(|conn| conn.key() == key)
+        let slot = self.sockets.get(key.index as usize);
+        let slot = slot.or_else(|| self.socketless.get(socketless_index(key)));
+        slot?.as_deref().filter(|conn| conn.key() == key)
     }
 
     /// Whether the table has the connection with this key.
@@ -45,39 +63,47 @@ impl<T: Keyed> Table<T> {
     /// Adds a connection, whose index must be free.
     #[inline]
     pub fn put(&mut self, conn: Box<T>) {
-        let index = conn.key().index as usize;
-        if self.0.len() <= index {
-            self.grow(index + 1);
-        }
-        let there = self.0[index].replace(conn);
+        let key = conn.key();
+        let slot = match self.sockets.get_mut(key.index as usize) {
+            Some(slot) => slot,
+            None => self.grow(key),
+        };
+        let there = slot.replace(conn);
         debug_assert!(there.is_none(), "the index is free");
     }
 
-    #[cold]
-    fn grow(&mut self, len: usize) {
-        make_room(&mut self.0, len);
-        self.0.resize_with(len, || None);
+    /// Makes room for a key, and returns its slot.
+    fn grow(&mut self, key: ConnKey) -> &mut Option<Box<T>> {
+        let (slots, index) = match key.is_socketless() {
+            true => (&mut self.socketless, socketless_index(key)),
+            false => (&mut self.sockets, key.index as usize),
+        };
+        if slots.len() <= index {
+            make_room(slots, index + 1);
+            slots.resize_with(index + 1, || None);
+        }
+        &mut slots[index]
     }
 
     /// Takes a connection out of the table. The caller puts it back unless it closes.
     #[inline]
     pub fn take(&mut self, key: ConnKey) -> Option<Box<T>> {
-        self.0.get_mut(key.index as usize)?.take_if(|conn| conn.key() == key)
+        self.slot(key)?.take_if(|conn| conn.key() == key)
     }
 
     /// Takes a connection out of the table if it matches `is`.
     #[inline]
     pub fn take_if(&mut self, key: ConnKey, is: impl Fn(&T) -> bool) -> Option<Box<T>> {
-        self.0.get_mut(key.index as usize)?.take_if(|conn| conn.key() == key && is(conn))
+        self.slot(key)?.take_if(|conn| conn.key() == key && is(conn))
     }
 
     /// All connections.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
-        self.0.iter().flatten().map(|conn| &**conn)
+        self.sockets.iter().chain(&self.socketless).flatten().map(|conn| &**conn)
     }
 
     /// All connections, mutably.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.0.iter_mut().flatten().map(|conn| &mut **conn)
+        self.sockets.iter_mut().chain(&mut self.socketless).flatten().map(|conn| &mut **conn)
     }
 }

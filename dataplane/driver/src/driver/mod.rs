@@ -79,6 +79,18 @@ pub struct ConnKey {
     pub generation: u32,
 }
 
+impl ConnKey {
+    /// The first index of the connections that have no socket. No driver knows them, and so ignores
+    /// calls with their keys.
+    pub const FIRST_SOCKETLESS: u32 = 1 << 31;
+
+    /// Whether both ends of the connection are on this shard, and pass their bytes in memory.
+    #[inline]
+    pub fn is_socketless(self) -> bool {
+        self.index >= Self::FIRST_SOCKETLESS
+    }
+}
+
 /// Identifies a listener that was passed to [`Driver::listen`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListenerId(pub u16);

@@ -226,6 +226,13 @@ counts! {
     counter bodies_buffered ["http_buffered_bodies", "outcome" = "buffered"]: "Request bodies of rules with bufferBody, by outcome. They are streamed if they exceed maxSize or the memory for all of them.";
     counter bodies_too_long ["http_buffered_bodies", "outcome" = "too_long"]: "Request bodies of rules with bufferBody, by outcome. They are streamed if they exceed maxSize or the memory for all of them.";
     counter bodies_without_memory ["http_buffered_bodies", "outcome" = "no_memory"]: "Request bodies of rules with bufferBody, by outcome. They are streamed if they exceed maxSize or the memory for all of them.";
+    counter lua_ok ["http_lua_runs", "result" = "ok"]: "Runs of the scripts of Lua filters, by result: ended, failed with an error or at a limit, not ended within the timeout or without the cache, or aborted with the request.";
+    counter lua_error ["http_lua_runs", "result" = "error"]: "Runs of the scripts of Lua filters, by result: ended, failed with an error or at a limit, not ended within the timeout or without the cache, or aborted with the request.";
+    counter lua_unavailable ["http_lua_runs", "result" = "unavailable"]: "Runs of the scripts of Lua filters, by result: ended, failed with an error or at a limit, not ended within the timeout or without the cache, or aborted with the request.";
+    counter lua_aborted ["http_lua_runs", "result" = "aborted"]: "Runs of the scripts of Lua filters, by result: ended, failed with an error or at a limit, not ended within the timeout or without the cache, or aborted with the request.";
+    counter lua_cpu_ns ["http_lua_cpu_ns"]: "CPU time of the scripts of Lua filters in nanoseconds, without their commands.";
+    gauge lua_waiting ["http_lua_waiting_scripts"]: "Scripts of Lua filters that wait for a command or for their next time slice.";
+    counter lua_queued ["http_lua_queued_requests"]: "Requests that had to queue because 256 scripts were waiting on their shard.";
     counter rls_ok ["rls_descriptors", "result" = "ok"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_over_limit ["rls_descriptors", "result" = "over_limit"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_unknown ["rls_descriptors", "result" = "unknown"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";

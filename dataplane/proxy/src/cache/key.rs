@@ -44,6 +44,14 @@ impl CacheRule {
         self.variables.contains(&Variable::RequestUri)
     }
 
+    /// The variables of scripts that filters copy into the backend's request.
+    pub(super) fn copied_vars(&self) -> impl Iterator<Item = &[u8]> {
+        self.variables.iter().filter_map(|variable| match variable {
+            Variable::Var(name) => Some(name.as_bytes()),
+            _ => None,
+        })
+    }
+
     /// The query parameters of the client that filters copy into the backend's request.
     pub(super) fn copied_parameters(&self) -> impl Iterator<Item = &[u8]> {
         self.variables.iter().filter_map(|variable| match variable {

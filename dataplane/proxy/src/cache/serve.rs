@@ -67,6 +67,10 @@ fn respond(to: &mut Responder<'_>) -> Option<()> {
     exchange.routing.wait = None;
     exchange.response.status = reply.status;
     exchange.deadlines.last_progress = now;
+    if exchange.has_failed_response_script() {
+        to.write_script_failure();
+        return Some(());
+    }
     write_head(to, &entry, &reply);
     if let Some(body) = reply.body {
         begin_body(to, body, reply.encoder);
@@ -166,6 +170,9 @@ impl Exchange {
         let (origin, length) = (Origin::Cache(object.headers()), reply.len);
         let mut cx = ResponseContext { status: reply.status, origin, length, state, services };
         plan.edit_response(*backend, &mut cx, now);
+        if cx.state.scripts.has_failed() {
+            return Some(reply);
+        }
         if let Some(compression) = plan.compression(*backend) {
             cx.status = status;
             if let Some(encoding) = compression.negotiate(&mut cx) {

@@ -63,13 +63,14 @@ impl<'a> RequestViews<'a> {
     /// credentials, the inputs of templates, and any that an AuthPolicy may have read. The headers
     /// of forward authentication are among them, since filters can remove those, too.
     pub(super) fn withheld_headers(&self) -> impl Iterator<Item = Header<'a>> {
-        let ClientRequest { fields, bytes, identity, .. } = *self.record.client;
+        let ClientRequest { fields, bytes, identity, scripts, .. } = *self.record.client;
         let (rule, backend) = (self.rule, self.record.backend);
         let own = fields.iter().filter_map(move |field| {
             let name = field.name.of(bytes);
             let is_input = || {
                 is_credential_header(name) && !rule.config.ignores_removed_headers
                     || !field.hop && rule.copies_header(name)
+                    || !field.hop && scripts.is_some_and(|it| it.has_read_header(name))
                     || identity.is_authenticated() && !is_any(name, &NEGOTIATION_HEADERS)
             };
             ((field.hop || backend.lacks_client_header(name)) && is_input())
@@ -99,6 +100,10 @@ impl<'a> RequestViews<'a> {
         key.extend_from_slice(self.record.backend.rewritten_authority());
         key.push(b' ');
         self.write_backend_target(key);
+        let scripts = self.record.client.scripts;
+        if let Some(scripts) = scripts {
+            scripts.write_cache_key(self.rule.copied_vars(), key);
+        }
         let mut credentials = Credentials {
             has_cookie: fields.has(KnownHeader::Cookie)
                 && !self.rule.config.ignores_removed_headers,
@@ -116,7 +121,7 @@ impl<'a> RequestViews<'a> {
         });
         self.withheld_headers().for_each(|(name, value)| {
             note(name, value);
-            if self.rule.copies_header(name) {
+            if self.rule.copies_header(name) || scripts.is_some_and(|it| it.has_read_header(name)) {
                 push_if_routing(key, name, value);
             }
         });

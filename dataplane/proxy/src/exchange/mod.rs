@@ -196,6 +196,8 @@ pub(super) enum Wait {
     Backoff(Nanos),
     /// Waiting for the rest of the gRPC request message of a call to `--rls`.
     RlsRequest { is_health_check: bool },
+    /// Waiting for the script of a Lua filter, which must end by this time.
+    Script(Nanos),
 }
 
 /// The latest attempt to get a response from a backend.

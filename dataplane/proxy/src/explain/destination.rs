@@ -37,6 +37,9 @@ impl Walk<'_> {
             self.step("filters", self.describe(filter, run));
             let (status, source) = match filter {
                 Filter::Extension(_) => return Err(ProxyError::NoFilter),
+                Filter::Lua(_) if plan.is_some_and(|it| it.has_forbidden_script()) => {
+                    return Err(ProxyError::LuaNotAllowed);
+                }
                 Filter::Cors(_) if is_preflight => (200, "from the CORS filter"),
                 Filter::Redirect(it) => (it.status, "from the RequestRedirect filter"),
                 Filter::DirectResponse(it) => (it.status, "from the DirectResponse filter"),
@@ -148,6 +151,7 @@ impl Walk<'_> {
             Filter::Extension(name) => format!("ExtensionRef: there is no valid HTTPFilter {name}"),
             Filter::Redirect(_) => "RequestRedirect".into(),
             Filter::Cors(_) => "CORS".into(),
+            Filter::Lua(_) => "Lua: its scripts are not run here, and may change the result".into(),
             // The other variants have the names of their types.
             other => format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
         }

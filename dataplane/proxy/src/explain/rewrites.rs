@@ -111,6 +111,7 @@ impl Walk<'_> {
             route: self.served.config.rule(rule).route_bytes(),
             id: b"-",
             previous_response: Lines(b""),
+            scripts: None,
         }
     }
 

@@ -7,6 +7,7 @@ use routing::route::rewrite::SearchCache;
 
 use super::compression::{self, EncoderPool};
 use super::edits::{HeaderEdits, RequestEdits};
+use super::lua::{ResponseScripts, ScriptRuntime};
 use super::{header_rules, reroute, static_files};
 use crate::auth::RuleAuth;
 use crate::buffering::BufferedBody;
@@ -75,6 +76,7 @@ pub(crate) struct FilterState {
     pub(crate) buffered: Option<BufferedBody>,
     pub(super) header_rules: header_rules::State,
     pub(super) compression: compression::State,
+    pub(crate) scripts: ResponseScripts,
 }
 
 /// The resources of a shard that its filters share.
@@ -85,6 +87,8 @@ pub(crate) struct Services {
     pub(super) search: SearchCache,
     /// Scratch buffers for filters. Clear them before use.
     pub(super) scratch: [Vec<u8>; 2],
+    /// The interpreters of Lua filters, if the event loop provides any.
+    pub(crate) scripts: Option<Box<ScriptRuntime>>,
 }
 
 impl ResponseContext<'_> {
@@ -121,7 +125,9 @@ impl FilterState {
             buffered,
             header_rules,
             compression,
+            scripts,
         } = self;
+        scripts.reset();
         request.clear();
         response.clear();
         cache.reset();
@@ -135,7 +141,7 @@ impl Services {
     /// Creates a shard's filter resources. `descriptors` is the node's file descriptor limit.
     pub(crate) fn new(descriptors: u64) -> Self {
         let (encoders, search, scratch) = Default::default();
-        Self { files: Files::new(descriptors), encoders, search, scratch }
+        Self { files: Files::new(descriptors), encoders, search, scratch, scripts: None }
     }
 }
 

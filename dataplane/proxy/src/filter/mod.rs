@@ -25,6 +25,7 @@ mod error_pages;
 mod faults;
 mod header_rules;
 mod headers;
+mod lua;
 mod mirror;
 mod plan;
 mod redirect;
@@ -42,6 +43,7 @@ use routing::config::filters as config;
 
 pub(super) use context::{FilterState, Origin, RequestContext, ResponseContext, Services};
 pub(super) use edits::{HeaderEdits, RequestEdits, push_line, remove_lines};
+pub(super) use lua::{HeldScripts, RequestScripts};
 pub(crate) use plan::FilterPlan;
 pub(super) use plan::{Filtering, PlanInputs};
 pub(super) use rewrite::normal_form;
@@ -78,6 +80,8 @@ pub(super) enum Filter {
     StaticFiles(static_files::StaticFiles),
     TryFiles(reroute::TryFiles),
     UrlRewrite(rewrite::UrlRewrite),
+    /// The Lua filter. Its request hook needs the request's holdings, so `filtering` calls it.
+    Lua(Arc<lua::Lua>),
 }
 
 /// The decision of a filter about a request.
@@ -103,6 +107,8 @@ pub(super) enum Verdict {
     Delay(Nanos),
     /// Calls the filter again when the job or subrequest that it has started is complete.
     Wait,
+    /// Calls the filter again when its script can continue, at the latest at this time.
+    Script(Nanos),
 }
 
 /// A streaming transformation of a response body. A filtered body cannot be spliced.
@@ -153,6 +159,7 @@ impl Filter {
             Config::StaticFiles(it) => {
                 static_files::StaticFiles::new(it, inputs).map(Self::StaticFiles)
             }
+            Config::Lua(it) => lua::Lua::new(it, inputs).map(|it| Self::Lua(it.into())),
         };
         Some(built.unwrap_or_else(Self::Invalid))
     }
@@ -234,6 +241,7 @@ impl Filter {
     fn may_reroute(&self) -> bool {
         match self {
             Self::TryFiles(it) => it.may_reroute(),
+            Self::Lua(it) => it.may_reroute,
             other => matches!(other, Self::Reroute(_)),
         }
     }
@@ -242,6 +250,7 @@ impl Filter {
     fn uses_path(&self) -> bool {
         match self {
             Self::UrlRewrite(rewrite) => rewrite.0.path.is_some(),
+            Self::Lua(_) => true,
             other => other.changes_target() || matches!(other, Self::StaticFiles(_)),
         }
     }

@@ -40,6 +40,8 @@ pub(crate) struct FilterPlan {
     /// The number of filters up to the last one that may route a request again. 0 if there is none, or
     /// if the rule has an AuthPolicy.
     pub(crate) filters_before_caller: usize,
+    /// Whether a Lua filter has `readBody`, so that the body is read before the filters run.
+    pub(crate) reads_body: bool,
     pub(crate) options: RequestOptions,
     pub(crate) retry: Option<RuleRetry>,
     pub(crate) session: Option<SessionPlan>,
@@ -116,7 +118,14 @@ impl FilterPlan {
     pub(crate) fn new(filters: Filters, auth: RuleAuth, inputs: &mut PlanInputs<'_>) -> Self {
         let has_cache = filters.all().any(|filter| matches!(filter, config::Filter::Cache(_)));
         let Filters { list, backends: mut own_lists, access, faults, retry, session, .. } = filters;
-        let options = options_of(&list);
+        let mut options = options_of(&list);
+        let script_body = list.iter().find_map(|filter| match filter {
+            config::Filter::Lua(lua) => lua.body,
+            _ => None,
+        });
+        if let Some(limits) = script_body {
+            options.get_or_insert_default().buffering.get_or_insert(limits);
+        }
         let mut backends = Vec::new();
         if !own_lists.is_empty() || !faults.is_empty() || session.is_some() {
             own_lists.resize(inputs.rule.backends().len(), Vec::new());
@@ -133,6 +142,7 @@ impl FilterPlan {
             has_request_hooks: false,
             filters_before_caller: 0,
             has_cache,
+            reads_body: script_body.is_some(),
             may_reroute: list.iter().any(config::Filter::reroutes)
                 || options.as_ref().is_some_and(|it| it.follows_accel_redirect),
             has_filters: !list.is_empty()
@@ -235,7 +245,7 @@ impl FilterPlan {
         self.chain(backend).find_map(|filter| filter.replace_response(cx))
     }
 
-    /// Applies the HeaderRules to a response whose status is final.
+    /// Applies the HeaderRules and the response scripts to a response whose status is final.
     #[inline]
     pub(crate) fn edit_response(
         &self,
@@ -246,6 +256,7 @@ impl FilterPlan {
         if !cx.state.header_rules.is_empty() {
             self.chain(backend).for_each(|filter| filter.edit_response(cx, now.unix_seconds()));
         }
+        self.run_response_scripts(cx, now);
     }
 
     /// Runs the filters' response hooks, stopping at the first one that returns a body filter.

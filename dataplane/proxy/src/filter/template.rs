@@ -19,6 +19,8 @@ pub(crate) enum Syntax {
     /// A path in which `${search}` and `${request.uri}` begin the query.
     Target,
     Query,
+    /// A string of a script, in which no byte has a meaning.
+    Raw,
 }
 
 /// Renders a template into `out`, taking its variables from the request. `group` returns the text
@@ -79,6 +81,32 @@ pub(super) fn render_added_query<'g>(
             Part::Variable(Variable::Query) => {}
             Part::Variable(variable) => writer.variable(variable, request),
         }
+    }
+}
+
+/// Appends the value of a variable for a script. Returns `false` if the request lacks it.
+pub(super) fn read_variable(
+    variable: &Variable,
+    request: &ClientRequest<'_>,
+    out: &mut Vec<u8>,
+) -> bool {
+    let start = out.len();
+    Writer { out, syntax: Syntax::Raw, is_encoded: true }.variable(variable, request);
+    if out.len() > start {
+        return true;
+    }
+
+    match variable {
+        Variable::Header(name) => request.header(name.as_bytes()).is_some(),
+        Variable::Claim(name) => request.identity.claim(name.as_bytes()).next().is_some(),
+        Variable::QueryParameter(name) => {
+            query::values(request.query.unwrap_or_default(), name.as_bytes()).next().is_some()
+        }
+        Variable::Var(name) => {
+            request.scripts.is_some_and(|it| it.read_var(name.as_bytes(), |_| {}))
+        }
+        Variable::Consumer | Variable::ClientIdentity | Variable::PreviousResponse(_) => false,
+        _ => true,
     }
 }
 
@@ -179,6 +207,11 @@ impl Writer<'_> {
                 let mut lines = request.previous_response.named(name.as_bytes());
                 self.write(lines.next().unwrap_or_default());
             }
+            Variable::Var(name) => {
+                if let Some(scripts) = request.scripts {
+                    scripts.read_var(name.as_bytes(), |value| self.write(value));
+                }
+            }
         }
     }
 
@@ -208,6 +241,7 @@ impl Writer<'_> {
             Syntax::Authority => byte.is_ascii_alphanumeric() || b"-._~:[]".contains(&byte),
             Syntax::Path | Syntax::Target => is_url_byte(b"?#\\"),
             Syntax::Query => is_url_byte(b"&+;#\\"),
+            Syntax::Raw => true,
         };
         if is_literal {
             return self.out.push(byte);

@@ -157,6 +157,9 @@ impl Recorder<'_> {
             auth_fields.filter(|it| !it.is_empty()).or(earlier.map(|it| &*it.auth_fields));
         record.line.extend_from_slice(auth_fields.unwrap_or_default());
         record.write_decisions();
+        if let Some(scripts) = exchange.holdings.scripts.get() {
+            scripts.write_log_fields(&mut record.line);
+        }
         let fields = ResponseFields {
             status,
             grpc_status: grpc_status.map(GrpcStatus::code),

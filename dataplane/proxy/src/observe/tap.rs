@@ -102,13 +102,19 @@ impl<'a> FinishedRequest<'a> {
         self.query.into_iter().for_each(|query| push_query_names(&mut target, query));
         let grpc_error =
             || Some(format!("grpc-status {}", failed_grpc_status(self.exchange)?.code()));
+        let script_failure = self.exchange.holdings.scripts.get().and_then(|it| it.failure());
+        let describe = |error: ProxyError| match &script_failure {
+            Some(failure) => format!("{}: {failure}", error.label()),
+            None => error.label().to_owned(),
+        };
+        let error = response.error.or(script_failure.as_ref().map(|_| ProxyError::LuaError));
         TapEvent {
             time_us: now.wall_us,
             client: Some(printable(self.exchange.client_address.text())),
             operation: printable(self.method),
             target: printable(&target),
             status: Some(response.status),
-            error: response.error.map(|error| error.label().to_owned()).or_else(grpc_error),
+            error: error.map(describe).or_else(grpc_error),
             route: route_of(self.exchange, &served.config).map(str::to_owned),
             service: service_of(self.exchange, served).map(str::to_owned),
             endpoint: attempt.target.as_ref().map(|it| printable(served.address_text(it).get())),

@@ -94,7 +94,7 @@ impl RespServer {
         while let Some((key, payload)) = cx.next_durable_reply() {
             if self.conns.get(key).is_none() {
                 self.pool.put(payload.into_buffer());
-            } else if let Some(payload) = cx.driver.send(key, payload) {
+            } else if let Some(payload) = cx.send_to_client(key, payload) {
                 self.sent(cx, key, payload);
             }
         }
@@ -122,7 +122,11 @@ impl RespServer {
         key: ConnKey,
         payload: Payload,
     ) {
-        self.pool.put(payload.into_buffer());
+        if key.is_socketless() {
+            self.socketless.send(key, payload);
+        } else {
+            self.pool.put(payload.into_buffer());
+        }
         let Some(conn) = self.conns.get(key) else { return };
         conn.send.settle(cx.now.mono);
         conn.session.last_seen = cx.now; // a reading client is not idle

@@ -14,6 +14,7 @@ use super::extension_filters::{
     StaticFiles,
 };
 use super::header_rules::HeaderRules;
+use super::lua_filter::LuaFilter;
 use super::reroute_filters::{ErrorRoutes, Reroute, TryFiles};
 
 /// The filters and policies of one rule.
@@ -80,6 +81,8 @@ pub enum Filter {
     ErrorRoutes(ErrorRoutes),
     /// Changes headers depending on conditions.
     HeaderRules(HeaderRules),
+    /// Runs Lua scripts.
+    Lua(LuaFilter),
 }
 
 impl Filters {

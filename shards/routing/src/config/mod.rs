@@ -24,6 +24,7 @@ pub mod header_rules;
 pub mod input;
 mod key;
 pub mod limits;
+pub mod lua_filter;
 mod path;
 mod proxy_settings;
 mod read;

@@ -175,5 +175,6 @@ impl Filter {
     #[must_use]
     pub fn reroutes(&self) -> bool {
         matches!(self, Self::Reroute(_) | Self::TryFiles(_) | Self::ErrorRoutes(_))
+            || matches!(self, Self::Lua(lua) if lua.may_reroute())
     }
 }

@@ -10,7 +10,7 @@ use crate::route::rewrite::CapturePattern;
 
 /// The names of all template variables, for error messages and the reference documentation.
 pub const VARIABLES: &str = "client.address, client.identity, client.consumer, claim:NAME, header:NAME, query:NAME, query, \
-    method, path, route, host, port, scheme, search, request.uri, request.id or previousResponse:NAME";
+    method, path, route, host, port, scheme, search, request.uri, request.id, var:NAME or previousResponse:NAME";
 
 /// A text whose variables are replaced for each request.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -65,6 +65,8 @@ pub enum Variable {
     RequestUri,
     /// A header of the backend's response that has routed the request again.
     PreviousResponse(String),
+    /// A value that a Lua filter has set with `req.set_var`.
+    Var(String),
 }
 
 /// Why a text is not a valid template.
@@ -159,6 +161,7 @@ fn reference(name: &str, pattern: Option<&CapturePattern>) -> Result<Part, Templ
         (_, Some(("previousResponse", name))) if is_name(name) => {
             Variable::PreviousResponse(name.into())
         }
+        (_, Some(("var", name))) if is_name(name) => Variable::Var(name.into()),
         ("client.consumer", _) => Variable::Consumer,
         ("client.address", _) => Variable::ClientAddress,
         ("client.identity", _) => Variable::ClientIdentity,
@@ -179,6 +182,17 @@ fn reference(name: &str, pattern: Option<&CapturePattern>) -> Result<Part, Templ
     }))
 }
 
+impl Variable {
+    /// The variable whose name stands between `${` and `}`.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        match reference(name, None) {
+            Ok(Part::Variable(variable)) => Some(variable),
+            _ => None,
+        }
+    }
+}
+
 impl fmt::Display for Variable {
     /// Writes the name that stands between `${` and `}`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -187,6 +201,7 @@ impl fmt::Display for Variable {
             Self::Header(name) => return write!(f, "header:{name}"),
             Self::QueryParameter(name) => return write!(f, "query:{name}"),
             Self::PreviousResponse(name) => return write!(f, "previousResponse:{name}"),
+            Self::Var(name) => return write!(f, "var:{name}"),
             Self::ClientAddress => "client.address",
             Self::ClientIdentity => "client.identity",
             Self::Consumer => "client.consumer",

@@ -9,7 +9,7 @@ use store::number::write_general;
 
 use super::{DEPTH_MAX, InvalidNumbers, Options};
 use crate::script::arguments::Failed;
-use crate::script::engine::MAX_RESULT_BYTES;
+use crate::script::engine::is_too_large;
 use crate::script::stack::{Item, TableRef};
 
 /// Appends a Lua value to `out` as JSON.
@@ -28,7 +28,7 @@ fn refused(value: Item<'_>, reason: &str) -> Failed {
 
 impl Writer<'_> {
     fn value(&mut self, value: Item<'_>, depth: u32) -> Result<(), Failed> {
-        if self.out.len() > MAX_RESULT_BYTES {
+        if is_too_large(self.out.len()) {
             return Err("not enough memory".into());
         }
         match value {

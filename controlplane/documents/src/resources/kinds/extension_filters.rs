@@ -1,6 +1,7 @@
 //! The schemas of the filters that Corelane adds to those of the Gateway API, and of HTTPFilter.
 
 use super::header_rules::HEADER_RULES;
+use super::lua_filter::LUA;
 use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
 use crate::resources::formats::{ANY, BODY, DURATION, HEADER, HEADER_VALUE, ROUTED_PATH};
 use crate::resources::schema::{
@@ -414,6 +415,7 @@ pub(super) static KIND: Kind = Kind {
                     "Reroute",
                     "StaticFiles",
                     "TryFiles",
+                    "Lua",
                 ]),
                 "Type of the filter.",
             ),
@@ -429,6 +431,7 @@ pub(super) static KIND: Kind = Kind {
             REROUTE,
             STATIC_FILES,
             TRY_FILES,
+            LUA,
         ]),
         "The specification.",
     )],

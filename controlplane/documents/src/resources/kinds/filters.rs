@@ -5,6 +5,7 @@ use super::extension_filters::{
     REQUEST_OPTIONS, STATIC_FILES,
 };
 use super::header_rules::HEADER_RULES;
+use super::lua_filter::LUA;
 use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
 use crate::resources::formats::{
     HEADER, HEADER_VALUE, HOSTNAME, NAME, ORIGIN, REPLACED_PATH, REPLACED_PREFIX,
@@ -212,10 +213,11 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
                 "Reroute",
                 "StaticFiles",
                 "TryFiles",
+                "Lua",
             ],
             unsupported: &["ExternalAuth"],
         },
-        "Type of the filter. A list can have each type once, except for ExtensionRef, RegexRewrite, Reroute and TryFiles.",
+        "Type of the filter. A list can have each type once, except for ExtensionRef, Lua, RegexRewrite, Reroute and TryFiles.",
     ),
     optional(
         "requestHeaderModifier",
@@ -256,5 +258,6 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
     REROUTE,
     STATIC_FILES,
     TRY_FILES,
+    LUA,
     unsupported("externalAuth", "remove it"),
 ]);

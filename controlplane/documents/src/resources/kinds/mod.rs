@@ -12,6 +12,7 @@ mod http_route;
 mod job_pipeline;
 mod job_settings;
 mod keyspace;
+mod lua_filter;
 mod multi_cluster;
 mod policy_target;
 mod proxy_settings;

@@ -86,6 +86,7 @@ pub(super) fn read(
         "tryFiles" => Filter::TryFiles(reroute_filters::try_files(path, node, reader)?),
         "errorRoutes" => Filter::ErrorRoutes(reroute_filters::error_routes(path, node, reader)),
         "staticFiles" => Filter::StaticFiles(static_files(path, node, reader)?),
+        "lua" => Filter::Lua(super::lua_filter::read(path, node, reader)),
         other => unreachable!("{other} has a schema and no reader"),
     })
 }
@@ -99,7 +100,7 @@ fn body_limit(node: &Node, field: &str) -> Option<u64> {
     size(node, field).map(|bytes| if bytes == 0 { u64::MAX } else { bytes })
 }
 
-fn buffering(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> BodyBuffering {
+pub(super) fn buffering(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> BodyBuffering {
     let max_bytes = size(node, "maxSize").unwrap_or(DEFAULT_BUFFER_BYTES);
     let timeout = text(node, "timeout").and_then(|it| duration(&it));
     if !(1..=MAX_BUFFER_BYTES).contains(&max_bytes) {

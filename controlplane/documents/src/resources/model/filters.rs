@@ -10,7 +10,7 @@ use super::{BackendRef, ModelReader, RouteKind, Spanned, Value, http_route};
 use crate::resources::tree::Node;
 
 /// Each filter type, and the field that holds its settings.
-const FIELDS: [(&str, &str); 19] = [
+const FIELDS: [(&str, &str); 20] = [
     ("RequestMirror", "requestMirror"),
     ("RequestHeaderModifier", "requestHeaderModifier"),
     ("ResponseHeaderModifier", "responseHeaderModifier"),
@@ -30,12 +30,13 @@ const FIELDS: [(&str, &str); 19] = [
     ("Reroute", "reroute"),
     ("TryFiles", "tryFiles"),
     ("ErrorRoutes", "errorRoutes"),
+    ("Lua", "lua"),
 ];
 
 /// The filter types that may appear more than once in a list.
-const REPEATABLE: [&str; 4] = ["ExtensionRef", "RegexRewrite", "Reroute", "TryFiles"];
+const REPEATABLE: [&str; 5] = ["ExtensionRef", "RegexRewrite", "Reroute", "TryFiles", "Lua"];
 /// The filter types that a `backendRef` cannot have.
-const ONLY_FOR_RULES: [&str; 4] = ["RequestOptions", "Reroute", "TryFiles", "ErrorRoutes"];
+const ONLY_FOR_RULES: [&str; 5] = ["RequestOptions", "Reroute", "TryFiles", "ErrorRoutes", "Lua"];
 /// The filter types whose settings all have defaults, and may be left out.
 const WITH_DEFAULTS: [&str; 3] = ["Cache", "Compression", "DirectResponse"];
 /// The filter types that a GRPCRoute supports.

@@ -1,0 +1,266 @@
+//! The results of one request script, and the functions that produce them.
+
+use std::sync::Arc;
+
+use base::time::Now;
+
+use super::calls::{
+    Arguments, CallError, EditBudget, Header, Host, Returned, UrlPart, push_encoded,
+};
+use super::runtime::VariableNames;
+use super::state::RequestScripts;
+use crate::body_stream::Source;
+use crate::cache::Lines;
+use crate::error::ProxyError;
+use crate::filter::edits::push_query;
+use crate::filter::rewrite::normalize;
+use crate::filter::template::read_variable;
+use crate::filter::{FilterState, HeaderEdits, Verdict};
+use crate::scripting::ScriptFunction;
+use crate::views::{BackendRequest, ClientRequest};
+
+/// What a script has decided about its request.
+#[derive(Debug, Default)]
+enum Decision {
+    #[default]
+    Continue,
+    /// Routes the request again: to the rule with this name, or by its path if it is empty.
+    Reroute(Vec<u8>),
+    Respond {
+        status: u16,
+        body: Option<Arc<[u8]>>,
+        headers: HeaderEdits,
+    },
+}
+
+/// The changes that one script has asked for. Its buffers are reused.
+#[derive(Debug, Default)]
+pub(super) struct ScriptEdits {
+    pub(super) headers: HeaderEdits,
+    /// The new path. Empty if it stays.
+    path: Vec<u8>,
+    /// The new query, if `has_query` is set. An empty one removes the query.
+    query: Vec<u8>,
+    has_query: bool,
+    pub(super) has_set_vars: bool,
+    decision: Decision,
+    budget: EditBudget,
+}
+
+/// The functions of a request script.
+pub(super) struct RequestHost<'a> {
+    pub(super) request: ClientRequest<'a>,
+    /// The body, if the filter has `readBody`.
+    pub(super) body: Option<&'a [u8]>,
+    pub(super) scripts: &'a RequestScripts,
+    pub(super) edits: &'a mut ScriptEdits,
+    pub(super) variables: &'a mut VariableNames,
+    pub(super) now: Now,
+}
+
+impl HeaderEdits {
+    pub(super) fn change(&mut self, header: Header<'_>) {
+        match header.value {
+            Some(value) => self.set(header.name, value),
+            None => self.remove(header.name),
+        }
+    }
+}
+
+impl ScriptEdits {
+    pub(super) fn clear(&mut self) {
+        self.headers.clear();
+        self.path.clear();
+        self.query.clear();
+        self.has_query = false;
+        self.has_set_vars = false;
+        self.decision = Decision::Continue;
+        self.budget = EditBudget::default();
+    }
+
+    /// Applies the edits to the backend's view of a request, and returns the filter's verdict.
+    pub(super) fn apply(
+        &self,
+        request: &ClientRequest<'_>,
+        state: &mut FilterState,
+        scratch: &mut [Vec<u8>; 2],
+    ) -> Verdict {
+        if let Decision::Respond { status, body, headers } = &self.decision {
+            add_response_headers(&mut state.response, headers, body.is_some());
+            return Verdict::Respond(*status, body.clone().map(Source::whole));
+        }
+
+        state.request.headers.extend(&self.headers);
+
+        let changes_target = !self.path.is_empty() || self.has_query;
+        if changes_target && let Err(error) = self.change_target(request, state, scratch) {
+            return Verdict::Fail(error);
+        }
+
+        match &self.decision {
+            Decision::Reroute(rule) => {
+                state.reroute.rule.clone_from(rule);
+                state.reroute.builds_query = self.has_query;
+                Verdict::Reroute
+            }
+            _ if changes_target => Verdict::CheckPath,
+            _ => Verdict::Continue,
+        }
+    }
+
+    fn change_target(
+        &self,
+        request: &ClientRequest<'_>,
+        state: &mut FilterState,
+        scratch: &mut [Vec<u8>; 2],
+    ) -> Result<(), ProxyError> {
+        let [target, normalized] = scratch;
+        let old = BackendRequest::new(request, &state.request).target();
+
+        target.clear();
+        target.extend_from_slice(if self.path.is_empty() { old.path } else { &self.path });
+        if !target.starts_with(b"/") || !normalize(target, normalized) {
+            return Err(ProxyError::BadRewrite);
+        }
+
+        let own_query = Some(&self.query[..]).filter(|query| !query.is_empty());
+        push_query(target, if self.has_query { own_query } else { old.query });
+
+        state.request.target.clone_from(target);
+        state.request.is_literal_path &= self.path.is_empty();
+        Ok(())
+    }
+}
+
+/// Adds the headers of `req.respond`. As for DirectResponse, those of other filters take precedence.
+fn add_response_headers(response: &mut HeaderEdits, own: &HeaderEdits, has_body: bool) {
+    for (name, line) in Lines(own.added()).iter() {
+        let value = line[name.len() + 1..].trim_ascii();
+        response.add_default(str::from_utf8(name).unwrap_or_default(), value);
+    }
+    if has_body && own.added_values(b"content-type").next().is_none() {
+        response.add_default("Content-Type", b"text/plain; charset=utf-8");
+    }
+}
+
+impl Host for RequestHost<'_> {
+    fn call(
+        &mut self,
+        function: ScriptFunction,
+        arguments: Arguments<'_>,
+        text: &mut Vec<u8>,
+    ) -> Result<Returned, CallError> {
+        match function {
+            ScriptFunction::Get => return self.get(arguments.one()?, text),
+            ScriptFunction::Body => {
+                text.extend_from_slice(self.body.ok_or(CallError::BodyNotRead)?);
+                return Ok(Returned::Text);
+            }
+            ScriptFunction::Time => return Ok(Returned::Integer(self.now.unix_seconds() as i64)),
+            ScriptFunction::SetHeader => {
+                let (name, value) = arguments.name_and_value()?;
+                self.change_header(name, value)?;
+            }
+            ScriptFunction::RemoveHeader => self.change_header(arguments.one()?, None)?,
+            ScriptFunction::SetPath => self.set_path(arguments.one()?)?,
+            ScriptFunction::SetQuery => self.set_query(arguments, text)?,
+            ScriptFunction::SetVar => {
+                self.scripts.set_var(arguments)?;
+                self.edits.has_set_vars = true;
+            }
+            ScriptFunction::Reroute => {
+                let rule = arguments.get(0).map_or(Ok(&b""[..]), |_| arguments.one())?;
+                self.edits.budget.spend(rule.len())?;
+                self.edits.decision = Decision::Reroute(rule.to_vec());
+                return Ok(Returned::Exit);
+            }
+            ScriptFunction::Respond => {
+                self.edits.decision = self.response(arguments)?;
+                return Ok(Returned::Exit);
+            }
+            ScriptFunction::ResponseStatus
+            | ScriptFunction::ResponseGet
+            | ScriptFunction::ResponseSetHeader
+            | ScriptFunction::ResponseRemoveHeader => {
+                return Err(CallError::OtherScript("response"));
+            }
+        }
+        Ok(Returned::Nil)
+    }
+}
+
+impl RequestHost<'_> {
+    fn get(&mut self, name: &[u8], text: &mut Vec<u8>) -> Result<Returned, CallError> {
+        let variable = self.variables.get(name)?;
+        let exists = read_variable(variable, &self.request, text);
+        self.scripts.note_read(variable, text)?;
+
+        Ok(if exists { Returned::Text } else { Returned::Nil })
+    }
+
+    fn change_header(&mut self, name: &[u8], value: Option<&[u8]>) -> Result<(), CallError> {
+        let header = self.edits.budget.header(name, value)?;
+        self.edits.headers.change(header);
+
+        // No value has a line feed.
+        self.scripts.extend_cache_key(name, header.value.unwrap_or(b"\n"));
+        Ok(())
+    }
+
+    fn set_path(&mut self, path: &[u8]) -> Result<(), CallError> {
+        if !path.starts_with(b"/") {
+            return Err(CallError::RelativePath);
+        }
+        self.edits.budget.spend(path.len())?;
+
+        self.edits.path.clear();
+        push_encoded(&mut self.edits.path, path, UrlPart::Path);
+        Ok(())
+    }
+
+    /// Takes a whole query, a table of parameters, or nothing.
+    fn set_query(
+        &mut self,
+        arguments: Arguments<'_>,
+        query: &mut Vec<u8>,
+    ) -> Result<(), CallError> {
+        if let Ok(whole) = arguments.one() {
+            self.edits.budget.spend(whole.len())?;
+            push_encoded(query, whole, UrlPart::Query);
+        } else {
+            for parameter in arguments.pairs(0) {
+                let (name, value) = parameter?;
+                self.edits.budget.spend(name.len() + value.len() + b"=&".len())?;
+
+                query.extend((!query.is_empty()).then_some(b'&'));
+                push_encoded(query, name, UrlPart::Parameter);
+                query.push(b'=');
+                push_encoded(query, value, UrlPart::Parameter);
+            }
+        }
+
+        self.edits.query.clone_from(query);
+        self.edits.has_query = true;
+        self.scripts.extend_cache_key(b"?", query);
+        Ok(())
+    }
+
+    /// Reads the arguments of `req.respond`.
+    fn response(&mut self, arguments: Arguments<'_>) -> Result<Decision, CallError> {
+        let status = arguments.get(0).and_then(|text| str::from_utf8(text).ok()?.parse().ok());
+        let status = status.filter(|it| (200..600).contains(it)).ok_or(CallError::InvalidStatus)?;
+
+        let body = arguments.get(1).filter(|body| !body.is_empty());
+        if body.is_some() && matches!(status, 204 | 205 | 304) {
+            return Err(CallError::UnexpectedBody(status));
+        }
+
+        let mut headers = HeaderEdits::default();
+        for pair in arguments.pairs(2) {
+            let (name, value) = pair?;
+            let header = self.edits.budget.header(name, Some(value))?;
+            headers.add(header.name, header.value.unwrap_or_default());
+        }
+        Ok(Decision::Respond { status, body: body.map(Arc::from), headers })
+    }
+}

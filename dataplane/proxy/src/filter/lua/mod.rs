@@ -1,0 +1,108 @@
+//! The Lua filter.
+//!
+//! A request script writes its results into a record in the request's holdings, and the filter then
+//! applies that record. So a request that begins again after a reload gets the same edits without a
+//! second run.
+//!
+//! ```text
+//! queue --> execution <--> reply of a command, next time slice
+//!               \--> edits --> verdict --> backend --> response script
+//! ```
+
+mod calls;
+mod edits;
+mod execution;
+mod request;
+mod response;
+mod runtime;
+mod state;
+
+use std::sync::Arc;
+
+use base::time::Nanos;
+use routing::config::lua_filter::LuaFilter;
+use routing::config::template::Variable;
+use sha2::{Digest, Sha256};
+
+use super::{Filter, FilterPlan, PlanInputs};
+use crate::error::ProxyError;
+use crate::scripting::ScriptSource;
+pub(crate) use response::ResponseScripts;
+pub(crate) use runtime::ScriptRuntime;
+pub(crate) use state::{HeldScripts, RequestScripts};
+
+/// The scripts of one Lua filter.
+#[derive(Debug)]
+pub(crate) struct Lua {
+    /// The route and the rule, as errors name them.
+    rule: String,
+    request: Option<ScriptSource>,
+    response: Option<ScriptSource>,
+    user: Option<String>,
+    timeout: Nanos,
+    reads_body: bool,
+    pub(super) may_reroute: bool,
+    /// The variables that the response script names. Their values are saved for it, since the
+    /// request's head is gone by then.
+    saved_variables: Vec<(String, Variable)>,
+}
+
+impl Lua {
+    pub(super) fn new(config: LuaFilter, inputs: &mut PlanInputs<'_>) -> Result<Self, ProxyError> {
+        let route = inputs.rule.route();
+        let namespace = route.split('/').next().unwrap_or_default();
+        if let Err(denial) = inputs.paths.scripts.check(namespace, config.user.as_deref()) {
+            inputs.report(format_args!("cannot run its Lua filter: {denial}"));
+            return Err(ProxyError::LuaNotAllowed);
+        }
+
+        Ok(Self {
+            rule: format!("route {route}, rule {}", inputs.rule.name()),
+            may_reroute: config.may_reroute(),
+            saved_variables: config.response.as_deref().map(named_variables).unwrap_or_default(),
+            request: config.request.map(source),
+            response: config.response.map(source),
+            user: config.user,
+            timeout: Nanos(config.timeout_ns),
+            reads_body: config.body.is_some(),
+        })
+    }
+
+    fn has_same_request_script(&self, other: &Self) -> bool {
+        let digest = |lua: &Self| lua.request.as_ref().map(|source| source.digest);
+        digest(self) == digest(other)
+    }
+}
+
+impl FilterPlan {
+    /// Whether the rule has a Lua filter that the node does not allow.
+    pub(crate) fn has_forbidden_script(&self) -> bool {
+        self.chain(None).any(|it| matches!(it, Filter::Invalid(ProxyError::LuaNotAllowed)))
+    }
+
+    /// The rule's Lua filters. Backends have none.
+    fn lua_filters(&self) -> impl Iterator<Item = &Arc<Lua>> {
+        self.chain(None).filter_map(|it| if let Filter::Lua(lua) = it { Some(lua) } else { None })
+    }
+}
+
+fn source(text: String) -> ScriptSource {
+    let mut digest = [0; 20];
+    digest.copy_from_slice(&Sha256::digest(&text)[..20]);
+    ScriptSource { digest, text: text.into() }
+}
+
+/// The variables of the request whose names stand between quotes in a script.
+fn named_variables(script: &str) -> Vec<(String, Variable)> {
+    if !script.contains("req") {
+        return Vec::new();
+    }
+
+    let mut names: Vec<_> = script.split(['\'', '"']).collect();
+    names.sort_unstable();
+    names.dedup();
+
+    let variables =
+        names.into_iter().filter_map(|name| Some((name.into(), Variable::named(name)?)));
+    variables.filter(|(_, variable)| !matches!(variable, Variable::Var(_))).collect()
+}

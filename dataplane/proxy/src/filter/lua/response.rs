@@ -1,0 +1,293 @@
+//! Runs response scripts. They run to their end at once, since a response head cannot wait.
+
+use std::rc::Rc;
+
+use base::time::{Nanos, Now};
+use routing::identity::Pairs;
+use store::tap::printable;
+
+use super::Lua;
+use super::calls::{Arguments, CallError, EditBudget, Host, Returned};
+use super::execution::{Allowance, Execution, MAX_CPU_TIME, RunError};
+use super::runtime::{FailedRun, ScriptRuntime};
+use super::state::RequestScripts;
+use crate::HttpProxy;
+use crate::body_stream::Source;
+use crate::error::ProxyError;
+use crate::error_response;
+use crate::exchange::{Exchange, ExchangeId};
+use crate::filter::template::read_variable;
+use crate::filter::{FilterPlan, Filtering, Origin, ResponseContext, remove_lines};
+use crate::responder::Responder;
+use crate::rule_phases::PhaseContext;
+use crate::scripting::{ScriptFunction, ScriptSource};
+
+const CANNOT_WAIT: &str = "ERR a response script cannot wait for redis.call";
+/// The CPU time of a response script that has recently used up [`MAX_CPU_TIME`].
+const REDUCED_CPU_TIME: Nanos = Nanos(300_000);
+/// How long a script keeps [`REDUCED_CPU_TIME`].
+const REDUCTION_PERIOD: Nanos = Nanos::SECOND;
+
+/// The response scripts that are due for one request. Its buffers are reused.
+#[derive(Debug, Default)]
+pub(crate) struct ResponseScripts {
+    /// The number of the rule's Lua filters that the request has passed or got its response from.
+    /// Only their response scripts run.
+    reached: usize,
+    /// The request's variables. `None` if no script is due.
+    scripts: Option<Rc<RequestScripts>>,
+    /// The values of each filter's [`Lua::saved_variables`] that the request has.
+    saved: Pairs,
+    /// The seed of `math.random`.
+    seed: u64,
+    /// Whether a script has failed, and the error has yet to replace the response.
+    has_failed: bool,
+}
+
+/// Reduces the CPU time of the response scripts that loop. They cannot pause, so each run would
+/// otherwise hold up the shard for all of [`MAX_CPU_TIME`].
+#[derive(Default)]
+pub(super) struct LoopGuard {
+    /// The digest of each such script, with the end of its reduction.
+    reduced: Vec<([u8; 20], Nanos)>,
+}
+
+/// The functions of a response script.
+struct ResponseHost<'a, 'r> {
+    cx: &'a mut ResponseContext<'r>,
+    lua: &'a Lua,
+    scripts: &'a RequestScripts,
+    budget: EditBudget,
+    now: Now,
+}
+
+impl ResponseScripts {
+    pub(in crate::filter) fn reset(&mut self) {
+        self.reached = 0;
+        self.scripts = None;
+        self.saved.clear();
+        self.has_failed = false;
+    }
+
+    /// Records that the request has reached a filter, and saves the variables that its response
+    /// script names.
+    pub(super) fn reach(
+        &mut self,
+        lua: &Lua,
+        scripts: Rc<RequestScripts>,
+        cx: &mut PhaseContext<'_>,
+    ) {
+        self.reached += 1;
+        if lua.response.is_none() {
+            return;
+        }
+        self.scripts = Some(scripts);
+        self.seed = cx.random.next();
+
+        if lua.saved_variables.is_empty() {
+            return;
+        }
+        let mut value = std::mem::take(&mut cx.scratch.text);
+        let request = cx.client_request();
+        for (name, variable) in &lua.saved_variables {
+            if read_variable(variable, &request, &mut value) {
+                self.saved.push(name.as_bytes(), &value);
+            }
+            value.clear();
+        }
+        cx.scratch.text = value;
+    }
+
+    /// Whether a response script has failed, so that the caller must replace the response.
+    #[inline]
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+}
+
+impl LoopGuard {
+    fn max_cpu_time(&mut self, source: &ScriptSource, now: Nanos) -> Nanos {
+        self.reduced.retain(|(_, end)| *end > now);
+
+        let is_reduced = self.reduced.iter().any(|(digest, _)| *digest == source.digest);
+        if is_reduced { REDUCED_CPU_TIME } else { MAX_CPU_TIME }
+    }
+
+    fn note_loop(&mut self, source: &ScriptSource, now: Nanos) {
+        if self.max_cpu_time(source, now) == MAX_CPU_TIME {
+            self.reduced.push((source.digest, now.after(REDUCTION_PERIOD)));
+        }
+    }
+}
+
+impl FilterPlan {
+    /// Runs the response scripts that are due, once. Check [`ResponseScripts::has_failed`] afterwards.
+    #[inline]
+    pub(in crate::filter) fn run_response_scripts(&self, cx: &mut ResponseContext<'_>, now: Now) {
+        let Some(scripts) = cx.state.scripts.scripts.take() else { return };
+        let Some(mut runtime) = cx.services.scripts.take() else { return };
+
+        for lua in self.lua_filters().take(cx.state.scripts.reached) {
+            let Some(source) = &lua.response else { continue };
+            let budget = EditBudget::default();
+            let mut host = ResponseHost { cx: &mut *cx, lua, scripts: &scripts, budget, now };
+
+            if let Err(failed) = runtime.run_response(source, &mut host) {
+                scripts.set_failure(runtime.report(&failed, now.mono));
+                cx.state.scripts.has_failed = true;
+                break;
+            }
+        }
+        cx.services.scripts = Some(runtime);
+    }
+}
+
+impl ScriptRuntime {
+    fn run_response<'a>(
+        &mut self,
+        source: &ScriptSource,
+        host: &mut ResponseHost<'a, '_>,
+    ) -> Result<(), FailedRun<'a>> {
+        let lua = host.lua;
+        let now = host.now.mono;
+        let failed = |line, error| FailedRun { rule: &lua.rule, script: "response", line, error };
+
+        let seed = host.cx.state.scripts.seed;
+        let mut execution =
+            Execution::begin(&self.pool, source, seed).map_err(|it| failed(0, it))?;
+        let allowance = Allowance {
+            max_cpu_time: self.loop_guard.max_cpu_time(source, now),
+            may_pause: false,
+            commands: Err(CANNOT_WAIT),
+        };
+
+        let Err(error) = execution.resume(host, allowance, &mut self.text) else {
+            execution.finish();
+            return Ok(());
+        };
+        if matches!(error, RunError::CpuTime) {
+            self.loop_guard.note_loop(source, now);
+        }
+        Err(failed(execution.fail(), error))
+    }
+}
+
+impl Host for ResponseHost<'_, '_> {
+    fn call(
+        &mut self,
+        function: ScriptFunction,
+        arguments: Arguments<'_>,
+        text: &mut Vec<u8>,
+    ) -> Result<Returned, CallError> {
+        let (name, value) = match function {
+            ScriptFunction::Get => return self.request_variable(arguments.one()?, text),
+            ScriptFunction::ResponseGet => return self.header_or_var(arguments.one()?, text),
+            ScriptFunction::ResponseStatus => return Ok(Returned::Integer(self.cx.status.into())),
+            ScriptFunction::Time => return Ok(Returned::Integer(self.now.unix_seconds() as i64)),
+            ScriptFunction::SetVar => {
+                return self.scripts.set_var(arguments).map(|()| Returned::Nil);
+            }
+            ScriptFunction::ResponseSetHeader => arguments.name_and_value()?,
+            ScriptFunction::ResponseRemoveHeader => (arguments.one()?, None),
+            _ => return Err(CallError::OtherScript("request")),
+        };
+
+        self.cx.state.response.change(self.budget.header(name, value)?);
+        Ok(Returned::Nil)
+    }
+}
+
+impl ResponseHost<'_, '_> {
+    /// Implements `req.get`.
+    fn request_variable(&self, name: &[u8], text: &mut Vec<u8>) -> Result<Returned, CallError> {
+        let exists = if let Some(name) = name.strip_prefix(b"var:") {
+            self.scripts.read_var(name, |value| text.extend_from_slice(value))
+        } else if self.lua.saved_variables.iter().any(|(own, _)| own.as_bytes() == name) {
+            let saved = self.cx.state.scripts.saved.iter().find(|(own, _)| *own == name);
+            saved.map(|(_, value)| text.extend_from_slice(value)).is_some()
+        } else {
+            return Err(CallError::UnsavedVariable(printable(name)));
+        };
+
+        Ok(if exists { Returned::Text } else { Returned::Nil })
+    }
+
+    /// Implements `res.get`, which takes `NAME` or `header:NAME` for a header, and `var:NAME`.
+    fn header_or_var(&self, name: &[u8], text: &mut Vec<u8>) -> Result<Returned, CallError> {
+        if name.starts_with(b"var:") {
+            return self.request_variable(name, text);
+        }
+
+        let mut returned = Returned::Nil;
+        for value in self.cx.headers(name.strip_prefix(b"header:").unwrap_or(name)) {
+            if matches!(returned, Returned::Text) {
+                text.extend_from_slice(b", ");
+            }
+            text.extend_from_slice(value);
+            returned = Returned::Text;
+        }
+        Ok(returned)
+    }
+}
+
+impl Exchange {
+    /// Whether a response script has failed, so that [`Responder::write_script_failure`] is due.
+    #[inline]
+    pub(crate) fn has_failed_response_script(&self) -> bool {
+        self.routing.filters.as_ref().is_some_and(|filters| filters.state.scripts.has_failed)
+    }
+}
+
+impl Responder<'_> {
+    /// Writes an error in place of the response for which a script has failed.
+    #[cold]
+    pub(crate) fn write_script_failure(&mut self) {
+        let error = ProxyError::LuaError;
+        let exchange = &mut *self.exchange;
+        let Some(filtering) = &mut exchange.routing.filters else { return };
+
+        filtering.state.scripts.has_failed = false;
+        let headers = &mut filtering.state.response;
+        headers.clear();
+        headers.add("Content-Type", b"application/problem+json");
+        headers.add("Cache-Control", b"no-store");
+        remove_lines(&mut exchange.response.extra_headers, 0, 0, |name| {
+            name.eq_ignore_ascii_case(b"content-range") || name.eq_ignore_ascii_case(b"location")
+        });
+
+        exchange.response.status = error.status();
+        // An earlier error stays the cause, since the connection may have to close because of it.
+        if exchange.response.error.is_none() {
+            exchange.response.error = Some(error);
+            self.services.scripts.iter().for_each(|runtime| runtime.causes.add(error));
+        }
+
+        let body = error_response::problem(error, exchange.request.id_text());
+        self.write_filter_response(Some(Source::whole(body.into())));
+    }
+}
+
+impl HttpProxy {
+    /// Runs the response scripts for a head that cannot be replaced once it is being forwarded: that
+    /// of a protocol switch or of a gRPC call. `scratch.fields` points into `bytes`.
+    pub(crate) fn run_early_response_scripts(
+        &mut self,
+        id: ExchangeId,
+        status: u16,
+        bytes: &[u8],
+    ) -> Result<(), ProxyError> {
+        let filtering = self.exchanges.get(id).and_then(|it| it.routing.filters.as_deref_mut());
+        let Some(Filtering { plan, state, .. }) = filtering else { return Ok(()) };
+
+        let origin = Origin::Backend(&self.scratch.fields, bytes);
+        let services = &mut self.filters.services;
+        let mut cx = ResponseContext { status, origin, length: None, state, services };
+        plan.run_response_scripts(&mut cx, self.now);
+
+        if std::mem::take(&mut cx.state.scripts.has_failed) {
+            cx.state.response.clear();
+            return Err(ProxyError::LuaError);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,269 @@
+//! A shard's interpreters, the requests whose scripts wait, and the reports of their errors.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{HashMap, VecDeque};
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use base::time::Nanos;
+use driver::Driver;
+use driver::telemetry::ProxyStats;
+use routing::config::template::Variable;
+use store::tap::printable;
+
+use super::calls::CallError;
+use super::execution::RunError;
+use super::response::LoopGuard;
+use crate::error::{ErrorCounts, ProxyError};
+use crate::exchange::{ExchangeId, Wait};
+use crate::phases::Resume;
+use crate::scripting::{Interpreter, InterpreterFactory, ScriptWaiter};
+use crate::{Context, HttpProxy};
+
+/// Maximum number of a shard's scripts that have begun and not ended. Further requests queue.
+const MAX_WAITING: usize = 256;
+/// Time slices of long scripts per event loop iteration.
+const SLICES_PER_TURN: usize = 2;
+/// Number of idle interpreters that are never freed.
+const MIN_IDLE: usize = 4;
+/// Maximum number of unused interpreters that one sweep frees.
+const FREED_PER_SWEEP: usize = 8;
+/// Maximum number of errors that a shard logs per second. The access log has all of them.
+const MAX_LOGGED_PER_SECOND: u32 = 20;
+/// Maximum number of parsed names of variables. The cache is cleared when it is full.
+const MAX_VARIABLE_NAMES: usize = 1_024;
+const MAX_VARIABLE_NAME_BYTES: usize = 256;
+
+/// The interpreters of one shard.
+pub(super) struct Pool {
+    factory: InterpreterFactory,
+    idle: RefCell<Vec<Box<dyn Interpreter>>>,
+    /// The lowest number of idle interpreters since the last sweep.
+    unused: Cell<usize>,
+    in_use: Cell<usize>,
+    pub(super) stats: Arc<ProxyStats>,
+}
+
+/// The variables that scripts have asked for, so that their names are parsed once.
+#[derive(Default)]
+pub(super) struct VariableNames(HashMap<Box<[u8]>, Variable>);
+
+/// A run that has failed.
+pub(super) struct FailedRun<'a> {
+    /// The route and the rule of the filter.
+    pub(super) rule: &'a str,
+    /// `request` or `response`.
+    pub(super) script: &'static str,
+    /// The line within the script, or 0.
+    pub(super) line: u32,
+    pub(super) error: RunError,
+}
+
+/// The state of the Lua filter on one shard.
+pub(crate) struct ScriptRuntime {
+    pub(super) pool: Rc<Pool>,
+    pub(super) variables: VariableNames,
+    /// A scratch buffer for the results of functions.
+    pub(super) text: Vec<u8>,
+    pub(super) loop_guard: LoopGuard,
+    /// The requests that wait for an interpreter.
+    queue: VecDeque<ExchangeId>,
+    /// The request that has just left `queue`.
+    admitted: Option<ExchangeId>,
+    /// The requests whose commands have ended.
+    replied: VecDeque<ExchangeId>,
+    /// The requests whose scripts wait for their next time slice.
+    pub(super) paused: VecDeque<ExchangeId>,
+    /// The counters of the proxy's errors.
+    pub(super) causes: Arc<ErrorCounts>,
+    /// When the current second of the log's budget ends.
+    log_window_end: Nanos,
+    logged_in_window: u32,
+}
+
+impl Pool {
+    pub(super) fn take(&self) -> Option<Box<dyn Interpreter>> {
+        let mut idle = self.idle.borrow_mut();
+        let interpreter = idle.pop().or_else(|| (self.factory)())?;
+
+        self.unused.set(self.unused.get().min(idle.len()));
+        self.set_in_use(self.in_use.get() + 1);
+        Some(interpreter)
+    }
+
+    pub(super) fn put(&self, interpreter: Box<dyn Interpreter>) {
+        self.idle.borrow_mut().push(interpreter);
+        self.set_in_use(self.in_use.get() - 1);
+    }
+
+    fn set_in_use(&self, count: usize) {
+        self.in_use.set(count);
+        self.stats.lua_waiting.set(count as u64);
+    }
+
+    fn has_room(&self) -> bool {
+        self.in_use.get() < MAX_WAITING
+    }
+}
+
+impl VariableNames {
+    pub(super) fn get(&mut self, name: &[u8]) -> Result<&Variable, CallError> {
+        let unknown = || CallError::UnknownVariable(printable(name));
+
+        if name.len() > MAX_VARIABLE_NAME_BYTES {
+            return Err(unknown());
+        }
+        if !self.0.contains_key(name) {
+            let variable = str::from_utf8(name).ok().and_then(Variable::named);
+            if self.0.len() == MAX_VARIABLE_NAMES {
+                self.0.clear();
+            }
+            self.0.insert(name.into(), variable.ok_or_else(unknown)?);
+        }
+        self.0.get(name).ok_or_else(unknown)
+    }
+}
+
+impl fmt::Display for FailedRun<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, {} script", self.rule, self.script)?;
+        if self.line > 0 {
+            write!(f, ", line {}", self.line)?;
+        }
+        write!(f, ": {}", printable(self.error.to_string().as_bytes()))
+    }
+}
+
+impl fmt::Debug for ScriptRuntime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ScriptRuntime")
+    }
+}
+
+impl ScriptRuntime {
+    /// Whether a request's script may begin now. Otherwise the request joins the queue, unless it
+    /// `is_queued` already.
+    pub(super) fn admit(&mut self, id: ExchangeId, is_queued: bool) -> bool {
+        let is_next = self.admitted.take_if(|admitted| *admitted == id).is_some();
+        if is_next || self.queue.is_empty() && self.pool.has_room() {
+            return true;
+        }
+
+        if !is_queued {
+            self.pool.stats.lua_queued.add(1);
+            self.queue.push_back(id);
+        }
+        false
+    }
+
+    /// Counts and logs a failed run, and returns its description for the access log and for taps.
+    #[cold]
+    pub(super) fn report(&mut self, failed: &FailedRun<'_>, now: Nanos) -> String {
+        match failed.error.cause() {
+            ProxyError::LuaUnavailable => self.pool.stats.lua_unavailable.add(1),
+            _ => self.pool.stats.lua_error.add(1),
+        }
+
+        if now >= self.log_window_end {
+            self.log_window_end = now.after(Nanos::SECOND);
+            self.logged_in_window = 0;
+        }
+        if self.logged_in_window < MAX_LOGGED_PER_SECOND {
+            self.logged_in_window += 1;
+            tracing::warn!(cause = failed.error.cause().label(), "{failed}");
+        }
+        failed.to_string()
+    }
+
+    /// Whether a script can continue without an event.
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        !self.replied.is_empty()
+            || !self.paused.is_empty()
+            || !self.queue.is_empty() && self.pool.has_room()
+    }
+
+    /// Whether a later [`Self::sweep`] may have something to free.
+    #[inline]
+    pub(crate) fn has_spare(&self) -> bool {
+        self.pool.idle.borrow().len() > MIN_IDLE
+    }
+
+    /// Frees some of the interpreters that no script has needed since the last call.
+    pub(crate) fn sweep(&mut self) {
+        let mut idle = self.pool.idle.borrow_mut();
+        let spare = self.pool.unused.get().min(idle.len().saturating_sub(MIN_IDLE));
+
+        idle.drain(..spare.min(FREED_PER_SWEEP));
+        self.pool.unused.set(idle.len());
+    }
+
+    /// The next request whose script can continue. `slices` is the number of time slices that this
+    /// event loop iteration has left.
+    fn next_runnable(&mut self, slices: &mut usize) -> Option<ExchangeId> {
+        if let Some(id) = self.replied.pop_front() {
+            return Some(id);
+        }
+
+        self.admitted = self.pool.has_room().then(|| self.queue.pop_front()).flatten();
+        if self.admitted.is_some() {
+            return self.admitted;
+        }
+
+        *slices = slices.checked_sub(1)?;
+        self.paused.pop_front()
+    }
+}
+
+impl HttpProxy {
+    /// Lets Lua filters run their scripts in the interpreters of `factory`.
+    pub fn enable_scripts(&mut self, factory: InterpreterFactory, causes: Arc<ErrorCounts>) {
+        let pool = Pool {
+            factory,
+            idle: RefCell::default(),
+            unused: Cell::new(0),
+            in_use: Cell::new(0),
+            stats: self.stats.clone(),
+        };
+
+        self.filters.services.scripts = Some(Box::new(ScriptRuntime {
+            pool: Rc::new(pool),
+            variables: VariableNames::default(),
+            text: Vec::new(),
+            loop_guard: LoopGuard::default(),
+            queue: VecDeque::new(),
+            admitted: None,
+            replied: VecDeque::new(),
+            paused: VecDeque::new(),
+            causes,
+            log_window_end: Nanos(0),
+            logged_in_window: 0,
+        }));
+    }
+
+    /// Schedules the script whose command has got its reply, or has failed.
+    pub fn command_ended(&mut self, waiter: ScriptWaiter) {
+        if let Some(runtime) = &mut self.filters.services.scripts {
+            runtime.replied.push_back(waiter.0);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn has_runnable_scripts(&self) -> bool {
+        self.filters.services.scripts.as_ref().is_some_and(|runtime| runtime.has_work())
+    }
+
+    /// Continues the requests whose scripts have a reply, an interpreter or a time slice.
+    pub(crate) fn resume_scripts<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let mut slices = SLICES_PER_TURN;
+        while let Some(runtime) = &mut self.filters.services.scripts
+            && let Some(id) = runtime.next_runnable(&mut slices)
+        {
+            let wait = self.exchanges.peek(id).and_then(|exchange| exchange.routing.wait);
+            if let Some(wait @ Wait::Script(_)) = wait {
+                self.resume_request(cx, id, wait, Resume::Start);
+            }
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! What the scripts of one request have done. It lives in the request's holdings, and so outlasts
+//! reloads and reroutes.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use base::time::Nanos;
+use routing::config::template::Variable;
+use routing::identity::{Identity, Pairs};
+
+use super::Lua;
+use super::calls::{Arguments, CallError, token};
+use super::edits::ScriptEdits;
+use super::execution::Execution;
+use crate::error::ProxyError;
+use crate::filter::{FilterPlan, HeaderEdits};
+use crate::observe::access_log::{text, text_field};
+
+/// Maximum total size of the names and values that a request's scripts pass to `req.set_var`.
+const MAX_VAR_BYTES: usize = 16 << 10;
+/// Maximum total size of the distinct headers and query parameters that a request's scripts read.
+const MAX_READ_BYTES: usize = 128 << 10;
+/// Size of the variables and edits above which their buffers are not kept for another request.
+const KEPT_BYTES: usize = 4 << 10;
+
+/// The part of a request's holdings for its scripts. It stays with the exchange's slot for reuse.
+#[derive(Debug, Default)]
+pub(crate) struct HeldScripts(Option<Rc<RequestScripts>>);
+
+/// The runs and the results of one request's scripts.
+#[derive(Default)]
+pub(crate) struct RequestScripts {
+    is_used: Cell<bool>,
+    pub(super) runs: RefCell<Runs>,
+    results: RefCell<Results>,
+}
+
+#[derive(Default)]
+struct Results {
+    /// The calls of `req.set_var`. The last value of a name counts.
+    vars: Pairs,
+    /// The names of the request headers that scripts have read.
+    read_headers: Pairs,
+    /// The query parameters that scripts have read, with their values.
+    read_parameters: Pairs,
+    /// The edits of all scripts, in their order.
+    edits: Pairs,
+    /// The header edits of the scripts that have routed the request again.
+    carried_headers: HeaderEdits,
+    /// The description of the latest failed run.
+    failure: Option<String>,
+}
+
+/// The runs of request scripts in the request's current rule.
+#[derive(Default)]
+pub(super) struct Runs {
+    /// The runs, followed by those of earlier requests, whose buffers are reused.
+    slots: Vec<Run>,
+    len: usize,
+}
+
+/// One run of a request script.
+pub(super) struct Run {
+    pub(super) filter: Arc<Lua>,
+    pub(super) deadline: Nanos,
+    pub(super) stage: Stage,
+    pub(super) edits: ScriptEdits,
+    /// Whether a filter has applied the edits since the request last began.
+    pub(super) is_applied: bool,
+}
+
+pub(super) enum Stage {
+    New,
+    Queued,
+    Running(Execution),
+    Ended(Result<(), ProxyError>),
+}
+
+impl Runs {
+    /// The run that has not ended, if any. There is at most one.
+    pub(super) fn active(&mut self) -> Option<&mut Run> {
+        self.slots[..self.len].last_mut().filter(|run| !matches!(run.stage, Stage::Ended(_)))
+    }
+
+    /// The run for a filter: that from before a reload, or else a new one. If the reload has edited
+    /// the rule's script, the run of the old text stands for the new one.
+    pub(super) fn of_filter(&mut self, lua: &Arc<Lua>, plan: &FilterPlan, now: Nanos) -> &mut Run {
+        let earlier = &self.slots[..self.len];
+        let is_same = |run: &Run| !run.is_applied && run.filter.has_same_request_script(lua);
+        let is_edited = |run: &Run| {
+            !run.is_applied
+                && run.filter.rule == lua.rule
+                && !plan.lua_filters().any(|other| other.has_same_request_script(&run.filter))
+        };
+
+        let found = earlier.iter().position(is_same).or_else(|| earlier.iter().position(is_edited));
+        let index = found.unwrap_or_else(|| self.push(lua, now));
+        &mut self.slots[index]
+    }
+
+    fn push(&mut self, lua: &Arc<Lua>, now: Nanos) -> usize {
+        let deadline = now.after(lua.timeout);
+        match self.slots.get_mut(self.len) {
+            Some(run) => {
+                // A reused reference saves a write to the count that all shards share.
+                if !Arc::ptr_eq(&run.filter, lua) {
+                    run.filter = lua.clone();
+                }
+                run.deadline = deadline;
+            }
+            None => self.slots.push(Run {
+                filter: lua.clone(),
+                deadline,
+                stage: Stage::New,
+                edits: ScriptEdits::default(),
+                is_applied: false,
+            }),
+        }
+
+        self.len += 1;
+        self.len - 1
+    }
+
+    fn clear(&mut self) {
+        for run in &mut self.slots[..self.len] {
+            run.stage = Stage::New;
+            run.edits.clear();
+            run.is_applied = false;
+        }
+        self.len = 0;
+    }
+}
+
+impl HeldScripts {
+    /// The request's scripts, if it has reached a Lua filter.
+    #[inline]
+    pub(crate) fn get(&self) -> Option<&RequestScripts> {
+        self.0.as_deref().filter(|scripts| scripts.is_used.get())
+    }
+
+    pub(super) fn share(&mut self) -> Rc<RequestScripts> {
+        let scripts = self.0.get_or_insert_default();
+        scripts.is_used.set(true);
+        scripts.clone()
+    }
+
+    /// Whether a script of the request has yet to end.
+    #[inline]
+    pub(crate) fn is_active(&self) -> bool {
+        self.get().is_some_and(|scripts| scripts.runs.borrow_mut().active().is_some())
+    }
+
+    /// Ends a running script and forgets the runs, since the request leaves their rule or ends.
+    #[inline]
+    pub(crate) fn end_runs(&self) {
+        if let Some(scripts) = self.get() {
+            scripts.runs.borrow_mut().clear();
+        }
+    }
+
+    /// Forgets everything, and keeps the buffers for another request.
+    #[inline]
+    pub(crate) fn release(&mut self) {
+        // A backend request that has outlived its client may still refer to the scripts.
+        self.0.take_if(|scripts| {
+            scripts.is_used.get() && (!scripts.clear() || Rc::strong_count(scripts) > 1)
+        });
+    }
+}
+
+impl fmt::Debug for RequestScripts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RequestScripts")
+    }
+}
+
+impl RequestScripts {
+    /// Forgets everything. Returns whether the buffers are small enough to be kept.
+    fn clear(&self) -> bool {
+        self.is_used.set(false);
+        self.runs.borrow_mut().clear();
+
+        let results = &mut *self.results.borrow_mut();
+        results.carried_headers.clear();
+        results.failure = None;
+
+        let Results { vars, read_headers, read_parameters, edits, .. } = results;
+        let mut bytes = 0;
+        for pairs in [vars, read_headers, read_parameters, edits] {
+            bytes += pairs.bytes();
+            pairs.clear();
+        }
+        bytes <= KEPT_BYTES
+    }
+
+    /// Prepares for the filters of a rule, which the request reaches or begins again. Adds the header
+    /// edits of earlier rules' scripts to `headers`, except for those that a service has set.
+    pub(crate) fn begin_filters(&self, headers: &mut HeaderEdits, identity: &Identity) {
+        self.runs.borrow_mut().slots.iter_mut().for_each(|run| run.is_applied = false);
+
+        headers.extend(&self.results.borrow().carried_headers);
+        for (name, _) in identity.headers.iter() {
+            headers.remove(str::from_utf8(name).unwrap_or_default());
+        }
+    }
+
+    /// Keeps the header edits of the rule's scripts for the next rule.
+    pub(super) fn carry_headers(&self) {
+        let runs = self.runs.borrow();
+        let carried = &mut self.results.borrow_mut().carried_headers;
+        for run in runs.slots.iter().filter(|run| run.is_applied) {
+            carried.extend(&run.edits.headers);
+        }
+    }
+
+    /// Implements `req.set_var`.
+    pub(super) fn set_var(&self, arguments: Arguments<'_>) -> Result<(), CallError> {
+        let (name, value) = arguments.name_and_value()?;
+        let value = value.unwrap_or_default();
+
+        let vars = &mut self.results.borrow_mut().vars;
+        if vars.bytes() + name.len() + value.len() > MAX_VAR_BYTES {
+            return Err(CallError::TooLarge("variables of the request", MAX_VAR_BYTES >> 10));
+        }
+        vars.push(token(name)?.as_bytes(), value);
+        Ok(())
+    }
+
+    /// Passes the value of `${var:NAME}` to `read`. Returns `false` if no script has set it.
+    pub(crate) fn read_var(&self, name: &[u8], read: impl FnOnce(&[u8])) -> bool {
+        let results = self.results.borrow();
+        let found = results.vars.iter().filter(|(own, _)| *own == name).last();
+        found.map(|(_, value)| read(value)).is_some()
+    }
+
+    /// Records that a script has read a variable, for the response cache.
+    pub(super) fn note_read(&self, variable: &Variable, value: &[u8]) -> Result<(), CallError> {
+        let results = &mut *self.results.borrow_mut();
+        let (list, name, value) = match variable {
+            Variable::Header(name) => (&mut results.read_headers, name, &b""[..]),
+            Variable::QueryParameter(name) => (&mut results.read_parameters, name, value),
+            _ => return Ok(()),
+        };
+
+        if list.iter().any(|known| known == (name.as_bytes(), value)) {
+            return Ok(());
+        }
+        if list.bytes() > MAX_READ_BYTES {
+            return Err(CallError::TooLarge("variables that were read", MAX_READ_BYTES >> 10));
+        }
+        list.push(name.as_bytes(), value);
+        Ok(())
+    }
+
+    /// Whether a script has read this header of the client.
+    pub(crate) fn has_read_header(&self, name: &[u8]) -> bool {
+        self.results.borrow().read_headers.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
+    }
+
+    pub(super) fn extend_cache_key(&self, name: &[u8], value: &[u8]) {
+        self.results.borrow_mut().edits.push(name, value);
+    }
+
+    /// Appends the scripts' edits, the query parameters that they have read, and the values of the
+    /// `copied_vars` to a key of the response cache. Each text has its length before it.
+    pub(crate) fn write_cache_key<'n>(
+        &self,
+        copied_vars: impl Iterator<Item = &'n [u8]>,
+        key: &mut Vec<u8>,
+    ) {
+        let mut push = |kind: u8, text: &[u8]| {
+            key.extend([0, kind]);
+            key.extend((text.len() as u32).to_le_bytes());
+            key.extend_from_slice(text);
+        };
+
+        let results = self.results.borrow();
+        for (kind, pairs) in [(b'e', &results.edits), (b'q', &results.read_parameters)] {
+            pairs.iter().flat_map(<[_; 2]>::from).for_each(|text| push(kind, text));
+        }
+        for name in copied_vars {
+            push(b'n', name);
+            self.read_var(name, |value| push(b'v', value));
+        }
+    }
+
+    pub(super) fn set_failure(&self, description: String) {
+        self.results.borrow_mut().failure = Some(description);
+    }
+
+    /// The rule, the line and the message of the latest failed run.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.results.borrow().failure.clone()
+    }
+
+    /// Appends the fields `vars` and `lua_error` to a line of the access log.
+    pub(crate) fn write_log_fields(&self, line: &mut Vec<u8>) {
+        let results = self.results.borrow();
+
+        let mut opening: &[u8] = b",\"vars\":{\"";
+        for (position, (name, value)) in results.vars.iter().enumerate() {
+            if results.vars.iter().skip(position + 1).all(|(later, _)| later != name) {
+                line.extend_from_slice(std::mem::replace(&mut opening, b",\""));
+                text(line, name);
+                text_field(line, b"\":\"", value);
+            }
+        }
+        if results.vars.bytes() > 0 {
+            line.push(b'}');
+        }
+
+        if let Some(failure) = &results.failure {
+            text_field(line, b",\"lua_error\":\"", failure.as_bytes());
+        }
+    }
+}

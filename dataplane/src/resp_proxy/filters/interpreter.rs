@@ -1,0 +1,85 @@
+//! Implements the proxy's [`Interpreter`] with a Lua state and the shard's [`Calls`].
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use proxy::scripting::{
+    CommandFailure, CommandSender, Interpreter, InterpreterFactory, ScriptEvent, ScriptFailure,
+    ScriptFunction, ScriptSource, ScriptValue,
+};
+use shards::script::filter::{FilterEngine, FilterEvent, FilterFailure};
+
+use super::calls::{CallId, Calls, NewCall, Origin};
+
+/// The null of RESP3, which becomes nil. That of RESP2 would become false.
+const NIL: &[u8] = b"_\r\n";
+
+struct LuaInterpreter {
+    engine: FilterEngine,
+    calls: Rc<RefCell<Calls>>,
+    /// The command that the script waits for.
+    call: Option<CallId>,
+}
+
+pub(super) fn factory(calls: Rc<RefCell<Calls>>) -> InterpreterFactory {
+    Box::new(move || {
+        let names = ScriptFunction::ALL.iter().map(|function| function.name());
+        let engine = FilterEngine::new(names.collect())?;
+        Some(Box::new(LuaInterpreter { engine, calls: calls.clone(), call: None }))
+    })
+}
+
+impl Interpreter for LuaInterpreter {
+    fn begin(&mut self, source: &ScriptSource, seed: u64) {
+        self.engine.begin(&source.digest, source.text.as_bytes(), seed);
+    }
+
+    fn resume(&mut self) -> ScriptEvent {
+        match self.engine.resume() {
+            FilterEvent::Function(index) => ScriptEvent::Function(ScriptFunction::ALL[index]),
+            FilterEvent::Command => ScriptEvent::Command,
+            FilterEvent::Pause => ScriptEvent::Pause,
+            FilterEvent::Done => ScriptEvent::Done,
+            FilterEvent::Failed => ScriptEvent::Failed,
+        }
+    }
+
+    fn argument(&self, index: usize) -> Option<&[u8]> {
+        self.engine.arguments().get(index)
+    }
+
+    fn set_result(&mut self, value: ScriptValue<'_>) {
+        let reply = self.engine.reply();
+        match value {
+            ScriptValue::Nil => reply.bytes.extend_from_slice(NIL),
+            ScriptValue::Integer(number) => reply.integer(number),
+            ScriptValue::Text(text) => reply.bulk(text),
+            ScriptValue::Error(message) => reply.error(message.as_bytes()),
+        }
+    }
+
+    fn send_command(&mut self, sender: CommandSender<'_>) {
+        let origin = Origin::Script(sender.waiter);
+        let new = NewCall { origin, user: sender.user.as_bytes(), deadline: sender.deadline };
+
+        self.call = Some(self.calls.borrow_mut().open(new, self.engine.arguments().from(0)));
+    }
+
+    fn take_reply(&mut self) -> Option<Result<(), CommandFailure>> {
+        let outcome = self.calls.borrow_mut().take(self.call?, self.engine.reply())?;
+        self.call = None;
+        Some(outcome)
+    }
+
+    fn stop(&mut self) {
+        if let Some(call) = self.call.take() {
+            self.calls.borrow_mut().cancel(call);
+        }
+        self.engine.stop();
+    }
+
+    fn failure(&self) -> ScriptFailure {
+        let FilterFailure { line, message } = self.engine.failure();
+        ScriptFailure { line, message }
+    }
+}

@@ -1,0 +1,448 @@
+//! The side of a [`super::FilterEngine`] that runs on the script's stack: its Lua state, the C
+//! functions that reach the host, and the limits that `pcall` cannot catch.
+//!
+//! Unsafe because this is Lua's C interface, under the rules of [`crate::script::api`].
+#![allow(unsafe_code)]
+
+use std::collections::HashMap;
+use std::ffi::{CStr, c_int};
+use std::hash::BuildHasherDefault;
+use std::ptr::NonNull;
+
+use mlua::{Function, Lua, Table, ffi, lua_State};
+
+use super::{CHUNK_NAME, MAX_MEMORY_BYTES, digests};
+use crate::script::api::{bytes_at, command, raise};
+use crate::script::block_cache::BlockCache;
+use crate::script::convert::push_reply;
+use crate::script::engine::{Event, current, pause, suspend};
+use crate::script::sha1::Sha;
+use crate::script::state::{Sandbox, compile, message};
+use crate::script::{FirstBytes, native};
+
+/// Number of Lua instructions after which the host checks its limits. One instruction can call a
+/// library function that takes long, so this is far less than a time slice.
+const INSTRUCTIONS: c_int = 200;
+/// Size of an allocation or an input after which the host checks its limits at once.
+const LARGE_BYTES: usize = 32 << 10;
+/// Garbage that a run may leave to the next one.
+const KEPT_GARBAGE_BYTES: usize = 1 << 20;
+/// Maximum compiled scripts per state. The cache is cleared when it is full.
+const MAX_COMPILED: usize = 512;
+const MAX_MESSAGE_BYTES: usize = 512;
+/// Stack levels to search for the script's frame, past those of library functions.
+const MAX_LEVELS: c_int = 16;
+
+/// How far the latest run has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// The script runs, has failed, or was stopped.
+    #[default]
+    Unfinished,
+    Succeeded,
+    OutOfMemory,
+}
+
+/// The part of an [`Exchange`](crate::script::engine::Exchange) that only the Lua filter uses.
+#[derive(Default)]
+pub(in crate::script) struct FilterExchange {
+    /// The next script with its digest. The text is valid until the coroutine yields.
+    pub(super) source: Option<(Sha, NonNull<[u8]>)>,
+    /// The main thread, while a script runs on it.
+    running: Option<NonNull<lua_State>>,
+    /// The index of the host's function that the script calls; `None` for a Redis command.
+    pub(super) function: Option<usize>,
+    /// The size of the arguments that have been copied for that call.
+    argument_bytes: usize,
+    pub(super) progress: Progress,
+    /// The line of the error that has ended the script, or 0.
+    pub(super) line: u32,
+    pub(super) message: Vec<u8>,
+}
+
+impl FilterExchange {
+    pub(in crate::script) fn reset(&mut self) {
+        self.function = None;
+        self.progress = Progress::Unfinished;
+        self.line = 0;
+        self.message.clear();
+    }
+}
+
+/// A sandboxed Lua state and its compiled scripts.
+struct Interpreter {
+    lua: Lua,
+    _blocks: BlockCache,
+    /// Calls a compiled script with the limits in force.
+    runner: Function,
+    environment: Table,
+    compiled: HashMap<Sha, Function, BuildHasherDefault<FirstBytes>>,
+    /// The size of the heap after its last full collection.
+    live_bytes: usize,
+}
+
+impl Interpreter {
+    fn new(functions: &[&'static str]) -> mlua::Result<Self> {
+        let sandbox = Sandbox::new()?;
+        let Sandbox { lua, environment, globals, internals, .. } = sandbox;
+
+        let natives = natives(&lua, functions)?;
+        let prelude = lua.load(include_str!("prelude.lua")).set_name("=corelane");
+        prelude.call::<()>((globals, internals, natives))?;
+
+        // SAFETY: leaves one closure on the stack, which expects a function as its argument.
+        let runner = unsafe {
+            lua.exec_raw((), |state| {
+                ffi::lua_pushcfunction(state, describe);
+                ffi::lua_pushcclosure(state, run, 1);
+            })
+        }?;
+
+        lua.gc_collect()?;
+        let _blocks = BlockCache::install(&lua)?;
+        let live_bytes = lua.used_memory();
+        Ok(Self { lua, _blocks, runner, environment, compiled: HashMap::default(), live_bytes })
+    }
+
+    /// Compiles a script, unless that has been done. Returns Lua's message for a syntax error.
+    fn load(&mut self, digest: Sha, source: &[u8]) -> Result<(), String> {
+        if self.compiled.contains_key(&digest) {
+            return Ok(());
+        }
+
+        let function = compile(&self.lua, source, CHUNK_NAME, &self.environment)?;
+        if self.compiled.len() == MAX_COMPILED {
+            self.compiled.clear();
+        }
+        self.compiled.insert(digest, function);
+        Ok(())
+    }
+
+    fn run(&mut self, digest: &Sha) -> Result<(), String> {
+        let Some(function) = self.compiled.get(digest) else { return Ok(()) };
+
+        let limited = self.lua.set_memory_limit(self.lua.used_memory() + MAX_MEMORY_BYTES);
+        let result = limited.and_then(|_| self.runner.call::<()>(function));
+
+        // The collector allocates when it shrinks the string table, so it runs without a limit.
+        // Neither call can fail, since scripts cannot define finalizers.
+        let _ = self.lua.set_memory_limit(0);
+        if self.lua.used_memory() > 2 * self.live_bytes + KEPT_GARBAGE_BYTES {
+            let _ = self.lua.gc_collect();
+            self.live_bytes = self.lua.used_memory();
+        }
+        result.map_err(|error| message(&error))
+    }
+}
+
+/// The body of the coroutine: runs scripts until it is resumed without one.
+pub(super) fn serve(functions: &[&'static str]) {
+    let Ok(mut interpreter) = Interpreter::new(functions) else { return };
+    loop {
+        // SAFETY: this runs on the coroutine's stack, while its host is suspended. The host
+        // borrows the source until the next `suspend`.
+        unsafe {
+            suspend(Event::Idle);
+            let Some((digest, source)) = (*current()).filter.source.take() else { return };
+
+            let result = interpreter.load(digest, source.as_ref()).and_then(|()| {
+                // The time of the compiler is not the script's.
+                suspend(Event::Pause);
+                interpreter.run(&digest)
+            });
+            if let Err(text) = result {
+                (*current()).filter.message = text.into_bytes();
+            }
+        }
+    }
+}
+
+/// The Rust functions that `prelude.lua` adds to the sandbox.
+fn natives(lua: &Lua, functions: &[&'static str]) -> mlua::Result<Table> {
+    let natives = lua.create_table()?;
+
+    let host = lua.create_table()?;
+    for (index, name) in functions.iter().enumerate() {
+        // SAFETY: turns the index on the stack into one closure.
+        let function: Function =
+            unsafe { lua.exec_raw(index, |state| ffi::lua_pushcclosure(state, call_host, 1)) }?;
+        host.raw_set(*name, function)?;
+    }
+    natives.raw_set("host", host)?;
+
+    let commands: [(&str, mlua::lua_CFunction); 2] = [("call", call), ("pcall", protected_call)];
+    for (name, function) in commands {
+        // SAFETY: the functions follow Lua's calling convention for C functions.
+        natives.raw_set(name, unsafe { lua.create_c_function(function) }?)?;
+    }
+
+    let libraries =
+        [("hash", digests::HASH), ("base64", digests::BASE64), ("string", digests::STRING)];
+    for (name, functions) in libraries {
+        let library = lua.create_table()?;
+        native::register(lua, &library, functions)?;
+        natives.raw_set(name, library)?;
+    }
+    Ok(natives)
+}
+
+/// The main thread of the filter script that is running, if any.
+fn running() -> Option<*mut lua_State> {
+    let exchange = NonNull::new(current())?;
+    // SAFETY: a coroutine runs, so its host is suspended.
+    unsafe { (*exchange.as_ptr()).filter.running.map(NonNull::as_ptr) }
+}
+
+/// Makes the instruction hook run before the script's next instruction.
+fn interrupt(lua: *mut lua_State) {
+    // SAFETY: the state is open, and Lua allows this call at any time.
+    unsafe { ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, 1) };
+}
+
+/// Lets the host check its limits soon, if a filter script processes many bytes in one call.
+#[inline]
+pub(super) fn note_work(bytes: usize) {
+    if bytes >= LARGE_BYTES
+        && let Some(lua) = running()
+    {
+        interrupt(lua);
+    }
+}
+
+/// Reports an allocation of Lua. If it has failed, a running filter script ends.
+#[inline]
+pub(in crate::script) fn note_allocation(bytes: usize, has_failed: bool) {
+    if has_failed {
+        exceeds_memory(usize::MAX);
+    } else {
+        note_work(bytes);
+    }
+}
+
+/// Whether a filter script runs, and may not have `bytes`. It then ends, even within `pcall`.
+pub(in crate::script) fn exceeds_memory(bytes: usize) -> bool {
+    let Some(lua) = (bytes > MAX_MEMORY_BYTES).then(running).flatten() else { return false };
+
+    // SAFETY: a script runs. Reading its call stack allocates nothing.
+    unsafe {
+        if (*current()).killed.is_none() {
+            (*current()).killed = Some("not enough memory");
+            (*current()).filter.progress = Progress::OutOfMemory;
+            note_line(lua);
+        }
+    }
+    interrupt(lua);
+    true
+}
+
+/// Records the line that the script has reached, unless an earlier error has one.
+unsafe fn note_line(lua: *mut lua_State) {
+    // SAFETY: a script runs on `lua`; the same in all functions below. `lua_getinfo` fills the
+    // zeroed record.
+    unsafe {
+        let mut frame: ffi::lua_Debug = std::mem::zeroed();
+        for level in 0..MAX_LEVELS {
+            if (*current()).filter.line != 0 || ffi::lua_getstack(lua, level, &mut frame) == 0 {
+                return;
+            }
+            ffi::lua_getinfo(lua, c"Sl".as_ptr(), &mut frame);
+            if CStr::from_ptr(frame.source).to_bytes() == CHUNK_NAME.as_bytes() {
+                (*current()).filter.line = u32::try_from(frame.currentline).unwrap_or(0);
+            }
+        }
+    }
+}
+
+/// Unwinds a script that must end. The error is raised again at each instruction, so that `pcall`
+/// cannot swallow it.
+unsafe fn unwind(lua: *mut lua_State) -> c_int {
+    interrupt(lua);
+    // SAFETY: as above.
+    unsafe {
+        note_line(lua);
+        ffi::lua_pushnil(lua);
+        ffi::lua_error(lua)
+    }
+}
+
+unsafe extern "C-unwind" fn on_count(lua: *mut lua_State, _: *mut ffi::lua_Debug) {
+    // SAFETY: as above.
+    unsafe {
+        match pause() {
+            Ok(()) => ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, INSTRUCTIONS),
+            Err(_) => _ = unwind(lua),
+        }
+    }
+}
+
+/// Runs its argument as a script. The upvalue is [`describe`].
+unsafe extern "C-unwind" fn run(lua: *mut lua_State) -> c_int {
+    // SAFETY: as above.
+    unsafe {
+        if (*current()).killed.is_some() {
+            return 0;
+        }
+        ffi::lua_pushvalue(lua, ffi::lua_upvalueindex(1));
+        ffi::lua_insert(lua, 1);
+
+        (*current()).filter.running = NonNull::new(lua);
+        ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, INSTRUCTIONS);
+        let status = ffi::lua_pcall(lua, 0, 0, 1);
+        ffi::lua_sethook(lua, None, 0, 0);
+        (*current()).filter.running = None;
+
+        if status == 0 && (*current()).killed.is_none() {
+            (*current()).filter.progress = Progress::Succeeded;
+        }
+        0
+    }
+}
+
+/// The message handler: records the line and the text of an error that the script has not caught.
+unsafe extern "C-unwind" fn describe(lua: *mut lua_State) -> c_int {
+    // SAFETY: as above.
+    unsafe {
+        note_line(lua);
+        if ffi::lua_type(lua, 1) == ffi::LUA_TTABLE {
+            ffi::lua_pushstring(lua, c"err".as_ptr());
+            ffi::lua_rawget(lua, 1);
+        }
+
+        let text = bytes_at(lua, -1).unwrap_or(b"an error without a message");
+        let message = &mut (*current()).filter.message;
+        message.clear();
+        message.extend_from_slice(&text[..text.len().min(MAX_MESSAGE_BYTES)]);
+        1
+    }
+}
+
+/// Ends the script if the arguments of a call have grown beyond its memory, as many references to one
+/// long string can.
+unsafe fn count_argument(lua: *mut lua_State, bytes: usize) {
+    // SAFETY: as above.
+    unsafe {
+        (*current()).filter.argument_bytes += bytes;
+        note_work(bytes);
+        if exceeds_memory((*current()).filter.argument_bytes) {
+            unwind(lua);
+        }
+    }
+}
+
+unsafe fn call_command(lua: *mut lua_State, raises: bool) -> c_int {
+    // SAFETY: as above.
+    unsafe {
+        (*current()).filter.argument_bytes = 0;
+        for index in 1..=ffi::lua_gettop(lua) {
+            if ffi::lua_type(lua, index) == ffi::LUA_TSTRING {
+                count_argument(lua, ffi::lua_objlen(lua, index));
+            }
+        }
+        command(lua, raises)
+    }
+}
+
+unsafe extern "C-unwind" fn call(lua: *mut lua_State) -> c_int {
+    // SAFETY: as above.
+    unsafe { call_command(lua, true) }
+}
+
+unsafe extern "C-unwind" fn protected_call(lua: *mut lua_State) -> c_int {
+    // SAFETY: as above.
+    unsafe { call_command(lua, false) }
+}
+
+/// Copies the string or number at `index` for the host.
+unsafe fn copy_argument(lua: *mut lua_State, index: c_int) {
+    // SAFETY: as above.
+    unsafe {
+        let Some(bytes) = bytes_at(lua, index) else {
+            raise(lua, "arguments must be strings or numbers");
+            return;
+        };
+        count_argument(lua, bytes.len() + size_of::<usize>());
+        (*current()).call.push(bytes);
+    }
+}
+
+/// Copies the table on top of the stack as names and values. A list of values repeats its name.
+unsafe fn copy_pairs(lua: *mut lua_State) {
+    // SAFETY: as above. Only a string is copied as a name, so `lua_next` finds its key unchanged.
+    unsafe {
+        let table = ffi::lua_gettop(lua);
+        let name = table + 1;
+        let value = table + 2;
+
+        ffi::lua_pushnil(lua);
+        while ffi::lua_next(lua, table) != 0 {
+            if ffi::lua_type(lua, name) != ffi::LUA_TSTRING {
+                raise(lua, "the keys of the table must be names");
+            }
+            if ffi::lua_type(lua, value) == ffi::LUA_TTABLE {
+                for position in 1..=ffi::lua_objlen(lua, value) {
+                    ffi::lua_rawgeti(lua, value, position as ffi::lua_Integer);
+                    copy_argument(lua, name);
+                    copy_argument(lua, -1);
+                    ffi::lua_settop(lua, value);
+                }
+            } else {
+                copy_argument(lua, name);
+                copy_argument(lua, value);
+            }
+            ffi::lua_settop(lua, name);
+        }
+    }
+}
+
+/// Copies the arguments of a host function. Trailing nils are dropped. The last argument may be a
+/// table, before which nil stands for an empty string.
+unsafe fn copy_arguments(lua: *mut lua_State) {
+    // SAFETY: as above.
+    unsafe {
+        (*current()).call.clear();
+        (*current()).filter.argument_bytes = 0;
+
+        while ffi::lua_gettop(lua) > 0 && ffi::lua_type(lua, -1) == ffi::LUA_TNIL {
+            ffi::lua_pop(lua, 1);
+        }
+        let count = ffi::lua_gettop(lua);
+        let has_table = count > 0 && ffi::lua_type(lua, count) == ffi::LUA_TTABLE;
+
+        for index in 1..=count - c_int::from(has_table) {
+            if has_table && ffi::lua_type(lua, index) == ffi::LUA_TNIL {
+                (*current()).call.push(b"");
+            } else {
+                copy_argument(lua, index);
+            }
+        }
+        if has_table {
+            copy_pairs(lua);
+        }
+    }
+}
+
+/// Calls the host's function whose index is the upvalue.
+unsafe extern "C-unwind" fn call_host(lua: *mut lua_State) -> c_int {
+    // SAFETY: as above; no reference into the exchange is held across `suspend`.
+    unsafe {
+        copy_arguments(lua);
+        ffi::lua_settop(lua, 0);
+
+        if (*current()).killed.is_none() {
+            let index = ffi::lua_tointeger(lua, ffi::lua_upvalueindex(1));
+            (*current()).filter.function = Some(index as usize);
+            suspend(Event::Call);
+        }
+        if (*current()).killed.is_some() {
+            return unwind(lua);
+        }
+
+        let reply = &(*current()).reply.bytes;
+        note_work(reply.len());
+        push_reply(lua, reply);
+        if reply.starts_with(b"-") {
+            ffi::lua_error(lua);
+        }
+        1
+    }
+}

@@ -1,0 +1,60 @@
+-- Turns the sandbox of EVAL into that of the Lua filter.
+--
+-- Runs once per Lua state. Receives the backing table of the globals, the helpers of the first
+-- prelude, and the Rust functions. All tables that scripts see stay read-only.
+
+local globals, internals, native = ...
+local protect, checked_all = internals.protect, internals.checked_all
+
+-- With these, a script could change the environment of the next request's script.
+for _, name in ipairs {'setfenv', 'getfenv', 'load', 'loadstring'} do
+    globals[name] = nil
+end
+
+-- Lua calls the handler of xpcall with hooks disabled if a hook has raised the error, so nothing
+-- could stop a loop in it.
+local protected_call = globals.pcall
+local function handle(handler, ok, ...)
+    if ok then
+        return true, ...
+    end
+    return false, (handler((...)))
+end
+function globals.xpcall(body, handler)
+    return handle(handler, protected_call(body))
+end
+
+-- A comparison in Lua counts instructions, so a long sort can be interrupted.
+local sort = internals.tables.sort
+local function less(a, b)
+    return a < b
+end
+function internals.tables.sort(list, order)
+    sort(list, order or less)
+end
+
+checked_all(native.string, internals.strings)
+globals.hash = protect(checked_all(native.hash))
+globals.base64 = protect(checked_all(native.base64))
+globals.redis = protect({call = native.call, pcall = native.pcall, sha1hex = globals.redis.sha1hex})
+globals.server = globals.redis
+
+local libraries = {req = {}, res = {}, os = {clock = os.clock}}
+for name, host_function in pairs(native.host) do
+    local library, field = string.match(name, '^(.-)%.(.*)$')
+    libraries[library][field] = host_function
+end
+
+-- res.status is a field, and no table may keep it for the next request.
+local status = libraries.res.status
+libraries.res.status = nil
+setmetatable(libraries.res, {__index = function(_, field)
+    if field == 'status' then
+        local code = status()
+        return code
+    end
+end})
+
+for name, library in pairs(libraries) do
+    globals[name] = protect(library)
+end
