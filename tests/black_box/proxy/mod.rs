@@ -17,6 +17,7 @@ pub(crate) mod filters;
 mod http2;
 pub(crate) mod limits;
 pub(crate) mod listeners;
+pub(crate) mod lua;
 mod misbehaving_peers;
 pub(crate) mod names;
 pub(crate) mod nginx;

@@ -10,6 +10,7 @@ mod holdings;
 mod http2;
 mod limits;
 mod local_ports;
+mod lua;
 mod mirrors;
 mod plan;
 mod policies;

@@ -9,6 +9,7 @@ mod failover;
 mod following;
 pub(crate) mod history;
 mod loading;
+mod lua_filter;
 mod readonly;
 mod replica_reads;
 mod set_up;

@@ -5,6 +5,7 @@
 mod clients;
 mod data;
 mod ledger;
+mod lua_filter;
 mod operations;
 mod proxy;
 mod rebalancing;
