@@ -3,7 +3,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::process::Command;
-use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -58,13 +57,10 @@ fn get(node: &Node, target: &str, headers: &str) -> Response {
     client.response()
 }
 
-/// A backend that responds with its name, the request's target and its `X-Tenant`.
-fn backend(name: &'static str) -> Upstream {
-    let respond = move |line: &mut Line, request: &ScriptRequest| -> io::Result<bool> {
-        let tenant = request.field("x-tenant").unwrap_or("-");
-        line.whole(format!("{name} {} {tenant}", request.target).as_bytes())
-    };
-    Upstream::with(SocketAddr::from(([127, 0, 0, 1], 0)), Arc::new(respond))
+/// Responds with a backend's name, the request's target and its `X-Tenant`.
+fn echo(name: &str, line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
+    let tenant = request.field("x-tenant").unwrap_or("-");
+    line.whole(format!("{name} {} {tenant}", request.target).as_bytes())
 }
 
 /// The guide's examples, as the routes of the hosts `0.test` to `4.test`.
@@ -95,7 +91,11 @@ fn sha256(arguments: &str, text: &str) -> String {
 
 #[test]
 fn the_examples_of_the_guide_work_with_four_key_shards() {
-    let backends = [backend("usual"), backend("premium")];
+    let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+    let backends = [
+        Upstream::with(any_port, |line, request| echo("usual", line, request)),
+        Upstream::with(any_port, |line, request| echo("premium", line, request)),
+    ];
     let dir = Folder::new();
     let file = dir.write("routes.yaml", &guide_routes(&backends));
     let node = Node::start_with(configured(four_key_shards(), &file));
