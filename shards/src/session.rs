@@ -332,6 +332,7 @@ impl From<Session> for PortableSession {
             transaction: _,
             watched: _,
 
+            is_for_filters: _,
             is_remote: _,
             topics: _,
             connection: _,

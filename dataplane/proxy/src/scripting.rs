@@ -51,6 +51,7 @@ functions! {
     ResponseStatus "res.status",
     ResponseGet "res.get",
     ResponseSetHeader "res.set_header",
+    ResponseAddHeader "res.add_header",
     ResponseRemoveHeader "res.remove_header",
     Time "os.time",
 }

@@ -36,11 +36,8 @@ impl FilterSockets {
 }
 
 /// Distributes the sockets of the previous process among the shards of the new one.
-pub(super) fn serve(sockets: &[OwnedFd], shards: &[Arc<ShardHandle>]) {
-    for (socket, shard) in sockets.iter().zip(shards.iter().cycle()) {
-        match socket.try_clone() {
-            Ok(socket) => shard.upgrade.serve_filters_of(socket),
-            Err(error) => tracing::warn!(%error, "cannot serve the previous process's Lua filters"),
-        }
+pub(super) fn serve(sockets: Vec<OwnedFd>, shards: &[Arc<ShardHandle>]) {
+    for (socket, shard) in sockets.into_iter().zip(shards.iter().cycle()) {
+        shard.upgrade.serve_filters_of(socket);
     }
 }

@@ -203,7 +203,7 @@ impl Inheritance {
     /// Lets the shards of an upgrade's new process accept connections, once it knows the service
     /// mesh instances that its routes use.
     pub(crate) fn take_over(
-        &self,
+        &mut self,
         shards: &ShardThreads,
         mesh: &MeshInbox,
         orders: &Orders,
@@ -233,7 +233,7 @@ impl Inheritance {
             tracing::warn!(%error, "cannot follow the cache invalidations of the previous process");
         }
         self.quotas.iter().for_each(|quotas| limits.inherit(quotas.clone()));
-        super::filter_sockets::serve(&self.filter_sockets, &shards.handles);
+        super::filter_sockets::serve(std::mem::take(&mut self.filter_sockets), &shards.handles);
         set_phase(shards, UpgradePhase::Serve);
         mesh.set_upgrade_phase(UpgradePhase::Serve);
     }

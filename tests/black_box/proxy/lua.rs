@@ -195,6 +195,7 @@ fn a_response_waits_until_the_write_of_its_script_is_durable() {
     held.send("GET /INCR/n HTTP/1.1\r\nHost: a\r\n\r\n");
     eventually("the disk hangs", SOON, || disk.has_blocked(0));
     assert_eq!(counter(&node, "corelane_http_lua_waiting_scripts", &[]), 1);
+    assert_eq!(through_script(&node, "PING").as_deref(), Some("PONG"));
 
     disk.heal(0);
     assert_eq!(held.response().text(), "2");

@@ -73,6 +73,7 @@ impl<T: Keyed> Table<T> {
     }
 
     /// Makes room for a key, and returns its slot.
+    #[cold]
     fn grow(&mut self, key: ConnKey) -> &mut Option<Box<T>> {
         let (slots, index) = match key.is_socketless() {
             true => (&mut self.socketless, socketless_index(key)),

@@ -163,6 +163,7 @@ impl Reroutes {
         let was_waiting = exchange.routing.wait.replace(Wait::Reroute).is_some();
         exchange.routing.reroute.iter_mut().for_each(|it| it.has_abandoned_wait = was_waiting);
         exchange.holdings.finish_slot(|| false, now);
+        exchange.holdings.scripts.carry_headers();
         exchange.holdings.release_backend();
         // The error may be that the timeout of the old rule has expired.
         exchange.deadlines.restart(now);

@@ -15,9 +15,11 @@ use crate::resp_proxy::round::{OUTCOME_UNKNOWN, Round};
 
 /// Maximum memory that a free slot keeps for the next command.
 const KEPT_COMMAND_BYTES: usize = 16 << 10;
-/// The beginnings of the replies which say that the cache cannot serve now. The last is the blob
-/// error of a redirected function.
-const UNAVAILABLE: [&[u8]; 5] = [b"-CLUSTERDOWN", b"-TRYAGAIN", b"-LOADING", OUTCOME_UNKNOWN, b"!"];
+/// The beginning of a blob error, which only a redirected function gives.
+const BLOB_ERROR: &[u8] = b"!";
+/// The beginnings of the replies which say that the cache cannot serve now.
+const UNAVAILABLE: [&[u8]; 5] =
+    [b"-CLUSTERDOWN", b"-TRYAGAIN", b"-LOADING", OUTCOME_UNKNOWN, BLOB_ERROR];
 
 /// Generational index of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

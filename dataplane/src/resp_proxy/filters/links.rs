@@ -164,7 +164,9 @@ impl LinkPool {
                     link.last_used = cx.now.mono;
                     self.idle.push(key);
                 }
-                _ => _ = self.close(cx, key),
+                _ => {
+                    self.close(cx, key);
+                }
             }
         }
     }

@@ -11,7 +11,7 @@ use std::ptr::NonNull;
 
 use mlua::{Function, Lua, Table, ffi, lua_State};
 
-use super::{CHUNK_NAME, MAX_MEMORY_BYTES, digests};
+use super::{CHUNK_NAME, MAX_MEMORY_BYTES, libraries};
 use crate::script::api::{bytes_at, command, raise};
 use crate::script::block_cache::BlockCache;
 use crate::script::convert::push_reply;
@@ -177,7 +177,7 @@ fn natives(lua: &Lua, functions: &[&'static str]) -> mlua::Result<Table> {
     }
 
     let libraries =
-        [("hash", digests::HASH), ("base64", digests::BASE64), ("string", digests::STRING)];
+        [("hash", libraries::HASH), ("base64", libraries::BASE64), ("string", libraries::STRING)];
     for (name, functions) in libraries {
         let library = lua.create_table()?;
         native::register(lua, &library, functions)?;
@@ -269,7 +269,7 @@ unsafe extern "C-unwind" fn on_count(lua: *mut lua_State, _: *mut ffi::lua_Debug
     // SAFETY: as above.
     unsafe {
         match pause() {
-            Ok(()) => ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, INSTRUCTIONS),
+            Ok(()) => _ = ffi::lua_sethook(lua, Some(on_count), ffi::LUA_MASKCOUNT, INSTRUCTIONS),
             Err(_) => _ = unwind(lua),
         }
     }

@@ -9,8 +9,8 @@
 //! ```
 
 mod commands;
-mod digests;
 mod interpreter;
+mod libraries;
 #[cfg(test)]
 mod tests;
 

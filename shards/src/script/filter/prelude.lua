@@ -11,6 +11,15 @@ for _, name in ipairs {'setfenv', 'getfenv', 'load', 'loadstring'} do
     globals[name] = nil
 end
 
+-- Lua counts instructions for each coroutine, so many short ones would escape the limit of CPU time.
+globals.coroutine = nil
+
+-- A collection counts as one instruction, however long it takes.
+local collect = globals.collectgarbage
+function globals.collectgarbage(what)
+    return what == 'count' and collect(what) or 0
+end
+
 -- Lua calls the handler of xpcall with hooks disabled if a hook has raised the error, so nothing
 -- could stop a loop in it.
 local protected_call = globals.pcall

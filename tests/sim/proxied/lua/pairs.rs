@@ -147,6 +147,25 @@ fn variables_and_headers_reach_templates_and_the_next_rule() {
 }
 
 #[test]
+fn headers_outlast_the_reroutes_of_other_filters() {
+    let tenant = script("req.set_header('X-Tenant', 'own')");
+
+    for other in [
+        "{type: Reroute, reroute: {pattern: '^/a', path: /b}}",
+        "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [418], path: /b}]}}, \
+         {type: DirectResponse, directResponse: {status: 418}}",
+    ] {
+        let first = format!("{{matches: [{{path: {{value: /a}}}}], filters: [{tenant}, {other}]}}");
+        let outcome = Gateway::new(&[&first, &rule(&[])], "").get("/a", &["X-Tenant: forged"]);
+
+        assert_eq!(
+            (outcome.target(), outcome.forwarded_header("x-tenant")),
+            (Some("/b"), Some("own"))
+        );
+    }
+}
+
+#[test]
 fn errors_of_scripts_get_pages_and_routes() {
     let page = "{type: ErrorPages, errorPages: {pages: [{statuses: [500], body: sorry}]}}";
     let failing = script("if req.get('path') == '/' then error('no') end");

@@ -169,7 +169,7 @@ impl Host for RequestHost<'_> {
                 self.edits.has_set_vars = true;
             }
             ScriptFunction::Reroute => {
-                let rule = arguments.get(0).map_or(Ok(&b""[..]), |_| arguments.one())?;
+                let rule = if arguments.get(0).is_some() { arguments.one()? } else { &b""[..] };
                 self.edits.budget.spend(rule.len())?;
                 self.edits.decision = Decision::Reroute(rule.to_vec());
                 return Ok(Returned::Exit);
@@ -181,6 +181,7 @@ impl Host for RequestHost<'_> {
             ScriptFunction::ResponseStatus
             | ScriptFunction::ResponseGet
             | ScriptFunction::ResponseSetHeader
+            | ScriptFunction::ResponseAddHeader
             | ScriptFunction::ResponseRemoveHeader => {
                 return Err(CallError::OtherScript("response"));
             }
@@ -232,7 +233,9 @@ impl RequestHost<'_> {
                 let (name, value) = parameter?;
                 self.edits.budget.spend(name.len() + value.len() + b"=&".len())?;
 
-                query.extend((!query.is_empty()).then_some(b'&'));
+                if !query.is_empty() {
+                    query.push(b'&');
+                }
                 push_encoded(query, name, UrlPart::Parameter);
                 query.push(b'=');
                 push_encoded(query, value, UrlPart::Parameter);

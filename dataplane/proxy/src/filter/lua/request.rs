@@ -54,9 +54,6 @@ impl FilterRuntime {
             verdict = run.edits.apply(&cx.client_request(), state, &mut self.services.scratch);
         }
 
-        if matches!(verdict, Verdict::Reroute) {
-            scripts.carry_headers();
-        }
         state.scripts.reach(lua, scripts, cx);
         verdict
     }

@@ -187,6 +187,7 @@ impl Host for ResponseHost<'_, '_> {
             ScriptFunction::SetVar => {
                 return self.scripts.set_var(arguments).map(|()| Returned::Nil);
             }
+            ScriptFunction::ResponseAddHeader => return self.add_header(arguments),
             ScriptFunction::ResponseSetHeader => arguments.name_and_value()?,
             ScriptFunction::ResponseRemoveHeader => (arguments.one()?, None),
             _ => return Err(CallError::OtherScript("request")),
@@ -198,6 +199,16 @@ impl Host for ResponseHost<'_, '_> {
 }
 
 impl ResponseHost<'_, '_> {
+    fn add_header(&mut self, arguments: Arguments<'_>) -> Result<Returned, CallError> {
+        let (name, value) = arguments.name_and_value()?;
+        let header = self.budget.header(name, value)?;
+
+        if let Some(value) = header.value {
+            self.cx.state.response.add(header.name, value);
+        }
+        Ok(Returned::Nil)
+    }
+
     /// Implements `req.get`.
     fn request_variable(&self, name: &[u8], text: &mut Vec<u8>) -> Result<Returned, CallError> {
         let exists = if let Some(name) = name.strip_prefix(b"var:") {

@@ -23,6 +23,8 @@ use crate::{Context, HttpProxy};
 
 /// Maximum number of a shard's scripts that have begun and not ended. Further requests queue.
 const MAX_WAITING: usize = 256;
+/// Interpreters that request scripts may create per event loop iteration. Further requests queue.
+const CREATED_PER_TURN: usize = 4;
 /// Time slices of long scripts per event loop iteration.
 const SLICES_PER_TURN: usize = 2;
 /// Number of idle interpreters that are never freed.
@@ -42,6 +44,8 @@ pub(super) struct Pool {
     /// The lowest number of idle interpreters since the last sweep.
     unused: Cell<usize>,
     in_use: Cell<usize>,
+    /// The number of interpreters created since the queue was last served.
+    created: Cell<usize>,
     pub(super) stats: Arc<ProxyStats>,
 }
 
@@ -85,11 +89,16 @@ pub(crate) struct ScriptRuntime {
 impl Pool {
     pub(super) fn take(&self) -> Option<Box<dyn Interpreter>> {
         let mut idle = self.idle.borrow_mut();
-        let interpreter = idle.pop().or_else(|| (self.factory)())?;
+        let interpreter = idle.pop().or_else(|| self.create())?;
 
         self.unused.set(self.unused.get().min(idle.len()));
         self.set_in_use(self.in_use.get() + 1);
         Some(interpreter)
+    }
+
+    fn create(&self) -> Option<Box<dyn Interpreter>> {
+        self.created.set(self.created.get() + 1);
+        (self.factory)()
     }
 
     pub(super) fn put(&self, interpreter: Box<dyn Interpreter>) {
@@ -104,6 +113,11 @@ impl Pool {
 
     fn has_room(&self) -> bool {
         self.in_use.get() < MAX_WAITING
+    }
+
+    /// Whether a request script may begin in this event loop iteration.
+    fn can_begin(&self) -> bool {
+        self.has_room() && (self.created.get() < CREATED_PER_TURN || !self.idle.borrow().is_empty())
     }
 }
 
@@ -146,14 +160,15 @@ impl ScriptRuntime {
     /// `is_queued` already.
     pub(super) fn admit(&mut self, id: ExchangeId, is_queued: bool) -> bool {
         let is_next = self.admitted.take_if(|admitted| *admitted == id).is_some();
-        if is_next || self.queue.is_empty() && self.pool.has_room() {
+        if is_next || self.queue.is_empty() && self.pool.can_begin() {
             return true;
         }
 
-        if !is_queued {
-            self.pool.stats.lua_queued.add(1);
+        // A queued request may have missed its turn while it waited for something else after a reload.
+        if !is_queued || !self.queue.contains(&id) {
             self.queue.push_back(id);
         }
+        self.pool.stats.lua_queued.add(u64::from(!is_queued));
         false
     }
 
@@ -206,7 +221,7 @@ impl ScriptRuntime {
             return Some(id);
         }
 
-        self.admitted = self.pool.has_room().then(|| self.queue.pop_front()).flatten();
+        self.admitted = self.pool.can_begin().then(|| self.queue.pop_front()).flatten();
         if self.admitted.is_some() {
             return self.admitted;
         }
@@ -224,6 +239,7 @@ impl HttpProxy {
             idle: RefCell::default(),
             unused: Cell::new(0),
             in_use: Cell::new(0),
+            created: Cell::new(0),
             stats: self.stats.clone(),
         };
 
@@ -256,6 +272,8 @@ impl HttpProxy {
 
     /// Continues the requests whose scripts have a reply, an interpreter or a time slice.
     pub(crate) fn resume_scripts<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.filters.services.scripts.iter().for_each(|runtime| runtime.pool.created.set(0));
+
         let mut slices = SLICES_PER_TURN;
         while let Some(runtime) = &mut self.filters.services.scripts
             && let Some(id) = runtime.next_runnable(&mut slices)

@@ -47,7 +47,7 @@ struct Results {
     read_parameters: Pairs,
     /// The edits of all scripts, in their order.
     edits: Pairs,
-    /// The header edits of the scripts that have routed the request again.
+    /// The header edits of the scripts of earlier rules.
     carried_headers: HeaderEdits,
     /// The description of the latest failed run.
     failure: Option<String>,
@@ -152,6 +152,17 @@ impl HeldScripts {
         self.get().is_some_and(|scripts| scripts.runs.borrow_mut().active().is_some())
     }
 
+    /// Keeps the header edits of the rule's scripts for the next rule.
+    pub(crate) fn carry_headers(&self) {
+        let Some(scripts) = self.get() else { return };
+        let runs = scripts.runs.borrow();
+        let carried = &mut scripts.results.borrow_mut().carried_headers;
+
+        for run in runs.slots.iter().filter(|run| run.is_applied) {
+            carried.extend(&run.edits.headers);
+        }
+    }
+
     /// Ends a running script and forgets the runs, since the request leaves their rule or ends.
     #[inline]
     pub(crate) fn end_runs(&self) {
@@ -163,10 +174,13 @@ impl HeldScripts {
     /// Forgets everything, and keeps the buffers for another request.
     #[inline]
     pub(crate) fn release(&mut self) {
+        let Some(scripts) = self.0.as_ref().filter(|scripts| scripts.is_used.get()) else { return };
+        let is_small = scripts.clear();
+
         // A backend request that has outlived its client may still refer to the scripts.
-        self.0.take_if(|scripts| {
-            scripts.is_used.get() && (!scripts.clear() || Rc::strong_count(scripts) > 1)
-        });
+        if !is_small || Rc::strong_count(scripts) > 1 {
+            self.0 = None;
+        }
     }
 }
 
@@ -203,15 +217,6 @@ impl RequestScripts {
         headers.extend(&self.results.borrow().carried_headers);
         for (name, _) in identity.headers.iter() {
             headers.remove(str::from_utf8(name).unwrap_or_default());
-        }
-    }
-
-    /// Keeps the header edits of the rule's scripts for the next rule.
-    pub(super) fn carry_headers(&self) {
-        let runs = self.runs.borrow();
-        let carried = &mut self.results.borrow_mut().carried_headers;
-        for run in runs.slots.iter().filter(|run| run.is_applied) {
-            carried.extend(&run.edits.headers);
         }
     }
 
