@@ -164,7 +164,11 @@ impl HttpProxy {
             at = at.min(last_activity.after(self.h1.half_closed_timeout(exchange)));
         }
         if let Some(
-            Wait::Delay(until) | Wait::Backoff(until) | Wait::Body(until) | Wait::Commit(until),
+            Wait::Delay(until)
+            | Wait::Backoff(until)
+            | Wait::Body(until)
+            | Wait::Commit(until)
+            | Wait::Script(until),
         ) = exchange.routing.wait
         {
             at = at.min(until);
@@ -214,6 +218,9 @@ impl HttpProxy {
             }
             Some(Wait::Commit(until)) if until <= self.now.mono => {
                 return self.conclude_task(id, Err(ProxyError::TasksUnavailable));
+            }
+            Some(wait @ Wait::Script(deadline)) if deadline <= self.now.mono => {
+                return self.resume_request(cx, id, wait, Resume::Start);
             }
             Some(Wait::Backoff(until)) if until <= self.now.mono => {
                 return self.backoff_ended(cx, id);

@@ -105,6 +105,8 @@ pub(super) enum Message {
     Invalidations,
     /// Passes a memfd with the idle times and counters of the keys.
     EvictionState,
+    /// Passes a socket over which one shard of the old process sends the commands of Lua filters.
+    Filters,
     /// The old process's final message, which carries its state and starts the new process.
     Start(Offer),
     /// The old process's first message, if the check has shown that the new one understands it.

@@ -155,6 +155,7 @@ impl RunningNode {
             issuer_keys,
             invalidations: Some(self.shards.handles[0].response_cache.export_invalidations()?),
             eviction_state: self.export_eviction_state(),
+            filters: super::filter_sockets::FilterSockets::new(self.shards.handles.len())?,
         };
 
         // From here on, this process cannot take its keys back.
@@ -191,6 +192,7 @@ impl RunningNode {
             }
         };
         if let Ok((pid, _)) = &outcome {
+            files.filters.connect(&self.shards.handles);
             self.retire(*pid);
         }
         for (shard, waker) in self.shards.handles.iter().zip(&self.shards.wakers) {

@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io;
 use std::net::TcpListener;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,6 +53,8 @@ pub(crate) struct Inheritance {
     issuer_keys: Option<File>,
     invalidations: Option<File>,
     eviction_state: Option<File>,
+    /// The sockets over which the previous process sends the commands of its Lua filters.
+    filter_sockets: Vec<OwnedFd>,
     /// The keys that this process has loaded while the previous one served.
     preload: Option<Preload>,
 }
@@ -72,6 +74,7 @@ impl Inheritance {
                 (Message::IssuerKeys, Some(fd)) => inherited.issuer_keys = Some(fd.into()),
                 (Message::Invalidations, Some(fd)) => inherited.invalidations = Some(fd.into()),
                 (Message::EvictionState, Some(fd)) => inherited.eviction_state = Some(fd.into()),
+                (Message::Filters, Some(fd)) => inherited.filter_sockets.push(fd),
                 (Message::Listener { .. } | Message::Keys, None) => {
                     return Err(io::Error::other("too few file descriptors; raise `ulimit -n`"));
                 }
@@ -204,7 +207,7 @@ impl Inheritance {
     /// Lets the shards of an upgrade's new process accept connections, once it knows the service
     /// mesh instances that its routes use.
     pub(crate) fn take_over(
-        &self,
+        &mut self,
         shards: &ShardThreads,
         mesh: &MeshInbox,
         orders: &Orders,
@@ -234,6 +237,7 @@ impl Inheritance {
             tracing::warn!(%error, "cannot follow the cache invalidations of the previous process");
         }
         self.quotas.iter().for_each(|quotas| limits.inherit(quotas.clone()));
+        super::filter_sockets::serve(std::mem::take(&mut self.filter_sockets), &shards.handles);
         set_phase(shards, UpgradePhase::Serve);
         mesh.set_upgrade_phase(UpgradePhase::Serve);
     }

@@ -50,7 +50,7 @@ pub(super) struct Successor {
     pub(super) can_preload: bool,
 }
 
-/// The memfds with the state that an upgrade passes to the new process.
+/// The memfds and sockets with the state that an upgrade passes to the new process.
 #[derive(Debug, Default)]
 pub(super) struct MemoryFiles {
     /// One memfd per shard with its keys, used if the node has no journal.
@@ -59,6 +59,7 @@ pub(super) struct MemoryFiles {
     pub(super) issuer_keys: Option<File>,
     pub(super) invalidations: Option<File>,
     pub(super) eviction_state: Option<File>,
+    pub(super) filters: super::filter_sockets::FilterSockets,
 }
 
 pub(super) fn memory_file(name: &str) -> io::Result<File> {
@@ -115,6 +116,9 @@ impl Launch<'_> {
         }
         if let Some(file) = &self.files.eviction_state {
             channel.send(&Message::EvictionState, Some(file.as_fd()))?;
+        }
+        for socket in &self.files.filters.offered {
+            channel.send(&Message::Filters, Some(socket.as_fd()))?;
         }
         for file in &self.files.keys {
             channel.send(&Message::Keys, Some(file.as_fd()))?;

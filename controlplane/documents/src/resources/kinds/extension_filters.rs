@@ -2,6 +2,7 @@
 
 use super::enqueue::ENQUEUE;
 use super::header_rules::HEADER_RULES;
+use super::lua_filter::LUA;
 use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
 use crate::resources::formats::{ANY, BODY, DURATION, HEADER, HEADER_VALUE, ROUTED_PATH};
 use crate::resources::schema::{
@@ -448,6 +449,7 @@ pub(super) static KIND: Kind = Kind {
                     "Reroute",
                     "StaticFiles",
                     "TryFiles",
+                    "Lua",
                 ]),
                 "Type of the filter.",
             ),
@@ -464,6 +466,7 @@ pub(super) static KIND: Kind = Kind {
             REROUTE,
             STATIC_FILES,
             TRY_FILES,
+            LUA,
         ]),
         "The specification.",
     )],
