@@ -6,6 +6,7 @@ import hashlib
 import json
 import os
 import secrets
+import shlex
 import shutil
 import signal
 import socket
@@ -21,6 +22,7 @@ from string import Template
 SOURCE = Path(__file__).resolve().parent
 START_SECONDS = 120
 STOP_SECONDS = 10
+REDIS_PORT = 6379
 CREATE_USERS = """
 from django.contrib.auth.models import User
 from django.core.management import call_command
@@ -71,6 +73,12 @@ class Shop:
         create_users = [self.python, "-m", "django", "shell", "-v", "0", "-c", CREATE_USERS]
         subprocess.run(create_users, env=os.environ | self.environment(), check=True)
 
+    def write_variables(self) -> None:
+        """Writes the file with which a shell can start the servers by hand."""
+        lines = [f"export {name}={shlex.quote(value)}" for name, value in self.environment().items()]
+        lines.append(f'export PATH={shlex.quote(str(self.state / "venv/bin"))}:"$PATH"')
+        (self.state / "shop.env").write_text("\n".join(lines) + "\n")
+
     def configure(self) -> None:
         """Writes Corelane's configuration, and a token that can only enqueue mail."""
         values = {
@@ -103,7 +111,7 @@ class Shop:
 
     # Both servers keep idle connections longer than Corelane's 60 s, so that neither closes one
     # while a request is on its way.
-    def gunicorn(self, app: str = "django.core.wsgi:get_wsgi_application()") -> list[str]:
+    def gunicorn(self, app: str = "shop.wsgi") -> list[str]:
         options = [f"--bind=127.0.0.1:{self.web_port}", "--threads=8", "--keep-alive=75"]
         return [self.python, "-m", "gunicorn", *options, app]
 
@@ -180,11 +188,17 @@ def main() -> None:
     parser.add_argument("--corelane", default="corelane", help="the program")
     parser.add_argument("--state", type=Path, default=SOURCE / ".state", help="folder for packages, data and logs")
     parser.add_argument("--install-only", action="store_true", help="install the packages, and exit")
+    parser.add_argument("--prepare", action="store_true", help="also create the users and shop.env, and exit")
     args = parser.parse_args()
 
     state = args.state.resolve()
     install(state)
     if args.install_only:
+        return
+    if args.prepare:
+        shop = Shop(state, args.port, args.resp_port or REDIS_PORT, args.admin_port, web_port=0, live_port=0)
+        shop.prepare()
+        shop.write_variables()
         return
 
     for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:

@@ -18,6 +18,11 @@ pub fn python() -> PathBuf {
     installed(cache().join("venv/bin/python"))
 }
 
+/// Returns the virtual environment that has the packages of `examples/shop`.
+pub fn shop_packages() -> PathBuf {
+    installed(cache().join("shop/venv"))
+}
+
 /// Returns the path of Envoy, from its Python package: neither Debian nor conda-forge has it.
 pub fn envoy() -> PathBuf {
     installed(cache().join("venv/bin/envoy"))

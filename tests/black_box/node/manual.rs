@@ -49,7 +49,7 @@ fn patient(example: &str) -> String {
 
 /// Runs a script as if pasted into a shell, with `corelane` in `PATH` and in `target/release`.
 #[track_caller]
-fn paste(script: &str) -> Output {
+pub(crate) fn paste(script: &str) -> Output {
     support::needs_root();
     let dir = Folder::new();
     let release = dir.0.join("target/release");
@@ -69,7 +69,7 @@ fn paste(script: &str) -> Output {
 }
 
 #[track_caller]
-fn check(output: &Output, expect: &[&str]) {
+pub(crate) fn check(output: &Output, expect: &[&str]) {
     let stdout = String::from_utf8_lossy(&output.stdout);
     for text in expect {
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -79,24 +79,41 @@ fn check(output: &Output, expect: &[&str]) {
 
 #[test]
 fn the_readme_commands_work() {
-    let readme = page("README.md");
-    let mut commands = blocks(&readme, "sh");
+    let mut commands = blocks(&page("README.md"), "sh");
     let start = commands.remove(0);
     assert!(start.starts_with("cargo run --release "), "{start}");
-    let steps = commands.concat().replace("cargo build --release", "true");
-    // The test checks the responses of the load and not its speed, so a small one is enough.
-    assert_eq!(steps.matches("-d10s -R1000").count(), 2, "{steps}");
-    let steps = steps.replace("-d10s -R1000", "-d1s -R20 --timeout 30s");
-    let output = paste(&(patient(&format!("corelane & sleep 1\n{steps}")) + LEFT));
+
+    // `%1` is the node, which the reader ends with Ctrl-C.
+    let output = follow_with_a_node(&(commands.concat() + "kill %1\n"), 1);
+    check(&output, &["\n200\n", "left: 0\n"]);
+}
+
+#[test]
+fn the_first_steps_work() {
+    let steps = blocks(&page("docs/tutorials/first-steps.md"), "sh").concat();
+    let output = follow_with_a_node(&steps, 2);
     let statuses = "HTTP/1.1 429";
     check(&output, &["OK\n", "hello from the backend", statuses, "HTTP/1.0 200 OK", "left: 0\n"]);
+}
+
+/// Starts a node, runs `steps`, and checks that each of their load tests got only good responses.
+#[track_caller]
+fn follow_with_a_node(steps: &str, load_tests: usize) -> Output {
+    let steps = steps.replace("cargo build --release", "true");
+    // The test checks the responses of the load and not its speed, so a small one is enough.
+    assert_eq!(steps.matches("-d10s -R1000").count(), load_tests, "{steps}");
+    let steps = steps.replace("-d10s -R1000", "-d1s -R20 --timeout 30s");
+    let output = paste(&(patient(&format!("corelane & sleep 1\n{steps}")) + LEFT));
+
     let stdout = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(stdout.matches("Requests/sec:").count(), 2, "{stdout}");
+    assert_eq!(stdout.matches("Requests/sec:").count(), load_tests, "{stdout}");
     assert!(!stdout.contains("Non-2xx") && !stdout.contains("Socket errors"), "{stdout}");
+    output
 }
 
 /// Shell code that prints how many of an example's background processes are still running.
-const LEFT: &str = "for n in $(seq 300); do [ -z \"$(jobs -pr)\" ] && break; sleep 0.1; done
+pub(crate) const LEFT: &str =
+    "for n in $(seq 300); do [ -z \"$(jobs -pr)\" ] && break; sleep 0.1; done
 echo left: $(jobs -pr | wc -l)
 ";
 

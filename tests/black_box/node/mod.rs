@@ -22,5 +22,6 @@ mod released_tasks;
 pub(crate) mod scaling;
 pub(crate) mod startup;
 mod thread_failures;
+mod tutorials;
 pub(crate) mod upgrade;
 mod upgrade_preload;
