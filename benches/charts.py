@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Draws the charts of the README from measured data, and quotes its load test.
+"""Draws the charts of the manual from measured data, and quotes the load test of its first steps.
 
   benches/charts.py             writes the charts and the quoted report
   benches/charts.py --check     fails if one of them is outdated
-  benches/charts.py --measure   first repeats the README's load test, with the programs in PATH
+  benches/charts.py --measure   first repeats that load test, with the programs in PATH
 
 The comparison comes from the tables that `corelane-bench peers --write` maintains. The latencies
 come from the reports in benches/reports, which --measure replaces only with valid ones.
@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
-README = ROOT / "README.md"
+FIRST_STEPS = ROOT / "docs/tutorials/first-steps.md"
 PAGES = ROOT / "docs/bench"
 REPORTS = ROOT / "benches/reports"
 
@@ -57,7 +57,7 @@ COMMANDS = [
     ("KEYS among 10,000", "`KEYS key1*`, 10000 keys"),
     ("SINTER of 1,200 members", "`SINTER a b`, 1200 members"),
 ]
-# The load tests of the README in their order: report, legend and colour.
+# The load tests of the first steps in their order: report, legend and colour.
 LOADS = [("backend.txt", "backend alone", GREY), ("proxy.txt", "through Corelane", BLUE)]
 
 
@@ -204,18 +204,18 @@ def latency_chart() -> str:
     return svg(f"Latency by percentile, from the planned send time{caveat}", bottom + 30, parts)
 
 
-def readme() -> str:
-    """The README with the report of the proxy, shortened by its detailed spectrum."""
+def first_steps() -> str:
+    """The first steps with the report of the proxy, shortened by its detailed spectrum."""
     report = (REPORTS / "proxy.txt").read_text()
     quoted = re.sub(r"\n\s*Detailed Percentile spectrum.*?\n-{10,}\n", "\n  ...\n", report, flags=re.S)
-    before, rest = README.read_text().split("```text\n", 1)
+    before, rest = FIRST_STEPS.read_text().split("```text\n", 1)
     after = rest.split("```", 1)[1]
     return f"{before}```text\n{quoted}```{after}"
 
 
 def measure() -> None:
-    """Starts a node on the default ports, and runs the README's load test as it is written."""
-    section = README.read_text().split("\n### Load it")[1]
+    """Starts a node on the default ports, and runs the load test of the first steps as it is written."""
+    section = FIRST_STEPS.read_text().split("\n## Load it")[1]
     block = section.split("```sh\n")[1].split("```")[0]
     start = "corelane > node.log 2>&1 &\nuntil grep -qsx ready node.log; do kill -0 $!; sleep 0.1; done\n"
     with tempfile.TemporaryDirectory() as directory:
@@ -249,7 +249,7 @@ def main() -> None:
     generated = {
         PAGES / "comparison.svg": comparison_chart(),
         PAGES / "latency.svg": latency_chart(),
-        README: readme(),
+        FIRST_STEPS: first_steps(),
     }
     for path, content in generated.items():
         if not options.check:

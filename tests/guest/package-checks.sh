@@ -164,7 +164,7 @@ first_steps() {
     echo 'CORELANE_CONFIG=""' > /etc/default/corelane
     systemctl restart corelane
     await has_loaded_keys
-    blocks /usr/share/doc/corelane/README.md 'First steps' sh | sed 's/-d10s -R1000/-d1s -R20/' > steps.sh
+    blocks /usr/share/doc/corelane/docs/tutorials/first-steps.md '' sh | sed 's/-d10s -R1000/-d1s -R20/' > steps.sh
     bash -e steps.sh > output
     expect hello redis-cli get greeting
     expect_match '^hello from the backend' cat output
