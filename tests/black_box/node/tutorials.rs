@@ -48,6 +48,7 @@ fn the_cart_survives_the_switch_from_redis_and_back() {
 fn tasks_wait_for_their_handler() {
     let output = follow(&commands("tasks"));
     check(&output, &["Dear ann, you owe $5.", "order-2", "Dear bob, you owe $5."]);
+    check(&output, &["\n202\n202\n401\n", "paid: order 2\n"]);
 }
 
 #[test]
