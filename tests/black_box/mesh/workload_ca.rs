@@ -16,8 +16,8 @@ use crate::control::control_plane::{settled, start, token};
 /// Creates a directory for `--workload-ca`, with an RSA intermediate under `root`.
 fn intermediate(root: &Authority, name: &str) -> String {
     let dir = root.dir.path(name);
-    fs::create_dir(&dir).unwrap();
-    fs::copy(root.file(), dir.join("ca.crt")).unwrap();
+    fs::create_dir(&dir).expect("a new directory");
+    fs::copy(root.file(), dir.join("ca.crt")).expect("a copy of the root");
 
     let arguments = format!(
         "req -x509 -newkey rsa:2048 -nodes -days 20 -keyout tls.key -out tls.crt -subj /CN={name} \
@@ -38,7 +38,8 @@ fn verified_issuer(node: &Node, root: &Authority) -> String {
     let path = out.display().to_string();
     must(node.admin, &["certificate", "issue", "--name", "spiffe://shop.test/a", "--out", &path]);
 
-    assert_eq!(fs::read(out.join("ca.crt")).unwrap(), fs::read(root.file()).unwrap());
+    let read = |path| fs::read(path).expect("a certificate");
+    assert_eq!(read(out.join("ca.crt")), read(root.file()));
     openssl(&out, "verify -CAfile ca.crt -untrusted tls.crt tls.crt");
     openssl(&out, "x509 -in tls.crt -noout -issuer")
 }

@@ -85,11 +85,11 @@ fn stop(mut node: Node) {
 fn change_offline(dir: &Folder, command: &str) {
     let move_keys = |from: &str, to: &str| {
         for name in ["node", "journal", "snapshots"] {
-            fs::rename(dir.path(from).join(name), dir.path(to).join(name)).unwrap();
+            fs::rename(dir.path(from).join(name), dir.path(to).join(name)).expect("move the keys");
         }
     };
 
-    fs::create_dir(dir.path("alone")).unwrap();
+    fs::create_dir(dir.path("alone")).expect("a new directory");
     move_keys("west", "alone");
 
     let directory = dir.path("alone").display().to_string();
