@@ -53,15 +53,20 @@ def responses_stream(url: str, key: str) -> int:
     return sum(event.response.usage.total_tokens for event in events if event.type == "response.completed")
 
 
+def anthropic_total(usage: anthropic.types.Usage) -> int:
+    cached = usage.cache_creation_input_tokens + usage.cache_read_input_tokens
+    return usage.input_tokens + cached + usage.output_tokens
+
+
 def messages(url: str, key: str) -> int:
     usage = anthropic_client(url, key).messages.create(model="m", max_tokens=99, messages=MESSAGES).usage
-    return usage.input_tokens + usage.output_tokens
+    return anthropic_total(usage)
 
 
 def messages_stream(url: str, key: str) -> int:
     with anthropic_client(url, key).messages.stream(model="m", max_tokens=99, messages=MESSAGES) as stream:
         usage = stream.get_final_message().usage
-    return usage.input_tokens + usage.output_tokens
+    return anthropic_total(usage)
 
 
 def gemini(url: str, key: str) -> int:

@@ -131,9 +131,12 @@ impl WebhookSignature {
                 Self { prefix: format!("{time}.").into(), tags: tags.collect() }
             }
             SignatureScheme::StandardWebhooks => {
-                let id = text(b"webhook-id")?;
-                let time = text(b"webhook-timestamp").filter(is_recent)?;
-                let items = text(b"webhook-signature")?.split(' ');
+                // Svix, where the format comes from, still sends its own names.
+                let id = text(b"webhook-id").or_else(|| text(b"svix-id"))?;
+                let time = text(b"webhook-timestamp").or_else(|| text(b"svix-timestamp"));
+                let time = time.filter(is_recent)?;
+                let items = text(b"webhook-signature").or_else(|| text(b"svix-signature"));
+                let items = items?.split(' ');
                 let tags = items.filter_map(|it| STANDARD.decode(it.strip_prefix("v1,")?).ok());
                 Self { prefix: format!("{id}.{time}.").into(), tags: tags.collect() }
             }
@@ -209,6 +212,10 @@ mod tests {
         assert!(check("msg_1", NOW));
         assert!(!check("msg_2", NOW));
         assert!(!check("msg_1", NOW + 301));
+
+        let svix =
+            [("svix-id", "msg_1"), ("svix-timestamp", "1700000000"), ("svix-signature", tags)];
+        assert!(accepts(StandardWebhooks, "whsec_c2VjcmV0", &svix, NOW));
     }
 
     #[test]

@@ -16,7 +16,10 @@ use crate::control::limits::post;
 
 /// The list that docs/proxy/plans.md recommends.
 const FIELDS: &str = "[usage.total_tokens, response.usage.total_tokens, \
-    usage.input_tokens + usage.output_tokens, message.usage.input_tokens + usage.output_tokens, \
+    usage.input_tokens + usage.output_tokens \
+    + usage.cache_creation_input_tokens + usage.cache_read_input_tokens, \
+    message.usage.input_tokens + usage.output_tokens \
+    + message.usage.cache_creation_input_tokens + message.usage.cache_read_input_tokens, \
     usageMetadata.totalTokenCount]";
 const BUDGET: u64 = 1_000;
 
@@ -51,7 +54,12 @@ fn responses() -> Reply {
 
 fn messages() -> Reply {
     let message = |output_tokens: u32| {
-        let usage = json!({"input_tokens": 25, "output_tokens": output_tokens});
+        let usage = json!({
+            "input_tokens": 25,
+            "cache_creation_input_tokens": 100,
+            "cache_read_input_tokens": 200,
+            "output_tokens": output_tokens,
+        });
         json!({"id": "m", "type": "message", "role": "assistant", "model": "m", "content": [], "usage": usage})
     };
     let events = vec![
