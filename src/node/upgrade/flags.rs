@@ -76,6 +76,10 @@ impl NodeFlags {
 /// Parses `serve` and its flags.
 fn parse(arguments: &[String]) -> Result<ServeOptions, FlagError> {
     let parsed = CommandLine::try_parse_from(arguments).map_err(|error| {
+        if error.kind() == clap::error::ErrorKind::DisplayHelp {
+            return FlagError::Invalid("`corelane serve --help` lists them".into());
+        }
+
         let text = error.to_string();
         let reason = text.split("\n\n").next().unwrap_or_default();
         FlagError::Invalid(reason.trim_start_matches("error: ").into())

@@ -260,6 +260,8 @@ fn a_rollback_uses_the_old_flags() {
 fn kept_streams_run_out_in_the_old_process() {
     let (installation, backend) = (Installation::new(), Upstream::start());
     let options = flags(Options::default(), &[backend.addr]).arg("--drain-timeout").arg("1s");
+    let dropped_port = free_address();
+    let options = options.arg(format!("--rls={dropped_port}"));
     let mut node = Node::start_with(installation.options(options));
 
     let mut tunnel = HttpClient::connect(node.http[0]);
@@ -269,7 +271,17 @@ fn kept_streams_run_out_in_the_old_process() {
     unanswered.send("GET /hold HTTP/1.1\r\nHost: a\r\n\r\n");
     eventually("the backend has both requests", SOON, || backend.requests() == 2);
 
-    must(node.admin, &["upgrade", "--keep-streams", "1h"]);
+    let pid = node.pid().to_string();
+    let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).expect("its flags");
+    let mut command = Command::new(installation.program());
+    command.args(["upgrade", "--pid", &pid, "--keep-streams", "1h", "--"]);
+    command
+        .args(command_line.split_terminator('\0').skip(1).filter(|it| !it.starts_with("--rls=")));
+    let output = tools::run(&mut command, 3 * SOON);
+    assert!(output.status.success(), "{output:?}");
+
+    let is_refused = || TcpStream::connect(dropped_port).is_err();
+    eventually("the port of the old flags refuses clients", SOON, is_refused);
     assert_eq!(unanswered.response().status, 503, "the drain timeout has passed");
     tunnel.send("ping");
     assert_eq!(tunnel.take(4).expect("an echo"), b"ping");

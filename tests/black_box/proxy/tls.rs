@@ -533,8 +533,7 @@ fn a_pin_accepts_one_certificate_whatever_its_name_and_dates() {
     let mut openssl = Command::new("openssl");
     openssl.args(["x509", "-noout", "-fingerprint", "-sha256", "-in"]).arg(&pinned.certificate);
     let output = String::from_utf8(tools::run(&mut openssl, LIMIT).stdout).expect("text");
-    let (_, fingerprint) = output.trim().split_once('=').expect("a fingerprint");
-    let pin = format!("--proxy-tls-pin={fingerprint}");
+    let pin = format!("--proxy-tls-pin={}", output.trim());
 
     let status = |files: &Certificate, flag: &str| {
         let server = SecureServer::start(files);

@@ -24,11 +24,12 @@ pub struct Fingerprint(pub [u8; 32]);
 #[error("expected 64 hexadecimal digits, as from openssl x509 -noout -fingerprint -sha256")]
 pub struct InvalidFingerprint;
 
-/// Parses hexadecimal digits in either case, and ignores colons.
+/// Parses hexadecimal digits in either case, and ignores colons and the label that openssl prints.
 impl FromStr for Fingerprint {
     type Err = InvalidFingerprint;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let text = text.split_once(" Fingerprint=").map_or(text, |(_, digits)| digits);
         let digits = text.chars().filter(|it| *it != ':').map(|it| it.to_digit(16));
         let digits: Vec<u32> = digits.collect::<Option<_>>().ok_or(InvalidFingerprint)?;
         if digits.len() != 64 {
