@@ -10,7 +10,7 @@ use routing::config::input::Route;
 
 use crate::resources::model::{HttpRoute, Id, Model, RouteKind};
 use crate::resources::{Diagnostic, DocumentIndex, JOB};
-use crate::schedule::{JobSpec, unsuitable_setting};
+use crate::schedule::{Action, JobSpec, unsuitable_setting};
 use crate::suggest::hint;
 
 /// Why a rule cannot have its Enqueue filter.
@@ -28,6 +28,8 @@ enum EnqueueError {
     UnknownJob { job: Id, hint: String },
     #[error("enqueue.job: {job} takes no tasks, since it has {setting}")]
     UnsuitableJob { job: Id, setting: &'static str },
+    #[error("enqueue.job: {job} sends {method}, whose body handlers ignore; set http.method: POST")]
+    IgnoredBody { job: Id, method: String },
     #[error("enqueue.parameters: {job} has no parameter {name}{hint}")]
     UnknownParameter { job: Id, name: String, hint: String },
     #[error("enqueue.signature.secretRef: there is no Secret {secret}{hint}")]
@@ -115,6 +117,11 @@ impl Resolver<'_> {
         if let Some(setting) = unsuitable_setting(spec, false) {
             return Err(EnqueueError::UnsuitableJob { job, setting });
         }
+        if let Action::Http(http) = &spec.action
+            && matches!(http.method.as_str(), "GET" | "HEAD")
+        {
+            return Err(EnqueueError::IgnoredBody { job, method: http.method.clone() });
+        }
 
         let mut names = filter.parameters.iter().map(|(name, _)| name);
         let Some(name) = names.find(|name| !spec.parameters.contains_key(*name)) else {
@@ -154,7 +161,12 @@ mod tests {
 apiVersion: corelane.dev/v1
 kind: ScheduledJob
 metadata: {name: events}
-spec: {parameters: {USER: nobody}, http: {url: 'http://a/'}}
+spec: {parameters: {USER: nobody}, http: {url: 'http://a/', method: POST}}
+---
+apiVersion: corelane.dev/v1
+kind: ScheduledJob
+metadata: {name: ping}
+spec: {http: {url: 'http://a/'}}
 ---
 apiVersion: corelane.dev/v1
 kind: ScheduledJob
@@ -200,6 +212,7 @@ spec: {ports: [{port: 80}]}
         for (settings, expected) in [
             ("job: event", "there is no ScheduledJob default/event"),
             ("job: items", "takes no tasks, since it has withItems"),
+            ("job: ping", "sends GET, whose body handlers ignore"),
             ("job: events, parameters: {USR: a}", "has no parameter USR"),
             ("job: events, parameters: {USER: '${user}'}", "unknown variable 'user'"),
             ("job: events, id: '${path}', idField: id", "expected id or idField, not both"),

@@ -171,7 +171,7 @@ impl Queues {
     pub(crate) fn restore_health(&mut self, state: &State, jobs: &Jobs) {
         for (job, tasks) in state.tasks().jobs() {
             let spec = jobs.get(job).filter(|spec| spec.check_interval().is_none());
-            let streak = spec.and_then(|spec| streak::of(state, &spec, tasks));
+            let streak = spec.and_then(|spec| streak::recount(state, &spec, tasks));
 
             if let Some(Streak { failures, latest_cause }) = streak {
                 self.queue(job).health.restore(failures, latest_cause);

@@ -17,7 +17,7 @@ pub(super) struct Streak {
 }
 
 /// A lower bound of the streak, since only the first and the latest attempt of a task have a time.
-pub(super) fn of(state: &State, spec: &JobSpec, tasks: &JobTasks) -> Option<Streak> {
+pub(super) fn recount(state: &State, spec: &JobSpec, tasks: &JobTasks) -> Option<Streak> {
     let runs = state.runs_of(&spec.name);
     let successes = runs.ended.iter().filter_map(|id| match state.run(*id)?.phase {
         Phase::Ended(Ending::Succeeded, at) => Some(at),

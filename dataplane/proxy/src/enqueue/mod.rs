@@ -93,7 +93,7 @@ pub(super) fn submit(cx: &mut PhaseContext<'_>, port: Option<&mut TaskPort>) -> 
     }
 
     let deadline = cx.now.mono.after(COMMIT_TIMEOUT);
-    let sent = Submission::of(cx, deadline).and_then(|submission| match port {
+    let sent = Submission::from_request(cx, deadline).and_then(|submission| match port {
         Some(port) => port.send(submission),
         None => Err(ProxyError::TasksUnavailable),
     });

@@ -33,7 +33,7 @@ pub struct TaskPort {
     submissions: Sender<Submission>,
     outcomes: Receiver<(Ticket, TaskOutcome)>,
     doorbell: EventFd,
-    has_news: bool,
+    needs_wake: bool,
     pending: usize,
     free_bytes: usize,
 }
@@ -51,7 +51,7 @@ pub fn task_ports(doorbell: EventFd, shards: usize) -> (TaskPort, BridgePort) {
     let free_bytes = (MAX_NODE_BYTES / shards).max(MIN_SHARD_BYTES);
 
     let port =
-        TaskPort { submissions, outcomes, doorbell, has_news: false, pending: 0, free_bytes };
+        TaskPort { submissions, outcomes, doorbell, needs_wake: false, pending: 0, free_bytes };
     (port, BridgePort { submissions: inbox, outcomes: outbox })
 }
 
@@ -71,14 +71,14 @@ impl TaskPort {
         self.submissions.push(Box::new(submission)).map_err(|_| ProxyError::TasksBusy)?;
         self.pending += 1;
         self.free_bytes -= bytes;
-        self.has_news = true;
+        self.needs_wake = true;
         Ok(())
     }
 
     /// Wakes the bridge once for all submissions of a turn.
     #[inline]
     pub(crate) fn flush(&mut self) {
-        if std::mem::take(&mut self.has_news) {
+        if std::mem::take(&mut self.needs_wake) {
             self.doorbell.ring();
         }
     }

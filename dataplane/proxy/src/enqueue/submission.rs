@@ -39,7 +39,7 @@ pub struct Submission {
 }
 
 impl Submission {
-    pub(super) fn of(cx: &PhaseContext<'_>, deadline: Nanos) -> Result<Self, ProxyError> {
+    pub(super) fn from_request(cx: &PhaseContext<'_>, deadline: Nanos) -> Result<Self, ProxyError> {
         let filters = cx.exchange.routing.filters.as_ref().ok_or(ProxyError::NoFilter)?;
         let plan = filters.plan.enqueue.as_ref().ok_or(ProxyError::NoFilter)?;
         let body = whole_body(cx.exchange, cx.routed.incoming.head.body)?;

@@ -129,6 +129,8 @@ impl FilterPlan {
         if enqueue.is_some() {
             let options = options.get_or_insert_default();
             options.buffering = Some(EnqueuePlan::buffering(options.buffering));
+            // A task's body is read from memory.
+            options.spooling = None;
         }
         let script_body = list.iter().find_map(|filter| match filter {
             config::Filter::Lua(lua) => lua.body,
