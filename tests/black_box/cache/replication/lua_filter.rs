@@ -2,10 +2,14 @@
 
 use rustix::process::Signal;
 use support::commands::apply_soon;
+use support::http_client::HttpClient;
 use support::{Node, eventually};
 
 use super::{Cluster, SOON, call, isolated};
 use crate::proxy::lua::{COMMAND_ROUTE, through_script};
+
+/// The number of writes around the failover.
+const WRITES: u32 = 300;
 
 /// Sends an idempotent command through a script, until it gets a reply.
 #[track_caller]
@@ -33,19 +37,25 @@ fn scripts_reach_the_primary_from_every_node_and_after_a_failover() {
         }
 
         let primary = cluster.wait_until_in_sync();
+        let replica = cluster.node((primary + 1) % 3).http[0];
+        let writer = std::thread::spawn(move || {
+            for n in 0..WRITES {
+                HttpClient::connect(replica).get(&format!("/RPUSH/list/{n}"));
+            }
+        });
+        eventually("writes are in flight", SOON, || {
+            until_served(cluster.node(primary), "EXISTS list") == "1"
+        });
         cluster.stop(primary, Signal::KILL);
+        writer.join().expect("each write gets a response");
 
-        let mut attempts = 0;
         for (_, node) in cluster.running() {
-            eventually("a write succeeds", SOON, || {
-                attempts += 1;
-                through_script(node, "INCR n").is_some()
-            });
             assert_eq!(until_served(node, "MGET key0 key1 key2"), "v v v");
-        }
+            assert_eq!(until_served(node, "SET after v"), "OK");
 
-        let (_, node) = cluster.running().next().expect("a node runs");
-        let count: u32 = call(node, "GET n").text().parse().expect("a number");
-        assert!((2..=attempts).contains(&count), "{count} increments for {attempts} requests");
+            let list = until_served(node, "LRANGE list 0 -1");
+            let written: Vec<u32> = list.split_whitespace().flat_map(str::parse).collect();
+            assert!(written.is_sorted_by(|a, b| a < b), "a write was repeated: {list}");
+        }
     });
 }

@@ -70,6 +70,8 @@ pub(super) enum CallError {
     UnexpectedBody(u16),
     #[error("the filter needs readBody: true")]
     BodyNotRead,
+    #[error("the script must name this function in its text")]
+    UnnamedReroute,
     #[error("the {0} exceed {1} KiB")]
     TooLarge(&'static str, usize),
 }

@@ -55,6 +55,7 @@ pub(super) struct RequestHost<'a> {
     pub(super) scripts: &'a RequestScripts,
     pub(super) edits: &'a mut ScriptEdits,
     pub(super) variables: &'a mut VariableNames,
+    pub(super) may_reroute: bool,
     pub(super) now: Now,
 }
 
@@ -168,6 +169,7 @@ impl Host for RequestHost<'_> {
                 self.scripts.set_var(arguments)?;
                 self.edits.has_set_vars = true;
             }
+            ScriptFunction::Reroute if !self.may_reroute => return Err(CallError::UnnamedReroute),
             ScriptFunction::Reroute => {
                 let rule = if arguments.get(0).is_some() { arguments.one()? } else { &b""[..] };
                 self.edits.budget.spend(rule.len())?;

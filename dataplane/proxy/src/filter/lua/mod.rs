@@ -94,10 +94,6 @@ fn source(text: String) -> ScriptSource {
 
 /// The variables of the request whose names stand between quotes in a script.
 fn named_variables(script: &str) -> Vec<(String, Variable)> {
-    if !script.contains("req") {
-        return Vec::new();
-    }
-
     let mut names: Vec<_> = script.split(['\'', '"']).collect();
     names.sort_unstable();
     names.dedup();

@@ -175,6 +175,7 @@ impl ScriptRuntime {
             scripts,
             edits,
             variables: &mut self.variables,
+            may_reroute: filter.may_reroute,
             now: cx.now,
         };
 
