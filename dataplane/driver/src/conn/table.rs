@@ -103,9 +103,10 @@ impl<T: Keyed> Table<T> {
         self.sockets.iter().chain(&self.socketless).flatten().map(|conn| &**conn)
     }
 
-    /// The connections whose index is `first` plus a multiple of `step`.
+    /// The connections whose position is `first` plus a multiple of `step`.
     pub fn iter_every(&self, first: usize, step: usize) -> impl Iterator<Item = &T> {
-        self.0.iter().skip(first).step_by(step).flatten().map(|conn| &**conn)
+        let slots = self.sockets.iter().chain(&self.socketless);
+        slots.skip(first).step_by(step).flatten().map(|conn| &**conn)
     }
 
     /// All connections, mutably.
