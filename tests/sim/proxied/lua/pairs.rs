@@ -26,6 +26,7 @@ fn a_script_runs_once_before_or_after_each_filter() {
         "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [500], path: /sorry}]}}",
         "{type: Reroute, reroute: {pattern: '^/other', path: /a}}",
         "{type: RequestOptions, requestOptions: {bufferBody: {}, accelRedirect: true}}",
+        "{type: RequestOptions, requestOptions: {spool: {}}}",
         &second_script,
     ] {
         for filters in [[&*counter, other], [other, &*counter]] {
