@@ -277,7 +277,7 @@ impl Line {
     }
 
     /// Writes the first `len` bytes of the generated body for `name`.
-    fn content(&mut self, name: &str, len: usize) -> io::Result<()> {
+    pub fn content(&mut self, name: &str, len: usize) -> io::Result<()> {
         let mut part = vec![0; len.min(64 << 10)];
         let mut at = 0;
         while at < len {
