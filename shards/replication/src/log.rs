@@ -149,9 +149,10 @@ impl Log {
         self.history.position_at(position.offset) == Some(position)
     }
 
-    /// Whether the log's history has batches of `epoch`.
-    pub(super) fn has_epoch(&self, epoch: Epoch) -> bool {
-        self.history.starts.iter().any(|start| start.epoch == epoch)
+    /// Whether `epoch` is known not to be part of the log. Its history may lack the oldest epochs.
+    pub(super) fn excludes_epoch(&self, epoch: Epoch) -> bool {
+        let starts = &self.history.starts;
+        starts[0].epoch < epoch && starts.iter().all(|start| start.epoch != epoch)
     }
 
     /// Whether the backlog has all batches after `offset`.

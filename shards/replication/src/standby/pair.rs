@@ -1,7 +1,7 @@
 //! One node's part in a pairing: it follows the role in Raft, and proposes its changes.
 
 use base::pairing::{PairRole, Pairing};
-use base::replica_map::Epoch;
+use base::replica_map::{Epoch, epoch_number};
 use base::time::{Nanos, Now};
 
 use super::cursor::LocalCatalog;
@@ -220,7 +220,11 @@ impl Pair {
             return accepted;
         };
         if own.lineage.last != view.epoch {
-            return Some(own.with_epoch(view.epoch, view.log.history().starts[0].epoch));
+            let mut next = own.with_epoch(view.epoch, view.log.history().starts[0].epoch);
+
+            // Older releases drop this field. A cluster has none once its epochs have a random part.
+            next.lineage.is_replacement &= epoch_number(view.epoch) != view.epoch;
+            return Some(next);
         }
         let peer = self.peers.counterpart(own);
         if let Some(next) = peer.and_then(|peer| own.reconcile(peer)) {

@@ -152,7 +152,7 @@ fn begin(cx: &mut Tick<'_>, source: &Pairing, pull: Pull) -> Result<OutgoingStre
     // A source that has returned from a snapshot may begin its lineage below the standby's epoch.
     let lineage = source.lineage;
     let is_new = lineage.is_replacement || lineage.first == cx.view.epoch;
-    let is_before_lineage = |epoch| epoch < lineage.first || (is_new && !log.has_epoch(epoch));
+    let is_before_lineage = |epoch| epoch < lineage.first || (is_new && log.excludes_epoch(epoch));
     let has_lost_keys = pull.source_epoch.is_some_and(is_before_lineage);
 
     match pull.position {
