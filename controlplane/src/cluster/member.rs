@@ -106,6 +106,8 @@ pub(super) struct Member {
     pub(super) group: Arc<Group>,
     /// The CAs whose private keys this node holds. Empty unless it is a voter.
     pub(super) authorities: Mutex<Vec<Authority>>,
+    /// Held on the leader while it changes a CA. Concurrent changes would drop each other's keys.
+    pub(super) changing_ca: tokio::sync::Mutex<()>,
     pub(super) replicated: watch::Receiver<Replicated>,
     pub(super) reports: Mutex<MemberReports>,
     pub(super) verdict: Mutex<Verdict>,
@@ -601,7 +603,8 @@ impl Member {
         let trust = self.replicated.borrow().trust.clone();
         let keys = lock(&self.authorities);
         let is_target = |key: &&Authority| {
-            trust.signer().is_none_or(|certificate| *key.certificate() == *certificate)
+            key.chain_validity().is_none()
+                && trust.signer().is_none_or(|certificate| *key.certificate() == *certificate)
         };
         keys.iter().find(is_target).cloned()
     }

@@ -249,6 +249,7 @@ impl Cluster {
             instance: random().max(1),
             levels: features::KnownLevels::default(),
             handshake_faults: handshake_faults::HandshakeFaults::default(),
+            changing_ca: tokio::sync::Mutex::default(),
             leases: light::Leases::default(),
             paired_cluster: light::PairedCluster::default(),
             expiring_tokens: light::ExpiringTokens::default(),

@@ -92,6 +92,7 @@ impl Member {
         status: &GroupStatus,
         rotation: Rotation,
     ) -> Result<(), RotationError> {
+        let _changing = self.changing_ca.lock().await;
         let trust = self.replicated.borrow().trust.clone();
         if trust.authorities.len() > 1 {
             return Err(RotationError::InProgress(self.behind(&trust, status)));
@@ -223,6 +224,8 @@ impl Member {
         self.files.save(&saved).map_err(|error| error.to_string())?;
         *lock(&self.saved) = saved;
         if trust.authorities.len() == 1 {
+            let _changing = self.changing_ca.lock().await;
+            let trust = self.replicated.borrow().trust.clone();
             let mut keys = lock(&self.authorities).clone();
             keys.retain(|key| self.replicated.borrow().needs_key(&trust.authorities, key));
             if !keys.is_empty() {

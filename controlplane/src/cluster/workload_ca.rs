@@ -85,6 +85,7 @@ impl Member {
             && let Some(issuer) = Issuer::of(authority)
             && current.is_some_and(|current| current.roots == issuer.roots)
         {
+            let _changing = self.changing_ca.lock().await;
             self.add_keys(vec![authority.clone()], &status).await?;
             self.agree(&Command::ReplaceIssuer(issuer)).await?;
             return Ok(WorkloadCaChange { rotates: false });
