@@ -19,8 +19,10 @@ use crate::replication::port::Mode;
 
 /// The client ID of the dump, which no real client reaches.
 const DUMP_CLIENT: ClientId = ClientId(u64::MAX);
-/// Time after which a shard drops a verification whose caller has vanished.
-const LIFETIME: Nanos = Nanos(50 * Nanos::SECOND.0);
+/// Time without a request after which a shard stops waiting for the marker.
+const WAITING_TIMEOUT: Nanos = Nanos(15 * Nanos::SECOND.0);
+/// Like [`WAITING_TIMEOUT`], after the marker. The caller reads one shard after the other.
+const MARKED_TIMEOUT: Nanos = Nanos(45 * Nanos::SECOND.0);
 
 /// Why a node has no digests of its keys.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -92,7 +94,7 @@ enum Stage {
 #[derive(Debug, Default)]
 pub(super) struct Verification {
     id: u64,
-    deadline: Nanos,
+    last_request: Nanos,
     stage: Stage,
 }
 
@@ -110,12 +112,15 @@ impl Verification {
         now: Nanos,
     ) -> Response {
         let is_current = self.is_prepared() && self.id == id;
+        if is_current {
+            self.last_request = now;
+        }
 
         match request {
             Request::Prepare if is_current => {}
             Request::Prepare if self.is_prepared() => return Err(VerifyError::Busy),
             Request::Prepare if mode != Mode::Standalone => {
-                *self = Self { id, deadline: now.after(LIFETIME), stage: Stage::Waiting };
+                *self = Self { id, last_request: now, stage: Stage::Waiting };
             }
             _ if !is_current => return Err(VerifyError::Interrupted),
             Request::Mark(_)
@@ -145,7 +150,8 @@ impl Verification {
     }
 
     pub(super) fn has_expired(&self, now: Nanos) -> bool {
-        now >= self.deadline
+        let is_waiting = matches!(self.stage, Stage::Waiting);
+        now.since(self.last_request) >= if is_waiting { WAITING_TIMEOUT } else { MARKED_TIMEOUT }
     }
 
     pub(super) fn end(&mut self, store: &mut Store) {

@@ -35,13 +35,15 @@ pub(super) struct VerifyOptions {
 
 /// Why the copies are not known to be equal.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum VerifyFailure {
+pub(super) enum Mismatch {
     #[error("the copies differ")]
     Differs,
     #[error("only {compared} of {SLOTS} slots were compared: {reason}")]
     Aborted { compared: u16, reason: String },
     #[error("{0} was not compared completely")]
     Incomplete(CopyId),
+    #[error("the cache lacks {0} of its configured copies")]
+    MissingCopies(usize),
 }
 
 /// The results of all ranges so far.
@@ -53,6 +55,8 @@ pub(super) struct Verification {
     /// The slots before this number were compared.
     compared_slots: u16,
     copies: Vec<CopyReport>,
+    /// The most copies that any range has lacked.
+    missing_copies: usize,
     /// Why the later slots were not compared.
     error: Option<String>,
 }
@@ -60,6 +64,7 @@ pub(super) struct Verification {
 impl Verification {
     fn add(&mut self, range: VerifiedRange) {
         self.compared_slots = range.last_slot + 1;
+        self.missing_copies = self.missing_copies.max(range.missing_copies);
 
         for copy in range.copies {
             let Some(total) = self.copies.iter_mut().find(|total| total.id == copy.id) else {
@@ -68,24 +73,38 @@ impl Verification {
             };
 
             total.role = copy.role;
+            total.held_slots = copy.held_slots;
+            total.compared_slots += copy.compared_slots;
             total.keys += copy.keys;
             total.differing_slots.extend(copy.differing_slots);
             total.error = total.error.take().or(copy.error);
         }
     }
 
+    /// Fails the copies that have begun or ceased to hold slots between the first range and the last.
+    fn finish(&mut self) {
+        for copy in self.copies.iter_mut().filter(|it| it.compared_slots != it.held_slots) {
+            let reason = format!("only {} of its {} slots", copy.compared_slots, copy.held_slots);
+            copy.error.get_or_insert(reason);
+        }
+        self.equal = self.verdict().is_ok();
+    }
+
     fn failed_copies(&self) -> impl Iterator<Item = CopyId> {
         self.copies.iter().filter(|copy| copy.error.is_some()).map(|copy| copy.id.clone())
     }
 
-    pub(super) fn verdict(&self) -> Result<(), VerifyFailure> {
+    pub(super) fn verdict(&self) -> Result<(), Mismatch> {
         if let Some(reason) = self.error.clone() {
-            return Err(VerifyFailure::Aborted { compared: self.compared_slots, reason });
+            return Err(Mismatch::Aborted { compared: self.compared_slots, reason });
         }
         if self.copies.iter().any(|copy| !copy.differing_slots.is_empty()) {
-            return Err(VerifyFailure::Differs);
+            return Err(Mismatch::Differs);
         }
-        self.failed_copies().next().map_or(Ok(()), |copy| Err(VerifyFailure::Incomplete(copy)))
+        if self.missing_copies > 0 {
+            return Err(Mismatch::MissingCopies(self.missing_copies));
+        }
+        self.failed_copies().next().map_or(Ok(()), |copy| Err(Mismatch::Incomplete(copy)))
     }
 
     pub(super) fn format(&self, options: &VerifyOptions) -> Result<String, CommandError> {
@@ -195,7 +214,7 @@ pub(super) fn verify(options: &VerifyOptions) -> Result<Verification, CommandErr
         }
     }
 
-    verification.equal = verification.verdict().is_ok();
+    verification.finish();
     Ok(verification)
 }
 
@@ -207,11 +226,13 @@ mod tests {
         let copy = CopyReport {
             id: CopyId { cluster: Some("west".into()), node: Some(2) },
             role: CopyRole::Standby,
+            held_slots: 200,
+            compared_slots: 100,
             keys: 5,
             differing_slots: differing_slots.into(),
             error: error.map(Into::into),
         };
-        VerifiedRange { last_slot, copies: vec![copy] }
+        VerifiedRange { last_slot, copies: vec![copy], missing_copies: 0 }
     }
 
     #[test]
@@ -227,11 +248,27 @@ mod tests {
 
         verification.add(range(399, &[303, 398, 399], None));
         verification.add(range(499, &[400], None));
-        assert_eq!(verification.verdict(), Err(VerifyFailure::Differs));
+        assert_eq!(verification.verdict(), Err(Mismatch::Differs));
         assert_eq!(
             row(&verification.copies[0])[2..],
             ["25", "differs in 4 slots: 303, 398-400; not compared: it is not in sync"]
         );
+    }
+
+    #[test]
+    fn a_copy_that_a_range_has_lacked_is_not_equal() {
+        let is_equal = |ranges: Vec<VerifiedRange>| {
+            let mut verification = Verification::default();
+            ranges.into_iter().for_each(|range| verification.add(range));
+            verification.finish();
+            verification.equal
+        };
+        let first = || range(99, &[], None);
+        let second = || range(199, &[], None);
+
+        assert!(is_equal(vec![first(), second()]));
+        assert!(!is_equal(vec![first(), VerifiedRange { copies: Vec::new(), ..second() }]));
+        assert!(!is_equal(vec![first(), VerifiedRange { missing_copies: 1, ..second() }]));
     }
 
     #[test]

@@ -39,6 +39,7 @@ struct Participant {
     role: CopyRole,
     /// Whether the node is the primary of its own cluster.
     is_primary: bool,
+    held_slots: u16,
     /// The connection to the node's cluster; `None` for this cluster.
     client: Option<LightClient>,
     /// The result of the last step. No step follows an error.
@@ -52,7 +53,14 @@ impl Participant {
             (true, false) => CopyRole::Replica,
             (false, _) => CopyRole::Standby,
         };
-        Self { id, role, is_primary, client: None, result: Ok(CopyDigests::default()) }
+        Self {
+            id,
+            role,
+            is_primary,
+            held_slots: 0,
+            client: None,
+            result: Ok(CopyDigests::default()),
+        }
     }
 
     async fn call(&mut self, member: &Member, request: CopyRequest) -> CopyResult {
@@ -71,8 +79,16 @@ impl Participant {
     }
 
     fn report(self, first_slot: u16, reference: &CopyDigests) -> CopyReport {
-        let Self { id, role, result, .. } = self;
-        let mut report = CopyReport { id, role, keys: 0, differing_slots: Vec::new(), error: None };
+        let Self { id, role, held_slots, result, .. } = self;
+        let mut report = CopyReport {
+            id,
+            role,
+            held_slots,
+            compared_slots: 0,
+            keys: 0,
+            differing_slots: Vec::new(),
+            error: None,
+        };
 
         match result {
             Ok(digests) => {
@@ -81,6 +97,7 @@ impl Participant {
                 let indexes = (0..reference.slots.len()).filter(differs);
 
                 report.differing_slots = indexes.map(|index| first_slot + index as u16).collect();
+                report.compared_slots = digests.slots.len() as u16;
                 report.keys = digests.keys;
             }
             Err(error) => report.error = Some(error.to_string()),
@@ -102,14 +119,17 @@ struct Comparison<'a> {
     member: &'a Member,
     id: u64,
     participants: Vec<Participant>,
+    missing_copies: usize,
 }
 
 impl Comparison<'_> {
     fn add(&mut self, cluster: Option<&str>, holders: &Holders, is_source: bool) {
         for node in &holders.nodes {
             let id = CopyId { cluster: cluster.map(Into::into), node: Some(*node) };
-            self.participants.push(Participant::new(id, is_source, *node == holders.primary));
+            let participant = Participant::new(id, is_source, *node == holders.primary);
+            self.participants.push(Participant { held_slots: holders.slots, ..participant });
         }
+        self.missing_copies += holders.missing;
     }
 
     /// Adds the nodes of the RemoteCluster `name`, or else that cluster with its error.
@@ -157,11 +177,7 @@ impl Comparison<'_> {
     /// Ends the verification on the participants that have failed, which may be prepared all the same.
     async fn release_failed(&mut self) {
         let request = CopyRequest { id: self.id, step: CopyStep::End };
-        let may_respond = |participant: &&mut Participant| {
-            participant.result.as_ref().is_err_and(|it| !matches!(it, CopyError::Unreachable(_)))
-        };
-
-        let failed = self.participants.iter_mut().filter(may_respond);
+        let failed = self.participants.iter_mut().filter(|it| it.result.is_err());
         join_all(failed.map(|participant| participant.call(self.member, request))).await;
     }
 
@@ -197,7 +213,11 @@ impl Comparison<'_> {
         let reference = self.reference()?;
         let copies = self.participants.into_iter().map(|it| it.report(first, &reference));
         let last_slot = first + reference.slots.len().saturating_sub(1) as u16;
-        Ok(VerifiedRange { last_slot, copies: copies.collect() })
+        Ok(VerifiedRange {
+            last_slot,
+            copies: copies.collect(),
+            missing_copies: self.missing_copies,
+        })
     }
 }
 
@@ -212,7 +232,8 @@ impl Member {
 
         let pairing = self.pairing().filter(|pairing| pairing.is_live());
         let is_source = pairing.as_ref().is_none_or(|pairing| pairing.role.is_source());
-        let mut comparison = Comparison { member: self, id: random(), participants: Vec::new() };
+        let mut comparison =
+            Comparison { member: self, id: random(), participants: Vec::new(), missing_copies: 0 };
         comparison.add(None, &holders, is_source);
 
         if let Some(pairing) = &pairing {

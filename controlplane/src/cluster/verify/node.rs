@@ -96,6 +96,10 @@ pub(super) struct Holders {
     pub(super) nodes: BTreeSet<NodeId>,
     /// The end of the run of slots that the same nodes hold.
     pub(super) last_slot: u16,
+    /// The number of all slots that these nodes hold.
+    pub(super) slots: u16,
+    /// The number of further nodes that `spec.cluster` asks for.
+    pub(super) missing: usize,
 }
 
 /// The body of `VERIFY_KEYS`, with which the other cluster of a pairing reaches this one's nodes.
@@ -115,7 +119,15 @@ impl Member {
         let later = (slot.get()..).map_while(SlotId::new);
         let last = later.take_while(|later| owner(*later) == owner(slot)).last().unwrap_or(slot);
 
-        Ok(Holders { primary: set.primary, nodes: set.members.clone(), last_slot: last.get() })
+        let all = (0..).map_while(SlotId::new);
+
+        Ok(Holders {
+            primary: set.primary,
+            nodes: set.members.clone(),
+            last_slot: last.get(),
+            slots: all.filter(|other| owner(*other) == owner(slot)).count() as u16,
+            missing: (1 + map.spec.replicas).saturating_sub(set.members.len()),
+        })
     }
 
     /// Runs a step on a member of this cluster.

@@ -32,6 +32,8 @@ pub struct VerifiedRange {
     pub last_slot: u16,
     /// The copies of these slots.
     pub copies: Vec<CopyReport>,
+    /// The number of further copies that `spec.cluster` asks for, and that no node holds.
+    pub missing_copies: usize,
 }
 
 /// Names a node with a copy of the keys.
@@ -74,6 +76,10 @@ pub struct CopyReport {
     pub id: CopyId,
     /// The copy's role.
     pub role: CopyRole,
+    /// The number of all slots that the copy holds.
+    pub held_slots: u16,
+    /// The number of slots that were compared.
+    pub compared_slots: u16,
     /// The number of the copy's keys that were read.
     pub keys: u64,
     /// The slots whose keys differ from the primary's.

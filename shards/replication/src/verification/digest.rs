@@ -114,6 +114,7 @@ fn stream_digest(stream: &Stream) -> Digest {
 
     Digest::of(b"stream")
         .stream_id(stream.counters.last_id)
+        .stream_id(stream.counters.max_deleted)
         .number(stream.counters.entries_added)
         .ordered(entries)
         .ordered(groups)
@@ -121,13 +122,16 @@ fn stream_digest(stream: &Stream) -> Digest {
 
 /// Leaves out the times of consumers, which a read without a result changes only on the primary.
 fn group_digest(name: &[u8], group: &ConsumerGroup) -> Digest {
-    let pending = group
-        .pending
-        .iter()
-        .map(|(id, entry)| Digest::of(&entry.consumer).stream_id(*id).number(entry.delivery.count));
+    let pending = group.pending.iter().map(|(id, entry)| {
+        Digest::of(&entry.consumer)
+            .stream_id(*id)
+            .number(entry.delivery.count)
+            .number(entry.delivery.at)
+    });
 
     Digest::of(name)
         .stream_id(group.position.last_delivered)
+        .number(group.position.entries_read.unwrap_or(u64::MAX))
         .ordered(group.consumers.keys().map(|consumer| Digest::of(consumer)))
         .ordered(pending)
 }

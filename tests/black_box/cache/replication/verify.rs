@@ -99,6 +99,26 @@ fn change_offline(dir: &Folder, command: &str) {
     stop(node);
 
     move_keys("alone", "west");
+    fs::remove_dir_all(dir.path("alone")).expect("remove the other files");
+}
+
+/// Adds a member to a set of the stopped standby, starts it, and compares the copies. A failover of
+/// the source can end its backlog, and the full resync then undoes the change.
+fn report_of_changed_standby(dir: &Folder, source: &Node) -> Value {
+    let peer_port = SocketAddr::from(([127, 0, 0, 1], 7911));
+
+    for _ in 0..5 {
+        change_offline(dir, "SADD set stray");
+        eventually("the port is free", SOON, || Client::try_connect(peer_port).is_err());
+        let standby = start_standby(dir);
+
+        let report = complete_report(source);
+        if call(&standby, "SISMEMBER set stray").int() == 1 {
+            return report;
+        }
+        stop(standby);
+    }
+    panic!("the standby resyncs after each restart");
 }
 
 #[test]
@@ -141,15 +161,9 @@ fn copies_are_equal_under_load_and_a_changed_slot_or_a_missing_copy_fails() {
         let without_standby = run_with(east.node(0).admin, &["cluster", "verify"], "");
         assert!(!without_standby.good && !without_standby.out.contains("all copies are equal"));
 
-        change_offline(&dir, "SADD set stray");
-        let peer_port = SocketAddr::from(([127, 0, 0, 1], 7911));
-        eventually("the port is free", SOON, || Client::try_connect(peer_port).is_err());
-        let west = start_standby(&dir);
-
-        // A failover of the source meanwhile can end its backlog, and the resync repairs the copy.
-        let report = complete_report(east.node(0));
-        let is_repaired = call(&west, "SISMEMBER set stray").int() == 0;
+        let report = report_of_changed_standby(&dir, east.node(0));
         let standby = report["copies"].as_array().unwrap().last().unwrap();
-        assert!(is_repaired || standby["differingSlots"] == json!([2964]), "{report:#}");
+        assert_eq!(standby["differingSlots"], json!([2964]), "{report:#}");
+        assert_eq!(report["equal"], false);
     });
 }

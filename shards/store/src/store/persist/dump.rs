@@ -27,6 +27,7 @@ const STEP_BYTES: usize = 64 << 10;
 const STEP_VISITS: usize = 512;
 /// Like [`STEP_VISITS`], for an exact dump. No client waits for it, so short steps matter more.
 const EXACT_STEP_VISITS: usize = 96;
+const EMPTY_SLOTS_PER_VISIT: u16 = 8;
 /// Approximate number of keys that an RDB dump encodes at a time from a hash slot with many keys.
 const PART_KEYS: usize = 64;
 /// Memory that a dump may use, in addition to twice the store's memory at its start.
@@ -206,7 +207,9 @@ impl Dump {
             let part_end = ScanCursor(from.0 + (1_u64 << TAG_BITS).div_ceil(parts));
             let to = part_end.min(ScanCursor::within(slot, 1, 1));
 
-            visits += 1;
+            // The steps of an exact dump are paced, so they must not be spent on empty slots.
+            let is_cheap = self.is_exact && store.slot_len(slot) == 0;
+            visits += usize::from(!is_cheap || slot.get().is_multiple_of(EMPTY_SLOTS_PER_VISIT));
             store.export(from, to, &mut |entry| {
                 visits += 1;
                 if let Some(origin) = self.origins[usize::from(entry.db.0)] {
