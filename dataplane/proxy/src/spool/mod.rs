@@ -45,8 +45,8 @@ const BLOCK_BYTES: usize = 256 << 10;
 const MAX_MEMORY_BYTES: usize = 1 << 20;
 /// Bytes that a body may keep in memory even if the shard's share is used up.
 const MIN_MEMORY_BYTES: usize = 16 << 10;
-/// Size of a receive that, with its framing, fits a small pooled buffer.
-pub(crate) const SMALL_PIECE_BYTES: usize = 31 << 10;
+/// Size of a receive while memory is short. Each one is written at once.
+pub(crate) const SMALL_PIECE_BYTES: usize = MIN_MEMORY_BYTES;
 /// Size of a read that has to wait for the disk.
 const LOAD_BYTES: u64 = 64 << 10;
 /// Minimum length of a part of the file that is spliced. Copying is cheaper for less.
