@@ -4,12 +4,11 @@
 #![forbid(unsafe_code)]
 
 use super::{
-    ALL_PAGES, GRANULE, PAGE_BYTES, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, Slab, SlabPtr,
+    ALL_PAGES, GRANULE, NO_PAGE, PAGE_BYTES, PAGE_PLACES, PAGES, Page, SEGMENT_BYTES, Slab, SlabPtr,
 };
 
-/// Bytes of wasted slab memory below which no compaction pass starts. Some waste is unavoidable,
-/// since each size class can have one nearly empty page.
-const MIN_WASTE_BYTES: usize = 8 << 20;
+/// Bytes that a compaction pass may copy even in a small slab.
+const MIN_COPY_BYTES: usize = 4 << 20;
 /// Compaction empties only slab segments with fewer live bytes than this.
 const SPARSE_BYTES: usize = SEGMENT_BYTES / 8 * 7;
 /// Maximum segments in one compaction pass, which bounds the time to start the pass.
@@ -32,7 +31,8 @@ impl Slab {
     /// whether any segment was marked.
     pub(in crate::store) fn begin_draining(&mut self) -> bool {
         let waste = (self.mapped - self.waiting()).saturating_sub(self.allocated);
-        if waste < MIN_WASTE_BYTES + self.allocated / 5 {
+        let min_waste = self.unavoidable_waste();
+        if waste < min_waste + self.allocated / 5 {
             return false;
         }
         let mut sparse: Vec<(usize, usize)> = (1..self.segments.len())
@@ -40,9 +40,14 @@ impl Slab {
             .map(|segment| (self.live_bytes(segment), segment))
             .filter(|(bytes, _)| (1..SPARSE_BYTES).contains(bytes))
             .collect();
+        // Otherwise the unused ends of pages could keep the last segment moving for ever.
+        if sparse.iter().map(|(bytes, _)| SEGMENT_BYTES - bytes).sum::<usize>() < min_waste {
+            return false;
+        }
+
         sparse.sort_unstable();
         // The segments stay mapped until the pass ends, so the copies are additional memory.
-        let mut copy_budget = (self.allocated / 8).max(MIN_WASTE_BYTES / 2);
+        let mut copy_budget = (self.allocated / 8).max(MIN_COPY_BYTES);
         for (bytes, segment) in sparse.iter().copied().take(MAX_SEGMENTS_PER_PASS) {
             let Some(left) = copy_budget.checked_sub(bytes) else { break };
             copy_budget = left;
@@ -50,7 +55,15 @@ impl Slab {
             self.non_full.remove(&(segment as u32));
             self.partial_pages(segment).for_each(|page| self.unlink(page));
         }
-        !sparse.is_empty()
+        true
+    }
+
+    /// The unused memory that even a compact slab may have: an empty segment, a partly used one, and
+    /// a nearly empty page for each size class in use.
+    fn unavoidable_waste(&self) -> usize {
+        let classes = self.partial.iter().filter(|page| **page != NO_PAGE).count();
+
+        2 * SEGMENT_BYTES + classes * PAGE_BYTES
     }
 
     /// Ends a compaction pass: segments that it has not managed to empty serve allocations again.
