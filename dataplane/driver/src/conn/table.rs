@@ -103,10 +103,11 @@ impl<T: Keyed> Table<T> {
         self.sockets.iter().chain(&self.socketless).flatten().map(|conn| &**conn)
     }
 
-    /// The connections whose position is `first` plus a multiple of `step`.
+    /// The connections whose index is `first` plus a multiple of `step`, which is a power of two.
     pub fn iter_every(&self, first: usize, step: usize) -> impl Iterator<Item = &T> {
-        let slots = self.sockets.iter().chain(&self.socketless);
-        slots.skip(first).step_by(step).flatten().map(|conn| &**conn)
+        let sockets = self.sockets.iter().skip(first).step_by(step);
+        let socketless = self.socketless.iter().skip(first).step_by(step);
+        sockets.chain(socketless).flatten().map(|conn| &**conn)
     }
 
     /// All connections, mutably.
