@@ -240,7 +240,7 @@ counts! {
     counter lua_aborted ["http_lua_runs", "result" = "aborted"]: "Runs of the scripts of Lua filters, by result: ended, failed with an error or at a limit, not ended within the timeout or without the cache, or aborted with the request.";
     counter lua_cpu_ns ["http_lua_cpu_ns"]: "CPU time of the scripts of Lua filters in nanoseconds, without their commands.";
     gauge lua_waiting ["http_lua_waiting_scripts"]: "Scripts of Lua filters that wait for a command or for their next time slice.";
-    counter lua_queued ["http_lua_queued_requests"]: "Requests that had to queue because 256 scripts were waiting on their shard.";
+    counter lua_queued ["http_lua_queued_requests"]: "Requests that had to queue for a Lua state: in a burst, or while 256 scripts of their shard were waiting.";
     counter rls_ok ["rls_descriptors", "result" = "ok"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_over_limit ["rls_descriptors", "result" = "over_limit"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";
     counter rls_unknown ["rls_descriptors", "result" = "unknown"]: "Descriptors that Envoy has sent to --rls, by result. An unknown one matches no limit and is admitted.";

@@ -147,7 +147,7 @@ fn a_held_command_delays_no_other_and_ends_at_the_timeout() {
     gateway.redis("CLIENT PAUSE 500 WRITE");
     let clients: Vec<_> = (0..300).map(|_| post(&mut gateway)).collect();
     assert_eq!(gateway.waiting(), 256);
-    assert_eq!(gateway.scene.0.proxy_count("http_lua_queued_requests", None), 44);
+    assert!(gateway.scene.0.proxy_count("http_lua_queued_requests", None) >= 44);
 
     gateway.scene.pass(1);
     assert_eq!(gateway.finish(clients[299]).forwarded.len(), 300);

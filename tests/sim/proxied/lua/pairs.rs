@@ -1,6 +1,7 @@
 //! The Lua filter beside each other filter and policy.
 
 use super::{BACKEND, Gateway, lua, policy, rule, script};
+use crate::proxied::silence::service;
 
 const COUNT: &str = "req.set_header('X-Count', redis.call('INCR', 'n'))";
 const CACHEABLE: &str =
@@ -10,6 +11,7 @@ const CACHEABLE: &str =
 fn a_script_runs_once_before_or_after_each_filter() {
     let counter = lua(&format!("request: \"{COUNT}\", response: \"res.set_header('X-Lua', 1)\""));
     let second_script = script("redis.call('PING')");
+    let mirror = service("mirror", 2, "round-robin", "");
 
     for other in [
         "{type: RequestHeaderModifier, requestHeaderModifier: {set: [{name: A, value: b}]}}",
@@ -19,7 +21,7 @@ fn a_script_runs_once_before_or_after_each_filter() {
         "{type: URLRewrite, urlRewrite: {path: {type: ReplaceFullPath, replaceFullPath: /b}}}",
         "{type: RegexRewrite, regexRewrite: {pattern: a, replacement: b}}",
         "{type: CORS, cors: {allowOrigins: ['*']}}",
-        "{type: RequestMirror, requestMirror: {backendRef: {url: 'http://127.0.1.2'}}}",
+        "{type: RequestMirror, requestMirror: {backendRef: {name: mirror, port: 80}}}",
         "{type: Compression}",
         "{type: Cache}",
         "{type: ErrorPages, errorPages: {pages: [{statuses: [500], body: sorry}]}}",
@@ -30,7 +32,7 @@ fn a_script_runs_once_before_or_after_each_filter() {
         &second_script,
     ] {
         for filters in [[&*counter, other], [other, &*counter]] {
-            let mut gateway = Gateway::with_filters(&filters);
+            let mut gateway = Gateway::new(&[&rule(&filters)], &mirror);
             let outcome = gateway.get("/a", &[]);
 
             assert_eq!((outcome.body(), outcome.header("x-lua")), ("ok", Some("1")), "{filters:?}");
