@@ -1,5 +1,7 @@
 //! The commands of Lua filters on replicas, and through a failover.
 
+use std::sync::mpsc::{self, TryRecvError};
+
 use rustix::process::Signal;
 use support::commands::apply_soon;
 use support::http_client::HttpClient;
@@ -7,9 +9,6 @@ use support::{Node, eventually};
 
 use super::{Cluster, SOON, call, isolated};
 use crate::proxy::lua::{COMMAND_ROUTE, through_script};
-
-/// The number of writes around the failover.
-const WRITES: u32 = 300;
 
 /// Sends an idempotent command through a script, until it gets a reply.
 #[track_caller]
@@ -38,8 +37,9 @@ fn scripts_reach_the_primary_from_every_node_and_after_a_failover() {
 
         let primary = cluster.wait_until_in_sync();
         let replica = cluster.node((primary + 1) % 3).http[0];
+        let (running, stopped) = mpsc::channel::<()>();
         let writer = std::thread::spawn(move || {
-            for n in 0..WRITES {
+            for n in (0_u32..).take_while(|_| stopped.try_recv() == Err(TryRecvError::Empty)) {
                 HttpClient::connect(replica).get(&format!("/RPUSH/list/{n}"));
             }
         });
@@ -47,6 +47,7 @@ fn scripts_reach_the_primary_from_every_node_and_after_a_failover() {
             until_served(cluster.node(primary), "EXISTS list") == "1"
         });
         cluster.stop(primary, Signal::KILL);
+        drop(running);
         writer.join().expect("each write gets a response");
 
         for (_, node) in cluster.running() {
