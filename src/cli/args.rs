@@ -60,6 +60,13 @@ pub(crate) fn read() -> Command {
     {
         Cli::command().error(ErrorKind::ArgumentConflict, conflict).exit();
     }
+    if let Command::Serve(options) = &command
+        && options.proxy.iter().any(ProxyFlag::is_php) == options.php.is_empty()
+    {
+        let text = "php:// and --php need each other, as in \
+                    --proxy php:///srv/site --php unix:/run/php/php-fpm.sock";
+        Cli::command().error(ErrorKind::MissingRequiredArgument, text).exit();
+    }
     command
 }
 

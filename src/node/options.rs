@@ -93,6 +93,10 @@ pub(crate) struct ServeOptions {
     /// the same place share the load.
     #[arg(long, help_heading = PROXY, value_name = "[HOST/PATH=]URL")]
     pub(crate) proxy: Vec<ProxyFlag>,
+    /// FastCGI server that runs the scripts of a site such as --proxy php:///srv/site:
+    /// unix:/run/php/php-fpm.sock or 127.0.0.1:9000. Can be repeated; the servers share the load.
+    #[arg(long, help_heading = PROXY, value_name = "ADDRESS", requires = "proxy")]
+    pub(crate) php: Vec<documents::PhpServer>,
     /// Cache the responses of all --proxy routes, as far as their headers allow.
     #[arg(long, help_heading = PROXY, requires = "proxy")]
     pub(crate) proxy_cache: bool,
@@ -144,6 +148,10 @@ pub(crate) struct ServeOptions {
     /// these may name. Either may be *. Can be repeated. Default: none. --config does not need it.
     #[arg(long, help_heading = PROXY, value_name = "NAMESPACE[:USER]")]
     pub(crate) allow_lua: Vec<proxy::script_policy::ScriptGrant>,
+    /// Let documents from `corelane apply` or Kubernetes have FastCGI filters. Their authors can then run any
+    /// code on the FastCGI servers that the node reaches. --config and --proxy do not need it.
+    #[arg(long, help_heading = PROXY)]
+    pub(crate) allow_fastcgi: bool,
     /// PEM file with CA certificates for TLS backends, in addition to the CAs of the system. The node reloads
     /// a changed file within seconds.
     #[arg(long, help_heading = TLS, value_name = "FILE")]

@@ -151,7 +151,7 @@ fn request_options(action: &Action, is_named: bool, keeps_escapes: bool) -> Opti
         ("limitStatus", options.limit_status.map(|it| it.to_string())),
         ("decodePath", Some(path_decoding(action, keeps_escapes).into())),
         // Both servers forward a path that they do not change as it was sent.
-        ("preservePath", flag(has_backend && !is_rewritten)),
+        ("preservePath", flag(has_backend && !is_rewritten && action.fastcgi.is_none())),
         // As in the policies: a rewrite that keeps its location can lead to any path.
         ("clientPathOnly", flag(options.is_internal && !is_named)),
         // Both servers treat a denial as any other error.
@@ -277,5 +277,6 @@ pub(super) fn filters(action: &Action, is_named: bool, keeps_escapes: bool) -> V
     all.push(action.cache.as_ref().and_then(cache));
     all.push(error_routes(&action.errors));
     all.extend(action.steps.iter().map(step));
+    all.push(action.fastcgi.as_ref().and_then(|it| it.to_yaml()));
     all.into_iter().chain([last]).flatten().collect()
 }

@@ -12,6 +12,7 @@ mod conditions;
 mod continuations;
 mod documents;
 mod encoded;
+mod fastcgi;
 mod file_root;
 mod filters;
 mod header_filters;

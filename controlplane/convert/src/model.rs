@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use routing::config::header_rules::HeaderRule;
 
+use super::fastcgi::FastCgi;
 use super::file_root::FileRoot;
 use super::path_change::{PathChange, Redirect};
 use super::path_set::PathSet;
@@ -82,6 +83,8 @@ pub(super) struct Action {
     /// The filters that run before the handler, in order.
     pub(super) steps: Vec<Step>,
     pub(super) handler: Handler,
+    /// Set if the backend of the handler speaks FastCGI.
+    pub(super) fastcgi: Option<FastCgi>,
     pub(super) request_headers: Headers,
     pub(super) response_headers: Headers,
     pub(super) compression: Option<Compression>,
@@ -301,7 +304,9 @@ impl Action {
 impl Backend {
     /// Adds a server, if `--proxy` would accept its URL.
     pub(super) fn add(&mut self, url: String, weight: u32) -> Result<(), Unsupported> {
-        format!("/={url}").parse::<documents::ProxyFlag>().or_else(unsupported)?;
+        if format!("/={url}").parse::<documents::ProxyFlag>().or_else(unsupported)?.is_php() {
+            return unsupported(format!("{url} is no server"));
+        }
         self.servers.push((url, weight));
         Ok(())
     }

@@ -28,6 +28,7 @@ pub use configuration::load::{
     EndpointLocations, Loaded, Rejected, STDIN, Sources, Summary, is_manifest, load,
     load_in_namespace, load_text, read_secrets, read_text, read_texts,
 };
+pub use configuration::php_site::{InvalidPhpServer, PhpServer};
 pub use configuration::proxy_flag::{ProxyFlag, ProxyOptions};
 pub use example::Example;
 pub use resources::backend_url::GRAMMAR;

@@ -78,6 +78,7 @@ const WEB_OPTIONS: Feature =
 const SPOOL: Feature = Feature { name: "the spool of a rule", level: 6 };
 const ENQUEUE: Feature = Feature { name: "the Enqueue filter", level: 6 };
 const REROUTES: Feature = Feature { name: "routing a request again", level: 5 };
+const FASTCGI: Feature = Feature { name: "the FastCGI filter", level: 6 };
 const LUA_FILTER: Feature = Feature { name: "the Lua filter", level: 6 };
 
 /// A version-gated feature, and the kind of configuration document that can use it.
@@ -316,6 +317,16 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
     mesh_feature("TLSRoute", |_| true),
     mesh_feature("ServiceExport", |_| true),
     mesh_feature("RemoteCluster", |_| true),
+    DocumentFeature {
+        feature: FASTCGI,
+        kind: "HTTPRoute",
+        is_used: |route| route_filters(route).any(|filter| has_any(filter, &["fastCGI"])),
+    },
+    DocumentFeature {
+        feature: FASTCGI,
+        kind: "HTTPFilter",
+        is_used: |filter| has_any(&filter["spec"], &["fastCGI"]),
+    },
     DocumentFeature {
         feature: LUA_FILTER,
         kind: "HTTPRoute",

@@ -20,6 +20,7 @@ mod authority;
 mod body;
 mod bytes;
 mod error;
+pub mod fastcgi;
 mod fields;
 mod h1;
 pub mod h2;

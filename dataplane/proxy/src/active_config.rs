@@ -331,6 +331,7 @@ impl ActiveConfig {
             rule,
             backend,
             key: 0,
+            is_fastcgi: false,
             is_timed: false,
             failed: Default::default(),
         }

@@ -81,6 +81,11 @@ causes! {
     NoBackend 500 "no_backend": "The route names no existing Service, or all its backends have the weight 0.";
     PathNotAllowed 500 "path_not_allowed": "The route names a file or a socket that the node does not allow. The log has the reason.";
     NoFilter 500 "no_filter": "The route names a filter that does not exist or is invalid.";
+    FastCgiNotAllowed 500 "fastcgi_not_allowed": "The route has a FastCGI filter that the node does not allow.";
+    BadScriptPath 400 "bad_script_path": "The path has a NUL, a line break or a .. segment.";
+    LengthRequired 411 "length_required": "The FastCGI backend needs the length of the body, which could not be read in advance.";
+    ParameterTooLong 431 "parameter_too_long": "A header is too long for the FastCGI backend.";
+    BacklogFull 502 "backlog_full": "Too many connections wait for the FastCGI backend.";
     LuaNotAllowed 500 "lua_not_allowed": "The route has a Lua filter that the node does not allow. The log has the reason.";
     LuaError 500 "lua_error": "A script of the route has failed or exceeded a limit. The log has its line.";
     LuaUnavailable 503 "lua_unavailable": "A script of the route has not ended in time, or could not reach the cache.";

@@ -36,6 +36,8 @@ pub struct PathPolicy {
     pub config_directories: Vec<PathBuf>,
     /// The Lua filters that the documents may have.
     pub scripts: ScriptPolicy,
+    /// Whether restricted documents may have FastCGI filters (`--allow-fastcgi`).
+    pub allows_fastcgi: bool,
 }
 
 /// A [`PathPolicy`] in whose paths all symbolic links have been resolved.

@@ -119,7 +119,10 @@ impl HttpProxy {
         let mut target = destination.target;
         let served = self.served.get();
         let edits = exchange.routing.filters.as_ref().map(|filters| &filters.state.request);
-        exchange.attempt.reuse = Reuse::of_request(&self.scratch.fields, bytes, edits);
+        exchange.attempt.reuse = match exchange.has_fastcgi_parameters() {
+            true => Reuse::of_fastcgi(),
+            false => Reuse::of_request(&self.scratch.fields, bytes, edits),
+        };
         exchange.attempt.reuse.begin_attempt(target.reuse);
         exchange.deadlines.apply(served.rule_plans[target.rule.0 as usize].timeouts);
         if !(target.is_http2 || exchange.routing.has_borrowed || self.draining)
@@ -135,10 +138,19 @@ impl HttpProxy {
         if !self.backends.private.is_empty() {
             self.prefer_authenticated_endpoint(id, &mut target);
         }
-        if let Err(error) = self.connect(cx, id, target, true) {
+        match self.connect(cx, id, target, true) {
+            Ok(_) => {}
+            Err(ProxyError::BacklogFull) => {
+                let stop = self.await_backlog(id).map_or_else(Stop::Fail, Stop::Wait);
+                return self.stop_request(id, &source.get(cx.driver)[..head.len], stop);
+            }
+            Err(error) => return self.respond_with_error(id, error),
+        }
+        if let Err(error) = self.write_request_head(id, source.get(cx.driver), head, &destination) {
+            self.mirrors.head.clear();
+            self.detach_upstream(cx, id);
             return self.respond_with_error(id, error);
         }
-        self.write_request_head(id, source.get(cx.driver), head, &destination);
         if !self.mirrors.head.is_empty() {
             self.mirroring().begin(id, &target);
         }

@@ -8,6 +8,7 @@ use http_codec::{Fields, Form, Framing, KnownHeader, RequestHead, Version};
 use super::HttpProxy;
 use super::backend::reuse::Scope;
 use super::backend::target::AddressText;
+use super::error::ProxyError;
 use super::exchange::{Exchange, ExchangeId, HeadInfo, Upstream};
 use super::filter::{FilterState, RequestEdits};
 use super::mesh::{self, Direction};
@@ -24,8 +25,8 @@ impl HttpProxy {
         bytes: &[u8],
         head: &RequestHead,
         destination: &Destination,
-    ) {
-        let Some(exchange) = self.exchanges.get(id) else { return };
+    ) -> Result<(), ProxyError> {
+        let Some(exchange) = self.exchanges.get(id) else { return Ok(()) };
         let Scratch { fields, path, text, .. } = &mut self.scratch;
         exchange.edit_headers(fields, bytes, self.observers.traces.spans.is_on(), text);
         if exchange.attempt.reuse.scope() == Scope::OneRequest
@@ -76,13 +77,24 @@ impl HttpProxy {
             write(&mut self.mirrors.head);
             self.mirrors.is_chunked = head.body == Framing::Chunked;
         }
+        if exchange.attempt.reuse.is_fastcgi() {
+            let mut lines = Vec::new();
+            self.io.buffers.fill(&mut lines);
+            write(&mut lines);
+            text.clear();
+
+            let result = self.write_fastcgi_head(id, &lines, head.body);
+            self.io.buffers.put(&mut lines);
+            return result;
+        }
         let keeps_replay = request.head.is_idempotent || exchange.may_call_sidecar();
         let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
         let Some(Upstream::Http1(key)) = exchange.attempt.upstream else {
             replay.start(&mut io.buffers, write);
             replay.push_queued_body(&mut io.buffers, kept_body, kept_body.len());
             text.clear();
-            return self.open_h2_stream(id);
+            self.open_h2_stream(id);
+            return Ok(());
         };
         if let Some(backend) = self.h1.backends.get(key) {
             backend.write_head(io, keeps_replay.then_some(&mut *replay), write);
@@ -91,6 +103,7 @@ impl HttpProxy {
             }
         }
         text.clear();
+        Ok(())
     }
 }
 

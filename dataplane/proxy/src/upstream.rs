@@ -20,6 +20,9 @@ impl HttpProxy {
         match exchange.attempt.upstream {
             Some(Upstream::Http1(key)) => {
                 let Some(backend) = self.h1.backends.get(key) else { return };
+                if backend.target.is_fastcgi {
+                    return backend.write_stdin(io, replay, data.bytes);
+                }
                 let is_chunked = exchange.request.head.is_chunked;
                 backend.write_body(io, replay, |out, buffers| {
                     out.push_body(buffers, data, is_chunked)
@@ -43,8 +46,13 @@ impl HttpProxy {
     pub(super) fn write_request_end(&mut self, id: ExchangeId, trailers: &[u8]) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         let (io, replay) = (&mut self.io, &mut exchange.attempt.replay);
+        let is_fastcgi = exchange.attempt.reuse.is_fastcgi();
         let hop_headers = &exchange.request.hop_headers;
         match exchange.attempt.upstream {
+            Some(Upstream::Http1(key)) if is_fastcgi => {
+                let Some(backend) = self.h1.backends.get(key) else { return };
+                backend.end_stdin(io, replay);
+            }
             // With Content-Length, HTTP/1.1 has no place for trailers.
             Some(Upstream::Http1(key)) if exchange.request.head.is_chunked => {
                 let Some(backend) = self.h1.backends.get(key) else { return };

@@ -68,6 +68,7 @@ pub(crate) fn sources(options: &ServeOptions) -> Result<Sources, Rejected> {
     let proxy_options = ProxyOptions {
         has_cache: options.proxy_cache,
         has_spool: options.buffer,
+        php_servers: options.php.clone(),
         reuse: options.proxy_connection_reuse.unwrap_or_default(),
         verification: match options.proxy_tls_pin {
             Some(fingerprint) => Verification::Pinned(fingerprint),

@@ -54,6 +54,7 @@ pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy>
         protected: protected.into(),
         listener_keys: PathSet::default(),
         config_directories,
+        allows_fastcgi: options.allow_fastcgi,
         scripts: ScriptPolicy {
             grants: match is_unrestricted {
                 true => vec![ScriptGrant::everything()],

@@ -216,6 +216,7 @@ impl Converter<'_> {
     ) -> Vec<Rule> {
         match &*directive.name {
             "try_files" => return self.run_try_files(directive, rest, state, within),
+            "php_fastcgi" => return self.run_php_fastcgi(directive, rest, state, within),
             "map" => return self.run_map(directive, rest, &state, within),
             _ => {}
         }

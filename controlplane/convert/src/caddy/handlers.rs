@@ -97,7 +97,7 @@ impl Converter<'_> {
                 return failed(403)
                     .filter(|_| self.report.check(directive, result.map_err(denying)).is_none());
             }
-            "php_fastcgi" | "metrics" | "acme_server" => {
+            "metrics" | "acme_server" => {
                 unsupported("Corelane has no counterpart; its requests get 501")
             }
             _ => {
@@ -185,7 +185,7 @@ impl Converter<'_> {
         }
     }
 
-    fn reverse_proxy(
+    pub(super) fn reverse_proxy(
         &self,
         directive: &Directive,
         args: &[&str],

@@ -11,6 +11,7 @@ mod matchers;
 mod order;
 mod parse;
 mod paths;
+mod php;
 mod placeholders;
 mod real_ip;
 

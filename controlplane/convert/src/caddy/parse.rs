@@ -166,6 +166,11 @@ impl Importer<'_> {
             if depth > MAX_DEPTH || self.directives > MAX_DIRECTIVES {
                 return Err(SyntaxError(directive.line, "too many nested imports".into()));
             }
+            let is_unset = directive.name.starts_with("{$") && directive.name.ends_with('}');
+            if is_unset && directive.args.is_empty() && directive.block.is_empty() {
+                self.report.note(&directive, "the variable is not set, so the line is empty");
+                continue;
+            }
             if let Some(name) = directive.name.strip_prefix('(').and_then(|it| it.strip_suffix(')'))
             {
                 self.snippets.insert(name.into(), directive.block);

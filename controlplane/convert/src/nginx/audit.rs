@@ -121,6 +121,10 @@ pub(super) fn audit(block: &Directive, report: &Report) {
             }
             (name, _) if is_in(placed, name) => audit(directive, report),
             (name, _) if is_in(INHERITED, name) => {}
+            (name, _) if is_in(super::fastcgi::DIRECTIVES, name) => {}
+            ("fastcgi_pass_request_headers" | "fastcgi_pass_request_body", ["off"]) => {
+                report.error(directive, "scripts get the whole request");
+            }
             ("merge_slashes", ["off"]) => report.error(directive, "repeated slashes count as one"),
             ("ssl_protocols", versions) if !versions.contains(&"TLSv1.2") => {
                 report.error(directive, "Corelane accepts TLS 1.2 and 1.3");

@@ -107,9 +107,16 @@ impl Converter<'_> {
         Ok(Action { steps, ..action })
     }
 
-    fn proxy_options(&self, scope: &Scope<'_>, pass: &Directive, options: Options) -> Options {
-        let is_http = pass.name == "proxy_pass";
-        if let Some(timeout) = scope.setting("proxy_read_timeout") {
+    pub(super) fn proxy_options(
+        &self,
+        scope: &Scope<'_>,
+        pass: &Directive,
+        options: Options,
+    ) -> Options {
+        let is_fastcgi = pass.name == "fastcgi_pass";
+        let is_http = pass.name == "proxy_pass" || is_fastcgi;
+        let named = |name: &str| format!("{}_{name}", if is_fastcgi { "fastcgi" } else { "proxy" });
+        if let Some(timeout) = scope.setting(&named("read_timeout")) {
             let own = self.report.check(timeout, seconds(timeout.first())).unwrap_or(READ_TIMEOUT);
             if own != READ_TIMEOUT {
                 self.report.note(
@@ -121,18 +128,20 @@ impl Converter<'_> {
             *longest = own.max(*longest);
         }
         let max_file_bytes = scope
-            .setting("proxy_max_temp_file_size")
+            .setting(&named("max_temp_file_size"))
             .and_then(|limit| self.report.check(limit, size(limit.first())))
             .unwrap_or(MAX_TEMP_FILE_BYTES);
-        let spools_responses = is_http && !scope.is_off("proxy_buffering") && max_file_bytes > 0;
-        let mut ignored =
-            scope.inherited(&["proxy_ignore_headers"]).into_iter().flat_map(Directive::args);
+        let spools_responses = is_http && !scope.is_off(&named("buffering")) && max_file_bytes > 0;
+        let mut ignored = scope
+            .inherited(&[named("ignore_headers").as_str()])
+            .into_iter()
+            .flat_map(Directive::args);
         Options {
             drops_underscore_headers: !scope.is_on("underscores_in_headers")
                 && !scope.is_off("ignore_invalid_headers"),
             follows_accel_redirect: is_http
                 && !ignored.any(|it| it.eq_ignore_ascii_case("x-accel-redirect")),
-            spools_requests: is_http && !scope.is_off("proxy_request_buffering"),
+            spools_requests: is_fastcgi || is_http && !scope.is_off("proxy_request_buffering"),
             max_spooled_response_bytes: spools_responses.then_some(max_file_bytes),
             max_chunked_body_bytes: Some(options.max_body_bytes.unwrap_or(0)),
             ..options

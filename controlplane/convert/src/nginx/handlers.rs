@@ -1,7 +1,7 @@
 //! Converts the phases of a location after its rewrites: access checks, `try_files`, and the handler.
 
 use super::scope::Scope;
-use super::{Converter, audit};
+use super::{Converter, audit, fastcgi};
 use crate::conditions::{Condition, branch};
 use crate::model::{AccessList, Action, Handler, Matcher, Rule};
 use crate::path_change::PathChange;
@@ -90,6 +90,7 @@ impl Converter<'_> {
         let tries =
             scope.own(|name| name == "try_files").filter(|_| own.name != "if" && !is_limited);
         let (cause, action) = match scope.own(|name| name.ends_with("_pass")) {
+            Some(pass) if pass.name == "fastcgi_pass" => (pass, self.fastcgi(scope, pass)),
             Some(pass) => (pass, self.proxy(scope, pass, is_rewritten)),
             None if scope.own(|name| name == "empty_gif").is_some() => {
                 self.report.note(own, "empty_gif becomes the status 204");
@@ -102,7 +103,8 @@ impl Converter<'_> {
         // The redirect of a directory must have the rewritten path.
         let redirects =
             matches!(&action.handler, Handler::Files(files) if files.directory_status.is_some());
-        if let Some(tries) = tries {
+        let is_fastcgi = cause.name == "fastcgi_pass";
+        if let Some(tries) = tries.filter(|it| !(is_fastcgi && fastcgi::is_script_check(it))) {
             // Without a URI of its own, `proxy_pass` sends the client's.
             let keeps_path = cause.name == "proxy_pass"
                 && !is_rewritten

@@ -6,6 +6,7 @@ mod auth;
 mod backends;
 mod certbot;
 mod condition;
+mod fastcgi;
 mod files;
 mod handlers;
 mod http_block;

@@ -172,6 +172,8 @@ impl<'a> Scope<'a> {
             ("binary_remote_addr" | "proxy_add_x_forwarded_for", _) => {
                 Text::of([Part::Variable(Variable::ClientAddress)])
             }
+            // Corelane accepts no early data.
+            ("ssl_early_data", _) => Text::default(),
             ("server_port", _) => Text::literal(&self.port.to_string()),
             ("https", _) => Text::literal(if self.is_tls { "on" } else { "" }),
             ("server_name", _) => {

@@ -2,13 +2,13 @@
 //! of single requests, it follows sets of requests, and splits them at each condition.
 
 use super::scope::{Scope, variables_in};
-use super::{Converter, audit};
+use super::{Converter, audit, fastcgi};
 use crate::conditions::{Condition, branch};
 use crate::encoded::Unit;
 use crate::model::{Handler, Matcher, Rule};
 use crate::path_change::{PathChange, Redirect};
 use crate::path_set::Shape;
-use crate::regex::for_path;
+use crate::regex::{for_path, split_leading_lookahead};
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::steps::Step;
 use crate::text::{Input, PATH, Part, REQUEST_URI, Text, input};
@@ -45,6 +45,9 @@ pub(super) fn steps(block: &Directive) -> impl Iterator<Item = &Directive> {
         .block
         .iter()
         .filter(|it| matches!(&*it.name, "if" | "set" | "return" | "rewrite" | "break"))
+        .filter(move |it| {
+            !fastcgi::is_script_check(it) || block.children("fastcgi_pass").next().is_none()
+        })
 }
 
 /// Whether the arguments of a directive have a variable that a rewrite changes.
@@ -53,6 +56,13 @@ pub(super) fn reads_target(directive: &Directive) -> bool {
         matches!(name, "uri" | "document_uri" | "request_filename" | "args" | "query_string")
             || name.starts_with("arg_")
     })
+}
+
+/// For an expression such as `^/(?!index|status)`, one for the paths that it does not match.
+fn excluded_paths(regex: &str) -> Option<String> {
+    let lookahead = format!("^(?!{}", regex.strip_prefix("^/(?!")?);
+    let (excluded, rest) = split_leading_lookahead(&lookahead)?;
+    rest.is_empty().then(|| format!("^/(?:{excluded})"))
 }
 
 impl<'a> Run<'a> {
@@ -202,8 +212,13 @@ impl Converter<'_> {
     fn run_rewrite<'a>(&self, at: Position<'_, 'a>, run: &Run<'a>, within: &Matcher) -> Vec<Rule> {
         let (mut next, mut skipped) = (run.clone(), run.clone());
         skipped.scope.clear_groups();
-        let condition = for_path(at.step.first(), false, Unit::Byte).and_then(|pattern| {
-            next.scope.capture(input(PATH), &pattern);
+        let excluded = excluded_paths(at.step.first());
+        let regex = excluded.as_deref().unwrap_or(at.step.first());
+        let condition = for_path(regex, false, Unit::Byte).and_then(|pattern| {
+            match excluded {
+                Some(_) => next.scope.clear_groups(),
+                None => next.scope.capture(input(PATH), &pattern),
+            }
             Condition::path_after(&run.path, &pattern)
         });
         let then = |matcher: &Matcher| {
@@ -211,6 +226,15 @@ impl Converter<'_> {
             self.report.check(at.step, rules).unwrap_or_else(|| matcher.reject(501))
         };
         let otherwise = |matcher: &Matcher| self.run(at.rest, &skipped, matcher, at.finish);
+        if excluded.is_some() && condition.is_ok() {
+            return branch(
+                (self.report, at.step),
+                condition,
+                (&self.named, within),
+                &otherwise,
+                &then,
+            );
+        }
         branch((self.report, at.step), condition, (&self.named, within), &then, &otherwise)
     }
 
@@ -231,9 +255,14 @@ impl Converter<'_> {
             let handler = self.redirect(&run.scope, status, text, keeps_query)?;
             return Ok(self.respond(&run.scope, within, handler));
         }
-        if text.parts().contains(&REQUEST_URI) {
+        let has_request_uri = text.parts().contains(&REQUEST_URI);
+        if has_request_uri && (text.parts().last() != Some(&REQUEST_URI) || target.contains('?')) {
             return unsupported("nginx takes the query in $request_uri for a part of the path");
         }
+        if has_request_uri {
+            self.report.note(step, "the query in $request_uri does not become a part of the path");
+        }
+        let keeps_query = keeps_query && !has_request_uri;
         run.path = PathChange::to(&text, keeps_query)?;
         run.scope.forget_target();
         (run.is_rewritten, run.leaves_location) = (true, flag != Some("break"));

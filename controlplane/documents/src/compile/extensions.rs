@@ -51,6 +51,9 @@ impl<'m> Extensions<'m> {
                 Some(Filter::Enqueue(_)) if reference.is_of_backend => {
                     format!("HTTPFilter {id} has Enqueue, which only a rule can have")
                 }
+                Some(Filter::FastCgi(_)) if reference.is_of_backend => {
+                    format!("HTTPFilter {id} has FastCGI, which only a rule can have")
+                }
                 Some(Filter::Lua(_)) if reference.is_of_backend => {
                     format!("HTTPFilter {id} has Lua scripts, which only a rule can have")
                 }

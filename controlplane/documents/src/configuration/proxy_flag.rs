@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 
 use routing::config::ConnectionReuse;
 
+use super::php_site::{PHP, PhpServer, PhpSite};
 use crate::resources::backend_url::{FILE, GRAMMAR, Security, UNIX, Upstream, upstream};
 use crate::resources::verification::Verification;
 
@@ -16,6 +17,8 @@ pub struct ProxyFlag {
     place: Place,
     upstream: Upstream,
     security: Security,
+    /// Whether the directory in `upstream` is a PHP site.
+    is_php: bool,
     options: ProxyOptions,
 }
 
@@ -31,6 +34,8 @@ pub struct ProxyOptions {
     /// The check of the certificates of `https://` backends (`--proxy-tls-pin` and
     /// `--proxy-tls-insecure`).
     pub verification: Verification,
+    /// The FastCGI servers of `php://` sites (`--php`).
+    pub php_servers: Vec<PhpServer>,
 }
 
 impl ProxyOptions {
@@ -90,6 +95,7 @@ impl std::str::FromStr for ProxyFlag {
                 place: Place::Tcp(port),
                 upstream,
                 security,
+                is_php: false,
                 options: ProxyOptions::default(),
             });
         }
@@ -102,12 +108,23 @@ impl std::str::FromStr for ProxyFlag {
         }
         let path = if path.is_empty() { "/" } else { path };
         let place = Place::Http { host: host.into(), path: path.into() };
-        let (upstream, security) = upstream(url)?;
-        Ok(Self { place, upstream, security, options: ProxyOptions::default() })
+        let php_root = url.strip_prefix(PHP);
+        let (upstream, security) = match php_root {
+            Some(root) => upstream(&format!("{FILE}{root}")).map_err(|it| it.replace(FILE, PHP))?,
+            None => upstream(url)?,
+        };
+        let is_php = php_root.is_some();
+        Ok(Self { place, upstream, security, is_php, options: ProxyOptions::default() })
     }
 }
 
 impl ProxyFlag {
+    /// Whether the flag serves a PHP site, and so needs `--php`.
+    #[must_use]
+    pub fn is_php(&self) -> bool {
+        self.is_php
+    }
+
     /// The field `tls` of the flag's `backendRefs` in YAML, if they need one.
     fn tls_field(&self) -> Option<String> {
         match self.options.verification {
@@ -192,6 +209,14 @@ pub(crate) fn manifests(
         let ProxyFlag { place, security, options, .. } = flag;
         let own = Some(format!("proxy-{}", n + 1)).filter(|name| is_free(name));
         let name = own.or_else(|| spare.next()).unwrap_or_default();
+        if let (true, Place::Http { host, path }, Upstream::Directory(root)) =
+            (flag.is_php, place, &flag.upstream)
+        {
+            let servers = &options.php_servers;
+            PhpSite { name: &name, host, path, root, servers, has_cache: options.has_cache }
+                .write(&mut text);
+            continue;
+        }
         match place {
             Place::Http { host, path } => http_route(&mut text, &name, host, path),
             Place::Tcp(port) => tcp_route(&mut text, &name, &gateway_name, *port),
@@ -389,7 +414,7 @@ spec:
     );
 }
 
-fn quoted(text: &str) -> String {
+pub(super) fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 

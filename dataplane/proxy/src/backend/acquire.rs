@@ -22,6 +22,12 @@ impl HttpProxy {
         may_reuse: bool,
     ) -> Result<Upstream, ProxyError> {
         let exchange = self.exchanges.get(id).ok_or(ProxyError::ClientGone)?;
+        target.is_fastcgi = exchange.attempt.reuse.is_fastcgi();
+        if target.is_fastcgi {
+            target.is_http2 = false;
+            return self.open_h1_backend(cx, id, *target, Vec::new()).map(Upstream::Http1);
+        }
+
         let is_risky = target.is_http2 && exchange.adapt_to_http2(target, self.served.get());
         exchange.attempt.reuse.begin_attempt(target.reuse);
         let scope = exchange.attempt.reuse.scope();

@@ -136,6 +136,14 @@ impl Attempts<'_> {
         let Some(exchange) = self.exchanges.get(id).filter(|it| !it.is_health_check()) else {
             return;
         };
+        // A Unix socket only makes a connection wait while all workers of its server are busy.
+        let is_busy = |target: Target| {
+            target.is_fastcgi
+                && matches!(target.address, driver::net::endpoint::EndpointAddress::Unix(_))
+        };
+        if error == ProxyError::ConnectTimeout && exchange.attempt.target.is_some_and(is_busy) {
+            return;
+        }
         exchange.attempt.has_failed = (error != ProxyError::NoPort).then_some(true);
         if let Some(target) = exchange.attempt.target.filter(|_| !exchange.attempt.is_exempt) {
             self.endpoint_failed(target, error.into());

@@ -36,7 +36,10 @@ pub(crate) fn dial<D: Driver>(
         None if target.uses_tls => return Err(ProxyError::ConnectFailed),
         None => None,
     };
-    connect(cx, (address, served.socket_guard.pin(address)?), owner, security)
+    match connect(cx, (address, served.socket_guard.pin(address)?), owner, security) {
+        Err(ProxyError::BacklogFull) if !target.is_fastcgi => Err(ProxyError::ConnectFailed),
+        result => result,
+    }
 }
 
 /// Starts connecting to an address, with TLS if `security` is set. For a Unix socket, `pinned` is a
@@ -53,7 +56,12 @@ pub(crate) fn connect<D: Driver>(
     };
     let key = key.map_err(|error| {
         tracing::debug!(target: LOG_TARGET, %error, %address, "cannot connect to a backend");
-        connect_error(&error, address)
+        match address {
+            EndpointAddress::Unix(_) if error.kind() == io::ErrorKind::WouldBlock => {
+                ProxyError::BacklogFull
+            }
+            _ => connect_error(&error, address),
+        }
     })?;
     if let Some(security) = security
         && let Err(error) = cx.driver.secure(key, security)

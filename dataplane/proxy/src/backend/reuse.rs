@@ -28,6 +28,8 @@ pub(crate) struct Reuse {
     has_credentials: bool,
     /// Whether the attempt's connection has carried NTLM or Negotiate.
     is_authenticated: bool,
+    /// Whether the backend speaks FastCGI, where an idle connection would block a worker.
+    is_fastcgi: bool,
 }
 
 /// The requests that a backend connection may carry.
@@ -85,6 +87,16 @@ impl Reuse {
         Self { has_credentials: has_credentials(head), ..Self::default() }
     }
 
+    /// The facts for a request to a FastCGI backend.
+    pub(crate) fn of_fastcgi() -> Self {
+        Self { is_fastcgi: true, ..Self::default() }
+    }
+
+    #[inline]
+    pub(crate) fn is_fastcgi(self) -> bool {
+        self.is_fastcgi
+    }
+
     /// Begins an attempt at a backend with this policy.
     #[inline]
     pub(crate) fn begin_attempt(&mut self, policy: ConnectionReuse) {
@@ -114,6 +126,7 @@ impl Reuse {
     #[inline]
     pub(crate) fn scope(self) -> Scope {
         match self.policy {
+            _ if self.is_fastcgi => Scope::OneRequest,
             ConnectionReuse::Shared if !self.is_authenticated => Scope::AnyClient,
             // A handshake takes several requests on one connection, so it also overrides `never`.
             ConnectionReuse::Never if !self.is_authenticated => Scope::OneRequest,

@@ -14,6 +14,8 @@ pub(crate) struct Target {
     /// Whether the endpoint is reached with the mesh's mutual TLS.
     pub(crate) is_mesh: bool,
     pub(crate) is_http2: bool,
+    /// Whether the request is sent as FastCGI. Set when the connection is acquired.
+    pub(crate) is_fastcgi: bool,
     /// The backend's policy for reusing connections.
     pub(crate) reuse: ConnectionReuse,
     /// The endpoint's number on this node, stable across configuration changes.

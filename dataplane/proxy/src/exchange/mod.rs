@@ -156,7 +156,7 @@ impl EarlyBody {
 
     /// Whether the body's end has arrived, and has yet to be forwarded.
     #[inline]
-    fn holds_end(&self) -> bool {
+    pub(super) fn holds_end(&self) -> bool {
         self.has_ended || self.spooled.as_ref().is_some_and(|upload| upload.holds_end())
     }
 

@@ -24,7 +24,8 @@ impl Walk<'_> {
         }
         // The order in which the proxy runs them.
         filters.sort_by_key(|it| {
-            (!matches!(it, Filter::Extension(_)), !matches!(it, Filter::Cors(_)))
+            let is_last = matches!(it, Filter::FastCgi(_));
+            (!matches!(it, Filter::Extension(_)), !matches!(it, Filter::Cors(_)), is_last)
         });
         let has = |name: &[u8]| self.fields.forwarded(self.request.head, name).next().is_some();
         let is_preflight = self.head.method == Method::Options
@@ -39,6 +40,10 @@ impl Walk<'_> {
                 Filter::Extension(_) => return Err(ProxyError::NoFilter),
                 Filter::Lua(_) if plan.is_some_and(|it| it.has_forbidden_script()) => {
                     return Err(ProxyError::LuaNotAllowed);
+                }
+                Filter::FastCgi(config) => {
+                    self.explain_fastcgi(config, run)?;
+                    continue;
                 }
                 Filter::Cors(_) if is_preflight => (200, "from the CORS filter"),
                 Filter::Redirect(it) => (it.status, "from the RequestRedirect filter"),
@@ -142,6 +147,7 @@ impl Walk<'_> {
                     if matches_path(&it.pattern, path) { "matches" } else { "does not match" };
                 format!("RegexRewrite: {} {verb}", it.pattern)
             }
+            Filter::FastCgi(it) => format!("FastCGI: in {}", it.root),
             Filter::TryFiles(it) => format!("TryFiles: in {}", it.root),
             Filter::ErrorRoutes(it) => {
                 let statuses = it.routes.iter().flat_map(|route| &route.statuses);

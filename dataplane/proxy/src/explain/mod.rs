@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod destination;
+mod fastcgi;
 mod limits;
 mod policies;
 mod reroutes;

@@ -16,7 +16,7 @@ use crate::views::{ClientRequest, RequestTarget};
 
 /// The progress of a request through the filters of its rule.
 pub(super) struct FilterRun {
-    port: PortId,
+    pub(super) port: PortId,
     pub(super) rule: RuleId,
     pub(super) state: FilterState,
 }

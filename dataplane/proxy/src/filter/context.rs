@@ -8,7 +8,7 @@ use routing::route::rewrite::SearchCache;
 use super::compression::{self, EncoderPool};
 use super::edits::{HeaderEdits, RequestEdits};
 use super::lua::{ResponseScripts, ScriptRuntime};
-use super::{header_rules, reroute, static_files};
+use super::{fastcgi, header_rules, reroute, static_files};
 use crate::auth::RuleAuth;
 use crate::buffering::BufferedBody;
 use crate::cache::{self, Lines};
@@ -73,6 +73,7 @@ pub(crate) struct FilterState {
     /// directory's index file.
     pub(crate) file_path: Vec<u8>,
     pub(crate) reroute: reroute::State,
+    pub(crate) fastcgi: fastcgi::State,
     pub(crate) buffered: Option<BufferedBody>,
     pub(super) header_rules: header_rules::State,
     pub(super) compression: compression::State,
@@ -122,6 +123,7 @@ impl FilterState {
             files,
             file_path: _,
             reroute,
+            fastcgi,
             buffered,
             header_rules,
             compression,
@@ -132,6 +134,7 @@ impl FilterState {
         response.clear();
         cache.reset();
         reroute.reset();
+        fastcgi.reset();
         header_rules.reset();
         (*mirror, *session, *files, *buffered, *compression) = Default::default();
     }

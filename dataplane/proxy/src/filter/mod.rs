@@ -22,6 +22,7 @@ mod cors;
 mod direct_response;
 mod edits;
 mod error_pages;
+mod fastcgi;
 mod faults;
 mod header_rules;
 mod headers;
@@ -68,6 +69,7 @@ pub(super) enum Filter {
     DropUnderscores,
     ErrorPages(error_pages::ErrorPages),
     ErrorRoutes(reroute::ErrorRoutes),
+    FastCgi(fastcgi::FastCgi),
     Fault(faults::Fault),
     HeaderRules(header_rules::HeaderRules),
     HeaderTemplate(headers::HeaderTemplate),
@@ -147,6 +149,7 @@ impl Filter {
                 error_pages::ErrorPages::new(it, inputs).map(Self::ErrorPages)
             }
             Config::ErrorRoutes(it) => Ok(Self::ErrorRoutes(reroute::ErrorRoutes(it))),
+            Config::FastCgi(it) => fastcgi::FastCgi::new(it, inputs).map(Self::FastCgi),
             Config::Reroute(it) => reroute::Reroute::new(it).map(Self::Reroute),
             Config::TryFiles(it) => reroute::TryFiles::new(it, inputs).map(Self::TryFiles),
             Config::HeaderRules(it) => header_rules::HeaderRules::new(it).map(Self::HeaderRules),
@@ -192,6 +195,7 @@ impl Filter {
             Self::Cors(it) => it.on_request(cx),
             Self::DirectResponse(it) => it.on_request(cx),
             Self::DropUnderscores => headers::drop_underscores(cx),
+            Self::FastCgi(it) => it.on_request(cx),
             Self::Fault(it) => it.on_request(cx),
             Self::HeaderRules(it) => it.on_request(cx),
             Self::HeaderTemplate(it) => it.on_request(cx),
@@ -251,7 +255,7 @@ impl Filter {
     fn uses_path(&self) -> bool {
         match self {
             Self::UrlRewrite(rewrite) => rewrite.0.path.is_some(),
-            Self::Lua(_) => true,
+            Self::FastCgi(_) | Self::Lua(_) => true,
             other => other.changes_target() || matches!(other, Self::StaticFiles(_)),
         }
     }

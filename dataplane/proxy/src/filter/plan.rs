@@ -139,6 +139,9 @@ impl FilterPlan {
         if let Some(limits) = script_body {
             options.get_or_insert_default().buffering.get_or_insert(limits);
         }
+        if list.iter().any(|filter| matches!(filter, config::Filter::FastCgi(_))) {
+            super::fastcgi::FastCgi::require_spool(options.get_or_insert_default());
+        }
         let mut backends = Vec::new();
         if !own_lists.is_empty() || !faults.is_empty() || session.is_some() {
             own_lists.resize(inputs.rule.backends().len(), Vec::new());
@@ -297,6 +300,8 @@ fn build(list: Vec<config::Filter>, inputs: &mut PlanInputs<'_>) -> Vec<Filter> 
     filters.sort_by_key(|filter| match filter {
         Filter::Invalid(_) => 0,
         Filter::Cors(_) => 1,
+        // It finds the script in the result of all rewrites.
+        Filter::FastCgi(_) => 3,
         _ => 2,
     });
     filters

@@ -9,7 +9,8 @@
 use base::time::Nanos;
 use driver::conn::{Deadline, Keyed, ReceivePath};
 use driver::{ConnKey, Driver, Event, Payload, Remainder};
-use http_codec::{Body, HeadScan};
+use http_codec::fastcgi::Decoder;
+use http_codec::{Body, HeadScan, Method};
 
 use crate::Context;
 use crate::HttpProxy;
@@ -38,6 +39,8 @@ pub(crate) struct BackendConn {
     pub(crate) target: Target,
     pub(super) state: State,
     pub(super) response: ResponseState,
+    /// Unwraps the response, if the connection carries FastCGI.
+    pub(super) fastcgi: Option<Box<Decoder>>,
     pub(crate) out: Output,
     pub(crate) timer: Deadline,
     /// Whether the connection was idle before its current request.
@@ -95,6 +98,7 @@ impl BackendConn {
             target,
             state,
             response: ResponseState::default(),
+            fastcgi: None,
             out: Output::default(),
             timer: Deadline::default(),
             is_reused: false,
@@ -218,6 +222,11 @@ impl HttpProxy {
         let (key, out) = self.dial_backend(cx, &target, preface)?;
         let mut backend = BackendConn::new(key, target, State::Connecting(id));
         backend.out = out;
+        if target.is_fastcgi {
+            let method = self.exchanges.peek(id).map(|it| it.request.head.method);
+            let decoder = Decoder::new(self.limits.head_bytes, method == Some(Method::Head));
+            backend.fastcgi = Some(Box::new(decoder));
+        }
         backend.timer.set(
             &mut self.io.wheel,
             key,

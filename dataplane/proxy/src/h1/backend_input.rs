@@ -49,6 +49,11 @@ impl HttpProxy {
                 self.stats.unsolicited.add(1);
                 self.replace_h1_backend(cx, key, id);
             }
+            State::Busy(id) | State::Connecting(id) if backend.target.is_fastcgi => {
+                self.fastcgi_received(cx, key, id, recv_buffer);
+            }
+            // The last records follow a body that its length has completed.
+            State::Closing if backend.target.is_fastcgi => {}
             State::Busy(id) | State::Connecting(id) => {
                 response.received_bytes += recv_buffer.len();
                 response.remainder = recv_buffer.remainder;
@@ -82,7 +87,7 @@ impl HttpProxy {
     }
 
     #[inline]
-    fn parse_response<D: Driver>(
+    pub(super) fn parse_response<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,

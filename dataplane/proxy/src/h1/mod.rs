@@ -7,6 +7,7 @@ pub(super) mod client;
 mod client_close;
 mod client_input;
 mod client_output;
+mod fastcgi;
 mod half_close;
 mod splice;
 mod tunnel;

@@ -31,7 +31,8 @@ impl HttpProxy {
         else {
             return None;
         };
-        (driver.is_plain_socket(client) && driver.is_plain_socket(backend))
+        let has_records = exchange.attempt.reuse.is_fastcgi();
+        (!has_records && driver.is_plain_socket(client) && driver.is_plain_socket(backend))
             .then_some((client, backend))
     }
 

@@ -201,7 +201,11 @@ impl HttpProxy {
         let Some(upload) = &mut exchange.request.early_body.spooled else { return false };
 
         let is_copied = exchange.attempt.replay.is_kept() || exchange.routing.mirror.is_some();
-        if is_copied || !upload.spool.may_splice() || !driver.is_plain_socket(key) {
+        if is_copied
+            || backend.target.is_fastcgi
+            || !upload.spool.may_splice()
+            || !driver.is_plain_socket(key)
+        {
             return false;
         }
         if backend.out.pending() > 0 {

@@ -14,6 +14,7 @@ use super::extension_filters::{
     Cache, Compression, DirectResponse, ErrorPages, HeaderTemplate, RegexRewrite, RequestOptions,
     StaticFiles,
 };
+use super::fastcgi::FastCgi;
 use super::header_rules::HeaderRules;
 use super::lua_filter::LuaFilter;
 use super::reroute_filters::{ErrorRoutes, Reroute, TryFiles};
@@ -86,6 +87,8 @@ pub enum Filter {
     HeaderRules(HeaderRules),
     /// Runs Lua scripts.
     Lua(LuaFilter),
+    /// Makes the backends speak FastCGI, after all other filters of the rule.
+    FastCgi(FastCgi),
 }
 
 impl Filters {

@@ -19,6 +19,7 @@ mod check;
 mod compiled;
 pub mod enqueue;
 pub mod extension_filters;
+pub mod fastcgi;
 pub mod filters;
 pub(crate) mod hash_table;
 pub mod header_rules;

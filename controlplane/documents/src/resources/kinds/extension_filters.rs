@@ -1,6 +1,7 @@
 //! The schemas of the filters that Corelane adds to those of the Gateway API, and of HTTPFilter.
 
 use super::enqueue::ENQUEUE;
+use super::fastcgi::FASTCGI;
 use super::header_rules::HEADER_RULES;
 use super::lua_filter::LUA;
 use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
@@ -450,6 +451,7 @@ pub(super) static KIND: Kind = Kind {
                     "StaticFiles",
                     "TryFiles",
                     "Lua",
+                    "FastCGI",
                 ]),
                 "Type of the filter.",
             ),
@@ -467,6 +469,7 @@ pub(super) static KIND: Kind = Kind {
             STATIC_FILES,
             TRY_FILES,
             LUA,
+            FASTCGI,
         ]),
         "The specification.",
     )],

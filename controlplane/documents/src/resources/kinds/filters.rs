@@ -5,6 +5,7 @@ use super::extension_filters::{
     CACHE, COMPRESSION, DIRECT_RESPONSE, ERROR_PAGES, HEADER_TEMPLATE, REGEX_REWRITE,
     REQUEST_OPTIONS, STATIC_FILES,
 };
+use super::fastcgi::FASTCGI;
 use super::header_rules::HEADER_RULES;
 use super::lua_filter::LUA;
 use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
@@ -216,6 +217,7 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
                 "StaticFiles",
                 "TryFiles",
                 "Lua",
+                "FastCGI",
             ],
             unsupported: &["ExternalAuth"],
         },
@@ -262,5 +264,6 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
     STATIC_FILES,
     TRY_FILES,
     LUA,
+    FASTCGI,
     unsupported("externalAuth", "remove it"),
 ]);

@@ -5,6 +5,7 @@ mod auth_policy;
 mod backend_tls_policy;
 mod enqueue;
 mod extension_filters;
+mod fastcgi;
 mod filters;
 mod gateway;
 mod grpc_route;

@@ -89,6 +89,7 @@ pub(super) fn read(
         "tryFiles" => Filter::TryFiles(reroute_filters::try_files(path, node, reader)?),
         "errorRoutes" => Filter::ErrorRoutes(reroute_filters::error_routes(path, node, reader)),
         "staticFiles" => Filter::StaticFiles(static_files(path, node, reader)?),
+        "fastCGI" => Filter::FastCgi(super::fastcgi::read(path, node, reader)?),
         "lua" => Filter::Lua(super::lua_filter::read(path, node, reader)),
         other => unreachable!("{other} has a schema and no reader"),
     })

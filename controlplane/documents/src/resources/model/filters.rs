@@ -10,7 +10,7 @@ use super::{BackendRef, ModelReader, RouteKind, Spanned, Value, http_route};
 use crate::resources::tree::Node;
 
 /// Each filter type, and the field that holds its settings.
-const FIELDS: [(&str, &str); 21] = [
+const FIELDS: [(&str, &str); 22] = [
     ("RequestMirror", "requestMirror"),
     ("RequestHeaderModifier", "requestHeaderModifier"),
     ("ResponseHeaderModifier", "responseHeaderModifier"),
@@ -32,13 +32,14 @@ const FIELDS: [(&str, &str); 21] = [
     ("TryFiles", "tryFiles"),
     ("ErrorRoutes", "errorRoutes"),
     ("Lua", "lua"),
+    ("FastCGI", "fastCGI"),
 ];
 
 /// The filter types that may appear more than once in a list.
 const REPEATABLE: [&str; 5] = ["ExtensionRef", "RegexRewrite", "Reroute", "TryFiles", "Lua"];
 /// The filter types that a `backendRef` cannot have.
-const ONLY_FOR_RULES: [&str; 6] =
-    ["Enqueue", "RequestOptions", "Reroute", "TryFiles", "ErrorRoutes", "Lua"];
+const ONLY_FOR_RULES: [&str; 7] =
+    ["Enqueue", "RequestOptions", "Reroute", "TryFiles", "ErrorRoutes", "Lua", "FastCGI"];
 /// The filter types whose settings all have defaults, and may be left out.
 const WITH_DEFAULTS: [&str; 3] = ["Cache", "Compression", "DirectResponse"];
 /// The filter types that a GRPCRoute supports.

@@ -9,6 +9,7 @@ mod backend_tls_policy;
 mod endpoint_slice;
 mod enqueue;
 mod extension_filters;
+mod fastcgi;
 mod filters;
 mod gateway;
 mod grpc_route;

@@ -1,0 +1,52 @@
+//! Explains the script and the parameters of a FastCGI request.
+
+use routing::config::fastcgi::FastCgi;
+use routing::config::template::Template;
+
+use super::Walk;
+use super::policies::PathSource;
+use super::rewrites::FilterRun;
+use crate::ProxyError;
+use crate::filter::{Filter, Verdict};
+use crate::policy::judged_paths::Scope;
+
+impl Walk<'_> {
+    /// Runs the rule's FastCGI filter, and lists its parameters.
+    pub(super) fn explain_fastcgi(
+        &mut self,
+        config: &FastCgi,
+        run: &mut FilterRun,
+    ) -> Result<(), ProxyError> {
+        let served = self.served;
+        let plan = served.rule_plans[run.rule.0 as usize].filters.as_ref();
+        let mut filters = plan.into_iter().flat_map(|it| it.chain(None));
+        let filter = filters.find(|it| matches!(it, Filter::FastCgi(_) | Filter::Invalid(_)));
+        let filter = filter.ok_or(ProxyError::NoFilter)?;
+
+        if let Verdict::CheckFile = self.run_filter(filter, run)? {
+            let script = &run.state.file_path;
+            self.judge_paths(
+                (run.port, run.rule),
+                PathSource::Rewrite { is_literal: false },
+                |paths, check| {
+                    paths.of_other_path(script, Scope::NamingPath, &mut Vec::new(), check)
+                },
+            )?;
+            self.run_filter(filter, run)?;
+        }
+
+        for (name, value) in run.state.fastcgi.parameters.iter() {
+            // The configuration's own text is no secret to its reader, but a client's headers may be.
+            let is_variable = |(own, template): &(String, Template)| {
+                own.as_bytes() == name && !template.is_literal()
+            };
+            let value: &[u8] = if config.parameters.iter().any(is_variable) {
+                b"(from a template)"
+            } else {
+                value
+            };
+            self.step("filters", format!("{}={}", name.escape_ascii(), value.escape_ascii()));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,230 @@
+//! The FastCGI filter. It finds the script of a request, and prepares the parameters that do not come
+//! from the request's headers. `h1::fastcgi` sends them.
+
+use std::sync::Arc;
+
+use base::time::Nanos;
+use http_codec::Version;
+use http_codec::fastcgi::Parameters;
+use http_codec::write::Scheme;
+use routing::config::extension_filters::{BodySpooling, RequestOptions};
+use routing::config::fastcgi::{self as config, SCRIPT_FILENAME};
+use routing::config::template::Variable;
+use routing::route::aliases::escaped;
+
+use super::edits::push_query;
+use super::static_files::file_name;
+use super::template::{Syntax, read_variable, render};
+use super::{PlanInputs, RequestContext, Verdict};
+use crate::error::ProxyError;
+use crate::files::{Lookup, Root};
+use crate::views::{BackendRequest, ClientRequest, RequestTarget};
+
+/// The spool's limit for one body, unless the rule sets its own.
+const DEFAULT_SPOOL_BYTES: u64 = 1 << 30;
+
+/// Makes the backends of a rule speak FastCGI.
+#[derive(Debug)]
+pub(crate) struct FastCgi {
+    config: config::FastCgi,
+    /// The directory in which the script must exist, if that is checked.
+    checked_root: Option<Arc<Root>>,
+    /// Whether a parameter names the script, so that the path does not.
+    has_fixed_script: bool,
+}
+
+/// The result of the filter for one request. Its buffers are reused.
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    /// Empty unless the request has passed the filter.
+    pub(crate) parameters: Parameters,
+    /// When the request first found the backlog of its backend's socket full.
+    pub(crate) queued_since: Option<Nanos>,
+    /// Whether the policies have allowed the script's own path.
+    is_checked: bool,
+}
+
+/// The parts of a normalized path.
+#[derive(Debug, PartialEq, Eq)]
+struct SplitPath<'a> {
+    script: &'a [u8],
+    /// The name that follows `script`, if that is a directory.
+    index: &'a [u8],
+    path_info: &'a [u8],
+}
+
+impl State {
+    #[inline]
+    pub(super) fn reset(&mut self) {
+        self.parameters.clear();
+        self.queued_since = None;
+        self.is_checked = false;
+    }
+}
+
+impl FastCgi {
+    pub(super) fn new(
+        mut config: config::FastCgi,
+        inputs: &mut PlanInputs<'_>,
+    ) -> Result<Self, ProxyError> {
+        if !inputs.paths.is_unrestricted && !inputs.paths.allows_fastcgi {
+            inputs.report(format_args!("cannot use FastCGI: the node needs --allow-fastcgi"));
+            return Err(ProxyError::FastCgiNotAllowed);
+        }
+
+        let has_fixed_script = config.parameters.iter().any(|(name, _)| name == SCRIPT_FILENAME);
+        let mut checked_root = None;
+        if config.checks_script && !has_fixed_script {
+            checked_root = Some(Arc::new(inputs.root(&config.root, &config.access)?));
+        }
+
+        // The backend has another working directory.
+        let root = std::path::absolute(&config.root).map_err(|_| ProxyError::NoFilter)?;
+        config.root = root.to_string_lossy().trim_end_matches('/').into();
+
+        Ok(Self { config, checked_root, has_fixed_script })
+    }
+
+    /// Turns the spool on. A script needs the length of a body before the body, and its worker must
+    /// not wait for a slow client.
+    pub(super) fn require_spool(options: &mut RequestOptions) {
+        let spooling = options.spooling.get_or_insert(BodySpooling {
+            max_request_bytes: None,
+            max_response_bytes: Some(DEFAULT_SPOOL_BYTES),
+        });
+        spooling.max_request_bytes.get_or_insert(DEFAULT_SPOOL_BYTES);
+    }
+
+    pub(super) fn on_request(&self, cx: &mut RequestContext<'_>) -> Verdict {
+        let target = BackendRequest::new(&cx.request, &cx.state.request).target();
+        let [decoded, name] = &mut cx.services.scratch;
+
+        decoded.clear();
+        decode(target.path, decoded);
+        if !is_safe(decoded) {
+            return Verdict::Fail(ProxyError::BadScriptPath);
+        }
+
+        let Some(split) = self.split(target.path) else {
+            return Verdict::Fail(ProxyError::NoFile);
+        };
+        let script_path = &mut cx.state.file_path;
+        script_path.clear();
+        script_path.extend_from_slice(split.script);
+        script_path.extend_from_slice(split.index);
+        script_path.dedup_by(|byte, previous| *byte == b'/' && *previous == b'/');
+        if script_path.as_slice() != target.path && !cx.state.fastcgi.is_checked {
+            cx.state.fastcgi.is_checked = true;
+            return Verdict::CheckFile;
+        }
+
+        name.clear();
+        let prefix = self.config.strip_prefix.as_bytes();
+        if !self.has_fixed_script && file_name(script_path, prefix, name).is_err() {
+            return Verdict::Fail(ProxyError::NoFile);
+        }
+        if let Some(root) = &self.checked_root {
+            let files = &mut cx.services.files;
+            let awaited = cx.state.files.lookup.take();
+            match awaited.or_else(|| files.look_up(root, name, cx.exchange, cx.now.mono)) {
+                None => return Verdict::Wait,
+                Some(Lookup::File(_)) => {}
+                Some(Lookup::Failed(error)) => return Verdict::Fail(error),
+                Some(_) => return Verdict::Fail(ProxyError::NoFile),
+            }
+        }
+
+        // The first value of a name wins.
+        let parameters = &mut cx.state.fastcgi.parameters;
+        let request = ClientRequest { path: target.path, query: target.query, ..cx.request };
+        parameters.clear();
+        for (name, template) in &self.config.parameters {
+            parameters.add_with(name, |out| {
+                render(template, (&request, Syntax::Raw), |_| &[], out);
+            });
+        }
+
+        parameters.add_with(SCRIPT_FILENAME, |out| {
+            out.extend_from_slice(self.config.root.as_bytes());
+            out.push(b'/');
+            out.extend_from_slice(name);
+        });
+        parameters.add_with("SCRIPT_NAME", |out| decode(script_path, out));
+        parameters.add_with("DOCUMENT_URI", |out| decode(script_path, out));
+        parameters.add_with("PATH_INFO", |out| decode(split.path_info, out));
+        parameters.add("DOCUMENT_ROOT", self.config.root.as_bytes());
+        add_request_parameters(parameters, &request);
+
+        Verdict::Continue
+    }
+
+    /// Finds the script in a path. `None` if the path names none.
+    fn split<'a>(&'a self, path: &'a [u8]) -> Option<SplitPath<'a>> {
+        let ending = self.config.split_path.as_bytes();
+        let is_script_end = |end: &usize| {
+            matches!(path.get(*end), None | Some(b'/')) && path[..*end].ends_with(ending)
+        };
+        if !ending.is_empty()
+            && let Some(end) = (1..=path.len()).find(is_script_end)
+        {
+            return Some(SplitPath { script: &path[..end], index: b"", path_info: &path[end..] });
+        }
+
+        let index = if path.ends_with(b"/") { self.config.index.as_bytes() } else { b"" };
+        let is_script = ending.is_empty() || !index.is_empty() || self.has_fixed_script;
+        is_script.then_some(SplitPath { script: path, index, path_info: b"" })
+    }
+}
+
+/// Adds the parameters that describe the client and its request (RFC 3875 section 4.1).
+fn add_request_parameters(parameters: &mut Parameters, request: &ClientRequest<'_>) {
+    let RequestTarget { path, query } = request.uri;
+    parameters.add_with("REQUEST_URI", |out| {
+        out.extend_from_slice(path);
+        push_query(out, query);
+    });
+    parameters.add("QUERY_STRING", request.query.unwrap_or_default());
+    parameters.add("REQUEST_SCHEME", request.scheme.name());
+    if request.scheme == Scheme::Https {
+        parameters.add("HTTPS", b"on");
+    }
+
+    let protocol = match request.head.version {
+        Version::Http10 => b"HTTP/1.0",
+        Version::Http11 => b"HTTP/1.1",
+        Version::Http2 => b"HTTP/2.0",
+    };
+    parameters.add("SERVER_PROTOCOL", protocol);
+    parameters.add("SERVER_SOFTWARE", b"corelane");
+    parameters.add("GATEWAY_INTERFACE", b"CGI/1.1");
+    // PHP's CGI program refuses to run without it.
+    parameters.add("REDIRECT_STATUS", b"200");
+
+    // Scripts read these without testing whether they exist.
+    parameters.add("REMOTE_PORT", b"");
+    parameters.add("SERVER_ADDR", b"");
+
+    for (name, variable) in [
+        ("SERVER_NAME", Variable::Host),
+        ("SERVER_PORT", Variable::Port),
+        ("REMOTE_ADDR", Variable::ClientAddress),
+        ("REMOTE_USER", Variable::Consumer),
+    ] {
+        parameters.add_with(name, |out| _ = read_variable(&variable, request, out));
+    }
+}
+
+/// Appends a path without its percent-encoding.
+fn decode(mut path: &[u8], out: &mut Vec<u8>) {
+    while let [first, ..] = path {
+        let (byte, len) = escaped(path).map_or((*first, 1), |byte| (byte, 3));
+        out.push(byte);
+        path = &path[len..];
+    }
+}
+
+/// Whether a decoded path can neither end a parameter early nor leave the root.
+fn is_safe(path: &[u8]) -> bool {
+    !path.iter().any(|byte| matches!(byte, 0 | b'\r' | b'\n'))
+        && !path.split(|byte| *byte == b'/').any(|segment| segment == b"..")
+}
