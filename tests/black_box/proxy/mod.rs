@@ -21,6 +21,7 @@ pub(crate) mod lua;
 mod misbehaving_peers;
 pub(crate) mod names;
 pub(crate) mod nginx;
+mod php;
 pub(crate) mod policies;
 mod response_cache;
 mod rls;

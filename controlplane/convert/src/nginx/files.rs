@@ -52,9 +52,13 @@ impl Converter<'_> {
             return Ok(self.responding(scope, Handler::status(403)));
         }
         let listed = scope.inherited(&["index"]).into_iter().flat_map(Directive::args);
+        let mut listed: Vec<_> = listed.collect();
+        // A last entry that is a path may depend on the request, as `/index.php$request_uri` does.
+        let fallback = listed.pop_if(|it| it.starts_with('/') && scope.constant(it).is_err());
+        let fallback = fallback.map(|it| scope.text(it).and_then(Target::path)).transpose()?;
         let mut index: Vec<String> =
-            listed.map(|it| scope.constant(it)).collect::<Result<_, _>>()?;
-        index.extend(index.is_empty().then(|| "index.html".into()));
+            listed.into_iter().map(|it| scope.constant(it)).collect::<Result<_, _>>()?;
+        index.extend((index.is_empty() && fallback.is_none()).then(|| "index.html".into()));
         let is_on = |name| scope.setting(name).is_some_and(|it| it.first() != "off");
         let precompressed = [("brotli_static", "br"), ("gzip_static", "gzip")].into_iter();
         for at in
@@ -80,7 +84,7 @@ impl Converter<'_> {
                 files.index = index.into_iter().filter(is_name).collect();
                 vec![Step::Rewrite(rewrite)]
             }
-            None => vec![index_step(&files.root, index)],
+            None => vec![index_step(&files.root, index, fallback)],
         };
         let mut action = Action { steps, ..self.responding(scope, Handler::Files(files)) };
         if scope.is_off("etag") {
@@ -129,10 +133,11 @@ impl Converter<'_> {
 }
 
 /// The step with which nginx looks for an index file.
-fn index_step(root: &FileRoot, mut index: Vec<String>) -> Step {
+fn index_step(root: &FileRoot, mut index: Vec<String>, fallback: Option<Target>) -> Step {
     let fixed =
         index.iter().position(|it| it.starts_with('/')).map(|at| index.split_off(at).remove(0));
-    let otherwise = fixed.map(|path| Target::Path(Text::of([Part::Text(path), SEARCH])));
+    let otherwise =
+        fixed.map(|path| Target::Path(Text::of([Part::Text(path), SEARCH]))).or(fallback);
     // The filter needs a path, and that of a directory names no file.
     index.extend(index.is_empty().then(String::new));
     Step::TryFiles(TryFiles {
