@@ -78,7 +78,8 @@ impl Converter<'_> {
             // The index file of a directory matches the same regular expression.
             Some(rewrite) => {
                 let is_name = |it: &String| !it.contains('/') && !it.starts_with('.');
-                if let Some(at) = scope.setting("index").filter(|_| !index.iter().all(is_name)) {
+                let are_names = fallback.is_none() && index.iter().all(is_name);
+                if let Some(at) = scope.setting("index").filter(|_| !are_names) {
                     self.report.error(at, "beside this alias, an index must be a plain name");
                 }
                 files.index = index.into_iter().filter(is_name).collect();
