@@ -21,6 +21,8 @@ pub struct Pebble {
     pub https: SocketAddr,
     /// The authority that signed the TLS certificate of Pebble's own ports.
     pub authority: Authority,
+    /// The MAC key of the external account `shop`, in base64url. If set, the CA requires a binding.
+    pub external_account_key: Option<&'static str>,
     directory: SocketAddr,
     management: SocketAddr,
     dns: SocketAddr,
@@ -51,6 +53,7 @@ impl Pebble {
             http,
             https,
             authority,
+            external_account_key: None,
             directory,
             management,
             dns,
@@ -71,10 +74,14 @@ impl Pebble {
     pub fn start(&mut self, lifetime: Duration) {
         self.stop();
         let (dir, Self { directory, management, .. }) = (&self.authority.dir, &*self);
+        let binding = self.external_account_key.map_or_else(String::new, |key| {
+            let keys = format!(r#""externalAccountMACKeys": {{"shop": "{key}"}}"#);
+            format!(r#""externalAccountBindingRequired": true, {keys},"#)
+        });
         let config = format!(
             r#"{{"pebble": {{"listenAddress": "{directory}", "managementListenAddress": "{management}",
             "certificate": "pebble.crt", "privateKey": "pebble.key", "httpPort": {}, "tlsPort": {},
-            "certificateValidityPeriod": {}, "domainBlocklist": ["blocked.test"]}}}}"#,
+            {binding} "certificateValidityPeriod": {}, "domainBlocklist": ["blocked.test"]}}}}"#,
             self.http.port(),
             self.https.port(),
             lifetime.as_secs()

@@ -204,7 +204,7 @@ impl<'s> Resolver<'s> {
     /// The API keys and users in a Secret.
     pub(super) fn credentials(&self, id: &Id) -> Option<Arc<Credentials>> {
         match &self.get(Kind::OpaqueSecret, id)?.content {
-            Content::Credentials(credentials, _) => Some(credentials.clone()),
+            Content::Credentials(credentials, ..) => Some(credentials.clone()),
             _ => None,
         }
     }

@@ -11,6 +11,7 @@ mod htpasswd;
 mod jwk;
 mod jwt;
 mod key_store;
+mod pem;
 mod secret;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ pub use htpasswd::{BasicCredentials, User, Users};
 pub use jwk::{KeySet, KeySetError};
 pub use jwt::{TokenError, TokenVerifier, VerifiedToken};
 pub use key_store::KeyStore;
+pub use pem::escaped_pem;
 pub use secret::{Credentials, EntryError, HTPASSWD};
 pub use webhook::{SigningKeyError, SigningKeys, SigningKeysByName, WebhookSignature};
 

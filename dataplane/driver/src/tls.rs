@@ -7,6 +7,7 @@
 
 mod acme;
 mod certificate;
+mod distinguished_name;
 mod identity;
 mod key_exchange;
 mod mesh;
@@ -16,10 +17,12 @@ mod resumption;
 mod servers;
 mod unverified;
 
+use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use routing::config::access::ClientAuthId;
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
@@ -34,6 +37,7 @@ pub(crate) use acme::ACME_PROTOCOL;
 pub use acme::AlpnChallenges;
 use certificate::certificates;
 pub use certificate::{Validity, normalize_pem};
+pub use distinguished_name::DistinguishedNames;
 pub use identity::{Certificates, Identity, IdentityError};
 pub use key_exchange::ServerConfigs;
 pub use mesh::{MeshTlsError, TrustBundle, mesh_server_config};
@@ -143,14 +147,64 @@ pub struct ServerOptions {
 /// # Errors
 /// A one-line message for the operator, if rustls rejects the options.
 pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, String> {
-    let wrong = |error: &dyn fmt::Display| format!("TLS cannot be set up: {error}");
+    server_config_with_hosts(options, HashMap::new())
+}
+
+/// The client certificate settings of one server name.
+#[derive(Debug)]
+pub struct HostOptions {
+    /// The ID that connections with these settings report.
+    pub id: ClientAuthId,
+    /// The CAs for client certificates.
+    pub clients: Arc<RootCertStore>,
+    /// Whether a client certificate is requested but optional.
+    pub is_client_auth_optional: bool,
+    /// Session ticket keys that no other settings share.
+    pub tickets: Tickets,
+}
+
+/// Like [`server_config`], with other client CAs for some server names. The names are in lowercase,
+/// and may begin with `*.`. A name without options has the listener's own.
+///
+/// # Errors
+/// A one-line message for the operator, if rustls rejects the options.
+pub fn server_config_with_hosts(
+    options: ServerOptions,
+    hosts: HashMap<String, Option<HostOptions>>,
+) -> Result<Arc<ServerConfigs>, String> {
     let ServerOptions { mut certificates, clients, is_client_auth_optional, within, tickets } =
         options;
     let challenges = std::mem::take(&mut certificates.challenges).server_config();
     let challenges = challenges.map_err(|error| wrong(&error))?;
     let certificates = Arc::new(certificates);
+
+    let mut configs =
+        build_configs(&certificates, clients, is_client_auth_optional, within, &tickets)?;
+    for (name, host) in hosts {
+        let build = |host: HostOptions| {
+            let HostOptions { id, clients, is_client_auth_optional, tickets } = host;
+            build_configs(&certificates, Some(clients), is_client_auth_optional, within, &tickets)
+                .map(|configs| configs.with_client_auth_id(id))
+        };
+        configs.add_host(&name, host.map(build).transpose()?);
+    }
+
+    Ok(Arc::new(configs.with_challenges(challenges)))
+}
+
+fn wrong(error: &dyn fmt::Display) -> String {
+    format!("TLS cannot be set up: {error}")
+}
+
+fn build_configs(
+    certificates: &Arc<Certificates>,
+    clients: Option<Arc<RootCertStore>>,
+    is_client_auth_optional: bool,
+    within: InnerProtocol,
+    tickets: &Tickets,
+) -> Result<ServerConfigs, String> {
     let groups: Vec<_> = provider().kx_groups.iter().map(|group| group.name()).collect();
-    let configs = ServerConfigs::new(&groups, within == InnerProtocol::Relayed, |groups| {
+    ServerConfigs::new(&groups, within == InnerProtocol::Relayed, |groups| {
         let mut provider = (*provider()).clone();
         provider.kx_groups.retain(|group| groups.contains(&group.name()));
         let provider = Arc::new(provider);
@@ -183,8 +237,7 @@ pub fn server_config(options: ServerOptions) -> Result<Arc<ServerConfigs>, Strin
         config.send_tls13_tickets = 1;
         config.max_early_data_size = MAX_SKIPPED_BYTES;
         Ok(config)
-    });
-    Ok(Arc::new(configs?.with_challenges(challenges)))
+    })
 }
 
 /// The requirements on a backend's certificate.

@@ -23,6 +23,7 @@ mod body_stream;
 mod buffering;
 mod buffers;
 mod cache;
+mod client_auth;
 mod context;
 mod date;
 mod dead_peers;

@@ -101,6 +101,9 @@ pub(super) fn admit(
     if !peer.is_trusted && peer.direction.is_none() {
         fields.omit_forwarding_headers(bytes);
     }
+    if peer.client_auth().is_some() {
+        fields.omit_where(bytes, crate::client_auth::is_certificate_header);
+    }
     Ok(())
 }
 

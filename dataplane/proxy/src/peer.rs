@@ -8,7 +8,10 @@ use driver::{ConnKey, Driver};
 use http_codec::write::{Address, Scheme};
 use limit::BucketHandle;
 use routing::config::LimitId;
+use routing::config::access::ClientAuthId;
 
+use super::client_auth::ClientAuth;
+use super::error::ProxyError;
 use super::mesh::Direction;
 
 /// The other end of a client connection.
@@ -37,6 +40,7 @@ struct Handshake {
     server_name: Option<Box<str>>,
     has_certificate: bool,
     identities: Box<[Box<str>]>,
+    client_auth: Option<Box<ClientAuth>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -78,10 +82,12 @@ impl Peer {
     pub(super) fn read_handshake(&self, driver: &impl Driver, key: ConnKey) {
         self.tls.get_or_init(|| {
             let identities = driver.certificate(key).into_iter().flat_map(driver::tls::identities);
+            let client_auth = |id| Box::new(ClientAuth::new(id, driver.certificate(key)));
             Box::new(Handshake {
                 server_name: driver.server_name(key).map(Box::from),
                 has_certificate: driver.certificate(key).is_some(),
                 identities: identities.collect(),
+                client_auth: driver.client_auth_id(key).map(client_auth),
             })
         });
     }
@@ -90,6 +96,32 @@ impl Peer {
     #[inline]
     pub(super) fn server_name(&self) -> Option<&str> {
         self.tls.get()?.server_name.as_deref()
+    }
+
+    /// The outcome of the handshake, if the server name has its own client CAs.
+    #[inline]
+    pub(super) fn client_auth(&self) -> Option<&ClientAuth> {
+        self.tls.get()?.client_auth.as_deref()
+    }
+
+    /// Checks that the handshake was for `host`, and had the settings `required`.
+    pub(super) fn check_client_auth(
+        &self,
+        required: ClientAuthId,
+        host: &[u8],
+    ) -> Result<(), ProxyError> {
+        if self.scheme == Scheme::Http {
+            return Err(ProxyError::Denied);
+        }
+
+        let name = self.server_name().unwrap_or_default().trim_end_matches('.');
+        let host = host.strip_suffix(b".").unwrap_or(host);
+        let is_verified = self.client_auth().is_some_and(|auth| auth.id == required);
+        if is_verified && host.eq_ignore_ascii_case(name.as_bytes()) {
+            Ok(())
+        } else {
+            Err(ProxyError::Misdirected)
+        }
     }
 
     /// Whether the client has presented a certificate, with or without names.

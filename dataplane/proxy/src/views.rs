@@ -49,6 +49,8 @@ pub(super) struct ClientRequest<'a> {
     pub(super) client_address: &'a [u8],
     /// The names in the client's certificate.
     pub(super) identities: &'a [Box<str>],
+    /// The outcome of the handshake, if the server name has its own client CAs.
+    pub(super) client_auth: Option<&'a crate::client_auth::ClientAuth>,
     /// The client's identity as established by the AuthPolicies.
     pub(super) identity: &'a Identity,
     /// The route's `namespace/name`.
@@ -195,6 +197,7 @@ impl<'a> Routed<'a> {
             port: port.or(head.port),
             client_address: exchange.client_address.text(),
             identities: peer.identities(),
+            client_auth: peer.client_auth(),
             identity: exchange.identity(),
             route: served.config.rule(self.rule).route_bytes(),
             id: exchange.request.id_text(),

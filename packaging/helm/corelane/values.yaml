@@ -68,6 +68,8 @@ gateway:
     nginxHeaders: false
     # Denies an Ingress whose snippets have include, rewrite, try_files or other unsupported routing.
     strictSnippets: false
+    # Enforces the annotations limit-rps, limit-rpm and limit-connections.
+    rateLimits: false
   # Listeners use this host. The port itself is for HTTP. '[::]:8080' adds IPv6.
   listen: 0.0.0.0:8080
   # Threads of the proxy in each pod.

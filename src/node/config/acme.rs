@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use controlplane::ControlPlane;
-use net::acme::{AcmeSettings, DEFAULT_DIRECTORY};
+use net::acme::{AcmeSettings, DEFAULT_DIRECTORY, ExternalAccount};
 
 use crate::node::config::listeners::default_of;
 use crate::node::config::upstream_tls;
@@ -30,6 +30,12 @@ pub(crate) struct AcmeOptions {
     /// `present` or `cleanup`, the name of the record, and its value.
     #[arg(long, help_heading = TLS, value_name = "COMMAND", requires = "acme", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     acme_dns_hook: Option<String>,
+    /// Key identifier for external account binding, which CAs such as ZeroSSL require.
+    #[arg(long, help_heading = TLS, value_name = "ID", requires_all = ["acme", "acme_eab_key_file"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    acme_eab_kid: Option<String>,
+    /// File with the MAC key of --acme-eab-kid, in base64url.
+    #[arg(long, help_heading = TLS, value_name = "FILE", requires_all = ["acme", "acme_eab_kid"])]
+    acme_eab_key_file: Option<PathBuf>,
 }
 
 fn email(text: &str) -> Result<String, &'static str> {
@@ -60,11 +66,13 @@ pub(crate) fn https_default(http: Option<Listen>) -> SocketAddr {
 /// Builds the ACME settings from the flags; `None` without `--acme`.
 pub(crate) fn settings(options: &ServeOptions) -> Option<AcmeSettings> {
     let flags = &options.acme;
+    let binding = flags.acme_eab_kid.clone().zip(flags.acme_eab_key_file.clone());
     Some(AcmeSettings {
         email: flags.email.clone()?,
         directory: flags.acme_directory.clone(),
         trusted: upstream_tls::trusted_for("--acme-ca", flags.acme_ca.clone()),
         dns_hook: flags.acme_dns_hook.clone(),
+        external_account: binding.map(|(key_id, key_file)| ExternalAccount { key_id, key_file }),
         has_http: options.http != Some(Listen::Off),
     })
 }
@@ -126,6 +134,9 @@ mod tests {
         for flags in [
             "--acme example.com",
             "--acme a@example.com --kubernetes",
+            "--acme a@example.com --acme-eab-kid id",
+            "--acme a@example.com --acme-eab-key-file key",
+            "--acme-eab-kid id --acme-eab-key-file key",
             "--acme a@example.com --acme-directory ca.example.com",
             "--acme-directory https://ca.example.com",
             "--https 127.0.0.1:443",

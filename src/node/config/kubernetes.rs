@@ -62,6 +62,10 @@ pub(crate) struct KubernetesOptions {
     /// rewrite, try_files or location. Default: it is served without them, and gets an Event.
     #[arg(long, help_heading = HEADING, requires = "ingress_class")]
     ingress_strict_snippets: bool,
+    /// Enforce the annotations limit-rps, limit-rpm and limit-connections of Ingresses. Default: they
+    /// have no effect, and get an Event.
+    #[arg(long, help_heading = HEADING, requires = "ingress_class")]
+    ingress_rate_limits: bool,
     /// Control plane of the mesh, as SERVICE.NAMESPACE.svc:PORT. The gateway then calls pods that have a
     /// sidecar with mutual TLS, as its service account. It must run in the control plane's namespace.
     #[arg(long, help_heading = HEADING, value_name = "HOST:PORT", requires_all = ["kubernetes", "mesh_token"], conflicts_with = "mesh", value_parser = mesh_address)]
@@ -191,6 +195,7 @@ pub(crate) fn start(
             ingress_classes: flags.ingress_class.clone(),
             has_nginx_headers: flags.ingress_nginx_headers,
             has_strict_snippets: flags.ingress_strict_snippets,
+            has_rate_limits: flags.ingress_rate_limits,
             fixed_ports: bound.chain(default).collect(),
             mesh: (flags.join_mesh.clone().zip(flags.mesh_token.clone())).map(
                 |((service, address), token_file)| MeshAccess {

@@ -163,6 +163,7 @@ struct Read {
     taken: PortRegistry,
     keyspace: Keyspace,
     certificates: Vec<ListenerCertificate>,
+    host_client_auth: Vec<documents::compile::HostClientAuth>,
     backend_tls: Vec<BackendTls>,
     jobs: Jobs,
     /// The revision of a configuration that was applied through the admin API; 0 for one from
@@ -314,6 +315,7 @@ impl Reload {
         let served = listeners.serve(loaded.config, &mut self.endpoints, &inputs)?;
         let Loaded { keyspace, certificates, backend_tls, jobs, summary, listed, .. } = loaded;
         let read = Read {
+            host_client_auth: loaded.host_client_auth,
             served,
             listeners,
             inputs,
@@ -334,6 +336,7 @@ impl Reload {
         // Certificates first, because the new routes may enable TLS on a listener.
         let are_from_files = matches!(read.source, DocumentSource::Files(_));
         let uses_tls = read.listeners.tls_ports();
+        self.certificates.host_clients.set(read.host_client_auth)?;
         self.certificates.follow(uses_tls, read.certificates, are_from_files)?;
         let wanted = dns::of(read.served.config());
         self.serve_next(read.served)?;

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use support::certificates::Authority;
+use support::certificates::{Authority, Certificate};
 use support::http_client::HttpClient;
 use support::http_server::{Line, ScriptRequest, Upstream};
 use support::kubernetes::{ApiServer, LIMIT, Process, SYSTEM, endpoint_slice};
@@ -28,7 +28,7 @@ fn add_ingress(api: &ApiServer, name: &str, (path, service): (&str, &str), annot
         "ingressClassName": "corelane",
         "rules": [{"host": format!("{name}.test"), "http": {"paths": paths}}],
     });
-    if name == "secure" {
+    if name.starts_with("secure") {
         spec["tls"] = json!([{"secretName": "secure"}]);
     }
     let annotations: Value = annotations.iter().map(annotation).collect();
@@ -50,7 +50,7 @@ fn ingresses_are_served_with_their_annotations() {
     let machines = Machines::new(1);
     machines.on(0, || {
         let (api, _backends) = (ApiServer::start(), start_backends());
-        api.install_chart("corelane", &[]);
+        api.install_chart("corelane", &["gateway.ingress.rateLimits=true"]);
         let balancer = json!({"loadBalancer": {"ingress": [{"hostname": "lb.test"}]}});
         api.set_status("Service", &format!("{SYSTEM}/corelane"), &balancer);
         let _gateway = api.run(&api.container_of("corelane")).started();
@@ -63,6 +63,8 @@ fn ingresses_are_served_with_their_annotations() {
         keeps_request_values_in_their_place_in_auth_urls(&api);
         limits_only_the_pauses_of_a_response(&api);
         uses_tls_on_both_sides(&api);
+        verifies_the_clients_of_each_host(&api);
+        limits_the_rate_of_each_client(&api);
     });
 }
 
@@ -269,4 +271,83 @@ fn uses_tls_on_both_sides(api: &ApiServer) {
             .contains("s_server")
             .to_string()
     });
+}
+
+/// Sends a GET with curl to the server name `NAME.test`. Returns the echoed request and the status.
+fn get_with_certificate(name: &str, own: Option<&Certificate>, headers: &[&str]) -> String {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--insecure", "--noproxy", "*", "--write-out", "%{http_code}"]);
+    curl.args(["--connect-to", &format!("::{}", on_machine(0, 443))]);
+    curl.args(headers.iter().flat_map(|header| ["--header", *header]));
+    if let Some(own) = own {
+        curl.arg("--cert").arg(&own.certificate).arg("--key").arg(&own.key);
+    }
+
+    let output = tools::run(curl.arg(format!("https://{name}.test/")), LIMIT);
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+fn verifies_the_clients_of_each_host(api: &ApiServer) {
+    let first = Authority::new();
+    let second = Authority::new();
+    for (name, authority) in [("shop/first", &first), ("shop/second", &second)] {
+        let data = json!({"ca.crt": fs::read_to_string(authority.file()).expect("PEM")});
+        api.apply("Secret", name, &format!("stringData: {data}"));
+    }
+    let ada = first.issue("ada", "ada");
+    let bob = second.issue("bob", "bob");
+
+    let required = ["auth-tls-secret=shop/first", "auth-tls-pass-certificate-to-upstream=true"];
+    add_ingress(api, "secure-a", ("/", "a"), &required);
+    let optional = ["auth-tls-secret=shop/second", "auth-tls-verify-client=optional"];
+    add_ingress(api, "secure-b", ("/", "a"), &[optional[0], optional[1], "ssl-redirect=false"]);
+    let status = |name: &str, own: Option<&Certificate>, headers: &[&str]| {
+        let text = get_with_certificate(name, own, headers);
+        text[text.len() - 3..].to_owned()
+    };
+    await_result("the first host", "200", || status("secure-a", Some(&ada), &[]));
+    await_result("the second host", "200", || status("secure-b", Some(&bob), &[]));
+
+    let own_headers = ["ssl-client-verify: mine", "ssl-client-cert: mine", "ssl-client-x: mine"];
+    let head = get_with_certificate("secure-a", Some(&ada), &own_headers);
+    assert_eq!(http::header(&head, "ssl-client-verify"), Some("SUCCESS"));
+    assert_eq!(http::header(&head, "ssl-client-subject-dn"), Some("CN=ada"));
+    assert_eq!(http::header(&head, "ssl-client-issuer-dn"), Some("CN=authority"));
+    assert!(head.contains("-----BEGIN%20CERTIFICATE-----%0A") && !head.contains("mine"), "{head}");
+    let head = get_with_certificate("secure-b", None, &own_headers);
+    assert_eq!(http::header(&head, "ssl-client-verify"), Some("NONE"));
+    assert!(!head.contains("mine"), "{head}");
+
+    assert_eq!(status("secure-a", None, &[]), "000");
+    assert_eq!(status("secure-a", Some(&bob), &[]), "000");
+    assert_eq!(status("secure-b", Some(&bob), &["Host: secure-a.test"]), "421");
+    assert_eq!(status("secure", None, &["Host: secure-a.test"]), "421");
+    await_outcome(on_machine(0, 80), "secure-a.test/", "308");
+    await_outcome(on_machine(0, 80), "secure-b.test/", "403");
+
+    let ticket = second.dir.path("ticket");
+    let is_resumed = |name: &str, ticket_flag: &str| {
+        let mut client = Command::new("openssl");
+        client.args(["s_client", "-tls1_2", "-servername", name, ticket_flag]).arg(&ticket);
+        client.arg("-connect").arg(on_machine(0, 443).to_string());
+        client.arg("-cert").arg(&bob.certificate).arg("-key").arg(&bob.key);
+        String::from_utf8_lossy(&tools::run(&mut client, LIMIT).stdout).contains("Reused,")
+    };
+    assert!(!is_resumed("secure-b.test", "-sess_out"));
+    assert!(is_resumed("secure-b.test", "-sess_in"));
+    assert!(!is_resumed("secure-a.test", "-sess_in"));
+}
+
+fn limits_the_rate_of_each_client(api: &ApiServer) {
+    let status = |url: &str| get(on_machine(0, 80), url, &[]).unwrap_or_default().status;
+    let limits = ["limit-rpm=1", "limit-burst-multiplier=2", "limit-connections=5"];
+    add_ingress(api, "limited", ("/", "a"), &limits);
+    await_outcome(on_machine(0, 80), "limited.test/", "a");
+    assert_eq!([(); 2].map(|()| status("limited.test/other")), [200; 2]);
+    await_outcome(on_machine(0, 80), "limited.test/", "503");
+
+    let exempt = format!("limit-whitelist={}/24", machines::address(0));
+    add_ingress(api, "exempt", ("/", "a"), &["limit-rpm=1", &exempt]);
+    await_outcome(on_machine(0, 80), "exempt.test/", "a");
+    assert_eq!([(); 10].map(|()| status("exempt.test/")), [200; 10]);
 }

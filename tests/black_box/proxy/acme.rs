@@ -117,6 +117,28 @@ on_each_driver!(
 );
 
 #[test]
+fn an_account_is_bound_to_an_external_one() {
+    const KEY: &str = "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0LXNlY3JldC0_Pz4";
+    let mut ca = Pebble::stopped();
+    ca.external_account_key = Some(KEY);
+    ca.start(DAY);
+    let upstream = Upstream::start();
+    let options = || proxied(Options::default(), &["a.test"], &upstream);
+
+    let unbound = Node::start_with(ca.options(options(), free_address(), free_address()));
+    eventually("the failure names the flags", LIMIT, || {
+        unbound.output().contains("--acme-eab-kid and --acme-eab-key-file")
+    });
+
+    let dir = Folder::new();
+    let file = dir.write("key", &format!("{KEY}=\n")).display().to_string();
+    let bound = options().arg("--acme-eab-kid=shop").arg("--acme-eab-key-file").arg(file);
+    let node = Node::start_with(reachable(&ca, bound));
+    wait_for(&ca, ca.https, "a.test");
+    assert!(!node.output().contains(KEY));
+}
+
+#[test]
 fn wildcards_use_the_dns_hook() {
     let (ca, upstream) = (Pebble::new(), Upstream::start());
     let options = proxied(Options::default(), &["*.a.test"], &upstream);

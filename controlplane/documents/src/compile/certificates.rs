@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use routing::config::Protocol;
+use routing::config::access::ClientAuthId;
 
 use crate::resources::model::{
     CertificateFiles, Gateway, GatewayListener, Id, Model, ReferenceGrant, Secret,
@@ -33,6 +34,28 @@ pub struct ListenerCertificate {
     pub location: SourceLocation,
     /// Client CAs in PEM and their source location, if clients need a certificate.
     pub clients: Option<(String, SourceLocation)>,
+}
+
+/// The client certificate settings of one server name, which replace those of its port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostClientAuth {
+    /// Port of the listener.
+    pub port: u16,
+    /// The server name, which may begin with `*.`. The most specific one applies.
+    pub hostname: String,
+    /// `None` exempts the name from the settings of a wildcard.
+    pub ca: Option<ClientCa>,
+}
+
+/// The CAs that verify the clients of one host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientCa {
+    /// The ID that the host's rules require of a connection.
+    pub id: ClientAuthId,
+    /// The CA certificates in PEM.
+    pub pem: String,
+    /// Whether clients without a certificate are admitted, too.
+    pub is_optional: bool,
 }
 
 /// The source of a listener's certificate and key.

@@ -39,7 +39,7 @@ pub use backend_tls::BackendTls;
 pub(crate) use backend_tls::backend_tls;
 pub use backends::backend;
 pub(crate) use certificates::certificates;
-pub use certificates::{CertificateSource, ListenerCertificate};
+pub use certificates::{CertificateSource, ClientCa, HostClientAuth, ListenerCertificate};
 pub use extensions::{Extensions, resolve_extensions};
 pub use gateway_policies::{GatewayPolicies, ListenerPolicies};
 pub use listeners::common as common_hostname;

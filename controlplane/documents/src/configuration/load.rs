@@ -71,6 +71,8 @@ pub struct Loaded {
     pub proxy: String,
     /// Certificates of TLS listeners, not yet validated.
     pub certificates: Vec<ListenerCertificate>,
+    /// The hosts of Ingresses that have their own client CAs.
+    pub host_client_auth: Vec<crate::compile::HostClientAuth>,
     /// TLS settings of the backends that use TLS.
     pub backend_tls: Vec<BackendTls>,
     /// The Secrets and issuers of the AuthPolicies.
@@ -99,6 +101,7 @@ impl Loaded {
             conflicts: Vec::new(),
             proxy: String::new(),
             certificates: Vec::new(),
+            host_client_auth: Vec::new(),
             backend_tls: Vec::new(),
             auth: AuthSources::default(),
             session_key: String::new(),
@@ -318,6 +321,7 @@ pub(crate) fn finish(
                 config,
                 session_key: String::new(),
                 passthrough_ports,
+                host_client_auth: Vec::new(),
                 example,
                 proxy_settings,
                 keyspace,

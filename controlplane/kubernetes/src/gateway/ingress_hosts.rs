@@ -15,6 +15,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 
 use super::Settings;
+use super::ingress_client_auth::ProtectedHosts;
 use super::listener::{ServerTls, Transport};
 use super::listeners::Listeners;
 use crate::kind::Kind;
@@ -23,7 +24,7 @@ use crate::status::Problem;
 use crate::store::Resolver;
 
 const HTTP_PORT: u16 = 80;
-const HTTPS_PORT: u16 = 443;
+pub(super) const HTTPS_PORT: u16 = 443;
 
 /// An Ingress of a served IngressClass, with the problems found when resolving it against other
 /// objects.
@@ -115,7 +116,7 @@ impl<'s> Claims<'s> {
     }
 
     /// Checks that no listener of a Gateway gets the requests for the host on this port.
-    fn check_listeners(&self, port: u16, host: Option<&str>) -> Result<(), Problem> {
+    pub(super) fn check_listeners(&self, port: u16, host: Option<&str>) -> Result<(), Problem> {
         let Some(host) = host else { return Ok(()) };
         let covers =
             |own: u16, name: &str| own == port && common_hostname(host, Some(name)) == Some(host);
@@ -250,6 +251,7 @@ pub(super) fn closed_hosts<'s>(
 pub(super) fn denied_hosts<'s>(
     ingresses: &[IngressState<'s>],
     has_strict_snippets: bool,
+    client_auth: &ProtectedHosts<'_>,
 ) -> BTreeMap<Option<&'s str>, (&'s Id, &'s str)> {
     let (mut owners, mut denied) = (HashMap::new(), BTreeMap::new());
     let mains = || ingresses.iter().filter(|it| it.spec.canary.is_none());
@@ -257,12 +259,13 @@ pub(super) fn denied_hosts<'s>(
         let snippet = spec.routing_snippets.iter().find(|key| key.ends_with("server-snippet"));
         let restriction =
             spec.host_restriction.as_ref().or(snippet.filter(|_| has_strict_snippets));
+        let restriction = restriction.map(String::as_str).or(client_auth.failure(&object.id));
         for host in spec.hosts.iter().map(Option::as_deref) {
             let owner = *owners.entry(host).or_insert(&object.id.namespace);
             if let Some(key) = restriction
                 && *owner == object.id.namespace
             {
-                denied.entry(host).or_insert((&object.id, key.as_str()));
+                denied.entry(host).or_insert((&object.id, key));
             }
         }
     }
@@ -292,8 +295,8 @@ fn pem_files<'s>(resolver: &Resolver<'s>, secret: &Id) -> Option<(&'s [u8], &'s 
     let object =
         [Kind::Secret, Kind::OpaqueSecret].into_iter().find_map(|it| resolver.get(it, secret));
     match &object?.content {
-        Content::KeyPair { certificate, key }
-        | Content::Credentials(_, Some([certificate, key])) => Some((certificate, key)),
+        Content::KeyPair { certificate, key, .. }
+        | Content::Credentials(_, Some([certificate, key]), _) => Some((certificate, key)),
         _ => None,
     }
 }

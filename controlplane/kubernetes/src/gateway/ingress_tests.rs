@@ -638,3 +638,74 @@ fn a_port_can_be_a_target_port_and_a_tls_secret_can_be_opaque() {
     assert!(fixture.ingress("shop", &[("rewrite-target", "/v1$uri")], shop).is_empty());
     fixture.expect(&[("https://shop.test/", "a")]);
 }
+
+/// The names and bursts of all rate limits.
+fn bursts(fixture: &Fixture) -> Vec<String> {
+    let config = fixture.config();
+    let limits = (0..config.limits()).map(|id| config.limit(routing::config::LimitId(id)));
+    limits.map(|limit| format!("{} {}", limit.name(), limit.burst())).collect()
+}
+
+#[test]
+fn rate_limits_need_their_flag() {
+    let mut fixture = fixture();
+    let shop = || spec("shop.test", &["/ a", "/b b"]);
+    let annotations = [("limit-rps", "2"), ("limit-whitelist", "192.0.2.0/24")];
+    assert_eq!(fixture.ingress("shop", &annotations, shop()), ["UnsupportedAnnotation"; 2]);
+    assert!(bursts(&fixture).is_empty());
+    fixture.expect(&[("http://shop.test/", "a")]);
+
+    fixture.options().has_rate_limits = true;
+    let annotations = [("limit-rps", "2"), ("limit-rpm", "0"), ("limit-connections", "3")];
+    assert!(fixture.ingress("shop", &annotations, shop()).is_empty());
+    assert_eq!(
+        bursts(&fixture),
+        ["ingress/ns/shop/limit-rps 11", "ingress/ns/shop/limit-connections 3"]
+    );
+
+    let largest = [("limit-rpm", "10000000"), ("limit-burst-multiplier", "400")];
+    assert!(fixture.ingress("shop", &largest, shop()).is_empty());
+    for malformed in [("limit-rps", "2/s"), ("limit-rpm", "-1"), ("limit-allowlist", "office")] {
+        assert_eq!(fixture.ingress("shop", &[malformed], shop()), ["InvalidAnnotation"]);
+        fixture.expect(&[("http://shop.test/", "500")]);
+    }
+}
+
+/// The number of rules that require a handshake with a client CA.
+fn verified_rules(fixture: &Fixture) -> usize {
+    let config = fixture.config();
+    let filters = (0..config.rules()).filter_map(|id| config.rule(RuleId(id)).filters());
+    filters.filter(|it| it.access.iter().any(|access| access.client_auth.is_some())).count()
+}
+
+#[test]
+fn only_the_owner_of_a_host_sets_its_client_ca() {
+    let mut fixture = fixture();
+    for name in ["ca", "second", "other/ca"] {
+        fixture.apply(Kind::OpaqueSecret, name, json!({"data": {"ca.crt": "Y2E="}}));
+    }
+    let own = ("auth-tls-secret", "ns/ca");
+
+    fixture.ingress("api", &[], spec("shop.test", &["/api a"]));
+    let foreign = [("auth-tls-secret", "other/ca")];
+    assert_eq!(
+        fixture.ingress("other/x", &foreign, spec("shop.test", &["/x a"])),
+        ["AccessDenied"]
+    );
+    fixture.expect(&[("http://shop.test/api", "a"), ("http://shop.test/x", "403")]);
+    assert_eq!(verified_rules(&fixture), 0);
+
+    assert!(fixture.ingress("web", &[own], spec("shop.test", &["/web a"])).is_empty());
+    assert_eq!(verified_rules(&fixture), 3, "/api, /web and the unmatched requests");
+    let second = [("auth-tls-secret", "ns/second")];
+    assert_eq!(fixture.ingress("b", &second, spec("shop.test", &["/b b"])), ["AccessDenied"]);
+    fixture.expect(&[("http://shop.test/b", "403"), ("http://shop.test/x", "403")]);
+
+    assert_eq!(fixture.ingress("blog", &foreign, spec("blog.test", &["/ a"])), ["AccessDenied"]);
+    assert_eq!(fixture.ingress("all", &[own], spec("", &["/ c"])), ["AccessDenied"]);
+    fixture.expect(&[("http://blog.test/", "403"), ("http://else.test/", "403")]);
+
+    let unsupported = [own, ("auth-tls-match-cn", "CN=ada")];
+    fixture.ingress("web", &unsupported, spec("shop.test", &["/web a"]));
+    fixture.expect(&[("http://shop.test/api", "403"), ("http://shop.test/web", "403")]);
+}

@@ -1,18 +1,22 @@
 //! Converts Ingress paths into proxy routes, and reports their status.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use documents::compile::lay_out_rule;
 use documents::resources::model::{Id, RouteKind};
 use routing::config::access::Access;
 use routing::config::auth::Auth;
-use routing::config::extension_filters::{DirectResponse, PathDecoding, RegexRewrite};
+use routing::config::extension_filters::{
+    DirectResponse, PathDecoding, RegexRewrite, RequestOptions,
+};
 use routing::config::filters::{Filter, Filters, PathChange, Redirect};
-use routing::config::input::{self, Match, Path, Rule};
+use routing::config::input::{self, Limit, Match, Path, Rule};
 use routing::config::template::{Part, Template, Variable};
 use routing::route::aliases::has_decoded_form;
 
+use super::ingress_client_auth::ProtectedHosts;
 use super::ingress_hosts::{Claims, IngressState, SharedListeners, closed_hosts, denied_hosts};
+use super::ingress_limits::LimitIndex;
 use super::listeners::Listeners;
 use super::routes::Routes;
 use super::{GatewayOptions, Settings, ingress_headers};
@@ -35,6 +39,7 @@ fn path_key<'s>(object: &'s Object, path: &'s IngressPath) -> PathKey<'s> {
 pub(super) fn add_ingresses<'s>(
     routes: &mut Routes<'_, 's>,
     listeners: &mut Listeners<'s>,
+    limits: &mut Vec<Limit>,
     settings: &Settings,
 ) -> Vec<Report> {
     let state = |object: &'s Object| match &object.content {
@@ -51,7 +56,14 @@ pub(super) fn add_ingresses<'s>(
     let claims = Claims::new(&routes.served, &routes.inputs, listeners);
     let shared =
         SharedListeners::open(&mut ingresses, (&claims, routes.resolver, settings), listeners);
-    let mut layout = IngressLayout::new(routes, shared, &ingresses, &claims, settings);
+
+    let options = &settings.options;
+    let protected = ProtectedHosts::new(&mut ingresses, &claims, routes.resolver, &*options.proxy);
+    listeners.host_client_auth = protected.tls_settings(&ingresses, &listeners.inputs);
+    let limits = LimitIndex::new(&mut ingresses, limits, options.has_rate_limits);
+
+    let mut layout =
+        IngressLayout::new(routes, shared, &ingresses, &claims, protected, limits, settings);
     for ingress in &mut ingresses {
         match ingress.spec.canary {
             Some(_) => layout.check_canary(ingress),
@@ -71,6 +83,8 @@ struct IngressLayout<'r, 'a, 's> {
     listeners: SharedListeners<'s>,
     has_nginx_headers: bool,
     has_strict_snippets: bool,
+    protected: ProtectedHosts<'s>,
+    limits: LimitIndex<'s>,
     /// Hosts that have a regex path, excluding hosts that Gateway API routes also serve.
     hosts_with_patterns: HashSet<Option<&'s str>>,
     /// The largest [`IngressPath::growth`] of each host.
@@ -100,6 +114,8 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         listeners: SharedListeners<'s>,
         ingresses: &[IngressState<'s>],
         claims: &Claims<'_>,
+        protected: ProtectedHosts<'s>,
+        limits: LimitIndex<'s>,
         settings: &Settings,
     ) -> Self {
         let GatewayOptions { has_nginx_headers, has_strict_snippets, .. } = settings.options;
@@ -111,7 +127,9 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             hosts_with_patterns: HashSet::new(),
             max_growths: HashMap::new(),
             closed_hosts: closed_hosts(ingresses, claims),
-            denied_hosts: denied_hosts(ingresses, has_strict_snippets),
+            denied_hosts: denied_hosts(ingresses, has_strict_snippets, &protected),
+            protected,
+            limits,
             prefixes: HashSet::new(),
             main_paths: HashSet::new(),
             canaries: HashMap::new(),
@@ -135,6 +153,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
                 }
             }
         }
+        layout.closed_hosts.retain(|host| layout.protected.verifier(host).is_none());
         layout
     }
 
@@ -181,6 +200,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             }
         }
         self.deny_unmatched(ingress, claims);
+        self.protect_unmatched(ingress, claims);
         for (host, mut rules) in hosts {
             if host.is_some_and(|host| self.closed_hosts.remove(host)) {
                 let rules = HostRules { http: vec![not_found()], https: vec![not_found()] };
@@ -222,6 +242,27 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         }
     }
 
+    /// Responds with 404 to the requests that match no path of the hosts whose client CA this
+    /// Ingress sets. They would otherwise reach other hosts' paths, even without a certificate.
+    fn protect_unmatched(&mut self, ingress: &mut IngressState<'s>, claims: &Claims<'_>) {
+        let IngressState { object, spec, .. } = *ingress;
+        let hosts: BTreeSet<&str> = spec.hosts.iter().filter_map(Option::as_deref).collect();
+        for host in hosts {
+            if self.protected.verifier(host) != Some(&object.id)
+                || self.denied_hosts.contains_key(&Some(host))
+                || !claims.routes_of(Some(host)).is_empty()
+            {
+                continue;
+            }
+
+            let mut rule = not_found();
+            self.protected.protect(ingress, Some(host), &mut rule);
+            let rules = HostRules { http: vec![rule.clone()], https: vec![rule] };
+            let created_us = object.created_us + 3 * DEFAULT_BACKEND_DELAY_US;
+            self.add_host(ingress, Some(host), created_us, rules);
+        }
+    }
+
     /// The policy that denies a path because its host is closed. Adds the Event for that.
     fn host_denial(
         &self,
@@ -232,7 +273,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         let &(cause, key) = self.denied_hosts.get(&host).filter(|_| !path.is_challenge())?;
         if *cause != ingress.object.id {
             let message = format!(
-                "{key} of the Ingress {cause} restricts access to all of {}, and is not supported; \
+                "{key} of the Ingress {cause} restricts access to all of {}, and cannot be served; \
                  all requests get 403",
                 host.unwrap_or("*")
             );
@@ -294,7 +335,8 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
             }
             rules
         };
-        let rules = with_denial(self.forwarding_rules(ingress, path, &matches, &path.auth.https));
+        let rules =
+            with_denial(self.forwarding_rules(ingress, host, path, &matches, &path.auth.https));
         all.https.extend(rules.iter().cloned());
         let is_redirected = match path.https_redirect {
             HttpsRedirect::Never => false,
@@ -304,9 +346,13 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         if !is_redirected {
             return all.http.extend(match path.auth.http == path.auth.https {
                 true => rules,
-                false => {
-                    with_denial(self.forwarding_rules(ingress, path, &matches, &path.auth.http))
-                }
+                false => with_denial(self.forwarding_rules(
+                    ingress,
+                    host,
+                    path,
+                    &matches,
+                    &path.auth.http,
+                )),
             });
         }
         // A trusted load balancer has terminated TLS. The proxy drops this header of other clients.
@@ -324,12 +370,14 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
     fn forwarding_rules(
         &mut self,
         ingress: &mut IngressState<'s>,
+        host: Option<&str>,
         path: &'s IngressPath,
         matches: &[Match],
         policies: &[Auth],
     ) -> Vec<Rule> {
         let IngressState { object, spec, .. } = *ingress;
-        let laid_out = path.rule.as_ref().map(|it| lay_out_rule(RouteKind::Http, it, |_| None));
+        let valid_rule = path.rule.as_ref().filter(|_| !self.limits.is_malformed(&object.id));
+        let laid_out = valid_rule.map(|it| lay_out_rule(RouteKind::Http, it, |_| None));
         let mut rule = Rule { matches: matches.to_vec(), ..laid_out.unwrap_or_default() };
         (rule.is_grpc, rule.response_timeout) = (spec.transport.is_grpc, spec.response_timeout);
         if let Some(access) = &path.access {
@@ -342,7 +390,13 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
                 .for_each(|it| ingress.warn(it));
         }
         self.routes.policies.apply(object, &mut rule);
-        if path.rule.is_none() {
+        self.limits.apply(&object.id, &mut rule);
+        if path.is_challenge() {
+            self.protected.set_headers(ingress, host, &mut rule);
+        } else {
+            self.protected.protect(ingress, host, &mut rule);
+        }
+        if valid_rule.is_none() {
             return vec![rule];
         }
         let main = self.backend(object, spec, path).map_err(|it| ingress.warn(it)).ok();
@@ -413,7 +467,20 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
     }
 }
 
-fn deny_all(cause: &Id) -> Access {
+/// Changes the RequestOptions of a rule, and adds that filter if it is missing.
+pub(super) fn edit_options(rule: &mut Rule, edit: impl FnOnce(&mut RequestOptions)) {
+    let list = &mut rule.filters.get_or_insert_default().list;
+    match list.iter_mut().find(|it| matches!(it, Filter::RequestOptions(_))) {
+        Some(Filter::RequestOptions(options)) => edit(options),
+        _ => {
+            let mut options = RequestOptions::default();
+            edit(&mut options);
+            list.push(Filter::RequestOptions(options));
+        }
+    }
+}
+
+pub(super) fn deny_all(cause: &Id) -> Access {
     Access { policy: cause.to_string(), ..Access::default() }
 }
 

@@ -43,14 +43,14 @@ impl<'s> Layout<'s> {
     pub(super) fn new(resolver: &Resolver<'s>, settings: &Settings) -> Self {
         let (store, mut policies) = (resolver.store, Policies::resolve(resolver));
         let mut reports = std::mem::take(&mut policies.reports);
-        let limits = std::mem::take(&mut policies.limits);
+        let mut limits = std::mem::take(&mut policies.limits);
         let mut listeners = Listeners::new(resolver, settings, &mut reports);
         let backends = Backends::new(resolver, &policies, &settings.options);
         let mut routes = Routes::new(resolver, &policies, backends);
         for route in store.oldest_first(&Kind::ROUTES) {
             reports.extend(routes.add(route, &mut listeners));
         }
-        reports.extend(add_ingresses(&mut routes, &mut listeners, settings));
+        reports.extend(add_ingresses(&mut routes, &mut listeners, &mut limits, settings));
         reports.extend(routes.backends.reports());
         let Routes { mut backends, mut inputs, served, tcp_backends, .. } = routes;
         for route in &mut inputs {
@@ -111,6 +111,7 @@ impl<'s> Layout<'s> {
         loaded.summary = summary;
         loaded.proxy_settings = self.proxy_settings;
         loaded.certificates = self.listeners.certificates.clone();
+        loaded.host_client_auth = std::mem::take(&mut self.listeners.host_client_auth);
         loaded.backend_tls = std::mem::take(&mut self.backend_tls);
         loaded.auth = std::mem::take(&mut self.auth);
         loaded.session_key = std::mem::take(&mut self.session_key);

@@ -193,7 +193,7 @@ impl<'s> Certificates<'_, 's> {
         let secret = reference.id(&self.gateway.id.namespace);
         self.resolver.permit(self.gateway, Kind::Secret, &secret)?;
         let content = self.resolver.get(Kind::Secret, &secret).map(|object| &object.content);
-        let Some(Content::KeyPair { certificate, key }) = content else {
+        let Some(Content::KeyPair { certificate, key, .. }) = content else {
             return Err(invalid(format!("there is no Secret {secret} of type kubernetes.io/tls")));
         };
         (self.proxy.check_key_pair(certificate, key))

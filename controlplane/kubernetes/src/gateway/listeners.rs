@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use documents::compile::{CertificateSource, ListenerCertificate};
+use documents::compile::{CertificateSource, HostClientAuth, ListenerCertificate};
 use documents::resources::SourceLocation;
 use documents::resources::model::Id;
 use routing::config::input;
@@ -41,6 +41,7 @@ pub(super) struct Listeners<'s> {
     pub(super) gateways: HashMap<&'s Id, GatewayState<'s>>,
     pub(super) inputs: Vec<input::Listener>,
     pub(super) certificates: Vec<ListenerCertificate>,
+    pub(super) host_client_auth: Vec<HostClientAuth>,
     pub(super) passthrough_ports: Vec<u16>,
     ports: HashMap<u16, PortUse>,
     /// All listener ports that this configuration or an earlier one has used since the process

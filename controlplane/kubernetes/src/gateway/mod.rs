@@ -7,8 +7,10 @@
 
 mod auth_services;
 mod backends;
+mod ingress_client_auth;
 mod ingress_headers;
 mod ingress_hosts;
+mod ingress_limits;
 #[cfg(test)]
 mod ingress_tests;
 mod ingresses;
@@ -149,6 +151,8 @@ pub struct GatewayOptions {
     pub has_nginx_headers: bool,
     /// Whether an Ingress is denied if a snippet routes requests in an unsupported way.
     pub has_strict_snippets: bool,
+    /// Whether the `limit-` annotations of Ingresses are enforced.
+    pub has_rate_limits: bool,
     /// The ports of `--http` and `--https`, each with whether it has TLS.
     pub fixed_ports: Vec<(u16, bool)>,
     /// Access to the mesh control plane, for calling meshed pods over mutual TLS.

@@ -74,6 +74,7 @@ impl Fixture {
             ingress_classes: vec!["corelane".into()],
             has_nginx_headers: false,
             has_strict_snippets: false,
+            has_rate_limits: false,
         };
         let gateways = Gateways::new(options, None, "ns".into(), book.clone());
         let mut new = Self {

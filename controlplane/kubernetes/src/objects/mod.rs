@@ -27,7 +27,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub(super) use gateway::{Gateway, GatewayClass, Listener, NamespaceScope};
-pub(super) use ingress::{BackendTransport, HttpsRedirect, Ingress, IngressPath, IngressTls};
+pub(super) use ingress::{
+    BackendTransport, ClientAuth, HttpsRedirect, Ingress, IngressPath, IngressTls, SecretCa,
+    Verification,
+};
 pub(super) use pod::{Pod, has_sidecar};
 pub(super) use policy::{Policy, PolicyRules, Scope, Target};
 pub(super) use route::{Route, RouteRules};
@@ -75,13 +78,15 @@ pub(super) enum Content {
     },
     Service(Box<Service>),
     EndpointSlice(EndpointSlice),
-    /// `tls.crt` and `tls.key` of a Secret.
+    /// `tls.crt`, `tls.key` and `ca.crt` of a Secret.
     KeyPair {
         certificate: Vec<u8>,
         key: Vec<u8>,
+        ca: Option<SecretCa>,
     },
-    /// The hashes of the values of an opaque Secret, and its `tls.crt` and `tls.key` if it has both.
-    Credentials(Arc<Credentials>, Option<[Vec<u8>; 2]>),
+    /// The hashes of the values of an opaque Secret, its `tls.crt` and `tls.key` if it has both,
+    /// and its `ca.crt`.
+    Credentials(Arc<Credentials>, Option<[Vec<u8>; 2]>, Option<SecretCa>),
     /// `ca.crt` of a ConfigMap.
     Authorities(String),
     Pod(Box<Pod>),
@@ -180,7 +185,11 @@ impl Object {
             Kind::Secret => {
                 let field =
                     |name: &str| STANDARD.decode(text(&data["data"][name])).unwrap_or_default();
-                Content::KeyPair { certificate: field("tls.crt"), key: field("tls.key") }
+                Content::KeyPair {
+                    certificate: field("tls.crt"),
+                    key: field("tls.key"),
+                    ca: SecretCa::read(&data["data"]),
+                }
             }
             Kind::OpaqueSecret => read_credentials(&data["data"]),
             Kind::ConfigMap => match data["data"]["ca.crt"].as_str() {
@@ -265,7 +274,7 @@ fn read_credentials(data: &Value) -> Content {
     let entries = data.as_object().into_iter().flatten().filter_map(decode).collect();
     let field = |name: &str| STANDARD.decode(data[name].as_str()?).ok();
     let key_pair = field("tls.crt").zip(field("tls.key")).map(<[_; 2]>::from);
-    Content::Credentials(Credentials::read(&entries).into(), key_pair)
+    Content::Credentials(Credentials::read(&entries).into(), key_pair, SecretCa::read(data))
 }
 
 fn read_filter(spec: &Value, reader: &mut DocumentReader<'_>) -> Content {

@@ -8,6 +8,7 @@
 
 mod client;
 mod dns_hook;
+mod external_account;
 mod order;
 mod renewal_info;
 pub mod schedule;
@@ -15,6 +16,7 @@ mod state;
 
 use std::net::IpAddr;
 
+pub use external_account::{ExternalAccount, KeyFileError};
 pub use order::{AcmeStore, Issuer, OrderError};
 pub use state::{AcmeChange, AcmeState, Certificate, Challenge, ChallengeKind, Failure};
 
@@ -34,6 +36,8 @@ pub struct AcmeSettings {
     pub trusted: Trusted,
     /// The shell command that sets and removes TXT records.
     pub dns_hook: Option<String>,
+    /// The external account binding, for CAs that require one.
+    pub external_account: Option<ExternalAccount>,
     /// Whether the node has a port on which it can answer HTTP-01.
     pub has_http: bool,
 }
@@ -85,6 +89,7 @@ mod tests {
             directory: String::new(),
             trusted: std::sync::Arc::new(|| Err(String::new())),
             dns_hook: dns_hook.map(String::from),
+            external_account: None,
             has_http: true,
         }
     }

@@ -12,8 +12,8 @@ use tokio::runtime::Handle;
 use super::client::CaClient;
 use super::dns_hook::TxtRecord;
 use super::{
-    AcmeChange, AcmeSettings, AcmeState, Certificate, Challenge, ChallengeKind, renewal_info,
-    unix_now,
+    AcmeChange, AcmeSettings, AcmeState, Certificate, Challenge, ChallengeKind, ExternalAccount,
+    renewal_info, unix_now,
 };
 
 /// How the order is polled while the CA validates and signs.
@@ -136,9 +136,14 @@ impl Attempt<'_> {
             Error::Api(problem) => problem.to_string().replacen("API error", "the CA reports", 1),
             other => other.to_string(),
         };
-        let reason = reason.replace(char::is_control, " ").chars().take(MAX_REASON_CHARS).collect();
+        let reason: String =
+            reason.replace(char::is_control, " ").chars().take(MAX_REASON_CHARS).collect();
         let retry_after = self.client.retry_after();
         match error {
+            _ if is_problem(error, "externalAccountRequired") => OrderError::Rejected(format!(
+                "the CA requires an external account binding; set --acme-eab-kid and \
+                 --acme-eab-key-file ({reason})"
+            )),
             _ if is_problem(error, "rateLimited") => OrderError::Unavailable {
                 reason,
                 retry_after: retry_after.or(Some(RATE_LIMIT_DELAY)),
@@ -155,7 +160,7 @@ impl Attempt<'_> {
     /// Returns the stored ACME account and its credentials. Registers a new account if there is
     /// none, or if the CA has reported the stored one as `unknown`.
     fn account(&self, unknown: Option<&str>) -> Result<(Account, String), OrderError> {
-        let AcmeSettings { directory, email, .. } = &self.issuer.settings;
+        let AcmeSettings { directory, email, external_account, .. } = &self.issuer.settings;
         let builder = Account::builder_with_http(Box::new(self.client.clone()));
         let registration = self.issuer.registration.lock().unwrap_or_else(PoisonError::into_inner);
         let stored = self.store.state().accounts.get(directory).cloned();
@@ -171,7 +176,11 @@ impl Attempt<'_> {
             terms_of_service_agreed: true,
             only_return_existing: false,
         };
-        let (account, credentials) = self.call(builder.create(&new, directory.clone(), None))?;
+        let key = external_account.as_ref().map(ExternalAccount::read_key).transpose();
+        let key = key.map_err(OrderError::unavailable)?;
+        let creation = builder.create(&new, directory.clone(), key.as_ref());
+        let (account, credentials) = self.call(creation)?;
+
         let credentials = serde_json::to_string(&credentials).map_err(OrderError::unavailable)?;
         let change =
             AcmeChange::Account { directory: directory.clone(), credentials: credentials.clone() };

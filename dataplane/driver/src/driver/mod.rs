@@ -266,6 +266,11 @@ pub trait Driver {
         None
     }
 
+    /// The settings of the TLS handshake, if the server name has its own client CAs.
+    fn client_auth_id(&self, _conn: ConnKey) -> Option<routing::config::access::ClientAuthId> {
+        None
+    }
+
     /// The time at which an outgoing TLS connection was established and its handshake began.
     fn handshake_started(&self, _conn: ConnKey) -> Option<Nanos> {
         None

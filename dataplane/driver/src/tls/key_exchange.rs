@@ -1,10 +1,12 @@
-//! Selects a listener's TLS settings from the ClientHello: by its key exchange groups, and by its
-//! ALPN protocol on relayed ports.
+//! Selects a listener's TLS settings from the ClientHello: by its server name, by its key exchange
+//! groups, and by its ALPN protocol on relayed ports.
 
 #![forbid(unsafe_code)]
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
+use routing::config::access::ClientAuthId;
 use rustls::server::ClientHello;
 use rustls::{NamedGroup, ServerConfig};
 
@@ -22,6 +24,11 @@ pub struct ServerConfigs {
     is_relayed: bool,
     /// The settings for a CA that validates a TLS-ALPN-01 challenge.
     challenges: Option<Arc<ServerConfig>>,
+    /// The settings of server names with their own client CAs. A wildcard's key begins with its dot.
+    /// `None` exempts a name from a wildcard.
+    hosts: HashMap<String, Option<ServerConfigs>>,
+    /// Set in the settings of such a server name.
+    client_auth_id: Option<ClientAuthId>,
 }
 
 impl ServerConfigs {
@@ -39,6 +46,8 @@ impl ServerConfigs {
             any: Arc::new(make(groups)?),
             is_relayed,
             challenges: None,
+            hosts: HashMap::new(),
+            client_auth_id: None,
         })
     }
 
@@ -46,9 +55,39 @@ impl ServerConfigs {
         Self { challenges, ..self }
     }
 
+    pub(super) fn with_client_auth_id(self, id: ClientAuthId) -> Self {
+        Self { client_auth_id: Some(id), ..self }
+    }
+
+    pub(super) fn add_host(&mut self, name: &str, configs: Option<Self>) {
+        self.hosts.insert(name.trim_start_matches('*').to_owned(), configs);
+    }
+
+    /// The settings of the most specific host that covers a server name, which rustls has converted
+    /// to lowercase. Otherwise, those of the listener.
+    pub(crate) fn for_server_name(&self, name: Option<&str>) -> &Self {
+        let Some(name) = name.filter(|_| !self.hosts.is_empty()) else { return self };
+        let name = name.trim_end_matches('.');
+
+        let suffixes = name.match_indices('.').map(|(at, _)| &name[at..]);
+        let host = std::iter::once(name).chain(suffixes).find_map(|key| self.hosts.get(key));
+        host.and_then(Option::as_ref).unwrap_or(self)
+    }
+
+    pub(crate) fn client_auth_id(&self) -> Option<ClientAuthId> {
+        self.client_auth_id
+    }
+
     /// Uses the same settings for all clients.
     pub(crate) fn single(config: Arc<ServerConfig>) -> Self {
-        Self { quick: config.clone(), any: config, is_relayed: false, challenges: None }
+        Self {
+            quick: config.clone(),
+            any: config,
+            is_relayed: false,
+            challenges: None,
+            hosts: HashMap::new(),
+            client_auth_id: None,
+        }
     }
 
     /// The settings for the client that sent `hello`.

@@ -160,6 +160,9 @@ impl Walk<'_> {
 }
 
 fn unmet(condition: &Condition) -> String {
+    if matches!(condition, Condition::NotAddress(_)) {
+        return "client.address is exempt".into();
+    }
     let Condition::OneOf(key, values) = condition else {
         return "client.address is in none of its networks".into();
     };

@@ -107,6 +107,7 @@ impl Walk<'_> {
             port: Some(self.request.port),
             client_address: self.client_address.text(),
             identities: &[],
+            client_auth: None,
             identity: &self.identity,
             route: self.served.config.rule(rule).route_bytes(),
             id: b"-",

@@ -158,6 +158,9 @@ impl Writer<'_> {
             Variable::ClientIdentity => {
                 self.write(request.identities.first().map_or(b"", |name| name.as_bytes()));
             }
+            Variable::ClientCertificate(field) => {
+                self.write(request.client_auth.map_or("", |auth| auth.field(*field)).as_bytes());
+            }
             Variable::Consumer => self.write(request.identity.consumer()),
             Variable::Claim(name) => {
                 for (n, value) in request.identity.claim(name.as_bytes()).enumerate() {

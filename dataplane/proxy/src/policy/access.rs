@@ -140,6 +140,9 @@ impl Enforcer<'_> {
             original_path,
         };
         for (index, access) in plan.access.iter().enumerate() {
+            if let Some(required) = access.client_auth {
+                exchange.peer.check_client_auth(required, routed.query.host)?;
+            }
             let ip = if access.uses_peer_address { exchange.peer.ip } else { caller.ip };
             let caller = Caller { ip, ..caller };
             if !judged.concerns(access)

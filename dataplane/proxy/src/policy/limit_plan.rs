@@ -58,6 +58,7 @@ impl LimitPlan {
     ) -> Option<&Condition> {
         self.conditions.iter().find(|condition| !match condition {
             Condition::Address(networks) => networks.iter().any(|network| network.has(request.ip)),
+            Condition::NotAddress(networks) => !networks.iter().any(|it| it.has(request.ip)),
             Condition::OneOf(key, values) => {
                 values.iter().any(|it| has_value(key, it.as_bytes(), request, fields))
             }

@@ -53,6 +53,9 @@ spec:
         {{- if dig "ingress" "strictSnippets" false $gateway }}
         - --ingress-strict-snippets
         {{- end }}
+        {{- if dig "ingress" "rateLimits" false $gateway }}
+        - --ingress-rate-limits
+        {{- end }}
         {{- end }}
         {{- if $joinsMesh }}
         - --join-mesh={{ $name }}-mesh.{{ .Release.Namespace }}.svc:15012

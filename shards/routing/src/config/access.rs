@@ -19,6 +19,11 @@ pub struct Network {
     mask: u128,
 }
 
+/// Identifies a host together with its settings for client certificates. A connection keeps the ID
+/// of its handshake, so that it serves neither another host nor the same host with another CA.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ClientAuthId(pub u64);
+
 /// One compiled AccessPolicy.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
@@ -36,6 +41,8 @@ pub struct Access {
     pub is_client_path_only: bool,
     /// Whether the policy also applies before the AuthPolicies.
     pub is_before_authentication: bool,
+    /// If set, only TLS connections whose handshake had these settings may carry the requests.
+    pub client_auth: Option<ClientAuthId>,
 }
 
 /// One rule of an AccessPolicy. An empty list matches everything.

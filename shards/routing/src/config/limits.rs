@@ -113,6 +113,8 @@ pub struct Plan {
 pub enum Condition {
     /// The client's address is in one of these networks.
     Address(Vec<Network>),
+    /// The client's address is in none of these networks.
+    NotAddress(Vec<Network>),
     /// An attribute of the request has one of these values.
     OneOf(Key, Vec<String>),
 }
@@ -156,7 +158,7 @@ impl Limit {
         let conditions =
             self.options.plan.conditions.iter().filter_map(|condition| match condition {
                 Condition::OneOf(key, _) => Some(key),
-                Condition::Address(_) => None,
+                Condition::Address(_) | Condition::NotAddress(_) => None,
             });
         self.keys.iter().chain(conditions).any(|key| matches!(key, Key::Consumer | Key::Claim(_)))
     }

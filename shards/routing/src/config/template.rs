@@ -67,6 +67,22 @@ pub enum Variable {
     PreviousResponse(String),
     /// A value that a Lua filter has set with `req.set_var`.
     Var(String),
+    /// A part of the client's certificate, on a host with its own client CA. Only the rules of
+    /// Ingresses have it; documents cannot name it.
+    ClientCertificate(CertificateField),
+}
+
+/// A part of a client's certificate, in the format of nginx's `$ssl_client_` variables.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CertificateField {
+    /// `SUCCESS`, or `NONE` without a certificate.
+    Verification,
+    /// The subject's distinguished name (RFC 4514).
+    Subject,
+    /// The issuer's distinguished name (RFC 4514).
+    Issuer,
+    /// The whole certificate in percent-encoded PEM.
+    EscapedPem,
 }
 
 /// Why a text is not a valid template.
@@ -204,6 +220,7 @@ impl fmt::Display for Variable {
             Self::Var(name) => return write!(f, "var:{name}"),
             Self::ClientAddress => "client.address",
             Self::ClientIdentity => "client.identity",
+            Self::ClientCertificate(_) => "client.certificate",
             Self::Consumer => "client.consumer",
             Self::Query => "query",
             Self::Method => "method",

@@ -34,6 +34,9 @@ impl IssuedCertificates {
     pub(super) fn open(options: &ServeOptions) -> Result<Option<Self>, String> {
         let Some(settings) = acme::settings(options) else { return Ok(None) };
         (settings.trusted)()?;
+        if let Some(account) = &settings.external_account {
+            account.read_key().map_err(|error| error.to_string())?;
+        }
         let directory = data_dir::path(options).filter(|path| path.is_dir());
         let stored = directory.as_deref().map(AcmeState::read).transpose();
         let stored = stored.map_err(|error| {

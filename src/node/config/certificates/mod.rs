@@ -3,6 +3,7 @@
 
 mod flags;
 mod gateway_files;
+mod host_clients;
 mod issued;
 mod secret_files;
 
@@ -25,6 +26,7 @@ use crate::node::options::ServeOptions;
 use flags::{NodeCertificate, WatchedCertificate};
 use gateway_files::WatchedPair;
 pub(crate) use gateway_files::{may_hold_key, read_files};
+use host_clients::HostClients;
 use issued::IssuedCertificates;
 use secret_files::SecretFile;
 
@@ -47,6 +49,8 @@ pub(crate) struct CertificateStore {
     /// Session ticket keys by client CA bundle. The key is `None` for ports without client
     /// verification.
     gateway_tickets: HashMap<Option<String>, Tickets>,
+    /// The client CAs of single hosts, which [`Self::follow`] publishes.
+    pub(crate) host_clients: HostClients,
     /// The port of each TLS listener, indexed by listener number.
     uses_tls: Vec<Option<u16>>,
     /// When the next Gateway certificate that is not yet valid becomes valid, in Unix seconds.
@@ -94,6 +98,7 @@ impl CertificateStore {
             gateway_files: Vec::new(),
             gateways: BTreeMap::new(),
             gateway_tickets: HashMap::new(),
+            host_clients: HostClients::default(),
             uses_tls: Vec::new(),
             next_valid: None,
             faults: Vec::new(),
@@ -284,7 +289,8 @@ impl CertificateStore {
                 within: port.within,
                 tickets,
             };
-            gateways.insert(*number, tls::server_config(options)?);
+            let hosts = self.host_clients.of_port(*number)?;
+            gateways.insert(*number, tls::server_config_with_hosts(options, hosts)?);
         }
         let of_port = |port: &Option<u16>| gateways.get(&(*port)?).or(node.as_ref()).cloned();
         let listeners = self.uses_tls.iter().map(of_port).collect();

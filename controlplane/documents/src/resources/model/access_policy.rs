@@ -37,6 +37,7 @@ pub(super) fn read(id: Id, document: &Node, reader: &mut ModelReader<'_>) -> Acc
         is_dry_run: is_set("dryRun"),
         is_client_path_only: is_set("clientPathOnly"),
         is_before_authentication: is_set("beforeAuthentication"),
+        client_auth: None,
     };
     if let Some(node) = part("beforeAuthentication")
         && access.is_before_authentication

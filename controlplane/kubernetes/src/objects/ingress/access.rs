@@ -9,7 +9,7 @@ use routing::config::access::{Access, AccessRule, Network};
 
 use super::annotations::{Annotations, NGINX};
 use super::snippets::{self, SNIPPETS};
-use super::{auth, rule, snippet_headers};
+use super::{auth, client_auth, limits, rule, snippet_headers};
 
 const ALLOW_LISTS: [&str; 2] = ["allowlist-source-range", "whitelist-source-range"];
 const DENY_LIST: &str = "denylist-source-range";
@@ -96,7 +96,9 @@ pub(super) fn policy(
     }
     let has_effect = !access.rules.is_empty() || !access.allows_others;
     let access = denied.or(has_effect.then_some(access));
-    let has_auth = || annotations.get("auth-type").or(annotations.get("auth-url")).is_some();
+    let has_auth = || {
+        ["auth-type", "auth-url", "auth-tls-secret"].iter().any(|it| annotations.get(it).is_some())
+    };
     if is_canary && (access.is_some() || has_auth()) {
         let message = "a canary has only the access restrictions of its main Ingress";
         annotations.warn("UnsupportedAnnotation", message.into());
@@ -112,10 +114,14 @@ pub(super) fn host_restriction(annotations: &Annotations<'_>) -> Option<String> 
             value_of("auth-tls-verify-client"),
             Some("off" | "optional" | "optional_no_ca")
         );
+    let is_about_certificates = |key: &str| {
+        key.ends_with("auth-tls-secret")
+            || key.contains("auth-tls-") && value_of("auth-tls-secret").is_some()
+    };
     let covers_host = |key: &str| {
         key.contains("server-snippet")
             || key.ends_with("ssl-passthrough")
-            || key.ends_with("auth-tls-secret") && !is_certificate_optional
+            || is_about_certificates(key) && !is_certificate_optional
     };
     let mut all = annotations.of_controllers();
     let found =
@@ -128,6 +134,8 @@ fn is_unsupported(annotations: &Annotations<'_>, key: &str, value: &str) -> bool
     let is_supported = key.starts_with(NGINX)
         && (ALLOW_LISTS.contains(&name)
             || name == DENY_LIST
+            || limits::EXEMPT_LISTS.contains(&name)
+            || client_auth::is_supported(annotations, name)
             || auth::is_supported(annotations, name));
     if is_supported || matches!(value.trim(), "" | "false" | "off" | "none") {
         return false;
@@ -187,7 +195,7 @@ fn has_restricting_word(text: &str) -> bool {
 }
 
 /// Parses a network. Like nginx, it ignores the address's bits beyond the prefix.
-fn network(text: &str) -> Option<Network> {
+pub(super) fn network(text: &str) -> Option<Network> {
     let Some((address, length)) = text.split_once('/') else { return text.parse().ok() };
     let length: u32 = length.parse().ok()?;
     let start: IpAddr = match address.parse().ok()? {

@@ -6,8 +6,10 @@
 mod access;
 mod annotations;
 mod auth;
+mod client_auth;
 mod cors;
 mod encoded;
+mod limits;
 mod rule;
 mod snippet_headers;
 mod snippets;
@@ -30,6 +32,8 @@ use crate::status::Problem;
 use annotations::Annotations;
 pub(crate) use annotations::{BackendTransport, Canary, HttpsRedirect};
 use auth::PathAuth;
+pub(crate) use client_auth::{ClientAuth, SecretCa, Verification};
+use limits::IngressLimits;
 
 /// Path prefix of ACME HTTP-01 challenges, which are never redirected, rewritten or authenticated.
 const ACME_PATH: &str = "/.well-known/acme-challenge/";
@@ -50,6 +54,8 @@ pub(crate) struct Ingress {
     pub(crate) paths: Vec<IngressPath>,
     pub(crate) default_backend: Option<IngressPath>,
     pub(crate) tls: Vec<IngressTls>,
+    pub(crate) client_auth: Option<ClientAuth>,
+    pub(crate) limits: IngressLimits,
     pub(crate) transport: BackendTransport,
     /// The maximum silence of a backend, if an annotation sets one.
     pub(crate) response_timeout: Option<Nanos>,
@@ -188,6 +194,8 @@ impl Ingress {
             host_restriction: access::host_restriction(&annotations),
             routing_snippets: access::routing_snippets(&annotations),
             tls: items(&spec["tls"]).map(tls).collect(),
+            client_auth: ClientAuth::read(id, &annotations),
+            limits: IngressLimits::read(id, &annotations),
             paths,
             default_backend,
             transport: annotations.transport(),

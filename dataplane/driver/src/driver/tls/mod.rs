@@ -342,6 +342,10 @@ impl<D: Driver> Driver for Tls<D> {
         self.sessions.peek(conn)?.server_name()
     }
 
+    fn client_auth_id(&self, conn: ConnKey) -> Option<routing::config::access::ClientAuthId> {
+        self.sessions.peek(conn)?.client_auth_id
+    }
+
     fn handshake_started(&self, conn: ConnKey) -> Option<Nanos> {
         self.sessions.peek(conn)?.connected_at
     }

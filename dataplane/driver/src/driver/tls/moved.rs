@@ -14,6 +14,7 @@ use crate::driver::{ConnKey, Driver, Event};
 /// An open TLS session that no driver holds.
 #[derive(Debug)]
 pub struct MovedTls {
+    pub(super) client_auth_id: Option<routing::config::access::ClientAuthId>,
     pub(super) tls: Connection,
     pub(super) peer: Option<SocketAddr>,
     /// TLS records that the previous driver received after handing over the session.
@@ -45,6 +46,7 @@ impl<D: Driver> Tls<D> {
     /// of the records that arrived during the move to `text`.
     pub(super) fn move_in(&mut self, key: ConnKey, moved: MovedTls, text: &mut Vec<u8>) {
         let mut session = Box::new(Session::established(key, moved.tls, moved.peer));
+        session.client_auth_id = moved.client_auth_id;
         if let Err(error) = session.open(&moved.records, text) {
             session.is_broken = true;
             self.stats.broken.add(1);

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use base::time::Nanos;
+use routing::config::access::ClientAuthId;
 use rustls::server::Acceptor;
 use rustls::{
     AlertDescription, ClientConnection, Connection, Error, HandshakeKind, ServerConnection,
@@ -33,6 +34,8 @@ pub(super) struct Session {
     /// The outer session that carries the records of `tls`, for [`Security::Tunneled`].
     pub(super) tunnel: Option<Box<Self>>,
     pub(super) peer: Option<SocketAddr>,
+    /// Set if the handshake has the settings of a host with its own client CAs.
+    pub(super) client_auth_id: Option<ClientAuthId>,
     payload: Option<Payload>,
     /// Plaintext bytes, such as a PROXY protocol header, that are sent before the first TLS record.
     preface: Vec<u8>,
@@ -134,6 +137,7 @@ impl Session {
             tls,
             tunnel: None,
             peer,
+            client_auth_id: None,
             payload: None,
             preface: Vec::new(),
             is_connecting: false,
@@ -156,7 +160,12 @@ impl Session {
 
     /// Converts an open session with nothing in flight for transfer to another shard.
     pub(super) fn into_moved(self) -> MovedTls {
-        MovedTls { tls: self.tls, peer: self.peer, records: Vec::new() }
+        MovedTls {
+            tls: self.tls,
+            peer: self.peer,
+            client_auth_id: self.client_auth_id,
+            records: Vec::new(),
+        }
     }
 
     /// Whether we are the client.
@@ -217,7 +226,10 @@ impl Session {
         let started = match acceptor.accept() {
             Ok(None) => return Ok(false),
             Ok(Some(accepted)) => {
-                let config = configs.choose(&accepted.client_hello());
+                let hello = accepted.client_hello();
+                let configs = configs.for_server_name(hello.server_name());
+                self.client_auth_id = configs.client_auth_id();
+                let config = configs.choose(&hello);
                 accepted.into_connection(config)
             }
             Err(refused) => Err(refused),
