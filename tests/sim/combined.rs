@@ -74,7 +74,7 @@ fn run(seed: u64, key_shards: Option<u16>, trace: &mut Trace) -> Result<(), Stri
     plan.faults = vec![Fault::Stall, Fault::Delay, Fault::Reset];
     let mut world = World::with(plan, rng, None, trace);
     teardown::converse(&mut world, roles::preface())?;
-    add_clients(&mut world, policy >= 3);
+    add_clients(&mut world, POLICIES[policy].is_volatile());
 
     let used = |world: &World<'_>| {
         world.node.memory_used().iter().map(|bytes| bytes + STARTUP_BYTES).sum::<usize>()

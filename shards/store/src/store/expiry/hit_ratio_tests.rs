@@ -88,7 +88,7 @@ fn zipf() -> impl FnMut() -> usize {
 #[test]
 fn adaptive_eviction_resists_scans() {
     let mut draw = zipf();
-    let is_scan = |read| read % (5 * CAPACITY) >= 4 * CAPACITY;
+    let is_scan = |read: usize| read % (5 * CAPACITY) >= 4 * CAPACITY;
     let [adaptive, lru, lfu] =
         compare(|read| if is_scan(read) { FIRST_SCANNED + read } else { draw() });
 
