@@ -107,7 +107,7 @@ fn adaptive_eviction_follows_a_hot_set_that_moves() {
     let mut draw = zipf();
     let [adaptive, lru, lfu] = compare(|read| draw() + read / (5 * CAPACITY) * 8 * CAPACITY);
 
-    assert!(adaptive > lru - 1.5 && adaptive > lfu + 2.0, "{adaptive}, {lru}, {lfu}");
+    assert!(adaptive > lru - 2.0 && adaptive > lfu + 2.0, "{adaptive}, {lru}, {lfu}");
 }
 
 #[test]

@@ -64,8 +64,8 @@ impl<I: Items> Sequence<I> {
     /// Memory used, in bytes.
     pub(in crate::store) fn bytes(&self) -> usize {
         match self.root {
-            Below::Leaf(_) => self.bytes,
-            Below::Node(_) => self.bytes + ROOT_COST,
+            Below::Node(_) if self.bytes > 0 => self.bytes + ROOT_COST,
+            _ => self.bytes,
         }
     }
 
