@@ -191,6 +191,7 @@ impl RespServer {
             end_dumps(cx, conn.session.id);
         }
         log_exceeded_limit(&conn, reason);
+        Self::name_audited_client(cx, key, &conn);
         self.rebalance.client_left(&conn);
         shards::command::leave(cx.shard, &mut conn.session);
         self.pool.put(std::mem::take(&mut conn.input.unread));

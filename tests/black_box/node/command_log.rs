@@ -1,5 +1,6 @@
 //! The log of commands that flush keys, or change users or settings.
 
+use std::net::Shutdown;
 use std::time::Duration;
 
 use support::peer::free_address;
@@ -49,6 +50,15 @@ fn each_command_is_logged_once_with_its_user_and_without_secrets() {
             expected.push((logged, "ann"));
             await_lines(&node, expected.len());
         }
+    }
+
+    for _ in 0..4 {
+        let mut hasty = node.client();
+        hasty.send(b"AUTH ann hunter2\r\nFLUSHALL\r\n");
+        hasty.stream.shutdown(Shutdown::Write).unwrap();
+
+        expected.push(("FLUSHALL", "ann"));
+        await_lines(&node, expected.len());
     }
 
     let mut flusher = Client::connect(memcached);

@@ -408,6 +408,25 @@ impl RespServer {
         }
     }
 
+    /// Names the user of a closing connection in its audit entries that are not written yet.
+    pub(in crate::resp_server) fn name_audited_client<D: Driver>(
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        conn: &Conn,
+    ) {
+        let own_shard = cx.shard.id;
+
+        for slow in &mut cx.shard.effects.slow {
+            if let Slow::Audit(entry) = slow
+                && let AuditedClient::Remote { shard, connection } = entry.client
+                && shard == own_shard
+                && connection == number_of(key)
+            {
+                entry.client = AuditedClient::of(&conn.session);
+            }
+        }
+    }
+
     /// Posts all pending messages to other shards.
     #[inline]
     pub(in crate::resp_server) fn post_messages<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
