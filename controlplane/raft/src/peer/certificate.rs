@@ -130,6 +130,10 @@ impl Authority {
         wanted.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = wanted.signed_by(&public_key, &issuer).map_err(text)?.der().to_vec();
+        if !dns.is_empty() {
+            self.check_dns_names(&certificate).map_err(|error| error.to_string())?;
+        }
+
         let until_ms = wanted.not_after.unix_timestamp().unsigned_abs() * 1_000;
         Ok((certificate, until_ms))
     }

@@ -66,6 +66,12 @@ pub enum ExternalCaError {
          or directory names"
     )]
     NameConstraints(String),
+    /// The name constraints of the chain reject a DNS name of a leaf.
+    #[error("the name constraints of the CA exclude one of the DNS names")]
+    DnsConstraints,
+    /// The chain is restricted to servers or to clients.
+    #[error("the extended key usage of the CA's chain must allow both serverAuth and clientAuth")]
+    KeyUsage,
     /// The verifier finds no valid path to a root.
     #[error("the chain from tls.crt to a root in ca.crt is broken: {0:?}")]
     BrokenChain(webpki::Error),
@@ -177,7 +183,26 @@ impl Authority {
         let key = NodeKey::create().map_err(|error| ExternalCaError::Signing(error.into()))?;
         let name = format!("spiffe://{trust_domain}/ns/default/sa/default");
         let signed = self.sign_names((&name, &[]), "corelane workload", &key.public());
-        let leaf = CertificateDer::from(signed.map_err(ExternalCaError::Signing)?.0);
+        let leaf = signed.map_err(ExternalCaError::Signing)?.0;
+
+        self.verify_leaf(&leaf, || ExternalCaError::NameConstraints(trust_domain.into()))
+    }
+
+    /// Checks that the name constraints of an external CA allow the DNS names of a new `leaf`.
+    pub(super) fn check_dns_names(&self, leaf: &[u8]) -> Result<(), ExternalCaError> {
+        match self.chain {
+            Some(_) => self.verify_leaf(leaf, || ExternalCaError::DnsConstraints),
+            None => Ok(()),
+        }
+    }
+
+    /// Verifies `leaf` as its peers will. `excluded` makes the error for a violated name constraint.
+    fn verify_leaf(
+        &self,
+        leaf: &[u8],
+        excluded: impl Fn() -> ExternalCaError,
+    ) -> Result<(), ExternalCaError> {
+        let leaf = CertificateDer::from(leaf);
         let leaf = webpki::EndEntityCert::try_from(&leaf).map_err(ExternalCaError::BrokenChain)?;
 
         let roots = borrow_all(self.roots());
@@ -194,9 +219,8 @@ impl Authority {
             let verified =
                 leaf.verify_for_usage(algorithms, &anchors, &intermediates, now, usage, None, None);
             verified.map_err(|error| match error {
-                webpki::Error::NameConstraintViolation => {
-                    ExternalCaError::NameConstraints(trust_domain.into())
-                }
+                webpki::Error::NameConstraintViolation => excluded(),
+                webpki::Error::RequiredEkuNotFoundContext(_) => ExternalCaError::KeyUsage,
                 other => ExternalCaError::BrokenChain(other),
             })?;
         }

@@ -101,3 +101,20 @@ fn each_rejection_names_its_cause() {
     signer.certificate.clear();
     assert_eq!(import(&signer, &root).unwrap_err(), ExternalCaError::Malformed("tls.crt"));
 }
+
+#[test]
+fn a_dns_name_that_the_ca_excludes_gets_no_certificate() {
+    let root = create("root", None, |_| {});
+    let signer = create("mesh", Some(&root), |it| {
+        let permitted_subtrees = vec![rcgen::GeneralSubtree::DnsName("corp.test".into())];
+        it.name_constraints =
+            Some(rcgen::NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+    });
+    let authority = import(&signer, &root).unwrap();
+
+    let key = NodeKey::create().unwrap().public();
+    let sign =
+        |name: &str| authority.sign_names(("spiffe://shop.test/a", &[name.into()]), "a", &key);
+    assert!(sign("shop.corp.test").is_ok());
+    assert_eq!(sign("shop.example.org"), Err(ExternalCaError::DnsConstraints.to_string()));
+}
