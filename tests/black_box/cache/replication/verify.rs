@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -37,6 +38,9 @@ const LOAD: [&str; 5] = [
     "SET brief v PX 2",
 ];
 
+/// Leaves CPU time for the nodes on a small machine.
+const LOAD_PAUSE: Duration = Duration::from_millis(2);
+
 /// Ends a load when it is dropped, also after a failed assertion.
 struct Stop<'a>(&'a AtomicBool);
 
@@ -49,6 +53,7 @@ impl Drop for Stop<'_> {
 fn write_until(is_stopped: &AtomicBool, address: SocketAddr) {
     for command in LOAD.iter().cycle().take_while(|_| !is_stopped.load(Ordering::Relaxed)) {
         try_call(address, command);
+        std::thread::sleep(LOAD_PAUSE);
     }
 }
 
