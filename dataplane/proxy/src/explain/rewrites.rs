@@ -16,7 +16,7 @@ use crate::views::{ClientRequest, RequestTarget};
 
 /// The progress of a request through the filters of its rule.
 pub(super) struct FilterRun {
-    port: PortId,
+    pub(super) port: PortId,
     pub(super) rule: RuleId,
     pub(super) state: FilterState,
 }
@@ -107,6 +107,7 @@ impl Walk<'_> {
             port: Some(self.request.port),
             client_address: self.client_address.text(),
             identities: &[],
+            client_auth: None,
             identity: &self.identity,
             route: self.served.config.rule(rule).route_bytes(),
             id: b"-",
