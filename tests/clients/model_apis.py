@@ -25,7 +25,8 @@ def anthropic_client(url: str, key: str) -> anthropic.Anthropic:
 
 
 def gemini_client(url: str, key: str) -> genai.Client:
-    return genai.Client(api_key=key, http_options={"base_url": url, "headers": {"X-Call": key}})
+    options = {"base_url": url, "api_version": "v1beta", "headers": {"X-Call": key}}
+    return genai.Client(api_key=key, http_options=options)
 
 
 def chat(url: str, key: str) -> int:
