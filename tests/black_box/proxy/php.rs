@@ -10,6 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use support::commands::{apply, must};
 use support::http_client::{HttpClient, Response};
 use support::http_node::Folder;
+use support::http_server::Upstream;
 use support::peer::free_address;
 use support::{Node, Options, eventually};
 
@@ -51,6 +52,8 @@ struct Site {
     _php: Server,
     root: String,
     socket: String,
+    /// An HTTP backend that responds with the target of its request.
+    backend: Upstream,
     dir: Folder,
 }
 
@@ -83,7 +86,12 @@ impl Site {
         let php = Server(child);
         eventually("PHP listens", SOON, || UnixStream::connect(&socket).is_ok());
 
-        Self { _php: php, root: dir.path("site").display().to_string(), socket, dir }
+        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        let backend =
+            Upstream::with(any_port, |line, request| line.whole(request.target.as_bytes()));
+
+        let root = dir.path("site").display().to_string();
+        Self { _php: php, root, socket, backend, dir }
     }
 
     fn node(&self) -> Node {
@@ -97,6 +105,7 @@ impl Site {
         source(name)
             .replace("@ROOT@", &self.root)
             .replace("@SOCKET@", &self.socket)
+            .replace("@BACKEND@", &self.backend.addr.to_string())
             .replace("@ADDRESS@", &address.to_string())
             .replace("@PORT@", &address.port().to_string())
     }
@@ -300,6 +309,10 @@ fn converted_sites_respond_as_nginx_does() {
                 assert_eq!(own.field(name), original.field(name), "{host}{target}: {name}");
             }
         }
+    }
+
+    for server in [ours, theirs] {
+        assert_eq!(get(server, "escapes.test", "/git/a%2Fb?c=d").text(), "/a%2Fb?c=d");
     }
 }
 

@@ -8,7 +8,7 @@ use crate::path_change::PathChange;
 use crate::path_set::encode_decoded;
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::steps::Step;
-use crate::text::{Part, REQUEST_URI, Template, Text, Variable};
+use crate::text::{PATH, Part, REQUEST_URI, Template, Text, Variable};
 
 /// The default of `proxy_read_timeout`, in seconds.
 const READ_TIMEOUT: u64 = 60;
@@ -267,6 +267,6 @@ fn backend_path(
                 _ => PathChange::Prefix { from: encode_decoded(prefix), to: uri.into() },
             }
         }
-        _ => PathChange::to(uri, false)?,
+        _ => PathChange::to(uri, scope.has_query_in_uri && uri.parts().last() == Some(&PATH))?,
     })
 }

@@ -229,6 +229,7 @@ impl Converter<'_> {
                 host: host.as_deref(),
                 variables: BTreeMap::new(),
                 has_backend: false,
+                has_query_in_uri: false,
             };
             let certificate = is_tls.then(|| {
                 self.certificate(&scope).or_else(|_| {

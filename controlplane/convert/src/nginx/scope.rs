@@ -30,6 +30,8 @@ pub(super) struct Scope<'a> {
     /// Whether the request has reached a `proxy_pass`. Until then, `$upstream_http_NAME` is a header
     /// of the response that has routed it again.
     pub(super) has_backend: bool,
+    /// Whether a rewrite to `$request_uri` has put the query at the end of `$uri`.
+    pub(super) has_query_in_uri: bool,
 }
 
 impl<'a> Scope<'a> {

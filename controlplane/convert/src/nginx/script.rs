@@ -263,6 +263,7 @@ impl Converter<'_> {
             self.report.note(step, "the query in $request_uri does not become a part of the path");
         }
         let keeps_query = keeps_query && !has_request_uri;
+        run.scope.has_query_in_uri |= has_request_uri;
         run.path = PathChange::to(&text, keeps_query)?;
         run.scope.forget_target();
         (run.is_rewritten, run.leaves_location) = (true, flag != Some("break"));
