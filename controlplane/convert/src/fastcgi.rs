@@ -3,8 +3,10 @@
 use routing::config::fastcgi::CODE_PARAMETERS;
 
 use super::file_root::FileRoot;
+use super::path_set::escape;
 use super::report::{Unsupported, unsupported};
-use super::text::{Template, Text, syntax};
+use super::steps::{Found, Step, Target, TryFiles};
+use super::text::{PATH, Template, Text, input, matching, syntax};
 use super::yaml::{filter, map, quoted, texts};
 
 /// The settings with which a rule's backend speaks FastCGI.
@@ -37,6 +39,25 @@ impl FastCgi {
     /// Gives a parameter its standard value.
     pub(super) fn unset(&mut self, name: &str) {
         self.parameters.retain(|(known, _)| known != name);
+    }
+
+    /// A step that responds with 404 unless the script exists in `local_root`. It takes the place of
+    /// `checkScript` if the backend sees the files elsewhere.
+    pub(super) fn script_test(&self, local_root: FileRoot) -> Result<Step, Unsupported> {
+        let regex = match self.split_path.as_str() {
+            "" => "(.*)".to_owned(),
+            ending => format!("(.*?{}|.*)(?:/.*)?", escape(ending)),
+        };
+        let script = Text::group(1, &matching(input(PATH), &regex));
+
+        let mut paths = vec![script.clone()];
+        if !self.index.is_empty() {
+            paths.push(Text::joined([script, Text::literal(&format!("/{}", self.index))])?);
+        }
+
+        let test = TryFiles::new(local_root, paths)?;
+        let otherwise = Some(Target::Status(404));
+        Ok(Step::TryFiles(TryFiles { found: Found::Continue, otherwise, ..test }))
     }
 
     /// The filter as one line of YAML.

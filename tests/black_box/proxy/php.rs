@@ -189,6 +189,9 @@ fn one_flag_runs_only_existing_scripts_and_serves_no_source() {
 
     let text = get(node.http[0], "a.test", "/admin.php/a%20b?log=first%0Asecond").text();
     assert!(text.contains("\nPATH_INFO=/a b\n") && !text.contains("HTTP_PROXY"), "{text}");
+    let text = get(node.http[0], "a.test", "/admin/x/../%2e%2e/public?a").text();
+    assert!(text.contains("\nREQUEST_URI=/public?a\n"), "{text}");
+
     eventually("the error stream is logged", SOON, || {
         get(node.http[0], "a.test", "/?log=first%0Asecond");
         node.output().contains("first")
@@ -217,6 +220,10 @@ fn bodies_arrive_whole_and_a_crash_cuts_the_response() {
 
     client.send("HEAD / HTTP/1.1\r\nHost: a\r\n\r\n");
     assert_eq!(client.try_answer(true).expect("a response").status, 200);
+
+    let with_trailer =
+        "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nTrailer: A\r\n\r\n";
+    assert_eq!(send(node.http[0], with_trailer).status, 411);
 
     assert!(client.try_get("/?crash").is_err());
     assert_eq!(get(node.http[0], "a", "/").status, 200);
@@ -299,6 +306,8 @@ fn converted_sites_respond_as_nginx_does() {
         ("nextcloud.test", "/app.css?v=1", "200 -"),
         ("laravel.test", "/users/1?a", "200 /index.php"),
         ("laravel.test", "/.env", "403 -"),
+        ("container.test", "/admin.php/a", "200 /admin.php"),
+        ("container.test", "/uploads/a.jpg/x.php", "404 -"),
     ] {
         let [own, original] = [ours, theirs].map(|server| get(server, host, target));
         assert_eq!([outcome(&own), outcome(&original)], [expected; 2], "{host}{target}");
@@ -316,11 +325,11 @@ fn converted_sites_respond_as_nginx_does() {
     }
 }
 
-/// The lines of a script's response that are the same for all servers. Corelane always sends `PATH_INFO`.
+/// The lines of a script's response that are the same for all servers.
 fn parameters(response: &Response) -> Vec<String> {
     let is_own = |line: &str| OWN_PARAMETERS.iter().any(|start| line.starts_with(start));
     let text = response.text();
-    text.lines().filter(|line| !is_own(line) && *line != "PATH_INFO=").map(String::from).collect()
+    text.lines().filter(|line| !is_own(line)).map(String::from).collect()
 }
 
 #[test]

@@ -48,6 +48,12 @@ impl Converter<'_> {
         let upstreams = super::directives::split_matcher(directive).1;
         let mut action = self.reverse_proxy(&proxy, &upstreams, &mut state.clone())?;
         action.fastcgi = Some(settings.clone());
+
+        // The option `root` only concerns the backend. Caddy looks for files in the site's root.
+        let local_root = FileRoot::with_links(state.root.clone(), self.report, directive);
+        if !settings.checks_script && !settings.index.is_empty() {
+            action = self.named.prepend(vec![settings.script_test(local_root.clone())?], action);
+        }
         let script_rule = self.named.add(action);
 
         // Caddy ignores the case of the ending, so that no script is served as a file.
@@ -64,7 +70,7 @@ impl Converter<'_> {
             let default = vec!["{path}", in_directory.as_str(), index.as_str()];
             let candidates =
                 directive.children("try_files").last().map_or(default, Directive::args);
-            let test = self.file_test((directive, &settings.root.dir), &candidates, &state)?;
+            let test = self.file_test((directive, &state.root), &candidates, &state)?;
             steps.push(Filter::TryFiles(test));
         }
         steps.push(to_script(""));
@@ -78,7 +84,7 @@ impl Converter<'_> {
 
         let redirect = Redirect::new(308, Text::of([PATH, Part::Text("/".into())]), true)?;
         let redirect = all.rule(self.responding(&state, Handler::Redirect(redirect)));
-        let has_index = TryFiles::of_path(&settings.root, &[format!("/{index}")], Found::Continue);
+        let has_index = TryFiles::of_path(&local_root, &[format!("/{index}")], Found::Continue);
         let without_slash = self.named.by_file(&has_index, redirect, rules.clone());
         let lacks_slash = vec![matching(input(PATH), ".*[^/]")];
 

@@ -54,6 +54,10 @@ pub(super) fn is_script_check(directive: &Directive) -> bool {
     }
 }
 
+fn has_script_check(scope: &Scope<'_>) -> bool {
+    scope.location().is_some_and(|it| it.block.iter().any(is_script_check))
+}
+
 impl Converter<'_> {
     pub(super) fn fastcgi(
         &self,
@@ -64,6 +68,12 @@ impl Converter<'_> {
         let settings = self.fastcgi_settings(scope)?;
 
         let mut action = self.responding(scope, Handler::Proxy(backend));
+        if has_script_check(scope) && !settings.checks_script {
+            let Some((root, None)) = self.root(scope)? else {
+                return unsupported("its test for the script needs a root");
+            };
+            action.steps.push(settings.script_test(root)?);
+        }
         action.fastcgi = Some(settings);
         action.options = self.proxy_options(scope, pass, action.options);
         action.errors.includes_backends = scope.is_on("fastcgi_intercept_errors");
@@ -88,12 +98,14 @@ impl Converter<'_> {
         }
         if let Some(split) = scope.setting("fastcgi_split_path_info") {
             settings.split_path = script_ending(split.first())?;
+            if !split.first().contains(r"?\.") {
+                self.report.note(split, "a path with two such endings is split after the first");
+            }
         }
         if let Some(index) = scope.setting("fastcgi_index") {
             settings.index = plain_name(index.first())?;
         }
-        settings.checks_script =
-            scope.location().is_some_and(|it| it.block.iter().any(is_script_check));
+        settings.checks_script = has_script_check(scope);
 
         let parameters = scope.inherited(&["fastcgi_param"]);
         for directive in parameters.iter().filter(|it| it.first() != SCRIPT_FILENAME) {
@@ -140,6 +152,9 @@ impl Converter<'_> {
         if text.constant() == Some("") && (is_optional || name == "HTTP_PROXY") {
             return Ok(());
         }
+        if is_optional && text.constant().is_none() {
+            self.report.note(directive, "the parameter is also sent if it is empty");
+        }
         settings.set(name, text)
     }
 }
@@ -156,14 +171,17 @@ fn set_script(scope: &Scope<'_>, value: &str, settings: &mut FastCgi) -> Result<
         if settings.root.dir.is_empty() {
             settings.root.dir = "/".into();
         }
+        settings.checks_script = false;
         return settings.set(SCRIPT_FILENAME, Text::literal(&script));
     };
     if dir.trim_end_matches('/') == "$document_root" {
+        // With an alias, nginx tests another file than the one that it runs.
+        settings.checks_script &= settings.root.strip_prefix.is_empty();
         settings.root.strip_prefix.clear();
         return Ok(());
     }
 
-    // The backend sees the files elsewhere, as in a container, so they cannot be checked here.
+    // The backend sees the files elsewhere, as in a container, so the filter cannot check them.
     let dir = scope.constant(dir)?;
     if dir.trim_end_matches('/') != settings.root.dir.trim_end_matches('/') {
         settings.checks_script = false;

@@ -9,6 +9,7 @@ use http_codec::fastcgi::Parameters;
 use http_codec::write::Scheme;
 use routing::config::extension_filters::{BodySpooling, RequestOptions};
 use routing::config::fastcgi::{self as config, SCRIPT_FILENAME};
+use routing::config::filters::Filter;
 use routing::config::template::Variable;
 use routing::route::aliases::escaped;
 
@@ -70,6 +71,13 @@ impl FastCgi {
         if !inputs.paths.is_unrestricted && !inputs.paths.allows_fastcgi {
             inputs.report(format_args!("cannot use FastCGI: the node needs --allow-fastcgi"));
             return Err(ProxyError::FastCgiNotAllowed);
+        }
+
+        // StaticFiles would run first, and respond with the source of a script.
+        let filters = inputs.rule.filters().unwrap_or_default();
+        if filters.all().any(|filter| matches!(filter, Filter::StaticFiles(_))) {
+            inputs.report(format_args!("has FastCGI and StaticFiles in one rule; use two rules"));
+            return Err(ProxyError::NoFilter);
         }
 
         let has_fixed_script = config.parameters.iter().any(|(name, _)| name == SCRIPT_FILENAME);
@@ -151,7 +159,10 @@ impl FastCgi {
         });
         parameters.add_with("SCRIPT_NAME", |out| decode(script_path, out));
         parameters.add_with("DOCUMENT_URI", |out| decode(script_path, out));
-        parameters.add_with("PATH_INFO", |out| decode(split.path_info, out));
+        if !self.config.split_path.is_empty() {
+            parameters.add_with("PATH_INFO", |out| decode(split.path_info, out));
+        }
+        parameters.add_with("REQUEST_URI", |out| write_request_uri(&request, decoded, out));
         parameters.add("DOCUMENT_ROOT", self.config.root.as_bytes());
         add_request_parameters(parameters, &request);
 
@@ -176,13 +187,24 @@ impl FastCgi {
     }
 }
 
+/// Appends the path and the query in the client's spelling, but without `..` segments. Policies have
+/// judged `/admin/../a` as `/a`, whereas an application may route it by its beginning.
+fn write_request_uri(request: &ClientRequest<'_>, scratch: &mut Vec<u8>, out: &mut Vec<u8>) {
+    let RequestTarget { path, query } = request.uri;
+    scratch.clear();
+    decode(path, scratch);
+
+    if has_parent_segment(scratch) {
+        scratch.clear();
+        out.extend_from_slice(http_codec::path::routable(path, scratch).unwrap_or(request.path));
+    } else {
+        out.extend_from_slice(path);
+    }
+    push_query(out, query);
+}
+
 /// Adds the parameters that describe the client and its request (RFC 3875 section 4.1).
 fn add_request_parameters(parameters: &mut Parameters, request: &ClientRequest<'_>) {
-    let RequestTarget { path, query } = request.uri;
-    parameters.add_with("REQUEST_URI", |out| {
-        out.extend_from_slice(path);
-        push_query(out, query);
-    });
     parameters.add("QUERY_STRING", request.query.unwrap_or_default());
     parameters.add("REQUEST_SCHEME", request.scheme.name());
     if request.scheme == Scheme::Https {
@@ -225,6 +247,9 @@ fn decode(mut path: &[u8], out: &mut Vec<u8>) {
 
 /// Whether a decoded path can neither end a parameter early nor leave the root.
 fn is_safe(path: &[u8]) -> bool {
-    !path.iter().any(|byte| matches!(byte, 0 | b'\r' | b'\n'))
-        && !path.split(|byte| *byte == b'/').any(|segment| segment == b"..")
+    !path.iter().any(|byte| matches!(byte, 0 | b'\r' | b'\n')) && !has_parent_segment(path)
+}
+
+fn has_parent_segment(path: &[u8]) -> bool {
+    path.split(|byte| *byte == b'/').any(|segment| segment == b"..")
 }
