@@ -71,6 +71,7 @@ impl Site {
             dir.write(&format!("site/{name}"), &source("echo.php"));
         }
         dir.write("site/app.css", "style");
+        std::os::unix::fs::symlink("site", dir.path("site-link")).expect("a link");
 
         let socket = dir.path("php.sock").display().to_string();
         let settings = format!(
