@@ -10,6 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use support::commands::{apply, must};
 use support::http_client::{HttpClient, Response};
 use support::http_node::Folder;
+use support::http_server::Upstream;
 use support::peer::free_address;
 use support::{Node, Options, eventually};
 
@@ -51,6 +52,8 @@ struct Site {
     _php: Server,
     root: String,
     socket: String,
+    /// An HTTP backend that responds with the target of its request.
+    backend: Upstream,
     dir: Folder,
 }
 
@@ -68,6 +71,7 @@ impl Site {
             dir.write(&format!("site/{name}"), &source("echo.php"));
         }
         dir.write("site/app.css", "style");
+        std::os::unix::fs::symlink("site", dir.path("site-link")).expect("a link");
 
         let socket = dir.path("php.sock").display().to_string();
         let settings = format!(
@@ -83,7 +87,12 @@ impl Site {
         let php = Server(child);
         eventually("PHP listens", SOON, || UnixStream::connect(&socket).is_ok());
 
-        Self { _php: php, root: dir.path("site").display().to_string(), socket, dir }
+        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        let backend =
+            Upstream::with(any_port, |line, request| line.whole(request.target.as_bytes()));
+
+        let root = dir.path("site").display().to_string();
+        Self { _php: php, root, socket, backend, dir }
     }
 
     fn node(&self) -> Node {
@@ -97,6 +106,7 @@ impl Site {
         source(name)
             .replace("@ROOT@", &self.root)
             .replace("@SOCKET@", &self.socket)
+            .replace("@BACKEND@", &self.backend.addr.to_string())
             .replace("@ADDRESS@", &address.to_string())
             .replace("@PORT@", &address.port().to_string())
     }
@@ -180,6 +190,9 @@ fn one_flag_runs_only_existing_scripts_and_serves_no_source() {
 
     let text = get(node.http[0], "a.test", "/admin.php/a%20b?log=first%0Asecond").text();
     assert!(text.contains("\nPATH_INFO=/a b\n") && !text.contains("HTTP_PROXY"), "{text}");
+    let text = get(node.http[0], "a.test", "/admin/x/../%2e%2e/public?a").text();
+    assert!(text.contains("\nREQUEST_URI=/public?a\n"), "{text}");
+
     eventually("the error stream is logged", SOON, || {
         get(node.http[0], "a.test", "/?log=first%0Asecond");
         node.output().contains("first")
@@ -208,6 +221,10 @@ fn bodies_arrive_whole_and_a_crash_cuts_the_response() {
 
     client.send("HEAD / HTTP/1.1\r\nHost: a\r\n\r\n");
     assert_eq!(client.try_answer(true).expect("a response").status, 200);
+
+    let with_trailer =
+        "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nTrailer: A\r\n\r\n";
+    assert_eq!(send(node.http[0], with_trailer).status, 411);
 
     assert!(client.try_get("/?crash").is_err());
     assert_eq!(get(node.http[0], "a", "/").status, 200);
@@ -290,6 +307,8 @@ fn converted_sites_respond_as_nginx_does() {
         ("nextcloud.test", "/app.css?v=1", "200 -"),
         ("laravel.test", "/users/1?a", "200 /index.php"),
         ("laravel.test", "/.env", "403 -"),
+        ("container.test", "/admin.php/a", "200 /admin.php"),
+        ("container.test", "/uploads/a.jpg/x.php", "404 -"),
     ] {
         let [own, original] = [ours, theirs].map(|server| get(server, host, target));
         assert_eq!([outcome(&own), outcome(&original)], [expected; 2], "{host}{target}");
@@ -301,13 +320,17 @@ fn converted_sites_respond_as_nginx_does() {
             }
         }
     }
+
+    for server in [ours, theirs] {
+        assert_eq!(get(server, "escapes.test", "/git/a%2Fb?c=d").text(), "/a%2Fb?c=d");
+    }
 }
 
-/// The lines of a script's response that are the same for all servers. Corelane always sends `PATH_INFO`.
+/// The lines of a script's response that are the same for all servers.
 fn parameters(response: &Response) -> Vec<String> {
     let is_own = |line: &str| OWN_PARAMETERS.iter().any(|start| line.starts_with(start));
     let text = response.text();
-    text.lines().filter(|line| !is_own(line) && *line != "PATH_INFO=").map(String::from).collect()
+    text.lines().filter(|line| !is_own(line)).map(String::from).collect()
 }
 
 #[test]
