@@ -164,7 +164,8 @@ pub struct HostOptions {
 }
 
 /// Like [`server_config`], with other client CAs for some server names. The names are in lowercase,
-/// and may begin with `*.`. A name without options has the listener's own.
+/// and may begin with `*.`. A name without options has the listener's own. A listener with client
+/// CAs ignores `hosts`.
 ///
 /// # Errors
 /// A one-line message for the operator, if rustls rejects the options.
@@ -178,6 +179,8 @@ pub fn server_config_with_hosts(
     let challenges = challenges.map_err(|error| wrong(&error))?;
     let certificates = Arc::new(certificates);
 
+    // A host must not weaken the verification of a port that has client CAs.
+    let hosts = if clients.is_some() { HashMap::new() } else { hosts };
     let mut configs =
         build_configs(&certificates, clients, is_client_auth_optional, within, &tickets)?;
     for (name, host) in hosts {

@@ -61,7 +61,7 @@ causes! {
     NoHost 404 "no_host": "No route matches this host.";
     NoPath 404 "no_path": "No route of this host matches this path.";
     NoMatch 404 "no_match": "The routes for this path need another method, header or query parameter.";
-    Misdirected 421 "misdirected": "The host belongs to another listener than the server name of this TLS connection.";
+    Misdirected 421 "misdirected": "The host has another listener or client CA than the server name of this TLS connection.";
     NoConnect 501 "no_connect": "CONNECT is not supported.";
     Loop 508 "loop": "The request has passed this proxy too often. The proxies forward it in a loop.";
     MaxForwards 501 "max_forwards": "Max-Forwards is 0, and the proxy does not answer OPTIONS and TRACE itself.";

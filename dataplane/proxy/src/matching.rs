@@ -149,6 +149,7 @@ impl Matcher<'_> {
         };
         if peer.server_name().is_some_and(|name| {
             route::is_misdirected(&served.config, port, name.as_bytes(), query.host)
+                || peer.is_verified_for_other_host(query.host)
         }) {
             return Err(ProxyError::Misdirected);
         }

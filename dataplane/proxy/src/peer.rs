@@ -81,7 +81,9 @@ impl Peer {
     /// Copies the results of the connection's TLS handshake, which must be complete.
     pub(super) fn read_handshake(&self, driver: &impl Driver, key: ConnKey) {
         self.tls.get_or_init(|| {
-            let identities = driver.certificate(key).into_iter().flat_map(driver::tls::identities);
+            // A host's own CA can sign any name, which the policies of others must not believe.
+            let trusted = driver.certificate(key).filter(|_| driver.client_auth_id(key).is_none());
+            let identities = trusted.into_iter().flat_map(driver::tls::identities);
             let client_auth = |id| Box::new(ClientAuth::new(id, driver.certificate(key)));
             Box::new(Handshake {
                 server_name: driver.server_name(key).map(Box::from),
@@ -104,23 +106,23 @@ impl Peer {
         self.tls.get()?.client_auth.as_deref()
     }
 
-    /// Checks that the handshake was for `host`, and had the settings `required`.
-    pub(super) fn check_client_auth(
-        &self,
-        required: ClientAuthId,
-        host: &[u8],
-    ) -> Result<(), ProxyError> {
-        if self.scheme == Scheme::Http {
-            return Err(ProxyError::Denied);
+    /// Whether the handshake had the client CAs of another host than `host`.
+    #[inline]
+    pub(super) fn is_verified_for_other_host(&self, host: &[u8]) -> bool {
+        if self.client_auth().is_none() {
+            return false;
         }
 
         let name = self.server_name().unwrap_or_default().trim_end_matches('.');
-        let host = host.strip_suffix(b".").unwrap_or(host);
-        let is_verified = self.client_auth().is_some_and(|auth| auth.id == required);
-        if is_verified && host.eq_ignore_ascii_case(name.as_bytes()) {
-            Ok(())
-        } else {
-            Err(ProxyError::Misdirected)
+        !host.strip_suffix(b".").unwrap_or(host).eq_ignore_ascii_case(name.as_bytes())
+    }
+
+    /// Checks that the handshake had the settings `required`.
+    pub(super) fn check_client_auth(&self, required: ClientAuthId) -> Result<(), ProxyError> {
+        match self.client_auth() {
+            Some(auth) if auth.id == required => Ok(()),
+            _ if self.scheme == Scheme::Http => Err(ProxyError::Denied),
+            _ => Err(ProxyError::Misdirected),
         }
     }
 

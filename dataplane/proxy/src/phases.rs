@@ -159,17 +159,22 @@ impl HttpProxy {
                     balancer.endpoint((rule, *backend), 0)?
                 }
             },
-            None => self.rule_phases(buckets, &routed, resume)?.run()?,
+            None => {
+                let outcome = self.rule_phases(buckets, &routed, resume)?.run();
+                // The host's client CA may have changed, and few clients reconnect after a 421.
+                if matches!(outcome, Err(Stop::Fail(ProxyError::Misdirected))) {
+                    self.close_after_response(incoming);
+                }
+                outcome?
+            }
         };
         Ok(Destination { target, is_path_normalized: routed.is_path_normalized })
     }
 
-    /// Chooses the error for a request on a listener without routes. If the listener has been
-    /// closed, also ends keep-alive, so that the client reconnects to whatever serves the port now.
+    /// Makes the client use a new connection after this request.
     #[cold]
-    fn listener_without_routes(&mut self, incoming: &Incoming<'_>) -> ProxyError {
-        let is_closed = !self.served.get().is_open(incoming.peer.listener);
-        match self.exchanges.peek(incoming.id).filter(|_| is_closed).map(|it| it.downstream) {
+    fn close_after_response(&mut self, incoming: &Incoming<'_>) {
+        match self.exchanges.peek(incoming.id).map(|it| it.downstream) {
             Some(Downstream::Http1(key)) => {
                 if let Some(client) = self.h1.clients.get(key) {
                     client.response.keep_alive = false;
@@ -177,6 +182,15 @@ impl HttpProxy {
             }
             Some(Downstream::Http2(key, _)) => self.shut_down_h2_client(key),
             _ => {}
+        }
+    }
+
+    /// Chooses the error for a request on a listener without routes. If the listener has been
+    /// closed, also ends keep-alive, so that the client reconnects to whatever serves the port now.
+    #[cold]
+    fn listener_without_routes(&mut self, incoming: &Incoming<'_>) -> ProxyError {
+        if !self.served.get().is_open(incoming.peer.listener) {
+            self.close_after_response(incoming);
         }
         if self.served.get().config.rules() == 0 {
             ProxyError::NotConfigured

@@ -35,7 +35,7 @@ pub(crate) struct AcmeOptions {
     acme_eab_kid: Option<String>,
     /// File with the MAC key of --acme-eab-kid, in base64url.
     #[arg(long, help_heading = TLS, value_name = "FILE", requires_all = ["acme", "acme_eab_kid"])]
-    acme_eab_key_file: Option<PathBuf>,
+    pub(crate) acme_eab_key_file: Option<PathBuf>,
 }
 
 fn email(text: &str) -> Result<String, &'static str> {

@@ -21,6 +21,7 @@ pub(crate) fn policy(options: &ServeOptions, loaded: &Loaded) -> Arc<PathPolicy>
         &options.upstream_key,
         &options.requirepass_file,
         &options.session_key_file,
+        &options.acme.acme_eab_key_file,
         &options.admin_access,
         &options.resp_socket,
         &options.access_log,

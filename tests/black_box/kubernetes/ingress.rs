@@ -321,6 +321,7 @@ fn verifies_the_clients_of_each_host(api: &ApiServer) {
     assert_eq!(status("secure-a", None, &[]), "000");
     assert_eq!(status("secure-a", Some(&bob), &[]), "000");
     assert_eq!(status("secure-b", Some(&bob), &["Host: secure-a.test"]), "421");
+    assert_eq!(status("secure-b", Some(&bob), &["Host: secure.test"]), "421");
     assert_eq!(status("secure", None, &["Host: secure-a.test"]), "421");
     await_outcome(on_machine(0, 80), "secure-a.test/", "308");
     await_outcome(on_machine(0, 80), "secure-b.test/", "403");

@@ -141,34 +141,40 @@ impl<'s> ProtectedHosts<'s> {
             return;
         }
 
-        self.set_headers(ingress, host, rule);
-        if let Some(ca) = host.and_then(|host| self.hosts.get(host)?.ca.as_ref()) {
-            rule.filters.get_or_insert_default().access.push(Access {
-                policy: id.to_string(),
-                allows_others: true,
-                is_before_authentication: true,
-                client_auth: Some(ca.id),
-                ..Access::default()
-            });
-        }
+        let protected = host.and_then(|host| self.hosts.get(host));
+        let Some(ProtectedHost { settings, ca: Some(ca), .. }) = protected else {
+            return self.clear_headers(ingress, host, rule);
+        };
+
+        let passes_certificate =
+            settings.passes_certificate || own.is_some_and(|own| own.passes_certificate);
+        let filters = rule.filters.get_or_insert_default();
+        filters.list.insert(0, Filter::HeaderTemplate(headers(passes_certificate)));
+        filters.access.push(Access {
+            policy: id.to_string(),
+            allows_others: true,
+            is_before_authentication: true,
+            client_auth: Some(ca.id),
+            ..Access::default()
+        });
     }
 
-    /// Replaces the client's `ssl-client-` headers, if the Ingress or its host has a client CA.
-    pub(super) fn set_headers(
+    /// Removes the `ssl-client-` headers in a rule that verifies no client, if the Ingress or its
+    /// host has `auth-tls-secret`.
+    pub(super) fn clear_headers(
         &self,
         ingress: &IngressState<'_>,
         host: Option<&str>,
         rule: &mut Rule,
     ) {
-        let own = ingress.spec.client_auth.as_ref();
-        let of_host = host.and_then(|host| self.hosts.get(host)).map(|it| it.settings);
-        if of_host.is_none() && own.is_none() {
+        let has_settings = host.is_some_and(|host| self.hosts.contains_key(host));
+        if !has_settings && ingress.spec.client_auth.is_none() {
             return;
         }
 
-        let passes_certificate = of_host.into_iter().chain(own).any(|it| it.passes_certificate);
-        let filters = rule.filters.get_or_insert_default();
-        filters.list.insert(0, Filter::HeaderTemplate(headers(passes_certificate)));
+        let request = HEADERS.map(|(name, _)| (name.to_owned(), Template::default())).to_vec();
+        let headers = HeaderTemplate { request, ..HeaderTemplate::default() };
+        rule.filters.get_or_insert_default().list.insert(0, Filter::HeaderTemplate(headers));
         // As in ingress-nginx. A backend could take `ssl_client_verify` for our header.
         edit_options(rule, |options| options.drops_underscore_headers = true);
     }

@@ -19,7 +19,7 @@ use super::ingress_client_auth::ProtectedHosts;
 use super::listener::{ServerTls, Transport};
 use super::listeners::Listeners;
 use crate::kind::Kind;
-use crate::objects::{Content, Ingress, IngressTls, Object};
+use crate::objects::{Content, Ingress, IngressTls, Object, Verification};
 use crate::status::Problem;
 use crate::store::Resolver;
 
@@ -206,6 +206,11 @@ impl<'s> SharedListeners<'s> {
         shared
     }
 
+    /// Whether Ingresses are served on port 443, which a Gateway with client CAs prevents.
+    pub(super) fn has_https(&self) -> bool {
+        self.https.is_some()
+    }
+
     /// Whether an Ingress of the namespace asks for TLS for this host.
     pub(super) fn wants_tls(&self, namespace: &str, host: Option<&str>) -> bool {
         self.declared.get(namespace).is_some_and(|hosts| covers(hosts, host))
@@ -259,7 +264,10 @@ pub(super) fn denied_hosts<'s>(
         let snippet = spec.routing_snippets.iter().find(|key| key.ends_with("server-snippet"));
         let restriction =
             spec.host_restriction.as_ref().or(snippet.filter(|_| has_strict_snippets));
-        let restriction = restriction.map(String::as_str).or(client_auth.failure(&object.id));
+        let is_required =
+            spec.client_auth.as_ref().is_some_and(|it| it.verification == Verification::Required);
+        let failure = client_auth.failure(&object.id).filter(|_| is_required);
+        let restriction = restriction.map(String::as_str).or(failure);
         for host in spec.hosts.iter().map(Option::as_deref) {
             let owner = *owners.entry(host).or_insert(&object.id.namespace);
             if let Some(key) = restriction

@@ -59,7 +59,9 @@ pub(super) fn add_ingresses<'s>(
 
     let options = &settings.options;
     let protected = ProtectedHosts::new(&mut ingresses, &claims, routes.resolver, &*options.proxy);
-    listeners.host_client_auth = protected.tls_settings(&ingresses, &listeners.inputs);
+    if shared.has_https() {
+        listeners.host_client_auth = protected.tls_settings(&ingresses, &listeners.inputs);
+    }
     let limits = LimitIndex::new(&mut ingresses, limits, options.has_rate_limits);
 
     let mut layout =
@@ -392,7 +394,7 @@ impl<'r, 'a, 's> IngressLayout<'r, 'a, 's> {
         self.routes.policies.apply(object, &mut rule);
         self.limits.apply(&object.id, &mut rule);
         if path.is_challenge() {
-            self.protected.set_headers(ingress, host, &mut rule);
+            self.protected.clear_headers(ingress, host, &mut rule);
         } else {
             self.protected.protect(ingress, host, &mut rule);
         }

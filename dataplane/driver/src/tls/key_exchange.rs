@@ -125,3 +125,54 @@ fn only_protocol<'a>(hello: &ClientHello<'a>) -> Option<&'a [u8]> {
     let mut offered = hello.alpn()?;
     offered.next().filter(|_| offered.next().is_none())
 }
+
+#[cfg(test)]
+mod tests {
+    use rustls::RootCertStore;
+    use rustls::pki_types::CertificateDer;
+
+    use super::*;
+    use crate::tls::certificate::tests::localhost;
+    use crate::tls::{
+        Certificates, HostOptions, InnerProtocol, ServerOptions, Tickets, server_config_with_hosts,
+    };
+
+    /// A port on which `*.a.test` has a client CA, except for `open.a.test`.
+    fn port(has_own_ca: bool) -> Arc<ServerConfigs> {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from(&localhost().0[..])).unwrap();
+        let roots = Arc::new(roots);
+
+        let wildcard = HostOptions {
+            id: ClientAuthId(1),
+            clients: roots.clone(),
+            is_client_auth_optional: true,
+            tickets: Tickets::new().unwrap(),
+        };
+        let hosts = [("*.a.test".to_owned(), Some(wildcard)), ("open.a.test".to_owned(), None)];
+        let options = ServerOptions {
+            certificates: Certificates::default(),
+            clients: has_own_ca.then_some(roots),
+            is_client_auth_optional: false,
+            within: InnerProtocol::Http,
+            tickets: Tickets::new().unwrap(),
+        };
+        server_config_with_hosts(options, HashMap::from(hosts)).unwrap()
+    }
+
+    #[test]
+    fn the_most_specific_host_chooses_the_client_ca() {
+        let port = port(false);
+        for name in ["x.a.test", "x.y.a.test", "x.a.test."] {
+            assert_eq!(port.for_server_name(Some(name)).client_auth_id(), Some(ClientAuthId(1)));
+        }
+        for name in [None, Some("a.test"), Some("open.a.test"), Some("xa.test")] {
+            assert_eq!(port.for_server_name(name).client_auth_id(), None, "{name:?}");
+        }
+    }
+
+    #[test]
+    fn a_host_cannot_replace_the_client_ca_of_its_port() {
+        assert_eq!(port(true).for_server_name(Some("x.a.test")).client_auth_id(), None);
+    }
+}

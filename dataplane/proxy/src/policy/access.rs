@@ -141,7 +141,7 @@ impl Enforcer<'_> {
         };
         for (index, access) in plan.access.iter().enumerate() {
             if let Some(required) = access.client_auth {
-                exchange.peer.check_client_auth(required, routed.query.host)?;
+                exchange.peer.check_client_auth(required)?;
             }
             let ip = if access.uses_peer_address { exchange.peer.ip } else { caller.ip };
             let caller = Caller { ip, ..caller };

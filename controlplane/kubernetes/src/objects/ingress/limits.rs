@@ -78,6 +78,7 @@ fn limits(id: &Id, annotations: &Annotations<'_>) -> Result<Vec<Limit>, LimitErr
     if let Some(max) = connections {
         let mut concurrency = limit(CONNECTIONS, max, MINUTE, max);
         concurrency.options.algorithm = Algorithm::Concurrency;
+        concurrency.options.is_all_or_nothing = false;
         all.push(concurrency);
     }
     Ok(all)
