@@ -181,7 +181,7 @@ fn edits_of_the_schedule_repeat_no_instant_that_has_succeeded() {
         harness.end("bill", Failed);
         harness.scheduler.dismiss_all("bill").expect("a job");
         harness.after(60);
-        assert_eq!(complete(&mut harness), 1, "the failed day");
+        assert_eq!(complete(&mut harness), 0, "the failed day was dismissed");
         edit(&mut harness, &bill("schedule: '0 2,14 * * *'"));
         assert_eq!([complete(&mut harness), complete(&mut harness)], [4, 0]);
         edit(&mut harness, &bill("schedule: '0 11,23 * * *', timeZone: Asia/Tokyo"));

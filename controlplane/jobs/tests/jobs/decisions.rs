@@ -328,12 +328,7 @@ fn a_backfill_repeats_no_success_that_left_the_history() {
     }
     assert_eq!(short, script.state);
     script.restart(4);
-    assert_eq!(backfill(&mut script), [7], "the one that has failed");
-    script.after(0, "a#7:7");
-    assert_eq!(script.scheduler.run_list(None)[0].scheduled, "2026-12-31T00:00:00Z");
-    script.report(7, Ending::Succeeded);
-    script.after(0, "");
-    assert_eq!(backfill(&mut script), [] as [u64; 0]);
+    assert_eq!(backfill(&mut script), [] as [u64; 0], "the failed day was dismissed");
 }
 
 /// Returns the job chain `load`, `clean`, `report`, plus an `alarm` job that runs if `clean` or

@@ -135,10 +135,10 @@ fn a_failed_graph_stays_whole_in_the_history() {
 }
 
 #[test]
-fn a_dismissed_graph_that_left_the_history_is_backfilled_again() {
+fn a_dismissed_graph_that_left_the_history_is_not_backfilled_again() {
     let mut script = chain();
     let days = (at("2024-03-01T00:00:00Z"), at("2024-03-10T00:00:00Z"));
-    for (failing, expected) in [("b", 10), ("", 9), ("", 0)] {
+    for (failing, expected) in [("b", 10), ("", 0)] {
         assert_eq!(
             script.scheduler.backfill("a", days, None, script.now).expect("a range").len(),
             expected

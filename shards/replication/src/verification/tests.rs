@@ -132,7 +132,7 @@ fn each_part_of_an_entry_counts() {
     for value in values {
         for (db, expires) in [(0, None), (1, None), (0, Some(UnixMs(5_000)))] {
             let mut digests = SlotDigests::new(marker());
-            digests.add(&Entry { db, key: b.clone(), expires, value: value.clone() });
+            digests.add(&Entry { db, key: b.clone(), expires, usage: None, value: value.clone() });
             assert!(sums.insert(digests.sums), "{value:?} in {db} until {expires:?}");
         }
     }
