@@ -257,19 +257,21 @@ spec:
         root = site.root,
         socket = site.socket
     );
-    let start = |options: Options| {
-        let node =
-            Node::start_with(options.arg("--allow-path").arg(site.dir.0.display().to_string()));
+    let data = Folder::new();
+    let start = |name: &str, options: Options| {
+        let options = options.arg("--data-dir").arg(data.path(name).display().to_string());
+        let options = options.arg("--allow-path").arg(site.dir.0.display().to_string());
+        let node = Node::start_with(options);
         apply(node.admin, &documents);
         node
     };
 
-    let node = start(Options::default());
+    let node = start("without", Options::default());
     eventually("the filter is rejected", SOON, || {
         get(node.http[0], "a", "/").text().contains("fastcgi_not_allowed")
     });
 
-    let node = start(Options::default().arg("--allow-fastcgi"));
+    let node = start("with", Options::default().arg("--allow-fastcgi"));
     eventually("the route is served", SOON, || get(node.http[0], "a", "/").status == 200);
     for target in
         ["/admin.php", "/%61dmin.php", "/admin.php/x", "//admin.php", "//admin.php/", "/docs/"]
