@@ -144,6 +144,8 @@ fn request_options(action: &Action, is_named: bool, keeps_escapes: bool) -> Opti
     let chunked_limit = options
         .max_chunked_body_bytes
         .filter(|it| is_named || *it != options.max_body_bytes.unwrap_or(0));
+    // A named rule would decode the path again that an earlier rule has restored.
+    let keeps_escapes = keeps_escapes || is_named && options.keeps_escapes;
     let settings = map([
         ("visibility", visibility.map(String::from)),
         ("maxBodySize", options.max_body_bytes.filter(|_| !is_named).map(|it| it.to_string())),

@@ -110,6 +110,8 @@ pub(super) struct Options {
     pub(super) spools_requests: bool,
     /// The disk space for one response, unless responses are streamed.
     pub(super) max_spooled_response_bytes: Option<u64>,
+    /// Whether a rewrite has restored the client's spelling of the path for the backend.
+    pub(super) keeps_escapes: bool,
     /// Whether the backend may be silent for any time.
     pub(super) has_no_timeout: bool,
     /// Whether only requests that were routed again reach the rule.

@@ -143,6 +143,7 @@ impl Converter<'_> {
                 && !ignored.any(|it| it.eq_ignore_ascii_case("x-accel-redirect")),
             spools_requests: is_fastcgi || is_http && !scope.is_off("proxy_request_buffering"),
             max_spooled_response_bytes: spools_responses.then_some(max_file_bytes),
+            keeps_escapes: scope.has_query_in_uri && !is_fastcgi,
             max_chunked_body_bytes: Some(options.max_body_bytes.unwrap_or(0)),
             ..options
         }
