@@ -134,7 +134,7 @@ fn a_pipeline_without_a_reader(driver: &str) {
     let (upstream, node, files) = stage(driver);
     let mut warm = HttpClient::connect(node.http[0]);
     assert_eq!(warm.get("/bytes/1000").status, 200);
-    let before = node.resident_bytes();
+    let before = node.anonymous_bytes();
     let mut web = HttpClient::connect(node.http[0]);
     let all: String = (0..COUNT)
         .map(|n| format!("GET /bytes/{} HTTP/1.1\r\nHost: a\r\n\r\n", 1_000 + n))
@@ -149,7 +149,7 @@ fn a_pipeline_without_a_reader(driver: &str) {
         std::mem::replace(&mut asked_for, now) == now && now > 10
     });
     assert!(asked_for < COUNT as u64 / 2, "{asked_for} were asked for without a reader");
-    let grown = node.resident_bytes().saturating_sub(before);
+    let grown = node.anonymous_bytes().saturating_sub(before);
     assert!(grown < 8 << 20, "a client that reads nothing costs {grown} bytes");
     assert_eq!(warm.get("/bytes/7").status, 200, "others are served");
     for n in 0..COUNT {
