@@ -127,7 +127,7 @@ impl HttpProxy {
         exchange.deadlines.apply(served.rule_plans[target.rule.0 as usize].timeouts);
         if !(target.is_http2 || exchange.routing.has_borrowed || self.draining)
             && exchange.attempt.reuse.scope() == Scope::AnyClient
-            && let Some(lender) = self.backends.lender(served, &target, self.shard)
+            && let Some(lender) = self.backends.lender(served, &target, self.shard, self.now.mono)
             && !self.backends.private.serves_client(exchange.downstream, &target)
         {
             exchange.routing.has_borrowed = true;

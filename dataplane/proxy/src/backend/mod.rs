@@ -9,6 +9,7 @@ pub(super) mod dial;
 pub(super) mod endpoint_failure;
 mod failover;
 pub(super) mod health_checks;
+mod lenders;
 pub(super) mod members;
 pub(super) mod private_pool;
 pub(super) mod probe;

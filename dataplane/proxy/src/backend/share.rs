@@ -19,6 +19,7 @@ use driver::net::endpoint::EndpointAddress;
 use driver::telemetry::ProxyStats;
 use driver::{ConnKey, Driver, Owner, Socket};
 
+use super::lenders::Lenders;
 use super::target::Target;
 use crate::Context;
 use crate::exchange::{ExchangeId, Wait};
@@ -106,6 +107,7 @@ pub(crate) struct PendingShares {
     /// Messages waiting to be sent to other shards.
     out: Vec<(ShardId, ShareMessage)>,
     number: u32,
+    lenders: Lenders,
 }
 
 impl PendingShares {
@@ -167,19 +169,26 @@ impl PendingShares {
 }
 
 impl Backends {
-    /// Finds a shard with an idle connection to `target`, if the shard `me` has none.
+    /// Finds a shard from which the shard `me` should borrow a connection to `target`, if it has no
+    /// idle one.
     #[inline]
     pub(crate) fn lender(
-        &self,
+        &mut self,
         served: &ActiveConfig,
         target: &Target,
         me: ShardId,
+        now: Nanos,
     ) -> Option<ShardId> {
         if self.pool.has(target.slot) {
             return None;
         }
-        let others = served.find(target)?.shared.idle.iter().zip(0..).filter(|(_, n)| *n != me.0);
-        others.filter(|(idle, _)| idle.any()).map(|(_, n)| ShardId(n)).next()
+
+        let lenders = &mut self.shares.lenders;
+        let lender = lenders.find(&served.find(target)?.shared.idle, me)?;
+
+        // One request at a time needs only one connection, however often that moves.
+        let is_alone = self.pool.load(target.slot) == 0;
+        (is_alone || lenders.admit_loan(now)).then_some(lender)
     }
 }
 
