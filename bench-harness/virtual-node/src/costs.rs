@@ -7,6 +7,8 @@ use shards::time::Nanos;
 const CACHE_LINE_BYTES: usize = 64;
 /// Cache lines of a batch apart from its contents: the ring's slot, and the batch's header.
 const LINES_PER_BATCH: usize = 2;
+/// Cache lines of the flag that announces a batch or a part: the sender and the receiver both write it.
+const LINES_PER_FLAG: usize = 2;
 /// Cache lines of an entry's part apart from its contents: the log's head, the entry's stamp, the
 /// ring's slot and its ticket.
 const LINES_PER_PART: usize = 4;
@@ -77,6 +79,7 @@ impl Costs {
     /// The cost of reading a batch or a part of an entry from another shard.
     pub(crate) fn of_delivery(&self, delivery: &Delivery) -> Nanos {
         let lines = if delivery.is_logged { LINES_PER_PART } else { LINES_PER_BATCH }
+            + LINES_PER_FLAG
             + delivery.bytes.div_ceil(CACHE_LINE_BYTES)
             + delivery.messages * LINES_PER_MESSAGE;
         Nanos(lines as u64 * self.cache_line.0)

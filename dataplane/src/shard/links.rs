@@ -30,6 +30,7 @@ use store::{Blob, BlobExports, BlobSource, ExportId, ExportedBlob, ReleaseQueue}
 
 use super::message::{CommandBatch, CommandInfo, Message, ReplyTo};
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
+use crate::channel::ready::{IndexSet, ReadyFlag, ReadySet};
 use crate::channel::ring::{Receiver, Sender, ring};
 
 pub use delay::{DelayLine, Delivery};
@@ -48,12 +49,16 @@ struct Wakeup {
 /// The rings to and from another shard, and its wake-up handle.
 struct Pair {
     to: Sender<CommandBatch>,
+    /// Tells the other shard that `to` has a batch.
+    flag: ReadyFlag,
     from: Receiver<CommandBatch>,
     wakeup: Wakeup,
 }
 
 struct Link {
     to: Sender<CommandBatch>,
+    /// Tells the other shard that `to` has a batch.
+    flag: ReadyFlag,
     from: Receiver<CommandBatch>,
     wakeup: Wakeup,
     #[expect(clippy::vec_box, reason = "a batch travels as the box that it is kept in")]
@@ -127,8 +132,10 @@ pub struct Mesh {
     pub(crate) log: OperationLog,
     parker: Parker,
     waker: Arc<OnceLock<Waker>>,
-    /// The index of the shard whose channel is polled next, round-robin for fairness.
-    next: usize,
+    /// The links on which batches may have arrived.
+    with_input: ReadySet,
+    /// The links that may have batches or messages to send.
+    with_output: IndexSet,
     /// Allocates this shard's large values, and prepares them for transfer to other shards.
     blobs: BlobSource,
     /// Large values of this shard that are lent to other shards for reading.
@@ -149,6 +156,7 @@ pub struct MeshEndpoint {
     me: ShardId,
     batches: usize,
     rings: Vec<Option<Pair>>,
+    with_input: ReadySet,
     log: OperationLog,
     parker: Parker,
     /// The doorbell of this shard itself.
@@ -192,27 +200,37 @@ impl MeshEndpoint {
                 receivers[to][from] = Some(receiver);
             }
         }
+
+        let ready_sets: Vec<ReadySet> = (0..count).map(|_| ReadySet::new(count)).collect();
+        let pairs_of = |me: usize| -> Vec<Option<Pair>> {
+            let pair = |other: usize| {
+                Some(Pair {
+                    to: senders[me][other].take()?,
+                    flag: ready_sets[other].flag(me),
+                    from: receivers[me][other].take()?,
+                    wakeup: wakeups[other].clone(),
+                })
+            };
+            (0..count).map(pair).collect()
+        };
+        let pairs: Vec<_> = (0..count).map(pairs_of).collect();
+
         bells
             .into_iter()
-            .zip(senders)
-            .zip(receivers)
+            .zip(pairs)
+            .zip(ready_sets)
             .zip(OperationLog::between(count))
             .enumerate()
-            .map(|(me, ((((parker, notifier), senders), receivers), log))| {
-                let ends = senders.into_iter().zip(receivers).zip(&wakeups);
-                let rings = ends.map(|((to, from), wakeup)| {
-                    Some(Pair { to: to?, from: from?, wakeup: wakeup.clone() })
-                });
-                Self {
-                    me: ShardId(me as u16),
-                    batches,
-                    rings: rings.collect(),
-                    log,
-                    parker,
-                    notifier,
-                    waker: wakers[me].clone(),
-                    stats: Arc::default(),
-                }
+            .map(|(me, ((((parker, notifier), rings), with_input), log))| Self {
+                me: ShardId(me as u16),
+                batches,
+                rings,
+                with_input,
+                log,
+                parker,
+                notifier,
+                waker: wakers[me].clone(),
+                stats: Arc::default(),
             })
             .collect()
     }
@@ -221,11 +239,12 @@ impl MeshEndpoint {
 impl Mesh {
     /// Activates an endpoint. Must be called on the thread of the shard that owns `blobs`.
     pub fn new(endpoint: MeshEndpoint, blobs: BlobSource) -> Self {
-        let MeshEndpoint { me, batches, rings, log, parker, waker, stats, .. } = endpoint;
+        let MeshEndpoint { me, batches, rings, with_input, log, parker, waker, stats, .. } =
+            endpoint;
+        let with_output = IndexSet::new(rings.len());
         let (exports, releases) = (BlobExports::new(me), Rc::default());
         let links = rings.into_iter().map(|ring| ring.map(|ends| Link::new(me, batches, ends)));
         let links = links.collect();
-        let (next, released) = (0, Vec::new());
         Self {
             me,
             batches,
@@ -233,11 +252,12 @@ impl Mesh {
             log,
             parker,
             waker,
-            next,
+            with_input,
+            with_output,
             blobs,
             exports,
             releases,
-            released,
+            released: Vec::new(),
             redis_balance: 0,
             stats,
         }
@@ -267,6 +287,7 @@ impl Mesh {
             link.leaving.extend(link.open.take());
         }
         if link.open.is_none() {
+            self.with_output.insert(usize::from(shard.0));
             link.open = link.spare.pop().map(OpenBatch::new);
             if link.open.is_none() {
                 self.stats.waits.add(1);
@@ -280,21 +301,27 @@ impl Mesh {
         self.stats.messages.add(1);
         self.redis_balance = self.redis_balance.wrapping_add(message.is_for_redis().into());
         self.link(shard).outbox.push(message);
+        self.with_output.insert(usize::from(shard.0));
     }
 
     /// Receives the next command batch from another shard: one with that shard's requests, or one
     /// of this shard's own returning with replies.
     pub fn receive(&mut self) -> Option<(ShardId, Box<CommandBatch>)> {
-        for _ in 0..self.links.len() {
-            let shard = self.next;
-            if let Some(batch) = self.links[shard].as_mut().and_then(|link| link.from.pop()) {
-                let received = batch.messages.iter().filter(|it| it.is_for_redis()).count();
-                self.redis_balance = self.redis_balance.wrapping_sub(received as u32);
-                return Some((ShardId(shard as u16), batch));
-            }
-            self.next = (self.next + 1) % self.links.len();
+        loop {
+            // New senders are collected only after the earlier ones, so that none of them starves.
+            let shard = self.with_input.first_from(0).or_else(|| {
+                self.with_input.collect();
+                self.with_input.first_from(0)
+            })?;
+            let Some(batch) = self.links[shard].as_mut().and_then(|link| link.from.pop()) else {
+                self.with_input.remove(shard);
+                continue;
+            };
+
+            let received = batch.messages.iter().filter(|it| it.is_for_redis()).count();
+            self.redis_balance = self.redis_balance.wrapping_sub(received as u32);
+            return Some((ShardId(shard as u16), batch));
         }
-        None
     }
 
     /// Redis server messages posted minus received on this shard. The wrapping sum over all shards
@@ -317,6 +344,7 @@ impl Mesh {
     pub fn give_back(&mut self, shard: ShardId, batch: Box<CommandBatch>) {
         debug_assert_eq!(batch.owner, shard, "a batch returns to its owner");
         self.link(shard).leaving.push(OpenBatch::new(batch));
+        self.with_output.insert(usize::from(shard.0));
     }
 
     /// Sends all pending batches and messages to other shards, and wakes sleeping receivers. The
@@ -333,46 +361,62 @@ impl Mesh {
             }
             self.released = released;
         }
-        let (stats, blobs) = (&self.stats, &self.blobs);
-        let has_named = self.log.take_any_named();
-        for (shard, link) in self.links.iter_mut().enumerate() {
-            let Some(link) = link.as_mut().filter(|link| has_named || link.has_output()) else {
-                continue;
-            };
-            if !link.outbox.is_empty() && link.open.is_none() && link.leaving.is_empty() {
-                link.open = link.spare.pop().map(OpenBatch::new);
+
+        self.with_output.insert_all(&self.log.named);
+        let mut start = 0;
+        while let Some(shard) = self.with_output.first_from(start) {
+            self.flush_link(shard, wake);
+            start = shard + 1;
+        }
+    }
+
+    /// Sends the batches for one shard, and wakes it if they or an entry of the log concern it.
+    fn flush_link(&mut self, shard: usize, wake: &mut dyn FnMut(&Waker)) {
+        let stats = &self.stats;
+        let blobs = &self.blobs;
+        let mut has_news = self.log.named.remove(shard);
+        self.with_output.remove(shard);
+        let Some(link) = &mut self.links[shard] else { return };
+
+        if !link.outbox.is_empty() && link.open.is_none() && link.leaving.is_empty() {
+            link.open = link.spare.pop().map(OpenBatch::new);
+        }
+        link.leaving.extend(link.open.take());
+        if let Some(first) = link.leaving.first_mut() {
+            first.batch.messages.append(&mut link.outbox);
+        }
+        if !link.outbox.is_empty() {
+            self.with_output.insert(shard); // until a batch has returned
+        }
+
+        let has_batches = !link.leaving.is_empty();
+        for OpenBatch { mut batch, long } in link.leaving.drain(..) {
+            stats.batches.add(1);
+            if batch.owner == self.me {
+                stats.requests.add(batch.requests() as u64);
+                batch.is_awaited =
+                    batch.requests() > 0 || !batch.messages.iter().all(Message::is_for_group);
+                link.unawaited += usize::from(!batch.is_awaited);
             }
-            link.leaving.extend(link.open.take());
-            if let Some(first) = link.leaving.first_mut() {
-                first.batch.messages.append(&mut link.outbox);
-            }
-            let mut has_news = self.log.take_named(shard);
-            for OpenBatch { mut batch, long } in link.leaving.drain(..) {
-                stats.batches.add(1);
-                if batch.owner == self.me {
-                    stats.requests.add(batch.requests() as u64);
-                    batch.is_awaited =
-                        batch.requests() > 0 || !batch.messages.iter().all(Message::is_for_group);
-                    link.unawaited += usize::from(!batch.is_awaited);
-                }
-                // The owner is still woken before it can run out of batches.
-                batch.is_silent =
-                    !batch.is_awaited && batch.is_empty() && link.silent_returns < self.batches / 2;
-                link.silent_returns = if batch.is_silent { link.silent_returns + 1 } else { 0 };
-                has_news |= !batch.is_silent;
-                let detach = |(request, n, blob)| (request, n, blobs.detach(blob));
-                batch.long.extend(long.into_iter().map(detach));
-                let sent = link.to.push(batch);
-                assert!(sent.is_ok(), "the ring has room for all batches of both sides");
-            }
-            if has_news
-                && !fault::is_active("doorbell_not_rung")
-                && link.wakeup.notifier.needs_wakeup()
-            {
-                stats.doorbells.add(1);
-                if let Some(waker) = link.wakeup.waker.get() {
-                    wake(waker);
-                }
+            // The owner is still woken before it can run out of batches.
+            batch.is_silent =
+                !batch.is_awaited && batch.is_empty() && link.silent_returns < self.batches / 2;
+            link.silent_returns = if batch.is_silent { link.silent_returns + 1 } else { 0 };
+            has_news |= !batch.is_silent;
+            let detach = |(request, n, blob)| (request, n, blobs.detach(blob));
+            batch.long.extend(long.into_iter().map(detach));
+            let sent = link.to.push(batch);
+            assert!(sent.is_ok(), "the ring has room for all batches of both sides");
+        }
+        if has_batches {
+            link.flag.raise();
+        }
+
+        if has_news && !fault::is_active("doorbell_not_rung") && link.wakeup.notifier.needs_wakeup()
+        {
+            stats.doorbells.add(1);
+            if let Some(waker) = link.wakeup.waker.get() {
+                wake(waker);
             }
         }
     }
@@ -420,7 +464,9 @@ impl Mesh {
     /// Whether no command batch from another shard and no entry of the log is waiting to be read.
     #[inline]
     pub fn is_quiet(&self) -> bool {
-        self.links.iter().flatten().all(|link| link.from.is_empty()) && !self.log.has_unread()
+        let has_batch =
+            |shard: usize| self.links[shard].as_ref().is_some_and(|link| !link.from.is_empty());
+        !self.with_input.any(has_batch) && !self.log.has_unread()
     }
 
     /// Announces that this shard is about to sleep. Returns `false` if a batch has arrived, in
@@ -452,14 +498,10 @@ impl Mesh {
 }
 
 impl Link {
-    #[inline]
-    fn has_output(&self) -> bool {
-        self.open.is_some() | (self.outbox.len() | self.leaving.len() != 0)
-    }
-
-    fn new(me: ShardId, batches: usize, Pair { to, from, wakeup }: Pair) -> Self {
+    fn new(me: ShardId, batches: usize, Pair { to, flag, from, wakeup }: Pair) -> Self {
         Self {
             to,
+            flag,
             from,
             wakeup,
             spare: (0..batches).map(|_| Box::new(CommandBatch::new(me))).collect(),

@@ -24,6 +24,7 @@ use std::collections::VecDeque;
 
 pub use gate::{Gate, Intent};
 
+use super::ready::{ReadyFlag, ReadySet};
 use super::ring::{Receiver, Sender, ring};
 use super::sync::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use super::sync::{Arc, AtomicU64, AtomicUsize};
@@ -66,6 +67,7 @@ pub fn log<T: Send>(
     let reader = |_| Reader {
         shared: shared.clone(),
         sources: Vec::new(),
+        active: ReadySet::new(writers),
         head: pack(0, NO_CELL),
         ready: VecDeque::new(),
     };
@@ -75,7 +77,7 @@ pub fn log<T: Send>(
             let (to, from) = ring(capacity);
             let tickets = Tickets::new(capacity);
             reader.sources.push(Source { from, tickets: tickets.clone(), front: None });
-            (to, tickets)
+            Lane { to, tickets, flag: reader.active.flag(index) }
         };
         let lanes = readers.iter_mut().map(connect).collect();
         Writer { shared: shared.clone(), cells: index * capacity..(index + 1) * capacity, lanes }
@@ -158,11 +160,18 @@ impl Tickets {
     }
 }
 
+/// A writer's way to one reader.
+struct Lane<T> {
+    to: Sender<T>,
+    tickets: Tickets,
+    flag: ReadyFlag,
+}
+
 /// Appends entries to a log.
 pub struct Writer<T> {
     shared: Arc<Shared>,
     cells: std::ops::Range<usize>,
-    lanes: Vec<(Sender<T>, Tickets)>,
+    lanes: Vec<Lane<T>>,
 }
 
 impl<T> Writer<T> {
@@ -205,9 +214,10 @@ impl<T> Writer<T> {
         let cell = &shared.cells[index].0;
         let ticket = pack(cell.number.load(Relaxed), index);
         for (reader, item) in items {
-            let (to, tickets) = &mut self.lanes[reader];
+            let Lane { to, tickets, flag } = &mut self.lanes[reader];
             tickets.next_slot().store(ticket, Relaxed);
             assert!(to.push(item).is_ok(), "a ring has room for an item of each cell");
+            flag.raise(); // before the entry is ordered, so that whoever sees the head sees the flag
             count += 1;
         }
         cell.unread.store(count, Relaxed);
@@ -255,6 +265,8 @@ impl<T> Source<T> {
 pub struct Reader<T> {
     shared: Arc<Shared>,
     sources: Vec<Source<T>>,
+    /// The sources that may have an item.
+    active: ReadySet,
     /// The head at the last catch-up.
     head: u64,
     ready: VecDeque<(Stamp, Box<T>)>,
@@ -273,11 +285,20 @@ impl<T> Reader<T> {
     fn read_to(&mut self, head: u64) {
         self.head = head;
         self.shared.help(head);
-        for source in &mut self.sources {
+        self.active.collect();
+
+        let mut start = 0;
+        while let Some(writer) = self.active.first_from(start) {
+            let source = &mut self.sources[writer];
             while let Some(item) = source.take(&self.shared, unpack(head).0) {
                 self.ready.push_back(item);
             }
+            if source.front.is_none() {
+                self.active.remove(writer);
+            }
+            start = writer + 1;
         }
+
         self.ready.make_contiguous().sort_unstable_by_key(|(stamp, _)| stamp.number);
     }
 
@@ -308,8 +329,11 @@ impl<T> Reader<T> {
 
     #[inline(never)]
     fn has_item(&self) -> bool {
-        let has_item = |source: &Source<T>| source.front.is_some() || !source.from.is_empty();
-        !self.ready.is_empty() || self.sources.iter().any(has_item)
+        let has_item = |writer: usize| {
+            let source = &self.sources[writer];
+            source.front.is_some() || !source.from.is_empty()
+        };
+        !self.ready.is_empty() || self.active.any(has_item)
     }
 
     /// Gives at least this time to all entries that the next catch-up does not find.

@@ -22,6 +22,7 @@ use super::positions::Appender;
 use super::{CommandBatch, MeshEndpoint, Message, Pair};
 use crate::channel::doorbell::{Notifier, doorbell};
 use crate::channel::log::{Intent, Reader, Stamp, Writer, log};
+use crate::channel::ready::{ReadyFlag, ReadySet};
 use crate::channel::ring::{Receiver, Sender, ring};
 
 /// The batches and entries on their way from one shard to the others.
@@ -52,6 +53,7 @@ struct Route {
     receiver: ShardId,
     sent: Receiver<CommandBatch>,
     delivered: Sender<CommandBatch>,
+    flag: ReadyFlag,
 }
 
 /// A batch or a part of an entry that has reached its receiver.
@@ -82,10 +84,13 @@ impl MeshEndpoint {
             None => self.notifier.clone(),
         };
         let notifiers = self.rings.iter_mut().map(divert).collect();
+        let unread = ReadySet::new(1);
         let routes = (0..).zip(&mut self.rings).filter_map(|(receiver, pair)| {
+            let pair = pair.as_mut()?;
             let (to, sent) = ring(2 * self.batches);
-            let delivered = replace(&mut pair.as_mut()?.to, to);
-            Some(Route { receiver: ShardId(receiver), sent, delivered })
+            let delivered = replace(&mut pair.to, to);
+            let flag = replace(&mut pair.flag, unread.flag(0));
+            Some(Route { receiver: ShardId(receiver), sent, delivered, flag })
         });
         let routes = routes.collect();
         let (mut writers, appended) = log(1, self.rings.len(), ENTRIES_PER_SHARD);
@@ -181,6 +186,7 @@ impl DelayLine {
         let (to, is_logged, needs_wakeup) = (route.receiver, false, !batch.is_silent);
         let sent = route.delivered.push(batch);
         assert!(sent.is_ok(), "the ring has room for all batches of both sides");
+        route.flag.raise();
         Delivery { to, is_logged, is_return, requests, messages, bytes, needs_wakeup }
     }
 }

@@ -12,6 +12,7 @@ use store::journal::Position;
 
 use super::positions::Positions;
 use crate::channel::log::{Gate, Intent, Reader, Stamp, Writer, log};
+use crate::channel::ready::IndexSet;
 
 /// Maximum entries of one shard that another one has not read. Further operations wait.
 pub(super) const ENTRIES_PER_SHARD: usize = 16;
@@ -34,9 +35,8 @@ pub struct OperationLog {
     pub(super) positions: Positions,
     /// Whether `writer` belongs to a `DelayLine`, which appends each entry again with its intent.
     pub(super) is_delayed: bool,
-    /// For each shard, whether an entry has named it since its doorbell was last rung.
-    named: Vec<bool>,
-    has_named: bool,
+    /// The shards that an entry has named since their doorbells were last rung.
+    pub(super) named: IndexSet,
     /// The start of the millisecond in which this shard has last published the log's time.
     published_us: u64,
     claim: ScriptClaim,
@@ -53,8 +53,7 @@ impl OperationLog {
             reader,
             positions: Positions::new(gate.clone()),
             is_delayed: false,
-            named: vec![false; shards],
-            has_named: false,
+            named: IndexSet::new(shards),
             published_us: 0,
             claim: ScriptClaim::None,
             claimed_until: Nanos(0),
@@ -75,25 +74,13 @@ impl OperationLog {
         read_clock: impl FnOnce() -> Now,
     ) {
         let items = parts.map(|(home, part)| (usize::from(home.0), part));
-        let items = items.inspect(|(home, _)| self.named[*home] = true);
+        let items = items.inspect(|(home, _)| self.named.insert(*home));
         let (Positions { appender, unused, .. }, time) =
             (&mut self.positions, || read_clock().wall_us);
         match self.is_delayed {
             false => appender.append(&mut self.writer, (intent, items), time, unused),
             true => self.writer.append_tagged(items, time, |_, _| intent as u64),
         }
-        self.has_named = true;
-    }
-
-    /// Whether any shard has been named since the last call.
-    #[inline]
-    pub(super) fn take_any_named(&mut self) -> bool {
-        std::mem::take(&mut self.has_named)
-    }
-
-    /// Whether `shard` has been named since the last call.
-    pub(super) fn take_named(&mut self, shard: usize) -> bool {
-        std::mem::take(&mut self.named[shard])
     }
 
     /// Whether a catch-up at `now` has anything to do.
