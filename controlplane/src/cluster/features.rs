@@ -230,6 +230,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         },
     },
     DocumentFeature {
+        feature: Feature { name: "lease of a limit", level: 6 },
+        kind: "RateLimitPolicy",
+        is_used: |policy| items(&policy["spec"]["limits"]).any(|it| has_any(it, &["lease"])),
+    },
+    DocumentFeature {
         feature: Feature { name: "chargeAfter.default", level: 6 },
         kind: "RateLimitPolicy",
         is_used: |policy| {

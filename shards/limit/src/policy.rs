@@ -170,6 +170,22 @@ mod tests {
     }
 
     #[test]
+    fn a_token_bucket_is_managed_only_if_it_asks_for_leases() {
+        let rule = |name: &str, is_leased| LimitRule {
+            name: name.into(),
+            quota: crate::Quota { rate: 1, burst: 1 },
+            is_leased,
+            ..LimitRule::default()
+        };
+        let rules = vec![rule("exact", false), rule("hot", true)];
+
+        let policies = named(&["exact", "hot"]).unwrap().with_rules(rules);
+
+        assert!(policies.managed(b"exact:a").is_none());
+        assert!(policies.managed(b"hot:a").is_some());
+    }
+
+    #[test]
     fn invalid_and_duplicate_names_are_errors() {
         assert!(matches!(named(&["a", ""]), Err(PolicyError::Name(_))));
         assert!(matches!(named(&["a:b"]), Err(PolicyError::Name(_))));

@@ -102,6 +102,8 @@ pub struct LimitRule {
     /// Whether a request of any cost is admitted as long as the bucket has at least one token. The
     /// balance then goes negative, and must refill first.
     pub has_overdraft: bool,
+    /// Whether shards lease the tokens of a hot bucket even if no other option needs that (`lease`).
+    pub is_leased: bool,
     /// Whether a request's cost is read from its response and charged afterwards (`chargeAfter`). A
     /// request with zero upfront cost then still needs at least one token in the bucket.
     pub has_late_charge: bool,
@@ -121,6 +123,7 @@ impl LimitRule {
             || self.is_dry_run
             || self.is_all_or_nothing
             || self.has_overdraft
+            || self.is_leased
             || self.quota.rate == 0
             || !self.overrides.is_empty()
     }

@@ -293,6 +293,7 @@ fn routes_return_tokens_and_slots_and_dry_runs_only_count() {
     for (limit, problem) in [
         ("consistency: eventual", "needs scope: cluster"),
         ("algorithm: concurrency, overdraft: true", "needs tokenBucket"),
+        ("algorithm: slidingWindow, lease: true", "lease: needs tokenBucket"),
         ("period: day", "need algorithm: fixedWindow"),
         ("sharedWith: [west]", "sharedWith: needs scope: cluster"),
         ("scope: cluster, sharedWith: [west]", "there is no RemoteCluster west"),

@@ -64,6 +64,7 @@ pub(super) fn rule_of(limit: LimitView<'_>) -> LimitRule {
         is_dry_run: options.is_dry_run,
         is_all_or_nothing: options.is_all_or_nothing,
         has_overdraft: options.has_overdraft,
+        is_leased: options.is_leased,
         has_late_charge: options.plan.late_charge.is_some(),
         shared_with: options.sharing.iter().flat_map(|it| it.clusters.clone()).collect(),
         give_up_after: Nanos(options.sharing.as_ref().map_or(0, |it| it.give_up_after_ns)),

@@ -85,6 +85,8 @@ pub struct LimitOptions {
     pub is_all_or_nothing: bool,
     /// Whether a request of any cost is admitted as long as the bucket has at least one token.
     pub has_overdraft: bool,
+    /// Whether shards may lease the tokens of a hot bucket, although it would otherwise be exact.
+    pub is_leased: bool,
     /// The other clusters that share the limit, if any.
     pub sharing: Option<Sharing>,
     /// Which requests the limit counts, and what they cost.

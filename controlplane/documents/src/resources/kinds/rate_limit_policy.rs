@@ -192,6 +192,12 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         "Admits a request of any cost while a token is left. The excess becomes debt.",
     ),
     with_default(
+        "lease",
+        "false",
+        FieldType::Bool,
+        "Lets each shard lease tokens of a hot bucket for 0.1 s, so that the limit scales with cores. It then admits up to burst + rate x (T + 0.1) in T seconds.",
+    ),
+    with_default(
         "beforeAuthentication",
         "false",
         FieldType::Bool,

@@ -73,6 +73,12 @@ pub(super) fn read(
         let field = if charges_after { "chargeAfter" } else { "overdraft" };
         reject(reader, path, node, field, "needs tokenBucket, slidingWindow or fixedWindow");
     }
+
+    let is_leased = is_true(node, "lease");
+    if is_leased && (algorithm != Algorithm::TokenBucket || is_all_or_nothing) {
+        reject(reader, path, node, "lease", "needs tokenBucket, without allOrNothing");
+    }
+
     check_numbers(path, node, algorithm, reader);
     LimitOptions {
         algorithm,
@@ -82,6 +88,7 @@ pub(super) fn read(
         is_dry_run: is_true(spec, "dryRun"),
         is_all_or_nothing,
         has_overdraft,
+        is_leased,
         sharing: None,
         plan: Plan::default(),
     }
