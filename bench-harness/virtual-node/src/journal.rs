@@ -147,6 +147,10 @@ impl DiskFile for NullDisk {
         Ok(())
     }
 
+    fn allocate(&self, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+
     fn truncate(&self, _: u64) -> io::Result<()> {
         Ok(())
     }

@@ -12,7 +12,7 @@ use std::ops::{Deref, DerefMut};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Advice, OFlags, fadvise, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, fcntl_getfl, fcntl_setfl};
 use store::journal::BLOCK_BYTES;
 
 /// Number of reads in a row that may bring no new bytes before the end of a file.
@@ -97,6 +97,15 @@ pub trait DiskFile: Send + Sync + 'static {
     /// # Errors
     /// Returns the underlying I/O error.
     fn truncate(&self, len: u64) -> io::Result<()>;
+
+    /// Extends an empty file to `len` bytes that read as zeroes, and reserves their space without
+    /// writing them.
+    ///
+    /// # Errors
+    /// Fails if the disk is full, or the file system cannot do that.
+    fn allocate(&self, _len: u64) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Chooses between the page cache and direct I/O, with which a file is opened.
     fn set_cached(&self, _is_cached: bool) {}
@@ -263,6 +272,10 @@ impl DiskFile for File {
 
     fn truncate(&self, len: u64) -> io::Result<()> {
         self.set_len(len)
+    }
+
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        Ok(fallocate(self, FallocateFlags::empty(), 0, len)?)
     }
 
     fn set_cached(&self, is_cached: bool) {

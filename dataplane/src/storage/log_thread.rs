@@ -3,7 +3,7 @@
 //! It merges the batches of all shards in position order into one write. If replies wait for the
 //! disk, it bypasses the page cache and syncs; batches that arrive meanwhile form the next write.
 //! Otherwise it writes through the page cache and leaves the sync to another thread, so that batches
-//! reach the file even while the device hangs. A helper thread zero-fills new segments. While the
+//! reach the file even while the device hangs. A helper thread preallocates segments. While the
 //! disk is full, the thread keeps its batches and the shards reject writes. After a failed sync it
 //! writes nothing more.
 //!

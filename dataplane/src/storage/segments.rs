@@ -5,9 +5,11 @@
 //!
 //! ```text
 //! 0000000007      0000000008      0000000009      0000000010.new
-//! closed          closed          current         spare: zero-filled, so that a sync has no
-//!                                                 metadata to write
+//! closed          closed          current         spare: preallocated
 //! ```
+//!
+//! For direct I/O the spare is zero-filled, so that a sync has no metadata to write. Cached writes are
+//! synced rarely, so their spare is only allocated, which halves the bytes that the disk gets.
 
 #![forbid(unsafe_code)]
 
@@ -39,7 +41,7 @@ const AVAILABLE_PER_SEGMENT: u64 = 16;
 
 const _: () = assert!(FIRST_SEGMENT_BYTES as usize >= MAX_FRAME_BYTES + BLOCK_BYTES);
 
-/// A preallocated, zero-filled segment.
+/// A preallocated segment, which reads as zeroes.
 #[derive(Debug)]
 pub struct Spare<F> {
     file: F,
@@ -47,8 +49,8 @@ pub struct Spare<F> {
     len: u64,
 }
 
-/// Preallocates the next segment, or a smaller one if the disk is nearly full. This writes the
-/// whole file, so call it off the log thread.
+/// Preallocates the next segment, or a smaller one if the disk is nearly full. This may write
+/// the whole file, so call it off the log thread.
 ///
 /// # Errors
 /// Returns the I/O error, typically a full disk.
@@ -73,12 +75,9 @@ pub fn prepare<D: Disk>(disk: &D, next: &NextSegment) -> io::Result<Spare<D::Fil
 fn make<D: Disk>(disk: &D, next: &NextSegment) -> io::Result<Spare<D::File>> {
     let created = (|| {
         let file = disk.create(&next.path)?;
-        let zeroes = Aligned::new(MAX_FRAME_BYTES);
-        let mut at = 0;
-        while at < next.len {
-            let len = zeroes.len().min((next.len - at) as usize);
-            file.write_all_at(&zeroes, len, at)?;
-            at += len as u64;
+        // After a failed allocation, the writes either succeed or report why the disk refuses.
+        if !next.is_cached || file.allocate(next.len).is_err() {
+            fill_with_zeroes(&file, next.len)?;
         }
         file.sync()?;
         Ok(Spare { file, path: next.path.clone(), len: next.len })
@@ -90,11 +89,22 @@ fn make<D: Disk>(disk: &D, next: &NextSegment) -> io::Result<Spare<D::File>> {
     created
 }
 
+fn fill_with_zeroes(file: &impl DiskFile, len: u64) -> io::Result<()> {
+    let zeroes = Aligned::new(MAX_FRAME_BYTES);
+
+    for at in (0..len).step_by(zeroes.len()) {
+        file.write_all_at(&zeroes, zeroes.len().min((len - at) as usize), at)?;
+    }
+    Ok(())
+}
+
 /// Path and size of the segment to preallocate.
 #[derive(Clone, Debug)]
 pub struct NextSegment {
     path: PathBuf,
     len: u64,
+    /// Whether the log is written through the page cache.
+    is_cached: bool,
 }
 
 /// The point at which writing continues in a segmented log: the next segment, frame and batch
@@ -237,7 +247,11 @@ impl<D: Disk> Segments<D> {
     /// already prepared.
     pub fn wanted(&self) -> Option<NextSegment> {
         let path = self.place.segment(self.next.segment).with_extension("new");
-        self.spare.is_none().then_some(NextSegment { path, len: self.next_len })
+        self.spare.is_none().then_some(NextSegment {
+            path,
+            len: self.next_len,
+            is_cached: self.is_cached,
+        })
     }
 
     /// Continues with the smallest segments, which are the fastest to prepare. Writes are rejected
@@ -381,5 +395,36 @@ impl<D: Disk> Segments<D> {
         z = (z ^ z >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         z = (z ^ z >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
         z ^ z >> 31
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::sim::{Faults, SimDisk};
+
+    fn next_segment(is_cached: bool) -> NextSegment {
+        NextSegment { path: "journal/0000000001.new".into(), len: FIRST_SEGMENT_BYTES, is_cached }
+    }
+
+    #[test]
+    fn only_a_segment_for_direct_io_is_written_in_advance() {
+        let disk = SimDisk::new(1);
+        disk.set_faults(Faults { failing_write: Some(0), ..Faults::default() });
+
+        let spare = prepare(&disk, &next_segment(true)).unwrap();
+
+        assert_eq!(spare.file.size().unwrap(), FIRST_SEGMENT_BYTES);
+        assert!(prepare(&disk, &next_segment(false)).is_err());
+    }
+
+    #[test]
+    fn an_allocated_segment_needs_its_space() {
+        let disk = SimDisk::new(1);
+        disk.set_faults(Faults { capacity: Some(FIRST_SEGMENT_BYTES - 1), ..Faults::default() });
+
+        let error = prepare(&disk, &next_segment(true)).err().unwrap();
+
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     }
 }

@@ -307,6 +307,17 @@ impl DiskFile for SimFile {
         Ok(())
     }
 
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        let mut state = self.state()?;
+        let grown = len.saturating_sub(state.files[self.file].len);
+        if state.faults.capacity.is_some_and(|max| state.bytes() + grown > max) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+
+        state.files[self.file].len += grown;
+        Ok(())
+    }
+
     fn truncate(&self, len: u64) -> io::Result<()> {
         let mut state = self.state()?;
         let content = &mut state.files[self.file];

@@ -91,6 +91,10 @@ impl DiskFile for CrashingFile {
         self.1.change(|| self.0.sync())
     }
 
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        self.1.change(|| self.0.allocate(len))
+    }
+
     fn truncate(&self, len: u64) -> io::Result<()> {
         self.1.change(|| self.0.truncate(len))
     }
