@@ -105,7 +105,7 @@ impl OpenBatch {
 /// Counters of the traffic between shards.
 #[derive(Debug, Default)]
 pub struct ShardLinkStats {
-    /// Requests sent to other shards.
+    /// Requests sent to other shards in batches, and pipelined reads sent to them in groups.
     pub requests: Counter,
     /// Messages sent to other shards, excluding requests.
     pub messages: Counter,

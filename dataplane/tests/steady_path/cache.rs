@@ -249,6 +249,9 @@ fn nor_is_it_across(driver: DriverKind, shards: u16) {
     // Warm up every key, then measure with a client on each shard.
     one_by_one(&mut clients[..1], 100);
     until_steady(&server, || one_by_one(&mut clients[..3], 20));
+    let sent = || server.mesh.iter().map(|stats| stats.requests.get()).sum::<u64>();
+    let sent_alone = sent();
+    assert!(sent_alone > 0, "single requests are forwarded");
 
     let mut buffer = Vec::new();
     for depth in [1, 32, 128] {
@@ -271,8 +274,9 @@ fn nor_is_it_across(driver: DriverKind, shards: u16) {
     }
     assert!(server.mesh.iter().all(|stats| stats.entries.get() >= 500), "pipelines use the log");
     one_step_operations_allocate_nothing(&server, &mut clients);
-    let sent: u64 = server.mesh.iter().map(|stats| stats.requests.get()).sum();
-    assert!(sent > 2_000, "single requests are forwarded: {sent}");
+    // Each of 20 clients has sent at least 50 pipelines of 128 reads, about half of them for other shards.
+    let pipelined = sent() - sent_alone;
+    assert!(pipelined > 32_000, "pipelined reads count as forwarded: {pipelined}");
 }
 
 /// Checks MGET, MSET, EXISTS and pipelined writes whose keys belong to several shards.

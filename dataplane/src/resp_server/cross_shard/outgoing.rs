@@ -169,6 +169,7 @@ impl Outgoing {
             }
             let Some(Queued { work: mut group, .. }) = self.groups.remove(index) else { break };
             group.depart(shard, mesh.unpacker().blobs);
+            mesh.stats.requests.add(group.take_forwarded_reads());
             if intent == Intent::Locks {
                 mesh.log.close_gate(now);
             }

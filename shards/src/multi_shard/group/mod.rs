@@ -146,6 +146,8 @@ pub struct Group {
     order: Vec<ShardId>,
     /// Number of requests that are scripts.
     scripts: usize,
+    /// Number of pipelined reads for other shards that the metrics have not counted.
+    forwarded_reads: u64,
     /// Large arguments with their home, request and index. Parsed requests still refer to them.
     long_arguments: Vec<(ShardId, u32, u32, Blob)>,
     /// Size of the requests that are not in `copied_bytes`.
@@ -223,6 +225,8 @@ impl Group {
         let shape = match destination {
             Destination::Home(home) => {
                 self.push_request(home, session, command, first, false);
+                self.forwarded_reads +=
+                    u64::from(home != shard.id && command.0.flags.has(Flags::READONLY));
                 if command.0.request_policy == RequestPolicy::Script {
                     self.scripts += 1;
                     let script = script_of(&shard.scripts, command.0, command.1);
@@ -339,6 +343,11 @@ impl Group {
             let Some(part) = &mut self.parts[usize::from(home.0)] else { continue };
             part.long_arguments.push_back((request, index, blobs.detach(blob)));
         }
+    }
+
+    /// The number of pipelined reads for other shards that were added since the last call.
+    pub fn take_forwarded_reads(&mut self) -> u64 {
+        std::mem::take(&mut self.forwarded_reads)
     }
 
     /// Takes all parts, to send them to their homes.
