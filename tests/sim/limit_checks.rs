@@ -170,6 +170,22 @@ fn checks_share_one_bucket_while_the_key_shards_change() {
 }
 
 #[test]
+fn checks_appear_in_the_slow_log() {
+    let mut trace = Trace::new(false);
+    let mut scene = Scene::new(0, &mut trace);
+    report(&mut scene.world, 0, &["CONFIG SET slowlog-log-slower-than 0"]);
+    scene.world.settle();
+
+    scene.send_requests();
+    scene.expect_admitted(BURST);
+    scene.world.settle();
+
+    let log = report(&mut scene.world, 0, &["SLOWLOG GET -1"]).concat();
+    let call = format!(r#"["CL.THROTTLE" "api:{}" "19" "20" "7200000" "1"]"#, scene.key);
+    assert_eq!(log.matches(&call).count(), HOME, "{log}");
+}
+
+#[test]
 fn checks_wait_for_a_script_that_uses_the_bucket() {
     let read = "redis.call('cl.throttle',KEYS[1],0,1,1,0)[3]";
     let script = format!("local\ta={read}\tfor\ti=1,2e6\tdo\tend\treturn\ta-{read}");

@@ -378,7 +378,7 @@ impl Protocols {
             if batch.owner == cx.shard.id {
                 self.complete_batch(cx, from, batch);
             } else {
-                queued += batch.requests() as u64;
+                queued += batch.headers.len() as u64;
                 if batch.has_checks() {
                     self.last_command = cx.now.mono;
                     self.resp.answer_limit_checks(cx, from, &mut batch);

@@ -1,6 +1,6 @@
 //! Decides the rate limit checks that the proxies of other shards send.
 //!
-//! INFO, the metrics and `corelane tap` report each check as a call of CL.THROTTLE.
+//! INFO, SLOWLOG, the metrics and `corelane tap` report each check as a call of CL.THROTTLE.
 
 #![forbid(unsafe_code)]
 
@@ -9,7 +9,8 @@ use store::stats::is_timed;
 
 use super::tapping::FinishedCall;
 use super::throttle::FULL;
-use super::{CommandSpec, Shard, builtin};
+use super::{Args, CommandSpec, Shard, Span, builtin};
+use crate::slow_log::{CommandLog, SlowCommand, TruncatedArgs};
 use crate::time::{Nanos, Now};
 
 /// Decides and counts the limit checks of other shards.
@@ -44,7 +45,8 @@ impl LimitChecker {
         shard.stats.commands.add(1);
         let calls = shard.stats.calls.of(self.spec);
         calls.add(1);
-        let began = (is_timed(calls.get()) || shard.taps.is_active()).then(&clock);
+        let is_sampled = is_timed(calls.get());
+        let began = (is_sampled || shard.times_next_call() || shard.taps.is_active()).then(&clock);
 
         let decision = shard.limiter.decide(bucket, check, now.mono);
         let result = LimitResult::of(decision.verdict, false);
@@ -65,8 +67,53 @@ impl LimitChecker {
                 error,
             };
             record_timed(shard, &call, now);
+            if shard.is_slow(call.took) {
+                let entry = self.slow_entry(shard, name, check, call.took, now);
+                shard.note_slow(self.spec, entry);
+            }
         }
         CheckReply { id: check.id, decision: Some(decision) }
+    }
+
+    /// The SLOWLOG entry of a check: the call of CL.THROTTLE that has the same effect. The rate is 0
+    /// if this shard does not know the limit yet.
+    #[cold]
+    fn slow_entry(
+        self,
+        shard: &Shard,
+        name: &[u8],
+        check: &RemoteCheck,
+        took: Nanos,
+        now: Now,
+    ) -> SlowCommand {
+        let limit = name.split(|byte| *byte == b':').next().unwrap_or(name);
+        let rule = shard.limiter.policies().rule(limit);
+        let numbers: [u64; 4] = [
+            (check.rate.burst().0 - 1).into(),
+            rule.map_or(0, |rule| rule.quota.rate.into()),
+            rule.map_or(0, |rule| rule.period.0.div_ceil(Nanos::SECOND.0)),
+            check.cost.0.into(),
+        ];
+
+        let mut bytes = name.to_vec();
+        // An empty command name stands for that of the specification.
+        let mut spans = vec![Span { start: 0, len: 0 }, Span { start: 0, len: name.len() as u32 }];
+        for number in numbers {
+            let text = number.to_string();
+            spans.push(Span { start: bytes.len() as u32, len: text.len() as u32 });
+            bytes.extend_from_slice(text.as_bytes());
+        }
+
+        SlowCommand {
+            log: CommandLog::Slow,
+            bytes: 0,
+            at: now.unix_seconds(),
+            took,
+            args: TruncatedArgs::of(self.spec, &Args::new(&bytes, &spans, &[])),
+            peer: None,
+            name: Box::default(),
+            client_at: None,
+        }
     }
 }
 

@@ -60,14 +60,14 @@ impl Shard {
     }
 
     /// Whether a duration reaches the threshold of SLOWLOG or the latency monitor.
-    fn is_slow(&self, took: Nanos) -> bool {
+    pub(super) fn is_slow(&self, took: Nanos) -> bool {
         let (log, latency) = (self.settings.slowlog_slower_than, self.settings.latency_threshold);
         let is_logged = u64::try_from(log).is_ok_and(|least| took.0 / 1_000 >= least);
         is_logged || latency > 0 && took.0 / Nanos::MILLISECOND.0 >= latency
     }
 
     /// Records a slow call in SLOWLOG and the latency monitor.
-    fn note_slow(&mut self, spec: &'static CommandSpec, slow: SlowCommand) {
+    pub(super) fn note_slow(&mut self, spec: &'static CommandSpec, slow: SlowCommand) {
         let (took, at) = (slow.took, slow.at);
         let least = u64::try_from(self.settings.slowlog_slower_than);
         if !spec.flags.has(Flags::SKIP_SLOWLOG) && least.is_ok_and(|us| took.0 / 1_000 >= us) {

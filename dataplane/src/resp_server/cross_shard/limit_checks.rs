@@ -87,6 +87,7 @@ impl RespServer {
         // A check must not overtake an operation that its sender has seen in the log.
         self.catch_up(cx);
         let Some(cross) = &mut self.cross else { return };
+        self.requests += batch.checks().count() as u64;
 
         batch.checks().for_each(|check| cx.shard.limiter.prefetch_entry(check.at));
         batch.checks().for_each(|check| cx.shard.limiter.prefetch_bucket(check.at));
