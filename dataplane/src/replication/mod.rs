@@ -24,6 +24,7 @@ mod report;
 mod service;
 mod session;
 mod slots;
+mod spreading;
 mod standby;
 mod stores;
 

@@ -27,6 +27,7 @@ use super::replica_set::KnownEndpoints;
 use super::report;
 use super::session::{GATHER_TIME, Resources, Session};
 use super::slots::SlotControl;
+use super::spreading::KeySpreading;
 use super::standby::{Standby, StandbyLink};
 use super::stores::Stores;
 use crate::publish::{Publisher, Subscriber};
@@ -111,6 +112,7 @@ impl Service {
                 disk,
                 links,
                 slots: SlotControl::default(),
+                spreading: KeySpreading::new(shards[0].rebalance.clone(), shards.len() as u16),
                 data_dir: setup.data_dir,
             },
             session: None,
@@ -206,6 +208,7 @@ impl Service {
             self.node.stores.walk(None);
             self.node.stores.dump(false);
             self.node.stores.next_batch = None;
+            self.node.spreading.cancel();
             self.node.links.set_hello(None);
             self.proxied_settings = ProxiedSettings::default();
             self.node.disk.save(None);
@@ -382,7 +385,13 @@ impl Service {
     }
 
     fn direct_shards(&mut self, session: &mut Session, now: Nanos) {
-        let mode = session.next_mode(&mut self.node, now);
+        let settings = self.settings.get();
+        let may_spread = settings.has_dynamic_key_shards
+            && settings.key_shards == 0
+            && !settings.cycles_key_shards
+            && self.leaving_since.is_none();
+        let mode = session.next_mode(&mut self.node, may_spread, now);
+
         let is_sharded = session.cluster.map.as_ref().is_some_and(|map| map.is_sharded());
         let route = match session.replicator.serving_primary() {
             _ if is_sharded && session.replicator.role() != Role::Primary => {

@@ -22,6 +22,7 @@ use super::lease_clock;
 use super::links::Links;
 use super::port::{Mode, Route};
 use super::slots::SlotControl;
+use super::spreading::KeySpreading;
 use super::standby::Standby;
 use super::stores::{Output, Stores};
 
@@ -46,6 +47,7 @@ pub(super) struct Resources {
     pub(super) disk: Disk,
     pub(super) links: Links,
     pub(super) slots: SlotControl,
+    pub(super) spreading: KeySpreading,
     pub(super) data_dir: PathBuf,
 }
 
@@ -193,13 +195,22 @@ impl Session {
     }
 
     /// The replication mode that the shards must enter next on their way to the one that the
-    /// replication state machine wants.
-    pub(super) fn next_mode(&mut self, node: &mut Resources, now: Nanos) -> Mode {
-        let (stores, end) = (&mut node.stores, node.disk.end());
+    /// replication state machine wants. With `may_spread`, the keys of a node that is about to follow
+    /// another one first move to all shards.
+    pub(super) fn next_mode(&mut self, node: &mut Resources, may_spread: bool, now: Nanos) -> Mode {
+        let stores = &mut node.stores;
+        let end = node.disk.end();
         let is_drained = stores.is_settled()
             && stores.next_batch.is_none_or(|next| next == node.disk.end().next());
         let takes_writes = self.standby.pair.access(now) == Access::ReadWrite;
         let primary = if takes_writes { Mode::Primary } else { Mode::Standby };
+
+        let will_follow = self.replicator.wanted_mode() == StoreMode::Replica || !takes_writes;
+        if node.spreading.must_wait(stores.mode(), may_spread && will_follow && is_drained, now) {
+            stores.wake_first_shard();
+            return Mode::Fencing;
+        }
+
         match (self.replicator.wanted_mode(), stores.mode()) {
             (StoreMode::Primary, Mode::Replica) => {
                 stores.next_batch = self.checkpoint.anchor().map(|_| end.next());

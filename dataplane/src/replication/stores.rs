@@ -272,6 +272,11 @@ impl Stores {
         self.channels.iter_mut().for_each(|channel| channel.send(command(), Some(&pin)));
     }
 
+    /// Wakes the shard that decides which shards own keys.
+    pub(super) fn wake_first_shard(&self) {
+        self.channels[0].waker.wake();
+    }
+
     pub(super) fn mode(&self) -> Mode {
         self.directive.mode
     }

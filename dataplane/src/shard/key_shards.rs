@@ -104,7 +104,7 @@ impl<'a, D: Driver> Context<'a, D> {
             || handle.upgrade.phase() != UpgradePhase::Serve
             || self.shard.persistence.is_busy()
             || self.shard.store.has_dumps()
-            || self.commit.member.as_ref().is_some_and(|member| member.depends_on_slots())
+            || self.commit.member.as_ref().is_some_and(|it| it.depends_on_slots(self.rebalance()))
     }
 
     pub(super) fn set_port_fallback(&self, fallback: PortFallback) {

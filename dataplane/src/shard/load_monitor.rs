@@ -110,7 +110,8 @@ impl LoadMonitor {
             in_use.store(false, Ordering::Release);
             self.spread_until = now.after(PORT_LINGER);
         }
-        let bounds = bounds(cx.shard, now < self.spread_until, now);
+        let must_spread = now < self.spread_until || cx.rebalance().is_spread_requested();
+        let bounds = bounds(cx.shard, must_spread, now);
         if bounds != self.scaler.bounds() {
             self.scaler = Scaler::new(bounds);
         }
@@ -224,15 +225,15 @@ impl LoadMonitor {
     }
 }
 
-/// The range of shard counts that scaling may choose from, given the settings and whether clients
-/// use the per-shard Redis Cluster ports.
+/// The range of shard counts that scaling may choose from, given the settings and whether cluster
+/// ports or replication need keys on all shards.
 #[inline]
-fn bounds(shard: &Shard, has_port_clients: bool, now: Nanos) -> Bounds {
+fn bounds(shard: &Shard, must_spread: bool, now: Nanos) -> Bounds {
     let (settings, shards) = (&shard.settings, shard.partition.shards());
     let divisor = |max: u16| (1..=max.min(shards)).rev().find(|n| shards.is_multiple_of(*n));
     let fixed = match settings.key_shards {
         _ if !settings.has_dynamic_key_shards => Some(shard.partition.key_shards()),
-        _ if has_port_clients => Some(shards),
+        _ if must_spread => Some(shards),
         0 if settings.cycles_key_shards => {
             divisor(1 + (now.0 / CYCLE.0 % u64::from(shards)) as u16)
         }

@@ -19,6 +19,7 @@ use store::journal::{
 };
 use store::snapshot::{Chunk, Walk};
 
+use super::rebalance::SharedRebalance;
 use super::slots::ShardSlots;
 use super::standby::DeferredBatches;
 use super::verification::Verification;
@@ -370,8 +371,15 @@ impl ShardMember {
     }
 
     /// Whether replication has unfinished work that depends on which hash slots this shard owns.
-    pub(super) fn depends_on_slots(&self) -> bool {
-        matches!(self.mode, Mode::Fencing | Mode::Replica | Mode::Standby)
+    pub(super) fn depends_on_slots(&self, rebalance: &SharedRebalance) -> bool {
+        let is_frozen_by_mode = match self.mode {
+            Mode::Standalone | Mode::Primary => false,
+            Mode::Fencing => !rebalance.is_spread_requested(),
+            Mode::Replica | Mode::Standby => true,
+        };
+
+        is_frozen_by_mode
+            || self.deferred.is_some()
             || self.unsettled.is_some()
             || self.walk.is_some()
             || self.is_dumping

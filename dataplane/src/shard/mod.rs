@@ -76,7 +76,9 @@ pub use outstanding::Outstanding;
 pub(crate) use placement::{SharedPlacement, TransitGuard, shard_of_client};
 pub(crate) use protocol::{Protocol, RemoteReply};
 pub use protocols::{ProtocolSetup, ProtocolStats};
-pub(crate) use rebalance::{KeyShardPin, Phase, PortFallback, Progress, SharedRebalance};
+pub(crate) use rebalance::{
+    KeyShardPin, Phase, PortFallback, Progress, SharedRebalance, SpreadRequest,
+};
 pub use runner::ShardRunner;
 pub use upgrade::{UpgradeHandle, UpgradePhase};
 pub use verification::VerifyError;

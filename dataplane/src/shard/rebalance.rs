@@ -106,6 +106,8 @@ pub(crate) struct SharedRebalance {
     state: AtomicU64,
     drain_timeout_ns: AtomicU64,
     pins: AtomicU32,
+    /// Number of live [`SpreadRequest`]s.
+    spread_requests: AtomicU32,
     /// Whether a client has recently accessed keys through a shard's own Redis Cluster port. Shard
     /// 0 clears the flag periodically, and keeps the keys spread over the shards while it is set
     /// again.
@@ -215,6 +217,30 @@ impl SharedRebalance {
         // Shards notice the abort when they are woken for the pinned work, or at their deadline.
         self.abort(self.state().attempt);
         KeyShardPin { key_shards: self.state().key_shards, shared: self.clone() }
+    }
+
+    /// Returns a guard that makes all shards own keys. The caller must wake the first shard.
+    pub(crate) fn request_spread(self: &Arc<Self>) -> SpreadRequest {
+        self.spread_requests.fetch_add(1, SeqCst);
+        SpreadRequest { shared: self.clone() }
+    }
+
+    /// Whether a [`SpreadRequest`] lives.
+    #[inline]
+    pub(crate) fn is_spread_requested(&self) -> bool {
+        self.spread_requests.load(SeqCst) > 0
+    }
+}
+
+/// Asks a fenced node to spread its keys over all shards, before it follows another node.
+#[derive(Debug)]
+pub(crate) struct SpreadRequest {
+    shared: Arc<SharedRebalance>,
+}
+
+impl Drop for SpreadRequest {
+    fn drop(&mut self) {
+        self.shared.spread_requests.fetch_sub(1, SeqCst);
     }
 }
 
