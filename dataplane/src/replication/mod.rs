@@ -27,6 +27,7 @@ mod slots;
 mod spreading;
 mod standby;
 mod stores;
+mod stream;
 
 pub use disk::{CHECKPOINT_FILE, read_checkpoint, write_checkpoint};
 pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus, ShareStatus};

@@ -24,7 +24,8 @@ use super::port::{Mode, Route};
 use super::slots::SlotControl;
 use super::spreading::KeySpreading;
 use super::standby::Standby;
-use super::stores::{Output, Stores};
+use super::stores::Stores;
+use super::stream::Output;
 
 /// Bytes of replicated writes that a replica buffers before it passes them to the shards and the
 /// write-ahead log.

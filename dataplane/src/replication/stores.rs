@@ -7,12 +7,11 @@ use std::sync::{Arc, OnceLock};
 
 use driver::Waker;
 use replication::standby::LocalCatalog;
-use replication::{Capacity, GateLease, ResyncChunk, Topology, Upstream, millis};
+use replication::{Capacity, GateLease, Topology, Upstream, millis};
 use shards::partition::Partition;
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
-use store::journal::{BatchHead, Batches, Position, Record, RecordError};
-use store::{DumpChunk, DumpError};
+use store::journal::{Batches, Position, Record, RecordError};
 
 use super::port::{
     Command, Directive, Mode, PinnedCommand, Route, ShardFlags, ShardRings, Shared, SlotDirective,
@@ -20,6 +19,7 @@ use super::port::{
 };
 use super::reads::ReadControl;
 use super::session::GATHER_BYTES;
+use super::stream::{KEPT_BUFFER_BYTES, Merged, Output, Stream};
 use crate::shard::{KeyShardPin, SharedRebalance};
 
 /// Interval at which the replication thread resends its current directive (mode and routing) to the
@@ -31,32 +31,15 @@ const STALL_TIMEOUT: Nanos = Nanos(8 * Nanos::SECOND.0);
 /// Flow-control window for sending keys in a full resync, slot migration or backup: the number of
 /// unconsumed chunks that each shard may send.
 const CHUNK_CREDIT: u32 = 4;
-/// Maximum capacity of a buffer that is reused. A larger one is freed.
-const KEPT_BUFFER_BYTES: usize = 256 << 10;
 
 /// Number of commands queued for a shard above which PUBLISH messages are dropped.
 const MAX_WAITING_PUBLISHES: usize = 4_096;
-
-/// An item that the shards have produced for the replication thread. Items are merged in
-/// replication stream order.
-pub(super) enum Output {
-    /// Batches of writes, each encoded as its length followed by its records, and the number of
-    /// batches.
-    Batches(Vec<u8>, u64),
-    Chunk(ResyncChunk),
-    Dump(Result<DumpChunk, DumpError>),
-    /// PUBLISH messages, which are not part of the replication stream.
-    Published(Vec<u8>),
-}
 
 struct ShardChannel {
     rings: ShardRings,
     waker: Waker,
     /// Commands for which the ring had no room.
     overflow: VecDeque<Box<PinnedCommand>>,
-    /// Buffers of writes received from the shard, each with the index of its next unprocessed
-    /// batch.
-    received: VecDeque<(Box<StreamBuffer>, usize)>,
     to_apply: Batches,
     /// The version of the last mode and routing update that the shard has read, and when the
     /// replication thread noticed that. Used to detect a hung shard.
@@ -68,90 +51,9 @@ impl ShardChannel {
         self.overflow.push_back(Box::new(PinnedCommand { command, _pin: pin.cloned() }));
     }
 
-    fn positions(&self) -> impl Iterator<Item = Position> {
-        let marks = self.received.iter().flat_map(|(buffer, next)| &buffer.marks[*next..]);
-        marks.map(|(position, _)| *position)
-    }
-
-    /// Takes the shard's next chunk of keys (for a resync, slot migration or backup), if it was
-    /// read before position `next` of the replication stream.
-    fn take_chunk(&mut self, next: Position) -> Option<Output> {
-        let (buffer, _) = self.received.front_mut()?;
-        let chunk =
-            buffer.chunk.take_if(|(end, _)| *end < next).map(|(_, chunk)| Output::Chunk(chunk));
-        let output = chunk.or_else(|| buffer.dump.take().map(Output::Dump))?;
-        self.recycle();
-        Some(output)
-    }
-
-    /// The size of the received batches that have not been taken yet.
-    fn pending_bytes(&self) -> usize {
-        let pending = |(buffer, index): &(Box<StreamBuffer>, usize)| {
-            buffer.bytes.len() - index.checked_sub(1).map_or(0, |before| buffer.marks[before].1)
-        };
-        self.received.iter().map(pending).sum()
-    }
-
-    /// Moves this shard's next batch of writes to `out` if it is at position `next` of the
-    /// replication stream. Returns `false` otherwise. `pending` counts down the bytes of all shards.
-    fn take_batch(&mut self, next: Position, pending: &mut usize, out: &mut Vec<Output>) -> bool {
-        let Some((buffer, index)) = self.received.front_mut() else { return false };
-        let is_whole = |(at, _): &&(Position, _)| *at == next && buffer.fragments[*index] == 1;
-        let Some(&(_, end)) = buffer.marks.get(*index).filter(is_whole) else {
-            return false;
-        };
-        let start = index.checked_sub(1).map_or(0, |before| buffer.marks[before].1);
-        match out.last_mut() {
-            // A long value is not copied again, which would delay the heartbeats.
-            _ if buffer.marks.len() == 1 && end > KEPT_BUFFER_BYTES => {
-                out.push(Output::Batches(std::mem::take(&mut buffer.bytes), 1));
-            }
-            Some(Output::Batches(bytes, count))
-                if bytes.capacity() - bytes.len() >= end - start =>
-            {
-                bytes.extend_from_slice(&buffer.bytes[start..end]);
-                *count += 1;
-            }
-            _ => {
-                let mut bytes =
-                    Vec::with_capacity(KEPT_BUFFER_BYTES.min(*pending).max(end - start));
-                bytes.extend_from_slice(&buffer.bytes[start..end]);
-                out.push(Output::Batches(bytes, 1));
-            }
-        }
-        *pending -= end - start;
-        *index += 1;
-        self.recycle();
-        true
-    }
-
-    /// The records of this shard's fragment of the batch at `position`, if that comes next, and the
-    /// batch's number of fragments.
-    fn fragment_at(&self, position: Position) -> Option<(&[u8], u16)> {
-        let (buffer, index) = self.received.front()?;
-        let (_, end) = buffer.marks.get(*index).filter(|(at, _)| *at == position)?;
-        let start = index.checked_sub(1).map_or(0, |before| buffer.marks[before].1);
-        Some((&buffer.bytes[start + BatchHead::BYTES..*end], buffer.fragments[*index]))
-    }
-
-    /// Drops this shard's batches of writes before position `next` of the replication stream.
-    /// Returns whether there were any.
-    fn discard_before(&mut self, next: Position) -> bool {
-        let mut has_discarded = false;
-        while let Some((buffer, index)) = self.received.front_mut()
-            && buffer.marks.get(*index).is_some_and(|(position, _)| *position < next)
-        {
-            (*index, has_discarded) = (*index + 1, true);
-            self.recycle();
-        }
-        has_discarded
-    }
-
-    fn recycle(&mut self) {
-        if self.received.front().is_some_and(|(buffer, index)| *index == buffer.marks.len())
-            && let Some((mut buffer, _)) = self.received.pop_front()
-            && buffer.bytes.capacity() <= KEPT_BUFFER_BYTES
-        {
+    /// Returns a buffer whose batches have been merged to the shard, unless it is too large to keep.
+    fn recycle(&mut self, mut buffer: Box<StreamBuffer>) {
+        if buffer.bytes.capacity() <= KEPT_BUFFER_BYTES {
             buffer.bytes.clear();
             buffer.marks.clear();
             buffer.fragments.clear();
@@ -160,38 +62,11 @@ impl ShardChannel {
     }
 }
 
-/// Moves the batch at position `next` to `out`, if all its fragments have arrived. `pending` counts
-/// down the bytes of all shards.
-fn take_fragments(
-    channels: &mut [ShardChannel],
-    next: Position,
-    pending: &mut usize,
-    out: &mut Vec<Output>,
-) -> bool {
-    let fragments = || channels.iter().filter_map(|channel| channel.fragment_at(next));
-    let Some((_, count)) = fragments().next().filter(|it| fragments().count() == usize::from(it.1))
-    else {
-        return false;
-    };
-    let len: usize = fragments().map(|(records, _)| records.len()).sum();
-    let size = BatchHead::BYTES + len;
-    if !matches!(out.last(), Some(Output::Batches(it, _)) if it.capacity() - it.len() >= size) {
-        out.push(Output::Batches(Vec::with_capacity(KEPT_BUFFER_BYTES.min(*pending).max(size)), 0));
-    }
-    if let Some(Output::Batches(bytes, batches)) = out.last_mut() {
-        bytes.extend_from_slice(&BatchHead(len as u64).encode());
-        fragments().for_each(|(records, _)| bytes.extend_from_slice(records));
-        *batches += 1;
-    }
-    *pending -= len + usize::from(count) * BatchHead::BYTES;
-    channels.iter_mut().for_each(|channel| _ = channel.discard_before(next.next()));
-    true
-}
-
 pub(super) struct Stores {
     pub(super) shared: Arc<Shared>,
     pub(super) reads: ReadControl,
     channels: Vec<ShardChannel>,
+    stream: Stream,
     partition: Partition,
     rebalance: Arc<SharedRebalance>,
     /// Keeps keys from being redistributed among the shards while replicated writes are buffered
@@ -222,7 +97,6 @@ impl Stores {
             rings,
             waker,
             overflow: VecDeque::new(),
-            received: VecDeque::new(),
             to_apply: Batches::default(),
             last_seen: (0, now),
         };
@@ -245,6 +119,7 @@ impl Stores {
         Self {
             shared,
             reads: ReadControl::default(),
+            stream: Stream::new(channels.len()),
             channels,
             partition,
             rebalance,
@@ -595,13 +470,13 @@ impl Stores {
     }
 
     fn receive(&mut self, published: &mut Vec<u8>) {
-        for channel in &mut self.channels {
+        for (shard, channel) in self.channels.iter_mut().enumerate() {
             while let Some(mut buffer) = channel.rings.buffers.pop() {
                 published.extend(std::mem::take(&mut buffer.published));
                 if buffer.marks.is_empty() && buffer.chunk.is_none() && buffer.dump.is_none() {
                     let _ = channel.rings.empty_buffers.push(buffer); // freed if the shard has enough
                 } else {
-                    channel.received.push_back((buffer, 0));
+                    self.stream.push(shard, buffer);
                 }
             }
         }
@@ -615,37 +490,18 @@ impl Stores {
         self.receive(&mut published);
         // A chunk was sent before any later batch on its keys. So once a batch has been seen, the
         // second pass finds all chunks that must precede it.
-        let newest = self.channels.iter().filter_map(|channel| channel.positions().last()).max();
-        let limit = newest.map_or(Position(0), Position::next);
+        let end = self.stream.end();
         self.receive(&mut published);
-        let (mut out, mut has_discarded) = (Vec::new(), false);
-        let mut next = self.next_batch.unwrap_or(Position(u64::MAX));
-        let mut pending = self.channels.iter().map(ShardChannel::pending_bytes).sum();
-        loop {
-            let before = (next, out.len());
-            for channel in &mut self.channels {
-                has_discarded |= channel.discard_before(next);
-                out.extend(std::iter::from_fn(|| channel.take_chunk(next)));
-            }
-            if next < limit
-                && (self.channels.iter_mut().any(|it| it.take_batch(next, &mut pending, &mut out))
-                    || take_fragments(&mut self.channels, next, &mut pending, &mut out))
-            {
-                next = next.next();
-            }
-            if (next, out.len()) == before {
-                break;
-            }
-        }
+
+        let first = self.next_batch.unwrap_or(Position(u64::MAX));
+        let Merged { mut outputs, next, has_discarded } = self.stream.merge(first, end);
         self.next_batch = self.next_batch.map(|_| next);
-        for output in &mut out {
-            // The backlog counts the lengths of its blocks.
-            if let Output::Batches(bytes, _) = output {
-                bytes.shrink_to_fit();
-            }
+        while let Some((shard, buffer)) = self.stream.pop_finished() {
+            self.channels[shard].recycle(buffer);
         }
-        out.extend((!published.is_empty()).then_some(Output::Published(published)));
-        (out, has_discarded)
+
+        outputs.extend((!published.is_empty()).then_some(Output::Published(published)));
+        (outputs, has_discarded)
     }
 
     /// Publishes the primary's lease and the first stream position that replicas have not

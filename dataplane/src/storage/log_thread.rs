@@ -11,7 +11,6 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::VecDeque;
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -24,7 +23,7 @@ use driver::{EventFd, Wait, Waker};
 use shards::ids::ShardId;
 use store::ExportId;
 use store::fault;
-use store::journal::{Batches, Fragments, Position};
+use store::journal::{Batches, Fragments, Merger, Position};
 
 use super::delay::JournalDelay;
 use super::disk::Disk;
@@ -155,21 +154,12 @@ impl<D: Disk> JournalHandle<D> {
 struct Lane {
     from: Receiver<Batches>,
     back: Sender<Batches>,
-    /// Buffers of journal batches received from the shard, each with the index of its next
-    /// unwritten batch.
-    queue: VecDeque<(Box<Batches>, usize)>,
     /// IDs of large values that were borrowed from this shard and are now written to the journal,
     /// so that the shard may release them.
     returned: Vec<ExportId>,
 }
 
 impl Lane {
-    /// The lane's next batch or fragment, if it has this position.
-    fn front_at(&self, position: Position) -> Option<(&Batches, usize)> {
-        let (buffer, at) = self.queue.front()?;
-        (buffer.marks()[*at].position == position).then_some((buffer, *at))
-    }
-
     /// Returns an empty buffer to the shard.
     fn give_back(&mut self, mut buffer: Box<Batches>) {
         buffer.returned.append(&mut self.returned);
@@ -187,6 +177,10 @@ pub struct JournalWriter<D: Disk, H> {
     disk: D,
     journal: Journal<D>,
     lanes: Vec<Lane>,
+    /// The received buffers that have unwritten batches.
+    merger: Merger<Batches>,
+    /// Whether a lane has IDs of large values for which its ring had no room.
+    owes_values: bool,
     parker: Parker,
     shared: Arc<Shared>,
     commands: flume::Receiver<Command<D::File>>,
@@ -242,7 +236,7 @@ fn lane(shard: usize, notifier: &Notifier, shared: &Arc<Shared>) -> (JournalPort
     // Room for every buffer: the queued ones, and one at each end.
     let (give, back) = ring(BUFFERS + 2);
     let port = JournalPort::new(ShardId(shard as u16), to, back, notifier.clone(), shared.clone());
-    (port, Lane { from, back: give, queue: VecDeque::new(), returned: Vec::new() })
+    (port, Lane { from, back: give, returned: Vec::new() })
 }
 
 impl<D: Disk, H: Host> JournalWriter<D, H> {
@@ -265,6 +259,8 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
             disk,
             journal,
             lanes,
+            merger: Merger::new(shards),
+            owes_values: false,
             parker,
             shared,
             commands,
@@ -293,9 +289,8 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         let outcome = self.turn(closing);
         self.publish_backlog(outcome.is_ok());
         self.settle(outcome);
-        let done = self.lanes.iter().all(|lane| lane.queue.is_empty());
-        let may_end = done || self.shared.state() != JournalState::Open;
-        if closing && may_end && !self.awaits_helper() {
+        let may_end = || self.merger.is_empty() || self.shared.state() != JournalState::Open;
+        if closing && may_end() && !self.awaits_helper() {
             self.close();
             return ControlFlow::Break(());
         }
@@ -304,9 +299,9 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
 
     /// Writes the received batches, and syncs if a sync is due.
     fn turn(&mut self, closing: bool) -> Result<(), LogError> {
-        for lane in &mut self.lanes {
+        for (number, lane) in self.lanes.iter_mut().enumerate() {
             while let Some(buffer) = lane.from.pop() {
-                lane.queue.push_back((buffer, 0));
+                self.merger.push(number, buffer);
             }
         }
         self.handle_commands()?;
@@ -440,32 +435,17 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
     /// join it.
     fn write_all(&mut self) -> Result<(), LogError> {
         let now = self.host.wall_clock();
-        loop {
-            let next = self.journal.next();
-            let is_next = |lane: &Lane| lane.front_at(next).is_some();
-            let Some(first) = self.lanes.iter().position(is_next) else { break };
-            let Some((buffer, at)) = self.lanes[first].front_at(next) else { break };
-            let count = usize::from(buffer.marks()[at].fragments);
-            let fragments = self.lanes[first..].iter().filter_map(|lane| lane.front_at(next));
-            if fragments.clone().nth(count - 1).is_none() {
-                break;
-            }
-            self.journal.append_fragments(&Fragments(fragments.take(count)), now)?;
-            for number in first..if count == 1 { first + 1 } else { self.lanes.len() } {
-                self.advance_lane(number, next);
-            }
+        while self.merger.select(self.journal.next()) {
+            self.journal.append_fragments(&Fragments(self.merger.selected()), now)?;
+            self.merger.advance();
+            self.give_back_finished();
         }
+
         if self.shared.always.load(Ordering::Acquire) { Ok(()) } else { self.journal.write(now) }
     }
 
-    /// Passes a lane's next batch or fragment if it has the position `written`.
-    fn advance_lane(&mut self, number: usize, written: Position) {
-        let queue = &mut self.lanes[number].queue;
-        let Some((buffer, at)) = queue.front_mut() else { return };
-        *at += usize::from(buffer.marks()[*at].position == written);
-        if *at == buffer.marks().len()
-            && let Some((buffer, _)) = queue.pop_front()
-        {
+    fn give_back_finished(&mut self) {
+        while let Some((number, buffer)) = self.merger.pop_finished() {
             self.give_back(number, buffer);
         }
     }
@@ -474,6 +454,10 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
     fn give_back(&mut self, number: usize, mut buffer: Box<Batches>) {
         self.shared.waiting_bytes.fetch_sub(buffer.bytes() as u64, Ordering::Relaxed);
         buffer.clear(BUFFER_KEEPS_BYTES);
+        if buffer.returned.is_empty() && !self.owes_values {
+            return self.lanes[number].give_back(buffer);
+        }
+
         for id in buffer.returned.drain(..) {
             self.lanes[usize::from(id.home().0)].returned.push(id);
         }
@@ -490,6 +474,7 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
                 self.shared.wake(index);
             }
         }
+        self.owes_values = self.lanes.iter().any(|lane| !lane.returned.is_empty());
     }
 
     /// Updates the journal state from the outcome of one write cycle, and completes sync requests.
@@ -516,10 +501,9 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         let (state, written) = (self.shared.state(), self.journal.durable());
         if state == JournalState::Failed {
             for number in 0..self.lanes.len() {
-                while let Some((buffer, _)) = self.lanes[number].queue.pop_front() {
-                    self.give_back(number, buffer);
-                }
+                self.merger.discard_before(number, Position(u64::MAX));
             }
+            self.give_back_finished();
         }
         self.waiting.retain(|(wanted, done)| {
             let response = match state {
