@@ -162,45 +162,179 @@ impl Outbox {
     }
 }
 
+/// A frame whose body has not arrived completely.
+#[derive(Clone, Copy)]
+struct Frame {
+    kind: u8,
+    missing_bytes: usize,
+}
+
+/// The received part of a bulk message. Its records arrive in the buffer that the message keeps.
+#[derive(Default)]
+struct BulkMessage {
+    head: Vec<u8>,
+    records: Vec<u8>,
+}
+
+impl BulkMessage {
+    /// Adds the next `bytes`, after which their frame has `missing_bytes` more.
+    fn extend(&mut self, mut bytes: &[u8], missing_bytes: usize) {
+        while !bytes.is_empty() && self.head.len() < Message::head_bytes(&self.head) {
+            let missing_head = Message::head_bytes(&self.head) - self.head.len();
+            self.head.extend_from_slice(take_prefix(&mut bytes, missing_head));
+        }
+
+        if !bytes.is_empty() {
+            self.records.reserve(bytes.len() + missing_bytes);
+            self.records.extend_from_slice(bytes);
+        }
+    }
+
+    fn finish(&mut self) -> Result<Message, WireError> {
+        let mut records = std::mem::take(&mut self.records);
+        records.shrink_to_fit(); // the backlog counts the lengths of its blocks
+
+        let message = Message::decode_parts(&self.head, records);
+        self.head.clear();
+        message
+    }
+}
+
+/// Removes and returns up to `max` bytes from the start of `bytes`.
+fn take_prefix<'a>(bytes: &mut &'a [u8], max: usize) -> &'a [u8] {
+    let (prefix, rest) = bytes.split_at(max.min(bytes.len()));
+    *bytes = rest;
+    prefix
+}
+
 /// Reassembles the frames received on a link.
 #[derive(Default)]
 pub(super) struct Inbox {
-    unread: Vec<u8>,
-    bulk: Vec<u8>,
+    frame: Option<Frame>,
+    /// The received part of a frame's head, or of the body of a handshake or control frame.
+    partial: Vec<u8>,
+    bulk: BulkMessage,
 }
 
 impl Inbox {
     pub(super) fn is_amid_message(&self) -> bool {
-        !self.unread.is_empty() || !self.bulk.is_empty()
+        self.frame.is_some() || !self.partial.is_empty() || !self.bulk.head.is_empty()
     }
 
-    pub(super) fn receive(&mut self, bytes: &[u8]) -> Result<Vec<Received>, WireError> {
-        self.unread.extend_from_slice(bytes);
-        let (mut rest, mut received) = (&self.unread[..], Vec::new());
-        while let Some((&[a, b, c, d, kind], after)) = rest.split_first_chunk::<HEAD_BYTES>() {
-            let len = u32::from_le_bytes([a, b, c, d]) as usize;
-            if len > MAX_FRAME_BYTES {
-                return Err(WireError);
+    pub(super) fn receive(&mut self, mut bytes: &[u8]) -> Result<Vec<Received>, WireError> {
+        let mut received = Vec::new();
+
+        while let Some(mut frame) = self.next_frame(&mut bytes)? {
+            let body = take_prefix(&mut bytes, frame.missing_bytes);
+            frame.missing_bytes -= body.len();
+            match frame.kind {
+                BULK_PIECE | BULK_END => self.bulk.extend(body, frame.missing_bytes),
+                _ => self.partial.extend_from_slice(body),
             }
-            let Some((body, after)) = after.split_at_checked(len) else { break };
-            rest = after;
-            match kind {
-                HELLO => received.push(Received::Hello(Hello::decode(body).ok_or(WireError)?)),
-                CONTROL => received.push(Received::Message(Message::decode(body)?)),
-                BULK_END if self.bulk.is_empty() => {
-                    received.push(Received::Message(Message::decode(body)?))
-                }
-                BULK_PIECE => self.bulk.extend_from_slice(body),
-                BULK_END => {
-                    self.bulk.extend_from_slice(body);
-                    received
-                        .push(Received::Message(Message::decode(&std::mem::take(&mut self.bulk))?));
-                }
-                _ => return Err(WireError),
+
+            if frame.missing_bytes > 0 {
+                self.frame = Some(frame);
+                break;
             }
+            received.extend(self.finish_frame(frame.kind)?);
         }
-        let consumed = self.unread.len() - rest.len();
-        self.unread.drain(..consumed);
         Ok(received)
+    }
+
+    /// Takes the unfinished frame, or reads the head of the next one from `bytes`.
+    fn next_frame(&mut self, bytes: &mut &[u8]) -> Result<Option<Frame>, WireError> {
+        if self.frame.is_some() {
+            return Ok(self.frame.take());
+        }
+
+        let missing_head = HEAD_BYTES - self.partial.len();
+        self.partial.extend_from_slice(take_prefix(bytes, missing_head));
+        let [a, b, c, d, kind] = self.partial[..] else { return Ok(None) };
+        self.partial.clear();
+
+        let missing_bytes = u32::from_le_bytes([a, b, c, d]) as usize;
+        if missing_bytes > MAX_FRAME_BYTES {
+            return Err(WireError);
+        }
+        Ok(Some(Frame { kind, missing_bytes }))
+    }
+
+    /// Decodes the message that a complete frame ends, if any.
+    fn finish_frame(&mut self, kind: u8) -> Result<Option<Received>, WireError> {
+        let received = match kind {
+            HELLO => Some(Received::Hello(Hello::decode(&self.partial).ok_or(WireError)?)),
+            CONTROL => Some(Received::Message(Message::decode(&self.partial)?)),
+            BULK_PIECE => None,
+            BULK_END => Some(Received::Message(self.bulk.finish()?)),
+            _ => return Err(WireError),
+        };
+
+        self.partial.clear();
+        Ok(received)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The message of epoch 1 with the given further words of its head.
+    fn message(words: &[u64], records: &[u8]) -> Message {
+        let head = [1].iter().chain(words).flat_map(|word: &u64| word.to_le_bytes());
+        let bytes: Vec<u8> = head.chain(records.iter().copied()).collect();
+        Message::decode(&bytes).unwrap()
+    }
+
+    fn batches(len: usize) -> Message {
+        let mut bytes = (len as u64).to_le_bytes().to_vec();
+        bytes.extend((0..len).map(|index| (index % 251) as u8));
+        message(&[5, 1, 7, 1], &bytes)
+    }
+
+    #[test]
+    fn messages_arrive_whole_however_the_bytes_are_cut() {
+        let heartbeat = message(&[2, 3, 4, 1], b"");
+        let bulk = [
+            batches(PIECE_BYTES + 100),
+            batches(0),
+            message(&[6, 1, 2, 1, 7], b""),
+            message(&[7, 1, 0, 3, 4], b"keys"),
+            message(&[7, 1, 0, 3, 4], b""),
+            message(&[8, 1, 0, 0], b"moved keys"),
+            message(&[10], b"published"),
+        ];
+
+        // The heartbeat passes between the two pieces of the first message.
+        let mut outbox = Outbox::default();
+        let mut wire = Vec::new();
+        bulk.iter().for_each(|message| outbox.add(message.clone()));
+        outbox.fill(&mut wire);
+        outbox.add(heartbeat.clone());
+        let mut rest = Vec::new();
+        outbox.fill(&mut rest);
+        wire.extend(rest);
+
+        for size in [1, 3, 17, 16 << 10, wire.len()] {
+            let mut inbox = Inbox::default();
+            let received = wire.chunks(size).flat_map(|bytes| inbox.receive(bytes).unwrap());
+            let messages = received.map(|received| match received {
+                Received::Message(message) => message,
+                Received::Hello(_) => panic!("none was sent"),
+            });
+            let messages: Vec<Message> = messages.collect();
+
+            assert!(messages[0] == heartbeat && messages[1..] == bulk, "reads of {size} bytes");
+            assert!(!inbox.is_amid_message());
+        }
+    }
+
+    #[test]
+    fn oversized_unknown_and_truncated_frames_are_errors() {
+        let frames: [&[u8]; 3] =
+            [&[1, 0, 16, 0, BULK_END], &[0, 0, 0, 0, 4], &[1, 0, 0, 0, BULK_END, 1]];
+
+        for frame in frames {
+            assert!(Inbox::default().receive(frame).is_err(), "{frame:?}");
+        }
     }
 }

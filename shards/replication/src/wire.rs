@@ -26,6 +26,7 @@ const MOVE_ACK: u64 = 9;
 const PUBLISH: u64 = 10;
 const LEASE: u64 = 11;
 
+const WORD_BYTES: usize = 8;
 /// Encodes an absent offset, epoch or cursor.
 const NONE: u64 = u64::MAX;
 /// Maximum accepted offset, so that arithmetic on offsets cannot overflow.
@@ -115,15 +116,47 @@ impl Message {
     /// # Errors
     /// If the message is truncated, inconsistent or of an unknown kind.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        let mut reader = Reader(Bytes(bytes));
+        Self::decode_parts(bytes, Vec::new())
+    }
+
+    /// The size of the head of the message that begins with `start`, as far as `start` tells it. A
+    /// longer `start` may give a larger size. A message without records is all head: `usize::MAX`.
+    pub fn head_bytes(start: &[u8]) -> usize {
+        let mut words = Bytes(start);
+        let _epoch = words.u64();
+
+        match words.u64() {
+            None | Some(PUBLISH) => 2 * WORD_BYTES,
+            Some(BATCHES | MOVE_DATA) => 5 * WORD_BYTES,
+            Some(CHUNK) => 6 * WORD_BYTES,
+            Some(_) => usize::MAX,
+        }
+    }
+
+    /// Reads a message whose first [`Self::head_bytes`] are in `head`. It keeps `records`, the rest,
+    /// without a copy.
+    ///
+    /// # Errors
+    /// As for [`Self::decode`].
+    pub fn decode_parts(head: &[u8], records: Vec<u8>) -> Result<Self, WireError> {
+        let mut reader = Reader(Bytes(head), records);
         let epoch = reader.word()?;
         Ok(Self { epoch, body: reader.body()? })
     }
 }
 
-struct Reader<'a>(Bytes<'a>);
+/// The unread bytes of a message, and further records that follow them.
+struct Reader<'a>(Bytes<'a>, Vec<u8>);
 
 impl Reader<'_> {
+    /// Takes the rest of the message.
+    fn records(&mut self) -> Vec<u8> {
+        match self.0.0 {
+            [] => std::mem::take(&mut self.1),
+            unread => [unread, &self.1[..]].concat(),
+        }
+    }
+
     fn word(&mut self) -> Result<u64, WireError> {
         self.0.u64().ok_or(WireError)
     }
@@ -221,13 +254,13 @@ impl Reader<'_> {
                 resync: self.word()?,
                 shard: self.word()?.try_into().map_err(|_| WireError)?,
                 range: self.offset()?.map(ScanCursor).zip(self.offset()?.map(ScanCursor)),
-                records: self.0.0.to_vec(),
+                records: self.records(),
             }),
             MOVE_DATA => Body::MoveData(MoveData {
                 id: self.word()?,
                 offset: self.word()?,
                 stage: self.stage()?,
-                records: self.0.0.to_vec(),
+                records: self.records(),
             }),
             MOVE_ACK => Body::MoveAck(MoveAck {
                 id: self.word()?,
@@ -235,14 +268,14 @@ impl Reader<'_> {
                 stage: self.stage()?,
                 is_full: self.word()? != 0,
             }),
-            PUBLISH => Body::Publish(Arc::new(self.0.0.to_vec())),
+            PUBLISH => Body::Publish(Arc::new(self.records())),
             _ => return Err(WireError),
         })
     }
 
     fn batches(&mut self) -> Result<Body, WireError> {
         let (previous, epoch) = (self.position()?.ok_or(WireError)?, self.word()?);
-        let bytes = Arc::new(self.0.0.to_vec());
+        let bytes = Arc::new(self.records());
         let mut block = Block { epoch, first: previous.offset + 1, count: 0, bytes };
         let (count, len) = block.batches().fold((0, 0), |(count, len), records| {
             (count + 1, len + BatchHead::BYTES + records.len())
