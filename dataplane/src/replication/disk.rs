@@ -14,8 +14,8 @@ use std::time::Duration;
 use replication::{Checkpoint, DiskLatency};
 use store::journal::{Batches, Position};
 
+use super::batch_index::{BatchIndex, SharedRecords};
 use super::port::Shared;
-use super::session::GATHER_BYTES;
 use crate::storage::delay::{OperationTimer, clock};
 use crate::storage::port::{JournalCursor, JournalPort, JournalState};
 
@@ -36,7 +36,7 @@ pub fn read_checkpoint(directory: &Path) -> Option<Checkpoint> {
 }
 
 enum Job {
-    Append(Box<Batches>),
+    Append(BatchIndex),
     /// Overwrites the replication checkpoint file, or removes it if `None`.
     Checkpoint(Option<Checkpoint>),
 }
@@ -45,7 +45,7 @@ pub(super) struct Disk {
     shared: Arc<Shared>,
     /// The write-ahead log; `None` with `durability: none`.
     journal: Option<JournalCursor>,
-    gathered: Box<Batches>,
+    unsent: BatchIndex,
     jobs: flume::Sender<Job>,
     checkpoints: Arc<OperationTimer>,
     thread: JoinHandle<()>,
@@ -64,7 +64,7 @@ impl Disk {
         let work = move || {
             for job in queue {
                 match (job, &mut port) {
-                    (Job::Append(batches), Some(port)) => append(port, batches),
+                    (Job::Append(batches), Some(port)) => append(port, batches.to_batches()),
                     (Job::Append(_), None) => {}
                     (Job::Checkpoint(checkpoint), _) => {
                         if let Err(error) =
@@ -80,7 +80,7 @@ impl Disk {
             }
         };
         let thread = std::thread::Builder::new().name("replica-disk".into()).spawn(work)?;
-        Ok(Self { shared, journal, gathered: Box::default(), jobs, checkpoints, thread })
+        Ok(Self { shared, journal, unsent: BatchIndex::default(), jobs, checkpoints, thread })
     }
 
     pub(super) fn has_journal(&self) -> bool {
@@ -128,22 +128,20 @@ impl Disk {
 
     /// Assigns the next position in the replication stream to a batch of writes, and buffers it for
     /// the write-ahead log.
-    pub(super) fn append(&mut self, records: &[u8]) -> Position {
+    pub(super) fn append(&mut self, batch: &SharedRecords<'_>) -> Position {
         let Some(journal) = &self.journal else {
             return Position(self.shared.last_batch.fetch_add(1, Ordering::AcqRel) + 1);
         };
         let position = journal.take_position();
-        self.gathered.records().reserve_once(2 * GATHER_BYTES);
-        self.gathered.records().push_encoded(records);
-        self.gathered.end(position);
+        self.unsent.push(position, batch);
         position
     }
 
     /// Passes the buffered batches to the helper thread that writes the journal.
     pub(super) fn flush(&mut self) {
-        if !self.gathered.is_empty() {
+        if !self.unsent.is_empty() {
             // Cannot fail: the thread runs until this value is dropped.
-            let _ = self.jobs.send(Job::Append(std::mem::take(&mut self.gathered)));
+            let _ = self.jobs.send(Job::Append(std::mem::take(&mut self.unsent)));
         }
     }
 

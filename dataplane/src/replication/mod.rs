@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod backup;
+mod batch_index;
 mod disk;
 mod failover;
 mod frames;
@@ -29,6 +30,7 @@ mod standby;
 mod stores;
 mod stream;
 
+pub(crate) use batch_index::BatchIndex;
 pub use disk::{CHECKPOINT_FILE, read_checkpoint, write_checkpoint};
 pub use handle::{ClusterUpdate, Replication, ReplicationSetup, ReplicationStatus, ShareStatus};
 pub use port::{ReplicationPort, ThreadPorts};

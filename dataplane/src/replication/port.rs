@@ -14,9 +14,10 @@ use shards::link::MemberId;
 use shards::replica_map::Epoch;
 use shards::slot_routing::ClusterTopology;
 use shards::stripes::StripeSet;
-use store::journal::{Batches, Position};
+use store::journal::Position;
 use store::{DumpChunk, DumpError};
 
+use super::BatchIndex;
 use crate::channel::ring::{Receiver, Sender, ring};
 use crate::shard::KeyShardPin;
 
@@ -109,12 +110,12 @@ pub(crate) enum Command {
     Direct(Directive),
     /// Applies the writes for this shard's keys from one or more batches that the primary has
     /// replicated.
-    Apply(Batches),
+    Apply(BatchIndex),
     /// Like `Apply`, for batches with the keys of a full resync.
-    Load(Batches),
+    Load(BatchIndex),
     /// Like `Apply`, in [`Mode::Standby`]. With several key shards, it counts down the shards that
     /// have yet to receive their share, since all must apply it at the same place among the reads.
-    ApplyAsStandby(Batches, Option<Arc<AtomicUsize>>),
+    ApplyAsStandby(BatchIndex, Option<Arc<AtomicUsize>>),
     /// Imports this shard's share of the keys of hash slots that are migrating to this node.
     Import(Vec<u8>),
     /// Deliver Pub/Sub messages that were published on another node.

@@ -1,19 +1,22 @@
 //! A replication session, which lasts as long as one replica map (placement of the cache on nodes).
 //! It runs the replication state machine's actions on the shards and the disk.
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use replication::standby::Access;
 use replication::{
-    Action, Anchor, Checkpoint, GateLease, LocalState, Offset, Replicator, StoreMode, join_ranges,
-    millis,
+    Action, Anchor, Block, Checkpoint, GateLease, LocalState, Offset, Replicator, StoreMode,
+    join_ranges, millis,
 };
 use shards::replica_map::{MapChange, Proposal};
 use shards::settings::Settings;
 use shards::time::{Nanos, Now};
-use store::journal::{Position, split_records};
+use store::journal::{BatchHead, Position, split_records};
 
 use super::backup::Backup;
+use super::batch_index::SharedRecords;
 use super::disk::Disk;
 use super::failover::PendingFailover;
 use super::gathering::Gathering;
@@ -354,18 +357,8 @@ impl Session {
                     }
                 }
                 Action::Publish(messages) => node.stores.publish(&messages),
-                Action::Apply(block) => {
-                    block.batches().for_each(|records| self.store(node, records, now.mono))
-                }
-                Action::Load(records) => {
-                    let mut rest = &records[..];
-                    while !rest.is_empty() {
-                        let chunk;
-                        (chunk, rest) = split_records(rest, GATHER_BYTES);
-                        node.stores.expect_resync_keys();
-                        self.store(node, chunk, now.mono);
-                    }
-                }
+                Action::Apply(block) => self.store_block(node, &block, now.mono),
+                Action::Load(records) => self.store_resync_keys(node, records, now.mono),
                 Action::Invalidate => {
                     (self.checkpoint.copy, self.confirmed, node.stores.next_batch) =
                         (None, None, None);
@@ -398,15 +391,49 @@ impl Session {
         (self.cluster.propose)(Proposal { map_id: self.checkpoint.map_id, change });
     }
 
+    fn store_block(&mut self, node: &mut Resources, block: &Block, now: Nanos) {
+        let mut end = 0;
+
+        for records in block.batches() {
+            let start = end + BatchHead::BYTES;
+            end = start + records.len();
+            self.store(node, SharedRecords { block: block.bytes(), range: start..end }, now);
+        }
+    }
+
+    /// Stores the records of a full resync, in batches of about [`GATHER_BYTES`].
+    fn store_resync_keys(&mut self, node: &mut Resources, records: Vec<u8>, now: Nanos) {
+        let block = Arc::new(records);
+        let mut start = 0;
+
+        while start < block.len() {
+            let (batch, _) = split_records(&block[start..], GATHER_BYTES);
+            let end = start + batch.len();
+
+            node.stores.expect_resync_keys();
+            self.store(node, SharedRecords { block: &block, range: start..end }, now);
+            start = end;
+        }
+    }
+
     /// Appends one batch of replicated writes to the write-ahead log, and queues it for the shards.
-    fn store(&mut self, node: &mut Resources, records: &[u8], now: Nanos) {
-        let records = &*join_ranges(records);
-        let position = node.disk.append(records);
-        if let Err(error) = node.stores.apply(position, records, now) {
+    fn store(&mut self, node: &mut Resources, batch: SharedRecords<'_>, now: Nanos) {
+        let joined;
+        let batch = match join_ranges(batch.bytes()) {
+            Cow::Borrowed(_) => batch,
+            Cow::Owned(records) => {
+                joined = Arc::new(records);
+                SharedRecords::whole(&joined)
+            }
+        };
+
+        let position = node.disk.append(&batch);
+        if let Err(error) = node.stores.apply(position, &batch, now) {
             self.fail(format!("it cannot read the primary's changes: {error}"), now);
         }
+
         self.gathered_since.get_or_insert(now);
-        self.gathered_bytes += records.len();
+        self.gathered_bytes += batch.range.len();
         if self.gathered_bytes >= GATHER_BYTES {
             self.flush(node);
         }

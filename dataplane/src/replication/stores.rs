@@ -11,14 +11,14 @@ use replication::{Capacity, GateLease, Topology, Upstream, millis};
 use shards::partition::Partition;
 use shards::stripes::StripeSet;
 use shards::time::Nanos;
-use store::journal::{Batches, Position, Record, RecordError};
+use store::journal::{Position, Record, RecordError};
 
+use super::batch_index::{BatchIndex, SharedRecords};
 use super::port::{
     Command, Directive, Mode, PinnedCommand, Route, ShardFlags, ShardRings, Shared, SlotDirective,
     StreamBuffer,
 };
 use super::reads::ReadControl;
-use super::session::GATHER_BYTES;
 use super::stream::{KEPT_BUFFER_BYTES, Merged, Output, Stream};
 use crate::shard::{KeyShardPin, SharedRebalance};
 
@@ -40,7 +40,7 @@ struct ShardChannel {
     waker: Waker,
     /// Commands for which the ring had no room.
     overflow: VecDeque<Box<PinnedCommand>>,
-    to_apply: Batches,
+    to_apply: BatchIndex,
     /// The version of the last mode and routing update that the shard has read, and when the
     /// replication thread noticed that. Used to detect a hung shard.
     last_seen: (u64, Nanos),
@@ -97,7 +97,7 @@ impl Stores {
             rings,
             waker,
             overflow: VecDeque::new(),
-            to_apply: Batches::default(),
+            to_apply: BatchIndex::default(),
             last_seen: (0, now),
         };
         let channels: Vec<ShardChannel> = rings.into_iter().zip(wakers).map(channel).collect();
@@ -307,58 +307,27 @@ impl Stores {
     pub(super) fn apply(
         &mut self,
         position: Position,
-        mut records: &[u8],
+        batch: &SharedRecords<'_>,
         now: Nanos,
     ) -> Result<(), RecordError> {
         if self.apply_pin.is_none() {
             self.apply_pin = Some(self.pin());
         }
-        let is_single = self.partition.is_single();
-        let share = 2 * GATHER_BYTES / usize::from(self.partition.key_shards());
-        let mut push = |shard: u16, bytes: &[u8]| {
-            if bytes.is_empty() {
-                return;
-            }
-            let buffer = self.channels[usize::from(shard)].to_apply.records();
-            buffer.reserve_once(share);
-            buffer.push_encoded(bytes);
-        };
-        if is_single {
-            push(0, records);
+
+        let tracked = self.reads.tracked_records(now);
+        let split = batch.split(
+            self.partition,
+            tracked,
+            |record| self.reads.gate.record_change(record, position),
+            |shard, run| self.channels[usize::from(shard)].to_apply.push(position, run),
+        );
+        if split.is_err() {
+            self.channels.iter_mut().for_each(|channel| channel.to_apply.remove(position));
         }
-        let (mut tracked, mut has_untracked) = (self.reads.tracked_records(now), false);
-        // Consecutive records for the same shards are copied together.
-        let (mut run, mut run_shards) = (records, 0..=0);
-        // The shards find malformed records, too.
-        while !records.is_empty() && (tracked > 0 || !is_single) {
-            let before = records;
-            let slots = match (tracked == 0).then(|| Record::skip_keyed(&mut records)) {
-                Some(Some(slot)) => {
-                    has_untracked = true;
-                    slot..=slot
-                }
-                _ => {
-                    let Some(record) = Record::next(&mut records)? else { break };
-                    self.reads.gate.record_change(&record, position);
-                    tracked = tracked.saturating_sub(1);
-                    record.slots()
-                }
-            };
-            let receivers = self.partition.receivers(&slots);
-            if receivers != run_shards {
-                let bytes = &run[..run.len() - before.len()];
-                std::mem::replace(&mut run_shards, receivers).for_each(|it| push(it, bytes));
-                run = before;
-            }
-        }
-        if !is_single {
-            run_shards.for_each(|shard| push(shard, &run[..run.len() - records.len()]));
-        }
-        if has_untracked || !records.is_empty() {
+
+        if split? {
             self.reads.gate.record_untracked_change(position);
         }
-        let open = self.channels.iter_mut().filter(|channel| channel.to_apply.is_open());
-        open.for_each(|channel| channel.to_apply.end(position));
         Ok(())
     }
 

@@ -14,9 +14,7 @@ use shards::ids::{ClientId, DbId, SlotId};
 use shards::stripes::StripeSet;
 use shards::time::{Nanos, Now};
 use store::Store;
-use store::journal::{
-    BatchHead, Batches, Loader, Position, Recorder, Records, SlotRange, WholeValues,
-};
+use store::journal::{BatchHead, Loader, Position, Recorder, Records, SlotRange, WholeValues};
 use store::snapshot::{Chunk, Walk};
 
 use super::rebalance::SharedRebalance;
@@ -24,7 +22,7 @@ use super::slots::ShardSlots;
 use super::standby::DeferredBatches;
 use super::verification::Verification;
 use crate::replication::port::{Directive, Mode, Route, StreamBuffer};
-use crate::replication::{ReplicationPort, lease_clock};
+use crate::replication::{BatchIndex, ReplicationPort, lease_clock};
 
 /// Retry interval of a shard's replication work while a ring is full, a hash slot is locked or
 /// local work is unfinished.
@@ -190,7 +188,7 @@ impl ShardMember {
 
     /// Applies batches of replicated writes to the store, after the replication thread has added
     /// them to the write-ahead log.
-    pub(super) fn apply(&mut self, batches: &Batches, shard: &mut Shard, now: Now) {
+    pub(super) fn apply(&mut self, batches: &BatchIndex, shard: &mut Shard, now: Now) {
         let slots = shard.partition.slots(shard.id);
         let loader = Loader::new(slots.clone());
         let store = &mut shard.store;
@@ -198,7 +196,7 @@ impl ShardMember {
         let idle_recorder = store.recorder.take_if(|recorder| !recorder.is_following());
         let mark = store.recorder.as_mut().map(|recorder| recorder.mark());
         let load = |store: &mut Store| {
-            batches.iter().try_for_each(|(at, mut records)| {
+            batches.try_for_each(|at, mut records| {
                 if let Some((marker, end)) = self.verification.find_marker(records) {
                     loader.batch(store, at, &records[..end], now)?;
                     self.verification.begin_dump(marker, &slots, store);
@@ -216,7 +214,7 @@ impl ShardMember {
             Some((recorder, mark)) => recorder.discard_open(mark),
             None => store.recorder = idle_recorder,
         }
-        self.applied = batches.marks().last().map(|mark| mark.position).or(self.applied);
+        self.applied = batches.last_position().or(self.applied);
         if let Err(error) = applied {
             tracing::error!(%error, "cannot apply the primary's changes");
             self.port.flags().has_failed.store(true, Ordering::Release);
@@ -224,10 +222,10 @@ impl ShardMember {
     }
 
     /// Like [`Self::apply`], for batches with the keys of a full resync.
-    pub(super) fn load(&mut self, batches: &Batches, shard: &mut Shard, now: Now) {
+    pub(super) fn load(&mut self, batches: &BatchIndex, shard: &mut Shard, now: Now) {
         let loader = Loader::new(shard.partition.slots(shard.id));
         // `apply` reports the same error.
-        let _ = batches.iter().try_for_each(|(_, it)| loader.expect_keys(&mut shard.store, it));
+        let _ = batches.try_for_each(|_, it| loader.expect_keys(&mut shard.store, it));
         self.apply(batches, shard, now);
     }
 
@@ -253,12 +251,12 @@ impl ShardMember {
     }
 
     /// On a standby, streams an empty fragment for each of the applied `batches`, as all `shards` do.
-    pub(super) fn report_applied(&mut self, batches: &Batches, shards: u16) {
+    pub(super) fn report_applied(&mut self, batches: &BatchIndex, shards: u16) {
         let empty = &mut self.port.empty_buffers;
         let buffer = self.buffer.get_or_insert_with(|| empty.pop().unwrap_or_default());
-        for mark in batches.marks() {
+        for position in batches.positions() {
             buffer.bytes.extend_from_slice(&BatchHead(0).encode());
-            buffer.marks.push((mark.position, buffer.bytes.len()));
+            buffer.marks.push((position, buffer.bytes.len()));
             buffer.fragments.push(shards);
         }
         self.flush();

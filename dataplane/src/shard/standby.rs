@@ -14,17 +14,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use driver::Driver;
 use shards::ids::ShardId;
 use shards::multi_shard::Part;
-use store::journal::Batches;
 
 use super::{Context, EventLoop};
 use crate::channel::log::Intent;
+use crate::replication::BatchIndex;
 
 /// Batches that wait for their entry in the operation log, or for locked slots.
 ///
 /// They need no `KeyShardPin`, since the key shards are frozen in `Mode::Standby`. Once a shard has
 /// ended, the entry never comes. The others then end, too, and the journal has the batches.
 pub(super) struct DeferredBatches {
-    batches: Batches,
+    batches: BatchIndex,
     /// Whether this shard has yet to append the entry, because it has received the batches last.
     pub(super) owes_entry: bool,
 }
@@ -34,7 +34,7 @@ impl<D: Driver> EventLoop<D> {
     /// replication thread wait. `pending_shards` is `None` if one shard has all keys.
     pub(super) fn apply_as_standby(
         &mut self,
-        batches: Batches,
+        batches: BatchIndex,
         pending_shards: Option<&AtomicUsize>,
     ) {
         let owes_entry = pending_shards.is_some_and(|it| it.fetch_sub(1, Ordering::AcqRel) == 1);

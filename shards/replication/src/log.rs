@@ -43,6 +43,11 @@ pub struct Block {
 }
 
 impl Block {
+    /// The encoded batches, which the backlog shares with whoever clones them.
+    pub fn bytes(&self) -> &Arc<Vec<u8>> {
+        &self.bytes
+    }
+
     /// Iterates over the block's batches of changes, yielding the encoded journal records of each.
     pub fn batches(&self) -> impl Iterator<Item = &[u8]> {
         let mut rest = &self.bytes[..];

@@ -5,17 +5,19 @@
 //! place of those fragments.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use replication::join_ranges;
 use shards::time::Nanos;
 use store::journal::{BatchHead, Position, RecordError};
 
+use crate::replication::batch_index::SharedRecords;
 use crate::replication::session::Resources;
 
 #[derive(Default)]
 pub(super) struct Writer {
     /// The records of the batches that not all shards have applied.
-    unapplied: VecDeque<(Position, Vec<u8>)>,
+    unapplied: VecDeque<(Position, Arc<Vec<u8>>)>,
 }
 
 impl Writer {
@@ -26,9 +28,11 @@ impl Writer {
         batch: &[u8],
         now: Nanos,
     ) -> Result<(), RecordError> {
-        let records = join_ranges(batch).into_owned();
-        let position = node.disk.append(&records);
-        let applied = node.stores.apply(position, &records, now);
+        let records = Arc::new(join_ranges(batch).into_owned());
+        let shared = SharedRecords::whole(&records);
+
+        let position = node.disk.append(&shared);
+        let applied = node.stores.apply(position, &shared, now);
         node.disk.flush();
         node.stores.flush_standby_batches();
         self.unapplied.push_back((position, records));
@@ -50,7 +54,7 @@ impl Writer {
         {
             let is_written = self.unapplied.front().is_some_and(|(at, _)| *at == position);
             let written = is_written.then(|| self.unapplied.pop_front()).flatten();
-            let records = written.as_ref().map_or(own, |(_, records)| records);
+            let records = written.as_ref().map_or(own, |(_, records)| records.as_slice());
             restored.extend_from_slice(&BatchHead(records.len() as u64).encode());
             restored.extend_from_slice(records);
             (rest, position) = (after, position.next());
