@@ -37,6 +37,12 @@ impl AwaitedFilter {
         self.keys.fetch_sub(1, Ordering::Relaxed);
     }
 
+    /// Whether no client of the node is blocked on a key.
+    #[inline]
+    pub(in crate::resp_server) fn is_empty(&self) -> bool {
+        self.keys.load(Ordering::Relaxed) == 0
+    }
+
     /// Whether a client may be blocked on a key of a valid command, in any database.
     #[inline]
     pub(in crate::resp_server) fn matches(
@@ -49,7 +55,7 @@ impl AwaitedFilter {
             let hash = args.key(index, shard.hasher()).at.short();
             self.bucket(hash).load(Ordering::Relaxed) > 0
         };
-        self.keys.load(Ordering::Relaxed) > 0 && resolve(spec, args).keys.of(args).any(is_awaited)
+        !self.is_empty() && resolve(spec, args).keys.of(args).any(is_awaited)
     }
 
     fn bucket(&self, hash: u64) -> &AtomicU32 {

@@ -14,7 +14,7 @@ use shards::command::{
     Admission, Args, CommandSpec, CommandTarget, Flags, Group, RequestPolicy, Shard, admission,
     command_target, home_of_one_key, is_admissible, is_one_step_script, resolve,
 };
-use shards::multi_shard::Destination;
+use shards::multi_shard::{self, Destination};
 use shards::session::{ServerMode, Session};
 use shards::time::Now;
 use store::fault;
@@ -210,9 +210,23 @@ impl Pipeline<'_> {
         writes: bool,
     ) -> usize {
         let Self { cross, shard, node, stats, now } = self;
-        let (mut group, mut cross, mut taken) = (None, Some(cross), 0);
+        let takes_simple = multi_shard::Group::takes_simple_requests(shard, session)
+            && (!writes || node[0].awaited_keys.is_empty());
+
+        let mut cross = Some(cross);
+        let mut group: Option<&mut multi_shard::Group> = None;
+        let mut taken = 0;
         for request in requests {
             let Some(spec) = request.spec else { break };
+            if takes_simple
+                && let Some(group) = &mut group
+                && let Some(at) = request.first
+                && group.push_simple(shard, session, spec, &request.args, at)
+            {
+                taken += 1;
+                continue;
+            }
+
             let Some(to) = destination(shard, node, session, spec, &request) else { break };
             if to == Destination::EachKey && !is_admissible(shard, spec, now) {
                 break;

@@ -14,6 +14,7 @@
 mod part;
 mod repetition;
 mod replies;
+mod simple;
 
 pub use part::{Atomicity, Part, PartState};
 

@@ -210,6 +210,22 @@ impl Part {
         size_of::<Head>() + args.len() * size_of::<Span>() + self.bytes.len() - before
     }
 
+    /// Like [`Self::push`], for a whole command whose only key has the hash `at`.
+    #[inline]
+    pub(super) fn push_with_key(
+        &mut self,
+        requester: Requester,
+        spec: &'static CommandSpec,
+        args: &Args<'_>,
+        at: KeyHash,
+    ) -> usize {
+        let before = self.bytes.len();
+        args.append_to(&mut self.bytes, &mut self.spans);
+        self.push_head(requester, spec, Some(at), (false, false));
+
+        size_of::<Head>() + args.len() * size_of::<Span>() + self.bytes.len() - before
+    }
+
     /// Ensures that the part's shard knows `script`.
     pub(super) fn bring(&mut self, script: &Arc<Script>) {
         if !self.scripts.iter().any(|known| Arc::ptr_eq(known, script)) {
