@@ -120,6 +120,7 @@ impl OperationLog {
     #[inline]
     pub(crate) fn pop(&mut self) -> Option<(Stamp, Box<Part>)> {
         let (stamp, mut part) = self.reader.pop()?;
+        part.prefetch_requests();
         self.positions.admit(stamp);
         let is_overtaken = stamp.number <= self.positions.last_overtaken_entry;
         part.stamp(stamp.position().map(Position), stamp.counts_as_lock(), is_overtaken);

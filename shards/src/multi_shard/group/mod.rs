@@ -363,6 +363,7 @@ impl Group {
         if state == PartState::Locked {
             part.state = PartState::Due;
         }
+        part.prefetch_replies();
         self.parts[home] = Some(part);
         self.away -= 1;
         match state {

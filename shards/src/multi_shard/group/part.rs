@@ -36,6 +36,20 @@ const CHUNK: usize = 32;
 /// Maximum size of a buffer that is kept for reuse.
 const MAX_POOLED_BYTES: usize = 256 << 10;
 
+/// Bytes at the start of a buffer that are prefetched when a part arrives. The hardware continues.
+const PREFETCHED_BYTES: usize = 256;
+const CACHE_LINE_BYTES: usize = 64;
+
+/// Prefetches the start of a buffer that another core has written.
+#[inline]
+fn prefetch_start<T>(items: &[T]) {
+    let start = items.as_ptr().cast::<u8>();
+
+    for offset in (0..size_of_val(items).min(PREFETCHED_BYTES)).step_by(CACHE_LINE_BYTES) {
+        store::prefetch(start.wrapping_add(offset));
+    }
+}
+
 /// How far a [`Part`] has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PartState {
@@ -155,6 +169,22 @@ impl Part {
     pub fn stamp(&mut self, position: Option<Position>, has_locks: bool, is_overtaken: bool) {
         (self.position, self.is_overtaken) = (position, is_overtaken);
         self.returns_records &= self.writes || has_locks;
+    }
+
+    /// Prefetches the requests, so that the cache misses of their buffers overlap.
+    #[inline]
+    pub fn prefetch_requests(&self) {
+        prefetch_start(&self.heads);
+        prefetch_start(&self.requesters);
+        prefetch_start(&self.spans);
+        prefetch_start(&self.bytes);
+    }
+
+    /// Prefetches the replies, which the coordinator reads once all parts have returned.
+    #[inline]
+    pub(super) fn prefetch_replies(&self) {
+        prefetch_start(&self.ends);
+        prefetch_start(&self.replies);
     }
 
     /// Moves the part's records to the open batch of `recorder`.
