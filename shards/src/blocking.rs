@@ -145,12 +145,23 @@ impl Shard {
     }
 }
 
+/// A consumer group of one stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamGroup {
+    /// The stream's key.
+    pub key: Box<[u8]>,
+    /// The group's name.
+    pub group: Box<[u8]>,
+}
+
 /// The waiters of one [`AwaitedKey`].
 #[derive(Debug)]
 struct KeyQueue {
     numbers: BTreeSet<u64>,
     /// See [`WaitQueue::required_key`].
     required_key: Option<Box<[u8]>>,
+    /// See [`WaitQueue::only_group`].
+    only_group: Option<StreamGroup>,
 }
 
 /// The clients that are blocked on keys, as in BLPOP, queued per key in arrival order. `W` is the
@@ -190,12 +201,14 @@ impl<W> WaitQueue<W> {
     }
 
     /// Adds a blocked client to the queue of each of its keys, at the place given by its arrival
-    /// sequence number `number`. Returns the keys that had no waiter before.
+    /// sequence number `number`. Returns the keys that had no waiter before. `group` is the consumer
+    /// group of a client that waits only for the new entries of that group, or for its deletion.
     pub fn insert(
         &mut self,
         number: u64,
         db: DbId,
         waiter: W,
+        group: Option<&[u8]>,
         keys_of: impl FnOnce(&W) -> Vec<Key<'_>>,
     ) -> Vec<AwaitedKey> {
         self.last_us = self.last_us.max(number / u64::from(MAX_SHARDS));
@@ -209,13 +222,19 @@ impl<W> WaitQueue<W> {
             match self.keys.entry(awaited) {
                 Entry::Vacant(entry) => {
                     let numbers = BTreeSet::from([number]);
-                    entry.insert(KeyQueue { numbers, required_key: Some(key.bytes.into()) });
+                    let required_key = Some(key.bytes.into());
+                    let only_group = group
+                        .map(|group| StreamGroup { key: key.bytes.into(), group: group.into() });
+                    entry.insert(KeyQueue { numbers, required_key, only_group });
                     new_keys.push(awaited);
                 }
                 Entry::Occupied(entry) => {
                     let queue = entry.into_mut();
                     queue.numbers.insert(number);
                     queue.required_key.take_if(|name| **name != *key.bytes);
+                    queue
+                        .only_group
+                        .take_if(|it| *it.key != *key.bytes || Some(&*it.group) != group);
                 }
             }
         }
@@ -238,6 +257,12 @@ impl<W> WaitQueue<W> {
     /// names share the hash, or if a deletion may wake a waiter.
     pub fn required_key(&self, key: AwaitedKey) -> Option<&[u8]> {
         self.keys.get(&key)?.required_key.as_deref()
+    }
+
+    /// The consumer group whose new entries all waiters of `key` wait for. `None` if any client has
+    /// waited for something else since the key got its first waiter.
+    pub fn only_group(&self, key: AwaitedKey) -> Option<&StreamGroup> {
+        self.keys.get(&key)?.only_group.as_ref()
     }
 
     /// All blocked clients with their arrival sequence numbers, oldest first.
@@ -313,9 +338,9 @@ mod tests {
         let mut queue = WaitQueue::<Names>::default();
         let [first, second, other] = [2, 1, 0].map(|shard| queue.ticket(ShardId(shard), Nanos(5)));
 
-        assert_eq!(queue.insert(second, DbId(0), &["b"], keys_of), [awaited("b")]);
-        assert_eq!(queue.insert(first, DbId(0), &["a", "b"], keys_of), [awaited("a")]);
-        queue.insert(other, DbId(1), &["b", "c"], keys_of);
+        assert_eq!(queue.insert(second, DbId(0), &["b"], None, keys_of), [awaited("b")]);
+        assert_eq!(queue.insert(first, DbId(0), &["a", "b"], None, keys_of), [awaited("a")]);
+        queue.insert(other, DbId(1), &["b", "c"], None, keys_of);
         assert_eq!(waiters_of(&queue, "b"), [first, second]);
         assert!(waiters_of(&queue, "c").is_empty());
         assert_eq!(queue.find(|names| *names == ["b"]), Some(second));
@@ -328,10 +353,24 @@ mod tests {
     }
 
     #[test]
+    fn a_key_has_an_only_group_until_another_kind_of_waiter_joins() {
+        let mut queue = WaitQueue::<Names>::default();
+        queue.insert(1, DbId(0), &["a", "b", "c"], Some(b"workers"), keys_of);
+        queue.insert(2, DbId(0), &["a"], Some(b"workers"), keys_of);
+        queue.insert(3, DbId(0), &["b"], Some(b"auditors"), keys_of);
+        queue.insert(4, DbId(0), &["c"], None, keys_of);
+
+        let expected = StreamGroup { key: b"a"[..].into(), group: b"workers"[..].into() };
+        assert_eq!(queue.only_group(awaited("a")), Some(&expected));
+        assert_eq!(queue.only_group(awaited("b")), None);
+        assert_eq!(queue.only_group(awaited("c")), None);
+    }
+
+    #[test]
     fn no_key_is_required_after_a_collision_or_for_a_deletion() {
         let mut queue = WaitQueue::<Names>::default();
-        queue.insert(1, DbId(0), &["a", "b"], keys_of);
-        queue.insert(2, DbId(0), &["b"], keys_of);
+        queue.insert(1, DbId(0), &["a", "b"], None, keys_of);
+        queue.insert(2, DbId(0), &["b"], None, keys_of);
         assert_eq!(queue.required_key(awaited("a")), Some(&b"a"[..]));
         assert_eq!(queue.required_key(awaited("b")), Some(&b"b"[..]));
 
@@ -339,7 +378,7 @@ mod tests {
         assert_eq!(queue.required_key(awaited("b")), None);
 
         let colliding = Key { bytes: b"other", ..Hasher::new(7).key(b"a") };
-        queue.insert(3, DbId(0), &[], |_| vec![colliding]);
+        queue.insert(3, DbId(0), &[], None, |_| vec![colliding]);
         assert_eq!(queue.required_key(awaited("a")), None);
     }
 }

@@ -88,3 +88,24 @@ fn the_waiters_behind_an_emptied_key_keep_their_order() {
         }
     });
 }
+
+#[test]
+fn the_readers_of_a_group_get_one_entry_each_and_all_notice_its_end() {
+    with_each_placement(0..3, |scene| {
+        let readers: [_; 4] = std::array::from_fn(|_| scene.connect());
+        let producer = scene.connect();
+        scene.call(&producer, "XGROUP CREATE jobs workers $ MKSTREAM");
+        for reader in &readers {
+            scene.block(reader, "XREADGROUP GROUP workers me COUNT 1 BLOCK 0 STREAMS jobs >");
+        }
+
+        scene.pipeline(&producer, &["MULTI", "XADD jobs 1-1 n 1", "XADD jobs 2-1 n 2", "EXEC"]);
+        assert!(scene.receive(&readers[0], 1)[0].contains("1-1"), "{}", scene.label);
+        assert!(scene.receive(&readers[1], 1)[0].contains("2-1"), "{}", scene.label);
+
+        scene.call(&producer, "XGROUP DESTROY jobs workers");
+        for reader in &readers[2..] {
+            assert!(scene.receive(reader, 1)[0].starts_with('-'), "{}", scene.label);
+        }
+    });
+}

@@ -123,6 +123,14 @@ impl Waiter {
         }
     }
 
+    /// The consumer group of an XREADGROUP.
+    fn group(&self) -> Option<&[u8]> {
+        match self {
+            Self::Command { command, .. } => consumer_group(command.spec, &command.args.as_args()),
+            Self::Elsewhere { awaited, .. } => awaited.group.as_deref(),
+        }
+    }
+
     fn is_group_reader(&self) -> bool {
         matches!(self, Self::Command { command, .. } if command.spec.name == "xreadgroup")
     }
@@ -267,9 +275,13 @@ impl Blocking<'_> {
         let is_group_reader = waiter.is_group_reader();
         let reads_stream = waiter.kind() == Kind::Stream;
 
+        let group: Option<Box<[u8]>> = waiter.group().filter(|_| !claims).map(Box::from);
+
         let hasher = *cx.shard.hasher();
         let new_keys =
-            self.blocked.queue.insert(number, db, (client, waiter), |entry| entry.1.keys(&hasher));
+            self.blocked.queue.insert(number, db, (client, waiter), group.as_deref(), |entry| {
+                entry.1.keys(&hasher)
+            });
         if reads_stream {
             self.blocked.queue.wake_on_deletion(number);
         }
@@ -387,6 +399,8 @@ impl Blocking<'_> {
                         }) {
                             offered_groups.push(group.clone());
                             self.offer(cx, client, number);
+                        } else if self.is_exhausted(cx, key) {
+                            return true;
                         }
                         continue;
                     }
@@ -434,6 +448,9 @@ impl Blocking<'_> {
 
     /// Whether `key` has nothing for any of its waiters. The caller must be allowed to use its slot.
     fn is_exhausted<D: Driver>(&self, cx: &mut Context<'_, D>, key: AwaitedKey) -> bool {
+        if let Some(only) = self.blocked.queue.only_group(key) {
+            return !cx.shard.unblocks_group_reader(key.0, &only.key, &only.group, cx.now);
+        }
         let Some(name) = self.blocked.queue.required_key(key) else { return false };
 
         let name = cx.shard.hasher().key(name);
