@@ -1,7 +1,7 @@
 //! The requests that are counted, and how one of them is run.
 
 use shards::time::Nanos;
-use virtual_node::{CACHED_PATH, Costs, NodeSetup, PLAIN_PATH, Placement};
+use virtual_node::{CACHED_PATH, NodeSetup, PLAIN_PATH};
 
 use crate::scaling::Workload;
 use crate::simulation::{Interval, Load, Simulation, SimulationError};
@@ -71,13 +71,8 @@ impl Size {
 
 impl Case {
     pub(super) fn run(&self, shards: u16, size: Size) -> Result<Interval, SimulationError> {
-        let setup = NodeSetup {
-            shards,
-            placement: Placement::Spread,
-            has_journal: self.variant == Variant::Journaled,
-            has_cluster_limit: false,
-            costs: Costs::default(),
-        };
+        let has_journal = self.variant == Variant::Journaled;
+        let setup = NodeSetup { has_journal, ..self.workload().node(shards) };
         let mut simulation = Simulation::start(&setup, &self.load(size.keys))?;
         let round = simulation.concurrency.max(CONNECTIONS as u64);
         simulation.run(size.warmup_rounds * round, Nanos(0))?;
@@ -85,8 +80,12 @@ impl Case {
         simulation.run(size.rounds * round, Nanos(0))
     }
 
+    fn workload(&self) -> &'static Workload {
+        Workload::named(self.workload).expect("each case names a workload")
+    }
+
     fn load(&self, keys: u64) -> Load {
-        let load = Workload::named(self.workload).and_then(|it| it.simulated(CONNECTIONS, keys));
+        let load = self.workload().simulated(CONNECTIONS, keys);
         let mut load = load.expect("each case names a workload that can be simulated");
         let requests = &mut load.requests;
         match self.variant {

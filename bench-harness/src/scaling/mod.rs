@@ -52,7 +52,7 @@ pub(crate) enum ScalingError {
     NoBullMq,
     #[error("this workload cannot be simulated")]
     NotSimulated,
-    #[error("this workload needs three machines, so it is only predicted: use --predict-only")]
+    #[error("this workload is only predicted: use --predict-only")]
     NotMeasured,
     #[error("{0}")]
     Setup(String),
@@ -132,7 +132,7 @@ impl Experiment {
         if kind == Kind::BullMq && !clients::has_bullmq() {
             return Err(ScalingError::NoBullMq);
         }
-        if kind == Kind::ClusterProxy {
+        if kind.is_only_predicted() {
             return Err(ScalingError::NotMeasured);
         }
         let setup = self.setup(kind).map_err(ScalingError::Setup)?;

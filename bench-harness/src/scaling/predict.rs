@@ -3,7 +3,6 @@
 use shards::time::Nanos;
 use virtual_node::{Costs, NodeSetup, Placement, Timing};
 
-use super::workloads::Kind;
 use super::{Curves, Point, Sample, ScalingError, Workload};
 use crate::compare::markdown;
 use crate::interrupt::Interrupt;
@@ -107,14 +106,7 @@ impl Predictor {
         };
         let connections = self.connections.unwrap_or(CONNECTIONS_PER_CORE * usize::from(cores));
         let load = workload.simulated(connections, KEYS).ok_or(ScalingError::NotSimulated)?;
-        let has_cluster_limit = workload.kind == Kind::ClusterProxy;
-        let setup = NodeSetup {
-            shards: cores,
-            placement,
-            has_journal,
-            has_cluster_limit,
-            costs: self.costs,
-        };
+        let setup = NodeSetup { placement, has_journal, costs: self.costs, ..workload.node(cores) };
         let mut simulation = Simulation::start(&setup, &load).map_err(failed)?;
         simulation.cluster.set_timing(Timing::CpuTime);
         let requests = MIN_ROUNDS * simulation.concurrency;

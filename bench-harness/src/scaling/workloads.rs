@@ -1,6 +1,6 @@
 //! The workloads of `corelane-bench scaling`.
 
-use virtual_node::USER_HEADER;
+use virtual_node::{Costs, NodeSetup, PLAIN_PATH, Placement, RouteLimit, USER_HEADER};
 
 use crate::options::LoadOptions;
 use crate::simulation::Load;
@@ -33,6 +33,16 @@ pub(super) enum Kind {
     Proxy,
     /// The same on three nodes that share the limit, with a bucket for each user. Only predicted.
     ClusterProxy,
+    /// The same on one node, whose shards lease the tokens of one bucket. Only predicted.
+    LeasedProxy,
+    /// HTTP requests through a route without a limit. Only predicted.
+    PlainProxy,
+    /// A command template and its pipeline depth, on the cluster port of its key. Only predicted.
+    ClusterPorts(&'static str, u32),
+    /// SET on a node that stays below its `maxmemory`. Only predicted.
+    SetWithMaxmemory,
+    /// Pipelines of [`MIXED_DEPTH`] commands, which are drawn from these weighted templates.
+    Mixed(&'static [&'static str]),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,6 +57,9 @@ const HOT_KEYS: [&str; 2] = ["key:000000000000", "key:000000000001"];
 pub(super) const CHANNEL: &str = "news";
 const USERS: u32 = 100_000;
 const TRANSACTION_COMMANDS: u32 = 2;
+const MIXED_DEPTH: u32 = 32;
+const GET: &str = "GET {key}";
+const SET: &str = "SET {key} {value}";
 
 const fn workload(name: &'static str, title: &'static str, kind: Kind) -> Workload {
     Workload { name, title, kind }
@@ -54,7 +67,7 @@ const fn workload(name: &'static str, title: &'static str, kind: Kind) -> Worklo
 
 /// All workloads of the scaling benchmark. Their Lua scripts contain no spaces, because a space
 /// would split the command template's argument.
-pub(crate) static WORKLOADS: [Workload; 17] = [
+pub(crate) static WORKLOADS: [Workload; 26] = [
     workload("get", "GET", Kind::KeyValue("GET {key}", 1)),
     workload("set", "SET", Kind::KeyValue("SET {key} {value}", 1)),
     workload("get-pipelined", "GET, pipeline of 32", Kind::KeyValue("GET {key}", 32)),
@@ -85,6 +98,35 @@ pub(crate) static WORKLOADS: [Workload; 17] = [
     workload("mset-hot", "MSET of 10, two of them hot", Kind::Mset(Some(Skew::Hot))),
     workload("mset-zipf", "MSET of 10, Zipf 0.99", Kind::Mset(Some(Skew::Zipf))),
     workload("proxy-cluster", "route with a cluster-wide limit", Kind::ClusterProxy),
+    workload("proxy-leased", "route with one leased limit", Kind::LeasedProxy),
+    workload("proxy-plain", "route without a limit", Kind::PlainProxy),
+    workload("get-ports", "GET on cluster ports", Kind::ClusterPorts(GET, 1)),
+    workload("set-ports", "SET on cluster ports", Kind::ClusterPorts(SET, 1)),
+    workload(
+        "get-ports-pipelined",
+        "GET on cluster ports, pipeline of 32",
+        Kind::ClusterPorts(GET, 32),
+    ),
+    workload(
+        "set-ports-pipelined",
+        "SET on cluster ports, pipeline of 32",
+        Kind::ClusterPorts(SET, 32),
+    ),
+    workload("set-maxmemory", "SET with maxmemory", Kind::SetWithMaxmemory),
+    workload(
+        "mixed",
+        "nine GETs to one SET, pipeline of 32",
+        Kind::Mixed(&["9=GET {key}", "1=SET {key} {value}"]),
+    ),
+    workload(
+        "mixed-scripts",
+        "GET, SET and 1 % scripts, pipeline of 32",
+        Kind::Mixed(&[
+            "89=GET {key}",
+            "10=SET {key} {value}",
+            "1=EVAL return(redis.call('get',KEYS[1])) 1 {key}",
+        ]),
+    ),
 ];
 
 impl Workload {
@@ -94,7 +136,8 @@ impl Workload {
 
     /// Whether the workload is measured when none is named.
     pub(crate) fn is_measured_by_default(&self) -> bool {
-        !matches!(self.kind, Kind::SkewedMget(_) | Kind::Mset(_) | Kind::ClusterProxy)
+        !self.kind.is_only_predicted()
+            && !matches!(self.kind, Kind::SkewedMget(_) | Kind::Mset(_) | Kind::Mixed(_))
     }
 
     /// Whether the workload is predicted when none is named.
@@ -112,7 +155,24 @@ impl Workload {
         let base =
             LoadOptions { url: Some(format!("{scheme}://127.0.0.1")), ..LoadOptions::default() };
         let (requests, replies_per_request) = (self.kind.load(&base), self.kind.commands());
-        Some(Load { requests, replies_per_request, connections, keys })
+        let uses_cluster_ports = matches!(self.kind, Kind::ClusterPorts(..));
+        Some(Load { requests, replies_per_request, connections, keys, uses_cluster_ports })
+    }
+
+    /// The virtual node for this workload, with keys on all `shards` and no journal.
+    pub(crate) fn node(&self, shards: u16) -> NodeSetup {
+        NodeSetup {
+            shards,
+            placement: Placement::Spread,
+            has_journal: false,
+            has_maxmemory: self.kind == Kind::SetWithMaxmemory,
+            limit: match self.kind {
+                Kind::ClusterProxy => RouteLimit::Cluster,
+                Kind::LeasedProxy => RouteLimit::Leased,
+                _ => RouteLimit::Exact,
+            },
+            costs: Costs::default(),
+        }
     }
 }
 
@@ -128,7 +188,7 @@ impl Kind {
     pub(super) fn load(self, base: &LoadOptions) -> LoadOptions {
         let mut load = base.clone();
         let command = match self {
-            Kind::KeyValue(command, depth) => {
+            Kind::KeyValue(command, depth) | Kind::ClusterPorts(command, depth) => {
                 load.pipeline = Some(depth.to_string());
                 command.replace("{others}", &"{other} ".repeat(19))
             }
@@ -140,7 +200,14 @@ impl Kind {
                 "SET {key} {value}".to_owned()
             }
             Kind::Publish => format!("PUBLISH {CHANNEL} {{value}}"),
-            Kind::BullMq | Kind::Proxy => return load,
+            Kind::SetWithMaxmemory => SET.to_owned(),
+            Kind::Mixed(commands) => {
+                let command = commands.iter().map(|command| (*command).to_owned()).collect();
+                let pipeline = Some(MIXED_DEPTH.to_string());
+                return LoadOptions { command, pipeline, fill: true, ..load };
+            }
+            Kind::BullMq | Kind::Proxy | Kind::LeasedProxy => return load,
+            Kind::PlainProxy => return LoadOptions { path: vec![PLAIN_PATH.into()], ..load },
             Kind::ClusterProxy => {
                 let header = vec![format!("{USER_HEADER}: {{{{random:1:{USERS}}}}}")];
                 return LoadOptions { header, template: true, ..load };
@@ -153,14 +220,30 @@ impl Kind {
     }
 
     pub(super) fn has_keys(self) -> bool {
-        !matches!(self, Kind::Proxy | Kind::ClusterProxy)
+        !matches!(self, Kind::Proxy | Kind::ClusterProxy | Kind::LeasedProxy | Kind::PlainProxy)
+    }
+
+    /// Whether the workload needs a setup that only a virtual node has.
+    pub(super) fn is_only_predicted(self) -> bool {
+        matches!(
+            self,
+            Kind::ClusterProxy
+                | Kind::LeasedProxy
+                | Kind::PlainProxy
+                | Kind::ClusterPorts(..)
+                | Kind::SetWithMaxmemory
+        )
     }
 
     pub(super) fn writes(self) -> bool {
         match self {
-            Kind::KeyValue(command, _) => command.starts_with("SET"),
+            Kind::KeyValue(command, _) | Kind::ClusterPorts(command, _) => {
+                command.starts_with("SET")
+            }
             Kind::Redis(_) | Kind::Mset(_) | Kind::Transaction | Kind::BullMq => true,
-            Kind::SkewedMget(_) | Kind::Publish | Kind::Proxy | Kind::ClusterProxy => false,
+            Kind::SetWithMaxmemory | Kind::Mixed(_) => true,
+            Kind::SkewedMget(_) | Kind::Publish => false,
+            Kind::Proxy | Kind::ClusterProxy | Kind::LeasedProxy | Kind::PlainProxy => false,
         }
     }
 

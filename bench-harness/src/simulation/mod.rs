@@ -7,6 +7,8 @@ mod peers;
 #[cfg(test)]
 mod tests;
 
+use shards::ids::ShardId;
+use shards::partition::Partition;
 use shards::time::Nanos;
 use virtual_node::{NodeError, NodeSetup, Peer, Port, Totals, VirtualCluster};
 
@@ -32,6 +34,8 @@ pub(crate) struct Load {
     pub(crate) connections: usize,
     /// Number of keys, if `requests` asks to set them beforehand.
     pub(crate) keys: u64,
+    /// Whether each Redis client uses the cluster port of one shard, and only that shard's keys.
+    pub(crate) uses_cluster_ports: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -85,7 +89,19 @@ impl Simulation {
             cluster.connect(0, Port::Resp, Box::new(Filler::new(load.keys, VALUE_BYTES)));
             cluster.run(load.keys, Nanos(0))?;
         }
+
+        let partition = Partition::new(setup.shards).ok_or(NodeError::ShardCount(setup.shards))?;
         for index in 0..cluster.size() * load.connections {
+            if load.uses_cluster_ports
+                && let Work::Redis { work, .. } = &plan.work
+            {
+                let shard = ShardId((index % usize::from(setup.shards)) as u16);
+                let client =
+                    Redis::new(work.clone(), index as u64).with_slots(partition.slots(shard));
+                cluster.connect_to_shard(shard, ClosedLoop::boxed(client, batch));
+                continue;
+            }
+
             let (port, client) = client(&plan.work, batch, index as u64)?;
             cluster.connect(index / load.connections, port, client);
         }

@@ -1,6 +1,6 @@
 //! Checks the virtual node by its counts, with fixed durations of the turns.
 
-use virtual_node::{Costs, Counts, Placement};
+use virtual_node::{Costs, Counts, Placement, RouteLimit};
 
 use super::*;
 use crate::scaling::Workload;
@@ -10,7 +10,8 @@ fn setup(shards: u16) -> NodeSetup {
         shards,
         placement: Placement::Spread,
         has_journal: false,
-        has_cluster_limit: false,
+        has_maxmemory: false,
+        limit: RouteLimit::Exact,
         costs: Costs::default(),
     }
 }
@@ -81,11 +82,38 @@ fn sixty_four_shards_all_take_part() {
 /// many responses to the other nodes.
 #[test]
 fn a_cluster_limit_asks_the_homes_on_other_nodes() {
-    let setup = NodeSetup { has_cluster_limit: true, ..setup(2) };
+    let setup = NodeSetup { limit: RouteLimit::Cluster, ..setup(2) };
     let load = Workload::named("proxy-cluster").and_then(|it| it.simulated(8, 100_000)).unwrap();
     let interval = run(&setup, &load);
     let frames = interval.per_request(interval.totals.counts.link_frames);
     assert!((1.1..3.0).contains(&frames) && interval.totals.limits_cpu.0 > 0, "{frames}");
+}
+
+#[test]
+fn clients_of_cluster_ports_need_no_message() {
+    let totals = run(&setup(4), &load("get-ports", 8)).totals;
+
+    assert_eq!(totals.counts.messages, 0);
+    assert!(totals.shard_cpu.iter().all(|cpu| cpu.0 > 0), "{totals:?}");
+}
+
+#[test]
+fn a_leased_limit_spares_the_checks_of_other_shards() {
+    let messages = [RouteLimit::Exact, RouteLimit::Leased].map(|limit| {
+        let interval = run(&NodeSetup { limit, ..setup(4) }, &load("proxy", 4));
+        interval.per_request(interval.totals.counts.messages)
+    });
+
+    assert!(messages[0] - messages[1] > 0.4, "{messages:?}");
+}
+
+#[test]
+fn mixed_pipelines_and_maxmemory_get_correct_replies() {
+    for name in ["mixed", "mixed-scripts", "set-maxmemory"] {
+        let setup = Workload::named(name).unwrap().node(4);
+
+        assert!(run(&setup, &load(name, 4)).totals.counts.replies >= 200, "{name}");
+    }
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! The virtual nodes of a simulation: one, or the three that share a rate limit. The node with the
 //! earliest action runs next.
 
+use shards::ids::ShardId;
 use shards::time::Nanos;
 
-use crate::limits::MEMBERS;
 use crate::machine::START;
 use crate::meter::Timing;
 use crate::network::Peer;
@@ -28,10 +28,10 @@ impl VirtualCluster {
     /// # Errors
     /// Fails if the number of shards is invalid.
     pub fn start(setup: &NodeSetup) -> Result<Self, NodeError> {
-        let members = 1..=if setup.has_cluster_limit { MEMBERS } else { 1 };
+        let members = 1..=setup.limit.members();
         let nodes = members.map(|me| VirtualNode::start(setup, me)).collect::<Result<_, _>>()?;
         let mut cluster = Self { nodes };
-        if setup.has_cluster_limit {
+        if cluster.size() > 1 {
             cluster.run(0, JOIN_TIME)?;
         }
         Ok(cluster)
@@ -55,7 +55,12 @@ impl VirtualCluster {
 
     /// Connects a client to the node with the index `node`.
     pub fn connect(&mut self, node: usize, port: Port, client: Box<dyn Peer>) {
-        self.nodes[node].connect(port, client);
+        self.nodes[node].connect(0, port, client);
+    }
+
+    /// Connects a client to the cluster port of a shard of the first node.
+    pub fn connect_to_shard(&mut self, shard: ShardId, client: Box<dyn Peer>) {
+        self.nodes[0].connect(shard.0.into(), Port::Cluster, client);
     }
 
     /// The number of shards that own keys now.

@@ -32,6 +32,6 @@ pub use meter::Timing;
 pub use network::{Peer, PeerError};
 pub use node::NodeError;
 pub use probes::allocations;
-pub use routes::{CACHED_PATH, PLAIN_PATH, USER_HEADER};
+pub use routes::{CACHED_PATH, PLAIN_PATH, RouteLimit, USER_HEADER};
 pub use setup::{NodeSetup, Placement, Port};
 pub use totals::{Counts, Totals};

@@ -13,9 +13,6 @@ use shards::time::Nanos;
 use crate::machine::{Action, Machine, START};
 use crate::setup::SEED;
 
-/// The number of nodes that share a limit. Their IDs count from 1.
-pub(crate) const MEMBERS: MemberId = 3;
-
 /// The frames of one send on a link between two nodes.
 pub(crate) struct Packet {
     from: MemberId,
@@ -41,14 +38,19 @@ pub(crate) struct LimitThread {
 }
 
 impl LimitThread {
-    pub(crate) fn new(me: MemberId, partition: Partition) -> (Self, Vec<LimitPort>) {
+    /// Creates the service of the node `me`, one of the nodes from 1 to `members`.
+    pub(crate) fn new(
+        me: MemberId,
+        members: MemberId,
+        partition: Partition,
+    ) -> (Self, Vec<LimitPort>) {
         let setup = CoordinatorSetup {
             partition,
             max_buckets: DEFAULT_BUCKETS,
             process: me << 48,
             seed: SEED,
         };
-        let (service, ports) = InlineLimitService::new(setup, me, (1..=MEMBERS).collect());
+        let (service, ports) = InlineLimitService::new(setup, me, (1..=members).collect());
         let (incoming, unsent, outgoing) = Default::default();
         let (clock, cpu) = (START, Nanos(0));
         (

@@ -60,9 +60,10 @@ impl VirtualNode {
         for core in 0..shards.loops.len() {
             shards.machine.borrow_mut().schedule(core, Phase::Park, Some(START));
         }
-        shards.machine.borrow_mut().has_limit_service = setup.has_cluster_limit;
-        let limits = setup.has_cluster_limit.then(|| {
-            let (mut thread, ports) = LimitThread::new(me, shards.partition());
+        shards.machine.borrow_mut().has_limit_service = setup.limit.is_managed();
+        let limits = setup.limit.is_managed().then(|| {
+            let (mut thread, ports) =
+                LimitThread::new(me, setup.limit.members(), shards.partition());
             shards.loops.iter_mut().zip(ports).for_each(|(shard, port)| shard.with_limits(port));
             thread.wake(&mut shards.machine.borrow_mut(), START);
             thread
@@ -78,13 +79,14 @@ impl VirtualNode {
         self.shards.machine.borrow_mut().meter.count_instructions();
     }
 
-    pub(crate) fn connect(&mut self, port: Port, client: Box<dyn Peer>) {
+    /// Makes the shard on `core` accept a client.
+    pub(crate) fn connect(&mut self, core: usize, port: Port, client: Box<dyn Peer>) {
         let machine = &mut *self.shards.machine.borrow_mut();
         let conn = machine.conns.len();
         machine.conns.push(Connection::new(client, true));
         let socket = Socket::Simulated(SimSocket::numbered(conn as u32));
-        machine.cores[0].events.push(Event::Accepted(port.listener(), socket));
-        machine.rouse(0);
+        machine.cores[core].events.push(Event::Accepted(port.listener(), socket));
+        machine.rouse(core);
         machine.agenda.add(machine.now, Action::ReachPeer { conn, len: 0 });
     }
 

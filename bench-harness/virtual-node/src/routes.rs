@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use routing::config::filters::{Filter, Filters};
 use routing::config::input::{self, ConfigInput, Key, Limit, Listener, Match, Path, Route, Rule};
 use routing::config::limits::{LimitOptions, Scope};
+use shards::link::MemberId;
 use shards::time::Nanos;
 
 use crate::network::{Peer, PeerError};
@@ -24,7 +25,30 @@ const END_OF_HEAD: &[u8] = b"\r\n\r\n";
 const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\n\
     Cache-Control: max-age=86400\r\nContent-Length: 13\r\n\r\nHello, world!";
 
-pub(crate) fn config(has_cluster_limit: bool) -> ConfigInput {
+/// The kind of the rate limit of a virtual node's proxy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RouteLimit {
+    /// One plain token bucket.
+    Exact,
+    /// One token bucket whose tokens the shards lease.
+    Leased,
+    /// A bucket for each value of [`USER_HEADER`], which three equal nodes share.
+    Cluster,
+}
+
+impl RouteLimit {
+    /// The number of nodes. Their IDs count from 1.
+    pub(crate) fn members(self) -> MemberId {
+        if self == Self::Cluster { 3 } else { 1 }
+    }
+
+    /// Whether a node needs the limit service.
+    pub(crate) fn is_managed(self) -> bool {
+        self != Self::Exact
+    }
+}
+
+pub(crate) fn config(limit: RouteLimit) -> ConfigInput {
     let rule = |path: &str| Rule {
         matches: vec![Match { path: Path::Prefix(path.into()), ..Match::default() }],
         backends: vec![(1, Some(0))],
@@ -46,7 +70,11 @@ pub(crate) fn config(has_cluster_limit: bool) -> ConfigInput {
             endpoints: vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 8080))],
             ..input::Backend::default()
         }],
-        limits: vec![if has_cluster_limit { cluster_limit() } else { node_limit() }],
+        limits: vec![match limit {
+            RouteLimit::Exact => node_limit(),
+            RouteLimit::Leased => leased_limit(),
+            RouteLimit::Cluster => cluster_limit(),
+        }],
     }
 }
 
@@ -60,6 +88,10 @@ fn node_limit() -> Limit {
         keys: vec![Key::ClientAddress { v4: 32, v6: 64 }],
         ..Limit::default()
     }
+}
+
+fn leased_limit() -> Limit {
+    Limit { options: LimitOptions { is_leased: true, ..LimitOptions::default() }, ..node_limit() }
 }
 
 fn cluster_limit() -> Limit {

@@ -22,12 +22,14 @@ use crate::costs::Costs;
 use crate::driver::VirtualDriver;
 use crate::machine::{Core, Machine, START, clocks};
 use crate::node::NodeError;
-use crate::routes;
+use crate::routes::{self, RouteLimit};
 
 /// The seed of the hash functions, which is fixed so that counts repeat.
 pub(crate) const SEED: u64 = 1;
 /// The limit of clients and of descriptors, which no load reaches.
 const MAX_CONNECTIONS: u32 = 1 << 20;
+/// The value of `maxmemory` if it is set, which no load reaches.
+const MAX_MEMORY: u64 = 16 << 30;
 
 /// The size and settings of a virtual node.
 #[derive(Clone, Copy, Debug)]
@@ -38,9 +40,10 @@ pub struct NodeSetup {
     pub placement: Placement,
     /// Whether there is a journal, with durability `everysec`.
     pub has_journal: bool,
-    /// Whether three such nodes share the proxy's rate limit, with a bucket for each value of
-    /// [`USER_HEADER`](crate::USER_HEADER).
-    pub has_cluster_limit: bool,
+    /// Whether `maxmemory` is set, to more than the keys need.
+    pub has_maxmemory: bool,
+    /// The proxy's rate limit.
+    pub limit: RouteLimit,
     /// The costs of the work that is not executed.
     pub costs: Costs,
 }
@@ -63,6 +66,8 @@ pub enum Port {
     Memcached,
     /// The proxy, for HTTP/1.1 and for HTTP/2 with prior knowledge.
     Http,
+    /// The Redis Cluster port, of which each shard has one.
+    Cluster,
 }
 
 impl Port {
@@ -88,9 +93,7 @@ impl Shards {
         let machine = Rc::new(RefCell::new(Machine::new(setup.costs, cores)));
         let handles: Arc<[Arc<ShardHandle>]> = (0..count).map(|_| Arc::default()).collect();
         let (budget, settings) = (Arc::new(MemoryBudget::new(count)), publication(settings(setup)));
-        let routes = routes::config(setup.has_cluster_limit)
-            .compile()
-            .expect("the built-in routes are valid");
+        let routes = routes::config(setup.limit).compile().expect("the built-in routes are valid");
         let routes = EndpointRegistry::new(count.into()).activate(routes, &[None]);
         let routes = publication(routes.expect("the built-in routes can be served"));
         let start = |(core, (endpoint, handle)): (usize, (MeshEndpoint, &Arc<ShardHandle>))| {
@@ -107,7 +110,7 @@ impl Shards {
             };
             let setup = Setup {
                 listeners: Vec::new(),
-                open_listeners: if core == 0 { listeners() } else { Vec::new() },
+                open_listeners: listeners(core),
                 protocols: ProtocolSetup { proxy: Some(proxy) },
                 mesh: (count > 1).then_some(endpoint),
                 budget: budget.clone(),
@@ -153,17 +156,21 @@ fn settings(setup: &NodeSetup) -> Settings {
         has_dynamic_key_shards: setup.shards > 1 && setup.placement == Placement::Automatic,
         durability: if setup.has_journal { Durability::Everysec } else { Durability::None },
         maxclients: MAX_CONNECTIONS,
+        maxmemory: if setup.has_maxmemory { MAX_MEMORY } else { 0 },
         ..Settings::default()
     }
 }
 
-fn listeners() -> Vec<(ListenerId, Listener)> {
+fn listeners(core: usize) -> Vec<(ListenerId, Listener)> {
     let services = [
         (Port::Resp, Service::Resp(ServerMode::Standalone)),
         (Port::Memcached, Service::Memcached),
         (Port::Http, Service::Http(0)),
+        (Port::Cluster, Service::Resp(ServerMode::Cluster)),
     ];
-    services.map(|(port, service)| (port.listener(), Listener::plain(service))).into()
+
+    let own = services.into_iter().filter(|(port, _)| core == 0 || *port == Port::Cluster);
+    own.map(|(port, service)| (port.listener(), Listener::plain(service))).collect()
 }
 
 fn node_info(shards: u16) -> NodeInfo {

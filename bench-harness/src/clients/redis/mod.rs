@@ -20,7 +20,10 @@ pub(crate) use resp::{Scanner, request};
 pub(crate) use topology::Topology;
 pub(crate) use words::split_words;
 
+use std::ops::RangeInclusive;
+
 use command::{DIGITS, Expects, Piece, digits};
+use shards::ids::SlotId;
 
 use super::{Client, Completed, ProtocolError, ReplyDetails, Verdict, Weighted};
 use crate::script::ScriptError;
@@ -59,6 +62,8 @@ pub(crate) struct Redis {
     work: Workload,
     values: Values,
     rng: fastrand::Rng,
+    /// The only slots whose keys the client uses, if it has just one port of a cluster.
+    slots: Option<RangeInclusive<SlotId>>,
 }
 
 /// A request in flight: the data needed to check its reply.
@@ -78,13 +83,24 @@ impl InFlight {
 impl Redis {
     pub(crate) fn new(work: Workload, seed: u64) -> Self {
         let values = Values::new(&work.sizes);
-        Self { work, values, rng: fastrand::Rng::with_seed(seed) }
+        Self { work, values, rng: fastrand::Rng::with_seed(seed), slots: None }
+    }
+
+    /// Limits the first key of each command to `slots`, in which there must be a key.
+    pub(crate) fn with_slots(self, slots: RangeInclusive<SlotId>) -> Self {
+        Self { slots: Some(slots), ..self }
     }
 
     /// Chooses a command and a key.
     fn draw(&mut self) -> InFlight {
         let command = self.work.commands.pick_index(&mut self.rng);
-        let key = self.work.keys.pick(&mut self.rng);
+        let mut key = self.work.keys.pick(&mut self.rng);
+        while let Some(slots) = &self.slots
+            && !slots.contains(&self.work.commands.get(command).slot(key))
+        {
+            key = self.work.keys.pick(&mut self.rng);
+        }
+
         InFlight { expects: self.work.commands.get(command).expects, key, command }
     }
 
