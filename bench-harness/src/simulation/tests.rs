@@ -117,6 +117,24 @@ fn mixed_pipelines_and_maxmemory_get_correct_replies() {
 }
 
 #[test]
+fn maxmemory_is_charged_only_beside_other_shards() {
+    let charged = |shards, has_maxmemory| {
+        // Only cache lines have a price, and the clients of cluster ports need no others.
+        let mut costs = Costs::default();
+        for (_, cost) in costs.by_name().into_iter().filter(|(name, _)| *name != "cache-line") {
+            *cost = Nanos(0);
+        }
+
+        let setup = NodeSetup { has_maxmemory, costs, ..setup(shards) };
+        let totals = run(&setup, &load("set-ports", 4)).totals;
+        totals.shard_cpu.iter().map(|cpu| cpu.0).sum::<u64>() - totals.measured_cpu.0
+    };
+
+    assert_eq!([charged(1, true), charged(4, false)], [0, 0]);
+    assert!(charged(4, true) > 0);
+}
+
+#[test]
 fn wrong_replies_and_missing_keys_end_a_run() {
     for (text, expected) in [("LPUSH {key} 1", "WRONGTYPE"), ("MGET {key} absent", "no key")] {
         let mut simulation = Simulation::start(&setup(2), &command(text)).unwrap();

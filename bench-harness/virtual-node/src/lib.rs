@@ -24,6 +24,7 @@ mod node;
 mod probes;
 mod routes;
 mod setup;
+mod shared_lines;
 mod totals;
 
 pub use cluster::VirtualCluster;

@@ -15,6 +15,7 @@ use shards::time::{Nanos, Now};
 use crate::costs::Costs;
 use crate::meter::Meter;
 use crate::network::{ConnId, Connection, PeerError};
+use crate::shared_lines::SharedLines;
 use crate::totals::Counts;
 
 /// The monotonic clock at the start.
@@ -151,12 +152,15 @@ pub(crate) struct Machine {
     pub(crate) counts: Counts,
     pub(crate) has_closed_client: bool,
     pub(crate) has_limit_service: bool,
+    /// The part of all cores' CPU time that was measured, and not charged as a cost.
+    pub(crate) measured_cpu: Nanos,
+    shared_lines: SharedLines,
     peer_output: Vec<u8>,
     deliveries: Vec<Delivery>,
 }
 
 impl Machine {
-    pub(crate) fn new(costs: Costs, cores: Vec<Core>) -> Self {
+    pub(crate) fn new(costs: Costs, cores: Vec<Core>, shared_lines: SharedLines) -> Self {
         Self {
             now: START,
             costs,
@@ -167,6 +171,8 @@ impl Machine {
             counts: Counts::default(),
             has_closed_client: false,
             has_limit_service: false,
+            measured_cpu: Nanos(0),
+            shared_lines,
             peer_output: Vec::new(),
             deliveries: Vec::new(),
         }
@@ -218,6 +224,7 @@ impl Machine {
     /// Ends a stretch of a shard's code. Its batches and wake-ups leave at the core's new time.
     pub(crate) fn end_stretch(&mut self, from: usize) {
         let duration = self.meter.stop();
+        self.measured_cpu = self.measured_cpu.after(duration);
         let core = &mut self.cores[from];
         core.spend(duration);
         let (at, count) = (core.clock, core.batches.collect());
@@ -240,6 +247,10 @@ impl Machine {
             self.agenda.add(self.now.after(FULL_LOG_RETRY), Action::DeliverBatches { from, count });
         }
         for delivery in deliveries.drain(..) {
+            if delivery.is_logged {
+                self.shared_lines.note_append();
+            }
+
             let to = usize::from(delivery.to.0);
             if to == from {
                 // A real shard reads its own part in the turn of the append, and does not sleep.
@@ -270,6 +281,7 @@ impl Machine {
         let core = &mut self.cores[index];
         self.counts.turns += 1;
         core.spend(self.costs.turn);
+        core.spend(Nanos(self.shared_lines.begin_turn(index) as u64 * self.costs.cache_line.0));
         core.buffers.reclaim();
         let mut free_buffers = RECEIVE_BUFFERS;
         while free_buffers > 0

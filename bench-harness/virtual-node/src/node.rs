@@ -120,6 +120,7 @@ impl VirtualNode {
             counts: Counts { allocations: machine.meter.allocations, misses, ..machine.counts },
             elapsed: machine.now.since(START),
             shard_cpu: machine.cores.iter().map(|core| core.cpu).collect(),
+            measured_cpu: machine.measured_cpu,
             journal_cpu: self.journal.as_ref().map_or(Nanos(0), |journal| journal.cpu),
             journal_blocked: self.journal.as_ref().map_or(Nanos(0), |journal| journal.blocked),
             limits_cpu: self.limits.as_ref().map_or(Nanos(0), |limits| limits.cpu),

@@ -23,6 +23,7 @@ use crate::driver::VirtualDriver;
 use crate::machine::{Core, Machine, START, clocks};
 use crate::node::NodeError;
 use crate::routes::{self, RouteLimit};
+use crate::shared_lines::SharedLines;
 
 /// The seed of the hash functions, which is fixed so that counts repeat.
 pub(crate) const SEED: u64 = 1;
@@ -90,7 +91,8 @@ impl Shards {
         let partition = Partition::new(count).ok_or(NodeError::ShardCount(count))?;
         let mut endpoints = MeshEndpoint::between(count, BATCHES_PER_LINK);
         let cores = endpoints.iter_mut().map(|endpoint| Core::new(endpoint.delay())).collect();
-        let machine = Rc::new(RefCell::new(Machine::new(setup.costs, cores)));
+        let machine =
+            Rc::new(RefCell::new(Machine::new(setup.costs, cores, SharedLines::new(setup))));
         let handles: Arc<[Arc<ShardHandle>]> = (0..count).map(|_| Arc::default()).collect();
         let (budget, settings) = (Arc::new(MemoryBudget::new(count)), publication(settings(setup)));
         let routes = routes::config(setup.limit).compile().expect("the built-in routes are valid");

@@ -61,6 +61,8 @@ pub struct Totals {
     pub elapsed: Nanos,
     /// The CPU time of each shard.
     pub shard_cpu: Vec<Nanos>,
+    /// The part of all shards' CPU time that was measured. The rest consists of the assumed costs.
+    pub measured_cpu: Nanos,
     /// The CPU time of the journal thread.
     pub journal_cpu: Nanos,
     /// The time for which the journal thread has waited for the disk.
@@ -77,6 +79,7 @@ impl Totals {
             counts: self.counts.since(&earlier.counts),
             elapsed: self.elapsed.since(earlier.elapsed),
             shard_cpu: shards.map(|(now, before)| now.since(*before)).collect(),
+            measured_cpu: self.measured_cpu.since(earlier.measured_cpu),
             journal_cpu: self.journal_cpu.since(earlier.journal_cpu),
             journal_blocked: self.journal_blocked.since(earlier.journal_blocked),
             limits_cpu: self.limits_cpu.since(earlier.limits_cpu),
