@@ -36,6 +36,12 @@ pub(super) struct PredictionOptions {
     /// Replace an assumed cost: send=4us. The output lists them all.
     #[arg(long = "cost", help_heading = HEADING, requires = "prediction", value_name = "NAME=TIME", value_parser = cost)]
     costs: Vec<(usize, Nanos)>,
+    /// Number of predicted runs for each row, which shows their median and their range.
+    #[arg(long, help_heading = HEADING, requires = "prediction", value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=100))]
+    repeats: u16,
+    /// Also predict with send=2us, cache-line=0.4us and cache-line=0us, and show the range of the speed-up.
+    #[arg(long, help_heading = HEADING, requires = "prediction", conflicts_with = "calibrate")]
+    vary_costs: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -81,14 +87,26 @@ impl PredictionOptions {
             Some(KeyPlacement::Spread) => vec![Placement::Spread],
             Some(KeyPlacement::Default) => vec![Placement::Automatic],
         };
-        let (warmup, duration) = (self.virtual_warmup, self.virtual_duration);
-        Predictor { cores, placements, connections, warmup, duration, costs }
+
+        Predictor {
+            cores,
+            placements,
+            connections,
+            warmup: self.virtual_warmup,
+            duration: self.virtual_duration,
+            costs,
+            repeats: self.repeats.into(),
+            varies_costs: self.vary_costs,
+        }
     }
 }
 
 /// Prints the assumptions of the predictions.
 pub(super) fn announce(predictor: &Predictor) {
     outln!("Assumed costs: {}", describe(predictor.costs));
+    if predictor.repeats == 1 {
+        outln!("Each row is one run, which can be off by a factor of two: use --repeats 5.");
+    }
     if cfg!(debug_assertions) {
         outln!("This build has assertions, so its predictions say nothing about a release.");
     }

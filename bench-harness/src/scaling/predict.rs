@@ -19,6 +19,14 @@ const SLICE: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 /// Busy share of the journal thread from which its backlog probably grows.
 const JOURNAL_SATURATED: f64 = 0.95;
 
+/// Changes of the assumed costs that other machines make plausible: a cheap send, distant cores, and
+/// cache lines whose misses overlap with other work.
+const COST_VARIANTS: [fn(Costs) -> Costs; 3] = [
+    |costs| Costs { send: Nanos(2_000), ..costs },
+    |costs| Costs { cache_line: Nanos(400), ..costs },
+    |costs| Costs { cache_line: Nanos(0), ..costs },
+];
+
 /// The settings of a node that have one predicted curve.
 #[derive(Clone, Copy)]
 struct Series {
@@ -46,9 +54,21 @@ pub(crate) struct Predictor {
     pub(crate) warmup: Nanos,
     pub(crate) duration: Nanos,
     pub(crate) costs: Costs,
+    /// Number of runs for each point, of which the median counts. At least 1.
+    pub(crate) repeats: usize,
+    /// Whether each point is also predicted with each of [`COST_VARIANTS`].
+    pub(crate) varies_costs: bool,
 }
 
-/// The result of one simulated run.
+/// A point of a curve, and its costs.
+#[derive(Clone, Copy)]
+struct Conditions {
+    series: usize,
+    cores: u16,
+    costs: Costs,
+}
+
+/// The result of a simulated run, with the rates of the other runs of its point.
 pub(super) struct Prediction {
     series: usize,
     cores: u16,
@@ -56,6 +76,12 @@ pub(super) struct Prediction {
     /// The time in the warm-up since which the default placement has had these key shards.
     settled: Option<Nanos>,
     pub(super) interval: Interval,
+    /// Number of requests that were in flight.
+    concurrency: u64,
+    /// The rates of all repeats.
+    repeated_rates: Vec<f64>,
+    /// The median rate with each of [`COST_VARIANTS`], if they were run.
+    variant_rates: Vec<f64>,
 }
 
 /// The predictions for one workload, by series and then by cores.
@@ -91,6 +117,7 @@ impl Predictor {
         Ok(Predictions { title: workload.title, points })
     }
 
+    /// Predicts one point of a curve.
     pub(super) fn predict(
         &self,
         workload: &Workload,
@@ -98,6 +125,40 @@ impl Predictor {
         cores: u16,
         interrupt: &Interrupt,
     ) -> Result<Prediction, ScalingError> {
+        let conditions = Conditions { series, cores, costs: self.costs };
+        let mut prediction = self.median_run(workload, conditions, interrupt)?;
+
+        for vary in COST_VARIANTS.into_iter().filter(|_| self.varies_costs) {
+            let varied = Conditions { costs: vary(self.costs), ..conditions };
+            let run = self.median_run(workload, varied, interrupt)?;
+            prediction.variant_rates.push(run.interval.rate());
+        }
+        Ok(prediction)
+    }
+
+    /// Repeats a run, and returns the one with the median rate; the slower one if there are two.
+    fn median_run(
+        &self,
+        workload: &Workload,
+        conditions: Conditions,
+        interrupt: &Interrupt,
+    ) -> Result<Prediction, ScalingError> {
+        let runs = (0..self.repeats).map(|_| self.simulate(workload, conditions, interrupt));
+        let mut runs = runs.collect::<Result<Vec<_>, _>>()?;
+        runs.sort_by(|a, b| a.interval.rate().total_cmp(&b.interval.rate()));
+
+        let repeated_rates = runs.iter().map(|run| run.interval.rate()).collect();
+        let median = runs.swap_remove((self.repeats - 1) / 2);
+        Ok(Prediction { repeated_rates, ..median })
+    }
+
+    fn simulate(
+        &self,
+        workload: &Workload,
+        conditions: Conditions,
+        interrupt: &Interrupt,
+    ) -> Result<Prediction, ScalingError> {
+        let Conditions { series, cores, costs } = conditions;
         let Series { label, placement, has_journal } = SERIES[series];
         let failed = |error: SimulationError| ScalingError::Run {
             server: format!("the simulated node ({label})"),
@@ -106,7 +167,7 @@ impl Predictor {
         };
         let connections = self.connections.unwrap_or(CONNECTIONS_PER_CORE * usize::from(cores));
         let load = workload.simulated(connections, KEYS).ok_or(ScalingError::NotSimulated)?;
-        let setup = NodeSetup { placement, has_journal, costs: self.costs, ..workload.node(cores) };
+        let setup = NodeSetup { placement, has_journal, costs, ..workload.node(cores) };
         let mut simulation = Simulation::start(&setup, &load).map_err(failed)?;
         simulation.cluster.set_timing(Timing::CpuTime);
         let requests = MIN_ROUNDS * simulation.concurrency;
@@ -133,6 +194,9 @@ impl Predictor {
             key_shards: simulation.cluster.key_shards(),
             settled,
             interval,
+            concurrency: simulation.concurrency,
+            repeated_rates: Vec::new(),
+            variant_rates: Vec::new(),
         })
     }
 }
@@ -163,13 +227,39 @@ impl Prediction {
         }
     }
 
+    /// The cells that say how far the prediction can be trusted. `first` is the curve's first point.
+    fn uncertainty(&self, first: &Self) -> [String; 2] {
+        let variants = self.variant_rates.iter().zip(&first.variant_rates);
+        let mut speed_ups: Vec<f64> = variants.map(|(rate, first)| rate / first).collect();
+        speed_ups.push(self.interval.rate() / first.interval.rate());
+
+        [format_range(&self.repeated_rates, 0), format_range(&speed_ups, 1)]
+    }
+
+    /// The cells that say where the shards' time goes, and how long a client waits.
+    fn details(&self) -> [String; 4] {
+        let totals = &self.interval.totals;
+        let microseconds = |time: Nanos| format!("{:.2}", self.interval.per_request(time.0) / 1e3);
+        let all = Nanos(totals.shard_cpu.iter().map(|cpu| cpu.0).sum());
+        let busiest = totals.shard_cpu.iter().enumerate().max_by_key(|(_, cpu)| **cpu);
+
+        [
+            microseconds(totals.measured_cpu),
+            microseconds(all.since(totals.measured_cpu)),
+            busiest.map_or(0, |(shard, _)| shard).to_string(),
+            // Little's law, since the loop is closed.
+            format!("{:.0}", self.concurrency as f64 * 1e6 / self.interval.rate()),
+        ]
+    }
+
     fn row(&self, first: &Self) -> Vec<String> {
         let (interval, series) = (&self.interval, SERIES[self.series]);
         let percent = |share: f64| format!("{:.0} %", share * 100.0);
         let per_request = |count| format!("{:.2}", interval.per_request(count));
         let busiest = interval.totals.shard_cpu.iter().max().copied().unwrap_or_default();
         let mark = if self.journal_busy() > JOURNAL_SATURATED { "*" } else { "" };
-        vec![
+
+        let mut cells = vec![
             series.label.into(),
             self.cores.to_string(),
             format!("{:.0}{mark}", interval.rate()),
@@ -182,8 +272,22 @@ impl Prediction {
             per_request(interval.totals.counts.messages),
             per_request(interval.totals.counts.wake_ups),
             self.settled.map_or("-".into(), |time| format!("{:.2} s", time.0 as f64 / 1e9)),
-        ]
+        ];
+        cells.extend(self.uncertainty(first));
+        cells.extend(self.details());
+        cells
     }
+}
+
+/// Formats the lowest and the highest of several values. A single value has no range.
+fn format_range(values: &[f64], decimals: usize) -> String {
+    if values.len() < 2 {
+        return "-".into();
+    }
+
+    let lowest = values.iter().copied().fold(f64::INFINITY, f64::min);
+    let highest = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
+    format!("{lowest:.decimals$} to {highest:.decimals$}")
 }
 
 impl Predictions {
@@ -203,6 +307,12 @@ impl Predictions {
             "messages",
             "wake-ups",
             "placed after",
+            "requests/s over the repeats",
+            "speed-up over the costs",
+            "measured us",
+            "charged us",
+            "busiest is shard",
+            "mean latency us",
         ];
         let mut rows = vec![columns.map(String::from).to_vec()];
         for series in self.points.chunk_by(|a, b| a.series == b.series) {
@@ -228,5 +338,16 @@ impl Predictions {
             }],
         };
         Curves { title: self.title, points: self.points.iter().map(point).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_needs_two_values() {
+        assert_eq!(format_range(&[11.04, 6.0, 18.26], 1), "6.0 to 18.3");
+        assert_eq!(format_range(&[11.0], 1), "-");
     }
 }
