@@ -5,14 +5,16 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
-use crate::counts::{self, Baseline, Build, CASES, Case, CountError, Row, SHARD_COUNTS, TOLERANCE};
+use crate::counts::{
+    self, Baseline, Build, CASES, Case, CountError, OTHER_CASES, Row, SHARD_COUNTS, TOLERANCE,
+};
 use crate::verdict::Verdict;
 
 /// Flags of `corelane-bench counts`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CountsOptions {
-    /// Requests [default: all].
-    #[arg(value_name = "NAME", value_parser = PossibleValuesParser::new(CASES.map(|it| it.name)))]
+    /// Requests [default: all that have a baseline].
+    #[arg(value_name = "NAME", value_parser = PossibleValuesParser::new(CASES.iter().chain(&OTHER_CASES).map(|it| it.name)))]
     cases: Vec<String>,
     /// File with the earlier counts.
     #[arg(long, value_name = "FILE", default_value = "bench-harness/counts.json")]
@@ -20,6 +22,9 @@ pub(crate) struct CountsOptions {
     /// Write the counts of all requests to that file.
     #[arg(long, conflicts_with = "cases")]
     update: bool,
+    /// Count with these numbers of shards, and compare with no baseline [default: 1,4].
+    #[arg(long, value_name = "N,...", value_delimiter = ',', conflicts_with = "update", value_parser = clap::value_parser!(u16).range(1..=256))]
+    shards: Vec<u16>,
     /// Keep callgrind's profiles in this directory, for callgrind_annotate.
     #[arg(long, value_name = "DIR")]
     profiles: Option<PathBuf>,
@@ -40,6 +45,7 @@ impl CountsOptions {
         }
         let build = Build::current()?;
         let baseline = match Baseline::read(&self.baseline, &build) {
+            _ if !self.shards.is_empty() => None,
             Err(error) if !self.update => return Err(error),
             read => read.ok(),
         };
@@ -64,11 +70,14 @@ impl CountsOptions {
 
     fn selected(&self) -> impl Iterator<Item = &'static Case> {
         let is_named = |case: &Case| self.cases.iter().any(|name| name == case.name);
-        CASES.iter().filter(move |case| self.cases.is_empty() || is_named(case))
+        let others = OTHER_CASES.iter().filter(move |case| is_named(case));
+        CASES.iter().filter(move |case| self.cases.is_empty() || is_named(case)).chain(others)
     }
 
     fn count(&self) -> Result<Vec<Row>, CountError> {
-        let runs = self.selected().flat_map(|case| SHARD_COUNTS.map(|shards| (case, shards)));
+        let counts = if self.shards.is_empty() { &SHARD_COUNTS[..] } else { &self.shards[..] };
+        let runs =
+            self.selected().flat_map(|case| counts.iter().map(move |shards| (case, *shards)));
         runs.map(|(case, shards)| {
             errln!("# {} with --shards {shards}", case.name);
             counts::count(case, shards, self.profiles.as_deref())

@@ -56,6 +56,10 @@ pub(crate) static CASES: [Case; 16] = [
     variant("http1-cached", "proxy", Variant::Path(CACHED_PATH)),
 ];
 
+/// Cases that have no baseline, and are counted only if they are named.
+pub(crate) static OTHER_CASES: [Case; 4] =
+    [plain("mixed"), plain("get-ports-pipelined"), plain("set-maxmemory"), plain("proxy-leased")];
+
 /// The size of a run.
 #[derive(Clone, Copy)]
 pub(super) struct Size {

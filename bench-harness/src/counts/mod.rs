@@ -17,7 +17,7 @@ use crate::simulation::SimulationError;
 use cases::Size;
 
 pub(crate) use baseline::{Baseline, Build, TOLERANCE};
-pub(crate) use cases::{CASES, Case, SHARD_COUNTS};
+pub(crate) use cases::{CASES, Case, OTHER_CASES, SHARD_COUNTS};
 
 /// The work of the shards for one request.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
