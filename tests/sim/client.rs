@@ -70,6 +70,11 @@ pub trait Role {
     fn answered(&mut self, cx: &mut RoleContext<'_>, tag: u32, value: &Value)
     -> Result<(), String>;
 
+    /// Offers a reply or push to the workload. Returns whether it is a push that answers no request.
+    fn takes_push(&mut self, _value: &Value) -> bool {
+        false
+    }
+
     /// Called when the connection closed before the reply to `tag`.
     fn lost(&mut self, cx: &mut RoleContext<'_>, tag: u32);
 
@@ -278,6 +283,9 @@ impl Client {
     fn take(&mut self, cx: &mut RoleContext<'_>, value: &Value) -> Done {
         if self.ended_by_quit {
             return Err(format!("a reply behind QUIT's: {}", resp::render(value)));
+        }
+        if self.role.takes_push(value) {
+            return Ok(());
         }
         if is_refusal(value) && self.id.is_none() {
             self.told_why = true; // applies to any pending request

@@ -3,6 +3,7 @@
 
 mod departures;
 mod pipelines;
+mod random;
 mod scene;
 mod statistics;
 mod waiters;

@@ -3,7 +3,11 @@
 mod atomic;
 mod bank;
 mod blobs;
+mod cached_copies;
+mod command_time;
 mod expiry;
+mod interrupted_writes;
+mod jobs;
 mod optimistic_lock;
 mod queues;
 mod random_commands;
@@ -14,12 +18,18 @@ mod write_order;
 
 use driver::sim::Rng;
 
-use super::client::Role;
+use super::client::{Request, Role};
 use super::linearizability::Seen;
-use super::resp::Value;
+use super::resp::{self, Value};
+use super::teardown;
+use super::world::World;
 
 pub use atomic::Atomic;
 pub use bank::{Bank, preface};
+pub use cached_copies::{CachedCopies, Copies};
+pub use command_time::CommandTime;
+pub use interrupted_writes::{InterruptedWrites, Writes};
+pub use jobs::{Jobs, Worker};
 pub use queues::Queues;
 pub use script::Script;
 pub use twins::Twins;
@@ -44,6 +54,27 @@ pub fn choose(n: usize, client: usize, refusing: bool, rng: &mut Rng) -> Box<dyn
         8 => Box::new(queues::Queues::new(client)),
         _ => Box::new(random_commands::RandomCommands::new(client)),
     }
+}
+
+/// Sends commands on a new connection, once all other work has ended, and returns their replies.
+fn read_at_rest(
+    world: &mut World<'_>,
+    commands: impl Iterator<Item = String>,
+) -> Result<Vec<Value>, String> {
+    world.settle();
+
+    let requests = (0..).zip(commands).map(|(tag, words)| Request::of(tag, &words));
+    teardown::converse(world, requests.collect())
+}
+
+/// The value of a counter in the reply to a GET. A missing key counts as 0.
+fn counter_value(value: &Value) -> Result<u64, String> {
+    let count = match seen(value) {
+        Seen::Nil => Some(0),
+        Seen::Bytes(digits) => String::from_utf8_lossy(&digits).parse().ok(),
+        _ => None,
+    };
+    count.ok_or_else(|| format!("{} is no counter", resp::render(value)))
 }
 
 /// Normalizes a RESP2 or RESP3 reply.
