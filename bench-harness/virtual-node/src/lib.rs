@@ -24,6 +24,7 @@ mod node;
 mod probes;
 mod routes;
 mod setup;
+mod shared_lines;
 mod totals;
 
 pub use cluster::VirtualCluster;
@@ -32,6 +33,6 @@ pub use meter::Timing;
 pub use network::{Peer, PeerError};
 pub use node::NodeError;
 pub use probes::allocations;
-pub use routes::{CACHED_PATH, PLAIN_PATH, USER_HEADER};
+pub use routes::{CACHED_PATH, PLAIN_PATH, RouteLimit, USER_HEADER};
 pub use setup::{NodeSetup, Placement, Port};
 pub use totals::{Counts, Totals};

@@ -36,6 +36,20 @@ const CHUNK: usize = 32;
 /// Maximum size of a buffer that is kept for reuse.
 const MAX_POOLED_BYTES: usize = 256 << 10;
 
+/// Bytes at the start of a buffer that are prefetched when a part arrives. The hardware continues.
+const PREFETCHED_BYTES: usize = 256;
+const CACHE_LINE_BYTES: usize = 64;
+
+/// Prefetches the start of a buffer that another core has written.
+#[inline]
+fn prefetch_start<T>(items: &[T]) {
+    let start = items.as_ptr().cast::<u8>();
+
+    for offset in (0..size_of_val(items).min(PREFETCHED_BYTES)).step_by(CACHE_LINE_BYTES) {
+        store::prefetch(start.wrapping_add(offset));
+    }
+}
+
 /// How far a [`Part`] has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PartState {
@@ -157,6 +171,22 @@ impl Part {
         self.returns_records &= self.writes || has_locks;
     }
 
+    /// Prefetches the requests, so that the cache misses of their buffers overlap.
+    #[inline]
+    pub fn prefetch_requests(&self) {
+        prefetch_start(&self.heads);
+        prefetch_start(&self.requesters);
+        prefetch_start(&self.spans);
+        prefetch_start(&self.bytes);
+    }
+
+    /// Prefetches the replies, which the coordinator reads once all parts have returned.
+    #[inline]
+    pub(super) fn prefetch_replies(&self) {
+        prefetch_start(&self.ends);
+        prefetch_start(&self.replies);
+    }
+
     /// Moves the part's records to the open batch of `recorder`.
     pub fn journal(&mut self, recorder: Option<&mut Recorder>) {
         match recorder {
@@ -207,6 +237,22 @@ impl Part {
         }
         args.append_to(&mut self.bytes, &mut self.spans);
         self.push_head(requester, spec, first, (is_piece, false));
+        size_of::<Head>() + args.len() * size_of::<Span>() + self.bytes.len() - before
+    }
+
+    /// Like [`Self::push`], for a whole command whose only key has the hash `at`.
+    #[inline]
+    pub(super) fn push_with_key(
+        &mut self,
+        requester: Requester,
+        spec: &'static CommandSpec,
+        args: &Args<'_>,
+        at: KeyHash,
+    ) -> usize {
+        let before = self.bytes.len();
+        args.append_to(&mut self.bytes, &mut self.spans);
+        self.push_head(requester, spec, Some(at), (false, false));
+
         size_of::<Head>() + args.len() * size_of::<Span>() + self.bytes.len() - before
     }
 
