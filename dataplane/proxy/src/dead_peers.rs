@@ -68,7 +68,7 @@ impl HttpProxy {
                 cx.driver.reset(key);
                 self.close_h1_client(cx, key, Some(ProxyError::ClientGone));
             }
-            (Downstream::Http2(key, _), _) if is_client_dead(cx.driver, key) => {
+            (Downstream::Stream(key, _), _) if is_client_dead(cx.driver, key) => {
                 cx.driver.reset(key);
                 self.close_h2(cx, key, ProxyError::ClientGone);
             }

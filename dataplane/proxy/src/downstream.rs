@@ -1,6 +1,8 @@
 //! Operations on the client's side of an exchange. Each one dispatches on the protocol.
 
 use base::time::Nanos;
+use driver::ConnKey;
+use http_codec::h2::{ErrorCode, StreamId};
 use http_codec::write::ResponseRewrite;
 use http_codec::{ResponseHead, Version};
 
@@ -47,25 +49,60 @@ impl Backlog {
             Downstream::Http1(key) => {
                 (h1.clients.peek(key).map_or(0, |it| it.out.pending()), credit_of(io.pending))
             }
-            Downstream::Http2(key, stream) => (h2.backlog(key, stream), MAX_STREAM_BACKLOG),
+            Downstream::Stream(key, stream) => (h2.backlog(key, stream), MAX_STREAM_BACKLOG),
             _ => (0, 0),
         };
         Self { bytes, is_full: bytes > limit }
     }
 }
 
-impl Downstream {
+impl ClientWriter<'_> {
     /// Makes the client's connection or stream refer to the exchange `id`.
-    pub(super) fn attach(self, id: ExchangeId, h1: &mut h1::Connections, h2: &mut h2::Connections) {
-        match self {
-            Self::Http1(key) => h1.clients.get(key).into_iter().for_each(|it| it.move_to(id)),
-            Self::Http2(key, stream) => h2.attach(key, stream, id),
+    #[inline]
+    pub(super) fn attach(&mut self, to: Downstream, id: ExchangeId) {
+        match to {
+            Downstream::Http1(key) => {
+                self.h1.clients.get(key).into_iter().for_each(|it| it.move_to(id))
+            }
+            Downstream::Stream(key, stream) => self.h2.attach(key, stream, id),
             _ => {}
         }
     }
-}
 
-impl ClientWriter<'_> {
+    /// Sends an interim or final response head, given as HTTP/1.1 text, on a stream.
+    #[inline]
+    pub(super) fn stream_head(
+        &mut self,
+        key: ConnKey,
+        stream: StreamId,
+        text: &[u8],
+        is_last: bool,
+    ) {
+        if let Some((codec, out)) = self.h2.writer(self.io, key, text.len()) {
+            codec.send_response(out, stream, text, is_last);
+        }
+    }
+
+    /// Sends a complete response on a stream. The last `body_len` bytes of `text` are its body.
+    pub(super) fn stream_response(
+        &mut self,
+        key: ConnKey,
+        stream: StreamId,
+        text: &[u8],
+        body_len: u64,
+    ) {
+        self.h2.send_whole_response(self.io, (key, stream), text, body_len);
+    }
+
+    /// Separates a stream from its exchange. A complete response is still sent, and an incomplete
+    /// one is reset.
+    #[inline]
+    pub(super) fn detach_stream(&mut self, key: ConnKey, stream: StreamId) {
+        if let Some((codec, out)) = self.h2.writer(self.io, key, 0) {
+            codec.detach(out, stream, ErrorCode::INTERNAL_ERROR);
+        }
+    }
+
     #[inline]
     pub(super) fn data(&mut self, to: Downstream, data: BodyData<'_>, is_last: bool) {
         match to {
@@ -74,7 +111,7 @@ impl ClientWriter<'_> {
                     client.write_data(self.io, data);
                 }
             }
-            Downstream::Http2(key, stream) => {
+            Downstream::Stream(key, stream) => {
                 self.h2.send_data(self.io, (key, stream), data, is_last)
             }
             _ => {}
@@ -92,7 +129,7 @@ impl ClientWriter<'_> {
                     client.write_end(self.io, trailers, hop_headers);
                 }
             }
-            Downstream::Http2(key, stream) => {
+            Downstream::Stream(key, stream) => {
                 lines.clear();
                 http_codec::write::trailers(lines, trailers, hop_headers);
                 if let Some((codec, out)) = self.h2.writer(self.io, key, lines.len()) {
@@ -112,18 +149,14 @@ impl ClientWriter<'_> {
                     client.output(self.io).extend_from_slice(HEAD);
                 }
             }
-            Downstream::Http2(key, stream) => {
-                if let Some((codec, out)) = self.h2.writer(self.io, key, HEAD.len()) {
-                    codec.send_response(out, stream, HEAD, false);
-                }
-            }
+            Downstream::Stream(key, stream) => self.stream_head(key, stream, HEAD, false),
             _ => {}
         }
     }
 
-    /// Lets an HTTP/2 client send more of its body.
+    /// Lets a multiplexed client send more of its body.
     pub(super) fn grant_credit(&mut self, to: Downstream) {
-        if let Downstream::Http2(key, stream) = to {
+        if let Downstream::Stream(key, stream) = to {
             self.h2.grant_credit(self.io, key, stream);
         }
     }
@@ -135,6 +168,17 @@ impl ClientWriter<'_> {
 }
 
 impl HttpProxy {
+    #[inline]
+    pub(super) fn client_writer(&mut self) -> ClientWriter<'_> {
+        ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io }
+    }
+
+    /// Whether a client has so many streams that their backends may read only a little ahead.
+    #[inline]
+    pub(super) fn has_many_streams(&self, key: ConnKey) -> bool {
+        self.h2.has_many_streams(key)
+    }
+
     /// Writes the backend's response head to the client, adding the header lines in `scratch.text`.
     #[inline]
     pub(super) fn write_response_head(
@@ -168,13 +212,14 @@ impl HttpProxy {
                     client.response = sent;
                 }
             }
-            Downstream::Http2(key, stream) => {
+            Downstream::Stream(key, stream) => {
                 let rewrite = ResponseRewrite { version: Version::Http11, keep_alive: true, extra };
                 outgoing.clear();
                 http_codec::write::response(outgoing, bytes, head, fields, &rewrite);
-                if let Some((codec, out)) = self.h2.writer(&mut self.io, key, outgoing.len()) {
-                    codec.send_response(out, stream, outgoing, is_last);
-                }
+
+                let mut client =
+                    ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io };
+                client.stream_head(key, stream, outgoing, is_last);
             }
             Downstream::Subrequest(parent) if !head.is_interim() => {
                 if let Some(auth) = self.exchanges.authentication(parent) {
@@ -200,9 +245,9 @@ impl HttpProxy {
     ) {
         let Some(exchange) = self.exchanges.get(id) else { return };
         match exchange.downstream {
-            Downstream::Http1(_) | Downstream::Http2(..) => {
-                let (h1, h2, io) = (&mut self.h1, &mut self.h2, &mut self.io);
-                ClientWriter { h1, h2, io }.data(exchange.downstream, data, is_last);
+            Downstream::Http1(_) | Downstream::Stream(..) => {
+                let downstream = exchange.downstream;
+                self.client_writer().data(downstream, data, is_last);
             }
             Downstream::HealthCheck(_) => exchange.receive_check_data(data.bytes),
             Downstream::Subrequest(parent) => {
@@ -221,8 +266,8 @@ impl HttpProxy {
         if exchange.downstream == Downstream::CacheFill {
             return self.cache.fill_end(exchange);
         }
-        let (h1, h2, io) = (&mut self.h1, &mut self.h2, &mut self.io);
-        ClientWriter { h1, h2, io }.end(exchange, trailers, &mut self.scratch.outgoing);
+        let mut client = ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io };
+        client.end(exchange, trailers, &mut self.scratch.outgoing);
     }
 
     /// The backend's response bytes that the body filter or the client has not consumed yet.
@@ -254,7 +299,7 @@ impl HttpProxy {
                     client.schedule(&mut self.h1.resumed);
                 }
             }
-            Downstream::Http2(..) if !exchange.request.is_complete => self.h2.resumed.push(id),
+            Downstream::Stream(..) if !exchange.request.is_complete => self.h2.resumed.push(id),
             _ => {}
         }
     }
@@ -267,7 +312,7 @@ impl HttpProxy {
                 self.h1.clients.peek(key).map(|client| client.status()).unwrap_or_default()
             }
             // The connection enforces `sendTimeout`, since a stream can outlive its exchange.
-            Downstream::Http2(key, stream) => ClientStatus {
+            Downstream::Stream(key, stream) => ClientStatus {
                 is_paused: exchange.request.is_credit_withheld,
                 is_half_closed: false,
                 is_blocked: self.h2.backlog(key, stream) > 0,

@@ -2,7 +2,6 @@
 
 use base::time::Now;
 use driver::Driver;
-use http_codec::h2::ErrorCode;
 
 use super::HttpProxy;
 use super::error::ProxyError;
@@ -79,7 +78,7 @@ impl HttpProxy {
                     client.truncate_response();
                 }
             }
-            (Downstream::Http2(..), Some(status)) if exchange.response.status == 200 => {
+            (Downstream::Stream(..), Some(status)) if exchange.response.status == 200 => {
                 let mut trailers = std::mem::take(&mut self.scratch.text);
                 status.write_lines(
                     &mut trailers,
@@ -116,11 +115,7 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         match exchange.downstream {
             Downstream::Http1(key) => self.h1_exchange_finished(key, exchange.request.is_complete),
-            Downstream::Http2(key, stream) => {
-                if let Some((codec, out)) = self.h2.writer(&mut self.io, key, 0) {
-                    codec.detach(out, stream, ErrorCode::INTERNAL_ERROR);
-                }
-            }
+            Downstream::Stream(key, stream) => self.client_writer().detach_stream(key, stream),
             Downstream::HealthCheck(_) => {
                 return self.backends.checks.response_complete(id, exchange);
             }
@@ -136,7 +131,7 @@ impl HttpProxy {
         for id in self.exchanges.open_ids() {
             let is_unanswered = self.exchanges.peek(id).is_some_and(|exchange| {
                 exchange.response.status == 0
-                    && matches!(exchange.downstream, Downstream::Http1(_) | Downstream::Http2(..))
+                    && matches!(exchange.downstream, Downstream::Http1(_) | Downstream::Stream(..))
             });
             if is_unanswered {
                 self.abort_exchange(cx, id, ProxyError::Draining);

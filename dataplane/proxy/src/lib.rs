@@ -66,6 +66,7 @@ pub mod scripting;
 mod shared_counters;
 mod spool;
 mod state;
+mod stream_requests;
 mod subrequest;
 mod tcp;
 mod timers;
@@ -328,7 +329,7 @@ impl HttpProxy {
         while let Some(id) = self.bodies.next_ready() {
             self.resume_request(cx, id, Wait::Buffered, Resume::Start);
         }
-        self.resume_h2_requests(cx);
+        self.resume_request_bodies(cx);
         if self.cache.has_work() {
             self.advance_cache(cx);
         }

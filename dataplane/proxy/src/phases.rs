@@ -175,7 +175,7 @@ impl HttpProxy {
                     client.response.keep_alive = false;
                 }
             }
-            Some(Downstream::Http2(key, _)) => self.shut_down_h2_client(key),
+            Some(Downstream::Stream(key, _)) => self.shut_down_h2_client(key),
             _ => {}
         }
         if self.served.get().config.rules() == 0 {

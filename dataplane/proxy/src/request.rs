@@ -191,8 +191,8 @@ impl HttpProxy {
         exchange.routing.held_head.extend_from_slice(head);
         exchange.routing.wait = Some(wait);
         if exchange.is_buffering() {
-            let (h1, h2, io) = (&mut self.h1, &mut self.h2, &mut self.io);
-            BodyBuffers::request_body(exchange, &mut ClientWriter { h1, h2, io });
+            let mut client = ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io };
+            BodyBuffers::request_body(exchange, &mut client);
         }
         self.arm_exchange(id);
     }

@@ -162,15 +162,10 @@ impl Responder<'_> {
                 context.close = !client.response.keep_alive;
                 write(client.output(self.client.io), &context)
             }
-            Downstream::Http2(key, stream) => {
+            Downstream::Stream(key, stream) => {
                 outgoing.clear();
                 let body_bytes = write(outgoing, &context);
-                self.client.h2.send_whole_response(
-                    self.client.io,
-                    (key, stream),
-                    outgoing,
-                    body_bytes,
-                );
+                self.client.stream_response(key, stream, outgoing, body_bytes);
                 body_bytes
             }
             Downstream::HealthCheck(_)

@@ -62,7 +62,7 @@ impl Exchange {
             && self.response.status == 0
             && self.attempt.upstream.is_some()
             && !self.is_waiting()
-            && matches!(self.downstream, Downstream::Http1(_) | Downstream::Http2(..));
+            && matches!(self.downstream, Downstream::Http1(_) | Downstream::Stream(..));
 
         is_awaited.then(|| self.attempt.started.after(CONTINUE_TIMEOUT))
     }
@@ -325,7 +325,7 @@ impl HttpProxy {
         }
         if owes_body {
             let connection = match exchange.downstream {
-                Downstream::Http2(key, _) => self.h2.uploads(key),
+                Downstream::Stream(key, _) => self.h2.uploads(key),
                 _ => None,
             };
             let is_slow = match self.settings.body_timeout {

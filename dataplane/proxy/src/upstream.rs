@@ -95,7 +95,7 @@ impl HttpProxy {
         match exchange.attempt.upstream {
             Some(Upstream::Http1(key)) => {
                 let Some(backend) = self.h1.backends.peek(key) else { return Backlog::default() };
-                let is_stream = matches!(exchange.downstream, Downstream::Http2(..));
+                let is_stream = matches!(exchange.downstream, Downstream::Stream(..));
                 let limit = if is_stream { MAX_STREAM_BACKLOG } else { self.credit() };
                 let bytes = backend.out.pending();
                 Backlog { bytes, is_full: bytes > limit || backend.has_send_failed }

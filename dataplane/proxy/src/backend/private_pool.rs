@@ -69,7 +69,7 @@ impl PrivatePool {
 
     /// Whether a client has an authenticated connection to `target`, and so needs no shared one.
     pub(crate) fn serves_client(&self, client: Downstream, target: &Target) -> bool {
-        let (Downstream::Http1(key) | Downstream::Http2(key, _)) = client else { return false };
+        let (Downstream::Http1(key) | Downstream::Stream(key, _)) = client else { return false };
         self.to_target(key, *target).any(|conn| conn.is_authenticated)
     }
 
@@ -102,7 +102,7 @@ impl Exchanges {
     /// The client connection on whose behalf an exchange runs, if there is one.
     pub(crate) fn client_of(&self, id: ExchangeId) -> Option<ConnKey> {
         match self.peek(id)?.downstream {
-            Downstream::Http1(key) | Downstream::Http2(key, _) => Some(key),
+            Downstream::Http1(key) | Downstream::Stream(key, _) => Some(key),
             Downstream::Subrequest(parent) => self.client_of(parent),
             Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::CacheFill => None,
         }

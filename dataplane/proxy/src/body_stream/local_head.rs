@@ -52,13 +52,11 @@ impl Responder<'_> {
                     client.response.body = framing;
                 }
             }
-            Downstream::Http2(key, stream) => {
+            Downstream::Stream(key, stream) => {
                 let text = &mut self.scratch.outgoing;
                 text.clear();
                 write(text);
-                if let Some((codec, out)) = self.client.h2.writer(self.client.io, key, text.len()) {
-                    codec.send_response(out, stream, text, body.is_none());
-                }
+                self.client.stream_head(key, stream, text, body.is_none());
             }
             Downstream::HealthCheck(_)
             | Downstream::Mirror

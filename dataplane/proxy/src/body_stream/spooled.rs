@@ -39,7 +39,7 @@ impl Exchange {
             Framing::Length(len) => len > MAX_STREAM_BACKLOG as u64,
             _ => true,
         };
-        if is_long && matches!(self.downstream, Downstream::Http1(_) | Downstream::Http2(..)) {
+        if is_long && matches!(self.downstream, Downstream::Http1(_) | Downstream::Stream(..)) {
             let owner = Owner { exchange: id, client: self.client_ip, kind: BodyKind::Response };
             let stream = filtering.stream.get_or_insert_with(|| BodyStream::new(Source::backend()));
             stream.spool = Some(Box::new(spools.open(owner, max_bytes)));

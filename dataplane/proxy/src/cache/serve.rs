@@ -103,14 +103,12 @@ fn write_head(to: &mut Responder<'_>, entry: &Entry, reply: &Reply) {
             out.extend_from_slice(connection);
             write_framing(out, reply.status, framing);
         }
-        Downstream::Http2(key, stream) => {
+        Downstream::Stream(key, stream) => {
             let text = &mut to.scratch.outgoing;
             text.clear();
             exchange.write_stored_headers(text, entry, reply.status, now);
             write_framing(text, reply.status, framing);
-            if let Some((codec, out)) = to.client.h2.writer(to.client.io, key, text.len()) {
-                codec.send_response(out, stream, text, reply.body.is_none());
-            }
+            to.client.stream_head(key, stream, text, reply.body.is_none());
         }
         _ => {}
     }

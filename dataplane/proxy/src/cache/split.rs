@@ -46,7 +46,8 @@ impl HttpProxy {
         swap(fill, client);
         move_attempt(client, fill, role);
         client.deadlines.last_progress = self.now.mono;
-        client.downstream.attach(new, &mut self.h1, &mut self.h2);
+        let downstream = client.downstream;
+        self.client_writer().attach(downstream, new);
         self.arm_exchange(id);
         self.arm_exchange(new);
         Some(new)

@@ -44,7 +44,8 @@ use super::spool::SpooledUpload;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Downstream {
     Http1(ConnKey),
-    Http2(ConnKey, StreamId),
+    /// One stream of a multiplexed client connection.
+    Stream(ConnKey, StreamId),
     HealthCheck(CheckKind),
     /// The copy of a mirrored request. Its response is dropped.
     Mirror,

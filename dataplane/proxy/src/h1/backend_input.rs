@@ -265,7 +265,7 @@ impl HttpProxy {
         let exchange = self.exchanges.peek(id).filter(|_| stream.is_none());
         let is_large = exchange.is_some_and(|exchange| match exchange.downstream {
             Downstream::Http1(client) => !driver.is_plain_socket(client),
-            Downstream::Http2(client, _) => !self.h2.has_many_streams(client),
+            Downstream::Stream(client, _) => !self.has_many_streams(client),
             _ => false,
         });
         if is_large && self.credit() >= BULK_BUFFER_BYTES {
@@ -282,7 +282,7 @@ impl HttpProxy {
         key: ConnKey,
         id: ExchangeId,
     ) {
-        if let Some(Downstream::Http2(client, _)) = self.exchanges.peek(id).map(|it| it.downstream)
+        if let Some(Downstream::Stream(client, _)) = self.exchanges.peek(id).map(|it| it.downstream)
         {
             self.h2.send_early(cx.driver, &mut self.io, client, self.now.mono);
         }

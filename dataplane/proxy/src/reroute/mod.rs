@@ -256,7 +256,7 @@ impl HttpProxy {
             return id;
         }
         let (downstream, new) = (exchange.downstream, self.exchanges.renew(id));
-        downstream.attach(new, &mut self.h1, &mut self.h2);
+        self.client_writer().attach(downstream, new);
         new
     }
 }

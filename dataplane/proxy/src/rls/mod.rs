@@ -145,7 +145,7 @@ impl HttpProxy {
 
 /// Responds to a call with a message, or else with NOT_FOUND.
 fn respond(Responder { exchange, client, .. }: Responder<'_>, message: Option<&impl Message>) {
-    let Downstream::Http2(key, stream) = exchange.downstream else { return };
+    let Downstream::Stream(key, stream) = exchange.downstream else { return };
     let response = &mut exchange.response;
     let Some(body) = message.map(messages::to_body) else {
         (response.status, response.grpc_status) = (200, Some(GrpcStatus::NOT_FOUND));

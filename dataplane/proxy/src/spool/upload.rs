@@ -129,7 +129,7 @@ impl HttpProxy {
         }
 
         match exchange.downstream {
-            Downstream::Http2(..) if exchange.is_buffering() => self.request_more_body(id),
+            Downstream::Stream(..) if exchange.is_buffering() => self.request_more_body(id),
             _ => self.resume_downstream(id),
         }
         Ok(())
