@@ -9,7 +9,7 @@
 //!       -> Body::next() -> Data, Data, ..., End           -> write::chunk, write::last_chunk
 //! ```
 //!
-//! [`h2`] translates HTTP/2 to and from the same text.
+//! [`h2`] and [`h3`] translate HTTP/2 and HTTP/3 to and from the same text.
 //!
 //! Offsets refer to the slice passed to the call that returned them, and are valid until the caller
 //! drops earlier bytes.
@@ -24,6 +24,7 @@ pub mod fastcgi;
 mod fields;
 mod h1;
 pub mod h2;
+pub mod h3;
 mod names;
 pub mod path;
 mod status;
@@ -95,6 +96,8 @@ pub enum Version {
     Http11,
     /// HTTP/2. Its heads are parsed as HTTP/1.1 text, and the caller then sets this version.
     Http2,
+    /// HTTP/3. Its heads are parsed like those of HTTP/2.
+    Http3,
 }
 
 /// Where a message's body ends (RFC 9112 section 6.3).

@@ -47,10 +47,10 @@ impl HttpProxy {
             version: head.version,
             is_idempotent: is_idempotent(head.method),
             is_chunked: head.body == Framing::Chunked
-                || head.version == Version::Http2
+                || head.version >= Version::Http2
                     && !is_complete
                     && fields.named(bytes, b"trailer").next().is_some(),
-            is_grpc: head.version == Version::Http2 && grpc::is_grpc(fields, bytes),
+            is_grpc: head.version >= Version::Http2 && grpc::is_grpc(fields, bytes),
             wants_upgrade: head.upgrade.is_some_and(|upgrade| may_upgrade(upgrade.of(bytes))),
             is_websocket: head
                 .upgrade

@@ -36,7 +36,7 @@ impl Bucket {
 
 /// The token buckets that limit frame floods on one HTTP/2 connection.
 #[derive(Debug, Default)]
-pub(super) struct FloodBudget {
+pub(crate) struct FloodBudget {
     resets: Bucket,
     control: Bucket,
     /// Number of WINDOW_UPDATE frames that the peer may still send before it counts as a flood.
@@ -47,13 +47,13 @@ pub(super) struct FloodBudget {
 impl FloodBudget {
     /// Counts a stream that the peer has cancelled, or has made us reset, against the connection's
     /// rate limit on resets.
-    pub(super) fn charge_reset(&mut self, now: Nanos) -> Result<(), ConnectionError> {
+    pub(crate) fn charge_reset(&mut self, now: Nanos) -> Result<(), ConnectionError> {
         self.resets.spend(1, now).then_some(()).ok_or(ConnectionError::Limit("stream resets"))
     }
 
     /// Counts a PING, SETTINGS, PRIORITY, empty DATA or other frame without request data against
     /// the connection's frame flood limit.
-    pub(super) fn charge_control(
+    pub(crate) fn charge_control(
         &mut self,
         tokens: u32,
         now: Nanos,
@@ -75,7 +75,7 @@ impl FloodBudget {
     /// Raises the peer's allowance of control frames after a response is sent, since clients send
     /// PRIORITY, WINDOW_UPDATE and PING along with requests.
     #[inline]
-    pub(super) fn credit_response(&mut self) {
+    pub(crate) fn credit_response(&mut self) {
         self.resets.refund(1);
         self.control.refund(4);
     }

@@ -1,8 +1,8 @@
-//! Encodes HTTP/1.1 text as header blocks.
+//! Encodes HTTP/1.1 text as header blocks, with the `encode` function of HPACK or QPACK.
 //!
 //! The text comes from this crate's own writers, so it is well formed and is not checked again.
 
-use super::hpack::{FIELD_OVERHEAD, encode};
+use super::hpack::FIELD_OVERHEAD;
 use crate::bytes;
 use crate::write::Scheme;
 
@@ -49,15 +49,20 @@ fn next_field<'a>(text: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
     }
 }
 
-pub(super) fn request(out: &mut Vec<u8>, mut text: &[u8], scheme: Scheme) {
+pub(crate) fn request(
+    out: &mut Vec<u8>,
+    mut text: &[u8],
+    scheme: Scheme,
+    encode: impl Fn(&mut Vec<u8>, &[u8], &[u8]),
+) {
     let [method, path, authority] = request_start(&mut text);
-    encode::field(out, b":method", method);
-    encode::field(out, b":scheme", scheme.name());
-    encode::field(out, b":path", path);
+    encode(out, b":method", method);
+    encode(out, b":scheme", scheme.name());
+    encode(out, b":path", path);
     if !authority.is_empty() {
-        encode::field(out, b":authority", authority);
+        encode(out, b":authority", authority);
     }
-    fields(out, text);
+    fields(out, text, encode);
 }
 
 /// The size of a request's header list, as SETTINGS_MAX_HEADER_LIST_SIZE counts it.
@@ -73,14 +78,22 @@ pub(super) fn request_list_size(mut text: &[u8], scheme: Scheme) -> usize {
     all.map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum()
 }
 
-pub(super) fn response(out: &mut Vec<u8>, mut text: &[u8]) {
+pub(crate) fn response(
+    out: &mut Vec<u8>,
+    mut text: &[u8],
+    encode: impl Fn(&mut Vec<u8>, &[u8], &[u8]),
+) {
     let status = next_line(&mut text).get("HTTP/1.1 ".len().."HTTP/1.1 200".len());
-    encode::field(out, b":status", status.unwrap_or_default());
-    fields(out, text);
+    encode(out, b":status", status.unwrap_or_default());
+    fields(out, text, encode);
 }
 
 /// Encodes header lines up to the empty line, except for connection-specific ones.
-pub(super) fn fields(out: &mut Vec<u8>, mut text: &[u8]) {
+pub(crate) fn fields(
+    out: &mut Vec<u8>,
+    mut text: &[u8],
+    encode: impl Fn(&mut Vec<u8>, &[u8], &[u8]),
+) {
     let (mut short, mut long) = ([0; SHORT_NAME], Vec::new());
     while let Some((name, value)) = next_field(&mut text) {
         let lower = short.get_mut(..name.len()).unwrap_or_else(|| {
@@ -88,6 +101,6 @@ pub(super) fn fields(out: &mut Vec<u8>, mut text: &[u8]) {
             &mut long[..]
         });
         lower.iter_mut().zip(name).for_each(|(lower, byte)| *lower = byte.to_ascii_lowercase());
-        encode::field(out, lower, value);
+        encode(out, lower, value);
     }
 }

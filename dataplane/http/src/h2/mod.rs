@@ -9,19 +9,19 @@
 //! send_request, send_response, send_data, send_end -> frames, or a stream's queue -> pump
 //! ```
 
-mod budget;
+pub(crate) mod budget;
 mod connection;
 mod discard;
 mod error;
 pub mod frame;
-mod from_text;
+pub(crate) mod from_text;
 pub mod hpack;
 mod receive;
 mod receive_control;
 mod receive_headers;
 mod send;
 mod stream;
-mod to_text;
+pub(crate) mod to_text;
 mod window;
 
 pub use connection::{Connection, Event, MAX_STREAMS, Role};

@@ -36,7 +36,7 @@ impl<T: Copy> Connection<T> {
         let state = RecvState::Head { is_head_request: text.starts_with(b"HEAD ") };
         self.streams.push_back(Stream::new(id, Some(context), state, self.peer.initial_window));
         self.write_block(out, self.streams.len() - 1, end, |out| {
-            from_text::request(out, text, scheme)
+            from_text::request(out, text, scheme, hpack::encode::field)
         });
         id
     }
@@ -45,7 +45,9 @@ impl<T: Copy> Connection<T> {
     pub fn send_response(&mut self, out: &mut Vec<u8>, id: StreamId, text: &[u8], end: bool) {
         if let Some(index) = self.sendable(id) {
             self.budget.credit_response();
-            self.write_block(out, index, end, |out| from_text::response(out, text));
+            self.write_block(out, index, end, |out| {
+                from_text::response(out, text, hpack::encode::field)
+            });
         }
     }
 
@@ -104,7 +106,9 @@ impl<T: Copy> Connection<T> {
         let Some(index) = self.sendable(id) else { return };
         let send = &mut self.streams[index].send;
         if send.queue.is_empty() {
-            return self.write_block(out, index, true, |out| from_text::fields(out, trailers));
+            return self.write_block(out, index, true, |out| {
+                from_text::fields(out, trailers, hpack::encode::field)
+            });
         }
         (send.state, send.trailers) = (SendState::Ending, trailers.to_vec());
     }
@@ -183,7 +187,9 @@ impl<T: Copy> Connection<T> {
             self.close_send(out, index);
         } else if ends {
             let trailers = std::mem::take(&mut send.trailers);
-            self.write_block(out, index, true, |out| from_text::fields(out, &trailers));
+            self.write_block(out, index, true, |out| {
+                from_text::fields(out, &trailers, hpack::encode::field)
+            });
         }
         context.filter(|_| is_empty)
     }

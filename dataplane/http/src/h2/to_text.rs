@@ -9,7 +9,7 @@ use std::ops::Range;
 use super::hpack::{Decoder, HpackError};
 use crate::{bytes, reason_phrase};
 
-/// The latest decoded head or trailer section as HTTP/1.1 text, and scratch space. All HTTP/2
+/// The latest decoded head or trailer section as HTTP/1.1 text, and scratch space. All
 /// connections of a shard share one.
 #[derive(Debug, Default)]
 pub struct HeadText {
@@ -21,7 +21,7 @@ pub struct HeadText {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum BlockKind {
+pub(crate) enum BlockKind {
     Request,
     Response,
     Trailers,
@@ -29,10 +29,10 @@ pub(super) enum BlockKind {
 
 /// The status and declared length of a well-formed header list.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Summary {
+pub(crate) struct Summary {
     /// The response status; 0 in requests and trailers.
-    pub(super) status: u16,
-    pub(super) content_length: Option<u64>,
+    pub(crate) status: u16,
+    pub(crate) content_length: Option<u64>,
 }
 
 /// Positions of the pseudo-headers' values.
@@ -46,7 +46,7 @@ struct PseudoHeaders {
 }
 
 /// Translates one header list to HTTP/1.1 text. Its methods return `None` if the list is malformed.
-struct Translator<'a> {
+pub(crate) struct Translator<'a> {
     kind: BlockKind,
     text: &'a mut Vec<u8>,
     values: &'a mut Vec<u8>,
@@ -57,6 +57,26 @@ struct Translator<'a> {
 }
 
 impl HeadText {
+    /// Begins a new text. Also returns scratch space for the decoder of the header list.
+    #[inline]
+    pub(crate) fn translator(&mut self, kind: BlockKind) -> (Translator<'_>, &mut Vec<u8>) {
+        let Self { text, field, pseudo_values: values, cookies } = self;
+        text.clear();
+        values.clear();
+        cookies.clear();
+
+        let translator = Translator {
+            kind,
+            text,
+            values,
+            cookies,
+            pseudo: PseudoHeaders::default(),
+            has_start_line: false,
+            summary: Summary::default(),
+        };
+        (translator, field)
+    }
+
     /// Decodes a block into [`Self::text`]. Returns `None` if the message is malformed.
     pub(super) fn decode(
         &mut self,
@@ -66,11 +86,7 @@ impl HeadText {
         kind: BlockKind,
         end_stream: bool,
     ) -> Result<Option<Summary>, HpackError> {
-        let Self { text, field, pseudo_values: values, cookies } = self;
-        [&mut *text, values, cookies].into_iter().for_each(Vec::clear);
-        let (pseudo, summary) = Default::default();
-        let mut translator =
-            Translator { kind, text, values, cookies, pseudo, has_start_line: false, summary };
+        let (mut translator, field) = self.translator(kind);
         let mut is_valid = true;
         decoder.decode(block, max_list_size, field, |name, value| {
             is_valid = is_valid && translator.field(name, value).is_some();
@@ -80,7 +96,7 @@ impl HeadText {
 }
 
 impl Translator<'_> {
-    fn field(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
+    pub(crate) fn field(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
         require(bytes::value_end(value, 0) == value.len())?;
         // RFC 9113 section 8.2.1 forbids whitespace around a value, but gRPC libraries and nginx
         // send it. It means nothing in HTTP/1.1 either.
@@ -176,7 +192,7 @@ impl Translator<'_> {
         Some(())
     }
 
-    fn finish(mut self, end_stream: bool) -> Option<Summary> {
+    pub(crate) fn finish(mut self, end_stream: bool) -> Option<Summary> {
         self.start_line()?;
         if !self.cookies.is_empty() {
             append(self.text, [self.cookies, b"\r\n"]);

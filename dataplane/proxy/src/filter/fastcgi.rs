@@ -193,6 +193,7 @@ fn add_request_parameters(parameters: &mut Parameters, request: &ClientRequest<'
         Version::Http10 => b"HTTP/1.0",
         Version::Http11 => b"HTTP/1.1",
         Version::Http2 => b"HTTP/2.0",
+        Version::Http3 => b"HTTP/3.0",
     };
     parameters.add("SERVER_PROTOCOL", protocol);
     parameters.add("SERVER_SOFTWARE", b"corelane");

@@ -84,6 +84,7 @@ impl AccessLog {
             Version::Http10 => put(line, b"\",\"version\":\"1.0\""),
             Version::Http11 => put(line, b"\",\"version\":\"1.1\""),
             Version::Http2 => put(line, b"\",\"version\":\"2\""),
+            Version::Http3 => put(line, b"\",\"version\":\"3\""),
         }
     }
 

@@ -85,6 +85,7 @@ fn via(out: &mut Vec<u8>, bytes: &[u8], fields: &Fields, version: Version) {
         Version::Http10 => b"1.0 ",
         Version::Http11 => b"1.1 ",
         Version::Http2 => b"2.0 ",
+        Version::Http3 => b"3.0 ",
     });
     out.extend_from_slice(PSEUDONYM);
     out.extend_from_slice(b"\r\n");

@@ -63,11 +63,11 @@ impl Decoder {
                     let is_indexed = first >= 0x40;
                     scratch.clear();
                     match integer(&mut block, if is_indexed { 6 } else { 4 })? {
-                        0 => string(&mut block, scratch)?,
+                        0 => string(&mut block, 7, scratch)?,
                         index => scratch.extend_from_slice(self.table.get(index)?.0),
                     }
                     let name_len = scratch.len();
-                    string(&mut block, scratch)?;
+                    string(&mut block, 7, scratch)?;
                     field(&scratch[..name_len], &scratch[name_len..]);
                     if is_indexed {
                         self.table.insert(scratch, name_len);
@@ -138,7 +138,7 @@ impl DynamicTable {
 
 /// Reads an integer that begins in the low `prefix_bits` of the first byte (section 5.1).
 #[inline]
-fn integer(input: &mut &[u8], prefix_bits: u32) -> Result<usize, HpackError> {
+pub(crate) fn integer(input: &mut &[u8], prefix_bits: u32) -> Result<usize, HpackError> {
     let mut next =
         || input.split_off_first().map(|byte| usize::from(*byte)).ok_or(HpackError::Truncated);
     let mask = (1 << prefix_bits) - 1;
@@ -156,11 +156,16 @@ fn integer(input: &mut &[u8], prefix_bits: u32) -> Result<usize, HpackError> {
     Err(HpackError::Integer)
 }
 
-/// Reads a string and appends it to `out` (section 5.2).
+/// Reads a string and appends it to `out` (section 5.2). The Huffman flag precedes the `prefix_bits`
+/// of its length.
 #[inline]
-fn string(input: &mut &[u8], out: &mut Vec<u8>) -> Result<(), HpackError> {
-    let is_huffman = input.first().is_some_and(|byte| *byte >= 0x80);
-    let len = integer(input, 7)?;
+pub(crate) fn string(
+    input: &mut &[u8],
+    prefix_bits: u32,
+    out: &mut Vec<u8>,
+) -> Result<(), HpackError> {
+    let is_huffman = input.first().is_some_and(|byte| byte & (1 << prefix_bits) != 0);
+    let len = integer(input, prefix_bits)?;
     let bytes = input.split_off(..len).ok_or(HpackError::Truncated)?;
     if is_huffman {
         return huffman::decode(bytes, out);

@@ -62,13 +62,13 @@ fn name_index(name: &[u8]) -> usize {
 }
 
 #[inline]
-fn string(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn string(out: &mut Vec<u8>, bytes: &[u8]) {
     integer(out, 0, 7, bytes.len());
     out.extend_from_slice(bytes);
 }
 
 #[inline]
-fn integer(out: &mut Vec<u8>, flags: u8, prefix_bits: u32, value: usize) {
+pub(crate) fn integer(out: &mut Vec<u8>, flags: u8, prefix_bits: u32, value: usize) {
     let mask = (1 << prefix_bits) - 1;
     out.push(flags | value.min(mask) as u8);
     let Some(mut rest) = value.checked_sub(mask) else { return };

@@ -12,11 +12,12 @@ mod static_table;
 mod tests;
 
 pub use decoder::Decoder;
+pub(crate) use decoder::{integer, string};
 
 /// Size of the HPACK dynamic table unless SETTINGS change it. Our SETTINGS never do.
 pub const DEFAULT_TABLE_SIZE: usize = 4_096;
 /// Size that HPACK counts per header in addition to its name and value.
-pub(super) const FIELD_OVERHEAD: usize = 32;
+pub(crate) const FIELD_OVERHEAD: usize = 32;
 
 /// Why a header block cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
