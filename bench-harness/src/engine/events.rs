@@ -58,7 +58,11 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                     self.reconnect(index, now);
                 }
             }
-            Event::Accepted(..) | Event::AcceptFailed(_) | Event::Detached(..) | Event::Woken => {}
+            Event::Accepted(..)
+            | Event::AcceptFailed(_)
+            | Event::Detached(..)
+            | Event::Datagrams(_)
+            | Event::Woken => {}
         }
         Ok(())
     }

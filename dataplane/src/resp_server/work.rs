@@ -58,7 +58,7 @@ impl<D: Driver> Protocol<D> for RespServer {
             Event::Sent(key, payload) => self.sent(cx, key, payload),
             // The event loop handles detached connections.
             Event::Connected(_) | Event::Detached(..) => {}
-            Event::Accepted(..) | Event::AcceptFailed(_) | Event::Woken => {}
+            Event::Accepted(..) | Event::AcceptFailed(_) | Event::Datagrams(_) | Event::Woken => {}
         }
         Ok(())
     }

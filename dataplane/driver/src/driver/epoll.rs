@@ -20,11 +20,13 @@ use super::accept::{ACCEPT_PAUSE, accept_waiting};
 use super::conn_slots::ConnSlots;
 use super::direct::{DirectIo, DirectState, send_memory};
 use super::heap_buffers::HeapBuffers;
+use super::udp::UdpSockets;
 use super::wait_retry::WaitRetry;
 use super::waker::EventFd;
 use super::{
-    ConnKey, Driver, DriverKind, Event, ListenerId, PathCounts, Payload, ReceiveMode, RecvBuffer,
-    Remainder, RetainedBuffer, SEND_CHUNK_BYTES, Socket, Wait, Waker, clock,
+    ConnKey, DatagramBatch, DatagramId, DatagramSocket, Datagrams, Driver, DriverKind, Event,
+    ListenerId, PathCounts, Payload, ReceiveMode, RecvBuffer, Remainder, RetainedBuffer,
+    SEND_CHUNK_BYTES, Socket, Wait, Waker, clock,
 };
 use crate::net;
 
@@ -40,6 +42,7 @@ const MAX_WAIT: Nanos = Nanos(86_400_000_000_000);
 /// [`super::conn_slots::GENERATIONS`].
 const LISTENER: u64 = u32::MAX as u64;
 const WAKER: u64 = LISTENER - 1;
+const DATAGRAMS: u64 = LISTENER - 2;
 
 struct Conn {
     fd: OwnedFd,
@@ -66,6 +69,7 @@ pub struct Epoll {
     ready: Vec<epoll::Event>,
     conns: ConnSlots<Conn>,
     listeners: Vec<Option<Listener>>,
+    udp: UdpSockets,
     accept_paused_until: Option<Nanos>,
     buffers: HeapBuffers,
     direct: DirectIo,
@@ -91,6 +95,7 @@ impl Epoll {
             ready: Vec::with_capacity(EVENTS_PER_TURN),
             conns: ConnSlots::default(),
             listeners: Vec::new(),
+            udp: UdpSockets::default(),
             accept_paused_until: None,
             buffers: HeapBuffers::default(),
             direct: DirectIo::default(),
@@ -288,6 +293,7 @@ impl Epoll {
     fn handle(&mut self, data: u64, flags: EventFlags, events: &mut Vec<Event>) {
         match data >> 32 {
             LISTENER => self.accept(data as u32 as usize, events),
+            DATAGRAMS => events.push(Event::Datagrams(DatagramId(data as u16))),
             WAKER => {
                 self.waker.clear();
                 events.push(Event::Woken);
@@ -361,6 +367,33 @@ impl Driver for Epoll {
         if let Err(error) = changed {
             tracing::error!(%error, "cannot pause or resume a listener");
         }
+    }
+
+    fn open_datagrams(&mut self, socket: DatagramSocket) -> io::Result<DatagramId> {
+        let id = self.udp.open(socket)?;
+        let data = EventData::new_u64(DATAGRAMS << 32 | u64::from(id.0));
+
+        let added = self.udp.get(id).map(|it| epoll::add(&self.set, &it.fd, data, EventFlags::IN));
+        if let Some(Err(errno)) = added {
+            self.udp.close(id);
+            return Err(errno.into());
+        }
+        Ok(id)
+    }
+
+    fn close_datagrams(&mut self, id: DatagramId) {
+        if let Some(socket) = self.udp.close(id) {
+            // It is in the set, so that this cannot fail.
+            let _ = epoll::delete(&self.set, &socket.fd);
+        }
+    }
+
+    fn receive_datagrams(&mut self, id: DatagramId, batch: &mut DatagramBatch) {
+        self.udp.receive(id, batch);
+    }
+
+    fn send_datagrams(&mut self, id: DatagramId, datagrams: Datagrams<'_>) -> io::Result<()> {
+        self.udp.send(id, datagrams)
     }
 
     fn open(&mut self, socket: Socket) -> io::Result<ConnKey> {

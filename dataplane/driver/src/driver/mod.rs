@@ -13,6 +13,7 @@
 mod accept;
 pub mod clock;
 mod conn_slots;
+mod datagram;
 mod direct;
 pub mod epoll;
 mod heap_buffers;
@@ -26,6 +27,7 @@ mod socket;
 #[doc(hidden)]
 pub mod test_support;
 mod tls;
+pub(crate) mod udp;
 mod unsent_limit;
 pub mod uring;
 mod wait_retry;
@@ -40,6 +42,7 @@ use std::sync::Arc;
 use base::time::{Nanos, Now};
 
 pub use conn_slots::make_room;
+pub use datagram::{DatagramBatch, DatagramId, DatagramPath, DatagramSocket, Datagrams};
 pub use direct::{PathCounts, ReceiveMode, Remainder};
 pub use heap_buffers::HeapBuffers;
 pub use payload::Payload;
@@ -161,6 +164,8 @@ pub enum Event {
     Detached(ConnKey, Socket),
     /// A payload has been sent completely, and its buffers can be reused.
     Sent(ConnKey, Payload),
+    /// Datagrams wait for [`Driver::receive_datagrams`]. Each turn repeats this while any are left.
+    Datagrams(DatagramId),
     /// Another thread has called the [`Waker`].
     Woken,
 }
@@ -177,7 +182,7 @@ impl Event {
             | Self::SendFailed(key, _)
             | Self::Detached(key, _)
             | Self::Sent(key, _) => Some(*key),
-            Self::Accepted(..) | Self::AcceptFailed(_) | Self::Woken => None,
+            Self::Accepted(..) | Self::AcceptFailed(_) | Self::Datagrams(_) | Self::Woken => None,
         }
     }
 }
@@ -238,6 +243,30 @@ pub trait Driver {
     /// Pauses or resumes accepting on a listener. The socket keeps listening, so connections wait in
     /// its backlog, where another process can accept them.
     fn set_accepting(&mut self, listener: ListenerId, accepts: bool);
+
+    /// Starts watching a UDP socket. The ID of a closed socket may be reused.
+    ///
+    /// # Errors
+    /// If the kernel rejects the socket, or it belongs to another kind of driver.
+    fn open_datagrams(&mut self, _socket: DatagramSocket) -> io::Result<DatagramId> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Stops watching a UDP socket. Other processes can go on using it.
+    fn close_datagrams(&mut self, _id: DatagramId) {}
+
+    /// Replaces the contents of `batch` with some of the datagrams that wait, without blocking.
+    fn receive_datagrams(&mut self, _id: DatagramId, batch: &mut DatagramBatch) {
+        batch.clear();
+    }
+
+    /// Sends datagrams now, in one system call where the kernel has GSO.
+    ///
+    /// # Errors
+    /// If some were dropped, for example because the socket's buffer is full. It stays usable.
+    fn send_datagrams(&mut self, _id: DatagramId, _datagrams: Datagrams<'_>) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Registers a connected socket and starts receiving.
     ///

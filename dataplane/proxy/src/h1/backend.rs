@@ -195,7 +195,7 @@ impl HttpProxy {
             Event::Reset(key, error) => self.h1_backend_reset(cx, key, &error),
             Event::SendFailed(key, error) => self.h1_backend_send_failed(cx, key, &error),
             Event::Connected(key) => self.h1_backend_connected(key),
-            Event::Accepted(..) | Event::AcceptFailed(_) | Event::Woken => {}
+            Event::Accepted(..) | Event::AcceptFailed(_) | Event::Datagrams(_) | Event::Woken => {}
         }
     }
 

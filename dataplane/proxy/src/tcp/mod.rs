@@ -213,7 +213,7 @@ impl TcpProxy {
             Event::SendFailed(key, _) => self.send_failed(cx, key),
             // The TCP proxy never detaches a connection.
             Event::Detached(..) => {}
-            Event::Accepted(..) | Event::AcceptFailed(_) | Event::Woken => {}
+            Event::Accepted(..) | Event::AcceptFailed(_) | Event::Datagrams(_) | Event::Woken => {}
         }
     }
 

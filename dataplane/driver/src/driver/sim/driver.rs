@@ -20,8 +20,9 @@ use super::link::{CloseState, Server, move_front};
 use super::net::{Conn, Net, Receive};
 use super::socket::SimSocket;
 use crate::driver::{
-    ConnKey, Driver, DriverKind, Event, ListenerId, Payload, RECEIVE_BUFFER_BYTES, ReceiveMode,
-    RecvBuffer, Remainder, RetainedBuffer, SEND_CHUNK_BYTES, Socket, Wait, Waker,
+    ConnKey, DatagramBatch, DatagramId, DatagramSocket, Datagrams, Driver, DriverKind, Event,
+    ListenerId, Payload, RECEIVE_BUFFER_BYTES, ReceiveMode, RecvBuffer, Remainder, RetainedBuffer,
+    SEND_CHUNK_BYTES, Socket, Wait, Waker,
 };
 
 /// One shard's driver on a simulated [`Net`].
@@ -188,6 +189,28 @@ impl Driver for SimDriver {
     fn close_listener(&mut self, _: ListenerId) {}
 
     fn set_accepting(&mut self, _: ListenerId, _: bool) {}
+
+    fn open_datagrams(&mut self, socket: DatagramSocket) -> io::Result<DatagramId> {
+        let DatagramSocket::Simulated(number) = socket else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        self.net.borrow_mut().hosts[self.me].udp.push(number);
+        Ok(DatagramId(number))
+    }
+
+    fn close_datagrams(&mut self, id: DatagramId) {
+        self.net.borrow_mut().hosts[self.me].udp.retain(|number| *number != id.0);
+    }
+
+    fn receive_datagrams(&mut self, id: DatagramId, batch: &mut DatagramBatch) {
+        batch.clear();
+        self.net.borrow_mut().datagrams.receive(id.0, batch);
+    }
+
+    fn send_datagrams(&mut self, _: DatagramId, datagrams: Datagrams<'_>) -> io::Result<()> {
+        self.net.borrow_mut().datagrams.send(datagrams);
+        Ok(())
+    }
 
     fn open(&mut self, socket: Socket) -> io::Result<ConnKey> {
         let Socket::Simulated(socket) = socket else {
@@ -378,6 +401,7 @@ impl Driver for SimDriver {
             events.push(Event::Woken);
         }
         self.accept(events);
+        events.extend(self.net.borrow().readable_udp(self.me).map(Event::Datagrams));
         keys.drain(..).for_each(|key| self.receive(key, events));
         Ok(())
     }

@@ -11,6 +11,7 @@
 
 #![forbid(unsafe_code)]
 
+mod datagrams;
 mod driver;
 mod link;
 mod net;
@@ -19,6 +20,7 @@ mod socket;
 mod tests;
 
 pub use base::rng::Rng;
+pub use datagrams::{DatagramFaults, DatagramNet};
 pub use driver::SimDriver;
 pub use link::{Direction, Read};
 pub use net::{Counts, FaultRates, Net};

@@ -15,11 +15,12 @@ use base::time::{Nanos, Now};
 use rustix::io::Errno;
 
 use super::Rng;
+use super::datagrams::DatagramNet;
 use super::link::{CloseState, Direction, Link, Read, Server, move_front};
 use super::socket::SimSocket;
 use crate::driver::conn_slots::ConnSlots;
 use crate::driver::direct::DirectState;
-use crate::driver::{ConnKey, Event, ListenerId, Payload};
+use crate::driver::{ConnKey, DatagramId, Event, ListenerId, Payload};
 
 /// The limits and fault probabilities of a simulated network.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +63,8 @@ pub struct Net {
     pub(super) hosts: Vec<SimHost>,
     /// The network's limits and fault probabilities.
     pub rates: FaultRates,
+    /// The datagrams on their way.
+    pub datagrams: DatagramNet,
     /// The faults that have occurred.
     pub counts: Counts,
     /// Whether the drivers offer [`crate::driver::Driver::splice`].
@@ -80,6 +83,8 @@ pub struct Net {
 pub(super) struct SimHost {
     pub(super) conns: ConnSlots<Conn>,
     pub(super) backlog: VecDeque<(ListenerId, SimSocket)>,
+    /// The numbers of the open UDP sockets.
+    pub(super) udp: Vec<u16>,
     pub(super) unreachable: bool,
     /// Events that were produced outside an event loop iteration.
     pub(super) pending: Vec<Event>,
@@ -115,6 +120,7 @@ impl Net {
             links: Vec::new(),
             hosts: (0..drivers).map(|_| SimHost::default()).collect(),
             rates,
+            datagrams: DatagramNet::new(seed),
             counts: Counts::default(),
             can_splice: false,
             preemption: None,
@@ -278,6 +284,7 @@ impl Net {
         let host = &self.hosts[driver];
         host.woken.load(Ordering::Acquire)
             || !host.pending.is_empty()
+            || self.readable_udp(driver).next().is_some()
             || !host.unreachable && !host.backlog.is_empty()
             || host.conns.iter().any(|(_, conn)| {
                 let link = &self.links[conn.link];
@@ -294,6 +301,11 @@ impl Net {
     /// Number of connections that the server has not closed.
     pub fn served(&self) -> usize {
         self.links.iter().filter(|link| link.server != Server::Closed).count()
+    }
+
+    pub(super) fn readable_udp(&self, driver: usize) -> impl Iterator<Item = DatagramId> {
+        let sockets = self.hosts[driver].udp.iter().copied();
+        sockets.filter(|number| self.datagrams.is_readable(*number)).map(DatagramId)
     }
 
     pub(super) fn slot(&self, driver: usize, key: ConnKey) -> Option<&Conn> {

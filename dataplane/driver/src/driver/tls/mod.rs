@@ -33,8 +33,9 @@ use rustls::pki_types::ServerName;
 
 use super::heap_buffers::HeapBuffers;
 use super::{
-    ConnKey, Driver, DriverKind, Event, Gather, ListenerId, PathCounts, Payload, ReceiveMode,
-    RecvBuffer, RetainedBuffer, Socket, Wait, Waker,
+    ConnKey, DatagramBatch, DatagramId, DatagramSocket, Datagrams, Driver, DriverKind, Event,
+    Gather, ListenerId, PathCounts, Payload, ReceiveMode, RecvBuffer, RetainedBuffer, Socket, Wait,
+    Waker,
 };
 use crate::conn::{Pool, Table};
 use crate::telemetry::TlsStats;
@@ -306,6 +307,22 @@ impl<D: Driver> Driver for Tls<D> {
 
     fn set_accepting(&mut self, listener: ListenerId, accepts: bool) {
         self.inner.set_accepting(listener, accepts);
+    }
+
+    fn open_datagrams(&mut self, socket: DatagramSocket) -> io::Result<DatagramId> {
+        self.inner.open_datagrams(socket)
+    }
+
+    fn close_datagrams(&mut self, id: DatagramId) {
+        self.inner.close_datagrams(id);
+    }
+
+    fn receive_datagrams(&mut self, id: DatagramId, batch: &mut DatagramBatch) {
+        self.inner.receive_datagrams(id, batch);
+    }
+
+    fn send_datagrams(&mut self, id: DatagramId, datagrams: Datagrams<'_>) -> io::Result<()> {
+        self.inner.send_datagrams(id, datagrams)
     }
 
     fn open(&mut self, socket: Socket) -> io::Result<ConnKey> {

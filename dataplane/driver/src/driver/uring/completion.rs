@@ -29,6 +29,8 @@ pub(super) enum Op {
     Watch,
     /// A poll for writability, before sending from a pipe.
     Writable,
+    /// A poll for datagrams that wait at a UDP socket.
+    PollDatagrams,
     /// A zero-copy send (`SEND_ZC`). The key in its user data refers to an entry of
     /// `zero_copy_sends`, not to a connection.
     SendZeroCopy,
@@ -51,6 +53,7 @@ impl Op {
             7 => Self::Connect,
             8 => Self::Watch,
             9 => Self::Writable,
+            10 => Self::PollDatagrams,
             _ => Self::SendZeroCopy,
         };
         let generation = (token >> 32) as u32 & (GENERATIONS - 1);
@@ -76,6 +79,7 @@ impl Uring {
             }
             Op::Writable => self.writable(key, events),
             Op::SendZeroCopy => self.zero_copy_completed(key, cqe, events),
+            Op::PollDatagrams => self.datagrams_polled(key, cqe.result(), events),
             Op::Cancel => {}
             Op::Wake => {
                 self.waker.clear();

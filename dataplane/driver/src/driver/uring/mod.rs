@@ -18,6 +18,7 @@ mod arm;
 mod buffers;
 mod completion;
 mod connect;
+mod datagrams;
 mod direct;
 mod listeners;
 mod msg_ring;
@@ -38,11 +39,12 @@ use rustix::net::{Shutdown, shutdown};
 use super::accept::ACCEPT_PAUSE;
 use super::conn_slots::ConnSlots;
 use super::direct::DirectIo;
+use super::udp::UdpSockets;
 use super::waker::EventFd;
 use super::{
-    BULK_BUFFER_BYTES, BULK_BUFFERS, ConnKey, Driver, DriverKind, Event, Gather, ListenerId,
-    PathCounts, Payload, RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, ReceiveMode, RecvBuffer,
-    RetainedBuffer, Socket, Wait, Waker, clock,
+    BULK_BUFFER_BYTES, BULK_BUFFERS, ConnKey, DatagramBatch, DatagramId, DatagramSocket, Datagrams,
+    Driver, DriverKind, Event, Gather, ListenerId, PathCounts, Payload, RECEIVE_BUFFER_BYTES,
+    RECEIVE_BUFFERS, ReceiveMode, RecvBuffer, RetainedBuffer, Socket, Wait, Waker, clock,
 };
 use crate::net;
 use base::time::Nanos;
@@ -76,6 +78,9 @@ pub struct Uring {
     zero_copy_sends: ConnSlots<ZeroCopySend>,
     may_pin_memory: bool,
     listeners: Vec<Option<Listener>>,
+    udp: UdpSockets,
+    /// UDP sockets that are polled again in the next event loop iteration.
+    unpolled_udp: Vec<DatagramId>,
     /// Until when accepting pauses after a failure.
     accept_paused_until: Option<Nanos>,
     buffers_in_use: Vec<u16>,
@@ -142,6 +147,8 @@ impl Uring {
             zero_copy_sends: ConnSlots::default(),
             may_pin_memory: zero_copy::may_pin_memory(),
             listeners: Vec::new(),
+            udp: UdpSockets::default(),
+            unpolled_udp: Vec::new(),
             accept_paused_until: None,
             buffers_in_use: Vec::new(),
             detached: Vec::new(),
@@ -208,6 +215,26 @@ impl Driver for Uring {
         if !accepts && !was_paused {
             self.disarm_listener(index);
         }
+    }
+
+    fn open_datagrams(&mut self, socket: DatagramSocket) -> io::Result<DatagramId> {
+        let id = self.udp.open(socket)?;
+        self.unpolled_udp.push(id);
+        Ok(id)
+    }
+
+    fn close_datagrams(&mut self, id: DatagramId) {
+        if self.udp.close(id).is_some() {
+            self.disarm_datagrams(id);
+        }
+    }
+
+    fn receive_datagrams(&mut self, id: DatagramId, batch: &mut DatagramBatch) {
+        self.udp.receive(id, batch);
+    }
+
+    fn send_datagrams(&mut self, id: DatagramId, datagrams: Datagrams<'_>) -> io::Result<()> {
+        self.udp.send(id, datagrams)
     }
 
     fn open(&mut self, socket: Socket) -> io::Result<ConnKey> {
@@ -417,6 +444,7 @@ impl Driver for Uring {
 
     fn turn(&mut self, wait: Wait, events: &mut Vec<Event>) -> io::Result<()> {
         self.prepare();
+        self.arm_datagrams();
         let wait = self.direct.pipes.sweep(wait);
         let mut wait = if self.pending.is_empty() { wait } else { Wait::Poll };
         events.append(&mut self.pending);
