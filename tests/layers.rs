@@ -158,7 +158,7 @@ const SHARDS: &[&str] = &[
 const DRIVER: &[&str] = &[
     "thread_scheduling",
     "conn driver net telemetry tls",
-    "listener offload peer",
+    "listener offload peer quic",
     "clients registry",
 ];
 

@@ -9,6 +9,7 @@ mod listener;
 pub mod net;
 pub mod offload;
 pub mod peer;
+pub mod quic;
 mod registry;
 pub mod telemetry;
 pub mod thread_scheduling;

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
 
 use lock_free::publish::Subscriber;
 use rustix::net::SocketAddrUnix;
@@ -11,7 +12,7 @@ use rustix::net::SocketAddrUnix;
 use crate::driver::{ConnKey, Driver, Security, Socket, make_room};
 use crate::listener::{Listener, Owner};
 use crate::net::endpoint::EndpointAddress;
-use crate::tls::TlsConfigs;
+use crate::tls::{ServerConfigs, TlsConfigs, TlsProfile};
 
 const _: () = assert!(size_of::<Option<Owner>>() == 1, "a dense table");
 
@@ -47,6 +48,11 @@ impl ConnRegistry {
     /// Sets the TLS configurations for the clients of TLS listeners.
     pub fn set_tls(&mut self, configs: Subscriber<TlsConfigs>) {
         self.tls = Some(configs);
+    }
+
+    /// The current TLS configurations of a listener, unless it has no certificate.
+    pub fn tls_configs(&self, profile: TlsProfile) -> Option<&Arc<ServerConfigs>> {
+        self.tls.as_ref()?.get().of(profile)
     }
 
     /// Adopts newly published TLS configurations.
@@ -85,8 +91,7 @@ impl ConnRegistry {
         let owner = listener.service.owner();
         let Some(profile) = listener.tls else { return self.open(driver, socket, owner) };
 
-        let config = self.tls.as_ref().and_then(|tls| tls.get().of(profile));
-        let config = config.ok_or(io::ErrorKind::NotConnected)?.clone();
+        let config = self.tls_configs(profile).ok_or(io::ErrorKind::NotConnected)?.clone();
         let peer = socket.peer_address();
         let key = self.open(driver, socket, owner)?;
 

@@ -20,6 +20,7 @@ use driver::clock;
 use driver::net;
 use driver::net::endpoint::EndpointAddress;
 use driver::net::trusted::TrustedProxies;
+use driver::quic::QuicPort;
 use driver::tls::{TlsProfile, UpstreamTls};
 use driver::{Listener, Service};
 use limit::{Policies, Rate};
@@ -96,6 +97,8 @@ pub struct ActiveConfig {
     sockets: Vec<Option<Arc<OwnedFd>>>,
     /// Whether each listener uses TLS.
     uses_tls: Vec<bool>,
+    /// The UDP sockets of each listener that serves HTTP/3.
+    quic: Vec<Option<Arc<QuicPort>>>,
     pub(super) roles: Vec<Option<super::ListenerRole>>,
     trusted: Arc<TrustedProxies>,
     pub(super) acme: Option<Arc<super::AcmeResponses>>,
@@ -168,6 +171,23 @@ impl ActiveConfig {
     pub fn securing(mut self, uses_tls: Vec<bool>) -> Self {
         self.uses_tls = uses_tls;
         self
+    }
+
+    /// Sets the UDP sockets of the listeners that serve HTTP/3, by listener number.
+    #[must_use]
+    pub fn with_quic(mut self, ports: Vec<Option<Arc<QuicPort>>>) -> Self {
+        self.quic = ports;
+        self
+    }
+
+    /// The ports that serve HTTP/3, each with the number of its listener.
+    pub fn quic_ports(&self) -> impl Iterator<Item = (u16, &Arc<QuicPort>)> {
+        (0..).zip(&self.quic).filter_map(|(listener, port)| Some((listener, port.as_ref()?)))
+    }
+
+    #[inline]
+    pub(super) fn has_quic(&self, listener: u16) -> bool {
+        self.quic.get(usize::from(listener)).is_some_and(Option::is_some)
     }
 
     /// The compiled configuration that this active configuration was built from.

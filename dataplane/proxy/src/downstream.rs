@@ -7,10 +7,10 @@ use http_codec::write::ResponseRewrite;
 use http_codec::{ResponseHead, Version};
 
 use super::exchange::{Downstream, Exchange, ExchangeId};
-use super::h2::MAX_STREAM_BACKLOG;
+use super::h2::{MAX_READ_AHEAD_STREAMS, MAX_STREAM_BACKLOG};
 use super::input::BodyData;
 use super::state::{Io, Scratch};
-use super::{HttpProxy, credit_of, h1, h2};
+use super::{HttpProxy, credit_of, h1, h2, h3};
 
 /// Body bytes that are buffered because the receiver has not consumed them yet.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,20 +34,30 @@ pub(super) struct ClientStatus {
     pub(super) last_read: Nanos,
 }
 
-/// Writes response bodies to clients of either protocol.
+/// Writes response bodies to clients of any protocol.
 pub(super) struct ClientWriter<'a> {
     pub(super) h1: &'a mut h1::Connections,
     pub(super) h2: &'a mut h2::Connections,
+    pub(super) h3: &'a mut h3::Connections,
     pub(super) io: &'a mut Io,
 }
 
 impl Backlog {
     /// The response bytes that are buffered for a client and not yet sent.
     #[inline]
-    fn of_client(to: Downstream, h1: &h1::Connections, h2: &h2::Connections, io: &Io) -> Self {
+    fn of_client(
+        to: Downstream,
+        h1: &h1::Connections,
+        h2: &h2::Connections,
+        h3: &h3::Connections,
+        io: &Io,
+    ) -> Self {
         let (bytes, limit) = match to {
             Downstream::Http1(key) => {
                 (h1.clients.peek(key).map_or(0, |it| it.out.pending()), credit_of(io.pending))
+            }
+            Downstream::Stream(key, stream) if key.is_socketless() => {
+                (h3.backlog(key, stream), MAX_STREAM_BACKLOG)
             }
             Downstream::Stream(key, stream) => (h2.backlog(key, stream), MAX_STREAM_BACKLOG),
             _ => (0, 0),
@@ -64,6 +74,9 @@ impl ClientWriter<'_> {
             Downstream::Http1(key) => {
                 self.h1.clients.get(key).into_iter().for_each(|it| it.move_to(id))
             }
+            Downstream::Stream(key, stream) if key.is_socketless() => {
+                self.h3.attach(key, stream, id)
+            }
             Downstream::Stream(key, stream) => self.h2.attach(key, stream, id),
             _ => {}
         }
@@ -78,7 +91,9 @@ impl ClientWriter<'_> {
         text: &[u8],
         is_last: bool,
     ) {
-        if let Some((codec, out)) = self.h2.writer(self.io, key, text.len()) {
+        if key.is_socketless() {
+            self.h3.send_head(key, stream, text, is_last);
+        } else if let Some((codec, out)) = self.h2.writer(self.io, key, text.len()) {
             codec.send_response(out, stream, text, is_last);
         }
     }
@@ -91,14 +106,22 @@ impl ClientWriter<'_> {
         text: &[u8],
         body_len: u64,
     ) {
-        self.h2.send_whole_response(self.io, (key, stream), text, body_len);
+        if !key.is_socketless() {
+            return self.h2.send_whole_response(self.io, (key, stream), text, body_len);
+        }
+
+        let (head, body) = text.split_at(text.len() - body_len as usize);
+        self.h3.send_head(key, stream, head, false);
+        self.h3.send_data(key, stream, body, true);
     }
 
     /// Separates a stream from its exchange. A complete response is still sent, and an incomplete
     /// one is reset.
     #[inline]
     pub(super) fn detach_stream(&mut self, key: ConnKey, stream: StreamId) {
-        if let Some((codec, out)) = self.h2.writer(self.io, key, 0) {
+        if key.is_socketless() {
+            self.h3.detach(key, stream);
+        } else if let Some((codec, out)) = self.h2.writer(self.io, key, 0) {
             codec.detach(out, stream, ErrorCode::INTERNAL_ERROR);
         }
     }
@@ -110,6 +133,9 @@ impl ClientWriter<'_> {
                 if let Some(client) = self.h1.clients.get(key) {
                     client.write_data(self.io, data);
                 }
+            }
+            Downstream::Stream(key, stream) if key.is_socketless() => {
+                self.h3.send_data(key, stream, data.bytes, is_last)
             }
             Downstream::Stream(key, stream) => {
                 self.h2.send_data(self.io, (key, stream), data, is_last)
@@ -132,7 +158,9 @@ impl ClientWriter<'_> {
             Downstream::Stream(key, stream) => {
                 lines.clear();
                 http_codec::write::trailers(lines, trailers, hop_headers);
-                if let Some((codec, out)) = self.h2.writer(self.io, key, lines.len()) {
+                if key.is_socketless() {
+                    self.h3.send_end(key, stream, lines);
+                } else if let Some((codec, out)) = self.h2.writer(self.io, key, lines.len()) {
                     codec.send_end(out, stream, lines);
                 }
             }
@@ -156,27 +184,35 @@ impl ClientWriter<'_> {
 
     /// Lets a multiplexed client send more of its body.
     pub(super) fn grant_credit(&mut self, to: Downstream) {
-        if let Downstream::Stream(key, stream) = to {
-            self.h2.grant_credit(self.io, key, stream);
+        match to {
+            Downstream::Stream(key, stream) if key.is_socketless() => {
+                self.h3.grant_credit(key, stream)
+            }
+            Downstream::Stream(key, stream) => self.h2.grant_credit(self.io, key, stream),
+            _ => {}
         }
     }
 
     /// The number of response bytes that are buffered for a client and not yet sent.
     pub(super) fn unsent_bytes(&self, to: Downstream) -> usize {
-        Backlog::of_client(to, self.h1, self.h2, self.io).bytes
+        Backlog::of_client(to, self.h1, self.h2, self.h3, self.io).bytes
     }
 }
 
 impl HttpProxy {
     #[inline]
     pub(super) fn client_writer(&mut self) -> ClientWriter<'_> {
-        ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io }
+        ClientWriter { h1: &mut self.h1, h2: &mut self.h2, h3: &mut self.h3, io: &mut self.io }
     }
 
     /// Whether a client has so many streams that their backends may read only a little ahead.
     #[inline]
     pub(super) fn has_many_streams(&self, key: ConnKey) -> bool {
-        self.h2.has_many_streams(key)
+        if key.is_socketless() {
+            self.h3.open_streams(key) > MAX_READ_AHEAD_STREAMS
+        } else {
+            self.h2.has_many_streams(key)
+        }
     }
 
     /// Writes the backend's response head to the client, adding the header lines in `scratch.text`.
@@ -217,8 +253,12 @@ impl HttpProxy {
                 outgoing.clear();
                 http_codec::write::response(outgoing, bytes, head, fields, &rewrite);
 
-                let mut client =
-                    ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io };
+                let mut client = ClientWriter {
+                    h1: &mut self.h1,
+                    h2: &mut self.h2,
+                    h3: &mut self.h3,
+                    io: &mut self.io,
+                };
                 client.stream_head(key, stream, outgoing, is_last);
             }
             Downstream::Subrequest(parent) if !head.is_interim() => {
@@ -266,7 +306,8 @@ impl HttpProxy {
         if exchange.downstream == Downstream::CacheFill {
             return self.cache.fill_end(exchange);
         }
-        let mut client = ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io };
+        let mut client =
+            ClientWriter { h1: &mut self.h1, h2: &mut self.h2, h3: &mut self.h3, io: &mut self.io };
         client.end(exchange, trailers, &mut self.scratch.outgoing);
     }
 
@@ -277,7 +318,7 @@ impl HttpProxy {
         match exchange.stream() {
             Some(stream) => stream.backlog(),
             None if exchange.downstream == Downstream::CacheFill => exchange.fill_backlog(),
-            None => Backlog::of_client(exchange.downstream, &self.h1, &self.h2, &self.io),
+            None => Backlog::of_client(exchange.downstream, &self.h1, &self.h2, &self.h3, &self.io),
         }
     }
 
@@ -315,7 +356,11 @@ impl HttpProxy {
             Downstream::Stream(key, stream) => ClientStatus {
                 is_paused: exchange.request.is_credit_withheld,
                 is_half_closed: false,
-                is_blocked: self.h2.backlog(key, stream) > 0,
+                is_blocked: if key.is_socketless() {
+                    self.h3.backlog(key, stream) > 0
+                } else {
+                    self.h2.backlog(key, stream) > 0
+                },
                 last_read: self.now.mono,
             },
             Downstream::CacheFill => ClientStatus {

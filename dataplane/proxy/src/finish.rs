@@ -6,6 +6,8 @@ use driver::Driver;
 use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId};
+use super::filter::remove_lines;
+use super::h3::ALT_SVC;
 use crate::Context;
 
 impl HttpProxy {
@@ -20,6 +22,12 @@ impl HttpProxy {
         }
         if error == ProxyError::NotConfigured {
             self.served.get().report_no_routes();
+        }
+        if error == ProxyError::Misdirected
+            && let Some(exchange) = self.exchanges.get(id)
+        {
+            // The host may have client CAs of its own, and so cannot be reached over QUIC.
+            remove_lines(&mut exchange.response.extra_headers, 0, 0, |name| name == ALT_SVC);
         }
         self.exchanges.get(id).into_iter().for_each(|it| it.mark_unreached(error));
         self.recorder().note_error(id, error);
@@ -144,6 +152,7 @@ impl HttpProxy {
     pub fn abort_unfinished(&mut self, driver: &mut impl Driver, now: Now) {
         self.now = now;
         self.reset_cut_off_h1(driver);
+        self.close_h3_clients(driver);
         for id in self.exchanges.open_ids() {
             if self.exchanges.peek(id).is_some_and(|exchange| !exchange.is_health_check()) {
                 self.recorder().note_error(id, ProxyError::Draining);

@@ -2,7 +2,7 @@
 //!
 //! Each request is an exchange (`exchange`), which knows no HTTP version. `request` and
 //! `rule_phases` choose its backend, `response` passes the response back, and `finish` ends it. They reach the
-//! connections in `h1` and `h2` through `downstream` and `upstream`. One turn of the event loop:
+//! connections in `h1`, `h2` and `h3` through `downstream` and `upstream`. One turn of the event loop:
 //!
 //! ```text
 //! events of backends -> bytes of clients -> resumed requests -> timers -> one send per connection
@@ -41,6 +41,7 @@ mod finish;
 mod grpc;
 mod h1;
 mod h2;
+mod h3;
 mod holdings;
 mod input;
 mod matching;
@@ -159,6 +160,7 @@ pub struct HttpProxy {
     exchanges: Exchanges,
     h1: h1::Connections,
     h2: h2::Connections,
+    h3: h3::Connections,
     io: Io,
     backends: Backends,
     admission: Admission,
@@ -214,6 +216,7 @@ impl HttpProxy {
             exchanges: Exchanges::new(now.mono),
             h1: h1::Connections::default(),
             h2: h2::Connections::default(),
+            h3: h3::Connections::default(),
             io: Io::new(now.mono),
             backends: Backends::new(now.mono),
             admission: Admission { descriptors: setup.descriptors, ..Admission::default() },
@@ -320,6 +323,7 @@ impl HttpProxy {
             }
         }
         self.io.arrivals = arrivals;
+        self.serve_h3_clients(cx);
         self.admit_pending(cx);
         self.fire_timers(cx);
         if self.bodies.spools.has_work() {
@@ -351,6 +355,8 @@ impl HttpProxy {
 
     /// Hands each connection's new output to the kernel.
     fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.flush_h3_clients(cx);
+
         let mut dirty = self.io.dirty.begin_flush(cx.driver);
         for key in dirty.drain(..) {
             if self.h1.backends.has(key) {
@@ -374,6 +380,7 @@ impl HttpProxy {
         !self.io.dirty.is_empty()
             || !self.h1.resumed.is_empty()
             || !self.h2.resumed.is_empty()
+            || self.h3.is_busy()
             || self.streams.has_ready()
             || self.cache.is_busy()
             || self.bodies.has_ready()

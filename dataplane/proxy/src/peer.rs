@@ -31,7 +31,7 @@ pub(super) struct Peer {
     /// The rate limit bucket that the connection's last request used, cached to save the lookup
     /// when all its requests use the same one.
     pub(super) bucket: Cell<Option<KnownBucket>>,
-    tls: OnceCell<Box<Handshake>>,
+    tls: OnceCell<Rc<Handshake>>,
 }
 
 /// The results of the TLS handshake.
@@ -41,6 +41,17 @@ struct Handshake {
     has_certificate: bool,
     identities: Box<[Box<str>]>,
     client_auth: Option<Box<ClientAuth>>,
+    needs_tcp: bool,
+}
+
+/// The results of a QUIC handshake.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct QuicHandshake<'a> {
+    pub(super) server_name: Option<&'a str>,
+    /// The client's certificate as DER.
+    pub(super) certificate: Option<&'a [u8]>,
+    /// Whether the server name has client CAs of its own, which the handshake has not applied.
+    pub(super) needs_tcp: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -73,6 +84,43 @@ impl Peer {
         })
     }
 
+    /// The client of a QUIC connection whose handshake is complete.
+    pub(super) fn over_quic(
+        listener: u16,
+        ip: IpAddr,
+        is_trusted: bool,
+        handshake: QuicHandshake<'_>,
+    ) -> Rc<Self> {
+        let QuicHandshake { server_name, certificate, needs_tcp } = handshake;
+        let peer = Self::new(listener, ip, Scheme::Https, is_trusted, None);
+
+        peer.tls.get_or_init(|| {
+            Rc::new(Handshake {
+                server_name: server_name.map(Box::from),
+                has_certificate: certificate.is_some(),
+                identities: certificate.into_iter().flat_map(driver::tls::identities).collect(),
+                client_auth: None,
+                needs_tcp,
+            })
+        });
+        peer
+    }
+
+    /// The same client, after its QUIC connection has migrated to `ip`.
+    pub(super) fn moved_to(&self, ip: IpAddr, is_trusted: bool) -> Rc<Self> {
+        let peer = Self::new(self.listener, ip, self.scheme, is_trusted, self.direction);
+        if let Some(handshake) = self.tls.get() {
+            peer.tls.get_or_init(|| handshake.clone());
+        }
+        peer
+    }
+
+    /// Whether the client has used QUIC for a server name that has client CAs of its own.
+    #[inline]
+    pub(super) fn needs_tcp(&self) -> bool {
+        self.tls.get().is_some_and(|handshake| handshake.needs_tcp)
+    }
+
     /// A placeholder peer for requests that the proxy makes itself.
     pub(super) fn none() -> Rc<Self> {
         Self::new(u16::MAX, Ipv4Addr::UNSPECIFIED.into(), Scheme::Http, false, None)
@@ -83,11 +131,12 @@ impl Peer {
         self.tls.get_or_init(|| {
             let identities = driver.certificate(key).into_iter().flat_map(driver::tls::identities);
             let client_auth = |id| Box::new(ClientAuth::new(id, driver.certificate(key)));
-            Box::new(Handshake {
+            Rc::new(Handshake {
                 server_name: driver.server_name(key).map(Box::from),
                 has_certificate: driver.certificate(key).is_some(),
                 identities: identities.collect(),
                 client_auth: driver.client_auth_id(key).map(client_auth),
+                needs_tcp: false,
             })
         });
     }

@@ -175,6 +175,9 @@ impl HttpProxy {
                     client.response.keep_alive = false;
                 }
             }
+            Some(Downstream::Stream(key, _)) if key.is_socketless() => {
+                self.h3.shut_down(key, self.now.mono)
+            }
             Some(Downstream::Stream(key, _)) => self.shut_down_h2_client(key),
             _ => {}
         }

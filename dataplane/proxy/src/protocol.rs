@@ -56,6 +56,7 @@ impl HttpProxy {
     /// Does the work of an event loop iteration, after all its events have been handled.
     #[inline]
     pub fn run_turn<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
+        self.serve_quic(cx, clients);
         self.turn(cx);
         self.report_departures(clients);
         self.limit_checks.releases.submit(cx.limiter);
@@ -77,11 +78,13 @@ impl HttpProxy {
         self.end_keep_alive(cx, clients);
     }
 
-    /// Sends GOAWAY to HTTP/2 clients. HTTP/1 clients get `Connection: close` with their next response.
+    /// Sends GOAWAY to HTTP/2 and HTTP/3 clients. HTTP/1 clients get `Connection: close` with their
+    /// next response.
     pub fn end_keep_alive<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
         self.draining = true;
         self.close_finished_backends(cx);
         self.shut_down_h2_clients();
+        self.h3.shut_down_all(self.now.mono);
         // The shard may sleep after this call, so GOAWAY cannot wait for the next turn.
         self.flush(cx);
         self.report_departures(clients);

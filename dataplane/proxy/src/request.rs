@@ -13,6 +13,7 @@ use super::buffering::BodyBuffers;
 use super::downstream::ClientWriter;
 use super::error::ProxyError;
 use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo, Wait};
+use super::h3::write_alt_svc;
 use super::input::{BodyData, Located};
 use super::observe::request_id;
 use super::peer::Peer;
@@ -79,6 +80,12 @@ impl HttpProxy {
             && let Some(ip) = self.served.get().trusted().client(bytes, fields)
         {
             (exchange.client_ip, exchange.client_address) = (ip, Address::of(ip));
+        }
+        if self.served.get().has_quic(exchange.peer.listener)
+            && head.version != Version::Http3
+            && exchange.peer.client_auth().is_none()
+        {
+            write_alt_svc(&mut exchange.response.extra_headers, bytes, head);
         }
         self.recorder().begin(id, bytes, head);
         id
@@ -191,7 +198,12 @@ impl HttpProxy {
         exchange.routing.held_head.extend_from_slice(head);
         exchange.routing.wait = Some(wait);
         if exchange.is_buffering() {
-            let mut client = ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io };
+            let mut client = ClientWriter {
+                h1: &mut self.h1,
+                h2: &mut self.h2,
+                h3: &mut self.h3,
+                io: &mut self.io,
+            };
             BodyBuffers::request_body(exchange, &mut client);
         }
         self.arm_exchange(id);

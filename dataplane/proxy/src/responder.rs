@@ -41,7 +41,12 @@ impl HttpProxy {
         Some(Responder {
             id,
             exchange: self.exchanges.get(id)?,
-            client: ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io },
+            client: ClientWriter {
+                h1: &mut self.h1,
+                h2: &mut self.h2,
+                h3: &mut self.h3,
+                io: &mut self.io,
+            },
             streams: &mut self.streams,
             services: &mut self.filters.services,
             cache: &mut self.cache,

@@ -46,12 +46,19 @@ impl HttpProxy {
             Ok(head) => RequestHead { version: request.version, ..head },
             Err(error) => return self.reject_stream_request(&request, text, error),
         };
-        self.stats.http2_requests.add(1);
+        match request.version {
+            Version::Http3 => self.stats.http3_requests.add(1),
+            _ => self.stats.http2_requests.add(1),
+        }
 
+        let needs_tcp = request.peer.needs_tcp();
         let downstream = Downstream::Stream(request.key, request.stream);
         let id = self.open_exchange((downstream, request.peer), text, &head, request.is_complete);
         self.client_writer().attach(downstream, id);
 
+        if needs_tcp {
+            return self.respond_with_error(id, ProxyError::Misdirected);
+        }
         self.route_request(cx, id, Located::Memory(text), &head, Resume::Start);
     }
 

@@ -136,6 +136,8 @@ impl HttpProxy {
                 if backend.timer.has_expired(&mut self.io.wheel, key, now) {
                     self.h1_backend_due(cx, key);
                 }
+            } else if key.is_socketless() {
+                self.h3_timer_fired(cx, key);
             } else {
                 self.h2_timer_fired(cx, key);
             }
@@ -193,7 +195,8 @@ impl HttpProxy {
         exchange.restart_body_check(now);
         exchange.await_client(now);
 
-        let mut client = ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io };
+        let mut client =
+            ClientWriter { h1: &mut self.h1, h2: &mut self.h2, h3: &mut self.h3, io: &mut self.io };
         client.write_continue(exchange.downstream);
     }
 
@@ -325,7 +328,7 @@ impl HttpProxy {
         }
         if owes_body {
             let connection = match exchange.downstream {
-                Downstream::Stream(key, _) => self.h2.uploads(key),
+                Downstream::Stream(key, _) => self.h2.uploads(key).or_else(|| self.h3.uploads(key)),
                 _ => None,
             };
             let is_slow = match self.settings.body_timeout {

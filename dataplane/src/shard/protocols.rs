@@ -218,6 +218,11 @@ impl Protocols {
         }
     }
 
+    /// Tells the HTTP proxy, which has all UDP sockets, that one is readable.
+    pub(super) fn datagrams_arrived(&mut self, socket: driver::DatagramId) {
+        with(&mut self.http, (), |http| http.datagrams_arrived(socket));
+    }
+
     /// Dispatches an event to the connection's protocol.
     pub(super) fn event<D: Driver>(
         &mut self,

@@ -85,6 +85,7 @@ impl<D: Driver> EventLoop<D> {
             match event {
                 event if cx.departures.concern(&event) => cx.continue_departure(event),
                 Event::Received(conn, buffer) => protocols.received(&mut cx, conn, buffer)?,
+                Event::Datagrams(socket) => protocols.datagrams_arrived(socket),
                 Event::Accepted(listener, socket) => acceptor.arrived(listener, socket),
                 Event::AcceptFailed(error) => acceptor.failed(&mut cx, protocols, &error),
                 event => {

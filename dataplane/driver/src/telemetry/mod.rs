@@ -219,6 +219,14 @@ counts! {
     counter http2_requests ["http2_requests"]: "Requests of HTTP/2 clients.";
     counter http2_errors ["http2_closed_connections", "cause" = "protocol_error"]: "HTTP/2 connections that the node closed with an error, by cause.";
     counter http2_limits ["http2_closed_connections", "cause" = "limit"]: "HTTP/2 connections that the node closed with an error, by cause.";
+    counter http3_requests ["http3_requests"]: "Requests of HTTP/3 clients.";
+    counter http3_connections ["http3_handshakes", "outcome" = "completed"]: "QUIC handshakes, by outcome. With `retry`, the client was asked to prove its address first.";
+    counter http3_failed_handshakes ["http3_handshakes", "outcome" = "failed"]: "QUIC handshakes, by outcome. With `retry`, the client was asked to prove its address first.";
+    counter http3_retries ["http3_handshakes", "outcome" = "retry"]: "QUIC handshakes, by outcome. With `retry`, the client was asked to prove its address first.";
+    counter http3_errors ["http3_closed_connections", "cause" = "protocol_error"]: "HTTP/3 connections that the node closed with an error, by cause.";
+    counter http3_limits ["http3_closed_connections", "cause" = "limit"]: "HTTP/3 connections that the node closed with an error, by cause.";
+    counter http3_dropped_datagrams ["http3_dropped_datagrams"]: "Received UDP datagrams that belong to no QUIC connection and begin none.";
+    counter http3_failed_sends ["http3_failed_sends"]: "Sends of UDP datagrams that the kernel refused, because its buffer was full or they exceeded the MTU.";
     counter mirrors_sent ["http_mirrored_requests", "outcome" = "sent"]: "Copies of requests for a RequestMirror filter, by outcome.";
     counter mirrors_dropped ["http_mirrored_requests", "outcome" = "dropped"]: "Copies of requests for a RequestMirror filter, by outcome.";
     counter compressed ["http_compressed_responses", "outcome" = "compressed"]: "Responses that a Compression filter has selected, by outcome. They are skipped while all encoders of the shard are in use.";

@@ -78,6 +78,20 @@ impl ServerConfigs {
         self.client_auth_id
     }
 
+    /// Whether a server name, in lowercase, has client CAs of its own.
+    pub fn has_own_client_auth(&self, name: Option<&str>) -> bool {
+        self.for_server_name(name).client_auth_id.is_some()
+    }
+
+    /// The listener's settings for QUIC, with the ALPN protocol `protocol` and without 0-RTT. QUIC
+    /// needs them before the ClientHello, so they cannot depend on it.
+    pub fn for_quic(&self, protocol: &[u8]) -> ServerConfig {
+        let mut config = ServerConfig::clone(&self.quick);
+        config.alpn_protocols = vec![protocol.to_vec()];
+        config.max_early_data_size = 0;
+        config
+    }
+
     /// Uses the same settings for all clients.
     pub(crate) fn single(config: Arc<ServerConfig>) -> Self {
         Self {

@@ -330,6 +330,7 @@ impl EndpointRegistry {
             ports,
             sockets,
             uses_tls: Vec::new(),
+            quic: Vec::new(),
             roles: listeners.iter().map(|port| inputs.mesh.roles.get(&(*port)?).cloned()).collect(),
             trusted: inputs.trusted.clone(),
             acme: inputs.acme.clone(),

@@ -142,7 +142,9 @@ impl HttpProxy {
         target: &Target,
     ) -> Option<ConnKey> {
         let reuse = self.exchanges.peek(id)?.attempt.reuse;
-        let is_open = |client: &ConnKey| self.h1.clients.has(*client) || self.h2.has(*client);
+        let is_open = |client: &ConnKey| {
+            self.h1.clients.has(*client) || self.h2.has(*client) || self.h3.is_open(*client)
+        };
         let client = self.exchanges.client_of(id).filter(is_open)?;
         let endpoint = self.served.get().find(target)?.shared.clone();
 

@@ -44,7 +44,7 @@ use super::spool::SpooledUpload;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Downstream {
     Http1(ConnKey),
-    /// One stream of a multiplexed client connection.
+    /// One stream of a multiplexed client connection: HTTP/3 if the key is socketless, else HTTP/2.
     Stream(ConnKey, StreamId),
     HealthCheck(CheckKind),
     /// The copy of a mirrored request. Its response is dropped.

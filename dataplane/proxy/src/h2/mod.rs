@@ -32,9 +32,9 @@ pub(super) const MAX_STREAM_BACKLOG: usize = 32 << 10;
 const FRAMING_BYTES: usize = 128;
 /// Bytes of output that are sent without waiting for the end of the event loop iteration.
 const EARLY_SEND_BYTES: usize = 48 << 10;
-/// Number of open streams of an HTTP/2 client above which the HTTP/1 backends that serve it are
+/// Number of open streams of a client above which the HTTP/1 backends that serve it are
 /// read one buffer at a time, to bound memory.
-const MAX_READ_AHEAD_STREAMS: usize = 24;
+pub(super) const MAX_READ_AHEAD_STREAMS: usize = 24;
 
 type Codec = h2::Connection<ExchangeId>;
 

@@ -1,0 +1,286 @@
+//! Opens and closes a shard's QUIC endpoints, reads their datagrams and admits new clients.
+
+use std::sync::Arc;
+
+use base::time::Nanos;
+use bytes::BytesMut;
+use driver::tls::TlsProfile;
+use driver::{ClientCounts, ConnKey, DatagramId, DatagramPath, Driver, Owner};
+use quinn_proto::DatagramEvent;
+
+use super::connection::{Conn, Home, Stage};
+use super::endpoint::{Applicant, Endpoint};
+use super::path::AmplificationLimit;
+use super::{Connections, LOG_TARGET};
+use crate::error::ProxyError;
+use crate::{Context, HttpProxy};
+
+/// Handshakes that an endpoint begins in one event loop iteration. Each takes about 100 us.
+const HANDSHAKES_PER_TURN: usize = 4;
+/// Open handshakes of a shard from which a client must first prove its address with a Retry.
+const RETRY_FROM_HANDSHAKES: usize = 256;
+/// Open handshakes of a shard from which even such clients are refused.
+const MAX_HANDSHAKES: usize = 2_048;
+
+impl Connections {
+    fn endpoint(&mut self, index: usize) -> Option<&mut Endpoint> {
+        self.endpoints.get_mut(index)?.as_mut()
+    }
+
+    /// Begins the graceful shutdown of a connection, if it is open.
+    pub(crate) fn shut_down(&mut self, key: ConnKey, now: Nanos) {
+        if let Some(conn) = self.activate(key) {
+            conn.announce_shutdown(now);
+        }
+    }
+
+    /// Begins the graceful shutdown of all connections.
+    pub(crate) fn shut_down_all(&mut self, now: Nanos) {
+        let open = self.table.iter().filter(|conn| conn.stage == Stage::Open);
+        for key in open.map(|conn| conn.key).collect::<Vec<_>>() {
+            self.shut_down(key, now);
+        }
+    }
+}
+
+impl HttpProxy {
+    /// Notes that datagrams wait at a socket. They are read in this event loop iteration.
+    pub fn datagrams_arrived(&mut self, socket: DatagramId) {
+        for endpoint in self.h3.endpoints.iter_mut().flatten() {
+            endpoint.is_readable |= endpoint.socket == Some(socket);
+        }
+        self.h3.has_endpoint_work = true;
+    }
+
+    /// Passes received datagrams to QUIC, and begins some handshakes.
+    #[inline]
+    pub(crate) fn serve_quic<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        clients: &ClientCounts,
+    ) {
+        if self.is_config_new {
+            self.follow_quic_ports(cx);
+        }
+        if !std::mem::take(&mut self.h3.has_endpoint_work) {
+            return;
+        }
+
+        for index in 0..self.h3.endpoints.len() {
+            self.read_datagrams(cx, index);
+            self.accept_applicants(cx, clients, index);
+
+            if let Some(mut endpoint) = self.h3.endpoints[index].take_if(|it| it.is_finished()) {
+                endpoint.close_socket(cx.driver);
+            }
+        }
+    }
+
+    /// Opens an endpoint for each new port of the configuration, and drains those that it has lost.
+    #[cold]
+    fn follow_quic_ports<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let served = self.served.get();
+        let endpoints = &mut self.h3.endpoints;
+        endpoints.iter_mut().flatten().for_each(|endpoint| endpoint.is_configured = false);
+
+        for (listener, port) in served.quic_ports() {
+            let mut open = endpoints.iter_mut().flatten();
+            if let Some(endpoint) = open.find(|endpoint| Arc::ptr_eq(&endpoint.port, port)) {
+                endpoint.is_configured = true;
+                continue;
+            }
+
+            match Endpoint::open(cx.driver, port, listener, cx.shard.0.into()) {
+                Ok(endpoint) => match endpoints.iter().position(Option::is_none) {
+                    Some(free) => endpoints[free] = endpoint,
+                    None => endpoints.push(endpoint),
+                },
+                Err(error) => tracing::error!(target: LOG_TARGET, %error, "cannot serve HTTP/3"),
+            }
+        }
+
+        let removed = endpoints.iter().flatten().filter(|endpoint| !endpoint.is_configured);
+        for key in removed.flat_map(Endpoint::connections).collect::<Vec<_>>() {
+            self.h3.shut_down(key, self.now.mono);
+        }
+        self.h3.has_endpoint_work = true;
+    }
+
+    fn read_datagrams<D: Driver>(&mut self, cx: &mut Context<'_, D>, index: usize) {
+        let Some(endpoint) = self.h3.endpoint(index) else { return };
+        let is_readable = std::mem::take(&mut endpoint.is_readable);
+        let Some(socket) = endpoint.socket.filter(|_| is_readable) else { return };
+
+        if self.draining && endpoint.port.is_displaced() {
+            return self.yield_socket(cx, index);
+        }
+        if let Some(tls) = cx.registry.tls_configs(TlsProfile::Listener(endpoint.listener)) {
+            endpoint.configure(tls, self.settings.idle_timeout);
+        }
+
+        let mut batch = std::mem::take(&mut self.h3.batch);
+        cx.driver.receive_datagrams(socket, &mut batch);
+        for (path, datagram) in batch.iter() {
+            self.read_datagram(cx, index, path, datagram);
+        }
+        self.h3.batch = batch;
+    }
+
+    fn read_datagram<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        index: usize,
+        path: DatagramPath,
+        datagram: &[u8],
+    ) {
+        let Connections { endpoints, buffer, clock, handshakes, .. } = &mut self.h3;
+        let Some(endpoint) = &mut endpoints[index] else { return };
+        self.stats.received_bytes.add(datagram.len() as u64);
+
+        // Stream data keeps its datagram alive, so each gets an allocation of its own size.
+        let bytes = BytesMut::from(datagram);
+        let now = clock.instant(self.now.mono);
+        buffer.clear();
+
+        match endpoint.quic.handle(now, path.remote, path.local, None, bytes, buffer) {
+            Some(DatagramEvent::ConnectionEvent(handle, event)) => {
+                let Some(key) = endpoint.key_of(handle) else { return };
+                let Some(conn) = self.h3.activate(key) else { return };
+
+                conn.amplification.take_if(|limit| limit.is_lifted_by(datagram));
+                conn.timers.last_received = self.now.mono;
+                conn.quic.handle_event(event);
+            }
+            Some(DatagramEvent::NewConnection(incoming)) => {
+                let is_flooded = *handshakes + endpoint.waiting.len() >= RETRY_FROM_HANDSHAKES;
+                if !is_flooded || incoming.remote_address_validated() {
+                    let applicant = Applicant { incoming, received_bytes: datagram.len() };
+                    return endpoint.waiting.push_back(applicant);
+                }
+
+                self.stats.http3_retries.add(1);
+                match endpoint.quic.retry(incoming, buffer) {
+                    Ok(transmit) => endpoint.send(cx.driver, &transmit, buffer, &self.stats),
+                    Err(error) => endpoint.quic.ignore(error.into_incoming()),
+                }
+            }
+            Some(DatagramEvent::Response(transmit)) => {
+                self.stats.http3_dropped_datagrams.add(1);
+                endpoint.send(cx.driver, &transmit, buffer, &self.stats);
+            }
+            // It may be the second half of a waiting client's first message, which QUIC keeps.
+            None if endpoint.is_awaiting(path.remote) => {}
+            None => self.stats.http3_dropped_datagrams.add(1),
+        }
+    }
+
+    fn accept_applicants<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        clients: &ClientCounts,
+        index: usize,
+    ) {
+        for _ in 0..HANDSHAKES_PER_TURN {
+            let Some(endpoint) = self.h3.endpoint(index) else { return };
+            let Some(applicant) = endpoint.waiting.pop_front() else { return };
+
+            if self.draining && endpoint.port.has_successor() {
+                // The client repeats its packet, which then reaches the new process.
+                endpoint.quic.ignore(applicant.incoming);
+                continue;
+            }
+
+            let is_closing = self.draining || !endpoint.is_configured;
+            let max_clients = self.admission.max_clients(clients.others(Owner::Http));
+            if is_closing {
+                self.refuse(cx, index, applicant, ProxyError::Draining);
+            } else if self.h3.handshakes >= MAX_HANDSHAKES
+                || clients.of(Owner::Http).admit(max_clients).is_none()
+            {
+                self.refuse(cx, index, applicant, ProxyError::TooManyClients);
+            } else if self.begin_handshake(cx, index, applicant).is_none() {
+                self.stats.http3_failed_handshakes.add(1);
+                clients.of(Owner::Http).leave();
+            }
+        }
+        self.h3.has_endpoint_work = true;
+    }
+
+    fn refuse<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        index: usize,
+        applicant: Applicant,
+        error: ProxyError,
+    ) {
+        let Connections { endpoints, buffer, .. } = &mut self.h3;
+        let Some(endpoint) = &mut endpoints[index] else { return };
+        self.observers.errors.add(error);
+
+        buffer.clear();
+        let transmit = endpoint.quic.refuse(applicant.incoming, buffer);
+        endpoint.send(cx.driver, &transmit, buffer, &self.stats);
+    }
+
+    fn begin_handshake<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        index: usize,
+        applicant: Applicant,
+    ) -> Option<()> {
+        let Applicant { incoming, received_bytes } = applicant;
+        let amplification = (!incoming.remote_address_validated())
+            .then(|| AmplificationLimit::new(*incoming.orig_dst_cid(), received_bytes));
+
+        let Connections { endpoints, buffer, clock, .. } = &mut self.h3;
+        let endpoint = endpoints[index].as_mut()?;
+        buffer.clear();
+
+        let (handle, quic) = match endpoint.quic.accept(
+            incoming,
+            clock.instant(self.now.mono),
+            buffer,
+            None,
+        ) {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                tracing::debug!(target: LOG_TARGET, "a QUIC handshake has failed: {}", error.cause);
+                endpoint.send(cx.driver, &error.response?, buffer, &self.stats);
+                return None;
+            }
+        };
+
+        let key = self.h3.next_key();
+        self.h3.endpoint(index)?.add_connection(handle, key);
+
+        let mut conn =
+            Box::new(Conn::new(key, Home { endpoint: index, handle }, quic, self.now.mono));
+        conn.amplification = amplification;
+        self.h3.table.put(conn);
+        self.h3.activate(key);
+
+        self.h3.handshakes += 1;
+        self.stats.connections.set(self.stats.connections.get() + 1);
+        Some(())
+    }
+
+    /// Ends the connections of an endpoint whose socket a further upgrade has given to a new process.
+    #[cold]
+    fn yield_socket<D: Driver>(&mut self, cx: &mut Context<'_, D>, index: usize) {
+        let Some(endpoint) = self.h3.endpoint(index) else { return };
+
+        for key in endpoint.connections().collect::<Vec<_>>() {
+            self.h3.close_at_once(cx.driver, key, self.now.mono, &self.stats);
+        }
+        if let Some(endpoint) = self.h3.endpoint(index) {
+            endpoint.close_socket(cx.driver);
+        }
+    }
+
+    /// Tells all clients that the process ends. Unlike with TCP, the kernel would not.
+    pub(crate) fn close_h3_clients(&mut self, driver: &mut impl Driver) {
+        for key in self.h3.table.iter().map(|conn| conn.key).collect::<Vec<_>>() {
+            self.h3.close_at_once(driver, key, self.now.mono, &self.stats);
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! HTTP/3 connections of clients. QUIC is `quinn_proto`, and the framing is `http_codec::h3`.
+//!
+//! ```text
+//! listen: datagrams -> QUIC -> receive: streams -> exchanges -> send: frames -> flush: datagrams
+//! ```
+//!
+//! A stream is read only while its exchange has room, which is all the flow control there is. The
+//! connections have no socket of their own, so their keys are [`ConnKey::is_socketless`].
+
+mod alt_svc;
+mod connection;
+mod endpoint;
+mod flush;
+mod listen;
+mod path;
+mod receive;
+mod send;
+mod stream;
+
+use driver::conn::Table;
+use driver::quic::Clock;
+use driver::{ConnKey, DatagramBatch};
+use http_codec::h3::ErrorCode;
+use quinn_proto::VarInt;
+
+pub(crate) use alt_svc::{ALT_SVC, write_alt_svc};
+use connection::Conn;
+use endpoint::Endpoint;
+
+const LOG_TARGET: &str = "dataplane::proxy::http3";
+
+/// All QUIC endpoints and HTTP/3 connections of a shard.
+#[derive(Default)]
+pub(crate) struct Connections {
+    endpoints: Vec<Option<Endpoint>>,
+    table: Table<Conn>,
+    /// The keys of closed connections, whose indexes can be reused.
+    free_keys: Vec<ConnKey>,
+    /// Number of indexes that have been given out.
+    indexes: u32,
+    /// Connections that have input to read or output to send.
+    active: Vec<ConnKey>,
+    /// Number of connections whose handshake is in progress.
+    handshakes: usize,
+    /// Whether an endpoint has datagrams to read or clients to accept, or may have to be closed.
+    has_endpoint_work: bool,
+    clock: Clock,
+    batch: DatagramBatch,
+    /// Scratch buffer for outgoing datagrams, and for the bytes of a stream that are being parsed.
+    buffer: Vec<u8>,
+}
+
+impl Connections {
+    /// Whether there is work that needs no further event.
+    #[inline]
+    pub(crate) fn is_busy(&self) -> bool {
+        self.has_endpoint_work || !self.active.is_empty()
+    }
+
+    /// Whether a connection exists and can still carry requests.
+    pub(crate) fn is_open(&self, key: ConnKey) -> bool {
+        self.table.peek(key).is_some_and(|conn| !conn.quic.is_closed())
+    }
+
+    /// A connection, which is served and flushed in this event loop iteration or the next.
+    #[inline]
+    fn activate(&mut self, key: ConnKey) -> Option<&mut Conn> {
+        let conn = self.table.get(key)?;
+        if !std::mem::replace(&mut conn.is_active, true) {
+            self.active.push(key);
+        }
+        Some(conn)
+    }
+
+    fn next_key(&mut self) -> ConnKey {
+        if let Some(key) = self.free_keys.pop() {
+            return ConnKey { generation: key.generation.wrapping_add(1), ..key };
+        }
+
+        let index = ConnKey::FIRST_SOCKETLESS + self.indexes;
+        self.indexes += 1;
+        ConnKey { index, generation: 0 }
+    }
+}
+
+fn wire_code(code: ErrorCode) -> VarInt {
+    VarInt::from_u32(code.0)
+}

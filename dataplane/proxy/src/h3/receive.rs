@@ -1,0 +1,367 @@
+//! Reads the streams of HTTP/3 clients, and turns them into exchanges.
+
+use driver::{ConnKey, Driver};
+use http_codec::Version;
+use http_codec::h2::{HeadText, StreamId};
+use http_codec::h3::{self, ConnectionError, ErrorCode, Event, Interest, StreamInput};
+use quinn_proto::crypto::rustls::HandshakeData;
+use quinn_proto::{Dir, ReadError, StreamEvent};
+use rustls::pki_types::CertificateDer;
+
+use super::connection::{Conn, Stage};
+use super::stream::{Stream, quic_id, stream_id};
+use super::{LOG_TARGET, wire_code};
+use crate::error::ProxyError;
+use crate::peer::{Peer, QuicHandshake};
+use crate::stream_requests::StreamRequest;
+use crate::{Context, HttpProxy};
+
+/// Bytes that are read from a stream at a time.
+const READ_BYTES: usize = 32 << 10;
+/// Bytes of requests that are read from a connection in one event loop iteration.
+const BYTES_PER_TURN: usize = 128 << 10;
+/// Requests after which a connection is closed, so that 32 bits can number its streams.
+const MAX_REQUESTS: u32 = 1 << 30;
+
+/// Why reading from a stream has stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ReadEnd {
+    /// More bytes may be waiting.
+    Limit,
+    Blocked,
+    Finished,
+    Reset,
+    /// We have read the stream's end before, or have stopped it.
+    Closed,
+}
+
+impl Conn {
+    /// Replaces the contents of `buffer` with the next bytes of a stream.
+    fn read(&mut self, id: quinn_proto::StreamId, buffer: &mut Vec<u8>) -> ReadEnd {
+        buffer.clear();
+
+        let mut stream = self.quic.recv_stream(id);
+        let Ok(mut chunks) = stream.read(true) else { return ReadEnd::Closed };
+
+        // Dropping `chunks` gives the client new window.
+        while buffer.len() < READ_BYTES {
+            match chunks.next(READ_BYTES - buffer.len()) {
+                Ok(Some(chunk)) => buffer.extend_from_slice(&chunk.bytes),
+                Ok(None) => return ReadEnd::Finished,
+                Err(ReadError::Blocked) => return ReadEnd::Blocked,
+                Err(ReadError::Reset(_)) => return ReadEnd::Reset,
+            }
+        }
+        ReadEnd::Limit
+    }
+
+    fn read_unidirectional_streams(&mut self, buffer: &mut Vec<u8>) -> Result<(), ConnectionError> {
+        while let Some(id) = self.control.readable.pop() {
+            let end = self.read(id, buffer);
+            if end == ReadEnd::Closed {
+                continue;
+            }
+
+            let is_last = matches!(end, ReadEnd::Finished | ReadEnd::Reset);
+            let input = StreamInput { bytes: &buffer[..], is_last };
+            match self.control.reader.read(id.into(), input, &mut self.budget)? {
+                // The budget ends this loop.
+                Interest::Read if end == ReadEnd::Limit => self.control.readable.push(id),
+                Interest::Read => {}
+                Interest::Stop => {
+                    let code = wire_code(ErrorCode::STREAM_CREATION_ERROR);
+                    let _ = self.quic.recv_stream(id).stop(code);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl HttpProxy {
+    /// Handles what the active connections have received.
+    #[inline]
+    pub(crate) fn serve_h3_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for index in 0..self.h3.active.len() {
+            let key = self.h3.active[index];
+
+            let mut buffer = std::mem::take(&mut self.h3.buffer);
+            let mut head = std::mem::take(&mut self.scratch.incoming);
+            let result = self.serve_h3_client(cx, key, &mut buffer, &mut head);
+            self.h3.buffer = buffer;
+            self.scratch.incoming = head;
+
+            if let Err(error) = result {
+                self.fail_h3(key, error);
+            }
+        }
+    }
+
+    fn serve_h3_client<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        buffer: &mut Vec<u8>,
+        head: &mut HeadText,
+    ) -> Result<(), ConnectionError> {
+        while let Some(conn) = self.h3.table.get(key)
+            && let Some(event) = conn.quic.poll()
+        {
+            conn.budget.advance(self.now.mono);
+            match event {
+                quinn_proto::Event::Connected => self.h3_connected(key),
+                quinn_proto::Event::Stream(event) => self.h3_stream_event(cx, key, event)?,
+                quinn_proto::Event::ConnectionLost { reason } => {
+                    tracing::debug!(target: LOG_TARGET, "a QUIC connection has ended: {reason}");
+                }
+                _ => {}
+            }
+        }
+
+        let Some(conn) = self.h3.table.get(key).filter(|conn| !conn.quic.is_closed()) else {
+            return Ok(());
+        };
+        conn.read_unidirectional_streams(buffer)?;
+
+        // Queued frames take the room that acknowledgements have made before new responses can.
+        let mut drained = Vec::new();
+        conn.pump(self.now.mono, &mut drained);
+        for exchange in drained {
+            self.resume_upstream(cx, exchange, 0);
+        }
+
+        let mut read_bytes = 0;
+        while read_bytes < BYTES_PER_TURN
+            && let Some(id) = self.h3.table.get(key).and_then(|it| it.streams.readable.pop_front())
+        {
+            buffer.clear();
+            self.read_request(cx, key, id, buffer, head)?;
+            read_bytes += buffer.len();
+        }
+        Ok(())
+    }
+
+    fn h3_connected(&mut self, key: ConnKey) {
+        let Some(conn) = self.h3.table.get(key).filter(|it| it.stage == Stage::Handshake) else {
+            return;
+        };
+        let Some(endpoint) = &self.h3.endpoints[conn.home.endpoint] else { return };
+
+        let session = conn.quic.crypto_session();
+        let data = session.handshake_data().and_then(|it| it.downcast::<HandshakeData>().ok());
+        let server_name = data.and_then(|data| data.server_name);
+        let chain = session.peer_identity();
+        let chain = chain.and_then(|it| it.downcast::<Vec<CertificateDer<'static>>>().ok());
+
+        let handshake = QuicHandshake {
+            server_name: server_name.as_deref(),
+            certificate: chain.as_ref().and_then(|chain| chain.first()).map(|der| &der[..]),
+            needs_tcp: endpoint.needs_tcp(server_name.as_deref()),
+        };
+        let ip = conn.handshake_ip.to_canonical();
+        let is_trusted = self.served.get().trusted().has(ip);
+        conn.peer = Some(Peer::over_quic(endpoint.listener, ip, is_trusted, handshake));
+        conn.amplification = None;
+
+        h3::write::control_stream(&mut conn.control.unsent, self.limits.head_bytes);
+        conn.enter(Stage::Open, self.now.mono);
+        if self.draining || !endpoint.is_configured {
+            conn.announce_shutdown(self.now.mono);
+        }
+
+        self.h3.handshakes -= 1;
+        self.stats.http3_connections.add(1);
+    }
+
+    fn h3_stream_event<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        event: StreamEvent,
+    ) -> Result<(), ConnectionError> {
+        let Some(conn) = self.h3.table.get(key) else { return Ok(()) };
+
+        match event {
+            StreamEvent::Opened { dir: Dir::Uni } => {
+                while let Some(id) = conn.quic.streams().accept(Dir::Uni) {
+                    conn.control.readable.push(id);
+                }
+            }
+            StreamEvent::Opened { dir: Dir::Bi } => self.accept_h3_streams(key)?,
+            StreamEvent::Readable { id } if id.dir() == Dir::Uni => conn.control.readable.push(id),
+            StreamEvent::Readable { id } => {
+                let Some(stream) = conn.streams.get(stream_id(id)) else { return Ok(()) };
+                stream.has_input = true;
+
+                // A stream without credit is not read, but its reset must not wait.
+                if stream.credit == 0
+                    && matches!(conn.quic.recv_stream(id).received_reset(), Ok(Some(_)))
+                {
+                    return self.h3_stream_cancelled(cx, key, stream_id(id));
+                }
+                conn.streams.list_if_readable(stream_id(id));
+            }
+            StreamEvent::Stopped { id, .. } if id.dir() == Dir::Uni => {
+                return Err(ConnectionError::ClosedCriticalStream);
+            }
+            StreamEvent::Stopped { id, .. } => self.h3_stream_cancelled(cx, key, stream_id(id))?,
+            StreamEvent::Writable { .. }
+            | StreamEvent::Finished { .. }
+            | StreamEvent::Available { .. } => {}
+        }
+        Ok(())
+    }
+
+    fn accept_h3_streams(&mut self, key: ConnKey) -> Result<(), ConnectionError> {
+        let Some(conn) = self.h3.table.get(key) else { return Ok(()) };
+
+        while let Some(id) = conn.quic.streams().accept(Dir::Bi).map(stream_id) {
+            if conn.stage == Stage::Exhausted {
+                conn.reset_stream(id, ErrorCode::REQUEST_REJECTED);
+                conn.budget.charge_reset()?;
+                continue;
+            }
+
+            // As with HTTP/2, a head that is only somewhat too long gets 431.
+            let mut stream = Stream::new(id, 2 * self.limits.head_bytes, self.now.mono);
+            stream.has_input = true;
+            conn.streams.open.push(stream);
+            conn.streams.next = id.0 + 1;
+            conn.streams.list_if_readable(id);
+            conn.timers.idle_since = None;
+
+            if conn.streams.next >= MAX_REQUESTS {
+                conn.exhaust(self.now.mono);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads one portion of a request, and passes its parts to the exchange.
+    fn read_request<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        id: StreamId,
+        buffer: &mut Vec<u8>,
+        head: &mut HeadText,
+    ) -> Result<(), ConnectionError> {
+        let Some(conn) = self.h3.table.get(key) else { return Ok(()) };
+        let Some(position) = conn.streams.position(id) else { return Ok(()) };
+
+        let end = conn.read(quic_id(id), buffer);
+        if end == ReadEnd::Reset {
+            return self.h3_stream_cancelled(cx, key, id);
+        }
+        // It stays marked as listed until its credit for this portion is known.
+        conn.streams.open[position].has_input = end == ReadEnd::Limit;
+
+        let mut input = StreamInput { bytes: &buffer[..], is_last: end == ReadEnd::Finished };
+        while let Some(conn) = self.h3.table.get(key)
+            && let Some(reader) = conn.streams.get(id).and_then(|stream| stream.reader.as_mut())
+        {
+            match reader.next(&mut input, head, &mut conn.budget) {
+                Ok(Some(event)) => self.h3_request_event(cx, key, id, event, &head.text),
+                Ok(None) => break,
+                Err(h3::Error::Connection(error)) => return Err(error),
+                Err(h3::Error::Stream(code)) => {
+                    return self.abort_h3_stream(cx, key, id, code, ProxyError::StreamError);
+                }
+            }
+        }
+
+        if let Some(conn) = self.h3.table.get(key)
+            && let Some(stream) = conn.streams.get(id)
+        {
+            stream.is_listed = false;
+            conn.streams.list_if_readable(id);
+        }
+        Ok(())
+    }
+
+    /// `text` holds the event's head or trailers.
+    fn h3_request_event<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        id: StreamId,
+        event: Event<'_>,
+        text: &[u8],
+    ) {
+        let Some(conn) = self.h3.table.get(key) else { return };
+        let Some(stream) = conn.streams.get(id) else { return };
+
+        let (data, trailers) = match event {
+            Event::Head { end } => {
+                let Some(peer) = conn.peer.clone() else { return };
+                let request = StreamRequest {
+                    key,
+                    stream: id,
+                    peer,
+                    version: Version::Http3,
+                    is_complete: end,
+                };
+                return self.begin_stream_request(cx, request, text);
+            }
+            Event::Data { bytes, end } => (bytes, end.then_some(&b""[..])),
+            Event::Trailers => (&b""[..], Some(text)),
+        };
+
+        stream.credit = stream.credit.saturating_sub(data.len());
+        conn.uploads.bytes += data.len() as u64;
+        conn.uploads.at = self.now.mono;
+
+        let Some(exchange) = stream.exchange else { return };
+        if let Err(error) = self.request_body_received(exchange, data, trailers) {
+            self.abort_exchange(cx, exchange, error);
+        }
+    }
+
+    fn h3_stream_cancelled<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        id: StreamId,
+    ) -> Result<(), ConnectionError> {
+        self.abort_h3_stream(cx, key, id, ErrorCode::REQUEST_CANCELLED, ProxyError::ClientGone)
+    }
+
+    /// Resets a stream through the client's fault, and ends its exchange with `error`.
+    fn abort_h3_stream<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        id: StreamId,
+        code: ErrorCode,
+        error: ProxyError,
+    ) -> Result<(), ConnectionError> {
+        let Some(conn) = self.h3.table.get(key) else { return Ok(()) };
+
+        // A client may cancel both directions, or a response that we have sent in full.
+        let was_open = conn.streams.position(id).is_some();
+        let charged = if was_open { conn.budget.charge_reset() } else { Ok(()) };
+
+        if let Some(exchange) = conn.reset_stream(id, code) {
+            self.cancel_exchange(cx, exchange, error);
+        }
+        charged
+    }
+
+    /// Closes a connection with an error.
+    #[cold]
+    fn fail_h3(&mut self, key: ConnKey, error: ConnectionError) {
+        let now = self.h3.clock.instant(self.now.mono);
+        let Some(conn) = self.h3.table.get(key).filter(|conn| !conn.quic.is_closed()) else {
+            return;
+        };
+
+        let client = conn.quic.remote_address();
+        tracing::debug!(target: LOG_TARGET, %client, "closing an HTTP/3 connection: {error}");
+        match error {
+            ConnectionError::Limit(_) => self.stats.http3_limits.add(1),
+            _ => self.stats.http3_errors.add(1),
+        }
+
+        conn.close(now, error.code(), error.to_string());
+    }
+}
