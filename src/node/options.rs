@@ -136,6 +136,10 @@ pub(crate) struct ServeOptions {
     /// %5C are forwarded too, unless a route, policy or file depends on the path.
     #[arg(long, help_heading = PROXY)]
     pub(crate) preserve_path: bool,
+    /// Serve HTTP/3 on the UDP port of each HTTPS listener, and announce it with Alt-Svc. A panic in the QUIC
+    /// library would end the node and its cache.
+    #[arg(long, help_heading = PROXY)]
+    pub(crate) http3: bool,
     /// File with a secret of at least 16 bytes that signs the cookies of sessionPersistence. Give all nodes that share
     /// sessions the same file. Routes from `corelane apply` get a random secret without it.
     #[arg(long, help_heading = PROXY, value_name = "FILE")]

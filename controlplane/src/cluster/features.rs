@@ -154,6 +154,11 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         kind: "ProxySettings",
         is_used: |settings| settings["spec"].get("serverTiming").is_some(),
     },
+    DocumentFeature {
+        feature: Feature { name: "http3 of ProxySettings", level: 6 },
+        kind: "ProxySettings",
+        is_used: |settings| settings["spec"].get("http3").is_some(),
+    },
     DocumentFeature { feature: BACKEND_URL, kind: "HTTPRoute", is_used: has_backend_url },
     DocumentFeature { feature: BACKEND_URL, kind: "GRPCRoute", is_used: has_backend_url },
     DocumentFeature { feature: BACKEND_URL, kind: "TCPRoute", is_used: has_backend_url },

@@ -74,6 +74,8 @@ gateway:
   listen: 0.0.0.0:8080
   # Threads of the proxy in each pod.
   shards: 2
+  # Serves HTTP/3. The Service then also has UDP on each port whose name begins with https.
+  http3: false
   # With mesh.enabled, calls pods that have a sidecar with mutual TLS, on their port 15006.
   joinMesh: true
   # Further flags of `corelane serve`, such as --log-format=json.

@@ -6,9 +6,11 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use documents::Loaded;
+use driver::quic::PortError;
 use proxy::{ActiveConfig, ActiveInputs, EndpointRegistry};
 use routing::config::{CompiledConfig, PortId, Protocol};
 
+use crate::node::config::quic_ports::{QuicBinder, QuicState};
 use crate::node::options::Listen;
 use crate::node::startup::sockets::{PortRegistry, address_of};
 use crate::node::upgrade::SharedSocket;
@@ -42,6 +44,7 @@ struct Listener {
     /// Whether the listener terminates TLS.
     is_tls: bool,
     state: State,
+    quic: QuicState,
 }
 
 #[derive(Clone, Debug)]
@@ -190,7 +193,8 @@ impl Listeners {
     ) -> Result<(), String> {
         let known = self.0.iter().position(|one| one.is_closed() && one.address == address);
         let state = State::Requested;
-        let new = Listener { address, protocol, is_default, is_tls, state };
+        let quic = known.map(|known| self.0[known].quic.clone()).unwrap_or_default();
+        let new = Listener { address, protocol, is_default, is_tls, state, quic };
         match known {
             Some(known) => self.0[known] = new,
             None if self.0.len() < MAX_LISTENERS => self.0.push(new),
@@ -234,12 +238,46 @@ impl Listeners {
         Ok(())
     }
 
+    /// Opens each bound HTTPS listener for HTTP/3 if `is_enabled`, and closes all others for it.
+    ///
+    /// # Errors
+    /// If a port cannot be bound, or an upgrade would change the number of its shards.
+    pub(crate) fn bind_quic(
+        &mut self,
+        is_enabled: bool,
+        binder: &mut QuicBinder,
+        on_fault: OnFault,
+    ) -> Result<(), PortError> {
+        for listener in &mut self.0 {
+            let is_https = listener.is_tls && listener.protocol == Protocol::Http;
+            if !(is_enabled && is_https && listener.socket().is_some()) {
+                listener.quic.close();
+                continue;
+            }
+
+            let port = match listener.quic.reusable_port() {
+                Some(port) => Ok(port),
+                None => binder.open(listener.address).map(Arc::new),
+            };
+            listener.quic = match port {
+                Ok(port) => QuicState::Open(port),
+                Err(error @ PortError::ShardCount { .. }) => return Err(error),
+                Err(error) if on_fault == OnFault::Refuse => return Err(error),
+                Err(error) => QuicState::Refused(format!("{}: {error}", listener.what())),
+            };
+        }
+        Ok(())
+    }
+
     /// The errors of the listeners that failed to bind.
     pub(crate) fn faults(&self) -> Vec<String> {
-        let refused = self.0.iter().filter_map(|listener| match &listener.state {
-            State::Refused(reason) => Some(reason.clone()),
-            _ => None,
-        });
+        let refused =
+            self.0.iter().filter_map(|listener| match (&listener.state, &listener.quic) {
+                (State::Refused(reason), _) | (_, QuicState::Refused(reason)) => {
+                    Some(reason.clone())
+                }
+                _ => None,
+            });
         refused.collect()
     }
 
@@ -254,7 +292,10 @@ impl Listeners {
     /// Whether a port that failed to bind has become free.
     pub(crate) fn could_open_more(&self) -> bool {
         let mut refused = self.0.iter().filter(|one| matches!(one.state, State::Refused(_)));
+        let mut lacks_quic = self.0.iter().filter(|one| matches!(one.quic, QuicState::Refused(_)));
+
         refused.any(|listener| PortRegistry::default().listen("", listener.address).is_ok())
+            || lacks_quic.any(|listener| UdpSocket::bind(listener.address).is_ok())
     }
 
     fn has_default(&self) -> bool {
@@ -278,7 +319,18 @@ impl Listeners {
     pub(crate) fn shared(&self) -> Vec<SharedSocket> {
         let share =
             |one: &Listener| Some(SharedSocket { label: one.what(), fd: one.socket()?.clone() });
-        self.0.iter().filter_map(share).collect()
+        let mut shared: Vec<_> = self.0.iter().filter_map(share).collect();
+
+        let labelled =
+            |label: &str, fd: &Arc<OwnedFd>| SharedSocket { label: label.into(), fd: fd.clone() };
+        let ports: Vec<_> = self.0.iter().filter_map(|listener| listener.quic.port()).collect();
+        if let Some(port) = ports.first() {
+            shared.push(labelled(SharedSocket::QUIC_SUCCESSION, port.succession().file()));
+        }
+        for port in ports {
+            shared.extend(port.descriptors().map(|fd| labelled(SharedSocket::QUIC, fd)));
+        }
+        shared
     }
 
     /// The addresses of all listeners that are open or planned.
@@ -320,7 +372,10 @@ impl Listeners {
             Protocol::Tcp if one.is_tls => format!("tls {what} {}", one.address),
             Protocol::Tcp => format!("tcp {what} {}", one.address),
         };
-        open.map(describe).collect()
+        let quic = self.0.iter().filter(|listener| listener.quic.port().is_some());
+        open.map(describe)
+            .chain(quic.map(|one| format!("quic {what} udp://{}", one.address)))
+            .collect()
     }
 
     /// Activates `config` on these listeners.
@@ -337,7 +392,8 @@ impl Listeners {
         let ports: Vec<Option<u16>> = self.0.iter().map(port_in).collect();
         let sockets = self.0.iter().map(|listener| listener.socket().cloned()).collect();
         let served = endpoints.activate_with(config, &ports, inputs)?;
-        Ok(served.listening(sockets).securing(self.uses_tls()))
+        let quic = self.0.iter().map(|listener| listener.quic.port().cloned()).collect();
+        Ok(served.listening(sockets).securing(self.uses_tls()).with_quic(quic))
     }
 
     /// The port in `config` whose routes `listener` serves; `None` if it serves the routes that
@@ -447,6 +503,7 @@ mod tests {
             is_default,
             is_tls,
             state: State::Open(Arc::new(std::fs::File::open("/dev/null").unwrap().into())),
+            quic: QuicState::Off,
         };
         let port = |all: &[Listener]| Listeners(all.to_vec()).for_names().map(|at| at.port());
         let (http, https) = (listener(8080, true, false), listener(8443, true, true));

@@ -12,6 +12,7 @@ pub(crate) mod listeners;
 pub(crate) mod load;
 pub(crate) mod lua_syntax;
 pub(crate) mod paths;
+pub(crate) mod quic_ports;
 pub(crate) mod reload;
 pub(crate) mod session_key;
 pub(crate) mod upstream_tls;

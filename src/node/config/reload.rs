@@ -286,6 +286,10 @@ impl Reload {
         // Bind last: closing a port after a failed check would reset clients that had connected.
         let mut taken = self.taken.clone();
         listeners.bind(&mut taken, on_fault)?;
+        let has_http3 = self.options.http3 || loaded.proxy_settings.http3;
+        listeners
+            .bind_quic(has_http3, &mut taken.quic, on_fault)
+            .map_err(|error| error.to_string())?;
         let tls = self.upstream_certificates.of(&loaded.backend_tls)?;
         let wanted = dns::of(&loaded.config);
         self.names.follow(&wanted, dns::TIMEOUT).map_err(|error| format!("names: {error}"))?;

@@ -63,8 +63,14 @@ impl Prepared {
         let max_connections = node_settings::limit_clients(&mut settings, cores.len())?;
         // Serve as much of an applied configuration as possible: a restart may be unattended.
         let on_fault = if applied.is_some() { OnFault::LeaveOut } else { OnFault::Refuse };
-        let (sockets, addresses) =
-            sockets::open(options, &loaded, cores.len() as u16, on_fault, &inherited.sockets)?;
+        let (sockets, addresses) = sockets::open(
+            options,
+            &loaded,
+            cores.len() as u16,
+            on_fault,
+            &inherited.sockets,
+            inherited.quic.clone(),
+        )?;
         let shared =
             sockets.share().map_err(|error| format!("cannot duplicate a listener: {error}"))?;
         load::refuse_own(&loaded, &sockets.http)?;

@@ -14,6 +14,7 @@ use shards::settings::Settings;
 
 use crate::node::cluster::ports::{self, Cluster};
 use crate::node::config::listeners::{Listeners, OnFault};
+use crate::node::config::quic_ports::{InheritedQuic, QuicBinder};
 use crate::node::options::{Listen, ServeOptions};
 use crate::node::upgrade::SharedSocket;
 
@@ -122,12 +123,14 @@ pub(crate) fn open(
     shards: u16,
     on_fault: OnFault,
     inherited: &[SharedSocket],
+    inherited_quic: InheritedQuic,
 ) -> Result<(BoundSockets, Addresses), String> {
     let (inherited_sockets, server) = (inherited.to_vec(), options.redis_server.as_deref());
     let mut taken = PortRegistry {
         bound: Vec::new(),
         inherited: inherited_sockets,
         is_v6_only: server.is_some(),
+        quic: QuicBinder::new(shards.into(), inherited_quic),
     };
     let resp = taken.listen_for_flag("--resp", options.resp.address())?;
     let resp_tls = taken.listen_for_flag("--resp-tls", options.resp_tls_address())?;
@@ -137,8 +140,11 @@ pub(crate) fn open(
         found.map(|(socket, _)| address_of(socket)).transpose()
     };
     let rls = taken.listen_for_flag("--rls", options.rls)?;
-    let (http, no_http) =
+    let (mut http, no_http) =
         Listeners::open(options.http, options.https_address(), loaded, &mut taken, on_fault)?;
+    let has_http3 = options.http3 || loaded.proxy_settings.http3;
+    http.bind_quic(has_http3, &mut taken.quic, on_fault).map_err(|error| error.to_string())?;
+    taken.quic.release_inherited();
     let admin = taken.listen_for_flag("--admin", options.admin.address())?;
     let admin_tls = taken.listen_for_flag("--admin-tls", options.admin_tls)?;
     let health = taken.listen_for_flag("--health", options.health)?;
@@ -268,6 +274,7 @@ pub(crate) struct PortRegistry {
     inherited: Vec<SharedSocket>,
     /// Whether a socket bound to `::` accepts only IPv6, as Redis' sockets do.
     is_v6_only: bool,
+    pub(crate) quic: QuicBinder,
 }
 
 impl PortRegistry {

@@ -32,6 +32,11 @@ pub(crate) struct SharedSocket {
 impl SharedSocket {
     pub(crate) const PEER: &str = "--peer";
     pub(crate) const UNIX: &str = "--resp-socket";
+    /// A UDP socket of a QUIC port. It has its own message, since earlier releases would take it for
+    /// a TCP listener.
+    pub(crate) const QUIC: &str = "quic";
+    /// The memfd that numbers the processes of the QUIC ports. It has its own message, too.
+    pub(crate) const QUIC_SUCCESSION: &str = "quic succession";
 }
 
 /// The reason for starting a new process.
@@ -94,6 +99,10 @@ pub(super) enum Message {
     Listener {
         label: String,
     },
+    /// Passes the next UDP socket of a QUIC port.
+    Quic,
+    /// Passes the memfd with the number of the process that takes new QUIC connections.
+    QuicSuccession,
     /// Passes a memfd with the keys of one shard to the new process.
     Keys,
     /// Passes a memfd with the rate limit quota usage recorded during the upgrade to the new

@@ -14,6 +14,7 @@ use dataplane::publish::Publisher;
 use dataplane::shard::{ShardHandle, UpgradePhase};
 use dataplane::storage::loading::LoadRouter;
 use dataplane::storage::transfer;
+use driver::quic::Succession;
 use proxy::ActiveConfig;
 use rustix::net::sockopt::socket_peercred;
 use sd_notify::NotifyState;
@@ -25,6 +26,7 @@ use super::channel::{Channel, Message, Offer, PARENT_VARIABLE, Purpose, SharedSo
 use super::handover::set_phase;
 use super::{catch_up, program};
 use crate::node::cluster::mesh::MeshInbox;
+use crate::node::config::quic_ports::InheritedQuic;
 use crate::node::options::ServeOptions;
 use crate::node::signals::Orders;
 use crate::node::startup::cores::Placement;
@@ -47,6 +49,7 @@ const MAX_REASON_CHARS: usize = 8_000;
 pub(crate) struct Inheritance {
     predecessor: Option<(Channel, Offer)>,
     pub(crate) sockets: Vec<SharedSocket>,
+    pub(crate) quic: InheritedQuic,
     /// The memfds with the keys from the previous process, on a node without a journal.
     keys: Vec<File>,
     quotas: Option<Arc<File>>,
@@ -69,13 +72,23 @@ impl Inheritance {
                 (Message::Listener { label }, Some(fd)) => {
                     inherited.sockets.push(SharedSocket { label, fd: Arc::new(fd) });
                 }
+                (Message::Quic, Some(fd)) => inherited.quic.sockets.push(Arc::new(fd)),
+                (Message::QuicSuccession, Some(fd)) => {
+                    inherited.quic.succession = Some(Arc::new(Succession::after(Arc::new(fd))?));
+                }
                 (Message::Keys, Some(fd)) => inherited.keys.push(fd.into()),
                 (Message::Quotas, Some(fd)) => inherited.quotas = Some(Arc::new(fd.into())),
                 (Message::IssuerKeys, Some(fd)) => inherited.issuer_keys = Some(fd.into()),
                 (Message::Invalidations, Some(fd)) => inherited.invalidations = Some(fd.into()),
                 (Message::EvictionState, Some(fd)) => inherited.eviction_state = Some(fd.into()),
                 (Message::Filters, Some(fd)) => inherited.filter_sockets.push(fd),
-                (Message::Listener { .. } | Message::Keys, None) => {
+                (
+                    Message::Listener { .. }
+                    | Message::Keys
+                    | Message::Quic
+                    | Message::QuicSuccession,
+                    None,
+                ) => {
                     return Err(io::Error::other("too few file descriptors; raise `ulimit -n`"));
                 }
                 (Message::Preload(request), _) => {
@@ -238,8 +251,18 @@ impl Inheritance {
         }
         self.quotas.iter().for_each(|quotas| limits.inherit(quotas.clone()));
         super::filter_sockets::serve(std::mem::take(&mut self.filter_sockets), &shards.handles);
+        if let Err(error) = self.take_over_quic(served.subscribe().get()) {
+            tracing::error!(%error, "cannot direct new HTTP/3 connections to this process");
+        }
         set_phase(shards, UpgradePhase::Serve);
         mesh.set_upgrade_phase(UpgradePhase::Serve);
+    }
+
+    fn take_over_quic(&self, served: &ActiveConfig) -> io::Result<()> {
+        let Some(succession) = &self.quic.succession else { return Ok(()) };
+
+        succession.announce()?;
+        served.quic_ports().try_for_each(|(_, port)| port.take_over())
     }
 
     pub(crate) fn report_checked(&self) {

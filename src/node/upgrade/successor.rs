@@ -103,7 +103,12 @@ impl Launch<'_> {
 
     fn send(&self, channel: &Channel) -> io::Result<()> {
         for SharedSocket { label, fd } in self.sockets {
-            channel.send(&Message::Listener { label: label.clone() }, Some(fd.as_fd()))?;
+            let message = match label.as_str() {
+                SharedSocket::QUIC => Message::Quic,
+                SharedSocket::QUIC_SUCCESSION => Message::QuicSuccession,
+                _ => Message::Listener { label: label.clone() },
+            };
+            channel.send(&message, Some(fd.as_fd()))?;
         }
         if let Some(file) = &self.files.quotas {
             channel.send(&Message::Quotas, Some(file.as_fd()))?;

@@ -173,7 +173,8 @@ impl Converter<'_> {
             for listen in server.children("listen") {
                 let has = |option: &str| listen.args().contains(&option);
                 if has("quic") || has("http3") {
-                    self.report.note(listen, "left out; clients fall back from HTTP/3");
+                    self.report.note(listen, "--http3 serves HTTP/3 on all HTTPS ports");
+                    self.output.borrow_mut().flags.insert(("--http3", String::new()));
                     continue;
                 }
                 if listen.first().starts_with("[::]")

@@ -119,13 +119,11 @@ impl QuicPort {
         &self.succession
     }
 
-    /// Directs new connections to this process.
+    /// Directs new connections to this process, after [`Succession::announce`].
     ///
     /// # Errors
     /// If the kernel refuses the program that it has accepted before.
     pub fn take_over(&self) -> io::Result<()> {
-        self.succession.announce()?;
-
         match self.descriptors().next() {
             Some(fd) if self.is_steered() => steer(fd, self.sockets.len(), self.succession.bank()),
             _ => Ok(()),
@@ -263,6 +261,11 @@ mod tests {
         QuicPort::inherit(port.descriptors().cloned().collect(), shards, Arc::new(succession))
     }
 
+    fn take_over(port: &QuicPort) {
+        port.succession().announce().unwrap();
+        port.take_over().unwrap();
+    }
+
     /// Sends a packet from a new source port, and returns the number of the socket that gets it.
     fn receiver(port: &QuicPort, address: SocketAddr, packet: &[u8]) -> usize {
         UdpSocket::bind("127.0.0.1:0").unwrap().send_to(packet, address).unwrap();
@@ -284,7 +287,7 @@ mod tests {
         assert_eq!(receiver(&first, address, &initial(&[13; 8])), 4);
 
         let second = successor(&first, SHARDS).unwrap();
-        second.take_over().unwrap();
+        take_over(&second);
         assert_eq!(receiver(&first, address, &initial(&[12; 12])), 5);
         assert!(first.has_successor() && !first.is_displaced());
 
@@ -294,7 +297,7 @@ mod tests {
             assert_eq!(receiver(&first, address, &initial(&id[..])), socket);
         }
 
-        successor(&second, SHARDS).unwrap().take_over().unwrap();
+        take_over(&successor(&second, SHARDS).unwrap());
         assert_eq!(receiver(&first, address, &initial(&[13; 8])), 4);
         assert!(first.is_displaced() && !second.is_displaced());
 

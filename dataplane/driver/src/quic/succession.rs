@@ -50,7 +50,10 @@ impl Succession {
     }
 
     /// Tells the earlier processes that this one is live.
-    pub(super) fn announce(&self) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn announce(&self) -> io::Result<()> {
         pwrite(&self.file, &self.number.to_le_bytes(), 0)?;
         Ok(())
     }

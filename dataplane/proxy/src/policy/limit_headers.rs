@@ -99,7 +99,7 @@ pub(crate) fn write_fields(out: &mut Vec<u8>, constant: &[u8], status: LimitStat
     }
 }
 
-/// Keeps only the `RateLimit` and `RateLimit-Policy` lines of `headers`.
+/// Keeps only the `RateLimit`, `RateLimit-Policy` and `Alt-Svc` lines of `headers`.
 pub(crate) fn retain_fields(headers: &mut Vec<u8>) {
     remove_lines(headers, 0, 0, |name| {
         !name.starts_with(b"RateLimit") && name != crate::h3::ALT_SVC

@@ -61,6 +61,9 @@ spec:
         - --join-mesh={{ $name }}-mesh.{{ .Release.Namespace }}.svc:15012
         - --mesh-token=/var/run/secrets/corelane.dev/token
         {{- end }}
+        {{- if $gateway.http3 }}
+        - --http3
+        {{- end }}
         {{- range $gateway.only }}
         - --gateway={{ . }}
         {{- end }}
@@ -72,6 +75,9 @@ spec:
         - {name: replicas, containerPort: 15013}
         {{- range $gateway.service.ports }}
         - {containerPort: {{ .port }}}
+        {{- if and $gateway.http3 (hasPrefix "https" (default "" .name)) }}
+        - {containerPort: {{ .port }}, protocol: UDP}
+        {{- end }}
         {{- end }}
       volumes:
       - {name: data, emptyDir: {}}
@@ -95,7 +101,13 @@ spec:
   externalTrafficPolicy: {{ $gateway.service.externalTrafficPolicy }}
   {{- end }}
   selector: {{- include "corelane.selectorLabels" $component | nindent 4 }}
-  ports: {{ toJson $gateway.service.ports }}
+  {{- $ports := $gateway.service.ports }}
+  {{- range $gateway.service.ports }}
+  {{- if and $gateway.http3 (hasPrefix "https" (default "" .name)) }}
+  {{- $ports = append $ports (merge (dict "name" (printf "%s-udp" .name) "protocol" "UDP") .) }}
+  {{- end }}
+  {{- end }}
+  ports: {{ toJson $ports }}
 {{- if include "corelane.servesIngresses" . }}
 ---
 apiVersion: networking.k8s.io/v1

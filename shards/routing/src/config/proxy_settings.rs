@@ -31,6 +31,8 @@ pub struct ProxySettings {
     pub max_body_bytes: u64,
     /// Whether forwarded responses get a `Server-Timing` header.
     pub server_timing: bool,
+    /// Whether HTTPS listeners also serve HTTP/3 (`listen ... quic`).
+    pub http3: bool,
 }
 
 impl Default for ProxySettings {
@@ -48,6 +50,7 @@ impl Default for ProxySettings {
             max_head_bytes: 32 << 10,
             max_body_bytes: u64::MAX,
             server_timing: false,
+            http3: false,
         }
     }
 }

@@ -77,6 +77,13 @@ static SPEC: &[Field] = &[
          `backend` is the time of the last attempt until its response head, including a connect. \
          `proxy` is the rest of the time since the request head.",
     ),
+    with_default(
+        "http3",
+        "false",
+        FieldType::Bool,
+        "Whether each HTTPS listener also serves HTTP/3 on its UDP port, as with --http3. A panic in \
+         the QUIC library would end the node and its cache.",
+    ),
 ];
 
 pub(super) static KIND: Kind = Kind {

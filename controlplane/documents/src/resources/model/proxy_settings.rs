@@ -66,5 +66,6 @@ pub(super) fn read(
         settings.max_body_bytes = bytes;
     }
     settings.server_timing = is_true(spec, "serverTiming");
+    settings.http3 = is_true(spec, "http3");
     Some(settings)
 }
