@@ -28,6 +28,7 @@ mod peers;
 mod plan;
 mod profile;
 mod progress;
+mod quic;
 mod rate_search;
 mod record;
 mod report;

@@ -180,6 +180,10 @@ pub(crate) struct LoadOptions {
     #[arg(long, alias = "h2", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "is_off")]
     pub(crate) http2: bool,
+    /// Speak HTTP/3 to the UDP port of an https:// URL. See --streams.
+    #[arg(long, alias = "h3", help_heading = "HTTP")]
+    #[serde(skip_serializing_if = "is_off")]
+    pub(crate) http3: bool,
     /// Make unary gRPC calls. The path is /SERVICE/METHOD, --body is the serialized message, and
     /// --status is the expected grpc-status.
     #[arg(long, help_heading = "HTTP")]
@@ -346,7 +350,7 @@ fn one_or_several<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Stri
 impl LoadOptions {
     /// Whether the load uses HTTP/2, as gRPC always does.
     pub(crate) fn uses_http2(&self) -> bool {
-        self.http2 || self.grpc
+        (self.http2 || self.grpc) && !self.http3
     }
 
     /// Whether an option sets the send times of an open loop.

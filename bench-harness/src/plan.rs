@@ -99,6 +99,7 @@ pub(crate) enum Pace {
 pub(crate) enum Work {
     Http(clients::http::Workload),
     Http2(clients::http::h2::Workload),
+    Http3(clients::http::h2::Workload),
     Script(Script),
     Memcached(memcached::Workload),
     Redis {
@@ -232,7 +233,7 @@ fn workload(
     let commands = match &work {
         Work::Redis { work, .. } => work.command_names(),
         Work::Memcached(work) => work.operations.iter().map(|one| one.name().into()).collect(),
-        Work::Http(_) | Work::Http2(_) | Work::Script(_) => Vec::new(),
+        Work::Http(_) | Work::Http2(_) | Work::Http3(_) | Work::Script(_) => Vec::new(),
     };
     Ok((work, Names::new(commands.into_iter().map(|name| (1, name))), None))
 }
@@ -392,6 +393,7 @@ mod tests {
             ("{cluster: true, transaction: 2}", "not with --cluster"),
             ("{cluster: true, command: ['MGET {key} {other}']}", "not with --cluster"),
             ("grpc: true", "--grpc: only for http://"),
+            ("{url: 'http://127.0.0.1', http3: true}", "--http3: needs an https:// URL"),
             ("{url: 'http://127.0.0.1', http2: true, script: a}", "--script: only for HTTP/1.1"),
             ("script: a.lua", "--script: only for http://"),
             ("{cluster: true, pipeline: 2}", "--pipeline: with --cluster"),

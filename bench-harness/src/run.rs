@@ -104,7 +104,11 @@ struct Shared<'a> {
 /// Returns a one-line message if the keys cannot be set.
 pub(crate) fn prepare(plan: &Plan) -> Result<(), String> {
     match &plan.work {
-        Work::Redis { fill: 0, .. } | Work::Http(_) | Work::Http2(_) | Work::Script(_) => Ok(()),
+        Work::Redis { fill: 0, .. }
+        | Work::Http(_)
+        | Work::Http2(_)
+        | Work::Http3(_)
+        | Work::Script(_) => Ok(()),
         Work::Memcached(work) if work.fill == 0 => Ok(()),
         Work::Memcached(work) => work.fill(&plan.target, plan.seed, &plan.interrupt),
         Work::Redis { work, fill } if work.is_cluster => {
@@ -172,7 +176,11 @@ fn start_and_run(
             let topology = BlockingClient::discover(plan, work);
             cluster = Some(topology.map_err(|error| format!("--cluster: {}: {error}", plan.url))?);
         }
-        Work::Redis { .. } | Work::Memcached(_) | Work::Http(_) | Work::Http2(_) => {}
+        Work::Redis { .. }
+        | Work::Memcached(_)
+        | Work::Http(_)
+        | Work::Http2(_)
+        | Work::Http3(_) => {}
     }
     let shared = Shared {
         plan,

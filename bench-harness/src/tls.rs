@@ -48,8 +48,8 @@ impl ClientTls {
             None => builder.with_no_client_auth(),
         };
         if target.scheme == Scheme::Http {
-            config.alpn_protocols =
-                vec![if options.uses_http2() { "h2" } else { "http/1.1" }.into()];
+            let over_tcp = if options.uses_http2() { "h2" } else { "http/1.1" };
+            config.alpn_protocols = vec![if options.http3 { "h3" } else { over_tcp }.into()];
         }
         let name = ServerName::try_from(target.host().to_owned()).map_err(|error| wrong(&error))?;
         Ok(Self { config: Arc::new(config), name })

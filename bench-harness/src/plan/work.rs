@@ -41,8 +41,8 @@ pub(super) fn http(
         (weight, request)
     };
     let mut requests: Vec<_> = entries.into_iter().map(authorize).collect();
-    if options.uses_http2() {
-        return http2(options, target, requests, templates);
+    if options.uses_http2() || options.http3 {
+        return multiplexed(options, target, requests, templates);
     }
     let (status, verify) = (options.status, options.verify);
     let workload = http::Workload::new(&target.authority, &requests, status, verify, templates)?;
@@ -70,7 +70,7 @@ pub(super) fn http(
     }
 }
 
-fn http2(
+fn multiplexed(
     options: &LoadOptions,
     target: &Target,
     requests: Vec<(u32, http::Request)>,
@@ -83,7 +83,15 @@ fn http2(
     } else {
         h2::Expected::Status(options.status)
     };
-    h2::Workload::new(target, requests, expected, templates).map(Work::Http2)
+    let workload = h2::Workload::new(target, requests, expected, templates)?;
+    if !options.http3 {
+        return Ok(Work::Http2(workload));
+    }
+
+    if options.http2 || !target.is_tls || target.unix_socket.is_some() {
+        return Err("--http3: needs an https:// URL, and excludes --http2 and --unix-socket".into());
+    }
+    Ok(Work::Http3(workload))
 }
 
 fn reject_script_args(options: &LoadOptions) -> Result<(), String> {
@@ -191,6 +199,7 @@ fn reject_http(options: &LoadOptions) -> Result<(), String> {
         ("--template", options.template),
         ("--data", options.data.is_some()),
         ("--http2", options.http2),
+        ("--http3", options.http3),
         ("--grpc", options.grpc),
         ("--batch-latency", options.batch_latency),
     ];

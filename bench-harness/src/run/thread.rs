@@ -13,6 +13,7 @@ use super::{Message, Shared, ThreadResult};
 use crate::arrivals::SequenceShare;
 use crate::clients::Client;
 use crate::clients::http::h2::Http2;
+use crate::clients::http::h3::Http3;
 use crate::clients::http::{Http, Picker, Scripted};
 use crate::clients::memcached::Memcached;
 use crate::clients::redis::{Cluster, Redis};
@@ -20,6 +21,7 @@ use crate::engine::{Engine, ThreadLoad};
 use crate::machine::LostTime;
 use crate::options::Dialect;
 use crate::plan::{Pace, Plan, Server, Servers, Work};
+use crate::quic::Quic;
 use crate::record::{Breakdown, Record};
 use crate::template::Renderer;
 
@@ -88,6 +90,9 @@ impl LoadThread<'_> {
         match self.server().map_or(&plan.work, |server| &server.work) {
             Work::Http(work) => self.with_client(driver, Http::new(work.clone(), picker)),
             Work::Http2(work) => self.with_client(driver, Http2::new(work.clone(), picker)),
+            Work::Http3(work) => {
+                self.load(Quic::new(driver), Http3::new(Http2::new(work.clone(), picker)))
+            }
             Work::Script(script) => {
                 let thread = &self.shared.scripts[self.number];
                 self.with_client(driver, Scripted::new(thread, script.status))

@@ -122,6 +122,7 @@ fn client(work: &Work, batch: usize, seed: u64) -> Result<(Port, Box<dyn Peer>),
         Work::Http2(work) => {
             (Port::Http, ClosedLoop::boxed(Http2::new(work.clone(), picker), batch))
         }
+        Work::Http3(_) => return Err(SimulationError::Load("HTTP/3 is not simulated".into())),
         Work::Script(_) => return Err(SimulationError::Load("scripts are not simulated".into())),
     })
 }

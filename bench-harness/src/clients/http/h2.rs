@@ -13,7 +13,7 @@ use crate::target::Target;
 use crate::template::{Draw, Template, Templates};
 
 /// Limit of a response's header list.
-const MAX_HEAD_BYTES: usize = 64 << 10;
+pub(crate) const MAX_HEAD_BYTES: usize = 64 << 10;
 
 /// The validated request templates of an HTTP/2 benchmark, and the response that counts as correct.
 #[derive(Clone, Debug)]
@@ -107,16 +107,16 @@ pub(crate) struct Http2 {
     retry: Option<InFlight>,
     /// Reused buffer for the head of a request with placeholders.
     rendered_head: Vec<u8>,
-    head: HeadText,
+    pub(super) head: HeadText,
 }
 
 /// An index into [`Streams::slots`], which identifies a request while its stream is open.
-type Slot = usize;
+pub(super) type Slot = usize;
 
 /// A request in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InFlight {
-    slot: Slot,
+    pub(super) slot: Slot,
     /// Index of the request in the workload's list of request templates.
     request: usize,
     draw: Draw,
@@ -138,13 +138,33 @@ pub(crate) struct Streams {
 }
 
 #[derive(Default)]
-struct Response {
-    recorded_status: Option<u16>,
-    first_byte: Option<Nanos>,
-    server_timing: Vec<u8>,
-    stream: StreamId,
-    status: u16,
-    grpc_status: Option<u16>,
+pub(super) struct Response {
+    pub(super) recorded_status: Option<u16>,
+    pub(super) first_byte: Option<Nanos>,
+    pub(super) server_timing: Vec<u8>,
+    pub(super) stream: StreamId,
+    pub(super) status: u16,
+    pub(super) grpc_status: Option<u16>,
+}
+
+impl Response {
+    pub(super) fn details(&self) -> ReplyDetails<'_> {
+        ReplyDetails {
+            status: Some(self.status).filter(|status| *status > 0),
+            server_timing: &self.server_timing,
+            error: &[],
+            first_byte: self.first_byte,
+        }
+    }
+}
+
+/// A request that is about to be sent.
+pub(super) struct NextRequest<'a> {
+    /// The head as HTTP/1.1 text.
+    pub(super) head: &'a [u8],
+    pub(super) body: &'a [u8],
+    pub(super) recorded_status: Option<u16>,
+    pub(super) in_flight: InFlight,
 }
 
 impl Default for Streams {
@@ -161,6 +181,39 @@ impl Http2 {
         Self { work, picker, retry: None, rendered_head: Vec::new(), head: HeadText::default() }
     }
 
+    /// Chooses and renders the request that will have `slot`.
+    pub(super) fn next_request(&mut self, slot: Slot) -> NextRequest<'_> {
+        let retry = self.retry.take();
+        let request = retry.map_or_else(|| self.picker.pick(&self.work.requests), |it| it.request);
+        let Message { head, body, template, recorded_status } = self.work.requests.get(request);
+        let (head, body, draw) = match template {
+            None => (&head[..], &body[..], Draw::default()),
+            Some(template) => {
+                let renderer = &mut self.picker.renderer;
+                let draw = retry.map_or_else(|| renderer.draw(template), |it| it.draw);
+                self.rendered_head.clear();
+                let body = renderer.render(template, draw, &mut self.rendered_head);
+                (&self.rendered_head[..], body, draw)
+            }
+        };
+
+        let in_flight = InFlight { slot, request, draw };
+        NextRequest { head, body, recorded_status: *recorded_status, in_flight }
+    }
+
+    /// Copies the status and the timing of the latest response head.
+    pub(super) fn read_head(&self, response: &mut Response, now: Nanos, end: bool) {
+        response.first_byte.get_or_insert(now);
+        for value in self.header_values(b"server-timing: ") {
+            response.server_timing.extend_from_slice(value.trim_ascii());
+            response.server_timing.push(b',');
+        }
+        let digits = self.head.text.get("HTTP/1.1 ".len().."HTTP/1.1 200".len());
+        response.status = digits.and_then(number).unwrap_or_default();
+        // A call that fails at once has its status in the only header block.
+        response.grpc_status = if end { self.grpc_status() } else { None };
+    }
+
     /// Handles an HTTP/2 codec event. Returns the request that it completes, if any, and whether
     /// the response was correct.
     fn handle(
@@ -171,16 +224,7 @@ impl Http2 {
     ) -> Option<(Slot, Verdict)> {
         let (slot, has_ended) = match event {
             Event::Response { context, end } => {
-                let response = &mut streams.slots[context];
-                response.first_byte.get_or_insert(streams.now);
-                for value in self.header_values(b"server-timing: ") {
-                    response.server_timing.extend_from_slice(value.trim_ascii());
-                    response.server_timing.push(b',');
-                }
-                let digits = self.head.text.get("HTTP/1.1 ".len().."HTTP/1.1 200".len());
-                response.status = digits.and_then(number).unwrap_or_default();
-                // A call that fails at once has its status in the only header block.
-                response.grpc_status = if end { self.grpc_status() } else { None };
+                self.read_head(&mut streams.slots[context], streams.now, end);
                 (context, end)
             }
             Event::Data { context, end, .. } => {
@@ -208,7 +252,7 @@ impl Http2 {
     }
 
     /// The `grpc-status` in the latest header block.
-    fn grpc_status(&self) -> Option<u16> {
+    pub(super) fn grpc_status(&self) -> Option<u16> {
         let Expected::Grpc(_) = self.work.expected else { return None };
         self.header_values(b"grpc-status: ").next().and_then(number)
     }
@@ -219,7 +263,7 @@ impl Http2 {
         lines.filter_map(move |line| line.strip_prefix(prefix))
     }
 
-    fn verdict(&self, response: &Response) -> Verdict {
+    pub(super) fn verdict(&self, response: &Response) -> Verdict {
         match (self.work.expected, response.grpc_status) {
             (Expected::Status(expected), _) => {
                 replayed_status_verdict(expected, response.recorded_status, response.status)
@@ -252,34 +296,23 @@ impl Client for Http2 {
         out: &mut Vec<u8>,
         in_flight: &mut Vec<InFlight>,
     ) -> Result<(), ScriptError> {
-        let retry = self.retry.take();
-        let request = retry.map_or_else(|| self.picker.pick(&self.work.requests), |it| it.request);
-        let Message { head, body, template, recorded_status } = self.work.requests.get(request);
-        let (head, body, draw) = match template {
-            None => (&head[..], &body[..], Draw::default()),
-            Some(template) => {
-                let renderer = &mut self.picker.renderer;
-                let draw = retry.map_or_else(|| renderer.draw(template), |it| it.draw);
-                self.rendered_head.clear();
-                let body = renderer.render(template, draw, &mut self.rendered_head);
-                (&self.rendered_head[..], body, draw)
-            }
-        };
         let slot = streams.free_slots.pop().unwrap_or_else(|| {
             streams.slots.push(Response::default());
             streams.slots.len() - 1
         });
+        let scheme = self.work.scheme;
+        let NextRequest { head, body, recorded_status, in_flight: asked } = self.next_request(slot);
+
         let connection = &mut streams.connection;
-        let stream = connection.send_request(out, slot, head, self.work.scheme, body.is_empty());
+        let stream = connection.send_request(out, slot, head, scheme, body.is_empty());
         if !body.is_empty() {
             connection.send_data(out, stream, body, true);
         }
         let mut server_timing = std::mem::take(&mut streams.slots[slot].server_timing);
         server_timing.clear();
-        let recorded_status = *recorded_status;
         streams.slots[slot] =
             Response { stream, recorded_status, server_timing, ..Response::default() };
-        in_flight.push(InFlight { slot, request, draw });
+        in_flight.push(asked);
         Ok(())
     }
 
@@ -323,13 +356,7 @@ impl Client for Http2 {
     }
 
     fn details(streams: &Streams) -> ReplyDetails<'_> {
-        let response = &streams.slots[streams.completed];
-        ReplyDetails {
-            status: Some(response.status).filter(|status| *status > 0),
-            server_timing: &response.server_timing,
-            error: &[],
-            first_byte: response.first_byte,
-        }
+        streams.slots[streams.completed].details()
     }
 
     fn is_answered(streams: &Streams, asked: InFlight) -> bool {

@@ -2,6 +2,7 @@
 
 mod chunks;
 pub(crate) mod h2;
+pub(crate) mod h3;
 mod picker;
 mod reply;
 mod scripted;
