@@ -160,3 +160,18 @@ fn json() {
 fn memcached() {
     replay("memcached", corelane_fuzz::memcached);
 }
+
+#[test]
+fn http3_frames() {
+    replay("http3_frames", corelane_fuzz::http3_frames);
+}
+
+#[test]
+fn qpack() {
+    replay("qpack", corelane_fuzz::qpack);
+}
+
+#[test]
+fn quic_endpoint() {
+    replay("quic_endpoint", corelane_fuzz::quic_endpoint);
+}
