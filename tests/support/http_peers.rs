@@ -119,9 +119,14 @@ pub fn node(name: &str, port: u16, keep_alive: Duration) -> Process {
 
 /// Opens `url` in headless Chromium, which runs until the result is dropped.
 pub fn chromium(url: &str) -> Process {
+    chromium_with(url, &["--disable-quic"])
+}
+
+/// Like [`chromium`], with QUIC and further `flags`.
+pub fn chromium_with(url: &str, flags: &[&str]) -> Process {
     let profile = Folder::new();
     let mut command = Command::new("chromium");
-    command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic"]);
+    command.args(["--headless", "--no-sandbox", "--disable-gpu"]).args(flags);
     command.args(["--no-first-run", "--disable-background-networking", "--disable-sync"]);
     command.args(["--disable-component-update", "--disable-dev-shm-usage"]);
     command.arg("--remote-debugging-port=0"); // keeps the browser running

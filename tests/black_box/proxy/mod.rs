@@ -15,6 +15,7 @@ pub(crate) mod failing_backend;
 pub(crate) mod faults;
 pub(crate) mod filters;
 mod http2;
+mod http3;
 pub(crate) mod limits;
 pub(crate) mod listeners;
 pub(crate) mod lua;

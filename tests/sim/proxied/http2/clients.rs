@@ -1,28 +1,35 @@
 //! Simulator tests of HTTP/2 clients with HTTP/1.1 backends.
 
+use dataplane::http::Version;
 use dataplane::http::h2::frame::{HEADERS, setting};
 use driver::sim::Read;
 
 use super::raw::{GET, POST, RawPeer, WINDOW, data, frame, headers, reset, window_update};
+use super::versions::{VERSIONS, connected};
 use super::{accept, scene};
 
 const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
 
 #[test]
 fn a_request_is_downgraded_with_joined_cookies_and_chunks() {
-    let mut scene = scene("http", WINDOW, 1);
-    let client = RawPeer::client(&mut scene, &[]);
-    let head = headers(1, &format!("{POST} cookie=a=1 x=y cookie=b=2"), false);
-    client.send(&mut scene, &[head, data(1, b"body", false), headers(1, "t=v", true)]);
-    let backend = accept(&mut scene).unwrap();
-    let request = String::from_utf8(scene.read(backend).0).unwrap();
-    let start = "POST / HTTP/1.1\r\nHost: a\r\nx: y\r\ncookie: a=1; b=2\r\nTransfer-Encoding: chunked\r\nVia: 2.0 corelane\r\n";
-    assert!(
-        request.starts_with(start) && request.ends_with("\r\n\r\n4\r\nbody\r\n0\r\nt: v\r\n\r\n"),
-        "{request}"
-    );
-    scene.write(backend, OK);
-    assert_eq!(client.receive(&mut scene), ["HEADERS 1 :status=200", "DATA 1 5 END"]);
+    for version in VERSIONS {
+        let (mut scene, client) = connected(version, "http");
+        let head = headers(1, &format!("{POST} cookie=a=1 x=y cookie=b=2"), false);
+        client.send(&mut scene, &[head, data(1, b"body", false), headers(1, "t=v", true)]);
+        let backend = accept(&mut scene).unwrap();
+        let request = String::from_utf8(scene.read(backend).0).unwrap();
+        let via = if version == Version::Http3 { "3.0" } else { "2.0" };
+        let start = format!(
+            "POST / HTTP/1.1\r\nHost: a\r\nx: y\r\ncookie: a=1; b=2\r\nTransfer-Encoding: chunked\r\nVia: {via} corelane\r\n"
+        );
+        assert!(
+            request.starts_with(&start)
+                && request.ends_with("\r\n\r\n4\r\nbody\r\n0\r\nt: v\r\n\r\n"),
+            "{request}"
+        );
+        scene.write(backend, OK);
+        assert_eq!(client.receive(&mut scene), ["HEADERS 1 :status=200", "DATA 1 5 END"]);
+    }
 }
 
 #[test]

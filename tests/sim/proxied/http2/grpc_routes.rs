@@ -2,24 +2,26 @@
 
 use super::raw::{RawPeer, WINDOW, headers};
 use super::scene_with;
+use super::versions::{VERSIONS, connected_with};
 
 const ROUTE: &str =
     "apiVersion: gateway.networking.k8s.io/v1\nkind: GRPCRoute\nmetadata: {name: r}\n";
 
 #[test]
 fn a_service_wins_over_a_method_and_a_method_over_no_match() {
-    let rules = "spec:\n  rules:\n  - backendRefs: [{name: s, port: 80}]\n  \
+    for version in VERSIONS {
+        let rules = "spec:\n  rules:\n  - backendRefs: [{name: s, port: 80}]\n  \
                  - matches: [{method: {method: Get}}]\n  \
                  - matches: [{method: {service: a.B}}]\n    backendRefs: [{name: s, port: 80}]\n";
-    let mut scene = scene_with(&format!("{ROUTE}{rules}"), "grpc", WINDOW, 1);
-    let client = RawPeer::client(&mut scene, &[]);
-    let call = |stream, path| {
-        headers(stream, &format!(":method=POST :scheme=http :path={path} :authority=a"), true)
-    };
-    client.send(&mut scene, &[call(1, "/a.B/Get"), call(3, "/a.C/Get"), call(5, "/a.C/Put")]);
-    let forwarded = RawPeer::backend(&mut scene, &[]).receive(&mut scene);
-    assert_eq!(forwarded, ["HEADERS 1 :path=/a.B/Get END", "HEADERS 3 :path=/a.C/Put END"]);
-    assert_eq!(client.receive(&mut scene)[0], "HEADERS 3 :status=500");
+        let (mut scene, client) = connected_with(version, &format!("{ROUTE}{rules}"), "grpc");
+        let call = |stream, path| {
+            headers(stream, &format!(":method=POST :scheme=http :path={path} :authority=a"), true)
+        };
+        client.send(&mut scene, &[call(1, "/a.B/Get"), call(3, "/a.C/Get"), call(5, "/a.C/Put")]);
+        let forwarded = RawPeer::backend(&mut scene, &[]).receive(&mut scene);
+        assert_eq!(forwarded, ["HEADERS 1 :path=/a.B/Get END", "HEADERS 3 :path=/a.C/Put END"]);
+        assert_eq!(client.receive(&mut scene)[0], "HEADERS 3 :status=500");
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use driver::sim::Read;
 
 use super::raw::{GET, RawPeer, WINDOW, headers};
+use super::versions::{VERSIONS, connected};
 use super::{Scene, accept, scene};
 
 const ANONYMOUS: &[u8] = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -76,20 +77,21 @@ fn a_client_keeps_its_http2_connection() {
 
 #[test]
 fn a_client_keeps_32_connections() {
-    let mut scene = scene("http", WINDOW, 1);
-    let user = RawPeer::client(&mut scene, &[]);
-    let mut backends = Vec::new();
-    for n in 0..34 {
-        user.send(&mut scene, &[login(2 * n + 1)]);
-        backends.push(accept_request(&mut scene));
-    }
+    for version in VERSIONS {
+        let (mut scene, user) = connected(version, "http");
+        let mut backends = Vec::new();
+        for n in 0..34 {
+            user.send(&mut scene, &[login(2 * n + 1)]);
+            backends.push(accept_request(&mut scene));
+        }
 
-    for backend in &backends {
-        scene.write(*backend, NO_CONTENT);
-    }
+        for backend in &backends {
+            scene.write(*backend, NO_CONTENT);
+        }
 
-    assert_eq!(user.receive(&mut scene).len(), 34, "each request has its response");
-    assert_eq!(backends.iter().filter(|backend| is_open(&mut scene, **backend)).count(), 32);
+        assert_eq!(user.receive(&mut scene).len(), 34, "each request has its response");
+        assert_eq!(backends.iter().filter(|backend| is_open(&mut scene, **backend)).count(), 32);
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests the translation of headers and trailers from HTTP/2 to HTTP/1.1.
 
 use super::raw::{POST, RawPeer, WINDOW, data, headers};
+use super::versions::{VERSIONS, connected};
 use super::{accept, scene};
 
 #[test]
@@ -23,14 +24,16 @@ fn a_response_with_a_length_keeps_its_trailers_if_the_client_accepts_them() {
 
 #[test]
 fn a_request_with_a_length_keeps_the_trailers_that_it_announces() {
-    let mut scene = scene("http", WINDOW, 1);
-    let head = headers(1, &format!("{POST} content-length=2 trailer=sum"), false);
-    let frames = [head, data(1, b"hi", false), headers(1, "sum=7", true)];
-    RawPeer::client(&mut scene, &[]).send(&mut scene, &frames);
-    let backend = accept(&mut scene).unwrap();
-    let request = String::from_utf8(scene.read(backend).0).unwrap();
-    assert!(request.ends_with("\r\n\r\n2\r\nhi\r\n0\r\nsum: 7\r\n\r\n"), "{request}");
-    assert!(request.contains("chunked") && !request.contains("Content-Length"), "{request}");
+    for version in VERSIONS {
+        let (mut scene, client) = connected(version, "http");
+        let head = headers(1, &format!("{POST} content-length=2 trailer=sum"), false);
+        let frames = [head, data(1, b"hi", false), headers(1, "sum=7", true)];
+        client.send(&mut scene, &frames);
+        let backend = accept(&mut scene).unwrap();
+        let request = String::from_utf8(scene.read(backend).0).unwrap();
+        assert!(request.ends_with("\r\n\r\n2\r\nhi\r\n0\r\nsum: 7\r\n\r\n"), "{request}");
+        assert!(request.contains("chunked") && !request.contains("Content-Length"), "{request}");
+    }
 }
 
 #[test]
@@ -55,17 +58,20 @@ fn whitespace_around_values_is_trimmed() {
 
 #[test]
 fn a_list_of_addresses_as_authority_becomes_its_first_one() {
-    for (authority, host) in [
-        ("10.0.0.1:80,10.0.0.2:80", Some("10.0.0.1:80")),
-        ("[::1]:80,[::2]:81", Some("[::1]:80")),
-        ("10.0.0.1,10.0.0.2", Some("10.0.0.1")),
-        ("a.test,b.test", None),
-    ] {
-        let mut scene = scene("http", WINDOW, 1);
-        let head = headers(1, &POST.replace("=a", &format!("={authority}")), true);
-        RawPeer::client(&mut scene, &[]).send(&mut scene, &[head]);
-        let request = accept(&mut scene).map(|link| String::from_utf8(scene.read(link).0).unwrap());
-        let line = request.as_ref().and_then(|request| request.lines().nth(1));
-        assert_eq!(line.and_then(|line| line.strip_prefix("Host: ")), host);
+    for version in VERSIONS {
+        for (authority, host) in [
+            ("10.0.0.1:80,10.0.0.2:80", Some("10.0.0.1:80")),
+            ("[::1]:80,[::2]:81", Some("[::1]:80")),
+            ("10.0.0.1,10.0.0.2", Some("10.0.0.1")),
+            ("a.test,b.test", None),
+        ] {
+            let (mut scene, client) = connected(version, "http");
+            let head = headers(1, &POST.replace("=a", &format!("={authority}")), true);
+            client.send(&mut scene, &[head]);
+            let request =
+                accept(&mut scene).map(|link| String::from_utf8(scene.read(link).0).unwrap());
+            let line = request.as_ref().and_then(|request| request.lines().nth(1));
+            assert_eq!(line.and_then(|line| line.strip_prefix("Host: ")), host);
+        }
     }
 }
