@@ -8,6 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use support::certificates::Authority;
 use support::http_node::{Folder, counter, flags};
 use support::http_server::Upstream;
+use support::node::binary;
 use support::upgrade::Installation;
 use support::{Node, Options, eventually, http_peers, root, tools};
 
@@ -68,6 +69,23 @@ fn aioquic_and_ngtcp2_are_served(driver: &str) {
 }
 
 on_each_driver!(aioquic_and_ngtcp2_are_served);
+
+#[test]
+fn the_load_generator_gets_all_responses() {
+    let authority = Authority::new();
+    let server = Upstream::start();
+    let node = Node::start_with(options("epoll", &authority, server.addr));
+
+    let mut bench = Command::new(binary().with_file_name("corelane-bench"));
+    bench.arg("run").arg(format!("https://127.0.0.1:{}/bytes/100000", port(&node, "https")));
+    bench.args(["--http3", "--insecure", "--closed", "--json", "-"]);
+    bench.args(["-c4", "-m8", "-d1s", "--warmup=0", "-T30"]);
+    let report: serde_json::Value = serde_json::from_str(&tools::must(&mut bench, LIMIT)).unwrap();
+
+    assert!(requests(&node) > 0, "{report}");
+    assert_eq!(report["wrong"], serde_json::json!({}), "{report}");
+    assert_eq!(report["unanswered"], 0, "{report}");
+}
 
 /// Ends the process that serves an admin port. After an upgrade, it is no child of the test.
 struct Successor(SocketAddr);

@@ -11,8 +11,8 @@ const ROUTE: &str =
 fn a_service_wins_over_a_method_and_a_method_over_no_match() {
     for version in VERSIONS {
         let rules = "spec:\n  rules:\n  - backendRefs: [{name: s, port: 80}]\n  \
-                 - matches: [{method: {method: Get}}]\n  \
-                 - matches: [{method: {service: a.B}}]\n    backendRefs: [{name: s, port: 80}]\n";
+                     - matches: [{method: {method: Get}}]\n  \
+                     - matches: [{method: {service: a.B}}]\n    backendRefs: [{name: s, port: 80}]\n";
         let (mut scene, client) = connected_with(version, &format!("{ROUTE}{rules}"), "grpc");
         let call = |stream, path| {
             headers(stream, &format!(":method=POST :scheme=http :path={path} :authority=a"), true)

@@ -9,7 +9,7 @@ use shards::time::Nanos;
 use support::rng::Rng;
 
 use super::peers::{Http1, Pipe, Tasks};
-use super::quic::{Part, QuicClient, quic_scene, request_stream};
+use super::quic::{ClientCas, Part, QuicClient, quic_scene, request_stream, set_client_cas};
 use super::raw::WINDOW;
 use super::{ROUTE, Scene, accept, with_service};
 use crate::seeds::wanted;
@@ -126,6 +126,32 @@ fn responses_over_tcp_announce_http3() {
 
     let response = String::from_utf8(scene.read(client).0).unwrap();
     assert!(response.contains("\r\nAlt-Svc: h3=\":8443\"; ma=86400\r\n"), "{response}");
+}
+
+#[test]
+fn a_host_with_its_own_client_cas_answers_421() {
+    let mut scene = scene(1);
+    set_client_cas(&mut scene, ClientCas::OnHost);
+    let mut client = QuicClient::connect(&mut scene, STREAM_WINDOW);
+
+    client.write(0, &request(GET, b""), true);
+    client.settle(&mut scene);
+
+    let head = &client.parts(0)[0];
+    assert!(matches!(head, Part::Headers(text) if text.starts_with("HTTP/1.1 421")), "{head:?}");
+    assert_eq!(accept(&mut scene), None);
+}
+
+#[test]
+fn the_client_cas_of_a_listener_keep_out_clients_without_a_certificate() {
+    let mut scene = scene(1);
+    set_client_cas(&mut scene, ClientCas::OnListener);
+
+    let mut client = QuicClient::new(&scene, STREAM_WINDOW);
+    client.settle(&mut scene);
+
+    assert!(client.connection.is_closed());
+    assert_eq!(clients(&scene), 0);
 }
 
 #[test]

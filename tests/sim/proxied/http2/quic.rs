@@ -1,6 +1,6 @@
 //! An HTTP/3 client on the simulated network, which can send any bytes on its streams.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,8 +11,8 @@ use dataplane::publish::publication;
 use driver::DatagramPath;
 use driver::quic::{Clock, QuicPort, Succession};
 use driver::tls::{
-    Certificates, Identity, InnerProtocol, ServerOptions, Tickets, TlsConfigs, authorities,
-    server_config,
+    Certificates, HostOptions, Identity, InnerProtocol, ServerOptions, Tickets, TlsConfigs,
+    authorities, server_config_with_hosts,
 };
 use proxy::EndpointRegistry;
 use quinn_proto::crypto::rustls::QuicClientConfig;
@@ -20,6 +20,7 @@ use quinn_proto::{
     ClientConfig, Connection, ConnectionError, ConnectionHandle, DatagramEvent, Dir, Endpoint,
     EndpointConfig, ReadError, Side, StreamId, TransportConfig, VarInt,
 };
+use routing::config::access::ClientAuthId;
 use shards::time::Nanos;
 
 use super::Scene;
@@ -36,19 +37,44 @@ pub(super) fn quic_scene(yaml: &str, window: usize, seed: u64) -> Scene {
     let served = EndpointRegistry::new(1).activate(loaded.config, &[None]).unwrap();
     let mut scene = Scene::serving(served.with_quic(vec![Some(Arc::new(port))]), window, seed);
 
+    set_client_cas(&mut scene, ClientCas::Nowhere);
+    scene
+}
+
+/// Where a node requires client certificates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClientCas {
+    Nowhere,
+    OnListener,
+    OnHost,
+}
+
+/// Replaces the TLS settings of a node.
+pub(super) fn set_client_cas(scene: &mut Scene, cas: ClientCas) {
+    let clients = authorities(CERTIFICATE).unwrap();
+    let mut hosts = HashMap::new();
+    if cas == ClientCas::OnHost {
+        let host = HostOptions {
+            id: ClientAuthId(1),
+            clients: clients.clone(),
+            is_client_auth_optional: false,
+            tickets: Tickets::new().unwrap(),
+        };
+        hosts.insert("localhost".to_owned(), Some(host));
+    }
+
     let identity = Identity::from_pem(CERTIFICATE, KEY).unwrap();
     let options = ServerOptions {
         certificates: Certificates::by_own_names([&identity]),
-        clients: None,
+        clients: (cas == ClientCas::OnListener).then_some(clients),
         is_client_auth_optional: false,
         within: InnerProtocol::Http,
         tickets: Tickets::new().unwrap(),
     };
-    let listeners = vec![Some(server_config(options).unwrap())];
+    let listeners = vec![Some(server_config_with_hosts(options, hosts).unwrap())];
     scene.0.secure(&publication(TlsConfigs { resp: None, listeners }));
 
     scene.settle();
-    scene
 }
 
 /// A part of a response.
