@@ -2,11 +2,12 @@
 
 use base::time::Now;
 use driver::Driver;
-use http_codec::h2::ErrorCode;
 
 use super::HttpProxy;
 use super::error::ProxyError;
 use super::exchange::{Downstream, ExchangeId};
+use super::filter::remove_lines;
+use super::h3::ALT_SVC;
 use crate::Context;
 
 impl HttpProxy {
@@ -21,6 +22,12 @@ impl HttpProxy {
         }
         if error == ProxyError::NotConfigured {
             self.served.get().report_no_routes();
+        }
+        if error == ProxyError::Misdirected
+            && let Some(exchange) = self.exchanges.get(id)
+        {
+            // The host may have client CAs of its own, and so cannot be reached over QUIC.
+            remove_lines(&mut exchange.response.extra_headers, 0, 0, |name| name == ALT_SVC);
         }
         self.exchanges.get(id).into_iter().for_each(|it| it.mark_unreached(error));
         self.recorder().note_error(id, error);
@@ -79,7 +86,7 @@ impl HttpProxy {
                     client.truncate_response();
                 }
             }
-            (Downstream::Http2(..), Some(status)) if exchange.response.status == 200 => {
+            (Downstream::Stream(..), Some(status)) if exchange.response.status == 200 => {
                 let mut trailers = std::mem::take(&mut self.scratch.text);
                 status.write_lines(
                     &mut trailers,
@@ -116,11 +123,7 @@ impl HttpProxy {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         match exchange.downstream {
             Downstream::Http1(key) => self.h1_exchange_finished(key, exchange.request.is_complete),
-            Downstream::Http2(key, stream) => {
-                if let Some((codec, out)) = self.h2.writer(&mut self.io, key, 0) {
-                    codec.detach(out, stream, ErrorCode::INTERNAL_ERROR);
-                }
-            }
+            Downstream::Stream(key, stream) => self.client_writer().detach_stream(key, stream),
             Downstream::HealthCheck(_) => {
                 return self.backends.checks.response_complete(id, exchange);
             }
@@ -136,7 +139,7 @@ impl HttpProxy {
         for id in self.exchanges.open_ids() {
             let is_unanswered = self.exchanges.peek(id).is_some_and(|exchange| {
                 exchange.response.status == 0
-                    && matches!(exchange.downstream, Downstream::Http1(_) | Downstream::Http2(..))
+                    && matches!(exchange.downstream, Downstream::Http1(_) | Downstream::Stream(..))
             });
             if is_unanswered {
                 self.abort_exchange(cx, id, ProxyError::Draining);
@@ -149,6 +152,7 @@ impl HttpProxy {
     pub fn abort_unfinished(&mut self, driver: &mut impl Driver, now: Now) {
         self.now = now;
         self.reset_cut_off_h1(driver);
+        self.close_h3_clients(driver);
         for id in self.exchanges.open_ids() {
             if self.exchanges.peek(id).is_some_and(|exchange| !exchange.is_health_check()) {
                 self.recorder().note_error(id, ProxyError::Draining);

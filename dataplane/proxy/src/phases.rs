@@ -180,7 +180,10 @@ impl HttpProxy {
                     client.response.keep_alive = false;
                 }
             }
-            Some(Downstream::Http2(key, _)) => self.shut_down_h2_client(key),
+            Some(Downstream::Stream(key, _)) if key.is_socketless() => {
+                self.h3.shut_down(key, self.now.mono)
+            }
+            Some(Downstream::Stream(key, _)) => self.shut_down_h2_client(key),
             _ => {}
         }
     }

@@ -13,6 +13,7 @@ use super::buffering::BodyBuffers;
 use super::downstream::ClientWriter;
 use super::error::ProxyError;
 use super::exchange::{Deadlines, Downstream, ExchangeId, FOREVER, HeadInfo, Wait};
+use super::h3::write_alt_svc;
 use super::input::{BodyData, Located};
 use super::observe::request_id;
 use super::peer::Peer;
@@ -47,10 +48,10 @@ impl HttpProxy {
             version: head.version,
             is_idempotent: is_idempotent(head.method),
             is_chunked: head.body == Framing::Chunked
-                || head.version == Version::Http2
+                || head.version >= Version::Http2
                     && !is_complete
                     && fields.named(bytes, b"trailer").next().is_some(),
-            is_grpc: head.version == Version::Http2 && grpc::is_grpc(fields, bytes),
+            is_grpc: head.version >= Version::Http2 && grpc::is_grpc(fields, bytes),
             wants_upgrade: head.upgrade.is_some_and(|upgrade| may_upgrade(upgrade.of(bytes))),
             is_websocket: head
                 .upgrade
@@ -79,6 +80,12 @@ impl HttpProxy {
             && let Some(ip) = self.served.get().trusted().client(bytes, fields)
         {
             (exchange.client_ip, exchange.client_address) = (ip, Address::of(ip));
+        }
+        if self.served.get().has_quic(exchange.peer.listener)
+            && head.version != Version::Http3
+            && exchange.peer.client_auth().is_none()
+        {
+            write_alt_svc(&mut exchange.response.extra_headers, bytes, head);
         }
         self.recorder().begin(id, bytes, head);
         id
@@ -191,8 +198,13 @@ impl HttpProxy {
         exchange.routing.held_head.extend_from_slice(head);
         exchange.routing.wait = Some(wait);
         if exchange.is_buffering() {
-            let (h1, h2, io) = (&mut self.h1, &mut self.h2, &mut self.io);
-            BodyBuffers::request_body(exchange, &mut ClientWriter { h1, h2, io });
+            let mut client = ClientWriter {
+                h1: &mut self.h1,
+                h2: &mut self.h2,
+                h3: &mut self.h3,
+                io: &mut self.io,
+            };
+            BodyBuffers::request_body(exchange, &mut client);
         }
         self.arm_exchange(id);
     }

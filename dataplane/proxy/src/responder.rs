@@ -41,7 +41,12 @@ impl HttpProxy {
         Some(Responder {
             id,
             exchange: self.exchanges.get(id)?,
-            client: ClientWriter { h1: &mut self.h1, h2: &mut self.h2, io: &mut self.io },
+            client: ClientWriter {
+                h1: &mut self.h1,
+                h2: &mut self.h2,
+                h3: &mut self.h3,
+                io: &mut self.io,
+            },
             streams: &mut self.streams,
             services: &mut self.filters.services,
             cache: &mut self.cache,
@@ -162,15 +167,10 @@ impl Responder<'_> {
                 context.close = !client.response.keep_alive;
                 write(client.output(self.client.io), &context)
             }
-            Downstream::Http2(key, stream) => {
+            Downstream::Stream(key, stream) => {
                 outgoing.clear();
                 let body_bytes = write(outgoing, &context);
-                self.client.h2.send_whole_response(
-                    self.client.io,
-                    (key, stream),
-                    outgoing,
-                    body_bytes,
-                );
+                self.client.stream_response(key, stream, outgoing, body_bytes);
                 body_bytes
             }
             Downstream::HealthCheck(_)

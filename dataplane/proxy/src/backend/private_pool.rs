@@ -69,7 +69,7 @@ impl PrivatePool {
 
     /// Whether a client has an authenticated connection to `target`, and so needs no shared one.
     pub(crate) fn serves_client(&self, client: Downstream, target: &Target) -> bool {
-        let (Downstream::Http1(key) | Downstream::Http2(key, _)) = client else { return false };
+        let (Downstream::Http1(key) | Downstream::Stream(key, _)) = client else { return false };
         self.to_target(key, *target).any(|conn| conn.is_authenticated)
     }
 
@@ -102,7 +102,7 @@ impl Exchanges {
     /// The client connection on whose behalf an exchange runs, if there is one.
     pub(crate) fn client_of(&self, id: ExchangeId) -> Option<ConnKey> {
         match self.peek(id)?.downstream {
-            Downstream::Http1(key) | Downstream::Http2(key, _) => Some(key),
+            Downstream::Http1(key) | Downstream::Stream(key, _) => Some(key),
             Downstream::Subrequest(parent) => self.client_of(parent),
             Downstream::HealthCheck(_) | Downstream::Mirror | Downstream::CacheFill => None,
         }
@@ -142,7 +142,9 @@ impl HttpProxy {
         target: &Target,
     ) -> Option<ConnKey> {
         let reuse = self.exchanges.peek(id)?.attempt.reuse;
-        let is_open = |client: &ConnKey| self.h1.clients.has(*client) || self.h2.has(*client);
+        let is_open = |client: &ConnKey| {
+            self.h1.clients.has(*client) || self.h2.has(*client) || self.h3.is_open(*client)
+        };
         let client = self.exchanges.client_of(id).filter(is_open)?;
         let endpoint = self.served.get().find(target)?.shared.clone();
 
