@@ -37,6 +37,7 @@ mod scaling;
 mod script;
 mod simulation;
 mod socket;
+mod statuses;
 mod target;
 mod template;
 mod thresholds;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::arrivals::{SequenceShare, Spread};
 use crate::files::Files;
+use crate::statuses::Statuses;
 
 /// The load. A scenario file uses the same names: `rate: 20k`.
 #[derive(Clone, Debug, Default, Args, Serialize, Deserialize)]
@@ -172,10 +173,10 @@ pub(crate) struct LoadOptions {
     #[arg(long, help_heading = "HTTP")]
     #[serde(skip_serializing_if = "is_off")]
     pub(crate) unsafe_methods: bool,
-    /// Expected status [default: any from 200 to 399].
-    #[arg(long, value_name = "CODE", help_heading = "HTTP")]
+    /// Expected statuses, such as 404, 200,429 or 2xx [default: any from 200 to 399].
+    #[arg(long, value_name = "CODE,...", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) status: Option<u16>,
+    pub(crate) status: Option<Statuses>,
     /// Speak HTTP/2: by prior knowledge to http://, by ALPN to https://. See --streams.
     #[arg(long, alias = "h2", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "is_off")]

@@ -1,5 +1,7 @@
 //! Limits that a run must meet, so that a CI job can fail on them.
 
+mod by_status;
+
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -14,19 +16,23 @@ use crate::report::{model, rate};
 use crate::run::Outcome;
 use crate::units::{self, show_ns};
 use crate::verdict::{Fault, Warning};
+use by_status::StatusLimit;
 
 /// The flags that set thresholds.
 #[derive(Clone, Debug, Default, Args)]
 #[command(next_help_heading = "Thresholds (exit status 3)")]
 pub(crate) struct ThresholdOptions {
-    /// Fail if the 99th percentile is above this time. With NAME, that of one request or command.
-    /// Can be repeated.
+    /// Fail if the 99th percentile is above this time. With NAME, that of one request or command,
+    /// or of the responses with a status: 200=50ms. Can be repeated.
     #[arg(long, value_name = "[NAME=]TIME", value_parser = |text: &str| Limit::parse(text, |time| units::time("time", time)))]
     max_p99: Vec<Limit<Nanos>>,
     /// Fail if more than this percentage of the requests get an error or no response. Fewer
     /// errors then leave the run valid. With NAME, of one request or command. Can be repeated.
     #[arg(long, value_name = "[NAME=]PERCENT", value_parser = |text: &str| Limit::parse(text, percentage))]
     max_error_rate: Vec<Limit<f64>>,
+    /// Fail if more than this percentage of the responses have the status: 429=10%. Can be repeated.
+    #[arg(long, value_name = "STATUS=PERCENT", value_parser = StatusLimit::parse_share)]
+    max_status_share: Vec<StatusLimit>,
     /// Fail if p50, p99 or the throughput is worse than in this result of --json.
     #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
@@ -56,6 +62,14 @@ impl<T: Copy> Limit<T> {
     /// The last limit in `limits` that applies to `name`, or to the whole run if `name` is `None`.
     fn find(limits: &[Self], name: Option<&str>) -> Option<T> {
         limits.iter().rfind(|limit| limit.name.as_deref() == name).map(|limit| limit.value)
+    }
+}
+
+impl Limit<Nanos> {
+    /// The threshold by status, if the limit names statuses. The name of a request takes precedence.
+    fn for_status(&self, request_names: &[String]) -> Option<StatusLimit> {
+        let name = self.name.as_ref().filter(|name| !request_names.contains(name))?;
+        StatusLimit::p99(name, self.value)
     }
 }
 
@@ -168,7 +182,8 @@ impl Thresholds {
     /// fails early.
     pub(crate) fn new(options: ThresholdOptions, plan: &Plan) -> Result<Self, String> {
         let names = plan.names.rows.clone();
-        let named = options.max_p99.iter().map(|limit| &limit.name);
+        let by_name = options.max_p99.iter().filter(|limit| limit.for_status(&names).is_none());
+        let named = by_name.map(|limit| &limit.name);
         let mut named =
             named.chain(options.max_error_rate.iter().map(|limit| &limit.name)).flatten();
         if let Some(unknown) = named.find(|name| !names.contains(name)) {
@@ -183,7 +198,7 @@ impl Thresholds {
         let thresholds = Self { options, baseline, names };
         if thresholds.options.allow_disturbed && thresholds.is_empty() {
             return Err(
-                "--allow-disturbed: only with --max-p99, --max-error-rate or --baseline".into()
+                "--allow-disturbed: only with a threshold, such as --max-p99 or --baseline".into(),
             );
         }
         if thresholds.options.allow_disturbed && !matches!(plan.pace, Pace::Open(_)) {
@@ -196,14 +211,18 @@ impl Thresholds {
     }
 
     fn is_empty(&self) -> bool {
-        let ThresholdOptions { max_p99, max_error_rate, .. } = &self.options;
-        max_p99.is_empty() && max_error_rate.is_empty() && self.baseline.is_none()
+        let ThresholdOptions { max_p99, max_error_rate, max_status_share, .. } = &self.options;
+        max_p99.is_empty()
+            && max_error_rate.is_empty()
+            && max_status_share.is_empty()
+            && self.baseline.is_none()
     }
 
-    /// Whether any threshold names a request.
+    /// Whether any threshold names a request or a status.
     pub(crate) fn has_named_limits(&self) -> bool {
         self.options.max_p99.iter().any(|limit| limit.name.is_some())
             || self.options.max_error_rate.iter().any(|limit| limit.name.is_some())
+            || !self.options.max_status_share.is_empty()
     }
 
     /// Whether failed requests are checked against a threshold, instead of invalidating the run.
@@ -272,6 +291,12 @@ impl Thresholds {
         for (name, row) in self.names.iter().zip(&outcome.record.breakdown.by_name) {
             failures.extend(self.check_limits(Some(name), &row.latency, row.error_rate()));
         }
+
+        let p99_limits = self.options.max_p99.iter().filter_map(|it| it.for_status(&self.names));
+        for limit in p99_limits.chain(self.options.max_status_share.iter().cloned()) {
+            failures.extend(limit.failure(&outcome.record.breakdown.by_status));
+        }
+
         if let Some(baseline) = &self.baseline {
             let tolerance = self.options.max_regression.unwrap_or(DEFAULT_MAX_REGRESSION);
             failures.extend(baseline.regressions(outcome, tolerance));
@@ -344,5 +369,14 @@ mod tests {
         assert_eq!(against(46.0, 110.0), "");
         assert!(against(45.0, 100.0).starts_with("p99 is 50.02us, more than 10 % above"));
         assert!(against(50.0, 112.0).starts_with("the throughput is 100/s"));
+    }
+
+    #[test]
+    fn a_name_is_a_status_unless_a_request_has_it() {
+        let limit = Limit { name: Some("404".into()), value: Nanos::SECOND };
+        assert!(limit.for_status(&["404".to_owned()]).is_none());
+
+        let options = ThresholdOptions { max_p99: vec![limit], ..ThresholdOptions::default() };
+        assert_eq!(failures(options, None), "no response with status 404 was measured");
     }
 }

@@ -6,6 +6,7 @@ use crate::clients::{Weighted, http, memcached, redis};
 use crate::options::{Dialect, LoadOptions};
 use crate::requests::Entry;
 use crate::script::Script;
+use crate::statuses::Statuses;
 use crate::target::Target;
 use crate::template::Templates;
 use crate::units;
@@ -79,7 +80,7 @@ fn http2(
     reject(&[("--script", options.script.is_some()), ("--verify", options.verify)], "HTTP/1.1")?;
     reject_script_args(options)?;
     let expected = if options.grpc {
-        h2::Expected::Grpc(options.status.unwrap_or(0))
+        h2::Expected::Grpc(options.status.unwrap_or(Statuses::GRPC_OK))
     } else {
         h2::Expected::Status(options.status)
     };

@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::clients::http::Request;
 use crate::run::Outcome;
+use crate::statuses::Statuses;
 use crate::target::{self, Target};
 use thread::{Address, ThreadHandle};
 
@@ -35,8 +36,8 @@ pub(crate) struct Script {
     pub(crate) args: Vec<String>,
     /// The HTTP request that is sent unless the Lua script changes it or defines `request()`.
     pub(crate) request: Request,
-    /// The expected status, or `None` for any from 200 to 399.
-    pub(crate) status: Option<u16>,
+    /// The expected statuses, or `None` for any from 200 to 399.
+    pub(crate) status: Option<Statuses>,
     /// Whether the script's output goes to standard error, because standard output carries the JSON
     /// result.
     pub(crate) prints_to_stderr: bool,

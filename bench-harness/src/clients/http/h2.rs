@@ -9,6 +9,7 @@ use shards::time::Nanos;
 use super::{Picker, Request, compile, encode, replayed_status_verdict, status_verdict};
 use crate::clients::{Client, Completed, ProtocolError, ReplyDetails, Verdict, Weighted};
 use crate::script::ScriptError;
+use crate::statuses::Statuses;
 use crate::target::Target;
 use crate::template::{Draw, Template, Templates};
 
@@ -26,10 +27,10 @@ pub(crate) struct Workload {
 /// The condition under which an HTTP/2 or gRPC response counts as correct.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expected {
-    /// Expects the given HTTP status, or any from 200 to 399 if `None`.
-    Status(Option<u16>),
-    /// Expects HTTP status 200 and the given `grpc-status`.
-    Grpc(u16),
+    /// Expects one of the given HTTP statuses, or any from 200 to 399 if `None`.
+    Status(Option<Statuses>),
+    /// Expects HTTP status 200 and one of the given values of `grpc-status`.
+    Grpc(Statuses),
 }
 
 #[derive(Clone, Debug)]
@@ -224,8 +225,8 @@ impl Http2 {
             (Expected::Status(expected), _) => {
                 replayed_status_verdict(expected, response.recorded_status, response.status)
             }
-            _ if response.status != 200 => status_verdict(Some(200), response.status),
-            (Expected::Grpc(expected), Some(status)) if status == expected => Verdict::Right,
+            _ if response.status != 200 => status_verdict(Some(Statuses::HTTP_OK), response.status),
+            (Expected::Grpc(expected), Some(status)) if expected.contains(status) => Verdict::Right,
             (_, Some(status)) => Verdict::Wrong(format!("grpc-status {status}")),
             (_, None) => Verdict::Wrong("no grpc-status".into()),
         }

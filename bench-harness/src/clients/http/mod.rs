@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::{Client, Completed, ProtocolError, ReplyDetails, Verdict, Weighted};
 use crate::script::ScriptError;
+use crate::statuses::Statuses;
 use crate::template::{Template, Templates};
 use reply::{Head, ResponseParser};
 
@@ -68,8 +69,8 @@ impl Request {
 #[derive(Clone, Debug)]
 pub(crate) struct Workload {
     requests: Arc<Weighted<Encoded>>,
-    /// The expected status, or `None` for any from 200 to 399.
-    status: Option<u16>,
+    /// The expected statuses, or `None` for any from 200 to 399.
+    status: Option<Statuses>,
     /// Whether each response body must equal the body of the first response to the same request.
     verify: bool,
 }
@@ -89,7 +90,7 @@ impl Workload {
     pub(crate) fn new(
         authority: &str,
         requests: &[(u32, Request)],
-        status: Option<u16>,
+        status: Option<Statuses>,
         verify: bool,
         templates: Option<&Templates>,
     ) -> Result<Self, String> {
@@ -260,8 +261,8 @@ impl Client for Http {
 }
 
 /// Checks a response status. Without an `expected` status, any from 200 to 399 is correct.
-fn status_verdict(expected: Option<u16>, status: u16) -> Verdict {
-    if expected.map_or(matches!(status, 200..=399), |expected| expected == status) {
+fn status_verdict(expected: Option<Statuses>, status: u16) -> Verdict {
+    if expected.map_or(matches!(status, 200..=399), |expected| expected.contains(status)) {
         Verdict::Right
     } else {
         Verdict::Wrong(format!("status {status}"))
@@ -270,12 +271,21 @@ fn status_verdict(expected: Option<u16>, status: u16) -> Verdict {
 
 /// Checks a response status, and without an `expected` one compares it with the `recorded` one. A
 /// redirect in place of a recorded success is wrong, since it usually leads to a login page.
-fn replayed_status_verdict(expected: Option<u16>, recorded: Option<u16>, status: u16) -> Verdict {
+fn replayed_status_verdict(
+    expected: Option<Statuses>,
+    recorded: Option<u16>,
+    status: u16,
+) -> Verdict {
     let is_redirect = matches!(status, 300..=303 | 305..=399);
     let binding = |recorded: &u16| {
         *recorded == status || (is_redirect && matches!(recorded, 200..=299 | 304))
     };
-    status_verdict(expected.or(recorded.filter(binding)), status)
+
+    match recorded.filter(binding) {
+        Some(recorded) if expected.is_none() && recorded == status => Verdict::Right,
+        Some(_) if expected.is_none() => Verdict::Wrong(format!("status {status}")),
+        _ => status_verdict(expected, status),
+    }
 }
 
 /// Extends an FNV-1a hash, which does not depend on how the body is split into reads.

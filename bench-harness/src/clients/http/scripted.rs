@@ -8,6 +8,7 @@ use super::reply::{Head, MAX_FIELDS, ResponseParser, parser};
 use super::status_verdict;
 use crate::clients::{Client, Completed, ProtocolError, ReplyDetails};
 use crate::script::{Interpreter, ScriptError, ScriptThread};
+use crate::statuses::Statuses;
 
 /// Maximum size of a body that is buffered for `response()`.
 const MAX_BODY_BYTES: usize = 256 << 20;
@@ -21,7 +22,7 @@ pub(crate) struct Scripted<'a> {
     batch_requests: Vec<SentRequest>,
     is_dynamic: bool,
     wants_responses: bool,
-    status: Option<u16>,
+    status: Option<Statuses>,
 }
 
 /// A request in flight.
@@ -38,7 +39,7 @@ pub(crate) struct Response {
 }
 
 impl<'a> Scripted<'a> {
-    pub(crate) fn new(thread: &'a ScriptThread, status: Option<u16>) -> Self {
+    pub(crate) fn new(thread: &'a ScriptThread, status: Option<Statuses>) -> Self {
         let interpreter = thread.lock();
         Self {
             thread,

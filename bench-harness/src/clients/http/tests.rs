@@ -5,7 +5,7 @@ use super::*;
 fn client(method: &str, status: Option<u16>, verify: bool) -> Http {
     let request = Request { method: method.into(), path: "/".into(), ..Request::default() };
     Http::new(
-        Workload::new("here", &[(1, request)], status, verify, None).unwrap(),
+        Workload::new("here", &[(1, request)], status.map(Statuses::only), verify, None).unwrap(),
         Picker::new(1, None),
     )
 }
@@ -99,7 +99,7 @@ fn a_redirect_does_not_replace_a_recorded_success() {
         let verdict = replayed_status_verdict(None, recorded, status);
         assert_eq!(verdict == Verdict::Right, is_right, "{recorded:?}, {status}");
     }
-    assert_eq!(replayed_status_verdict(Some(302), Some(200), 302), Verdict::Right);
+    assert_eq!(replayed_status_verdict(Some(Statuses::only(302)), Some(200), 302), Verdict::Right);
 }
 
 #[test]
@@ -144,4 +144,13 @@ fn a_path_outside_ascii_is_percent_encoded() {
     let request =
         Request { method: "GET".into(), path: "/café?a=%20".into(), ..Request::default() };
     assert!(encode("here", &request).unwrap().starts_with(b"GET /caf%C3%A9?a=%20 HTTP/1.1\r\n"));
+}
+
+#[test]
+fn each_status_of_a_list_is_right() {
+    let expected = Some("200,429".parse::<Statuses>().unwrap());
+
+    assert_eq!(status_verdict(expected, 200), Verdict::Right);
+    assert_eq!(status_verdict(expected, 429), Verdict::Right);
+    assert_eq!(status_verdict(expected, 204), Verdict::Wrong("status 204".into()));
 }
