@@ -148,7 +148,7 @@ pub(crate) struct LoadOptions {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) order: Option<Order>,
     /// Replace {{seq}}, {{uuid}}, {{random:MIN:MAX}} and the {{COLUMN}} names of --data in the URL,
-    /// the headers and the body.
+    /// the headers and the body. {{raw:COLUMN}} is not escaped.
     #[arg(long, help_heading = "HTTP")]
     #[serde(skip_serializing_if = "is_off")]
     pub(crate) template: bool,

@@ -8,6 +8,8 @@ use super::{TemplateError, syntax};
 /// A place in a request, which decides how values are escaped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Place {
+    /// Directly after the path's first slash.
+    PathStart,
     Path,
     /// The query, or a form body.
     Query,
@@ -18,6 +20,22 @@ pub(super) enum Place {
     JsonValue,
     /// A body of another type.
     Verbatim,
+    /// A URL or a form body, for a value that is already encoded.
+    RawUrl,
+    /// [`Place::RawUrl`] directly after the path's first slash, which the value may repeat.
+    RawPathStart,
+}
+
+impl Place {
+    /// The place that applies to `{{raw:NAME}}`.
+    pub(super) fn raw(self) -> Self {
+        match self {
+            Self::PathStart => Self::RawPathStart,
+            Self::Path | Self::Query => Self::RawUrl,
+            Self::JsonString | Self::JsonValue => Self::Verbatim,
+            Self::Header | Self::Verbatim | Self::RawUrl | Self::RawPathStart => self,
+        }
+    }
 }
 
 /// The syntax of a body.
@@ -108,8 +126,21 @@ fn escape(value: &str, place: Place, out: &mut Vec<u8>) {
     match place {
         Place::Header | Place::Verbatim => out.extend_from_slice(value.as_bytes()),
         // A server would take these as steps through its directories (RFC 3986 section 3.3).
-        Place::Path if matches!(value, "." | "..") => out.extend(b"%2E".repeat(value.len())),
-        Place::Path | Place::Query => {
+        Place::PathStart | Place::Path if matches!(value, "." | "..") => {
+            out.extend(b"%2E".repeat(value.len()))
+        }
+        Place::RawPathStart => escape(value.strip_prefix('/').unwrap_or(value), Place::RawUrl, out),
+        // Even a raw value must not end the request's target.
+        Place::RawUrl => {
+            for byte in value.bytes() {
+                if byte.is_ascii_graphic() && byte != b'#' {
+                    out.push(byte);
+                } else {
+                    let _ = write!(out, "%{byte:02X}");
+                }
+            }
+        }
+        Place::PathStart | Place::Path | Place::Query => {
             for byte in value.bytes() {
                 if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
                     out.push(byte);

@@ -11,6 +11,7 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io;
@@ -18,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::clients::http::{Request, encode_non_ascii};
-use crate::options::LoadOptions;
+use crate::options::{LoadOptions, decode};
 use crate::target::Target;
 use csv::{CsvError, Table};
 use escape::{BodyFormat, Column, JsonPosition, Place};
@@ -30,6 +31,9 @@ pub(crate) use syntax::{check_origin, mask};
 
 /// Maximum number of column names in an error message.
 const MAX_LISTED_COLUMNS: usize = 30;
+
+/// The prefix of a column whose values are inserted without escaping.
+const RAW_PREFIX: &str = "raw:";
 
 /// Why the requests of `--template` cannot be built.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +62,14 @@ pub(crate) enum TemplateError {
     Misplaced { placeholder: String, place: &'static str },
     #[error("--template: the value of the header {0} has a control character")]
     ControlCharacter(String),
+    #[error(
+        "--template: the body is UTF-16 without a byte order mark, or invalid; save it as UTF-8"
+    )]
+    UnreadableUtf16,
+    #[error(
+        "--template: a body with placeholders is sent as UTF-8, but its Content-Type says UTF-16"
+    )]
+    Utf16Charset,
     #[error("{0}")]
     InvalidRequest(String),
 }
@@ -145,14 +157,24 @@ impl Templates {
             Some(_) => vec![Piece::Text(path.as_bytes())],
             None => syntax::split(path.as_bytes())?,
         };
-        let mut place = Place::Path;
+        let mut place = Place::PathStart;
+
         for piece in pieces {
             match piece {
                 Piece::Text(text) => {
-                    place = if text.contains(&b'?') { Place::Query } else { place };
+                    if text.contains(&b'?') {
+                        place = Place::Query;
+                    } else if place == Place::PathStart && text != b"/" {
+                        place = Place::Path;
+                    }
                     parts.text(encode_non_ascii(&String::from_utf8_lossy(text)).as_bytes());
                 }
-                Piece::Name(name) => parts.0.push(self.resolve(&name, place)?),
+                Piece::Name(name) => {
+                    parts.0.push(self.resolve(&name, place)?);
+                    if place == Place::PathStart {
+                        place = Place::Path;
+                    }
+                }
             }
         }
         Ok(())
@@ -177,7 +199,10 @@ impl Templates {
     }
 
     fn compile_body(&self, request: &Request, parts: &mut Parts) -> Result<(), TemplateError> {
-        let pieces = match syntax::split(&request.body) {
+        let is_text = self.replay_headers.is_none() && !self.is_grpc;
+        let body = if is_text { utf8_body(request)? } else { Cow::Borrowed(&request.body[..]) };
+
+        let pieces = match syntax::split(&body) {
             _ if self.replay_headers.is_some() => vec![Piece::Text(&request.body)],
             // A serialized message is binary, and may contain braces by chance.
             Err(_) if self.is_grpc => vec![Piece::Text(&request.body)],
@@ -220,6 +245,13 @@ impl Templates {
     /// Finds the source of the values that `name` stands for.
     fn resolve(&self, name: &str, place: Place) -> Result<Part, TemplateError> {
         let names = self.data.as_ref().map_or(&[][..], |(_, table)| table.names());
+        let (name, place) = match name.strip_prefix(RAW_PREFIX) {
+            Some(column) if !names.iter().any(|it| it == name) => {
+                (column.trim_start(), place.raw())
+            }
+            _ => (name, place),
+        };
+
         let mut matches =
             (0..names.len()).filter(|index| !name.is_empty() && names[*index] == name);
         let column = matches.next().zip(self.data.as_ref());
@@ -249,6 +281,28 @@ impl Templates {
             }),
         }
     }
+}
+
+/// Returns the body of a request, converted to UTF-8 if it is a template in UTF-16. Windows
+/// PowerShell writes such files.
+fn utf8_body(request: &Request) -> Result<Cow<'_, [u8]>, TemplateError> {
+    let body = &request.body[..];
+    // In both byte orders, a zero byte separates the braces.
+    if !body.windows(3).any(|window| window == b"{\0{") {
+        return Ok(Cow::Borrowed(body));
+    }
+
+    let declares_utf16 = |line: &String| {
+        let line = line.to_ascii_lowercase();
+        line.starts_with("content-type:") && line.contains("utf-16")
+    };
+    if request.headers.iter().any(declares_utf16) {
+        return Err(TemplateError::Utf16Charset);
+    }
+
+    let has_mark = matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    let text = decode(body).filter(|text| has_mark && text.contains("{{"));
+    text.map(|text| Cow::Owned(text.into_bytes())).ok_or(TemplateError::UnreadableUtf16)
 }
 
 /// The parts of a head or a body that is being compiled.

@@ -9,6 +9,10 @@ use crate::files::Files;
 const JSON: &str = "Content-Type: application/vnd.api+JSON; charset=utf-8";
 
 fn compile(csv: &str, path: &str, header: &str, body: &str) -> Result<Template, String> {
+    compile_bytes(csv, path, header, body.as_bytes())
+}
+
+fn compile_bytes(csv: &str, path: &str, header: &str, body: &[u8]) -> Result<Template, String> {
     let files = Files::sealed(BTreeMap::from([("data.csv".into(), csv.as_bytes().into())]));
     let data = (!csv.is_empty()).then(|| "data.csv".into());
     let options = LoadOptions { template: true, data, files, ..LoadOptions::default() };
@@ -176,4 +180,47 @@ fn placeholders_cannot_choose_the_server() {
     for url in ["http://h/{{a}}", "http://h?{{a}}", "/a?b=http://{{a}}/"] {
         assert!(check_origin(url).is_ok(), "{url}");
     }
+}
+
+#[test]
+fn raw_values_are_not_escaped() {
+    let csv = "path;json\n/items/1?q=a%20b c#;\"{\"\"n\"\": [1]}\"\n";
+    let template = compile(csv, "/{{raw:path}}&again={{raw:path}}", JSON, "{{raw:json}}");
+
+    let (head, body) = next(&mut Renderer::default(), &template.unwrap());
+
+    let path = "/items/1?q=a%20b%20c%23";
+    assert!(head.starts_with(&format!("POST {path}&again={path} HTTP/1.1\r\n")), "{head}");
+    assert_eq!(body, r#"{"n": [1]}"#);
+}
+
+#[test]
+fn a_raw_value_cannot_add_a_header() {
+    let csv = "a\n\"x\r\nB: c\"\n";
+    assert!(compile(csv, "/", "A: {{raw:a}}", "").unwrap_err().contains("control character"));
+
+    let template = compile(csv, "/{{raw:a}}", "A: b", "").unwrap();
+    let (head, _) = next(&mut Renderer::default(), &template);
+    assert!(head.lines().next().unwrap().ends_with("%0AB:%20c HTTP/1.1"), "{head}");
+}
+
+#[test]
+fn a_body_in_utf16_is_sent_as_utf8() {
+    let text = "\u{feff}{\"ü\": {{seq}}}";
+    let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+
+    for bytes in [&little, &big] {
+        let template = compile_bytes("", "/", JSON, bytes).unwrap();
+        let (head, body) = next(&mut Renderer::default(), &template);
+
+        assert_eq!(body, "{\"ü\": 0}");
+        assert!(head.contains("Content-Length: 9\r\n"), "{head}");
+    }
+
+    let without_mark = compile_bytes("", "/", JSON, &little[2..]).unwrap_err();
+    assert!(without_mark.contains("byte order mark"), "{without_mark}");
+
+    let declared = compile_bytes("", "/", "Content-Type: text/xml; charset=UTF-16", &little);
+    assert!(declared.unwrap_err().contains("Content-Type says UTF-16"));
 }
