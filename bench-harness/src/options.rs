@@ -156,8 +156,8 @@ pub(crate) struct LoadOptions {
     #[arg(long, value_name = "FILE", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) data: Option<PathBuf>,
-    /// Replay a HAR file, or an access log of nginx, Caddy, Traefik, HAProxy, an AWS load balancer or
-    /// Corelane, against URL.
+    /// Replay a HAR file, or an access log of nginx, Apache, Caddy, Traefik, Envoy, HAProxy, an AWS load
+    /// balancer or Corelane, against URL.
     #[arg(long, value_name = "FILE", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) replay: Option<PathBuf>,

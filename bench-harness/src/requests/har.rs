@@ -33,7 +33,14 @@ const DROPPED_HEADERS: [&str; 18] = [
 pub(super) fn is_har(text: &str) -> bool {
     let first_line = text.trim_start().lines().next().unwrap_or_default();
     let Some(rest) = text.trim_start().strip_prefix('{') else { return false };
-    rest.trim_start().starts_with("\"log\"")
+
+    // In the files of Docker's `json-file` driver, `log` is a string.
+    let log = rest.trim_start().strip_prefix("\"log\"");
+    if log.is_some_and(|value| value.trim_start_matches([' ', ':']).starts_with('"')) {
+        return false;
+    }
+
+    log.is_some()
         || (first_line.contains("\"log\"") && first_line.contains("\"entries\""))
         || first_line.trim() == "{"
 }

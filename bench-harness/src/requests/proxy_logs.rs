@@ -1,4 +1,4 @@
-//! Parses the access logs of Caddy, Traefik, HAProxy and AWS load balancers.
+//! Parses the access logs of Caddy, Traefik, Envoy, HAProxy and AWS load balancers.
 //!
 //! Where a log has the end of a request and its duration, the request is replayed at its start.
 
@@ -34,10 +34,13 @@ fn parse_local_time(format: &str, text: &str) -> Option<i64> {
     Offset::UTC.to_timestamp(time).ok().map(Timestamp::as_microsecond)
 }
 
-/// Parses a JSON line of Caddy or Traefik. Returns `None` for other JSON.
+/// Parses a JSON line of Caddy, Traefik or Envoy. Returns `None` for other JSON.
 pub(super) fn parse_json(fields: &Value) -> Option<Result<Logged, Skip>> {
     if fields.get("RequestMethod").is_some() || fields.get("RequestPath").is_some() {
         return Some(parse_traefik(fields));
+    }
+    if fields.get("start_time").is_some() && fields.get("response_code").is_some() {
+        return Some(parse_envoy(fields));
     }
     let is_caddy = fields["request"].is_object()
         || (fields.get("ts").is_some()
@@ -56,6 +59,23 @@ fn parse_traefik(fields: &Value) -> Result<Logged, Skip> {
     let (method, path) = (string(fields, "RequestMethod")?, string(fields, "RequestPath")?);
     let logged = logged(parse_time(time)?, method, path, status(&fields["DownstreamStatus"]))?;
     Ok(logged.with_host(fields["RequestAddr"].as_str().or(fields["RequestHost"].as_str())))
+}
+
+/// Parses a line with the field names of Istio or Envoy Gateway.
+fn parse_envoy(fields: &Value) -> Result<Logged, Skip> {
+    // A value that Envoy does not know is null or a dash.
+    let known = |name: &str| fields[name].as_str().filter(|value| *value != "-");
+
+    let method = known("method").ok_or(Skip::NotHttp)?;
+    let path = known("x-envoy-origin-path").map_or_else(|| string(fields, "path"), Ok)?;
+    let time_us = parse_time(string(fields, "start_time")?)?;
+
+    // The code is 0 if no response was sent.
+    let code = &fields["response_code"];
+    let code = status(code).or_else(|| code.as_str()?.parse().ok()).filter(|code| *code != 0);
+
+    let host = known("authority").or(known(":authority"));
+    Ok(logged(time_us, method, path, code)?.with_host(host))
 }
 
 fn parse_caddy(fields: &Value, time: &str) -> Result<Logged, Skip> {
@@ -175,6 +195,12 @@ mod tests {
                 r#"Mar  1 00:00:09 h haproxy[7]: {haproxy} {{x}} "GET https://shop/a#22?b HTTP/2.0" 0/0"#
             ),
             format!(r#"{haproxy} "GET http://shop/a#22?b HTTP/1.1""#),
+            r#"{"start_time":"2025-03-01T00:00:00.250Z","method":"GET","path":"/a%22?b",
+                "authority":"shop","response_code":404}"#
+                .into(),
+            r#"{"start_time":"2025-03-01T00:00:00.250Z","method":"GET",":authority":"shop",
+                "x-envoy-origin-path":"/a%22?b","response_code":"404"}"#
+                .into(),
             format!("h2 2025-03-01T00:00:00.750000Z app/lb/1 {aws}"),
             format!("2025-03-01T00:00:00.250000Z lb {aws}"),
         ] {
@@ -192,6 +218,7 @@ mod tests {
             "1.2.3.4:9 [01/Mar/2025:00:00:00.250] in db/s1 0/0/5007 212 -- 0/0/0/0/3 0/0",
             r#"1.2.3.4:9 [01/Mar/2025:00:00:00.250] in in/<NOSRV> -1/-1/-1/-1/0 400 0 - - CR-- 1/1/0/0/0 0/0 "<BADREQ>""#,
             r#"2025-03-01T00:00:00.25Z lb 1.2.3.4:9 10.0.0.1:80 0.1 0.1 0.1 - - 8 9 "- - - " "-" - -"#,
+            r#"{"start_time":"2025-03-01T00:00:00.250Z","method":null,"response_code":0}"#,
             "tls 2.0 2025-03-01T00:00:00 net/lb/1 a 1.2.3.4:9 10.0.0.1:443 5 2 98 246",
         ] {
             assert!(matches!(parse_line(line), Err(Skip::NotHttp)), "{line}");

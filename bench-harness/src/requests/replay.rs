@@ -245,4 +245,16 @@ mod tests {
         assert!(replay.skipped.errors[1].starts_with("entry 4: "));
         assert!(Replay::parse(&har[..99], 1.0, false, &[]).unwrap_err().contains("line 2"));
     }
+
+    #[test]
+    fn a_file_of_docker_is_unwrapped_and_not_taken_for_har() {
+        let log = r#"{"log":"starting\n","stream":"stderr","time":"2025-03-01T00:00:00Z"}
+            {"log":"::1 - - [01/Mar/2025:00:00:00 +0000] \"GET /a HTTP/1.1\" 200 5\n","stream":"stdout"}
+            {"log":"{\"time\":1740787201,\"method\":\"GET\",\"path\":\"/b\"}\n","stream":"stdout"}"#;
+
+        let replay = Replay::parse(log, 1.0, false, &[]).unwrap();
+
+        assert_eq!(describe(&replay), ["0 GET /a", "1000 GET /b"]);
+        assert_eq!(replay.skipped.malformed, 1);
+    }
 }
