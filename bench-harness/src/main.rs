@@ -47,7 +47,7 @@ mod verdict;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use commands::wrk::WrkOptions;
 use verdict::Verdict;
@@ -91,6 +91,8 @@ enum Command {
     Profile(commands::profile::ProfileOptions),
     /// Combine several results on one page.
     Report(commands::report::ReportOptions),
+    /// Write a man page for each command into a directory.
+    Man(commands::man::ManOptions),
 }
 
 impl Command {
@@ -114,6 +116,7 @@ impl Command {
             Command::Accuracy(options) => commands::accuracy::run(&options),
             Command::Profile(options) => options.run(),
             Command::Report(options) => options.run(),
+            Command::Man(options) => options.run(Cli::command()).map_err(|error| error.to_string()),
         }
     }
 }

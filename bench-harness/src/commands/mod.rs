@@ -6,6 +6,7 @@ pub(crate) mod counts;
 pub(crate) mod curve;
 pub(crate) mod floor;
 pub(crate) mod large;
+pub(crate) mod man;
 pub(crate) mod peers;
 mod prediction;
 pub(crate) mod profile;
