@@ -14,10 +14,10 @@ use crate::interrupt::Interrupt;
 use crate::options::LoadOptions;
 use crate::pauses;
 use crate::plan::Plan;
-use crate::record::histogram;
+use crate::record::{Latencies, histogram};
 use crate::run::{self, Outcome};
 use crate::verdict::{Fault, LATE_P99, Warning, warnings};
-use server::{Behavior, Stall, with_server};
+use server::{Behavior, Served, Stall, with_server};
 use wrk2::Wrk2;
 
 /// Maximum number of runs that are repeated because the machine has disturbed them.
@@ -89,7 +89,7 @@ pub(crate) fn check(wrk2: Option<&Path>, interrupt: &Interrupt) -> Result<Report
             report.repeats += 1;
             generator = spinning_lateness(last, rate, interrupt);
         }
-        let outcome = report.run(first, rate, "4s", Behavior::default(), interrupt)?;
+        let outcome = report.run(first, rate, "4s", Behavior::default(), interrupt)?.result;
         for (name, quantile, within) in LATENESS_QUANTILES {
             report.checks.push(Check {
                 what: format!("lateness at {rate} a second, {name}, beside a spinning generator"),
@@ -100,24 +100,28 @@ pub(crate) fn check(wrk2: Option<&Path>, interrupt: &Interrupt) -> Result<Report
         }
     }
     // Interleave the runs, because the machine's own pauses vary over time.
-    let (mut floor, mut late) = (histogram(), histogram());
+    let mut floor = Totals::default();
+    let mut late = Totals::default();
     for _ in 0..5 {
         for (behavior, sum) in [(Behavior::default(), &mut floor), (DELAYED, &mut late)] {
-            let outcome = report.run(first, RATE, "1s", behavior, interrupt)?;
-            sum.add(outcome.latency()).map_err(|error| error.to_string())?;
+            let served = report.run(first, RATE, "1s", behavior, interrupt)?;
+            sum.latencies.add(served.result.latency()).map_err(|error| error.to_string())?;
+            sum.delays.merge(&served.delays);
         }
     }
+
+    let expected = expected_latencies(&floor, &late.delays);
     for (name, quantile) in DELAYED_QUANTILES {
-        let known = us(&floor, quantile) + 100.0;
+        let known = us(&expected, quantile);
         report.checks.push(Check {
             what: format!("a server that answers 100 us later, {name}"),
-            measured: us(&late, quantile),
+            measured: us(&late.latencies, quantile),
             known,
             within: 50f64.max(known * 0.05),
         });
     }
     // Of 8 s, the 6.25 % that fall into the stall wait up to 500 ms, evenly spread.
-    let stalled = report.run(first, RATE, "8s", STALLING, interrupt)?.latency();
+    let stalled = report.run(first, RATE, "8s", STALLING, interrupt)?.result.latency();
     report.checks.push(Check {
         what: "a server that stalls 500 ms in 8 s, p99".into(),
         measured: us(&stalled, 0.99),
@@ -125,6 +129,41 @@ pub(crate) fn check(wrk2: Option<&Path>, interrupt: &Interrupt) -> Result<Report
         within: 8_400.0,
     });
     Ok(report)
+}
+
+/// The sum of several runs against one kind of test server.
+struct Totals {
+    /// The latencies that the load generator has measured.
+    latencies: Histogram<u64>,
+    /// The delays that the server has recorded.
+    delays: Latencies,
+}
+
+impl Default for Totals {
+    fn default() -> Self {
+        Self { latencies: histogram(), delays: Latencies::default() }
+    }
+}
+
+/// The distribution of a latency of the undelayed server plus one of the other server's `delays`.
+///
+/// Adding the nominal delay to each percentile would be too low in the tail. An undelayed reply is
+/// late if the server is interrupted when its request arrives. A delayed one is also late if the
+/// server is interrupted when the reply is due, and that is no error of the load generator.
+fn expected_latencies(floor: &Totals, delays: &Histogram<u64>) -> Histogram<u64> {
+    // Even the undelayed server finishes polling its clients before it replies.
+    let included = floor.delays.value_at_quantile(0.5);
+    let mut expected = histogram();
+
+    for delay in delays.iter_recorded() {
+        for latency in floor.latencies.iter_recorded() {
+            let sum = latency.value_iterated_to() + delay.value_iterated_to();
+            let count = latency.count_at_value() * delay.count_at_value();
+            expected.saturating_record_n(sum.saturating_sub(included).max(1), count);
+        }
+    }
+
+    expected
 }
 
 fn us(histogram: &Histogram<u64>, quantile: f64) -> f64 {
@@ -160,9 +199,9 @@ impl Report {
         duration: &str,
         behavior: Behavior,
         interrupt: &Interrupt,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Served<Outcome>, String> {
         loop {
-            let (outcome, warnings) = with_server(core, behavior, |address| {
+            let served = with_server(core, behavior, |address| {
                 let mut plan = Plan::new(&LoadOptions {
                     url: Some(format!("redis://{address}")),
                     rate: Some(rate.to_string()),
@@ -180,7 +219,9 @@ impl Report {
                 let warnings = warnings(&plan.pace, &outcome);
                 Ok::<_, String>((outcome, warnings))
             })
-            .map_err(|error| format!("the server of known delay: {error}"))??;
+            .map_err(|error| format!("the server of known delay: {error}"))?;
+
+            let (outcome, warnings) = served.result?;
             if outcome.interrupted {
                 return Err("interrupted".into());
             }
@@ -193,10 +234,36 @@ impl Report {
                 }
                 _ => {
                     self.warnings.extend(warnings);
-                    return Ok(outcome);
+                    return Ok(Served { result: outcome, delays: served.delays });
                 }
             }
             self.repeats += 1;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// 1,000 times of `usual_us`, of which `interrupted` are 300 us longer.
+    fn times(usual_us: u64, interrupted: u64) -> Histogram<u64> {
+        let mut times = histogram();
+        times.record_n(usual_us * 1_000, 1_000 - interrupted).unwrap();
+        times.record_n((usual_us + 300) * 1_000, interrupted).unwrap();
+        times
+    }
+
+    #[test]
+    fn interruptions_of_the_delay_add_to_those_of_the_floor() {
+        let floor = Totals { latencies: times(40, 7), ..Totals::default() };
+
+        let exact = expected_latencies(&floor, &times(100, 0));
+        assert!((us(&exact, 0.99) - 140.0).abs() < 1.0);
+
+        // Neither p99 has an interruption, but 1.4 % of the sums do.
+        let interrupted = expected_latencies(&floor, &times(100, 7));
+        assert!((us(&interrupted, 0.5) - 140.0).abs() < 1.0);
+        assert!((us(&interrupted, 0.99) - 440.0).abs() < 1.5);
     }
 }

@@ -1,4 +1,5 @@
-//! A server that replies to each PING or HTTP request after a fixed delay, accurate to the microsecond.
+//! A server that replies to each PING or HTTP request after a fixed delay, and records the delay that
+//! it has achieved.
 //!
 //! It spins while a reply is due, so it needs its own core. It uses the same CPU time for every
 //! delay, because a hypervisor steals more time from a machine whose cores are all busy.
@@ -12,6 +13,8 @@ use core_affinity::CoreId;
 use driver::clock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use shards::time::Nanos;
+
+use crate::record::Latencies;
 
 /// The last four bytes of each kind of request, and its reply.
 const REPLIES: [(&[u8; 4], &[u8]); 2] =
@@ -35,6 +38,14 @@ pub(super) struct Behavior {
     pub(super) stall: Option<Stall>,
 }
 
+/// The results of a load against a test server.
+pub(super) struct Served<T> {
+    pub(super) result: T,
+    /// The times from reading a request to starting its reply. They exceed [`Behavior::delay`]
+    /// whenever the server is interrupted while a reply becomes due.
+    pub(super) delays: Latencies,
+}
+
 /// Runs a test server on `core` while `load` uses its address.
 ///
 /// # Errors
@@ -43,19 +54,23 @@ pub(super) fn with_server<T>(
     core: CoreId,
     behavior: Behavior,
     load: impl FnOnce(SocketAddr) -> T,
-) -> io::Result<T> {
+) -> io::Result<Served<T>> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let (address, stop) = (listener.local_addr()?, AtomicBool::new(false));
-    Ok(std::thread::scope(|scope| {
+    let mut delays = Latencies::default();
+
+    let result = std::thread::scope(|scope| {
         scope.spawn(|| {
             core_affinity::set_for_current(core);
             // Without the server, the load reports its requests as unanswered.
-            let _ = serve(&listener, behavior, &stop);
+            let _ = serve(&listener, behavior, &stop, &mut delays);
         });
         let result = load(address);
         stop.store(true, Ordering::Relaxed);
         result
-    }))
+    });
+
+    Ok(Served { result, delays })
 }
 
 /// Serves until `stop`. Fails if the listener fails, or a reply cannot be sent.
@@ -63,6 +78,7 @@ fn serve(
     listener: &TcpListener,
     Behavior { delay, mut stall }: Behavior,
     stop: &AtomicBool,
+    delays: &mut Latencies,
 ) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     // Each client, with the last four bytes that it has sent.
@@ -115,8 +131,10 @@ fn serve(
             }
             stall = None;
         }
-        while let Some(&(_, index, reply)) = due.front().filter(|(at, ..)| *at <= now) {
+        while let Some(&(at, index, reply)) = due.front().filter(|(at, ..)| *at <= now) {
+            let overshoot = clock::monotonic().since(at);
             clients[index].0.write_all(reply)?;
+            delays.record(delay.after(overshoot));
             due.pop_front();
         }
     }

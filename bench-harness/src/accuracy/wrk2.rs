@@ -61,10 +61,12 @@ impl Wrk2<'_> {
             child.kill()?;
             Ok(String::from_utf8_lossy(&child.wait_with_output()?.stdout).into_owned())
         };
-        with_server(self.server_core, behavior, |address| {
+        let served = with_server(self.server_core, behavior, |address| {
             std::thread::scope(|scope| scope.spawn(|| run(address)).join())
                 .unwrap_or_else(|_| Err(io::Error::other("its thread has panicked")))
-        })?
+        })?;
+
+        served.result
     }
 }
 
