@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::compare::{CPU, Comparison, METRICS, Program, check_counting};
+use super::precision::PrecisionOptions;
+use crate::compare::{CPU, Comparison, MAX_ROUNDS, METRICS, Metric, Program, check_counting};
 use crate::interrupt::Interrupt;
 use crate::options::{LoadOptions, Scenario};
 use crate::output;
@@ -28,8 +29,10 @@ pub(crate) struct CompareOptions {
     #[arg(long = "helper", value_name = "NAME=COMMAND", value_parser = program)]
     helpers: Vec<Program>,
     /// Number of runs for each server.
-    #[arg(long, value_name = "N", default_value_t = ROUNDS, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(long, value_name = "N", default_value_t = ROUNDS, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ROUNDS)))]
     rounds: u32,
+    #[command(flatten)]
+    precision: PrecisionOptions,
     /// Maximum number of repeated runs after disturbances by other programs.
     #[arg(long, value_name = "N", default_value_t = REPEATS)]
     repeats: u32,
@@ -108,11 +111,14 @@ impl CompareOptions {
         check_cores("--server-cores", &self.server_cores, &cores)?;
         check_cores("--helper-cores", &self.helper_cores, &cores)?;
         let last: Vec<usize> = cores.last().copied().into_iter().collect();
+        let metrics: &'static [Metric] = if self.cpu_only { &[CPU] } else { &METRICS };
+
         let comparison = Comparison {
             servers: self.servers,
             helpers: self.helpers,
             load,
             rounds: self.rounds,
+            precision: self.precision.of(metrics),
             server_cores: self.server_cores,
             helper_cores: if self.helper_cores.is_empty() { last } else { self.helper_cores },
             calls: !self.no_calls,
@@ -126,7 +132,9 @@ impl CompareOptions {
             output::write_file(path, results.markdown())
                 .map_err(|error| format!("--markdown {}: {error}", path.display()))?;
         }
-        let warnings = results.warnings(if self.cpu_only { &[CPU] } else { &METRICS });
+
+        let mut warnings = results.warnings(metrics);
+        warnings.extend(results.imprecision().map(|reason| format!("IMPRECISE: {reason}")));
         if warnings.is_empty() {
             outln!("VALID");
             return Ok(Verdict::Valid);

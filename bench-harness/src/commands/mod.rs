@@ -8,6 +8,7 @@ pub(crate) mod floor;
 pub(crate) mod large;
 pub(crate) mod man;
 pub(crate) mod peers;
+mod precision;
 mod prediction;
 pub(crate) mod profile;
 pub(crate) mod report;

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::compare::{REPEATS, ROUNDS, allowed_cores, check_cores};
-use crate::compare::{Comparison, Program, check_counting, sweep};
+use super::precision::PrecisionOptions;
+use crate::compare::{Comparison, MAX_ROUNDS, Program, check_counting, sweep};
 use crate::interrupt::Interrupt;
 use crate::machine;
 use crate::output;
@@ -45,8 +46,10 @@ pub(crate) struct PeersOptions {
     #[arg(long)]
     no_calls: bool,
     /// Number of runs for each server.
-    #[arg(long, value_name = "N", default_value_t = ROUNDS, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(long, value_name = "N", default_value_t = ROUNDS, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_ROUNDS)))]
     rounds: u32,
+    #[command(flatten)]
+    precision: PrecisionOptions,
     /// Maximum number of repeated runs of each comparison or rate search after disturbances by other
     /// programs.
     #[arg(long, value_name = "N", default_value_t = REPEATS)]
@@ -127,6 +130,9 @@ impl PeersOptions {
             command += &format!(" --rounds {}", self.rounds);
         }
         let benchmark = BENCHMARKS.iter().find(|benchmark| benchmark.name == name);
+        if benchmark.is_some_and(|benchmark| !benchmark.is_curve) {
+            command += &self.precision.arguments();
+        }
         if benchmark.is_some() {
             command
                 .extend((self.repeats != REPEATS).then(|| format!(" --repeats {}", self.repeats)));
@@ -223,7 +229,8 @@ impl Session {
                     out!("{}", results.text());
                     let warnings = results.warnings(benchmark.metrics());
                     if warnings.is_empty() {
-                        return Ok(Attempt::Valid(table(&results, &labels, benchmark.metrics())));
+                        let table = table(&results, &labels, benchmark.metrics());
+                        return Ok(accept(table, results.imprecision().as_slice()));
                     }
                     (Attempt::Invalid, warnings)
                 }
@@ -302,6 +309,7 @@ impl Session {
             helpers: benchmark.helpers(&self.installed),
             load,
             rounds: self.options.rounds,
+            precision: self.options.precision.of(benchmark.metrics()),
             server_cores: vec![0],
             helper_cores: vec![self.options.backend_core],
             calls: self.counts_calls,
@@ -309,6 +317,12 @@ impl Session {
             is_cpu_only: benchmark.is_cpu_only(),
         })
     }
+}
+
+/// Prints the intervals of a valid table that are too wide, and returns the result of its attempt.
+fn accept(table: String, imprecisions: &[String]) -> Attempt {
+    imprecisions.iter().for_each(|reason| outln!("IMPRECISE: {reason}"));
+    Attempt::with_table(table, imprecisions)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 mod core_distance;
 mod cpu_clock;
 mod interference;
+mod precision;
 mod process;
 mod session;
 mod setup;
@@ -14,6 +15,8 @@ mod statistics;
 mod sweep;
 mod system_calls;
 mod table;
+
+use std::time::Instant;
 
 use shards::time::Nanos;
 
@@ -23,6 +26,7 @@ use crate::pauses::Repeat;
 use crate::plan::Plan;
 use session::Session;
 
+pub(crate) use precision::{MAX_ROUNDS, Precision};
 pub(crate) use process::{cpu_time, free_port, kill_descendants};
 pub(crate) use setup::Setup;
 pub(crate) use statistics::{Ratio, median, round_order};
@@ -46,7 +50,10 @@ pub(crate) struct Comparison {
     pub(crate) helpers: Vec<Program>,
     /// The load options. `{port}` in the URL is replaced with each server's port.
     pub(crate) load: LoadOptions,
+    /// The number of rounds. With a `precision` it is the minimum.
     pub(crate) rounds: u32,
+    /// The width of intervals for which further rounds are added.
+    pub(crate) precision: Option<Precision>,
     pub(crate) server_cores: Vec<usize>,
     pub(crate) helper_cores: Vec<usize>,
     /// Whether to count system calls, in a separate run.
@@ -98,6 +105,8 @@ pub(crate) struct Results {
     /// were kept anyway.
     pub(crate) disturbed: Vec<String>,
     pub(crate) interrupted: bool,
+    /// The width of intervals for which rounds were added. `None` if their number was fixed.
+    pub(crate) precision: Option<Precision>,
 }
 
 impl ServerResults {
@@ -144,8 +153,18 @@ impl Comparison {
             core_distances: Vec::new(),
             disturbed: Vec::new(),
             interrupted: false,
+            precision: self.precision,
         };
-        for round in 1..=self.rounds {
+
+        let started = Instant::now();
+        for round in 1..=MAX_ROUNDS {
+            if round > self.rounds {
+                if !results.needs_round(started.elapsed()) {
+                    break;
+                }
+                session.renew_repeats();
+            }
+
             let places = round_order(servers.len(), round as usize - 1);
             let order: Vec<usize> = places.iter().map(|place| servers[*place]).collect();
             let measured = session.round(&order);
@@ -154,13 +173,21 @@ impl Comparison {
                 break;
             }
             let (samples, trips) = measured?;
-            session.note(&format!("round {round} of {} is done", self.rounds));
             results.core_distances.extend(trips);
             for (place, sample) in places.iter().zip(samples) {
                 results.disturbed.extend(sample.disturbed.clone());
                 results.found[*place].samples.push(sample);
             }
+
+            session.note(&match results.imprecision() {
+                _ if round < self.rounds || self.precision.is_none() => {
+                    format!("round {round} of {} is done", self.rounds)
+                }
+                Some(imprecision) => imprecision,
+                None => format!("round {round} is done"),
+            });
         }
+
         if self.calls && !interrupt.is_set() {
             for (server, found) in self.servers.iter().zip(&mut results.found) {
                 session.note(&format!("{}: counting its system calls", server.name));

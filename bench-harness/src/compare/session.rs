@@ -46,6 +46,12 @@ impl<'a> Session<'a> {
         (self.report)(what);
     }
 
+    /// Restores the number of runs that may be repeated, for a round beyond the minimum. The time limit
+    /// bounds the number of such rounds.
+    pub(super) fn renew_repeats(&mut self) {
+        self.repeats = self.comparison.repeats;
+    }
+
     /// Deducts `runs` from the number of runs that may still be repeated after interference.
     /// Returns `false` if too few remain.
     fn may_repeat(&mut self, runs: u32) -> bool {

@@ -1,6 +1,6 @@
 //! Ratios of paired measurements, with their confidence interval.
 
-use std::f64::consts::FRAC_PI_2;
+use std::f64::consts::{FRAC_PI_2, LN_2};
 
 /// The median of the ratios of all pairs, and its confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -17,8 +17,7 @@ impl Ratio {
     /// few pairs for that test (under six at 95 %), it is Student's interval of the logarithms,
     /// widened to include every pair.
     pub(crate) fn of(base: &[f64], other: &[f64], confidence: f64) -> Option<Self> {
-        let pairs = base.iter().zip(other).filter(|(base, other)| **base > 0.0 && **other > 0.0);
-        let mut ratios: Vec<f64> = pairs.map(|(base, other)| other / base).collect();
+        let mut ratios = pair_ratios(base, other);
         let last = ratios.len().checked_sub(1)?;
         let median = median(&mut ratios);
         let (low, high) = match sign_test_rank(ratios.len(), confidence) {
@@ -32,10 +31,63 @@ impl Ratio {
         Some(Self { median, low, high })
     }
 
+    /// Like [`Ratio::of`], for a comparison that looks at the interval to decide when to stop.
+    ///
+    /// An ordinary interval would eventually be narrow by chance, and then miss more often than it
+    /// promises. This one is part of a confidence sequence: with probability `confidence`, the
+    /// intervals after all numbers of pairs include the true median. It has no bounds with too few
+    /// pairs (under nine at 95 %).
+    pub(crate) fn sequential(base: &[f64], other: &[f64], confidence: f64) -> Option<Self> {
+        let mut ratios = pair_ratios(base, other);
+        let last = ratios.len().checked_sub(1)?;
+        let median = median(&mut ratios);
+
+        Some(match sequential_rank(ratios.len(), confidence) {
+            Some(rank) => Self { median, low: ratios[rank], high: ratios[last - rank] },
+            None => Self { median, low: 0.0, high: f64::INFINITY },
+        })
+    }
+
+    /// The larger of the factors between the median and the ends of the interval, minus 1.
+    pub(crate) fn margin(self) -> f64 {
+        (self.high / self.median).max(self.median / self.low) - 1.0
+    }
+
     /// Whether the interval includes 1, so that the difference is not significant.
     pub(crate) fn spans_one(self) -> bool {
         self.low <= 1.0 && 1.0 <= self.high
     }
+}
+
+fn pair_ratios(base: &[f64], other: &[f64]) -> Vec<f64> {
+    let pairs = base.iter().zip(other).filter(|(base, other)| **base > 0.0 && **other > 0.0);
+    pairs.map(|(base, other)| other / base).collect()
+}
+
+/// Like [`sign_test_rank`], for Robbins's sequential sign test.
+///
+/// If `k` of `n` samples are below a candidate for the median, the likelihood of a coin whose bias is
+/// drawn from Beta(2, 2), over that of a fair one, is `2^n * 6 * (k + 1)! * (n - k + 1)! / (n + 3)!`.
+/// For the true median this is a martingale. By Ville's inequality it ever reaches `1 / alpha` with
+/// a probability of at most `alpha`.
+fn sequential_rank(count: usize, confidence: f64) -> Option<usize> {
+    let samples = count as f64;
+    let threshold = -(1.0 - confidence).ln();
+
+    // The logarithm of the likelihood ratio, at first for `k = 0`.
+    let mut evidence = samples * LN_2 + (6.0 / ((samples + 2.0) * (samples + 3.0))).ln();
+    let mut rank = None;
+
+    for below in 0..count / 2 {
+        if evidence < threshold {
+            break;
+        }
+
+        rank = Some(below);
+        evidence += ((below + 2) as f64 / (count - below + 1) as f64).ln();
+    }
+
+    rank
 }
 
 /// Returns how many of `count` sorted samples can be dropped at each end so that the rest still
@@ -156,6 +208,34 @@ mod tests {
             let false_alarms = (0..200).filter(is_false_alarm).count();
             assert!(false_alarms <= 10, "position {slow_position}: {false_alarms} of 200");
         }
+    }
+
+    #[test]
+    fn sequential_ranks_follow_the_likelihood_ratio() {
+        // For 20 samples, the ratio is 37.4 at k = 3, and 10.4 at k = 4.
+        let ranks = [8, 9, 10, 20].map(|count| sequential_rank(count, 0.95));
+        assert_eq!(ranks, [None, Some(0), Some(0), Some(3)]);
+    }
+
+    #[test]
+    fn only_the_sequential_interval_holds_after_every_round() {
+        let mut rng = fastrand::Rng::with_seed(7);
+        let mut fixed_misses = 0;
+        let mut sequential_misses = 0;
+
+        for _ in 0..400 {
+            let base: Vec<f64> = (0..60).map(|_| 1.0 + rng.f64()).collect();
+            let other: Vec<f64> = (0..60).map(|_| 1.0 + rng.f64()).collect();
+
+            let ever_misses = |ratio: fn(&[f64], &[f64], f64) -> Option<Ratio>| {
+                (6..=60).any(|n| !ratio(&base[..n], &other[..n], 0.95).unwrap().spans_one())
+            };
+            fixed_misses += u32::from(ever_misses(Ratio::of));
+            sequential_misses += u32::from(ever_misses(Ratio::sequential));
+        }
+
+        assert!(sequential_misses <= 20, "{sequential_misses} of 400");
+        assert!(fixed_misses > 40, "{fixed_misses} of 400");
     }
 
     #[test]

@@ -40,7 +40,7 @@ impl Results {
 
     fn ratios(&self, other: &ServerResults) -> Ratios {
         let of = METRICS.iter().map(|metric| {
-            Ratio::of(&self.found[0].all(metric.of), &other.all(metric.of), CONFIDENCE)
+            self.ratio(&self.found[0].all(metric.of), &other.all(metric.of), CONFIDENCE)
         });
         Ratios { name: other.name.clone(), of: of.collect() }
     }
@@ -51,7 +51,7 @@ impl Results {
         let Some(control) = self.control() else { return Vec::new() };
         let differs = |metric: &&Metric| {
             let (first, again) = (self.found[0].all(metric.of), control.all(metric.of));
-            Ratio::of(&first, &again, CONTROL_CONFIDENCE).is_none_or(|ratio| !ratio.spans_one())
+            self.ratio(&first, &again, CONTROL_CONFIDENCE).is_none_or(|ratio| !ratio.spans_one())
         };
         metrics.iter().filter(differs).map(|metric| metric.name).collect()
     }
@@ -137,6 +137,9 @@ impl Results {
         let mut core_distances: Vec<f64> =
             self.core_distances.iter().map(|trip| trip.0 as f64).collect();
         let mut out = aligned(&self.rows()) + "\n" + &aligned(&self.ratio_rows());
+        if self.precision.is_some() {
+            out += &format!("Rounds: {}\n", self.rounds());
+        }
         if !core_distances.is_empty() {
             let middle = median(&mut core_distances);
             let (least, max) = (core_distances[0], core_distances[core_distances.len() - 1]);
@@ -218,6 +221,7 @@ mod tests {
             core_distances: Vec::new(),
             disturbed: Vec::new(),
             interrupted: false,
+            precision: None,
         }
     }
 

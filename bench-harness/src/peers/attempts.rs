@@ -8,6 +8,9 @@ pub(crate) const MAX_ATTEMPTS: u32 = 3;
 pub(crate) enum Attempt {
     /// Holds the table, as Markdown.
     Valid(String),
+    /// Holds a valid table with a remark that the time limit came before the requested precision. It
+    /// is not measured again, since keeping the narrowest attempt would select a lucky one.
+    Imprecise(String),
     /// Runs stayed disturbed, or Corelane differed from itself. Another attempt may succeed.
     Invalid,
     /// The user interrupted it, or a server failed.
@@ -15,10 +18,21 @@ pub(crate) enum Attempt {
 }
 
 impl Attempt {
+    /// The result for a valid table. `imprecisions` describes its intervals that are too wide.
+    pub(crate) fn with_table(mut table: String, imprecisions: &[String]) -> Self {
+        if imprecisions.is_empty() {
+            return Self::Valid(table);
+        }
+
+        table +=
+            &format!("The requested precision was not reached: {}.\n", imprecisions.join("; "));
+        Self::Imprecise(table)
+    }
+
     /// The text that replaces the benchmark's table after this last attempt. `None` keeps the page.
     pub(crate) fn page_content(self) -> Option<String> {
         match self {
-            Self::Valid(table) => Some(table),
+            Self::Valid(table) | Self::Imprecise(table) => Some(table),
             Self::Invalid => Some(format!("Unranked: none of {MAX_ATTEMPTS} attempts was valid.")),
             Self::Aborted => None,
         }
@@ -61,5 +75,13 @@ mod tests {
         assert_eq!(written([Invalid, Invalid, Valid("table".into())]).unwrap(), "table");
         assert!(written([Invalid, Invalid, Invalid]).unwrap().starts_with("Unranked"));
         assert_eq!(written([Invalid, Aborted]), None);
+    }
+
+    #[test]
+    fn an_imprecise_table_is_written_with_its_remark_and_not_repeated() {
+        let attempt = Attempt::with_table("table\n".into(), &["too wide".to_owned()]);
+
+        let expected = "table\nThe requested precision was not reached: too wide.\n";
+        assert_eq!(written([attempt]).unwrap(), expected);
     }
 }

@@ -1,6 +1,6 @@
 //! Formats the result table of one peer benchmark.
 
-use crate::compare::{CONFIDENCE, CPU, Metric, Ratio, Results, markdown, show};
+use crate::compare::{CONFIDENCE, CPU, Metric, Results, markdown, show};
 
 /// Formats the table as Markdown. The first server is Corelane. `labels` holds each server's name
 /// and version.
@@ -18,14 +18,19 @@ pub(crate) fn table(results: &Results, labels: &[String], metrics: &[Metric]) ->
         };
         let mut row = vec![label.clone()];
         for metric in metrics {
-            let ratio = Ratio::of(&compared.all(metric.of), &corelane.all(metric.of), CONFIDENCE);
+            let ratio =
+                results.ratio(&compared.all(metric.of), &corelane.all(metric.of), CONFIDENCE);
             row.extend([digits(server.median(metric.of)), show(&ratio)]);
         }
         row.push(server.calls.map_or("-".into(), digits));
         row.push(thousands(server.median(|of| of.rate)));
         rows.push(row);
     }
-    markdown(&rows)
+
+    match results.precision {
+        Some(_) => format!("{}\nRounds: {}.\n", markdown(&rows), results.rounds()),
+        None => markdown(&rows),
+    }
 }
 
 impl Metric {
@@ -77,6 +82,7 @@ mod tests {
             core_distances: Vec::new(),
             disturbed: Vec::new(),
             interrupted: false,
+            precision: None,
         };
         let labels = ["Corelane 0.1.0".to_owned(), "Redis 7.0.15".to_owned()];
         assert_eq!(
