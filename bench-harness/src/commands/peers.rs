@@ -12,8 +12,9 @@ use crate::interrupt::Interrupt;
 use crate::machine;
 use crate::output;
 use crate::peers::{
-    Attempt, BENCHMARKS, Benchmark, COMMANDS_TITLE, CurveError, Curves, Installed, MAX_ATTEMPTS,
-    backend_caption, build_caption, caveats, inventory, is_peer, missing, put, table, until_valid,
+    Attempt, BENCHMARKS, Benchmark, COMMANDS_TITLE, ConstantRates, ConstantRatesError, CurveError,
+    Curves, Installed, MAX_ATTEMPTS, Method, backend_caption, build_caption, caveats, inventory,
+    is_peer, missing, put, table, until_valid,
 };
 use crate::report::check_writable;
 use crate::units;
@@ -28,9 +29,9 @@ const COMMANDS: &str = "commands";
 pub(crate) struct PeersOptions {
     /// Comparisons [default: all]: get-curve, proxy-curve, get, set, get-pipelined, set-pipelined,
     /// get-many-keys, set-many-keys, get-32k, set-32k, get-1m, set-1m, commands, get-latency, proxy,
-    /// proxy-latency, proxy-log, proxy-tls, proxy-headers, proxy-close, proxy-16k, proxy-100k,
-    /// proxy-1m, proxy-1m-tls, proxy-upload, tcp, tcp-1m, http2-tls, http2-1m-tls, http2-backend,
-    /// http2, grpc.
+    /// proxy-latency, proxy-rates, proxy-log, proxy-tls, proxy-headers, proxy-close, proxy-16k,
+    /// proxy-100k, proxy-1m, proxy-1m-tls, proxy-upload, tcp, tcp-1m, http2-tls, http2-1m-tls,
+    /// http2-backend, http2, grpc.
     #[arg(value_name = "NAME", value_parser = benchmark)]
     benchmarks: Vec<&'static str>,
     /// Path of a program, instead of the newest one found: valkey-server=/opt/valkey/bin/valkey-server.
@@ -130,7 +131,7 @@ impl PeersOptions {
             command += &format!(" --rounds {}", self.rounds);
         }
         let benchmark = BENCHMARKS.iter().find(|benchmark| benchmark.name == name);
-        if benchmark.is_some_and(|benchmark| !benchmark.is_curve) {
+        if benchmark.is_some_and(|benchmark| benchmark.method != Method::Curve) {
             command += &self.precision.arguments();
         }
         if benchmark.is_some() {
@@ -172,7 +173,7 @@ impl Session {
             if !matches!(attempt, Attempt::Valid(_)) {
                 verdict = Verdict::Invalid;
             }
-            if let (Attempt::Invalid, true) = (&attempt, benchmark.is_curve) {
+            if attempt == Attempt::Invalid && benchmark.method == Method::Curve {
                 // The chart of an earlier table, if there is one.
                 let _ = self.chart_path(benchmark).map(std::fs::remove_file);
             }
@@ -213,8 +214,9 @@ impl Session {
             servers.map(|server| (server.program, server.label)).unzip();
         let comparison = self.comparison(benchmark, servers)?;
         let mut note = |note: &str| errln!("# {note}");
-        let (attempt, warnings) = if benchmark.is_curve {
-            match Curves::measure(&comparison, labels, &self.interrupt, &mut note) {
+        let (attempt, warnings) = match benchmark.method {
+            Method::Curve => match Curves::measure(&comparison, labels, &self.interrupt, &mut note)
+            {
                 Ok(curves) => return self.report_curves(benchmark, &curves).map(Attempt::Valid),
                 Err(CurveError::Failed(reason)) => {
                     (Attempt::Aborted, vec![format!("INVALID: {reason}")])
@@ -222,9 +224,21 @@ impl Session {
                 Err(CurveError::EndedEarly(reason)) => {
                     (Attempt::Invalid, vec![format!("INVALID: {reason}")])
                 }
+            },
+            Method::ConstantRates => {
+                match ConstantRates::measure(&comparison, labels, &self.interrupt, &mut note) {
+                    Ok(rates) => {
+                        let table = rates.table();
+                        out!("{table}");
+                        return Ok(accept(table, &rates.imprecisions()));
+                    }
+                    Err(error @ ConstantRatesError::Failed(_)) => {
+                        (Attempt::Aborted, vec![error.to_string()])
+                    }
+                    Err(ConstantRatesError::Invalid(warnings)) => (Attempt::Invalid, warnings),
+                }
             }
-        } else {
-            match comparison.run(&self.interrupt, &mut note) {
+            Method::FixedLoad => match comparison.run(&self.interrupt, &mut note) {
                 Ok(results) => {
                     out!("{}", results.text());
                     let warnings = results.warnings(benchmark.metrics());
@@ -236,7 +250,7 @@ impl Session {
                 }
                 // Continue with the other comparisons, which take minutes each.
                 Err(reason) => (Attempt::Aborted, vec![format!("INVALID: {reason}")]),
-            }
+            },
         };
         warnings.iter().for_each(|warning| outln!("{warning}"));
         Ok(if self.interrupt.is_set() { Attempt::Aborted } else { attempt })

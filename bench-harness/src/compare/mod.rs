@@ -74,7 +74,9 @@ pub(crate) struct Sample {
     pub(crate) client_us: f64,
     pub(crate) rate: f64,
     pub(crate) p50_us: f64,
+    pub(crate) p90_us: f64,
     pub(crate) p99_us: f64,
+    pub(crate) p999_us: f64,
     /// System calls per request, if they were counted.
     calls: Option<f64>,
     /// Description of the interference during the run, such as other processes using the server's

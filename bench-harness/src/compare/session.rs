@@ -149,7 +149,9 @@ impl<'a> Session<'a> {
             client_us: outcome.cpu.0 as f64 / 1e3 / requests,
             rate: outcome.record.counts.answered as f64 * 1e9 / outcome.measured.0.max(1) as f64,
             p50_us: latency.value_at_quantile(0.5) as f64 / 1e3,
+            p90_us: latency.value_at_quantile(0.9) as f64 / 1e3,
             p99_us: latency.value_at_quantile(0.99) as f64 / 1e3,
+            p999_us: latency.value_at_quantile(0.999) as f64 / 1e3,
             calls: calls.map(SystemCalls::finish).transpose()?.map(|calls| calls as f64 / requests),
             disturbed: disturbance(&plan.pace, &outcome, foreign, *is_cpu_only)
                 .map_err(|reason| format!("{}: {reason}", server.name))?,

@@ -34,7 +34,7 @@ impl Results {
     }
 
     /// The results of each server, without the extra set of baseline runs that only measures noise.
-    fn servers(&self) -> &[ServerResults] {
+    pub(crate) fn servers(&self) -> &[ServerResults] {
         &self.found[..self.found.len().saturating_sub(1)]
     }
 

@@ -6,6 +6,7 @@
 mod attempts;
 mod caption;
 mod configs;
+mod constant_rates;
 mod curves;
 mod find;
 mod page;
@@ -20,6 +21,7 @@ use crate::options::LoadOptions;
 
 pub(crate) use attempts::{Attempt, MAX_ATTEMPTS, until_valid};
 pub(crate) use caption::{backend_caption, build_caption, caveats};
+pub(crate) use constant_rates::{ConstantRates, ConstantRatesError};
 pub(crate) use curves::{CurveError, Curves};
 use find::Found;
 pub(crate) use find::{Installed, version};
@@ -36,8 +38,18 @@ pub(crate) struct Benchmark {
     role: Role,
     /// The load generator's options, in the YAML syntax of a scenario file.
     load: &'static str,
-    /// Whether the benchmark searches for each server's highest rate, starting at the rate of `load`.
-    pub(crate) is_curve: bool,
+    pub(crate) method: Method,
+}
+
+/// How a benchmark applies its load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Method {
+    /// Runs the load as it is.
+    FixedLoad,
+    /// Searches for each server's highest rate, starting at the rate of the load.
+    Curve,
+    /// Replaces the rate of the load with shares of the slowest proxy's highest rate.
+    ConstantRates,
 }
 
 /// The function in which servers are benchmarked against each other: as a cache or as a kind of
@@ -76,6 +88,10 @@ const UPLOAD_BYTES: usize = 256 << 10;
 /// Size of the value of `{cookie}` in a load.
 const COOKIE_BYTES: usize = 1_500;
 const DEFAULT_VALUE_BYTES: &str = "64";
+/// The command of the null server behind the proxies.
+const NULL_BACKEND: &str = "{bench} floor http --port {port}";
+/// The metrics that are compared at constant rates.
+const LATENCY_METRICS: &[Metric] = &[P50, P99];
 
 /// Whether `program` is one of the compared servers.
 pub(crate) fn is_peer(program: &str) -> bool {
@@ -123,7 +139,8 @@ impl Server {
 
 impl Benchmark {
     /// Returns Corelane, the installed competing servers, and a server that does only socket I/O.
-    /// With `shards`, the second server is a Corelane with that many shards.
+    /// With `shards`, the second server is a Corelane with that many shards. At constant rates, the
+    /// last server is the backend alone.
     pub(crate) fn servers(&self, installed: &Installed, shards: Option<u32>) -> Vec<Server> {
         let mut servers = Vec::new();
         for (peer, found) in self.peers(installed) {
@@ -142,6 +159,14 @@ impl Benchmark {
                 Server::new("shards", label, format!("{command} --shards {shards}"))
             }));
         }
+
+        if self.method == Method::ConstantRates {
+            // The slowest proxy sets the rates, so they would depend on whether Envoy is installed.
+            servers.retain(|server| server.program.name != "envoy");
+            servers.push(Server::new("alone", "backend alone".into(), NULL_BACKEND.into()));
+            return servers;
+        }
+
         let null_server = self.null_server(installed);
         servers.extend(null_server.map(|it| Server::new("floor", "null server".into(), it)));
         servers
@@ -191,7 +216,11 @@ impl Benchmark {
     /// Returns the metrics for the table. Closed loops omit latency, which is not meaningful for
     /// them.
     pub(crate) fn metrics(&self) -> &'static [Metric] {
-        if self.is_cpu_only() { &[CPU] } else { &[P50, P99, CPU] }
+        match self.method {
+            Method::ConstantRates => LATENCY_METRICS,
+            _ if self.is_cpu_only() => &[CPU],
+            _ => &[P50, P99, CPU],
+        }
     }
 
     /// Returns the backends that the proxies forward to.
@@ -205,10 +234,9 @@ impl Benchmark {
         };
         let backend = match self.role {
             Role::Cache => return Vec::new(),
-            role if role.has_null_backend() => Program {
-                name: "backend".into(),
-                command: "{bench} floor http --port {port}".into(),
-            },
+            role if role.has_null_backend() => {
+                Program { name: "backend".into(), command: NULL_BACKEND.into() }
+            }
             _ => nginx("backend", "backend.conf"),
         };
         let relays_http2 = self.has_http2_clients() && installed.path("nginx").is_some();
@@ -233,7 +261,7 @@ impl Benchmark {
         if load.method.as_deref() == Some("POST") {
             load.body = Some("x".repeat(UPLOAD_BYTES));
         }
-        load.duration = Some(if self.is_curve { "1s" } else { "2s" }.into());
+        load.duration = Some(if self.method == Method::Curve { "1s" } else { "2s" }.into());
         load.warmup = Some("200ms".into());
         Ok(load)
     }
@@ -269,7 +297,11 @@ mod tests {
         for benchmark in &BENCHMARKS {
             let (servers, helpers) =
                 (benchmark.servers(&installed, None), benchmark.helpers(&installed));
-            assert_eq!(servers.last().unwrap().label, "null server", "{}", benchmark.name);
+            let last = match benchmark.method {
+                Method::ConstantRates => "backend alone",
+                Method::FixedLoad | Method::Curve => "null server",
+            };
+            assert_eq!(servers.last().unwrap().label, last, "{}", benchmark.name);
             for name in ["backend", "h2"] {
                 let is_used =
                     servers.iter().any(|it| it.program.command.contains(&format!("{{{name}}}")));
@@ -290,5 +322,15 @@ mod tests {
             assert_eq!(one.replace("--cpus 0", "--shards 4"), *four);
             assert_eq!(servers[1].label, "Corelane, 4 shards");
         }
+    }
+
+    #[test]
+    fn constant_rates_compare_three_proxies_with_their_backend() {
+        let benchmark = BENCHMARKS.iter().find(|it| it.name == "proxy-rates").unwrap();
+
+        let servers = benchmark.servers(&all_installed(), None);
+
+        let names: Vec<&str> = servers.iter().map(|it| it.program.name.as_str()).collect();
+        assert_eq!(names, ["corelane", "nginx", "haproxy", "alone"]);
     }
 }

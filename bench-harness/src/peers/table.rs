@@ -40,7 +40,7 @@ impl Metric {
 }
 
 /// Formats `value` with three significant digits and at most three decimals.
-fn digits(value: f64) -> String {
+pub(super) fn digits(value: f64) -> String {
     let decimals = match value {
         value if value < 1.0 => 3,
         value if value < 10.0 => 2,

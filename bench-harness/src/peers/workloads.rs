@@ -1,6 +1,6 @@
 //! The names, titles and loads of the benchmarks.
 
-use super::{Benchmark, Role};
+use super::{Benchmark, Method, Role};
 
 /// The request of a browser: `Host`, 17 further headers, and a cookie in place of `{cookie}`.
 const BROWSER_LOAD: &str = r#"
@@ -33,21 +33,25 @@ const fn proxy(
     role: Role,
     load: &'static str,
 ) -> Benchmark {
-    Benchmark { name, title, role, load, is_curve: false }
+    Benchmark { name, title, role, load, method: Method::FixedLoad }
 }
 
 /// Defines a cache benchmark. Keys are 16 bytes, values are 64 bytes, and there are 100,000 keys by
 /// default.
 const fn cache(name: &'static str, title: &'static str, load: &'static str) -> Benchmark {
-    Benchmark { name, title, role: Role::Cache, load, is_curve: false }
+    Benchmark { name, title, role: Role::Cache, load, method: Method::FixedLoad }
 }
 
 const fn curve(benchmark: Benchmark) -> Benchmark {
-    Benchmark { is_curve: true, ..benchmark }
+    Benchmark { method: Method::Curve, ..benchmark }
+}
+
+const fn constant_rates(benchmark: Benchmark) -> Benchmark {
+    Benchmark { method: Method::ConstantRates, ..benchmark }
 }
 
 /// All benchmarks, in the order of `docs/bench/benchmarks.md`.
-pub(crate) const BENCHMARKS: [Benchmark; 31] = [
+pub(crate) const BENCHMARKS: [Benchmark; 32] = [
     curve(cache(
         "get-curve",
         "Highest rate of GET within a latency limit, 50 connections",
@@ -118,6 +122,12 @@ pub(crate) const BENCHMARKS: [Benchmark; 31] = [
         Role::Proxy,
         "{rate: 10k, connections: 64, arrivals: poisson}",
     ),
+    constant_rates(proxy(
+        "proxy-rates",
+        "Latency through a proxy at constant rates, 64 connections",
+        Role::Proxy,
+        "{rate: 1k, connections: 64}",
+    )),
     proxy(
         "proxy-log",
         "GET through a proxy with an access log, 64 connections",
