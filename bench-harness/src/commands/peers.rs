@@ -28,10 +28,10 @@ const COMMANDS: &str = "commands";
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PeersOptions {
     /// Comparisons [default: all]: get-curve, proxy-curve, get, set, get-pipelined, set-pipelined,
-    /// get-many-keys, set-many-keys, get-32k, set-32k, get-1m, set-1m, commands, get-latency, proxy,
-    /// proxy-latency, proxy-rates, proxy-log, proxy-tls, proxy-headers, proxy-close, proxy-16k,
-    /// proxy-100k, proxy-1m, proxy-1m-tls, proxy-upload, tcp, tcp-1m, http2-tls, http2-1m-tls,
-    /// http2-backend, http2, grpc.
+    /// get-many-keys, set-many-keys, get-32k, set-32k, get-1m, set-1m, set-2m, commands, get-latency,
+    /// proxy, proxy-latency, proxy-rates, proxy-log, proxy-tls, proxy-headers, proxy-close,
+    /// proxy-16k, proxy-100k, proxy-1m, proxy-1m-tls, proxy-upload, tcp, tcp-1m, http2-tls,
+    /// http2-1m-tls, http2-backend, http2, grpc.
     #[arg(value_name = "NAME", value_parser = benchmark)]
     benchmarks: Vec<&'static str>,
     /// Path of a program, instead of the newest one found: valkey-server=/opt/valkey/bin/valkey-server.

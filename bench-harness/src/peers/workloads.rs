@@ -51,7 +51,7 @@ const fn constant_rates(benchmark: Benchmark) -> Benchmark {
 }
 
 /// All benchmarks, in the order of `docs/bench/benchmarks.md`.
-pub(crate) const BENCHMARKS: [Benchmark; 32] = [
+pub(crate) const BENCHMARKS: [Benchmark; 33] = [
     curve(cache(
         "get-curve",
         "Highest rate of GET within a latency limit, 50 connections",
@@ -104,6 +104,11 @@ pub(crate) const BENCHMARKS: [Benchmark; 32] = [
         "set-1m",
         "SET of 1 MiB, 8 connections",
         "{closed: true, mix: set, connections: 8, keys: '32', value-bytes: '1048576'}",
+    ),
+    cache(
+        "set-2m",
+        "SET of 2 MiB, 8 connections",
+        "{closed: true, mix: set, connections: 8, keys: '32', value-bytes: '2097152'}",
     ),
     cache(
         "get-latency",

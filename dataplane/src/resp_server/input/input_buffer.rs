@@ -52,7 +52,7 @@ const LINE_END: &[u8] = b"\r\n";
 
 impl Large {
     pub(in crate::resp_server) fn new(len: usize, source: &BlobSource) -> Option<Self> {
-        let builder = source.builder(len).ok()?;
+        let builder = source.receiver(len).ok()?;
         Some(Self { builder, len, missing: len, line_end: LINE_END.len(), has_crlf: true })
     }
 

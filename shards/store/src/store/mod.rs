@@ -157,7 +157,7 @@ impl ScanCursor {
 pub enum NextTick {
     /// The next tick is due soon, because work remains.
     Soon,
-    /// The next tick is due at this time, when a key may expire.
+    /// The next tick is due at this time, when a key may expire or spare memory is returned.
     At(UnixMs),
     /// No tick is needed until the store changes.
     Idle,
@@ -668,7 +668,7 @@ impl Store {
 
     /// Bytes that are unused but not yet returned to the system.
     pub fn memory_waiting(&self) -> usize {
-        self.memory.waiting()
+        self.memory.unused()
     }
 
     /// Returns the number of large values and databases pending lazy free, and the total number of

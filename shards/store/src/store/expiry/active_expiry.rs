@@ -179,10 +179,23 @@ impl Store {
     /// entries.
     pub fn tick(&mut self, now: Now, budget: usize) -> NextTick {
         let expiring = self.expire_step(now.unix_ms(), budget);
+
+        let spare_timeout = self.memory.expire_spare(now.mono);
         let releasing = self.release(STEP_BYTES);
-        self.stats.memory_waiting_bytes.set(self.memory.waiting() as u64);
+        self.stats.memory_waiting_bytes.set(self.memory.unused() as u64);
+
         let defragmenting = self.defragment(now, budget);
-        if releasing || defragmenting { NextTick::Soon } else { expiring }
+        if releasing || defragmenting {
+            return NextTick::Soon;
+        }
+
+        let Some(timeout) = spare_timeout else { return expiring };
+        let spare_due = UnixMs(now.unix_ms().0 + timeout.0.div_ceil(1_000_000));
+        match expiring {
+            NextTick::Soon => NextTick::Soon,
+            NextTick::At(at) => NextTick::At(at.min(spare_due)),
+            NextTick::Idle => NextTick::At(spare_due),
+        }
     }
 
     /// Returns all freed memory to the system if the store is being filled at startup. It does not

@@ -20,11 +20,12 @@ use super::Memory;
 use super::blob_account::BlobAccount;
 use super::mmap::Mapping;
 use super::remote_blob::{ExportedBlob, ImportedBlob, ReleaseQueue};
+use super::spare_mappings::Loan;
 use crate::store::{BlobSource, MAX_VALUE_BYTES, OutOfMemory};
 
 /// Large values longer than this many bytes get their own memory mapping instead of a heap
 /// allocation.
-const MAPPED_FROM: usize = 1 << 20;
+pub(super) const MAPPED_FROM: usize = 1 << 20;
 
 /// Capacity above which a growing value moves to its own mapping. The one-time copy takes about 100
 /// us.
@@ -49,7 +50,7 @@ impl Region {
         unsafe { std::slice::from_raw_parts(self.memory.start().as_ptr(), self.len) }
     }
 
-    /// Sets the length. New bytes are zero.
+    /// Sets the length. New bytes are zero, except in a [`BlobBuilder`] with a reused mapping.
     fn resize(&mut self, len: usize) -> &mut [u8] {
         assert!(len <= self.memory.bytes(), "past the capacity");
         self.len = len;
@@ -360,6 +361,22 @@ impl BlobSource {
         blob.detach().unwrap_or_else(|blob| SendBlob(Storage::Heap(blob.bytes().to_vec())))
     }
 
+    /// Like [`BlobSource::builder`], for a value of `len` bytes that a client is about to send. It may
+    /// get the pages of a value that has just been replaced.
+    ///
+    /// # Errors
+    /// Fails if the capacity cannot be reserved.
+    pub fn receiver(&self, len: usize) -> Result<BlobBuilder, OutOfMemory> {
+        self.0.ask()?;
+
+        let Some((memory, loan)) = self.0.take_spare(len) else {
+            return Ok(BlobBuilder::on(Storage::new(len)?, self.0.clone()));
+        };
+
+        let own = Own::new(Storage::Mapped(Region { memory, len: 0 }), &self.0);
+        Ok(BlobBuilder { own, loan: Some(loan) })
+    }
+
     /// Copies a blob into a new allocation. 512 MiB take about 100 ms.
     ///
     /// # Errors
@@ -374,16 +391,20 @@ impl BlobSource {
     pub fn adopt(&self, detached: SendBlob) -> Blob {
         let own = Own::new(detached.0, &self.0);
         own.account().fill(own.storage.len());
-        BlobBuilder(own).freeze()
+        BlobBuilder { own, loan: None }.freeze()
     }
 }
 
 /// A large value that is still being written; `freeze` turns it into a shareable `Blob`.
-pub struct BlobBuilder(Own);
+pub struct BlobBuilder {
+    own: Own,
+    /// Set if the storage is a reused mapping, whose unwritten bytes are not zero.
+    loan: Option<Loan>,
+}
 
 impl fmt::Debug for BlobBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "BlobBuilder({} bytes)", self.0.storage.len())
+        write!(f, "BlobBuilder({} bytes)", self.own.storage.len())
     }
 }
 
@@ -412,17 +433,17 @@ impl BlobBuilder {
     }
 
     fn on(storage: Storage, memory: Rc<Memory>) -> Self {
-        Self(Own::new(storage, &memory))
+        Self { own: Own::new(storage, &memory), loan: None }
     }
 
     /// Remaining capacity in bytes.
     pub fn room(&self) -> usize {
-        self.0.storage.room() - self.0.storage.len()
+        self.own.storage.room() - self.own.storage.len()
     }
 
     /// Appends bytes to the blob. Panics if they exceed its capacity.
     pub fn extend(&mut self, bytes: &[u8]) {
-        match &mut self.0.storage {
+        match &mut self.own.storage {
             Storage::Heap(vec) => {
                 assert!(vec.len() + bytes.len() <= vec.capacity(), "past the capacity");
                 vec.extend_from_slice(bytes);
@@ -432,7 +453,7 @@ impl BlobBuilder {
                 region.resize(old + bytes.len())[old..].copy_from_slice(bytes);
             }
         }
-        self.0.account().fill(bytes.len());
+        self.own.account().fill(bytes.len());
     }
 
     /// Lets `fill` write up to `max` bytes into the spare capacity. `fill` returns the prefix that
@@ -443,8 +464,8 @@ impl BlobBuilder {
         fill: impl FnOnce(&mut [MaybeUninit<u8>]) -> &[u8],
     ) -> usize {
         assert!(max <= self.room(), "past the capacity");
-        let old = self.0.storage.len();
-        let start = match &mut self.0.storage {
+        let old = self.own.storage.len();
+        let start = match &mut self.own.storage {
             Storage::Heap(vec) => vec.as_mut_ptr(),
             Storage::Mapped(region) => region.memory.start().as_ptr(),
         };
@@ -456,25 +477,37 @@ impl BlobBuilder {
             len == 0 || filled.as_ptr() == start.wrapping_add(old) && len <= max,
             "not a prefix"
         );
-        match &mut self.0.storage {
+        match &mut self.own.storage {
             // SAFETY: `filled` has shown that these bytes are initialized.
             Storage::Heap(vec) => unsafe { vec.set_len(old + len) },
             Storage::Mapped(region) => region.len = old + len,
         }
-        self.0.account().fill(len);
+        self.own.account().fill(len);
         len
     }
 
     /// Appends `n` zero bytes. The pages of a mapped blob are not touched.
     pub(in crate::store) fn extend_zero(&mut self, n: usize) {
-        let len = self.0.storage.len() + n;
-        self.0.storage.resize(len);
-        self.0.account().grow(n);
+        assert!(self.loan.is_none(), "a reused mapping is not zero");
+
+        let len = self.own.storage.len() + n;
+        self.own.storage.resize(len);
+        self.own.account().grow(n);
     }
 
     /// Finishes writing and returns the blob.
-    pub fn freeze(self) -> Blob {
-        let len = self.0.storage.len() as u32;
-        Blob { body: Body::Own(Arc::new(self.0)), start: 0, len }
+    pub fn freeze(mut self) -> Blob {
+        // A write beyond the end of a blob expects zeros in between.
+        if self.loan.is_some() {
+            let storage = &mut self.own.storage;
+            let written = storage.len();
+            let capacity = storage.room();
+
+            storage.resize(capacity)[written..].fill(0);
+            storage.resize(written);
+        }
+
+        let len = self.own.storage.len() as u32;
+        Blob { body: Body::Own(Arc::new(self.own)), start: 0, len }
     }
 }

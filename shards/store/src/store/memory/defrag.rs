@@ -37,7 +37,8 @@ pub(in crate::store) struct DefragState {
 impl Store {
     /// Does one step of compaction, visiting about `budget` entries. Returns `true` while there is more.
     pub(in crate::store) fn defragment(&mut self, now: Now, budget: usize) -> bool {
-        let (used, waiting) = (self.memory_used(), self.memory_waiting());
+        let used = self.memory_used();
+        let waiting = self.memory.waiting();
         let state = &mut self.defrag;
         let is_due = now.mono >= state.next_check
             || (used + waiting).abs_diff(state.used_at_check) >= CHECK_BYTES

@@ -17,9 +17,12 @@ pub(super) mod mmap;
 pub(super) mod remote_blob;
 pub(super) mod size_classes;
 pub(crate) mod slab;
+mod spare_mappings;
 mod spare_ranges;
 
 use std::cell::{Cell, RefCell};
+
+use base::time::Nanos;
 
 use super::OutOfMemory;
 use super::expiry::use_count::UseCounter;
@@ -27,6 +30,7 @@ use super::key::DbGeneration;
 use super::types::object::Object;
 use blob_account::LooseBlobs;
 use mmap::{Mapping, STEP_BYTES};
+use spare_mappings::{Loan, SpareMappings};
 
 /// A store's memory counters, and its freed values pending release.
 #[derive(Debug, Default)]
@@ -39,6 +43,8 @@ pub(super) struct Memory {
     /// Bytes obtained from the system since the store last returned memory to it.
     taken: Cell<usize>,
     dead: RefCell<Vec<Mapping>>,
+    /// Mappings of dropped values that wait for reuse. They are not part of `waiting`.
+    spare: RefCell<SpareMappings>,
     /// Dropped large collections, to be freed incrementally.
     dead_objects: RefCell<Vec<Object>>,
     /// Total number of values ever queued for incremental freeing.
@@ -132,14 +138,38 @@ impl Memory {
         self.waiting.set(self.waiting.get().saturating_sub(bytes));
     }
 
-    /// Queues the mappings of dropped values for unmapping.
+    /// Keeps the mappings of dropped values for reuse, or queues them for unmapping.
     #[inline]
     fn collect_dead(&self) {
         while let Some(mapping) = self.loose_blobs.next_dead() {
             self.freed_later.set(self.freed_later.get() + 1);
-            self.wait(mapping.bytes());
-            self.dead.borrow_mut().push(mapping);
+            self.spare.borrow_mut().put(mapping, self.living(), |it| self.unmap_later(it));
         }
+    }
+
+    fn unmap_later(&self, mapping: Mapping) {
+        self.wait(mapping.bytes());
+        self.dead.borrow_mut().push(mapping);
+    }
+
+    /// Returns a reused mapping for a value of `len` bytes that a client is about to send.
+    fn take_spare(&self, len: usize) -> Option<(Mapping, Loan)> {
+        self.collect_dead();
+        self.spare.borrow_mut().take(len)
+    }
+
+    /// Queues the spare mappings for unmapping if they are no longer needed. While some are kept,
+    /// returns the time until the next check.
+    #[inline]
+    pub(super) fn expire_spare(&self, now: Nanos) -> Option<Nanos> {
+        self.collect_dead();
+        self.spare.borrow_mut().expire(now, |mapping| self.unmap_later(mapping))
+    }
+
+    /// Bytes that are unused but not yet returned to the system, including those kept for reuse.
+    pub(super) fn unused(&self) -> usize {
+        let waiting = self.waiting();
+        waiting + self.spare.borrow().bytes()
     }
 
     /// Moves `living` bytes in use and `waiting` bytes pending release from these counters to those
