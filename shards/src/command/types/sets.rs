@@ -166,14 +166,7 @@ impl Combine {
             });
         };
         match self {
-            Self::Inter if sets.iter().any(Option::is_none) => {}
-            Self::Inter => {
-                let size = |n: &usize| sets[*n].map_or(0, View::<Set>::len);
-                let smallest = (0..sets.len()).min_by_key(size).unwrap_or(0);
-                take(&sets[smallest], &|member| {
-                    sets.iter().enumerate().all(|(n, set)| n == smallest || has(set, member))
-                });
-            }
+            Self::Inter => return intersection(sets, max),
             Self::Union => {
                 for (n, set) in sets.iter().enumerate() {
                     take(set, &|member| !sets[..n].iter().any(|set| has(set, member)));
@@ -185,6 +178,31 @@ impl Combine {
         }
         members
     }
+}
+
+/// Computes up to `max` members that all of `sets` have, in the order of the smallest one.
+fn intersection<'a>(sets: &[Option<View<'a, Set>>], max: usize) -> Vec<&'a [u8]> {
+    let Some(mut sets) = sets.iter().copied().collect::<Option<Vec<_>>>() else {
+        return Vec::new();
+    };
+    sets.sort_by_key(|set| set.len());
+
+    let mut members = Vec::new();
+    let larger = sets.get(2..).unwrap_or_default();
+    let collect = |member: &'a [u8]| {
+        if larger.iter().all(|set| set.has(member)) {
+            members.push(member);
+        }
+        members.len() < max
+    };
+
+    match sets[..] {
+        [] => {}
+        [only] => only.walk(collect),
+        [smallest, second, ..] => smallest.walk_common(second, collect),
+    }
+
+    members
 }
 
 fn combine(c: &mut Context<'_>, how: Combine) -> Done {

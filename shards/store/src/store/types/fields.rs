@@ -142,6 +142,35 @@ impl<const VALUES: bool> Fields<VALUES> {
         });
     }
 
+    /// Visits the fields that `other` also has, until `visit` returns `false`. Both must have the same
+    /// hasher. They are then sorted alike, so one pass over each replaces all lookups.
+    pub(in crate::store) fn walk_common<'a>(
+        &'a self,
+        other: &Self,
+        mut visit: impl FnMut(&'a [u8]) -> bool,
+    ) {
+        let hash_of = ByHash::<VALUES>::low;
+        let mut candidates = other.0.by_ref().in_order().peekable();
+
+        self.0.by_ref().walk(Place::default(), |item| {
+            let hash = hash_of(item);
+            while candidates.next_if(|candidate| hash_of(candidate) < hash).is_some() {}
+
+            let Some(&first) = candidates.peek() else { return false };
+            if hash_of(first) != hash {
+                return true;
+            }
+
+            // Fields with equal hashes are in no particular order, so they all stay candidates.
+            let field = ByHash::<VALUES>::pair(item).0;
+            let has_field = |candidate: &[u8]| ByHash::<VALUES>::pair(candidate).0 == field;
+            let is_common = has_field(first)
+                || candidates.clone().take_while(|it| hash_of(it) == hash).any(has_field);
+
+            !is_common || visit(field)
+        });
+    }
+
     /// Visits about `count` fields from `cursor`, and returns the next cursor; 0 is both start and
     /// end. A field that exists throughout the scan is visited once.
     pub(in crate::store) fn scan<'a>(
@@ -172,5 +201,55 @@ impl<const VALUES: bool> Fields<VALUES> {
     /// Frees one leaf of the tree, for incremental freeing. Returns `false` when nothing is left.
     pub(in crate::store) fn free_step(&mut self) -> bool {
         self.0.drop_leaf() > 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn multiples(hasher: &Hasher, step: usize) -> Fields<false> {
+        let mut members = Fields::new();
+        for number in (0..6_000).step_by(step) {
+            members.put(hasher, number.to_string().as_bytes(), b"");
+        }
+        members
+    }
+
+    #[test]
+    fn one_pass_finds_the_same_members_as_lookups() {
+        // The second mask leaves 256 hashes, so that most members collide.
+        for mask in [u64::MAX, 0xff << 56] {
+            let mut hasher = Hasher::new(1);
+            hasher.hash_mask = mask;
+
+            let thirds = multiples(&hasher, 3);
+            let halves = multiples(&hasher, 2);
+
+            let mut looked_up = Vec::new();
+            thirds.walk(|member, _| {
+                if halves.get(&hasher, member).is_some() {
+                    looked_up.push(member);
+                }
+                true
+            });
+
+            let mut common = Vec::new();
+            thirds.walk_common(&halves, |member| {
+                common.push(member);
+                true
+            });
+            assert_eq!(common.len(), 1_000);
+            assert_eq!(common, looked_up);
+
+            let mut visits = 0;
+            thirds.walk_common(&halves, |_| {
+                visits += 1;
+                visits < 5
+            });
+            assert_eq!(visits, 5);
+
+            thirds.walk_common(&Fields::new(), |_| panic!("an empty set has no member"));
+        }
     }
 }

@@ -388,6 +388,26 @@ impl<'a, I: Items> SequenceRef<'a, I> {
         }
     }
 
+    /// All items in order. Unlike [`SequenceRef::walk`], it can advance beside another sequence.
+    pub(in crate::store) fn in_order(self) -> impl Iterator<Item = &'a [u8]> + Clone {
+        let mut place = Place::default();
+        let mut leaf = self.leaf(place);
+        let mut start = place.offset;
+
+        std::iter::from_fn(move || {
+            while start >= leaf.len() {
+                place = self.neighbour(place, true)?;
+                leaf = self.leaf(place);
+                start = place.offset;
+            }
+
+            let end = I::end(leaf, start);
+            let item = &leaf[start..end];
+            start = end;
+            Some(item)
+        })
+    }
+
     /// Visits the items before `from` in reverse, until `visit` returns `false`.
     pub(in crate::store) fn walk_back(self, from: Place, mut visit: impl FnMut(&'a [u8]) -> bool) {
         debug_assert!(I::TWO_WAY, "each step would begin at the start of the leaf");

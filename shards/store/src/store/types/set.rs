@@ -15,6 +15,10 @@ use super::packed::{Length, MARKER, splice, string, string_end};
 use super::sequence::{Items, Place, Sequence, SequenceRef};
 use crate::store::{Change, Packing, View};
 
+/// Maximum factor between the sizes of two large sets that are intersected in one pass over both. A
+/// lookup scans about half a leaf, so it only pays in a much larger set.
+const MAX_MERGED_FACTOR: usize = 8;
+
 /// The layout of a small set that is stored inside its key's entry.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Strings;
@@ -192,6 +196,21 @@ impl<'a> View<'a, Set> {
                 members.walk(Place::default(), |item| visit(string(item, 0).0));
             }
             FormRef::Large(members) => members.walk(|member, _| visit(member)),
+        }
+    }
+
+    /// Visits the members that `other` also has, in the order of [`View::walk`], until `visit` returns
+    /// `false`. Both sets must be of one store, and this should be the smaller one.
+    pub fn walk_common(self, other: Self, mut visit: impl FnMut(&'a [u8]) -> bool) {
+        debug_assert!(std::ptr::eq(self.hasher, other.hasher), "sets of one store");
+
+        match (self.value.form, other.value.form) {
+            (FormRef::Large(ours), FormRef::Large(theirs))
+                if theirs.len() / MAX_MERGED_FACTOR <= ours.len() =>
+            {
+                ours.walk_common(theirs, visit);
+            }
+            _ => self.walk(|member| !other.has(member) || visit(member)),
         }
     }
 
