@@ -13,6 +13,8 @@ use super::{excerpt, json_reason};
 
 /// The message of Caddy's access log entries.
 const CADDY_MESSAGE: &str = "handled request";
+/// The fields by which a line of Envoy is recognized.
+const ENVOY_FIELDS: [&str; 3] = ["start_time", "method", "response_code"];
 
 fn string<'a>(fields: &'a Value, name: &str) -> Result<&'a str, Skip> {
     fields[name].as_str().ok_or_else(|| Skip::Malformed(format!("expected the field {name:?}")))
@@ -39,7 +41,7 @@ pub(super) fn parse_json(fields: &Value) -> Option<Result<Logged, Skip>> {
     if fields.get("RequestMethod").is_some() || fields.get("RequestPath").is_some() {
         return Some(parse_traefik(fields));
     }
-    if fields.get("start_time").is_some() && fields.get("response_code").is_some() {
+    if ENVOY_FIELDS.iter().all(|name| fields.get(*name).is_some()) {
         return Some(parse_envoy(fields));
     }
     let is_caddy = fields["request"].is_object()
