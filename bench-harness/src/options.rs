@@ -11,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::arrivals::{SequenceShare, Spread};
 use crate::files::Files;
+use crate::statuses::Statuses;
 
 /// The load. A scenario file uses the same names: `rate: 20k`.
 #[derive(Clone, Debug, Default, Args, Serialize, Deserialize)]
@@ -147,7 +148,7 @@ pub(crate) struct LoadOptions {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) order: Option<Order>,
     /// Replace {{seq}}, {{uuid}}, {{random:MIN:MAX}} and the {{COLUMN}} names of --data in the URL,
-    /// the headers and the body.
+    /// the headers and the body. {{raw:COLUMN}} is not escaped.
     #[arg(long, help_heading = "HTTP")]
     #[serde(skip_serializing_if = "is_off")]
     pub(crate) template: bool,
@@ -155,8 +156,8 @@ pub(crate) struct LoadOptions {
     #[arg(long, value_name = "FILE", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) data: Option<PathBuf>,
-    /// Replay a HAR file, or an access log of nginx, Caddy, Traefik, HAProxy, an AWS load balancer or
-    /// Corelane, against URL.
+    /// Replay a HAR file, or an access log of nginx, Apache, Caddy, Traefik, Envoy, HAProxy, an AWS load
+    /// balancer or Corelane, against URL.
     #[arg(long, value_name = "FILE", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) replay: Option<PathBuf>,
@@ -172,10 +173,10 @@ pub(crate) struct LoadOptions {
     #[arg(long, help_heading = "HTTP")]
     #[serde(skip_serializing_if = "is_off")]
     pub(crate) unsafe_methods: bool,
-    /// Expected status [default: any from 200 to 399].
-    #[arg(long, value_name = "CODE", help_heading = "HTTP")]
+    /// Expected statuses, such as 404, 200,429 or 2xx [default: any from 200 to 399].
+    #[arg(long, value_name = "CODE,...", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) status: Option<u16>,
+    pub(crate) status: Option<Statuses>,
     /// Speak HTTP/2: by prior knowledge to http://, by ALPN to https://. See --streams.
     #[arg(long, alias = "h2", help_heading = "HTTP")]
     #[serde(skip_serializing_if = "is_off")]
