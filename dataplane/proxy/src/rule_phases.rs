@@ -127,6 +127,7 @@ impl RulePhases<'_> {
         self.cx.check_body_length()?;
         self.charge_limits(client_target, Stage::All)?;
         self.run_filters()?;
+        self.check_application_target()?;
         enqueue::admit(&self.cx)?;
         self.bodies.begin(&mut self.cx)?;
         enqueue::submit(&mut self.cx, self.tasks.as_deref_mut())?;
@@ -142,6 +143,35 @@ impl RulePhases<'_> {
         AccessCheck::new(&mut self.cx).check_rewrite(backend_target.path)?;
         self.auth.check_rewrite(&mut self.cx, self.filters, backend_target)?;
         self.charge_limits(backend_target, Stage::All)
+    }
+
+    /// The phases that judge the path by which a FastCGI application routes the request, so that
+    /// `/index.php/admin` leads past no policy for `/admin`.
+    #[inline]
+    fn check_application_target(&mut self) -> PhaseResult {
+        let Some(filtering) = &mut self.cx.exchange.routing.filters else { return Ok(()) };
+        if filtering.state.fastcgi.application_target.is_empty() {
+            return Ok(());
+        }
+
+        let mut text = std::mem::take(&mut filtering.state.fastcgi.application_target);
+        let result = self.judge_application_target(RequestTarget::parse(&text));
+        self.cx.exchange.set_policies_passed(result.is_ok());
+
+        // After a wait, the checks continue with the same target.
+        if result.is_ok() {
+            text.clear();
+        }
+        if let Some(filtering) = &mut self.cx.exchange.routing.filters {
+            filtering.state.fastcgi.application_target = text;
+        }
+        result
+    }
+
+    fn judge_application_target(&mut self, target: RequestTarget<'_>) -> PhaseResult {
+        AccessCheck::new(&mut self.cx).check_application_path(target.path)?;
+        self.auth.check_rewrite(&mut self.cx, self.filters, target)?;
+        self.charge_limits(target, Stage::All)
     }
 
     /// Takes the request through all phases of its rule, and returns its endpoint.

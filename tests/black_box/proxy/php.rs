@@ -96,9 +96,13 @@ impl Site {
     }
 
     fn node(&self) -> Node {
+        Node::start_with(self.options())
+    }
+
+    fn options(&self) -> Options {
         let options = Options::default().arg("--shards").arg("4");
         let options = options.arg("--proxy").arg(format!("php://{}", self.root));
-        Node::start_with(options.arg("--php").arg(format!("unix:{}", self.socket)))
+        options.arg("--php").arg(format!("unix:{}", self.socket))
     }
 
     /// A file of `tests/php`, for a server at `address`.
@@ -281,6 +285,49 @@ spec:
 
     let explained = must(node.admin, &["explain", "request", "GET", "http://a/remote.php/dav"]);
     assert!(explained.contains("PATH_INFO=/dav"), "{explained}");
+}
+
+#[test]
+fn the_front_controller_leads_past_no_policy() {
+    let site = Site::start();
+    let policies = "
+apiVersion: corelane.dev/v1
+kind: AccessPolicy
+metadata: {name: closed}
+spec:
+  targetRefs: [{kind: HTTPRoute, name: proxy-1}]
+  defaultAction: Allow
+  rules: [{action: Deny, paths: [/closed, /docs/drafts]}]
+---
+apiVersion: corelane.dev/v1
+kind: RateLimitPolicy
+metadata: {name: login}
+spec:
+  targetRefs: [{kind: HTTPRoute, name: proxy-1}]
+  limits: [{name: login, rate: 1, period: 1h, when: {path: /login}}]
+";
+    let file = site.dir.write("policies.yaml", policies);
+    let node = Node::start_with(site.options().arg("--config").arg(file.display().to_string()));
+
+    for (target, expected) in [
+        ("/closed", "403 -"),
+        ("/index.php/closed", "403 -"),
+        ("//%69ndex.php//closed/a?b", "403 -"),
+        ("/index.php%2Fclosed", "403 -"),
+        ("/index.phpclosed", "403 -"),
+        ("/docs/index.php/drafts", "403 -"),
+        ("/docs/index.php/closed", "200 /docs/index.php"),
+        ("/index.php/open", "200 /index.php"),
+        ("/remote.php/closed", "200 /remote.php"),
+        ("/index.php/login", "200 /index.php"),
+        ("/index.php/login", "429 -"),
+        ("/login", "429 -"),
+    ] {
+        assert_eq!(outcome(&get(node.http[0], "a.test", target)), expected, "{target}");
+    }
+
+    let explained = must(node.admin, &["explain", "request", "GET", "http://a/index.php/closed"]);
+    assert!(explained.contains("a backend may read the path as /closed"), "{explained}");
 }
 
 #[test]

@@ -9,6 +9,7 @@ use super::rewrites::FilterRun;
 use crate::ProxyError;
 use crate::filter::{Filter, Verdict};
 use crate::policy::judged_paths::Scope;
+use crate::views::RequestTarget;
 
 impl Walk<'_> {
     /// Runs the rule's FastCGI filter, and lists its parameters.
@@ -33,6 +34,14 @@ impl Walk<'_> {
                 },
             )?;
             self.run_filter(filter, run)?;
+        }
+
+        let target = RequestTarget::parse(&run.state.fastcgi.application_target);
+        if !target.path.is_empty() {
+            self.judge_paths((run.port, run.rule), PathSource::Client, |paths, check| {
+                paths.of_application_path(target.path, &mut Vec::new(), check)
+            })?;
+            self.check_new_limits(run.rule, target)?;
         }
 
         for (name, value) in run.state.fastcgi.parameters.iter() {

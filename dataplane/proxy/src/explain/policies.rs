@@ -196,7 +196,10 @@ impl Walk<'_> {
     /// Why the policies of a path's rule deny it to a request of the rule `own`, if they do.
     fn denial_of(&self, own: RuleId, judged: JudgedPath<'_>) -> Option<String> {
         let plan = self.served.rule_plans[judged.rule.0 as usize].filters.as_ref()?;
-        if let Some(evaded) = plan.auth.first_missing_in(self.served.auth(own), judged.is_derived) {
+        if judged.needs_authentication_of_rule()
+            && let Some(evaded) =
+                plan.auth.first_missing_in(self.served.auth(own), judged.is_derived)
+        {
             return Some(format!("AuthPolicy {} protects it", evaded.config.policy));
         }
         let is_preflight = self.is_exempt_preflight(own);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use base::time::Nanos;
 use http_codec::Version;
 use http_codec::fastcgi::Parameters;
+use http_codec::path::routable;
 use http_codec::write::Scheme;
 use routing::config::extension_filters::{BodySpooling, RequestOptions};
 use routing::config::fastcgi::{self as config, SCRIPT_FILENAME};
@@ -23,6 +24,8 @@ use crate::views::{BackendRequest, ClientRequest, RequestTarget};
 
 /// The spool's limit for one body, unless the rule sets its own.
 const DEFAULT_SPOOL_BYTES: u64 = 1 << 30;
+/// The usual name of a front controller, the script that routes all requests of an application.
+const FRONT_CONTROLLER: &[u8] = b"index.php";
 
 /// Makes the backends of a rule speak FastCGI.
 #[derive(Debug)]
@@ -43,6 +46,9 @@ pub(crate) struct State {
     pub(crate) queued_since: Option<Nanos>,
     /// Whether the policies have allowed the script's own path.
     is_checked: bool,
+    /// The path and query by which a front controller routes the request, such as `/admin` for
+    /// `/index.php/admin`. Empty unless the policies have yet to allow them.
+    pub(crate) application_target: Vec<u8>,
 }
 
 /// The parts of a normalized path.
@@ -60,6 +66,7 @@ impl State {
         self.parameters.clear();
         self.queued_since = None;
         self.is_checked = false;
+        self.application_target.clear();
     }
 }
 
@@ -166,7 +173,33 @@ impl FastCgi {
         parameters.add("DOCUMENT_ROOT", self.config.root.as_bytes());
         add_request_parameters(parameters, &request);
 
+        let application_target = &mut cx.state.fastcgi.application_target;
+        application_target.clear();
+        if let Some(base) = self.application_base(script_path) {
+            decoded.clear();
+            let client_path = routable(request.uri.path, decoded).unwrap_or(request.path);
+            let script = FrontController { base, path: script_path };
+
+            script.write_routed_path(client_path, split.path_info, application_target);
+            if !application_target.is_empty() {
+                push_query(application_target, request.query);
+            }
+        }
+
         Verdict::Continue
+    }
+
+    /// The path prefix of the application whose front controller has `script_path`, without a
+    /// trailing slash. `None` for other scripts.
+    fn application_base<'a>(&'a self, script_path: &'a [u8]) -> Option<&'a [u8]> {
+        if self.has_fixed_script {
+            return Some(self.config.strip_prefix.as_bytes());
+        }
+
+        let slash = script_path.iter().rposition(|byte| *byte == b'/')?;
+        let name = &script_path[slash + 1..];
+        let is_index = name == FRONT_CONTROLLER || name == self.config.index.as_bytes();
+        is_index.then_some(&script_path[..slash])
     }
 
     /// Finds the script in a path. `None` if the path names none.
@@ -187,6 +220,56 @@ impl FastCgi {
     }
 }
 
+/// A script that routes the requests of an application.
+struct FrontController<'a> {
+    /// The path prefix of the application, without a trailing slash.
+    base: &'a [u8],
+    /// The path of the script.
+    path: &'a [u8],
+}
+
+impl FrontController<'_> {
+    /// Writes the path that the application treats like the request's into the empty buffer `out`.
+    /// It stays empty if that is the client's path, which the policies have already judged.
+    ///
+    /// Applications route by `PATH_INFO`, or by what follows their own name in `REQUEST_URI`. Some
+    /// need no slash after that name.
+    fn write_routed_path(&self, client_path: &[u8], path_info: &[u8], out: &mut Vec<u8>) {
+        let rest = match path_info {
+            [] => strip_decoded_prefix(client_path, self.path).unwrap_or_default(),
+            _ => path_info,
+        };
+        if rest.is_empty() {
+            return;
+        }
+
+        out.extend_from_slice(self.base);
+        out.push(b'/');
+        out.extend_from_slice(rest);
+        out.dedup_by(|byte, previous| *byte == b'/' && *previous == b'/');
+
+        if out.as_slice() == client_path {
+            out.clear();
+        }
+    }
+}
+
+/// Removes `prefix` from a path in which its slashes may be repeated or encoded.
+fn strip_decoded_prefix<'a>(mut path: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
+    fn strip_slash(path: &[u8]) -> Option<&[u8]> {
+        path.strip_prefix(b"/").or_else(|| (escaped(path) == Some(b'/')).then(|| &path[3..]))
+    }
+
+    for segment in prefix.split(|byte| *byte == b'/').skip(1) {
+        path = strip_slash(path)?;
+        while let Some(rest) = strip_slash(path) {
+            path = rest;
+        }
+        path = path.strip_prefix(segment)?;
+    }
+    Some(path)
+}
+
 /// Appends the path and the query in the client's spelling, but without `..` segments. Policies have
 /// judged `/admin/../a` as `/a`, whereas an application may route it by its beginning.
 fn write_request_uri(request: &ClientRequest<'_>, scratch: &mut Vec<u8>, out: &mut Vec<u8>) {
@@ -196,7 +279,7 @@ fn write_request_uri(request: &ClientRequest<'_>, scratch: &mut Vec<u8>, out: &m
 
     if has_parent_segment(scratch) {
         scratch.clear();
-        out.extend_from_slice(http_codec::path::routable(path, scratch).unwrap_or(request.path));
+        out.extend_from_slice(routable(path, scratch).unwrap_or(request.path));
     } else {
         out.extend_from_slice(path);
     }
@@ -222,10 +305,6 @@ fn add_request_parameters(parameters: &mut Parameters, request: &ClientRequest<'
     parameters.add("GATEWAY_INTERFACE", b"CGI/1.1");
     // PHP's CGI program refuses to run without it.
     parameters.add("REDIRECT_STATUS", b"200");
-
-    // Scripts read these without testing whether they exist.
-    parameters.add("REMOTE_PORT", b"");
-    parameters.add("SERVER_ADDR", b"");
 
     for (name, variable) in [
         ("SERVER_NAME", Variable::Host),
@@ -253,4 +332,28 @@ fn is_safe(path: &[u8]) -> bool {
 
 fn has_parent_segment(path: &[u8]) -> bool {
     path.split(|byte| *byte == b'/').any(|segment| segment == b"..")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_front_controller_routes_by_what_follows_its_name() {
+        let script = FrontController { base: b"/blog", path: b"/blog/index.php" };
+
+        for (client_path, path_info, expected) in [
+            ("/blog/index.php/admin", "/admin", "/blog/admin"),
+            ("/blog/index.php/admin", "", "/blog/admin"),
+            ("//blog%2Findex.php//admin/", "", "/blog/admin/"),
+            ("/blog/index.phpadmin", "", "/blog/admin"),
+            ("/blog/index.php", "", ""),
+            ("/blog/admin", "", ""),
+            ("/blog/admin", "/admin", ""),
+        ] {
+            let mut out = Vec::new();
+            script.write_routed_path(client_path.as_bytes(), path_info.as_bytes(), &mut out);
+            assert_eq!(str::from_utf8(&out), Ok(expected), "{client_path} {path_info}");
+        }
+    }
 }

@@ -83,6 +83,13 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         })
     }
 
+    /// Rejects a request if a policy denies the `path` by which a FastCGI application routes it.
+    pub(crate) fn check_application_path(self, path: &[u8]) -> Result<(), ProxyError> {
+        self.judge(Stage::All, |paths, alias, enforcer| {
+            paths.of_application_path(path, alias, |judged| enforcer.enforce(judged))
+        })
+    }
+
     #[inline]
     fn judge(
         self,
@@ -124,6 +131,7 @@ impl Enforcer<'_> {
         // A path that belongs to another rule must not be a way around that rule's authentication.
         if rule != routed.rule
             && self.stage == Stage::All
+            && judged.needs_authentication_of_rule()
             && plan.auth.first_missing_in(served.auth(routed.rule), judged.is_derived).is_some()
         {
             return Err(ProxyError::Denied);

@@ -51,6 +51,11 @@ impl JudgedPath<'_> {
         !(self.is_derived && access.is_client_path_only)
             && (self.scope == Scope::All || access.names_path(self.path))
     }
+
+    /// Whether the AuthPolicies of the rule protect this path. They name no paths.
+    pub(crate) fn needs_authentication_of_rule(&self) -> bool {
+        self.scope == Scope::All
+    }
 }
 
 impl JudgedPaths<'_> {
@@ -116,6 +121,41 @@ impl JudgedPaths<'_> {
         check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
         self.of_other_path(path, Scope::All, alias, check)
+    }
+
+    /// Checks the path by which a FastCGI application routes the request. A rule that routes requests
+    /// again counts like one with the same backend, since it may hand them to that application.
+    pub(crate) fn of_application_path(
+        &self,
+        original: &[u8],
+        alias: &mut Vec<u8>,
+        mut check: impl FnMut(JudgedPath<'_>) -> Result<(), ProxyError>,
+    ) -> Result<(), ProxyError> {
+        let own = self.rule;
+        let passed = self.rule_of(self.request.path);
+        let may_reroute = |rule: RuleId| {
+            let plan = self.served.rule_plans[rule.0 as usize].filters.as_ref();
+            plan.is_some_and(|plan| plan.may_reroute)
+        };
+
+        let mut check_rules = |path: &[u8]| {
+            let judged = |rule, scope| JudgedPath { rule, scope, path, original, is_derived: true };
+            check(judged(own, Scope::NamingPath))?;
+
+            match self.rule_of(path).filter(|rule| *rule != own) {
+                Some(rule) if Some(rule) == passed => check(judged(rule, Scope::NamingPath)),
+                Some(rule) if may_reroute(rule) || self.served.share_backend(own, rule) => {
+                    check(judged(rule, Scope::All))
+                }
+                _ => Ok(()),
+            }
+        };
+
+        check_rules(original)?;
+        Alias::of(original).iter().try_for_each(|reading| {
+            reading.write(original, alias);
+            check_rules(alias)
+        })
     }
 
     fn is_named(&self) -> bool {
