@@ -200,6 +200,12 @@ impl ActiveConfig {
         self.listener_details().map(|(port, address, _)| (port, address))
     }
 
+    /// The IP address to which an open listener is bound. This takes a system call.
+    pub(super) fn bound_ip(&self, listener: u16) -> Option<std::net::IpAddr> {
+        let socket = self.sockets.get(usize::from(listener))?.as_ref()?;
+        net::local_address(socket.as_fd()).map(|address| address.ip())
+    }
+
     /// The configured port and the address of each open listener, and whether it uses TLS.
     pub(super) fn listener_details(&self) -> impl Iterator<Item = (PortId, SocketAddr, bool)> + '_ {
         self.ports.iter().zip(&self.sockets).enumerate().filter_map(|(n, (port, socket))| {

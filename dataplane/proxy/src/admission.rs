@@ -64,7 +64,7 @@ impl HttpProxy {
         let scheme = if listener.tls.is_some() { Scheme::Https } else { Scheme::Http };
         let served = self.served.get();
         let peer =
-            Peer::new(number, ip, scheme, served.trusted().has(ip), served.direction(number));
+            Peer::new(number, address, scheme, served.trusted().has(ip), served.direction(number));
         let mut client = Box::new(ClientConn::new(key, peer));
         client.become_idle(&mut self.io, self.now.mono, self.settings.idle_timeout);
         self.h1.clients.put(client);

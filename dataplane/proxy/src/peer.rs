@@ -1,7 +1,7 @@
 //! The client-connection state that all of its requests share.
 
 use std::cell::{Cell, OnceCell};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 
 use driver::{ConnKey, Driver};
@@ -20,6 +20,8 @@ pub(super) struct Peer {
     /// The number of the listener that accepted the connection.
     pub(super) listener: u16,
     pub(super) ip: IpAddr,
+    /// The peer's TCP port. 0 for QUIC, where it can change at any time.
+    pub(super) port: u16,
     /// The peer's IP address as text.
     pub(super) address: Address,
     pub(super) scheme: Scheme,
@@ -66,15 +68,17 @@ pub(super) struct KnownBucket {
 impl Peer {
     pub(super) fn new(
         listener: u16,
-        ip: IpAddr,
+        address: SocketAddr,
         scheme: Scheme,
         is_trusted: bool,
         direction: Option<Direction>,
     ) -> Rc<Self> {
+        let ip = address.ip().to_canonical();
         let (bucket, tls) = Default::default();
         Rc::new(Self {
             listener,
             ip,
+            port: address.port(),
             address: Address::of(ip),
             scheme,
             is_trusted,
@@ -92,7 +96,7 @@ impl Peer {
         handshake: QuicHandshake<'_>,
     ) -> Rc<Self> {
         let QuicHandshake { server_name, certificate, needs_tcp } = handshake;
-        let peer = Self::new(listener, ip, Scheme::Https, is_trusted, None);
+        let peer = Self::new(listener, (ip, 0).into(), Scheme::Https, is_trusted, None);
 
         peer.tls.get_or_init(|| {
             Rc::new(Handshake {
@@ -108,7 +112,7 @@ impl Peer {
 
     /// The same client, after its QUIC connection has migrated to `ip`.
     pub(super) fn moved_to(&self, ip: IpAddr, is_trusted: bool) -> Rc<Self> {
-        let peer = Self::new(self.listener, ip, self.scheme, is_trusted, self.direction);
+        let peer = Self::new(self.listener, (ip, 0).into(), self.scheme, is_trusted, self.direction);
         if let Some(handshake) = self.tls.get() {
             peer.tls.get_or_init(|| handshake.clone());
         }
@@ -123,7 +127,7 @@ impl Peer {
 
     /// A placeholder peer for requests that the proxy makes itself.
     pub(super) fn none() -> Rc<Self> {
-        Self::new(u16::MAX, Ipv4Addr::UNSPECIFIED.into(), Scheme::Http, false, None)
+        Self::new(u16::MAX, (Ipv4Addr::UNSPECIFIED, 0).into(), Scheme::Http, false, None)
     }
 
     /// Copies the results of the connection's TLS handshake, which must be complete.

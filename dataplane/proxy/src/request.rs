@@ -126,7 +126,8 @@ impl HttpProxy {
         let mut target = destination.target;
         let served = self.served.get();
         let edits = exchange.routing.filters.as_ref().map(|filters| &filters.state.request);
-        exchange.attempt.reuse = match exchange.has_fastcgi_parameters() {
+        let is_fastcgi = exchange.has_fastcgi_parameters();
+        exchange.attempt.reuse = match is_fastcgi {
             true => Reuse::of_fastcgi(),
             false => Reuse::of_request(&self.scratch.fields, bytes, edits),
         };
@@ -152,6 +153,9 @@ impl HttpProxy {
                 return self.stop_request(id, &source.get(cx.driver)[..head.len], stop);
             }
             Err(error) => return self.respond_with_error(id, error),
+        }
+        if is_fastcgi {
+            self.add_connection_parameters(&*cx.driver, id);
         }
         if let Err(error) = self.write_request_head(id, source.get(cx.driver), head, &destination) {
             self.mirrors.head.clear();

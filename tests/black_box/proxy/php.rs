@@ -24,9 +24,8 @@ const SCRIPTS: &str =
 const SOURCES: &str = "a.PHP a.php.bak a.php5 a.phtml a.phar a.inc .env uploads/a.jpg";
 
 /// Parameters that depend on the server, and the headers that only Corelane adds.
-const OWN_PARAMETERS: [&str; 10] = [
+const OWN_PARAMETERS: [&str; 9] = [
     "SERVER_SOFTWARE=",
-    "SERVER_ADDR=",
     "SERVER_PORT=",
     "REMOTE_PORT=",
     "REQUEST_TIME",
@@ -196,6 +195,12 @@ fn one_flag_runs_only_existing_scripts_and_serves_no_source() {
     assert!(text.contains("\nPATH_INFO=/a b\n") && !text.contains("HTTP_PROXY"), "{text}");
     let text = get(node.http[0], "a.test", "/admin/x/../%2e%2e/public?a").text();
     assert!(text.contains("\nREQUEST_URI=/public?a\n"), "{text}");
+
+    let stream = TcpStream::connect(node.http[0]).expect("a connection");
+    let port = stream.local_addr().expect("an address").port();
+    let text = HttpClient::over(stream).get("/").text();
+    assert!(text.contains(&format!("\nREMOTE_PORT={port}\n")), "{text}");
+    assert!(text.contains(&format!("\nSERVER_ADDR={}\n", node.http[0].ip())), "{text}");
 
     eventually("the error stream is logged", SOON, || {
         get(node.http[0], "a.test", "/?log=first%0Asecond");

@@ -600,6 +600,10 @@ impl Driver for Epoll {
         self.descriptor(key).map_or(Nanos(0), super::send_queue::unresponsive_for)
     }
 
+    fn local_address(&self, key: ConnKey) -> Option<SocketAddr> {
+        self.descriptor(key).and_then(net::local_address)
+    }
+
     fn raw_fd(&self, key: ConnKey) -> Option<i32> {
         self.descriptor(key).map(|fd| fd.as_raw_fd())
     }

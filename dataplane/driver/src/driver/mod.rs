@@ -508,6 +508,11 @@ pub trait Driver {
     /// The connection's file descriptor number, for diagnostics.
     fn raw_fd(&self, conn: ConnKey) -> Option<i32>;
 
+    /// The local address of a TCP connection. This takes a system call.
+    fn local_address(&self, _conn: ConnKey) -> Option<SocketAddr> {
+        None
+    }
+
     /// The monotonic and the wall clock.
     fn now(&self) -> Now {
         clock::now()

@@ -139,7 +139,12 @@ pub fn peer_address(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
 
 /// The peer's address and the local address. IPv4-mapped addresses are returned as IPv4.
 pub fn addresses(fd: BorrowedFd<'_>) -> (Option<SocketAddr>, Option<SocketAddr>) {
-    (peer_address(fd), rustix::net::getsockname(fd).ok().and_then(canonical))
+    (peer_address(fd), local_address(fd))
+}
+
+/// The local address. An IPv4-mapped address is returned as IPv4.
+pub fn local_address(fd: BorrowedFd<'_>) -> Option<SocketAddr> {
+    rustix::net::getsockname(fd).ok().and_then(canonical)
 }
 
 /// Converts an IPv4-mapped address (RFC 4291 section 2.5.5.2) to IPv4. Any other IPv6 address keeps

@@ -5,6 +5,7 @@ use base::time::Nanos;
 use driver::{ConnKey, Driver, RecvBuffer};
 use http_codec::Framing;
 use http_codec::fastcgi;
+use http_codec::write::{Address, decimal};
 
 use super::backend::BackendConn;
 use crate::buffers::LARGE_BUFFER_BYTES;
@@ -43,6 +44,35 @@ impl BackendConn {
 }
 
 impl HttpProxy {
+    /// Adds the parameters that describe the client's connection. Scripts read them without testing
+    /// whether they exist, so an unknown value is empty.
+    pub(crate) fn add_connection_parameters(&mut self, driver: &impl Driver, id: ExchangeId) {
+        let client = self.exchanges.client_of(id);
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        let Some(filters) = &mut exchange.routing.filters else { return };
+        let parameters = &mut filters.state.fastcgi.parameters;
+        let peer = &exchange.peer;
+
+        let port = match client {
+            // The port of a trusted proxy does not belong to the address that it has forwarded.
+            _ if exchange.client_ip != peer.ip => None,
+            Some(key) if key.is_socketless() => self.h3.remote_port(key),
+            _ => Some(peer.port).filter(|port| *port != 0),
+        };
+        parameters.add_with("REMOTE_PORT", |out| {
+            if let Some(port) = port {
+                decimal(out, port.into());
+            }
+        });
+
+        let local_ip = client.and_then(|key| match key.is_socketless() {
+            true => self.h3.local_ip(key).or_else(|| self.served.get().bound_ip(peer.listener)),
+            false => driver.local_address(key).map(|address| address.ip()),
+        });
+        let local = local_ip.map(Address::of);
+        parameters.add("SERVER_ADDR", local.as_ref().map_or(&[][..], Address::text));
+    }
+
     /// Sends a request whose `head` is in the text of HTTP/1.1, and has this `framing`.
     ///
     /// # Errors

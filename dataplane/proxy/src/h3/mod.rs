@@ -62,6 +62,16 @@ impl Connections {
         self.table.peek(key).is_some_and(|conn| !conn.quic.is_closed())
     }
 
+    /// The client's current port.
+    pub(crate) fn remote_port(&self, key: ConnKey) -> Option<u16> {
+        self.table.peek(key).map(|conn| conn.quic.remote_address().port())
+    }
+
+    /// The address to which a client sends its datagrams, if the socket is bound to a wildcard.
+    pub(crate) fn local_ip(&self, key: ConnKey) -> Option<std::net::IpAddr> {
+        self.table.peek(key)?.quic.local_ip().map(|ip| ip.to_canonical())
+    }
+
     /// A connection, which is served and flushed in this event loop iteration or the next.
     #[inline]
     fn activate(&mut self, key: ConnKey) -> Option<&mut Conn> {

@@ -541,6 +541,10 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.unresponsive_for(conn)
     }
 
+    fn local_address(&self, conn: ConnKey) -> Option<SocketAddr> {
+        self.inner.local_address(conn)
+    }
+
     fn raw_fd(&self, conn: ConnKey) -> Option<i32> {
         self.inner.raw_fd(conn)
     }

@@ -495,6 +495,10 @@ impl Driver for Uring {
         self.descriptor(key).map_or(Nanos(0), super::send_queue::unresponsive_for)
     }
 
+    fn local_address(&self, key: ConnKey) -> Option<SocketAddr> {
+        self.descriptor(key).and_then(net::local_address)
+    }
+
     fn raw_fd(&self, key: ConnKey) -> Option<i32> {
         self.descriptor(key).map(|fd| fd.as_raw_fd())
     }
