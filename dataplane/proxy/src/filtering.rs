@@ -85,6 +85,7 @@ impl FilterRuntime {
         let Filtering { backend, state, .. } = &mut *filtering;
         if let Some(scripts) = cx.exchange.holdings.scripts.get() {
             scripts.begin_filters(&mut state.request.headers, cx.exchange.identity());
+            state.scripts.inherit(cx);
         }
         for (name, value) in cx.exchange.identity().headers.iter() {
             state.request.headers.add_trusted(name, value);

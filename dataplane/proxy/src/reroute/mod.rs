@@ -234,6 +234,7 @@ impl HttpProxy {
             let (served, now) = (self.served.get(), self.now.mono);
             served.note_attempt(&exchange.attempt, now);
             served.count_rerouted(exchange, self.shard, now.since(exchange.deadlines.started));
+            exchange.carry_response_scripts();
             exchange.leave_rule();
             exchange.change_payload(payload, &mut self.h1);
             let keeps_url = exchange.trail().is_some_and(Trail::has_kept_url);

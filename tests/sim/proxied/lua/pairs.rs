@@ -218,3 +218,35 @@ fn the_cache_shares_no_response_that_a_script_has_made_personal() {
         assert_eq!(counts, fetches, "{effect}");
     }
 }
+
+#[test]
+fn a_response_script_runs_once_after_a_reroute() {
+    let marking = |name: &str| {
+        lua(&format!("response: \"res.add_header('X-Lua', '{name}' .. req.get('path'))\""))
+    };
+    let first = marking("first");
+    let second = rule(&[&marking("second")]);
+
+    for other in [
+        "{type: Reroute, reroute: {pattern: '^/a', path: /b}}",
+        "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [418], path: /b}]}}, \
+         {type: DirectResponse, directResponse: {status: 418}}",
+        &script("req.set_path('/b') req.reroute()"),
+    ] {
+        let moving = format!("{{matches: [{{path: {{value: /a}}}}], filters: [{first}, {other}]}}");
+
+        let plain = Gateway::new(&[&moving, &rule(&[])], "").get("/a", &[]);
+        assert_eq!(plain.header("x-lua"), Some("first/a"), "{other}");
+
+        let both = Gateway::new(&[&moving, &second], "").get("/a", &[]).response;
+        assert!(both.contains("X-Lua: first/a\r\nX-Lua: second/b\r\n"), "{both}");
+    }
+
+    let to_itself = "{type: Reroute, reroute: {pattern: '^/a', path: /b}}";
+    let mut gateway = Gateway::with_filters(&[&first, to_itself]);
+    for path in ["/a", "/b"] {
+        let outcome = gateway.get(path, &[]);
+        assert_eq!(outcome.response.matches("X-Lua").count(), 1, "{}", outcome.response);
+        assert_eq!(outcome.header("x-lua"), Some("first/b"));
+    }
+}

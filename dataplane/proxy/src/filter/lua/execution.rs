@@ -9,11 +9,9 @@ use super::calls::{Arguments, Host, Returned};
 use super::runtime::Pool;
 use crate::error::ProxyError;
 use crate::scripting::{
-    CommandFailure, CommandSender, Interpreter, ScriptEvent, ScriptSource, ScriptValue,
+    CommandFailure, CommandSender, Interpreter, ScriptEvent, ScriptFailure, ScriptSource, ScriptValue,
 };
 
-/// CPU time of one run.
-pub(super) const MAX_CPU_TIME: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 const MAX_COMMANDS: u32 = 64;
 /// How long a request script runs before other work of the shard does.
 const TIME_SLICE: Nanos = Nanos(100_000);
@@ -22,8 +20,8 @@ const TIME_SLICE: Nanos = Nanos(100_000);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RunError {
     /// The script has raised an error, or has run out of memory.
-    #[error("{0}")]
-    Script(String),
+    #[error("{}", .0.message)]
+    Script(ScriptFailure),
     #[error("the script has used up its CPU time")]
     CpuTime,
     #[error("the script has called more than {MAX_COMMANDS} commands")]
@@ -36,6 +34,15 @@ pub(super) enum RunError {
     Command(#[from] CommandFailure),
 }
 
+/// Why a script may call no command. The script gets it as an error reply.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(super) enum CommandDenial {
+    #[error("ERR the Lua filter needs a user for redis.call")]
+    NoUser,
+    #[error("ERR a response script cannot wait for redis.call")]
+    CannotWait,
+}
+
 /// What a script may do in one call of [`Execution::resume`].
 #[derive(Clone, Copy)]
 pub(super) struct Allowance<'a> {
@@ -43,7 +50,7 @@ pub(super) struct Allowance<'a> {
     /// Whether the script can be continued in a later turn.
     pub(super) may_pause: bool,
     /// The sender of commands, or else the error for a script that calls one.
-    pub(super) commands: Result<CommandSender<'a>, &'static str>,
+    pub(super) commands: Result<CommandSender<'a>, CommandDenial>,
 }
 
 /// Why [`Execution::resume`] has returned without an error.
@@ -199,7 +206,7 @@ impl Execution {
                         self.awaits_reply = true;
                         return Ok(Step::AwaitsReply);
                     }
-                    Err(message) => interpreter.set_result(ScriptValue::Error(message)),
+                    Err(denial) => interpreter.set_result(ScriptValue::Error(&denial.to_string())),
                 },
                 ScriptEvent::Pause => {
                     let now = clock::monotonic();
@@ -216,7 +223,7 @@ impl Execution {
                     slice_end = now.after(TIME_SLICE);
                 }
                 ScriptEvent::Done => return Ok(Step::Done),
-                ScriptEvent::Failed => return Err(RunError::Script(interpreter.failure().message)),
+                ScriptEvent::Failed => return Err(RunError::Script(interpreter.failure())),
             }
         }
     }

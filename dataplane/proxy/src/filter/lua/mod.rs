@@ -72,6 +72,12 @@ impl Lua {
         let digest = |lua: &Self| lua.request.as_ref().map(|source| source.digest);
         digest(self) == digest(other)
     }
+
+    /// Whether both filters belong to one rule, and have the same response script.
+    fn has_same_response_script(&self, other: &Self) -> bool {
+        let digest = |lua: &Self| lua.response.as_ref().map(|source| source.digest);
+        self.rule == other.rule && digest(self) == digest(other)
+    }
 }
 
 impl FilterPlan {

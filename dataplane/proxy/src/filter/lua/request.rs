@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::task::Poll;
 
+use base::time::Nanos;
 use http_codec::Framing;
 
 use super::Lua;
 use super::edits::RequestHost;
-use super::execution::{Allowance, Execution, MAX_CPU_TIME, RunError, Step};
+use super::execution::{Allowance, CommandDenial, Execution, RunError, Step};
 use super::runtime::{FailedRun, ScriptRuntime};
 use super::state::{RequestScripts, Run, Stage};
 use crate::error::ProxyError;
@@ -18,7 +19,8 @@ use crate::phases::Stop;
 use crate::rule_phases::{PhaseContext, PhaseResult};
 use crate::scripting::{CommandSender, ScriptWaiter};
 
-const NO_USER: &str = "ERR the Lua filter needs a user for redis.call";
+/// CPU time of one run.
+const MAX_CPU_TIME: Nanos = Nanos(10 * Nanos::MILLISECOND.0);
 /// Capacity that the buffer for the results of functions keeps, as after `req.body()`.
 const KEPT_TEXT_BYTES: usize = 64 << 10;
 
@@ -167,7 +169,7 @@ impl ScriptRuntime {
         let allowance = Allowance {
             max_cpu_time: MAX_CPU_TIME,
             may_pause: true,
-            commands: filter.user.as_deref().map(sender).ok_or(NO_USER),
+            commands: filter.user.as_deref().map(sender).ok_or(CommandDenial::NoUser),
         };
         let mut host = RequestHost {
             request: cx.client_request(),

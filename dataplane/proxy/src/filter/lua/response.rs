@@ -1,6 +1,7 @@
 //! Runs response scripts. They run to their end at once, since a response head cannot wait.
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use base::time::{Nanos, Now};
 use routing::identity::Pairs;
@@ -8,7 +9,7 @@ use store::tap::printable;
 
 use super::Lua;
 use super::calls::{Arguments, CallError, EditBudget, Host, Returned};
-use super::execution::{Allowance, Execution, MAX_CPU_TIME, RunError};
+use super::execution::{Allowance, CommandDenial, Execution};
 use super::runtime::{FailedRun, ScriptRuntime};
 use super::state::RequestScripts;
 use crate::HttpProxy;
@@ -22,11 +23,8 @@ use crate::responder::Responder;
 use crate::rule_phases::PhaseContext;
 use crate::scripting::{ScriptFunction, ScriptSource};
 
-const CANNOT_WAIT: &str = "ERR a response script cannot wait for redis.call";
-/// The CPU time of a response script that has recently used up [`MAX_CPU_TIME`].
-const REDUCED_CPU_TIME: Nanos = Nanos(300_000);
-/// How long a script keeps [`REDUCED_CPU_TIME`].
-const REDUCTION_PERIOD: Nanos = Nanos::SECOND;
+/// CPU time of one run. A response script cannot pause, so all clients of the shard wait for it.
+const MAX_CPU_TIME: Nanos = Nanos::MILLISECOND;
 
 /// The response scripts that are due for one request. Its buffers are reused.
 #[derive(Debug, Default)]
@@ -44,12 +42,11 @@ pub(crate) struct ResponseScripts {
     has_failed: bool,
 }
 
-/// Reduces the CPU time of the response scripts that loop. They cannot pause, so each run would
-/// otherwise hold up the shard for all of [`MAX_CPU_TIME`].
-#[derive(Default)]
-pub(super) struct LoopGuard {
-    /// The digest of each such script, with the end of its reduction.
-    reduced: Vec<([u8; 20], Nanos)>,
+/// A response script of a rule that the request has left.
+pub(super) struct CarriedScript {
+    lua: Arc<Lua>,
+    /// The values of [`Lua::saved_variables`] that the request had in that rule.
+    saved: Pairs,
 }
 
 /// The functions of a response script.
@@ -57,6 +54,7 @@ struct ResponseHost<'a, 'r> {
     cx: &'a mut ResponseContext<'r>,
     lua: &'a Lua,
     scripts: &'a RequestScripts,
+    saved: &'a Pairs,
     budget: EditBudget,
     now: Now,
 }
@@ -81,6 +79,9 @@ impl ResponseScripts {
         if lua.response.is_none() {
             return;
         }
+
+        // A filter that the request reaches again runs its response script once.
+        scripts.carried.borrow_mut().retain(|carried| !carried.lua.has_same_response_script(lua));
         self.scripts = Some(scripts);
         self.seed = cx.random.next();
 
@@ -98,25 +99,19 @@ impl ResponseScripts {
         cx.scratch.text = value;
     }
 
+    /// Makes the response scripts of the request's earlier rules due, if it has any.
+    pub(crate) fn inherit(&mut self, cx: &mut PhaseContext<'_>) {
+        let held = &mut cx.exchange.holdings.scripts;
+        if held.get().is_some_and(|scripts| !scripts.carried.borrow().is_empty()) {
+            self.scripts = Some(held.share());
+            self.seed = cx.random.next();
+        }
+    }
+
     /// Whether a response script has failed, so that the caller must replace the response.
     #[inline]
     pub(crate) fn has_failed(&self) -> bool {
         self.has_failed
-    }
-}
-
-impl LoopGuard {
-    fn max_cpu_time(&mut self, source: &ScriptSource, now: Nanos) -> Nanos {
-        self.reduced.retain(|(_, end)| *end > now);
-
-        let is_reduced = self.reduced.iter().any(|(digest, _)| *digest == source.digest);
-        if is_reduced { REDUCED_CPU_TIME } else { MAX_CPU_TIME }
-    }
-
-    fn note_loop(&mut self, source: &ScriptSource, now: Nanos) {
-        if self.max_cpu_time(source, now) == MAX_CPU_TIME {
-            self.reduced.push((source.digest, now.after(REDUCTION_PERIOD)));
-        }
     }
 }
 
@@ -127,10 +122,16 @@ impl FilterPlan {
         let Some(scripts) = cx.state.scripts.scripts.take() else { return };
         let Some(mut runtime) = cx.services.scripts.take() else { return };
 
-        for lua in self.lua_filters().take(cx.state.scripts.reached) {
+        let own_saved = std::mem::take(&mut cx.state.scripts.saved);
+        let carried = scripts.carried.borrow();
+        let earlier = carried.iter().map(|script| (&script.lua, &script.saved));
+        let own = self.lua_filters().take(cx.state.scripts.reached).map(|lua| (lua, &own_saved));
+
+        for (lua, saved) in earlier.chain(own) {
             let Some(source) = &lua.response else { continue };
             let budget = EditBudget::default();
-            let mut host = ResponseHost { cx: &mut *cx, lua, scripts: &scripts, budget, now };
+            let mut host =
+                ResponseHost { cx: &mut *cx, lua, scripts: &scripts, saved, budget, now };
 
             if let Err(failed) = runtime.run_response(source, &mut host) {
                 scripts.set_failure(runtime.report(&failed, now.mono));
@@ -138,6 +139,8 @@ impl FilterPlan {
                 break;
             }
         }
+
+        cx.state.scripts.saved = own_saved;
         cx.services.scripts = Some(runtime);
     }
 }
@@ -149,25 +152,21 @@ impl ScriptRuntime {
         host: &mut ResponseHost<'a, '_>,
     ) -> Result<(), FailedRun<'a>> {
         let lua = host.lua;
-        let now = host.now.mono;
         let failed = |line, error| FailedRun { rule: &lua.rule, script: "response", line, error };
 
         let seed = host.cx.state.scripts.seed;
         let mut execution =
             Execution::begin(&self.pool, source, seed).map_err(|it| failed(0, it))?;
         let allowance = Allowance {
-            max_cpu_time: self.loop_guard.max_cpu_time(source, now),
+            max_cpu_time: MAX_CPU_TIME,
             may_pause: false,
-            commands: Err(CANNOT_WAIT),
+            commands: Err(CommandDenial::CannotWait),
         };
 
         let Err(error) = execution.resume(host, allowance, &mut self.text) else {
             execution.finish();
             return Ok(());
         };
-        if matches!(error, RunError::CpuTime) {
-            self.loop_guard.note_loop(source, now);
-        }
         Err(failed(execution.fail(), error))
     }
 }
@@ -214,7 +213,7 @@ impl ResponseHost<'_, '_> {
         let exists = if let Some(name) = name.strip_prefix(b"var:") {
             self.scripts.read_var(name, |value| text.extend_from_slice(value))
         } else if self.lua.saved_variables.iter().any(|(own, _)| own.as_bytes() == name) {
-            let saved = self.cx.state.scripts.saved.iter().find(|(own, _)| *own == name);
+            let saved = self.saved.iter().find(|(own, _)| *own == name);
             saved.map(|(_, value)| text.extend_from_slice(value)).is_some()
         } else {
             return Err(CallError::UnsavedVariable(printable(name)));
@@ -242,6 +241,20 @@ impl ResponseHost<'_, '_> {
 }
 
 impl Exchange {
+    /// Keeps the response scripts that are due for the response of the request's next rule.
+    pub(crate) fn carry_response_scripts(&self) {
+        let Some(scripts) = self.holdings.scripts.get() else { return };
+        let Some(Filtering { plan, state, .. }) = self.routing.filters.as_deref() else { return };
+
+        let reached = plan.lua_filters().take(state.scripts.reached);
+        let due = reached.filter(|lua| lua.response.is_some());
+        let carry = |lua: &Arc<Lua>| CarriedScript {
+            lua: lua.clone(),
+            saved: state.scripts.saved.clone(),
+        };
+        scripts.carried.borrow_mut().extend(due.map(carry));
+    }
+
     /// Whether a response script has failed, so that [`Responder::write_script_failure`] is due.
     #[inline]
     pub(crate) fn has_failed_response_script(&self) -> bool {

@@ -14,7 +14,6 @@ use store::tap::printable;
 
 use super::calls::CallError;
 use super::execution::RunError;
-use super::response::LoopGuard;
 use crate::error::{ErrorCounts, ProxyError};
 use crate::exchange::{ExchangeId, Wait};
 use crate::phases::Resume;
@@ -70,7 +69,6 @@ pub(crate) struct ScriptRuntime {
     pub(super) variables: VariableNames,
     /// A scratch buffer for the results of functions.
     pub(super) text: Vec<u8>,
-    pub(super) loop_guard: LoopGuard,
     /// The requests that wait for an interpreter.
     queue: VecDeque<ExchangeId>,
     /// The request that has just left `queue`.
@@ -247,7 +245,6 @@ impl HttpProxy {
             pool: Rc::new(pool),
             variables: VariableNames::default(),
             text: Vec::new(),
-            loop_guard: LoopGuard::default(),
             queue: VecDeque::new(),
             admitted: None,
             replied: VecDeque::new(),

@@ -14,6 +14,7 @@ use super::Lua;
 use super::calls::{Arguments, CallError, token};
 use super::edits::ScriptEdits;
 use super::execution::Execution;
+use super::response::CarriedScript;
 use crate::error::ProxyError;
 use crate::filter::{FilterPlan, HeaderEdits};
 use crate::observe::access_log::{text, text_field};
@@ -35,6 +36,8 @@ pub(crate) struct RequestScripts {
     is_used: Cell<bool>,
     pub(super) runs: RefCell<Runs>,
     results: RefCell<Results>,
+    /// The response scripts of the rules that the request has left, in their order.
+    pub(super) carried: RefCell<Vec<CarriedScript>>,
 }
 
 #[derive(Default)]
@@ -195,6 +198,7 @@ impl RequestScripts {
     fn clear(&self) -> bool {
         self.is_used.set(false);
         self.runs.borrow_mut().clear();
+        self.carried.borrow_mut().clear();
 
         let results = &mut *self.results.borrow_mut();
         results.carried_headers.clear();
