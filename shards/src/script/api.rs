@@ -118,6 +118,7 @@ pub(super) unsafe fn command(lua: *mut lua_State, raises: bool) -> c_int {
                 suspend(Event::Call);
             }
             if let Some(reason) = (*current()).killed {
+                super::filter::note_stop();
                 return raise(lua, reason);
             }
             let reply = &(*current()).reply.bytes;

@@ -10,6 +10,7 @@ use std::hash::BuildHasherDefault;
 use std::ptr::NonNull;
 
 use mlua::{Function, Lua, Table, ffi, lua_State};
+use store::number;
 
 use super::{CHUNK_NAME, MAX_MEMORY_BYTES, libraries};
 use crate::script::api::{bytes_at, command, raise};
@@ -69,6 +70,16 @@ impl FilterExchange {
     }
 }
 
+/// Why a script could not run. The errors of a running script go to [`describe`] instead.
+#[derive(Debug, thiserror::Error)]
+enum StartError {
+    /// Lua's message, which begins with the position.
+    #[error("{0}")]
+    Syntax(String),
+    #[error("{}", message(.0))]
+    State(mlua::Error),
+}
+
 /// A sandboxed Lua state and its compiled scripts.
 struct Interpreter {
     lua: Lua,
@@ -104,13 +115,14 @@ impl Interpreter {
         Ok(Self { lua, _blocks, runner, environment, compiled: HashMap::default(), live_bytes })
     }
 
-    /// Compiles a script, unless that has been done. Returns Lua's message for a syntax error.
-    fn load(&mut self, digest: Sha, source: &[u8]) -> Result<(), String> {
+    /// Compiles a script, unless that has been done.
+    fn load(&mut self, digest: Sha, source: &[u8]) -> Result<(), StartError> {
         if self.compiled.contains_key(&digest) {
             return Ok(());
         }
 
-        let function = compile(&self.lua, source, CHUNK_NAME, &self.environment)?;
+        let function = compile(&self.lua, source, CHUNK_NAME, &self.environment)
+            .map_err(StartError::Syntax)?;
         if self.compiled.len() == MAX_COMPILED {
             self.compiled.clear();
         }
@@ -118,7 +130,7 @@ impl Interpreter {
         Ok(())
     }
 
-    fn run(&mut self, digest: &Sha) -> Result<(), String> {
+    fn run(&mut self, digest: &Sha) -> Result<(), StartError> {
         let Some(function) = self.compiled.get(digest) else { return Ok(()) };
 
         let limited = self.lua.set_memory_limit(self.lua.used_memory() + MAX_MEMORY_BYTES);
@@ -131,7 +143,7 @@ impl Interpreter {
             let _ = self.lua.gc_collect();
             self.live_bytes = self.lua.used_memory();
         }
-        result.map_err(|error| message(&error))
+        result.map_err(StartError::State)
     }
 }
 
@@ -150,8 +162,8 @@ pub(super) fn serve(functions: &[&'static str]) {
                 suspend(Event::Pause);
                 interpreter.run(&digest)
             });
-            if let Err(text) = result {
-                (*current()).filter.message = text.into_bytes();
+            if let Err(error) = result {
+                (*current()).filter.message = error.to_string().into_bytes();
             }
         }
     }
@@ -233,6 +245,16 @@ pub(in crate::script) fn exceeds_memory(bytes: usize) -> bool {
     }
     interrupt(lua);
     true
+}
+
+/// Records the line of a filter script that was stopped during a command, and keeps `pcall` from
+/// continuing it.
+pub(in crate::script) fn note_stop() {
+    let Some(lua) = running() else { return };
+
+    // SAFETY: a script runs. Reading its call stack allocates nothing.
+    unsafe { note_line(lua) };
+    interrupt(lua);
 }
 
 /// Records the line that the script has reached, unless an earlier error has one.
@@ -352,10 +374,27 @@ unsafe extern "C-unwind" fn protected_call(lua: *mut lua_State) -> c_int {
     unsafe { call_command(lua, false) }
 }
 
+/// Whether the value at `index` is nil or `false`, which `redis.call` returns for a missing key.
+unsafe fn is_absent(lua: *mut lua_State, index: c_int) -> bool {
+    // SAFETY: as above.
+    unsafe { ffi::lua_toboolean(lua, index) == 0 }
+}
+
 /// Copies the string or number at `index` for the host.
 unsafe fn copy_argument(lua: *mut lua_State, index: c_int) {
     // SAFETY: as above.
     unsafe {
+        // Lua's own conversion keeps only 14 digits.
+        if ffi::lua_type(lua, index) == ffi::LUA_TNUMBER {
+            let value = ffi::lua_tonumber(lua, index);
+            if value.fract() == 0.0 {
+                let text = number::double(value);
+                count_argument(lua, text.as_bytes().len() + size_of::<usize>());
+                (*current()).call.push(text.as_bytes());
+                return;
+            }
+        }
+
         let Some(bytes) = bytes_at(lua, index) else {
             raise(lua, "arguments must be strings or numbers");
             return;
@@ -385,7 +424,7 @@ unsafe fn copy_pairs(lua: *mut lua_State) {
                     copy_argument(lua, -1);
                     ffi::lua_settop(lua, value);
                 }
-            } else {
+            } else if !is_absent(lua, value) {
                 copy_argument(lua, name);
                 copy_argument(lua, value);
             }
@@ -394,22 +433,22 @@ unsafe fn copy_pairs(lua: *mut lua_State) {
     }
 }
 
-/// Copies the arguments of a host function. Trailing nils are dropped. The last argument may be a
-/// table, before which nil stands for an empty string.
+/// Copies the arguments of a host function. Trailing absent values are dropped. The last argument
+/// may be a table, before which an absent value stands for an empty string.
 unsafe fn copy_arguments(lua: *mut lua_State) {
     // SAFETY: as above.
     unsafe {
         (*current()).call.clear();
         (*current()).filter.argument_bytes = 0;
 
-        while ffi::lua_gettop(lua) > 0 && ffi::lua_type(lua, -1) == ffi::LUA_TNIL {
+        while ffi::lua_gettop(lua) > 0 && is_absent(lua, -1) {
             ffi::lua_pop(lua, 1);
         }
         let count = ffi::lua_gettop(lua);
         let has_table = count > 0 && ffi::lua_type(lua, count) == ffi::LUA_TTABLE;
 
         for index in 1..=count - c_int::from(has_table) {
-            if has_table && ffi::lua_type(lua, index) == ffi::LUA_TNIL {
+            if has_table && is_absent(lua, index) {
                 (*current()).call.push(b"");
             } else {
                 copy_argument(lua, index);

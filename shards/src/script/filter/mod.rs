@@ -24,7 +24,7 @@ use super::state::compile;
 use crate::command::{Args, OwnedArgs};
 use crate::reply::Reply;
 use interpreter::Progress;
-pub(super) use interpreter::{FilterExchange, exceeds_memory, note_allocation};
+pub(super) use interpreter::{FilterExchange, exceeds_memory, note_allocation, note_stop};
 
 /// Bytes that one run of a script may allocate.
 pub const MAX_MEMORY_BYTES: usize = 8 << 20;

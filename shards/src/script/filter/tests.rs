@@ -140,6 +140,33 @@ fn a_table_becomes_names_and_values() {
     assert_eq!(value_of("res.status + 1"), "8");
 }
 
+#[test]
+fn whole_numbers_keep_their_digits() {
+    let source = "req.record(2^53, -123456789012345, 0.1, {a = 1e15}) redis.call('GET', 2^53)";
+    assert_eq!(
+        run(&mut engine(), source).unwrap(),
+        ["9007199254740992 -123456789012345 0.1 a 1000000000000000", "GET 9007199254740992"]
+    );
+}
+
+#[test]
+fn false_counts_as_nil() {
+    let source = "req.record('a', false) req.record(404, false, {b = false, c = 1})";
+    assert_eq!(run(&mut engine(), source).unwrap(), ["a", "404  c 1"]);
+}
+
+#[test]
+fn a_script_that_is_stopped_in_a_command_has_a_line() {
+    for source in ["\nredis.call('PING')", "\npcall(redis.call, 'PING')\nlocal a = 1"] {
+        let mut engine = engine();
+        engine.begin(&digest(source.as_bytes()), source.as_bytes(), 1);
+        while engine.resume() != FilterEvent::Command {}
+
+        engine.stop();
+        assert_eq!(engine.failure().line, 2, "{source}");
+    }
+}
+
 /// The vectors are those of FIPS 180-4, RFC 4231 and RFC 4648.
 #[test]
 fn digests_match_their_standards() {
