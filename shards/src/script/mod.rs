@@ -28,6 +28,7 @@ mod msgpack;
 mod native;
 mod packing;
 mod patterns;
+mod preemption;
 mod run;
 mod sha1;
 mod stack;

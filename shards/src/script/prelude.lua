@@ -51,7 +51,7 @@ local function pick(library, names)
 end
 
 for _, name in ipairs {'assert', 'error', 'gcinfo', 'ipairs', 'rawequal', 'select', 'tostring', 'type',
-    'xpcall', '_VERSION'} do
+    '_VERSION'} do
     globals[name] = original[name]
 end
 globals.tonumber = native.converting(original.tonumber)
@@ -59,6 +59,7 @@ globals._G = environment
 
 -- As before Redis 7, a script that catches the error of a command gets a string.
 globals.pcall = native.pcall
+globals.xpcall = native.xpcall
 
 function globals.setmetatable(t, metatable)
     if t ~= nil and shown[t] then
@@ -159,8 +160,8 @@ function globals.load(read)
     return f, why
 end
 
-local strings = pick(string, {'byte', 'char', 'dump', 'format', 'len', 'lower', 'rep', 'reverse', 'sub',
-    'upper'})
+local strings = pick(string, {'byte', 'char', 'dump', 'format', 'len', 'lower', 'reverse', 'sub', 'upper'})
+strings.rep = native.repeating(string.rep)
 checked_all(native.patterns, strings)
 local match_from = native.match_from
 
@@ -234,8 +235,11 @@ for _, name in ipairs {'insert', 'remove', 'sort'} do
     tables[name] = guarded(table[name])
 end
 globals.table = protect(tables)
-globals.coroutine = protect(pick(coroutine, {'create', 'resume', 'running', 'status', 'wrap',
-    'yield'}))
+
+local coroutines = pick(coroutine, {'resume', 'running', 'status', 'yield'})
+coroutines.create = native.new_coroutine(coroutine.create)
+coroutines.wrap = native.new_coroutine(coroutine.wrap)
+globals.coroutine = protect(coroutines)
 globals.os = protect({clock = os.clock})
 
 local numbers = {}

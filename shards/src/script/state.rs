@@ -275,6 +275,7 @@ fn natives(lua: &Lua) -> mlua::Result<Table> {
     natives.raw_set("null", Value::NULL)?;
     natives.raw_set("server", api::functions(lua)?)?;
     api::add_helpers(lua, &natives)?;
+    super::preemption::add_wrappers(lua, &natives)?;
     let random = lua.create_function(|lua, values: MultiValue| {
         finish(lua, random_number(&Arguments::new(lua, "random", values)))
     })?;

@@ -20,19 +20,6 @@ function globals.collectgarbage(what)
     return what == 'count' and collect(what) or 0
 end
 
--- Lua calls the handler of xpcall with hooks disabled if a hook has raised the error, so nothing
--- could stop a loop in it.
-local protected_call = globals.pcall
-local function handle(handler, ok, ...)
-    if ok then
-        return true, ...
-    end
-    return false, (handler((...)))
-end
-function globals.xpcall(body, handler)
-    return handle(handler, protected_call(body))
-end
-
 -- A comparison in Lua counts instructions, so a long sort can be interrupted.
 local sort = internals.tables.sort
 local function less(a, b)
