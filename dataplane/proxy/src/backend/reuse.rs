@@ -169,11 +169,11 @@ impl Persistence {
 
         let is_doubtful = head.status >= 500 || head.body == Framing::None && announces_body();
 
-        // A handshake must go on even after HEAD, and a sidecar judges its application itself.
+        // A reset would end the login of an authenticated connection, which serves only its own client
+        // anyway. A sidecar judges its application itself.
         let is_exempt = || {
             let attempt = &exchange.attempt;
-            head.status == 401 && attempt.reuse.is_authenticated
-                || attempt.target.is_some_and(|target| target.is_mesh)
+            attempt.reuse.is_authenticated || attempt.target.is_some_and(|target| target.is_mesh)
         };
 
         if !head.keep_alive {
