@@ -79,12 +79,29 @@ impl PathPolicy {
     /// Returns a copy of the policy with the symbolic links in its paths resolved to their current
     /// targets.
     pub(crate) fn resolved(&self) -> ResolvedPolicy {
+        self.resolved_with(self.protected.resolved(), self.listener_keys.resolved())
+    }
+
+    /// Like [`Self::resolved`], for a shard. Where another thread has locked a large set of paths,
+    /// that of `earlier` is used.
+    pub(crate) fn resolved_without_waiting(&self, earlier: &ResolvedPolicy) -> ResolvedPolicy {
+        self.resolved_with(
+            self.protected.try_resolved().unwrap_or_else(|| earlier.protected.clone()),
+            self.listener_keys.try_resolved().unwrap_or_else(|| earlier.listener_keys.clone()),
+        )
+    }
+
+    fn resolved_with(
+        &self,
+        protected: Arc<ResolvedPaths>,
+        listener_keys: Arc<ResolvedPaths>,
+    ) -> ResolvedPolicy {
         let all = |paths: &[PathBuf]| paths.iter().filter_map(|path| resolve(path)).collect();
         ResolvedPolicy {
             is_unrestricted: self.is_unrestricted,
             allowed: all(&self.allowed),
-            protected: self.protected.resolved(),
-            listener_keys: self.listener_keys.resolved(),
+            protected,
+            listener_keys,
             config_directories: all(&self.config_directories),
         }
     }

@@ -85,7 +85,8 @@ impl SocketGuard {
         let actual =
             pinned.or_else(|_| path.canonicalize()).map_err(|_| ProxyError::ConnectFailed)?;
         // An allowed directory may be a link that has moved since the generation began.
-        let checked = resolved.check(&actual).or_else(|_| self.policy.check(&actual));
+        let check_again = |_| self.policy.resolved_without_waiting(resolved).check(&actual);
+        let checked = resolved.check(&actual).or_else(check_again);
         checked.map_err(|_| ProxyError::PathNotAllowed)?;
         Ok(is_pinned.then_some(socket))
     }

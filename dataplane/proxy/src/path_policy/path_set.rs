@@ -30,10 +30,16 @@ pub struct PathSet {
 pub(super) struct ResolvedPaths {
     targets: HashSet<PathBuf>,
     files: HashMap<FileId, PathBuf>,
+    /// The file of each path, in the order of the set.
+    ids: Vec<Option<FileId>>,
 }
 
 fn file_id(metadata: &Metadata) -> FileId {
     (metadata.dev(), metadata.ino())
+}
+
+fn file_id_at(path: &Path) -> Option<FileId> {
+    fs::metadata(path).ok().as_ref().map(file_id)
 }
 
 impl From<Vec<PathBuf>> for PathSet {
@@ -57,12 +63,26 @@ impl PartialEq for PathSet {
 impl Eq for PathSet {}
 
 impl PathSet {
-    /// Resolves the paths of a large set again.
+    /// Resolves the paths of a large set again, if one of them leads to another file.
     pub(super) fn refresh(&self) {
         let Some(cache) = &self.cache else { return };
 
+        // Keeps the old paths from being freed under the lock.
+        let old = self.resolved();
+        if self.paths.iter().zip(&old.ids).all(|(path, id)| file_id_at(path) == *id) {
+            return;
+        }
+
         let resolved = Arc::new(ResolvedPaths::of(&self.paths));
         *cache.lock().unwrap_or_else(PoisonError::into_inner) = resolved;
+    }
+
+    /// Like [`Self::resolved`], but returns `None` instead of waiting for another thread.
+    pub(super) fn try_resolved(&self) -> Option<Arc<ResolvedPaths>> {
+        match &self.cache {
+            Some(cache) => cache.try_lock().ok().map(|resolved| resolved.clone()),
+            None => Some(self.resolved()),
+        }
     }
 
     pub(super) fn resolved(&self) -> Arc<ResolvedPaths> {
@@ -75,10 +95,13 @@ impl PathSet {
 
 impl ResolvedPaths {
     fn of(paths: &[PathBuf]) -> Self {
-        let file = |path: &PathBuf| Some((file_id(&fs::metadata(path).ok()?), path.clone()));
+        let ids: Vec<_> = paths.iter().map(|path| file_id_at(path)).collect();
+        let files = ids.iter().zip(paths).filter_map(|(id, path)| Some(((*id)?, path.clone())));
+
         Self {
             targets: paths.iter().filter_map(|path| resolve(path)).collect(),
-            files: paths.iter().filter_map(file).collect(),
+            files: files.collect(),
+            ids,
         }
     }
 
@@ -91,7 +114,7 @@ impl ResolvedPaths {
     pub(super) fn has_file(&self, metadata: &Metadata) -> bool {
         let id = file_id(metadata);
         // The inode of a replaced key may since have been given to another file.
-        let is_current = |path: &PathBuf| fs::metadata(path).is_ok_and(|now| file_id(&now) == id);
+        let is_current = |path: &PathBuf| file_id_at(path) == Some(id);
 
         self.files.get(&id).is_some_and(is_current)
     }
@@ -128,6 +151,22 @@ mod tests {
         assert!(set.resolved().covers(&dir.join("new")) && has_file("new"));
         assert!(!set.resolved().covers(&dir.join("old")));
 
+        let unchanged = set.resolved();
+        set.refresh();
+        assert!(Arc::ptr_eq(&unchanged, &set.resolved()));
+
         fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn a_shard_does_not_wait_for_the_lock() {
+        let paths: Vec<_> = (0..100).map(|n| PathBuf::from(format!("/missing/{n}"))).collect();
+        let set = PathSet::from(paths);
+
+        let guard = set.cache.as_ref().unwrap().lock().unwrap();
+        assert!(set.try_resolved().is_none());
+
+        drop(guard);
+        assert!(set.try_resolved().is_some());
     }
 }
