@@ -76,6 +76,11 @@ impl<C: PartialEq> WatchedFiles<C> {
         self.error.as_deref().filter(|_| matches!(self.outcome, Outcome::Refused { .. }))
     }
 
+    /// Whether the contents at the last poll are in use.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.outcome == Outcome::InUse && self.seen.is_ok()
+    }
+
     /// Makes the next poll load the files again, because their last contents could not be
     /// activated.
     pub(crate) fn try_again(&mut self) {

@@ -10,6 +10,7 @@ use documents::{CertificateSource, ListenerCertificate};
 use proxy::path_policy::PathPolicy;
 use rustix::fs::OFlags;
 
+use super::secret_files::{FileStamp, stamp};
 use crate::node::config::flag_file::WatchedFiles;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -22,9 +23,32 @@ pub(super) type Contents = (Vec<u8>, Vec<u8>);
 pub(super) struct WatchedPair {
     pub(super) paths: CertificateFiles,
     pub(super) watched: WatchedFiles<Contents>,
+    /// The stamps of the certificate and the key at the last poll.
+    stamps: Option<[FileStamp; 2]>,
+    /// Whether the files were read at two polls with these stamps. One read is not enough, since a
+    /// write just after it may leave the timestamps as they are.
+    are_stamps_confirmed: bool,
 }
 
 impl WatchedPair {
+    fn new(paths: CertificateFiles, contents: Result<Contents, String>) -> Self {
+        let watched = WatchedFiles::new(contents);
+        Self { paths, watched, stamps: None, are_stamps_confirmed: false }
+    }
+
+    /// Whether this poll must read the files. It need not if their metadata shows no change.
+    pub(super) fn needs_read(&mut self) -> bool {
+        let certificate = stamp(&self.paths.certificate).ok();
+        let stamps = certificate.zip(stamp(&self.paths.key).ok()).map(<[_; 2]>::from);
+
+        let is_unchanged = stamps.is_some() && stamps == self.stamps;
+        let is_known = is_unchanged && self.are_stamps_confirmed;
+        self.stamps = stamps;
+        self.are_stamps_confirmed = is_unchanged;
+
+        !(is_known && self.watched.is_in_use())
+    }
+
     /// Creates watchers for the already loaded files of `certificates`.
     pub(super) fn of(certificates: &[ListenerCertificate]) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
@@ -36,7 +60,7 @@ impl WatchedPair {
                 let contents = error
                     .clone()
                     .map_or_else(|| Ok((one.certificate.clone(), one.key.clone())), Err);
-                all.push(Self { paths: paths.clone(), watched: WatchedFiles::new(contents) });
+                all.push(Self::new(paths.clone(), contents));
             }
         }
         all
@@ -125,4 +149,32 @@ fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn unchanged_files_are_not_read_again() {
+        let dir = std::env::temp_dir().join(format!("corelane-watched-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let paths = CertificateFiles { certificate: dir.join("crt"), key: dir.join("key") };
+        fs::write(&paths.certificate, "old").unwrap();
+        fs::write(&paths.key, "old").unwrap();
+
+        let mut pair = WatchedPair::new(paths.clone(), Ok(Contents::default()));
+        let polls = |pair: &mut WatchedPair| [(); 3].map(|()| pair.needs_read());
+        assert_eq!(polls(&mut pair), [true, true, false]);
+
+        fs::write(&paths.key, "renewed").unwrap();
+        assert_eq!(polls(&mut pair), [true, true, false]);
+
+        pair.watched.try_again();
+        assert_eq!(polls(&mut pair), [true; 3]);
+
+        fs::remove_dir_all(dir).unwrap();
+    }
 }

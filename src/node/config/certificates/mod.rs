@@ -341,7 +341,12 @@ impl CertificateStore {
     fn renew_gateway_files(&mut self, policy: &PathPolicy) -> bool {
         let mut changed = Vec::new();
         let mut renewed = HashMap::new();
-        for (index, WatchedPair { paths, watched }) in self.gateway_files.iter_mut().enumerate() {
+        for (index, pair) in self.gateway_files.iter_mut().enumerate() {
+            if !pair.needs_read() {
+                continue;
+            }
+
+            let WatchedPair { paths, watched, .. } = pair;
             let outcome = watched.look(gateway_files::read(paths, policy), |contents| {
                 Identity::from_pem(&contents.0, &contents.1)
                     .map_err(|error| file_error(paths, &error))?;
@@ -364,7 +369,7 @@ impl CertificateStore {
         gateway_files::replace(&mut self.documents, &renewed);
         let published = self.offer();
         for index in changed {
-            let WatchedPair { paths, watched } = &mut self.gateway_files[index];
+            let WatchedPair { paths, watched, .. } = &mut self.gateway_files[index];
             let path = paths.certificate.display();
             match &published {
                 Ok(()) => {
