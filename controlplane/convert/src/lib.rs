@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod access_log;
 mod arguments;
 mod caddy;
 mod conditions;
@@ -18,6 +19,7 @@ mod filters;
 mod header_filters;
 mod headers;
 mod includes;
+mod loops;
 mod model;
 mod nginx;
 mod path_change;
@@ -97,6 +99,7 @@ pub fn run(ConvertOptions { server, file }: &ConvertOptions) -> Result<Conversio
         Server::Caddy => caddy::convert(file, &text, &report),
     }?;
     converted.settle_trust(&report);
+    converted.report_loops(&report);
     let (notes, errors) = (report.notes.take(), report.errors.take());
     for (line, text) in notes.iter().chain(&errors) {
         eprintln!("{line}: {text}");

@@ -2,12 +2,13 @@
 //! each port and host, in which the first match wins.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use routing::config::header_rules::HeaderRule;
 
 use super::fastcgi::FastCgi;
 use super::file_root::FileRoot;
+use super::loops::Hop;
 use super::path_change::{PathChange, Redirect};
 use super::path_set::PathSet;
 use super::report::{Directive, Unsupported, unsupported};
@@ -21,6 +22,10 @@ pub(super) struct Conversion {
     pub(super) sites: Vec<Site>,
     /// The address that all ports listen on.
     pub(super) bind: Option<IpAddr>,
+    /// The addresses that the original server listens on.
+    pub(super) listens: BTreeSet<SocketAddr>,
+    /// The backends with an IP address, which may be the node's own.
+    pub(super) hops: Vec<Hop>,
     /// Automatic HTTPS through ACME: the account's contact address, the HTTP port and the HTTPS
     /// port.
     pub(super) acme: Option<(String, u16, u16)>,

@@ -136,6 +136,11 @@ fn no_argument_is_ignored_without_a_message() {
             "proxy_no_cache: not converted",
         ),
         ("nginx", "include /missing/*.conf;", "note: include: "),
+        (
+            "nginx",
+            "location / { proxy_pass https://a; }",
+            "note: proxy_pass: as in nginx, the backend's certificate is not verified",
+        ),
         ("nginx", "root /srv; gzip_static on;", "note: gzip_static: a compressed file"),
         (
             "nginx",
@@ -166,6 +171,58 @@ fn no_argument_is_ignored_without_a_message() {
         let errors = String::from_utf8_lossy(&converted.stderr);
         assert!(errors.contains(message), "{directives}: {errors}");
         assert_eq!(converted.status.success(), message.starts_with("note"), "{errors}");
+    }
+}
+
+#[test]
+fn a_site_that_would_proxy_to_itself_fails_the_command() {
+    let dir = Folder::new();
+    let other_site = "server { listen 80; server_name b.test; return 200; }";
+
+    for (server, text, error) in [
+        ("nginx", "server { location / { proxy_pass http://localhost; } }", Some("to itself")),
+        ("caddy", ":8080 {\nreverse_proxy 127.0.0.1:8080\n}", Some("to itself")),
+        (
+            "nginx",
+            "server { listen 192.0.2.1; listen 192.0.2.2; location / { proxy_pass http://127.0.0.1; } }",
+            Some("the node itself would get"),
+        ),
+        ("nginx", "server { listen 192.0.2.1; location / { proxy_pass http://127.0.0.1; } }", None),
+        ("nginx", "server { location /a/ { proxy_pass http://127.0.0.1/b/; } }", None),
+        (
+            "nginx",
+            &format!(
+                "server {{ location / {{ proxy_pass http://127.0.0.1; proxy_set_header Host b.test; }} }} {other_site}"
+            ),
+            None,
+        ),
+    ] {
+        let converted = convert(server, &dir.write("site", text));
+        let errors = String::from_utf8_lossy(&converted.stderr);
+
+        assert_eq!(converted.status.success(), error.is_none(), "{text}: {errors}");
+        assert!(error.is_none_or(|it| errors.contains(it)), "{text}: {errors}");
+    }
+}
+
+#[test]
+fn an_access_log_becomes_a_flag() {
+    let dir = Folder::new();
+
+    for (server, text, flag) in [
+        ("nginx", "access_log /log/a main; server { access_log /log/b; }", Some("/log/a")),
+        ("nginx", "server { access_log /dev/stdout; }", Some("-")),
+        ("nginx", "server { access_log syslog:server=192.0.2.1; }", None),
+        ("nginx", "server { access_log /log/$host; }", None),
+        ("caddy", ":80 {\nlog {\noutput file /log/a\n}\n}", Some("/log/a")),
+        ("caddy", ":80 {\nlog\n}", Some("-")),
+    ] {
+        let converted = convert(server, &dir.write("site", text));
+        let documents = String::from_utf8_lossy(&converted.stdout);
+        let flags = documents.lines().next().expect("the flags");
+
+        assert_eq!(flags.split_once("--access-log ").map(|(_, value)| value), flag, "{text}");
+        assert_eq!(converted.status.success(), flag.is_some(), "{text}");
     }
 }
 

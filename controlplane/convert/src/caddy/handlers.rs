@@ -6,6 +6,7 @@ use super::directives::State;
 use super::headers::add_site_headers;
 use super::headers::removes_by_wildcard;
 use super::paths::{path_change, redirect};
+use crate::loops::ProxyingSite;
 use crate::model::{Action, Backend, Compression, Handler};
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::steps::Target;
@@ -146,6 +147,10 @@ impl Converter<'_> {
                 });
                 Ok(())
             }
+            ("log", _) => {
+                self.convert_log(directive);
+                Ok(())
+            }
             (name, _) if TUNING.split(' ').any(|it| it == name) => {
                 self.report.tuning(directive);
                 Ok(())
@@ -234,6 +239,13 @@ impl Converter<'_> {
         action.options.has_no_timeout = true;
         self.output.borrow_mut().has_endless_tunnels = true;
         add_site_headers(&mut action.response_headers, site_headers, &early_headers)?;
+
+        let site = ProxyingSite {
+            port: state.address.port,
+            host: state.address.host.clone(),
+            is_rewritten: state.is_rewritten,
+        };
+        self.output.borrow_mut().add_hops(directive, &site, &action);
         Ok(action)
     }
 

@@ -16,7 +16,7 @@ mod placeholders;
 mod real_ip;
 
 use std::cell::{Cell, RefCell};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 use super::continuations::Continuations;
@@ -121,6 +121,11 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     let addresses: Vec<_> = blocks.iter().flat_map(|block| converter.addresses(block)).collect();
     let bound: Vec<_> = addresses.iter().flat_map(|it| converter.bind(it.block)).collect();
     converter.output.borrow_mut().bind = common_address(&bound);
+    for address in &addresses {
+        let own = converter.bind(address.block).into_iter();
+        let own = own.map(|ip| SocketAddr::new(ip, address.port));
+        converter.output.borrow_mut().listens.extend(own);
+    }
     converter.output.borrow_mut().keeps_escapes = true;
     converter.convert_sites(&addresses);
     let directives = blocks.iter().flat_map(|site| &site.block);
@@ -243,6 +248,18 @@ impl Converter<'_> {
         });
         let all = [own.collect(), self.options.bind.clone(), vec![any_address()]];
         all.into_iter().find(|it| !it.is_empty()).unwrap_or_default()
+    }
+
+    /// Converts the `log` directive of a site.
+    fn convert_log(&self, log: &Directive) {
+        let output = log.children("output").last().map_or(vec!["stderr"], Directive::args);
+        let file = match output[..] {
+            ["stdout" | "stderr"] => "/dev/stdout",
+            ["file", path] => path,
+            ["discard"] => return self.report.tuning(log),
+            _ => return self.report.error(log, "--access-log writes only to a file or a pipe"),
+        };
+        self.output.borrow_mut().add_access_log(log, Path::new(""), file, self.report);
     }
 
     fn addresses<'a>(&self, block: &'a Directive) -> Vec<Address<'a>> {

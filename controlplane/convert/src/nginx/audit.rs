@@ -24,7 +24,7 @@ const UNCOMPARED: &str =
 
 /// Directives that change nothing for clients beyond speed, limits and logs. `*` stands for any text.
 const TUNING: &str = "user pid daemon env load_module worker_* events master_process pcre_jit lock_file \
-    thread_pool timer_resolution working_directory error_log access_log log_* rewrite_log open_log_file_cache \
+    thread_pool timer_resolution working_directory error_log log_* rewrite_log open_log_file_cache \
     sendfile* tcp_* aio* directio* output_buffers read_ahead postpone_output keepalive* lingering_* \
     reset_timedout_connection *_timeout *_buffers *_buffer_size *_buffers_size *_buffering *_temp_path \
     *_temp_file_size *_temp_file_write_size *_hash_max_size *_hash_bucket_size *_pool_size client_body_in_* \
@@ -137,7 +137,7 @@ pub(super) fn audit(block: &Directive, report: &Report) {
             ("proxy_pass_request_body", _) => {
                 report.note(directive, "only the requests of auth_request have no body")
             }
-            ("types" | "satisfy", _) => {}
+            ("types" | "satisfy" | "access_log", _) => {}
             _ if block.name != "upstream" && super::limits::is_converted(directive) => {}
             (name, _) if is_in(TUNING, name) => report.tuning(directive),
             // Turning off what Corelane does not do.

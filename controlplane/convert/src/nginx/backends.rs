@@ -3,6 +3,7 @@
 use super::Converter;
 use super::locations::{Kind, kind_of};
 use super::scope::{Scope, seconds, size};
+use crate::loops::ProxyingSite;
 use crate::model::{Action, Backend, Handler, HeaderChange, Options};
 use crate::path_change::PathChange;
 use crate::path_set::encode_decoded;
@@ -104,7 +105,15 @@ impl Converter<'_> {
             action.errors.includes_backends = scope.is_on("proxy_intercept_errors");
             action.cache = self.cache(scope);
         }
-        Ok(Action { steps, ..action })
+
+        let action = Action { steps, ..action };
+        let site = ProxyingSite {
+            port: scope.port,
+            host: scope.host.map(String::from),
+            is_rewritten: is_rewritten || changes_paths(scope.server()),
+        };
+        self.output.borrow_mut().add_hops(pass, &site, &action);
+        Ok(action)
     }
 
     pub(super) fn proxy_options(

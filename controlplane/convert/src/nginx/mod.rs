@@ -23,7 +23,7 @@ mod settings;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use super::continuations::Continuations;
@@ -82,8 +82,13 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     let ports = converter.ports(&http);
     let addresses: Vec<IpAddr> = ports.values().flatten().map(|it| it.address).collect();
     converter.output.borrow_mut().bind = super::common_address(&addresses);
+    for (port, listens) in &ports {
+        let own = listens.iter().map(|listen| SocketAddr::new(listen.address, *port));
+        converter.output.borrow_mut().listens.extend(own);
+    }
 
     limits::convert(&http, &mut converter.output.borrow_mut(), report);
+    converter.convert_access_logs(&http);
 
     let shared = HttpBlock::of(&http);
     for (port, listens) in &ports {
@@ -156,6 +161,19 @@ fn deny_unconverted_names(server: &Directive) -> Vec<Rule> {
 }
 
 impl Converter<'_> {
+    /// Converts each `access_log` in `block`, and then those of its servers and locations.
+    fn convert_access_logs(&self, block: &Directive) {
+        for log in block.children("access_log") {
+            match log.first() {
+                "off" | "/dev/null" => self.report.tuning(log),
+                file => self.output.borrow_mut().add_access_log(log, self.dir, file, self.report),
+            }
+        }
+
+        let is_nested = |it: &&Directive| matches!(&*it.name, "server" | "location" | "if");
+        block.block.iter().filter(is_nested).for_each(|it| self.convert_access_logs(it));
+    }
+
     fn ports<'a>(&self, http: &'a Directive) -> BTreeMap<u16, Vec<Listen<'a>>> {
         let mut ports: BTreeMap<u16, Vec<Listen<'a>>> = BTreeMap::new();
         for server in http.children("server") {
