@@ -90,6 +90,16 @@ pub(super) struct State<'a> {
     pub(super) trust: Result<Option<Trust>, Unsupported>,
 }
 
+impl State<'_> {
+    /// Turns the pending rewrite into a filter. Later matchers see the path that it produces.
+    pub(super) fn take_rewrite(&mut self) -> Filter {
+        self.is_path_unknown = false;
+        self.captures = None;
+
+        Filter::Rewrite(std::mem::take(&mut self.path))
+    }
+}
+
 /// The matcher token of a directive, and its other arguments.
 pub(super) fn split_matcher(directive: &Directive) -> (&str, Vec<&str>) {
     let args = directive.args();
@@ -256,8 +266,7 @@ impl Converter<'_> {
         mut state: State<'a>,
         within: &Matcher,
     ) -> Vec<Rule> {
-        let rewrite = Filter::Rewrite(std::mem::take(&mut state.path));
-        (state.is_path_unknown, state.captures) = (false, None);
+        let rewrite = state.take_rewrite();
         let rules = self.run(steps, &state, &Matcher::all());
         let filters: Vec<_> = [rewrite].into_iter().chain(filter).collect();
         let mut action = self.named.collapse(rules);

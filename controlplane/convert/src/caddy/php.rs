@@ -24,9 +24,7 @@ impl Converter<'_> {
         mut state: State<'a>,
         within: &Matcher,
     ) -> Vec<Rule> {
-        let rewrite = Filter::Rewrite(std::mem::take(&mut state.path));
-        state.is_path_unknown = false;
-        state.captures = None;
+        let rewrite = state.take_rewrite();
 
         match self.report.check(directive, self.php_rules(directive, rest, state)) {
             Some(rules) => self.named.after(vec![rewrite], within, rules),
