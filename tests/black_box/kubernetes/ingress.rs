@@ -2,7 +2,8 @@
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
-use std::process::Command;
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -64,7 +65,9 @@ fn ingresses_are_served_with_their_annotations() {
         limits_only_the_pauses_of_a_response(&api);
         uses_tls_on_both_sides(&api);
         verifies_the_clients_of_each_host(&api);
+        a_changed_client_ca_ends_connections_and_sessions(&api);
         limits_the_rate_of_each_client(&api);
+        limits_the_parallel_requests_of_each_client(&api);
     });
 }
 
@@ -337,6 +340,104 @@ fn verifies_the_clients_of_each_host(api: &ApiServer) {
     assert!(!is_resumed("secure-b.test", "-sess_out"));
     assert!(is_resumed("secure-b.test", "-sess_in"));
     assert!(!is_resumed("secure-a.test", "-sess_in"));
+}
+
+/// A TLS 1.3 connection of `openssl s_client` to `secure-c.test`.
+struct TlsClient {
+    child: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl TlsClient {
+    /// `ticket_flag` is `-sess_out` to store the session in `ticket`, or `-sess_in` to resume it.
+    fn connect(own: Option<&Certificate>, ticket_flag: &str, ticket: &Path) -> Self {
+        let mut command = Command::new("openssl");
+        command.args(["s_client", "-quiet", "-tls1_3", "-servername", "secure-c.test"]);
+        command.arg("-connect").arg(on_machine(0, 443).to_string()).arg(ticket_flag).arg(ticket);
+        if let Some(own) = own {
+            command.arg("-cert").arg(&own.certificate).arg("-key").arg(&own.key);
+        }
+
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = command.spawn().expect("openssl runs");
+        let output = BufReader::new(child.stdout.take().expect("a pipe"));
+        Self { child, output }
+    }
+
+    /// Sends a GET, and returns its status. `None` if the connection has ended.
+    fn status(&mut self) -> Option<u16> {
+        let input = self.child.stdin.as_mut().expect("a pipe");
+        input.write_all(b"GET / HTTP/1.1\r\nHost: secure-c.test\r\n\r\n").ok()?;
+
+        // The body of the previous response consists of whole lines.
+        let mut lines = (&mut self.output).lines().map_while(Result::ok);
+        lines.find_map(|line| line.strip_prefix("HTTP/1.1 ")?.get(..3)?.parse().ok())
+    }
+}
+
+impl Drop for TlsClient {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn a_changed_client_ca_ends_connections_and_sessions(api: &ApiServer) {
+    let old = Authority::new();
+    let new = Authority::new();
+    let ada = old.issue("ada", "ada");
+    let bob = new.issue("bob", "bob");
+    let trust = |authority: &Authority, client: &Certificate| {
+        let data = json!({"ca.crt": fs::read_to_string(authority.file()).expect("PEM")});
+        api.apply("Secret", "shop/changing", &format!("stringData: {data}"));
+        await_result("the client of the CA", "true", || {
+            get_with_certificate("secure-c", Some(client), &[]).ends_with("200").to_string()
+        });
+    };
+    add_ingress(api, "secure-c", ("/", "a"), &["auth-tls-secret=shop/changing"]);
+    trust(&old, &ada);
+
+    // The tickets precede the first response. Only a resumed session needs no certificate.
+    let ticket = old.dir.path("ticket");
+    let mut open = TlsClient::connect(Some(&ada), "-sess_out", &ticket);
+    assert_eq!(open.status(), Some(200));
+    assert_eq!(TlsClient::connect(None, "-sess_in", &ticket).status(), Some(200));
+
+    trust(&new, &bob);
+    await_result("the old connection", "Some(421)", || format!("{:?}", open.status()));
+    assert_eq!(open.status(), None);
+    await_result("the old ticket", "None", || {
+        format!("{:?}", TlsClient::connect(Some(&ada), "-sess_in", &ticket).status())
+    });
+}
+
+/// Sends the head of the response to `/held`, and never its body. Other paths get an empty response.
+fn hold(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
+    let len = u8::from(request.target == "/held");
+    line.head(&format!("Content-Length: {len}\r\n")).map(|()| true)
+}
+
+fn limits_the_parallel_requests_of_each_client(api: &ApiServer) {
+    let _backend = Upstream::with(([0, 0, 0, 0], 8_082).into(), hold);
+    api.apply("Service", "shop/holding", "spec: {ports: [{port: 80}]}");
+    let slice = endpoint_slice("holding", &[machines::address(0)], "[{name: '', port: 8082}]");
+    api.apply("EndpointSlice", "shop/holding", &slice);
+    add_ingress(api, "parallel", ("/", "holding"), &["limit-connections=2"]);
+    await_outcome(on_machine(0, 80), "parallel.test/", "200");
+
+    let mut held = Vec::new();
+    await_result("two requests in progress", "2", || {
+        let mut client = HttpClient::connect(on_machine(0, 80));
+        client.send("GET /held HTTP/1.1\r\nHost: parallel.test\r\n\r\n");
+        if client.head().expect("a response").status == 200 {
+            held.push(client);
+        }
+        held.len().to_string()
+    });
+    assert_eq!(get(on_machine(0, 80), "parallel.test/", &[]).expect("a response").status, 503);
+
+    held.pop().expect("a client").reset_on_drop();
+    await_outcome(on_machine(0, 80), "parallel.test/", "200");
 }
 
 fn limits_the_rate_of_each_client(api: &ApiServer) {
