@@ -112,7 +112,8 @@ impl Peer {
 
     /// The same client, after its QUIC connection has migrated to `ip`.
     pub(super) fn moved_to(&self, ip: IpAddr, is_trusted: bool) -> Rc<Self> {
-        let peer = Self::new(self.listener, (ip, 0).into(), self.scheme, is_trusted, self.direction);
+        let peer =
+            Self::new(self.listener, (ip, 0).into(), self.scheme, is_trusted, self.direction);
         if let Some(handshake) = self.tls.get() {
             peer.tls.get_or_init(|| handshake.clone());
         }

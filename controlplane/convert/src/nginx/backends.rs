@@ -107,11 +107,8 @@ impl Converter<'_> {
         }
 
         let action = Action { steps, ..action };
-        let site = ProxyingSite {
-            port: scope.port,
-            host: scope.host.map(String::from),
-            is_rewritten: is_rewritten || changes_paths(scope.server()),
-        };
+        let site =
+            ProxyingSite { port: scope.port, host: scope.host.map(String::from), is_rewritten };
         self.output.borrow_mut().add_hops(pass, &site, &action);
         Ok(action)
     }

@@ -9,7 +9,8 @@ use super::calls::{Arguments, Host, Returned};
 use super::runtime::Pool;
 use crate::error::ProxyError;
 use crate::scripting::{
-    CommandFailure, CommandSender, Interpreter, ScriptEvent, ScriptFailure, ScriptSource, ScriptValue,
+    CommandFailure, CommandSender, Interpreter, ScriptEvent, ScriptFailure, ScriptSource,
+    ScriptValue,
 };
 
 const MAX_COMMANDS: u32 = 64;

@@ -248,10 +248,8 @@ impl Exchange {
 
         let reached = plan.lua_filters().take(state.scripts.reached);
         let due = reached.filter(|lua| lua.response.is_some());
-        let carry = |lua: &Arc<Lua>| CarriedScript {
-            lua: lua.clone(),
-            saved: state.scripts.saved.clone(),
-        };
+        let carry =
+            |lua: &Arc<Lua>| CarriedScript { lua: lua.clone(), saved: state.scripts.saved.clone() };
         scripts.carried.borrow_mut().extend(due.map(carry));
     }
 
