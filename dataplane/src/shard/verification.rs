@@ -23,6 +23,8 @@ const DUMP_CLIENT: ClientId = ClientId(u64::MAX);
 const WAITING_TIMEOUT: Nanos = Nanos(15 * Nanos::SECOND.0);
 /// Like [`WAITING_TIMEOUT`], after the marker. The caller reads one shard after the other.
 const MARKED_TIMEOUT: Nanos = Nanos(45 * Nanos::SECOND.0);
+/// Maximum size of a changing value that a shard copies in one step, unless the user allows more.
+const MAX_COPY_BYTES: usize = 1 << 20;
 
 /// Why a node has no digests of its keys.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -53,10 +55,22 @@ pub enum VerifyError {
     Undecodable,
 }
 
+impl VerifyError {
+    /// The slot of the large value whose change has caused this error, if one has.
+    pub fn changed_slot(&self) -> Option<u16> {
+        match self {
+            Self::Dump(DumpError::LargeValueChanged(slot)) => Some(*slot),
+            _ => None,
+        }
+    }
+}
+
 /// A request of a [`super::Verifier`] to one shard.
 #[derive(Clone, Debug)]
 pub(super) enum Request {
-    Prepare,
+    Prepare {
+        copies_large_values: bool,
+    },
     /// Makes the home of the first slot write the marker, for as many of the slots as it can.
     Mark(SlotRange),
     Read,
@@ -95,6 +109,7 @@ enum Stage {
 pub(super) struct Verification {
     id: u64,
     last_request: Nanos,
+    copies_large_values: bool,
     stage: Stage,
 }
 
@@ -117,10 +132,10 @@ impl Verification {
         }
 
         match request {
-            Request::Prepare if is_current => {}
-            Request::Prepare if self.is_prepared() => return Err(VerifyError::Busy),
-            Request::Prepare if mode != Mode::Standalone => {
-                *self = Self { id, last_request: now, stage: Stage::Waiting };
+            Request::Prepare { .. } if is_current => {}
+            Request::Prepare { .. } if self.is_prepared() => return Err(VerifyError::Busy),
+            &Request::Prepare { copies_large_values } if mode != Mode::Standalone => {
+                *self = Self { id, last_request: now, copies_large_values, stage: Stage::Waiting };
             }
             _ if !is_current => return Err(VerifyError::Interrupted),
             Request::Mark(_)
@@ -130,7 +145,7 @@ impl Verification {
             }
             Request::Mark(slots) => self.stage = Stage::Marking(slots.clone()),
             Request::Read => return self.read(&mut shard.store),
-            Request::Prepare | Request::End => self.end(&mut shard.store),
+            Request::Prepare { .. } | Request::End => self.end(&mut shard.store),
         }
         Ok(None)
     }
@@ -205,5 +220,8 @@ impl Verification {
             Ok(()) => Stage::Dumping { marker, own_slots },
             Err(error) => Stage::Failed(error),
         };
+        if !self.copies_large_values {
+            store.limit_dump_copies(DUMP_CLIENT, MAX_COPY_BYTES);
+        }
     }
 }

@@ -38,12 +38,13 @@ pub struct Verifier<'a> {
 }
 
 impl Verifier<'_> {
-    /// Makes the shards wait for the marker.
+    /// Makes the shards wait for the marker. Without `copies_large_values`, the change of a large value
+    /// fails [`Self::collect`].
     ///
     /// # Errors
     /// If another verification is running, or the cache is not replicated.
-    pub fn prepare(&self) -> Result<(), VerifyError> {
-        self.ask_all(&Request::Prepare)
+    pub fn prepare(&self, copies_large_values: bool) -> Result<(), VerifyError> {
+        self.ask_all(&Request::Prepare { copies_large_values })
     }
 
     /// On the primary, requests the marker. It has the first of `slots`, and may end before the last.

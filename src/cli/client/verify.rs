@@ -29,6 +29,9 @@ pub(super) struct VerifyOptions {
     /// Short for `-o json`.
     #[arg(long, conflicts_with = "output")]
     json: bool,
+    /// Also compare values over 1 MiB that keep changing. A shard pauses while it copies one.
+    #[arg(long)]
+    copy_large_values: bool,
     #[command(flatten)]
     server: Server,
 }
@@ -44,6 +47,14 @@ pub(super) enum Mismatch {
     Incomplete(CopyId),
     #[error("the cache lacks {0} of its configured copies")]
     MissingCopies(usize),
+    #[error("the cache has only one copy of each key, so nothing was compared")]
+    SingleCopy,
+    #[error(
+        "slots with a large value that keeps changing were not compared: {}; --copy-large-values \
+         compares them, but pauses their shards",
+        runs(.0)
+    )]
+    ChangingSlots(Vec<u16>),
 }
 
 /// The results of all ranges so far.
@@ -57,6 +68,8 @@ pub(super) struct Verification {
     copies: Vec<CopyReport>,
     /// The most copies that any range has lacked.
     missing_copies: usize,
+    /// The slots that were left out, because a large value in them keeps changing.
+    changing_slots: Vec<u16>,
     /// Why the later slots were not compared.
     error: Option<String>,
 }
@@ -65,6 +78,7 @@ impl Verification {
     fn add(&mut self, range: VerifiedRange) {
         self.compared_slots = range.last_slot + 1;
         self.missing_copies = self.missing_copies.max(range.missing_copies);
+        self.changing_slots.extend(range.is_changing.then_some(range.last_slot));
 
         for copy in range.copies {
             let Some(total) = self.copies.iter_mut().find(|total| total.id == copy.id) else {
@@ -104,7 +118,16 @@ impl Verification {
         if self.missing_copies > 0 {
             return Err(Mismatch::MissingCopies(self.missing_copies));
         }
-        self.failed_copies().next().map_or(Ok(()), |copy| Err(Mismatch::Incomplete(copy)))
+        if !self.changing_slots.is_empty() {
+            return Err(Mismatch::ChangingSlots(self.changing_slots.clone()));
+        }
+        if let Some(copy) = self.failed_copies().next() {
+            return Err(Mismatch::Incomplete(copy));
+        }
+        if self.copies.iter().all(|copy| copy.role == CopyRole::Primary) {
+            return Err(Mismatch::SingleCopy);
+        }
+        Ok(())
     }
 
     pub(super) fn format(&self, options: &VerifyOptions) -> Result<String, CommandError> {
@@ -117,10 +140,9 @@ impl Verification {
         let rows = std::iter::once(head).chain(self.copies.iter().map(row));
         let table = table(&rows.collect::<Vec<_>>());
 
-        match self.copies.iter().all(|copy| copy.role == CopyRole::Primary) {
-            _ if !self.equal => table,
-            true => table + "the cache has no other copy to compare\n",
-            false => table + &format!("all copies are equal in all {SLOTS} slots\n"),
+        match self.equal {
+            true => table + &format!("all copies are equal in all {SLOTS} slots\n"),
+            false => table,
         }
     }
 }
@@ -168,7 +190,7 @@ fn compare_range(client: &Client, mut request: VerifyRequest) -> Result<Verified
 
     for _ in 1..ATTEMPTS {
         match client.post::<VerifiedRange>("/api/v1/cluster/verify", &request) {
-            Ok(range) if range.copies.iter().all(|copy| copy.error.is_none()) => {
+            Ok(range) if !range.is_changing && range.copies.iter().all(|copy| copy.error.is_none()) => {
                 let differs = range.copies.iter().any(|copy| !copy.differing_slots.is_empty());
                 if !differs || has_differed {
                     return Ok(range);
@@ -199,8 +221,10 @@ pub(super) fn verify(options: &VerifyOptions) -> Result<Verification, CommandErr
         let first_slot = verification.compared_slots;
         let last_slot = (first_slot + slots).min(SLOTS) - 1;
         let skip = verification.failed_copies().collect();
+        let request = VerifyRequest { first_slot, last_slot, skip, copy_large_values: options.copy_large_values };
 
-        match compare_range(&client, VerifyRequest { first_slot, last_slot, skip }) {
+        match compare_range(&client, request) {
+            Ok(range) if range.is_changing => verification.add(range),
             Ok(range) => {
                 let keys = range.copies.iter().map(|copy| copy.keys).max().unwrap_or_default();
                 slots = next_range_slots(range.last_slot + 1 - first_slot, keys);
@@ -232,7 +256,7 @@ mod tests {
             differing_slots: differing_slots.into(),
             error: error.map(Into::into),
         };
-        VerifiedRange { last_slot, copies: vec![copy], missing_copies: 0 }
+        VerifiedRange { last_slot, copies: vec![copy], missing_copies: 0, is_changing: false }
     }
 
     #[test]
@@ -269,6 +293,25 @@ mod tests {
         assert!(is_equal(vec![first(), second()]));
         assert!(!is_equal(vec![first(), VerifiedRange { copies: Vec::new(), ..second() }]));
         assert!(!is_equal(vec![first(), VerifiedRange { missing_copies: 1, ..second() }]));
+    }
+
+    #[test]
+    fn primaries_without_a_copy_are_not_equal() {
+        let mut only_primary = range(99, &[], None);
+        only_primary.copies[0].role = CopyRole::Primary;
+
+        let mut verification = Verification::default();
+        verification.add(only_primary);
+        assert_eq!(verification.verdict(), Err(Mismatch::SingleCopy));
+    }
+
+    #[test]
+    fn a_slot_that_keeps_changing_fails_the_whole() {
+        let mut verification = Verification::default();
+        verification.add(range(99, &[], None));
+        verification.add(VerifiedRange { copies: Vec::new(), is_changing: true, ..range(100, &[], None) });
+
+        assert_eq!(verification.verdict(), Err(Mismatch::ChangingSlots(vec![100])));
     }
 
     #[test]

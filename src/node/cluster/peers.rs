@@ -135,7 +135,10 @@ impl DataPlane for ClusterBridge {
     fn verify_keys(&self, request: CopyRequest) -> Result<CopyDigests, CopyError> {
         let (shards, wakers) = &self.shards;
         let digests = super::verify::run(Verifier { id: request.id, shards, wakers }, request.step);
-        digests.map_err(|error| CopyError::DataPlane(error.to_string()))
+        digests.map_err(|error| match error.changed_slot() {
+            Some(slot) => CopyError::LargeValueChanged(slot),
+            None => CopyError::DataPlane(error.to_string()),
+        })
     }
 
     fn stats(&self) -> Arc<dyn controlplane::stats::StatsSource> {

@@ -6,7 +6,7 @@ use dataplane::shard::{Verifier, VerifyError};
 
 pub(super) fn run(verifier: Verifier<'_>, step: CopyStep) -> Result<CopyDigests, VerifyError> {
     match step {
-        CopyStep::Prepare => verifier.prepare()?,
+        CopyStep::Prepare { copies_large_values } => verifier.prepare(copies_large_values)?,
         CopyStep::Mark { first, last } => {
             verifier.mark(SlotId::of_crc(first)..=SlotId::of_crc(last))?;
         }

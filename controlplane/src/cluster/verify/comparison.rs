@@ -31,6 +31,8 @@ pub(crate) enum VerifyFailure {
     Feature(#[from] FeatureError),
     #[error("the primary's keys cannot be read at {0}: {1}")]
     Primary(CopyId, CopyError),
+    #[error("a large value in slot {0} has changed while it was read")]
+    LargeValueChanged(u16),
 }
 
 /// A node that takes part in a verification.
@@ -118,6 +120,7 @@ fn peer_error(error: LightError) -> CopyError {
 struct Comparison<'a> {
     member: &'a Member,
     id: u64,
+    copies_large_values: bool,
     participants: Vec<Participant>,
     missing_copies: usize,
 }
@@ -200,8 +203,18 @@ impl Comparison<'_> {
         primary.result.clone().map_err(|error| VerifyFailure::Primary(primary.id.clone(), error))
     }
 
+    /// The first slot in which the change of a large value has failed a participant.
+    fn changed_slot(&self) -> Option<u16> {
+        let slot = |participant: &Participant| match participant.result {
+            Err(CopyError::LargeValueChanged(slot)) => Some(slot),
+            _ => None,
+        };
+        self.participants.iter().filter_map(slot).min()
+    }
+
     async fn compare(mut self, first: u16, last: u16) -> Result<VerifiedRange, VerifyFailure> {
-        self.run(CopyStep::Prepare, |_| true).await;
+        let prepare = CopyStep::Prepare { copies_large_values: self.copies_large_values };
+        self.run(prepare, |_| true).await;
         self.fail_replicas_of_failed_standby();
         self.run(CopyStep::Mark { first, last }, |it| it.role == CopyRole::Primary).await;
 
@@ -210,6 +223,10 @@ impl Comparison<'_> {
         self.fail_replicas_of_failed_standby();
         self.release_failed().await;
 
+        if let Some(slot) = self.changed_slot() {
+            return Err(VerifyFailure::LargeValueChanged(slot));
+        }
+
         let reference = self.reference()?;
         let copies = self.participants.into_iter().map(|it| it.report(first, &reference));
         let last_slot = first + reference.slots.len().saturating_sub(1) as u16;
@@ -217,6 +234,7 @@ impl Comparison<'_> {
             last_slot,
             copies: copies.collect(),
             missing_copies: self.missing_copies,
+            is_changing: false,
         })
     }
 }
@@ -227,13 +245,39 @@ impl Member {
         let first = SlotId::new(request.first_slot).filter(|first| *first <= last);
         let first = first.ok_or(VerifyFailure::InvalidRange)?;
 
+        // A slot with a large value that changes gets a range of its own, which is read soonest.
+        let mut last = last.get();
+        loop {
+            match self.verify_range(request, first, last).await {
+                Err(VerifyFailure::LargeValueChanged(slot)) if last > first.get() => {
+                    last = slot.saturating_sub(1).clamp(first.get(), last - 1);
+                }
+                Err(VerifyFailure::LargeValueChanged(_)) => {
+                    return Ok(VerifiedRange {
+                        last_slot: last,
+                        copies: Vec::new(),
+                        missing_copies: 0,
+                        is_changing: true,
+                    });
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn verify_range(
+        &self,
+        request: &VerifyRequest,
+        first: SlotId,
+        last: u16,
+    ) -> Result<VerifiedRange, VerifyFailure> {
         let holders = self.holders(first).map_err(|_| VerifyFailure::NotReplicated)?;
         self.check_feature(VERIFICATION).await?;
 
         let pairing = self.pairing().filter(|pairing| pairing.is_live());
         let is_source = pairing.as_ref().is_none_or(|pairing| pairing.role.is_source());
         let mut comparison =
-            Comparison { member: self, id: random(), participants: Vec::new(), missing_copies: 0 };
+            Comparison { member: self, id: random(), copies_large_values: request.copy_large_values, participants: Vec::new(), missing_copies: 0 };
         comparison.add(None, &holders, is_source);
 
         if let Some(pairing) = &pairing {
@@ -248,7 +292,7 @@ impl Member {
             .participants
             .retain(|it| it.role == CopyRole::Primary || !request.skip.contains(&it.id));
 
-        comparison.compare(first.get(), last.get().min(holders.last_slot)).await
+        comparison.compare(first.get(), last.min(holders.last_slot)).await
     }
 }
 

@@ -21,7 +21,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(4);
 #[serde(rename_all = "camelCase")]
 pub enum CopyStep {
     /// Wait for the marker in the replication stream.
-    Prepare,
+    Prepare {
+        /// Whether a large value that is about to change is copied in one step.
+        copies_large_values: bool,
+    },
     /// On the primary, write the marker. It may end before `last`.
     Mark {
         /// The first slot.
@@ -81,6 +84,9 @@ pub enum CopyError {
     /// The call has failed with this message.
     #[error("it is not available: {0}")]
     Unreachable(String),
+    /// A large value in this slot has changed before it was read to its end.
+    #[error("a large value in slot {0} has changed while it was read")]
+    LargeValueChanged(u16),
     /// The data plane has failed with this message.
     #[error("{0}")]
     DataPlane(String),
@@ -145,7 +151,7 @@ impl Member {
     }
 
     pub(in crate::cluster) async fn verify_here(&self, request: CopyRequest) -> CopyResult {
-        if request.step == CopyStep::Prepare {
+        if matches!(request.step, CopyStep::Prepare { .. }) {
             self.check_copy()?;
         }
 

@@ -16,11 +16,13 @@ pub struct VerifyRequest {
     pub last_slot: u16,
     /// Copies to leave out, such as those that have failed for earlier slots.
     pub skip: Vec<CopyId>,
+    /// Whether to compare values over 1 MiB that keep changing. A shard pauses while it copies one.
+    pub copy_large_values: bool,
 }
 
 impl Default for VerifyRequest {
     fn default() -> Self {
-        Self { first_slot: 0, last_slot: SLOTS - 1, skip: Vec::new() }
+        Self { first_slot: 0, last_slot: SLOTS - 1, skip: Vec::new(), copy_large_values: false }
     }
 }
 
@@ -34,6 +36,8 @@ pub struct VerifiedRange {
     pub copies: Vec<CopyReport>,
     /// The number of further copies that `spec.cluster` asks for, and that no node holds.
     pub missing_copies: usize,
+    /// Whether the range is one slot that was not compared, because a large value in it has changed.
+    pub is_changing: bool,
 }
 
 /// Names a node with a copy of the keys.

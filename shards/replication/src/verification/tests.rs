@@ -5,7 +5,7 @@ use base::slot::slot_of;
 use base::time::{Now, UnixMs};
 use store::journal::Record;
 use store::rdb::{Entry, Envelope, RdbReader, Value};
-use store::{Change, Expiry, Hash, NewValue, Packing, Store, StoreConfig};
+use store::{Change, DumpError, Expiry, Hash, NewValue, Packing, Store, StoreConfig};
 
 use super::{Marker, SlotDigests};
 
@@ -109,6 +109,30 @@ fn a_changed_key_changes_only_the_digest_of_its_slot() {
     let differing: Vec<u16> =
         differing.filter(|(_, (a, b))| a != b).map(|(slot, _)| slot).collect();
     assert_eq!(differing, [slot_of(b"b").get()]);
+}
+
+#[test]
+fn a_limited_dump_fails_rather_than_copy_a_large_value() {
+    let slot = slot_of(b"b");
+    let large = vec![b'x'; 400_000];
+
+    // The value changes before the scan reaches it, while it waits, and amid its parts.
+    for reads in 0..3 {
+        for (max_bytes, is_copied) in [(100_000, false), (500_000, true)] {
+            let mut store = filled(1, std::iter::empty());
+            set(&mut store, b"b", &large, Expiry::Never);
+            store.begin_exact_dump(CLIENT, &(slot..=slot), UnixMs(0)).unwrap();
+            store.limit_dump_copies(CLIENT, max_bytes);
+
+            for _ in 0..reads {
+                store.read_dump(CLIENT).unwrap();
+            }
+            set(&mut store, b"b", b"new", Expiry::Never);
+
+            let expected = (!is_copied).then_some(DumpError::LargeValueChanged(slot.get()));
+            assert_eq!(store.read_dump(CLIENT).err(), expected, "after {reads} reads");
+        }
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ mod rebalancing;
 mod recovery;
 mod replica_reads;
 mod spares;
+mod verify;
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -44,6 +44,9 @@ pub enum DumpError {
     /// The dump has exceeded its memory limit, or has ended.
     #[error("the export was aborted because keys changed faster than it was read")]
     Aborted,
+    /// A value in this slot is about to change, and exceeds [`Store::limit_dump_copies`].
+    #[error("a large value in slot {0} has changed while it was read")]
+    LargeValueChanged(u16),
 }
 
 /// One chunk of a dump.
@@ -88,6 +91,10 @@ pub(in crate::store) struct Dump {
     skipped: Vec<HashSet<Box<[u8]>, rapidhash::fast::RandomState>>,
     skipped_bytes: usize,
     max_bytes: usize,
+    /// Maximum size of a value that is copied in one step, because it is about to change.
+    max_copy_bytes: usize,
+    /// The error for the next read. A failed dump saves no further values.
+    failure: Option<DumpError>,
     out: DumpOutput,
 }
 
@@ -98,7 +105,7 @@ impl Dump {
     }
 
     fn covers(&self, slot: SlotId) -> bool {
-        !self.hidden.contains(slot) && self.slots.contains(&slot)
+        self.failure.is_none() && !self.hidden.contains(slot) && self.slots.contains(&slot)
     }
 
     /// Whether `entry`, of the database that had the number `origin`, still belongs into the dump.
@@ -117,8 +124,10 @@ impl Dump {
 
     /// Encodes a whole entry, because it is about to change.
     fn copy(&mut self, origin: DbId, entry: &StoredEntry<'_>) {
-        if self.wants(origin, entry) {
-            self.out.entries.add(origin, entry);
+        if self.wants(origin, entry)
+            && !self.out.entries.add_small(origin, entry, self.max_copy_bytes)
+        {
+            self.failure = Some(DumpError::LargeValueChanged(entry.slot.get()));
         }
     }
 
@@ -151,14 +160,24 @@ impl Dump {
         let Some(origin) = self.origins[usize::from(db.0)] else { return Ok(()) };
         let is_affected = |key: &LargeKey| key.origin == origin && is_changing(&key.name);
 
-        while let Some(index) = self.out.large_keys().iter().position(&is_affected) {
+        while self.failure.is_none()
+            && let Some(index) = self.out.large_keys().iter().position(&is_affected)
+        {
             let name = self.out.large_keys()[index].name.clone();
-            self.out.finish_key(index, store.stored_entry(db, store.hasher.key(&name)))?;
+            let key = store.hasher.key(&name);
+
+            if !self.out.finish_key(index, store.stored_entry(db, key), self.max_copy_bytes)? {
+                self.failure = Some(DumpError::LargeValueChanged(key.at.slot.get()));
+            }
         }
         Ok(())
     }
 
     fn step(&mut self, store: &Store) -> Result<DumpChunk, DumpError> {
+        if let Some(failure) = self.failure {
+            return Err(failure);
+        }
+
         if !self.out.has_ready_bytes() {
             match self.out.large_keys().front().cloned() {
                 Some(key) => self.write_part(store, &key)?,
@@ -253,6 +272,8 @@ impl Store {
             skipped: dbs.clone().map(|_| HashSet::default()).collect(),
             skipped_bytes: 0,
             max_bytes: BASE_BYTES + 2 * self.memory_used(),
+            max_copy_bytes: usize::MAX,
+            failure: None,
             out: DumpOutput::default(),
         });
         Ok(dbs.map(|db| self.with_expiring_fields(db)).sum())
@@ -293,6 +314,12 @@ impl Store {
             dump.slots = slots.clone();
             dump.cursor = ScanCursor::of_slot(*slots.start());
         }
+    }
+
+    /// Makes the dump of `client` fail rather than copy over `max_bytes` of a changing value in one step.
+    pub fn limit_dump_copies(&mut self, client: ClientId, max_bytes: usize) {
+        let dumps = self.dumps.iter_mut().filter(|dump| dump.client == client);
+        dumps.for_each(|dump| dump.max_copy_bytes = max_bytes);
     }
 
     /// Whether a dump is running.

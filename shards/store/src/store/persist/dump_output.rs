@@ -89,7 +89,8 @@ impl DumpOutput {
         }
     }
 
-    /// Encodes all that remains of the large key at `index`, before its value changes.
+    /// Encodes all that remains of the large key at `index`, before its value changes. Returns
+    /// `false` if that takes more than about `max_bytes`; the file then cannot be completed.
     ///
     /// # Errors
     /// If the key has been removed without notice, so that the file cannot be completed.
@@ -97,15 +98,15 @@ impl DumpOutput {
         &mut self,
         index: usize,
         entry: Option<StoredEntry<'_>>,
-    ) -> Result<(), DumpError> {
+        max_bytes: usize,
+    ) -> Result<bool, DumpError> {
         let key = self.large_keys.remove(index).ok_or(DumpError::Aborted)?;
         let entry = entry.ok_or(DumpError::Aborted)?;
 
-        match self.position.take_if(|_| index == 0) {
-            Some(from) => _ = put_part(&mut self.ready, &entry, from, usize::MAX),
-            None => self.entries.add(key.origin, &entry),
-        }
-        Ok(())
+        Ok(match self.position.take_if(|_| index == 0) {
+            Some(from) => put_part(&mut self.ready, &entry, from, max_bytes).is_none(),
+            None => self.entries.add_small(key.origin, &entry, max_bytes),
+        })
     }
 
     /// Takes the next bytes of the file.
