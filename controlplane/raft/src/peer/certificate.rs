@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime};
 
 use super::external_ca::{self, Chain};
+use super::issuer_name;
 use crate::NodeId;
 
 /// A DNS name in every node's certificate, for joining nodes that do not know the server's node ID.
@@ -129,7 +130,11 @@ impl Authority {
         wanted.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         wanted.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let certificate = wanted.signed_by(&public_key, &issuer).map_err(text)?.der().to_vec();
+
+        let mut certificate = wanted.signed_by(&public_key, &issuer).map_err(text)?.der().to_vec();
+        if self.chain.is_some() {
+            certificate = issuer_name::correct(&certificate, &self.certificate, issuer.key()).map_err(text)?;
+        }
         if !dns.is_empty() {
             self.check_dns_names(&certificate).map_err(|error| error.to_string())?;
         }

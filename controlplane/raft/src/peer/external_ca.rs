@@ -51,9 +51,6 @@ pub enum ExternalCaError {
     /// The key belongs to another certificate.
     #[error("tls.key does not match the first certificate of tls.crt")]
     KeyMismatch,
-    /// rcgen keeps one value for each attribute, so it would write another issuer name.
-    #[error("the subject of the CA repeats an attribute, such as DC or OU, which is not supported")]
-    RepeatedAttribute,
     /// A certificate of the chain has expired.
     #[error("a certificate in the chain of the CA has expired")]
     Expired,
@@ -271,11 +268,6 @@ fn check_signer(certificate: &X509Certificate<'_>, key: &str) -> Result<(), Exte
     let key = parse_key(key).map_err(|_| ExternalCaError::MalformedKey)?;
     if *key.public_key_raw() != *certificate.public_key().subject_public_key.data {
         return Err(ExternalCaError::KeyMismatch);
-    }
-
-    let types: Vec<_> = certificate.subject().iter_attributes().map(|it| it.attr_type()).collect();
-    if (1..types.len()).any(|n| types[..n].contains(&types[n])) {
-        return Err(ExternalCaError::RepeatedAttribute);
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ mod certificate;
 mod connect;
 mod dial;
 mod external_ca;
+mod issuer_name;
 mod light;
 mod link;
 mod probe;

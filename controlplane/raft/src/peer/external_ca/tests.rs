@@ -4,6 +4,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer};
 use time::Duration;
 
 use super::*;
+use crate::peer::issuer_name::{ISSUER, replace_field};
 
 struct TestCa {
     certificate: String,
@@ -63,6 +64,33 @@ fn a_root_signs_without_intermediates() {
 
     assert!(authority.intermediates().is_empty());
     assert_eq!(authority.roots(), [authority.certificate().to_vec()]);
+}
+
+#[test]
+fn the_subject_may_repeat_an_attribute() {
+    const SUBJECT: usize = 5;
+    const DC: &[u8] = b"\x31\x13\x30\x11\x06\x0a\x09\x92\x26\x89\x93\xf2\x2c\x64\x01\x19\x16\x03";
+    let name = [&b"\x30\x2a"[..], DC, &b"com"[..], DC, &b"foo"[..]].concat();
+
+    let root = create("root", None, |_| {});
+    let mut der = read_certificates(&root.certificate, ROOTS_FILE).unwrap().remove(0);
+    for position in [ISSUER, SUBJECT] {
+        der = replace_field(&der, position, &name, root.issuer.key()).unwrap();
+    }
+
+    let chain = Chain {
+        intermediates: Vec::new(),
+        roots: vec![der.clone()],
+        validity: Validity::of_certificate(&der).unwrap(),
+    };
+    check_signer(&x509_parser::parse_x509_certificate(&der).unwrap().1, &root.key).unwrap();
+    let authority = Authority { certificate: der, key: root.key, chain: Some(Box::new(chain)) };
+    authority.verify_trial_certificate("shop.test").unwrap();
+
+    let key = NodeKey::create().unwrap().public();
+    let (leaf, _) = authority.sign_names(("spiffe://shop.test/a", &[]), "a", &key).unwrap();
+    let (_, leaf) = x509_parser::parse_x509_certificate(&leaf).unwrap();
+    assert_eq!(leaf.issuer().to_string(), "DC=com, DC=foo");
 }
 
 #[test]
