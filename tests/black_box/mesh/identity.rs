@@ -158,6 +158,11 @@ fn connected_members_outlast_a_new_token_key() {
     eventually("the old key is gone", 6 * LIMIT, || node.output().contains("no longer trusted"));
 
     assert_rejected(&old_token, "invalid");
+    assert!(web.output().contains("has replaced its token key"), "{}", web.output());
+    eventually("status names the token", LIMIT, || {
+        run_with(node.admin, &["status"], "").out.contains("credential_expiring: Token of web")
+    });
+
     await_status(web.upstream("api"), "/head", 200);
     apply(node.admin, &policy("Deny", "spiffe://none.test/ns/a/sa/b").replace("Allow", "Deny"));
     await_status(web.upstream("api"), "/head", 403);

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use documents::light_member::Role;
 use raft::peer::LightStream;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -219,7 +220,9 @@ impl LightClient {
         };
         let error = match flatten(timeout(CONNECT_TIMEOUT, greet).await) {
             Ok(Ok((stream, response))) => {
-                self.resume(serde_json::from_slice(&response)?);
+                let enrolment: Enrolment = serde_json::from_slice(&response)?;
+                self.state().warn_if_replaced(&enrolment.token);
+                self.resume(enrolment);
                 return Ok((address, stream));
             }
             Ok(Err(error)) => error,
@@ -243,6 +246,19 @@ impl State {
         let text = std::fs::read_to_string(file)
             .map_err(|error| unavailable(&file.to_string_lossy(), &error))?;
         Ok(Some(text.trim().into()))
+    }
+
+    /// Warns if `new` is signed with another key than the current token. A linked cluster stores its
+    /// new token, and a pod needs none.
+    fn warn_if_replaced(&self, new: &RoleToken) {
+        let is_from_flag = *new.role() != Role::Cluster && self.token_file.is_none();
+
+        if is_from_flag && new.anchor() != self.enrolment.token.anchor() {
+            tracing::warn!(
+                "the cluster has replaced its token key, so no new process can start with the token \
+                 in --join; `corelane cluster token` makes a new one"
+            );
+        }
     }
 
     /// Switches to the next node after `failed` has failed.

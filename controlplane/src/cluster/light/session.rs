@@ -10,7 +10,7 @@ use jobs::{WorkerId, WorkerToken};
 use net::light::calls::{self, Hello};
 use net::light::{Enrolment, LightError, RoleToken, TokenError};
 use raft::now_ms;
-use raft::peer::{LightStream, enable_keepalive};
+use raft::peer::{LightStream, enable_keepalive, fingerprint};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
@@ -169,6 +169,12 @@ fn admit<'a>(
     let mut claims = verified?.clone();
     claims.start_expires = claims.expires.take().or(claims.start_expires);
     claims.nodes.clear();
+
+    // A linked cluster stores its new token. Other members start with the one in `--join`.
+    if claims.role != Role::Cluster && token.anchor() != fingerprint(&anchor.certificate()) {
+        let now = now_ms() / 1_000;
+        claims.start_expires = Some(claims.start_expires.map_or(now, |expiry| expiry.min(now)));
+    }
     let token = RoleToken::sign(anchor, claims.clone());
 
     let session = Session {
