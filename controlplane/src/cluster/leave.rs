@@ -35,6 +35,15 @@ pub(crate) fn newest_in_log(directory: &Path) -> Result<Option<ConfigState>, Str
     Ok(state.map(|state| ConfigState::clone(&state.configuration)))
 }
 
+/// Reads the name of the RemoteCluster that is the standby or the source of a member's cluster.
+///
+/// # Errors
+/// If the log is damaged.
+pub(crate) fn paired_cluster_in_log(directory: &Path) -> Result<Option<String>, LeaveError> {
+    let pairing = replay_log(directory)?.and_then(|state| state.pairing);
+    Ok(pairing.filter(|pairing| pairing.is_live()).map(|pairing| pairing.peer))
+}
+
 /// Stores the identity of a member's cluster, for the cluster that the node will bootstrap.
 ///
 /// # Errors

@@ -8,7 +8,7 @@ use atomic_file::stored_file::{self, FileError, PreparedFile};
 use documents::configuration::ConfigState;
 
 use crate::api::AdminToken;
-use crate::cluster::{ClusterIdentity, forget_cluster, keep_identity, keep_jobs, newest_in_log};
+use crate::cluster::{ClusterIdentity, forget_cluster, keep_identity, keep_jobs, newest_in_log, paired_cluster_in_log};
 
 /// The configuration's file in the data directory.
 const FILE: &str = "configuration";
@@ -47,7 +47,12 @@ pub enum LeaveOutcome {
     With(u64),
     /// After leaving its cluster, the node keeps this new configuration revision, which removes
     /// cache replication (`spec.cluster`) from the Keyspace.
-    WithoutReplication(u64),
+    WithoutReplication {
+        /// The new revision.
+        revision: u64,
+        /// The RemoteCluster whose pairing has ended with that, if there was one.
+        unpaired: Option<String>,
+    },
     /// The node keeps no configuration, since the other nodes have it.
     Empty,
     /// The node keeps no configuration. It was in no cluster, so its only copy was renamed to this
@@ -93,6 +98,7 @@ pub fn leave_cluster(directory: &Path, keep: Keep) -> Result<LeaveOutcome, Strin
     if keep != Keep::Nothing {
         let served = last_served(directory).map_err(|error| error.to_string())?;
         let logged = newest_in_log(directory)?;
+        let unpaired = paired_cluster_in_log(directory).map_err(|error| error.to_string())?;
         let newest = served.into_iter().chain(logged).max_by_key(ConfigState::revision);
         let newest = newest.ok_or("there is no configuration in it")?;
         let unreplicated = crate::placement::without_replication(&newest, raft::now_ms());
@@ -116,7 +122,7 @@ pub fn leave_cluster(directory: &Path, keep: Keep) -> Result<LeaveOutcome, Strin
             }
         }
         return match forget_cluster(directory).map_err(text)? {
-            true if was_replicated => Ok(LeaveOutcome::WithoutReplication(newest.revision())),
+            true if was_replicated => Ok(LeaveOutcome::WithoutReplication { revision: newest.revision(), unpaired }),
             true => Ok(LeaveOutcome::With(newest.revision())),
             false => Err("it belongs to no cluster".into()),
         };

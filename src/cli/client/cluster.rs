@@ -260,7 +260,14 @@ fn leave(directory: &Path, keep: Keep) -> Result<(), String> {
         LeaveOutcome::With(revision) => {
             format!("it belongs to no cluster, and begins with revision {revision}\n")
         }
-        LeaveOutcome::WithoutReplication(revision) => {
+        LeaveOutcome::WithoutReplication { revision, unpaired } => {
+            if let Some(peer) = unpaired {
+                eprintln!(
+                    "warning: this ends the pairing with {peer}: the node takes writes, and neither \
+                     cluster gets those of the other. To pair them again, apply spec.cluster here, \
+                     and `standbyOf` anew in the cluster that is to be the standby"
+                );
+            }
             format!(
                 "it belongs to no cluster, and begins with revision {revision}\n{REPLICATION_DROPPED}\n"
             )

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::SocketAddr;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -118,10 +119,12 @@ fn report_of_changed_standby(dir: &Folder, source: &Node) -> Value {
         let standby = start_standby(dir);
 
         let report = complete_report(source);
-        if call(&standby, "SISMEMBER set stray").int() == 1 {
+        let has_kept_change = call(&standby, "SISMEMBER set stray").int() == 1;
+        stop(standby);
+
+        if has_kept_change {
             return report;
         }
-        stop(standby);
     }
     panic!("the standby resyncs after each restart");
 }
@@ -165,5 +168,11 @@ fn copies_are_equal_under_load_and_a_changed_slot_is_named() {
         let standby = report["copies"].as_array().unwrap().last().unwrap();
         assert_eq!(standby["differingSlots"], json!([2964]), "{report:#}");
         assert_eq!(report["equal"], false);
+
+        let directory = dir.path("west").display().to_string();
+        let mut leave = Command::new(support::binary());
+        let left = leave.args(["cluster", "leave", &directory, "--keep-configuration"]).output();
+        let warning = String::from_utf8(left.expect("the command runs").stderr).expect("text");
+        assert!(warning.contains("this ends the pairing with east"), "{warning}");
     });
 }
