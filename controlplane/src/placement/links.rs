@@ -17,21 +17,39 @@ pub(crate) fn token_author(name: &str) -> String {
     format!("{REMOTE_CLUSTER} {name}")
 }
 
-/// Makes a rollback to `revision` leave the RemoteClusters as they are whose cluster has replaced its
-/// token key since. Their earlier tokens are invalid.
+/// Makes a rollback to `revision` keep the tokens of the RemoteClusters whose cluster has replaced its
+/// token key since, because their earlier tokens are invalid. Their other fields are rolled back.
 pub(crate) fn keep_replaced_tokens(plan: &mut Plan, state: &ConfigState, revision: u64) {
-    let is_kept = |change: &mut DocumentChange| {
-        let author = token_author(&change.key.name);
+    let is_replaced = |key: &Key| {
+        let author = token_author(&key.name);
         let mut later = state.history().filter(|later| later.number > revision);
 
-        change.key.kind == REMOTE_CLUSTER
-            && change.text.is_some()
-            && state.documents().get(&change.key).is_some()
+        key.kind == REMOTE_CLUSTER
             && later.any(|later| later.what == TOKEN_REPLACED && later.by == author)
     };
 
-    let kept = plan.changes.extract_if(.., is_kept).map(|change| Key::clone(&change.key));
-    plan.unchanged.extend(kept);
+    plan.changes.retain_mut(|change| {
+        let current = state.documents().get(&change.key).filter(|_| is_replaced(&change.key));
+        let Some(current) = current else { return true };
+        let text = change.text.as_deref().and_then(|text| with_token_of(text, &current.text));
+        let Some(text) = text else { return true };
+
+        if *text == *current.text {
+            plan.unchanged.push(change.key.clone());
+            return false;
+        }
+        *change = DocumentChange::to(change.key.clone(), text.into());
+        true
+    });
+}
+
+/// Returns the RemoteCluster `text` with the token of the RemoteCluster `other`.
+fn with_token_of(text: &str, other: &str) -> Option<String> {
+    let token = |text: &str| {
+        let document: Value = serde_json::from_str(text).ok()?;
+        Some(document["spec"]["token"].as_str()?.to_owned())
+    };
+    Some(text.replace(&token(text)?, &token(other)?))
 }
 
 /// The trust domain of the RemoteCluster `name` in `state`.
@@ -152,6 +170,12 @@ mod tests {
         assert_eq!(changes_of_rollback(1, write("old")), 0);
         assert_eq!(changes_of_rollback(2, write("new")), 1);
         assert_eq!(changes_of_rollback(0, vec![DocumentChange::delete(remote_key("west"))]), 1);
+
+        let moved = |token: &str| json!({"spec": {"addresses": ["a:1"], "token": token}}).to_string();
+        let changes = vec![DocumentChange::to(remote_key("west"), moved("old").into())];
+        let mut plan = Plan { changes, unchanged: Vec::new(), warnings: Vec::new() };
+        keep_replaced_tokens(&mut plan, &state, 1);
+        assert_eq!(plan.changes[0].text.as_deref(), Some(&*moved("newer")));
     }
 
     #[test]
