@@ -12,18 +12,18 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use jobs::{JobError, JobQueries, MAX_TASKS_PER_REQUEST, NewTask, RunId, TaskRejection};
 use proxy::ProxyError;
-use proxy::enqueue::{BridgePort, TaskOutcome, Ticket};
+use proxy::enqueue::{BridgePort, FilterId, Submission, TaskOutcome, Ticket};
 use tokio::io::unix::AsyncFd;
 
+use super::signature_log::SignatureLog;
 use super::task::new_task;
+use super::turns::Turns;
 
 /// Maximum number of uncommitted batches of one job.
 const MAX_BATCHES_IN_FLIGHT: usize = 4;
 /// Size from which a batch takes no further task. Large log entries delay the heartbeats of Raft.
 const MAX_BATCH_BYTES: usize = 256 << 10;
-/// Size of one shard's submissions after which the others, and the commits, get their turn.
-const MAX_BYTES_PER_TURN: usize = 256 << 10;
-/// What a submission counts towards [`MAX_BYTES_PER_TURN`] beside its body.
+/// What a submission counts in its filter's turn beside its body.
 const OVERHEAD_BYTES: usize = 1 << 10;
 const WARNING_INTERVAL: Nanos = Nanos(10 * Nanos::SECOND.0);
 
@@ -65,6 +65,8 @@ struct BatchResult {
 pub(super) struct Bridge {
     jobs: JobQueries,
     shards: Vec<Shard>,
+    unverified: Turns<FilterId, (Client, Submission)>,
+    signature_log: SignatureLog,
     backlogs: HashMap<Arc<str>, Backlog>,
     next_warning: Nanos,
 }
@@ -82,7 +84,7 @@ impl Shard {
 
 impl Bridge {
     pub(super) fn new(jobs: JobQueries, shards: Vec<Shard>) -> Self {
-        Self { jobs, shards, backlogs: HashMap::new(), next_warning: Nanos(0) }
+        Self { jobs, shards, unverified: Turns::new(), signature_log: SignatureLog::default(), backlogs: HashMap::new(), next_warning: Nanos(0) }
     }
 
     /// Serves the shards, which ring `doorbell`, until the process ends.
@@ -100,7 +102,9 @@ impl Bridge {
                 Some(result) = in_flight.next() => self.conclude(result),
             }
 
-            if self.receive() {
+            self.receive();
+            self.verify_round();
+            if !self.unverified.is_empty() {
                 doorbell.get_ref().ring();
             }
             in_flight.extend(self.take_batches().into_iter().map(|it| it.send(self.jobs.clone())));
@@ -112,33 +116,40 @@ impl Bridge {
         }
     }
 
-    /// Verifies new submissions and queues their tasks. Returns whether a shard may have more.
-    fn receive(&mut self) -> bool {
-        let mut has_more = false;
-
+    /// Takes the new submissions of all shards. Their ports bound the number.
+    fn receive(&mut self) {
         for (index, shard) in self.shards.iter_mut().enumerate() {
-            let mut bytes = 0;
-            while bytes < MAX_BYTES_PER_TURN
-                && let Some(submission) = shard.port.receive()
-            {
-                bytes += OVERHEAD_BYTES + submission.body.len();
-                let job = submission.plan.job.clone();
+            while let Some(submission) = shard.port.receive() {
+                let bytes = OVERHEAD_BYTES + submission.body.len();
                 let client = Client {
                     shard: index,
                     ticket: submission.ticket,
                     deadline: submission.deadline,
                 };
+                self.unverified.push(client.ticket.filter, (client, submission), bytes);
+            }
+        }
+    }
 
-                match new_task(submission) {
-                    Ok(task) => {
-                        self.backlogs.entry(job).or_default().unsent.push_back((client, task))
+    /// Verifies one turn's submissions of each filter, and queues their tasks.
+    fn verify_round(&mut self) {
+        let now = clock::monotonic();
+
+        for (client, submission) in self.unverified.take_round() {
+            let plan = submission.plan.clone();
+            match new_task(submission) {
+                Ok(task) => {
+                    let backlog = self.backlogs.entry(plan.job.clone()).or_default();
+                    backlog.unsent.push_back((client, task));
+                }
+                Err(error) => {
+                    if matches!(error, ProxyError::BadSignature) {
+                        self.signature_log.record(&plan, now);
                     }
-                    Err(error) => shard.reply(client.ticket, Err(error)),
+                    self.shards[client.shard].reply(client.ticket, Err(error));
                 }
             }
-            has_more |= bytes >= MAX_BYTES_PER_TURN;
         }
-        has_more
     }
 
     /// Takes as many batches as may be sent now.

@@ -1,12 +1,14 @@
 //! Connects the Enqueue filters of the shards to the job scheduler.
 //!
 //! ```text
-//! shards --submissions--> `task` verifies --> `bridge` batches --> scheduler --> commit
+//! shards --submissions--> `turns` --> `task` verifies --> `bridge` batches --> scheduler --> commit
 //! ```
 
 mod bridge;
 mod id;
+mod signature_log;
 mod task;
+mod turns;
 
 use std::io;
 use std::sync::{Mutex, PoisonError};

@@ -8,15 +8,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
-use support::commands::{apply, apply_soon};
+use support::commands::{apply, apply_soon, must, must_soon};
 use support::hanging_sync::HangingSync;
 use support::http_client::{HttpClient, Response};
 use support::http_node::{Folder, configured, reload};
+use support::small_disk::SmallDisk;
+use support::upgrade::Installation;
 use support::{Node, Options, eventually, http, root, tcp_server, tools};
 
 use super::cluster::{SOON, cluster, kill, scheduler, start};
 use crate::auth::secret;
+
+/// Keeps the events that are sent during an upgrade below the limit of a job's tasks.
+const MAX_EVENTS_OF_UPGRADE: usize = 5_000;
 
 /// A request that the handler has accepted.
 #[derive(Clone)]
@@ -176,6 +182,8 @@ fn signed_requests_are_delivered_once_with_their_headers() {
         assert_eq!(post(&node, path, &late, BODY.as_bytes()).status, expected, "{path}");
     }
 
+    eventually("the log names the Secret", SOON, || node.output().contains("no key of Secret keys"));
+
     eventually("all are delivered", SOON, || handler.deliveries().len() == 3);
     let mut names = BTreeSet::new();
     for delivery in handler.deliveries() {
@@ -271,6 +279,83 @@ fn a_hung_disk_gives_503_and_holds_up_no_other_route() {
     disk.heal(0);
     eventually("the repetition is stored", SOON, || is_stored("2"));
     assert_eq!(waiting_tasks(&node), 2);
+}
+
+#[test]
+fn a_full_disk_gives_503_and_loses_no_accepted_request() {
+    let dir = Folder::new();
+    let data = dir.path("data");
+    let disk = SmallDisk::new(&data, 64);
+    let handler = Handler::start();
+    let options = Options::default().arg("--data-dir").arg(data.display().to_string());
+    let node = Node::start_with(options.arg("--durability").arg("none"));
+    apply(node.admin, &(route(&[("/id", "id: '${header:Key}', delay: 1h")]) + &handler.job("")));
+
+    // The body is too large for the rest of the log's last page.
+    let send = |key: &str| post(&node, "/id", &format!("Key: {key}\r\n"), &[b'x'; 100_000]);
+    eventually("a task is stored", SOON, || send("1").status == 202);
+
+    disk.fill();
+    let response = send("2");
+    assert_eq!((response.status, response.field("retry-after")), (503, Some("1")));
+    assert_eq!(post(&node, "/other", "", b"").status, 200);
+
+    disk.free();
+    eventually("the repetition is stored", SOON, || send("2").status == 202);
+    assert_eq!(waiting_tasks(&node), 2);
+}
+
+#[test]
+fn a_lost_quorum_gives_503_and_holds_up_no_other_route() {
+    let dir = Folder::new();
+    let handler = Handler::start();
+    let nodes = cluster(&dir, start(&dir, "a", &["--worker"]));
+    let documents = route(&[("/id", "id: '${header:Key}', delay: 1h")]) + &handler.job("");
+    apply_soon(nodes[0].admin, &documents);
+    let first = send_until_accepted(&[nodes[0].http[0]], 0, 1);
+
+    // A process stops some time after the signal, so earlier requests can still be committed.
+    nodes[1..].iter().for_each(|node| node.signal(Signal::STOP));
+    let mut last_event = 1;
+    eventually("a request is rejected", SOON, || {
+        last_event += 1;
+        let response = post(&nodes[0], "/id", &format!("Key: {last_event}\r\n"), b"a");
+        (response.status, response.field("retry-after")) == (503, Some("1"))
+    });
+    assert_eq!(post(&nodes[0], "/other", "", b"").status, 200);
+
+    nodes[1..].iter().for_each(|node| node.signal(Signal::CONT));
+    let addresses = nodes.each_ref().map(|node| node.http[0]);
+    assert_eq!(send_until_accepted(&addresses, 0, 1), first);
+    for event in 2..=last_event {
+        send_until_accepted(&addresses, 0, event);
+    }
+    eventually("each event is stored once", SOON, || waiting_tasks(&nodes[0]) == last_event);
+}
+
+#[test]
+fn accepted_requests_survive_an_upgrade() {
+    let dir = Folder::new();
+    let handler = Handler::start();
+    let installation = Installation::new();
+    let options = Options::default().arg("--data-dir").arg(dir.path("data").display().to_string());
+    let node = Node::start_with(installation.options(options));
+    apply(node.admin, &(route(&[("/id", "id: '${header:Key}', delay: 1h")]) + &handler.job("")));
+
+    let addresses = [node.http[0]];
+    let admin = node.admin;
+    let mut runs = vec![send_until_accepted(&addresses, 0, 0)];
+    thread::scope(|scope| {
+        let upgrade = scope.spawn(|| must(admin, &["upgrade"]));
+        while !upgrade.is_finished() && runs.len() < MAX_EVENTS_OF_UPGRADE {
+            runs.push(send_until_accepted(&addresses, 0, runs.len()));
+        }
+    });
+    runs.push(send_until_accepted(&addresses, 0, runs.len()));
+
+    must_soon(admin, &["job", "ls"]);
+    assert_eq!(waiting_tasks(&node), runs.len());
+    assert_eq!(send_until_accepted(&addresses, 0, 0), runs[0]);
 }
 
 /// Sends an event to one node after the other until it is accepted, and returns its run.

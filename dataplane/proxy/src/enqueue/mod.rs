@@ -17,7 +17,7 @@ use base::time::Nanos;
 use http_codec::Framing;
 
 pub use plan::EnqueuePlan;
-pub use port::{BridgePort, TaskPort, Ticket, task_ports};
+pub use port::{BridgePort, FilterId, TaskPort, Ticket, task_ports};
 pub use submission::Submission;
 
 use super::body_stream::{BodyStream, Source};

@@ -20,6 +20,8 @@ const BODY_TIMEOUT: Nanos = Nanos(300 * Nanos::SECOND.0);
 pub struct EnqueuePlan {
     /// The job's `namespace/name`.
     pub job: Arc<str>,
+    /// The `namespace/name` of the filter's route.
+    pub route: Arc<str>,
     /// The filter as it is configured.
     pub settings: Enqueue,
     /// The keys of `settings.signature`.
@@ -36,6 +38,7 @@ impl EnqueuePlan {
 
         Self {
             job: format!("{namespace}/{}", settings.job).into(),
+            route: route.into(),
             settings: settings.clone(),
             keys: keys.cloned().unwrap_or_default(),
         }

@@ -6,10 +6,13 @@
 //!
 //! Each submission gets exactly one outcome, also after its client has left, so neither ring overflows.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use driver::EventFd;
 use lock_free::channel::ring::{Receiver, Sender, ring};
 
-use super::{Submission, TaskOutcome};
+use super::{EnqueuePlan, Submission, TaskOutcome};
 use crate::error::ProxyError;
 use crate::exchange::ExchangeId;
 
@@ -19,13 +22,36 @@ const MAX_PENDING: usize = 2_048;
 const MAX_NODE_BYTES: usize = 64 << 20;
 /// The least share of a shard.
 const MIN_SHARD_BYTES: usize = 4 << 20;
+/// One filter holds at most this multiple of the room that is still free, so that a flood of one
+/// route leaves room for the others.
+const MAX_SHARE_OF_FREE: usize = 3;
+
+/// Identifies the Enqueue filter of one rule in one version of the configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct FilterId(usize);
 
 /// Identifies the request of a [`Submission`] on its shard.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     exchange: ExchangeId,
+    /// The filter that has taken the request.
+    pub filter: FilterId,
     /// The size of the request, which counts until its outcome.
     bytes: usize,
+}
+
+/// A number of submissions with their size.
+#[derive(Clone, Copy, Debug, Default)]
+struct Usage {
+    count: usize,
+    bytes: usize,
+}
+
+/// Divides a shard's room for submissions without an outcome among the filters.
+#[derive(Debug)]
+struct Budget {
+    free: Usage,
+    used: HashMap<FilterId, Usage>,
 }
 
 /// A shard's end of the rings.
@@ -34,8 +60,7 @@ pub struct TaskPort {
     outcomes: Receiver<(Ticket, TaskOutcome)>,
     doorbell: EventFd,
     needs_wake: bool,
-    pending: usize,
-    free_bytes: usize,
+    budget: Budget,
 }
 
 /// The bridge's end of the rings of one shard.
@@ -48,29 +73,71 @@ pub struct BridgePort {
 pub fn task_ports(doorbell: EventFd, shards: usize) -> (TaskPort, BridgePort) {
     let (submissions, inbox) = ring(MAX_PENDING);
     let (outbox, outcomes) = ring(MAX_PENDING);
-    let free_bytes = (MAX_NODE_BYTES / shards).max(MIN_SHARD_BYTES);
+    let budget = Budget::new((MAX_NODE_BYTES / shards).max(MIN_SHARD_BYTES));
 
-    let port =
-        TaskPort { submissions, outcomes, doorbell, needs_wake: false, pending: 0, free_bytes };
+    let port = TaskPort { submissions, outcomes, doorbell, needs_wake: false, budget };
     (port, BridgePort { submissions: inbox, outcomes: outbox })
 }
 
+impl FilterId {
+    pub(super) fn of(plan: &Arc<EnqueuePlan>) -> Self {
+        Self(Arc::as_ptr(plan).addr())
+    }
+}
+
 impl Ticket {
-    pub(super) fn new(exchange: ExchangeId, bytes: usize) -> Self {
-        Self { exchange, bytes }
+    pub(super) fn new(exchange: ExchangeId, filter: FilterId, bytes: usize) -> Self {
+        Self { exchange, filter, bytes }
+    }
+}
+
+impl Budget {
+    fn new(bytes: usize) -> Self {
+        Self { free: Usage { count: MAX_PENDING, bytes }, used: HashMap::new() }
+    }
+
+    #[inline]
+    fn is_unused(&self) -> bool {
+        self.free.count == MAX_PENDING
+    }
+
+    /// Takes the room for one submission. Returns `false` if `filter` may have no more.
+    fn take(&mut self, filter: FilterId, bytes: usize) -> bool {
+        let own = self.used.get(&filter).copied().unwrap_or_default();
+        let has_room = own.count < MAX_SHARE_OF_FREE * self.free.count
+            && own.bytes < MAX_SHARE_OF_FREE * self.free.bytes
+            && bytes <= self.free.bytes;
+        if !has_room {
+            return false;
+        }
+
+        self.used.insert(filter, Usage { count: own.count + 1, bytes: own.bytes + bytes });
+        self.free.count -= 1;
+        self.free.bytes -= bytes;
+        true
+    }
+
+    fn release(&mut self, filter: FilterId, bytes: usize) {
+        self.free.count += 1;
+        self.free.bytes += bytes;
+
+        if let Some(own) = self.used.remove(&filter).filter(|own| own.count > 1) {
+            self.used.insert(filter, Usage { count: own.count - 1, bytes: own.bytes - bytes });
+        }
     }
 }
 
 impl TaskPort {
     pub(super) fn send(&mut self, submission: Submission) -> Result<(), ProxyError> {
-        let bytes = submission.ticket.bytes;
-        if self.pending == MAX_PENDING || bytes > self.free_bytes {
+        let Ticket { filter, bytes, .. } = submission.ticket;
+        if !self.budget.take(filter, bytes) {
+            return Err(ProxyError::TasksBusy);
+        }
+        if self.submissions.push(Box::new(submission)).is_err() {
+            self.budget.release(filter, bytes);
             return Err(ProxyError::TasksBusy);
         }
 
-        self.submissions.push(Box::new(submission)).map_err(|_| ProxyError::TasksBusy)?;
-        self.pending += 1;
-        self.free_bytes -= bytes;
         self.needs_wake = true;
         Ok(())
     }
@@ -85,18 +152,17 @@ impl TaskPort {
 
     #[inline]
     pub(super) fn has_outcome(&self) -> bool {
-        self.pending > 0 && !self.outcomes.is_empty()
+        !self.budget.is_unused() && !self.outcomes.is_empty()
     }
 
     #[inline]
     pub(super) fn next_outcome(&mut self) -> Option<(ExchangeId, TaskOutcome)> {
-        if self.pending == 0 {
+        if self.budget.is_unused() {
             return None;
         }
 
         let (ticket, outcome) = *self.outcomes.pop()?;
-        self.pending -= 1;
-        self.free_bytes += ticket.bytes;
+        self.budget.release(ticket.filter, ticket.bytes);
         Some((ticket.exchange, outcome))
     }
 }
@@ -111,5 +177,26 @@ impl BridgePort {
     pub fn reply(&mut self, ticket: Ticket, outcome: TaskOutcome) {
         let is_pushed = self.outcomes.push(Box::new((ticket, outcome))).is_ok();
         debug_assert!(is_pushed, "the ring has room for all pending submissions");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_leaves_room_for_other_filters() {
+        let [flooded, other] = [1, 2].map(FilterId);
+
+        for (bytes, expected) in [(100, 1_536), (256 << 10, 12)] {
+            let mut budget = Budget::new(MIN_SHARD_BYTES);
+            let taken = (0..MAX_PENDING).take_while(|_| budget.take(flooded, bytes)).count();
+            assert_eq!(taken, expected);
+            assert!(budget.take(other, bytes));
+
+            (0..taken).for_each(|_| budget.release(flooded, bytes));
+            budget.release(other, bytes);
+            assert!(budget.is_unused() && budget.used.is_empty());
+        }
     }
 }

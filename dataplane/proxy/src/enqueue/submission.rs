@@ -9,7 +9,7 @@ use routing::config::enqueue::IdSource;
 use routing::config::template::{Part, Template, Variable};
 
 use super::plan::{EnqueuePlan, MAX_BODY_BYTES};
-use super::port::Ticket;
+use super::port::{FilterId, Ticket};
 use crate::error::ProxyError;
 use crate::exchange::Exchange;
 use crate::filter::{Syntax, render};
@@ -55,7 +55,7 @@ impl Submission {
         };
 
         Ok(Self {
-            ticket: Ticket::new(cx.routed.incoming.id, body.len() + request.head.len),
+            ticket: Ticket::new(cx.routed.incoming.id, FilterId::of(plan), body.len() + request.head.len),
             plan: plan.clone(),
             deadline,
             consumer: caller(&request).into(),
