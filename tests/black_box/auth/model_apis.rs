@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use support::commands::must;
+use support::http_client::HttpClient;
 use support::http_node::{Folder, counter};
 use support::http_server::{Line, ScriptRequest, Upstream};
 use support::{Node, Options, eventually, root, tools};
@@ -112,6 +113,10 @@ fn model(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
         let name = event["type"].as_str().map(|name| format!("event: {name}\n"));
         let text = format!("{}data: {event}\n\n", name.unwrap_or_default());
         line.write(format!("{:x}\r\n{text}\r\n", text.len()))?;
+
+        if body["cut"] == true && event["type"] == "content_block_delta" {
+            return Ok(false);
+        }
     }
     line.write("0\r\n\r\n").map(|()| true)
 }
@@ -153,6 +158,46 @@ fn each_call_costs_the_tokens_that_its_client_reads() {
     }
     assert_eq!(missing(&node), 1);
     assert!(!must(node.admin, &["status"]).contains("usage_missing"));
+}
+
+#[test]
+fn a_stream_that_is_cut_before_its_output_is_counted_pays_the_default_too() {
+    let dir = Folder::new();
+    let (_backend, node) = start_budget(&dir, "default: 500");
+
+    let body = json!({"stream": true, "cut": true}).to_string();
+    let mut client = HttpClient::connect(node.http[0]);
+    client.send(format!(
+        "POST /v1/messages HTTP/1.1\r\nHost: a\r\nX-Call: cut\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    ));
+
+    let left = BUDGET - 325 - 500;
+    let check = json!({"limit": "tokens", "key": ["cut"], "cost": 0});
+    eventually("it is charged", LIMIT, || post(&node, "check", &check).1["remaining"] == left);
+    assert_eq!(missing(&node), 1);
+}
+
+#[test]
+fn a_member_name_may_contain_a_plus() {
+    let dir = Folder::new();
+    let backend = Upstream::with("127.0.0.1:0".parse().expect("an address"), |line, _| {
+        line.write(response(200, "", r#"{"usage": {"in + out": 40}}"#)).map(|()| true)
+    });
+    let limit = format!(
+        "limits: [{{name: tokens, rate: {BUDGET}, period: 10000h, key: [header:X-Call], \
+         chargeAfter: {{jsonField: usage.in + out}}}}]"
+    );
+    let documents = routes(&format!("{{backendRefs: [{{url: 'http://{}'}}]}}", backend.addr))
+        + &policy("RateLimitPolicy", &limit);
+    let node = start(&dir, Options::default(), &documents);
+
+    let mut client = HttpClient::connect(node.http[0]);
+    client.send("GET / HTTP/1.1\r\nHost: a\r\nX-Call: plus\r\n\r\n");
+    assert_eq!(client.response().status, 200);
+
+    let check = json!({"limit": "tokens", "key": ["plus"], "cost": 0});
+    eventually("it is charged", LIMIT, || post(&node, "check", &check).1["remaining"] == BUDGET - 40);
 }
 
 #[test]

@@ -39,7 +39,7 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
         kinds::SHARED_LIMIT_DIFFERS.problem(format!("Limit {limit}"), cause)
     }));
     problems.extend(health.uncharged_limits.iter().map(|limit| {
-        let cause = "has charged nothing for responses without a number in the last 10 minutes";
+        let cause = "has not charged for responses that lacked a number in the last 10 minutes";
         kinds::USAGE_MISSING.problem(format!("Limit {limit}"), cause)
     }));
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);

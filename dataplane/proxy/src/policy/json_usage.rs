@@ -15,6 +15,14 @@ pub(super) struct JsonUsage {
     fields: Vec<JsonField>,
 }
 
+/// The value of one alternative.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Total {
+    pub(super) tokens: u32,
+    /// Whether the body had all terms of the sum.
+    pub(super) has_all_terms: bool,
+}
+
 impl JsonUsage {
     pub(super) fn new(sums: &[JsonSum], is_event_stream: bool) -> Self {
         let paths = sums.iter().flat_map(|sum| &sum.paths);
@@ -31,11 +39,14 @@ impl JsonUsage {
 
     /// The largest sum; `None` if the body has none of the fields. Not the first one, since
     /// alternatives can share a field, and one that matches only in part would charge too little.
-    pub(super) fn tokens(&self, sums: &[JsonSum]) -> Option<u32> {
+    pub(super) fn total(&self, sums: &[JsonSum]) -> Option<Total> {
         let mut fields = self.fields.iter();
         let total = |sum: &JsonSum| {
-            let terms = fields.by_ref().take(sum.paths.len());
-            terms.filter_map(JsonField::value).reduce(u32::saturating_add)
+            let terms = fields.by_ref().take(sum.paths.len()).filter_map(JsonField::value);
+            let (count, tokens) = terms
+                .fold((0, 0_u32), |(count, tokens), term| (count + 1, tokens.saturating_add(term)));
+
+            (count > 0).then_some(Total { tokens, has_all_terms: count == sum.paths.len() })
         };
 
         sums.iter().filter_map(total).max()
@@ -47,6 +58,10 @@ mod tests {
     use super::*;
 
     fn tokens(is_event_stream: bool, body: &str) -> Option<u32> {
+        total(is_event_stream, body).map(|total| total.tokens)
+    }
+
+    fn total(is_event_stream: bool, body: &str) -> Option<Total> {
         let sums = [
             "usage.total_tokens",
             "usage.input_tokens + usage.output_tokens",
@@ -56,7 +71,7 @@ mod tests {
 
         let mut usage = JsonUsage::new(&sums, is_event_stream);
         body.as_bytes().chunks(3).for_each(|data| usage.read(&sums, data));
-        usage.tokens(&sums)
+        usage.total(&sums)
     }
 
     #[test]
@@ -71,7 +86,10 @@ mod tests {
         let start = r#"data: {"message":{"usage":{"input_tokens":25,"output_tokens":1}}}"#;
         let end = r#"data: {"usage":{"output_tokens":15}}"#;
 
-        assert_eq!(tokens(true, &format!("{start}\n\n{end}\n\n")), Some(40));
-        assert_eq!(tokens(true, &format!("{start}\n\n")), Some(25));
+        let whole = total(true, &format!("{start}\n\n{end}\n\n"));
+        assert_eq!(whole, Some(Total { tokens: 40, has_all_terms: true }));
+
+        let cut = total(true, &format!("{start}\n\n"));
+        assert_eq!(cut, Some(Total { tokens: 25, has_all_terms: false }));
     }
 }

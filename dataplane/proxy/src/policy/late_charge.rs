@@ -30,6 +30,8 @@ pub(crate) struct LateCharges {
     decoder: Option<BodyDecoder>,
     /// Set for a successful response. Only such a one is expected to report a cost.
     success: Option<Success>,
+    /// Whether the response has reached its end.
+    is_complete: bool,
 }
 
 #[derive(Debug)]
@@ -82,6 +84,7 @@ impl LateCharges {
             releases: releases.clone(),
             decoder: None,
             success: None,
+            is_complete: false,
         })
     }
 
@@ -144,6 +147,7 @@ impl LateCharges {
     /// Reads the costs of `chargeAfter` rate limits from the response's trailers, and charges all
     /// limits whose cost is known.
     pub(crate) fn finish(mut self, trailers: &[u8]) {
+        self.is_complete = true;
         self.charge_headers(|name| {
             trailers.split(|byte| *byte == b'\n').find_map(|line| {
                 let (own, rest) = line.split_at_checked(name.len())?;
@@ -168,16 +172,20 @@ impl Drop for LateCharges {
     fn drop(&mut self) {
         for PendingCharge { bucket, source, body } in &mut self.pending {
             let reported = match &source.place {
-                LateCharge::JsonField(sums) => body.tokens(sums),
+                LateCharge::JsonField(sums) => body.total(sums),
                 LateCharge::Header(_) => None,
             };
 
-            let tokens = reported.or_else(|| {
-                let success = self.success.as_ref()?;
+            let mut tokens = reported.map_or(0, |total| total.tokens);
+
+            // A stream that is cut may have reported its input, but not yet its output.
+            let is_final = reported.is_some_and(|total| total.has_all_terms || self.is_complete);
+            if let Some(success) = self.success.as_ref().filter(|_| !is_final) {
                 success.stats.missing_usage.add(1);
-                source.note_missing(success.unix_seconds)
-            });
-            charge(&self.releases, bucket, tokens);
+                let default = source.note_missing(success.unix_seconds);
+                tokens = tokens.saturating_add(default.unwrap_or(0));
+            }
+            charge(&self.releases, bucket, Some(tokens));
         }
     }
 }

@@ -49,7 +49,12 @@ fn json_field(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option<L
     }
 
     let texts = field.text().into_iter().chain(field.items().iter().filter_map(Node::text));
-    let sums: Vec<JsonSum> = texts.map(JsonSum::parse).collect();
+    let mut sums: Vec<JsonSum> = texts.map(JsonSum::parse).collect();
+
+    // Documents of earlier releases have no lists or sums, and may name a member with " + " in it.
+    if let Some(text) = field.text().filter(|text| text.contains(" + ")) {
+        sums.push(JsonSum { paths: vec![text.split('.').map(String::from).collect()] });
+    }
     (!sums.is_empty()).then_some(LateCharge::JsonField(sums))
 }
 
