@@ -106,7 +106,7 @@ pub(super) async fn admit(
     request.extensions_mut().insert(visitor);
     let mut response = match rejection {
         Some((status, message)) => {
-            (status, axum_json(&Rejection { message: message.into(), errors: Vec::new() }))
+            (status, axum_json(&Rejection { message: message.into(), ..Rejection::default() }))
                 .into_response()
         }
         None => next.run(request).await,

@@ -194,7 +194,7 @@ fn explained(error: WriteError) -> Refused {
     match error {
         WriteError::Plan(PlanError::Wrong(errors)) => {
             let errors = errors.iter().map(Into::into).collect();
-            (StatusCode::UNPROCESSABLE_ENTITY, Rejection { message: String::new(), errors })
+            (StatusCode::UNPROCESSABLE_ENTITY, Rejection { errors, ..Rejection::default() })
         }
         WriteError::Plan(PlanError::Missing(reason)) => rejection(StatusCode::NOT_FOUND, reason),
         WriteError::Plan(PlanError::Conflict(reason)) | WriteError::Refused(reason) => {
@@ -208,5 +208,5 @@ fn explained(error: WriteError) -> Refused {
 }
 
 pub(crate) fn rejection(status: StatusCode, message: String) -> Refused {
-    (status, Rejection { message, errors: Vec::new() })
+    (status, Rejection { message, ..Rejection::default() })
 }

@@ -158,6 +158,9 @@ pub struct Rejection {
     /// Validation errors of the documents.
     #[serde(default)]
     pub errors: Vec<Fault>,
+    /// Whether the client has received this with a status of 4xx, so that a retry cannot help.
+    #[serde(skip)]
+    pub is_final: bool,
 }
 
 /// Wire form of a [`Diagnostic`].

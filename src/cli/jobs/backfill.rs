@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use controlplane::api::Client;
+use controlplane::api::{CallError, Client};
 use jobs::{BackfillPlan, BackfillRange, JobRequest, Rerun};
 use net::percent::encode;
 
@@ -109,6 +109,17 @@ fn plan(range: &BackfillRange, client: &Client) -> Result<BackfillPlan, CommandE
     Ok(client.get(&path)?)
 }
 
+/// Waits for a node that is unavailable, but not after a rejection, as for a job that was deleted.
+fn plan_with_retries(range: &BackfillRange, client: &Client) -> Result<BackfillPlan, CommandError> {
+    let attempt = || match plan(range, client) {
+        Err(CommandError::Call(CallError::Refused(rejection))) if rejection.is_final => {
+            Ok(Err(CommandError::Call(CallError::Refused(rejection))))
+        }
+        result => result.map(Ok),
+    };
+    with_retries(true, attempt)?
+}
+
 /// Watches the period instead of the runs, since successful ones soon leave the history.
 fn start_and_wait(mut range: BackfillRange, server: &Server) -> Result<(), Failure> {
     let client = server.client().map_err(Failure::without_result)?;
@@ -118,7 +129,7 @@ fn start_and_wait(mut range: BackfillRange, server: &Server) -> Result<(), Failu
 
     range.rerun = None;
     let rest = loop {
-        let rest = with_retries(true, || plan(&range, &client)).map_err(Failure::without_result)?;
+        let rest = plan_with_retries(&range, &client).map_err(Failure::without_result)?;
         if rest.active == 0 {
             break rest;
         }

@@ -7,6 +7,7 @@ use jobs::{OutputPart, RunList, RunStatus};
 
 use super::commands::runs_of;
 use super::follow::{status_of, with_retries};
+use super::streams::report;
 use super::{Failure, client};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,7 +32,10 @@ pub(super) fn wait(run: u64, client: &Client) -> Result<(), Failure> {
         if ended.is_some() {
             let text = format!("run {run}: {state}, {detail}");
             return match &*state {
-                "Succeeded" => Ok(()),
+                "Succeeded" => {
+                    report(&format!("run {run}: {state}"));
+                    Ok(())
+                }
                 "Unknown" => Err(Failure::without_result(text)),
                 _ => Err(text.into()),
             };

@@ -78,3 +78,22 @@ fn the_api_paginates_and_deduplicates_submissions() {
     apply(node.admin, &pool.replace("slots: 0", "slots: 1"));
     eventually("the pool opens", SOON, || states(&node, "a") == ["Succeeded"]);
 }
+
+#[test]
+fn waiting_for_a_backfill_ends_when_its_job_is_deleted() {
+    let dir = Folder::new();
+    let node = start(&dir, "a", &["--worker"]);
+    let job = command("etl", "schedule: '0 0 1 1 *'", "exec sleep 600");
+    apply(node.admin, &job);
+    eventually("the worker is there", SOON, || workers(&node).len() == 1);
+
+    let admin = node.admin;
+    let args = ["job", "backfill", "etl", "--from", "2020-01-01", "--to", "2020-01-01", "--wait"];
+    let backfill = std::thread::spawn(move || run_with(admin, &args, ""));
+    eventually("the run has started", SOON, || states(&node, "etl") == ["Running"]);
+    assert!(run_with(admin, &["delete", "-f", "-"], &job).good);
+
+    let output = backfill.join().expect("the command ends");
+    assert!(!output.good && output.err.contains("etl"), "{output:?}");
+    assert!(!output.err.contains("waiting for the node"), "{output:?}");
+}
