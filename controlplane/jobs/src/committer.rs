@@ -143,7 +143,7 @@ impl<L: Log> Writer<L> {
             if !std::mem::replace(&mut is_reported, true) {
                 let message = format!("jobs wait until their log can be written: {error}");
                 tracing::error!(target: LOG_TARGET, "{message}");
-                *lock(&self.shared.failure) = Some(message);
+                self.shared.set_failure(Some(message));
             }
             if self.shared.is_ending() {
                 return Err(LogError::Later(error));
@@ -151,7 +151,7 @@ impl<L: Log> Writer<L> {
             std::thread::sleep(DISK_FULL_RETRY_DELAY);
         }
         if is_reported {
-            *lock(&self.shared.failure) = None;
+            self.shared.set_failure(None);
         }
         Ok(())
     }

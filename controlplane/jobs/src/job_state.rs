@@ -29,7 +29,7 @@ use super::results::{JobHealth, JobResults};
 use super::scheduler::{Counts, TaskMetrics};
 use super::scheduler_thread::Input;
 use super::service::ServiceOptions;
-use super::state::WorkerId;
+use super::state::{State, WorkerId};
 use super::worker::{OwnListeners, read_output};
 
 /// How long a request waits for a scheduler. An election takes about a second.
@@ -92,6 +92,8 @@ pub(super) struct JobState {
     pub(super) health: Mutex<JobHealth>,
     /// Why the scheduler on this node cannot commit changes.
     pub(super) failure: Mutex<Option<String>>,
+    /// The state in the log of a standalone node, once a query has read it during a `failure`.
+    pub(super) stored_state: Mutex<Option<State>>,
     /// This node's membership in the Raft group `jobs`, set once it is part of a cluster.
     pub(super) member: OnceLock<Arc<Member>>,
 }
@@ -129,6 +131,7 @@ impl JobState {
             blocked: Mutex::default(),
             health: Mutex::default(),
             failure: Mutex::default(),
+            stored_state: Mutex::default(),
             member: OnceLock::new(),
         }
     }
@@ -203,8 +206,14 @@ impl JobState {
             *lock(&self.results) = JobResults::default();
             lock(&self.blocked).clear();
             *lock(&self.health) = JobHealth::default();
-            *lock(&self.failure) = None;
+            self.set_failure(None);
         }
+    }
+
+    /// Records why the scheduler cannot commit changes, or that it can again.
+    pub(super) fn set_failure(&self, failure: Option<String>) {
+        *lock(&self.stored_state) = None;
+        *lock(&self.failure) = failure;
     }
 
     /// Sends a message to the local scheduler thread. Returns false if there is none.

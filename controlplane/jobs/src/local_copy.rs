@@ -1,11 +1,13 @@
-//! Serves job queries from a member's own copy of the state while its cluster has no quorum.
+//! Serves job queries from a node's own copy of the state while its cluster has no quorum, or while a
+//! standalone node cannot write its log.
 
 use std::time::Duration;
 
 use jiff::Timestamp;
 
 use super::calls::{Reply, SchedulerCall};
-use super::job_state::JobState;
+use super::job_state::{JobState, lock};
+use super::replication::log_file::LogFile;
 use super::scheduler::{NO_SCHEDULER, Scheduler};
 use super::scheduler_thread::response;
 use super::state::State;
@@ -15,9 +17,13 @@ const ELECTION_WAIT: Duration = Duration::from_millis(4_500);
 
 impl JobState {
     /// A warning that job queries are being answered from this node's possibly stale copy of the
-    /// state, because there is no working Raft leader. `None` otherwise.
+    /// state, because there is no working scheduler. `None` otherwise.
     pub(super) fn staleness(&self) -> Option<String> {
-        let member = self.member.get()?;
+        let Some(member) = self.member.get() else {
+            let failure = lock(&self.failure).clone()?;
+            return Some(format!("{failure}; this is the state that was last stored"));
+        };
+
         let group = &member.group;
         let is_failing_alone = || group.failure().is_some() && group.status().voters.len() == 1;
         if group.leaderless_for() <= ELECTION_WAIT && !is_failing_alone() {
@@ -29,7 +35,19 @@ impl JobState {
         ))
     }
 
-    /// Serves a call from the local copy of the state, if there is no quorum and the call only
+    fn local_state(&self) -> Option<State> {
+        if let Some(member) = self.member.get() {
+            return Some(State::clone(&member.machine.state()));
+        }
+
+        let mut stored = lock(&self.stored_state);
+        if stored.is_none() {
+            *stored = LogFile::read(self.options.directory.as_deref()?).ok();
+        }
+        stored.clone()
+    }
+
+    /// Serves a call from the local copy of the state, if no scheduler works and the call only
     /// reads replicated state.
     pub(super) fn read_local_copy(&self, call: &SchedulerCall) -> Option<Reply> {
         let is_read = matches!(
@@ -42,7 +60,9 @@ impl JobState {
                 | SchedulerCall::Tasks(_)
         );
         let stale = self.staleness().filter(|_| is_read)?;
-        let (state, now) = (State::clone(&self.member.get()?.machine.state()), Timestamp::now());
+        let state = self.local_state()?;
+
+        let now = Timestamp::now();
         let mut scheduler = Scheduler::for_reading(state, self.documents().jobs, now);
         Some(match response(&mut scheduler, call.clone(), now) {
             Ok(value) => Ok(value),

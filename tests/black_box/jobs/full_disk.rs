@@ -26,6 +26,13 @@ fn the_request_that_fills_the_disk_gets_an_error() {
     let failed = std::iter::repeat_with(submit).take(100).find(|output| !output.good);
     let error = failed.expect("the log cannot grow").err;
     assert!(error.contains("No space left") && error.contains("may still be"), "{error}");
+
+    for listing in ["ls", "runs"] {
+        let listed = run_with(node.admin, &["job", listing], "");
+        assert!(listed.good && listed.out.contains("waits"), "{listed:?}");
+        assert!(listed.err.contains("No space left"), "{listed:?}");
+    }
+
     disk.free();
     eventually("requests succeed again", SOON, || submit().good);
 }

@@ -82,32 +82,17 @@ impl LogFile {
         let path = directory.join(NAME);
         let io = |error| LogFileError::Io(path.clone(), error);
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(io)?;
-        let mut state = State::default();
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let state = State::default();
                 let identity = format!("{random:016x}");
                 let log = Self::write(directory, &identity, &state).map_err(io)?;
                 return Ok((log, state));
             }
             Err(error) => return Err(io(error)),
         };
-        let damaged = |reason: String| LogFileError::Damaged(path.clone(), reason);
-        let (identity, mut at) = header(&bytes)
-            .ok_or_else(|| damaged("it is no log of jobs that this version can read".into()))?;
-        while let Some((content, end)) = record(&bytes, at) {
-            let (json, rows) = attachments::split(content);
-            let invalid = |error: &dyn fmt::Display| damaged(format!("at byte {at}: {error}"));
-            let mut changes: Vec<Change> =
-                serde_json::from_slice(json).map_err(|it| invalid(&it))?;
-            attachments::attach(&mut changes, rows).map_err(|it| invalid(&it))?;
-            changes.into_iter().for_each(|change| state.apply(change));
-            at = end;
-        }
-        // Only the last record may be torn.
-        if (at + 1..bytes.len()).any(|later| record(&bytes, later).is_some()) {
-            return Err(damaged(format!("damaged at byte {at}")));
-        }
+        let Replayed { identity, state, end: at } = replay(&path, &bytes)?;
         let file = OpenOptions::new().write(true).open(&path).map_err(io)?;
         if at < bytes.len() {
             tracing::warn!(target: LOG_TARGET, "{}: half a record at its end was cut off", path.display());
@@ -117,6 +102,16 @@ impl LogFile {
         let (length, directory) = (at as u64, directory.to_owned());
         let log = Self { directory, file, length, base: length, identity, is_broken: false };
         Ok((log, state))
+    }
+
+    /// Reads the state in the log of `directory`, which may be open, and changes nothing.
+    ///
+    /// # Errors
+    /// If the log is corrupt, or on an I/O error.
+    pub(crate) fn read(directory: &Path) -> Result<State, LogFileError> {
+        let path = directory.join(NAME);
+        let bytes = std::fs::read(&path).map_err(|error| LogFileError::Io(path.clone(), error))?;
+        Ok(replay(&path, &bytes)?.state)
     }
 
     /// Empties the log after its jobs have moved to a cluster. The ID stays.
@@ -201,6 +196,36 @@ impl Log for LogFile {
         *self = Self::write(&self.directory, &self.identity, state).map_err(LogError::Later)?;
         Ok(())
     }
+}
+
+/// The complete records of a log.
+struct Replayed {
+    identity: String,
+    state: State,
+    /// The offset after the last complete record.
+    end: usize,
+}
+
+/// Replays `bytes`, which are the contents of the log at `path`.
+fn replay(path: &Path, bytes: &[u8]) -> Result<Replayed, LogFileError> {
+    let mut state = State::default();
+        let damaged = |reason: String| LogFileError::Damaged(path.to_owned(), reason);
+        let (identity, mut at) = header(bytes)
+            .ok_or_else(|| damaged("it is no log of jobs that this version can read".into()))?;
+        while let Some((content, end)) = record(bytes, at) {
+            let (json, rows) = attachments::split(content);
+            let invalid = |error: &dyn fmt::Display| damaged(format!("at byte {at}: {error}"));
+            let mut changes: Vec<Change> =
+                serde_json::from_slice(json).map_err(|it| invalid(&it))?;
+            attachments::attach(&mut changes, rows).map_err(|it| invalid(&it))?;
+            changes.into_iter().for_each(|change| state.apply(change));
+            at = end;
+        }
+        // Only the last record may be torn.
+        if (at + 1..bytes.len()).any(|later| record(bytes, later).is_some()) {
+            return Err(damaged(format!("damaged at byte {at}")));
+        }
+    Ok(Replayed { identity, state, end: at })
 }
 
 fn encode(changes: &[Change]) -> io::Result<Vec<u8>> {
