@@ -52,6 +52,10 @@ pub struct DroppedRun {
     /// Why the run was dropped.
     #[serde(rename = "why")]
     pub reason: Dropped,
+    /// The scheduled time of the job's latest run that was dropped for lack of a worker or slot, until
+    /// the job's next success. Older releases ignore this field.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "instant::optional")]
+    pub starved: Option<Timestamp>,
 }
 
 /// The runs of a job.
@@ -96,6 +100,8 @@ const SOURCE: u8 = 32;
 const EARLIER: u8 = 64;
 /// Packed record flag: the record holds the hours of absence.
 const ABSENT: u8 = 128;
+/// Flag in the byte with the reason of a dropped run: [`DroppedRun::starved`] follows.
+const STARVED: u8 = 128;
 
 const REASONS: [Dropped; 3] = [Dropped::TooLate, Dropped::Superseded, Dropped::StillActive];
 
@@ -113,6 +119,11 @@ impl JobRecord {
             schedules,
             absent_hours: None,
         }
+    }
+
+    /// The scheduled time of a run that found no capacity; see [`DroppedRun::starved`].
+    pub(super) fn starved(&self) -> Option<Timestamp> {
+        self.dropped?.starved
     }
 
     /// Marks the job's scheduled time at the end of `span` as not run, so that a backfill runs it
@@ -134,7 +145,7 @@ impl JobRecord {
             absent_hours,
         } = *self;
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
-        let instants = [Some(since), Some(decided), dropped.map(|dropped| dropped.at)];
+        let instants = [Some(since), Some(decided), dropped.map(|dropped| dropped.at), self.starved()];
         let spans = done.0.iter().flat_map(|span| [span.after, span.until]);
         let is_exact = instants
             .into_iter()
@@ -157,9 +168,14 @@ impl JobRecord {
         if decided != since {
             put_instant(decided, is_exact, &mut out);
         }
-        if let Some(DroppedRun { at, reason }) = dropped {
+        if let Some(DroppedRun { at, reason, starved }) = dropped {
+            let reason = REASONS.iter().position(|it| *it == reason).unwrap_or_default() as u8;
+
             put_instant(at, is_exact, &mut out);
-            out.push(REASONS.iter().position(|it| *it == reason).unwrap_or_default() as u8);
+            out.push(reason | flag(STARVED, starved.is_some()));
+            if let Some(starved) = starved {
+                put_instant(starved, is_exact, &mut out);
+            }
         }
         if !schedules.source.is_empty() {
             put_bytes(schedules.source.as_bytes(), &mut out);
@@ -186,7 +202,13 @@ impl JobRecord {
                 let at = take_instant(has(EXACT), &mut rest)?;
                 let (reason, others) = rest.split_first()?;
                 rest = others;
-                Some(DroppedRun { at, reason: *REASONS.get(usize::from(*reason))? })
+
+                let starved = match reason & STARVED {
+                    0 => None,
+                    _ => Some(take_instant(has(EXACT), &mut rest)?),
+                };
+                let reason = *REASONS.get(usize::from(reason & !STARVED))?;
+                Some(DroppedRun { at, reason, starved })
             }
             false => None,
         };
@@ -262,7 +284,8 @@ mod tests {
         let instants = [since, at("1969-12-31T23:59:58.5Z"), Timestamp::MIN, Timestamp::MAX];
         for (n, decided) in instants.into_iter().enumerate() {
             let reason = REASONS[n % 3];
-            let dropped = Some(DroppedRun { at: decided, reason }).filter(|_| n != 1);
+            let starved = (n > 0).then_some(since);
+            let dropped = Some(DroppedRun { at: decided, reason, starved }).filter(|_| n != 1);
             let (expression, paused) = (u32::MAX - n as u32, n % 2 == 0);
             let span = Span { after: since, until: decided };
             let done = FinishedSpans(vec![span; n]);

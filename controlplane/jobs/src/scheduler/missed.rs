@@ -102,10 +102,8 @@ impl Scheduler {
             _ if next.is_some_and(|next| next <= due) => Dropped::Superseded,
             _ => return Some(id),
         };
-        if late > ON_TIME || reason == Dropped::TooLate {
-            self.dropped_runs.open(&spec.name, scheduled);
-        }
-        self.drop_waiting(id, reason);
+        let starved = (late > ON_TIME || reason == Dropped::TooLate).then_some(scheduled);
+        self.drop_waiting(id, reason, starved);
         if spec.policy.missed == MissedRuns::All {
             // Runs that already wait go before new ones.
             self.has_changed(&spec.name);
@@ -115,8 +113,8 @@ impl Scheduler {
     }
 
     /// Drops a waiting scheduled run, and the runs created with it for other `withItems` items,
-    /// without leaving a history entry.
-    fn drop_waiting(&mut self, id: RunId, reason: Dropped) {
+    /// without leaving a history entry. `starved` becomes [`DroppedRun::starved`].
+    fn drop_waiting(&mut self, id: RunId, reason: Dropped, starved: Option<Timestamp>) {
         let Some(run) = self.model.state.run(id) else { return };
         // A drop covers the runs due strictly before `at`.
         let at = run.scheduled.saturating_add(SignedDuration::from_nanos(1));
@@ -125,7 +123,7 @@ impl Scheduler {
             self.record(Change::Forget(run));
         }
         self.counts.dropped += 1;
-        self.record(Change::Drop(job.clone(), DroppedRun { at, reason }));
+        self.record(Change::Drop(job.clone(), DroppedRun { at, reason, starved }));
         // Other runs may have waited for this one.
         self.ended_jobs.insert(job);
     }

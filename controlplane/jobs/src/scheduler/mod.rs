@@ -78,7 +78,6 @@ use self::graphs::Graphs;
 pub(crate) use self::job_search::{FoundJobs, JobOrder};
 pub use self::job_search::{JobCursor, JobSearch};
 use self::model::Model;
-use self::open_failures::DroppedRuns;
 use self::overdue::Deadlines;
 pub use self::parameters::ParameterError;
 pub use self::pipeline_run::PipelineStatus;
@@ -153,7 +152,6 @@ pub struct Scheduler {
     deadlines: Deadlines,
     expiries: Expiries,
     queues: Queues,
-    dropped_runs: DroppedRuns,
     /// The result that a worker has just reported, while it is processed.
     reported: Option<Reported>,
     /// The highest ID of a webhook notification that was delivered or abandoned.
@@ -245,7 +243,6 @@ impl Scheduler {
             deadlines: Deadlines::default(),
             expiries: Expiries::default(),
             queues: Queues::default(),
-            dropped_runs: DroppedRuns::default(),
             reported: None,
             last_notification: 0,
             watched: Watched::default(),
@@ -359,7 +356,7 @@ impl Scheduler {
                 let count = missed::undecided_runs(&self.model, &job, until);
                 self.counts.due += count;
                 self.counts.dropped += count;
-                self.record(Change::Drop(job, DroppedRun { at: until, reason }));
+                self.record(Change::Drop(job, DroppedRun { at: until, reason, starved: None }));
             }
             Decision::WaitUntil(_) | Decision::WaitForEnd | Decision::Finished => {}
         }
@@ -500,7 +497,6 @@ impl Scheduler {
             }
             self.model.known.get_mut().forget(&name);
             self.held.remove(&name);
-            self.dropped_runs.close(&name);
 
             let is_absent = self.model.state.is_absent(&name);
             let is_kept = |id: &RunId| {

@@ -1,10 +1,7 @@
 //! The failures that a job's next success does not simply close: failed runs of backfills, failed
 //! tasks, and dropped runs. `corelane status` reports them.
 
-use std::collections::BTreeMap;
-
 use documents::schedule::JobName;
-use jiff::Timestamp;
 
 use super::model::Model;
 use super::{RequestError, Scheduler, absent};
@@ -15,21 +12,6 @@ use crate::tasks::Usage;
 
 /// Maximum number of jobs that are reported with problems of one kind.
 const MAX_REPORTED: usize = 100;
-
-/// The jobs that have dropped a run for lack of capacity, each with its scheduled time, until
-/// their next success. This is not replicated.
-#[derive(Debug, Default)]
-pub(super) struct DroppedRuns(BTreeMap<JobName, Timestamp>);
-
-impl DroppedRuns {
-    pub(super) fn open(&mut self, job: &JobName, scheduled: Timestamp) {
-        self.0.insert(job.clone(), scheduled);
-    }
-
-    pub(super) fn close(&mut self, job: &str) {
-        self.0.remove(job);
-    }
-}
 
 /// Whether the success of run `id` is no recovery yet: one of `jobs` has a failed run of a backfill,
 /// or the run's backfill has further instants, which may be repetitions of failed ones.
@@ -86,11 +68,9 @@ pub(super) fn describe_backfill(model: &Model, job: &JobName) -> Option<String> 
 impl Scheduler {
     /// Closes the failures that the success of a run makes up for.
     pub(super) fn close_failures_before(&mut self, id: RunId) {
-        let Some(run) = self.model.state.run(id).filter(|run| run.task.is_none()) else { return };
-        if run.cause != Cause::Backfill {
-            self.dropped_runs.close(&run.job);
-        }
+        self.close_dropped_runs(id);
 
+        let Some(run) = self.model.state.run(id).filter(|run| run.task.is_none()) else { return };
         let Some(open) = self.model.index.open_failures(&run.job) else { return };
         if !self.model.index.tally(&self.model.state, &run.job, run.graph(id)).has_succeeded() {
             return;
@@ -99,6 +79,20 @@ impl Scheduler {
         let same_instant = open.range((run.scheduled, RunId(0))..(run.scheduled, id));
         let earlier: Vec<RunId> = same_instant.map(|(_, id)| *id).collect();
         self.mark_dismissed(&earlier);
+    }
+
+    /// Stops reporting the dropped runs of a job whose scheduled or manual run has succeeded.
+    fn close_dropped_runs(&mut self, id: RunId) {
+        let state = &self.model.state;
+        let is_regular = |run: &&Run| run.task.is_none() && run.cause != Cause::Backfill;
+        let Some(run) = state.run(id).filter(is_regular) else { return };
+        let Some(job) = state.starved_jobs().get(&run.job).cloned() else { return };
+        let Some(mut record) = state.job(&job) else { return };
+
+        if let Some(dropped) = &mut record.dropped {
+            dropped.starved = None;
+        }
+        self.record(Change::Job(job, record));
     }
 
     /// Keeps an open failure open if this run, which repeats it, is cancelled.
@@ -189,8 +183,9 @@ impl Scheduler {
                 .extend(describe_backfill(&self.model, job).map(|it| (job.to_string(), it)));
         }
 
-        let dropped = self.dropped_runs.0.iter().filter(|(job, _)| is_active(job));
-        for (job, scheduled) in dropped.take(MAX_REPORTED) {
+        let starved = state.starved_jobs().iter().filter(|job| !state.is_absent(job));
+        for job in starved.filter(is_active).take(MAX_REPORTED) {
+            let Some(scheduled) = state.job(job).and_then(|it| it.starved()) else { continue };
             let cause = format!("the one due at {scheduled} found no free worker or slot in time");
             health.dropped.insert(job.to_string(), cause);
         }

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use super::run::{
     AttemptHistory, Cause, Destination, Ending, FencingToken, KEPT_CHECKS, Part, Phase, Run, RunId,
 };
-use super::{Change, GraphRef, JobRecord, JobRuns, State};
+use super::{Change, DroppedRun, GraphRef, JobRecord, JobRuns, State};
 use crate::finished_spans::Span;
 use crate::run_result::RunResult;
 use crate::tasks::TaskChange;
@@ -24,10 +24,7 @@ impl State {
             Change::Remove(job) => self.remove(&job),
             Change::Pause(job) => self.with_job(&job, |job| job.paused = true),
             Change::Resume(job) => self.with_job(&job, |job| job.paused = false),
-            Change::Drop(job, dropped) => self.with_job(&job, |job| {
-                job.decided = job.decided.max(dropped.at);
-                job.dropped = Some(dropped);
-            }),
+            Change::Drop(job, dropped) => self.drop_runs(&job, dropped),
             Change::Create { run, job, scheduled, cause, open, part, after } => {
                 let after = self.count_instant(&job, scheduled, cause, part.as_ref(), after);
                 self.add(run, Run { open, part, after, ..Run::new(job, scheduled, cause) });
@@ -170,8 +167,22 @@ impl State {
         self.store_job(job, &record);
     }
 
+    fn drop_runs(&mut self, job: &str, dropped: DroppedRun) {
+        let Some(mut record) = self.job(job) else { return };
+        let starved = dropped.starved.or(record.starved());
+
+        record.decided = record.decided.max(dropped.at);
+        record.dropped = Some(DroppedRun { starved, ..dropped });
+        self.store_job(job, &record);
+    }
+
     fn store_job(&mut self, job: &str, record: &JobRecord) {
         self.jobs.insert(job, &record.pack());
+        if record.starved().is_some() {
+            self.starved.insert(job.into());
+        } else {
+            self.starved.remove(job);
+        }
         if record.absent_hours.is_some() {
             self.absent.insert(job.into());
         } else {
@@ -182,6 +193,7 @@ impl State {
     fn remove(&mut self, job: &str) {
         self.jobs.remove(job);
         self.absent.remove(job);
+        self.starved.remove(job);
         let runs = self.job_runs.remove(job);
         for run in runs.iter().flat_map(|runs| runs.all()) {
             self.runs.remove(&run);

@@ -13,7 +13,7 @@ pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Timestam
 }
 
 /// Serializes an `Option<Timestamp>` as text or null.
-pub(super) mod optional {
+pub(crate) mod optional {
     use jiff::Timestamp;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

@@ -40,6 +40,8 @@ pub struct State {
     jobs: PackedMap,
     /// The jobs whose records have [`JobRecord::absent_hours`].
     absent: BTreeSet<JobName>,
+    /// The jobs whose records have [`DroppedRun::starved`].
+    starved: BTreeSet<JobName>,
     /// The active and ended runs of each job that has any.
     job_runs: FastMap<JobName, Arc<JobRuns>>,
     runs: BTreeMap<RunId, Arc<Run>>,
@@ -62,6 +64,7 @@ impl Default for State {
         Self {
             jobs: PackedMap::default(),
             absent: BTreeSet::new(),
+            starved: BTreeSet::new(),
             job_runs: FastMap::default(),
             runs: BTreeMap::new(),
             last_run: RunId(0),
@@ -104,6 +107,11 @@ impl State {
     /// The names of the [absent](Self::is_absent) jobs.
     pub(crate) fn absent_jobs(&self) -> impl Iterator<Item = &JobName> {
         self.absent.iter()
+    }
+
+    /// The jobs that have dropped a run for lack of capacity, and have not succeeded since.
+    pub(crate) fn starved_jobs(&self) -> &BTreeSet<JobName> {
+        &self.starved
     }
 
     pub(crate) fn absent_count(&self) -> usize {
@@ -221,6 +229,7 @@ impl State {
         Self {
             jobs: self.jobs.clone(),
             absent: BTreeSet::new(),
+            starved: BTreeSet::new(),
             job_runs: FastMap::default(),
             runs: self.runs.clone(),
             last_run: self.last_run,

@@ -130,7 +130,11 @@ fn runs_that_found_no_slot_are_counted_and_reported_until_a_success() {
     assert_eq!(harness.scheduler.counts().dropped, 600);
     assert!(harness.scheduler.health().dropped.contains_key("report"));
 
+    harness.fail_over();
+    assert!(harness.scheduler.health().dropped.contains_key("report"));
+
     harness.end("report", Succeeded);
+    harness.fail_over();
     assert!(harness.scheduler.health().dropped.is_empty());
 }
 
