@@ -134,7 +134,8 @@ impl Walk<'_> {
             None => String::new(),
             Some(LateCharge::Header(name)) => format!(" and the response's {name}"),
             Some(LateCharge::JsonField(sums)) => {
-                let sums: Vec<String> = sums.iter().map(ToString::to_string).collect();
+                let mut sums: Vec<String> = sums.iter().map(ToString::to_string).collect();
+                sums.dedup();
                 format!(" and the response's {}", sums.join(" or "))
             }
         };
