@@ -145,7 +145,8 @@ impl JobRecord {
             absent_hours,
         } = *self;
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
-        let instants = [Some(since), Some(decided), dropped.map(|dropped| dropped.at), self.starved()];
+        let instants =
+            [Some(since), Some(decided), dropped.map(|dropped| dropped.at), self.starved()];
         let spans = done.0.iter().flat_map(|span| [span.after, span.until]);
         let is_exact = instants
             .into_iter()

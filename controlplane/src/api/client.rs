@@ -183,7 +183,10 @@ impl Client {
         if !status.is_success() {
             let message = format!("{} answers {status}: is it a corelane node?", self.server);
             return Err(match serde_json::from_slice(&body) {
-                Ok(rejection) => CallError::Refused(Rejection { is_final: status.is_client_error(), ..rejection }),
+                Ok(rejection) => CallError::Refused(Rejection {
+                    is_final: status.is_client_error(),
+                    ..rejection
+                }),
                 Err(_) if status == StatusCode::NOT_FOUND => CallError::NoRoute(message),
                 Err(_) => refused(message),
             });

@@ -81,7 +81,9 @@ pub(crate) use files::{Files, Saved};
 pub(crate) use identity::{Adoption, ClusterIdentity, INHERITED_IDENTITY};
 pub use join::Join;
 pub(crate) use join::{check_join, join};
-pub(crate) use leave::{forget_cluster, keep_identity, keep_jobs, newest_in_log, paired_cluster_in_log};
+pub(crate) use leave::{
+    forget_cluster, keep_identity, keep_jobs, newest_in_log, paired_cluster_in_log,
+};
 pub(crate) use light::RoleError;
 pub use light::{CallCompletion, LinkedCluster, PullCompletion, RemoteKeys, RemoteLimits};
 pub use light::{ExportRequest, InstanceList, InstanceStatus, RevokeRequest, RoleTokenRequest};

@@ -171,7 +171,8 @@ mod tests {
         assert_eq!(changes_of_rollback(2, write("new")), 1);
         assert_eq!(changes_of_rollback(0, vec![DocumentChange::delete(remote_key("west"))]), 1);
 
-        let moved = |token: &str| json!({"spec": {"addresses": ["a:1"], "token": token}}).to_string();
+        let moved =
+            |token: &str| json!({"spec": {"addresses": ["a:1"], "token": token}}).to_string();
         let changes = vec![DocumentChange::to(remote_key("west"), moved("old").into())];
         let mut plan = Plan { changes, unchanged: Vec::new(), warnings: Vec::new() };
         keep_replaced_tokens(&mut plan, &state, 1);

@@ -8,7 +8,9 @@ use atomic_file::stored_file::{self, FileError, PreparedFile};
 use documents::configuration::ConfigState;
 
 use crate::api::AdminToken;
-use crate::cluster::{ClusterIdentity, forget_cluster, keep_identity, keep_jobs, newest_in_log, paired_cluster_in_log};
+use crate::cluster::{
+    ClusterIdentity, forget_cluster, keep_identity, keep_jobs, newest_in_log, paired_cluster_in_log,
+};
 
 /// The configuration's file in the data directory.
 const FILE: &str = "configuration";
@@ -122,7 +124,9 @@ pub fn leave_cluster(directory: &Path, keep: Keep) -> Result<LeaveOutcome, Strin
             }
         }
         return match forget_cluster(directory).map_err(text)? {
-            true if was_replicated => Ok(LeaveOutcome::WithoutReplication { revision: newest.revision(), unpaired }),
+            true if was_replicated => {
+                Ok(LeaveOutcome::WithoutReplication { revision: newest.revision(), unpaired })
+            }
             true => Ok(LeaveOutcome::With(newest.revision())),
             false => Err("it belongs to no cluster".into()),
         };

@@ -190,7 +190,9 @@ fn compare_range(client: &Client, mut request: VerifyRequest) -> Result<Verified
 
     for _ in 1..ATTEMPTS {
         match client.post::<VerifiedRange>("/api/v1/cluster/verify", &request) {
-            Ok(range) if !range.is_changing && range.copies.iter().all(|copy| copy.error.is_none()) => {
+            Ok(range)
+                if !range.is_changing && range.copies.iter().all(|copy| copy.error.is_none()) =>
+            {
                 let differs = range.copies.iter().any(|copy| !copy.differing_slots.is_empty());
                 if !differs || has_differed {
                     return Ok(range);
@@ -221,7 +223,12 @@ pub(super) fn verify(options: &VerifyOptions) -> Result<Verification, CommandErr
         let first_slot = verification.compared_slots;
         let last_slot = (first_slot + slots).min(SLOTS) - 1;
         let skip = verification.failed_copies().collect();
-        let request = VerifyRequest { first_slot, last_slot, skip, copy_large_values: options.copy_large_values };
+        let request = VerifyRequest {
+            first_slot,
+            last_slot,
+            skip,
+            copy_large_values: options.copy_large_values,
+        };
 
         match compare_range(&client, request) {
             Ok(range) if range.is_changing => verification.add(range),
@@ -309,7 +316,11 @@ mod tests {
     fn a_slot_that_keeps_changing_fails_the_whole() {
         let mut verification = Verification::default();
         verification.add(range(99, &[], None));
-        verification.add(VerifiedRange { copies: Vec::new(), is_changing: true, ..range(100, &[], None) });
+        verification.add(VerifiedRange {
+            copies: Vec::new(),
+            is_changing: true,
+            ..range(100, &[], None)
+        });
 
         assert_eq!(verification.verdict(), Err(Mismatch::ChangingSlots(vec![100])));
     }

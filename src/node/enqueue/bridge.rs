@@ -84,7 +84,14 @@ impl Shard {
 
 impl Bridge {
     pub(super) fn new(jobs: JobQueries, shards: Vec<Shard>) -> Self {
-        Self { jobs, shards, unverified: Turns::new(), signature_log: SignatureLog::default(), backlogs: HashMap::new(), next_warning: Nanos(0) }
+        Self {
+            jobs,
+            shards,
+            unverified: Turns::new(),
+            signature_log: SignatureLog::default(),
+            backlogs: HashMap::new(),
+            next_warning: Nanos(0),
+        }
     }
 
     /// Serves the shards, which ring `doorbell`, until the process ends.

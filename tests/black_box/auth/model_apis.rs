@@ -197,7 +197,9 @@ fn a_member_name_may_contain_a_plus() {
     assert_eq!(client.response().status, 200);
 
     let check = json!({"limit": "tokens", "key": ["plus"], "cost": 0});
-    eventually("it is charged", LIMIT, || post(&node, "check", &check).1["remaining"] == BUDGET - 40);
+    eventually("it is charged", LIMIT, || {
+        post(&node, "check", &check).1["remaining"] == BUDGET - 40
+    });
 }
 
 #[test]

@@ -182,7 +182,9 @@ fn signed_requests_are_delivered_once_with_their_headers() {
         assert_eq!(post(&node, path, &late, BODY.as_bytes()).status, expected, "{path}");
     }
 
-    eventually("the log names the Secret", SOON, || node.output().contains("no key of Secret keys"));
+    eventually("the log names the Secret", SOON, || {
+        node.output().contains("no key of Secret keys")
+    });
 
     eventually("all are delivered", SOON, || handler.deliveries().len() == 3);
     let mut names = BTreeSet::new();

@@ -209,22 +209,21 @@ struct Replayed {
 /// Replays `bytes`, which are the contents of the log at `path`.
 fn replay(path: &Path, bytes: &[u8]) -> Result<Replayed, LogFileError> {
     let mut state = State::default();
-        let damaged = |reason: String| LogFileError::Damaged(path.to_owned(), reason);
-        let (identity, mut at) = header(bytes)
-            .ok_or_else(|| damaged("it is no log of jobs that this version can read".into()))?;
-        while let Some((content, end)) = record(bytes, at) {
-            let (json, rows) = attachments::split(content);
-            let invalid = |error: &dyn fmt::Display| damaged(format!("at byte {at}: {error}"));
-            let mut changes: Vec<Change> =
-                serde_json::from_slice(json).map_err(|it| invalid(&it))?;
-            attachments::attach(&mut changes, rows).map_err(|it| invalid(&it))?;
-            changes.into_iter().for_each(|change| state.apply(change));
-            at = end;
-        }
-        // Only the last record may be torn.
-        if (at + 1..bytes.len()).any(|later| record(bytes, later).is_some()) {
-            return Err(damaged(format!("damaged at byte {at}")));
-        }
+    let damaged = |reason: String| LogFileError::Damaged(path.to_owned(), reason);
+    let (identity, mut at) = header(bytes)
+        .ok_or_else(|| damaged("it is no log of jobs that this version can read".into()))?;
+    while let Some((content, end)) = record(bytes, at) {
+        let (json, rows) = attachments::split(content);
+        let invalid = |error: &dyn fmt::Display| damaged(format!("at byte {at}: {error}"));
+        let mut changes: Vec<Change> = serde_json::from_slice(json).map_err(|it| invalid(&it))?;
+        attachments::attach(&mut changes, rows).map_err(|it| invalid(&it))?;
+        changes.into_iter().for_each(|change| state.apply(change));
+        at = end;
+    }
+    // Only the last record may be torn.
+    if (at + 1..bytes.len()).any(|later| record(bytes, later).is_some()) {
+        return Err(damaged(format!("damaged at byte {at}")));
+    }
     Ok(Replayed { identity, state, end: at })
 }
 

@@ -133,7 +133,8 @@ impl Authority {
 
         let mut certificate = wanted.signed_by(&public_key, &issuer).map_err(text)?.der().to_vec();
         if self.chain.is_some() {
-            certificate = issuer_name::correct(&certificate, &self.certificate, issuer.key()).map_err(text)?;
+            certificate = issuer_name::correct(&certificate, &self.certificate, issuer.key())
+                .map_err(text)?;
         }
         if !dns.is_empty() {
             self.check_dns_names(&certificate).map_err(|error| error.to_string())?;

@@ -276,8 +276,13 @@ impl Member {
 
         let pairing = self.pairing().filter(|pairing| pairing.is_live());
         let is_source = pairing.as_ref().is_none_or(|pairing| pairing.role.is_source());
-        let mut comparison =
-            Comparison { member: self, id: random(), copies_large_values: request.copy_large_values, participants: Vec::new(), missing_copies: 0 };
+        let mut comparison = Comparison {
+            member: self,
+            id: random(),
+            copies_large_values: request.copy_large_values,
+            participants: Vec::new(),
+            missing_copies: 0,
+        };
         comparison.add(None, &holders, is_source);
 
         if let Some(pairing) = &pairing {

@@ -55,7 +55,11 @@ impl Submission {
         };
 
         Ok(Self {
-            ticket: Ticket::new(cx.routed.incoming.id, FilterId::of(plan), body.len() + request.head.len),
+            ticket: Ticket::new(
+                cx.routed.incoming.id,
+                FilterId::of(plan),
+                body.len() + request.head.len,
+            ),
             plan: plan.clone(),
             deadline,
             consumer: caller(&request).into(),
