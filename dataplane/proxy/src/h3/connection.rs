@@ -1,7 +1,6 @@
 //! The state of one HTTP/3 connection, and the operations that need no other state of the proxy.
 
 use std::collections::VecDeque;
-use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -13,7 +12,7 @@ use http_codec::h2::{Role, StreamId};
 use http_codec::h3::{self, Budget, ControlReader, ErrorCode};
 use quinn_proto::{ConnectionHandle, Dir};
 
-use super::path::AmplificationLimit;
+use super::path::{AmplificationLimit, ClientAddress};
 use super::stream::{Stream, quic_id};
 use super::wire_code;
 use crate::exchange::ExchangeId;
@@ -47,8 +46,7 @@ pub(super) struct Conn {
     pub(super) quic: quinn_proto::Connection,
     pub(super) stage: Stage,
     pub(super) stage_since: Nanos,
-    /// The address that the handshake validates. A client cannot move before its end.
-    pub(super) handshake_ip: IpAddr,
+    pub(super) address: ClientAddress,
     /// The client at its last validated address. `None` during the handshake.
     pub(super) peer: Option<Rc<Peer>>,
     /// `None` once the first address is validated.
@@ -151,7 +149,7 @@ impl Conn {
         Self {
             key,
             home,
-            handshake_ip: quic.remote_address().ip(),
+            address: ClientAddress::new(quic.remote_address()),
             quic,
             stage: Stage::Handshake,
             stage_since: now,

@@ -73,56 +73,47 @@ impl Conn {
         }
         false
     }
-
-    /// Whether packets come from another IP address than the one that requests are attributed to.
-    fn has_moved(&self) -> bool {
-        let ip = self.quic.remote_address().ip().to_canonical();
-        self.peer.as_ref().is_some_and(|peer| peer.ip != ip)
-    }
-}
-
-/// The outcome of sending a connection's datagrams.
-#[derive(Clone, Copy, Debug, Default)]
-struct Sent {
-    has_more: bool,
-    /// Whether the client's new address has turned out to be validated.
-    has_validated_move: bool,
 }
 
 impl Connections {
+    /// Sends the datagrams of a connection. Returns whether it has more.
     fn transmit(
         &mut self,
         driver: &mut impl Driver,
         key: ConnKey,
         now: Nanos,
         stats: &ProxyStats,
-    ) -> Sent {
-        let mut sent = Sent::default();
-        let Some(conn) = self.table.get(key) else { return sent };
-        let Some(endpoint) = &self.endpoints[conn.home.endpoint] else { return sent };
+    ) -> bool {
+        let Some(conn) = self.table.get(key) else { return false };
+        let Some(endpoint) = &self.endpoints[conn.home.endpoint] else { return false };
 
         let now = self.clock.instant(now);
-        let has_moved = conn.has_moved();
         let max_segments = if conn.amplification.is_some() { 1 } else { MAX_SEGMENTS };
 
         for _ in 0..SENDS_PER_TURN {
             if conn.amplification.as_ref().is_some_and(|limit| !limit.allows_datagram(&conn.quic)) {
-                return sent;
+                return false;
             }
-            let before = has_moved.then(|| conn.quic.stats().frame_tx);
+            let remote = conn.quic.remote_address();
+            let before = (remote != conn.address.validated).then(|| conn.quic.stats().frame_tx);
 
             self.buffer.clear();
             let Some(transmit) = conn.quic.poll_transmit(now, max_segments, &mut self.buffer)
             else {
-                return sent;
+                return false;
             };
-            endpoint.send(driver, &transmit, &self.buffer, stats);
 
-            sent.has_validated_move |= !conn.quic.is_closed()
-                && before
-                    .is_some_and(|before| proves_validation(&before, &conn.quic.stats().frame_tx));
+            if let Some(before) = before
+                && !conn.quic.is_closed()
+                && proves_validation(&before, &conn.quic.stats().frame_tx)
+            {
+                conn.address.validated = remote;
+            }
+            if conn.address.admits(&transmit) {
+                endpoint.send(driver, &transmit, &self.buffer, stats);
+            }
         }
-        Sent { has_more: true, ..sent }
+        true
     }
 
     /// Sends CONNECTION_CLOSE without waiting for the open requests.
@@ -171,14 +162,14 @@ impl HttpProxy {
             return self.remove_h3(cx, key);
         }
 
-        let sent = self.h3.transmit(cx.driver, key, now, &self.stats);
+        let has_more = self.h3.transmit(cx.driver, key, now, &self.stats);
         if !self.h3.is_open(key) {
             self.end_h3_exchanges(cx, key);
         }
         let Some(conn) = self.h3.table.get(key) else { return };
 
-        if sent.has_validated_move {
-            let ip = conn.quic.remote_address().ip().to_canonical();
+        let ip = conn.address.validated.ip().to_canonical();
+        if conn.peer.as_ref().is_some_and(|peer| peer.ip != ip) {
             let is_trusted = self.served.get().trusted().has(ip);
             conn.peer = conn.peer.take().map(|peer| peer.moved_to(ip, is_trusted));
         }
@@ -191,7 +182,7 @@ impl HttpProxy {
         let at = deadlines.into_iter().flatten().min().unwrap_or(now.after(FOREVER));
         conn.timers.deadline.set(&mut self.io.wheel, key, at.max(now));
 
-        if sent.has_more || !conn.streams.readable.is_empty() || conn.quic.is_drained() {
+        if has_more || !conn.streams.readable.is_empty() || conn.quic.is_drained() {
             self.h3.activate(key);
         }
     }

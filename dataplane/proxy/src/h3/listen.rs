@@ -148,6 +148,7 @@ impl HttpProxy {
                 let Some(conn) = self.h3.activate(key) else { return };
 
                 conn.amplification.take_if(|limit| limit.is_lifted_by(datagram));
+                conn.address.count_received(datagram.len());
                 conn.timers.last_received = self.now.mono;
                 conn.quic.handle_event(event);
             }
@@ -256,6 +257,7 @@ impl HttpProxy {
         let mut conn =
             Box::new(Conn::new(key, Home { endpoint: index, handle }, quic, self.now.mono));
         conn.amplification = amplification;
+        conn.address.count_received(received_bytes);
         self.h3.table.put(conn);
         self.h3.activate(key);
 

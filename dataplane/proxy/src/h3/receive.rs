@@ -158,7 +158,7 @@ impl HttpProxy {
             certificate: chain.as_ref().and_then(|chain| chain.first()).map(|der| &der[..]),
             needs_tcp: endpoint.needs_tcp(server_name.as_deref()),
         };
-        let ip = conn.handshake_ip.to_canonical();
+        let ip = conn.address.validated.ip().to_canonical();
         let is_trusted = self.served.get().trusted().has(ip);
         conn.peer = Some(Peer::over_quic(endpoint.listener, ip, is_trusted, handshake));
         conn.amplification = None;

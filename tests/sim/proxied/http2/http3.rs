@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use dataplane::http::h3::{self, ErrorCode};
 use driver::sim::{DatagramFaults, Read};
-use quinn_proto::VarInt;
+use quinn_proto::{Dir, VarInt};
 use shards::time::Nanos;
 use support::rng::Rng;
 
@@ -199,6 +199,54 @@ fn a_silent_address_gets_at_most_three_times_its_bytes() {
     let sent: usize = std::iter::from_fn(|| net.datagrams.next_sent()).map(|it| it.1.len()).sum();
     assert!((1..=3 * received).contains(&sent), "{sent} bytes for {received}");
     assert_eq!(clients(&scene), 0);
+}
+
+#[test]
+fn forged_addresses_get_at_most_three_times_the_bytes_of_their_connection() {
+    let (mut scene, mut client) = connected();
+    client.settle(&mut scene);
+
+    let mut received = 0;
+    for port in 0..200 {
+        client.address = SocketAddr::from(([127, 0, 0, 9], 2_000 + port));
+        client.connection.ping();
+        received += client.send(&scene);
+        scene.settle();
+    }
+
+    let mut net = scene.0.net.borrow_mut();
+    let datagrams = std::iter::from_fn(|| net.datagrams.next_sent());
+    let forged = datagrams.filter(|(path, _)| path.remote.ip() == client.address.ip());
+    let sent: usize = forged.map(|(_, datagram)| datagram.len()).sum();
+    let saved_up = 16 << 10;
+    assert!((1..=3 * received + saved_up).contains(&sent), "{sent} bytes for {received}");
+}
+
+#[test]
+fn floods_of_resets_and_of_control_frames_end_only_their_connection() {
+    let (mut scene, mut other) = connected();
+    other.settle(&mut scene);
+    let excessive_load = Some(ErrorCode::EXCESSIVE_LOAD.0.into());
+
+    let mut resetting = QuicClient::connect(&mut scene, STREAM_WINDOW);
+    for _ in 0..30 {
+        while let Some(id) = resetting.connection.streams().open(Dir::Bi) {
+            resetting.connection.send_stream(id).reset(VarInt::from_u32(0)).unwrap();
+        }
+        resetting.settle(&mut scene);
+    }
+    assert_eq!(resetting.close_code, excessive_load);
+
+    let mut chatty = QuicClient::connect(&mut scene, STREAM_WINDOW);
+    let empty_unknown_frame = b"\x21\x00";
+    chatty.write(0, &empty_unknown_frame.repeat(2_000), false);
+    chatty.settle(&mut scene);
+    assert_eq!(chatty.close_code, excessive_load);
+
+    let (backend, _) = get(&mut scene, &mut other, 0);
+    scene.write(backend, OK);
+    other.settle(&mut scene);
+    expect_hello(&other, 0);
 }
 
 #[test]
