@@ -226,6 +226,9 @@ impl Converter<'_> {
             ("order", [name, "last"], _) => {
                 options.order.push(((*name).into(), true, String::new()))
             }
+            ("protocols", names, _) if names.contains(&"h3") => {
+                flags.insert(("--http3", String::new()));
+            }
             ("servers", ..) => {
                 options.servers.push(option.clone());
                 let others =
