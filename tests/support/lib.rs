@@ -14,6 +14,7 @@ pub mod collections;
 pub mod commands;
 pub mod control_api;
 pub mod conversation;
+pub mod curl;
 pub mod daemon;
 pub mod dns_server;
 pub mod format;

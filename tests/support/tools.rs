@@ -43,6 +43,11 @@ pub fn node_modules() -> PathBuf {
     installed(cache().join("clients/node_modules"))
 }
 
+/// Returns the path of a curl that has HTTP/3.
+pub fn http3_curl() -> PathBuf {
+    installed(cache().join("curl/curl"))
+}
+
 /// Returns the path of oauth2-proxy.
 pub fn oauth2_proxy() -> PathBuf {
     installed(cache().join("oauth2-proxy/bin/oauth2-proxy"))

@@ -4,6 +4,7 @@ use std::process::Command;
 use std::sync::{Mutex, mpsc};
 
 use serde_json::json;
+use support::curl::{MULTIPLEXED, with_http3};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, errors, reload};
 use support::http_server::Upstream;
@@ -12,8 +13,8 @@ use support::peer::free_address;
 use support::{Options, eventually, http, tools};
 
 use super::{
-    Issuer, LIMIT, Mock, await_log, bearer, consumer, http2, policy, response, route, routes, send,
-    start,
+    Issuer, LIMIT, Mock, await_log, bearer, consumer, curl_output, policy, response, route, routes,
+    send, start,
 };
 
 /// Starts a forward authentication service that decides by the request's cookie.
@@ -39,10 +40,10 @@ fn forward(url: &str, more: &str) -> String {
 
 fn the_service_decides(driver: &str) {
     let (dir, backend, service) = (Folder::new(), Mock::echo(), service());
-    let limit = "limits: [{name: a, rate: 2, period: 1000h, key: ['header:X-User'], when: {'header:X-User': alice}}]";
+    let limit = "limits: [{name: a, rate: 3, period: 1000h, key: ['header:X-User'], when: {'header:X-User': alice}}]";
     let documents =
         route(&backend) + &forward(&service.url(), "") + &policy("RateLimitPolicy", limit);
-    let node = start(&dir, Options::driver(driver), &documents);
+    let node = start(&dir, with_http3(Options::driver(driver)), &documents);
     let forged = "X-User: root\r\nX_User: root\r\nX-Forwarded-Uri: /root\r\nX-Original-URL: /root";
     let head = send(
         node.http[0],
@@ -68,7 +69,12 @@ fn the_service_decides(driver: &str) {
         assert_eq!(http::header(&asked, name), Some(value), "{asked}");
     }
     assert!(!send(node.http[0], "GET /", &["Cookie: nameless", forged]).text().contains("User"));
-    assert!(http2(&node, &["cookie: alice"]).contains("X-Consumer: alice"));
+    for version in MULTIPLEXED {
+        let output = |headers: &[&str]| curl_output(&node, version, headers);
+        assert!(output(&["cookie: alice"]).contains("X-Consumer: alice"));
+        assert!(output(&[]).contains("location: /login"));
+        assert!(output(&["content-type: application/grpc"]).contains("grpc-status: 16"));
+    }
     assert_eq!(consumer(&node, &["Cookie: alice", forged]), "429");
 
     let login = send(node.http[0], "GET /", &[]);
@@ -82,10 +88,8 @@ fn the_service_decides(driver: &str) {
         (banned.status, banned.field("content-type"), &*banned.text()),
         (403, Some("text/html"), "<p>no</p>")
     );
-    assert!(http2(&node, &[]).contains("location: /login"));
-    assert!(http2(&node, &["content-type: application/grpc"]).contains("grpc-status: 16"));
     assert_eq!(consumer(&node, &["Cookie: crash"]), "403");
-    assert_eq!(backend.heads().len(), 3);
+    assert_eq!(backend.heads().len(), 4);
     assert!(await_log(&dir, "auth_unavailable").contains("auth_denied"));
 
     assert_eq!(send(node.http[0], "OPTIONS *", &[]).status, 302);

@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use support::curl::{self, Version};
 use support::http_client::{HttpClient, Response};
 use support::http_node::{Folder, configured};
 use support::{Node, Options, eventually, http, root, tcp_server, tools};
@@ -206,9 +207,9 @@ fn await_log(dir: &Folder, text: &str) -> String {
     read()
 }
 
-/// The frames that nghttp prints for a request in HTTP/2.
-fn http2(node: &Node, headers: &[&str]) -> String {
-    let mut command = Command::new("nghttp");
-    command.arg("-v").args(headers.iter().flat_map(|header| ["-H", header]));
-    tools::must(command.arg(format!("http://{}/", node.http[0])), LIMIT)
+/// The head and the body that curl gets for a request.
+fn curl_output(node: &Node, version: Version, headers: &[&str]) -> String {
+    let mut command = curl::request(node, version, "/");
+    command.arg("-sSi").args(headers.iter().flat_map(|header| ["-H", header]));
+    tools::must(&mut command, LIMIT)
 }

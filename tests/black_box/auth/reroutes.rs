@@ -6,6 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 use support::commands::must;
+use support::curl::{self, MULTIPLEXED, with_http3};
 use support::http_client::HttpClient;
 use support::http_node::Folder;
 use support::http_server::Upstream;
@@ -341,7 +342,7 @@ fn a_request_keeps_its_listener_host_and_namespace() {
 }
 
 #[test]
-fn an_http2_request_takes_its_body_along() {
+fn a_multiplexed_request_takes_its_body_along() {
     let (dir, app) = (Folder::new(), Upstream::start());
     let errors = "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [502], rule: app, status: Target, keepMethod: true}]}}";
     let down = format!("backendRefs: [{{url: 'unix:{}'}}]", dir.path("missing").display());
@@ -350,12 +351,16 @@ fn an_http2_request_takes_its_body_along() {
         format!("{{name: down, filters: [{NAMED}, {errors}], {down}}}"),
         format!("{{name: app, filters: [{NAMED}], backendRefs: [{{url: 'http://{}'}}]}}", app.addr),
     ];
-    let node = start(&dir, Options::default(), &routes(&rules.join(", ")));
-    for len in [1, 50_000] {
-        let (body, mut command) = ("0123456789".repeat(5_000), Command::new("nghttp"));
-        command.arg("-d").arg(dir.write("body", &body[..len]));
-        let echo = tools::must(command.arg(format!("http://{}/echo", node.http[0])), LIMIT);
-        assert!(echo == body[..len], "{len} bytes came back as {}", echo.len());
+    let node = start(&dir, with_http3(Options::default()), &routes(&rules.join(", ")));
+
+    let body = "0123456789".repeat(5_000);
+    for version in MULTIPLEXED {
+        for len in [1, 50_000] {
+            let file = format!("@{}", dir.write("body", &body[..len]).display());
+            let mut curl = curl::request(&node, version, "/echo");
+            let echo = tools::must(curl.args(["-sS", "--data-binary", &file]), LIMIT);
+            assert!(echo == body[..len], "{version:?}: {len} bytes came back as {}", echo.len());
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use serde_json::{Value, json};
 use support::commands::must;
+use support::curl::{MULTIPLEXED, with_http3};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, reload};
 use support::http_server::Upstream;
@@ -12,8 +13,8 @@ use support::upgrade::Installation;
 use support::{Options, eventually, http, root, tools};
 
 use super::{
-    Issuer, LIMIT, Mock, await_log, bearer, consumer, document, http2, policy, route, routes, send,
-    start,
+    Issuer, LIMIT, Mock, await_log, bearer, consumer, curl_output, document, policy, route, routes,
+    send, start,
 };
 
 fn tokens<'a>(issuer: &'a Issuer, group: &str) -> impl Iterator<Item = (&'a String, &'a Value)> {
@@ -23,7 +24,7 @@ fn tokens<'a>(issuer: &'a Issuer, group: &str) -> impl Iterator<Item = (&'a Stri
 fn tokens_of_pyjwt_pass_and_bad_ones_do_not(driver: &str) {
     let (dir, backend, issuer) = (Folder::new(), Mock::echo(), Issuer::start(&json!({})));
     let documents = route(&backend) + &policy("AuthPolicy", &issuer.method());
-    let node = start(&dir, Options::driver(driver), &documents);
+    let node = start(&dir, with_http3(Options::driver(driver)), &documents);
     // The second round finds the tokens in the caches.
     for _ in 0..2 {
         for (name, token) in tokens(&issuer, "valid") {
@@ -45,9 +46,12 @@ fn tokens_of_pyjwt_pass_and_bad_ones_do_not(driver: &str) {
     assert_eq!(backend.heads().len(), 2 * tokens(&issuer, "valid").count());
     assert_eq!(issuer.fetches(), 1);
 
-    assert!(http2(&node, &[&good]).contains("X-Consumer: alice"));
-    assert!(http2(&node, &[]).contains(":status: 401"));
-    assert!(http2(&node, &["content-type: application/grpc"]).contains("grpc-status: 16"));
+    for version in MULTIPLEXED {
+        let output = |headers: &[&str]| curl_output(&node, version, headers);
+        assert!(output(&[&good]).contains("X-Consumer: alice"));
+        assert_eq!(output(&[]).split(' ').nth(1), Some("401"));
+        assert!(output(&["content-type: application/grpc"]).contains("grpc-status: 16"));
+    }
     let log = await_log(&dir, "\"grpc_status\":16");
     assert!(
         log.contains("\"consumer\":\"alice\"") && log.contains("\"denied_by\":\"default/api\"")

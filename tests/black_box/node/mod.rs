@@ -11,7 +11,7 @@ pub(crate) mod logging;
 pub(crate) mod manual;
 mod many_shards;
 pub(crate) mod metrics_page;
-mod monitoring;
+pub(crate) mod monitoring;
 mod oldest_kernel;
 mod problems;
 pub(crate) mod released;

@@ -143,7 +143,7 @@ fn each_limit_counts_requests_commands_and_checks_once() {
 }
 
 /// Runs `corelane tap` with these flags, and repeats `traffic` until it has printed one event.
-fn tap(node: &Node, flags: &str, mut traffic: impl FnMut()) -> Value {
+pub(crate) fn tap(node: &Node, flags: &str, mut traffic: impl FnMut()) -> Value {
     let args = format!("tap --count 1 --duration 60s -o json {flags}");
     let admin = node.admin;
     std::thread::scope(|scope| {

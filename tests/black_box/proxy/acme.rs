@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use support::commands::{apply, apply_soon, must};
+use support::curl::free_https_address;
 use support::http_client::{HttpClient, Response};
 use support::http_node::{Folder, configured, counter, reload};
 use support::http_server::Upstream;
@@ -45,7 +46,7 @@ fn proxied(options: Options, names: &[&str], upstream: &Upstream) -> Options {
 
 /// Whether a client that trusts only `ca` gets a response from the backend of `name`.
 fn is_served(ca: &Pebble, https: SocketAddr, name: &str, version: &str) -> bool {
-    let mut curl = Command::new("curl");
+    let mut curl = Command::new(tools::http3_curl());
     curl.args(["-sf", "--noproxy", "*", version, "--cacert"]).arg(ca.root());
     curl.args(["--connect-to", &format!("::{https}"), &format!("https://{name}/bytes/7")]);
     tools::run(&mut curl, LIMIT).stdout.len() == 7
@@ -76,8 +77,8 @@ fn http_challenges_come_before_policies(driver: &str) {
         |names: &[&str]| dir.write("a.yaml", &format!("{}---\n{policy}", route(names, &upstream)));
     let file = write(&["a.test", "blocked.test", "intranet", "app.localhost", "*.b.test"]);
     // The CA cannot reach this port, so only HTTP-01 can succeed.
-    let https = free_address();
-    let options = configured(Options::driver(driver), &file).arg("--access-log");
+    let https = free_https_address();
+    let options = configured(Options::driver(driver), &file).arg("--http3").arg("--access-log");
     let log = dir.path("access.log");
     let node = Node::start_with(ca.options(options.arg(log.display().to_string()), ca.http, https));
     wait_for(&ca, https, "a.test");
@@ -98,6 +99,9 @@ fn http_challenges_come_before_policies(driver: &str) {
     write(&["a.test", "c.test"]);
     assert!(reload(&node));
     wait_for(&ca, https, "c.test");
+    eventually("HTTP/3 has the new certificate", LIMIT, || {
+        is_served(&ca, https, "c.test", "--http3-only")
+    });
     assert_eq!(ca.issued(), 2);
 }
 

@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 use std::process::{Command, Stdio};
 
+use support::curl::{VERSIONS, Version, with_http3};
 use support::http_client::{HttpClient, content, difference};
 use support::http_node::{Folder, configured, counter, flags, manifests};
 use support::http_server::{Line, ScriptRequest, Upstream};
@@ -58,26 +59,17 @@ fn backend(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
 
 fn start(options: Options) -> (Upstream, Node) {
     let server = Upstream::with(([127, 0, 0, 1], 0).into(), backend);
-    let node = Node::start_with(flags(options.arg("--compress"), &[server.addr]));
+    let node = Node::start_with(flags(with_http3(options).arg("--compress"), &[server.addr]));
     (server, node)
 }
 
-fn curl(node: &Node, version: &str, encoding: &str, path: &str) -> Command {
-    let mut curl = Command::new("curl");
-    curl.args([
-        "-fsSN",
-        "--max-time",
-        "60",
-        "--compressed",
-        "-w%{stderr}%{size_download}",
-        version,
-    ]);
-    curl.arg(format!("-HAccept-Encoding: {encoding}"))
-        .arg(format!("http://{}{path}", node.http[0]));
+fn curl(node: &Node, version: Version, encoding: &str, path: &str) -> Command {
+    let mut curl = support::curl::request(node, version, path);
+    curl.args(["-fsSN", "--max-time", "60", "--compressed", "-w%{stderr}%{size_download}"]);
+    curl.arg(format!("-HAccept-Encoding: {encoding}"));
     curl
 }
 
-const VERSIONS: [&str; 2] = ["--http1.1", "--http2-prior-knowledge"];
 const ENCODINGS: [&str; 3] = ["gzip", "br", "zstd"];
 
 fn bodies_of_all_framings_are_compressed(driver: &str) {
@@ -89,12 +81,12 @@ fn bodies_of_all_framings_are_compressed(driver: &str) {
             let path = format!("/{framing}/{len}");
             let output = tools::run(&mut curl(&node, version, encoding, &path), LIMIT);
             let sent = String::from_utf8_lossy(&output.stderr);
-            let case = format!("{version} {encoding} {path}: {sent}");
+            let case = format!("{version:?} {encoding} {path}: {sent}");
             assert_eq!(difference(&json(len), &output.stdout), None, "{case}");
             assert!(sent.parse().is_ok_and(|sent: usize| sent < len / 2), "{case}");
         }
         let cut = tools::run(&mut curl(&node, version, encoding, "/cut/100000"), LIMIT);
-        assert!(!cut.status.success(), "{version} {encoding}");
+        assert!(!cut.status.success(), "{version:?} {encoding}");
     }
     let chunked = request(&node, "GET", "/chunked/9000", "Accept-Encoding: br\nTE: trailers\n");
     assert!(chunked.trailers.contains("X-Sum: 42"), "{}", chunked.trailers);
@@ -109,9 +101,9 @@ fn events_arrive_before_their_stream_ends() {
         let mut event = [0; 9];
         let read = child.stdout.take().expect("a pipe").read_exact(&mut event);
         child.kill().and_then(|()| child.wait()).expect("kill");
-        assert!(read.is_ok() && event == *b"data: 1\n\n", "{version} {encoding}");
+        assert!(read.is_ok() && event == *b"data: 1\n\n", "{version:?} {encoding}");
     }
-    assert_eq!(counter(&node, "corelane_http_compressed_responses_total", &[]), 6);
+    assert_eq!(counter(&node, "corelane_http_compressed_responses_total", &[]), 9);
 }
 
 #[test]
@@ -158,7 +150,7 @@ fn static_files_are_compressed() {
     let node = Node::start_with(Options::default().arg("--compress").arg("--proxy").arg(url));
     for version in VERSIONS {
         let output = tools::run(&mut curl(&node, version, "gzip", "/a.json"), LIMIT);
-        assert_eq!(difference(&expected, &output.stdout), None, "{version}");
+        assert_eq!(difference(&expected, &output.stdout), None, "{version:?}");
     }
     assert_eq!(counter(&node, "corelane_http_compressed_responses_total", &[]), 2);
 }

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use support::commands::apply_soon;
+use support::curl::{self, VERSIONS, with_http3};
 use support::http_client::{HttpClient, Response};
 use support::http_node::{Folder, configured, manifests, reload};
 use support::http_server::Upstream;
@@ -127,7 +128,7 @@ fn redacted_parameters_reach_the_backend_but_not_the_log() {
 }
 
 #[test]
-fn error_pages_come_from_files_over_both_versions() {
+fn error_pages_come_from_files_over_all_versions() {
     let (dir, server) = (Folder::new(), Upstream::start());
     let page = dir.write("404.html", &"lost ".repeat(40_000));
     let rule = format!(
@@ -136,13 +137,12 @@ fn error_pages_come_from_files_over_both_versions() {
         page.display()
     );
     let file = dir.write("a.yaml", &manifests(&[server.addr], &rule, ""));
-    let node = Node::start_with(configured(Options::default(), &file));
-    for version in ["--http1.1", "--http2-prior-knowledge"] {
+    let node = Node::start_with(configured(with_http3(Options::default()), &file));
+    for version in VERSIONS {
         for (status, expected) in [(404, "200000 text/html; charset=utf-8"), (500, "0 ")] {
-            let url = format!("http://{}/status/{status}", node.http[0]);
             let format = "-w%{http_code} %{size_download} %{content_type}";
-            let mut curl = Command::new("curl");
-            let seen = tools::must(curl.args(["-sS", "-o/dev/null", format, version, &url]), LIMIT);
+            let mut curl = curl::request(&node, version, &format!("/status/{status}"));
+            let seen = tools::must(curl.args(["-sS", "-o/dev/null", format]), LIMIT);
             assert_eq!(seen, format!("{status} {expected}"));
         }
     }

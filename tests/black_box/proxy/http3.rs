@@ -1,41 +1,43 @@
 //! HTTP/3 with real clients. The simulator tests frames, timers, faults and errors.
 
+use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, UdpSocket};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use support::certificates::Authority;
-use support::http_node::{Folder, counter, flags};
+use support::curl::{self, Version, free_https_address, https_address, with_http3, with_https};
+use support::http_client::{content, difference};
+use support::http_node::{Folder, configured, counter, flags, manifests, reload};
 use support::http_server::Upstream;
 use support::node::binary;
 use support::upgrade::Installation;
 use support::{Node, Options, eventually, http_peers, root, tools};
 
+use super::convert_original::convert;
 use super::tls::{path, port};
+use crate::node::monitoring::tap;
 
 const LIMIT: Duration = Duration::from_secs(120);
+const HTTP3_SETTINGS: &str = "apiVersion: corelane.dev/v1\nkind: ProxySettings\n\
+                              metadata: {name: default}\nspec: {http3: true}\n";
 
-/// An address whose port is free for both TCP and UDP.
-fn free_address() -> SocketAddr {
-    loop {
-        let address = support::peer::free_address();
-        if UdpSocket::bind(address).is_ok() {
-            return address;
-        }
-    }
+/// Four shards, and an HTTPS listener with a certificate of `authority`.
+fn https_options(driver: &str, authority: &Authority) -> Options {
+    let options = Options::driver(driver)
+        .arg(format!("--https={}", free_https_address()))
+        .arg("--resp-tls=off")
+        .arg("--shards")
+        .arg("4");
+
+    authority.issue("node", "localhost").flags().into_iter().fold(options, Options::arg)
 }
 
 fn options(driver: &str, authority: &Authority, backend: SocketAddr) -> Options {
-    let options = Options::driver(driver)
-        .arg(format!("--https={}", free_address()))
-        .arg("--http3")
-        .arg("--shards")
-        .arg("4");
-    let options =
-        authority.issue("node", "localhost").flags().into_iter().fold(options, Options::arg);
-
-    flags(options, &[backend])
+    flags(https_options(driver, authority).arg("--http3"), &[backend])
 }
 
 fn aioquic(node: &Node, authority: &Authority) -> Command {
@@ -71,6 +73,132 @@ fn aioquic_and_ngtcp2_are_served(driver: &str) {
 on_each_driver!(aioquic_and_ngtcp2_are_served);
 
 #[test]
+fn requests_of_curl_are_logged_counted_and_tapped() {
+    let dir = Folder::new();
+    let server = Upstream::start();
+    let log = dir.path("access.log");
+    let options = with_http3(Options::default()).arg("--access-log").arg(path(&log));
+    let node = Node::start_with(flags(options, &[server.addr]));
+
+    let mut over_tcp = Command::new("curl");
+    over_tcp.args(["-sSkI", "--noproxy", "*"]).arg(format!("https://{}/", https_address(&node)));
+    let announcement = format!("alt-svc: h3=\":{}\"; ma=86400", https_address(&node).port());
+    let head = tools::must(&mut over_tcp, LIMIT);
+    assert!(head.contains(&announcement), "{head}");
+
+    let get = || {
+        let mut curl = curl::request(&node, Version::Http3, "/status/418");
+        let head = tools::must(curl.arg("-sSi"), LIMIT);
+        assert!(head.starts_with("HTTP/3 418") && !head.contains("alt-svc"), "{head}");
+    };
+    get();
+    assert_eq!(requests(&node), 1);
+    eventually("the request is logged", LIMIT, || {
+        std::fs::read_to_string(&log).is_ok_and(|text| text.contains(r#""version":"3""#))
+    });
+
+    let event = tap(&node, "--status 4xx", get);
+    assert!(event["target"].as_str().is_some_and(|it| it.ends_with("/status/418")), "{event}");
+}
+
+#[test]
+fn a_client_certificate_is_required_and_names_the_client() {
+    let authority = Authority::new();
+    let server = Upstream::start();
+    let rule = "    filters: [{type: HeaderTemplate, headerTemplate: \
+                {response: [{name: X-Client, value: '${client.identity}'}]}}]\n";
+    let file = authority.dir.write("a.yaml", &manifests(&[server.addr], rule, HTTP3_SETTINGS));
+    let options = https_options("epoll", &authority).arg("--tls-client-ca");
+    let node = Node::start_with(configured(options.arg(path(&authority.file())), &file));
+
+    let get = |issuer: &Authority| {
+        let client = issuer.issue("client", "client.test");
+        let mut curl = curl::request(&node, Version::Http3, "/bytes/1");
+        curl.args(["-si", "--cert", &path(&client.certificate), "--key", &path(&client.key)]);
+        String::from_utf8_lossy(&tools::run(&mut curl, LIMIT).stdout).into_owned()
+    };
+    assert!(get(&authority).contains("x-client: client.test"));
+    assert_eq!(get(&Authority::new()), "");
+    assert_eq!(server.requests(), 1);
+}
+
+/// Relays the datagrams of one client. It loses every 20th, and those above the smallest MTU.
+struct LossyPath {
+    address: SocketAddr,
+    is_closed: Arc<AtomicBool>,
+}
+
+impl LossyPath {
+    const MAX_DATAGRAM_BYTES: usize = 1_200;
+
+    fn to(server: SocketAddr) -> Self {
+        let socket = UdpSocket::bind("127.0.0.1:0").expect("bind");
+        socket.set_read_timeout(Some(Duration::from_millis(100))).expect("a timeout");
+        let path = Self { address: socket.local_addr().expect("bound"), is_closed: Arc::default() };
+
+        let is_closed = path.is_closed.clone();
+        std::thread::spawn(move || {
+            let mut buffer = [0; 2 * Self::MAX_DATAGRAM_BYTES];
+            let mut client = server;
+            let mut count = 0_u64;
+
+            while !is_closed.load(Ordering::Relaxed) {
+                let Ok((len, source)) = socket.recv_from(&mut buffer) else { continue };
+                if source != server {
+                    client = source;
+                }
+
+                count += 1;
+                if len <= Self::MAX_DATAGRAM_BYTES && !count.is_multiple_of(20) {
+                    let destination = if source == server { client } else { server };
+                    let _ = socket.send_to(&buffer[..len], destination);
+                }
+            }
+        });
+        path
+    }
+}
+
+impl Drop for LossyPath {
+    fn drop(&mut self) {
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn a_body_crosses_a_path_with_loss_and_a_small_mtu() {
+    let dir = Folder::new();
+    let server = Upstream::start();
+    let node = Node::start_with(flags(with_http3(Options::default()), &[server.addr]));
+    let lossy = LossyPath::to(https_address(&node));
+
+    let body = content("upload", 300_000);
+    std::fs::write(dir.path("body"), &body).expect("write");
+    let mut ngtcp2 = Command::new("gtlsclient");
+    ngtcp2.args(["--quiet", "--exit-on-all-streams-close", "--download", &path(&dir.0)]);
+    ngtcp2.args(["--http-method=POST", "--data", &path(&dir.path("body"))]);
+    ngtcp2.args(["127.0.0.1", &lossy.address.port().to_string(), "https://localhost/echo"]);
+    tools::must(&mut ngtcp2, LIMIT);
+
+    assert_eq!(difference(&body, &std::fs::read(dir.path("echo")).expect("the echo")), None);
+}
+
+#[test]
+fn a_taken_udp_port_is_an_error_only_with_http3() {
+    let node = Node::start_with(with_https(Options::default()));
+    let address = https_address(&node);
+    let _taken = UdpSocket::bind(address).expect("HTTP/3 is off by default");
+    let mut options = with_http3(Options::default());
+    options.args[0] = format!("--https={address}");
+    drop(node);
+
+    // The first node's TCP socket may outlive it for a moment.
+    eventually("the start fails for the UDP port", LIMIT, || {
+        Node::try_start(options.clone()).is_err_and(|it| it.contains("the UDP port is in use"))
+    });
+}
+
+#[test]
 fn the_load_generator_gets_all_responses() {
     let authority = Authority::new();
     let server = Upstream::start();
@@ -101,20 +229,130 @@ impl Drop for Successor {
     }
 }
 
+/// Eight connections of aioquic, each in the middle of an upload.
+struct Uploads(Child);
+
+impl Uploads {
+    fn begin(node: &Node, authority: &Authority) -> Self {
+        let mut command = aioquic(node, authority);
+        command.arg("uploads").stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut uploads = Self(command.spawn().expect("Python"));
+
+        let mut line = String::new();
+        let output = uploads.0.stdout.as_mut().expect("a pipe");
+        BufReader::new(output).read_line(&mut line).expect("read");
+        assert_eq!(line, "paused\n");
+        uploads
+    }
+
+    /// Moves the clients to other addresses, from which they must complete their requests.
+    fn finish(mut self) {
+        self.0.stdin.take().expect("a pipe").write_all(b"\n").expect("write");
+        assert!(self.0.wait().expect("wait").success());
+    }
+}
+
+impl Drop for Uploads {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn moving_clients_survive_reloads(driver: &str) {
+    let authority = Authority::new();
+    let server = Upstream::start();
+    let write = |more: &str| authority.dir.write("a.yaml", &manifests(&[server.addr], "", more));
+    let node = Node::start_with(configured(https_options(driver, &authority), &write("")));
+
+    write(HTTP3_SETTINGS);
+    assert!(reload(&node));
+    let uploads = Uploads::begin(&node, &authority);
+    write(&HTTP3_SETTINGS.replace("true", "true, serverTiming: true"));
+    assert!(reload(&node));
+    uploads.finish();
+
+    let uploads = Uploads::begin(&node, &authority);
+    write("");
+    assert!(reload(&node));
+    uploads.finish();
+
+    eventually("the UDP port is free", LIMIT, || UdpSocket::bind(https_address(&node)).is_ok());
+    assert_eq!(requests(&node), 16);
+    server.expect_no_complaints();
+}
+
+on_each_driver!(moving_clients_survive_reloads);
+
 #[test]
-fn uploads_survive_two_upgrades() {
+fn moving_clients_survive_two_upgrades_that_keep_the_number_of_shards() {
     let authority = Authority::new();
     let server = Upstream::start();
     let installation = Installation::new();
     let node = Node::start_with(installation.options(options("epoll", &authority, server.addr)));
     let _successor = Successor(node.admin);
+    let upgrade = || {
+        let mut command = Command::new(installation.program());
+        command.args(["upgrade", "--server", &node.admin.to_string()]);
+        command
+    };
 
-    let mut client = aioquic(&node, &authority);
-    client.arg(installation.program()).args(["upgrade", "--server", &node.admin.to_string()]);
-    tools::must(&mut client, LIMIT);
+    let command_line = std::fs::read_to_string(format!("/proc/{}/cmdline", node.pid())).unwrap();
+    let two_shards = command_line.replace("--shards\x004", "--shards\x002");
+    let mut refused = Command::new(installation.program());
+    refused.args(["upgrade", "--pid", &node.pid().to_string(), "--"]);
+    let output = tools::run(refused.args(two_shards.split_terminator('\0').skip(1)), LIMIT);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && errors.contains("number of shards from 4"), "{errors}");
+
+    for _ in 0..2 {
+        let uploads = Uploads::begin(&node, &authority);
+        tools::must(&mut upgrade(), LIMIT);
+        uploads.finish();
+    }
+    Uploads::begin(&node, &authority).finish();
 
     assert_eq!(requests(&node), 8, "the third process has served the last uploads");
     server.expect_no_complaints();
+}
+
+#[test]
+fn convert_keeps_http3() {
+    let dir = Folder::new();
+    let nginx = "events {} http { server { listen 8080; listen 8443 quic; return 204; } }";
+    let caddy = "{\nservers {\nprotocols h1 h2 h3\n}\n}\n:8080 {\nrespond 204\n}\n";
+
+    for (server, text, has_flag) in [
+        ("nginx", nginx, true),
+        ("nginx", &nginx.replace("listen 8443 quic;", ""), false),
+        ("caddy", caddy, true),
+        ("caddy", &caddy.replace(" h3", ""), false),
+    ] {
+        let output = convert(server, &dir.write("main", text));
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(
+            String::from_utf8_lossy(&output.stdout).contains(" --http3"),
+            has_flag,
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn the_chart_opens_udp_on_https_ports() {
+    let dir = Folder::new();
+
+    for is_enabled in [false, true] {
+        let mut helm = Command::new(tools::kubernetes("helm"));
+        helm.env("HOME", &dir.0).args(["template", "corelane", "-s", "templates/gateway.yaml"]);
+        helm.arg(format!("--set=gateway.enabled=true,gateway.http3={is_enabled}"));
+        let objects = tools::must(helm.arg(root().join("packaging/helm/corelane")), LIMIT);
+
+        for part in ["- --http3", r#"{"name":"https-udp","port":443,"protocol":"UDP"}"#] {
+            assert_eq!(objects.contains(part), is_enabled, "{part}\n{objects}");
+        }
+        assert!(!objects.contains("http-udp"), "{objects}");
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use support::commands::{apply, must, refused};
 use support::control_api::ControlApi;
+use support::curl::{self, MULTIPLEXED, with_http3};
 use support::hanging_sync::HangingSync;
 use support::http_client::{HttpClient, Response};
 use support::http_node::{Folder, configured, counter};
@@ -98,7 +99,7 @@ fn the_examples_of_the_guide_work_with_four_key_shards() {
     ];
     let dir = Folder::new();
     let file = dir.write("routes.yaml", &guide_routes(&backends));
-    let node = Node::start_with(configured(four_key_shards(), &file));
+    let node = Node::start_with(configured(with_http3(four_key_shards()), &file));
     let mut redis = node.client();
     redis.call("ACL SETUSER gateway on ~* +@all -@dangerous");
 
@@ -139,9 +140,11 @@ fn the_examples_of_the_guide_work_with_four_key_shards() {
     assert_eq!(get(&node, "/", &ticket).status, 200);
     assert_eq!(get(&node, "/", "Host: 4.test\r\nCookie: ticket=1.ab").text(), "your place: 1");
 
-    let mut curl = Command::new("curl");
-    curl.args(["-s", "--http2-prior-knowledge", "-H", "Host: 0.test", "-d", "body"]);
-    assert_eq!(tools::must(curl.arg(format!("http://{}/", node.http[0])), SOON), "premium / shop");
+    for version in MULTIPLEXED {
+        let mut curl = curl::request(&node, version, "/");
+        curl.args(["-s", "-H", "Host: 0.test", "-d", "body"]);
+        assert_eq!(tools::must(&mut curl, SOON), "premium / shop");
+    }
 }
 
 #[test]

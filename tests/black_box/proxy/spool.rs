@@ -1,8 +1,8 @@
-//! `--buffer` with real disks and clients of both HTTP versions.
+//! `--buffer` with real disks and clients of all HTTP versions.
 
-use std::process::Command;
 use std::time::Duration;
 
+use support::curl::{self, VERSIONS, with_http3};
 use support::http_client::{HttpClient, content};
 use support::http_node::{Folder, counter, errors, flags};
 use support::http_server::{Line, ScriptRequest, Upstream, site};
@@ -53,7 +53,7 @@ fn disk_bytes(node: &Node) -> u64 {
 fn slow_clients_hold_no_backend(driver: &str) {
     let (spool, files) = (Folder::new(), Folder::new());
     let options = Options::driver(driver).arg("--spool-dir").arg(spool.0.display().to_string());
-    let (backend, node) = start(options);
+    let (backend, node) = start(with_http3(options));
 
     let client = begin_download(&node);
     eventually("the backend is done", SOON, || backend.open() == 0 && disk_bytes(&node) > 0);
@@ -68,13 +68,13 @@ fn slow_clients_hold_no_backend(driver: &str) {
 
     let body = content("upload", 5 << 20);
     std::fs::write(files.path("body"), &body).expect("write");
-    for version in ["--http1.1", "--http2-prior-knowledge"] {
-        let mut curl = Command::new("curl");
-        curl.args(["-sSf", "--noproxy", "*", version, "-H", "Transfer-Encoding: chunked"]);
+    for version in VERSIONS {
+        let mut curl = curl::request(&node, version, "/echo");
+        curl.args(["-sSf", "-H", "Transfer-Encoding: chunked"]);
         curl.arg("--data-binary").arg(format!("@{}", files.path("body").display()));
 
-        let output = tools::run(curl.arg(format!("http://{}/echo", node.http[0])), SOON);
-        assert!(output.stdout == body, "{version}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = tools::run(&mut curl, SOON);
+        assert!(output.stdout == body, "{version:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
     eventually("the spool is empty", SOON, || {

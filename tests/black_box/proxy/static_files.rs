@@ -8,6 +8,7 @@ use std::time::UNIX_EPOCH;
 use rustix::fs::{Advice, CWD, FileType, Mode, fadvise, mknodat};
 use support::certificates::Authority;
 use support::commands::apply;
+use support::curl::free_https_address;
 use support::http_client::{HttpClient, content, difference};
 use support::http_node::{Folder, configured, errors, open_files};
 use support::http_server::Upstream;
@@ -141,22 +142,27 @@ fn missing_files_go_to_the_fallback_or_to_a_backend() {
 fn large_files_arrive_whole(driver: &str) {
     let (dir, authority, expected) = (Folder::new(), Authority::new(), content("large", 3_000_000));
     fs::write(dir.path("large"), &expected).expect("write");
-    let options = Options::driver(driver).arg("--https=127.0.0.1:0").arg("--resp-tls=127.0.0.1:0");
+    let https = format!("--https={}", free_https_address());
+    let options = Options::driver(driver).arg(https).arg("--http3").arg("--resp-tls=127.0.0.1:0");
     let flags = authority.issue("node", "localhost").flags();
     let node = serve(flags.into_iter().fold(options, Options::arg), &dir);
     let plain = format!("http://{}/large", node.http[0]);
     let secure = format!("https://localhost:{}/large", port(&node, "https"));
     let (ca, copy) = (path(&authority.file()), path(&authority.dir.path("copy")));
-    for (version, url) in
-        [("--http1.1", &plain), ("--http1.0", &plain), ("--http1.1", &secure), ("--http2", &secure)]
-    {
+    for (version, url) in [
+        ("--http1.1", &plain),
+        ("--http1.0", &plain),
+        ("--http1.1", &secure),
+        ("--http2", &secure),
+        ("--http3-only", &secure),
+    ] {
         // Without the page cache, the file threads read the pieces.
         let file = File::open(dir.path("large")).expect("open");
         file.sync_all().expect("sync");
         fadvise(&file, 0, None, Advice::DontNeed).expect("fadvise");
         for (range, part) in [("0-", &expected[..]), ("7-1000006", &expected[7..1_000_007])] {
             let args = ["-fsS", "--cacert", &ca, "-o", &copy, "-r", range, version, url];
-            tools::must(Command::new("curl").args(args), LIMIT);
+            tools::must(Command::new(tools::http3_curl()).args(args), LIMIT);
             let copy = fs::read(&copy).expect("the copy");
             assert_eq!(difference(part, &copy), None, "{version} {url}");
         }

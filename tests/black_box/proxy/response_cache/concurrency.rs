@@ -1,9 +1,8 @@
 //! Tests of the response cache with stampedes, slow and disconnecting clients, and truncated or
 //! oversized bodies.
 
-use std::process::Command;
-
 use support::commands::must;
+use support::curl::{self, MULTIPLEXED, with_http3};
 use support::http_client::{HttpClient, difference};
 use support::http_node::{configured, counter, flags, reload};
 use support::{Node, Options, eventually, tools};
@@ -194,27 +193,24 @@ fn cut_and_oversized_bodies_are_not_stored(driver: &str) {
 }
 
 #[test]
-fn http2_works_on_both_sides() {
+fn multiplexed_clients_work_with_an_http2_backend() {
     let site = Site::with(Options::default(), "");
     let rule = format!(
         "backendRefs: [{{url: 'h2c://{}'}}], filters: [{{type: Cache}}]",
         site.node.http[0]
     );
     let file = site.dir.write("front.yaml", &super::super::extension_filters::route(&[rule]));
-    let front = Node::start_with(configured(Options::default(), &file));
+    let front = Node::start_with(configured(with_http3(Options::default()), &file));
     for (n, (framing, len)) in
         [("length", 0), ("length", 10), ("length", 900_000), ("chunked", 900_000)]
             .into_iter()
             .enumerate()
     {
-        for _ in 0..3 {
-            let mut curl = Command::new("curl");
-            curl.args(["-fsS", "--http2-prior-knowledge", "-H", FRESH.trim_end()]);
-            curl.args([
-                format!("-HX-Length: {len}"),
-                format!("-HX-Framing: {framing}"),
-                format!("http://{}/{n}", front.http[0]),
-            ]);
+        // Each version gets misses and hits.
+        for version in MULTIPLEXED.into_iter().cycle().skip(n).take(3) {
+            let mut curl = curl::request(&front, version, &format!("/{n}"));
+            curl.args(["-fsS", "-H", FRESH.trim_end()]);
+            curl.args([format!("-HX-Length: {len}"), format!("-HX-Framing: {framing}")]);
             let output = tools::run(&mut curl, LIMIT);
             assert!(output.status.success() && output.stdout == body(len), "{framing} {len}");
         }

@@ -1,8 +1,7 @@
 //! Tests of which responses the cache stores, and which requests they may serve (RFC 9111).
 
-use std::process::Command;
-
 use support::commands::must;
+use support::curl::{self, VERSIONS, with_http3};
 use support::http_client::{HttpClient, difference};
 use support::http_node::{counter, flags, reload};
 use support::{Node, Options, eventually, tools};
@@ -259,20 +258,23 @@ fn head_and_client_errors_update_a_stale_response_only_if_they_are_about_it() {
 
 #[test]
 fn each_encoding_is_compressed_once() {
-    let site = Site::with(Options::default(), "{type: Cache}, {type: Compression}");
-    for version in ["--http1.1", "--http2-prior-knowledge"] {
+    let site = Site::with(with_http3(Options::default()), "{type: Cache}, {type: Compression}");
+    for version in VERSIONS {
         for encoding in ["gzip", "br", "zstd", "identity"] {
-            let mut curl = Command::new("curl");
-            curl.args(["-fsS", "--compressed", "-w%{stderr}%{size_download}", version]);
+            let mut curl = curl::request(&site.node, version, "/");
+            curl.args(["-fsS", "--compressed", "-w%{stderr}%{size_download}"]);
             curl.args([
                 "-HX-Length: 300000",
                 "-HX-Reply: Cache-Control: max-age=99|Content-Type: text/plain",
             ]);
-            curl.arg(format!("-HAccept-Encoding: {encoding}"))
-                .arg(format!("http://{}/", site.node.http[0]));
+            curl.arg(format!("-HAccept-Encoding: {encoding}"));
             let output = tools::run(&mut curl, LIMIT);
-            assert_eq!(difference(&body(300_000), &output.stdout), None, "{version} {encoding}");
-            assert_eq!(output.stderr == b"300000", encoding == "identity", "{version} {encoding}");
+            assert_eq!(difference(&body(300_000), &output.stdout), None, "{version:?} {encoding}");
+            assert_eq!(
+                output.stderr == b"300000",
+                encoding == "identity",
+                "{version:?} {encoding}"
+            );
         }
     }
     assert_eq!(site.server.requests(), 1);

@@ -1,15 +1,16 @@
 //! Simulator tests of HTTP/2 backends and gRPC.
 
+use dataplane::http::Version;
 use dataplane::http::h2::frame::{GOAWAY, setting};
 
 use super::raw::{GET, POST, RawPeer, WINDOW, data, frame, headers, reset, window_update};
+use super::versions::{StreamClient, VERSIONS, connected};
 use super::{Scene, accept, scene};
 
-/// Sets up a simulated node with an open gRPC call from a raw HTTP/2 client to a raw backend, and
+/// Sets up a simulated node with an open gRPC call from a client to a raw backend, and
 /// returns all three.
-fn call(metadata: &str) -> (Scene, RawPeer, RawPeer) {
-    let mut scene = scene("grpc", WINDOW, 1);
-    let client = RawPeer::client(&mut scene, &[]);
+fn call(version: Version, metadata: &str) -> (Scene, StreamClient, RawPeer) {
+    let (mut scene, client) = connected(version, "grpc");
     client.send(
         &mut scene,
         &[headers(1, &format!("{POST} content-type=application/grpc {metadata}"), false)],
@@ -70,7 +71,7 @@ fn an_upgrade_goes_to_the_backend_as_http1() {
 
 #[test]
 fn other_upgrades_are_dropped_and_a_large_head_gets_its_own_connection() {
-    let (mut scene, _client, shared) = call("");
+    let (mut scene, _client, shared) = call(Version::Http2, "");
     let other = scene.connect();
     scene.write(other, b"GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n");
     assert_eq!(shared.receive(&mut scene), ["HEADERS 3 :path=/ END"]);
@@ -103,47 +104,58 @@ fn a_backend_that_speaks_http1_causes_an_error() {
 
 #[test]
 fn a_quiet_call_survives_and_keeps_its_trailers() {
-    let (mut scene, client, backend) = call("");
-    scene.pass(3_600);
-    backend.send(&mut scene, &[headers(1, ":status=200", false)]);
-    scene.pass(3_600);
-    client.send(&mut scene, &[data(1, b"ping", true)]);
-    assert_eq!(backend.receive(&mut scene), ["DATA 1 4 END"]);
-    backend.send(&mut scene, &[data(1, b"pong", false), headers(1, "grpc-status=5", true)]);
-    assert_eq!(
-        client.receive(&mut scene),
-        ["HEADERS 1 :status=200", "DATA 1 4", "HEADERS 1 grpc-status=5 END"]
-    );
+    for version in VERSIONS {
+        let (mut scene, client, backend) = call(version, "");
+        client.pass(&mut scene, 3_600);
+        backend.send(&mut scene, &[headers(1, ":status=200", false)]);
+        client.pass(&mut scene, 3_600);
+        client.send(&mut scene, &[data(1, b"ping", true)]);
+        assert_eq!(backend.receive(&mut scene), ["DATA 1 4 END"]);
+        backend.send(&mut scene, &[data(1, b"pong", false), headers(1, "grpc-status=5", true)]);
+        assert_eq!(
+            client.receive(&mut scene),
+            ["HEADERS 1 :status=200", "DATA 1 4", "HEADERS 1 grpc-status=5 END"]
+        );
+    }
 }
 
 #[test]
 fn a_deadline_cancels_the_call() {
-    let (mut scene, client, backend) = call("grpc-timeout=2S");
-    scene.pass(1);
-    assert_eq!(client.receive(&mut scene), [""; 0]);
-    scene.pass(2);
-    assert_eq!(client.receive(&mut scene), ["HEADERS 1 :status=200 grpc-status=4 END", "RST 1 0"]);
-    assert_eq!(backend.receive(&mut scene)[0], "RST 1 8");
+    for version in VERSIONS {
+        let (mut scene, client, backend) = call(version, "grpc-timeout=2S");
+        client.pass(&mut scene, 1);
+        assert_eq!(client.receive(&mut scene), [""; 0]);
+        client.pass(&mut scene, 2);
+        assert_eq!(
+            client.receive(&mut scene),
+            ["HEADERS 1 :status=200 grpc-status=4 END", "RST 1 0"]
+        );
+        assert_eq!(backend.receive(&mut scene)[0], "RST 1 8");
+    }
 }
 
 #[test]
 fn a_lost_backend_ends_the_call_with_unavailable() {
-    let (mut scene, client, backend) = call("");
-    backend.send(&mut scene, &[headers(1, ":status=200", false)]);
-    scene.0.net.borrow_mut().finish(backend.link);
-    scene.settle();
-    assert_eq!(
-        client.receive(&mut scene),
-        ["HEADERS 1 :status=200", "HEADERS 1 grpc-status=14 END", "RST 1 0"]
-    );
+    for version in VERSIONS {
+        let (mut scene, client, backend) = call(version, "");
+        backend.send(&mut scene, &[headers(1, ":status=200", false)]);
+        scene.0.net.borrow_mut().finish(backend.link);
+        scene.settle();
+        assert_eq!(
+            client.receive(&mut scene),
+            ["HEADERS 1 :status=200", "HEADERS 1 grpc-status=14 END", "RST 1 0"]
+        );
+    }
 }
 
 #[test]
 fn a_truncated_response_never_ends_with_ok() {
-    let (mut scene, client, backend) = call("");
-    let head = headers(1, ":status=200 grpc-status=0", false);
-    backend.send(&mut scene, &[head, data(1, b"po", false), reset(1, 0)]);
-    assert_eq!(client.receive(&mut scene)[2], "HEADERS 1 grpc-status=14 END");
+    for version in VERSIONS {
+        let (mut scene, client, backend) = call(version, "");
+        let head = headers(1, ":status=200 grpc-status=0", false);
+        backend.send(&mut scene, &[head, data(1, b"po", false), reset(1, 0)]);
+        assert_eq!(client.receive(&mut scene)[2], "HEADERS 1 grpc-status=14 END");
+    }
 }
 
 #[test]
@@ -178,7 +190,7 @@ fn headers_above_the_limit_of_the_backend_get_431() {
 
 #[test]
 fn an_expired_deadline_is_not_blamed_on_the_route() {
-    let (mut scene, client, _backend) = call("grpc-timeout=1S");
+    let (mut scene, client, _backend) = call(Version::Http2, "grpc-timeout=1S");
     scene.pass(2);
     let frames = scene.read(client.link).0.escape_ascii().to_string();
     assert!(frames.contains("request_timeout: The call exceeded its grpc-timeout."), "{frames}");

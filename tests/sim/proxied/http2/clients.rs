@@ -66,13 +66,14 @@ fn a_reset_cancels_the_backend_and_a_truncated_response_resets_the_stream() {
 
 #[test]
 fn an_early_response_stops_the_upload_without_an_error() {
-    let mut scene = scene("http", WINDOW, 1);
-    let client = RawPeer::client(&mut scene, &[]);
-    client.send(&mut scene, &[headers(1, POST, false)]);
-    let backend = accept(&mut scene).unwrap();
-    scene.write(backend, b"HTTP/1.1 204 No Content\r\n\r\n");
-    client.send(&mut scene, &[data(1, b"in flight", false), headers(1, "t=v", true)]);
-    assert_eq!(client.receive(&mut scene), ["HEADERS 1 :status=204 END", "RST 1 0"]);
+    for version in VERSIONS {
+        let (mut scene, client) = connected(version, "http");
+        client.send(&mut scene, &[headers(1, POST, false)]);
+        let backend = accept(&mut scene).unwrap();
+        scene.write(backend, b"HTTP/1.1 204 No Content\r\n\r\n");
+        client.send(&mut scene, &[data(1, b"in flight", false), headers(1, "t=v", true)]);
+        assert_eq!(client.receive(&mut scene), ["HEADERS 1 :status=204 END", "RST 1 0"]);
+    }
 }
 
 #[test]

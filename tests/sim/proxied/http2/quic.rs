@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use dataplane::http::h2::{HeadText, Role};
-use dataplane::http::h3::{self, Budget, ControlReader, Event, MessageReader, StreamInput};
+use dataplane::http::h3::{
+    self, Budget, ControlReader, ErrorCode, Event, MessageReader, StreamInput,
+};
 use dataplane::publish::publication;
 use driver::DatagramPath;
 use driver::quic::{Clock, QuicPort, Succession};
@@ -18,7 +20,7 @@ use proxy::EndpointRegistry;
 use quinn_proto::crypto::rustls::QuicClientConfig;
 use quinn_proto::{
     ClientConfig, Connection, ConnectionError, ConnectionHandle, DatagramEvent, Dir, Endpoint,
-    EndpointConfig, ReadError, Side, StreamId, TransportConfig, VarInt,
+    EndpointConfig, ReadError, Side, StreamEvent, StreamId, TransportConfig, VarInt,
 };
 use routing::config::access::ClientAuthId;
 use shards::time::Nanos;
@@ -105,6 +107,8 @@ pub(super) struct QuicClient {
     pub(super) control: ControlReader,
     /// The code with which the server has closed the connection.
     pub(super) close_code: Option<u64>,
+    /// The positions of the streams whose requests the server has stopped without an error.
+    pub(super) stopped: Vec<u64>,
     /// The request streams, by their position.
     streams: BTreeMap<u64, Stream>,
     server_streams: Vec<StreamId>,
@@ -149,6 +153,7 @@ impl QuicClient {
             is_reading: true,
             control: ControlReader::new(Role::Client),
             close_code: None,
+            stopped: Vec::new(),
             streams: BTreeMap::new(),
             server_streams: Vec::new(),
             clock,
@@ -285,11 +290,16 @@ impl QuicClient {
 
     fn read_streams(&mut self) {
         while let Some(event) = self.connection.poll() {
-            if let quinn_proto::Event::ConnectionLost {
-                reason: ConnectionError::ApplicationClosed(close),
-            } = event
-            {
-                self.close_code = Some(close.error_code.into_inner());
+            match event {
+                quinn_proto::Event::ConnectionLost {
+                    reason: ConnectionError::ApplicationClosed(close),
+                } => self.close_code = Some(close.error_code.into_inner()),
+                quinn_proto::Event::Stream(StreamEvent::Stopped { id, error_code })
+                    if error_code == VarInt::from_u32(ErrorCode::NO_ERROR.0) =>
+                {
+                    self.stopped.push(id.index())
+                }
+                _ => {}
             }
         }
 

@@ -81,7 +81,18 @@ impl StreamClient {
                 Part::Reset(code) => lines.push(format!("RST {stream} {code}")),
             }
         }
+        lines.extend(client.stopped.drain(..).map(|index| format!("RST {} 0", 2 * index + 1)));
         lines
+    }
+
+    /// Lets time pass, in which an HTTP/3 client acknowledges what arrives.
+    pub(super) fn pass(&self, scene: &mut Scene, seconds: u64) {
+        let Self::Http3(client) = self else { return scene.pass(seconds) };
+
+        for _ in 0..seconds {
+            scene.pass(1);
+            while client.borrow_mut().step(scene) {}
+        }
     }
 }
 
