@@ -99,7 +99,9 @@ class Client(QuicConnectionProtocol):
         new.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         new.bind((f"::ffff:{ip}", 0))
 
-        await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, sock=new)
+        await asyncio.get_running_loop().create_datagram_endpoint(
+            lambda: self, sock=new
+        )
         assert earlier
         earlier.close()
 
@@ -118,7 +120,9 @@ class Client(QuicConnectionProtocol):
 async def open_connection() -> AsyncIterator[Client]:
     configuration = QuicConfiguration(alpn_protocols=H3_ALPN, server_name="localhost")
     configuration.load_verify_locations(sys.argv[2])
-    async with connect("127.0.0.1", port, configuration=configuration, create_protocol=Client) as client:
+    async with connect(
+        "127.0.0.1", port, configuration=configuration, create_protocol=Client
+    ) as client:
         assert isinstance(client, Client)
         yield client
 
