@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use driver::ConnKey;
 use driver::conn::{Keyed, SendState};
+use driver::{ConnKey, Driver};
 use shards::command::{Flags, IncrementalOp};
 use shards::ids::ShardId;
 use shards::reply::Reply;
@@ -15,7 +15,7 @@ use shards::reply_queue::{ReplyQueue, Seq};
 use shards::session::Session;
 use shards::timer_wheel::TimerId;
 
-use super::blocking::guard::WaitGuard;
+use super::blocking::guard::{GuardObserver, WaitGuard};
 use super::cross_shard::in_flight::{InFlight, QueuedRequest};
 use super::execute::batch::Fault;
 use super::input::input_buffer::Input;
@@ -97,7 +97,7 @@ pub(super) struct Conn {
     /// running multi-shard operation.
     pub(super) held_pushes: Option<Box<Reply>>,
     pub(super) in_flight: InFlight,
-    /// Lets another shard serve the client's blocked command. Dropped when the client stops waiting.
+    /// Tells other shards whether the client still waits. Created for its first blocking command there.
     pub(super) wait_guard: Option<WaitGuard>,
     /// Requests that wait for earlier ones to complete.
     pub(super) queued: VecDeque<QueuedRequest>,
@@ -189,6 +189,12 @@ impl Conn {
             + self.reply.len()
             + self.order.len()
             + self.held_pushes.as_ref().map_or(0, |held| held.len())
+    }
+
+    /// Begins the wait of a blocking command on another shard, which gets the returned observer.
+    pub(super) fn begin_remote_wait(&mut self, driver: &impl Driver) -> GuardObserver {
+        let key = self.key;
+        self.wait_guard.get_or_insert_with(|| WaitGuard::new(driver, key)).begin_wait()
     }
 
     /// Whether the remaining requests are useless without a client. An export has no receiver, and a

@@ -186,6 +186,7 @@ impl RespServer {
         if let Some(timer) = conn.timer.take() {
             self.wheel.cancel(timer);
         }
+        conn.wait_guard = None;
         self.blocking().unblock(cx, key, conn.waits_at(), WaitEnd::Gone);
         if conn.export.is_some() {
             end_dumps(cx, conn.session.id);

@@ -61,7 +61,7 @@ pub(crate) use backup::BackupSockets;
 pub(crate) use blocking::awaited_filter::AwaitedFilter;
 use blocking::blocked::BlockedClients;
 pub(crate) use blocking::blocked::WaitEnd;
-use blocking::guard::WaitGuard;
+pub(crate) use blocking::guard::GuardObserver;
 pub(crate) use blocking::reservations::ReservationProgress;
 use client_budget::ClientBudget;
 pub(crate) use client_budget::PublishedUsage;
@@ -194,8 +194,6 @@ pub enum Message {
     /// Asks the receiving shard to evict keys, because the node is above `maxmemory` and that shard
     /// has the best candidates.
     Evict,
-    /// A forwarded command of the receiver's client has blocked, and is served while this guard lives.
-    Waiting(ConnKey, WaitGuard),
     /// Unblocks a blocked command, unless it already has a reply.
     EndWait(ConnKey, Seq, WaitEnd),
     /// Adds a multi-shard blocking command to the wait queues of these keys.

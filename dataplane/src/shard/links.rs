@@ -32,6 +32,7 @@ use super::message::{CommandBatch, CommandInfo, Message, ReplyTo};
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ready::{IndexSet, ReadyFlag, ReadySet};
 use crate::channel::ring::{Receiver, Sender, ring};
+use crate::resp_server::GuardObserver;
 
 pub use delay::{DelayLine, Delivery};
 pub use log::OperationLog;
@@ -99,6 +100,11 @@ impl OpenBatch {
         for (n, blob) in args.blobs() {
             self.long.push((request, *n, blob.clone()));
         }
+    }
+
+    /// Lets the home of the last request, a blocking command, observe its client.
+    pub(crate) fn guard_last(&mut self, guard: GuardObserver) {
+        self.batch.guard_last(guard);
     }
 }
 

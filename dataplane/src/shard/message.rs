@@ -23,6 +23,7 @@ use shards::reply_queue::Seq;
 use store::{ExportedBlob, KeyHash, SendBlob};
 
 pub use super::protocols::Message;
+use crate::resp_server::GuardObserver;
 
 /// Maximum number of requests in one command batch sent to another shard.
 const MAX_REQUESTS: usize = 256;
@@ -92,6 +93,8 @@ pub struct CommandBatch {
     pub reply_to: Vec<ReplyTo>,
     /// Large arguments, with their request and argument index.
     pub long: Vec<(u32, u32, SendBlob)>,
+    /// The clients of the blocking commands, by ascending request index.
+    guards: Vec<(usize, GuardObserver)>,
     /// Encoded replies.
     pub replies: Vec<u8>,
     /// The end of each request's reply.
@@ -134,6 +137,7 @@ impl CommandBatch {
             headers: Vec::new(),
             reply_to: Vec::new(),
             long: Vec::new(),
+            guards: Vec::new(),
             replies: Vec::new(),
             ends: Vec::new(),
             lent: Vec::new(),
@@ -215,6 +219,17 @@ impl CommandBatch {
         self.headers.len() as u32 - 1
     }
 
+    /// Lets the home of the last request, a blocking command, observe its client.
+    pub(crate) fn guard_last(&mut self, guard: GuardObserver) {
+        self.guards.push((self.headers.len() - 1, guard));
+    }
+
+    /// The client of the request with the index `request`, if that is a blocking command.
+    pub(crate) fn guard(&self, request: usize) -> Option<&GuardObserver> {
+        let index = self.guards.binary_search_by_key(&request, |(request, _)| *request).ok()?;
+        Some(&self.guards[index].1)
+    }
+
     /// Adds a check of the rate limit bucket `name`.
     pub fn push_check(&mut self, name: &[u8], check: RemoteCheck) {
         let span = Span { start: self.bytes.len() as u32, len: name.len() as u32 };
@@ -253,6 +268,7 @@ impl CommandBatch {
         self.headers.clear();
         self.reply_to.clear();
         self.long.clear();
+        self.guards.clear();
         self.replies.clear();
         self.ends.clear();
         self.checks.clear();

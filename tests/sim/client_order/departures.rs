@@ -44,6 +44,48 @@ fn no_element_is_popped_for_a_reset_connection() {
 }
 
 #[test]
+fn no_element_is_popped_for_a_client_whose_shard_has_not_seen_it_leave() {
+    with_placement(Placement::Spread, 0..12, |scene| {
+        let [producer, worker, successor] = scene.connect_to_each_shard();
+        let queue = Scene::key_on("queue", 0);
+        let keys = match scene.world.rng.chance(50) {
+            true => queue.clone(),
+            false => format!("{queue} {}", Scene::key_on("queue", 2)),
+        };
+        scene.block(&worker, &format!("BLPOP {keys} 0"));
+        scene.block(&successor, &format!("BLPOP {queue} 0"));
+
+        scene.stall_home(&Scene::key_on("worker", 1));
+        match scene.world.rng.chance(50) {
+            true => scene.close(&worker),
+            false => scene.reset(&worker),
+        }
+        scene.send(&producer, &[format!("RPUSH {queue} job")]);
+        scene.world.settle();
+
+        assert_eq!(scene.receive(&successor, 1), [format!("[\"{queue}\" \"job\"]")]);
+    });
+}
+
+#[test]
+fn a_forwarded_pop_is_dropped_if_its_connection_is_closed_before_it_runs() {
+    with_placement(Placement::Spread, 0..12, |scene| {
+        let [_, worker, producer] = scene.connect_to_each_shard();
+        let queue = Scene::key_on("queue", 0);
+        scene.call(&producer, &format!("RPUSH {queue} job"));
+        let connections = scene.open_connections();
+
+        scene.stall_home(&queue);
+        scene.block(&worker, &format!("BLPOP {queue} 0"));
+        scene.reset(&worker);
+        scene.world.settle();
+        assert_eq!(scene.open_connections(), connections - 1, "{}", scene.label);
+
+        assert_eq!(scene.call(&producer, &format!("LLEN {queue}")), ":1", "{}", scene.label);
+    });
+}
+
+#[test]
 fn the_next_worker_gets_the_element_after_kill_or_unblock() {
     for command in ["CLIENT KILL ID", "CLIENT UNBLOCK"] {
         with_each_placement(0..16, |scene| {

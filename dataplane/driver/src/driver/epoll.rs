@@ -603,6 +603,10 @@ impl Driver for Epoll {
     fn raw_fd(&self, key: ConnKey) -> Option<i32> {
         self.descriptor(key).map(|fd| fd.as_raw_fd())
     }
+
+    fn has_hung_up(&self, descriptor: i32) -> bool {
+        super::hang_up::has_hung_up(descriptor)
+    }
 }
 
 fn data_of(key: ConnKey) -> EventData {

@@ -16,6 +16,7 @@ mod conn_slots;
 mod datagram;
 mod direct;
 pub mod epoll;
+mod hang_up;
 mod heap_buffers;
 mod payload;
 mod pipes;
@@ -505,8 +506,14 @@ pub trait Driver {
     /// Bytes in the socket's receive queue that no event has delivered yet.
     fn recv_pending(&self, conn: ConnKey) -> usize;
 
-    /// The connection's file descriptor number, for diagnostics.
+    /// The connection's file descriptor number, for diagnostics and [`Driver::has_hung_up`].
     fn raw_fd(&self, conn: ConnKey) -> Option<i32>;
+
+    /// Whether an EOF or a reset has arrived at a socket, even if no event has reported it yet. The
+    /// socket may belong to another shard's driver. This takes a system call.
+    fn has_hung_up(&self, _descriptor: i32) -> bool {
+        false
+    }
 
     /// The monotonic and the wall clock.
     fn now(&self) -> Now {

@@ -12,7 +12,9 @@ use std::collections::HashMap;
 
 use driver::{ConnKey, Driver};
 use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue, consumer_group};
-use shards::command::{CommandSpec, ConnStats, Shard, awaited_keys, awaited_kind, resume_blocked};
+use shards::command::{
+    CommandSpec, ConnStats, Flags, Shard, awaited_keys, awaited_kind, resume_blocked,
+};
 use shards::ids::{ClientId, DbId, SlotId};
 use shards::multi_shard::{Participant, ReservationId};
 use shards::reply::{Protocol, Reply};
@@ -26,7 +28,7 @@ use store::lock_table::SlotSet;
 use store::{Hasher, Key, Kind, PinnedSlots};
 
 use super::Blocking;
-use super::guard::{GuardObserver, WaitGuard};
+use super::guard::{self, GuardObserver};
 use super::reservations::Holder;
 use crate::resp_server::Message;
 use crate::resp_server::conn::Place;
@@ -214,7 +216,7 @@ impl BlockedClients {
         let Waiter::Command { reply_to, guard, .. } = waiter else { return false };
 
         self.ending.get(&client) == Some(&reply_to.seq)
-            || guard.as_ref().is_some_and(GuardObserver::is_dropped)
+            || guard.as_ref().is_some_and(GuardObserver::has_stopped)
     }
 }
 
@@ -225,18 +227,11 @@ impl Blocking<'_> {
         client: RemoteConn,
         reply_to: ReplyTo,
         command: Box<BlockedCommand>,
+        guard: Option<GuardObserver>,
         number: u64,
     ) {
         let until = command.until;
         let timer = until.map(|at| self.wheel.insert(at.0, Timer::Blocked(client)));
-
-        let mut guard = None;
-        if let Some(mesh) = cx.mesh.as_mut().filter(|_| client.shard != cx.shard.id) {
-            let for_client = WaitGuard::default();
-            guard = Some(for_client.observer());
-            let message = Message::Waiting(client.conn, for_client);
-            mesh.post(client.shard, message::Message::Resp(message));
-        }
 
         let db = command.db;
         self.enqueue(cx, client, number, db, Waiter::Command { reply_to, command, timer, guard });
@@ -459,9 +454,13 @@ impl Blocking<'_> {
 
     fn run_again<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
         let BlockedClients { queue, session, .. } = &mut *self.blocked;
-        let Some((_, Waiter::Command { reply_to, command, .. })) = queue.get(number) else {
+        let Some((_, Waiter::Command { reply_to, command, guard, .. })) = queue.get(number) else {
             return;
         };
+        if command.spec.flags.has(Flags::WRITE) && has_hung_up(cx, client, guard.as_ref()) {
+            return; // its shard is about to end the wait
+        }
+
         session.impersonate(ClientId(0), command.protocol, command.db, command.no_touch);
         session.mode = command.mode;
         session.stands_for = Some((client.shard, number_of(client.conn)));
@@ -617,8 +616,10 @@ impl Blocking<'_> {
                 self.blocked.ended(client, seq, end);
             }
             Some(Place::Home(home, seq)) => {
-                if let Some(conn) = self.replies.conns.get(key) {
-                    conn.wait_guard = None;
+                if let Some(conn) = self.replies.conns.get(key)
+                    && let Some(guard) = &conn.wait_guard
+                {
+                    guard.stop();
                 }
                 if let Some(mesh) = &mut cx.mesh {
                     let message = Message::EndWait(key, seq, end);
@@ -628,6 +629,22 @@ impl Blocking<'_> {
             Some(Place::Across) | None => self.unblock_across(cx, key, end),
         }
     }
+}
+
+/// Whether a blocked client has hung up, although its shard has not seen that yet.
+fn has_hung_up<D: Driver>(
+    cx: &Context<'_, D>,
+    client: RemoteConn,
+    observer: Option<&GuardObserver>,
+) -> bool {
+    if let Some(observer) = observer {
+        return observer.has_hung_up(&*cx.driver);
+    }
+
+    // Only a push from another shard can overtake the events of this shard's sockets.
+    let has_remote_pushes =
+        cx.shard.partition.key_shards() > 1 || cx.node[0].placement.connection_shards() > 1;
+    has_remote_pushes && client.shard == cx.shard.id && guard::has_hung_up(&*cx.driver, client.conn)
 }
 
 /// Whether a blocked client may use `slots`: no running script or other operation has them, and it

@@ -15,7 +15,9 @@
 
 use driver::{ConnKey, Driver};
 use shards::blocking::{AwaitedKeys, BlockedCommand, consumer_group};
-use shards::command::{self, CommandSpec, OperationTap, OwnedArgs, awaited_keys, awaited_kind};
+use shards::command::{
+    self, CommandSpec, Flags, OperationTap, OwnedArgs, awaited_keys, awaited_kind,
+};
 use shards::ids::{DbId, ShardId};
 use shards::multi_shard::{MultiShardOp, OpStart, Step};
 use shards::partition::Partition;
@@ -27,6 +29,7 @@ use store::lock_table::OpId;
 
 use super::Blocking;
 use super::blocked::WaitEnd;
+use super::guard::has_hung_up;
 use crate::resp_server::Message;
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::cross_shard::in_flight::StartedOperation;
@@ -177,6 +180,10 @@ impl Blocking<'_> {
             wait.again = true;
             return;
         }
+        if wait.spec.flags.has(Flags::WRITE) && has_hung_up(&*cx.driver, key) {
+            return; // the EOF ends the wait, and passes the offer on
+        }
+
         let alive = |conn: &Conn| conn.closing.is_none();
         let Some(mut conn) = self.replies.conns.take_if(key, alive) else { return };
         (wait.running, wait.again) = (true, false);

@@ -24,6 +24,7 @@ use crate::shard::Context;
 use crate::shard::message::ReplyTo;
 use blocked::BlockedClients;
 use driver::Driver;
+use guard::GuardObserver;
 
 /// The blocked clients, with all that serving them needs. It cannot run other commands.
 pub(super) struct Blocking<'a> {
@@ -52,16 +53,18 @@ impl RespServer {
         conn.in_flight.sent(me, reply_to.write);
         conn.in_flight.deferred();
         conn.gate = Gate::Blocked(Place::Home(me, seq));
-        self.wait_here(cx, RemoteConn { shard: me, conn: conn.key }, reply_to, command);
+        self.wait_here(cx, RemoteConn { shard: me, conn: conn.key }, reply_to, command, None);
     }
 
-    /// Queues a blocked command whose keys all belong to this shard.
+    /// Queues a blocked command whose keys all belong to this shard. It has a `guard` if its client
+    /// is on another one.
     pub(super) fn wait_here<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         client: RemoteConn,
         reply_to: ReplyTo,
         command: Box<BlockedCommand>,
+        guard: Option<GuardObserver>,
     ) {
         if command.script.is_some() {
             return self.keep_script(cx, client, reply_to, command);
@@ -70,7 +73,7 @@ impl RespServer {
             return self.submit_throttle(cx, client, reply_to, &command);
         }
         let number = self.blocked.queue.ticket(cx.shard.id, cx.now.mono);
-        self.blocking().enqueue_command(cx, client, reply_to, command, number);
+        self.blocking().enqueue_command(cx, client, reply_to, command, guard, number);
     }
 
     /// Releases the hash slots that were reserved so that a blocked client could fetch new data.

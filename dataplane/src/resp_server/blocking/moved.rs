@@ -26,6 +26,7 @@ use store::fault;
 use super::Blocking;
 use super::blocked::Waiter;
 use super::blocked_across::WaitAcross;
+use super::guard::GuardObserver;
 use crate::resp_server::Message;
 use crate::resp_server::conn::{Gate, Place};
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
@@ -41,6 +42,8 @@ pub struct MovedWaiter {
     reply_to: ReplyTo,
     /// The shard that now owns all of the command's keys; `None` if they belong to several shards.
     home: Option<ShardId>,
+    /// Set by the client's shard, if `home` is another one.
+    guard: Option<GuardObserver>,
     spec: &'static CommandSpec,
     args: SendArgs,
     db: DbId,
@@ -139,6 +142,7 @@ impl Blocking<'_> {
                 number,
                 reply_to,
                 home,
+                guard: None,
                 spec,
                 args,
                 db,
@@ -164,7 +168,8 @@ impl Blocking<'_> {
         let Some(mut conn) = self.replies.conns.take(key) else { return };
         if let Some(home) = waiter.home {
             conn.gate = Gate::Blocked(Place::Home(home, reply_to.seq));
-            self.send_moved(cx, home, Moved::Waiter(waiter));
+            let guard = (home != cx.shard.id).then(|| conn.begin_remote_wait(&*cx.driver));
+            self.send_moved(cx, home, Moved::Waiter(MovedWaiter { guard, ..waiter }));
         } else if let Some(cross) = &mut self.replies.cross {
             // An operation appends its reply, so the place that was kept for it stays empty.
             conn.in_flight.deferred_done();
@@ -185,11 +190,12 @@ impl Blocking<'_> {
         &mut self,
         cx: &mut Context<'_, D>,
         from: ShardId,
-        waiter: MovedWaiter,
+        mut waiter: MovedWaiter,
     ) {
         let (reply_to, number) = (waiter.reply_to, waiter.number);
         let client = RemoteConn { shard: from, conn: reply_to.conn };
+        let guard = waiter.guard.take();
         let command = Box::new(waiter.into_command(self.blobs));
-        self.enqueue_command(cx, client, reply_to, command, number);
+        self.enqueue_command(cx, client, reply_to, command, guard, number);
     }
 }

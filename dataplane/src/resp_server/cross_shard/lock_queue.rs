@@ -25,6 +25,7 @@ use shards::time::Now;
 use store::PinnedSlots;
 use store::lock_table::{OpId, SlotSet};
 
+use crate::resp_server::GuardObserver;
 use crate::shard::message::ReplyTo;
 
 /// Identifies a connection within the node: its shard and its key there.
@@ -46,6 +47,8 @@ pub(in crate::resp_server) struct WaitingCommand {
     pub(in crate::resp_server) protocol: Protocol,
     pub(in crate::resp_server) no_touch: bool,
     pub(in crate::resp_server) mode: ServerMode,
+    /// Set for a blocking command whose client is on another shard.
+    pub(in crate::resp_server) guard: Option<GuardObserver>,
 }
 
 impl WaitingCommand {
@@ -69,6 +72,7 @@ impl WaitingCommand {
             protocol,
             no_touch,
             mode,
+            guard: None,
         }
     }
 }

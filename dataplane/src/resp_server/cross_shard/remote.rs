@@ -27,7 +27,7 @@ use crate::resp_server::execute::batch::{BatchEntry, Source};
 use crate::resp_server::output::export::send_dump_chunk;
 use crate::resp_server::output::pubsub::number_of;
 use crate::resp_server::replica::queue::QueuedRead;
-use crate::resp_server::{Message, RespServer};
+use crate::resp_server::{GuardObserver, Message, RespServer};
 use crate::shard::Context;
 use crate::shard::message::{self, CommandBatch, CommandHeader, REPLY_BYTES_MAX, ReplyEnd};
 
@@ -127,6 +127,13 @@ impl RespServer {
         let n = entry.first_span as usize;
         let head = batch.headers[n];
         let blobs = if head.long { adopt_long_args(batch, n, &self.blobs) } else { Vec::new() };
+        // An element may have been pushed since the connection was closed.
+        if head.spec.flags.has(Flags::BLOCKING)
+            && batch.guard(n).is_some_and(GuardObserver::is_closed)
+        {
+            return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
+        }
+
         let (bytes, spans) = batch.args(&head);
         let mut args = Args::new(bytes, spans, &blobs);
         if entry.key != 0 {
@@ -156,7 +163,8 @@ impl RespServer {
             }
             if waits {
                 let waiting = WaitingCommand::new(reply_to, remote_session, head.spec, &args);
-                let waiting = WaitingCommand { needs_all_slots, ..waiting };
+                let guard = batch.guard(n).cloned();
+                let waiting = WaitingCommand { needs_all_slots, guard, ..waiting };
                 batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: true });
                 return cross.wait(client, waiting, cx.now);
             }
@@ -180,7 +188,8 @@ impl RespServer {
         let late = apart.is_some() || blocked.is_some();
         batch.ends.push(ReplyEnd { end: reply.bytes.len(), late });
         if let Some(blocked) = blocked {
-            self.wait_here(cx, client, reply_to, blocked);
+            let guard = batch.guard(n).cloned();
+            self.wait_here(cx, client, reply_to, blocked, guard);
         } else if let (Some(apart), Some(mesh)) = (apart, &mut cx.mesh) {
             let reply = mesh.packer().reply(apart);
             mesh.post(client.shard, message::Message::DeferredReply(reply_to, reply));
@@ -254,11 +263,6 @@ impl RespServer {
             Message::DumpChunk(conn, chunk) => self.exports().dump_chunk_arrived(cx, conn, chunk),
             Message::EndDump(client) => cx.shard.store.end_dump(client),
             Message::Evict => {} // every turn evicts, so waking the shard is enough
-            Message::Waiting(key, guard) => {
-                if let Some(conn) = self.conns.get(key).filter(|conn| !conn.ended) {
-                    conn.wait_guard = Some(guard);
-                }
-            }
             Message::EndWait(conn, seq, end) => {
                 self.blocked.ended(RemoteConn { shard: from, conn }, seq, end);
             }
@@ -334,7 +338,8 @@ impl RespServer {
         let mut reply = Reply::new(waiting.protocol);
         // The holder of the lock may have pushed an element since the connection was closed.
         if waiting.spec.flags.has(Flags::BLOCKING)
-            && self.blocked.is_gone(client, waiting.reply_to.seq)
+            && (self.blocked.is_gone(client, waiting.reply_to.seq)
+                || waiting.guard.as_ref().is_some_and(GuardObserver::is_closed))
         {
             return Some(reply);
         }
@@ -353,7 +358,7 @@ impl RespServer {
         let flow = dispatch(cx.shard, remote_session, &mut node, spec, &args, now, &mut reply);
         debug_assert!(!matches!(flow, Flow::Pending(_)), "not incremental");
         if let Some(blocked) = cx.shard.effects.blocked.take() {
-            self.wait_here(cx, client, waiting.reply_to, blocked);
+            self.wait_here(cx, client, waiting.reply_to, blocked, waiting.guard.clone());
             return None;
         }
         Some(reply)

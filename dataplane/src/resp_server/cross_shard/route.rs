@@ -502,7 +502,11 @@ impl<D: Driver> RequestContext<'_, D> {
         self.conn.in_flight.sent(home, reply_to.write);
         open.push(head, &request.args, reply_to);
         self.cross.forwarded += 1;
-        self.gate_if_blocking(home, spec, reply_to.seq);
+
+        if spec.flags.has(Flags::BLOCKING) {
+            open.guard_last(self.conn.begin_remote_wait(self.node.driver));
+            self.gate_if_blocking(home, spec, reply_to.seq);
+        }
         Routed::Remote
     }
 

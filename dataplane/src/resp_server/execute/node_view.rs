@@ -36,7 +36,7 @@ pub(in crate::resp_server) struct Node {
 pub(in crate::resp_server) struct NodeView<'a, D> {
     node: &'a Node,
     conns: &'a ClientTable,
-    driver: &'a D,
+    pub(in crate::resp_server) driver: &'a D,
     own: ConnStats,
 }
 

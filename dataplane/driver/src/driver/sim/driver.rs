@@ -423,6 +423,12 @@ impl Driver for SimDriver {
         self.net.borrow().slot(self.me, key).map(|conn| conn.link as i32)
     }
 
+    fn has_hung_up(&self, descriptor: i32) -> bool {
+        let net = self.net.borrow();
+        let link = &net.links[descriptor as usize];
+        link.cut || link.up.end == CloseState::Arrived
+    }
+
     fn now(&self) -> Now {
         self.net.borrow().now()
     }

@@ -545,6 +545,10 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.raw_fd(conn)
     }
 
+    fn has_hung_up(&self, descriptor: i32) -> bool {
+        self.inner.has_hung_up(descriptor)
+    }
+
     fn now(&self) -> Now {
         self.inner.now()
     }

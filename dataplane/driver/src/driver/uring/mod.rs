@@ -498,6 +498,10 @@ impl Driver for Uring {
     fn raw_fd(&self, key: ConnKey) -> Option<i32> {
         self.descriptor(key).map(|fd| fd.as_raw_fd())
     }
+
+    fn has_hung_up(&self, descriptor: i32) -> bool {
+        super::hang_up::has_hung_up(descriptor)
+    }
 }
 
 impl Drop for Uring {
