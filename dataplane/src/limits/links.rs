@@ -94,7 +94,7 @@ impl Links {
     pub(super) fn new() -> io::Result<Self> {
         let (outgoing, waiting) = Default::default();
         Ok(Self {
-            connections: Connections::with_epoll()?,
+            connections: Connections::with_epoll(driver::RECEIVE_BUFFER_BYTES)?,
             outgoing,
             waiting,
             guests: 0,

@@ -21,8 +21,10 @@ const SILENCE_TIMEOUT: Nanos = Nanos(2 * Nanos::SECOND.0);
 /// The mismatch stays in the status for three times this long.
 const REJECTION_INTERVAL: Nanos = Nanos::SECOND;
 
+/// Maximum size of one read from a link, which is that of a full block of batches.
+const RECEIVE_BYTES: usize = 256 << 10;
 /// Maximum number of polls between two turns of the protocol: 512 KiB from each link.
-const MAX_POLLS: usize = 32;
+const MAX_POLLS: usize = 2;
 
 /// An event on the replication connections to other nodes, for the replication state machine.
 pub(super) enum LinkEvent {
@@ -54,7 +56,7 @@ pub(super) struct Links {
 impl Links {
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self {
-            connections: Connections::with_epoll()?,
+            connections: Connections::with_epoll(RECEIVE_BYTES)?,
             established: BTreeMap::new(),
             last_message: BTreeMap::new(),
             rejected: BTreeMap::new(),

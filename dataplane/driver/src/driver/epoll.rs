@@ -113,6 +113,13 @@ impl Epoll {
         self
     }
 
+    /// Receives up to `bytes` with one system call, instead of [`super::RECEIVE_BUFFER_BYTES`].
+    #[must_use]
+    pub fn with_receive_bytes(mut self, bytes: usize) -> Self {
+        self.buffers = HeapBuffers::new(bytes);
+        self
+    }
+
     fn descriptor(&self, key: ConnKey) -> Option<BorrowedFd<'_>> {
         Some(self.conns.get(key)?.fd.as_fd())
     }
@@ -204,8 +211,13 @@ impl Epoll {
         if conn.direct.is_declined {
             return events.push(Event::Received(key, RecvBuffer::NOTIFICATION));
         }
-        let max = conn.direct.mode.max_receive_bytes();
-        match recv(&conn.fd, &mut self.buffers.next()[..max], RecvFlags::DONTWAIT) {
+
+        let buffer = self.buffers.next();
+        let max = match conn.direct.mode {
+            ReceiveMode::Buffers => buffer.len(),
+            mode => mode.max_receive_bytes().min(buffer.len()),
+        };
+        match recv(&conn.fd, &mut buffer[..max], RecvFlags::DONTWAIT) {
             Ok((0, _)) => {
                 self.pause(key);
                 events.push(Event::PeerClosed(key));

@@ -13,9 +13,10 @@ use super::{RECEIVE_BUFFER_BYTES, RECEIVE_BUFFERS, RecvBuffer, Remainder, Retain
 /// Maximum retained buffers that are tracked for reuse.
 const MAX_RETAINED: usize = RECEIVE_BUFFERS as usize;
 
-/// A pool of receive buffers of [`RECEIVE_BUFFER_BYTES`] each.
-#[derive(Debug, Default)]
+/// A pool of receive buffers of one size, by default [`RECEIVE_BUFFER_BYTES`].
+#[derive(Debug)]
 pub struct HeapBuffers {
+    buffer_bytes: usize,
     buffers: Vec<Rc<Box<[u8]>>>,
     /// Number of buffers filled in this event loop iteration.
     in_use: usize,
@@ -23,7 +24,17 @@ pub struct HeapBuffers {
     retained: VecDeque<Rc<Box<[u8]>>>,
 }
 
+impl Default for HeapBuffers {
+    fn default() -> Self {
+        Self::new(RECEIVE_BUFFER_BYTES)
+    }
+}
+
 impl HeapBuffers {
+    pub(super) fn new(buffer_bytes: usize) -> Self {
+        Self { buffer_bytes, buffers: Vec::new(), in_use: 0, retained: VecDeque::new() }
+    }
+
     /// Makes all buffers available again, at the start of an event loop iteration.
     pub fn reclaim(&mut self) {
         self.in_use = 0;
@@ -33,7 +44,7 @@ impl HeapBuffers {
     #[expect(clippy::should_implement_trait, reason = "it borrows, which an iterator cannot")]
     pub fn next(&mut self) -> &mut [u8] {
         if self.in_use == self.buffers.len() {
-            self.buffers.push(fresh());
+            self.buffers.push(fresh(self.buffer_bytes));
         }
         if Rc::strong_count(&self.buffers[self.in_use]) > 1 {
             self.replace_retained(self.in_use);
@@ -76,13 +87,14 @@ impl HeapBuffers {
                 None => break,
             }
         }
-        let kept = std::mem::replace(&mut self.buffers[id], back.unwrap_or_else(fresh));
+        let replacement = back.unwrap_or_else(|| fresh(self.buffer_bytes));
+        let kept = std::mem::replace(&mut self.buffers[id], replacement);
         if self.retained.len() < MAX_RETAINED {
             self.retained.push_back(kept);
         }
     }
 }
 
-fn fresh() -> Rc<Box<[u8]>> {
-    Rc::new(vec![0; RECEIVE_BUFFER_BYTES].into_boxed_slice())
+fn fresh(bytes: usize) -> Rc<Box<[u8]>> {
+    Rc::new(vec![0; bytes].into_boxed_slice())
 }

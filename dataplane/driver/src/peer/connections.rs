@@ -70,9 +70,11 @@ pub struct Connections<L, D = Tls<Epoll>> {
 }
 
 impl<L> Connections<L> {
-    /// Creates an empty set of links with an epoll driver of its own.
-    pub fn with_epoll() -> io::Result<Self> {
-        let driver = Epoll::new()?.with_unsent_limit(MAX_UNSENT_BYTES);
+    /// Creates an empty set of links with an epoll driver of its own. A poll reads up to
+    /// `receive_bytes` from each link.
+    pub fn with_epoll(receive_bytes: usize) -> io::Result<Self> {
+        let driver =
+            Epoll::new()?.with_unsent_limit(MAX_UNSENT_BYTES).with_receive_bytes(receive_bytes);
         Ok(Self::new(Tls::new(driver, Default::default())))
     }
 }
