@@ -176,6 +176,8 @@ pub(crate) struct ShardFlags {
     /// Flow-control credit: the number of chunks of keys that the shard may still send for a full
     /// resync, slot migration or backup.
     pub(crate) chunk_credit: AtomicU32,
+    /// Whether it is the shard's turn to send its keys for a backup.
+    pub(crate) has_dump_turn: AtomicBool,
     /// Whether the shard is sleeping while it holds replies or reads that wait for replication.
     pub(crate) awaits_gate: AtomicBool,
     /// Whether the shard failed to apply a batch of replicated writes.

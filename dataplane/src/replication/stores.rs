@@ -82,6 +82,8 @@ pub(super) struct Stores {
     /// The position of the next batch to add to the replication stream; `None` while batches are
     /// not streamed.
     pub(super) next_batch: Option<Position>,
+    /// The shard that is sending its keys for a backup.
+    dumping_shard: Option<usize>,
 }
 
 impl Stores {
@@ -397,7 +399,21 @@ impl Stores {
     }
 
     pub(super) fn dump(&mut self, is_on: bool) {
+        self.give_dump_turn(is_on.then_some(0));
         self.broadcast(|| Command::Dump(is_on));
+    }
+
+    /// Lets only this shard send its keys for a backup. A chunk may end within a large value, so
+    /// the chunks of several shards cannot alternate.
+    fn give_dump_turn(&mut self, shard: Option<usize>) {
+        self.dumping_shard = shard;
+
+        for (index, flags) in self.shared.shards.iter().enumerate() {
+            flags.has_dump_turn.store(shard == Some(index), Ordering::Release);
+        }
+        if let Some(channel) = shard.and_then(|index| self.channels.get(index)) {
+            channel.waker.wake();
+        }
     }
 
     /// Grants the shards flow-control credit to send more chunks of keys for a resync, slot
@@ -467,6 +483,10 @@ impl Stores {
         self.next_batch = self.next_batch.map(|_| next);
         while let Some((shard, buffer)) = self.stream.pop_finished() {
             self.channels[shard].recycle(buffer);
+        }
+
+        if outputs.iter().any(|output| matches!(output, Output::Dump(Ok(chunk)) if chunk.is_last)) {
+            self.give_dump_turn(self.dumping_shard.map(|shard| shard + 1));
         }
 
         outputs.extend((!published.is_empty()).then_some(Output::Published(published)));

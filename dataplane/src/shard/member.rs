@@ -392,8 +392,12 @@ impl ShardMember {
     }
 
     pub(super) fn may_walk(&self) -> bool {
-        (self.walk.is_some() || self.is_dumping)
+        (self.walk.is_some() || self.may_dump())
             && self.port.flags().chunk_credit.load(Ordering::Acquire) > 0
+    }
+
+    fn may_dump(&self) -> bool {
+        self.is_dumping && self.port.flags().has_dump_turn.load(Ordering::Acquire)
     }
 
     /// Sends the next chunk of keys for a full resync, slot migration or backup. Returns the
@@ -402,8 +406,8 @@ impl ShardMember {
         if !self.may_walk() || self.buffer.is_some() || self.port.buffers.is_full() {
             return None;
         }
-        if self.is_dumping {
-            let chunk = shard.store.read_dump_entries(BACKUP);
+        if self.may_dump() {
+            let chunk = shard.store.read_dump(BACKUP);
             self.is_dumping = chunk.as_ref().is_ok_and(|chunk| !chunk.is_last);
             self.send_chunk(StreamBuffer { dump: Some(chunk), ..StreamBuffer::default() });
             return None;

@@ -342,23 +342,6 @@ impl Store {
         chunk
     }
 
-    /// Like [`Self::read_dump`], but the chunk is never partial, so that the chunks of several shards
-    /// can be written in any order. A large value is copied in one step.
-    ///
-    /// # Errors
-    /// When the dump has been aborted.
-    pub fn read_dump_entries(&mut self, client: ClientId) -> Result<DumpChunk, DumpError> {
-        let mut chunk = self.read_dump(client)?;
-
-        while chunk.is_partial {
-            let next = self.read_dump(client)?;
-            chunk.bytes.extend_from_slice(&next.bytes);
-            chunk.is_partial = next.is_partial;
-            chunk.is_last = next.is_last;
-        }
-        Ok(chunk)
-    }
-
     /// Abandons the dump of `client`, if there is one.
     pub fn end_dump(&mut self, client: ClientId) {
         self.update_dumps(

@@ -122,7 +122,7 @@ fn an_expiring_key_is_finished_first() {
     }
 
     assert_eq!(store.len(DB), 0);
-    assert!(store.read_dump_entries(CLIENT).unwrap().bytes.len() > 400_000);
+    assert!(store.read_dump(CLIENT).unwrap().bytes.len() > 400_000);
 }
 
 #[test]
