@@ -261,7 +261,12 @@ pub(crate) fn hgetex(c: &mut Context<'_>) -> Done {
     c.read_again::<Hash>(c.key(1))?;
     let expiry = options.expiry(c)?;
     let (args, now) = (c.args, c.now.unix_ms());
-    reply_fields(c, fields.clone(), |_| true)?;
+
+    // A time in the past removes a field, so it is null if it is named again.
+    let removes = matches!(expiry, Some(Expiry::At(at)) if at <= now);
+    let mut named = HashSet::new();
+    reply_fields(c, fields.clone(), |field| !removes || named.insert(field))?;
+
     let Some(expiry) = expiry else { return Ok(()) };
     let mut expired = 0;
     c.change(c.key(1), |hash: &mut Change<'_, Hash>| {
