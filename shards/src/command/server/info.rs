@@ -188,11 +188,16 @@ fn ratio(part: u64, whole: u64) -> String {
 
 /// The memory of keys and values, and of what `maxmemory` does not limit: client buffers, the
 /// tracking table, scripts and exports.
-fn used_memory(c: &Context<'_>) -> u64 {
+pub(super) fn used_memory(c: &Context<'_>) -> u64 {
     let beside_keys =
         c.client_totals().buffered + c.shard.tracking.memory() + c.shard.scripts.text_bytes();
 
     (c.shard.memory_used() + beside_keys + c.shard.store.memory_of_dumps()) as u64
+}
+
+/// The memory of keys and values, without their index.
+pub(super) fn dataset_memory(c: &Context<'_>) -> u64 {
+    c.shard.store.memory_used().saturating_sub(c.shard.store.memory_of_index()) as u64
 }
 
 fn memory(c: &Context<'_>, out: &mut String) {
@@ -207,8 +212,7 @@ fn memory(c: &Context<'_>, out: &mut String) {
     line(out, "used_memory_peak", peak);
     line(out, "used_memory_peak_human", human(peak));
     line(out, "used_memory_peak_perc", percent(used, peak));
-    let dataset =
-        c.shard.store.memory_used().saturating_sub(c.shard.store.memory_of_index()) as u64;
+    let dataset = dataset_memory(c);
     let overhead = used - dataset;
     line(out, "used_memory_overhead", overhead);
     line(out, "used_memory_startup", STARTUP_BYTES);

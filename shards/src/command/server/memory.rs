@@ -7,6 +7,7 @@
 use crate::ids::DbId;
 use crate::reply::Reply;
 
+use super::info::{dataset_memory, used_memory};
 use crate::command::shard::STARTUP_BYTES;
 use crate::command::{CommandError, Context};
 
@@ -14,7 +15,7 @@ type Done = Result<(), CommandError>;
 
 /// The MEMORY STATS fields that each shard measures, and whether each is summed across shards. The
 /// other fields are derived from them.
-const OWN: [(&str, bool); 7] = [
+const OWN: [(&str, bool); 8] = [
     ("peak.allocated", true),
     ("total.allocated", true),
     ("startup.allocated", true),
@@ -22,6 +23,7 @@ const OWN: [(&str, bool); 7] = [
     ("lua.caches", true),
     ("keys.count", true),
     ("allocator.resident", false),
+    ("dataset.bytes", true),
 ];
 
 /// The MEMORY STATS fields of Valkey that are always 0 in Corelane.
@@ -32,7 +34,7 @@ fn own(c: &Context<'_>) -> [u64; OWN.len()] {
     let store = &c.shard.store;
     let clients = c.client_totals().buffered;
     let keys = (0..store.databases()).map(|db| store.len(DbId(db)) as u64).sum();
-    let used = c.shard.memory_used() as u64;
+    let used = used_memory(c);
     [
         c.shard.measured.peak_memory.max(used),
         used,
@@ -41,19 +43,19 @@ fn own(c: &Context<'_>) -> [u64; OWN.len()] {
         c.shard.scripts.text_bytes() as u64,
         keys,
         c.node.resident_bytes(),
+        dataset_memory(c),
     ]
 }
 
 fn encode(own: [u64; OWN.len()], reply: &mut Reply) {
-    let [peak, total, startup, clients, scripts, keys, resident] = own;
-    let overhead = startup + clients + scripts;
+    let [peak, total, startup, _, _, keys, resident, dataset] = own;
+    let overhead = total - dataset;
     let per = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
-    reply.map(OWN.len() + NONE.len() + 15);
+    reply.map(OWN.len() + NONE.len() + 14);
     let numbers = OWN.iter().map(|(name, _)| *name).zip(own);
     let numbers = numbers.chain(NONE.into_iter().zip(std::iter::repeat(0))).chain([
         ("overhead.total", overhead),
         ("keys.bytes-per-key", (total - startup) / keys.max(1)),
-        ("dataset.bytes", total - startup),
         ("allocator.allocated", total),
         ("allocator.active", total),
         ("allocator-fragmentation.bytes", 0),
@@ -66,7 +68,7 @@ fn encode(own: [u64; OWN.len()], reply: &mut Reply) {
         reply.integer(number as i64);
     }
     for (name, ratio) in [
-        ("dataset.percentage", 100.0 * per(total - startup, total - startup + clients + scripts)),
+        ("dataset.percentage", 100.0 * per(dataset, total - startup)),
         ("peak.percentage", 100.0 * per(total, peak)),
         ("allocator-fragmentation.ratio", 1.0),
         ("allocator-rss.ratio", per(resident, total)),
@@ -145,9 +147,9 @@ mod tests {
             encode(own, &mut reply);
             reply
         };
-        let parts = [one([10, 5, 2, 1, 0, 3, 100]), one([20, 15, 2, 1, 7, 1, 101])];
+        let parts = [one([10, 5, 2, 1, 0, 3, 100, 1]), one([20, 15, 2, 1, 7, 1, 101, 4])];
         let mut joined = Reply::new(Protocol::Resp2);
         joined_memory(&parts, &mut joined);
-        assert_eq!(joined.bytes, one([30, 20, 4, 2, 7, 4, 101]).bytes);
+        assert_eq!(joined.bytes, one([30, 20, 4, 2, 7, 4, 101, 5]).bytes);
     }
 }

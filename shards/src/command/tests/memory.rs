@@ -357,3 +357,26 @@ fn an_offset_beyond_maxmemory_is_refused() {
     assert_eq!(client.run_line("BITFIELD k GET u8 800000000"), "*1 :0");
     assert_eq!(client.run_line("SETBIT k 16000000 1"), ":0");
 }
+
+#[test]
+fn memory_stats_and_info_report_the_same_total() {
+    let mut client = Client::new(Settings::default());
+    client.run_line("SET k v");
+    client.run_line(&format!("SCRIPT LOAD return'{}'", "s".repeat(10_000)));
+
+    let number_after = |text: &str, name: &str| -> u64 {
+        let rest = text.split_once(name).unwrap().1.chars();
+        let digits = rest.skip_while(|it| *it != ':').skip(1).take_while(char::is_ascii_digit);
+        digits.collect::<String>().parse().unwrap()
+    };
+    let info = client.run_line("INFO memory");
+    let stats = client.run_line("MEMORY STATS");
+
+    for (field, statistic) in [
+        ("used_memory", "total.allocated"),
+        ("used_memory_dataset", "dataset.bytes"),
+        ("used_memory_overhead", "overhead.total"),
+    ] {
+        assert_eq!(number_after(&info, field), number_after(&stats, statistic), "{field}");
+    }
+}
