@@ -4,16 +4,18 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::{BTreeMap, BTreeSet};
+mod names;
+
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+pub use names::{TopicNames, Topics, WatchedKeys};
 pub use store::server_mode::ServerMode;
 
 use crate::acl::DEFAULT_USER;
 use crate::command::{CommandError, CommandSpec, OwnedArgs};
 use crate::ids::{ClientId, DbId, ShardId};
-use crate::pubsub::Topic;
 use crate::reply::Protocol;
 use crate::slow_log::SlowCommand;
 use crate::time::Now;
@@ -85,6 +87,12 @@ pub struct Labels {
     pub unix_socket: Option<Box<str>>,
 }
 
+impl Labels {
+    fn memory(&self) -> usize {
+        self.name.len() + self.library_name.len() + self.library_version.len()
+    }
+}
+
 /// The protocol state of a Redis client.
 #[derive(Debug)]
 pub struct Session {
@@ -108,7 +116,9 @@ pub struct Session {
     /// The transaction that the client has opened with MULTI, if any.
     pub transaction: Option<Box<Transaction>>,
     /// Watched keys with their databases.
-    pub watched: Vec<(DbId, Box<[u8]>)>,
+    pub watched: WatchedKeys,
+    /// Memory of the client's BCAST prefixes in its shard's tracking table, in bytes.
+    pub prefix_bytes: usize,
     /// Whether replies are sent.
     pub replies: ReplyMode,
     /// Whether `CLIENT NO-EVICT` is on.
@@ -156,17 +166,6 @@ pub struct Session {
     pub underway: Option<Box<SlowCommand>>,
 }
 
-/// The channels and patterns that a client is subscribed to, indexed by [`Topic`].
-#[derive(Clone, Debug, Default)]
-pub struct Topics(pub [BTreeSet<Box<[u8]>>; 3]);
-
-impl Topics {
-    /// Number of subscriptions of one kind.
-    pub fn count(&self, topic: Topic) -> usize {
-        self.0[topic as usize].len()
-    }
-}
-
 impl Session {
     /// The client's name and library details, as CLIENT LIST shows them.
     pub fn labels(&self) -> &Labels {
@@ -196,7 +195,8 @@ impl Session {
             user: None,
             is_monitor: false,
             transaction: None,
-            watched: Vec::new(),
+            watched: WatchedKeys::default(),
+            prefix_bytes: 0,
             replies: ReplyMode::On,
             no_evict: false,
             no_touch: false,
@@ -231,7 +231,17 @@ impl Session {
         debug_assert!(self.is_remote, "a local client acts for itself");
         (self.id, self.protocol, self.db, self.no_touch) = (client, protocol, db, no_touch);
         self.mode = ServerMode::Standalone;
-        self.watched.clear();
+        self.watched = WatchedKeys::default();
+    }
+
+    /// Memory that the client holds beside its buffers, in bytes: its transaction, watched keys,
+    /// subscriptions, BCAST prefixes and labels.
+    pub fn memory(&self) -> usize {
+        let transaction = self.transaction.as_ref().map_or(0, |it| it.memory());
+        let topics = self.topics.as_ref().map_or(0, |it| it.memory());
+        let labels = self.labels.as_ref().map_or(0, |it| it.memory());
+
+        transaction + self.watched.memory() + topics + self.prefix_bytes + labels
     }
 
     /// Whether the connection carries the commands of a proxy port.
@@ -331,7 +341,7 @@ impl From<Session> for PortableSession {
             is_monitor: _,
             transaction: _,
             watched: _,
-
+            prefix_bytes: _,
             is_for_filters: _,
             is_remote: _,
             topics: _,

@@ -50,6 +50,15 @@ pub struct Tracker {
 }
 
 impl Tracker {
+    /// Memory of the prefixes, here and in the shard's table of broadcasts, in bytes.
+    pub(crate) fn prefix_memory(&self) -> usize {
+        let entries = heap::btree_pair::<Box<[u8]>, ()>()
+            + heap::btree_pair::<Box<[u8]>, Broadcast>()
+            + heap::btree::<u64, ()>(1);
+
+        self.prefixes.iter().map(|prefix| entries + 2 * heap::allocation(prefix.len())).sum()
+    }
+
     /// Whether the keys of the next read are tracked.
     pub(crate) fn tracks_reads(&self) -> bool {
         match self.mode {

@@ -42,6 +42,8 @@ pub(super) enum CloseReason {
     Drained,
     #[error("its request exceeds client-query-buffer-limit")]
     QueryTooLarge,
+    #[error("the clients exceed maxmemory-clients")]
+    Evicted,
     #[error("it does not read its replies")]
     NotReading,
     #[error(transparent)]
@@ -115,6 +117,11 @@ impl Client {
         if !std::mem::replace(&mut self.is_runnable, true) {
             list.push(self.key);
         }
+    }
+
+    /// The bytes that count against `maxmemory-clients`.
+    pub(super) fn memory(&self) -> usize {
+        self.input.len() + self.round.memory() + self.output.len() + self.session.memory()
     }
 
     /// Whether a shutdown may close the client without cutting off a reply that is about to come.

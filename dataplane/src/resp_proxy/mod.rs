@@ -31,6 +31,7 @@ use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
 
 use crate::relay::RelayedClient;
+use crate::resp_server::ClientBudget;
 use crate::shard::Context;
 use crate::shard::message::AcceptedConn;
 use client::{Client, CloseReason, NextWake};
@@ -52,6 +53,8 @@ pub(crate) struct RespProxy {
     requesters: Requesters,
     timers: TimerWheel<ConnKey>,
     serving_sets: ServingSets,
+    /// Closed clients that `maxmemory-clients` still counts.
+    closed: Vec<ConnKey>,
 }
 
 /// The originators of the Redis proxy's requests to primaries: its clients, and the task that
@@ -112,6 +115,7 @@ impl RespProxy {
             requesters: Requesters::default(),
             timers,
             serving_sets: ServingSets::default(),
+            closed: Vec::new(),
         }
     }
 
@@ -201,12 +205,14 @@ impl RespProxy {
         let Some(mut client) = self.requesters.clients.take(key) else { return };
         client.close_links(cx.driver, &mut self.links);
         cx.driver.close(key);
+        self.closed.push(key);
         count_departure(cx);
         let stats = cx.loop_stats();
         let counter = match reason {
             CloseReason::Ended => return stats.closed_peer.add(1),
             CloseReason::Drained => return stats.closed_drained.add(1),
             CloseReason::Round(RoundError::Denied) => &stats.closed_killed,
+            CloseReason::Evicted => &stats.closed_evicted,
             CloseReason::QueryTooLarge => &stats.closed_query,
             CloseReason::NotReading | CloseReason::Round(_) => &stats.closed_output,
         };
@@ -216,8 +222,13 @@ impl RespProxy {
 
     /// Runs the Redis proxy for one event loop iteration: fires timers, runs the scheduled clients,
     /// and flushes the connections to the primaries.
-    pub(crate) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let (now, routes) = (cx.now.mono, Routes::of(cx));
+    pub(crate) fn work<D: Driver>(&mut self, cx: &mut Context<'_, D>, budget: &mut ClientBudget) {
+        while let Some(key) = budget.next_evicted_proxied() {
+            self.close(cx, key, CloseReason::Evicted);
+        }
+
+        let now = cx.now.mono;
+        let routes = Routes::of(cx);
         if self.serving_sets.has_gained(&routes) {
             self.requesters.renew_key_events();
         }
@@ -232,9 +243,27 @@ impl RespProxy {
         for index in 0..count {
             self.advance(cx, self.requesters.runnable[index], &routes);
         }
+        self.report_memory(budget, count);
         self.requesters.runnable.drain(..count);
+
         self.requesters.definitions.work(cx, &mut self.links, &routes);
         self.links.flush(cx);
+    }
+
+    /// Updates `budget` for the closed clients, and for the first `advanced` runnable ones.
+    fn report_memory(&mut self, budget: &mut ClientBudget, advanced: usize) {
+        for key in self.closed.drain(..) {
+            budget.release_proxied(key);
+        }
+
+        let Requesters { clients, runnable, .. } = &self.requesters;
+        if budget.take_proxied_recount() {
+            clients.iter().for_each(|client| budget.update_proxied(client.key(), client.memory()));
+        } else if budget.is_enabled() {
+            for client in runnable[..advanced].iter().filter_map(|key| clients.peek(*key)) {
+                budget.update_proxied(client.key(), client.memory());
+            }
+        }
     }
 
     fn advance<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, routes: &Routes) {

@@ -224,6 +224,11 @@ impl Default for Round {
 }
 
 impl Round {
+    /// Bytes of the requests under way, and of their replies so far.
+    pub(super) fn memory(&self) -> usize {
+        self.encoded.len() + self.replies.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }

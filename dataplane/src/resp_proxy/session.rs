@@ -93,6 +93,11 @@ impl Session {
         Self { authenticated: Some(true), ..Self::new(ClientId(0)) }
     }
 
+    /// Bytes of the client's name, transaction and subscriptions.
+    pub(super) fn memory(&self) -> usize {
+        self.name.len() + self.transaction.memory() + self.subscriptions.memory()
+    }
+
     pub(super) fn is_authenticated(&self) -> bool {
         self.authenticated == Some(true)
     }

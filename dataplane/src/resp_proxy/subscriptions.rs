@@ -83,6 +83,11 @@ impl Subscriptions {
         self.held.as_ref().map_or(0, Vec::len)
     }
 
+    /// Bytes of the names and of the held messages.
+    pub(super) fn memory(&self) -> usize {
+        self.topics.memory() + self.held_bytes()
+    }
+
     /// Handles a RESP3 push from a primary.
     pub(super) fn receive(&mut self, push: &[u8], out: &mut Reply) {
         match split_header(push).and_then(|(_, elements)| string(elements)) {
@@ -113,7 +118,7 @@ impl Subscriptions {
         out: &mut Reply,
     ) {
         for name in names {
-            self.topics.0[topic as usize].insert(name.clone());
+            self.topics.0[topic as usize].insert(&name);
             self.confirm(SUBSCRIBE, topic, Some(&name), out);
         }
     }

@@ -45,6 +45,11 @@ impl TransactionState {
         self.queue.is_some()
     }
 
+    /// Bytes of the queued commands.
+    pub(super) fn memory(&self) -> usize {
+        self.queue.as_ref().map_or(0, |queue| queue.commands.len())
+    }
+
     /// Makes EXEC fail, if a transaction is open.
     pub(super) fn fail(&mut self) {
         self.queue.iter_mut().for_each(|queue| queue.has_failed = true);

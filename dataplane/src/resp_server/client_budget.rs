@@ -1,4 +1,4 @@
-//! Enforces `maxmemory-clients`: one budget for the buffers of all Redis clients of a node.
+//! Enforces `maxmemory-clients`: one budget for the memory of all Redis clients of a node.
 //!
 //! Each shard counts its own clients and publishes the sum. A shard within its equal share of the
 //! budget does nothing more, so normal traffic reads no counter of another shard. While the node is
@@ -44,8 +44,7 @@ impl Charge {
         }
 
         let input = conn.input.held() + conn.input.backlog.len();
-        let transaction = conn.session.transaction.as_ref().map_or(0, |it| it.memory());
-        let bytes = input + transaction + conn.pending_output();
+        let bytes = input + conn.session.memory() + conn.pending_output();
 
         // An export limits its own output, and may be the save of the RDB file.
         let is_exempt = conn.session.no_evict || conn.export.is_some();
@@ -56,7 +55,7 @@ impl Charge {
 
 /// The memory of one shard's clients. Nothing is counted without a budget.
 #[derive(Debug, Default)]
-pub(super) struct ClientBudget {
+pub(crate) struct ClientBudget {
     /// The node's budget in bytes; 0 is no limit.
     limit: usize,
     /// The shard's equal share of `limit`.
@@ -66,9 +65,60 @@ pub(super) struct ClientBudget {
     total: usize,
     /// Upper bound of the largest evictable client. Only a recount lowers it.
     largest: usize,
+    proxied: ProxiedClients,
+}
+
+/// The clients of the proxy port, which the Redis proxy owns and closes.
+#[derive(Debug, Default)]
+struct ProxiedClients {
+    /// The last reported memory of each client, by the index of its key.
+    charges: Vec<Option<(ConnKey, Charge)>>,
+    /// Clients that the proxy has yet to close.
+    evicted: Vec<ConnKey>,
+    /// Whether all clients have been reported since the limit changed.
+    are_counted: bool,
 }
 
 impl ClientBudget {
+    /// Records the memory of a client of the proxy port.
+    #[inline]
+    pub(crate) fn update_proxied(&mut self, key: ConnKey, bytes: usize) {
+        if !self.is_enabled() {
+            return;
+        }
+
+        let index = key.index as usize;
+        if index >= self.proxied.charges.len() {
+            self.proxied.charges.resize(index + 1, None);
+        }
+
+        let charge = Charge { bytes, is_evictable: bytes >= MIN_EVICTED_BYTES };
+        let previous = self.proxied.charges[index].replace((key, charge));
+        self.total -= previous.map_or(0, |(_, it)| it.bytes);
+        self.add(charge);
+    }
+
+    /// Forgets a client of the proxy port. Returns `false` if `key` is no such client.
+    pub(crate) fn release_proxied(&mut self, key: ConnKey) -> bool {
+        let entry = self.proxied.charges.get_mut(key.index as usize);
+        let Some((_, charge)) = entry.and_then(|it| it.take_if(|(known, _)| *known == key)) else {
+            return false;
+        };
+
+        self.total -= charge.bytes;
+        true
+    }
+
+    /// Takes a client of the proxy port that must be closed.
+    pub(crate) fn next_evicted_proxied(&mut self) -> Option<ConnKey> {
+        self.proxied.evicted.pop()
+    }
+
+    /// Whether the proxy must now report all its clients. It is true once for each new limit.
+    pub(crate) fn take_proxied_recount(&mut self) -> bool {
+        self.is_enabled() && !std::mem::replace(&mut self.proxied.are_counted, true)
+    }
+
     /// Records the memory of a connection whose buffers may have changed.
     #[inline]
     pub(super) fn update(&mut self, conn: &Conn) {
@@ -85,16 +135,19 @@ impl ClientBudget {
     }
 
     #[inline]
-    pub(super) fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.limit > 0
     }
 
-    /// Shortens the wait of a shard that must close clients if those of another shard grow.
+    /// Shortens the wait of a shard that must close clients if those of another shard grow, or
+    /// whose proxy has clients to close.
     #[inline]
     pub(super) fn limit_wait(&self, wait: Wait) -> Wait {
         let has_other_shards = self.share < self.limit;
 
-        if has_other_shards && self.candidate() > 0 {
+        if !self.proxied.evicted.is_empty() {
+            Wait::Poll
+        } else if has_other_shards && self.candidate() > 0 {
             wait.at_most(CHECK_INTERVAL_NS)
         } else {
             wait
@@ -112,8 +165,12 @@ impl ClientBudget {
             self.charges.resize(index + 1, 0);
         }
 
-        let previous = std::mem::replace(&mut self.charges[index], charge.bytes);
-        self.total = self.total - previous + charge.bytes;
+        self.total -= std::mem::replace(&mut self.charges[index], charge.bytes);
+        self.add(charge);
+    }
+
+    fn add(&mut self, charge: Charge) {
+        self.total += charge.bytes;
 
         if charge.is_evictable {
             self.largest = self.largest.max(charge.bytes);
@@ -136,6 +193,14 @@ impl ClientBudget {
         let mut evictable = Vec::new();
         for (key, charge) in clients {
             self.charge(key, charge);
+            if charge.is_evictable {
+                evictable.push((key, charge.bytes));
+            }
+        }
+
+        for index in 0..self.proxied.charges.len() {
+            let Some((key, charge)) = self.proxied.charges[index] else { continue };
+            self.add(charge);
             if charge.is_evictable {
                 evictable.push((key, charge.bytes));
             }
@@ -180,6 +245,11 @@ impl OtherShards {
 }
 
 impl RespServer {
+    /// The shard's budget, in which the Redis proxy also counts its clients.
+    pub(crate) fn client_budget(&mut self) -> &mut ClientBudget {
+        &mut self.client_budget
+    }
+
     /// Closes the largest clients while the node is above `maxmemory-clients`.
     #[inline]
     pub(super) fn enforce_client_budget<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
@@ -218,7 +288,11 @@ impl RespServer {
                 return;
             }
 
-            self.close(cx, key, Reason::Evicted);
+            if self.client_budget.release_proxied(key) {
+                self.client_budget.proxied.evicted.push(key);
+            } else {
+                self.close(cx, key, Reason::Evicted);
+            }
         }
 
         self.client_budget.largest = 0;
@@ -266,6 +340,23 @@ mod tests {
         assert!(!budget.must_evict(OtherShards { total: 500, candidate: 300 }));
         assert!(!budget.must_evict(OtherShards { total: 700, candidate: 700 }));
         assert!(budget.must_evict(OtherShards { total: 700, candidate: 400 }));
+    }
+
+    #[test]
+    fn clients_of_the_proxy_port_share_the_budget() {
+        let mut budget = ClientBudget { limit: 20_000, share: 20_000, ..ClientBudget::default() };
+        budget.charge(key(0), evictable(9_000));
+        budget.update_proxied(key(1), 11_000);
+        assert!(!budget.must_evict(ALONE));
+
+        budget.update_proxied(key(1), 12_000);
+        let order = budget.recount([(key(0), evictable(9_000))].into_iter());
+        assert_eq!(order, [(key(1), 12_000), (key(0), 9_000)]);
+        assert!(budget.must_evict(ALONE));
+
+        assert!(!budget.release_proxied(ConnKey { index: 1, generation: 1 }));
+        assert!(budget.release_proxied(key(1)));
+        assert_eq!(budget.total, 9_000);
     }
 
     #[test]

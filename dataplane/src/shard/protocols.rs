@@ -487,7 +487,7 @@ impl Protocols {
             relay.local_ends.drain(..).for_each(|link| self.resp.adopt_local_link(cx, link));
         }
         if let Some(proxy) = &mut self.resp_proxy {
-            proxy.work(cx);
+            proxy.work(cx, self.resp.client_budget());
             while let Some(link) = proxy.next_local_link() {
                 self.resp.adopt_local_link(cx, link);
             }

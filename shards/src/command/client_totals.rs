@@ -15,7 +15,7 @@ pub struct ClientTotals {
     pub(super) watched_keys: usize,
     pub(super) max_unread: usize,
     pub(super) max_unsent: usize,
-    /// Bytes of unexecuted requests and unsent replies.
+    /// Bytes of unexecuted requests, unsent replies and [`Session::memory`].
     pub(super) buffered: usize,
     pub(super) received: u64,
     pub(super) sent: u64,
@@ -32,7 +32,7 @@ impl ClientTotals {
             watched_keys: session.watched.len(),
             max_unread: stats.unread,
             max_unsent: stats.unsent,
-            buffered: stats.unread + stats.unsent,
+            buffered: stats.unread + stats.unsent + session.memory(),
             received: stats.received,
             sent: stats.sent,
         });

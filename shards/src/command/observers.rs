@@ -240,6 +240,7 @@ pub(super) fn stop_observing(shard: &mut Shard, session: &mut Session) {
     if std::mem::take(&mut session.is_monitor) || shard.tracking.get(session.connection).is_some() {
         shard.observers.monitors.remove(&session.connection);
         shard.tracking.disable(session.connection);
+        session.prefix_bytes = 0;
         shard.publish_observers();
     }
 }

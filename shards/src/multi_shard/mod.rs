@@ -325,7 +325,7 @@ impl MultiShardOp {
             }
             protocol = hello_of(spec, &args).unwrap_or(protocol);
         }
-        let watched = std::mem::take(&mut session.watched);
+        let watched = session.watched.take();
         let homes = watched.iter().map(|(_, key)| slot_of(key));
         let mut watching: Vec<ShardId> =
             homes.clone().map(|slot| start.partition.home(slot)).collect();
@@ -709,7 +709,8 @@ fn topics_during(session: &Session, queue: &[(&'static CommandSpec, OwnedArgs)])
     }
     let mut topics = session.topics.as_deref().cloned().unwrap_or_default();
     for (spec, args) in queue.iter().filter(|(spec, _)| of_pubsub(spec) && is_subscribe(spec)) {
-        topics.0[topic_of(spec) as usize].extend(args.as_args().from(1).map(Box::from));
+        let names = &mut topics.0[topic_of(spec) as usize];
+        args.as_args().from(1).for_each(|name| _ = names.insert(name));
     }
     Some(topics)
 }

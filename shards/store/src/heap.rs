@@ -17,6 +17,11 @@ pub const fn allocation(bytes: usize) -> usize {
     }
 }
 
+/// The memory that each pair adds to a large `BTreeMap<K, V>`.
+pub const fn btree_pair<K, V>() -> usize {
+    btree::<K, V>(1) / PAIRS_PER_NODE
+}
+
 /// The memory of the nodes of a `BTreeMap<K, V>` with `len` pairs. An emptied map keeps one node.
 pub const fn btree<K, V>(len: usize) -> usize {
     let node = allocation(16 + NODE_CAPACITY * (size_of::<K>() + size_of::<V>()));

@@ -112,7 +112,29 @@ fn maxmemory_clients_closes_a_slow_subscriber(driver: &str) {
     assert!(client.call("CLIENT LIST TYPE pubsub").text().contains("flags=Pe"));
 }
 
+/// Names that a client makes the node keep count like its buffers.
+fn maxmemory_clients_counts_watched_keys_and_subscriptions(driver: &str) {
+    let node = Node::start(driver);
+    let mut client = node.client();
+    assert_eq!(client.call("CLIENT NO-EVICT ON"), Value::ok());
+
+    let commands = ["WATCH", "SUBSCRIBE", "PSUBSCRIBE", "CLIENT TRACKING ON BCAST PREFIX"];
+    for (closed, command) in (1..).zip(commands) {
+        assert_eq!(client.call("CONFIG SET maxmemory-clients 0"), Value::ok());
+
+        let mut holder = node.client();
+        for number in 0..20 {
+            holder.call(&format!("{command} {number:02}{}", "n".repeat(50_000)));
+        }
+
+        assert_eq!(client.call("CONFIG SET maxmemory-clients 1mb"), Value::ok());
+        let expected = format!("evicted_clients:{closed}\r\n");
+        eventually(command, SOON, || client.call("INFO stats").text().contains(&expected));
+    }
+}
+
 on_each_driver!(
+    maxmemory_clients_counts_watched_keys_and_subscriptions,
     maxmemory_clients_closes_a_slow_subscriber,
     client_unblock_releases_a_blocked_client,
     a_disconnected_client_pops_nothing,

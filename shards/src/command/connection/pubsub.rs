@@ -13,7 +13,7 @@ use crate::effects::Unsubscribed;
 use crate::ids::ShardId;
 use crate::pubsub::{Publication, Subscriber, Topic};
 use crate::reply::Protocol;
-use crate::session::Session;
+use crate::session::{Session, Topics};
 use crate::slot::slot_of;
 
 type Done = Result<(), CommandError>;
@@ -104,15 +104,16 @@ fn confirm(c: &mut Context<'_>, topic: Topic, name: Option<&[u8]>, what: &str) {
 
 pub(crate) fn subscribe(c: &mut Context<'_>) -> Done {
     let (topic, connection) = (topic_of(c.spec), c.session.connection);
+    let shards = usize::from(c.shard.partition.shards());
+
     for name in c.args.from(1) {
         if c.session.is_remote {
             // The client disconnected while the other shards were being notified.
             forget(c.shard, topic, name, connection);
             continue;
         }
-        let topics = c.session.topics.get_or_insert_default();
-        if !topics.0[topic as usize].contains(name) {
-            topics.0[topic as usize].insert(name.into());
+        let topics = c.session.topics.get_or_insert_with(|| Box::new(Topics::new(shards)));
+        if topics.0[topic as usize].insert(name) {
             let subscriber = Subscriber { shard: c.shard.id, connection };
             c.shard.subscriptions.add(topic, name, subscriber);
         }

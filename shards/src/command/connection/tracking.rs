@@ -141,8 +141,10 @@ pub(crate) fn tracking(c: &mut Context<'_>) -> Done {
         prefixes.extend((options.bcast && options.prefixes.is_empty()).then(Box::default));
         let Options { redirect, noloop, .. } = options;
         let tracker = Tracker { mode, redirect, noloop, prefixes, ..Tracker::default() };
+        c.session.prefix_bytes = tracker.prefix_memory();
         c.shard.tracking.enable(connection, tracker);
     } else if is(c.args.at(2), "off") {
+        c.session.prefix_bytes = 0;
         c.shard.tracking.disable(connection);
     } else {
         return Err(CommandError::Syntax);

@@ -67,7 +67,7 @@ fn unwatch_all(shard: &mut Shard, session: &mut Session) {
     if session.watched.is_empty() {
         return;
     }
-    let slots = session.watched.drain(..).map(|(_, key)| slot_of(&key));
+    let slots = session.watched.take().into_iter().map(|(_, key)| slot_of(&key));
     request_unwatch(shard, session.id, slots);
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn watch(c: &mut Context<'_>) -> Done {
             c.shard.store.entry(db, key, c.now);
         }
         if c.shard.store.watches.watch(c.session.id, db, key) {
-            c.session.watched.push((db, key.bytes.into()));
+            c.session.watched.push(db, key.bytes.into());
         }
     }
     c.reply.ok();
@@ -120,9 +120,9 @@ pub(crate) fn watch(c: &mut Context<'_>) -> Done {
 /// Records the keys of WATCH in the session. The shards that own the keys track their changes.
 pub(crate) fn note_watches(session: &mut Session, args: &Args<'_>) {
     let db = session.db;
-    let mut known: BTreeSet<(DbId, Box<[u8]>)> = session.watched.drain(..).collect();
+    let mut known: BTreeSet<(DbId, Box<[u8]>)> = session.watched.take().into_iter().collect();
     known.extend(args.from(1).map(|key| (db, Box::from(key))));
-    session.watched.extend(known);
+    known.into_iter().for_each(|(db, key)| session.watched.push(db, key));
 }
 
 pub(crate) fn unwatch(c: &mut Context<'_>) -> Done {
@@ -145,7 +145,7 @@ pub(crate) fn exec(c: &mut Context<'_>) -> Done {
     c.shard.transaction_has_room =
         !transaction.queue.iter().any(|(spec, _)| may_grow(spec)) || c.shard.has_room(c.now);
     // Looking a watched key up removes it if it has expired, which breaks the watch.
-    for (db, bytes) in &c.session.watched {
+    for (db, bytes) in c.session.watched.iter() {
         let key = c.shard.hasher.key(bytes);
         c.shard.store.entry(*db, key, c.now);
     }
