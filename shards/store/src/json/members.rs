@@ -127,11 +127,16 @@ impl Members {
         }
     }
 
-    pub(crate) fn value(&self, position: usize) -> Option<&Json> {
+    /// The name and the value of the member at `position`.
+    pub(super) fn get(&self, position: usize) -> Option<(&JsonString, &Json)> {
         match &self.0 {
-            Repr::List(list) => list.get(position).map(|(_, value)| value),
-            Repr::Table(table) => table.entries.get_index(table.index_of(position)).map(|it| it.1),
+            Repr::List(list) => list.get(position).map(|(name, value)| (name, value)),
+            Repr::Table(table) => table.entries.get_index(table.index_of(position)),
         }
+    }
+
+    pub(crate) fn value(&self, position: usize) -> Option<&Json> {
+        self.get(position).map(|(_, value)| value)
     }
 
     pub(crate) fn value_mut(&mut self, position: usize) -> Option<&mut Json> {

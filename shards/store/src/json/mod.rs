@@ -15,6 +15,7 @@ mod string;
 #[cfg(test)]
 mod tests;
 mod text;
+mod text_parts;
 
 pub use elements::Elements;
 pub use members::Members;
@@ -22,6 +23,7 @@ pub use path::{Path, Step, follow};
 pub use select::Match;
 pub use string::JsonString;
 pub use text::{Style, TextWriter};
+pub(crate) use text_parts::TextCursor;
 
 use crate::heap::allocation;
 

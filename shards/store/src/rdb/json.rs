@@ -7,9 +7,9 @@ use std::io::Read;
 
 use super::read::Outcome;
 use super::sketch::{OPCODE_END, OPCODE_STRING};
-use super::{RdbReader, Value, kind, put_length, put_string, seal_payload};
+use super::{RdbReader, Value, kind, put_length, seal_payload};
 use crate::journal::Bytes;
-use crate::json::{Json, cbor};
+use crate::json::{Json, TextCursor, cbor};
 
 /// The module name `ReJSON-RL`, encoded as nine 6-bit characters. The RDB module ID adds a 10-bit
 /// version.
@@ -23,11 +23,51 @@ pub(super) const MODULE_NAME: u64 = {
 const TEXT_VERSION: u64 = 3;
 const CBOR_VERSION: u64 = 4;
 
+/// Where the encoding of a document continues. The length precedes the text, so a text of several
+/// parts is produced twice: first only to measure it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JsonCursor {
+    text: TextCursor,
+    text_len: usize,
+    is_measured: bool,
+}
+
 pub(crate) fn put_json(out: &mut Vec<u8>, value: &Json) {
-    put_length(out, MODULE_NAME << 10 | TEXT_VERSION);
-    put_length(out, OPCODE_STRING);
-    put_string(out, &value.to_text());
-    put_length(out, OPCODE_END);
+    put_json_part(out, value, &mut JsonCursor::default(), usize::MAX);
+}
+
+/// Encodes a document until `out` has about `max_len` bytes. Returns whether it is complete.
+pub(crate) fn put_json_part(
+    out: &mut Vec<u8>,
+    value: &Json,
+    cursor: &mut JsonCursor,
+    max_len: usize,
+) -> bool {
+    let mut is_complete = false;
+
+    if !cursor.is_measured {
+        let mut text = Vec::with_capacity(128);
+        cursor.is_measured = cursor.text.write(value, &mut text, max_len - out.len());
+        cursor.text_len += text.len();
+        if !cursor.is_measured {
+            return false;
+        }
+
+        put_length(out, MODULE_NAME << 10 | TEXT_VERSION);
+        put_length(out, OPCODE_STRING);
+        put_length(out, cursor.text_len as u64);
+
+        is_complete = text.len() == cursor.text_len;
+        if is_complete {
+            out.extend_from_slice(&text);
+        }
+    }
+
+    is_complete = is_complete || cursor.text.write(value, out, max_len);
+    if is_complete {
+        put_length(out, OPCODE_END);
+    }
+    is_complete
 }
 
 /// The payload from which RESTORE creates a document.
@@ -52,5 +92,28 @@ impl<R: Read> RdbReader<R> {
         };
         self.charge(value.as_ref().map_or(0, Json::content_bytes))?;
         Ok(value.map_or(Value::Foreign("JSON that is invalid or nested too deeply"), Value::Json))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_document_is_measured_and_written_in_parts() {
+        let value = Json::Array((0..10_000).map(Json::Integer).collect());
+        let mut whole = Vec::new();
+        put_json(&mut whole, &value);
+
+        let mut cursor = JsonCursor::default();
+        let mut parts = Vec::new();
+        let mut is_complete = false;
+        while !is_complete {
+            let max_len = parts.len() + 1_000;
+            is_complete = put_json_part(&mut parts, &value, &mut cursor, max_len);
+            assert!(parts.len() < max_len + 20);
+        }
+
+        assert_eq!(parts, whole);
     }
 }

@@ -11,10 +11,12 @@
 #![forbid(unsafe_code)]
 
 pub mod aof;
+mod groups;
 mod item;
 mod json;
 mod lzf;
 mod packed;
+mod part;
 mod payload;
 mod read;
 mod sketch;
@@ -25,7 +27,8 @@ mod write;
 
 pub(crate) use item::put_meta;
 pub use json::json_payload;
-pub(crate) use json::put_json;
+pub(crate) use json::{JsonCursor, put_json, put_json_part};
+pub(crate) use part::PartWriter;
 pub use payload::{
     PayloadError, import_libraries, import_payload, is_newer_payload, libraries_payload,
     parse_libraries, parse_payload, parse_payload_within, seal_payload, stream_commands,
@@ -34,7 +37,7 @@ pub use payload::{
 pub use read::{RdbError, RdbReader};
 pub use sketch::sketch_payload;
 pub(crate) use sketch::{put_sketch, put_sketch_part};
-pub(crate) use stream::{put_stream, put_stream_nodes, put_stream_trailer};
+pub(crate) use stream::{StreamCursor, put_stream, put_stream_part};
 pub(crate) use write::put_length;
 pub use write::{Dialect, Envelope, RdbWriter, put_string};
 

@@ -9,6 +9,8 @@
 
 #![forbid(unsafe_code)]
 
+use super::part::PartWriter;
+
 /// A cursor over bytes. Numbers are little-endian unless noted.
 struct Bytes<'a>(&'a [u8]);
 
@@ -124,15 +126,17 @@ pub(super) fn intset(bytes: &[u8]) -> Option<Vec<Vec<u8>>> {
     (0..count).map(|_| rest.signed(width)).collect()
 }
 
-/// Builds a listpack.
-pub(super) struct ListpackWriter {
+/// Builds a listpack. Long strings are not copied before it is written.
+pub(super) struct ListpackWriter<'a> {
     bytes: Vec<u8>,
+    /// Each long string, with the offset in `bytes` at which it belongs.
+    long_strings: Vec<(usize, &'a [u8])>,
     items: usize,
 }
 
-impl ListpackWriter {
+impl<'a> ListpackWriter<'a> {
     pub(super) fn new() -> Self {
-        Self { bytes: vec![0; 6], items: 0 }
+        Self { bytes: vec![0; 6], long_strings: Vec::new(), items: 0 }
     }
 
     pub(super) fn integer(&mut self, number: i64) {
@@ -143,19 +147,27 @@ impl ListpackWriter {
         }
     }
 
-    pub(super) fn string(&mut self, string: &[u8]) {
+    pub(super) fn string(&mut self, string: &'a [u8]) {
         let [a, b, c, d] = (string.len() as u32).to_le_bytes();
         match string.len() {
             0..0x40 => self.item(&[0x80 | a], string),
             0x40..0x1000 => self.item(&[0xE0 | b, a], string),
-            _ => self.item(&[0xF0, a, b, c, d], string),
+            _ => {
+                let head = [0xF0, a, b, c, d];
+                self.bytes.extend_from_slice(&head);
+                self.long_strings.push((self.bytes.len(), string));
+                self.end_item(head.len() + string.len());
+            }
         }
     }
 
     fn item(&mut self, head: &[u8], body: &[u8]) {
         self.bytes.extend_from_slice(head);
         self.bytes.extend_from_slice(body);
-        let len = head.len() + body.len();
+        self.end_item(head.len() + body.len());
+    }
+
+    fn end_item(&mut self, len: usize) {
         let units = back_length_bytes(len);
         for unit in (0..units).rev() {
             let continues = if unit + 1 == units { 0 } else { 0x80 };
@@ -164,12 +176,26 @@ impl ListpackWriter {
         self.items += 1;
     }
 
-    pub(super) fn finish(mut self) -> Vec<u8> {
+    /// Appends the listpack as an RDB string.
+    pub(super) fn finish(mut self, out: &mut PartWriter<'_>) {
         self.bytes.push(0xFF);
-        let (len, items) = (self.bytes.len() as u32, u16::try_from(self.items).unwrap_or(u16::MAX));
-        self.bytes[..4].copy_from_slice(&len.to_le_bytes());
+
+        let long_bytes: usize = self.long_strings.iter().map(|(_, string)| string.len()).sum();
+        let len = self.bytes.len() + long_bytes;
+        let items = u16::try_from(self.items).unwrap_or(u16::MAX);
+        self.bytes[..4].copy_from_slice(&(len as u32).to_le_bytes());
         self.bytes[4..6].copy_from_slice(&items.to_le_bytes());
-        self.bytes
+
+        out.length(len as u64);
+
+        // Each further part would build the listpack again, so only long strings are divided.
+        let mut from = 0;
+        for (at, string) in self.long_strings {
+            out.undivided(|out| out.extend_from_slice(&self.bytes[from..at]));
+            out.bytes(string);
+            from = at;
+        }
+        out.undivided(|out| out.extend_from_slice(&self.bytes[from..]));
     }
 }
 

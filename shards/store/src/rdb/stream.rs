@@ -10,14 +10,16 @@ use std::io::Read;
 
 use crate::number;
 use crate::store::types::stream::{
-    Activity, ConsumerGroup, Counters, Delivery, GroupOp, GroupPosition, StreamEntry, StreamId,
+    Activity, Counters, Delivery, GroupOp, GroupPosition, StreamEntry, StreamId,
     StreamOp,
 };
 use crate::store::{Packing, Stream};
 
+use super::groups::{GroupCursor, put_groups};
 use super::packed::{self, ListpackWriter};
+use super::part::PartWriter;
 use super::read::{Outcome, RdbReader};
-use super::{kind, put_length, put_string};
+use super::{kind, put_length};
 
 const DELETED: i64 = 1;
 /// Entry flag: the entry has the same fields as the node's master entry, and stores only values.
@@ -151,62 +153,85 @@ impl<R: Read> RdbReader<R> {
     }
 }
 
+/// The unit at which the encoding of a stream continues.
+#[derive(Clone, Debug)]
+pub(crate) enum StreamCursor {
+    Node(usize),
+    Counters,
+    Group(GroupCursor),
+}
+
+impl Default for StreamCursor {
+    fn default() -> Self {
+        Self::Node(0)
+    }
+}
+
 /// Appends a stream as a value of the type `kind`, which is `STREAM_2` or `STREAM_3`.
 pub(crate) fn put_stream(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
     put_length(out, stream.entries.blocks().len() as u64);
-    put_stream_nodes(out, stream, 0, usize::MAX);
-    put_stream_trailer(out, stream, kind);
+
+    let result = put_stream_part(&mut PartWriter::whole(out), stream, kind, StreamCursor::default());
+    debug_assert!(result.is_ok(), "the part has no limit");
 }
 
-/// Appends a stream's nodes from the index `first`, until `out` has `max_len` bytes. Returns the index
-/// of the next node, or `None` after the last one.
-pub(crate) fn put_stream_nodes(
-    out: &mut Vec<u8>,
+/// Appends a stream's nodes, counters and consumer groups from `from` on.
+///
+/// # Errors
+/// Returns where to continue if the part has ended.
+pub(crate) fn put_stream_part(
+    out: &mut PartWriter<'_>,
     stream: &Stream,
-    first: usize,
-    max_len: usize,
-) -> Option<usize> {
+    kind: u8,
+    from: StreamCursor,
+) -> Result<(), StreamCursor> {
+    if let StreamCursor::Node(first) = from {
+        put_nodes(out, stream, first).map_err(StreamCursor::Node)?;
+    }
+
+    let first_group = if let StreamCursor::Group(cursor) = from {
+        cursor
+    } else {
+        out.length(stream.entries.len() as u64);
+        for id in [stream.counters.last_id, stream.first_id(), stream.counters.max_deleted] {
+            out.length(id.ms);
+            out.length(id.seq);
+        }
+        out.length(stream.counters.entries_added);
+        out.length(stream.groups.len() as u64);
+        out.end_unit(|| StreamCursor::Counters)?;
+
+        GroupCursor::default()
+    };
+
+    put_groups(out, stream, kind, first_group).map_err(StreamCursor::Group)
+}
+
+/// Appends a stream without its entries and last ID, so that XADD can add the entries later.
+pub(super) fn put_stream_without_entries(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
+    out.extend([0; 8]); // no nodes, no entries, and three IDs of 0-0
+    put_length(out, stream.counters.entries_added);
+    put_length(out, stream.groups.len() as u64);
+
+    let result = put_groups(&mut PartWriter::whole(out), stream, kind, GroupCursor::default());
+    debug_assert!(result.is_ok(), "the part has no limit");
+}
+
+/// Appends a stream's nodes from the index `first`. The error is the index of an unfinished node.
+fn put_nodes(out: &mut PartWriter<'_>, stream: &Stream, first: usize) -> Result<(), usize> {
     let mut blocks = stream.entries.blocks().enumerate();
     let previous = first.checked_sub(1).and_then(|index| blocks.nth(index));
     let first_id = previous.and_then(|(_, (_, last))| last.next()).unwrap_or(StreamId::MIN);
     let mut entries = stream.entries.range(first_id, StreamId::MAX);
 
     for (index, (len, _)) in blocks {
-        if out.len() >= max_len {
-            return Some(index);
-        }
         put_node(out, &entries.by_ref().take(len).collect::<Vec<_>>());
+        out.end_unit(|| index)?;
     }
-
-    None
+    Ok(())
 }
 
-/// Appends the counters and consumer groups, which follow a stream's nodes.
-pub(crate) fn put_stream_trailer(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
-    put_length(out, stream.entries.len() as u64);
-    for id in [stream.counters.last_id, stream.first_id(), stream.counters.max_deleted] {
-        put_length(out, id.ms);
-        put_length(out, id.seq);
-    }
-    put_groups(out, stream, kind);
-}
-
-/// Appends a stream without its entries and last ID, so that XADD can add the entries later.
-pub(super) fn put_stream_without_entries(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
-    out.extend([0; 8]); // no nodes, no entries, and three IDs of 0-0
-    put_groups(out, stream, kind);
-}
-
-fn put_groups(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
-    put_length(out, stream.counters.entries_added);
-    put_length(out, stream.groups.len() as u64);
-    for (name, group) in &stream.groups {
-        put_string(out, name);
-        put_group(out, group, kind);
-    }
-}
-
-fn put_node(out: &mut Vec<u8>, entries: &[StreamEntry<'_>]) {
+fn put_node(out: &mut PartWriter<'_>, entries: &[StreamEntry<'_>]) {
     let master = entries[0];
     let names = master.strings().step_by(2);
     let mut node = ListpackWriter::new();
@@ -230,35 +255,15 @@ fn put_node(out: &mut Vec<u8>, entries: &[StreamEntry<'_>]) {
             node.integer(2 * fields + 4);
         }
     }
-    put_string(out, &master.id.to_bits().to_be_bytes());
-    put_string(out, &node.finish());
-}
 
-fn put_group(out: &mut Vec<u8>, group: &ConsumerGroup, kind: u8) {
-    let GroupPosition { last_delivered: id, entries_read } = group.position;
-    for number in [id.ms, id.seq, entries_read.unwrap_or(u64::MAX), group.pending.len() as u64] {
-        put_length(out, number);
-    }
-    for (id, entry) in &group.pending {
-        out.extend(id.to_bits().to_be_bytes());
-        out.extend(entry.delivery.at.to_le_bytes());
-        put_length(out, entry.delivery.count);
-    }
-    put_length(out, group.consumers.len() as u64);
-    for (name, consumer) in &group.consumers {
-        put_string(out, name);
-        out.extend(consumer.activity.seen_at.to_le_bytes());
-        if kind >= kind::STREAM_3 {
-            out.extend(consumer.activity.active_at.unwrap_or(u64::MAX).to_le_bytes());
-        }
-        put_length(out, consumer.pending.len() as u64);
-        consumer.pending.iter().for_each(|id| out.extend(id.to_bits().to_be_bytes()));
-    }
+    out.string(&master.id.to_bits().to_be_bytes());
+    node.finish(out);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rdb::put_string;
 
     /// A stream with one LZF-compressed node, whose entries share a long field name.
     fn compressed_stream(entries: i64) -> Vec<u8> {
@@ -279,7 +284,9 @@ mod tests {
         for seq in 1..=entries {
             [SAME_FIELDS, 0, seq, 0, 4].into_iter().for_each(|number| node.integer(number));
         }
-        let node = node.finish();
+        let mut string = Vec::new();
+        node.finish(&mut PartWriter::whole(&mut string));
+        let node = &string[5..]; // after a length of 32 bits
         let name_at = node.iter().position(|byte| *byte == b'x').unwrap();
         let mut compressed = Vec::new();
         put_literals(&mut compressed, &node[..=name_at]);

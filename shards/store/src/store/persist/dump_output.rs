@@ -81,7 +81,7 @@ impl DumpOutput {
             self.flush_entries();
         }
 
-        let from = self.position.unwrap_or_default();
+        let from = self.position.take().unwrap_or_default();
         self.position = put_part(&mut self.ready, entry, from, PART_BYTES);
 
         if self.position.is_none() {

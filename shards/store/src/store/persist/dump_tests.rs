@@ -3,9 +3,10 @@
 use base::ids::{ClientId, DbId};
 use base::time::{Now, UnixMs};
 
-use crate::rdb::{Entry, Envelope, RdbReader, Value};
+use crate::rdb::{Entry, Envelope, RdbReader, Value, parse_payload};
+use crate::store::types::stream::{Activity, Delivery, GroupOp, GroupPosition, StreamId, StreamOp};
 use crate::store::{
-    Change, End, Expiry, Hash, List, NewValue, Packing, Set, SortedSet, Store, StoreConfig,
+    Change, End, Expiry, Hash, List, NewValue, Packing, Set, SortedSet, Store, StoreConfig, Stream,
 };
 
 const DB: DbId = DbId(0);
@@ -140,4 +141,83 @@ fn a_flush_hands_its_database_to_the_dump() {
 
     while store.release(usize::MAX / 2) {}
     assert_eq!(store.memory_waiting(), 0);
+}
+
+/// Checks that the dump of the only key has short chunks and the value of DUMP. Removes the key.
+fn check_parts(store: &mut Store, key: &[u8]) {
+    let payload = store.stored_entry(DB, store.hasher().key(key)).unwrap().dump_payload();
+    assert!(payload.len() > 300_000);
+
+    let mut file = Vec::new();
+    let mut envelope = Envelope::begin(false, &mut file);
+    store.begin_dump(CLIENT, Now::default()).unwrap();
+    while store.has_dumps() {
+        let chunk = store.read_dump(CLIENT).unwrap();
+        assert!(chunk.bytes.len() < 80 << 10, "{}", chunk.bytes.len());
+        envelope.append(&chunk.bytes, &mut file);
+    }
+    envelope.finish(&mut file);
+
+    let entry = RdbReader::new(&file[..]).unwrap().next_entry().unwrap().unwrap();
+    assert!(Some(entry.value) == parse_payload(&payload).ok());
+    assert!(store.remove(DB, store.hasher().key(key), Now::default()));
+}
+
+#[test]
+fn one_huge_item_is_written_in_parts() {
+    let mut store = Store::new(StoreConfig { databases: 1, seed: 1, stats: Default::default() });
+    let key = store.hasher().key(b"k");
+    let packing = Packing::default();
+    let now = Now::default();
+    let huge: Vec<u8> = (0..ITEMS).flat_map(item).collect();
+
+    for item in [&b"before"[..], &huge, b"after"] {
+        let push = |list: &mut Change<'_, List>| list.push(End::Right, item);
+        store.change(DB, key, &packing, now, push).unwrap();
+    }
+    check_parts(&mut store, b"k");
+
+    let set_fields = |hash: &mut Change<'_, Hash>| {
+        hash.set(&huge, &huge, Expiry::Never);
+        hash.set(b"short", b"v", Expiry::Never);
+    };
+    store.change(DB, key, &packing, now, set_fields).unwrap();
+    check_parts(&mut store, b"k");
+
+    store.change(DB, key, &packing, now, |set: &mut Change<'_, Set>| set.add(&huge)).unwrap();
+    check_parts(&mut store, b"k");
+
+    let set_score = |set: &mut Change<'_, SortedSet>| _ = set.set(&huge, 1.0);
+    store.change(DB, key, &packing, now, set_score).unwrap();
+    check_parts(&mut store, b"k");
+}
+
+#[test]
+fn a_stream_with_a_huge_entry_and_large_groups_is_written_in_parts() {
+    let mut store = Store::new(StoreConfig { databases: 1, seed: 1, stats: Default::default() });
+    let packing = Packing::default();
+    let huge: Vec<u8> = (0..ITEMS).flat_map(item).collect();
+
+    let mut stream = Stream::new();
+    for (ms, value) in (1..).zip([&b"before"[..], &huge, b"after"]) {
+        assert!(stream.append(StreamId { ms, seq: 0 }, [&b"f"[..], value].into_iter(), &packing));
+    }
+
+    for group in [b"a", b"b"] {
+        let mut apply = |op: GroupOp<'_>| stream.apply(StreamOp::Group(group, op), &packing);
+        apply(GroupOp::SetPosition(GroupPosition::default()));
+
+        for number in 1..=12_000 {
+            // One consumer has half of the entries, and the others one each.
+            let consumer = item(if number <= 6_000 { 0 } else { number });
+            let id = StreamId { ms: number as u64, seq: 0 };
+            let activity = Activity { seen_at: 5, active_at: Some(5) };
+
+            apply(GroupOp::SetConsumer(&consumer, activity));
+            apply(GroupOp::Assign(id, &consumer, Delivery { at: 5, count: 1 }));
+        }
+    }
+
+    store.replace(DB, store.hasher().key(b"k"), stream, Now::default()).unwrap();
+    check_parts(&mut store, b"k");
 }

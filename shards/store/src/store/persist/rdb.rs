@@ -6,19 +6,25 @@
 
 use base::ids::DbId;
 
-use crate::rdb::put_json;
+use crate::rdb::{JsonCursor, put_json_part};
 use crate::rdb::put_meta;
 use crate::rdb::{kind, mark, put_length, put_sketch_part, put_string, seal_payload};
-use crate::rdb::{put_stream_nodes, put_stream_trailer};
-use crate::store::{End, Hash, StoredCollection, StoredEntry, View};
+use crate::rdb::{PartWriter, StreamCursor, put_stream_part};
+use crate::store::{End, Hash, List, SortedSet, StoredCollection, StoredEntry, View};
 
-/// Items of a hash or set that are encoded between two checks of a part's size.
+/// Items of a hash or set that share a scan cursor, and that a part which ends among them repeats.
 const SCAN_ITEMS: usize = 8;
 
-/// Where the encoding of a value continues: a byte offset, a rank, a scan cursor or a stream node.
-/// It is valid while the value is unchanged.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Position(u64);
+/// Where the encoding of a value continues. It is valid while the value is unchanged.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Position {
+    /// A rank, a scan cursor, or an offset in a sketch.
+    item: u64,
+    /// Bytes of the next item that are written already.
+    written: usize,
+    stream: StreamCursor,
+    json: JsonCursor,
+}
 
 #[derive(Debug, Default)]
 pub(in crate::store) struct Encoder {
@@ -117,7 +123,7 @@ fn put_head(out: &mut Vec<u8>, entry: &StoredEntry<'_>, stream_kind: u8) -> u8 {
 }
 
 /// Appends about `max_bytes` of a value for an RDB file. Returns where to continue, or `None` at the
-/// value's end. JSON documents are never divided.
+/// value's end.
 pub(super) fn put_part(
     out: &mut Vec<u8>,
     entry: &StoredEntry<'_>,
@@ -133,88 +139,101 @@ pub(super) fn put_part(
 fn put_items(
     out: &mut Vec<u8>,
     entry: &StoredEntry<'_>,
-    from: Position,
+    mut position: Position,
     max_len: usize,
     stream_kind: u8,
 ) -> Option<Position> {
-    let mut index = from.0 as usize;
+    let from = position.item;
+    let mut part = PartWriter::new(out, max_len, position.written);
 
-    let len = match entry.collection {
+    position.item = match entry.collection {
         None => {
-            let bytes = entry.value.bytes();
-            let count = (bytes.len() - index).min(max_len - out.len());
-            out.extend_from_slice(&bytes[index..][..count]);
-            index += count;
-            bytes.len()
+            part.bytes(entry.value.bytes());
+            part.end_unit(|| 0).err()?
         }
-        Some(StoredCollection::List(list)) => {
-            list.walk(index..list.len(), End::Left, |element| {
-                put_string(out, element);
-                index += 1;
-                out.len() < max_len
-            });
-            list.len()
-        }
-        Some(StoredCollection::SortedSet(set)) => {
-            set.walk(index..set.len(), false, |member, score| {
-                put_string(out, member);
-                out.extend_from_slice(&score.to_le_bytes());
-                index += 1;
-                out.len() < max_len
-            });
-            set.len()
-        }
-        Some(StoredCollection::Set(set)) => {
-            return put_scanned(out, from, max_len, |out, cursor| {
-                set.scan(cursor, SCAN_ITEMS, |member| put_string(out, member))
-            });
-        }
+        Some(StoredCollection::List(list)) => put_list(&mut part, list, from).err()?,
+        Some(StoredCollection::SortedSet(set)) => put_sorted_set(&mut part, set, from).err()?,
+        Some(StoredCollection::Set(set)) => put_scanned(&mut part, from, |part, cursor| {
+            set.scan(cursor, SCAN_ITEMS, |member| part.string(&member))
+        })
+        .err()?,
         Some(StoredCollection::Hash(hash)) => {
-            return put_scanned(out, from, max_len, |out, cursor| put_fields(out, hash, cursor));
+            put_scanned(&mut part, from, |part, cursor| put_fields(part, hash, cursor)).err()?
         }
         Some(StoredCollection::Stream(view)) => {
-            let next = put_stream_nodes(out, view.stream(), index, max_len);
-            if next.is_none() {
-                put_stream_trailer(out, view.stream(), stream_kind);
-            }
-            return next.map(|node| Position(node as u64));
+            let first = std::mem::take(&mut position.stream);
+            position.stream = put_stream_part(&mut part, view.stream(), stream_kind, first).err()?;
+            from
         }
         Some(StoredCollection::Sketch(sketch, buffer)) => {
-            let next = put_sketch_part(out, sketch, buffer, index, max_len);
-            return next.map(|offset| Position(offset as u64));
+            position.item = put_sketch_part(out, sketch, buffer, from as usize, max_len)? as u64;
+            return Some(position);
         }
         Some(StoredCollection::Json(document)) => {
-            put_json(out, document.root());
-            return None;
+            let is_complete = put_json_part(out, document.root(), &mut position.json, max_len);
+            return (!is_complete).then_some(position);
         }
     };
 
-    (index < len).then_some(Position(index as u64))
+    position.written = part.written();
+    Some(position)
 }
 
-/// Calls `scan`, which appends some items and returns the next cursor, until `out` has `max_len` bytes.
+/// Appends the elements from the rank `from` on. The error is the rank of an unfinished one.
+fn put_list(out: &mut PartWriter<'_>, list: View<'_, List>, from: u64) -> Result<(), u64> {
+    let mut rank = from;
+    let mut result = Ok(());
+
+    list.walk(from as usize..list.len(), End::Left, |element| {
+        out.string(element);
+        result = out.end_unit(|| rank);
+        rank += 1;
+        result.is_ok()
+    });
+    result
+}
+
+/// Appends the members from the rank `from` on. The error is the rank of an unfinished one.
+fn put_sorted_set(out: &mut PartWriter<'_>, set: View<'_, SortedSet>, from: u64) -> Result<(), u64> {
+    let mut rank = from;
+    let mut result = Ok(());
+
+    set.walk(from as usize..set.len(), false, |member, score| {
+        out.string(member);
+        out.bytes(&score.to_le_bytes());
+        result = out.end_unit(|| rank);
+        rank += 1;
+        result.is_ok()
+    });
+    result
+}
+
+/// Repeats `scan`, which appends some items and returns the next cursor. The error is the cursor of
+/// unfinished items.
 fn put_scanned(
-    out: &mut Vec<u8>,
-    from: Position,
-    max_len: usize,
-    scan: impl Fn(&mut Vec<u8>, u64) -> u64,
-) -> Option<Position> {
-    let mut cursor = scan(out, from.0);
-    while cursor != 0 && out.len() < max_len {
-        cursor = scan(out, cursor);
-    }
+    out: &mut PartWriter<'_>,
+    mut cursor: u64,
+    scan: impl Fn(&mut PartWriter<'_>, u64) -> u64,
+) -> Result<(), u64> {
+    loop {
+        let next = scan(out, cursor);
+        out.end_unit(|| cursor)?;
 
-    (cursor != 0).then_some(Position(cursor))
+        if next == 0 {
+            return Ok(());
+        }
+        cursor = next;
+    }
 }
 
-fn put_fields(out: &mut Vec<u8>, hash: View<'_, Hash>, cursor: u64) -> u64 {
+fn put_fields(out: &mut PartWriter<'_>, hash: View<'_, Hash>, cursor: u64) -> u64 {
     hash.scan(cursor, SCAN_ITEMS, |field, value| {
-        put_string(out, field);
-        put_string(out, value);
+        out.string(field);
+        out.string(value);
 
         if hash.has_expiring() {
             let at = hash.expiry(field).flatten().map_or(-1, |at| at.0 as i64);
-            out.extend_from_slice(&at.to_le_bytes());
+            out.bytes(&at.to_le_bytes());
         }
     })
 }
