@@ -380,3 +380,42 @@ fn memory_stats_and_info_report_the_same_total() {
         assert_eq!(number_after(&info, field), number_after(&stats, statistic), "{field}");
     }
 }
+
+#[test]
+fn integers_in_lists_and_sets_are_stored_in_binary() {
+    let mut client = Client::new(Settings::default());
+    let numbers: Vec<String> = (0..100).map(|n| (2_000_000_000 - n).to_string()).collect();
+    let numbers = numbers.join(" ");
+
+    for (command, bytes_each) in [("RPUSH", 6), ("SADD", 4)] {
+        client.run_line(&format!("{command} {command} {numbers}"));
+        let usage: usize = client.run_line(&format!("MEMORY USAGE {command}"))[1..].parse().unwrap();
+        assert!(usage < 100 * bytes_each + 100, "{command}: {usage}");
+    }
+
+    assert_eq!(client.run_line("LINDEX RPUSH 1"), "$10 1999999999");
+    assert_eq!(client.run_line("SMISMEMBER SADD 1999999999 01999999999 7"), "*3 :1 :0 :0");
+    assert_eq!(client.run_line("OBJECT ENCODING SADD"), "$6 intset");
+    assert_eq!(client.run_line("SADD SADD text 1999999999"), ":1");
+    assert_eq!(client.run_line("OBJECT ENCODING SADD"), "$8 listpack");
+}
+
+#[test]
+fn the_encoding_of_a_list_depends_on_the_text_of_its_integers() {
+    let mut client = Client::new(Settings::default());
+
+    // Each element counts as 16 bytes, and the limit is 8 KiB.
+    for _ in 0..512 {
+        client.run_line("RPUSH l 10000000000000");
+    }
+    client.run_line("LPOP l");
+    client.run_line("LPUSH l 10000000000001");
+    assert_eq!(client.run_line("OBJECT ENCODING l"), "$8 listpack");
+
+    client.run_line("RPUSH l 1");
+    client.run_line("LTRIM l 0 256");
+    assert_eq!(client.run_line("OBJECT ENCODING l"), "$9 quicklist");
+
+    client.run_line("RPOP l");
+    assert_eq!(client.run_line("OBJECT ENCODING l"), "$8 listpack");
+}

@@ -162,7 +162,7 @@ fn pop(c: &mut Context<'_>, end: End) -> Done {
         c.reply.bulk(c.args.at(n));
         return c.change_and_reply(c.key(n), |list: &mut Change<'_, List>, reply| {
             if let Some(element) = list.view().end(end) {
-                reply.bulk(element);
+                reply.bulk(&element);
             }
             list.pop(end);
         });

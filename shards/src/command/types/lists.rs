@@ -74,7 +74,7 @@ fn pop(c: &mut Context<'_>, end: End) -> Done {
     }
     c.change_and_reply(key, |list: &mut Change<'_, List>, reply| {
         match list.view().end(end) {
-            Some(element) => reply.bulk(element),
+            Some(element) => reply.bulk(&element),
             None => reply.null(),
         }
         list.pop(end);
@@ -116,7 +116,7 @@ pub(crate) fn lindex(c: &mut Context<'_>) -> Done {
     let (list, reply) = c.read::<List>(c.key(1))?;
     let index = if list.is_some() { index? } else { 0 };
     match list.and_then(|list| list.get(rank(list.len(), index)?)) {
-        Some(element) => reply.bulk(element),
+        Some(element) => reply.bulk(&element),
         None => reply.null(),
     }
     Ok(())
@@ -295,7 +295,7 @@ pub(crate) fn move_element(
     let (from, to) = (c.key(from), c.key(to));
     let (list, reply) = c.read::<List>(from)?;
     let Some(element) = list.and_then(|list| list.end(taken)) else { return Ok(false) };
-    reply.bulk(element);
+    reply.bulk(&element);
     let element = element.to_vec();
     c.read::<List>(to)?;
     if from.bytes == to.bytes {

@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 
 use store::number;
-use store::{Change, Set, View};
+use store::{Change, Element, Set, View};
 
 use super::collections::{Pick, begin_scan, reply_scan};
 use crate::command::{CommandError, Context};
@@ -88,7 +88,7 @@ pub(crate) fn spop(c: &mut Context<'_>) -> Done {
         let ranks = Pick::Different(count.unwrap_or(1)).ranks(set.view().len(), rng);
         let all = set.view();
         let picked: Vec<Box<[u8]>> =
-            ranks.into_iter().filter_map(|rank| all.nth(rank)).map(Box::from).collect();
+            ranks.into_iter().filter_map(|rank| all.nth(rank)).map(|it| Box::from(&*it)).collect();
         match (count, picked.first()) {
             (None, None) => reply.null(),
             (None, Some(member)) => reply.bulk(member),
@@ -118,7 +118,7 @@ pub(crate) fn srandmember(c: &mut Context<'_>) -> Done {
         reply.null();
     }
     for member in ranks.into_iter().filter_map(|rank| set?.nth(rank)) {
-        reply.bulk(member);
+        reply.bulk(&member);
     }
     Ok(())
 }
@@ -126,14 +126,17 @@ pub(crate) fn srandmember(c: &mut Context<'_>) -> Done {
 pub(crate) fn sscan(c: &mut Context<'_>) -> Done {
     let Some(options) = begin_scan::<Set>(c)? else { return Ok(()) };
     let (set, reply) = c.read::<Set>(c.key(1))?;
-    let (mut found, mut next) = (Vec::new(), 0);
+    let mut found: Vec<Element<'_>> = Vec::new();
+    let mut next = 0;
     if let Some(set) = set {
         next = set.scan(options.cursor, options.count, |member| {
-            if options.wants(member) {
+            if options.wants(&member) {
                 found.push(member);
             }
         });
     }
+
+    let found: Vec<&[u8]> = found.iter().map(|member| &**member).collect();
     reply_scan(reply, options.cursor_for(next), &found);
     Ok(())
 }
@@ -152,14 +155,14 @@ enum Combine {
 impl Combine {
     /// Computes the members of the intersection, union or difference of `sets`, up to `max` of
     /// them. A missing key counts as an empty set.
-    fn members<'a>(self, sets: &[Option<View<'a, Set>>], max: usize) -> Vec<&'a [u8]> {
+    fn members<'a>(self, sets: &[Option<View<'a, Set>>], max: usize) -> Vec<Element<'a>> {
         let mut members = Vec::new();
         let has =
             |set: &Option<View<'a, Set>>, member: &[u8]| set.is_some_and(|set| set.has(member));
         let mut take = |set: &Option<View<'a, Set>>, wants: &dyn Fn(&[u8]) -> bool| {
             let Some(set) = set else { return };
-            set.walk(|member| {
-                if wants(member) {
+            set.walk_elements(|member| {
+                if wants(&member) {
                     members.push(member);
                 }
                 members.len() < max
@@ -181,7 +184,7 @@ impl Combine {
 }
 
 /// Computes up to `max` members that all of `sets` have, in the order of the smallest one.
-fn intersection<'a>(sets: &[Option<View<'a, Set>>], max: usize) -> Vec<&'a [u8]> {
+fn intersection<'a>(sets: &[Option<View<'a, Set>>], max: usize) -> Vec<Element<'a>> {
     let Some(mut sets) = sets.iter().copied().collect::<Option<Vec<_>>>() else {
         return Vec::new();
     };
@@ -189,8 +192,8 @@ fn intersection<'a>(sets: &[Option<View<'a, Set>>], max: usize) -> Vec<&'a [u8]>
 
     let mut members = Vec::new();
     let larger = sets.get(2..).unwrap_or_default();
-    let collect = |member: &'a [u8]| {
-        if larger.iter().all(|set| set.has(member)) {
+    let collect = |member: Element<'a>| {
+        if larger.iter().all(|set| set.has(&member)) {
             members.push(member);
         }
         members.len() < max
@@ -198,7 +201,7 @@ fn intersection<'a>(sets: &[Option<View<'a, Set>>], max: usize) -> Vec<&'a [u8]>
 
     match sets[..] {
         [] => {}
-        [only] => only.walk(collect),
+        [only] => only.walk_elements(collect),
         [smallest, second, ..] => smallest.walk_common(second, collect),
     }
 
@@ -212,7 +215,7 @@ fn combine(c: &mut Context<'_>, how: Combine) -> Done {
     let sets: Vec<_> = keys.map(|n| store.peek(db, c.key(n), now)).collect();
     let members = how.members(&sets, usize::MAX);
     c.reply.set(members.len());
-    members.into_iter().for_each(|member| c.reply.bulk(member));
+    members.iter().for_each(|member| c.reply.bulk(member));
     Ok(())
 }
 
@@ -229,7 +232,7 @@ fn combine_and_store(c: &mut Context<'_>, how: Combine) -> Done {
         match how {
             // Adding finds the duplicates, so they need no lookup beforehand.
             Combine::Union => sets.iter().flatten().for_each(|set| set.walk(&mut add)),
-            _ => how.members(&sets, usize::MAX).into_iter().for_each(|member| _ = add(member)),
+            _ => how.members(&sets, usize::MAX).iter().for_each(|member| _ = add(member)),
         }
     });
     c.shard.store.replace(c.session.db, c.key(1), set, c.now)?;

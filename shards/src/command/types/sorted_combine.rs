@@ -5,7 +5,7 @@
 use std::ops::Range;
 
 use store::number;
-use store::{Change, Hasher, Key, Kind, Set, SortedSet, Store, View, sort_members};
+use store::{Change, Element, Hasher, Key, Kind, Set, SortedSet, Store, View, sort_members};
 
 use super::sets::limit_at;
 use crate::command::{CommandError, Context};
@@ -74,11 +74,11 @@ impl<'a> Source<'a> {
         }
     }
 
-    fn walk(self, mut visit: impl FnMut(&'a [u8], f64) -> bool) {
+    fn walk(self, mut visit: impl FnMut(Element<'a>, f64) -> bool) {
         match self {
             Self::Nothing => {}
-            Self::Set(set) => set.walk(|member| visit(member, 1.0)),
-            Self::Sorted(set) => set.walk(0..set.len(), false, visit),
+            Self::Set(set) => set.walk_elements(|member| visit(member, 1.0)),
+            Self::Sorted(set) => set.walk(0..set.len(), false, |member, score| visit(member.into(), score)),
         }
     }
 }
@@ -164,15 +164,19 @@ fn sources<'a, 'k>(
 }
 
 /// Pairs of score and member, without duplicate members.
-type Scored<'a> = Vec<(f64, &'a [u8])>;
+type Scored<'a> = Vec<(f64, Element<'a>)>;
+
+fn borrowed<'a>(members: &'a Scored<'_>) -> Vec<(f64, &'a [u8])> {
+    members.iter().map(|(score, member)| (*score, &**member)).collect()
+}
 
 /// Visits the members that are in all sources, with their score in each. Iterates over the smallest
 /// source.
-fn intersect<'a>(sources: &[Source<'a>], mut visit: impl FnMut(&'a [u8], &[f64]) -> bool) {
+fn intersect<'a>(sources: &[Source<'a>], mut visit: impl FnMut(Element<'a>, &[f64]) -> bool) {
     let Some(smallest) = (0..sources.len()).min_by_key(|n| sources[*n].len()) else { return };
     let mut scores = Vec::with_capacity(sources.len());
     sources[smallest].walk(|member, own| {
-        let score = |n: usize| if n == smallest { Some(own) } else { sources[n].score(member) };
+        let score = |n: usize| if n == smallest { Some(own) } else { sources[n].score(&member) };
         scores.clear();
         scores.extend((0..sources.len()).map_while(score));
         scores.len() < sources.len() || visit(member, &scores)
@@ -185,7 +189,7 @@ fn unite<'a>(sources: &[Source<'a>], hasher: &Hasher, options: &Options) -> Scor
     let (mut result, mut table) = (Scored::new(), Vec::<u32>::new());
     let find = |table: &[u32], result: &Scored<'_>, member: &[u8]| {
         let mut at = hasher.part(member) as usize & (table.len() - 1);
-        while table[at] != 0 && result[table[at] as usize - 1].1 != member {
+        while table[at] != 0 && *result[table[at] as usize - 1].1 != *member {
             at = (at + 1) & (table.len() - 1);
         }
         at
@@ -200,7 +204,9 @@ fn unite<'a>(sources: &[Source<'a>], hasher: &Hasher, options: &Options) -> Scor
             }
         }
         source.walk(|member, score| {
-            let (at, score) = (find(&table, &result, member), options.weighted(n, score));
+            let at = find(&table, &result, &member);
+            let score = options.weighted(n, score);
+
             if let Some(position) = (table[at] as usize).checked_sub(1) {
                 result[position].0 = options.aggregate.of(result[position].0, score);
             } else {
@@ -229,7 +235,7 @@ fn combined<'a>(
             true
         }),
         Combine::Diff => sources[0].walk(|member, score| {
-            if !sources[1..].iter().any(|source| source.score(member).is_some()) {
+            if !sources[1..].iter().any(|source| source.score(&member).is_some()) {
                 result.push((score, member));
             }
             true
@@ -242,7 +248,8 @@ fn reply_combined(c: &mut Context<'_>, how: Combine) -> Done {
     let keys = keys(c, 1)?;
     let options = Options::parse(c, &keys, how, true)?;
     let sources = sources(&c.shard.store, c.session.db, keys.map(|n| c.key(n)), c.now);
-    let mut result = combined(&sources, c.shard.hasher(), how, &options);
+    let members = combined(&sources, c.shard.hasher(), how, &options);
+    let mut result = borrowed(&members);
     sort_members(&mut result);
     c.reply.pairs(result.len(), options.scores);
     for (score, member) in result {
@@ -261,7 +268,7 @@ fn store_combined(c: &mut Context<'_>, how: Combine) -> Done {
     let sources = sources(&c.shard.store, c.session.db, keys.map(|n| c.key(n)), c.now);
     let members = combined(&sources, c.shard.hasher(), how, &options);
     let count = members.len();
-    let result = c.build(|set: &mut Change<'_, SortedSet>| set.fill(members));
+    let result = c.build(|set: &mut Change<'_, SortedSet>| set.fill(borrowed(&members)));
     c.shard.store.replace(c.session.db, c.key(1), result, c.now)?;
     c.reply.count(count);
     Ok(())

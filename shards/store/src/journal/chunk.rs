@@ -70,7 +70,7 @@ pub(crate) fn encode_chunk(
         }
         StoredCollection::Set(set) => {
             Progress::after_scan(
-                set.scan(progress.cursor(), count, |member| put_string(out, member)),
+                set.scan(progress.cursor(), count, |member| put_string(out, &member)),
             )
         }
         StoredCollection::SortedSet(set) => {

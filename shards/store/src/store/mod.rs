@@ -54,6 +54,7 @@ pub use persist::export::{StoredCollection, StoredEntry};
 pub use send_entry::SendEntry;
 pub use types::collections::{Change, View};
 pub use types::document::{Document, Edit};
+pub use types::element::Element;
 pub use types::hash::Hash;
 pub use types::list::{End, List};
 pub use types::object::{Collection, Kind, Object, Packing, WrongKind};

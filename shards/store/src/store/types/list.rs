@@ -8,15 +8,19 @@ use std::ops::Range;
 
 use crate::journal::{Part, put_string};
 
+use super::element::Element;
 use super::field_names::FieldNames;
+use super::list_frame::{self, decode};
 use super::object::{Collection, Kind, in_object};
-use super::packed::{Length, frame_end, frame_start, framed};
+use super::packed::Length;
 use super::sequence::{Items, Place, Sequence, SequenceRef};
 use crate::store::{Change, View};
 
 /// Maximum size in bytes of a list that is stored inside its key's entry. It is lower than for
 /// hashes, because every change rewrites the whole list, and lists change more often.
 const PACKED_BYTES: usize = 1 << 10;
+/// Upper bound of the factor between [`text_size`] and the size of the same element's frame.
+const MAX_TEXT_FACTOR: usize = 3;
 
 /// The layout of a Redis list's elements in a B+ tree leaf, which can be traversed in both
 /// directions.
@@ -32,12 +36,12 @@ impl Items for Elements {
 
     #[inline]
     fn end(leaf: &[u8], at: usize) -> usize {
-        frame_end(leaf, at)
+        list_frame::end(leaf, at)
     }
 
     #[inline]
     fn start(leaf: &[u8], end: usize) -> usize {
-        frame_start(leaf, end)
+        list_frame::start(leaf, end)
     }
 }
 
@@ -56,6 +60,9 @@ pub struct List {
     elements: Sequence<Elements>,
     /// Whether the list has exceeded `list-max-listpack-size` and not shrunk to half of it since.
     beyond: bool,
+    /// The sum of [`text_size`] over the elements. It is known only while the list's size is near
+    /// `list-max-listpack-size`.
+    text_bytes: Option<u32>,
 }
 
 /// A borrowed list, either packed into its key's entry or stored separately.
@@ -78,15 +85,15 @@ impl Collection for List {
     }
 
     fn unpack(bytes: Vec<u8>, beyond: bool) -> Self {
-        Self { elements: Sequence::packed(bytes), beyond }
+        Self { elements: Sequence::packed(bytes), beyond, text_bytes: None }
     }
 
     fn pack(self) -> Result<(Vec<u8>, bool), Self> {
-        let Self { elements, beyond } = self;
+        let Self { elements, beyond, text_bytes } = self;
         elements
             .into_packed()
             .map(|bytes| (bytes, beyond))
-            .map_err(|elements| Self { elements, beyond })
+            .map_err(|elements| Self { elements, beyond, text_bytes })
     }
 
     fn is_empty(&self) -> bool {
@@ -117,36 +124,42 @@ impl<'a> View<'a, List> {
     }
 
     /// The element at index `rank`.
-    pub fn get(self, rank: usize) -> Option<&'a [u8]> {
+    pub fn get(self, rank: usize) -> Option<Element<'a>> {
         let elements = self.value.elements;
-        elements.item(elements.at(rank)).map(|item| framed(item, 0))
+        elements.item(elements.at(rank)).map(decode)
     }
 
     /// The first or last element of the list.
-    pub fn end(self, end: End) -> Option<&'a [u8]> {
+    pub fn end(self, end: End) -> Option<Element<'a>> {
         let elements = self.value.elements;
         let place = match end {
             End::Left => Place::default(),
             End::Right => elements.before(elements.end())?,
         };
-        elements.item(place).map(|item| framed(item, 0))
+        elements.item(place).map(decode)
     }
 
     /// Visits the elements in `ranks`, starting at the end `from`, until `visit` returns `false`.
-    pub fn walk(self, ranks: Range<usize>, from: End, mut visit: impl FnMut(&'a [u8]) -> bool) {
+    pub fn walk(self, ranks: Range<usize>, from: End, mut visit: impl FnMut(&[u8]) -> bool) {
         let (elements, mut left) = (self.value.elements, ranks.len());
         if left == 0 {
             return;
         }
         let visit = |item| {
             left -= 1;
-            visit(framed(item, 0)) && left > 0
+            visit(&decode(item)) && left > 0
         };
         match from {
             End::Left => elements.walk(elements.at(ranks.start), visit),
             End::Right => elements.walk_back(elements.at(ranks.end), visit),
         }
     }
+}
+
+/// The size with which an element counts against `list-max-listpack-size`: that of its text, with
+/// its length at both ends.
+fn text_size(element: &[u8]) -> usize {
+    element.len() + 2 * Length::before(element.len()).bytes().len()
 }
 
 /// Write operations on a list.
@@ -173,8 +186,8 @@ impl Change<'_, List> {
     }
 
     fn put(&mut self, place: Place, element: &[u8]) {
-        let (before, behind) = (Length::before(element.len()), Length::behind(element.len()));
-        self.value.elements.insert(place, &[before.bytes(), element, behind.bytes()]);
+        list_frame::encode(element, |frame| self.value.elements.insert(place, frame));
+        self.count_added(element);
         self.changed = true;
         self.weigh(0, 0);
     }
@@ -182,16 +195,19 @@ impl Change<'_, List> {
     /// Replaces the element at index `rank`.
     pub fn set(&mut self, rank: usize, element: &[u8]) {
         let place = self.value.elements.by_ref().at(rank);
-        let (before, behind) = (Length::before(element.len()), Length::behind(element.len()));
         self.note(Part::Replaced, |out| {
             out.extend_from_slice(&(rank as u64).to_le_bytes());
             put_string(out, element);
         });
-        let old = self.value.elements.content();
-        self.value.elements.replace(place, &[before.bytes(), element, behind.bytes()]);
+
+        let old_size = self.text_size_at(place);
+        list_frame::encode(element, |frame| self.value.elements.replace(place, frame));
+        self.count_removed(|_| old_size);
+        self.count_added(element);
         self.changed = true;
+
         // As in Valkey, check the size limit with both the old and the new element.
-        let bytes = (old + element.len()).saturating_sub(self.value.elements.content());
+        let bytes = (old_size + element.len()).saturating_sub(text_size(element));
         self.weigh(1, bytes);
         self.weigh(0, 0); // and again without the old element
     }
@@ -199,6 +215,7 @@ impl Change<'_, List> {
     /// Removes the elements in the index range `ranks`.
     pub fn remove(&mut self, ranks: Range<usize>) {
         if !ranks.is_empty() {
+            self.count_removed(|list| list.text_size_of(ranks.clone()));
             self.value.elements.remove_range(ranks.start, ranks.len());
             self.changed = true;
             self.note_taken(ranks);
@@ -214,6 +231,7 @@ impl Change<'_, List> {
             End::Right => elements.before(elements.end()),
         };
         if let Some(place) = place {
+            self.count_removed(|list| list.text_size_at(place));
             self.value.elements.remove(place);
             self.changed = true;
             if self.log.is_some() {
@@ -260,10 +278,54 @@ impl Change<'_, List> {
         let fits = match self.packing.list_size {
             size if size < 0 => {
                 let max = 2048usize << size.unsigned_abs().min(5);
-                self.value.elements.content() + more_bytes <= max / share
+                self.is_text_within(max / share, more_bytes)
             }
             size => self.view().len() + more <= (size as usize).max(1) / share,
         };
         self.value.beyond = !fits;
+    }
+
+    /// Whether the text of the elements and `more_bytes` are within `max` bytes. The text is measured
+    /// only if the size of the frames leaves that open.
+    fn is_text_within(&mut self, max: usize, more_bytes: usize) -> bool {
+        let frame_bytes = self.value.elements.content();
+        if frame_bytes > 2 * max {
+            self.value.text_bytes = None;
+            return false;
+        }
+
+        let text_bytes = match self.value.text_bytes {
+            Some(known) => known as usize,
+            None if frame_bytes * MAX_TEXT_FACTOR + more_bytes <= max => return true,
+            None => self.text_size_of(0..self.view().len()),
+        };
+
+        self.value.text_bytes = u32::try_from(text_bytes).ok();
+        text_bytes + more_bytes <= max
+    }
+
+    fn text_size_at(&self, place: Place) -> usize {
+        self.value.elements.by_ref().item(place).map_or(0, |item| text_size(&decode(item)))
+    }
+
+    fn text_size_of(&self, ranks: Range<usize>) -> usize {
+        let mut sum = 0;
+        self.view().walk(ranks, End::Left, |element| {
+            sum += text_size(element);
+            true
+        });
+        sum
+    }
+
+    fn count_added(&mut self, element: &[u8]) {
+        let add = |sum: u32| u32::try_from(sum as usize + text_size(element)).ok();
+        self.value.text_bytes = self.value.text_bytes.and_then(add);
+    }
+
+    /// Subtracts `size` from the size of the text. It is called only if that size is known.
+    fn count_removed(&mut self, size: impl FnOnce(&Self) -> usize) {
+        if let Some(sum) = self.value.text_bytes {
+            self.value.text_bytes = Some(sum - size(self) as u32);
+        }
     }
 }

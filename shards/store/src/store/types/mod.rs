@@ -2,11 +2,14 @@
 
 pub(super) mod collections;
 pub(super) mod document;
+pub(super) mod element;
 mod extended_hash;
 pub(super) mod field_names;
 pub(super) mod fields;
 pub(super) mod hash;
+mod integer_set;
 pub(super) mod list;
+mod list_frame;
 pub(super) mod members;
 pub(super) mod object;
 pub(super) mod packed;

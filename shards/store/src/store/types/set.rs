@@ -1,15 +1,18 @@
 //! The set type.
 //!
-//! A small set is stored inside its key's entry in insertion order, and searched linearly. A large
-//! set looks members up by their hash codes, using the `fields` module without values.
+//! A small set is stored inside its key's entry in insertion order, and searched linearly, or as a
+//! sorted array if it has only integers. A large set looks members up by their hash codes, using the
+//! `fields` module without values.
 
 #![forbid(unsafe_code)]
 
 use crate::journal::{Part, put_string};
 use crate::number;
 
+use super::element::Element;
 use super::field_names::FieldNames;
 use super::fields::Fields;
+use super::integer_set::{self, IntegerSet};
 use super::object::{Collection, Kind, PACKED_BYTES, in_object};
 use super::packed::{Length, MARKER, splice, string, string_end};
 use super::sequence::{Items, Place, Sequence, SequenceRef};
@@ -71,6 +74,8 @@ pub struct Set {
 
 #[derive(Clone, Debug)]
 enum Form {
+    /// The bytes of an [`IntegerSet`]. Only with [`Packed::Integers`].
+    Integers(Vec<u8>),
     Small(Sequence<Strings>),
     Large(Fields<false>),
 }
@@ -84,6 +89,7 @@ pub struct SetRef<'a> {
 
 #[derive(Clone, Copy, Debug)]
 enum FormRef<'a> {
+    Integers(IntegerSet<'a>),
     Small(SequenceRef<'a, Strings>),
     Large(&'a Fields<false>),
 }
@@ -104,11 +110,16 @@ impl Collection for Set {
 
     fn packed_ref<'a>(bytes: &'a [u8], marked: bool, _: &'a FieldNames) -> SetRef<'a> {
         let (packed, start) = packed_as(bytes, marked);
-        SetRef { form: FormRef::Small(SequenceRef::packed(&bytes[start..])), packed }
+        let form = match packed {
+            Packed::Integers => FormRef::Integers(IntegerSet::new(bytes)),
+            _ => FormRef::Small(SequenceRef::packed(&bytes[start..])),
+        };
+        SetRef { form, packed }
     }
 
     fn by_ref(&self) -> SetRef<'_> {
         let form = match &self.form {
+            Form::Integers(bytes) => FormRef::Integers(IntegerSet::new(bytes)),
             Form::Small(members) => FormRef::Small(members.by_ref()),
             Form::Large(members) => FormRef::Large(members),
         };
@@ -118,18 +129,24 @@ impl Collection for Set {
     fn unpack(mut bytes: Vec<u8>, marked: bool) -> Self {
         let (packed, start) = packed_as(&bytes, marked);
         bytes.drain(..start);
-        Self { form: Form::Small(Sequence::packed(bytes)), packed }
+
+        let form = match packed {
+            Packed::Integers => Form::Integers(bytes),
+            _ => Form::Small(Sequence::packed(bytes)),
+        };
+        Self { form, packed }
     }
 
     fn pack(self) -> Result<(Vec<u8>, bool), Self> {
         let Self { form, packed } = self;
         match form {
+            Form::Integers(bytes) => Ok((bytes, false)),
             Form::Small(members) => match members.into_packed() {
                 Ok(mut bytes) => {
                     if packed == Packed::Beyond {
                         splice(&mut bytes, 0..0, &[&MARKER]);
                     }
-                    Ok((bytes, packed != Packed::Integers))
+                    Ok((bytes, true))
                 }
                 Err(members) => Err(Self { form: Form::Small(members), packed }),
             },
@@ -139,6 +156,7 @@ impl Collection for Set {
 
     fn is_empty(&self) -> bool {
         match &self.form {
+            Form::Integers(bytes) => IntegerSet::new(bytes).is_empty(),
             Form::Small(members) => members.by_ref().is_empty(),
             Form::Large(members) => members.is_empty(),
         }
@@ -147,6 +165,7 @@ impl Collection for Set {
     fn bytes(&self) -> usize {
         size_of::<Self>()
             + match &self.form {
+                Form::Integers(bytes) => bytes.capacity(),
                 Form::Small(members) => members.bytes(),
                 Form::Large(members) => members.bytes(),
             }
@@ -154,7 +173,7 @@ impl Collection for Set {
 
     fn free_step(&mut self) -> bool {
         match &mut self.form {
-            Form::Small(_) => false,
+            Form::Integers(_) | Form::Small(_) => false,
             Form::Large(members) => members.free_step(),
         }
     }
@@ -167,6 +186,7 @@ impl<'a> View<'a, Set> {
     #[expect(clippy::len_without_is_empty, reason = "an empty collection is deleted")]
     pub fn len(self) -> usize {
         match self.value.form {
+            FormRef::Integers(members) => members.len(),
             FormRef::Small(members) => members.len(),
             FormRef::Large(members) => members.len(),
         }
@@ -184,56 +204,64 @@ impl<'a> View<'a, Set> {
     /// Whether the set contains `member`.
     pub fn has(self, member: &[u8]) -> bool {
         match self.value.form {
+            FormRef::Integers(members) => number::integer(member).is_some_and(|it| members.contains(it)),
             FormRef::Small(members) => find(members, member).is_some(),
             FormRef::Large(members) => members.get(self.hasher, member).is_some(),
         }
     }
 
     /// Visits the members until `visit` returns `false`.
-    pub fn walk(self, mut visit: impl FnMut(&'a [u8]) -> bool) {
+    pub fn walk(self, mut visit: impl FnMut(&[u8]) -> bool) {
+        self.walk_elements(|member| visit(&member));
+    }
+
+    /// Like [`View::walk`], for a caller that keeps the members.
+    pub fn walk_elements(self, mut visit: impl FnMut(Element<'a>) -> bool) {
         match self.value.form {
+            FormRef::Integers(members) => _ = members.iter().map(Element::integer).all(visit),
             FormRef::Small(members) => {
-                members.walk(Place::default(), |item| visit(string(item, 0).0));
+                members.walk(Place::default(), |item| visit(string(item, 0).0.into()));
             }
-            FormRef::Large(members) => members.walk(|member, _| visit(member)),
+            FormRef::Large(members) => members.walk(|member, _| visit(member.into())),
         }
     }
 
     /// Visits the members that `other` also has, in the order of [`View::walk`], until `visit` returns
     /// `false`. Both sets must be of one store, and this should be the smaller one.
-    pub fn walk_common(self, other: Self, mut visit: impl FnMut(&'a [u8]) -> bool) {
+    pub fn walk_common(self, other: Self, mut visit: impl FnMut(Element<'a>) -> bool) {
         debug_assert!(std::ptr::eq(self.hasher, other.hasher), "sets of one store");
 
         match (self.value.form, other.value.form) {
             (FormRef::Large(ours), FormRef::Large(theirs))
                 if theirs.len() / MAX_MERGED_FACTOR <= ours.len() =>
             {
-                ours.walk_common(theirs, visit);
+                ours.walk_common(theirs, |member| visit(member.into()));
             }
-            _ => self.walk(|member| !other.has(member) || visit(member)),
+            _ => self.walk_elements(|member| !other.has(&member) || visit(member)),
         }
     }
 
     /// Visits about `count` members from `cursor`, and returns the next cursor; 0 is both start and
     /// end. A member that exists throughout is visited once. A small set is scanned in one call.
-    pub fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&'a [u8])) -> u64 {
+    pub fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(Element<'a>)) -> u64 {
         match self.value.form {
-            FormRef::Small(_) => {
-                self.walk(|member| {
+            FormRef::Integers(_) | FormRef::Small(_) => {
+                self.walk_elements(|member| {
                     visit(member);
                     true
                 });
                 0
             }
-            FormRef::Large(members) => members.scan(cursor, count, |member, _| visit(member)),
+            FormRef::Large(members) => members.scan(cursor, count, |member, _| visit(member.into())),
         }
     }
 
     /// The member at `rank`. The order is stable while the set is unchanged.
-    pub fn nth(self, rank: usize) -> Option<&'a [u8]> {
+    pub fn nth(self, rank: usize) -> Option<Element<'a>> {
         match self.value.form {
-            FormRef::Small(members) => members.item(members.at(rank)).map(|item| string(item, 0).0),
-            FormRef::Large(members) => members.nth(rank).map(|(member, _)| member),
+            FormRef::Integers(members) => members.get(rank).map(Element::integer),
+            FormRef::Small(members) => members.item(members.at(rank)).map(|item| string(item, 0).0.into()),
+            FormRef::Large(members) => members.nth(rank).map(|(member, _)| member.into()),
         }
     }
 }
@@ -250,11 +278,28 @@ fn find(members: SequenceRef<'_, Strings>, member: &[u8]) -> Option<Place> {
     None
 }
 
+/// Converts an [`IntegerSet`] to a small set of strings.
+fn as_strings(bytes: &[u8]) -> Sequence<Strings> {
+    let mut members = Vec::new();
+    for member in IntegerSet::new(bytes).iter().map(Element::integer) {
+        members.extend_from_slice(Length::before(member.len()).bytes());
+        members.extend_from_slice(&member);
+    }
+    Sequence::packed(members)
+}
+
 /// Write operations on a set.
 impl Change<'_, Set> {
     /// Adds a member. Returns `false` if it already exists.
     pub fn add(&mut self, member: &[u8]) -> bool {
         let is_new = match &mut self.value.form {
+            Form::Integers(bytes) => match number::integer(member) {
+                Some(number) => integer_set::insert(bytes, number),
+                None => {
+                    self.value.form = Form::Small(as_strings(bytes));
+                    return self.add(member);
+                }
+            },
             Form::Small(members) => {
                 let is_new = find(members.by_ref(), member).is_none();
                 if is_new {
@@ -279,9 +324,17 @@ impl Change<'_, Set> {
             self.value.packed = self.value.packed.with(member, self.view().len(), self.packing);
         }
 
-        let has_too_many = || {
-            self.value.packed == Packed::Beyond
-                && self.view().len() as u64 > self.packing.set_entries
+        if let Form::Integers(bytes) = &self.value.form
+            && (self.value.packed != Packed::Integers || bytes.len() > PACKED_BYTES)
+        {
+            self.value.form = Form::Small(as_strings(bytes));
+        }
+
+        let has_too_many = || match self.value.packed {
+            // The array has outgrown the entry, whose header could not mark these strings as integers.
+            Packed::Integers => true,
+            Packed::Strings => false,
+            Packed::Beyond => self.view().len() as u64 > self.packing.set_entries,
         };
         if let Form::Small(small) = &self.value.form
             && (has_too_many() || small.packed_bytes() > Some(PACKED_BYTES))
@@ -297,6 +350,9 @@ impl Change<'_, Set> {
     /// Removes a member. Returns `false` if it did not exist.
     pub fn remove(&mut self, member: &[u8]) -> bool {
         let removed = match &mut self.value.form {
+            Form::Integers(bytes) => {
+                number::integer(member).is_some_and(|number| integer_set::remove(bytes, number))
+            }
             Form::Small(members) => {
                 let found = find(members.by_ref(), member);
                 if let Some(place) = found {
