@@ -4,8 +4,9 @@
 use std::net::Shutdown;
 use std::time::Duration;
 
+use support::peer::free_address;
 use support::resp::{self, Value};
-use support::{Client, Node, eventually};
+use support::{Client, Node, Options, eventually};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -133,7 +134,31 @@ fn maxmemory_clients_counts_watched_keys_and_subscriptions(driver: &str) {
     }
 }
 
+fn maxmemory_clients_closes_a_client_of_the_proxy_port(driver: &str) {
+    let address = free_address();
+    let node =
+        Node::start_with(Options::driver(driver).arg("--resp-proxy").arg(address.to_string()));
+    let mut client = node.client();
+    assert_eq!(client.call("CONFIG SET maxmemory-clients 0"), Value::ok());
+
+    // The proxy keeps a transaction until EXEC.
+    let mut small = Client::connect(address);
+    let mut large = Client::connect(address);
+    assert_eq!(large.call("MULTI"), Value::ok());
+    for _ in 0..20 {
+        assert_eq!(large.command(&["SET", "key", &"v".repeat(100_000)]).text(), "QUEUED");
+    }
+
+    assert_eq!(client.call("CONFIG SET maxmemory-clients 1mb"), Value::ok());
+    eventually("a client is closed", SOON, || {
+        client.call("INFO stats").text().contains("evicted_clients:1\r\n")
+    });
+    assert_eq!(large.until_closed(), b"");
+    assert_eq!(small.call("EXISTS key"), Value::Int(0));
+}
+
 on_each_driver!(
+    maxmemory_clients_closes_a_client_of_the_proxy_port,
     maxmemory_clients_counts_watched_keys_and_subscriptions,
     maxmemory_clients_closes_a_slow_subscriber,
     client_unblock_releases_a_blocked_client,

@@ -64,6 +64,11 @@ fn a_node_that_brings_keys_saves_them_first() {
         ] {
             call(&newcomer, words);
         }
+        // Values of several chunks, on all shards.
+        let large: Vec<String> = (0..8).map(|n| format!("large{n}")).collect();
+        for key in &large {
+            call(&newcomer, &format!("SETRANGE {key} 400000 end"));
+        }
         newcomer.signal(Signal::TERM);
         newcomer.wait(SOON);
         let newcomer = start(&cluster.dir, "newcomer", &["--join", &token(cluster.node(0))]);
@@ -83,6 +88,9 @@ fn a_node_that_brings_keys_saves_them_first() {
             SOON,
         );
         assert_eq!(call(&other, "EXISTS own hash zset list").int(), 4);
+        for key in &large {
+            assert_eq!(call(&other, &format!("GETRANGE {key} 400000 -1")).text(), "end");
+        }
         assert_eq!(call(&other, "ZSCORE zset a").text(), "1.5");
         assert!(call(&other, "HTTL hash FIELDS 1 a").items()[0].int() > 0);
 
