@@ -36,7 +36,7 @@ use crate::node::startup::proxy_setup::ProxySetups;
 use crate::node::startup::shard_threads::{ShardSetup, ShardThreads};
 use crate::node::startup::sockets::Addresses;
 use crate::node::startup::storage::{Journal, NodeStorage, StorageOptions};
-use crate::node::startup::{body_storage, data_dir, early_start, eviction_state, loaded_size};
+use crate::node::startup::{body_storage, data_dir, early_start, eviction_state};
 use crate::node::upgrade::requests::Requests;
 use crate::node::upgrade::{Inheritance, NodeFlags, RunningNode};
 
@@ -151,7 +151,8 @@ fn serve(
     };
     let load = || keys.load(inherited, &shards, &mut storage, &replication);
     let (journal, has_started) = early_start::load(is_member, load, start_control)?;
-    if let Some(warning) = loaded_size::warning(&shards) {
+    let maxmemory = shards.settings.subscribe().get().maxmemory;
+    if let Some(warning) = shards.loaded_size.check(&shards.handles, maxmemory) {
         requests.warn_about_load(warning);
     }
     let server = options.redis_server.as_deref();

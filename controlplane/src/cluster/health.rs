@@ -90,6 +90,9 @@ pub struct Resources {
     pub cache: Usage,
     /// Whether the cache evicts keys at `maxmemory`. A `volatile-*` policy needs keys that expire.
     pub cache_evicts: bool,
+    /// The memory of the keys that the node loaded in the last ten minutes, if they exceeded
+    /// `maxmemory`; otherwise 0.
+    pub cache_loaded_bytes: u64,
     /// The resident memory of the process, and the memory of its cgroup or machine.
     pub process: Usage,
     /// The file system of the data directory, without the blocks that are reserved for root.

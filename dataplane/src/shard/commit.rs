@@ -479,6 +479,7 @@ impl<D: Driver> EventLoop<D> {
         if storage.attached.load(Ordering::Acquire) == self.shard.partition.shards() {
             let storage = self.commit.loading.take();
             self.commit.snapshots = storage.map(|storage| storage.snapshots);
+            self.handle.loaded_bytes.set(self.shard.store.memory_used() as u64);
             self.shard.finish_loading();
         }
     }

@@ -33,6 +33,7 @@ use crate::node::config::reload::ConfigStats;
 use crate::node::observe::host::HostCheck;
 use crate::node::observe::recorder::{Recorder, SAMPLE_INTERVAL, Sample, Totals};
 use crate::node::observe::{keys, metrics, process, route_list};
+use crate::node::startup::loaded_size::LoadedSize;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::storage::{JournalView, NodeStorage};
 
@@ -54,6 +55,7 @@ pub(crate) struct NodeStatsSource {
     served: Publisher<ActiveConfig>,
     config: Arc<ConfigStats>,
     snapshots: Option<Arc<Persistence>>,
+    loaded_size: Arc<LoadedSize>,
     jobs: Arc<JobService>,
     traffic: Mutex<TrafficWindow>,
     settings: Publisher<Settings>,
@@ -90,6 +92,7 @@ impl NodeStatsSource {
             served,
             config,
             snapshots: threads.snapshots.clone(),
+            loaded_size: threads.loaded_size.clone(),
             jobs,
             traffic: TrafficWindow::new(started).into(),
             settings: threads.settings.clone(),
@@ -178,6 +181,7 @@ impl NodeStatsSource {
         Resources {
             cache,
             cache_evicts: self.can_evict(policy, cache),
+            cache_loaded_bytes: self.loaded_size.recent_excess(),
             process: Usage {
                 used_bytes: process::resident_bytes(),
                 limit_bytes: available_memory(),

@@ -1,17 +1,38 @@
 //! Detects stored keys that exceed `maxmemory`, as after an upgrade to a release that counts more.
 
-use super::shard_threads::ShardThreads;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use dataplane::shard::ShardHandle;
 
 /// A full cache loads to slightly different sizes, so an excess up to `maxmemory` divided by this
 /// value is normal.
 const TOLERANCE_DIVISOR: u64 = 64;
+/// How long `status` reports an excess. Eviction removes it at once, so nobody would see it otherwise.
+const REPORT_PERIOD: Duration = Duration::from_secs(600);
 
-/// The warning for keys that have just been loaded, if they exceed `maxmemory`.
-pub(crate) fn warning(shards: &ShardThreads) -> Option<String> {
-    let used = shards.handles.iter().map(|shard| shard.shard_stats.memory_used_bytes.get()).sum();
-    let limit = shards.settings.subscribe().get().maxmemory;
+/// The memory of the loaded keys and the time of the load, if they exceeded `maxmemory`.
+#[derive(Debug, Default)]
+pub(crate) struct LoadedSize(OnceLock<(u64, Instant)>);
 
-    excess_warning(used, limit)
+impl LoadedSize {
+    /// Measures the keys that have just been loaded. Returns a warning if they exceed `limit`.
+    pub(crate) fn check(&self, shards: &[Arc<ShardHandle>], limit: u64) -> Option<String> {
+        // A shard may have begun to evict, or have got further keys from the previous process.
+        let loaded = |shard: &Arc<ShardHandle>| {
+            shard.loaded_bytes.get().max(shard.shard_stats.memory_used_bytes.get())
+        };
+        let used = shards.iter().map(loaded).sum();
+
+        let warning = excess_warning(used, limit)?;
+        self.0.get_or_init(|| (used, Instant::now()));
+        Some(warning)
+    }
+
+    /// The memory of the loaded keys if they have recently exceeded `maxmemory`, and otherwise 0.
+    pub(crate) fn recent_excess(&self) -> u64 {
+        self.0.get().filter(|(_, at)| at.elapsed() < REPORT_PERIOD).map_or(0, |(bytes, _)| *bytes)
+    }
 }
 
 fn excess_warning(used: u64, limit: u64) -> Option<String> {

@@ -82,6 +82,7 @@ pub(crate) struct ShardThreads {
     pub(crate) mesh: Vec<Arc<ShardLinkStats>>,
     /// The state of snapshots, or `None` if keys are not persisted.
     pub(crate) snapshots: Option<Arc<Persistence>>,
+    pub(crate) loaded_size: Arc<super::loaded_size::LoadedSize>,
     /// Flushes the shards' remaining log lines on drop.
     _logs: ShardLogs,
 }
@@ -156,6 +157,7 @@ impl ShardSetup {
             settings,
             mesh,
             snapshots,
+            loaded_size: Arc::default(),
             _logs: logs,
         })
     }

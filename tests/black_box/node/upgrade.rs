@@ -234,6 +234,37 @@ fn an_upgrade_replaces_the_flags() {
 }
 
 #[test]
+fn keys_above_maxmemory_load_with_a_warning() {
+    for policy in ["noeviction", "allkeys-lru"] {
+        let installation = Installation::new();
+        let options = Options::default().arg("--maxmemory-policy").arg(policy);
+        let mut node = Node::start_with(installation.options(options));
+
+        let mut client = node.client();
+        for number in 0..80 {
+            client.command(&["SET", &format!("key{number}"), &"v".repeat(100_000)]);
+        }
+        drop(client);
+
+        let pid = node.pid().to_string();
+        let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).expect("flags");
+        let mut command = Command::new(installation.program());
+        command.args(["upgrade", "--pid", &pid, "--"]);
+        command.args(command_line.split_terminator('\0').skip(1)).args(["--maxmemory", "4mb"]);
+
+        let output = tools::run(&mut command, 3 * SOON);
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && errors.contains("above the maxmemory"), "{errors}");
+        assert!(node.wait(SOON).success());
+
+        eventually("status warns", SOON, || must(node.admin, &["status"]).contains("of maxmemory"));
+        if policy == "noeviction" {
+            assert_eq!(node.client().call("DBSIZE").int(), 80);
+        }
+    }
+}
+
+#[test]
 fn a_rollback_uses_the_old_flags() {
     let (installation, dir) = (Installation::new(), Folder::new());
     let mut node = Node::start_with(installation.options(Options::default()));

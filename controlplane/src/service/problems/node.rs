@@ -77,10 +77,19 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
 }
 
 fn resource_problems(subject: &str, resources: &Resources) -> Vec<Problem> {
-    let Resources { cache, cache_evicts, process, disk } = *resources;
+    let Resources { cache, cache_evicts, cache_loaded_bytes, process, disk } = *resources;
+    let loaded = Usage { used_bytes: cache_loaded_bytes, ..cache };
+    let has_evicted_loaded = cache_evicts && loaded.used_bytes > loaded.limit_bytes;
     let is_disk_ample = disk.limit_bytes.saturating_sub(disk.used_bytes) > AMPLE_DISK_BYTES;
     let checks = [
         (kinds::MEMORY_HIGH, cache, !cache_evicts, "the cache uses", "of maxmemory"),
+        (
+            kinds::MEMORY_HIGH,
+            loaded,
+            has_evicted_loaded,
+            "the cache evicts keys, because those that it has loaded counted as",
+            "of maxmemory",
+        ),
         (
             kinds::MEMORY_HIGH,
             process,

@@ -27,6 +27,14 @@ fn reports_become_problems_at_their_thresholds() {
         (json!({"resources": {"cache": usage(89, 100)}}), None),
         (json!({"resources": {"cache": usage(90, 100)}}), Some("memory_high Node 1")),
         (json!({"resources": {"cache": usage(99, 100), "cacheEvicts": true}}), None),
+        (
+            json!({"resources": {"cache": usage(99, 100), "cacheEvicts": true, "cacheLoadedBytes": 150}}),
+            Some("memory_high Node 1"),
+        ),
+        (
+            json!({"resources": {"cache": usage(99, 160), "cacheEvicts": true, "cacheLoadedBytes": 150}}),
+            None,
+        ),
         (json!({"resources": {"cache": usage(99, 0)}}), None),
         (json!({"resources": {"process": usage(95, 100)}}), Some("memory_high Node 1")),
         (json!({"resources": {"disk": usage(95, 100)}}), Some("disk_low Node 1")),

@@ -389,7 +389,8 @@ fn integers_in_lists_and_sets_are_stored_in_binary() {
 
     for (command, bytes_each) in [("RPUSH", 6), ("SADD", 4)] {
         client.run_line(&format!("{command} {command} {numbers}"));
-        let usage: usize = client.run_line(&format!("MEMORY USAGE {command}"))[1..].parse().unwrap();
+        let usage: usize =
+            client.run_line(&format!("MEMORY USAGE {command}"))[1..].parse().unwrap();
         assert!(usage < 100 * bytes_each + 100, "{command}: {usage}");
     }
 

@@ -78,7 +78,9 @@ impl<'a> Source<'a> {
         match self {
             Self::Nothing => {}
             Self::Set(set) => set.walk_elements(|member| visit(member, 1.0)),
-            Self::Sorted(set) => set.walk(0..set.len(), false, |member, score| visit(member.into(), score)),
+            Self::Sorted(set) => {
+                set.walk(0..set.len(), false, |member, score| visit(member.into(), score))
+            }
         }
     }
 }

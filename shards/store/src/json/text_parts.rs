@@ -111,7 +111,11 @@ impl Part<'_> {
     }
 
     fn check_room(&self) -> ControlFlow<()> {
-        if self.out.len() < self.max_len { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if self.out.len() < self.max_len {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     }
 
     fn scalar(&mut self, value: &(impl serde::Serialize + ?Sized)) {

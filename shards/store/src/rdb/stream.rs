@@ -10,8 +10,7 @@ use std::io::Read;
 
 use crate::number;
 use crate::store::types::stream::{
-    Activity, Counters, Delivery, GroupOp, GroupPosition, StreamEntry, StreamId,
-    StreamOp,
+    Activity, Counters, Delivery, GroupOp, GroupPosition, StreamEntry, StreamId, StreamOp,
 };
 use crate::store::{Packing, Stream};
 
@@ -171,7 +170,8 @@ impl Default for StreamCursor {
 pub(crate) fn put_stream(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
     put_length(out, stream.entries.blocks().len() as u64);
 
-    let result = put_stream_part(&mut PartWriter::whole(out), stream, kind, StreamCursor::default());
+    let result =
+        put_stream_part(&mut PartWriter::whole(out), stream, kind, StreamCursor::default());
     debug_assert!(result.is_ok(), "the part has no limit");
 }
 

@@ -6,10 +6,10 @@
 
 use base::ids::DbId;
 
-use crate::rdb::{JsonCursor, put_json_part};
 use crate::rdb::put_meta;
-use crate::rdb::{kind, mark, put_length, put_sketch_part, put_string, seal_payload};
+use crate::rdb::{JsonCursor, put_json_part};
 use crate::rdb::{PartWriter, StreamCursor, put_stream_part};
+use crate::rdb::{kind, mark, put_length, put_sketch_part, put_string, seal_payload};
 use crate::store::{End, Hash, List, SortedSet, StoredCollection, StoredEntry, View};
 
 /// Items of a hash or set that share a scan cursor, and that a part which ends among them repeats.
@@ -162,7 +162,8 @@ fn put_items(
         }
         Some(StoredCollection::Stream(view)) => {
             let first = std::mem::take(&mut position.stream);
-            position.stream = put_stream_part(&mut part, view.stream(), stream_kind, first).err()?;
+            position.stream =
+                put_stream_part(&mut part, view.stream(), stream_kind, first).err()?;
             from
         }
         Some(StoredCollection::Sketch(sketch, buffer)) => {
@@ -194,7 +195,11 @@ fn put_list(out: &mut PartWriter<'_>, list: View<'_, List>, from: u64) -> Result
 }
 
 /// Appends the members from the rank `from` on. The error is the rank of an unfinished one.
-fn put_sorted_set(out: &mut PartWriter<'_>, set: View<'_, SortedSet>, from: u64) -> Result<(), u64> {
+fn put_sorted_set(
+    out: &mut PartWriter<'_>,
+    set: View<'_, SortedSet>,
+    from: u64,
+) -> Result<(), u64> {
     let mut rank = from;
     let mut result = Ok(());
 

@@ -17,7 +17,10 @@ pub struct Element<'a>(Repr<'a>);
 enum Repr<'a> {
     Borrowed(&'a [u8]),
     /// The decimal text of an integer, from `start` on.
-    Digits { buffer: [u8; MAX_DIGITS], start: u8 },
+    Digits {
+        buffer: [u8; MAX_DIGITS],
+        start: u8,
+    },
 }
 
 impl Element<'_> {

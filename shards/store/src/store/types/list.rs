@@ -90,10 +90,11 @@ impl Collection for List {
 
     fn pack(self) -> Result<(Vec<u8>, bool), Self> {
         let Self { elements, beyond, text_bytes } = self;
-        elements
-            .into_packed()
-            .map(|bytes| (bytes, beyond))
-            .map_err(|elements| Self { elements, beyond, text_bytes })
+        elements.into_packed().map(|bytes| (bytes, beyond)).map_err(|elements| Self {
+            elements,
+            beyond,
+            text_bytes,
+        })
     }
 
     fn is_empty(&self) -> bool {

@@ -24,7 +24,9 @@ const LONG_BYTES: usize = 5;
 #[inline]
 pub(super) fn encode(element: &[u8], store: impl FnOnce(&[&[u8]])) {
     match number::integer(element) {
-        Some(number @ 0..=0xFF) => store(&[&[TINY | (number >> 4) as u8, TINY | (number & 15) as u8]]),
+        Some(number @ 0..=0xFF) => {
+            store(&[&[TINY | (number >> 4) as u8, TINY | (number & 15) as u8]])
+        }
         Some(number @ 0x100..=0xFFF) => {
             let [low, high, ..] = number.to_le_bytes();
             store(&[&[SMALL | (high >> 2), low, SMALL | (high & 3)]]);

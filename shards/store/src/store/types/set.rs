@@ -204,7 +204,9 @@ impl<'a> View<'a, Set> {
     /// Whether the set contains `member`.
     pub fn has(self, member: &[u8]) -> bool {
         match self.value.form {
-            FormRef::Integers(members) => number::integer(member).is_some_and(|it| members.contains(it)),
+            FormRef::Integers(members) => {
+                number::integer(member).is_some_and(|it| members.contains(it))
+            }
             FormRef::Small(members) => find(members, member).is_some(),
             FormRef::Large(members) => members.get(self.hasher, member).is_some(),
         }
@@ -252,7 +254,9 @@ impl<'a> View<'a, Set> {
                 });
                 0
             }
-            FormRef::Large(members) => members.scan(cursor, count, |member, _| visit(member.into())),
+            FormRef::Large(members) => {
+                members.scan(cursor, count, |member, _| visit(member.into()))
+            }
         }
     }
 
@@ -260,7 +264,9 @@ impl<'a> View<'a, Set> {
     pub fn nth(self, rank: usize) -> Option<Element<'a>> {
         match self.value.form {
             FormRef::Integers(members) => members.get(rank).map(Element::integer),
-            FormRef::Small(members) => members.item(members.at(rank)).map(|item| string(item, 0).0.into()),
+            FormRef::Small(members) => {
+                members.item(members.at(rank)).map(|item| string(item, 0).0.into())
+            }
             FormRef::Large(members) => members.nth(rank).map(|(member, _)| member.into()),
         }
     }
