@@ -361,6 +361,9 @@ fn converted_sites_respond_as_nginx_does() {
         ("nextcloud.test", "/app.css?v=1", "200 -"),
         ("laravel.test", "/users/1?a", "200 /index.php"),
         ("laravel.test", "/.env", "403 -"),
+        ("directory.test", "/docs/old.php", "200 /docs/index.php"),
+        ("directory.test", "/docs/index.php/a", "200 /docs/index.php"),
+        ("directory.test", "/admin.php", "200 /admin.php"),
         ("container.test", "/admin.php/a", "200 /admin.php"),
         ("container.test", "/uploads/a.jpg/x.php", "404 -"),
     ] {

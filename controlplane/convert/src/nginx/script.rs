@@ -58,11 +58,37 @@ pub(super) fn reads_target(directive: &Directive) -> bool {
     })
 }
 
-/// For an expression such as `^/(?!index|status)`, one for the paths that it does not match.
-fn excluded_paths(regex: &str) -> Option<String> {
-    let lookahead = format!("^(?!{}", regex.strip_prefix("^/(?!")?);
-    let (excluded, rest) = split_leading_lookahead(&lookahead)?;
-    rest.is_empty().then(|| format!("^/(?:{excluded})"))
+/// An expression such as `^/cloud/(?!index|status)`, which route regexes cannot express.
+struct PrefixExcept<'r> {
+    prefix: &'r str,
+    /// The expression for the paths with the prefix that do not match.
+    excluded: String,
+}
+
+impl<'r> PrefixExcept<'r> {
+    fn parse(regex: &'r str) -> Option<Self> {
+        let (prefix, lookahead) = regex.strip_prefix('^')?.split_once("(?!")?;
+        let is_literal = |byte: u8| byte.is_ascii_alphanumeric() || b"/-_".contains(&byte);
+        if !prefix.starts_with('/') || !prefix.bytes().all(is_literal) {
+            return None;
+        }
+
+        let lookahead = format!("^(?!{lookahead}");
+        let (excluded, rest) = split_leading_lookahead(&lookahead)?;
+        rest.is_empty().then(|| Self { prefix, excluded: format!("^{prefix}(?:{excluded})") })
+    }
+
+    /// The condition for a path after `change`.
+    fn condition(&self, change: &PathChange) -> Result<Condition, Unsupported> {
+        let matches =
+            |regex: &str| Condition::path_after(change, &for_path(regex, false, Unit::Byte)?);
+
+        let is_included = Condition::Not(Box::new(matches(&self.excluded)?));
+        Ok(match self.prefix {
+            "/" => is_included,
+            prefix => Condition::All(vec![matches(&format!("^{prefix}"))?, is_included]),
+        })
+    }
 }
 
 impl<'a> Run<'a> {
@@ -212,29 +238,23 @@ impl Converter<'_> {
     fn run_rewrite<'a>(&self, at: Position<'_, 'a>, run: &Run<'a>, within: &Matcher) -> Vec<Rule> {
         let (mut next, mut skipped) = (run.clone(), run.clone());
         skipped.scope.clear_groups();
-        let excluded = excluded_paths(at.step.first());
-        let regex = excluded.as_deref().unwrap_or(at.step.first());
-        let condition = for_path(regex, false, Unit::Byte).and_then(|pattern| {
-            match excluded {
-                Some(_) => next.scope.clear_groups(),
-                None => next.scope.capture(input(PATH), &pattern),
+        let regex = at.step.first();
+        let condition = match PrefixExcept::parse(regex) {
+            Some(expression) => {
+                next.scope.clear_groups();
+                expression.condition(&run.path)
             }
-            Condition::path_after(&run.path, &pattern)
-        });
+            None => for_path(regex, false, Unit::Byte).and_then(|pattern| {
+                next.scope.capture(input(PATH), &pattern);
+                Condition::path_after(&run.path, &pattern)
+            }),
+        };
+
         let then = |matcher: &Matcher| {
             let rules = self.rewrite(next.clone(), at, matcher);
             self.report.check(at.step, rules).unwrap_or_else(|| matcher.reject(501))
         };
         let otherwise = |matcher: &Matcher| self.run(at.rest, &skipped, matcher, at.finish);
-        if excluded.is_some() && condition.is_ok() {
-            return branch(
-                (self.report, at.step),
-                condition,
-                (&self.named, within),
-                &otherwise,
-                &then,
-            );
-        }
         branch((self.report, at.step), condition, (&self.named, within), &then, &otherwise)
     }
 
