@@ -43,7 +43,7 @@ impl Charge {
             return Self::default();
         }
 
-        let input = conn.input.held() + conn.input.backlog.len();
+        let input = conn.input.held() + conn.input.backlog.len() + conn.blocked_memory();
         let bytes = input + conn.session.memory() + conn.pending_output();
 
         // An export limits its own output, and may be the save of the RDB file.

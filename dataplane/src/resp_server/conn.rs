@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use driver::conn::{Keyed, SendState};
 use driver::{ConnKey, Driver};
-use shards::command::{Flags, IncrementalOp};
+use shards::command::{Args, Flags, IncrementalOp};
 use shards::ids::ShardId;
 use shards::reply::Reply;
 use shards::reply_queue::{ReplyQueue, Seq};
@@ -22,6 +22,9 @@ use super::input::input_buffer::Input;
 use super::migration::Mobility;
 use super::output::OutputStall;
 use super::output::export::Export;
+
+/// Approximate memory of one key's place in the queues of blocked clients, without its name.
+const BLOCKED_KEY_BYTES: usize = 128;
 
 /// Whether a connection may parse further requests, or else what it is waiting for.
 #[derive(Debug)]
@@ -99,6 +102,8 @@ pub(super) struct Conn {
     pub(super) in_flight: InFlight,
     /// Tells other shards whether the client still waits. Created for its first blocking command there.
     pub(super) wait_guard: Option<WaitGuard>,
+    /// Memory of the client's last blocking command. It is held while the gate is `Blocked`.
+    blocked_bytes: usize,
     /// Requests that wait for earlier ones to complete.
     pub(super) queued: VecDeque<QueuedRequest>,
     /// Number of bytes at the start of the connection's buffered input whose requests are already
@@ -160,6 +165,7 @@ impl Conn {
             held_pushes: None,
             in_flight: InFlight::default(),
             wait_guard: None,
+            blocked_bytes: 0,
             queued: VecDeque::new(),
             consumed: 0,
             send: SendState::default(),
@@ -256,6 +262,17 @@ impl Conn {
             Gate::AfterRemote | Gate::MultiShard | Gate::Blocked(Place::Across)
         );
         waits || self.runnable || self.needs_credit || !self.queued.is_empty()
+    }
+
+    /// Suspends parsing while the blocking command with `args` waits at `place`.
+    pub(super) fn block(&mut self, place: Place, args: Args<'_>) {
+        self.gate = Gate::Blocked(place);
+        self.blocked_bytes = args.from(0).map(|arg| arg.len() + BLOCKED_KEY_BYTES).sum();
+    }
+
+    /// Memory of the client's blocked command, in bytes; 0 if it has none.
+    pub(super) fn blocked_memory(&self) -> usize {
+        if self.is_blocked_on_key() { self.blocked_bytes } else { 0 }
     }
 
     /// Where the client's command is blocked, if it is.

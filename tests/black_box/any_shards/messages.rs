@@ -132,6 +132,16 @@ fn maxmemory_clients_counts_watched_keys_and_subscriptions(driver: &str) {
         let expected = format!("evicted_clients:{closed}\r\n");
         eventually(command, SOON, || client.call("INFO stats").text().contains(&expected));
     }
+
+    assert_eq!(client.call("CONFIG SET maxmemory-clients 0"), Value::ok());
+    let mut blocked = node.client();
+    blocked.send(&resp::request(&["BLPOP", &"k".repeat(2 << 20), "0"]));
+    waiting_clients(&mut client, "1");
+
+    assert_eq!(client.call("CONFIG SET maxmemory-clients 1mb"), Value::ok());
+    eventually("BLPOP", SOON, || {
+        client.call("INFO stats").text().contains("evicted_clients:5\r\n")
+    });
 }
 
 fn maxmemory_clients_closes_a_client_of_the_proxy_port(driver: &str) {

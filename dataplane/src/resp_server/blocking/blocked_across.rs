@@ -243,7 +243,8 @@ impl Blocking<'_> {
                 }
             }
             None => {
-                conn.gate = Gate::Blocked(Place::Across);
+                conn.block(Place::Across, wait.args.as_args());
+                conn.send.enlist(key, self.replies.dirty); // the flush counts its memory
                 if std::mem::take(&mut wait.again) {
                     cross.offers.push_back(key);
                 } else if std::mem::take(&mut wait.offered) {

@@ -14,7 +14,7 @@ use shards::timer_wheel::TimerWheel;
 use store::BlobSource;
 
 use super::RespServer;
-use super::conn::{Conn, Gate, Place};
+use super::conn::{Conn, Place};
 use super::cross_shard::in_flight::reply_to;
 use super::cross_shard::lock_queue::RemoteConn;
 use super::execute::node_view::Node;
@@ -52,7 +52,7 @@ impl RespServer {
         let reply_to = reply_to(conn.key, seq, command.spec, command.silent);
         conn.in_flight.sent(me, reply_to.write);
         conn.in_flight.deferred();
-        conn.gate = Gate::Blocked(Place::Home(me, seq));
+        conn.block(Place::Home(me, seq), command.args.as_args());
         self.wait_here(cx, RemoteConn { shard: me, conn: conn.key }, reply_to, command, None);
     }
 

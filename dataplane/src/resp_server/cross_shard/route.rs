@@ -448,7 +448,7 @@ impl<D: Driver> RequestContext<'_, D> {
         }
         let silent = self.takes_no_reply(spec, &request.args);
         let reply_to = reply_to(self.conn.key, self.conn.order.reserve(), spec, silent);
-        self.gate_if_blocking(self.shard.id, spec, reply_to.seq);
+        self.gate_if_blocking(self.shard.id, spec, request.args, reply_to.seq);
         self.conn.in_flight.sent(self.shard.id, reply_to.write);
         self.conn.in_flight.deferred();
         let waiting = WaitingCommand::new(reply_to, &self.conn.session, spec, &request.args);
@@ -505,15 +505,21 @@ impl<D: Driver> RequestContext<'_, D> {
 
         if spec.flags.has(Flags::BLOCKING) {
             open.guard_last(self.conn.begin_remote_wait(self.node.driver));
-            self.gate_if_blocking(home, spec, reply_to.seq);
+            self.gate_if_blocking(home, spec, request.args, reply_to.seq);
         }
         Routed::Remote
     }
 
     /// Suspends the connection's parsing after a blocking command, until the reply arrives.
-    fn gate_if_blocking(&mut self, home: ShardId, spec: &'static CommandSpec, seq: Seq) {
+    fn gate_if_blocking(
+        &mut self,
+        home: ShardId,
+        spec: &'static CommandSpec,
+        args: Args<'_>,
+        seq: Seq,
+    ) {
         if spec.flags.has(Flags::BLOCKING) && self.shard.replica.is_none() {
-            self.conn.gate = Gate::Blocked(Place::Home(home, seq));
+            self.conn.block(Place::Home(home, seq), args);
         }
     }
 
