@@ -509,6 +509,11 @@ pub trait Driver {
     /// The connection's file descriptor number, for diagnostics and [`Driver::has_hung_up`].
     fn raw_fd(&self, conn: ConnKey) -> Option<i32>;
 
+    /// The local address of a TCP connection. This takes a system call.
+    fn local_address(&self, _conn: ConnKey) -> Option<SocketAddr> {
+        None
+    }
+
     /// Whether an EOF or a reset has arrived at a socket, even if no event has reported it yet. The
     /// socket may belong to another shard's driver. This takes a system call.
     fn has_hung_up(&self, _descriptor: i32) -> bool {
