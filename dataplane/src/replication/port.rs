@@ -107,7 +107,7 @@ pub(crate) struct Directive {
 /// A command from the replication thread to a shard.
 #[derive(Debug)]
 pub(crate) enum Command {
-    Direct(Directive),
+    Direct(Box<Directive>),
     /// Applies the writes for this shard's keys from one or more batches that the primary has
     /// replicated.
     Apply(BatchIndex),

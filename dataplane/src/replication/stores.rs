@@ -301,7 +301,7 @@ impl Stores {
         (self.directive, self.directed_at) =
             (Directive { generation, mode, route, end, topology, slots, upstream }, now);
         let directive = self.directive.clone();
-        self.broadcast(|| Command::Direct(directive.clone()));
+        self.broadcast(|| Command::Direct(Box::new(directive.clone())));
     }
 
     /// Splits a batch of replicated writes among the shards that own its hash slots. Also records

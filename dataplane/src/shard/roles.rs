@@ -70,7 +70,7 @@ impl<D: Driver> EventLoop<D> {
                     let mut silent = directive.topology.iter().flat_map(|it| &it.silent_nodes);
                     has_lost_node = silent.any(|node| before.is_none_or(|it| !it.contains(node)));
                     keeps_clients =
-                        Some(member.direct(directive, &mut self.shard, has_journal, self.now));
+                        Some(member.direct(*directive, &mut self.shard, has_journal, self.now));
                 }
                 Command::ApplyAsStandby(batches, pending_shards) => {
                     self.apply_as_standby(batches, pending_shards.as_deref());
