@@ -89,7 +89,7 @@ fn shared_problems_are_listed_once_and_critical_ones_first() {
 
 #[test]
 fn the_manual_lists_each_kind() {
-    let page = include_str!("../../../../docs/operate/monitoring.md");
+    let page = include_str!("../../../../docs/reference/monitoring.md");
     for kind in KINDS {
         assert!(
             page.contains(&format!("| `{}` | {} |", kind.name, kind.severity.name())),
