@@ -129,11 +129,22 @@ files_and_tls() {
     stop
 }
 
+http3() {
+    start --tls-cert /tls.crt --tls-key /tls.key --http3 --proxy file:///disk/site
+    rm -rf /tmp/quic
+    mkdir /tmp/quic
+    gtlsclient --quiet --exit-on-all-streams-close --download /tmp/quic --handshake-timeout "${AWAIT_TIMEOUT}s" \
+        127.0.0.1 8443 https://localhost/large
+    cmp /tmp/quic/large /tmp/large
+    expect "" sed -n '/cannot steer/p' $LOG
+    stop
+}
+
 main() {
     check "$KERNEL::$FILE_SYSTEM::mount" mount_disk
     httpd -p 127.0.0.1:8081 -h /disk/site </dev/null >/dev/null 2>&1
     for driver in ${DRIVERS//,/ }; do
-        for name in restarts snapshots crashes files_and_tls; do
+        for name in restarts snapshots crashes files_and_tls http3; do
             check "$KERNEL::$FILE_SYSTEM::$driver::$name" with_new_data $name
         done
     done
