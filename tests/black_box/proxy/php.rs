@@ -24,9 +24,8 @@ const SCRIPTS: &str =
 const SOURCES: &str = "a.PHP a.php.bak a.php5 a.phtml a.phar a.inc .env uploads/a.jpg";
 
 /// Parameters that depend on the server, and the headers that only Corelane adds.
-const OWN_PARAMETERS: [&str; 10] = [
+const OWN_PARAMETERS: [&str; 9] = [
     "SERVER_SOFTWARE=",
-    "SERVER_ADDR=",
     "SERVER_PORT=",
     "REMOTE_PORT=",
     "REQUEST_TIME",
@@ -96,9 +95,13 @@ impl Site {
     }
 
     fn node(&self) -> Node {
+        Node::start_with(self.options())
+    }
+
+    fn options(&self) -> Options {
         let options = Options::default().arg("--shards").arg("4");
         let options = options.arg("--proxy").arg(format!("php://{}", self.root));
-        Node::start_with(options.arg("--php").arg(format!("unix:{}", self.socket)))
+        options.arg("--php").arg(format!("unix:{}", self.socket))
     }
 
     /// A file of `tests/php`, for a server at `address`.
@@ -193,6 +196,12 @@ fn one_flag_runs_only_existing_scripts_and_serves_no_source() {
     let text = get(node.http[0], "a.test", "/admin/x/../%2e%2e/public?a").text();
     assert!(text.contains("\nREQUEST_URI=/public?a\n"), "{text}");
 
+    let stream = TcpStream::connect(node.http[0]).expect("a connection");
+    let port = stream.local_addr().expect("an address").port();
+    let text = HttpClient::over(stream).get("/").text();
+    assert!(text.contains(&format!("\nREMOTE_PORT={port}\n")), "{text}");
+    assert!(text.contains(&format!("\nSERVER_ADDR={}\n", node.http[0].ip())), "{text}");
+
     eventually("the error stream is logged", SOON, || {
         get(node.http[0], "a.test", "/?log=first%0Asecond");
         node.output().contains("first")
@@ -281,6 +290,49 @@ spec:
 
     let explained = must(node.admin, &["explain", "request", "GET", "http://a/remote.php/dav"]);
     assert!(explained.contains("PATH_INFO=/dav"), "{explained}");
+}
+
+#[test]
+fn the_front_controller_leads_past_no_policy() {
+    let site = Site::start();
+    let policies = "
+apiVersion: corelane.dev/v1
+kind: AccessPolicy
+metadata: {name: closed}
+spec:
+  targetRefs: [{kind: HTTPRoute, name: proxy-1}]
+  defaultAction: Allow
+  rules: [{action: Deny, paths: [/closed, /docs/drafts]}]
+---
+apiVersion: corelane.dev/v1
+kind: RateLimitPolicy
+metadata: {name: login}
+spec:
+  targetRefs: [{kind: HTTPRoute, name: proxy-1}]
+  limits: [{name: login, rate: 1, period: 1h, when: {path: /login}}]
+";
+    let file = site.dir.write("policies.yaml", policies);
+    let node = Node::start_with(site.options().arg("--config").arg(file.display().to_string()));
+
+    for (target, expected) in [
+        ("/closed", "403 -"),
+        ("/index.php/closed", "403 -"),
+        ("//%69ndex.php//closed/a?b", "403 -"),
+        ("/index.php%2Fclosed", "403 -"),
+        ("/index.phpclosed", "403 -"),
+        ("/docs/index.php/drafts", "403 -"),
+        ("/docs/index.php/closed", "200 /docs/index.php"),
+        ("/index.php/open", "200 /index.php"),
+        ("/remote.php/closed", "200 /remote.php"),
+        ("/index.php/login", "200 /index.php"),
+        ("/index.php/login", "429 -"),
+        ("/login", "429 -"),
+    ] {
+        assert_eq!(outcome(&get(node.http[0], "a.test", target)), expected, "{target}");
+    }
+
+    let explained = must(node.admin, &["explain", "request", "GET", "http://a/index.php/closed"]);
+    assert!(explained.contains("a backend may read the path as /closed"), "{explained}");
 }
 
 #[test]

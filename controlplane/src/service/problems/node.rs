@@ -39,7 +39,7 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
         kinds::SHARED_LIMIT_DIFFERS.problem(format!("Limit {limit}"), cause)
     }));
     problems.extend(health.uncharged_limits.iter().map(|limit| {
-        let cause = "has charged nothing for responses without a number in the last 10 minutes";
+        let cause = "has not charged for responses that lacked a number in the last 10 minutes";
         kinds::USAGE_MISSING.problem(format!("Limit {limit}"), cause)
     }));
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
@@ -77,10 +77,19 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
 }
 
 fn resource_problems(subject: &str, resources: &Resources) -> Vec<Problem> {
-    let Resources { cache, cache_evicts, process, disk } = *resources;
+    let Resources { cache, cache_evicts, cache_loaded_bytes, process, disk } = *resources;
+    let loaded = Usage { used_bytes: cache_loaded_bytes, ..cache };
+    let has_evicted_loaded = cache_evicts && loaded.used_bytes > loaded.limit_bytes;
     let is_disk_ample = disk.limit_bytes.saturating_sub(disk.used_bytes) > AMPLE_DISK_BYTES;
     let checks = [
         (kinds::MEMORY_HIGH, cache, !cache_evicts, "the cache uses", "of maxmemory"),
+        (
+            kinds::MEMORY_HIGH,
+            loaded,
+            has_evicted_loaded,
+            "the cache evicts keys, because those that it has loaded counted as",
+            "of maxmemory",
+        ),
         (
             kinds::MEMORY_HIGH,
             process,

@@ -27,6 +27,14 @@ fn reports_become_problems_at_their_thresholds() {
         (json!({"resources": {"cache": usage(89, 100)}}), None),
         (json!({"resources": {"cache": usage(90, 100)}}), Some("memory_high Node 1")),
         (json!({"resources": {"cache": usage(99, 100), "cacheEvicts": true}}), None),
+        (
+            json!({"resources": {"cache": usage(99, 100), "cacheEvicts": true, "cacheLoadedBytes": 150}}),
+            Some("memory_high Node 1"),
+        ),
+        (
+            json!({"resources": {"cache": usage(99, 160), "cacheEvicts": true, "cacheLoadedBytes": 150}}),
+            None,
+        ),
         (json!({"resources": {"cache": usage(99, 0)}}), None),
         (json!({"resources": {"process": usage(95, 100)}}), Some("memory_high Node 1")),
         (json!({"resources": {"disk": usage(95, 100)}}), Some("disk_low Node 1")),
@@ -81,7 +89,7 @@ fn shared_problems_are_listed_once_and_critical_ones_first() {
 
 #[test]
 fn the_manual_lists_each_kind() {
-    let page = include_str!("../../../../docs/operate/monitoring.md");
+    let page = include_str!("../../../../docs/reference/monitoring.md");
     for kind in KINDS {
         assert!(
             page.contains(&format!("| `{}` | {} |", kind.name, kind.severity.name())),
