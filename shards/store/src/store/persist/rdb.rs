@@ -49,12 +49,6 @@ impl Encoder {
         put_string(&mut self.out, code);
     }
 
-    /// Encodes `entry` as a key of the database `db`.
-    pub(in crate::store) fn add(&mut self, db: DbId, entry: &StoredEntry<'_>) {
-        self.begin(db, entry);
-        put_part(&mut self.out, entry, Position::default(), usize::MAX);
-    }
-
     /// Encodes `entry` unless its value takes more than about `max_bytes`. Returns whether it did.
     pub(super) fn add_small(
         &mut self,
