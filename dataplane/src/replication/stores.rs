@@ -131,6 +131,7 @@ impl Stores {
             directed_at,
             mode_generation,
             next_batch,
+            dumping_shard: None,
         }
     }
 

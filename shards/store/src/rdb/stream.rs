@@ -312,14 +312,32 @@ mod tests {
             let strings = [&b"field"[..], b"value"];
             stream.append(StreamId { ms, seq: 0 }, strings.into_iter(), &Packing::default());
         }
+
+        let packing = Packing::default();
+        for group in [b"a", b"b"] {
+            let mut apply = |op: GroupOp<'_>| stream.apply(StreamOp::Group(group, op), &packing);
+            apply(GroupOp::SetPosition(GroupPosition::default()));
+
+            for (ms, consumer) in (1..).zip([b"one", b"two", b"one"]) {
+                let delivery = Delivery { at: 5, count: 1 };
+                apply(GroupOp::SetConsumer(consumer, Activity::default()));
+                apply(GroupOp::Assign(StreamId { ms, seq: 0 }, consumer, delivery));
+            }
+        }
+
         let mut whole = Vec::new();
-        assert_eq!(put_stream_nodes(&mut whole, &stream, 0, usize::MAX), None);
+        put_stream(&mut whole, &stream, kind::STREAM_3);
 
         let mut parts = Vec::new();
-        let mut next = Some(0);
-        while let Some(first) = next {
+        put_length(&mut parts, stream.entries.blocks().len() as u64);
+
+        let mut next = Some(StreamCursor::default());
+        let mut written = 0;
+        while let Some(from) = next {
             let max_len = parts.len() + 1;
-            next = put_stream_nodes(&mut parts, &stream, first, max_len);
+            let mut part = PartWriter::new(&mut parts, max_len, written);
+            next = put_stream_part(&mut part, &stream, kind::STREAM_3, from).err();
+            written = part.written();
         }
 
         assert!(stream.entries.blocks().len() > 1);
