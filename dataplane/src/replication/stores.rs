@@ -131,6 +131,7 @@ impl Stores {
             directed_at,
             mode_generation,
             next_batch,
+            dumping_shard: None,
         }
     }
 
@@ -301,7 +302,7 @@ impl Stores {
         (self.directive, self.directed_at) =
             (Directive { generation, mode, route, end, topology, slots, upstream }, now);
         let directive = self.directive.clone();
-        self.broadcast(|| Command::Direct(directive.clone()));
+        self.broadcast(|| Command::Direct(Box::new(directive.clone())));
     }
 
     /// Splits a batch of replicated writes among the shards that own its hash slots. Also records
