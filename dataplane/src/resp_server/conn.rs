@@ -103,7 +103,7 @@ pub(super) struct Conn {
     /// Tells other shards whether the client still waits. Created for its first blocking command there.
     pub(super) wait_guard: Option<WaitGuard>,
     /// Memory of the client's last blocking command. It is held while the gate is `Blocked`.
-    blocked_bytes: usize,
+    pub(super) blocked_bytes: usize,
     /// Requests that wait for earlier ones to complete.
     pub(super) queued: VecDeque<QueuedRequest>,
     /// Number of bytes at the start of the connection's buffered input whose requests are already
