@@ -192,6 +192,7 @@ fn headers_above_the_limit_of_the_backend_get_431() {
 fn an_expired_deadline_is_not_blamed_on_the_route() {
     let (mut scene, client, _backend) = call(Version::Http2, "grpc-timeout=1S");
     scene.pass(2);
+    let StreamClient::Http2(client) = client else { unreachable!() };
     let frames = scene.read(client.link).0.escape_ascii().to_string();
     assert!(frames.contains("request_timeout: The call exceeded its grpc-timeout."), "{frames}");
 }
