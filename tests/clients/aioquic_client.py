@@ -8,7 +8,6 @@ With `uploads`, it pauses in the middle of uploads until it reads a line, and fi
 import asyncio
 import contextlib
 import os
-import socket
 import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
@@ -95,13 +94,8 @@ class Client(QuicConnectionProtocol):
     async def move(self, ip: str) -> None:
         """Continues on a new socket, as after a change of the NAT's mapping."""
         earlier = self._transport
-        new = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
-        new.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        new.bind((f"::ffff:{ip}", 0))
+        await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, local_addr=(ip, 0))
 
-        await asyncio.get_running_loop().create_datagram_endpoint(
-            lambda: self, sock=new
-        )
         assert earlier
         earlier.close()
 
