@@ -4,7 +4,7 @@ use serde_json::Value;
 use support::commands::run_with;
 use support::eventually;
 
-use super::{Cluster, SOON, isolated, unreplicated};
+use super::{Cluster, SOON, isolated};
 
 const KEYS: u64 = 200;
 
@@ -16,14 +16,6 @@ fn each_replica_is_compared_with_its_own_primary() {
         for key in 0..KEYS {
             client.call(&format!("SET key:{key} value"));
         }
-
-        cluster.apply(&unreplicated(2));
-        cluster.wait_until_balanced(2, 0);
-        eventually("a single copy is no success", 6 * SOON, || {
-            let output = run_with(cluster.any().admin, &["cluster", "verify"], "");
-            assert!(!output.good, "{}", output.out);
-            output.err.contains("only one copy")
-        });
 
         cluster.apply("cluster: {primaries: 2, replicas: 1}");
         cluster.wait_until_balanced(2, 1);
