@@ -162,6 +162,8 @@ async def uploads() -> None:
             client.upload(stream, half, is_last=True)
         for client, stream in streams:
             assert (await client.success(stream)).body == 2 * half
+            # All connections then wait for their end at the same time.
+            client.close()
 
 
 asyncio.run(asyncio.wait_for(uploads() if sys.argv[3:] else requests(), TIMEOUT))

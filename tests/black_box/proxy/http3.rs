@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
 use support::certificates::Authority;
 use support::curl::{self, Version, free_https_address, https_address, with_http3, with_https};
 use support::http_client::{content, difference};
@@ -215,20 +214,6 @@ fn the_load_generator_gets_all_responses() {
     assert_eq!(report["unanswered"], 0, "{report}");
 }
 
-/// Ends the process that serves an admin port. After an upgrade, it is no child of the test.
-struct Successor(SocketAddr);
-
-impl Drop for Successor {
-    fn drop(&mut self) {
-        let (_, _, body) = support::http::get(self.0, "/api/v1/process");
-        let process: serde_json::Value = serde_json::from_str(&body).unwrap_or_default();
-
-        if let Some(pid) = process["pid"].as_i64().and_then(|pid| Pid::from_raw(pid as i32)) {
-            let _ = kill_process(pid, Signal::KILL);
-        }
-    }
-}
-
 /// Eight connections of aioquic, each in the middle of an upload.
 struct Uploads(Child);
 
@@ -290,7 +275,6 @@ fn moving_clients_survive_two_upgrades_that_keep_the_number_of_shards() {
     let server = Upstream::start();
     let installation = Installation::new();
     let node = Node::start_with(installation.options(options("epoll", &authority, server.addr)));
-    let _successor = Successor(node.admin);
     let upgrade = || {
         let mut command = Command::new(installation.program());
         command.args(["upgrade", "--server", &node.admin.to_string()]);
