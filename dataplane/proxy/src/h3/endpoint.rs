@@ -10,10 +10,12 @@ use driver::quic::{self, QuicPort};
 use driver::telemetry::ProxyStats;
 use driver::tls::ServerConfigs;
 use driver::{ConnKey, DatagramId, Driver};
-use http_codec::h2::MAX_STREAMS;
 use quinn_proto::crypto::rustls::QuicServerConfig;
 use quinn_proto::{ConnectionHandle, Incoming, ServerConfig, Transmit, TransportConfig, VarInt};
 
+/// Concurrent requests of a connection, as RFC 9114 section 6.1 recommends. The library keeps a table
+/// entry for each possible stream, and 128 would double its tables.
+const MAX_STREAMS: u32 = 100;
 /// Unidirectional streams that a client may have open. HTTP/3 needs three.
 const MAX_UNIDIRECTIONAL_STREAMS: u32 = 8;
 /// Request bytes that a client may send ahead on one stream, and on all streams together.
