@@ -113,9 +113,7 @@ impl PathSet {
         }
         // A prefix and an ending, such as /assets/ and .css.
         for (a, b) in [(self, other), (other, self)] {
-            let prefix = a.regex.strip_suffix(".*").or_else(|| a.regex.strip_suffix(".*)"));
-            let Some(prefix) = prefix else { continue };
-            let close = if a.regex.ends_with(')') { ")" } else { "" };
+            let Some((prefix, close)) = leading_part(&a.regex) else { continue };
             // The ending may begin with the last slash of the prefix.
             let shorter = prefix.strip_suffix('/').map(|it| format!("{it}(?:/.*)?{close}"));
             let rest = b.regex.strip_prefix(".*?").filter(|rest| rest.starts_with('/'));
@@ -145,6 +143,16 @@ impl PathSet {
             self.regex, other.regex
         ))
     }
+}
+
+/// The part of `regex` before its wildcard, and the text that closes that part's group. A set that
+/// joins a prefix with several endings counts as that prefix, since it may get one of them.
+fn leading_part(regex: &str) -> Option<(&str, &str)> {
+    let open = regex.strip_suffix(".*").map(|prefix| (prefix, ""));
+    let grouped = || regex.strip_suffix(".*)").map(|prefix| (prefix, ")"));
+    let joined = || regex.split_once("(?:.*?").map(|(prefix, _)| (prefix, ""));
+
+    open.or_else(grouped).or_else(joined)
 }
 
 /// Whether some path is in every set marked `true` and in no set marked `false`. Decided exactly,
@@ -234,6 +242,10 @@ mod tests {
         assert_eq!(
             common("(?i:/a|/a/.*)", r".*\.css"),
             Ok(Some(r"(?:(?i:/a/)(?:.*\.css))".into()))
+        );
+        assert_eq!(
+            common(r"/a/(?:.*?\.(?:css|js))", r".*?\.js"),
+            Ok(Some(r"/a/(?:.*?\.js)".into()))
         );
         assert!(common("/se.*", ".*secret").is_err(), "the joined expression lacks /secret");
         assert!(common("/[ab]/x", "/[bc]/.").is_err());

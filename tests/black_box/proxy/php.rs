@@ -364,6 +364,9 @@ fn converted_sites_respond_as_nginx_does() {
         ("directory.test", "/docs/old.php", "200 /docs/index.php"),
         ("directory.test", "/docs/index.php/a", "200 /docs/index.php"),
         ("directory.test", "/admin.php", "200 /admin.php"),
+        ("multisite.test", "/blog/admin.php", "200 /admin.php"),
+        ("multisite.test", "/blog/dashboard", "301 -"),
+        ("multisite.test", "/blog/news-Sitemap2.xml", "410 -"),
         ("container.test", "/admin.php/a", "200 /admin.php"),
         ("container.test", "/uploads/a.jpg/x.php", "404 -"),
     ] {

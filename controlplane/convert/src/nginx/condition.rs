@@ -131,7 +131,9 @@ impl Converter<'_> {
                 inner.capture(input(PATH), &regex);
                 PathSet::pattern(regex).map(Condition::path)
             }
-            ([REQUEST_URI], _) => Condition::has_header(":path", regex),
+            // A filter takes expressions whose automaton is too large for a route.
+            ([REQUEST_URI], _) => Condition::has_header(":path", regex.clone())
+                .or_else(|_| found_in(source, format!("^(?:{regex})$")).map(Condition::Filter)),
             ([QUERY], _) => Condition::has_header(":query", regex),
             ([Part::Variable(Variable::Method)], _) => Condition::method(regex),
             ([Part::Variable(Variable::Host)], Some(host)) if is_own_site(scope, &host) => {

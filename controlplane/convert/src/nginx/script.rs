@@ -271,7 +271,7 @@ impl Converter<'_> {
         if is_url || matches!(flag, Some("permanent" | "redirect")) {
             let status = if flag == Some("permanent") { 301 } else { 302 };
             // nginx would repeat the query that the variable has already.
-            let keeps_query = keeps_query && text.parts().last() != Some(&REQUEST_URI);
+            let keeps_query = keeps_query && !text.parts().contains(&REQUEST_URI);
             let handler = self.redirect(&run.scope, status, text, keeps_query)?;
             return Ok(self.respond(&run.scope, within, handler));
         }
