@@ -281,6 +281,7 @@ impl ActiveConfig {
 
     /// The backend and circuit breaker for a request's selected endpoint. `None` if the backend has
     /// no TrafficPolicy, or if `target` was selected under another version of the configuration.
+    #[inline]
     pub(super) fn policy(&self, target: &Target) -> Option<(BackendView<'_>, &Arc<Breaker>)> {
         let breaker = self.breaker(target.backend)?;
         let is_own = self.config.generation() == target.generation;

@@ -87,6 +87,7 @@ pub fn gather(mut proxies: [&mut Batching; 2], now: Nanos, last_command: Nanos) 
 }
 
 impl Period {
+    #[inline]
     fn limits(&self, end: Nanos) -> Option<Limits> {
         let mean = self.total_response_ns.checked_div(self.responses)?;
         let delay = Nanos(mean / RESPONSE_TIME_DIVISOR).min(MAX_DELAY);

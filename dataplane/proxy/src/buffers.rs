@@ -38,6 +38,7 @@ impl Default for Buffers {
 
 impl Buffers {
     /// An empty small buffer.
+    #[inline]
     pub(crate) fn take(&mut self) -> Vec<u8> {
         self.small.take()
     }
@@ -74,6 +75,7 @@ impl Buffers {
     }
 
     /// Recycles the buffers of a payload that has been sent.
+    #[inline]
     pub(crate) fn put_payload(&mut self, payload: Payload) {
         let (mut bytes, list) = payload.into_buffers();
         self.put(&mut bytes);

@@ -44,6 +44,7 @@ impl HttpProxy {
     /// Called when the whole response has been written to the client's output buffer. An HTTP/1
     /// connection can only be reused after the rest of the request has been read, so its exchange
     /// may have to wait for that. For a body stream, this is called again at its end.
+    #[inline]
     pub(super) fn response_sent(&mut self, id: ExchangeId) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         let awaits_request = !exchange.request.is_complete

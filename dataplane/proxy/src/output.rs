@@ -29,11 +29,13 @@ pub(crate) struct Output {
 
 impl Output {
     /// Number of unsent bytes, both queued and in flight.
+    #[inline]
     pub(crate) fn pending(&self) -> usize {
         self.encoded() + self.send.in_flight()
     }
 
     /// Number of bytes queued for the next send, excluding those in flight.
+    #[inline]
     pub(crate) fn encoded(&self) -> usize {
         self.bytes.len() + self.kept_bytes
     }
@@ -118,6 +120,7 @@ impl Output {
     }
 
     /// Updates this connection's share of the shard's `sum` of unsent bytes.
+    #[inline]
     pub(crate) fn account(&mut self, sum: &mut usize) {
         self.send.account(self.pending(), sum);
     }
@@ -166,6 +169,7 @@ impl Output {
     }
 
     /// Removes and returns the queued output.
+    #[inline]
     pub(crate) fn take(&mut self) -> UnsentOutput {
         self.kept_bytes = 0;
         (std::mem::take(&mut self.bytes), std::mem::take(&mut self.kept))

@@ -98,6 +98,7 @@ impl HttpProxy {
 
     /// Whether a rate limit check could not be sent yet, because the message queue to the shard
     /// that owns its bucket is full.
+    #[inline]
     pub fn has_unsent_limit_checks(&self) -> bool {
         self.limit_checks.has_unsent()
     }

@@ -47,6 +47,7 @@ impl Exchange {
     }
 
     /// Whether the proxy is waiting for the client to send more of the request body.
+    #[inline]
     fn owes_body(&self, client: ClientStatus) -> bool {
         !client.is_paused && !self.may_be_quiet() && self.awaits_body()
     }
@@ -102,6 +103,7 @@ impl Exchange {
     }
 
     /// When the backend counts as stalled.
+    #[inline]
     fn idle_deadline(&self) -> Nanos {
         let timeout = if self.may_be_quiet() {
             super::exchange::FOREVER

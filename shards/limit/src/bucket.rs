@@ -82,6 +82,7 @@ impl Decision<'_> {
     }
 
     /// Whole tokens left, and the time until the next one. The time is zero for a full bucket.
+    #[inline]
     pub fn left(&self) -> (Tokens, Nanos) {
         let (left, rate) = (self.remaining(), self.rate);
         if left >= rate.burst() {
@@ -142,6 +143,7 @@ impl Bucket {
         Debt { ns: self.full_at - now.0, parts: self.parts }
     }
 
+    #[inline]
     fn owe(&mut self, debt: Debt, now: Nanos) {
         self.full_at = now.0.saturating_add(debt.ns);
         self.parts = debt.parts;

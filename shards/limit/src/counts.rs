@@ -23,6 +23,7 @@ impl LimitResult {
     pub const LABELS: [&str; 3] = ["admitted", "rejected", "dry_run_rejected"];
 
     /// Classifies a decision.
+    #[inline]
     pub fn new(is_admitted: bool, is_dry_run_rejection: bool) -> Self {
         match (is_admitted, is_dry_run_rejection) {
             (false, _) => Self::Rejected,

@@ -45,6 +45,7 @@ fn spread(hash: u64) -> (usize, usize) {
     ((bits >> (64 - SEGMENT_BITS)) as usize, (bits >> 24) as usize)
 }
 
+#[inline]
 fn hash_of(entry: u64) -> u64 {
     entry >> PLACE_BITS
 }

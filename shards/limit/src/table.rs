@@ -50,6 +50,7 @@ pub struct BucketName<'a> {
 impl<'a> BucketName<'a> {
     /// Wraps a bucket name with its key hash `at`; `None` if the name has more than
     /// [`MAX_BUCKET_NAME_BYTES`] bytes.
+    #[inline]
     pub fn new(bytes: &'a [u8], at: KeyHash) -> Option<Self> {
         (bytes.len() <= MAX_BUCKET_NAME_BYTES).then_some(Self { bytes, at })
     }
@@ -190,6 +191,7 @@ impl Table {
         }
     }
 
+    #[inline]
     pub(super) fn len(&self) -> usize {
         self.live
     }

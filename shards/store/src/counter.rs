@@ -8,6 +8,7 @@ pub struct Counter(AtomicU64);
 
 impl Counter {
     /// Adds `n`. Only the owning thread may call this. Panics on overflow in debug builds.
+    #[inline]
     pub fn add(&self, n: u64) {
         let old = self.0.load(Ordering::Relaxed);
         debug_assert!(old.checked_add(n).is_some(), "counter overflow");
@@ -15,11 +16,13 @@ impl Counter {
     }
 
     /// Sets a gauge. Only the owning thread may call this.
+    #[inline]
     pub fn set(&self, n: u64) {
         self.0.store(n, Ordering::Relaxed);
     }
 
     /// The current value. Any thread may call this.
+    #[inline]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }

@@ -18,6 +18,7 @@ const MAX_NS: u64 = (1 << 37) - 1;
 const BUCKETS: usize = part_of(MAX_NS) + 1;
 
 /// The histogram bucket of a duration in nanoseconds.
+#[inline]
 const fn part_of(ns: u64) -> usize {
     if ns < 1 << PART_BITS {
         return ns as usize;

@@ -49,6 +49,7 @@ fn encode(pause: Pause) -> u64 {
     pause.until.0.min(u64::MAX >> 1) << 1 | u64::from(pause.writes_only)
 }
 
+#[inline]
 fn decode(word: u64) -> Option<Pause> {
     (word != 0).then_some(Pause { until: Nanos(word >> 1), writes_only: word & 1 != 0 })
 }

@@ -82,11 +82,13 @@ impl ReadyKeys {
     }
 
     /// Number of ready keys.
+    #[inline]
     pub fn len(&self) -> usize {
         self.order.len()
     }
 
     /// Whether no key is ready.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.order.is_empty()
     }

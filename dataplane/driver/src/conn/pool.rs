@@ -57,6 +57,7 @@ impl Pool {
     }
 
     /// Number of pooled buffers.
+    #[inline]
     pub fn len(&self) -> usize {
         self.buffers.len()
     }

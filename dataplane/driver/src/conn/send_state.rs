@@ -47,6 +47,7 @@ impl SendState {
     }
 
     /// When sending last made progress.
+    #[inline]
     pub fn since(&self) -> Nanos {
         self.since
     }

@@ -6,6 +6,7 @@ use base::time::{Nanos, Now};
 use rustix::time::{ClockId, clock_gettime};
 
 /// The monotonic clock.
+#[inline]
 pub fn monotonic() -> Nanos {
     let t = clock_gettime(ClockId::Monotonic);
     Nanos(t.tv_sec as u64 * 1_000_000_000 + t.tv_nsec as u64)
@@ -18,6 +19,7 @@ pub fn thread_cpu_time() -> Nanos {
 }
 
 /// The monotonic and the wall clock.
+#[inline]
 pub fn now() -> Now {
     let wall = clock_gettime(ClockId::Realtime);
     // A wall clock before 1970 counts as 1970.

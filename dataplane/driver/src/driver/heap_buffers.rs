@@ -54,6 +54,7 @@ impl HeapBuffers {
     }
 
     /// Takes the next buffer, after `len` bytes have been written to it.
+    #[inline]
     pub fn take(&mut self, len: usize) -> RecvBuffer {
         let id = self.in_use as u16;
         self.in_use += 1;
@@ -61,6 +62,7 @@ impl HeapBuffers {
     }
 
     /// The bytes of a buffer that was taken in this event loop iteration.
+    #[inline]
     pub fn bytes(&self, buffer: RecvBuffer) -> &[u8] {
         &self.buffers[usize::from(buffer.id)][..buffer.len as usize]
     }

@@ -210,6 +210,7 @@ pub enum Wait {
 
 impl Wait {
     /// Caps this wait at `ns` nanoseconds.
+    #[inline]
     pub fn at_most(self, ns: u64) -> Self {
         match self {
             Self::Poll => Self::Poll,

@@ -58,6 +58,7 @@ impl Default for Spliced {
 }
 
 impl Spliced {
+    #[inline]
     fn len(&self) -> usize {
         match self {
             Self::Blobs(blobs) => blobs.len(),
@@ -75,6 +76,7 @@ impl Spliced {
 
 impl Payload {
     /// Creates a payload of `bytes`, with cache values inserted by reference at ascending offsets.
+    #[inline]
     pub fn new(bytes: Vec<u8>, blobs: Vec<(usize, Blob)>) -> Self {
         debug_assert!(blobs.is_sorted_by_key(|(at, _)| *at));
         debug_assert!(blobs.iter().all(|(at, _)| *at <= bytes.len()));
@@ -84,6 +86,7 @@ impl Payload {
 
     /// Creates a payload of `bytes`, with received buffers inserted by reference at ascending
     /// offsets.
+    #[inline]
     pub fn forwarding(bytes: Vec<u8>, kept: Vec<(usize, RetainedBuffer)>) -> Self {
         debug_assert!(kept.is_sorted_by_key(|(at, _)| *at));
         debug_assert!(kept.iter().all(|(at, _)| *at <= bytes.len()));
@@ -92,6 +95,7 @@ impl Payload {
     }
 
     /// Number of unsent bytes.
+    #[inline]
     pub fn left(&self) -> usize {
         self.total - self.sent
     }
@@ -111,6 +115,7 @@ impl Payload {
     }
 
     /// Records that `n` more bytes have been sent from memory.
+    #[inline]
     pub fn advance(&mut self, n: usize) {
         self.sent += n;
         assert!(self.sent <= self.total, "the kernel sent more than it was given");
@@ -171,12 +176,14 @@ impl Payload {
     }
 
     /// Returns the payload's byte buffer, emptied for reuse.
+    #[inline]
     pub fn into_buffer(mut self) -> Vec<u8> {
         self.bytes.clear();
         self.bytes
     }
 
     /// Returns the payload's byte buffer and its list of spliced buffers, both emptied for reuse.
+    #[inline]
     pub fn into_buffers(mut self) -> (Vec<u8>, Vec<(usize, RetainedBuffer)>) {
         self.bytes.clear();
         let mut kept = match self.spliced {

@@ -33,6 +33,7 @@ impl WaitRetry {
     }
 
     /// Records that the driver has made progress.
+    #[inline]
     pub(super) fn reset(&mut self) {
         self.failures = 0;
     }

@@ -59,6 +59,7 @@ pub(crate) struct Authenticator<'a> {
 }
 
 impl<'a> Authenticator<'a> {
+    #[inline]
     pub(crate) fn new(
         runtime: &'a mut AuthRuntime,
         subrequests: &'a mut Subrequests,

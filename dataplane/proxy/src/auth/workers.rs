@@ -181,6 +181,7 @@ impl Workers {
         })
     }
 
+    #[inline]
     pub(super) fn pop_done(&mut self) -> Option<(ExchangeId, VerificationResult)> {
         self.lanes.iter_mut().find_map(|lane| {
             let from_thread = lane.thread.as_mut().and_then(WorkerThread::pop_result);

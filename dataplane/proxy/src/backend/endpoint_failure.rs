@@ -168,6 +168,7 @@ impl ActiveConfig {
 
     /// Records a success (a response or an accepted connection) in an endpoint's health state.
     /// `sent_at` is when the request started.
+    #[inline]
     pub(crate) fn endpoint_succeeded(&self, target: &Target, sent_at: Nanos) {
         if let Some(endpoint) = self.find(target) {
             endpoint.shared.health.succeeded(sent_at);

@@ -60,6 +60,7 @@ impl HealthChecks {
         }
     }
 
+    #[inline]
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.due.next_deadline()
     }

@@ -23,6 +23,7 @@ pub(crate) struct EndpointSelector<'a> {
 }
 
 impl<'a> EndpointSelector<'a> {
+    #[inline]
     pub(crate) fn new(backends: &'a mut Backends, pending: &'a mut PendingRequests) -> Self {
         Self { backends, pending }
     }

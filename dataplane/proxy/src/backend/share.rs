@@ -76,11 +76,13 @@ pub enum ShareMessage {
 pub(crate) struct IdleCount(AtomicU32);
 
 impl IdleCount {
+    #[inline]
     pub(crate) fn set(&self, count: usize) {
         // Only a hint for other shards, so no ordering is needed.
         self.0.store(count as u32, Ordering::Relaxed);
     }
 
+    #[inline]
     pub(crate) fn any(&self) -> bool {
         self.0.load(Ordering::Relaxed) > 0
     }
@@ -112,6 +114,7 @@ pub(crate) struct PendingShares {
 
 impl PendingShares {
     /// The next message for another shard.
+    #[inline]
     pub(crate) fn next_message(&mut self) -> Option<(ShardId, ShareMessage)> {
         self.out.pop()
     }

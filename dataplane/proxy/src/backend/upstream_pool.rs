@@ -56,6 +56,7 @@ pub(crate) struct UpstreamPool {
 }
 
 impl UpstreamPool {
+    #[inline]
     fn entry(&mut self, slot: u32) -> &mut Entry {
         let index = slot as usize;
         if self.entries.len() <= index {
@@ -92,11 +93,13 @@ impl UpstreamPool {
     }
 
     /// Counts the start of a request at an endpoint.
+    #[inline]
     pub(crate) fn begin(&mut self, slot: u32) {
         self.entry(slot).in_flight += 1;
     }
 
     /// Counts the end of a request at an endpoint.
+    #[inline]
     pub(crate) fn end(&mut self, slot: u32) {
         let entry = self.entry(slot);
         debug_assert!(entry.in_flight > 0, "end without begin");
@@ -128,12 +131,14 @@ impl UpstreamPool {
     }
 
     /// The longest-idle connection to an endpoint that the endpoint is not about to close.
+    #[inline]
     pub(crate) fn oldest_usable(&self, slot: u32, now: Nanos) -> Option<ConnKey> {
         let entry = self.entries.get(slot as usize)?;
         entry.idle.iter().find(|(_, since)| entry.is_usable(*since, now)).map(|(key, _)| *key)
     }
 
     /// Whether an endpoint has an idle connection.
+    #[inline]
     pub(crate) fn has(&self, slot: u32) -> bool {
         self.entries.get(slot as usize).is_some_and(|entry| !entry.idle.is_empty())
     }
@@ -160,6 +165,7 @@ impl UpstreamPool {
     }
 
     /// Adds an idle connection. Returns `false` if the pool is full.
+    #[inline]
     pub(crate) fn put(&mut self, slot: u32, key: ConnKey, since: Nanos) -> bool {
         let entry = self.entry(slot);
         if entry.idle.len() >= MAX_IDLE_PER_ENDPOINT {
@@ -172,6 +178,7 @@ impl UpstreamPool {
     }
 
     /// Removes an idle connection that has closed.
+    #[inline]
     pub(crate) fn forget(&mut self, slot: u32, key: ConnKey) {
         let entry = self.entry(slot);
         if let Some(at) = entry.idle.iter().rposition(|(idle, _)| *idle == key) {

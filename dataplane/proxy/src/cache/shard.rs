@@ -186,6 +186,7 @@ impl ShardCache {
     }
 
     /// The next message for another shard.
+    #[inline]
     pub(crate) fn next_message(&mut self) -> Option<(ShardId, CacheMessage)> {
         self.outbox.pop_front().map(|(to, message)| (to, CacheMessage(message)))
     }

@@ -134,6 +134,7 @@ impl Exchange {
     }
 
     /// Whether other requests may wait for the response to this one.
+    #[inline]
     pub(crate) fn is_claimed_fetch(&self) -> bool {
         let role = self.routing.filters.as_ref().map(|filters| &filters.state.cache.role);
         matches!(role, Some(Role::Fetch(Fetch { is_claimed: true, .. })))

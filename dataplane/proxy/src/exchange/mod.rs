@@ -338,6 +338,7 @@ impl Exchange {
         self.routing.filters.as_ref().map_or(error.status(), |it| it.plan.status_of(error))
     }
 
+    #[inline]
     pub(super) fn is_health_check(&self) -> bool {
         matches!(self.downstream, Downstream::HealthCheck(_))
     }
@@ -350,6 +351,7 @@ impl Exchange {
     }
 
     /// Whether the client is expected to send body bytes now.
+    #[inline]
     pub(super) fn awaits_body(&self) -> bool {
         let Request { head, body_bytes, is_complete, early_body, .. } = &self.request;
         let awaits_continue =
@@ -367,6 +369,7 @@ impl Exchange {
     }
 
     /// Whether the client must wait with its body until the spool has written the earlier bytes.
+    #[inline]
     pub(super) fn awaits_disk(&self) -> bool {
         self.is_buffering()
             && self.request.early_body.spooled.as_ref().is_some_and(|it| it.is_full())
@@ -387,6 +390,7 @@ impl Exchange {
 
     /// Starts a new interval for checking that the client sends the request body at the minimum
     /// rate.
+    #[inline]
     pub(super) fn restart_body_check(&mut self, now: Nanos) {
         (self.deadlines.body_checked_at, self.deadlines.body_checked_bytes) =
             (now, self.received_body_bytes());

@@ -129,6 +129,7 @@ impl Exchanges {
 
     /// Pops one expired timer, and returns the exchange whose timeouts must be checked. Returns
     /// `Some(None)` if the timer was stale or has been postponed, and `None` if no timer is due.
+    #[inline]
     pub(crate) fn pop_due(&mut self, now: Nanos) -> Option<Option<ExchangeId>> {
         self.wheel.next_deadline().filter(|next| *next <= now.0)?;
         let mut fired = None;

@@ -243,6 +243,7 @@ impl Files {
 
     /// Whether the file cache has entries or open files, so that [`Self::sweep`] must still be
     /// called periodically.
+    #[inline]
     pub(super) fn holds_resources(&self) -> bool {
         !self.cache.is_empty() || !self.open.is_empty()
     }

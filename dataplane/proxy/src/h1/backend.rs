@@ -86,6 +86,7 @@ pub(super) struct ResponseState {
 }
 
 impl Keyed for BackendConn {
+    #[inline]
     fn key(&self) -> ConnKey {
         self.key
     }
@@ -119,6 +120,7 @@ impl BackendConn {
         self.state == State::Idle
     }
 
+    #[inline]
     pub(crate) fn is_connecting(&self) -> bool {
         matches!(self.state, State::Connecting(_))
     }

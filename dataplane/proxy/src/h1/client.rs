@@ -97,6 +97,7 @@ pub(super) struct CloseState {
 }
 
 impl Keyed for ClientConn {
+    #[inline]
     fn key(&self) -> ConnKey {
         self.key
     }
@@ -121,6 +122,7 @@ impl ClientConn {
         }
     }
 
+    #[inline]
     pub(super) fn exchange(&self) -> Option<ExchangeId> {
         match self.stage {
             Stage::Exchange(id) | Stage::Tunnel(id) => Some(id),

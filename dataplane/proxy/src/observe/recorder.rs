@@ -240,6 +240,7 @@ fn path_and_query<'a>(target: &Target, bytes: &'a [u8]) -> &'a [u8] {
     }
 }
 
+#[inline]
 fn count_status(stats: &ProxyStats, status: u16) {
     let counter = match status {
         100..200 => &stats.answered_1xx,

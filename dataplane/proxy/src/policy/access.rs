@@ -39,6 +39,7 @@ struct Enforcer<'a> {
 }
 
 impl<'c, 'a> AccessCheck<'c, 'a> {
+    #[inline]
     pub(crate) fn new(cx: &'c mut PhaseContext<'a>) -> Self {
         Self { cx }
     }

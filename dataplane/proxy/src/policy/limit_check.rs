@@ -31,6 +31,7 @@ pub(crate) struct LimitCheck<'a> {
 }
 
 impl<'a> LimitCheck<'a> {
+    #[inline]
     pub(crate) fn new(buckets: Buckets<'a>, pending: &'a mut PendingLimitChecks) -> Self {
         Self { buckets, pending }
     }

@@ -99,6 +99,7 @@ impl HttpProxy {
 
 impl PendingLimitChecks {
     /// Queues a check of the bucket `name` for the shard `home`.
+    #[inline]
     pub(crate) fn push(&mut self, home: ShardId, name: &[u8], check: RemoteCheck) {
         let mut buffer = self.spare.pop().unwrap_or_default();
         buffer.clear();

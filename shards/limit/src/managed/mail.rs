@@ -180,6 +180,7 @@ impl Outbox {
     }
 
     /// Whether all mail has been sent.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.addresses.is_empty()
     }

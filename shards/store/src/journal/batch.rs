@@ -76,18 +76,21 @@ pub struct Records {
 
 impl Records {
     /// Whether the buffer holds no record.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 
     /// Encoded size of the records, including the large values that are referenced instead of
     /// copied.
+    #[inline]
     pub fn len(&self) -> usize {
         self.bytes.len() + self.lent_bytes
     }
 
     /// Encoded size of the records, excluding the large values that are referenced instead of
     /// copied.
+    #[inline]
     pub fn bytes_copied(&self) -> usize {
         self.bytes.len()
     }
@@ -287,6 +290,7 @@ impl Batches {
     }
 
     /// Ends the open batch as one of `fragments` of the batch at `position`.
+    #[inline]
     pub fn end_fragment(&mut self, position: Position, fragments: u16) {
         let len = self.records.len() - self.ended_bytes;
         self.ended_bytes = self.records.len();

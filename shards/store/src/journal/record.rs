@@ -262,6 +262,7 @@ const TYPES: [(u8, Kind); 8] = [
 const FLAG_EXPIRES: u8 = 1;
 const FLAG_MODIFIED: u8 = 2;
 
+#[inline]
 fn length(body: usize) -> u32 {
     u32::try_from(body).expect("a key and a value have at most 512 MiB each")
 }

@@ -308,6 +308,7 @@ impl Recorder {
     }
 
     /// Ends the open batch as one of `fragments` of the batch at `position`. It may be empty.
+    #[inline]
     pub fn end_fragment(&mut self, position: Position, fragments: u16) {
         self.batches.end_fragment(position, fragments);
     }

@@ -127,10 +127,12 @@ impl Database {
         self.part(key.at.slot).contains(key)
     }
 
+    #[inline]
     pub(super) fn len(&self) -> usize {
         self.totals.keys.get()
     }
 
+    #[inline]
     pub(super) fn expires(&self) -> usize {
         self.totals.expiring.get()
     }

@@ -56,6 +56,7 @@ const _: () = assert!(MAX_BYTES <= 1 << VALUE_BITS, "the length of a value in an
 pub(super) struct LastUse(u32);
 
 impl LastUse {
+    #[inline]
     pub(super) fn at(now: Now) -> Self {
         Self(((now.mono.0 / 1_000_000_000) & USE_MASK) as u32)
     }
@@ -79,6 +80,7 @@ impl LastUse {
 pub(super) struct Header(u64);
 
 impl Header {
+    #[inline]
     pub(super) fn read(slab: &Slab, ptr: SlabPtr) -> Self {
         Self(slab.word(ptr))
     }
@@ -108,14 +110,17 @@ impl Header {
         Kind::of_bits(self.0 >> KIND_SHIFT & 0xf)
     }
 
+    #[inline]
     pub(super) fn value_len(self) -> usize {
         (self.0 & ((1 << VALUE_BITS) - 1)) as usize
     }
 
+    #[inline]
     fn narrow_key_len(self) -> usize {
         (self.0 >> KEY_SHIFT & 0xff) as usize
     }
 
+    #[inline]
     pub(super) fn expires(self) -> bool {
         self.0 & EXPIRES != 0
     }
@@ -128,10 +133,12 @@ impl Header {
         self.0 & LONG != 0
     }
 
+    #[inline]
     fn wide(self) -> bool {
         self.0 & WIDE != 0
     }
 
+    #[inline]
     pub(super) fn last_use(self) -> LastUse {
         LastUse((self.0 >> USE_SHIFT) as u32)
     }
@@ -198,6 +205,7 @@ pub(super) enum NewEntryValue<'a> {
 }
 
 impl NewEntry<'_> {
+    #[inline]
     pub(super) fn size(&self) -> usize {
         let key = if self.key_blob.is_some() { 0 } else { self.key.len() };
         let value = match self.value {

@@ -22,6 +22,7 @@ pub struct KeyHash {
 const _: () = assert!(size_of::<KeyHash>() == 8, "a key hash fits one register");
 
 impl KeyHash {
+    #[inline]
     pub(super) fn tag(self) -> Tag {
         self.tag
     }
@@ -34,6 +35,7 @@ impl KeyHash {
     pub const SHORT_BITS: u32 = TAG_BITS + 14;
 
     /// Packs the slot and the hash bits into one `u64`, for hash tables outside the store.
+    #[inline]
     pub fn short(self) -> u64 {
         u64::from(self.slot.get()) << TAG_BITS | u64::from(self.tag().0)
     }
@@ -52,6 +54,7 @@ pub struct EntryHint {
 }
 
 impl EntryHint {
+    #[inline]
     pub(super) fn new(generation: DbGeneration, ptr: SlabPtr, moves: u64) -> Self {
         Self { place: u64::from(generation.0) << SLAB_PTR_BITS | ptr.bits(), moves }
     }
@@ -126,6 +129,7 @@ impl Hasher {
     }
 
     /// Hashes `bytes` into a [`Key`].
+    #[inline]
     pub fn key<'a>(&self, bytes: &'a [u8]) -> Key<'a> {
         Key { bytes, at: self.hash(bytes), hint: EntryHint::default() }
     }

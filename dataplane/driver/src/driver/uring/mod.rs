@@ -337,6 +337,7 @@ impl Driver for Uring {
         self.direct.counts
     }
 
+    #[inline]
     fn hint_sends(&mut self, connections: usize) {
         self.sends_now = connections <= FEW_SENDS;
     }
@@ -428,6 +429,7 @@ impl Driver for Uring {
         self.settle(key);
     }
 
+    #[inline]
     fn bytes(&self, buffer: RecvBuffer) -> &[u8] {
         let ring = if buffer.id < RECEIVE_BUFFERS { &self.buffers } else { &self.bulk_buffers };
         ring.bytes(buffer.id, buffer.len as usize)
@@ -467,6 +469,7 @@ impl Driver for Uring {
         Ok(())
     }
 
+    #[inline]
     fn recv_starved(&self) -> u64 {
         self.starved_count
     }

@@ -76,6 +76,7 @@ impl Ring {
     /// # Safety
     /// Whatever memory and descriptor `entry` names stays valid, and the memory unmoved
     /// and (for sends) unchanged, until the request's last completion has been reaped.
+    #[inline]
     pub(super) unsafe fn push(&mut self, entry: &squeue::Entry) -> io::Result<()> {
         loop {
             // SAFETY: the caller's contract is the one of the queue.

@@ -117,6 +117,7 @@ impl EncoderPool {
         }
     }
 
+    #[inline]
     pub(crate) fn has_idle(&self) -> bool {
         !self.idle.is_empty()
     }

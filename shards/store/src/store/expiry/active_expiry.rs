@@ -216,6 +216,7 @@ impl Store {
     }
 
     /// Whether the latest tick has left keys that may have expired.
+    #[inline]
     pub fn has_overdue_keys(&self) -> bool {
         self.active_expiry.is_behind
     }

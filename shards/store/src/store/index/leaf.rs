@@ -40,10 +40,12 @@ const _: () = assert!(SLAB_PTR_BITS >= 32, "the tag is in the upper half");
 pub(in crate::store) struct Tag(pub(in crate::store) u32);
 
 impl Tag {
+    #[inline]
     pub(in crate::store) const fn of_hash(hash: u64) -> Self {
         Self((hash >> (64 - TAG_BITS)) as u32)
     }
 
+    #[inline]
     const fn in_word(self) -> u64 {
         (self.0 as u64) << SLAB_PTR_BITS
     }

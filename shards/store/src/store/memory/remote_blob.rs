@@ -128,6 +128,7 @@ impl BlobExports {
     }
 
     /// Number of values that other threads may still read.
+    #[inline]
     pub fn outstanding(&self) -> usize {
         self.exported.len() - self.free.len()
     }
@@ -162,6 +163,7 @@ pub struct ReleaseQueue(RefCell<Vec<ExportId>>);
 
 impl ReleaseQueue {
     /// Whether no ID is waiting to be returned.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }

@@ -50,10 +50,12 @@ impl SlabPtr {
         self.0
     }
 
+    #[inline]
     pub(in crate::store) const fn from_bits(bits: u64) -> Self {
         Self(bits & ((1 << SLAB_PTR_BITS) - 1))
     }
 
+    #[inline]
     const fn segment(self) -> usize {
         (self.0 >> PLACE_BITS) as usize
     }
@@ -62,6 +64,7 @@ impl SlabPtr {
         (self.0 / PAGE_PLACES as u64) as u32
     }
 
+    #[inline]
     const fn offset(self) -> usize {
         (self.0 & ((1 << PLACE_BITS) - 1)) as usize * GRANULE
     }
