@@ -17,6 +17,8 @@ pub(super) struct FastCgi {
     pub(super) split_path: String,
     pub(super) index: String,
     pub(super) checks_script: bool,
+    /// Whether the backend gets the root with its symbolic links resolved.
+    pub(super) resolves_root: bool,
     pub(super) parameters: Vec<(String, Template)>,
 }
 
@@ -67,14 +69,16 @@ impl FastCgi {
         };
         let parameters: Vec<_> = self.parameters.iter().map(parameter).collect();
         let prefix = &self.root.strip_prefix;
+        let opens_script = self.checks_script || self.resolves_root;
 
         let settings = [
             ("root", Some(quoted(&self.root.dir))),
             ("stripPrefix", (!prefix.is_empty()).then(|| quoted(prefix))),
-            ("followLinks", texts(&self.root.link_targets).filter(|_| self.checks_script)),
+            ("followLinks", texts(&self.root.link_targets).filter(|_| opens_script)),
             ("splitPath", Some(quoted(&self.split_path))),
             ("index", Some(quoted(&self.index))),
             ("checkScript", Some(self.checks_script.to_string())),
+            ("resolveRoot", self.resolves_root.then(|| "true".to_owned())),
             (
                 "parameters",
                 (!parameters.is_empty()).then(|| format!("{{{}}}", parameters.join(", "))),

@@ -209,6 +209,27 @@ fn one_flag_runs_only_existing_scripts_and_serves_no_source() {
 }
 
 #[test]
+fn a_new_release_behind_a_link_gets_new_script_names() {
+    let site = Site::start();
+    fs::create_dir(site.dir.path("next")).expect("a directory");
+    site.dir.write("next/index.php", &source("echo.php"));
+
+    let link = site.dir.path("site-link");
+    let options = Options::default().arg("--proxy").arg(format!("php://{}", link.display()));
+    let node = Node::start_with(options.arg("--php").arg(format!("unix:{}", site.socket)));
+    let runs = |release: &str| {
+        let script = site.dir.path(release).join("index.php").canonicalize().expect("a script");
+        let line = format!("\nSCRIPT_FILENAME={}\n", script.display());
+        get(node.http[0], "a.test", "/").text().contains(&line)
+    };
+    assert!(runs("site"));
+
+    std::os::unix::fs::symlink("next", site.dir.path("new-link")).expect("a link");
+    fs::rename(site.dir.path("new-link"), &link).expect("the switch");
+    eventually("the new release runs", SOON, || runs("next"));
+}
+
+#[test]
 fn bodies_arrive_whole_and_a_crash_cuts_the_response() {
     let site = Site::start();
     let node = site.node();

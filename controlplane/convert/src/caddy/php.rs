@@ -106,7 +106,8 @@ impl Converter<'_> {
                 ("index", [name]) => settings.index = plain_name(name)?,
                 ("env", [name, value]) => settings.set(name, state.text(value)?)?,
                 ("try_files", [_, ..]) => {}
-                ("resolve_root_symlink" | "capture_stderr", []) => self.report.tuning(option),
+                ("resolve_root_symlink", []) => settings.resolves_root = true,
+                ("capture_stderr", []) => self.report.tuning(option),
                 (name, _) => return unsupported(format!("{name} has a wrong number of arguments")),
             }
         }

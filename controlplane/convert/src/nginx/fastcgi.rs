@@ -112,8 +112,16 @@ impl Converter<'_> {
             self.report.check(directive, self.fastcgi_parameter(scope, directive, &mut settings));
         }
         let script = parameters.iter().rfind(|it| it.first() == SCRIPT_FILENAME);
-        if let Some(value) = script.and_then(|it| it.args.get(1)) {
+        if let Some(script) = script
+            && let Some(value) = script.args.get(1)
+        {
             set_script(scope, value, &mut settings)?;
+
+            settings.resolves_root = value.strip_suffix(SCRIPT_NAME) == Some("$realpath_root");
+            if value.contains("$realpath_root") && !settings.resolves_root {
+                let text = "links in this path are not resolved; reload PHP-FPM after they change";
+                self.report.note(script, text);
+            }
         }
 
         if settings.root.dir.is_empty() {

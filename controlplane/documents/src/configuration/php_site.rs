@@ -93,7 +93,7 @@ spec:
   - name: {name}-php
     filters:
     - {{type: RequestOptions, requestOptions: {{visibility: Named, decodePath: Always}}}}
-{cache}    - {{type: FastCGI, fastCGI: {{{root}}}}}
+{cache}    - {{type: FastCGI, fastCGI: {{{root}, resolveRoot: true}}}}
     backendRefs:
 "
         );

@@ -61,6 +61,8 @@ pub(super) struct Asset {
     pub(super) index: Option<String>,
     pub(super) identity: Representation,
     pub(super) encoded: Vec<Representation>,
+    /// The root without symbolic links, if [`Root::resolving`] has asked for it.
+    pub(super) real_root: Option<std::path::PathBuf>,
 }
 
 /// One encoding of an [`Asset`]: the original file or a precompressed variant.

@@ -43,13 +43,15 @@ pub(crate) struct Root {
     precompressed: Vec<Encoding>,
     access: FileAccess,
     policy: Arc<PathPolicy>,
+    /// Whether lookups fill in [`Asset::real_root`].
+    is_resolved: bool,
 }
 
 impl Root {
     pub(crate) fn new(path: PathBuf, access: FileAccess, policy: Arc<PathPolicy>) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        Self { id, path, index: Vec::new(), precompressed: Vec::new(), access, policy }
+        Self { id, path, index: Vec::new(), precompressed: Vec::new(), access, policy, is_resolved: false }
     }
 
     /// Makes lookups also find the index files of directories, and precompressed files.
@@ -57,11 +59,29 @@ impl Root {
         Self { index, precompressed, ..self }
     }
 
+    /// Makes lookups also resolve the symbolic links in the root's own path.
+    pub(crate) fn resolving(self) -> Self {
+        Self { is_resolved: true, ..self }
+    }
+
     /// Finds a static file, or the index file of a directory. The root directory is reopened each
     /// time, since it may be a symlink that each deployment repoints.
     pub(super) fn look_up(&self, name: &[u8]) -> Result<Asset, Lookup> {
+        if !self.is_resolved {
+            return self.look_up_in(&self.path, name);
+        }
+
+        let real_root = self.path.canonicalize();
+        let real_root =
+            real_root.map_err(|error| failure(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
+
+        let asset = self.look_up_in(&real_root, name)?;
+        Ok(Asset { real_root: Some(real_root), ..asset })
+    }
+
+    fn look_up_in(&self, directory: &Path, name: &[u8]) -> Result<Asset, Lookup> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let root = match rustix::fs::open(&self.path, flags, Mode::empty()) {
+        let root = match rustix::fs::open(directory, flags, Mode::empty()) {
             Err(Errno::NOTDIR) if name.is_empty() => return self.open_root_as_file(),
             opened => opened.map_err(failure)?,
         };
@@ -84,7 +104,7 @@ impl Root {
         let file = rustix::fs::open(&self.path, READ_FLAGS, Mode::empty()).map_err(failure)?;
         let (identity, encoded) = (self.read(file.into(), &self.path, None)?, Vec::new());
         let media_type = media_type(self.path.as_os_str().as_bytes());
-        Ok(Asset { media_type, index: None, identity, encoded })
+        Ok(Asset { media_type, index: None, identity, encoded, real_root: None })
     }
 
     fn is_hidden(&self, name: &[u8]) -> bool {
@@ -105,7 +125,7 @@ impl Root {
             self.open_file(root, &[name, extension(encoding)].concat(), Some(encoding)).ok()
         };
         let encoded = self.precompressed.iter().copied().filter_map(sibling).collect();
-        Ok(Asset { media_type: media_type(name), index: index.cloned(), identity, encoded })
+        Ok(Asset { media_type: media_type(name), index: index.cloned(), identity, encoded, real_root: None })
     }
 
     fn open_file(

@@ -1,6 +1,7 @@
 //! The FastCGI filter. It finds the script of a request, and prepares the parameters that do not come
 //! from the request's headers. `h1::fastcgi` sends them.
 
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use base::time::Nanos;
@@ -89,8 +90,9 @@ impl FastCgi {
 
         let has_fixed_script = config.parameters.iter().any(|(name, _)| name == SCRIPT_FILENAME);
         let mut checked_root = None;
-        if config.checks_script && !has_fixed_script {
-            checked_root = Some(Arc::new(inputs.root(&config.root, &config.access)?));
+        if (config.checks_script || config.resolves_root) && !has_fixed_script {
+            let root = inputs.root(&config.root, &config.access)?;
+            checked_root = Some(Arc::new(if config.resolves_root { root.resolving() } else { root }));
         }
 
         // The backend has another working directory.
@@ -138,16 +140,20 @@ impl FastCgi {
         if !self.has_fixed_script && file_name(script_path, prefix, name).is_err() {
             return Verdict::Fail(ProxyError::NoFile);
         }
+        let mut script_file = None;
         if let Some(root) = &self.checked_root {
             let files = &mut cx.services.files;
             let awaited = cx.state.files.lookup.take();
             match awaited.or_else(|| files.look_up(root, name, cx.exchange, cx.now.mono)) {
                 None => return Verdict::Wait,
-                Some(Lookup::File(_)) => {}
+                Some(Lookup::File(asset)) => script_file = Some(asset),
                 Some(Lookup::Failed(error)) => return Verdict::Fail(error),
                 Some(_) => return Verdict::Fail(ProxyError::NoFile),
             }
         }
+
+        let real_root = script_file.as_ref().and_then(|asset| asset.real_root.as_deref());
+        let root = real_root.map_or(self.config.root.as_bytes(), |it| it.as_os_str().as_bytes());
 
         // The first value of a name wins.
         let parameters = &mut cx.state.fastcgi.parameters;
@@ -160,7 +166,7 @@ impl FastCgi {
         }
 
         parameters.add_with(SCRIPT_FILENAME, |out| {
-            out.extend_from_slice(self.config.root.as_bytes());
+            out.extend_from_slice(root);
             out.push(b'/');
             out.extend_from_slice(name);
         });
@@ -170,7 +176,7 @@ impl FastCgi {
             parameters.add_with("PATH_INFO", |out| decode(split.path_info, out));
         }
         parameters.add_with("REQUEST_URI", |out| write_request_uri(&request, decoded, out));
-        parameters.add("DOCUMENT_ROOT", self.config.root.as_bytes());
+        parameters.add("DOCUMENT_ROOT", root);
         add_request_parameters(parameters, &request);
 
         let application_target = &mut cx.state.fastcgi.application_target;

@@ -42,6 +42,12 @@ static FIELDS: &[Field] = &[
         FieldType::Bool,
         "Whether a missing script gets 404 without a request to the backend. Applied documents need --allow-path for the root.",
     ),
+    with_default(
+        "resolveRoot",
+        "false",
+        FieldType::Bool,
+        "Whether the backend gets the root with its symbolic links resolved, so that PHP's caches notice a new release. Implies checkScript.",
+    ),
     FOLLOW_LINKS,
     optional(
         "parameters",

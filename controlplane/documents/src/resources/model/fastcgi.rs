@@ -19,6 +19,7 @@ pub(super) fn read(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Opt
         split_path: text(node, "splitPath").unwrap_or_else(|| ".php".into()),
         index: text(node, "index").unwrap_or_else(|| "index.php".into()),
         checks_script: node.get("checkScript").is_none() || is_true(node, "checkScript"),
+        resolves_root: is_true(node, "resolveRoot"),
         access: file_access(node),
         parameters,
     })
