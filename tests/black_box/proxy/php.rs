@@ -388,6 +388,7 @@ fn converted_sites_respond_as_nginx_does() {
         ("multisite.test", "/blog/admin.php", "200 /admin.php"),
         ("multisite.test", "/blog/dashboard", "301 -"),
         ("multisite.test", "/blog/news-Sitemap2.xml", "410 -"),
+        ("fixed.test", "/a%20b/c", "200 /index.php"),
         ("container.test", "/admin.php/a", "200 /admin.php"),
         ("container.test", "/uploads/a.jpg/x.php", "404 -"),
     ] {

@@ -12,12 +12,12 @@ use http_codec::write::Scheme;
 use routing::config::extension_filters::{BodySpooling, RequestOptions};
 use routing::config::fastcgi::{self as config, SCRIPT_FILENAME};
 use routing::config::filters::Filter;
-use routing::config::template::Variable;
+use routing::config::template::{Part, Template, Variable};
 use routing::route::aliases::escaped;
 
 use super::edits::push_query;
 use super::static_files::file_name;
-use super::template::{Syntax, read_variable, render};
+use super::template::{Syntax, read_variable, render, render_parts};
 use super::{PlanInputs, RequestContext, Verdict};
 use crate::error::ProxyError;
 use crate::files::{Lookup, Root};
@@ -27,6 +27,8 @@ use crate::views::{BackendRequest, ClientRequest, RequestTarget};
 const DEFAULT_SPOOL_BYTES: u64 = 1 << 30;
 /// The usual name of a front controller, the script that routes all requests of an application.
 const FRONT_CONTROLLER: &[u8] = b"index.php";
+/// The parameters whose paths are not percent-encoded (RFC 3875 sections 4.1.5 and 4.1.13).
+const DECODED_PARAMETERS: [&str; 3] = ["PATH_INFO", "SCRIPT_NAME", "DOCUMENT_URI"];
 
 /// Makes the backends of a rule speak FastCGI.
 #[derive(Debug)]
@@ -160,9 +162,7 @@ impl FastCgi {
         let request = ClientRequest { path: target.path, query: target.query, ..cx.request };
         parameters.clear();
         for (name, template) in &self.config.parameters {
-            parameters.add_with(name, |out| {
-                render(template, (&request, Syntax::Raw), |_| &[], out);
-            });
+            parameters.add_with(name, |out| render_parameter(name, template, &request, out));
         }
 
         parameters.add_with(SCRIPT_FILENAME, |out| {
@@ -274,6 +274,20 @@ fn strip_decoded_prefix<'a>(mut path: &'a [u8], prefix: &[u8]) -> Option<&'a [u8
         path = path.strip_prefix(segment)?;
     }
     Some(path)
+}
+
+/// Appends the value of a configured parameter.
+fn render_parameter(name: &str, template: &Template, request: &ClientRequest<'_>, out: &mut Vec<u8>) {
+    if !DECODED_PARAMETERS.contains(&name) {
+        return render(template, (request, Syntax::Raw), |_| &[], out);
+    }
+
+    for part in &template.0 {
+        match part {
+            Part::Variable(Variable::Path) => decode(request.path, out),
+            _ => render_parts(std::slice::from_ref(part), (request, Syntax::Raw), |_| &[], out),
+        }
+    }
 }
 
 /// Appends the path and the query in the client's spelling, but without `..` segments. Policies have
