@@ -21,7 +21,7 @@ const SOON: Duration = Duration::from_secs(30);
 const SCRIPTS: &str =
     "index.php remote.php admin.php docs/index.php uploads/x.php config/config.php";
 /// Files with PHP's source that are no scripts.
-const SOURCES: &str = "a.PHP a.php.bak a.php5 a.phtml a.phar a.inc .env uploads/a.jpg";
+const SOURCES: &str = "a.PHP a.php.bak a.php5 a.phtml a.phar a.inc a.inc.orig .env uploads/a.jpg";
 
 /// Parameters that depend on the server, and the headers that only Corelane adds.
 const OWN_PARAMETERS: [&str; 9] = [
@@ -187,6 +187,7 @@ fn one_flag_runs_only_existing_scripts_and_serves_no_source() {
         ("/a.%70html", "404 -"),
         ("/a.phar", "404 -"),
         ("/a.inc", "404 -"),
+        ("/a.inc.orig", "404 -"),
     ] {
         assert_eq!(outcome(&get(node.http[0], "a.test", target)), expected, "{target}");
     }
@@ -227,6 +228,20 @@ fn a_new_release_behind_a_link_gets_new_script_names() {
     std::os::unix::fs::symlink("next", site.dir.path("new-link")).expect("a link");
     fs::rename(site.dir.path("new-link"), &link).expect("the switch");
     eventually("the new release runs", SOON, || runs("next"));
+}
+
+#[test]
+fn a_server_that_is_down_fails_no_request() {
+    let site = Site::start();
+    let missing = format!("unix:{}", site.dir.path("missing.sock").display());
+    let options = site.options().arg("--php").arg(missing);
+    let node = Node::start_with(options.arg("--php").arg(free_address().to_string()));
+
+    let post = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nab";
+    for _ in 0..8 {
+        assert_eq!(outcome(&get(node.http[0], "a", "/")), "200 /index.php");
+        assert!(send(node.http[0], post).text().starts_with("BODY=2 "));
+    }
 }
 
 #[test]

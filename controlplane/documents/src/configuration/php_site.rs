@@ -10,7 +10,10 @@ use crate::resources::backend_url::{UNIX, upstream};
 pub(super) const PHP: &str = "php://";
 
 /// Finds the names of source files, and of the copies that editors and compressors make.
-const SOURCE_FILE: &str = r"(?i)\.(php[^/]*|(phtml|phar|inc)([.~]|%20|\.(gz|br|zst|bak))*)/*$";
+const SOURCE_FILE: &str = r"(?i)\.(php[^/]*|(phtml|phar|inc)([.~]|%20|\.(gz|br|zst|bak|old|orig|save|sw[op]))*)/*$";
+
+/// The largest `retry.attempts` of a rule.
+const MAX_RETRIES: usize = 100;
 
 /// A parsed `--php` flag: the URL of a FastCGI server, as a `backendRef` has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,6 +102,12 @@ spec:
         );
         for PhpServer(url) in self.servers {
             let _ = writeln!(text, "    - {{url: {}}}", quoted(url));
+        }
+
+        // Only a rule with `retry` moves on to another backend when a connection fails.
+        if self.servers.len() > 1 {
+            let attempts = (self.servers.len() - 1).min(MAX_RETRIES);
+            let _ = writeln!(text, "    retry: {{attempts: {attempts}}}");
         }
     }
 }
