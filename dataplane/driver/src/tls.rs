@@ -7,6 +7,7 @@
 
 mod acme;
 mod certificate;
+mod chain_depth;
 mod distinguished_name;
 mod identity;
 mod key_exchange;
@@ -37,6 +38,7 @@ pub(crate) use acme::ACME_PROTOCOL;
 pub use acme::AlpnChallenges;
 use certificate::certificates;
 pub use certificate::{Validity, normalize_pem};
+use chain_depth::DepthLimit;
 pub use distinguished_name::DistinguishedNames;
 pub use identity::{Certificates, Identity, IdentityError};
 pub use key_exchange::ServerConfigs;
@@ -159,6 +161,8 @@ pub struct HostOptions {
     pub clients: Arc<RootCertStore>,
     /// Whether a client certificate is requested but optional.
     pub is_client_auth_optional: bool,
+    /// Maximum number of intermediate certificates in a client's chain, if there is one.
+    pub max_intermediates: Option<u8>,
     /// Session ticket keys that no other settings share.
     pub tickets: Tickets,
 }
@@ -182,11 +186,11 @@ pub fn server_config_with_hosts(
     // A host must not weaken the verification of a port that has client CAs.
     let hosts = if clients.is_some() { HashMap::new() } else { hosts };
     let mut configs =
-        build_configs(&certificates, clients, is_client_auth_optional, within, &tickets)?;
+        build_configs(&certificates, clients, is_client_auth_optional, None, within, &tickets)?;
     for (name, host) in hosts {
         let build = |host: HostOptions| {
-            let HostOptions { id, clients, is_client_auth_optional, tickets } = host;
-            build_configs(&certificates, Some(clients), is_client_auth_optional, within, &tickets)
+            let HostOptions { id, clients, is_client_auth_optional, max_intermediates, tickets } = host;
+            build_configs(&certificates, Some(clients), is_client_auth_optional, max_intermediates, within, &tickets)
                 .map(|configs| configs.with_client_auth_id(id))
         };
         configs.add_host(&name, host.map(build).transpose()?);
@@ -203,6 +207,7 @@ fn build_configs(
     certificates: &Arc<Certificates>,
     clients: Option<Arc<RootCertStore>>,
     is_client_auth_optional: bool,
+    max_intermediates: Option<u8>,
     within: InnerProtocol,
     tickets: &Tickets,
 ) -> Result<ServerConfigs, String> {
@@ -222,7 +227,10 @@ fn build_configs(
                 if is_client_auth_optional {
                     verifier = verifier.allow_unauthenticated();
                 }
-                let verifier = verifier.build().map_err(|error| wrong(&error))?;
+                let mut verifier = verifier.build().map_err(|error| wrong(&error))?;
+                if let Some(max_intermediates) = max_intermediates {
+                    verifier = Arc::new(DepthLimit { inner: verifier, max_intermediates });
+                }
                 builder.with_client_cert_verifier(verifier)
             }
         };

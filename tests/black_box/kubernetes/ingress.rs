@@ -66,6 +66,7 @@ fn ingresses_are_served_with_their_annotations() {
         uses_tls_on_both_sides(&api);
         verifies_the_clients_of_each_host(&api);
         a_changed_client_ca_ends_connections_and_sessions(&api);
+        limits_the_depth_of_client_chains(&api);
         limits_the_rate_of_each_client(&api);
         limits_the_parallel_requests_of_each_client(&api);
     });
@@ -409,6 +410,37 @@ fn a_changed_client_ca_ends_connections_and_sessions(api: &ApiServer) {
     await_result("the old ticket", "None", || {
         format!("{:?}", TlsClient::connect(Some(&ada), "-sess_in", &ticket).status())
     });
+}
+
+fn limits_the_depth_of_client_chains(api: &ApiServer) {
+    let root = Authority::new();
+    let intermediate = Authority::new();
+    let direct = root.issue("ada", "ada");
+    let indirect = intermediate.issue("bob", "bob");
+
+    let mut sign = Command::new("openssl");
+    sign.args(["x509", "-in"]).arg(intermediate.file()).arg("-CA").arg(root.file());
+    let signed = tools::must(sign.arg("-CAkey").arg(root.dir.path("ca.key")), LIMIT);
+    let leaf = fs::read_to_string(&indirect.certificate).expect("PEM");
+    fs::write(&indirect.certificate, leaf + &signed).expect("the chain");
+
+    let data = json!({"ca.crt": fs::read_to_string(root.file()).expect("PEM")});
+    api.apply("Secret", "shop/root", &format!("stringData: {data}"));
+    let await_status = |client: &Certificate, expected: &str| {
+        await_result("the status", expected, || {
+            let text = get_with_certificate("secure-d", Some(client), &[]);
+            text[text.len() - 3..].to_owned()
+        });
+    };
+
+    for (depth, status) in [(1, "200"), (0, "000")] {
+        let depth = format!("auth-tls-verify-depth={depth}");
+        let error_page = "auth-tls-error-page=https://help.test/";
+        add_ingress(api, "secure-d", ("/", "a"), &["auth-tls-secret=shop/root", &depth, error_page]);
+
+        await_status(&indirect, status);
+        await_status(&direct, "200");
+    }
 }
 
 /// Sends the head of the response to `/held`, and never its body. Other paths get an empty response.

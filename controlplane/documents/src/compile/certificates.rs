@@ -56,6 +56,8 @@ pub struct ClientCa {
     pub pem: String,
     /// Whether clients without a certificate are admitted, too.
     pub is_optional: bool,
+    /// Maximum number of intermediate certificates in a client's chain, if there is one.
+    pub max_intermediates: Option<u8>,
 }
 
 /// The source of a listener's certificate and key.

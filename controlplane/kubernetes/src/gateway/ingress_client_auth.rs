@@ -59,7 +59,11 @@ struct ProtectedHost<'s> {
 impl ProtectedHost<'_> {
     /// Whether the host admits only clients that `wanted` admits.
     fn satisfies(&self, wanted: &ClientAuth) -> bool {
-        self.settings.secret == wanted.secret && self.settings.verification >= wanted.verification
+        let depth = |settings: &ClientAuth| settings.max_intermediates.unwrap_or(u8::MAX);
+
+        self.settings.secret == wanted.secret
+            && self.settings.verification >= wanted.verification
+            && depth(self.settings) <= depth(wanted)
     }
 }
 
@@ -105,7 +109,7 @@ impl<'s> ProtectedHosts<'s> {
                     && claims.check_routes(&id.namespace, host).is_ok()
                     && claims.check_listeners(HTTPS_PORT, host).is_ok()
                 {
-                    let ca = client_ca(name, pem, settings.verification);
+                    let ca = client_ca(name, pem, settings);
                     all.hosts.entry(name).or_insert(ProtectedHost { ingress: id, settings, ca });
                 }
                 if !all.satisfies(host, settings) {
@@ -229,11 +233,14 @@ fn read_ca<'s>(
     Ok(&ca.pem)
 }
 
-fn client_ca(host: &str, pem: &str, verification: Verification) -> Option<ClientCa> {
+fn client_ca(host: &str, pem: &str, settings: &ClientAuth) -> Option<ClientCa> {
+    let ClientAuth { verification, max_intermediates, .. } = *settings;
+
     (verification != Verification::Off).then(|| ClientCa {
-        id: ClientAuthId(ID_HASHER.hash_one((host, pem, verification))),
+        id: ClientAuthId(ID_HASHER.hash_one((host, pem, verification, max_intermediates))),
         pem: pem.into(),
         is_optional: verification == Verification::Optional,
+        max_intermediates,
     })
 }
 

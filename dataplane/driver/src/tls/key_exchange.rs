@@ -161,6 +161,7 @@ mod tests {
             id: ClientAuthId(1),
             clients: roots.clone(),
             is_client_auth_optional: true,
+            max_intermediates: None,
             tickets: Tickets::new().unwrap(),
         };
         let hosts = [("*.a.test".to_owned(), Some(wildcard)), ("open.a.test".to_owned(), None)];

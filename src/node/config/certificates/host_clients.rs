@@ -45,6 +45,7 @@ impl HostClients {
             id: ca.id,
             clients: tls::authorities(ca.pem.as_bytes())?,
             is_client_auth_optional: ca.is_optional,
+            max_intermediates: ca.max_intermediates,
             tickets: self.tickets[&ca.id].clone(),
         })
     }

@@ -60,6 +60,7 @@ pub(super) fn set_client_cas(scene: &mut Scene, cas: ClientCas) {
             id: ClientAuthId(1),
             clients: clients.clone(),
             is_client_auth_optional: false,
+            max_intermediates: None,
             tickets: Tickets::new().unwrap(),
         };
         hosts.insert("localhost".to_owned(), Some(host));

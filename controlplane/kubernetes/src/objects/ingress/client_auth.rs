@@ -9,6 +9,8 @@ use super::annotations::Annotations;
 
 const SECRET: &str = "auth-tls-secret";
 const VERIFY: &str = "auth-tls-verify-client";
+const DEPTH: &str = "auth-tls-verify-depth";
+const ERROR_PAGE: &str = "auth-tls-error-page";
 const PASS: &str = "auth-tls-pass-certificate-to-upstream";
 
 /// Whether clients need a certificate, from the least strict to the strictest.
@@ -24,6 +26,8 @@ pub(crate) struct ClientAuth {
     /// The Secret with `ca.crt`, as it is written. It may be in another namespace.
     pub(crate) secret: Id,
     pub(crate) verification: Verification,
+    /// Maximum number of intermediate certificates in a client's chain, if there is one.
+    pub(crate) max_intermediates: Option<u8>,
     /// Whether backends get the whole certificate.
     pub(crate) passes_certificate: bool,
 }
@@ -43,15 +47,24 @@ impl ClientAuth {
         Some(Self {
             secret: Id { namespace: namespace.into(), name: name.into() },
             verification,
+            max_intermediates: depth(annotations),
             passes_certificate: annotations.flag(PASS) == Some(true),
         })
     }
 }
 
-/// Whether the annotation with this name is one of those that [`ClientAuth`] serves.
+/// The value of `auth-tls-verify-depth`. `None` if it is missing or no number.
+fn depth(annotations: &Annotations<'_>) -> Option<u8> {
+    let depth: u32 = annotations.get(DEPTH)?.parse().ok()?;
+    Some(u8::try_from(depth).unwrap_or(u8::MAX))
+}
+
+/// Whether the annotation with this name is one of those that [`ClientAuth`] serves, or one that
+/// restricts nothing.
 pub(super) fn is_supported(annotations: &Annotations<'_>, name: &str) -> bool {
     match name {
-        SECRET => true,
+        SECRET | ERROR_PAGE => true,
+        DEPTH => annotations.get(SECRET).is_some() && depth(annotations).is_some(),
         VERIFY if !matches!(annotations.get(VERIFY), Some("on" | "optional" | "off")) => false,
         VERIFY | PASS => annotations.get(SECRET).is_some(),
         _ => false,
