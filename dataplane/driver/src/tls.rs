@@ -189,9 +189,17 @@ pub fn server_config_with_hosts(
         build_configs(&certificates, clients, is_client_auth_optional, None, within, &tickets)?;
     for (name, host) in hosts {
         let build = |host: HostOptions| {
-            let HostOptions { id, clients, is_client_auth_optional, max_intermediates, tickets } = host;
-            build_configs(&certificates, Some(clients), is_client_auth_optional, max_intermediates, within, &tickets)
-                .map(|configs| configs.with_client_auth_id(id))
+            let HostOptions { id, clients, is_client_auth_optional, max_intermediates, tickets } =
+                host;
+            build_configs(
+                &certificates,
+                Some(clients),
+                is_client_auth_optional,
+                max_intermediates,
+                within,
+                &tickets,
+            )
+            .map(|configs| configs.with_client_auth_id(id))
         };
         configs.add_host(&name, host.map(build).transpose()?);
     }

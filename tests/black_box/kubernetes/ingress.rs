@@ -436,7 +436,12 @@ fn limits_the_depth_of_client_chains(api: &ApiServer) {
     for (depth, status) in [(1, "200"), (0, "000")] {
         let depth = format!("auth-tls-verify-depth={depth}");
         let error_page = "auth-tls-error-page=https://help.test/";
-        add_ingress(api, "secure-d", ("/", "a"), &["auth-tls-secret=shop/root", &depth, error_page]);
+        add_ingress(
+            api,
+            "secure-d",
+            ("/", "a"),
+            &["auth-tls-secret=shop/root", &depth, error_page],
+        );
 
         await_status(&indirect, status);
         await_status(&direct, "200");

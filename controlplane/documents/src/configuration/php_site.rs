@@ -10,7 +10,8 @@ use crate::resources::backend_url::{UNIX, upstream};
 pub(super) const PHP: &str = "php://";
 
 /// Finds the names of source files, and of the copies that editors and compressors make.
-const SOURCE_FILE: &str = r"(?i)\.(php[^/]*|(phtml|phar|inc)([.~]|%20|\.(gz|br|zst|bak|old|orig|save|sw[op]))*)/*$";
+const SOURCE_FILE: &str =
+    r"(?i)\.(php[^/]*|(phtml|phar|inc)([.~]|%20|\.(gz|br|zst|bak|old|orig|save|sw[op]))*)/*$";
 
 /// The largest `retry.attempts` of a rule.
 const MAX_RETRIES: usize = 100;

@@ -51,7 +51,15 @@ impl Root {
     pub(crate) fn new(path: PathBuf, access: FileAccess, policy: Arc<PathPolicy>) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        Self { id, path, index: Vec::new(), precompressed: Vec::new(), access, policy, is_resolved: false }
+        Self {
+            id,
+            path,
+            index: Vec::new(),
+            precompressed: Vec::new(),
+            access,
+            policy,
+            is_resolved: false,
+        }
     }
 
     /// Makes lookups also find the index files of directories, and precompressed files.
@@ -72,8 +80,8 @@ impl Root {
         }
 
         let real_root = self.path.canonicalize();
-        let real_root =
-            real_root.map_err(|error| failure(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
+        let real_root = real_root
+            .map_err(|error| failure(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
 
         let asset = self.look_up_in(&real_root, name)?;
         Ok(Asset { real_root: Some(real_root), ..asset })
@@ -125,7 +133,13 @@ impl Root {
             self.open_file(root, &[name, extension(encoding)].concat(), Some(encoding)).ok()
         };
         let encoded = self.precompressed.iter().copied().filter_map(sibling).collect();
-        Ok(Asset { media_type: media_type(name), index: index.cloned(), identity, encoded, real_root: None })
+        Ok(Asset {
+            media_type: media_type(name),
+            index: index.cloned(),
+            identity,
+            encoded,
+            real_root: None,
+        })
     }
 
     fn open_file(

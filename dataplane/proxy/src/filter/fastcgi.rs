@@ -94,7 +94,8 @@ impl FastCgi {
         let mut checked_root = None;
         if (config.checks_script || config.resolves_root) && !has_fixed_script {
             let root = inputs.root(&config.root, &config.access)?;
-            checked_root = Some(Arc::new(if config.resolves_root { root.resolving() } else { root }));
+            checked_root =
+                Some(Arc::new(if config.resolves_root { root.resolving() } else { root }));
         }
 
         // The backend has another working directory.
@@ -277,7 +278,12 @@ fn strip_decoded_prefix<'a>(mut path: &'a [u8], prefix: &[u8]) -> Option<&'a [u8
 }
 
 /// Appends the value of a configured parameter.
-fn render_parameter(name: &str, template: &Template, request: &ClientRequest<'_>, out: &mut Vec<u8>) {
+fn render_parameter(
+    name: &str,
+    template: &Template,
+    request: &ClientRequest<'_>,
+    out: &mut Vec<u8>,
+) {
     if !DECODED_PARAMETERS.contains(&name) {
         return render(template, (request, Syntax::Raw), |_| &[], out);
     }
