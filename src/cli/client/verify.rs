@@ -19,6 +19,8 @@ const MAX_RANGE_SLOTS: u16 = 2_048;
 /// Attempts for a range with an error or a difference. A failover or a resync can cause either.
 const ATTEMPTS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(700);
+const SLOTS_CHANGED: &str =
+    "its slots have changed meanwhile; repeat this when `corelane status` shows no move or resync";
 
 /// Flags of `corelane cluster verify`.
 #[derive(Debug, Args)]
@@ -98,7 +100,10 @@ impl Verification {
     /// Fails the copies that have begun or ceased to hold slots between the first range and the last.
     fn finish(&mut self) {
         for copy in self.copies.iter_mut().filter(|it| it.compared_slots != it.held_slots) {
-            let reason = format!("only {} of its {} slots", copy.compared_slots, copy.held_slots);
+            let reason = match self.error.is_none() && self.changing_slots.is_empty() {
+                true => SLOTS_CHANGED.to_owned(),
+                false => format!("only {} of its {} slots", copy.compared_slots, copy.held_slots),
+            };
             copy.error.get_or_insert(reason);
         }
         self.equal = self.verdict().is_ok();

@@ -1,8 +1,13 @@
 //! Runs the verification of one range of slots on all copies, and compares their digests.
+//!
+//! The slots of replica sets are interleaved, so all sets read the same range at once, and each is judged
+//! by the slots that it owns.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use base::ids::SlotId;
+use base::stripes::StripeSet;
 use futures_util::future::join_all;
 use net::light::{LightClient, LightError, calls};
 use net::runtime::random;
@@ -41,7 +46,8 @@ struct Participant {
     role: CopyRole,
     /// Whether the node is the primary of its own cluster.
     is_primary: bool,
-    held_slots: u16,
+    /// The slots that the node holds.
+    stripes: StripeSet,
     /// The connection to the node's cluster; `None` for this cluster.
     client: Option<LightClient>,
     /// The result of the last step. No step follows an error.
@@ -59,7 +65,7 @@ impl Participant {
             id,
             role,
             is_primary,
-            held_slots: 0,
+            stripes: StripeSet::EMPTY,
             client: None,
             result: Ok(CopyDigests::default()),
         }
@@ -80,29 +86,32 @@ impl Participant {
         }
     }
 
-    fn report(self, first_slot: u16, reference: &CopyDigests) -> CopyReport {
-        let Self { id, role, held_slots, result, .. } = self;
+    /// Compares the node's own slots in `range`, with which all digests begin.
+    fn report(self, range: RangeInclusive<u16>, reference: &CopyDigests) -> CopyReport {
+        let Self { id, role, stripes, result, .. } = self;
         let mut report = CopyReport {
             id,
             role,
-            held_slots,
+            held_slots: stripes.slot_count() as u16,
             compared_slots: 0,
             keys: 0,
             differing_slots: Vec::new(),
             error: None,
         };
 
-        match result {
-            Ok(digests) => {
-                let differs =
-                    |index: &usize| digests.slots.get(*index) != reference.slots.get(*index);
-                let indexes = (0..reference.slots.len()).filter(differs);
+        let digests = match result {
+            Ok(digests) => digests,
+            Err(error) => return CopyReport { error: Some(error.to_string()), ..report },
+        };
 
-                report.differing_slots = indexes.map(|index| first_slot + index as u16).collect();
-                report.compared_slots = digests.slots.len() as u16;
-                report.keys = digests.keys;
+        let is_held = |(_, slot): &(usize, u16)| stripes.contains(SlotId::of_crc(*slot));
+        for (index, slot) in range.enumerate().filter(is_held) {
+            report.compared_slots += 1;
+            report.keys += digests.keys.get(index).copied().unwrap_or(0);
+
+            if digests.slots.get(index) != reference.slots.get(index) {
+                report.differing_slots.push(slot);
             }
-            Err(error) => report.error = Some(error.to_string()),
         }
         report
     }
@@ -116,7 +125,7 @@ fn peer_error(error: LightError) -> CopyError {
     }
 }
 
-/// The verification of one range of slots.
+/// The verification of one range of slots in one replica set.
 struct Comparison<'a> {
     member: &'a Member,
     id: u64,
@@ -125,19 +134,40 @@ struct Comparison<'a> {
     missing_copies: usize,
 }
 
+/// The digests of all copies of one replica set.
+struct Reading {
+    participants: Vec<Participant>,
+    /// The digests of the primary that takes the writes.
+    reference: CopyDigests,
+    missing_copies: usize,
+}
+
+/// Compares the copies in the slots from `first` on that all replica sets have read.
+fn compare(first: u16, readings: Vec<Reading>) -> VerifiedRange {
+    let count = readings.iter().map(|reading| reading.reference.slots.len()).min().unwrap_or(1);
+    let last_slot = first + count.saturating_sub(1) as u16;
+    let missing_copies: usize = readings.iter().map(|reading| reading.missing_copies).sum();
+
+    let mut copies = Vec::new();
+    for Reading { participants, reference, .. } in readings {
+        copies.extend(participants.into_iter().map(|it| it.report(first..=last_slot, &reference)));
+    }
+    VerifiedRange { last_slot, copies, missing_copies, is_changing: false }
+}
+
 impl Comparison<'_> {
     fn add(&mut self, cluster: Option<&str>, holders: &Holders, is_source: bool) {
         for node in &holders.nodes {
             let id = CopyId { cluster: cluster.map(Into::into), node: Some(*node) };
             let participant = Participant::new(id, is_source, *node == holders.primary);
-            self.participants.push(Participant { held_slots: holders.slots, ..participant });
+            self.participants.push(Participant { stripes: holders.stripes, ..participant });
         }
         self.missing_copies += holders.missing;
     }
 
     /// Adds the nodes of the RemoteCluster `name`, or else that cluster with its error.
-    async fn add_paired(&mut self, name: &str, slot: SlotId, is_source: bool) {
-        match self.list_paired(name, slot).await {
+    async fn add_paired(&mut self, name: &str, is_source: bool) {
+        match self.list_paired(name).await {
             Ok((client, holders)) => {
                 self.add(Some(name), &holders, is_source);
 
@@ -155,10 +185,9 @@ impl Comparison<'_> {
     async fn list_paired(
         &self,
         name: &str,
-        slot: SlotId,
     ) -> Result<(LightClient, Holders), CopyError> {
         let mut client = self.member.paired_cluster.client(name).map_err(peer_error)?;
-        let request = PairedRequest::ListHolders { slot: slot.get() };
+        let request = PairedRequest::ListHolders;
 
         let mut response = client.call_json(calls::VERIFY_KEYS, &request, RELAY_TIMEOUT).await;
         if matches!(response, Err(LightError::Unavailable(_))) {
@@ -166,8 +195,9 @@ impl Comparison<'_> {
             response = client.call_json(calls::VERIFY_KEYS, &request, RELAY_TIMEOUT).await;
         }
 
-        let holders: Result<Holders, CopyError> = response.map_err(peer_error)?;
-        Ok((client, holders?))
+        // A cache with a standby is not sharded.
+        let sets: Result<Vec<Holders>, CopyError> = response.map_err(peer_error)?;
+        Ok((client, sets?.pop().ok_or(CopyError::NotReplicated)?))
     }
 
     /// Runs a step at once on all participants that `is_concerned` selects.
@@ -212,7 +242,8 @@ impl Comparison<'_> {
         self.participants.iter().filter_map(slot).min()
     }
 
-    async fn compare(mut self, first: u16, last: u16) -> Result<VerifiedRange, VerifyFailure> {
+    /// Makes all participants digest the first of these slots.
+    async fn read(mut self, first: u16, last: u16) -> Result<Reading, VerifyFailure> {
         let prepare = CopyStep::Prepare { copies_large_values: self.copies_large_values };
         self.run(prepare, |_| true).await;
         self.fail_replicas_of_failed_standby();
@@ -228,14 +259,7 @@ impl Comparison<'_> {
         }
 
         let reference = self.reference()?;
-        let copies = self.participants.into_iter().map(|it| it.report(first, &reference));
-        let last_slot = first + reference.slots.len().saturating_sub(1) as u16;
-        Ok(VerifiedRange {
-            last_slot,
-            copies: copies.collect(),
-            missing_copies: self.missing_copies,
-            is_changing: false,
-        })
+        Ok(Reading { participants: self.participants, reference, missing_copies: self.missing_copies })
     }
 }
 
@@ -271,9 +295,24 @@ impl Member {
         first: SlotId,
         last: u16,
     ) -> Result<VerifiedRange, VerifyFailure> {
-        let holders = self.holders(first).map_err(|_| VerifyFailure::NotReplicated)?;
+        let mut sets = self.holders().map_err(|_| VerifyFailure::NotReplicated)?;
         self.check_feature(VERIFICATION).await?;
 
+        let range = first..=SlotId::of_crc(last);
+        sets.retain(|set| set.stripes.slots(&range).next().is_some());
+
+        let readings = join_all(sets.iter().map(|set| self.read_set(request, set, first, last))).await;
+        let readings: Result<Vec<Reading>, VerifyFailure> = readings.into_iter().collect();
+        Ok(compare(first.get(), readings?))
+    }
+
+    async fn read_set(
+        &self,
+        request: &VerifyRequest,
+        holders: &Holders,
+        first: SlotId,
+        last: u16,
+    ) -> Result<Reading, VerifyFailure> {
         let pairing = self.pairing().filter(|pairing| pairing.is_live());
         let is_source = pairing.as_ref().is_none_or(|pairing| pairing.role.is_source());
         let mut comparison = Comparison {
@@ -283,12 +322,12 @@ impl Member {
             participants: Vec::new(),
             missing_copies: 0,
         };
-        comparison.add(None, &holders, is_source);
+        comparison.add(None, holders, is_source);
 
         if let Some(pairing) = &pairing {
             let peer = CopyId { cluster: Some(pairing.peer.clone()), node: None };
             if !is_source || !request.skip.contains(&peer) {
-                comparison.add_paired(&pairing.peer, first, !is_source).await;
+                comparison.add_paired(&pairing.peer, !is_source).await;
             }
         }
 
@@ -297,7 +336,7 @@ impl Member {
             .participants
             .retain(|it| it.role == CopyRole::Primary || !request.skip.contains(&it.id));
 
-        comparison.compare(first.get(), last.min(holders.last_slot)).await
+        comparison.read(first.get(), last).await
     }
 }
 
@@ -305,5 +344,40 @@ impl Cluster {
     /// Compares all copies of the first slots of `request`.
     pub(crate) fn verify(&self, request: &VerifyRequest) -> Result<VerifiedRange, VerifyFailure> {
         self.runtime.block_on(self.member.verify(request))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A replica set that holds `stripes`, with the digests of its primary and its replica.
+    fn reading(stripes: [u8; 2], primary: &[u64], replica: &[u64]) -> Reading {
+        let digests = |slots: &[u64]| CopyDigests { keys: vec![1; slots.len()], slots: slots.into() };
+        let participant = |slots: &[u64], is_primary: bool| Participant {
+            stripes: stripes.into_iter().collect(),
+            result: Ok(digests(slots)),
+            ..Participant::new(CopyId { cluster: None, node: Some(1) }, true, is_primary)
+        };
+
+        Reading {
+            participants: vec![participant(primary, true), participant(replica, false)],
+            reference: digests(primary),
+            missing_copies: 0,
+        }
+    }
+
+    #[test]
+    fn each_set_is_judged_by_its_own_slots_that_all_have_read() {
+        let even = reading([0, 2], &[1, 1, 1], &[1, 9, 9]);
+        let odd = reading([1, 3], &[1, 1, 1, 1], &[9, 1, 1, 9]);
+
+        let range = compare(256, vec![even, odd]);
+        assert_eq!(range.last_slot, 258);
+
+        let counts: Vec<_> = range.copies.iter().map(|it| (it.compared_slots, it.keys)).collect();
+        assert_eq!(counts, [(2, 2), (2, 2), (1, 1), (1, 1)]);
+        assert_eq!(range.copies[1].differing_slots, [258]);
+        assert!(range.copies[3].differing_slots.is_empty());
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use base::ids::SlotId;
+use base::stripes::StripeSet;
 use raft::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -56,8 +56,8 @@ impl CopyRequest {
 /// The result of [`CopyStep::Collect`]. Other steps have an empty one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct CopyDigests {
-    /// The number of keys.
-    pub keys: u64,
+    /// The number of keys in each of the marker's slots.
+    pub keys: Vec<u64>,
     /// The digest of each of the marker's slots.
     pub slots: Vec<u64>,
 }
@@ -94,16 +94,14 @@ pub enum CopyError {
 
 pub(super) type CopyResult = Result<CopyDigests, CopyError>;
 
-/// The nodes that hold a slot.
+/// The nodes of one replica set.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Holders {
     pub(super) primary: NodeId,
     pub(super) nodes: BTreeSet<NodeId>,
-    /// The end of the run of slots that the same nodes hold.
-    pub(super) last_slot: u16,
-    /// The number of all slots that these nodes hold.
-    pub(super) slots: u16,
+    /// The slots that these nodes hold.
+    pub(super) stripes: StripeSet,
     /// The number of further nodes that `spec.cluster` asks for.
     pub(super) missing: usize,
 }
@@ -112,28 +110,22 @@ pub(super) struct Holders {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) enum PairedRequest {
-    ListHolders { slot: u16 },
+    ListHolders,
     Run { node: NodeId, request: CopyRequest },
 }
 
 impl Member {
-    pub(super) fn holders(&self, slot: SlotId) -> Result<Holders, CopyError> {
+    /// The replica sets of this cluster.
+    pub(super) fn holders(&self) -> Result<Vec<Holders>, CopyError> {
         let map = self.replica_map().ok_or(CopyError::NotReplicated)?;
-        let owner = |slot| map.slots.as_ref().map_or(0, |slots| slots.owner(slot));
-        let set = map.sets.get(owner(slot)).ok_or(CopyError::NotReplicated)?;
 
-        let later = (slot.get()..).map_while(SlotId::new);
-        let last = later.take_while(|later| owner(*later) == owner(slot)).last().unwrap_or(slot);
-
-        let all = (0..).map_while(SlotId::new);
-
-        Ok(Holders {
+        let holders = map.sets.iter().enumerate().map(|(index, set)| Holders {
             primary: set.primary,
             nodes: set.members.clone(),
-            last_slot: last.get(),
-            slots: all.filter(|other| owner(*other) == owner(slot)).count() as u16,
+            stripes: map.owned_by(index),
             missing: (1 + map.spec.replicas).saturating_sub(set.members.len()),
-        })
+        });
+        Ok(holders.collect())
     }
 
     /// Runs a step on a member of this cluster.
@@ -181,9 +173,7 @@ impl Member {
         request: &[u8],
     ) -> serde_json::Result<Vec<u8>> {
         match serde_json::from_slice(request)? {
-            PairedRequest::ListHolders { slot } => {
-                serde_json::to_vec(&self.holders(SlotId::of_crc(slot)))
-            }
+            PairedRequest::ListHolders => serde_json::to_vec(&self.holders()),
             PairedRequest::Run { node, request } => {
                 serde_json::to_vec(&self.verify_on(node, request).await)
             }

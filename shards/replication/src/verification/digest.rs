@@ -13,8 +13,8 @@ use super::Marker;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotDigests {
     marker: Marker,
-    /// The number of keys in all slots.
-    pub keys: u64,
+    /// For each slot, the number of its keys.
+    pub keys: Vec<u64>,
     /// For each slot, the sum of the digests of its keys.
     pub sums: Vec<u64>,
 }
@@ -23,20 +23,20 @@ impl SlotDigests {
     /// Creates the digests of empty slots.
     pub fn new(marker: Marker) -> Self {
         let slots = marker.slots.start().get()..=marker.slots.end().get();
-        Self { marker, keys: 0, sums: vec![0; slots.len()] }
+        Self { marker, keys: vec![0; slots.len()], sums: vec![0; slots.len()] }
     }
 
     /// Adds an entry of the dump that began at the marker.
     pub fn add(&mut self, entry: &Entry) {
         let index = slot_of(&entry.key).get().checked_sub(self.marker.slots.start().get());
-        let Some(sum) = index.and_then(|index| self.sums.get_mut(usize::from(index))) else {
+        let Some(index) = index.map(usize::from).filter(|index| *index < self.sums.len()) else {
             return;
         };
         let Some(value) = value_digest(&entry.value, self.marker.time) else { return };
 
         let digest = value.number(entry.db.into()).bytes(&entry.key).expiry(entry.expires);
-        *sum = sum.wrapping_add(digest.0);
-        self.keys += 1;
+        self.sums[index] = self.sums[index].wrapping_add(digest.0);
+        self.keys[index] += 1;
     }
 }
 

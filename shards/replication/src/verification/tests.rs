@@ -80,7 +80,7 @@ fn a_marker_is_found_by_its_id_among_other_records() {
 fn digests_depend_on_no_seed_order_expired_key_or_later_change() {
     let expected = digests(filled(1, names()), |_| {});
     let strings = names().filter(|name| marker().slots.contains(&slot_of(name))).count();
-    assert_eq!(expected.keys, strings as u64 + 1);
+    assert_eq!(expected.keys.iter().sum::<u64>(), strings as u64 + 1);
 
     let mut other = filled(2, names().rev());
     set(&mut other, b"{b}expired", b"v", Expiry::At(UnixMs(1_000)));
