@@ -182,10 +182,7 @@ impl Comparison<'_> {
         }
     }
 
-    async fn list_paired(
-        &self,
-        name: &str,
-    ) -> Result<(LightClient, Holders), CopyError> {
+    async fn list_paired(&self, name: &str) -> Result<(LightClient, Holders), CopyError> {
         let mut client = self.member.paired_cluster.client(name).map_err(peer_error)?;
         let request = PairedRequest::ListHolders;
 
@@ -259,7 +256,11 @@ impl Comparison<'_> {
         }
 
         let reference = self.reference()?;
-        Ok(Reading { participants: self.participants, reference, missing_copies: self.missing_copies })
+        Ok(Reading {
+            participants: self.participants,
+            reference,
+            missing_copies: self.missing_copies,
+        })
     }
 }
 
@@ -301,7 +302,8 @@ impl Member {
         let range = first..=SlotId::of_crc(last);
         sets.retain(|set| set.stripes.slots(&range).next().is_some());
 
-        let readings = join_all(sets.iter().map(|set| self.read_set(request, set, first, last))).await;
+        let readings =
+            join_all(sets.iter().map(|set| self.read_set(request, set, first, last))).await;
         let readings: Result<Vec<Reading>, VerifyFailure> = readings.into_iter().collect();
         Ok(compare(first.get(), readings?))
     }
@@ -353,7 +355,8 @@ mod tests {
 
     /// A replica set that holds `stripes`, with the digests of its primary and its replica.
     fn reading(stripes: [u8; 2], primary: &[u64], replica: &[u64]) -> Reading {
-        let digests = |slots: &[u64]| CopyDigests { keys: vec![1; slots.len()], slots: slots.into() };
+        let digests =
+            |slots: &[u64]| CopyDigests { keys: vec![1; slots.len()], slots: slots.into() };
         let participant = |slots: &[u64], is_primary: bool| Participant {
             stripes: stripes.into_iter().collect(),
             result: Ok(digests(slots)),
