@@ -61,6 +61,8 @@ pub(super) struct Asset {
     pub(super) index: Option<String>,
     pub(super) identity: Representation,
     pub(super) encoded: Vec<Representation>,
+    /// The root without symbolic links, if [`Root::resolving`] has asked for it.
+    pub(super) real_root: Option<std::path::PathBuf>,
 }
 
 /// One encoding of an [`Asset`]: the original file or a precompressed variant.
@@ -243,6 +245,7 @@ impl Files {
 
     /// Whether the file cache has entries or open files, so that [`Self::sweep`] must still be
     /// called periodically.
+    #[inline]
     pub(super) fn holds_resources(&self) -> bool {
         !self.cache.is_empty() || !self.open.is_empty()
     }
