@@ -67,8 +67,11 @@ pub(super) struct Timers {
     /// When the timeouts of the streams are checked next.
     pub(super) next_check: Nanos,
     pub(super) last_received: Nanos,
-    /// When the last stream closed; `None` while there are streams.
+    /// When the last stream closed, or the client was last seen to receive the rest of its responses.
+    /// `None` while there are streams.
     pub(super) idle_since: Option<Nanos>,
+    /// Whether QUIC had unacknowledged responses at the last flush without streams.
+    pub(super) is_delivering: bool,
 }
 
 /// The unidirectional streams in both directions.

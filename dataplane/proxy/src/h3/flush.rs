@@ -46,9 +46,20 @@ impl Conn {
         }
     }
 
+    /// A stream closes once QUIC has taken its response, which a slow client may need long to receive.
+    fn note_idleness(&mut self, now: Nanos) {
+        let is_delivering = !self.has_delivered_all();
+        let timers = &mut self.timers;
+
+        let since = timers.idle_since.get_or_insert(now);
+        if std::mem::replace(&mut timers.is_delivering, is_delivering) {
+            *since = timers.last_received.max(*since);
+        }
+    }
+
     fn advance_stage(&mut self, settings: &ProxySettings, now: Nanos, instant: Instant) {
         if self.streams.open.is_empty() {
-            self.timers.idle_since.get_or_insert(now);
+            self.note_idleness(now);
         }
         if self.stage_deadline(settings).is_none_or(|deadline| now < deadline) {
             return;

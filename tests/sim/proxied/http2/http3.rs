@@ -326,6 +326,30 @@ fn slow_heads_unread_responses_and_idle_connections_time_out() {
 }
 
 #[test]
+fn a_slow_download_outlasts_the_timeouts_of_an_idle_connection() {
+    const LEN: usize = 600_000;
+    let settings = "apiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {name: default}\n\
+                    spec: {keepAliveTimeout: 1s, sendTimeout: 2s}\n---\n";
+    let mut scene = quic_scene(&with_service(&format!("{settings}{ROUTE}"), "http"), WINDOW, 1);
+    let mut client = QuicClient::connect(&mut scene, STREAM_WINDOW);
+
+    let (backend, _) = get(&mut scene, &mut client, 0);
+    scene.write(backend, format!("HTTP/1.1 200 OK\r\nContent-Length: {LEN}\r\n\r\n").as_bytes());
+    scene.write(backend, &vec![7; LEN]);
+
+    let started = scene.now();
+    for _ in 0..100 {
+        if client.parts(0).last() == Some(&Part::End) {
+            break;
+        }
+        scene.pass(1);
+        client.step(&mut scene);
+    }
+    assert!(client.parts(0)[1..] == [Part::Data(vec![7; LEN]), Part::End]);
+    assert!(scene.now().since(started).0 > 4 * Nanos::SECOND.0, "the download was slow");
+}
+
+#[test]
 fn a_shutdown_serves_the_requests_in_flight() {
     let (mut scene, mut client) = connected();
     scene.0.drain();
