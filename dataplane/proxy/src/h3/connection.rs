@@ -95,6 +95,15 @@ pub(super) struct Streams {
     pub(super) readable: VecDeque<StreamId>,
     /// The streams with queued output. Those that have waited longest come first.
     pub(super) blocked: Vec<StreamId>,
+    pub(super) truncated: Vec<Truncated>,
+}
+
+/// A stream whose exchange has failed. A reset discards what QUIC has not delivered, so it waits for
+/// the beginning of the response.
+pub(super) struct Truncated {
+    pub(super) id: StreamId,
+    /// `None` while the stream has queued output.
+    pub(super) reset_at: Option<Nanos>,
 }
 
 impl Streams {

@@ -167,6 +167,7 @@ impl HttpProxy {
         let Some(endpoint) = &mut self.h3.endpoints[conn.home.endpoint] else { return };
 
         conn.is_active = false;
+        let next_reset = conn.reset_truncated(now);
         conn.advance_stage(&self.settings, now, self.h3.clock.instant(now));
         conn.send_control();
         if conn.report_to(endpoint) {
@@ -188,6 +189,7 @@ impl HttpProxy {
         let deadlines = [
             conn.quic.poll_timeout().map(|at| self.h3.clock.nanos(at)),
             conn.stage_deadline(&self.settings),
+            next_reset,
             (conn.streams.open.capacity() > 0).then_some(conn.timers.next_check),
         ];
         let at = deadlines.into_iter().flatten().min().unwrap_or(now.after(FOREVER));

@@ -6,11 +6,15 @@ use driver::ConnKey;
 use http_codec::h2::StreamId;
 use http_codec::h3::{ErrorCode, write};
 
-use super::connection::Conn;
+use super::connection::{Conn, Truncated};
 use super::stream::{CREDIT_BYTES, quic_id};
 use super::{Connections, wire_code};
 use crate::exchange::ExchangeId;
 use crate::exchange::upload_credit::UploadProgress;
+
+/// Time for the delivery of a truncated response before its reset: a margin and some round trips.
+const RESET_MARGIN: Nanos = Nanos(50 * Nanos::MILLISECOND.0);
+const RESET_ROUND_TRIPS: u64 = 4;
 
 impl Connections {
     /// Sends an interim or final response head, given as HTTP/1.1 text.
@@ -50,18 +54,17 @@ impl Connections {
     }
 
     /// Separates a stream from its exchange. A complete response is still sent, and the client is
-    /// asked to stop its request (RFC 9114 section 4.1). An incomplete one is reset.
+    /// asked to stop its request (RFC 9114 section 4.1). An incomplete one is reset soon.
     pub(crate) fn detach(&mut self, key: ConnKey, id: StreamId) {
         let Some(conn) = self.activate(key) else { return };
         let Some(stream) = conn.streams.get(id) else { return };
 
-        if !stream.output.is_complete {
-            conn.reset_stream(id, ErrorCode::INTERNAL_ERROR);
-            return;
-        }
-
         stream.exchange = None;
         stream.reader = None;
+        if !stream.output.is_complete {
+            return conn.streams.truncated.push(Truncated { id, reset_at: None });
+        }
+
         if stream.is_finished() {
             conn.streams.remove(id);
         }
@@ -105,6 +108,30 @@ impl Conn {
             stream.output.moved_at = None;
             self.streams.blocked.push(id);
         }
+    }
+
+    /// Resets the truncated streams that are due, and returns when the next one is.
+    #[inline]
+    pub(super) fn reset_truncated(&mut self, now: Nanos) -> Option<Nanos> {
+        if self.streams.truncated.is_empty() {
+            return None;
+        }
+        let round_trips = Nanos(RESET_ROUND_TRIPS * self.quic.rtt().as_nanos() as u64);
+        let delayed = now.after(RESET_MARGIN).after(round_trips);
+
+        let mut truncated = std::mem::take(&mut self.streams.truncated);
+        truncated.retain_mut(|it| {
+            let Some(stream) = self.streams.get(it.id) else { return false };
+            if stream.output.queued_bytes > 0 || now < *it.reset_at.get_or_insert(delayed) {
+                return true;
+            }
+
+            self.reset_stream(it.id, ErrorCode::INTERNAL_ERROR);
+            false
+        });
+
+        self.streams.truncated = truncated;
+        self.streams.truncated.iter().filter_map(|it| it.reset_at).min()
     }
 
     /// Moves queued frames to QUIC, and collects the exchanges whose queues are now empty. A stream

@@ -299,8 +299,11 @@ fn a_cancelled_request_frees_its_backend_and_a_truncated_response_is_reset() {
 
     scene.write(second, &OK[..OK.len() - 1]);
     scene.0.net.borrow_mut().finish(second);
-    client.settle(&mut scene);
-    assert_eq!(client.parts(1).last(), Some(&reset(ErrorCode::INTERNAL_ERROR)));
+    client.pass(&mut scene, 1);
+    assert_eq!(
+        client.parts(1)[1..],
+        [Part::Data(b"hell".to_vec()), reset(ErrorCode::INTERNAL_ERROR)]
+    );
 }
 
 #[test]
