@@ -30,8 +30,8 @@ const QUIC_VERSION_1: u32 = 1;
 pub enum PortError {
     /// Another program has the port.
     #[error(
-        "cannot listen on {address} for HTTP/3: the UDP port is in use; stop the program that has \
-         it (`ss -lunp`) or choose another"
+        "cannot listen on {address} for HTTP/3: the UDP port is in use, by another program or by a \
+         process that an upgrade has replaced (`ss -lunp`); wait for its end or choose another port"
     )]
     InUse {
         /// The address to be bound.
