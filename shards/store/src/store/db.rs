@@ -172,7 +172,6 @@ impl Db {
         self.find(key).map(|found| found.ptr)
     }
 
-    #[inline]
     pub(super) fn find(&self, key: Key<'_>) -> Option<IndexHit> {
         self.index.find(&self.slab, key.at, |ptr| match has_key(&self.slab, ptr, key.bytes) {
             Some(same) => same,
