@@ -42,8 +42,6 @@ pub struct ReplyTo {
     pub conn: ConnKey,
     /// The reply's position in the connection's reply queue.
     pub seq: Seq,
-    /// Whether the command counts as a write for ordering a connection's commands across shards.
-    pub write: bool,
     /// Whether the reply is suppressed by CLIENT REPLY.
     pub silent: bool,
 }

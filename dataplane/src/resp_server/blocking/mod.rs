@@ -15,7 +15,6 @@ use store::BlobSource;
 
 use super::RespServer;
 use super::conn::{Conn, Place};
-use super::cross_shard::in_flight::reply_to;
 use super::cross_shard::lock_queue::RemoteConn;
 use super::execute::node_view::Node;
 use super::output::replies::Replies;
@@ -49,8 +48,8 @@ impl RespServer {
         let Some(command) = cx.shard.effects.blocked.take() else { return };
         let me = cx.shard.id;
         let seq = conn.order.reserve();
-        let reply_to = reply_to(conn.key, seq, command.spec, command.silent);
-        conn.in_flight.sent(me, reply_to.write);
+        let reply_to = ReplyTo { conn: conn.key, seq, silent: command.silent };
+        conn.in_flight.sent(me);
         conn.in_flight.deferred();
         conn.block(Place::Home(me, seq), command.args.as_args());
         self.wait_here(cx, RemoteConn { shard: me, conn: conn.key }, reply_to, command, None);

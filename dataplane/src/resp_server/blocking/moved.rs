@@ -173,7 +173,7 @@ impl Blocking<'_> {
         } else if let Some(cross) = &mut self.replies.cross {
             // An operation appends its reply, so the place that was kept for it stays empty.
             conn.in_flight.deferred_done();
-            conn.in_flight.completed(reply_to.write);
+            conn.in_flight.completed();
             conn.order.complete(reply_to.seq, EncodedReply::default(), &mut conn.reply);
             conn.send.enlist(key, self.replies.dirty);
             conn.gate = Gate::Blocked(Place::Across);

@@ -15,7 +15,6 @@ use shards::multi_shard::{
     Group, MultiShardOp, Participant, ReservationId, RunningTask, ShardTask, Step, TaskReply,
 };
 use shards::reply::Reply;
-use shards::reply_queue::Seq;
 use shards::session::Session;
 use shards::time::{Nanos, Now};
 use store::KeyHash;
@@ -28,12 +27,11 @@ use super::limit_checks::LimitChecks;
 use super::lock_queue::{LockQueue, RemoteConn, WaitingCommand};
 use super::long_scripts::OwnScripts;
 use super::outgoing::Outgoing;
-use super::route::is_write;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
 use crate::resp_server::execute::batch::Fault;
 use crate::resp_server::replica::queue::ReadQueues;
 use crate::shard::links::Mesh;
-use crate::shard::message::{CommandBatch, ReplyTo};
+use crate::shard::message::CommandBatch;
 use crate::shard::{Outstanding, ShardHandle};
 
 /// The locks, operations and queues through which a shard cooperates with other shards.
@@ -316,17 +314,14 @@ const MAX_DEFERRED: i32 = 64;
 /// A connection's requests that other shards have not answered yet.
 ///
 /// They are all at one shard, which keeps their order. A request for another shard waits for them.
-/// Only the reads of a replica, which has no groups, may be at several shards at once. If too many
-/// requests are waiting for locks, all further ones are held back.
+/// If too many requests are waiting for locks, all further ones are held back.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::resp_server) struct InFlight {
     count: u32,
-    writes: u32,
     /// Number of the connection's requests known to wait for a lock on another shard. Temporarily
     /// negative if a request's reply arrives before the notice that it was waiting.
     late: i32,
     at: u16,
-    mixed: bool,
 }
 
 impl InFlight {
@@ -337,24 +332,14 @@ impl InFlight {
     /// Whether a command may be sent to the shard `home` now, without breaking the connection's
     /// command order.
     pub(in crate::resp_server) fn may_send(self, home: ShardId) -> bool {
-        let all_there = !self.mixed && self.at == home.0;
-        let free = self.count == 0 || self.late < MAX_DEFERRED && all_there;
+        let free = self.count == 0 || self.late < MAX_DEFERRED && self.at == home.0;
         free || fault::is_active("order_ignored")
     }
 
-    /// Whether a replica may send a read to any shard, because only reads are in flight.
-    pub(in crate::resp_server) fn may_overlap_replica_read(self) -> bool {
-        self.late < MAX_DEFERRED && self.writes == 0
-    }
-
     /// Records a request sent to the shard `home`.
-    pub(in crate::resp_server) fn sent(&mut self, home: ShardId, write: bool) {
-        if self.count == 0 {
-            (self.at, self.mixed) = (home.0, false);
-        }
-        self.mixed |= self.at != home.0;
+    pub(in crate::resp_server) fn sent(&mut self, home: ShardId) {
+        self.at = home.0;
         self.count += 1;
-        self.writes += u32::from(write);
     }
 
     /// Records that a sent request waits for a lock.
@@ -373,9 +358,8 @@ impl InFlight {
     }
 
     /// Records a completed request.
-    pub(in crate::resp_server) fn completed(&mut self, write: bool) {
+    pub(in crate::resp_server) fn completed(&mut self) {
         self.count -= 1;
-        self.writes -= u32::from(write);
     }
 }
 
@@ -383,17 +367,6 @@ impl InFlight {
 pub(in crate::resp_server) enum QueuedRequest {
     Request { spec: Option<&'static CommandSpec>, args: OwnedArgs, first: Option<KeyHash> },
     Fault(Fault),
-}
-
-/// Builds the return address of a deferred or forwarded request.
-pub(in crate::resp_server) fn reply_to(
-    conn: ConnKey,
-    seq: Seq,
-    spec: &CommandSpec,
-    silent: bool,
-) -> ReplyTo {
-    let write = is_write(spec);
-    ReplyTo { conn, seq, write, silent }
 }
 
 #[cfg(test)]
@@ -406,27 +379,12 @@ mod tests {
         let mut in_flight = InFlight::default();
         assert!(in_flight.may_send(a) && in_flight.may_send(b));
 
-        in_flight.sent(a, false);
+        in_flight.sent(a);
         assert!(in_flight.may_send(a), "one home keeps the order itself");
         assert!(!in_flight.may_send(b));
 
-        in_flight.completed(false);
+        in_flight.completed();
         assert!(in_flight.is_empty() && in_flight.may_send(b));
-    }
-
-    #[test]
-    fn the_reads_of_a_replica_overlap_only_with_reads() {
-        let [a, b] = [1, 2].map(ShardId);
-        let mut in_flight = InFlight::default();
-        in_flight.sent(a, true);
-        assert!(!in_flight.may_overlap_replica_read());
-
-        in_flight.completed(true);
-        in_flight.sent(a, false);
-        assert!(in_flight.may_overlap_replica_read());
-
-        in_flight.sent(b, false);
-        assert!(!in_flight.may_send(a) && !in_flight.may_send(b), "under way at both");
     }
 
     #[test]
@@ -449,16 +407,13 @@ mod tests {
         let a = ShardId(1);
         let mut in_flight = InFlight::default();
         for _ in 0..MAX_DEFERRED {
-            assert!(in_flight.may_send(a) && in_flight.may_overlap_replica_read());
-            in_flight.sent(a, false);
+            assert!(in_flight.may_send(a));
+            in_flight.sent(a);
             in_flight.deferred();
         }
-        assert!(
-            !in_flight.may_send(a) && !in_flight.may_overlap_replica_read(),
-            "enough of them wait"
-        );
+        assert!(!in_flight.may_send(a), "enough of them wait");
         in_flight.deferred_done();
-        in_flight.completed(false);
-        assert!(in_flight.may_send(a) && in_flight.may_overlap_replica_read());
+        in_flight.completed();
+        assert!(in_flight.may_send(a));
     }
 }

@@ -263,7 +263,6 @@ mod tests {
     use shards::settings::Settings;
     use shards::slot::slot_of;
 
-    use super::super::in_flight::reply_to;
     use super::*;
 
     /// Queues GETs of `keys` behind a lock of `s`, and an MGET of `s` from the log behind them.
@@ -277,7 +276,8 @@ mod tests {
         assert!(home.lock(op(1), SlotSet::new(vec![slot_of(b"s")]).unwrap()));
         queue.suspend(client);
         for key in keys {
-            let (to, args) = (reply_to(client.conn, Seq::numbered(0), get, false), [b"get", *key]);
+            let to = ReplyTo { conn: client.conn, seq: Seq::numbered(0), silent: false };
+            let args = [b"get", *key];
             let command = WaitingCommand::new(to, &session, get, &OwnedArgs::of(&args).as_args());
             queue.wait(&mut home, (op(2), now), client, command);
         }

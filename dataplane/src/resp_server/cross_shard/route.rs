@@ -23,7 +23,7 @@ use store::KeyHash;
 use store::fault;
 use store::lock_table::LockRequest;
 
-use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error, reply_to};
+use super::in_flight::{CrossShard, QueuedRequest, StartedOperation, busy_error};
 use super::lock_queue::{RemoteConn, WaitingCommand};
 use super::pipelines::{Lookahead, Pipeline, look_ahead, may_join_group};
 use super::subscriptions::merge_subscriptions;
@@ -361,19 +361,18 @@ impl<D: Driver> RequestContext<'_, D> {
             || self.mesh.as_mut().is_none_or(|mesh| mesh.log.claim_for_script(self.now.mono))
     }
 
-    /// Executes, forwards or queues a read on a replica. A read that must be relayed to the primary
-    /// is ordered like a write among the client's requests, since it may access the keys of any
-    /// shard.
+    /// Executes, forwards or queues a read on a replica. A replica has no groups, so a read waits for
+    /// the client's reads at other shards, which could otherwise see a later write.
     fn read_on_replica(
         &mut self,
         target: ReadTarget,
         spec: &'static CommandSpec,
         request: &Request<'_>,
     ) -> Routed {
-        let (me, is_ordered) = (self.shard.id, target == ReadTarget::Primary);
+        let me = self.shard.id;
+        let is_relayed = target == ReadTarget::Primary;
         let home = if let ReadTarget::Shard(home) = target { home } else { me };
-        let in_flight = self.conn.in_flight;
-        if !in_flight.may_send(home) && (is_ordered || !in_flight.may_overlap_replica_read()) {
+        if !self.conn.in_flight.may_send(home) {
             return Routed::Queued;
         } else if home != me {
             return self.send(home, spec, request);
@@ -382,15 +381,14 @@ impl<D: Driver> RequestContext<'_, D> {
         let Self { shard, node, conn, cross, now, .. } = self;
         let (spec, args) = (command::resolve(spec, &request.args), &request.args);
         let client = RemoteConn { shard: me, conn: conn.key };
-        let may_run = !is_ordered && !silent && !cross.reads.has(client);
+        let may_run = !is_relayed && !silent && !cross.reads.has(client);
         if may_run && shard.can_read_now(conn.session.db, spec, args, *now) {
             let out = conn.order.buffer(&mut conn.reply);
             command::execute_read(shard, &mut conn.session, node, (spec, args), *now, out);
             return Routed::Done(Flow::Done);
         }
-        let reply_to = reply_to(conn.key, conn.order.reserve(), spec, silent);
-        let reply_to = ReplyTo { write: is_ordered, ..reply_to };
-        conn.in_flight.sent(me, is_ordered);
+        let reply_to = ReplyTo { conn: conn.key, seq: conn.order.reserve(), silent };
+        conn.in_flight.sent(me);
         conn.in_flight.deferred();
         let mut read = QueuedRead::new(shard, &conn.session, (spec, args), reply_to, *now);
         read.transaction = conn.session.transaction.take();
@@ -447,9 +445,9 @@ impl<D: Driver> RequestContext<'_, D> {
             return self.refuse_busy(spec, &request.args);
         }
         let silent = self.takes_no_reply(spec, &request.args);
-        let reply_to = reply_to(self.conn.key, self.conn.order.reserve(), spec, silent);
+        let reply_to = ReplyTo { conn: self.conn.key, seq: self.conn.order.reserve(), silent };
         self.gate_if_blocking(self.shard.id, spec, request.args, reply_to.seq);
-        self.conn.in_flight.sent(self.shard.id, reply_to.write);
+        self.conn.in_flight.sent(self.shard.id);
         self.conn.in_flight.deferred();
         let waiting = WaitingCommand::new(reply_to, &self.conn.session, spec, &request.args);
         self.cross.wait(client, waiting, self.now);
@@ -498,8 +496,8 @@ impl<D: Driver> RequestContext<'_, D> {
             no_touch: session.no_touch,
             is_replica_read,
         };
-        let reply_to = reply_to(self.conn.key, self.conn.order.reserve(), spec, silent);
-        self.conn.in_flight.sent(home, reply_to.write);
+        let reply_to = ReplyTo { conn: self.conn.key, seq: self.conn.order.reserve(), silent };
+        self.conn.in_flight.sent(home);
         open.push(head, &request.args, reply_to);
         self.cross.forwarded += 1;
 

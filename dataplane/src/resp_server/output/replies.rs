@@ -57,7 +57,7 @@ impl Replies<'_> {
     #[inline]
     pub(in crate::resp_server) fn fill(&mut self, reply_to: ReplyTo, part: EncodedReply<'_>) {
         let Some(conn) = self.conns.get(reply_to.conn) else { return };
-        conn.in_flight.completed(reply_to.write);
+        conn.in_flight.completed();
         if conn.reply.bytes.capacity() == 0 {
             conn.reply.bytes = self.pool.take();
         }

@@ -80,6 +80,42 @@ fn a_replica_serves_the_reads_of_a_relayed_client_after_readonly() {
     });
 }
 
+/// Checks that no read of a pipeline misses an MSET that an earlier one has seen.
+fn check_read_order(primary: &Node, replica: &Node) {
+    let mut writer = Client::connect(primary.resp);
+    let mut reader = Client::connect(replica.resp);
+    assert_eq!(reader.call("READONLY"), Value::ok());
+
+    let write = |version: u32| {
+        let pairs: Vec<_> = (0..8).map(|key| format!("order:{key} {version:03}")).collect();
+        format!("MSET {}\r\n", pairs.join(" "))
+    };
+    let reads: String = (0..32).map(|read| format!("GET order:{}\r\n", read % 8)).collect();
+
+    for version in 0..200 {
+        writer.send(write(version).as_bytes());
+        if version > 0 {
+            reader.send(reads.as_bytes());
+            let versions: Vec<_> = reader.replies(32).iter().map(render).collect();
+            assert!(versions.is_sorted(), "{versions:?}");
+        }
+        assert_eq!(writer.replies(1), [Value::ok()]);
+    }
+}
+
+#[test]
+fn a_pipeline_reads_in_order_on_a_replica() {
+    isolated(|| {
+        let cluster = Cluster::start(|_, options| options);
+        cluster.replicate("");
+        cluster.undisturbed(|primary| {
+            for n in 1..3 {
+                check_read_order(cluster.node(primary), cluster.node((primary + n) % 3));
+            }
+        });
+    });
+}
+
 #[test]
 fn a_client_of_a_lagging_replica_reads_its_own_writes() {
     isolated(|| {
