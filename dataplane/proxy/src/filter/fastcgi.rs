@@ -1,6 +1,7 @@
 //! The FastCGI filter. It finds the script of a request, and prepares the parameters that do not come
 //! from the request's headers. `h1::fastcgi` sends them.
 
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use base::time::Nanos;
@@ -11,12 +12,12 @@ use http_codec::write::Scheme;
 use routing::config::extension_filters::{BodySpooling, RequestOptions};
 use routing::config::fastcgi::{self as config, SCRIPT_FILENAME};
 use routing::config::filters::Filter;
-use routing::config::template::Variable;
+use routing::config::template::{Part, Template, Variable};
 use routing::route::aliases::escaped;
 
 use super::edits::push_query;
 use super::static_files::file_name;
-use super::template::{Syntax, read_variable, render};
+use super::template::{Syntax, read_variable, render, render_parts};
 use super::{PlanInputs, RequestContext, Verdict};
 use crate::error::ProxyError;
 use crate::files::{Lookup, Root};
@@ -26,6 +27,8 @@ use crate::views::{BackendRequest, ClientRequest, RequestTarget};
 const DEFAULT_SPOOL_BYTES: u64 = 1 << 30;
 /// The usual name of a front controller, the script that routes all requests of an application.
 const FRONT_CONTROLLER: &[u8] = b"index.php";
+/// The parameters whose paths are not percent-encoded (RFC 3875 sections 4.1.5 and 4.1.13).
+const DECODED_PARAMETERS: [&str; 3] = ["PATH_INFO", "SCRIPT_NAME", "DOCUMENT_URI"];
 
 /// Makes the backends of a rule speak FastCGI.
 #[derive(Debug)]
@@ -89,8 +92,10 @@ impl FastCgi {
 
         let has_fixed_script = config.parameters.iter().any(|(name, _)| name == SCRIPT_FILENAME);
         let mut checked_root = None;
-        if config.checks_script && !has_fixed_script {
-            checked_root = Some(Arc::new(inputs.root(&config.root, &config.access)?));
+        if (config.checks_script || config.resolves_root) && !has_fixed_script {
+            let root = inputs.root(&config.root, &config.access)?;
+            checked_root =
+                Some(Arc::new(if config.resolves_root { root.resolving() } else { root }));
         }
 
         // The backend has another working directory.
@@ -138,29 +143,31 @@ impl FastCgi {
         if !self.has_fixed_script && file_name(script_path, prefix, name).is_err() {
             return Verdict::Fail(ProxyError::NoFile);
         }
+        let mut script_file = None;
         if let Some(root) = &self.checked_root {
             let files = &mut cx.services.files;
             let awaited = cx.state.files.lookup.take();
             match awaited.or_else(|| files.look_up(root, name, cx.exchange, cx.now.mono)) {
                 None => return Verdict::Wait,
-                Some(Lookup::File(_)) => {}
+                Some(Lookup::File(asset)) => script_file = Some(asset),
                 Some(Lookup::Failed(error)) => return Verdict::Fail(error),
                 Some(_) => return Verdict::Fail(ProxyError::NoFile),
             }
         }
+
+        let real_root = script_file.as_ref().and_then(|asset| asset.real_root.as_deref());
+        let root = real_root.map_or(self.config.root.as_bytes(), |it| it.as_os_str().as_bytes());
 
         // The first value of a name wins.
         let parameters = &mut cx.state.fastcgi.parameters;
         let request = ClientRequest { path: target.path, query: target.query, ..cx.request };
         parameters.clear();
         for (name, template) in &self.config.parameters {
-            parameters.add_with(name, |out| {
-                render(template, (&request, Syntax::Raw), |_| &[], out);
-            });
+            parameters.add_with(name, |out| render_parameter(name, template, &request, out));
         }
 
         parameters.add_with(SCRIPT_FILENAME, |out| {
-            out.extend_from_slice(self.config.root.as_bytes());
+            out.extend_from_slice(root);
             out.push(b'/');
             out.extend_from_slice(name);
         });
@@ -170,7 +177,7 @@ impl FastCgi {
             parameters.add_with("PATH_INFO", |out| decode(split.path_info, out));
         }
         parameters.add_with("REQUEST_URI", |out| write_request_uri(&request, decoded, out));
-        parameters.add("DOCUMENT_ROOT", self.config.root.as_bytes());
+        parameters.add("DOCUMENT_ROOT", root);
         add_request_parameters(parameters, &request);
 
         let application_target = &mut cx.state.fastcgi.application_target;
@@ -268,6 +275,25 @@ fn strip_decoded_prefix<'a>(mut path: &'a [u8], prefix: &[u8]) -> Option<&'a [u8
         path = path.strip_prefix(segment)?;
     }
     Some(path)
+}
+
+/// Appends the value of a configured parameter.
+fn render_parameter(
+    name: &str,
+    template: &Template,
+    request: &ClientRequest<'_>,
+    out: &mut Vec<u8>,
+) {
+    if !DECODED_PARAMETERS.contains(&name) {
+        return render(template, (request, Syntax::Raw), |_| &[], out);
+    }
+
+    for part in &template.0 {
+        match part {
+            Part::Variable(Variable::Path) => decode(request.path, out),
+            _ => render_parts(std::slice::from_ref(part), (request, Syntax::Raw), |_| &[], out),
+        }
+    }
 }
 
 /// Appends the path and the query in the client's spelling, but without `..` segments. Policies have
