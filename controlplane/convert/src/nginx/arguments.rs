@@ -9,10 +9,12 @@ const SWITCHES: &str = "absolute_redirect etag gzip gzip_static ignore_invalid_h
 pub(super) const ARGUMENTS: [Arguments; 21] = [
     Arguments::new(SWITCHES, 0, "on off"),
     Arguments::new("real_ip_header", 0, "*").uncompared("proxy_protocol"),
-    Arguments::new("listen", 1, "ssl default_server").uncompared("default proxy_protocol").tuning(
-        "http2 spdy quic http3 backlog=* rcvbuf=* sndbuf=* setfib=* fastopen=* accept_filter=* \
+    Arguments::new("listen", 1, "ssl default_server")
+        .uncompared("default proxy_protocol quic http3")
+        .tuning(
+            "http2 spdy backlog=* rcvbuf=* sndbuf=* setfib=* fastopen=* accept_filter=* \
              deferred bind reuseport multipath so_keepalive=* ipv6only=*",
-    ),
+        ),
     Arguments::new("server", 1, "weight=* down")
         .tuning("max_fails=* fail_timeout=* max_conns=* slow_start=* resolve"),
     Arguments::new("hash", 1, "consistent"),
