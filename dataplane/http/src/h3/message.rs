@@ -88,6 +88,11 @@ impl MessageReader {
         matches!(self.state, State::Head | State::HeldHead)
     }
 
+    /// Whether the message has a `Content-Length`, and has not ended.
+    pub fn is_within_sized_body(&self) -> bool {
+        self.state == State::Body && self.remaining.is_some()
+    }
+
     /// Returns the next event, or `None` once the input is used up.
     ///
     /// # Errors

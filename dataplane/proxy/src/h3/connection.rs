@@ -123,7 +123,7 @@ impl Streams {
     pub(super) fn list_if_readable(&mut self, id: StreamId) {
         let Some(stream) = self.get(id) else { return };
 
-        if stream.has_input && stream.credit > 0 && stream.reader.is_some() && !stream.is_listed {
+        if stream.has_input && stream.wants_input() && !stream.is_listed {
             stream.is_listed = true;
             self.readable.push_back(id);
         }
@@ -208,6 +208,18 @@ impl Conn {
         let _ = self.quic.recv_stream(quic_id(id)).stop(wire_code(code));
 
         self.streams.remove(id)?.exchange
+    }
+
+    /// Asks the client to stop a request whose response is complete (RFC 9114 section 4.1).
+    pub(super) fn stop_request(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get(id) else { return };
+
+        stream.lingering = None;
+        if stream.is_finished() {
+            self.streams.remove(id);
+        }
+        // This fails if the request has been read to its end.
+        let _ = self.quic.recv_stream(quic_id(id)).stop(wire_code(ErrorCode::NO_ERROR));
     }
 
     /// Passes SETTINGS and GOAWAY to QUIC, as far as the client's flow control allows.

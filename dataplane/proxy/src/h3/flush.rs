@@ -28,6 +28,8 @@ const CLOSE_DELAY: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 /// Silence of a client with open requests after which we send PING, so that neither QUIC's idle
 /// timeout nor a NAT ends the connection.
 const PING_INTERVAL: Nanos = Nanos(5 * Nanos::SECOND.0);
+/// Time for which the rest of an upload is discarded after its response.
+const LINGERING_TIME: Nanos = Nanos(30 * Nanos::SECOND.0);
 
 impl Conn {
     /// When the connection leaves its stage, unless something happens before.
@@ -230,6 +232,7 @@ impl HttpProxy {
 
         let mut late_heads = Vec::new();
         let mut stalled = Vec::new();
+        let mut endless_uploads = Vec::new();
         for stream in &mut conn.streams.open {
             if stream.awaits_head() && stream.opened_at.after(self.settings.head_timeout) <= now {
                 late_heads.push(stream.id);
@@ -238,9 +241,16 @@ impl HttpProxy {
                     <= now
             {
                 stalled.push(stream.id);
+            } else if let Some(lingering) = &mut stream.lingering
+                && lingering.since.get_or_insert(now).after(LINGERING_TIME) <= now
+            {
+                endless_uploads.push(stream.id);
             }
         }
 
+        for id in endless_uploads {
+            conn.stop_request(id);
+        }
         for id in late_heads {
             conn.reset_stream(id, ErrorCode::REQUEST_REJECTED);
         }

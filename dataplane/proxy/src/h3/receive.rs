@@ -250,6 +250,12 @@ impl HttpProxy {
         let Some(position) = conn.streams.position(id) else { return Ok(()) };
 
         let end = conn.read(quic_id(id), buffer);
+        if conn.streams.open[position].lingering.is_some()
+            && !matches!(end, ReadEnd::Limit | ReadEnd::Blocked)
+        {
+            conn.stop_request(id);
+            return Ok(());
+        }
         if end == ReadEnd::Reset {
             return self.h3_stream_cancelled(cx, key, id);
         }

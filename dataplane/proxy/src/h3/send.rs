@@ -6,9 +6,9 @@ use driver::ConnKey;
 use http_codec::h2::StreamId;
 use http_codec::h3::{ErrorCode, write};
 
+use super::Connections;
 use super::connection::{Conn, Truncated};
-use super::stream::{CREDIT_BYTES, quic_id};
-use super::{Connections, wire_code};
+use super::stream::{CREDIT_BYTES, Lingering};
 use crate::exchange::ExchangeId;
 use crate::exchange::upload_credit::UploadProgress;
 
@@ -53,23 +53,24 @@ impl Connections {
         }
     }
 
-    /// Separates a stream from its exchange. A complete response is still sent, and the client is
-    /// asked to stop its request (RFC 9114 section 4.1). An incomplete one is reset soon.
+    /// Separates a stream from its exchange. A complete response is still sent, and an incomplete one
+    /// is reset soon.
     pub(crate) fn detach(&mut self, key: ConnKey, id: StreamId) {
         let Some(conn) = self.activate(key) else { return };
         let Some(stream) = conn.streams.get(id) else { return };
 
         stream.exchange = None;
-        stream.reader = None;
-        if !stream.output.is_complete {
-            return conn.streams.truncated.push(Truncated { id, reset_at: None });
-        }
+        let reader = stream.reader.take();
 
-        if stream.is_finished() {
-            conn.streams.remove(id);
+        if !stream.output.is_complete {
+            conn.streams.truncated.push(Truncated { id, reset_at: None });
+        } else if reader.is_some_and(|reader| reader.is_within_sized_body()) {
+            stream.lingering = Some(Lingering::default());
+            stream.credit = CREDIT_BYTES;
+            conn.streams.list_if_readable(id);
+        } else {
+            conn.stop_request(id);
         }
-        // This fails if the request has been read to its end.
-        let _ = conn.quic.recv_stream(quic_id(id)).stop(wire_code(ErrorCode::NO_ERROR));
     }
 
     /// Reads more of a request's body.

@@ -21,12 +21,21 @@ pub(super) struct Stream {
     pub(super) opened_at: Nanos,
     /// `None` once nothing more is read.
     pub(super) reader: Option<MessageReader>,
+    pub(super) lingering: Option<Lingering>,
     pub(super) credit: usize,
     /// Whether QUIC may have bytes that we have not read.
     pub(super) has_input: bool,
     /// Whether the stream is in its connection's list of streams to read.
     pub(super) is_listed: bool,
     pub(super) output: Output,
+}
+
+/// The rest of an upload is discarded after its response. Chromium would keep that response from the
+/// page if it got STOP_SENDING instead.
+#[derive(Default)]
+pub(super) struct Lingering {
+    /// When a check first saw it.
+    pub(super) since: Option<Nanos>,
 }
 
 /// The frames that wait for the client's flow control, or for room in QUIC's send buffer.
@@ -47,6 +56,7 @@ impl Stream {
             exchange: None,
             opened_at: now,
             reader: Some(MessageReader::request(max_section_bytes)),
+            lingering: None,
             credit: CREDIT_BYTES,
             has_input: false,
             is_listed: false,
@@ -58,9 +68,16 @@ impl Stream {
         self.reader.as_ref().is_some_and(MessageReader::awaits_head)
     }
 
-    /// Whether the exchange has ended, and QUIC has the whole response.
+    pub(super) fn wants_input(&self) -> bool {
+        self.credit > 0 && (self.reader.is_some() || self.lingering.is_some())
+    }
+
+    /// Whether the request has ended, and QUIC has the whole response.
     pub(super) fn is_finished(&self) -> bool {
-        self.exchange.is_none() && self.output.is_complete && self.output.queued_bytes == 0
+        self.exchange.is_none()
+            && self.lingering.is_none()
+            && self.output.is_complete
+            && self.output.queued_bytes == 0
     }
 
     /// Sends frames, and queues the part that QUIC does not take.

@@ -329,6 +329,30 @@ fn slow_heads_unread_responses_and_idle_connections_time_out() {
 }
 
 #[test]
+fn an_upload_is_discarded_after_an_early_response_until_it_ends_or_times_out() {
+    let (mut scene, mut client) = connected();
+    let body = vec![0; 3_000_000];
+    let head = "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3000000\r\n\r\n";
+    let frames = request(head, &body);
+    let (start, rest) = frames.split_at(1_000);
+
+    for index in 0..2 {
+        client.write(index, start, false);
+        client.settle(&mut scene);
+        let backend = accept(&mut scene).unwrap();
+        scene.write(backend, OK);
+    }
+    client.write(0, rest, true);
+    client.pass(&mut scene, 20);
+    expect_hello(&client, 0);
+    expect_hello(&client, 1);
+    assert_eq!(client.stopped, [0; 0]);
+
+    client.pass(&mut scene, 60);
+    assert_eq!(client.stopped, [1]);
+}
+
+#[test]
 fn a_slow_download_outlasts_the_timeouts_of_an_idle_connection() {
     const LEN: usize = 600_000;
     let settings = "apiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {name: default}\n\
