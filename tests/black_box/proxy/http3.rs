@@ -119,6 +119,9 @@ fn a_client_certificate_is_required_and_names_the_client() {
     assert!(get(&authority).contains("x-client: client.test"));
     assert_eq!(get(&Authority::new()), "");
     assert_eq!(server.requests(), 1);
+    eventually("the reason is logged", LIMIT, || {
+        node.output().contains("invalid peer certificate")
+    });
 }
 
 /// Relays the datagrams of one client. It loses every 20th, and those above the smallest MTU.

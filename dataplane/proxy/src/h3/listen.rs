@@ -237,19 +237,21 @@ impl HttpProxy {
         let endpoint = endpoints[index].as_mut()?;
         buffer.clear();
 
-        let (handle, quic) = match endpoint.quic.accept(
-            incoming,
-            clock.instant(self.now.mono),
-            buffer,
-            None,
-        ) {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::debug!(target: LOG_TARGET, "a QUIC handshake has failed: {}", error.cause);
-                endpoint.send(cx.driver, &error.response?, buffer, &self.stats);
-                return None;
-            }
-        };
+        let (handle, quic) =
+            match endpoint.quic.accept(incoming, clock.instant(self.now.mono), buffer, None) {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    if let Some(response) = &error.response {
+                        endpoint.send(cx.driver, response, buffer, &self.stats);
+                        self.h3.log_failed_handshake(
+                            response.destination,
+                            error.cause,
+                            self.now.mono,
+                        );
+                    }
+                    return None;
+                }
+            };
 
         let key = self.h3.next_key();
         self.h3.endpoint(index)?.add_connection(handle, key);

@@ -17,6 +17,10 @@ mod receive;
 mod send;
 mod stream;
 
+use std::fmt::Display;
+use std::net::SocketAddr;
+
+use base::time::Nanos;
 use driver::conn::Table;
 use driver::quic::Clock;
 use driver::{ConnKey, DatagramBatch};
@@ -44,6 +48,8 @@ pub(crate) struct Connections {
     handshakes: usize,
     /// Whether an endpoint has datagrams to read or clients to accept, or may have to be closed.
     has_endpoint_work: bool,
+    /// When a failed handshake was last logged.
+    warned_at: Option<Nanos>,
     clock: Clock,
     batch: DatagramBatch,
     /// Scratch buffer for outgoing datagrams, and for the bytes of a stream that are being parsed.
@@ -80,6 +86,15 @@ impl Connections {
             self.active.push(key);
         }
         Some(conn)
+    }
+
+    /// Logs the reason of a failed handshake, at most once a second.
+    #[cold]
+    fn log_failed_handshake(&mut self, client: SocketAddr, reason: impl Display, now: Nanos) {
+        if self.warned_at.is_none_or(|at| now.since(at) >= Nanos::SECOND) {
+            self.warned_at = Some(now);
+            tracing::warn!(target: LOG_TARGET, "QUIC handshake with client {client} failed: {reason}");
+        }
     }
 
     fn next_key(&mut self) -> ConnKey {

@@ -111,6 +111,13 @@ impl HttpProxy {
             match event {
                 quinn_proto::Event::Connected => self.h3_connected(key),
                 quinn_proto::Event::Stream(event) => self.h3_stream_event(cx, key, event)?,
+                // The reason of a close by the client would be its own text.
+                quinn_proto::Event::ConnectionLost {
+                    reason: quinn_proto::ConnectionError::TransportError(error),
+                } if conn.stage == Stage::Handshake => {
+                    let client = conn.address.validated;
+                    self.h3.log_failed_handshake(client, error, self.now.mono);
+                }
                 quinn_proto::Event::ConnectionLost { reason } => {
                     tracing::debug!(target: LOG_TARGET, "a QUIC connection has ended: {reason}");
                 }
