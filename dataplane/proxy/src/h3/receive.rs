@@ -287,6 +287,11 @@ impl HttpProxy {
             && let Some(stream) = conn.streams.get(id)
         {
             stream.is_listed = false;
+
+            // The exchange may have ended in the middle of the request's last portion.
+            if end == ReadEnd::Finished && stream.lingering.is_some() {
+                conn.stop_request(id);
+            }
             conn.streams.list_if_readable(id);
         }
         Ok(())
