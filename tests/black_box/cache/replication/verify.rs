@@ -170,7 +170,7 @@ fn copies_are_equal_under_load_and_a_changed_slot_is_named() {
         assert_eq!(report["equal"], false);
 
         let directory = dir.path("west").display().to_string();
-        let mut leave = Command::new(support::binary());
+        let mut leave = Command::new(support::node::binary());
         let left = leave.args(["cluster", "leave", &directory, "--keep-configuration"]).output();
         let warning = String::from_utf8(left.expect("the command runs").stderr).expect("text");
         assert!(warning.contains("this ends the pairing with east"), "{warning}");
