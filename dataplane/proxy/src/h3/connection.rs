@@ -70,8 +70,16 @@ pub(super) struct Timers {
     /// When the last stream closed, or the client was last seen to receive the rest of its responses.
     /// `None` while there are streams.
     pub(super) idle_since: Option<Nanos>,
-    /// Whether QUIC had unacknowledged responses at the last flush without streams.
-    pub(super) is_delivering: bool,
+    /// Set while there are no streams, but QUIC has unacknowledged responses.
+    pub(super) delivery: Option<Delivery>,
+}
+
+/// Frame counts at the last progress of a delivery. Both must grow, since a client can repeat an ACK,
+/// and QUIC repeats data for a silent one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Delivery {
+    pub(super) stream_frames_sent: u64,
+    pub(super) acks_received: u64,
 }
 
 /// The unidirectional streams in both directions.
@@ -98,8 +106,8 @@ pub(super) struct Streams {
     pub(super) truncated: Vec<Truncated>,
 }
 
-/// A stream whose exchange has failed. A reset discards what QUIC has not delivered, so it waits for
-/// the beginning of the response.
+/// A stream whose exchange has failed. Its reset is delayed, because that discards the part of the
+/// response that QUIC has not delivered.
 pub(super) struct Truncated {
     pub(super) id: StreamId,
     /// `None` while the stream has queued output.

@@ -10,7 +10,7 @@ use http_codec::h3::ErrorCode;
 use routing::config::ProxySettings;
 
 use super::Connections;
-use super::connection::{Conn, Stage};
+use super::connection::{Conn, Delivery, Stage};
 use super::endpoint::Endpoint;
 use super::path::proves_validation;
 use crate::error::ProxyError;
@@ -48,20 +48,33 @@ impl Conn {
         }
     }
 
-    /// A stream closes once QUIC has taken its response, which a slow client may need long to receive.
-    fn note_idleness(&mut self, now: Nanos) {
-        let is_delivering = !self.has_delivered_all();
-        let timers = &mut self.timers;
+    /// Starts the idle time of a connection without streams, and restarts it while responses still
+    /// move. A stream closes once QUIC has buffered its response, long before a slow client has it.
+    fn update_idle_time(&mut self, now: Nanos) {
+        let current = (!self.has_delivered_all()).then(|| {
+            let stats = self.quic.stats();
+            Delivery {
+                stream_frames_sent: stats.frame_tx.stream,
+                acks_received: stats.frame_rx.acks,
+            }
+        });
 
-        let since = timers.idle_since.get_or_insert(now);
-        if std::mem::replace(&mut timers.is_delivering, is_delivering) {
-            *since = timers.last_received.max(*since);
+        let has_progressed = match (self.timers.delivery, current) {
+            (Some(last), Some(current)) => {
+                current.stream_frames_sent > last.stream_frames_sent
+                    && current.acks_received > last.acks_received
+            }
+            (last, current) => last.is_some() != current.is_some(),
+        };
+        if has_progressed || self.timers.idle_since.is_none() {
+            self.timers.idle_since = Some(now);
+            self.timers.delivery = current;
         }
     }
 
     fn advance_stage(&mut self, settings: &ProxySettings, now: Nanos, instant: Instant) {
         if self.streams.open.is_empty() {
-            self.note_idleness(now);
+            self.update_idle_time(now);
         }
         if self.stage_deadline(settings).is_none_or(|deadline| now < deadline) {
             return;
@@ -73,7 +86,7 @@ impl Conn {
         }
     }
 
-    /// Exchanges connection IDs with the endpoint. Returns whether that has forgotten the connection.
+    /// Exchanges connection IDs with the endpoint. Returns whether the connection has drained.
     fn report_to(&mut self, endpoint: &mut Endpoint) -> bool {
         while let Some(event) = self.quic.poll_endpoint_events() {
             let is_drained = event.is_drained();

@@ -218,7 +218,7 @@ fn forged_addresses_get_at_most_three_times_the_bytes_of_their_connection() {
     let datagrams = std::iter::from_fn(|| net.datagrams.next_sent());
     let forged = datagrams.filter(|(path, _)| path.remote.ip() == client.address.ip());
     let sent: usize = forged.map(|(_, datagram)| datagram.len()).sum();
-    let saved_up = 16 << 10;
+    let saved_up = 16 << 10; // the most that a connection can save up
     assert!((1..=3 * received + saved_up).contains(&sent), "{sent} bytes for {received}");
 }
 
@@ -374,6 +374,20 @@ fn a_slow_download_outlasts_the_timeouts_of_an_idle_connection() {
     }
     assert!(client.parts(0)[1..] == [Part::Data(vec![7; LEN]), Part::End]);
     assert!(scene.now().since(started).0 > 4 * Nanos::SECOND.0, "the download was slow");
+}
+
+#[test]
+fn a_client_that_pings_but_acknowledges_nothing_is_closed() {
+    let (mut scene, mut client) = connected();
+    let (backend, _) = get(&mut scene, &mut client, 0);
+    scene.write(backend, OK);
+
+    for _ in 0..150 {
+        client.connection.ping();
+        client.send(&scene);
+        scene.pass(1);
+    }
+    assert_eq!(clients(&scene), 0);
 }
 
 #[test]
