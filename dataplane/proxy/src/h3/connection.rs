@@ -34,7 +34,7 @@ pub(super) enum Stage {
 
 /// Where QUIC keeps a connection.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Home {
+pub(super) struct EndpointHandle {
     /// The index in [`super::Connections::endpoints`].
     pub(super) endpoint: usize,
     pub(super) handle: ConnectionHandle,
@@ -42,7 +42,7 @@ pub(super) struct Home {
 
 pub(super) struct Conn {
     pub(super) key: ConnKey,
-    pub(super) home: Home,
+    pub(super) home: EndpointHandle,
     pub(super) quic: quinn_proto::Connection,
     pub(super) stage: Stage,
     pub(super) stage_since: Nanos,
@@ -158,7 +158,12 @@ impl Keyed for Conn {
 }
 
 impl Conn {
-    pub(super) fn new(key: ConnKey, home: Home, quic: quinn_proto::Connection, now: Nanos) -> Self {
+    pub(super) fn new(
+        key: ConnKey,
+        home: EndpointHandle,
+        quic: quinn_proto::Connection,
+        now: Nanos,
+    ) -> Self {
         let control = Control {
             reader: ControlReader::new(Role::Server),
             readable: Vec::new(),

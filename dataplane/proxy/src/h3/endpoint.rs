@@ -32,10 +32,10 @@ const MAX_WAITING: usize = 1_024;
 const MAX_WAITING_BYTES: u64 = 16 << 10;
 const MAX_TOTAL_WAITING_BYTES: u64 = 4 << 20;
 /// Waiting clients that are searched for the sender of a datagram, only to count it correctly.
-const RECENT_APPLICANTS: usize = 16;
+const RECENT_CLIENTS: usize = 16;
 
 /// A client whose first packet has arrived.
-pub(super) struct Applicant {
+pub(super) struct PendingClient {
     pub(super) incoming: Incoming,
     /// The length of its first datagram.
     pub(super) received_bytes: usize,
@@ -51,7 +51,7 @@ pub(super) struct Endpoint {
     /// Whether the active configuration has the port. If not, the endpoint only drains.
     pub(super) is_configured: bool,
     pub(super) is_readable: bool,
-    pub(super) waiting: VecDeque<Applicant>,
+    pub(super) waiting: VecDeque<PendingClient>,
     /// The connections, by their handles in `quic`.
     keys: Vec<Option<ConnKey>>,
     connections: usize,
@@ -125,8 +125,8 @@ impl Endpoint {
 
     /// Whether one of the latest waiting clients has this address.
     pub(super) fn is_awaiting(&self, remote: SocketAddr) -> bool {
-        let mut latest = self.waiting.iter().rev().take(RECENT_APPLICANTS);
-        latest.any(|applicant| applicant.incoming.remote_address() == remote)
+        let mut latest = self.waiting.iter().rev().take(RECENT_CLIENTS);
+        latest.any(|pending| pending.incoming.remote_address() == remote)
     }
 
     pub(super) fn key_of(&self, handle: ConnectionHandle) -> Option<ConnKey> {
@@ -180,8 +180,8 @@ impl Endpoint {
 impl Drop for Endpoint {
     fn drop(&mut self) {
         // The library logs a warning for each client that gets no decision.
-        for applicant in self.waiting.drain(..) {
-            self.quic.ignore(applicant.incoming);
+        for pending in self.waiting.drain(..) {
+            self.quic.ignore(pending.incoming);
         }
     }
 }

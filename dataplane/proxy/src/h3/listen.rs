@@ -8,8 +8,8 @@ use driver::tls::TlsProfile;
 use driver::{ClientCounts, ConnKey, DatagramId, DatagramPath, Driver, Owner};
 use quinn_proto::DatagramEvent;
 
-use super::connection::{Conn, Home, Stage};
-use super::endpoint::{Applicant, Endpoint};
+use super::connection::{Conn, EndpointHandle, Stage};
+use super::endpoint::{Endpoint, PendingClient};
 use super::path::AmplificationLimit;
 use super::{Connections, LOG_TARGET};
 use crate::error::ProxyError;
@@ -17,9 +17,9 @@ use crate::{Context, HttpProxy};
 
 /// Handshakes that an endpoint begins in one event loop iteration. Each takes about 100 us.
 const HANDSHAKES_PER_TURN: usize = 4;
-/// Open handshakes of a shard from which a client must first prove its address with a Retry.
+/// With this many open handshakes on a shard, a client must first prove its address with a Retry.
 const RETRY_FROM_HANDSHAKES: usize = 256;
-/// Open handshakes of a shard from which even such clients are refused.
+/// With this many, even such clients are refused.
 const MAX_HANDSHAKES: usize = 2_048;
 
 impl Connections {
@@ -68,7 +68,7 @@ impl HttpProxy {
 
         for index in 0..self.h3.endpoints.len() {
             self.read_datagrams(cx, index);
-            self.accept_applicants(cx, clients, index);
+            self.accept_pending_clients(cx, clients, index);
 
             if let Some(mut endpoint) = self.h3.endpoints[index].take_if(|it| it.is_finished()) {
                 endpoint.close_socket(cx.driver);
@@ -155,8 +155,8 @@ impl HttpProxy {
             Some(DatagramEvent::NewConnection(incoming)) => {
                 let is_flooded = *handshakes + endpoint.waiting.len() >= RETRY_FROM_HANDSHAKES;
                 if !is_flooded || incoming.remote_address_validated() {
-                    let applicant = Applicant { incoming, received_bytes: datagram.len() };
-                    return endpoint.waiting.push_back(applicant);
+                    let pending = PendingClient { incoming, received_bytes: datagram.len() };
+                    return endpoint.waiting.push_back(pending);
                 }
 
                 self.stats.http3_retries.add(1);
@@ -175,7 +175,7 @@ impl HttpProxy {
         }
     }
 
-    fn accept_applicants<D: Driver>(
+    fn accept_pending_clients<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         clients: &ClientCounts,
@@ -183,23 +183,23 @@ impl HttpProxy {
     ) {
         for _ in 0..HANDSHAKES_PER_TURN {
             let Some(endpoint) = self.h3.endpoint(index) else { return };
-            let Some(applicant) = endpoint.waiting.pop_front() else { return };
+            let Some(pending) = endpoint.waiting.pop_front() else { return };
 
             if self.draining && endpoint.port.has_successor() {
                 // The client repeats its packet, which then reaches the new process.
-                endpoint.quic.ignore(applicant.incoming);
+                endpoint.quic.ignore(pending.incoming);
                 continue;
             }
 
             let is_closing = self.draining || !endpoint.is_configured;
             let max_clients = self.admission.max_clients(clients.others(Owner::Http));
             if is_closing {
-                self.refuse(cx, index, applicant, ProxyError::Draining);
+                self.refuse(cx, index, pending, ProxyError::Draining);
             } else if self.h3.handshakes >= MAX_HANDSHAKES
                 || clients.of(Owner::Http).admit(max_clients).is_none()
             {
-                self.refuse(cx, index, applicant, ProxyError::TooManyClients);
-            } else if self.begin_handshake(cx, index, applicant).is_none() {
+                self.refuse(cx, index, pending, ProxyError::TooManyClients);
+            } else if self.begin_handshake(cx, index, pending).is_none() {
                 self.stats.http3_failed_handshakes.add(1);
                 clients.of(Owner::Http).leave();
             }
@@ -211,7 +211,7 @@ impl HttpProxy {
         &mut self,
         cx: &mut Context<'_, D>,
         index: usize,
-        applicant: Applicant,
+        pending: PendingClient,
         error: ProxyError,
     ) {
         let Connections { endpoints, buffer, .. } = &mut self.h3;
@@ -219,7 +219,7 @@ impl HttpProxy {
         self.observers.errors.add(error);
 
         buffer.clear();
-        let transmit = endpoint.quic.refuse(applicant.incoming, buffer);
+        let transmit = endpoint.quic.refuse(pending.incoming, buffer);
         endpoint.send(cx.driver, &transmit, buffer, &self.stats);
     }
 
@@ -227,9 +227,9 @@ impl HttpProxy {
         &mut self,
         cx: &mut Context<'_, D>,
         index: usize,
-        applicant: Applicant,
+        pending: PendingClient,
     ) -> Option<()> {
-        let Applicant { incoming, received_bytes } = applicant;
+        let PendingClient { incoming, received_bytes } = pending;
         let amplification = (!incoming.remote_address_validated())
             .then(|| AmplificationLimit::new(*incoming.orig_dst_cid(), received_bytes));
 
@@ -256,8 +256,12 @@ impl HttpProxy {
         let key = self.h3.next_key();
         self.h3.endpoint(index)?.add_connection(handle, key);
 
-        let mut conn =
-            Box::new(Conn::new(key, Home { endpoint: index, handle }, quic, self.now.mono));
+        let mut conn = Box::new(Conn::new(
+            key,
+            EndpointHandle { endpoint: index, handle },
+            quic,
+            self.now.mono,
+        ));
         conn.amplification = amplification;
         conn.address.count_received(received_bytes);
         self.h3.table.put(conn);

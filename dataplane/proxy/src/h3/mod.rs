@@ -70,7 +70,7 @@ impl Connections {
 
     /// The client's current port.
     pub(crate) fn remote_port(&self, key: ConnKey) -> Option<u16> {
-        self.table.peek(key).map(|conn| conn.quic.remote_address().port())
+        self.table.peek(key).map(|conn| conn.address.validated.port())
     }
 
     /// The address to which a client sends its datagrams, if the socket is bound to a wildcard.
