@@ -27,19 +27,19 @@ pub fn free_https_address() -> SocketAddr {
 }
 
 /// Adds an HTTPS listener with a self-signed certificate.
-pub fn with_https(options: Options) -> Options {
+pub fn with_https(options: Options, address: SocketAddr) -> Options {
     let file = |name| root().join("tests/sim/tls_clients").join(name).display().to_string();
 
     options
-        .arg(format!("--https={}", free_https_address()))
+        .arg(format!("--https={address}"))
         .arg(format!("--tls-cert={}", file("localhost.crt")))
         .arg(format!("--tls-key={}", file("localhost.key")))
         .arg("--resp-tls=off")
 }
 
-/// Like [`with_https`], and the listener also serves HTTP/3.
+/// Like [`with_https`] on a free port, and the listener also serves HTTP/3.
 pub fn with_http3(options: Options) -> Options {
-    with_https(options).arg("--http3")
+    with_https(options, free_https_address()).arg("--http3")
 }
 
 /// Returns the address of a node's HTTPS listener.

@@ -46,6 +46,15 @@ fn aioquic(node: &Node, authority: &Authority) -> Command {
     command
 }
 
+/// ngtcp2's client, which writes the body of `target` into `downloads`.
+fn ngtcp2(port: u16, downloads: &Folder, target: &str) -> Command {
+    let mut command = Command::new("gtlsclient");
+    command.args(["--quiet", "--exit-on-all-streams-close", "--download", &path(&downloads.0)]);
+    command.args(["--handshake-timeout=120s", "--timeout=120s", "127.0.0.1"]);
+    command.arg(port.to_string()).arg(format!("https://localhost{target}"));
+    command
+}
+
 fn requests(node: &Node) -> u64 {
     counter(node, "corelane_http3_requests_total", &[])
 }
@@ -58,12 +67,8 @@ fn aioquic_and_ngtcp2_are_served(driver: &str) {
     tools::must(&mut aioquic(&node, &authority), LIMIT);
     assert_eq!(requests(&node), 6);
 
-    let port = port(&node, "https").to_string();
     let downloads = Folder::new();
-    let mut ngtcp2 = Command::new("gtlsclient");
-    ngtcp2.args(["--quiet", "--exit-on-all-streams-close", "--download", &path(&downloads.0)]);
-    ngtcp2.args(["127.0.0.1", &port, "https://localhost/bytes/300000"]);
-    tools::must(&mut ngtcp2, LIMIT);
+    tools::must(&mut ngtcp2(port(&node, "https"), &downloads, "/bytes/300000"), LIMIT);
 
     assert_eq!(downloads.path("300000").metadata().expect("the download").len(), 300_000);
     server.expect_no_complaints();
@@ -77,6 +82,7 @@ fn requests_of_curl_are_logged_counted_and_tapped() {
     let server = Upstream::start();
     let log = dir.path("access.log");
     let options = with_http3(Options::default()).arg("--access-log").arg(path(&log));
+    let options = options.arg("--data-dir").arg(path(&dir.path("data")));
     let node = Node::start_with(flags(options, &[server.addr]));
 
     let mut over_tcp = Command::new("curl");
@@ -176,27 +182,27 @@ fn a_body_crosses_a_path_with_loss_and_a_small_mtu() {
 
     let body = content("upload", 300_000);
     std::fs::write(dir.path("body"), &body).expect("write");
-    let mut ngtcp2 = Command::new("gtlsclient");
-    ngtcp2.args(["--quiet", "--exit-on-all-streams-close", "--download", &path(&dir.0)]);
-    ngtcp2.args(["--http-method=POST", "--data", &path(&dir.path("body"))]);
-    ngtcp2.args(["127.0.0.1", &lossy.address.port().to_string(), "https://localhost/echo"]);
-    tools::must(&mut ngtcp2, LIMIT);
+    let mut client = ngtcp2(lossy.address.port(), &dir, "/echo");
+    tools::must(client.args(["--http-method=POST", "--data", &path(&dir.path("body"))]), LIMIT);
 
     assert_eq!(difference(&body, &std::fs::read(dir.path("echo")).expect("the echo")), None);
 }
 
 #[test]
 fn a_taken_udp_port_is_an_error_only_with_http3() {
-    let node = Node::start_with(with_https(Options::default()));
-    let address = https_address(&node);
-    let _taken = UdpSocket::bind(address).expect("HTTP/3 is off by default");
-    let mut options = with_http3(Options::default());
-    options.args[0] = format!("--https={address}");
-    drop(node);
+    let address = free_https_address();
+    let mut taken = None;
+    eventually("the UDP port is free", LIMIT, || {
+        taken = UdpSocket::bind(address).ok();
+        taken.is_some()
+    });
+    let options = with_https(Options::default(), address);
+    drop(Node::start_with(options.clone()));
 
     // The first node's TCP socket may outlive it for a moment.
     eventually("the start fails for the UDP port", LIMIT, || {
-        Node::try_start(options.clone()).is_err_and(|it| it.contains("the UDP port is in use"))
+        Node::try_start(options.clone().arg("--http3"))
+            .is_err_and(|it| it.contains("the UDP port is in use"))
     });
 }
 
@@ -209,10 +215,12 @@ fn the_load_generator_gets_all_responses() {
     let mut bench = Command::new(binary().with_file_name("corelane-bench"));
     bench.arg("run").arg(format!("https://127.0.0.1:{}/bytes/100000", port(&node, "https")));
     bench.args(["--http3", "--insecure", "--closed", "--json", "-"]);
-    bench.args(["-c4", "-m8", "-d1s", "--warmup=0", "-T30"]);
-    let report: serde_json::Value = serde_json::from_str(&tools::must(&mut bench, LIMIT)).unwrap();
+    bench.args(["-c4", "-m8", "-n100", "--warmup=0", "-T120"]);
+    // The exit code also says whether other programs have disturbed the run.
+    let output = tools::run(&mut bench, LIMIT);
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("a report");
 
-    assert!(requests(&node) > 0, "{report}");
+    assert_eq!(requests(&node), 100, "{report}");
     assert_eq!(report["wrong"], serde_json::json!({}), "{report}");
     assert_eq!(report["unanswered"], 0, "{report}");
 }

@@ -148,6 +148,10 @@ impl QuicPort {
 
         let mut config = EndpointConfig::default();
         config.supported_versions(vec![QUIC_VERSION_1]);
+        if matches!(socket, DatagramSocket::Simulated(_)) {
+            // The library skips packet numbers and updates keys at random.
+            config.rng_seed(Some([number as u8; 32]));
+        }
         config.cid_generator(move || -> Box<dyn ConnectionIdGenerator> {
             Box::new(SteeredIds::new(number as u8))
         });

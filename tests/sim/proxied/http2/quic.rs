@@ -141,7 +141,8 @@ impl QuicClient {
         config.transport_config(Arc::new(transport));
 
         let clock = Clock::default();
-        let mut endpoint = Endpoint::new(Arc::new(EndpointConfig::default()), None, true, None);
+        let seed = Some([1; 32]);
+        let mut endpoint = Endpoint::new(Arc::new(EndpointConfig::default()), None, true, seed);
         let (handle, connection) = endpoint
             .connect(clock.instant(scene.now()), config, server_address(), "localhost")
             .unwrap();

@@ -70,6 +70,7 @@ impl StreamClient {
         client.settle(scene);
 
         let mut lines: Vec<String> = Vec::new();
+        let mut previous = None;
         for (index, part) in client.take_parts() {
             let stream = 2 * index + 1;
             match part {
@@ -77,9 +78,13 @@ impl StreamClient {
                     lines.push(format!("HEADERS {stream}{}", main_fields(&text)))
                 }
                 Part::Data(bytes) => lines.push(format!("DATA {stream} {}", bytes.len())),
-                Part::End => lines.last_mut().unwrap().push_str(" END"),
+                Part::End => match lines.last_mut().filter(|_| previous == Some(index)) {
+                    Some(line) => line.push_str(" END"),
+                    None => lines.push(format!("DATA {stream} 0 END")),
+                },
                 Part::Reset(code) => lines.push(format!("RST {stream} {code}")),
             }
+            previous = Some(index);
         }
         lines.extend(client.stopped.drain(..).map(|index| format!("RST {} 0", 2 * index + 1)));
         lines
