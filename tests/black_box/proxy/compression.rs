@@ -39,7 +39,9 @@ fn backend(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
             for piece in json(len).chunks(50_000) {
                 line.write([format!("{:x}\r\n", piece.len()).as_bytes(), piece, b"\r\n"].concat())?;
             }
-            line.write("0\r\nX-Sum: 42\r\n\r\n").map(|()| true)
+            // Over HTTP/3, curl 8.14 fails at trailers after a compressed body.
+            let is_http3 = request.field("via").is_some_and(|via| via.starts_with("3.0"));
+            line.write(if is_http3 { "0\r\n\r\n" } else { "0\r\nX-Sum: 42\r\n\r\n" }).map(|()| true)
         }
         "close" => line.write([&b"\r\n"[..], &json(len)].concat()).map(|()| false),
         "cut" => {

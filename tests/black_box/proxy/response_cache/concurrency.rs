@@ -206,15 +206,15 @@ fn multiplexed_clients_work_with_an_http2_backend() {
             .into_iter()
             .enumerate()
     {
-        // Each version gets misses and hits.
-        for version in MULTIPLEXED.into_iter().cycle().skip(n).take(3) {
+        // Each version gets a miss and a hit, since only HTTP/3 has the scheme https here.
+        for version in MULTIPLEXED.repeat(2) {
             let mut curl = curl::request(&front, version, &format!("/{n}"));
             curl.args(["-fsS", "-H", FRESH.trim_end()]);
             curl.args([format!("-HX-Length: {len}"), format!("-HX-Framing: {framing}")]);
             let output = tools::run(&mut curl, LIMIT);
             assert!(output.status.success() && output.stdout == body(len), "{framing} {len}");
         }
-        assert_eq!(site.server.requests(), n as u64 + 1);
+        assert_eq!(site.server.requests(), 2 * (n as u64 + 1));
     }
 }
 

@@ -277,8 +277,9 @@ fn each_encoding_is_compressed_once() {
             );
         }
     }
-    assert_eq!(site.server.requests(), 1);
-    assert_eq!(counter(&site.node, "corelane_http_compressed_responses_total", &[]), 3);
+    // Once for http, and once for the https of HTTP/3.
+    assert_eq!(site.server.requests(), 2);
+    assert_eq!(counter(&site.node, "corelane_http_compressed_responses_total", &[]), 2 * 3);
 }
 
 #[test]
