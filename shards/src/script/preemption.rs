@@ -11,8 +11,10 @@ use mlua::{Lua, Table, ffi, lua_State};
 use super::api::raise;
 use super::engine::{current, pause};
 
-/// Length of a result from which `string.rep` takes about as long as a time slice.
-const LONG_REPETITION_BYTES: usize = 32 << 10;
+/// Length of the result that `string.rep` builds in about one time slice.
+const REPEATED_BYTES_PER_SLICE: usize = 32 << 10;
+/// Maximum number of time slices that one `string.rep` counts for.
+const MAX_SLICES_PER_REPETITION: usize = 16;
 
 /// Adds `xpcall`, `new_coroutine` and `repeating` to `natives`. The last two wrap a function of Lua.
 pub(super) fn add_wrappers(lua: &Lua, natives: &Table) -> mlua::Result<()> {
@@ -103,7 +105,10 @@ unsafe extern "C-unwind" fn repeat(lua: *mut lua_State) -> c_int {
             ffi::lua_settop(lua, 1);
             return 1;
         }
-        if len.saturating_mul(count) >= LONG_REPETITION_BYTES {
+
+        // A turn has several slices, so a long result must count for all that it takes.
+        let slices = len.saturating_mul(count) / REPEATED_BYTES_PER_SLICE;
+        for _ in 0..slices.min(MAX_SLICES_PER_REPETITION) {
             end_slice(lua);
         }
         call_wrapped(lua)

@@ -113,6 +113,7 @@ fn long_running_script_pauses_and_can_be_killed() {
         "while true do xpcall(error, function() while true do end end) end",
         "local function f(depth) for n = 1, depth > 0 and 50 or 0 do coroutine.wrap(f)(depth - 1) end end f(20)",
         "while true do string.rep('', 2e9) end",
+        "while true do string.rep('x', 2e7) end",
         "table.sort({3, 2, 1}, function(a, b) while true do end end)",
         "string.gsub('a', 'a', function() while true do end end)",
     ] {
