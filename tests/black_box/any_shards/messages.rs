@@ -119,18 +119,23 @@ fn maxmemory_clients_counts_watched_keys_and_subscriptions(driver: &str) {
     let mut client = node.client();
     assert_eq!(client.call("CLIENT NO-EVICT ON"), Value::ok());
 
-    let commands = ["WATCH", "SUBSCRIBE", "PSUBSCRIBE", "CLIENT TRACKING ON BCAST PREFIX"];
+    let name = "n".repeat(200_000);
+    let prefixes: Vec<String> = (0..1_000).map(|number| format!("PREFIX {number:03}")).collect();
+    let commands = [
+        format!("WATCH {name}"),
+        format!("SUBSCRIBE {name}"),
+        format!("PSUBSCRIBE {name}"),
+        format!("CLIENT TRACKING ON BCAST {}", prefixes.join(" ")),
+    ];
+
     for (closed, command) in (1..).zip(commands) {
         assert_eq!(client.call("CONFIG SET maxmemory-clients 0"), Value::ok());
-
         let mut holder = node.client();
-        for number in 0..20 {
-            holder.call(&format!("{command} {number:02}{}", "n".repeat(50_000)));
-        }
+        assert!(!holder.call(&command).is_error());
 
-        assert_eq!(client.call("CONFIG SET maxmemory-clients 1mb"), Value::ok());
+        assert_eq!(client.call("CONFIG SET maxmemory-clients 300kb"), Value::ok());
         let expected = format!("evicted_clients:{closed}\r\n");
-        eventually(command, SOON, || client.call("INFO stats").text().contains(&expected));
+        eventually(&command[..20], SOON, || client.call("INFO stats").text().contains(&expected));
     }
 
     assert_eq!(client.call("CONFIG SET maxmemory-clients 0"), Value::ok());
