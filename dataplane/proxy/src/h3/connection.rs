@@ -67,8 +67,11 @@ pub(super) struct Timers {
     /// When the timeouts of the streams are checked next.
     pub(super) next_check: Nanos,
     pub(super) last_received: Nanos,
-    /// When the last stream closed; `None` while there are streams.
+    /// When the last stream closed, or the client was last seen to receive the rest of its responses.
+    /// `None` while there are streams.
     pub(super) idle_since: Option<Nanos>,
+    /// Whether QUIC had unacknowledged responses at the last flush without streams.
+    pub(super) is_delivering: bool,
 }
 
 /// The unidirectional streams in both directions.
@@ -92,6 +95,15 @@ pub(super) struct Streams {
     pub(super) readable: VecDeque<StreamId>,
     /// The streams with queued output. Those that have waited longest come first.
     pub(super) blocked: Vec<StreamId>,
+    pub(super) truncated: Vec<Truncated>,
+}
+
+/// A stream whose exchange has failed. A reset discards what QUIC has not delivered, so it waits for
+/// the beginning of the response.
+pub(super) struct Truncated {
+    pub(super) id: StreamId,
+    /// `None` while the stream has queued output.
+    pub(super) reset_at: Option<Nanos>,
 }
 
 impl Streams {
@@ -111,7 +123,7 @@ impl Streams {
     pub(super) fn list_if_readable(&mut self, id: StreamId) {
         let Some(stream) = self.get(id) else { return };
 
-        if stream.has_input && stream.credit > 0 && stream.reader.is_some() && !stream.is_listed {
+        if stream.has_input && stream.wants_input() && !stream.is_listed {
             stream.is_listed = true;
             self.readable.push_back(id);
         }
@@ -196,6 +208,18 @@ impl Conn {
         let _ = self.quic.recv_stream(quic_id(id)).stop(wire_code(code));
 
         self.streams.remove(id)?.exchange
+    }
+
+    /// Asks the client to stop a request whose response is complete (RFC 9114 section 4.1).
+    pub(super) fn stop_request(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get(id) else { return };
+
+        stream.lingering = None;
+        if stream.is_finished() {
+            self.streams.remove(id);
+        }
+        // This fails if the request has been read to its end.
+        let _ = self.quic.recv_stream(quic_id(id)).stop(wire_code(ErrorCode::NO_ERROR));
     }
 
     /// Passes SETTINGS and GOAWAY to QUIC, as far as the client's flow control allows.
