@@ -28,6 +28,8 @@ const CLOSE_DELAY: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 /// Silence of a client with open requests after which we send PING, so that neither QUIC's idle
 /// timeout nor a NAT ends the connection.
 const PING_INTERVAL: Nanos = Nanos(5 * Nanos::SECOND.0);
+/// Time for which the rest of an upload is discarded after its response.
+const LINGERING_TIME: Nanos = Nanos(30 * Nanos::SECOND.0);
 
 impl Conn {
     /// When the connection leaves its stage, unless something happens before.
@@ -46,9 +48,20 @@ impl Conn {
         }
     }
 
+    /// A stream closes once QUIC has taken its response, which a slow client may need long to receive.
+    fn note_idleness(&mut self, now: Nanos) {
+        let is_delivering = !self.has_delivered_all();
+        let timers = &mut self.timers;
+
+        let since = timers.idle_since.get_or_insert(now);
+        if std::mem::replace(&mut timers.is_delivering, is_delivering) {
+            *since = timers.last_received.max(*since);
+        }
+    }
+
     fn advance_stage(&mut self, settings: &ProxySettings, now: Nanos, instant: Instant) {
         if self.streams.open.is_empty() {
-            self.timers.idle_since.get_or_insert(now);
+            self.note_idleness(now);
         }
         if self.stage_deadline(settings).is_none_or(|deadline| now < deadline) {
             return;
@@ -156,6 +169,7 @@ impl HttpProxy {
         let Some(endpoint) = &mut self.h3.endpoints[conn.home.endpoint] else { return };
 
         conn.is_active = false;
+        let next_reset = conn.reset_truncated(now);
         conn.advance_stage(&self.settings, now, self.h3.clock.instant(now));
         conn.send_control();
         if conn.report_to(endpoint) {
@@ -177,6 +191,7 @@ impl HttpProxy {
         let deadlines = [
             conn.quic.poll_timeout().map(|at| self.h3.clock.nanos(at)),
             conn.stage_deadline(&self.settings),
+            next_reset,
             (conn.streams.open.capacity() > 0).then_some(conn.timers.next_check),
         ];
         let at = deadlines.into_iter().flatten().min().unwrap_or(now.after(FOREVER));
@@ -217,6 +232,7 @@ impl HttpProxy {
 
         let mut late_heads = Vec::new();
         let mut stalled = Vec::new();
+        let mut endless_uploads = Vec::new();
         for stream in &mut conn.streams.open {
             if stream.awaits_head() && stream.opened_at.after(self.settings.head_timeout) <= now {
                 late_heads.push(stream.id);
@@ -225,9 +241,16 @@ impl HttpProxy {
                     <= now
             {
                 stalled.push(stream.id);
+            } else if let Some(lingering) = &mut stream.lingering
+                && lingering.since.get_or_insert(now).after(LINGERING_TIME) <= now
+            {
+                endless_uploads.push(stream.id);
             }
         }
 
+        for id in endless_uploads {
+            conn.stop_request(id);
+        }
         for id in late_heads {
             conn.reset_stream(id, ErrorCode::REQUEST_REJECTED);
         }

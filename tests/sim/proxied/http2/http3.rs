@@ -299,8 +299,11 @@ fn a_cancelled_request_frees_its_backend_and_a_truncated_response_is_reset() {
 
     scene.write(second, &OK[..OK.len() - 1]);
     scene.0.net.borrow_mut().finish(second);
-    client.settle(&mut scene);
-    assert_eq!(client.parts(1).last(), Some(&reset(ErrorCode::INTERNAL_ERROR)));
+    client.pass(&mut scene, 1);
+    assert_eq!(
+        client.parts(1)[1..],
+        [Part::Data(b"hell".to_vec()), reset(ErrorCode::INTERNAL_ERROR)]
+    );
 }
 
 #[test]
@@ -323,6 +326,54 @@ fn slow_heads_unread_responses_and_idle_connections_time_out() {
     client.pass(&mut scene, 80);
     assert_eq!(client.control.goaway(), Some(8));
     assert_eq!(client.close_code, Some(ErrorCode::NO_ERROR.0.into()));
+}
+
+#[test]
+fn an_upload_is_discarded_after_an_early_response_until_it_ends_or_times_out() {
+    let (mut scene, mut client) = connected();
+    let body = vec![0; 3_000_000];
+    let head = "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3000000\r\n\r\n";
+    let frames = request(head, &body);
+    let (start, rest) = frames.split_at(1_000);
+
+    for index in 0..2 {
+        client.write(index, start, false);
+        client.settle(&mut scene);
+        let backend = accept(&mut scene).unwrap();
+        scene.write(backend, OK);
+    }
+    client.write(0, rest, true);
+    client.pass(&mut scene, 20);
+    expect_hello(&client, 0);
+    expect_hello(&client, 1);
+    assert_eq!(client.stopped, [0; 0]);
+
+    client.pass(&mut scene, 60);
+    assert_eq!(client.stopped, [1]);
+}
+
+#[test]
+fn a_slow_download_outlasts_the_timeouts_of_an_idle_connection() {
+    const LEN: usize = 600_000;
+    let settings = "apiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {name: default}\n\
+                    spec: {keepAliveTimeout: 1s, sendTimeout: 2s}\n---\n";
+    let mut scene = quic_scene(&with_service(&format!("{settings}{ROUTE}"), "http"), WINDOW, 1);
+    let mut client = QuicClient::connect(&mut scene, STREAM_WINDOW);
+
+    let (backend, _) = get(&mut scene, &mut client, 0);
+    scene.write(backend, format!("HTTP/1.1 200 OK\r\nContent-Length: {LEN}\r\n\r\n").as_bytes());
+    scene.write(backend, &vec![7; LEN]);
+
+    let started = scene.now();
+    for _ in 0..100 {
+        if client.parts(0).last() == Some(&Part::End) {
+            break;
+        }
+        scene.pass(1);
+        client.step(&mut scene);
+    }
+    assert!(client.parts(0)[1..] == [Part::Data(vec![7; LEN]), Part::End]);
+    assert!(scene.now().since(started).0 > 4 * Nanos::SECOND.0, "the download was slow");
 }
 
 #[test]
