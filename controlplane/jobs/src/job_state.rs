@@ -15,7 +15,7 @@ use net::peer_services::JOB_CALLS;
 use raft::peer::Peer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OnceCell, Semaphore, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::calls::{JobError, Reply, SchedulerCall};
@@ -92,8 +92,9 @@ pub(super) struct JobState {
     pub(super) health: Mutex<JobHealth>,
     /// Why the scheduler on this node cannot commit changes.
     pub(super) failure: Mutex<Option<String>>,
-    /// The state in the log of a standalone node, once a query has read it during a `failure`.
-    pub(super) stored_state: Mutex<Option<State>>,
+    /// While the disk is full, the state in a standalone node's log. The first query reads it, and
+    /// leaves `None` in the cell if that fails.
+    pub(super) stored_state: Mutex<Option<Arc<OnceCell<Option<State>>>>>,
     /// This node's membership in the Raft group `jobs`, set once it is part of a cluster.
     pub(super) member: OnceLock<Arc<Member>>,
 }
@@ -210,10 +211,17 @@ impl JobState {
         }
     }
 
-    /// Records why the scheduler cannot commit changes, or that it can again.
+    /// Records why the scheduler cannot commit changes for now, or that it can again.
     pub(super) fn set_failure(&self, failure: Option<String>) {
-        *lock(&self.stored_state) = None;
+        *lock(&self.stored_state) = failure.is_some().then(Arc::default);
         *lock(&self.failure) = failure;
+    }
+
+    /// Records why the scheduler has stopped. Its log may end with a change that was never
+    /// acknowledged, so no query reads it.
+    pub(super) fn set_fatal_failure(&self, failure: String) {
+        *lock(&self.stored_state) = None;
+        *lock(&self.failure) = Some(failure);
     }
 
     /// Sends a message to the local scheduler thread. Returns false if there is none.
@@ -309,10 +317,10 @@ impl JobState {
                 return reply;
             }
             // The scheduler of a single node answers nothing while it waits for its disk.
-            if let Some(failure) =
-                lock(&self.failure).clone().filter(|_| self.member.get().is_none())
-            {
-                return Err(JobError::unavailable(failure));
+            let failure = lock(&self.failure).clone().filter(|_| self.member.get().is_none());
+            if let Some(failure) = failure {
+                let stored = self.read_stored_copy(&call).await;
+                return stored.unwrap_or_else(|| Err(JobError::unavailable(failure)));
             }
             match self.lead() {
                 Some(SchedulerLocation::Here) => match self.ask_here(call.clone()).await {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::calls::{Reply, SchedulerCall};
+use super::calls::{JobError, Reply, SchedulerCall};
 use super::job_state::{JobState, lock};
 use super::replication::log_file::LogFile;
 use super::scheduler::{NO_SCHEDULER, Scheduler};
@@ -35,41 +35,49 @@ impl JobState {
         ))
     }
 
-    fn local_state(&self) -> Option<State> {
-        if let Some(member) = self.member.get() {
-            return Some(State::clone(&member.machine.state()));
-        }
-
-        let mut stored = lock(&self.stored_state);
-        if stored.is_none() {
-            *stored = LogFile::read(self.options.directory.as_deref()?).ok();
-        }
-        stored.clone()
-    }
-
-    /// Serves a call from the local copy of the state, if no scheduler works and the call only
+    /// Serves a call from a member's copy of the state, if there is no quorum and the call only
     /// reads replicated state.
     pub(super) fn read_local_copy(&self, call: &SchedulerCall) -> Option<Reply> {
-        let is_read = matches!(
-            call,
-            SchedulerCall::JobsAfter(..)
-                | SchedulerCall::Runs(_)
-                | SchedulerCall::RunPage(_)
-                | SchedulerCall::Search(_)
-                | SchedulerCall::Attempts(_)
-                | SchedulerCall::Tasks(_)
-        );
-        let stale = self.staleness().filter(|_| is_read)?;
-        let state = self.local_state()?;
+        let member = self.member.get()?;
+        let stale = self.staleness().filter(|_| is_read(call))?;
 
+        let state = State::clone(&member.machine.state());
+        Some(self.respond_from(state, call, &stale))
+    }
+
+    /// Serves a call from the log of a standalone node, if its disk is full and the call only reads
+    /// stored state.
+    pub(super) async fn read_stored_copy(&self, call: &SchedulerCall) -> Option<Reply> {
+        let stale = self.staleness().filter(|_| is_read(call))?;
+        let stored = lock(&self.stored_state).clone()?;
+        let directory = self.options.directory.clone()?;
+
+        let read = || async move {
+            let state = tokio::task::spawn_blocking(move || LogFile::read(&directory)).await.ok()?;
+            state.inspect_err(|error| tracing::warn!("the stored jobs cannot be read: {error}")).ok()
+        };
+        let state = stored.get_or_init(read).await.clone()?;
+        Some(self.respond_from(state, call, &stale))
+    }
+
+    fn respond_from(&self, state: State, call: &SchedulerCall, stale: &str) -> Reply {
         let now = Timestamp::now();
         let mut scheduler = Scheduler::for_reading(state, self.documents().jobs, now);
-        Some(match response(&mut scheduler, call.clone(), now) {
-            Ok(value) => Ok(value),
-            // The job or the run may be newer than this copy.
-            Err(refused) => {
-                Err(super::JobError::unavailable(format!("{}; {stale}", refused.message)))
-            }
-        })
+
+        // The job or the run may be newer than this copy.
+        response(&mut scheduler, call.clone(), now)
+            .map_err(|error| JobError::unavailable(format!("{}; {stale}", error.message)))
     }
+}
+
+fn is_read(call: &SchedulerCall) -> bool {
+    matches!(
+        call,
+        SchedulerCall::JobsAfter(..)
+            | SchedulerCall::Runs(_)
+            | SchedulerCall::RunPage(_)
+            | SchedulerCall::Search(_)
+            | SchedulerCall::Attempts(_)
+            | SchedulerCall::Tasks(_)
+    )
 }

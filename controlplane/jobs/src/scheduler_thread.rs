@@ -135,7 +135,7 @@ impl<L: Log + 'static> SchedulerThread<L> {
             }
             Err(error) => {
                 tracing::error!(target: LOG_TARGET, "jobs are stopped: {error}");
-                self.shared.set_failure(Some(format!("jobs are stopped: {error}")));
+                self.shared.set_fatal_failure(format!("jobs are stopped: {error}"));
                 discard_until_closed(queue)
             }
         }

@@ -24,7 +24,10 @@ impl State {
             Change::Remove(job) => self.remove(&job),
             Change::Pause(job) => self.with_job(&job, |job| job.paused = true),
             Change::Resume(job) => self.with_job(&job, |job| job.paused = false),
-            Change::Drop(job, dropped) => self.drop_runs(&job, dropped),
+            Change::Drop(job, dropped) => self.with_job(&job, |job| {
+                job.decided = job.decided.max(dropped.at);
+                job.dropped = Some(DroppedRun { starved: dropped.starved.or(job.starved()), ..dropped });
+            }),
             Change::Create { run, job, scheduled, cause, open, part, after } => {
                 let after = self.count_instant(&job, scheduled, cause, part.as_ref(), after);
                 self.add(run, Run { open, part, after, ..Run::new(job, scheduled, cause) });
@@ -167,15 +170,6 @@ impl State {
         self.store_job(job, &record);
     }
 
-    fn drop_runs(&mut self, job: &str, dropped: DroppedRun) {
-        let Some(mut record) = self.job(job) else { return };
-        let starved = dropped.starved.or(record.starved());
-
-        record.decided = record.decided.max(dropped.at);
-        record.dropped = Some(DroppedRun { starved, ..dropped });
-        self.store_job(job, &record);
-    }
-
     fn store_job(&mut self, job: &str, record: &JobRecord) {
         self.jobs.insert(job, &record.pack());
         if record.starved().is_some() {
@@ -280,7 +274,7 @@ impl State {
     fn with_job(&mut self, job: &str, change: impl FnOnce(&mut JobRecord)) {
         let Some(mut record) = self.job(job) else { return };
         change(&mut record);
-        self.jobs.insert(job, &record.pack());
+        self.store_job(job, &record);
     }
 
     fn with_runs_of(&mut self, job: &JobName, change: impl FnOnce(&mut JobRuns)) {
