@@ -184,7 +184,7 @@ impl Client {
             let message = format!("{} answers {status}: is it a corelane node?", self.server);
             return Err(match serde_json::from_slice(&body) {
                 Ok(rejection) => CallError::Refused(Rejection {
-                    is_final: status.is_client_error(),
+                    is_final: status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS,
                     ..rejection
                 }),
                 Err(_) if status == StatusCode::NOT_FOUND => CallError::NoRoute(message),

@@ -158,7 +158,7 @@ pub struct Rejection {
     /// Validation errors of the documents.
     #[serde(default)]
     pub errors: Vec<Fault>,
-    /// Whether the client has received this with a status of 4xx, so that a retry cannot help.
+    /// Whether the client has received this with a status of 4xx other than 429, so that a retry cannot help.
     #[serde(skip)]
     pub is_final: bool,
 }

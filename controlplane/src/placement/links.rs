@@ -30,11 +30,10 @@ pub(crate) fn keep_replaced_tokens(plan: &mut Plan, state: &ConfigState, revisio
 
     plan.changes.retain_mut(|change| {
         let current = state.documents().get(&change.key).filter(|_| is_replaced(&change.key));
-        let Some(current) = current else { return true };
-        let text = change.text.as_deref().and_then(|text| with_token_of(text, &current.text));
+        let text = current.as_ref().and_then(|it| with_token_of(change.text.as_deref()?, &it.text));
         let Some(text) = text else { return true };
 
-        if *text == *current.text {
+        if current.is_some_and(|current| *current.text == *text) {
             plan.unchanged.push(change.key.clone());
             return false;
         }
@@ -45,11 +44,11 @@ pub(crate) fn keep_replaced_tokens(plan: &mut Plan, state: &ConfigState, revisio
 
 /// Returns the RemoteCluster `text` with the token of the RemoteCluster `other`.
 fn with_token_of(text: &str, other: &str) -> Option<String> {
-    let token = |text: &str| {
-        let document: Value = serde_json::from_str(text).ok()?;
-        Some(document["spec"]["token"].as_str()?.to_owned())
-    };
-    Some(text.replace(&token(text)?, &token(other)?))
+    let mut document: Value = serde_json::from_str(text).ok()?;
+    let other: Value = serde_json::from_str(other).ok()?;
+
+    *document.pointer_mut("/spec/token")? = other.pointer("/spec/token")?.clone();
+    Some(document.to_string())
 }
 
 /// The trust domain of the RemoteCluster `name` in `state`.

@@ -123,7 +123,7 @@ impl Bridge {
         }
     }
 
-    /// Takes the new submissions of all shards. Their ports bound the number.
+    /// Takes the new submissions of all shards. Each shard limits its submissions without an outcome.
     fn receive(&mut self) {
         for (index, shard) in self.shards.iter_mut().enumerate() {
             while let Some(submission) = shard.port.receive() {

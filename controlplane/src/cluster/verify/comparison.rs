@@ -270,7 +270,7 @@ impl Member {
         let first = SlotId::new(request.first_slot).filter(|first| *first <= last);
         let first = first.ok_or(VerifyFailure::InvalidRange)?;
 
-        // A slot with a large value that changes gets a range of its own, which is read soonest.
+        // End the range before a slot whose large value changes, so that it gets a range of its own.
         let mut last = last.get();
         loop {
             match self.verify_range(request, first, last).await {
