@@ -44,11 +44,12 @@ pub(crate) fn keep_replaced_tokens(plan: &mut Plan, state: &ConfigState, revisio
 
 /// Returns the RemoteCluster `text` with the token of the RemoteCluster `other`.
 fn with_token_of(text: &str, other: &str) -> Option<String> {
-    let mut document: Value = serde_json::from_str(text).ok()?;
-    let other: Value = serde_json::from_str(other).ok()?;
-
-    *document.pointer_mut("/spec/token")? = other.pointer("/spec/token")?.clone();
-    Some(document.to_string())
+    // Editing the text keeps its canonical form, whose escapes differ from those of serde_json.
+    let member = |text: &str| {
+        let document: Value = serde_json::from_str(text).ok()?;
+        Some(format!("\"token\":{}", document.pointer("/spec/token")?))
+    };
+    Some(text.replace(&member(text)?, &member(other)?))
 }
 
 /// The trust domain of the RemoteCluster `name` in `state`.
