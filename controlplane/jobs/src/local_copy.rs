@@ -53,8 +53,11 @@ impl JobState {
         let directory = self.options.directory.clone()?;
 
         let read = || async move {
-            let state = tokio::task::spawn_blocking(move || LogFile::read(&directory)).await.ok()?;
-            state.inspect_err(|error| tracing::warn!("the stored jobs cannot be read: {error}")).ok()
+            let state =
+                tokio::task::spawn_blocking(move || LogFile::read(&directory)).await.ok()?;
+            state
+                .inspect_err(|error| tracing::warn!("the stored jobs cannot be read: {error}"))
+                .ok()
         };
         let state = stored.get_or_init(read).await.clone()?;
         Some(self.respond_from(state, call, &stale))

@@ -26,7 +26,8 @@ impl State {
             Change::Resume(job) => self.with_job(&job, |job| job.paused = false),
             Change::Drop(job, dropped) => self.with_job(&job, |job| {
                 job.decided = job.decided.max(dropped.at);
-                job.dropped = Some(DroppedRun { starved: dropped.starved.or(job.starved()), ..dropped });
+                job.dropped =
+                    Some(DroppedRun { starved: dropped.starved.or(job.starved()), ..dropped });
             }),
             Change::Create { run, job, scheduled, cause, open, part, after } => {
                 let after = self.count_instant(&job, scheduled, cause, part.as_ref(), after);

@@ -76,7 +76,9 @@ fn expiring_tokens(nodes: &[&NodeStatus], now: u64) -> Vec<Problem> {
     let problem = |(name, expiry): (&String, u64)| {
         let cause = match expiry <= now {
             true => "has expired or was replaced, so no new member can start with it".to_owned(),
-            false => format!("expires at {}; after that, no new member can start with it", time(expiry)),
+            false => {
+                format!("expires at {}; after that, no new member can start with it", time(expiry))
+            }
         };
         kinds::CREDENTIAL_EXPIRING.problem(format!("Token of {name}"), cause)
     };
