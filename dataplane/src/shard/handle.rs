@@ -78,7 +78,7 @@ pub struct ShardHandle {
     pub tls_stats: Arc<TlsStats>,
     /// Counters of commands and keys.
     pub shard_stats: Arc<ShardStats>,
-    /// The memory of the keys that the shard has loaded from the data directory, before any eviction.
+    /// The memory of the keys that the shard has loaded at its start, before any eviction.
     pub loaded_bytes: store::stats::Counter,
     /// Mailbox for requesting the shard's histograms.
     pub stages: Mailbox<Stages>,

@@ -70,6 +70,7 @@ impl<D: Driver> EventLoop<D> {
         self.transfer_eviction_state();
         let (loading, follows) =
             (self.is_loading(), self.follows_primary() || self.upgrade.holds_keys());
+        self.shard.is_handing_over_keys = self.upgrade.holds_keys();
         let loads_soon = loading && self.now.mono < self.commit.loads_until();
         let snapshot = self.commit.snapshot_turn().map(|first| (first, self.driver.cpu_time()));
         let traffic = [self.stats.received_bytes.get(), self.stats.sent_bytes.get()];

@@ -249,7 +249,10 @@ impl<D: Driver> EventLoop<D> {
     fn import_keys(&mut self) {
         let Some(port) = &mut self.upgrade.import else { return };
         match port.step(&mut self.shard.store, self.now) {
-            Ok(LoadStep::Loaded) => self.wait = Wait::Poll,
+            Ok(LoadStep::Loaded) => {
+                self.handle.loaded_bytes.set(self.shard.store.memory_used() as u64);
+                self.wait = Wait::Poll;
+            }
             Ok(LoadStep::Waiting) => self.wait = self.wait.at_most(POLL_INTERVAL.0),
             // The thread that reads the keys reports errors.
             Ok(LoadStep::Done | LoadStep::Abandoned) | Err(_) => self.upgrade.import = None,

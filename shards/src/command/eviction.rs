@@ -103,6 +103,7 @@ impl Shard {
         // During loading, a later record may depend on keys from earlier ones.
         if self.settings.maxmemory == 0
             || self.availability == Availability::Loading
+            || self.is_handing_over_keys
             || self.store.is_all_hidden()
         {
             return false;

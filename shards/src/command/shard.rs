@@ -78,6 +78,8 @@ pub struct Shard {
     pub routing: Option<Box<SlotRouting>>,
     /// Whether loading or a journal failure restricts commands.
     pub availability: Availability,
+    /// Whether an upgrade is moving the keys between two processes. None is evicted meanwhile.
+    pub is_handing_over_keys: bool,
     /// Whether commands need ACL checks, MONITOR reporting or client tracking. While these features
     /// are unused, their only cost is a test of this flag.
     pub has_hooks: bool,
@@ -165,6 +167,7 @@ impl Shard {
             failover: Arc::default(),
             routing: None,
             availability: Availability::Open,
+            is_handing_over_keys: false,
             has_hooks: false,
             tracking: Tracking::default(),
             observers: Observers::default(),

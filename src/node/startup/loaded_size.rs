@@ -18,7 +18,7 @@ pub(crate) struct LoadedSize(OnceLock<(u64, Instant)>);
 impl LoadedSize {
     /// Measures the keys that have just been loaded. Returns a warning if they exceed `limit`.
     pub(crate) fn check(&self, shards: &[Arc<ShardHandle>], limit: u64) -> Option<String> {
-        // A shard may have begun to evict, or have got further keys from the previous process.
+        // A shard may have begun to evict, or have got further keys from the files of Redis.
         let loaded = |shard: &Arc<ShardHandle>| {
             shard.loaded_bytes.get().max(shard.shard_stats.memory_used_bytes.get())
         };
