@@ -123,8 +123,8 @@ pub(crate) enum Command {
     /// Starts a scan, with this ID, that sends all keys of these hash slots to another node. `None`
     /// stops the scan.
     Walk(Option<(u64, StripeSet)>),
-    /// Start (`true`) or stop (`false`) a dump of the store for a backup.
-    Dump(bool),
+    /// Starts the dump with this number for a backup. `None` stops the dump.
+    Dump(Option<u64>),
     /// Asks for the entries of the catalog that a standby does not copy.
     ReadCatalog(Arc<OnceLock<LocalCatalog>>),
 }
@@ -153,7 +153,8 @@ pub(crate) struct StreamBuffer {
     /// A chunk of keys for a full resync, slot migration or backup, with the replication stream
     /// position at which it was read.
     pub(crate) chunk: Option<(Position, ResyncChunk)>,
-    pub(crate) dump: Option<Result<DumpChunk, DumpError>>,
+    /// A chunk of a backup, with the number of its dump.
+    pub(crate) dump: Option<(u64, Result<DumpChunk, DumpError>)>,
     /// PUBLISH messages for the other nodes.
     pub(crate) published: Vec<u8>,
 }

@@ -175,7 +175,7 @@ impl Session {
                     }
                 }
                 Output::Published(messages) => self.replicator.publish(messages),
-                Output::Dump(chunk) => match &self.backup {
+                Output::Dump(_, chunk) => match &self.backup {
                     Some(backup) => backup.add(chunk),
                     None => self.standby.add_dump(chunk),
                 },

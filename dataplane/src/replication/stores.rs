@@ -84,6 +84,8 @@ pub(super) struct Stores {
     pub(super) next_batch: Option<Position>,
     /// The shard that is sending its keys for a backup.
     dumping_shard: Option<usize>,
+    /// Changes when a dump starts or stops, so that the late chunks of an earlier one are dropped.
+    dump_number: u64,
 }
 
 impl Stores {
@@ -132,6 +134,7 @@ impl Stores {
             mode_generation,
             next_batch,
             dumping_shard: None,
+            dump_number: 0,
         }
     }
 
@@ -400,8 +403,11 @@ impl Stores {
     }
 
     pub(super) fn dump(&mut self, is_on: bool) {
+        self.dump_number += 1;
+        let number = is_on.then_some(self.dump_number);
+
         self.give_dump_turn(is_on.then_some(0));
-        self.broadcast(|| Command::Dump(is_on));
+        self.broadcast(|| Command::Dump(number));
     }
 
     /// Lets only this shard send its keys for a backup. A chunk may end within a large value, so
@@ -486,7 +492,8 @@ impl Stores {
             self.channels[shard].recycle(buffer);
         }
 
-        if outputs.iter().any(|output| matches!(output, Output::Dump(Ok(chunk)) if chunk.is_last)) {
+        outputs.retain(|it| !matches!(it, Output::Dump(number, _) if *number != self.dump_number));
+        if outputs.iter().any(|output| matches!(output, Output::Dump(_, Ok(chunk)) if chunk.is_last)) {
             self.give_dump_turn(self.dumping_shard.map(|shard| shard + 1));
         }
 

@@ -16,7 +16,8 @@ pub(super) enum Output {
     /// batches.
     Batches(Vec<u8>, u64),
     Chunk(ResyncChunk),
-    Dump(Result<DumpChunk, DumpError>),
+    /// A chunk of a backup, with the number of its dump.
+    Dump(u64, Result<DumpChunk, DumpError>),
     /// PUBLISH messages, which are not part of the replication stream.
     Published(Vec<u8>),
 }
@@ -122,7 +123,9 @@ impl Stream {
 
                 self.chunks -= 1;
                 merged.outputs.extend(buffer.chunk.take().map(|(_, chunk)| Output::Chunk(chunk)));
-                merged.outputs.extend(buffer.dump.take().map(Output::Dump));
+                if let Some((number, chunk)) = buffer.dump.take() {
+merged.outputs.push(Output::Dump(number, chunk));
+}
             }
         }
     }
@@ -182,7 +185,7 @@ mod tests {
         let content = |output: &Output| match output {
             Output::Batches(bytes, _) => bytes.clone(),
             Output::Chunk(chunk) => chunk.records.clone(),
-            Output::Dump(_) | Output::Published(_) => panic!("none was sent"),
+            Output::Dump(..) | Output::Published(_) => panic!("none was sent"),
         };
         merged.outputs.iter().map(content).collect()
     }

@@ -75,6 +75,8 @@ pub(super) struct ShardMember {
     buffer: Option<Box<StreamBuffer>>,
     walk: Option<OutgoingWalk>,
     is_dumping: bool,
+    /// The number with which the replication thread has started the last dump.
+    dump_number: u64,
     /// While this guard is held, RENAME is replicated as a write of the whole value instead of as a
     /// rename. This is needed because a snapshot or full resync may have captured the source and
     /// destination keys at different times.
@@ -103,6 +105,7 @@ impl ShardMember {
             buffer: None,
             walk: None,
             is_dumping: false,
+            dump_number: 0,
             whole_values: None,
             gated,
             gated_reads: VecDeque::new(),
@@ -356,10 +359,12 @@ impl ShardMember {
         }
     }
 
-    pub(super) fn set_dump(&mut self, is_on: bool, shard: &mut Shard, now: Now) {
+    pub(super) fn set_dump(&mut self, number: Option<u64>, shard: &mut Shard, now: Now) {
         shard.store.end_dump(BACKUP);
-        self.is_dumping = is_on;
-        if is_on {
+        self.is_dumping = number.is_some();
+
+        if let Some(number) = number {
+            self.dump_number = number;
             let _ = shard.store.begin_dump(BACKUP, now); // otherwise the first read reports an error
             shard.store.dump_hidden_slots(BACKUP);
             if shard.id.0 == 0 {
@@ -409,7 +414,8 @@ impl ShardMember {
         if self.may_dump() {
             let chunk = shard.store.read_dump(BACKUP);
             self.is_dumping = chunk.as_ref().is_ok_and(|chunk| !chunk.is_last);
-            self.send_chunk(StreamBuffer { dump: Some(chunk), ..StreamBuffer::default() });
+            let dump = Some((self.dump_number, chunk));
+self.send_chunk(StreamBuffer { dump, ..StreamBuffer::default() });
             return None;
         }
         let walk = self.walk.as_mut()?;

@@ -89,7 +89,7 @@ impl<D: Driver> EventLoop<D> {
                     self.mesh.iter_mut().for_each(|mesh| mesh.log.settle());
                     member.set_walk(walk, &mut self.shard);
                 }
-                Command::Dump(is_on) => member.set_dump(is_on, &mut self.shard, self.now),
+                Command::Dump(number) => member.set_dump(number, &mut self.shard, self.now),
             }
             let (Some(keeps_clients), is_rerouted) = (keeps_clients, member.route != route) else {
                 continue;
