@@ -493,7 +493,10 @@ impl Stores {
         }
 
         outputs.retain(|it| !matches!(it, Output::Dump(number, _) if *number != self.dump_number));
-        if outputs.iter().any(|output| matches!(output, Output::Dump(_, Ok(chunk)) if chunk.is_last)) {
+        if outputs
+            .iter()
+            .any(|output| matches!(output, Output::Dump(_, Ok(chunk)) if chunk.is_last))
+        {
             self.give_dump_turn(self.dumping_shard.map(|shard| shard + 1));
         }
 

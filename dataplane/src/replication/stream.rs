@@ -124,8 +124,8 @@ impl Stream {
                 self.chunks -= 1;
                 merged.outputs.extend(buffer.chunk.take().map(|(_, chunk)| Output::Chunk(chunk)));
                 if let Some((number, chunk)) = buffer.dump.take() {
-merged.outputs.push(Output::Dump(number, chunk));
-}
+                    merged.outputs.push(Output::Dump(number, chunk));
+                }
             }
         }
     }

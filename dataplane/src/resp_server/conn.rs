@@ -23,8 +23,9 @@ use super::migration::Mobility;
 use super::output::OutputStall;
 use super::output::export::Export;
 
-/// Approximate memory of one key's place in the queues of blocked clients, without its name.
-const BLOCKED_KEY_BYTES: usize = 128;
+/// Approximate memory of an argument of a blocked command, without its bytes. Most are keys, each
+/// with a place in a queue of blocked clients.
+const BLOCKED_ARGUMENT_BYTES: usize = 128;
 
 /// Whether a connection may parse further requests, or else what it is waiting for.
 #[derive(Debug)]
@@ -267,7 +268,7 @@ impl Conn {
     /// Suspends parsing while the blocking command with `args` waits at `place`.
     pub(super) fn block(&mut self, place: Place, args: Args<'_>) {
         self.gate = Gate::Blocked(place);
-        self.blocked_bytes = args.from(0).map(|arg| arg.len() + BLOCKED_KEY_BYTES).sum();
+        self.blocked_bytes = args.from(0).map(|arg| arg.len() + BLOCKED_ARGUMENT_BYTES).sum();
     }
 
     /// Memory of the client's blocked command, in bytes; 0 if it has none.

@@ -415,7 +415,7 @@ impl ShardMember {
             let chunk = shard.store.read_dump(BACKUP);
             self.is_dumping = chunk.as_ref().is_ok_and(|chunk| !chunk.is_last);
             let dump = Some((self.dump_number, chunk));
-self.send_chunk(StreamBuffer { dump, ..StreamBuffer::default() });
+            self.send_chunk(StreamBuffer { dump, ..StreamBuffer::default() });
             return None;
         }
         let walk = self.walk.as_mut()?;

@@ -1,6 +1,6 @@
 //! Writes the consumer groups of a stream as RDB data, in parts.
 
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 use super::kind;
@@ -27,23 +27,21 @@ enum GroupUnit {
 }
 
 /// Appends the groups from `from` on.
-///
-/// # Errors
-/// Returns where to continue if the part has ended.
+/// Breaks with the next unit if the part has ended.
 pub(super) fn put_groups(
     out: &mut PartWriter<'_>,
     stream: &Stream,
     kind: u8,
     mut from: GroupCursor,
-) -> Result<(), GroupCursor> {
+) -> ControlFlow<GroupCursor> {
     for (index, (name, group)) in stream.groups.iter().enumerate().skip(from.index) {
         let first = std::mem::take(&mut from.unit);
+        let cursor = |unit| GroupCursor { index, unit };
 
-        put_pending(out, name, group, &first)
-            .and_then(|()| put_consumers(out, group, kind, &first))
-            .map_err(|unit| GroupCursor { index, unit })?;
+        put_pending(out, name, group, &first).map_break(cursor)?;
+        put_consumers(out, group, kind, &first).map_break(cursor)?;
     }
-    Ok(())
+    ControlFlow::Continue(())
 }
 
 /// Appends a group's head and its pending entries, unless `from` is after them.
@@ -52,7 +50,7 @@ fn put_pending(
     name: &[u8],
     group: &ConsumerGroup,
     from: &GroupUnit,
-) -> Result<(), GroupUnit> {
+) -> ControlFlow<GroupUnit> {
     let first_id = match from {
         GroupUnit::Head => {
             let GroupPosition { last_delivered, entries_read } = group.position;
@@ -67,7 +65,7 @@ fn put_pending(
             StreamId::MIN
         }
         GroupUnit::Pending(id) => *id,
-        GroupUnit::ConsumerCount | GroupUnit::Consumer(..) => return Ok(()),
+        GroupUnit::ConsumerCount | GroupUnit::Consumer(..) => return ControlFlow::Continue(()),
     };
 
     for (id, entry) in group.pending.range(first_id..) {
@@ -76,7 +74,7 @@ fn put_pending(
         out.length(entry.delivery.count);
         out.end_unit(|| GroupUnit::Pending(*id))?;
     }
-    Ok(())
+    ControlFlow::Continue(())
 }
 
 fn put_consumers(
@@ -84,7 +82,7 @@ fn put_consumers(
     group: &ConsumerGroup,
     kind: u8,
     from: &GroupUnit,
-) -> Result<(), GroupUnit> {
+) -> ControlFlow<GroupUnit> {
     let (first_name, mut resumed_id) = match from {
         GroupUnit::Consumer(name, id) => (Bound::Included(&**name), *id),
         _ => {
@@ -111,5 +109,5 @@ fn put_consumers(
             out.end_unit(|| GroupUnit::Consumer(name.clone(), Some(*id)))?;
         }
     }
-    Ok(())
+    ControlFlow::Continue(())
 }

@@ -3,6 +3,8 @@
 //! A value consists of units, such as the elements of a list. A part that ends within a unit
 //! remembers how many of its bytes are written. The next part encodes the unit again, and skips them.
 
+use std::ops::ControlFlow;
+
 use super::put_length;
 
 /// Appends the bytes of one part to a buffer.
@@ -71,17 +73,15 @@ impl<'a> PartWriter<'a> {
     }
 
     /// Ends the current unit.
-    ///
-    /// # Errors
-    /// Returns `cursor()` if the part has ended within the unit. Nothing more may be appended then.
+    /// Breaks with `cursor()` if the part has ended within the unit. Nothing more may be appended then.
     #[inline]
-    pub(crate) fn end_unit<C>(&mut self, cursor: impl FnOnce() -> C) -> Result<(), C> {
+    pub(crate) fn end_unit<C>(&mut self, cursor: impl FnOnce() -> C) -> ControlFlow<C> {
         if self.written < self.encoded {
-            return Err(cursor());
+            return ControlFlow::Break(cursor());
         }
 
         self.encoded = 0;
         self.written = 0;
-        Ok(())
+        ControlFlow::Continue(())
     }
 }

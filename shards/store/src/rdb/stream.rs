@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Read;
+use std::ops::ControlFlow;
 
 use crate::number;
 use crate::store::types::stream::{
@@ -172,21 +173,19 @@ pub(crate) fn put_stream(out: &mut Vec<u8>, stream: &Stream, kind: u8) {
 
     let result =
         put_stream_part(&mut PartWriter::whole(out), stream, kind, StreamCursor::default());
-    debug_assert!(result.is_ok(), "the part has no limit");
+    debug_assert!(result.is_continue(), "the part has no limit");
 }
 
 /// Appends a stream's nodes, counters and consumer groups from `from` on.
-///
-/// # Errors
-/// Returns where to continue if the part has ended.
+/// Breaks with the next unit if the part has ended.
 pub(crate) fn put_stream_part(
     out: &mut PartWriter<'_>,
     stream: &Stream,
     kind: u8,
     from: StreamCursor,
-) -> Result<(), StreamCursor> {
+) -> ControlFlow<StreamCursor> {
     if let StreamCursor::Node(first) = from {
-        put_nodes(out, stream, first).map_err(StreamCursor::Node)?;
+        put_nodes(out, stream, first).map_break(StreamCursor::Node)?;
     }
 
     let first_group = if let StreamCursor::Group(cursor) = from {
@@ -204,7 +203,7 @@ pub(crate) fn put_stream_part(
         GroupCursor::default()
     };
 
-    put_groups(out, stream, kind, first_group).map_err(StreamCursor::Group)
+    put_groups(out, stream, kind, first_group).map_break(StreamCursor::Group)
 }
 
 /// Appends a stream without its entries and last ID, so that XADD can add the entries later.
@@ -214,11 +213,11 @@ pub(super) fn put_stream_without_entries(out: &mut Vec<u8>, stream: &Stream, kin
     put_length(out, stream.groups.len() as u64);
 
     let result = put_groups(&mut PartWriter::whole(out), stream, kind, GroupCursor::default());
-    debug_assert!(result.is_ok(), "the part has no limit");
+    debug_assert!(result.is_continue(), "the part has no limit");
 }
 
-/// Appends a stream's nodes from the index `first`. The error is the index of an unfinished node.
-fn put_nodes(out: &mut PartWriter<'_>, stream: &Stream, first: usize) -> Result<(), usize> {
+/// Appends a stream's nodes from the index `first`. Breaks with the index of an unfinished node.
+fn put_nodes(out: &mut PartWriter<'_>, stream: &Stream, first: usize) -> ControlFlow<usize> {
     let mut blocks = stream.entries.blocks().enumerate();
     let previous = first.checked_sub(1).and_then(|index| blocks.nth(index));
     let first_id = previous.and_then(|(_, (_, last))| last.next()).unwrap_or(StreamId::MIN);
@@ -228,7 +227,7 @@ fn put_nodes(out: &mut PartWriter<'_>, stream: &Stream, first: usize) -> Result<
         put_node(out, &entries.by_ref().take(len).collect::<Vec<_>>());
         out.end_unit(|| index)?;
     }
-    Ok(())
+    ControlFlow::Continue(())
 }
 
 fn put_node(out: &mut PartWriter<'_>, entries: &[StreamEntry<'_>]) {
@@ -336,7 +335,7 @@ mod tests {
         while let Some(from) = next {
             let max_len = parts.len() + 1;
             let mut part = PartWriter::new(&mut parts, max_len, written);
-            next = put_stream_part(&mut part, &stream, kind::STREAM_3, from).err();
+            next = put_stream_part(&mut part, &stream, kind::STREAM_3, from).break_value();
             written = part.written();
         }
 

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use base::ids::DbId;
 
 use super::dump::DumpError;
-use super::rdb::{Encoder, Position, put_part};
+use super::rdb::{Encoder, ValueCursor, put_part};
 use crate::store::StoredEntry;
 
 /// Approximate size of the part of a value that one step encodes.
@@ -36,7 +36,7 @@ pub(super) struct DumpOutput {
     sent: usize,
     large_keys: VecDeque<LargeKey>,
     /// The progress of the first large key, once its entry has begun.
-    position: Option<Position>,
+    position: Option<ValueCursor>,
 }
 
 impl DumpOutput {

@@ -4,6 +4,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::ops::ControlFlow;
+
 use base::ids::DbId;
 
 use crate::rdb::put_meta;
@@ -17,7 +19,7 @@ const SCAN_ITEMS: usize = 8;
 
 /// Where the encoding of a value continues. It is valid while the value is unchanged.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Position {
+pub(super) struct ValueCursor {
     /// A rank, a scan cursor, or an offset in a sketch.
     item: u64,
     /// Bytes of the next item that are written already.
@@ -60,7 +62,8 @@ impl Encoder {
         let selected = self.selected;
 
         self.begin(db, entry);
-        let is_complete = put_part(&mut self.out, entry, Position::default(), max_bytes).is_none();
+        let is_complete =
+            put_part(&mut self.out, entry, ValueCursor::default(), max_bytes).is_none();
 
         if !is_complete {
             self.out.truncate(len);
@@ -92,7 +95,7 @@ impl StoredEntry<'_> {
     pub fn dump_payload(&self) -> Vec<u8> {
         let mut payload = vec![0];
         payload[0] = put_head(&mut payload, self, kind::STREAM_3);
-        put_items(&mut payload, self, Position::default(), usize::MAX, kind::STREAM_3);
+        put_items(&mut payload, self, ValueCursor::default(), usize::MAX, kind::STREAM_3);
         seal_payload(payload)
     }
 }
@@ -121,9 +124,9 @@ fn put_head(out: &mut Vec<u8>, entry: &StoredEntry<'_>, stream_kind: u8) -> u8 {
 pub(super) fn put_part(
     out: &mut Vec<u8>,
     entry: &StoredEntry<'_>,
-    from: Position,
+    from: ValueCursor,
     max_bytes: usize,
-) -> Option<Position> {
+) -> Option<ValueCursor> {
     let max_len = out.len().saturating_add(max_bytes);
 
     put_items(out, entry, from, max_len, kind::STREAM_2)
@@ -133,31 +136,34 @@ pub(super) fn put_part(
 fn put_items(
     out: &mut Vec<u8>,
     entry: &StoredEntry<'_>,
-    mut position: Position,
+    mut position: ValueCursor,
     max_len: usize,
     stream_kind: u8,
-) -> Option<Position> {
+) -> Option<ValueCursor> {
     let from = position.item;
     let mut part = PartWriter::new(out, max_len, position.written);
 
     position.item = match entry.collection {
         None => {
             part.bytes(entry.value.bytes());
-            part.end_unit(|| 0).err()?
+            part.end_unit(|| 0).break_value()?
         }
-        Some(StoredCollection::List(list)) => put_list(&mut part, list, from).err()?,
-        Some(StoredCollection::SortedSet(set)) => put_sorted_set(&mut part, set, from).err()?,
+        Some(StoredCollection::List(list)) => put_list(&mut part, list, from).break_value()?,
+        Some(StoredCollection::SortedSet(set)) => {
+            put_sorted_set(&mut part, set, from).break_value()?
+        }
         Some(StoredCollection::Set(set)) => put_scanned(&mut part, from, |part, cursor| {
             set.scan(cursor, SCAN_ITEMS, |member| part.string(&member))
         })
-        .err()?,
+        .break_value()?,
         Some(StoredCollection::Hash(hash)) => {
-            put_scanned(&mut part, from, |part, cursor| put_fields(part, hash, cursor)).err()?
+            put_scanned(&mut part, from, |part, cursor| put_fields(part, hash, cursor))
+                .break_value()?
         }
         Some(StoredCollection::Stream(view)) => {
             let first = std::mem::take(&mut position.stream);
             position.stream =
-                put_stream_part(&mut part, view.stream(), stream_kind, first).err()?;
+                put_stream_part(&mut part, view.stream(), stream_kind, first).break_value()?;
             from
         }
         Some(StoredCollection::Sketch(sketch, buffer)) => {
@@ -174,52 +180,52 @@ fn put_items(
     Some(position)
 }
 
-/// Appends the elements from the rank `from` on. The error is the rank of an unfinished one.
-fn put_list(out: &mut PartWriter<'_>, list: View<'_, List>, from: u64) -> Result<(), u64> {
+/// Appends the elements from the rank `from` on. Breaks with the rank of an unfinished one.
+fn put_list(out: &mut PartWriter<'_>, list: View<'_, List>, from: u64) -> ControlFlow<u64> {
     let mut rank = from;
-    let mut result = Ok(());
+    let mut result = ControlFlow::Continue(());
 
     list.walk(from as usize..list.len(), End::Left, |element| {
         out.string(element);
         result = out.end_unit(|| rank);
         rank += 1;
-        result.is_ok()
+        result.is_continue()
     });
     result
 }
 
-/// Appends the members from the rank `from` on. The error is the rank of an unfinished one.
+/// Appends the members from the rank `from` on. Breaks with the rank of an unfinished one.
 fn put_sorted_set(
     out: &mut PartWriter<'_>,
     set: View<'_, SortedSet>,
     from: u64,
-) -> Result<(), u64> {
+) -> ControlFlow<u64> {
     let mut rank = from;
-    let mut result = Ok(());
+    let mut result = ControlFlow::Continue(());
 
     set.walk(from as usize..set.len(), false, |member, score| {
         out.string(member);
         out.bytes(&score.to_le_bytes());
         result = out.end_unit(|| rank);
         rank += 1;
-        result.is_ok()
+        result.is_continue()
     });
     result
 }
 
-/// Repeats `scan`, which appends some items and returns the next cursor. The error is the cursor of
+/// Repeats `scan`, which appends some items and returns the next cursor. Breaks with the cursor of
 /// unfinished items.
 fn put_scanned(
     out: &mut PartWriter<'_>,
     mut cursor: u64,
     scan: impl Fn(&mut PartWriter<'_>, u64) -> u64,
-) -> Result<(), u64> {
+) -> ControlFlow<u64> {
     loop {
         let next = scan(out, cursor);
         out.end_unit(|| cursor)?;
 
         if next == 0 {
-            return Ok(());
+            return ControlFlow::Continue(());
         }
         cursor = next;
     }

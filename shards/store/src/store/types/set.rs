@@ -336,14 +336,14 @@ impl Change<'_, Set> {
             self.value.form = Form::Small(as_strings(bytes));
         }
 
-        let has_too_many = || match self.value.packed {
+        let needs_table = || match self.value.packed {
             // The array has outgrown the entry, whose header could not mark these strings as integers.
             Packed::Integers => true,
             Packed::Strings => false,
             Packed::Beyond => self.view().len() as u64 > self.packing.set_entries,
         };
         if let Form::Small(small) = &self.value.form
-            && (has_too_many() || small.packed_bytes() > Some(PACKED_BYTES))
+            && (needs_table() || small.packed_bytes() > Some(PACKED_BYTES))
         {
             let mut members = Fields::new();
             small
