@@ -75,6 +75,7 @@ impl<'a> SharedRecords<'a> {
             }
         }
 
+        // The only shard also gets the records that were not parsed here.
         let unread = if partition.is_single() { 0 } else { rest.len() };
         add_run(run_shards, run_start..self.range.end - unread);
         Ok(has_untracked || !rest.is_empty())

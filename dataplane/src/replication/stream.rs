@@ -65,7 +65,7 @@ impl Stream {
         let is_chunk = buffer.chunk.is_some() || buffer.dump.is_some();
         debug_assert_eq!(is_chunk, buffer.marks.is_empty(), "a chunk has a buffer of its own");
 
-        self.chunks += usize::from(buffer.marks.is_empty());
+        self.chunks += usize::from(is_chunk);
         self.merger.push(shard, buffer);
     }
 

@@ -43,6 +43,7 @@ fn position_words(position: Option<LogPosition>) -> [u64; 2] {
 
 impl Message {
     /// Appends the fixed part of the message. [`Message::records`] follow it on the wire.
+    /// [`Self::head_bytes`] must know its size for each message with records.
     pub fn encode_head(&self, out: &mut Vec<u8>) {
         let mut put = |words: &[u64]| out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
         put(&[self.epoch]);
@@ -139,26 +140,29 @@ impl Message {
     /// # Errors
     /// As for [`Self::decode`].
     pub fn decode_parts(head: &[u8], records: Vec<u8>) -> Result<Self, WireError> {
-        let mut reader = Reader(Bytes(head), records);
+        let mut reader = Reader { head: Bytes(head), records };
         let epoch = reader.word()?;
         Ok(Self { epoch, body: reader.body()? })
     }
 }
 
 /// The unread bytes of a message, and further records that follow them.
-struct Reader<'a>(Bytes<'a>, Vec<u8>);
+struct Reader<'a> {
+    head: Bytes<'a>,
+    records: Vec<u8>,
+}
 
 impl Reader<'_> {
     /// Takes the rest of the message.
     fn records(&mut self) -> Vec<u8> {
-        match self.0.0 {
-            [] => std::mem::take(&mut self.1),
-            unread => [unread, &self.1[..]].concat(),
+        match self.head.0 {
+            [] => std::mem::take(&mut self.records),
+            unread => [unread, &self.records[..]].concat(),
         }
     }
 
     fn word(&mut self) -> Result<u64, WireError> {
-        self.0.u64().ok_or(WireError)
+        self.head.u64().ok_or(WireError)
     }
 
     fn offset(&mut self) -> Result<Option<u64>, WireError> {

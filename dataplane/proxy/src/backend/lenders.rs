@@ -42,8 +42,12 @@ impl Lenders {
             self.loans = 0;
         }
 
-        self.loans = (self.loans + 1) % (MAX_LOANS + 1);
-        self.loans > 0
+        if self.loans == MAX_LOANS {
+            self.loans = 0;
+            return false;
+        }
+        self.loans += 1;
+        true
     }
 }
 

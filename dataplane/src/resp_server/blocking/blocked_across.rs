@@ -29,7 +29,7 @@ use store::lock_table::OpId;
 
 use super::Blocking;
 use super::blocked::WaitEnd;
-use super::guard::has_hung_up;
+use super::guard::local_client_has_hung_up;
 use crate::resp_server::Message;
 use crate::resp_server::conn::{Conn, Gate, Place};
 use crate::resp_server::cross_shard::in_flight::StartedOperation;
@@ -180,8 +180,9 @@ impl Blocking<'_> {
             wait.again = true;
             return;
         }
-        if wait.spec.flags.has(Flags::WRITE) && has_hung_up(&*cx.driver, key) {
-            return; // the EOF ends the wait, and passes the offer on
+        if wait.spec.flags.has(Flags::WRITE) && local_client_has_hung_up(&*cx.driver, key) {
+            // A paused connection reports no EOF, and the offer holds up other clients.
+            return self.unblock_across(cx, key, WaitEnd::PeerEnded);
         }
 
         let alive = |conn: &Conn| conn.closing.is_none();

@@ -76,7 +76,7 @@ impl GuardObserver {
 }
 
 /// Whether a client of this shard has hung up, even if no event has reported that yet.
-pub(super) fn has_hung_up(driver: &impl Driver, conn: ConnKey) -> bool {
+pub(super) fn local_client_has_hung_up(driver: &impl Driver, conn: ConnKey) -> bool {
     descriptor_of(driver, conn).is_some_and(|it| driver.has_hung_up(it))
 }
 
