@@ -644,7 +644,9 @@ fn has_hung_up<D: Driver>(
     // Only a push from another shard can overtake the events of this shard's sockets.
     let has_remote_pushes =
         cx.shard.partition.key_shards() > 1 || cx.node[0].placement.connection_shards() > 1;
-    has_remote_pushes && client.shard == cx.shard.id && guard::local_client_has_hung_up(&*cx.driver, client.conn)
+    has_remote_pushes
+        && client.shard == cx.shard.id
+        && guard::local_client_has_hung_up(&*cx.driver, client.conn)
 }
 
 /// Whether a blocked client may use `slots`: no running script or other operation has them, and it
