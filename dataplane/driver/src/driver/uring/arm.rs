@@ -91,6 +91,11 @@ impl Uring {
             ring.take_back();
             ring.publish();
         }
+
+        let mut starved = std::mem::take(&mut self.starved);
+        starved.drain(..).for_each(|key| self.arm_receive(key));
+        self.starved = starved;
+
         while let Some(key) = self.watches.pop() {
             self.watch(key);
         }

@@ -153,10 +153,10 @@ impl Uring {
                 events.push(Event::PeerClosed(key));
             }
             (Some(Errno::NOBUFS), _) => {
-                self.to_rearm.push(key);
+                self.starved.push(key);
                 self.starved_count += 1;
             }
-            (Some(Errno::CANCELED), _) => self.arm_receive(key),
+            (Some(Errno::CANCELED), _) => self.to_rearm.push(key),
             (Some(errno), _) => {
                 conn.wanted = false;
                 events.push(Event::Reset(key, errno.into()));
@@ -240,6 +240,48 @@ mod tests {
             }));
         }
         reported
+    }
+
+    #[test]
+    fn connections_take_turns_while_buffers_are_short() {
+        const PIECE_BYTES: usize = 512;
+        const PIECES: usize = 32;
+        if !has_uring() {
+            return;
+        }
+
+        let mut driver = Uring::new().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut keys = Vec::new();
+        let mut peers = Vec::new();
+        for _ in 0..3 * BULK_BUFFERS {
+            peers.push(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
+            let fd: OwnedFd = listener.accept().unwrap().0.into();
+            let key = driver.open(fd.into()).unwrap();
+            driver.set_bulk_receive(key, Some(PIECE_BYTES));
+            keys.push(key);
+        }
+
+        let is_bulk = |driver: &mut Uring, key: ConnKey| {
+            driver.conn(key).is_some_and(|conn| matches!(conn.receive_op, ReceiveOp::Single(_)))
+        };
+        while !keys.iter().all(|key| is_bulk(&mut driver, *key)) {
+            turn(&mut driver);
+        }
+        for peer in &mut peers {
+            peer.write_all(&[0; PIECES * PIECE_BYTES]).unwrap();
+        }
+
+        let mut pieces = vec![0; keys.len()];
+        while pieces.contains(&0) {
+            for event in turn(&mut driver) {
+                let Event::Received(key, _) = event else { continue };
+                let index = keys.iter().position(|known| *known == key).unwrap();
+                pieces[index] += 1;
+                driver.resume(key);
+            }
+            assert!(pieces.iter().all(|count| *count < PIECES), "{pieces:?}");
+        }
     }
 
     #[test]

@@ -89,9 +89,12 @@ pub struct Uring {
     /// Connections to poll for a reset from the next event loop iteration on, after EOF or an
     /// error.
     watches: Vec<ConnKey>,
-    /// Connections whose receive is re-armed in the next event loop iteration, because it ran out
-    /// of buffers or because the protocol handler must see its last result first.
+    /// Connections whose receive is re-armed in the next event loop iteration, because the protocol
+    /// handler must see its last result first, or because those in `starved` go first.
     to_rearm: Vec<ConnKey>,
+    /// Connections whose receive has run out of buffers, longest waiting first. The kernel hands out
+    /// buffers in the order of submission, so these precede all other receives.
+    starved: Vec<ConnKey>,
     starved_count: u64,
     completions: Vec<cqueue::Entry>,
     /// Events produced outside [`Driver::turn`], delivered by its next call.
@@ -154,6 +157,7 @@ impl Uring {
             detached: Vec::new(),
             watches: Vec::new(),
             to_rearm: Vec::new(),
+            starved: Vec::new(),
             starved_count: 0,
             completions: Vec::new(),
             pending: Vec::new(),
@@ -273,9 +277,13 @@ impl Driver for Uring {
     }
 
     fn resume(&mut self, key: ConnKey) {
-        if let Some(conn) = self.conn(key) {
-            conn.wanted = true;
+        let Some(conn) = self.conn(key) else { return };
+        conn.wanted = true;
+
+        if self.starved.is_empty() {
             self.arm_receive(key);
+        } else {
+            self.to_rearm.push(key);
         }
     }
 
