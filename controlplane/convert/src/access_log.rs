@@ -21,11 +21,13 @@ impl Conversion {
     ) {
         let path = match file {
             "/dev/stdout" | "/dev/stderr" => STANDARD_OUTPUT.to_owned(),
-            _ => absolute(dir, file),
+            // Programs that parse the original file must not find JSON in it.
+            _ => format!("{}.json", absolute(dir, file).trim_end_matches(".log")),
         };
         let is_plain = !path.contains(|it: char| it.is_whitespace() || "${".contains(it));
         if !is_plain || file.starts_with("syslog:") {
-            return report.error(at, format!("{FLAG} needs the fixed path of a file or a pipe"));
+            return report
+                .note(at, format!("left out, since {FLAG} needs the fixed path of a file"));
         }
 
         match self.flags.iter().find(|(name, _)| *name == FLAG) {
@@ -33,7 +35,10 @@ impl Conversion {
                 report.note(at, format!("a node has one access log, so these lines go to {first}"));
             }
             _ => {
-                report.note(at, format!("{FLAG} writes JSON lines, for the requests of all sites"));
+                report.note(
+                    at,
+                    format!("all sites log JSON lines to {path}; the node needs write access"),
+                );
                 self.flags.insert((FLAG, path));
             }
         }

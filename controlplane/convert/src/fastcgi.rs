@@ -77,7 +77,7 @@ impl FastCgi {
             ("followLinks", texts(&self.root.link_targets).filter(|_| opens_script)),
             ("splitPath", Some(quoted(&self.split_path))),
             ("index", Some(quoted(&self.index))),
-            ("checkScript", Some(self.checks_script.to_string())),
+            ("checkScript", Some(opens_script.to_string())),
             ("resolveRoot", self.resolves_root.then(|| "true".to_owned())),
             (
                 "parameters",

@@ -145,8 +145,8 @@ impl PathSet {
     }
 }
 
-/// The part of `regex` before its wildcard, and the text that closes that part's group. A set that
-/// joins a prefix with several endings counts as that prefix, since it may get one of them.
+/// The part of `regex` before its wildcard, and the text that closes that part's group. For an
+/// earlier intersection such as `/a/(?:.*?\.(?:css|js))`, that part is `/a/`.
 fn leading_part(regex: &str) -> Option<(&str, &str)> {
     let open = regex.strip_suffix(".*").map(|prefix| (prefix, ""));
     let grouped = || regex.strip_suffix(".*)").map(|prefix| (prefix, ")"));

@@ -210,11 +210,11 @@ fn an_access_log_becomes_a_flag() {
     let dir = Folder::new();
 
     for (server, text, flag) in [
-        ("nginx", "access_log /log/a main; server { access_log /log/b; }", Some("/log/a")),
+        ("nginx", "access_log /log/a.log main; server { access_log /log/b; }", Some("/log/a.json")),
         ("nginx", "server { access_log /dev/stdout; }", Some("-")),
         ("nginx", "server { access_log syslog:server=192.0.2.1; }", None),
         ("nginx", "server { access_log /log/$host; }", None),
-        ("caddy", ":80 {\nlog {\noutput file /log/a\n}\n}", Some("/log/a")),
+        ("caddy", ":80 {\nlog {\noutput file /log/a\n}\n}", Some("/log/a.json")),
         ("caddy", ":80 {\nlog\n}", Some("-")),
     ] {
         let converted = convert(server, &dir.write("site", text));
@@ -222,7 +222,7 @@ fn an_access_log_becomes_a_flag() {
         let flags = documents.lines().next().expect("the flags");
 
         assert_eq!(flags.split_once("--access-log ").map(|(_, value)| value), flag, "{text}");
-        assert_eq!(converted.status.success(), flag.is_some(), "{text}");
+        assert!(converted.status.success(), "{text}");
     }
 }
 

@@ -260,7 +260,7 @@ impl Converter<'_> {
             ["stdout" | "stderr"] => "/dev/stdout",
             ["file", path] => path,
             ["discard"] => return self.report.tuning(log),
-            _ => return self.report.error(log, "--access-log writes only to a file or a pipe"),
+            _ => return self.report.note(log, "left out, since --access-log needs a file"),
         };
         self.output.borrow_mut().add_access_log(log, Path::new(""), file, self.report);
     }

@@ -44,7 +44,7 @@ pub(crate) struct Root {
     access: FileAccess,
     policy: Arc<PathPolicy>,
     /// Whether lookups fill in [`Asset::real_root`].
-    is_resolved: bool,
+    resolves_links: bool,
 }
 
 impl Root {
@@ -58,7 +58,7 @@ impl Root {
             precompressed: Vec::new(),
             access,
             policy,
-            is_resolved: false,
+            resolves_links: false,
         }
     }
 
@@ -69,13 +69,13 @@ impl Root {
 
     /// Makes lookups also resolve the symbolic links in the root's own path.
     pub(crate) fn resolving(self) -> Self {
-        Self { is_resolved: true, ..self }
+        Self { resolves_links: true, ..self }
     }
 
     /// Finds a static file, or the index file of a directory. The root directory is reopened each
     /// time, since it may be a symlink that each deployment repoints.
     pub(super) fn look_up(&self, name: &[u8]) -> Result<Asset, Lookup> {
-        if !self.is_resolved {
+        if !self.resolves_links {
             return self.look_up_in(&self.path, name);
         }
 

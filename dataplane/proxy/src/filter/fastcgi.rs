@@ -243,7 +243,7 @@ impl FrontController<'_> {
     /// need no slash after that name.
     fn write_routed_path(&self, client_path: &[u8], path_info: &[u8], out: &mut Vec<u8>) {
         let rest = match path_info {
-            [] => strip_decoded_prefix(client_path, self.path).unwrap_or_default(),
+            [] => strip_path_prefix(client_path, self.path).unwrap_or_default(),
             _ => path_info,
         };
         if rest.is_empty() {
@@ -262,7 +262,7 @@ impl FrontController<'_> {
 }
 
 /// Removes `prefix` from a path in which its slashes may be repeated or encoded.
-fn strip_decoded_prefix<'a>(mut path: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
+fn strip_path_prefix<'a>(mut path: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
     fn strip_slash(path: &[u8]) -> Option<&[u8]> {
         path.strip_prefix(b"/").or_else(|| (escaped(path) == Some(b'/')).then(|| &path[3..]))
     }

@@ -24,7 +24,7 @@ use crate::rule_phases::PhaseContext;
 use crate::scripting::{ScriptFunction, ScriptSource};
 
 /// CPU time of one run. A response script cannot pause, so all clients of the shard wait for it.
-const MAX_CPU_TIME: Nanos = Nanos::MILLISECOND;
+const MAX_CPU_TIME: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
 
 /// The response scripts that are due for one request. Its buffers are reused.
 #[derive(Debug, Default)]
