@@ -1,5 +1,6 @@
 //! Commands about a pipeline's run as a whole: `corelane job wait`, and the flag `--pipeline`.
 
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use controlplane::api::Client;
@@ -33,7 +34,10 @@ pub(super) fn wait(run: u64, client: &Client) -> Result<(), Failure> {
             let text = format!("run {run}: {state}, {detail}");
             return match &*state {
                 "Succeeded" => {
-                    report(&format!("run {run}: {state}"));
+                    // cron mails any output, so a script gets only the exit status.
+                    if std::io::stderr().is_terminal() {
+                        report(&format!("run {run}: {state}"));
+                    }
                     Ok(())
                 }
                 "Unknown" => Err(Failure::without_result(text)),

@@ -74,8 +74,7 @@ fn an_application_creates_reads_retries_and_deletes_its_tasks() {
 
     assert_eq!(shop(&read.replace("GET", "POST"), "").0, 200);
     let waited = support::commands::run_with(node.admin, &["job", "wait", "1"], "");
-    assert!(waited.good && waited.out.is_empty(), "{waited:?}");
-    assert_eq!(waited.err, "corelane: run 1: Succeeded\n");
+    assert!(waited.good && waited.out.is_empty() && waited.err.is_empty(), "{waited:?}");
     assert_eq!(lines(&dir, "names"), ["order%2F7%20%C3%A4"; 2]);
 
     must(node.admin, &["job", "purge", "mail", "order/7 ä"]);
