@@ -70,11 +70,20 @@ fn slow_clients_hold_no_backend(driver: &str) {
     std::fs::write(files.path("body"), &body).expect("write");
     for version in VERSIONS {
         let mut curl = curl::request(&node, version, "/echo");
-        curl.args(["-sSf", "-H", "Transfer-Encoding: chunked"]);
+        // `--silent` would hide the warning with which curl 7.88 sends an unreadable file as empty.
+        curl.args(["--no-progress-meter", "--fail", "-H", "Transfer-Encoding: chunked"]);
         curl.arg("--data-binary").arg(format!("@{}", files.path("body").display()));
 
         let output = tools::run(&mut curl, SOON);
-        assert!(output.stdout == body, "{version:?}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success() && output.stdout == body,
+            "{version:?}: {}, received {} of {} bytes, first difference at {:?}\n{}",
+            output.status,
+            output.stdout.len(),
+            body.len(),
+            output.stdout.iter().zip(&body).position(|(received, sent)| received != sent),
+            String::from_utf8_lossy(&output.stderr),
+        );
     }
 
     eventually("the spool is empty", SOON, || {
