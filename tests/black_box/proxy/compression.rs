@@ -149,12 +149,13 @@ fn static_files_are_compressed() {
     let (dir, expected) = (Folder::new(), json(500_000));
     std::fs::write(dir.path("a.json"), &expected).expect("write");
     let url = format!("file://{}", dir.0.display());
-    let node = Node::start_with(Options::default().arg("--compress").arg("--proxy").arg(url));
+    let options = Options::default().arg("--compress").arg("--proxy").arg(url);
+    let node = Node::start_with(with_http3(options));
     for version in VERSIONS {
         let output = tools::run(&mut curl(&node, version, "gzip", "/a.json"), LIMIT);
         assert_eq!(difference(&expected, &output.stdout), None, "{version:?}");
     }
-    assert_eq!(counter(&node, "corelane_http_compressed_responses_total", &[]), 2);
+    assert_eq!(counter(&node, "corelane_http_compressed_responses_total", &[]), 3);
 }
 
 fn slow_readers_hold_their_backends_back(driver: &str) {
