@@ -211,8 +211,13 @@ fn a_script_in_a_transaction_evicts_nothing() {
 #[test]
 fn the_memory_of_a_script_grows_with_the_data() {
     let mut client = Client::new(Settings { script_memory_limit: 2 << 20, ..Settings::default() });
-    let reply = client.run_line("EVAL return#string.rep('x',2e7) 0");
+
+    // A script does not yield within a transaction.
+    client.run_line("MULTI");
+    client.run_line("EVAL return#string.rep('x',2e7) 0");
+    let reply = client.run_line("EXEC");
     assert!(reply.contains("not enough memory"), "{reply}");
+
     client.run_line("SETRANGE big 19999999 x");
     assert_eq!(client.run_line("EVAL return#redis.call('get','big') 0"), ":20000000");
 }
