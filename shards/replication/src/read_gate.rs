@@ -35,6 +35,8 @@ pub struct ReadGate {
     untracked_change: AtomicU64,
     /// The journal position of the last change of any kind.
     last_change: AtomicU64,
+    /// The journal position of the last batch whose changes are all in the tables.
+    recorded: AtomicU64,
     /// The journal position up to which the primary has reported all changes as committed.
     committed: AtomicU64,
     /// Incremented whenever the set of hash slots under the read lease changes. A waiting read then
@@ -62,6 +64,7 @@ impl Default for ReadGate {
             keyless_change: AtomicU64::new(0),
             untracked_change: AtomicU64::new(0),
             last_change: AtomicU64::new(0),
+            recorded: AtomicU64::new(0),
             committed: AtomicU64::new(0),
             term: AtomicU64::new(0),
             is_in_sync: AtomicBool::new(false),
@@ -133,6 +136,20 @@ impl ReadGate {
     pub fn record_untracked_change(&self, position: Position) {
         self.last_change.store(position.0, Ordering::Release);
         self.untracked_change.store(position.0, Ordering::Release);
+    }
+
+    /// Notes that the last batch has been recorded completely.
+    pub fn end_batches(&self) {
+        let position = self.last_change.load(Ordering::Relaxed);
+        if self.recorded.load(Ordering::Relaxed) != position {
+            self.recorded.store(position, Ordering::Release);
+        }
+    }
+
+    /// The position of [`Self::end_batches`]. Keys that have not changed since then show no part of
+    /// a later batch.
+    pub fn recorded(&self) -> Position {
+        Position(self.recorded.load(Ordering::Acquire))
     }
 
     #[inline]

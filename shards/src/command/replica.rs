@@ -1,12 +1,14 @@
 //! The rules for commands on a replica: which are reads, where they run, and which are rejected.
 //!
-//! A replica executes a read itself only if the read completes at once on a single shard, so that
-//! it cannot see a partly applied batch of the primary's writes. It relays all other reads to the
-//! primary. No command may change its keys.
+//! A replica executes a read itself only if the read completes at once on a single shard or in a
+//! group, so that it cannot see a partly applied batch of the primary's writes. It relays all other
+//! reads to the primary. No command may change its keys.
 
 #![forbid(unsafe_code)]
 
 use replication::ReadTicket;
+use store::Key;
+use store::journal::Position;
 
 use super::connection::pubsub::may_run_subscribed;
 use super::cursors::continues_foreign_scan;
@@ -16,7 +18,7 @@ use super::{
     Args, CommandSpec, Flags, Flow, Group, NodeApi, OwnedArgs, Shard, access, execute, resolve,
     script_of,
 };
-use crate::ids::{DbId, ShardId};
+use crate::ids::{DbId, ShardId, SlotId};
 use crate::reply::Reply;
 use crate::session::Session;
 use crate::time::Now;
@@ -208,6 +210,27 @@ impl Shard {
         replica.gate.can_read_key(key.bytes, key.at.slot, replica.now, replica.applied)
             && !self.store.is_due(db, key, now)
             && !continues_foreign_scan(self, spec, args)
+    }
+
+    /// Whether this replica can read its `key` at once, and the key has not changed since `position`.
+    pub fn can_read_at(&self, db: DbId, key: Key<'_>, position: Position, now: Now) -> bool {
+        let Some(replica) = &self.replica else { return false };
+        let applied = replica.applied.min(position);
+
+        replica.gate.can_read_key(key.bytes, key.at.slot, replica.now, applied)
+            && !self.store.is_due(db, key, now)
+    }
+
+    /// Whether this replica has a read lease for a key of any shard, and its last change is committed.
+    #[inline]
+    pub fn is_key_committed(&self, key: &[u8], slot: SlotId) -> bool {
+        let any = Position(u64::MAX);
+        self.replica.as_ref().is_some_and(|it| it.gate.can_read_key(key, slot, it.now, any))
+    }
+
+    /// The position up to which this replica knows the keys of all changes; 0 on other nodes.
+    pub fn recorded_position(&self) -> Position {
+        self.replica.as_ref().map_or(Position(0), |replica| replica.gate.recorded())
     }
 }
 

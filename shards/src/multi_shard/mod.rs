@@ -34,7 +34,7 @@ mod sub_command;
 mod tests;
 mod transfer;
 
-pub use group::{Atomicity, Destination, Group, Part, PartState, Progress};
+pub use group::{Atomicity, Destination, Group, Part, PartState, Progress, RepeatedRead};
 pub use isolation::WaitTime;
 pub use participant::{Granted, Participant, Refused, RunningTask};
 pub use reservations::ReservationId;

@@ -9,6 +9,7 @@ mod journal;
 mod lines;
 mod memory;
 mod node;
+mod replica;
 mod scripts;
 mod seat;
 mod tree;

@@ -20,6 +20,7 @@ use super::in_flight::CrossShard;
 use crate::resp_server::blocking::reservations::Holder;
 use crate::resp_server::execute::scripts::RunningScript;
 use crate::resp_server::output::pubsub::key_of;
+use crate::resp_server::replica::groups::requeue_reads;
 use crate::resp_server::{Message, RespServer};
 use crate::shard::{Context, message};
 
@@ -171,6 +172,10 @@ impl RespServer {
         mut part: Box<Part>,
     ) -> Option<OpId> {
         self.refresh_hooks(cx);
+        if part.replica_position.is_some() {
+            cx.refresh_reads();
+        }
+
         let (cross, mesh) = (self.cross.as_mut()?, cx.mesh.as_mut()?);
         let mut view = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
         let session = &mut cross.remote_session;
@@ -249,6 +254,9 @@ impl RespServer {
                 group.write_replies((cx.shard, gone), mesh.unpacker(), times, discarded);
                 continue;
             };
+            if group.is_on_replica() {
+                requeue_reads(cx.shard, &mut group, &mut conn);
+            }
             group.write_replies((cx.shard, &conn.session), mesh.unpacker(), times, &mut conn.reply);
             self.replies().reopen(&mut conn);
             conn.send.enlist(key, &mut self.dirty);

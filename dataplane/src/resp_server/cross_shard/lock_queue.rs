@@ -286,7 +286,7 @@ mod tests {
 
         let shard = shards::command::Shard::new(Settings::default(), 1, Default::default());
         let (mut group, args) = (Group::default(), OwnedArgs::of(&[b"mget", b"s"]));
-        group.open(op(3), false, shard.partition);
+        group.open(op(3), false, &shard);
         group.begin(&session, now.mono);
         let mget = (lookup(b"mget").unwrap(), &args.as_args());
         group.push((&shard, &session), Destination::EachKey, mget, None, false);

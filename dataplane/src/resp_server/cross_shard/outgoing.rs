@@ -115,11 +115,14 @@ impl Outgoing {
     ) -> &mut Group {
         let lane = &mut self.lanes[usize::from(writes)];
         // A group waits as a whole, which must not tie other clients to a long script.
-        let is_closed = |group: &mut Box<Group>| group.is_full() || node[0].long_scripts.any();
+        let is_closed = |group: &mut Box<Group>| {
+            let has_other_role = group.is_on_replica() != shard.replica.is_some();
+            group.is_full() || has_other_role || node[0].long_scripts.any()
+        };
         self.groups.extend(lane.open.take_if(is_closed).map(Queued::new));
         lane.open.get_or_insert_with(|| {
             let mut group = self.spare.pop().unwrap_or_default();
-            group.open(new_id(), writes, shard.partition);
+            group.open(new_id(), writes, shard);
             group
         })
     }

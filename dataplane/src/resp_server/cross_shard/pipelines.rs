@@ -141,7 +141,7 @@ fn one_step_destination(
     }
 }
 
-fn queued(request: &QueuedRequest) -> Option<Request<'_>> {
+pub(in crate::resp_server) fn queued(request: &QueuedRequest) -> Option<Request<'_>> {
     let QueuedRequest::Request { spec, args, first } = request else { return None };
     Some(Request { spec: *spec, args: args.as_args(), first: *first })
 }

@@ -196,6 +196,9 @@ impl RespServer {
         conn.runnable = false;
         let mut looked_at = 0;
         while !conn.gate.is_busy() && conn.can_continue() {
+            if cx.shard.replica.is_some() && self.group_queued_reads(cx, &mut conn) {
+                break;
+            }
             if looked_at == 0 {
                 match look_ahead(cx.shard, cx.node, &conn, self.may_hold(cx.shard, &conn)) {
                     Lookahead::Pipeline(count) => {
@@ -361,8 +364,8 @@ impl<D: Driver> RequestContext<'_, D> {
             || self.mesh.as_mut().is_none_or(|mesh| mesh.log.claim_for_script(self.now.mono))
     }
 
-    /// Executes, forwards or queues a read on a replica. A replica has no groups, so a read waits for
-    /// the client's reads at other shards, which could otherwise see a later write.
+    /// Executes, forwards or queues a read on a replica that has joined no group. It waits for the
+    /// client's reads at other shards, which could otherwise see a later write.
     fn read_on_replica(
         &mut self,
         target: ReadTarget,

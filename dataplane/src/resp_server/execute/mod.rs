@@ -113,10 +113,7 @@ impl RespServer {
             at += match self.cross {
                 None => self.execute_here(cx, batch, &queue[at..end]),
                 Some(_) if cx.shard.replica.is_some() => {
-                    match self.execute_clean_reads(cx, batch, &queue[at..end]) {
-                        0 => self.execute_anywhere(cx, batch, &queue[at..], end - at),
-                        count => count,
-                    }
+                    self.execute_on_replica(cx, batch, &queue[at..], end - at)
                 }
                 // May run past `end`: remote requests need no prefetch.
                 Some(_) => match self.direct_requests(cx, batch, &queue[at..end]) {
@@ -127,6 +124,21 @@ impl RespServer {
             self.apply_effects(cx);
         }
         at
+    }
+
+    /// Like [`Self::execute_anywhere`], with the shorter paths for a replica's reads.
+    fn execute_on_replica<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        batch: &Batch,
+        entries: &[BatchEntry],
+        max: usize,
+    ) -> usize {
+        let mut taken = self.execute_clean_reads(cx, batch, &entries[..max]);
+        if taken == 0 {
+            taken = self.group_received_reads(cx, batch, entries);
+        }
+        if taken == 0 { self.execute_anywhere(cx, batch, entries, max) } else { taken }
     }
 
     /// Drops the part of a connection's buffered input whose requests have been executed.

@@ -9,6 +9,7 @@
 
 #![forbid(unsafe_code)]
 
+pub(super) mod groups;
 pub(super) mod link;
 pub(super) mod queue;
 

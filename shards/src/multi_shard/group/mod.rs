@@ -13,10 +13,12 @@
 
 mod part;
 mod repetition;
+mod replica;
 mod replies;
 mod simple;
 
 pub use part::{Atomicity, Part, PartState};
+pub use replica::RepeatedRead;
 
 use crate::command::{
     Args, CommandSpec, Flags, Group as CommandGroup, RequestPolicy, Shard, Span, home_of_keys,
@@ -132,6 +134,7 @@ pub enum Progress {
 pub struct Group {
     id: OpId,
     writes: bool,
+    is_on_replica: bool,
     /// Whether the group takes no further operation.
     is_sealed: bool,
     /// The part of each shard, unless it is away or has never been needed.
@@ -160,11 +163,12 @@ pub struct Group {
 
 impl Group {
     /// Prepares an empty group for the operations that write, or for those that only read.
-    pub fn open(&mut self, id: OpId, writes: bool, partition: Partition) {
+    pub fn open(&mut self, id: OpId, writes: bool, shard: &Shard) {
         self.id = id;
         self.writes = writes;
+        self.is_on_replica = shard.replica.is_some();
         self.is_sealed = false;
-        self.parts.resize_with(partition.shards().into(), || None);
+        self.parts.resize_with(shard.partition.shards().into(), || None);
     }
 
     /// The group's ID, which is also that of its locks.
@@ -323,7 +327,7 @@ impl Group {
     pub fn is_in_journal_order(&self, shard: &Shard) -> bool {
         self.homes.len() > 1
             && shard.store.recorder.is_some()
-            && (self.writes || shard.orders_reads)
+            && (self.writes || shard.orders_reads && !self.is_on_replica)
     }
 
     /// Closes the group. Its parts must then enter the log as one entry: [`Self::take_parts`].
@@ -335,10 +339,13 @@ impl Group {
             true => Atomicity::Ordered,
         };
         let (returns_records, parts) = (self.is_in_journal_order(shard), self.homes.len() as u16);
+        let replica_position = self.is_on_replica.then(|| shard.recorded_position());
+
         for home in &self.homes {
             let Some(part) = &mut self.parts[usize::from(home.0)] else { continue };
             (part.op, part.home, part.atomicity) = (self.id, home.0, atomicity);
             (part.writes, part.returns_records, part.parts) = (self.writes, returns_records, parts);
+            part.replica_position = replica_position;
         }
         for (home, request, index, blob) in self.long_arguments.drain(..) {
             let Some(part) = &mut self.parts[usize::from(home.0)] else { continue };

@@ -18,8 +18,8 @@ use store::lock_table::{LockRequest, OpId, SlotSet};
 use store::{Blob, EntryHint, ExportedBlob, Key, KeyHash, SendBlob};
 
 use crate::command::{
-    Args, CommandSpec, NodeApi, RequestPolicy, Shard, Span, dispatch, read_piece, resolve,
-    run_piece,
+    Args, CommandSpec, NodeApi, RequestPolicy, Shard, Span, dispatch, execute_read, read_piece,
+    resolve, run_piece,
 };
 use crate::ids::{ClientId, DbId, ShardId, SlotId};
 use crate::multi_shard::isolation::{MAX_EVICTIONS, WaitTime};
@@ -136,6 +136,10 @@ pub struct Part {
     pub(super) is_overtaken: bool,
     /// Whether the part has run before, so that its shard has already counted the requests.
     pub is_repeated: bool,
+    /// On a replica, the journal position whose state all reads of the group show.
+    pub replica_position: Option<Position>,
+    /// The indexes of the reads that a replica has declined, in ascending order. Their replies are empty.
+    pub(super) unserved: Vec<usize>,
     /// Number of the group's parts.
     pub parts: u16,
     changes: Records,
@@ -155,7 +159,7 @@ pub struct Part {
     /// Large values of the replies, with their offsets in `replies`.
     lent: VecDeque<(usize, ExportedBlob)>,
     /// Number of replies that the coordinator has taken.
-    taken: usize,
+    pub(super) taken: usize,
 }
 
 impl Part {
@@ -405,6 +409,14 @@ impl Part {
             }
             let spans = &self.spans[spans_start..head.spans_end as usize];
             spans_start = head.spans_end as usize;
+            if let Some(position) = self.replica_position
+                && !shard.can_read_at(session.db, self.key(head, spans), position, now)
+            {
+                self.unserved.push(n);
+                self.ends.push(reply.bytes.len());
+                continue;
+            }
+
             // The requests of a pipeline are timed one by one.
             stopwatch.turn_to(head.is_piece.then_some(head.spec), shard, node);
             if head.is_mget_key {
@@ -426,6 +438,8 @@ impl Part {
             }
             if head.is_piece {
                 run_piece(shard, session, node, head.spec, &args, now, &mut reply);
+            } else if self.replica_position.is_some() {
+                execute_read(shard, session, node, (head.spec, &args), now, &mut reply);
             } else {
                 // Commands with keys are never incremental and never close the connection.
                 dispatch(shard, session, node, Some(head.spec), &args, now, &mut reply);
@@ -440,6 +454,26 @@ impl Part {
         stopwatch.turn_to(None, shard, node);
         self.replies = reply.bytes;
         self.lent.extend(reply.blobs.into_iter().map(|(at, it)| (at, packer.exports.export(it))));
+    }
+
+    /// The only key of a request that has its hash.
+    fn key(&self, head: &Head, spans: &[Span]) -> Key<'_> {
+        let span = spans[if head.is_mget_key { 0 } else { head.spec.keys.first as usize }];
+        let bytes = &self.bytes[span.start as usize..][..span.len as usize];
+
+        Key { bytes, at: head.at, hint: EntryHint::default() }
+    }
+
+    /// The arguments of a whole command without large ones.
+    pub(super) fn args(&self, request: usize) -> Args<'_> {
+        let start = request.checked_sub(1).map_or(0, |previous| self.heads[previous].spans_end);
+        let spans = &self.spans[start as usize..self.heads[request].spans_end as usize];
+
+        Args::new(&self.bytes, spans, &[])
+    }
+
+    pub(super) fn is_unserved(&self, request: usize) -> bool {
+        self.unserved.binary_search(&request).is_ok()
     }
 
     fn requester(&self, head: &Head) -> Requester {
@@ -503,6 +537,7 @@ impl Part {
         self.bytes.clear();
         self.spans.clear();
         self.other_slots.clear();
+        self.unserved.clear();
         self.replies.clear();
         self.ends.clear();
         (self.state, self.has_lock, self.taken) = (PartState::Unread, false, 0);

@@ -12,10 +12,10 @@ use crate::time::{Nanos, Now};
 /// How much of a group has been replied to: indexes in its lists.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Cursor {
-    operation: usize,
-    command: usize,
-    request: usize,
-    span: usize,
+    pub(super) operation: usize,
+    pub(super) command: usize,
+    pub(super) request: usize,
+    pub(super) span: usize,
     /// The error of a refused part that the current command has needed.
     rejection: Option<&'static str>,
 }

@@ -15,20 +15,20 @@ type Words = Vec<Vec<u8>>;
 
 const SCRIPT: OpId = OpId { shard: ShardId(0), number: u64::MAX };
 
-fn words(line: &str) -> Words {
+pub(super) fn words(line: &str) -> Words {
     line.split(' ').map(Vec::from).collect()
 }
 
 /// Shards, and the one group that the first of them reuses. Of two shards, `b` and `c` belong to the
 /// first, and `a` and `d` to the second.
-struct Shards {
-    seats: Vec<SimulatedShard>,
+pub(super) struct Shards {
+    pub(super) seats: Vec<SimulatedShard>,
     session: Session,
-    group: Group,
+    pub(super) group: Group,
 }
 
 impl Shards {
-    fn new(count: u16) -> Self {
+    pub(super) fn new(count: u16) -> Self {
         let partition = Partition::new(count).unwrap();
         Self {
             seats: (0..count).map(|n| SimulatedShard::new(ShardId(n), partition)).collect(),
@@ -39,11 +39,11 @@ impl Shards {
 
     /// Makes the lines one operation, and returns the parts of its entry.
     #[expect(clippy::vec_box, reason = "parts travel in their boxes")]
-    fn depart(&mut self, lines: &[(Words, bool)]) -> Vec<Box<Part>> {
+    pub(super) fn depart(&mut self, lines: &[(Words, bool)]) -> Vec<Box<Part>> {
         let SimulatedShard { shard, blobs, started, .. } = &mut self.seats[0];
         let writes = lines.iter().any(|(words, _)| lookup(&words[0]).unwrap().may_write());
         *started += 1;
-        self.group.open(OpId { shard: shard.id, number: *started }, writes, shard.partition);
+        self.group.open(OpId { shard: shard.id, number: *started }, writes, shard);
         self.group.begin(&self.session, NOW.mono);
         for (words, is_silent) in lines {
             let (spec, args) = (lookup(&words[0]).unwrap(), arguments(blobs, words));
@@ -53,7 +53,7 @@ impl Shards {
                 _ => Destination::each_key(spec, &args).unwrap(),
             };
             // As on a real connection, only some requests have a precomputed hash.
-            let is_hashed = spec.keys.first > 0 && words.len() % 2 == 1;
+            let is_hashed = spec.keys.first > 0 && (words.len() % 2 == 1 || shard.replica.is_some());
             let first = is_hashed.then(|| shard.hasher().hash(&words[spec.keys.first as usize]));
             self.group.push((shard, &self.session), to, (spec, &args), first, *is_silent);
         }
@@ -63,7 +63,7 @@ impl Shards {
 
     /// Admits the parts, and returns the group's progress after the last one that did not have to wait.
     #[expect(clippy::vec_box, reason = "parts travel in their boxes")]
-    fn admit(&mut self, parts: Vec<Box<Part>>, wall_us: u64, has_scripts: bool) -> Progress {
+    pub(super) fn admit(&mut self, parts: Vec<Box<Part>>, wall_us: u64, has_scripts: bool) -> Progress {
         let mut progress = Progress::Waits;
         for part in parts {
             let SimulatedShard { home, shard, .. } = &mut self.seats[usize::from(part.home().0)];
@@ -86,7 +86,7 @@ impl Shards {
         self.group.part_returned(part)
     }
 
-    fn replies(&mut self) -> Vec<u8> {
+    pub(super) fn replies(&mut self) -> Vec<u8> {
         let (SimulatedShard { shard, blobs, returns, .. }, mut out) =
             (&mut self.seats[0], Reply::default());
         let unpacker = FromThread { blobs, releases: returns };
@@ -96,7 +96,7 @@ impl Shards {
         flat(&out)
     }
 
-    fn call(&mut self, line: &str) -> String {
+    pub(super) fn call(&mut self, line: &str) -> String {
         let parts = self.depart(&[(words(line), false)]);
         assert_eq!(self.admit(parts, NOW.wall_us, false), Progress::Done);
         String::from_utf8(self.replies()).unwrap()

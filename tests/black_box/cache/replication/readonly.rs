@@ -103,6 +103,28 @@ fn check_read_order(primary: &Node, replica: &Node) {
     }
 }
 
+/// Checks that the replica serves an MGET of several shards itself, and never shows a part of an MSET.
+fn check_mget(primary: &Node, replica: &Node) {
+    let mut writer = Client::connect(primary.resp);
+    let mut reader = Client::connect(replica.resp);
+    assert_eq!(reader.call("READONLY"), Value::ok());
+
+    for version in 0..100 {
+        writer.send(format!("MSET a {version} b {version} c {version} d {version}\r\n").as_bytes());
+        let values = reader.call("MGET a b c d");
+        assert!(values.items().iter().all(|value| *value == values.items()[0]), "{values:?}");
+        assert_eq!(writer.replies(1), [Value::ok()]);
+    }
+
+    eventually("the replica serves the MGET itself", SOON, || {
+        let before = local_reads(replica);
+        assert_eq!(pipeline(&mut reader, "MGET a b missing"), r#"["99" "99" $-1]"#);
+        local_reads(replica) > before
+    });
+    let reads = "GET a;EXISTS a b missing;GET b;DBSIZE a;LLEN c;STRLEN d";
+    assert_eq!(pipeline(&mut reader, reads), pipeline(&mut writer, reads));
+}
+
 #[test]
 fn a_pipeline_reads_in_order_on_a_replica() {
     isolated(|| {
@@ -110,7 +132,9 @@ fn a_pipeline_reads_in_order_on_a_replica() {
         cluster.replicate("");
         cluster.undisturbed(|primary| {
             for n in 1..3 {
-                check_read_order(cluster.node(primary), cluster.node((primary + n) % 3));
+                let replica = cluster.node((primary + n) % 3);
+                check_read_order(cluster.node(primary), replica);
+                check_mget(cluster.node(primary), replica);
             }
         });
     });
