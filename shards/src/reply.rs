@@ -83,6 +83,7 @@ impl Reply {
     }
 
     /// Total size in bytes, including large values.
+    #[inline]
     pub fn len(&self) -> usize {
         self.bytes.len() + self.blobs.iter().map(|(_, blob)| blob.len()).sum::<usize>()
     }
@@ -216,21 +217,40 @@ impl Reply {
 
     /// Appends a bulk string.
     pub fn bulk(&mut self, bytes: &[u8]) {
-        self.number(b'$', bytes.len() as i64);
+        // A header of a fixed size needs no call of `memcpy`.
+        let digit = |n: usize| b'0' + n as u8;
+        match bytes.len() {
+            len @ 0..10 => self.bytes.extend_from_slice(&[b'$', digit(len), b'\r', b'\n']),
+            len @ 10..100 => {
+                self.bytes.extend_from_slice(&[
+                    b'$',
+                    digit(len / 10),
+                    digit(len % 10),
+                    b'\r',
+                    b'\n',
+                ]);
+            }
+            len => self.number(b'$', len as i64),
+        }
+
         self.bytes.extend_from_slice(bytes);
         self.bytes.extend_from_slice(b"\r\n");
     }
 
     /// Appends a stored value as a bulk string. A large one is referenced, not copied.
+    #[inline]
     pub fn value(&mut self, value: Value<'_>) {
         match value {
             Value::Inline(bytes) => self.bulk(bytes),
-            Value::Blob(blob) => {
-                self.number(b'$', blob.len() as i64);
-                self.blobs.push((self.bytes.len(), blob.clone()));
-                self.bytes.extend_from_slice(b"\r\n");
-            }
+            Value::Blob(blob) => self.shared_bulk(blob),
         }
+    }
+
+    #[inline(never)]
+    fn shared_bulk(&mut self, blob: &Blob) {
+        self.number(b'$', blob.len() as i64);
+        self.blobs.push((self.bytes.len(), blob.clone()));
+        self.bytes.extend_from_slice(b"\r\n");
     }
 
     /// Appends a slice of a stored value as a bulk string. A large one is referenced, not copied.

@@ -96,6 +96,7 @@ impl ReplyQueue {
     }
 
     /// Bytes of replies that are buffered until earlier pending replies complete.
+    #[inline]
     pub fn len(&self) -> usize {
         self.waiting.as_ref().map_or(0, |waiting| waiting.encoded.len() + waiting.early.pending)
     }

@@ -23,6 +23,7 @@ pub(crate) struct Case {
 enum Variant {
     Plain,
     OneClient,
+    Pipelined,
     Journaled,
     Memcached,
     Path(&'static str),
@@ -57,8 +58,13 @@ pub(crate) static CASES: [Case; 16] = [
 ];
 
 /// Cases that have no baseline, and are counted only if they are named.
-pub(crate) static OTHER_CASES: [Case; 4] =
-    [plain("mixed"), plain("get-ports-pipelined"), plain("set-maxmemory"), plain("proxy-leased")];
+pub(crate) static OTHER_CASES: [Case; 5] = [
+    plain("mixed"),
+    plain("get-ports-pipelined"),
+    plain("set-maxmemory"),
+    variant("set-maxmemory-pipelined", "set-maxmemory", Variant::Pipelined),
+    plain("proxy-leased"),
+];
 
 /// The size of a run.
 #[derive(Clone, Copy)]
@@ -95,6 +101,7 @@ impl Case {
         match self.variant {
             Variant::Plain | Variant::Journaled => {}
             Variant::OneClient => load.connections = 1,
+            Variant::Pipelined => requests.pipeline = Some("32".into()),
             Variant::Memcached => requests.url = Some("memcached://127.0.0.1".into()),
             Variant::Path(path) => requests.path = vec![path.into()],
             Variant::Http2 => {

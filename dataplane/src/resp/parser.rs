@@ -220,7 +220,7 @@ impl Parser {
 
     /// Fast path for a complete, short request. Returns its end offset, or `None` with the state
     /// unchanged, in which case the caller uses [`Parser::any_request`].
-    #[inline]
+    #[inline(always)]
     pub fn short_request(
         &mut self,
         input: &[u8],
@@ -365,7 +365,7 @@ fn find(bytes: &[u8], wanted: u8) -> Option<usize> {
 
 /// Parses a complete request of at most nine arguments of at most 99 bytes each. Anything else,
 /// including errors, is left to the general parser.
-#[inline]
+#[inline(always)]
 fn short_request(
     input: &[u8],
     offset: usize,

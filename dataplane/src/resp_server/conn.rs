@@ -191,6 +191,7 @@ impl Conn {
 
     /// Bytes of unsent replies. Large values count in full, since a reply may hold their last
     /// reference.
+    #[inline]
     pub(super) fn pending_output(&self) -> usize {
         self.send.in_flight()
             + self.reply.len()

@@ -85,13 +85,20 @@ impl<D: Driver> Context<'_, D> {
 
     /// Applies newly published settings, and wakes the other shards, since some settings start
     /// timers.
+    #[inline]
     pub(crate) fn refresh_settings(&mut self) {
         self.registry.refresh_tls();
         if self.settings.refresh() {
-            self.shard.set_settings(self.settings.get().clone());
-            if let Some(mesh) = &self.mesh {
-                mesh.wake_all();
-            }
+            self.apply_settings();
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn apply_settings(&mut self) {
+        self.shard.set_settings(self.settings.get().clone());
+        if let Some(mesh) = &self.mesh {
+            mesh.wake_all();
         }
     }
 

@@ -41,10 +41,8 @@ impl Shard {
     /// Applies changes of ACL users and function libraries that came from the journal or a primary.
     /// Returns whether connected clients must reconnect, because they were admitted before the
     /// default user's passwords were known.
-    #[inline]
     pub fn follow_catalog(&mut self) -> bool {
-        let has_changes = self.store.catalog.has_changes() || self.has_unapplied_users;
-        if !has_changes || self.availability == Availability::Loading {
+        if !self.has_catalog_to_follow() || self.availability == Availability::Loading {
             return false;
         }
         let before = self.users.default_user().clone();
@@ -58,6 +56,12 @@ impl Shard {
             self.has_unstored_password = self.users.restore_password(&self.settings);
         }
         !before.has_same_login(self.users.default_user())
+    }
+
+    /// Whether [`Self::follow_catalog`] has changes to apply.
+    #[inline]
+    pub fn has_catalog_to_follow(&self) -> bool {
+        self.store.catalog.has_changes() || self.has_unapplied_users
     }
 
     /// Stores the default user whose `nopass` has ended with this start, so that snapshots, replicas

@@ -101,6 +101,19 @@ impl<'a> Args<'a> {
         }
     }
 
+    /// Like [`Self::append_to`], for a few arguments of which none is large.
+    #[inline(always)]
+    pub(crate) fn append_short_to(&self, bytes: &mut Vec<u8>, spans: &mut Vec<Span>) {
+        let (Some(first), Some(last)) = (self.spans.first(), self.spans.last()) else { return };
+        let shift = (bytes.len() as u32).wrapping_sub(first.start);
+
+        bytes
+            .extend_from_slice(&self.bytes[first.start as usize..(last.start + last.len) as usize]);
+        for span in self.spans {
+            spans.push(Span { start: span.start.wrapping_add(shift), len: span.len });
+        }
+    }
+
     /// The large arguments, which are stored outside the request buffer, each with its argument
     /// index.
     pub fn blobs(&self) -> &'a [(u32, Blob)] {

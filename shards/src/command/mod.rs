@@ -387,6 +387,7 @@ pub fn databases(shard: &Shard, session: &Session) -> u8 {
 /// Executes one command and encodes its reply.
 ///
 /// `spec` is what [`lookup`] found for the first argument.
+#[inline(always)]
 pub fn dispatch(
     shard: &mut Shard,
     session: &mut Session,
@@ -566,7 +567,7 @@ fn count_rejected(shard: &Shard, spec: &'static CommandSpec, text: &str) {
 const MANY_ARGS: usize = 64;
 
 /// Executes a command that has passed the arity, authentication and ACL checks.
-#[inline]
+#[inline(never)]
 #[expect(clippy::too_many_arguments, reason = "the parts of a Context, which it makes")]
 fn execute(
     shard: &mut Shard,

@@ -78,8 +78,13 @@ pub(super) fn serves(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool
     let one = spec.keys.is_single();
     match args.known_slot(spec.keys.first as usize).filter(|_| one) {
         Some(slot) => shard.port_partition().home(slot) == shard.id,
-        None => served(shard, slots_of(spec, args)).is_ok(),
+        None => serves_all_keys(shard, spec, args),
     }
+}
+
+#[inline(never)]
+fn serves_all_keys(shard: &Shard, spec: &CommandSpec, args: &Args<'_>) -> bool {
+    served(shard, slots_of(spec, args)).is_ok()
 }
 
 /// The redirect for a command, if it needs one. Commands in MULTI are checked one by one, and again

@@ -266,6 +266,7 @@ impl Shard {
     }
 
     /// Publishes the events of expired and evicted keys.
+    #[inline]
     pub fn notify_changes(&mut self) {
         if self.store.has_changes() {
             events::notify(self, None);
@@ -273,6 +274,7 @@ impl Shard {
     }
 
     /// Bytes in use for keys, values and the shard itself.
+    #[inline]
     pub fn memory_used(&self) -> usize {
         STARTUP_BYTES + self.store.memory_used()
     }

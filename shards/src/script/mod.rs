@@ -350,6 +350,7 @@ impl Scripts {
 
     /// Takes the next name of an unknown command that a script has called, for the log. Each name
     /// is returned once.
+    #[inline]
     pub fn next_unknown_command(&self) -> Option<String> {
         self.pool.unknown_commands.borrow_mut().next_unreported()
     }

@@ -21,6 +21,7 @@ impl UnknownCommands {
         }
     }
 
+    #[inline]
     pub(super) fn next_unreported(&mut self) -> Option<String> {
         let name = self.names.get(self.reported)?;
         self.reported += 1;

@@ -192,9 +192,9 @@ impl Pipeline<'_> {
     /// Starts a pipeline with up to `count` of a connection's queued requests. Returns `false` if
     /// the first one has to run alone.
     pub(in crate::resp_server) fn take_queued(self, conn: &mut Conn, count: usize) -> bool {
-        let requests = || conn.queued.iter().take(count).map_while(queued);
-        let writes = requests().any(|request| request.spec.is_some_and(may_change));
-        let taken = self.take(&mut conn.session, requests(), writes);
+        let requests = |from| conn.queued.range(from..count).map_while(queued);
+        let writes = requests(0).any(|request| request.spec.is_some_and(may_change));
+        let taken = self.take(&mut conn.session, requests, writes);
         if taken > 0 {
             conn.queued.drain(..taken);
             conn.gate = Gate::MultiShard;
@@ -202,11 +202,12 @@ impl Pipeline<'_> {
         taken > 0
     }
 
-    /// Adds the leading `requests` to a group as one operation, and returns their number.
-    fn take<'r>(
+    /// Adds the leading requests to a group as one operation, and returns their number. `requests_from`
+    /// yields them from an index on.
+    fn take<'r, I: Iterator<Item = Request<'r>>>(
         self,
         session: &mut Session,
-        requests: impl Iterator<Item = Request<'r>>,
+        requests_from: impl Fn(usize) -> I,
         writes: bool,
     ) -> usize {
         let Self { cross, shard, node, stats, now } = self;
@@ -216,17 +217,8 @@ impl Pipeline<'_> {
         let mut cross = Some(cross);
         let mut group: Option<&mut multi_shard::Group> = None;
         let mut taken = 0;
-        for request in requests {
+        while let Some(request) = requests_from(taken).next() {
             let Some(spec) = request.spec else { break };
-            if takes_simple
-                && let Some(group) = &mut group
-                && let Some(at) = request.first
-                && group.push_simple(shard, session, spec, &request.args, at)
-            {
-                taken += 1;
-                continue;
-            }
-
             let Some(to) = destination(shard, node, session, spec, &request) else { break };
             if to == Destination::EachKey && !is_admissible(shard, spec, now) {
                 break;
@@ -239,6 +231,12 @@ impl Pipeline<'_> {
             let is_silent = takes_no_reply(session);
             group.push((shard, session), to, (spec, &request.args), request.first, is_silent);
             taken += 1;
+
+            if takes_simple {
+                let with_key = |it: Request<'r>| Some((it.spec?, it.args, it.first?));
+                taken +=
+                    group.push_simple(shard, session, requests_from(taken).map_while(with_key));
+            }
         }
         if taken > 0 && writes {
             stats.runs.add(1);
@@ -302,13 +300,18 @@ impl RespServer {
         if !saves_round_trips || self.may_hold(cx.shard, conn) || fault::is_active("no_pipelines") {
             return 0;
         }
-        let together = entries.iter().take_while(|it| it.origin == first.origin && it.fault == 0);
-        let writes = together.clone().any(|entry| entry.spec.is_some_and(may_change));
-        let requests = together.map(|entry| Request {
-            spec: entry.spec,
-            args: batch.args(entry, bytes),
-            first: (entry.key != 0).then_some(entry.at),
-        });
+
+        let is_together = |entry: &&BatchEntry| entry.origin == first.origin && entry.fault == 0;
+        let together = &entries[..entries.iter().take_while(is_together).count()];
+        let writes = together.iter().any(|entry| entry.spec.is_some_and(may_change));
+        let requests = |from: usize| {
+            together[from..].iter().map(move |entry| Request {
+                spec: entry.spec,
+                args: batch.args(entry, bytes),
+                first: (entry.key != 0).then_some(entry.at),
+            })
+        };
+
         let Some(cross) = &mut self.cross else { return 0 };
         let pipeline =
             Pipeline { cross, shard: cx.shard, node: cx.node, stats: &self.stats, now: cx.now };

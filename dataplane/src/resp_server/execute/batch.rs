@@ -132,7 +132,7 @@ pub(in crate::resp_server) struct LastCommand {
 
 impl LastCommand {
     /// Looks up the command whose name is the span `name` of `bytes`.
-    #[inline]
+    #[inline(always)]
     pub(in crate::resp_server) fn find(
         &mut self,
         bytes: &[u8],
@@ -148,10 +148,15 @@ impl LastCommand {
         if short != 0 && (short, len) == self.name {
             return self.spec;
         }
-        let name = &bytes[start..][..len];
+        self.look_up(&bytes[start..][..len], short)
+    }
+
+    #[inline(never)]
+    fn look_up(&mut self, name: &[u8], short: u64) -> Option<&'static CommandSpec> {
         let spec = lookup(name);
         if spec.is_some() && short != 0 {
-            (self.name, self.spec) = ((short, len), spec);
+            self.name = (short, name.len());
+            self.spec = spec;
         }
         spec
     }

@@ -307,13 +307,14 @@ impl RespServer {
 
     /// Applies the last command's side effects on other clients, such as delivering Pub/Sub
     /// messages and invalidations.
-    #[inline]
+    #[inline(always)]
     pub(super) fn apply_effects<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         if cx.shard.collect_effects() {
             self.apply_collected_effects(cx);
         }
     }
 
+    #[inline(never)]
     fn apply_collected_effects<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.close_killed(cx);
         self.unblock_some(cx);

@@ -6,10 +6,24 @@ use shards::command::{CommandSpec, Shard, lookup};
 
 use super::batch::BatchEntry;
 
-/// Whether a request's first key belongs to this shard, and so is worth prefetching.
+/// Returns a filter for the consecutive requests whose first key is worth prefetching.
+///
+/// Behind a request for another shard, those of the same client wait or join a group, which prefetches
+/// its own keys.
 #[inline]
-fn is_here(shard: &Shard, entry: &BatchEntry) -> bool {
-    entry.home(shard.partition) == shard.id
+fn runs_here(shard: &Shard) -> impl FnMut(&BatchEntry) -> bool {
+    let owns_all_keys = shard.partition.owns_all_keys(shard.id);
+    let mut waiting_origin = u32::MAX;
+
+    move |entry| {
+        if entry.key == 0 || owns_all_keys {
+            return entry.key != 0;
+        }
+        if entry.origin != waiting_origin && entry.home(shard.partition) != shard.id {
+            waiting_origin = entry.origin;
+        }
+        entry.origin != waiting_origin
+    }
 }
 
 /// Prefetches for chunks of requests.
@@ -24,8 +38,8 @@ impl Prefetcher {
     }
 
     pub(super) fn prefetch_index(&self, shard: &Shard, chunk: &[BatchEntry]) {
-        let alone = shard.partition.owns_all_keys(shard.id);
-        for entry in chunk.iter().filter(|q| q.key != 0 && (alone || is_here(shard, q))) {
+        let mut runs_here = runs_here(shard);
+        for entry in chunk.iter().filter(|entry| runs_here(entry)) {
             if self.is_limit(entry) {
                 shard.limiter.prefetch_entry(entry.at);
             } else {
@@ -35,8 +49,8 @@ impl Prefetcher {
     }
 
     pub(super) fn prefetch_entries(&self, shard: &Shard, chunk: &mut [BatchEntry]) {
-        let alone = shard.partition.owns_all_keys(shard.id);
-        for entry in chunk.iter_mut().filter(|q| q.key != 0 && (alone || is_here(shard, q))) {
+        let mut runs_here = runs_here(shard);
+        for entry in chunk.iter_mut().filter(|entry| runs_here(entry)) {
             if self.is_limit(entry) {
                 shard.limiter.prefetch_bucket(entry.at);
             } else {

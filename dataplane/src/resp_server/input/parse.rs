@@ -141,65 +141,80 @@ impl RequestParser<'_> {
     #[inline]
     fn queue(&mut self, conn: &mut Conn, bytes: &[u8], origin: u32, first_span: usize, end: usize) {
         let len = end - std::mem::replace(&mut conn.consumed, end);
-        let input = &mut conn.input;
         let spans = &self.batch.spans[first_span..];
         let Some(name) = spans.first().copied() else { return };
         let slice = |span: Span| &bytes[span.start as usize..][..span.len as usize];
+
         let named = name != Span::ELSEWHERE; // no command has a name that long
         let spec = if named { self.batch.last_command.find(bytes, name) } else { None };
         if spec.is_none() && name.len > 3 && is_http(slice(name)) {
-            conn.gate = Gate::Closed;
-            conn.closing = Some(Reason::Http);
-            return;
+            return close_for_http(conn);
         }
-        let first_key = spec.map_or(0, |spec| spec.keys.first) as usize;
-        let long = input.blobs.iter().any(|(n, _)| *n as usize == first_key);
-        let key = spans.get(first_key).filter(|_| first_key > 0 && !long);
-        let keyed = key.is_some();
-        let at = key.map_or(KeyHash::default(), |key| self.shard.hasher().hash(slice(*key)));
-        let may_wait_for_limit = spec
-            .is_some_and(|spec| spec.group == shards::command::Group::Limits)
-            && key.is_some_and(|key| self.shard.limiter.is_managed(slice(*key)));
-        let count = spans.len() as u32;
-        if len >= self.shard.large_request() || !input.blobs.is_empty() {
-            let args = Args::new(bytes, spans, &input.blobs);
-            let large = spec.and_then(|spec| large_request(self.shard, &conn.session, spec, &args));
-            self.batch.large_requests.extend(large);
-        }
-        if keyed {
-            self.shard.store.prefetch_head(conn.session.db, at);
-        }
-        let blobs = if input.blobs.is_empty() {
-            0
-        } else {
-            self.batch.blobs.push(std::mem::take(&mut input.blobs));
-            self.batch.blobs.len() as u32
-        };
-        if spec.is_some_and(|spec| {
-            spec.flags.has(Flags::INCREMENTAL) || spec.flags.has(Flags::BLOCKING)
-        }) || may_wait_for_limit
-            || !conn.session.authenticated
-        {
-            conn.gate = Gate::Barrier;
-        }
-        if let Some(waiting) = &mut self.awaiting_journal
-            && spec.is_some_and(changes_keys)
-        {
-            conn.awaits_journal = true;
-            waiting.push(conn.key);
-        }
-        self.batch.entries.push(BatchEntry {
+
+        let mut entry = BatchEntry {
             spec,
-            at,
+            at: KeyHash::default(),
             hint: EntryHint::default(),
             origin,
             first_span: first_span as u32,
-            spans: count,
-            blobs,
+            spans: spans.len() as u32,
+            blobs: 0,
             fault: 0,
-            key: if keyed { first_key as u8 } else { 0 },
+            key: 0,
             db: conn.session.db,
-        });
+        };
+        let mut is_barrier = !conn.session.authenticated;
+
+        if let Some(spec) = spec {
+            let first_key = spec.keys.first as usize;
+            if first_key > 0
+                && let Some(key) = spans.get(first_key).filter(|key| **key != Span::ELSEWHERE)
+            {
+                let key = slice(*key);
+                entry.at = self.shard.hasher().hash(key);
+                entry.key = first_key as u8;
+                self.shard.store.prefetch_head(entry.db, entry.at);
+                is_barrier |= spec.group == Group::Limits && self.shard.limiter.is_managed(key);
+            }
+            is_barrier |= spec.flags.has(Flags::INCREMENTAL) || spec.flags.has(Flags::BLOCKING);
+
+            if let Some(waiting) = &mut self.awaiting_journal
+                && changes_keys(spec)
+            {
+                conn.awaits_journal = true;
+                waiting.push(conn.key);
+            }
+        }
+
+        if len >= self.shard.large_request() || !conn.input.blobs.is_empty() {
+            entry.blobs = self.note_large(conn, spec, bytes, first_span);
+        }
+        self.batch.entries.push(entry);
+        if is_barrier {
+            conn.gate = Gate::Barrier;
+        }
+    }
+
+    /// Logs a large request, and moves its large arguments to the batch. Returns the value of
+    /// [`BatchEntry::blobs`].
+    #[cold]
+    #[inline(never)]
+    fn note_large(
+        &mut self,
+        conn: &mut Conn,
+        spec: Option<&'static CommandSpec>,
+        bytes: &[u8],
+        first_span: usize,
+    ) -> u32 {
+        let args = Args::new(bytes, &self.batch.spans[first_span..], &conn.input.blobs);
+        let large = spec.and_then(|spec| large_request(self.shard, &conn.session, spec, &args));
+        self.batch.large_requests.extend(large);
+
+        if conn.input.blobs.is_empty() {
+            return 0;
+        }
+        self.batch.blobs.push(std::mem::take(&mut conn.input.blobs));
+        self.batch.blobs.len() as u32
     }
 
     /// Starts receiving a large argument. Returns `true` if it is already complete.
@@ -246,8 +261,15 @@ fn changes_keys(spec: &CommandSpec) -> bool {
     spec.may_write() && spec.group != Group::Limits
 }
 
+#[cold]
+fn close_for_http(conn: &mut Conn) {
+    conn.gate = Gate::Closed;
+    conn.closing = Some(Reason::Http);
+}
+
 /// Detects an HTTP request, by which a web page could make a browser send commands in the body
 /// (<https://valkey.io/topics/security/>).
+#[cold]
 fn is_http(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
 }

@@ -23,9 +23,20 @@ impl RespServer {
     ///
     /// Closes all clients if newly loaded users change how the default user logs in. A replica also
     /// closes the clients whose access the primary's ACL changes have revoked.
-    #[inline]
+    #[inline(always)]
     pub(in crate::resp_server) fn refresh_hooks<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let version = cx.node[0].observers_version.load(Ordering::Acquire);
+        if version != self.observers_version
+            || cx.shard.has_settings_to_follow()
+            || cx.shard.has_catalog_to_follow()
+            || cx.shard.has_unstored_password
+        {
+            self.update_hooks(cx, version);
+        }
+    }
+
+    #[inline(never)]
+    fn update_hooks<D: Driver>(&mut self, cx: &mut Context<'_, D>, version: u64) {
         if std::mem::replace(&mut self.observers_version, version) != version {
             read_observers(cx);
             self.adopt_backup_sockets(cx);

@@ -107,6 +107,8 @@ struct Command {
 enum Shape {
     /// One request, which its home admits and counts.
     Forwarded,
+    /// Consecutive commands like [`Self::Forwarded`], none of which is silent.
+    Run { requests: u32 },
     /// One request of a transaction.
     Whole,
     /// A request for each key. The command's arguments are copied up to `spans_end`, for SLOWLOG.
@@ -423,6 +425,7 @@ impl Group {
     }
 }
 
+#[inline]
 fn requester_of(session: &Session) -> Requester {
     let Session { connection, db, protocol, no_touch, mode, .. } = *session;
     Requester { connection, db, protocol, no_touch, mode }

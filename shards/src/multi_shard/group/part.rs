@@ -99,6 +99,8 @@ struct Head {
     spans_end: u32,
     /// Index in [`Part::requesters`].
     requester: u16,
+    /// The requester's database, for prefetching.
+    db: DbId,
     has_key: bool,
     /// Whether the request belongs to a command or transaction that the coordinator has admitted.
     is_piece: bool,
@@ -245,7 +247,7 @@ impl Part {
     }
 
     /// Like [`Self::push`], for a whole command whose only key has the hash `at`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn push_with_key(
         &mut self,
         requester: Requester,
@@ -254,7 +256,7 @@ impl Part {
         at: KeyHash,
     ) -> usize {
         let before = self.bytes.len();
-        args.append_to(&mut self.bytes, &mut self.spans);
+        args.append_short_to(&mut self.bytes, &mut self.spans);
         self.push_head(requester, spec, Some(at), (false, false));
 
         size_of::<Head>() + args.len() * size_of::<Span>() + self.bytes.len() - before
@@ -293,7 +295,7 @@ impl Part {
         self.bytes.extend_from_slice(word);
     }
 
-    #[inline]
+    #[inline(always)]
     fn push_head(
         &mut self,
         requester: Requester,
@@ -313,6 +315,7 @@ impl Part {
             at: first.unwrap_or_default(),
             spans_end: self.spans.len() as u32,
             requester: (self.requesters.len() - 1) as u16,
+            db: requester.db,
             has_key: first.is_some(),
             is_piece,
             is_mget_key,
@@ -397,6 +400,8 @@ impl Part {
         // The pieces of a transaction must set the same deadlines on all shards.
         let is_start_shared = self.parts == 1 || self.atomicity == Atomicity::Locked;
         let waited_by_piece = if is_start_shared { waited } else { WaitTime::default() };
+        let has_long_arguments = !self.long_arguments.is_empty();
+
         for (n, head) in self.heads.iter().enumerate() {
             if n % CHUNK == 0 {
                 self.prefetch(n, shard, &mut hints);
@@ -427,10 +432,8 @@ impl Part {
                 continue;
             }
             shard.waited = if head.is_piece { waited_by_piece } else { waited };
-            blobs.clear();
-            while self.long_arguments.front().is_some_and(|(request, ..)| *request as usize == n) {
-                let long = self.long_arguments.pop_front();
-                blobs.extend(long.map(|(_, index, blob)| (index, packer.blobs.adopt(blob))));
+            if has_long_arguments {
+                adopt_long_arguments(&mut self.long_arguments, n, packer, &mut blobs);
             }
             let mut args = Args::new(&self.bytes, spans, &blobs);
             if head.has_key {
@@ -457,6 +460,7 @@ impl Part {
     }
 
     /// The only key of a request that has its hash.
+    #[inline(never)]
     fn key(&self, head: &Head, spans: &[Span]) -> Key<'_> {
         let span = spans[if head.is_mget_key { 0 } else { head.spec.keys.first as usize }];
         let bytes = &self.bytes[span.start as usize..][..span.len as usize];
@@ -481,9 +485,10 @@ impl Part {
     }
 
     /// Prefetches the first keys of the [`CHUNK`] requests from index `from`.
+    #[inline(never)]
     fn prefetch(&self, from: usize, shard: &Shard, hints: &mut [EntryHint; CHUNK]) {
         let heads = &self.heads[from..self.len().min(from + CHUNK)];
-        let key = |head: &Head| head.has_key.then(|| (self.requester(head).db, head.at));
+        let key = |head: &Head| head.has_key.then_some((head.db, head.at));
         let store = &shard.store;
         heads.iter().filter_map(key).for_each(|(db, at)| store.prefetch_head(db, at));
         heads.iter().filter_map(key).for_each(|(db, at)| store.prefetch_line(db, at));
@@ -501,8 +506,17 @@ impl Part {
     }
 
     /// Appends the next reply to `out`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn copy_reply(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
+        if self.lent.is_empty() {
+            out.bytes.extend_from_slice(self.take_reply().1);
+        } else {
+            self.copy_reply_with_large_values(unpacker, out);
+        }
+    }
+
+    #[inline(never)]
+    fn copy_reply_with_large_values(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
         let (offset, (start, reply)) = (out.bytes.len(), self.take_reply());
         out.bytes.extend_from_slice(reply);
         let end = start + reply.len();
@@ -546,5 +560,21 @@ impl Part {
         let spans = self.spans.capacity() * size_of::<Span>();
         let sizes = [self.bytes.capacity(), self.replies.capacity(), self.changes.capacity()];
         sizes.into_iter().chain([heads, spans]).all(|size| size <= MAX_POOLED_BYTES)
+    }
+}
+
+/// Replaces `blobs` with the large arguments of `request`, which are the first of `long_arguments`.
+#[inline(never)]
+fn adopt_long_arguments(
+    long_arguments: &mut VecDeque<(u32, u32, SendBlob)>,
+    request: usize,
+    packer: &ToThread<'_>,
+    blobs: &mut Vec<(u32, Blob)>,
+) {
+    blobs.clear();
+
+    while long_arguments.front().is_some_and(|(owner, ..)| *owner as usize == request) {
+        let long = long_arguments.pop_front();
+        blobs.extend(long.map(|(_, index, blob)| (index, packer.blobs.adopt(blob))));
     }
 }

@@ -20,6 +20,12 @@ pub(super) struct Cursor {
     rejection: Option<&'static str>,
 }
 
+impl Shape {
+    fn is_counted_by_home(self) -> bool {
+        matches!(self, Self::Forwarded | Self::Run { .. })
+    }
+}
+
 impl Group {
     /// The connection of the next operation that has no reply yet, in a finished group.
     pub fn next_connection(&self) -> Option<u64> {
@@ -45,7 +51,7 @@ impl Group {
                 out.rewind(mark);
                 out.error(error.as_bytes());
             }
-            if !matches!(command.shape, Shape::Forwarded) {
+            if !command.shape.is_counted_by_home() {
                 count_error(shard, command.spec, out, mark);
             }
             if let Shape::EachKey { spans_end, .. } = command.shape {
@@ -69,7 +75,7 @@ impl Group {
     fn write_reply(&mut self, shard: &Shard, unpacker: FromThread<'_>, out: &mut Reply) {
         let Command { spec, shape, .. } = self.commands[self.cursor.command];
         self.cursor.command += 1;
-        if !matches!(shape, Shape::Forwarded) {
+        if !shape.is_counted_by_home() {
             shard.stats.commands.add(1);
             shard.stats.count_call_elsewhere(spec);
         }
@@ -77,6 +83,7 @@ impl Group {
             Shape::Forwarded | Shape::Whole => {
                 self.next_part().into_iter().for_each(|part| part.copy_reply(unpacker, out));
             }
+            Shape::Run { requests } => self.write_run(requests, unpacker, out),
             Shape::Transaction { commands } => {
                 out.array(commands as usize);
                 for _ in 0..commands {
@@ -93,6 +100,17 @@ impl Group {
                 }
             }
             Shape::EachKey { keys, .. } => self.write_total(spec, keys, out),
+        }
+    }
+
+    /// Writes the replies of the next `requests`, which are whole commands.
+    fn write_run(&mut self, requests: u32, unpacker: FromThread<'_>, out: &mut Reply) {
+        for _ in 0..requests {
+            if let Some(part) = self.next_part() {
+                part.copy_reply(unpacker, out);
+            } else if let Some(error) = self.cursor.rejection.take() {
+                out.error(error.as_bytes());
+            }
         }
     }
 

@@ -22,42 +22,52 @@ impl Group {
             && shard.routing.is_none()
     }
 
-    /// Adds a command like [`Self::push`] and notes it in the session, if its only key has the hash
-    /// `at` and it needs no further check. Returns `false` otherwise.
-    #[inline]
-    pub fn push_simple(
+    /// Adds the leading `requests` that need no further check like [`Self::push`], and notes them in
+    /// the session. Each comes with the hash of its first key. Returns their number.
+    #[inline(never)]
+    pub fn push_simple<'r>(
         &mut self,
         shard: &Shard,
         session: &mut Session,
-        spec: &'static CommandSpec,
-        args: &Args<'_>,
-        at: KeyHash,
-    ) -> bool {
-        if !is_simple(spec, args) {
-            return false;
+        requests: impl Iterator<Item = (&'static CommandSpec, Args<'r>, KeyHash)>,
+    ) -> usize {
+        let requester = requester_of(session);
+        let first_request = self.order.len();
+        let mut last_spec: Option<&'static CommandSpec> = None;
+
+        for (spec, args, at) in requests {
+            let is_repeated = last_spec.is_some_and(|last| std::ptr::eq(last, spec));
+            if !(is_repeated || is_simple(spec))
+                || !spec.takes(args.len())
+                || !args.blobs().is_empty()
+            {
+                break;
+            }
+            last_spec = Some(spec);
+
+            let home = shard.partition.home(at.slot);
+            let added_bytes = self.part_for_request(home).push_with_key(requester, spec, &args, at);
+            self.other_bytes += added_bytes;
+            self.forwarded_reads += u64::from(home != shard.id && spec.flags.has(Flags::READONLY));
         }
+
+        let Some(spec) = last_spec else { return 0 };
+        let count = self.order.len() - first_request;
         session.last_command = Some(spec);
-        session.commands += 1;
+        session.commands += count as u64;
 
-        let home = spec.partition(shard.partition).home(at.slot);
-        let part = self.part_for_request(home);
-        let added_bytes = part.push_with_key(requester_of(session), spec, args, at);
-
-        self.other_bytes += added_bytes;
-        self.forwarded_reads += u64::from(home != shard.id && spec.flags.has(Flags::READONLY));
-        self.push_command(Command { spec, shape: Shape::Forwarded, is_silent: false });
-        true
+        let shape = Shape::Run { requests: count as u32 };
+        self.push_command(Command { spec, shape, is_silent: false });
+        count
     }
 }
 
 #[inline]
-fn is_simple(spec: &CommandSpec, args: &Args<'_>) -> bool {
+fn is_simple(spec: &CommandSpec) -> bool {
     spec.request_policy == RequestPolicy::Home
         && spec.group != CommandGroup::Limits
         && !spec.flags.has(Flags::CONTAINER)
         && !spec.flags.has(Flags::BLOCKING)
         && !spec.flags.has(Flags::DANGEROUS) // SORT_RO may read more keys than it declares
         && spec.keys.is_single()
-        && spec.takes(args.len())
-        && args.blobs().is_empty()
 }

@@ -53,7 +53,8 @@ impl Shards {
                 _ => Destination::each_key(spec, &args).unwrap(),
             };
             // As on a real connection, only some requests have a precomputed hash.
-            let is_hashed = spec.keys.first > 0 && (words.len() % 2 == 1 || shard.replica.is_some());
+            let is_hashed =
+                spec.keys.first > 0 && (words.len() % 2 == 1 || shard.replica.is_some());
             let first = is_hashed.then(|| shard.hasher().hash(&words[spec.keys.first as usize]));
             self.group.push((shard, &self.session), to, (spec, &args), first, *is_silent);
         }
@@ -63,7 +64,12 @@ impl Shards {
 
     /// Admits the parts, and returns the group's progress after the last one that did not have to wait.
     #[expect(clippy::vec_box, reason = "parts travel in their boxes")]
-    pub(super) fn admit(&mut self, parts: Vec<Box<Part>>, wall_us: u64, has_scripts: bool) -> Progress {
+    pub(super) fn admit(
+        &mut self,
+        parts: Vec<Box<Part>>,
+        wall_us: u64,
+        has_scripts: bool,
+    ) -> Progress {
         let mut progress = Progress::Waits;
         for part in parts {
             let SimulatedShard { home, shard, .. } = &mut self.seats[usize::from(part.home().0)];

@@ -145,6 +145,7 @@ impl Db {
         self.index.memory() == 0
     }
 
+    #[inline]
     pub(super) fn prefetch_head(&self, at: KeyHash) {
         self.index.prefetch_head(at.slot);
     }

@@ -511,14 +511,20 @@ impl Store {
 
     /// Lazy expiry: removes the key if it has expired, or else its expired hash fields. Returns `true`
     /// if the key has expired but stays ([`Self::keeps_expired`]), so that a read must not find it.
+    #[inline(always)]
     fn expire_if_due(&mut self, db: DbId, key: Key<'_>, now: Now) -> bool {
+        let part = self.db(db, key.at.slot);
+        (part.expires() != 0 || part.parts_expire) && self.check_expiry(db, key, now)
+    }
+
+    #[inline(never)]
+    fn check_expiry(&mut self, db: DbId, key: Key<'_>, now: Now) -> bool {
         if !self.dumps.is_empty() && self.is_due(db, key, now) {
             self.finish_for_dumps(db, key.bytes);
         }
 
         let expiring = self.dbs[usize::from(db.0)].part_mut(key.at.slot);
-        if (expiring.expires() != 0 || expiring.parts_expire) && !self.hidden.contains(key.at.slot)
-        {
+        if !self.hidden.contains(key.at.slot) {
             if self.keeps_expired {
                 let expiry = expiring.info(key, now).and_then(|info| info.expiry);
                 return expiry.is_some_and(|at| at <= now.unix_ms());

@@ -184,7 +184,7 @@ impl Index {
 
     /// Returns the location of the small hash table (leaf) that holds the key hash `tag` in `slot`,
     /// and the number of low hash bits that index that table.
-    #[inline]
+    #[inline(always)]
     fn head(&self, slot: SlotId, tag: Tag) -> (LeafHead, u32) {
         let Some(&head) = self.heads.get(self.position(slot)) else {
             return (LeafHead::default(), TAG_BITS);
@@ -192,8 +192,14 @@ impl Index {
         if head.table == 0 {
             return (head, TAG_BITS);
         }
-        let leaf = self.table(head.table).leaf(tag);
+        let leaf = self.sub_leaf(head.table, tag);
         (leaf.head, TAG_BITS - leaf.depth)
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn sub_leaf(&self, table: u16, tag: Tag) -> &SubLeaf {
+        self.table(table).leaf(tag)
     }
 
     fn head_mut(&mut self, slot: SlotId, tag: Tag) -> (&mut LeafHead, u32) {

@@ -77,10 +77,16 @@ impl LooseBlobs {
         }
     }
 
+    /// Whether [`Self::next_dead`] may find a mapping.
+    #[inline]
+    pub(super) fn has_dead(&self) -> bool {
+        self.account.dead_count.load(Ordering::Acquire) != 0
+    }
+
     /// Takes the next memory mapping of a dropped large value that is waiting to be unmapped.
     #[inline]
     pub(super) fn next_dead(&self) -> Option<Mapping> {
-        if self.account.dead_count.load(Ordering::Acquire) == 0 {
+        if !self.has_dead() {
             return None;
         }
         let mapping = self.dead.try_recv().ok()?;

@@ -141,6 +141,13 @@ impl Memory {
     /// Keeps the mappings of dropped values for reuse, or queues them for unmapping.
     #[inline]
     fn collect_dead(&self) {
+        if self.loose_blobs.has_dead() {
+            self.recycle_dead();
+        }
+    }
+
+    #[inline(never)]
+    fn recycle_dead(&self) {
         while let Some(mapping) = self.loose_blobs.next_dead() {
             self.freed_later.set(self.freed_later.get() + 1);
             self.spare.borrow_mut().put(mapping, self.living(), |it| self.unmap_later(it));
