@@ -105,7 +105,6 @@ impl Shard {
             || self.availability == Availability::Loading
             || self.is_handing_over_keys
             || self.store.is_all_hidden()
-            || self.allowance.covers(self.memory_for_limit(), self.settings.maxmemory)
         {
             return false;
         }
