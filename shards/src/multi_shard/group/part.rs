@@ -18,8 +18,8 @@ use store::lock_table::{LockRequest, OpId, SlotSet};
 use store::{Blob, EntryHint, ExportedBlob, Key, KeyHash, SendBlob};
 
 use crate::command::{
-    Args, CommandSpec, NodeApi, RequestPolicy, Shard, Span, dispatch, read_piece, resolve,
-    run_piece,
+    Args, CommandSpec, NodeApi, RequestPolicy, Shard, Span, dispatch, execute_read, read_piece,
+    resolve, run_piece,
 };
 use crate::ids::{ClientId, DbId, ShardId, SlotId};
 use crate::multi_shard::isolation::{MAX_EVICTIONS, WaitTime};
@@ -99,6 +99,8 @@ struct Head {
     spans_end: u32,
     /// Index in [`Part::requesters`].
     requester: u16,
+    /// The requester's database, for prefetching.
+    db: DbId,
     has_key: bool,
     /// Whether the request belongs to a command or transaction that the coordinator has admitted.
     is_piece: bool,
@@ -136,6 +138,10 @@ pub struct Part {
     pub(super) is_overtaken: bool,
     /// Whether the part has run before, so that its shard has already counted the requests.
     pub is_repeated: bool,
+    /// On a replica, the journal position whose state all reads of the group show.
+    pub replica_position: Option<Position>,
+    /// The indexes of the reads that a replica has declined, in ascending order. Their replies are empty.
+    pub(super) unserved: Vec<usize>,
     /// Number of the group's parts.
     pub parts: u16,
     changes: Records,
@@ -155,7 +161,7 @@ pub struct Part {
     /// Large values of the replies, with their offsets in `replies`.
     lent: VecDeque<(usize, ExportedBlob)>,
     /// Number of replies that the coordinator has taken.
-    taken: usize,
+    pub(super) taken: usize,
 }
 
 impl Part {
@@ -241,7 +247,7 @@ impl Part {
     }
 
     /// Like [`Self::push`], for a whole command whose only key has the hash `at`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn push_with_key(
         &mut self,
         requester: Requester,
@@ -250,7 +256,7 @@ impl Part {
         at: KeyHash,
     ) -> usize {
         let before = self.bytes.len();
-        args.append_to(&mut self.bytes, &mut self.spans);
+        args.append_short_to(&mut self.bytes, &mut self.spans);
         self.push_head(requester, spec, Some(at), (false, false));
 
         size_of::<Head>() + args.len() * size_of::<Span>() + self.bytes.len() - before
@@ -289,7 +295,7 @@ impl Part {
         self.bytes.extend_from_slice(word);
     }
 
-    #[inline]
+    #[inline(always)]
     fn push_head(
         &mut self,
         requester: Requester,
@@ -309,6 +315,7 @@ impl Part {
             at: first.unwrap_or_default(),
             spans_end: self.spans.len() as u32,
             requester: (self.requesters.len() - 1) as u16,
+            db: requester.db,
             has_key: first.is_some(),
             is_piece,
             is_mget_key,
@@ -393,6 +400,8 @@ impl Part {
         // The pieces of a transaction must set the same deadlines on all shards.
         let is_start_shared = self.parts == 1 || self.atomicity == Atomicity::Locked;
         let waited_by_piece = if is_start_shared { waited } else { WaitTime::default() };
+        let has_long_arguments = !self.long_arguments.is_empty();
+
         for (n, head) in self.heads.iter().enumerate() {
             if n % CHUNK == 0 {
                 self.prefetch(n, shard, &mut hints);
@@ -405,6 +414,14 @@ impl Part {
             }
             let spans = &self.spans[spans_start..head.spans_end as usize];
             spans_start = head.spans_end as usize;
+            if let Some(position) = self.replica_position
+                && !shard.can_read_at(session.db, self.key(head, spans), position, now)
+            {
+                self.unserved.push(n);
+                self.ends.push(reply.bytes.len());
+                continue;
+            }
+
             // The requests of a pipeline are timed one by one.
             stopwatch.turn_to(head.is_piece.then_some(head.spec), shard, node);
             if head.is_mget_key {
@@ -415,10 +432,8 @@ impl Part {
                 continue;
             }
             shard.waited = if head.is_piece { waited_by_piece } else { waited };
-            blobs.clear();
-            while self.long_arguments.front().is_some_and(|(request, ..)| *request as usize == n) {
-                let long = self.long_arguments.pop_front();
-                blobs.extend(long.map(|(_, index, blob)| (index, packer.blobs.adopt(blob))));
+            if has_long_arguments {
+                adopt_long_arguments(&mut self.long_arguments, n, packer, &mut blobs);
             }
             let mut args = Args::new(&self.bytes, spans, &blobs);
             if head.has_key {
@@ -426,6 +441,8 @@ impl Part {
             }
             if head.is_piece {
                 run_piece(shard, session, node, head.spec, &args, now, &mut reply);
+            } else if self.replica_position.is_some() {
+                execute_read(shard, session, node, (head.spec, &args), now, &mut reply);
             } else {
                 // Commands with keys are never incremental and never close the connection.
                 dispatch(shard, session, node, Some(head.spec), &args, now, &mut reply);
@@ -442,14 +459,36 @@ impl Part {
         self.lent.extend(reply.blobs.into_iter().map(|(at, it)| (at, packer.exports.export(it))));
     }
 
+    /// The only key of a request that has its hash.
+    #[inline(never)]
+    fn key(&self, head: &Head, spans: &[Span]) -> Key<'_> {
+        let span = spans[if head.is_mget_key { 0 } else { head.spec.keys.first as usize }];
+        let bytes = &self.bytes[span.start as usize..][..span.len as usize];
+
+        Key { bytes, at: head.at, hint: EntryHint::default() }
+    }
+
+    /// The arguments of a whole command without large ones.
+    pub(super) fn args(&self, request: usize) -> Args<'_> {
+        let start = request.checked_sub(1).map_or(0, |previous| self.heads[previous].spans_end);
+        let spans = &self.spans[start as usize..self.heads[request].spans_end as usize];
+
+        Args::new(&self.bytes, spans, &[])
+    }
+
+    pub(super) fn is_unserved(&self, request: usize) -> bool {
+        self.unserved.binary_search(&request).is_ok()
+    }
+
     fn requester(&self, head: &Head) -> Requester {
         self.requesters[usize::from(head.requester)]
     }
 
     /// Prefetches the first keys of the [`CHUNK`] requests from index `from`.
+    #[inline(never)]
     fn prefetch(&self, from: usize, shard: &Shard, hints: &mut [EntryHint; CHUNK]) {
         let heads = &self.heads[from..self.len().min(from + CHUNK)];
-        let key = |head: &Head| head.has_key.then(|| (self.requester(head).db, head.at));
+        let key = |head: &Head| head.has_key.then_some((head.db, head.at));
         let store = &shard.store;
         heads.iter().filter_map(key).for_each(|(db, at)| store.prefetch_head(db, at));
         heads.iter().filter_map(key).for_each(|(db, at)| store.prefetch_line(db, at));
@@ -467,8 +506,17 @@ impl Part {
     }
 
     /// Appends the next reply to `out`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn copy_reply(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
+        if self.lent.is_empty() {
+            out.bytes.extend_from_slice(self.take_reply().1);
+        } else {
+            self.copy_reply_with_large_values(unpacker, out);
+        }
+    }
+
+    #[inline(never)]
+    fn copy_reply_with_large_values(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
         let (offset, (start, reply)) = (out.bytes.len(), self.take_reply());
         out.bytes.extend_from_slice(reply);
         let end = start + reply.len();
@@ -503,6 +551,7 @@ impl Part {
         self.bytes.clear();
         self.spans.clear();
         self.other_slots.clear();
+        self.unserved.clear();
         self.replies.clear();
         self.ends.clear();
         (self.state, self.has_lock, self.taken) = (PartState::Unread, false, 0);
@@ -511,5 +560,21 @@ impl Part {
         let spans = self.spans.capacity() * size_of::<Span>();
         let sizes = [self.bytes.capacity(), self.replies.capacity(), self.changes.capacity()];
         sizes.into_iter().chain([heads, spans]).all(|size| size <= MAX_POOLED_BYTES)
+    }
+}
+
+/// Replaces `blobs` with the large arguments of `request`, which are the first of `long_arguments`.
+#[inline(never)]
+fn adopt_long_arguments(
+    long_arguments: &mut VecDeque<(u32, u32, SendBlob)>,
+    request: usize,
+    packer: &ToThread<'_>,
+    blobs: &mut Vec<(u32, Blob)>,
+) {
+    blobs.clear();
+
+    while long_arguments.front().is_some_and(|(owner, ..)| *owner as usize == request) {
+        let long = long_arguments.pop_front();
+        blobs.extend(long.map(|(_, index, blob)| (index, packer.blobs.adopt(blob))));
     }
 }
