@@ -259,6 +259,11 @@ fn build_configs(
     })
 }
 
+/// Whether a certificate was rejected for having X.509 version 1. rustls has no error variant for it.
+pub(crate) fn is_version_1(error: &rustls::Error) -> bool {
+    format!("{error:?}").contains("UnsupportedCertVersion")
+}
+
 /// The requirements on a backend's certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ServerIdentity {

@@ -61,8 +61,7 @@ impl Identity {
         let key = private_key(key)?;
         let validity = match (ParsedCertificate::try_from(&chain[0]), Validity::of(&chain[0])) {
             (Ok(_), Some(validity)) => validity,
-            // rustls has no error variant for it.
-            (Err(error), _) if format!("{error:?}").contains("UnsupportedCertVersion") => {
+            (Err(error), _) if super::is_version_1(&error) => {
                 let text = "the certificate has X.509 version 1, and TLS needs version 3; \
                             `openssl x509 -req` makes one with -extfile FILE";
                 return Err(IdentityError::Certificate(text.into()));

@@ -76,6 +76,11 @@ pub(super) fn described(error: &Error) -> String {
             "no listener has a certificate for the server name (SNI) that it asks for".into()
         }
         Error::NoCertificatesPresented => "the peer has no certificate, and needs one here".into(),
+        error if crate::tls::is_version_1(error) => {
+            "the peer's certificate has X.509 version 1, and TLS needs version 3; \
+             `openssl x509 -req` makes one with -extfile FILE"
+                .into()
+        }
         // Show the verifier's own message, which rustls omits.
         Error::InvalidCertificate(CertificateError::Other(OtherError(reason))) => {
             format!("invalid peer certificate: {reason}")
