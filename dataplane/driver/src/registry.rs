@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 
@@ -119,6 +120,21 @@ impl ConnRegistry {
             EndpointAddress::Ip(to) => driver.connect(to)?,
             EndpointAddress::Unix(to) => driver.connect_unix(to, None)?,
         };
+        self.set_owner(key, owner);
+        Ok(key)
+    }
+
+    /// Like [`Self::connect`], with [`Driver::connect_for_request`].
+    ///
+    /// # Errors
+    /// As for [`Driver::connect`].
+    pub fn connect_for_request(
+        &mut self,
+        driver: &mut impl Driver,
+        to: SocketAddr,
+        owner: Owner,
+    ) -> io::Result<ConnKey> {
+        let key = driver.connect_for_request(to)?;
         self.set_owner(key, owner);
         Ok(key)
     }

@@ -235,6 +235,14 @@ impl Epoll {
         }
     }
 
+    fn start_connect(&mut self, fd: OwnedFd, to: SocketAddr) -> io::Result<ConnKey> {
+        match rustix::net::connect(&fd, &to) {
+            // Reported by the poll set, once connected too.
+            Ok(()) | Err(Errno::INPROGRESS) => self.admit(fd, true),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
     /// Handles the completion of a connect, successful or not.
     fn connected(&mut self, key: ConnKey, events: &mut Vec<Event>) {
         let Some(conn) = self.conns.get_mut(key) else { return };
@@ -414,11 +422,16 @@ impl Driver for Epoll {
     }
 
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
-        let fd = net::client_socket(to, false)?;
-        match rustix::net::connect(&fd, &to) {
-            // Reported by the poll set, once connected too.
-            Ok(()) | Err(Errno::INPROGRESS) => self.admit(fd, true),
-            Err(errno) => Err(errno.into()),
+        self.start_connect(net::client_socket(to, false)?, to)
+    }
+
+    fn connect_for_request(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
+        self.start_connect(net::request_socket(to, false)?, to)
+    }
+
+    fn end_ack_delay(&mut self, key: ConnKey) {
+        if let Some(conn) = self.conns.get(key) {
+            net::end_ack_delay(conn.fd.as_fd());
         }
     }
 

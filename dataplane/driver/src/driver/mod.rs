@@ -319,6 +319,19 @@ pub trait Driver {
     /// If the process has no descriptor left, or the connect fails immediately.
     fn connect(&mut self, to: SocketAddr) -> io::Result<ConnKey>;
 
+    /// Like [`Self::connect`], for one request that is sent at once. ACKs are delayed, so that the
+    /// request completes the handshake, and the FIN acknowledges a short response. Call
+    /// [`Self::end_ack_delay`] if more of the response must follow, or the peer may wait for an ACK.
+    ///
+    /// # Errors
+    /// As for [`Self::connect`].
+    fn connect_for_request(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
+        self.connect(to)
+    }
+
+    /// Sends the ACK that [`Self::connect_for_request`] has delayed, and later ones as usual.
+    fn end_ack_delay(&mut self, _conn: ConnKey) {}
+
     /// Like [`Self::connect`], to a Unix socket. `pinned` is a descriptor that the path refers to.
     /// It stays open until the kernel has resolved the path.
     ///

@@ -81,12 +81,38 @@ fn try_listen(address: SocketAddr, separate: bool) -> io::Result<OwnedFd> {
 /// # Errors
 /// When the process or the system has no descriptor left.
 pub fn client_socket(to: SocketAddr, waits: bool) -> io::Result<OwnedFd> {
+    let fd = nodelay_socket(to, waits)?;
+    keep_alive(fd.as_fd(), OUTBOUND_KEEP_ALIVE_SECONDS);
+    Ok(fd)
+}
+
+/// Like [`client_socket`], for [`crate::Driver::connect_for_request`].
+///
+/// # Errors
+/// As for [`client_socket`].
+pub fn request_socket(to: SocketAddr, waits: bool) -> io::Result<OwnedFd> {
+    let fd = nodelay_socket(to, waits)?;
+    // Sandboxes may lack the option, which only saves packets.
+    let _ = sockopt::set_tcp_quickack(&fd, false);
+
+    // A peer on this machine cannot vanish without closing its connections.
+    if !to.ip().is_loopback() {
+        keep_alive(fd.as_fd(), OUTBOUND_KEEP_ALIVE_SECONDS);
+    }
+    Ok(fd)
+}
+
+/// Ends the delay of a [`request_socket`]'s ACKs. A Unix socket has none, and rejects the option.
+pub fn end_ack_delay(fd: BorrowedFd<'_>) {
+    let _ = sockopt::set_tcp_quickack(fd, true);
+}
+
+fn nodelay_socket(to: SocketAddr, waits: bool) -> io::Result<OwnedFd> {
     let family = if to.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let mut flags = SocketFlags::CLOEXEC;
     flags.set(SocketFlags::NONBLOCK, !waits);
     let fd = socket_with(family, SocketType::STREAM, flags, None)?;
     sockopt::set_tcp_nodelay(&fd, true)?;
-    keep_alive(fd.as_fd(), OUTBOUND_KEEP_ALIVE_SECONDS);
     Ok(fd)
 }
 

@@ -106,6 +106,11 @@ impl Decoder {
         Ok(())
     }
 
+    /// Whether END_REQUEST has arrived.
+    pub fn has_ended(&self) -> bool {
+        self.stage == Stage::Ended
+    }
+
     /// Returns the start of what the script has written to its error stream since the last call.
     pub fn take_errors(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.errors)

@@ -36,6 +36,16 @@ pub(crate) fn dial<D: Driver>(
         None if target.uses_tls => return Err(ProxyError::ConnectFailed),
         None => None,
     };
+
+    // Each FastCGI request has its own connection. A TLS handshake would wait for the delayed ACKs.
+    if let EndpointAddress::Ip(to) = address
+        && target.is_fastcgi
+        && security.is_none()
+    {
+        let key = cx.registry.connect_for_request(cx.driver, to, owner);
+        return key.map_err(|error| immediate_error(&error, address));
+    }
+
     match connect(cx, (address, served.socket_guard.pin(address)?), owner, security) {
         Err(ProxyError::BacklogFull) if !target.is_fastcgi => Err(ProxyError::ConnectFailed),
         result => result,
@@ -54,15 +64,7 @@ pub(crate) fn connect<D: Driver>(
         Some(socket) => cx.connect_pinned(socket, owner),
         None => cx.connect(address, owner),
     };
-    let key = key.map_err(|error| {
-        tracing::debug!(target: LOG_TARGET, %error, %address, "cannot connect to a backend");
-        match address {
-            EndpointAddress::Unix(_) if error.kind() == io::ErrorKind::WouldBlock => {
-                ProxyError::BacklogFull
-            }
-            _ => connect_error(&error, address),
-        }
-    })?;
+    let key = key.map_err(|error| immediate_error(&error, address))?;
     if let Some(security) = security
         && let Err(error) = cx.driver.secure(key, security)
     {
@@ -71,6 +73,18 @@ pub(crate) fn connect<D: Driver>(
         return Err(ProxyError::ConnectFailed);
     }
     Ok(key)
+}
+
+/// Logs and classifies an error with which a connect has failed at once.
+fn immediate_error(error: &io::Error, address: EndpointAddress) -> ProxyError {
+    tracing::debug!(target: LOG_TARGET, %error, %address, "cannot connect to a backend");
+
+    match address {
+        EndpointAddress::Unix(_) if error.kind() == io::ErrorKind::WouldBlock => {
+            ProxyError::BacklogFull
+        }
+        _ => connect_error(error, address),
+    }
 }
 
 /// The error for a connection to `address` that could not be opened.

@@ -138,12 +138,17 @@ impl HttpProxy {
         let address = backend.target.address;
         let response = &mut backend.response;
         let had_head = response.body.is_some();
+        let is_first = response.received_bytes == 0;
         response.received_bytes += recv_buffer.len();
         response.remainder = recv_buffer.remainder;
 
         let mut text = std::mem::take(&mut response.input);
         self.io.buffers.fill(&mut text);
         let decoded = decoder.decode(cx.driver.bytes(recv_buffer), &mut text);
+        if is_first && !decoder.has_ended() {
+            cx.driver.end_ack_delay(key);
+        }
+
         let errors = decoder.take_errors();
         self.log_script_errors(id, &errors);
 

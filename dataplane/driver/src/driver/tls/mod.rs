@@ -333,6 +333,14 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.connect(to)
     }
 
+    fn connect_for_request(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
+        self.inner.connect_for_request(to)
+    }
+
+    fn end_ack_delay(&mut self, conn: ConnKey) {
+        self.inner.end_ack_delay(conn);
+    }
+
     fn connect_unix(
         &mut self,
         to: &rustix::net::SocketAddrUnix,
@@ -492,6 +500,7 @@ impl<D: Driver> Driver for Tls<D> {
         self.inner.close(conn);
     }
 
+    #[inline]
     fn bytes(&self, buffer: RecvBuffer) -> &[u8] {
         match records::decrypted(buffer) {
             Some(text) => self.texts.bytes(text),

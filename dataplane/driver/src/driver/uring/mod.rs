@@ -252,6 +252,16 @@ impl Driver for Uring {
         self.start_connect(net::client_socket(to, true)?, &to, None)
     }
 
+    fn connect_for_request(&mut self, to: SocketAddr) -> io::Result<ConnKey> {
+        self.start_connect(net::request_socket(to, true)?, &to, None)
+    }
+
+    fn end_ack_delay(&mut self, key: ConnKey) {
+        if let Some(fd) = self.descriptor(key) {
+            net::end_ack_delay(fd);
+        }
+    }
+
     fn connect_unix(
         &mut self,
         to: &rustix::net::SocketAddrUnix,
