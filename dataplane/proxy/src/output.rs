@@ -59,6 +59,13 @@ impl Output {
         &mut self.bytes
     }
 
+    /// Allocates exactly the room for a chunk of `len` bytes, unless there is a buffer.
+    pub(super) fn reserve_chunk(&mut self, len: usize) {
+        if self.bytes.capacity() == 0 {
+            self.bytes.reserve_exact(len + CHUNK_FRAMING_BYTES);
+        }
+    }
+
     /// Appends a chunk of an HTTP/1 body: by reference to its receive buffer if it is long,
     /// otherwise as a copy.
     #[inline]

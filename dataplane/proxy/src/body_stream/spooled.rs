@@ -19,6 +19,9 @@ use crate::spool::{BodyKind, Owner, Spools};
 /// the bytes for many slow clients wait on the disk.
 const CROWDED_SHARD_BYTES: usize = 4 << 20;
 const CROWDED_BYTES: usize = 16 << 10;
+/// Unsent bytes of a shard above which a chunk gets a buffer of its own size. A stalled client would
+/// hold a larger one from the pool.
+const EXACT_BUFFERS_FROM_BYTES: usize = 1 << 20;
 
 impl Exchange {
     #[inline]
@@ -78,7 +81,7 @@ impl Responder<'_> {
 
         let is_next = spool.unread() == 0 && stream.filter.is_none();
         if is_next && unsent + data.bytes.len() <= max_unsent {
-            return self.write_data(data, is_last);
+            return self.write_piece(data, is_last);
         }
 
         spool.push(&mut self.client.io.buffers, data.bytes);
@@ -106,6 +109,25 @@ impl Responder<'_> {
         self.end_spooled_body();
         self.streams.schedule(self.id, self.exchange);
         true
+    }
+
+    /// Writes a chunk of a body that has a spool.
+    fn write_piece(&mut self, data: BodyData<'_>, is_last: bool) {
+        if self.client.io.pending > EXACT_BUFFERS_FROM_BYTES
+            && data.retained.is_none()
+            && let Downstream::Http1(key) = self.exchange.downstream
+            && let Some(client) = self.client.h1.clients.get(key)
+        {
+            client.out.reserve_chunk(data.bytes.len());
+        }
+
+        self.write_data(data, is_last);
+    }
+
+    /// Whether a client on a crowded shard has yet to take its previous chunk.
+    fn holds_piece(&self) -> bool {
+        let to = self.exchange.downstream;
+        self.is_crowded() && matches!(to, Downstream::Http1(_)) && self.client.unsent_bytes(to) > 0
     }
 
     fn is_crowded(&self) -> bool {
@@ -158,6 +180,10 @@ impl BodyStream {
         piece: &mut Vec<u8>,
         output: &mut Vec<u8>,
     ) -> Result<Step, ProxyError> {
+        if out.holds_piece() {
+            return Ok(Step::Blocked);
+        }
+
         let max_bytes = match &self.filter {
             Some(_) => FILTER_STEP_BYTES,
             None if out.is_crowded() => CROWDED_BYTES,
@@ -187,7 +213,7 @@ impl BodyStream {
 
         out.exchange.deadlines.last_progress = out.now.mono;
         if !data.is_empty() {
-            out.write_data(BodyData::copied(data), step == Step::Finished && !has_trailers);
+            out.write_piece(BodyData::copied(data), step == Step::Finished && !has_trailers);
         }
         Ok(step)
     }

@@ -121,6 +121,11 @@ impl MemoryPart {
         (self.end - self.start) as usize
     }
 
+    /// The size of the buffers. A reused one is resident, however few bytes it holds.
+    fn capacity(&self) -> usize {
+        self.tail.capacity() + self.blocks.iter().map(|block| block.capacity()).sum::<usize>()
+    }
+
     fn push(&mut self, buffers: &mut Buffers, mut data: &[u8]) {
         self.end += data.len() as u64;
 
@@ -225,10 +230,10 @@ impl Spool {
         writing_bytes > 0 && (waiting_bytes >= BLOCK_BYTES || self.lacks_memory())
     }
 
-    /// Whether the shard's spools have used up their memory, so that senders should deliver no more
-    /// than [`SMALL_PIECE_BYTES`] at a time.
+    /// Whether senders should deliver no more than [`SMALL_PIECE_BYTES`] at a time. Half of the
+    /// shard's memory is left for such pieces, since each body can have one.
     pub(crate) fn lacks_memory(&self) -> bool {
-        self.shard.used_memory() >= self.shard.max_memory
+        self.shard.used_memory() >= self.shard.max_memory / 2
     }
 
     /// Whether a limit or a failure keeps further bytes from the disk.
@@ -394,19 +399,18 @@ impl Spool {
         }
 
         let loaded_bytes = self.stored.as_ref().map_or(0, |stored| stored.loaded.len());
-        self.mailbox.set_memory(self.memory.len() + loaded_bytes);
+        self.mailbox.set_memory(self.memory.capacity() + loaded_bytes);
     }
 
     /// The number of bytes in memory at which they are written.
     fn memory_limit(&self) -> usize {
-        let used = self.shard.used_memory();
-        let share = self.shard.max_memory;
+        let is_ample = self.shard.used_memory() < self.shard.max_memory / 4;
 
         match &self.stored {
             Some(_) if self.has_ended => 1,
-            None if used < share / 2 => MAX_MEMORY_BYTES,
-            _ if used < share => BLOCK_BYTES,
-            _ => MIN_MEMORY_BYTES,
+            None if is_ample => MAX_MEMORY_BYTES,
+            _ if self.lacks_memory() => MIN_MEMORY_BYTES,
+            _ => BLOCK_BYTES,
         }
     }
 
