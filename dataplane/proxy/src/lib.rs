@@ -81,7 +81,7 @@ use std::sync::Arc;
 use base::ids::ShardId;
 use base::time::{Nanos, Now};
 use driver::telemetry::{Latency, ProxyStats};
-use driver::{Driver, Event};
+use driver::{ConnKey, Driver, Event, RecvBuffer};
 use http_codec::HeadLimits;
 use limit::Limiter;
 use lock_free::publish::{Publisher, Subscriber};
@@ -315,12 +315,7 @@ impl HttpProxy {
         }
         let mut arrivals = std::mem::take(&mut self.io.arrivals);
         for (key, recv_buffer) in arrivals.drain(..) {
-            match recv_buffer {
-                Some(recv_buffer) if self.h2.has(key) => self.h2_received(cx, key, recv_buffer),
-                Some(recv_buffer) => self.h1_client_received(cx, key, recv_buffer),
-                None if self.h2.has(key) => self.h2_peer_closed(cx, key),
-                None => self.h1_client_ended(cx, key),
-            }
+            self.handle_arrival(cx, key, recv_buffer);
         }
         self.io.arrivals = arrivals;
         self.serve_h3_clients(cx);
@@ -351,6 +346,22 @@ impl HttpProxy {
         self.stats.lost_lines.add(self.observers.log.send_batch(self.now.mono));
         self.stats.lost_spans.add(self.observers.traces.spans.send_batch(self.now.mono));
         self.io.track_burst(&self.stats);
+    }
+
+    /// Handles bytes that a client has sent, or its EOF if there are none.
+    #[inline]
+    fn handle_arrival<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        recv_buffer: Option<RecvBuffer>,
+    ) {
+        match recv_buffer {
+            Some(recv_buffer) if self.h2.has(key) => self.h2_received(cx, key, recv_buffer),
+            Some(recv_buffer) => self.h1_client_received(cx, key, recv_buffer),
+            None if self.h2.has(key) => self.h2_peer_closed(cx, key),
+            None => self.h1_client_ended(cx, key),
+        }
     }
 
     /// Hands each connection's new output to the kernel.

@@ -469,6 +469,9 @@ impl Protocols {
             }
             tcp.rest::<D>(cx.now);
         }
+        if self.filter_client.is_active() {
+            self.run_script_groups(cx)?;
+        }
         if let Some(http) = &mut self.http
             && (http.is_due(cx.now)
                 || http.get().has_file_completions()
@@ -501,25 +504,49 @@ impl Protocols {
         Ok(())
     }
 
+    /// Begins new requests in small groups, each of which gets the replies to its Lua filters' commands
+    /// before the next one begins. This ends when replies have to wait, or when the Redis server has
+    /// long work, of which each call would run another step.
+    #[inline(never)]
+    fn run_script_groups<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
+        while let Some(http) = self.http.as_mut().filter(|http| http.is_due(cx.now))
+            && http.get_mut().begin_script_group(&mut cx.for_proxy())
+            && self.run_filter_commands(cx)?
+        {
+            with(&mut self.http, (), |http| http.resume_script_group(&mut cx.for_proxy()));
+
+            if matches!(Protocol::<D>::wait(&self.resp, cx.now), Wait::Poll) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Runs the Redis server with the commands of Lua filters, and continues their scripts in the
     /// same event loop iteration.
     fn work_with_filters<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
+        if self.run_filter_commands(cx)?
+            && let Some(http) = &mut self.http
+        {
+            http.get_mut().work(cx)?;
+            http.rest::<D>(cx.now);
+        }
+        Ok(())
+    }
+
+    /// Runs the Redis server with the commands of Lua filters. Returns whether a script can continue.
+    fn run_filter_commands<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<bool> {
         self.filter_client.send(cx, &mut self.resp)?;
         self.resp.work(cx)?;
         self.filter_client.receive(cx, &mut self.resp);
 
-        let Some(http) = &mut self.http else { return Ok(()) };
+        let Some(http) = &mut self.http else { return Ok(false) };
         let mut has_replies = false;
         while let Some(waiter) = self.filter_client.next_waiter() {
             http.get_mut().command_ended(waiter);
             has_replies = true;
         }
-
-        if has_replies {
-            http.get_mut().work(cx)?;
-            http.rest::<D>(cx.now);
-        }
-        Ok(())
+        Ok(has_replies)
     }
 
     #[inline]

@@ -1,6 +1,6 @@
 //! A simulated node with one shard that a test drives step by step.
 
-use dataplane::publish::publication;
+use dataplane::publish::{Publisher, publication};
 use driver::sim::{FaultRates, Read};
 use proxy::{ActiveConfig, EndpointRegistry};
 use shards::settings::Settings;
@@ -30,6 +30,11 @@ impl Scene {
     }
 
     pub(super) fn serving(served: ActiveConfig, window: usize, seed: u64) -> Self {
+        Self::following(publication(served), window, seed)
+    }
+
+    /// Creates a node whose configuration the caller can replace.
+    pub(super) fn following(served: Publisher<ActiveConfig>, window: usize, seed: u64) -> Self {
         let rates = FaultRates {
             window,
             buffers: 256,
@@ -38,7 +43,7 @@ impl Scene {
             late_reads: 0,
             sends_at_once: true,
         };
-        Self(Node::new(1, 1, Settings::default(), rates, seed, Some(publication(served))))
+        Self(Node::new(1, 1, Settings::default(), rates, seed, Some(served)))
     }
 
     /// Runs the node and the network until both are idle, without advancing time.

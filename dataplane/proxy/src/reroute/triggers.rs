@@ -69,8 +69,12 @@ impl Exchange {
         let denial = denial.or(outcome.err().filter(|_| is_unchecked));
         self.plan_error(status, denial, may_be_received)?;
         let (state, filters) = (self.routing.reroute.as_mut()?, self.routing.filters.as_ref()?);
+        let scripted = self.holdings.scripts.get().and_then(|it| it.response_headers());
         // The rejection by an authentication service is among the changes of the filters.
-        let relayed = Lines(if is_relayed { filters.state.response.added() } else { b"" });
+        let relayed = Lines(match is_relayed {
+            true => filters.state.response.added(),
+            false => scripted.as_deref().unwrap_or_default(),
+        });
         let own = Lines(&self.response.extra_headers);
         state.inherit(&[SET_COOKIE], |name| relayed.named(name.as_bytes()));
         if state.trail.status() == Some(status) {

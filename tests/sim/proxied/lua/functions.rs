@@ -1,6 +1,6 @@
 //! The functions of scripts, their errors and their limits.
 
-use super::{Gateway, OK, lua, rule, script};
+use super::{BACKEND, Gateway, OK, lua, rule, script};
 
 #[test]
 fn a_script_reads_the_request_and_the_cache() {
@@ -152,6 +152,71 @@ fn a_held_command_delays_no_other_and_ends_at_the_timeout() {
     gateway.scene.pass(1);
     assert_eq!(gateway.finish(clients[299]).forwarded.len(), 300);
     assert_eq!(gateway.redis("GET n"), "$3\r\n300");
+}
+
+#[test]
+fn the_held_commands_of_one_script_stop_no_other_script() {
+    let writer = format!(
+        "{{matches: [{{path: {{value: /write}}}}], filters: [{}], {BACKEND}}}",
+        script("redis.call('INCR', 'n')")
+    );
+    let mut gateway = Gateway::new(&[&writer, &rule(&[&script("redis.call('GET', 'n')")])], "");
+
+    gateway.redis("CLIENT PAUSE 500 WRITE");
+    for _ in 0..260 {
+        let client = gateway.scene.connect();
+        gateway.scene.write(client, b"GET /write HTTP/1.1\r\nHost: a\r\n\r\n");
+    }
+
+    assert_eq!(gateway.get("/", &[]).body(), "ok");
+    assert_eq!(gateway.waiting(), 256);
+}
+
+#[test]
+fn a_reload_neither_skips_a_script_nor_repeats_a_write() {
+    let count = script("redis.call('INCR', 'n')");
+    let edited_count = script("redis.call('INCR', 'n') -- edited");
+    let deny = script("req.respond(403)");
+    let edited_deny = script("req.respond(403) -- edited");
+    let other = script("req.set_header('X-A', 1)");
+
+    let cases: [(&[&str], &[&str], &str); 7] = [
+        (&[&count], &[&edited_count], "200"),
+        (&[&count], &[&deny, &count], "403"),
+        (&[&count, &deny], &[&deny], "403"),
+        (&[&count, &deny], &[&deny, &other], "403"),
+        (&[&count, &deny], &[&edited_deny], "503"),
+        (&[&count, &deny], &[&edited_deny, &other], "503"),
+        (&[&count], &[&other, &edited_count], "503"),
+    ];
+    for (old, new, status) in cases {
+        let mut gateway = Gateway::with_filters(old);
+        gateway.redis("CLIENT PAUSE 500 WRITE");
+        let client = gateway.scene.connect();
+        gateway.scene.write(client, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n");
+
+        gateway.reload(&[&rule(new)]);
+        gateway.scene.pass(1);
+
+        assert_eq!(gateway.finish(client).status(), status, "{old:?} to {new:?}");
+        assert_eq!(gateway.redis("GET n"), "$1\r\n1", "{old:?} to {new:?}");
+    }
+}
+
+#[test]
+fn a_missing_value_removes_a_variable_and_cookies_stay_apart() {
+    let filter =
+        lua("request: \"req.set_var('a', 1) req.set_var('a', redis.call('GET', 'missing')) \
+         req.set_header('X-Seen', tostring(req.get('var:a')) .. ' ' .. req.get('host'))\", \
+         response: \"res.set_header('X-Second', res.get('Set-Cookie', 2)) \
+         res.set_header('X-Third', res.get('Set-Cookie', 3))\"");
+    let mut gateway = Gateway::with_filters(&[&filter]);
+    gateway.backend_response =
+        "HTTP/1.1 204 No Content\r\nSet-Cookie: a=1\r\nSet-Cookie: b=2\r\n\r\n".into();
+
+    let outcome = gateway.send("GET / HTTP/1.1\r\nHost: a.test.\r\n\r\n");
+    assert_eq!(outcome.forwarded_header("X-Seen"), Some("nil a.test"));
+    assert_eq!((outcome.header("X-Second"), outcome.header("X-Third")), (Some("b=2"), None));
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod seeds;
 
 use std::sync::Arc;
 
+use dataplane::publish::{Publisher, publication};
 use proxy::path_policy::PathPolicy;
 use proxy::script_policy::{ScriptGrant, ScriptPolicy};
 use proxy::{ActiveConfig, ActiveInputs, EndpointRegistry};
@@ -62,6 +63,8 @@ fn activate(endpoints: &mut EndpointRegistry, yaml: &str, generation: u64) -> Ac
 /// A node with one shard, and backends that give every request the same response.
 struct Gateway {
     scene: Scene,
+    endpoints: EndpointRegistry,
+    served: Publisher<ActiveConfig>,
     backends: Vec<usize>,
     backend_response: String,
 }
@@ -98,9 +101,17 @@ impl Outcome {
 
 impl Gateway {
     fn new(rules: &[&str], more: &str) -> Self {
-        let served = activate(&mut EndpointRegistry::new(1), &route(rules, more), 1);
-        let scene = Scene::serving(served, 1 << 20, 1);
-        Self { scene, backends: Vec::new(), backend_response: OK.into() }
+        let mut endpoints = EndpointRegistry::new(1);
+        let served = publication(activate(&mut endpoints, &route(rules, more), 1));
+        let scene = Scene::following(served.clone(), 1 << 20, 1);
+
+        Self { scene, endpoints, served, backends: Vec::new(), backend_response: OK.into() }
+    }
+
+    /// Replaces the first configuration.
+    fn reload(&mut self, rules: &[&str]) {
+        let mut next = Some(activate(&mut self.endpoints, &route(rules, ""), 2));
+        assert!(self.served.update(|_| next.take().ok_or(())).is_ok());
     }
 
     fn with_filters(filters: &[&str]) -> Self {

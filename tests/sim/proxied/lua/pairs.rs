@@ -177,6 +177,11 @@ fn errors_of_scripts_get_pages_and_routes() {
     let routes = "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [500], path: /sorry}]}}";
     let routed = Gateway::with_filters(&[&failing, routes]).get("/", &[]);
     assert_eq!((routed.status(), routed.target()), ("500", Some("/sorry")));
+
+    let busy =
+        script("if req.get('path') == '/' then req.respond(500, nil, {['Retry-After'] = 5}) end");
+    let routed = Gateway::with_filters(&[&busy, routes]).get("/", &[]);
+    assert_eq!((routed.header("Retry-After"), routed.target()), (Some("5"), Some("/sorry")));
 }
 
 #[test]

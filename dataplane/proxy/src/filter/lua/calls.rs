@@ -68,6 +68,8 @@ pub(super) enum CallError {
     InvalidStatus,
     #[error("a response with the status {0} has no body")]
     UnexpectedBody(u16),
+    #[error("the position must be a whole number from 1")]
+    InvalidPosition,
     #[error("the filter needs readBody: true")]
     BodyNotRead,
     #[error("the script must name this function in its text")]
@@ -83,6 +85,11 @@ pub(super) struct Arguments<'a>(pub(super) &'a dyn Interpreter);
 impl<'a> Arguments<'a> {
     pub(super) fn get(self, index: usize) -> Option<&'a [u8]> {
         self.0.argument(index)
+    }
+
+    /// Checks that there is no argument.
+    pub(super) fn none(self) -> Result<(), CallError> {
+        if self.get(0).is_none() { Ok(()) } else { Err(CallError::Arity) }
     }
 
     /// The only argument.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base::time::Now;
+use routing::config::template::Variable;
 
 use super::calls::{
     Arguments, CallError, EditBudget, Header, Host, Returned, UrlPart, push_encoded,
@@ -77,6 +78,12 @@ impl ScriptEdits {
         self.has_set_vars = false;
         self.decision = Decision::Continue;
         self.budget = EditBudget::default();
+    }
+
+    /// The header lines of `req.respond`, if the script has called it.
+    pub(super) fn response_headers(&self) -> Option<&[u8]> {
+        let Decision::Respond { headers, .. } = &self.decision else { return None };
+        Some(headers.added())
     }
 
     /// Applies the edits to the backend's view of a request, and returns the filter's verdict.
@@ -157,7 +164,10 @@ impl Host for RequestHost<'_> {
                 text.extend_from_slice(self.body.ok_or(CallError::BodyNotRead)?);
                 return Ok(Returned::Text);
             }
-            ScriptFunction::Time => return Ok(Returned::Integer(self.now.unix_seconds() as i64)),
+            ScriptFunction::Time => {
+                arguments.none()?;
+                return Ok(Returned::Integer(self.now.unix_seconds() as i64));
+            }
             ScriptFunction::SetHeader => {
                 let (name, value) = arguments.name_and_value()?;
                 self.change_header(name, value)?;
@@ -192,10 +202,24 @@ impl Host for RequestHost<'_> {
     }
 }
 
+/// Appends the value of a variable, if the request has it. As in the hostnames of routes, `a.test.` is
+/// `a.test`, so that it passes no list of hosts.
+pub(super) fn read_for_script(
+    variable: &Variable,
+    request: &ClientRequest<'_>,
+    text: &mut Vec<u8>,
+) -> bool {
+    let exists = read_variable(variable, request, text);
+    if matches!(variable, Variable::Host) {
+        text.pop_if(|last| *last == b'.');
+    }
+    exists
+}
+
 impl RequestHost<'_> {
     fn get(&mut self, name: &[u8], text: &mut Vec<u8>) -> Result<Returned, CallError> {
         let variable = self.variables.get(name)?;
-        let exists = read_variable(variable, &self.request, text);
+        let exists = read_for_script(variable, &self.request, text);
         self.scripts.note_read(variable, text)?;
 
         Ok(if exists { Returned::Text } else { Returned::Nil })

@@ -16,6 +16,9 @@ use crate::scripting::{
 const MAX_COMMANDS: u32 = 64;
 /// How long a request script runs before other work of the shard does.
 const TIME_SLICE: Nanos = Nanos(100_000);
+/// Number of time slices that a script which cannot pause has in any case. The CPU clock also counts
+/// interrupts, and one of those must not end a short script.
+const MIN_UNPAUSED_SLICES: u32 = 3;
 
 /// Why a run has failed.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +32,8 @@ pub(super) enum RunError {
     TooManyCommands,
     #[error("the script has not ended within its timeout")]
     Timeout,
+    #[error("a reload has replaced the request's scripts after one had called a command")]
+    Reloaded,
     #[error("there is no memory for a Lua state")]
     NoInterpreter,
     #[error(transparent)]
@@ -67,6 +72,7 @@ pub(super) struct Execution {
     /// `None` only while it is being dropped.
     interpreter: Option<Box<dyn Interpreter>>,
     pool: Rc<Pool>,
+    digest: [u8; 20],
     cpu: CpuMeter,
     commands: u32,
     awaits_reply: bool,
@@ -92,9 +98,10 @@ struct CpuMeter {
 impl RunError {
     pub(super) fn cause(&self) -> ProxyError {
         match self {
-            Self::Timeout | Self::NoInterpreter | Self::Command(CommandFailure::Unavailable) => {
-                ProxyError::LuaUnavailable
-            }
+            Self::Timeout
+            | Self::Reloaded
+            | Self::NoInterpreter
+            | Self::Command(CommandFailure::Unavailable) => ProxyError::LuaUnavailable,
             _ => ProxyError::LuaError,
         }
     }
@@ -140,12 +147,13 @@ impl Execution {
         source: &ScriptSource,
         seed: u64,
     ) -> Result<Self, RunError> {
-        let mut interpreter = pool.take().ok_or(RunError::NoInterpreter)?;
+        let mut interpreter = pool.take(source.digest).ok_or(RunError::NoInterpreter)?;
         interpreter.begin(source, seed);
 
         Ok(Self {
             interpreter: Some(interpreter),
             pool: pool.clone(),
+            digest: source.digest,
             cpu: CpuMeter::default(),
             commands: 0,
             awaits_reply: false,
@@ -182,6 +190,8 @@ impl Execution {
     ) -> Result<Step, RunError> {
         let interpreter = self.interpreter.as_deref_mut().ok_or(RunError::NoInterpreter)?;
         let mut slice_end = self.cpu.slice_start.after(TIME_SLICE);
+        let mut ended_slices = 0;
+
         loop {
             match interpreter.resume() {
                 ScriptEvent::Function(function) => {
@@ -215,7 +225,10 @@ impl Execution {
                     if now < slice_end {
                         continue;
                     }
-                    if self.cpu.total() >= allowance.max_cpu_time {
+
+                    ended_slices += 1;
+                    let may_fail = allowance.may_pause || ended_slices >= MIN_UNPAUSED_SLICES;
+                    if may_fail && self.cpu.total() >= allowance.max_cpu_time {
                         return Err(RunError::CpuTime);
                     }
                     if allowance.may_pause {
@@ -252,7 +265,7 @@ impl Drop for Execution {
         }
         if let Some(mut interpreter) = self.interpreter.take() {
             interpreter.stop();
-            self.pool.put(interpreter);
+            self.pool.put(interpreter, self.digest);
         }
     }
 }

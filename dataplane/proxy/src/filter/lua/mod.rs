@@ -20,6 +20,7 @@ mod state;
 use std::sync::Arc;
 
 use base::time::Nanos;
+use routing::config::filters::Filter as RuleFilter;
 use routing::config::lua_filter::LuaFilter;
 use routing::config::template::Variable;
 use sha2::{Digest, Sha256};
@@ -37,6 +38,8 @@ pub(crate) struct Lua {
     /// The route and the rule, as errors name them.
     rule: String,
     request: Option<ScriptSource>,
+    /// The digests of all request scripts of the rule, in their order.
+    rule_scripts: Vec<[u8; 20]>,
     response: Option<ScriptSource>,
     user: Option<String>,
     timeout: Nanos,
@@ -56,7 +59,14 @@ impl Lua {
             return Err(ProxyError::LuaNotAllowed);
         }
 
+        let filters = inputs.rule.filters().unwrap_or_default();
+        let rule_scripts = filters.list.iter().filter_map(|filter| match filter {
+            RuleFilter::Lua(lua) => lua.request.as_deref().map(digest),
+            _ => None,
+        });
+
         Ok(Self {
+            rule_scripts: rule_scripts.collect(),
             rule: format!("route {route}, rule {}", inputs.rule.name()),
             may_reroute: config.may_reroute(),
             saved_variables: config.response.as_deref().map(named_variables).unwrap_or_default(),
@@ -68,9 +78,31 @@ impl Lua {
         })
     }
 
+    fn request_digest(&self) -> Option<&[u8; 20]> {
+        self.request.as_ref().map(|source| &source.digest)
+    }
+
     fn has_same_request_script(&self, other: &Self) -> bool {
-        let digest = |lua: &Self| lua.request.as_ref().map(|source| source.digest);
-        digest(self) == digest(other)
+        self.request_digest() == other.request_digest()
+    }
+
+    /// Whether a reload has put this request script in the place of `old`, and has left the rule's
+    /// other request scripts as they were.
+    fn replaces(&self, old: &Self) -> bool {
+        let is_kept_or_replaced = |(before, after)| {
+            before == after
+                || Some(before) == old.request_digest() && Some(after) == self.request_digest()
+        };
+
+        self.rule == old.rule
+            && self.rule_scripts.len() == old.rule_scripts.len()
+            && old.rule_scripts.iter().zip(&self.rule_scripts).all(is_kept_or_replaced)
+            && self.is_new_beside(old)
+    }
+
+    /// Whether the rule of `old` lacked this request script.
+    fn is_new_beside(&self, old: &Self) -> bool {
+        self.request_digest().is_some_and(|digest| !old.rule_scripts.contains(digest))
     }
 
     /// Whether both filters belong to one rule, and have the same response script.
@@ -93,9 +125,13 @@ impl FilterPlan {
 }
 
 fn source(text: String) -> ScriptSource {
+    ScriptSource { digest: digest(&text), text: text.into() }
+}
+
+fn digest(script: &str) -> [u8; 20] {
     let mut digest = [0; 20];
-    digest.copy_from_slice(&Sha256::digest(&text)[..20]);
-    ScriptSource { digest, text: text.into() }
+    digest.copy_from_slice(&Sha256::digest(script)[..20]);
+    digest
 }
 
 /// The variables of the request whose names stand between quotes in a script.

@@ -43,7 +43,15 @@ impl FilterRuntime {
             }
 
             let mut runs = scripts.runs.borrow_mut();
-            let run = runs.of_filter(lua, plan, cx.now.mono);
+            let Some(run) = runs.of_filter(lua, plan, cx.now.mono) else {
+                let error = RunError::Reloaded;
+                let failed = FailedRun { rule: &lua.rule, script: "request", line: 0, error };
+                if let Some(runtime) = &mut self.services.scripts {
+                    scripts.set_failure(runtime.report(&failed, cx.now.mono));
+                }
+                return Verdict::Fail(failed.error.cause());
+            };
+
             match self.advance_run(cx, &scripts, run) {
                 Poll::Pending => return Verdict::Script(run.deadline),
                 Poll::Ready(Err(error)) => return Verdict::Fail(error),
@@ -151,13 +159,13 @@ impl ScriptRuntime {
         run: &mut Run,
     ) -> Poll<Result<(), RunError>> {
         let id = cx.routed.incoming.id;
-        let Run { filter, deadline, stage, edits, .. } = run;
+        let Run { filter, deadline, stage, edits, has_called, .. } = run;
         if cx.now.mono >= *deadline {
             return Poll::Ready(Err(RunError::Timeout));
         }
 
         if let (Stage::New | Stage::Queued, Some(source)) = (&*stage, &filter.request) {
-            if !self.admit(id, matches!(stage, Stage::Queued)) {
+            if !self.admit(id, source, matches!(stage, Stage::Queued)) {
                 *stage = Stage::Queued;
                 return Poll::Pending;
             }
@@ -184,7 +192,7 @@ impl ScriptRuntime {
         match execution.resume(&mut host, allowance, &mut self.text)? {
             Step::Done => return Poll::Ready(Ok(())),
             Step::Paused => self.paused.push_back(id),
-            Step::AwaitsReply => {}
+            Step::AwaitsReply => *has_called = true,
         }
         Poll::Pending
     }

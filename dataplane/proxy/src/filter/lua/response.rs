@@ -9,6 +9,7 @@ use store::tap::printable;
 
 use super::Lua;
 use super::calls::{Arguments, CallError, EditBudget, Host, Returned};
+use super::edits::read_for_script;
 use super::execution::{Allowance, CommandDenial, Execution};
 use super::runtime::{FailedRun, ScriptRuntime};
 use super::state::RequestScripts;
@@ -17,14 +18,14 @@ use crate::body_stream::Source;
 use crate::error::ProxyError;
 use crate::error_response;
 use crate::exchange::{Exchange, ExchangeId};
-use crate::filter::template::read_variable;
 use crate::filter::{FilterPlan, Filtering, Origin, ResponseContext, remove_lines};
 use crate::responder::Responder;
 use crate::rule_phases::PhaseContext;
 use crate::scripting::{ScriptFunction, ScriptSource};
 
-/// CPU time of one run. A response script cannot pause, so all clients of the shard wait for it.
-const MAX_CPU_TIME: Nanos = Nanos(2 * Nanos::MILLISECOND.0);
+/// CPU time of one run. A response script cannot pause, so it gets no more than the time slices that
+/// request scripts have in one event loop iteration.
+const MAX_CPU_TIME: Nanos = Nanos(250_000);
 
 /// The response scripts that are due for one request. Its buffers are reused.
 #[derive(Debug, Default)]
@@ -91,7 +92,7 @@ impl ResponseScripts {
         let mut value = std::mem::take(&mut cx.scratch.text);
         let request = cx.client_request();
         for (name, variable) in &lua.saved_variables {
-            if read_variable(variable, &request, &mut value) {
+            if read_for_script(variable, &request, &mut value) {
                 self.saved.push(name.as_bytes(), &value);
             }
             value.clear();
@@ -180,9 +181,17 @@ impl Host for ResponseHost<'_, '_> {
     ) -> Result<Returned, CallError> {
         let (name, value) = match function {
             ScriptFunction::Get => return self.request_variable(arguments.one()?, text),
-            ScriptFunction::ResponseGet => return self.header_or_var(arguments.one()?, text),
+            ScriptFunction::ResponseGet => {
+                return match arguments.name_and_value()? {
+                    (name, Some(position)) => self.header_line(name, position, text),
+                    (name, None) => self.header_or_var(name, text),
+                };
+            }
             ScriptFunction::ResponseStatus => return Ok(Returned::Integer(self.cx.status.into())),
-            ScriptFunction::Time => return Ok(Returned::Integer(self.now.unix_seconds() as i64)),
+            ScriptFunction::Time => {
+                arguments.none()?;
+                return Ok(Returned::Integer(self.now.unix_seconds() as i64));
+            }
             ScriptFunction::SetVar => {
                 return self.scripts.set_var(arguments).map(|()| Returned::Nil);
             }
@@ -220,6 +229,22 @@ impl ResponseHost<'_, '_> {
         };
 
         Ok(if exists { Returned::Text } else { Returned::Nil })
+    }
+
+    /// Implements `res.get` with a position, for headers such as `Set-Cookie` that cannot be joined.
+    fn header_line(
+        &self,
+        name: &[u8],
+        position: &[u8],
+        text: &mut Vec<u8>,
+    ) -> Result<Returned, CallError> {
+        let position = str::from_utf8(position).ok().and_then(|it| it.parse::<usize>().ok());
+        let index = position.and_then(|it| it.checked_sub(1)).ok_or(CallError::InvalidPosition)?;
+
+        let name = name.strip_prefix(b"header:").unwrap_or(name);
+        let Some(value) = self.cx.headers(name).nth(index) else { return Ok(Returned::Nil) };
+        text.extend_from_slice(value);
+        Ok(Returned::Text)
     }
 
     /// Implements `res.get`, which takes `NAME` or `header:NAME` for a header, and `var:NAME`.

@@ -17,15 +17,23 @@ use super::execution::RunError;
 use crate::error::{ErrorCounts, ProxyError};
 use crate::exchange::{ExchangeId, Wait};
 use crate::phases::Resume;
-use crate::scripting::{Interpreter, InterpreterFactory, ScriptWaiter};
+use crate::scripting::{Interpreter, InterpreterFactory, ScriptSource, ScriptWaiter};
 use crate::{Context, HttpProxy};
 
 /// Maximum number of a shard's scripts that have begun and not ended. Further requests queue.
 const MAX_WAITING: usize = 256;
+/// Runs of each script that may begin beyond [`MAX_WAITING`], so that the held commands of one script
+/// stop no other.
+const RESERVED_RUNS: usize = 32;
+/// Maximum number of a shard's scripts that have begun and not ended, with the reserved runs.
+const MAX_WAITING_WITH_RESERVE: usize = 2 * MAX_WAITING;
 /// Interpreters that request scripts may create per event loop iteration. Further requests queue.
 const CREATED_PER_TURN: usize = 4;
 /// Time slices of long scripts per event loop iteration.
 const SLICES_PER_TURN: usize = 2;
+/// Number of scripts that begin before their commands run. Each waiting script holds an interpreter,
+/// and only a few of those stay in the CPU's caches.
+const SCRIPTS_PER_GROUP: usize = 4;
 /// Number of idle interpreters that are never freed.
 const MIN_IDLE: usize = 4;
 /// Maximum number of unused interpreters that one sweep frees.
@@ -43,6 +51,8 @@ pub(super) struct Pool {
     /// The lowest number of idle interpreters since the last sweep.
     unused: Cell<usize>,
     in_use: Cell<usize>,
+    /// The digest of each script that has interpreters, and their number.
+    users: RefCell<Vec<([u8; 20], usize)>>,
     /// The number of interpreters created since the queue was last served.
     created: Cell<usize>,
     pub(super) stats: Arc<ProxyStats>,
@@ -85,12 +95,18 @@ pub(crate) struct ScriptRuntime {
 }
 
 impl Pool {
-    pub(super) fn take(&self) -> Option<Box<dyn Interpreter>> {
+    pub(super) fn take(&self, digest: [u8; 20]) -> Option<Box<dyn Interpreter>> {
         let mut idle = self.idle.borrow_mut();
         let interpreter = idle.pop().or_else(|| self.create())?;
 
         self.unused.set(self.unused.get().min(idle.len()));
         self.set_in_use(self.in_use.get() + 1);
+
+        let mut users = self.users.borrow_mut();
+        match users.iter_mut().find(|(user, _)| *user == digest) {
+            Some((_, count)) => *count += 1,
+            None => users.push((digest, 1)),
+        }
         Some(interpreter)
     }
 
@@ -99,9 +115,14 @@ impl Pool {
         (self.factory)()
     }
 
-    pub(super) fn put(&self, interpreter: Box<dyn Interpreter>) {
+    pub(super) fn put(&self, interpreter: Box<dyn Interpreter>, digest: [u8; 20]) {
         self.idle.borrow_mut().push(interpreter);
         self.set_in_use(self.in_use.get() - 1);
+
+        self.users.borrow_mut().retain_mut(|(user, count)| {
+            *count -= usize::from(*user == digest);
+            *count > 0
+        });
     }
 
     fn set_in_use(&self, count: usize) {
@@ -111,6 +132,15 @@ impl Pool {
 
     fn has_room(&self) -> bool {
         self.in_use.get() < MAX_WAITING
+    }
+
+    /// Whether other scripts have filled the pool, and `source` has reserved runs left.
+    fn has_reserve(&self, source: &ScriptSource) -> bool {
+        let has_used_up =
+            |(user, count): &([u8; 20], usize)| *user == source.digest && *count >= RESERVED_RUNS;
+
+        (MAX_WAITING..MAX_WAITING_WITH_RESERVE).contains(&self.in_use.get())
+            && !self.users.borrow().iter().any(has_used_up)
     }
 
     /// Whether a request script may begin in this event loop iteration.
@@ -156,9 +186,12 @@ impl fmt::Debug for ScriptRuntime {
 impl ScriptRuntime {
     /// Whether a request's script may begin now. Otherwise the request joins the queue, unless it
     /// `is_queued` already.
-    pub(super) fn admit(&mut self, id: ExchangeId, is_queued: bool) -> bool {
+    pub(super) fn admit(&mut self, id: ExchangeId, source: &ScriptSource, is_queued: bool) -> bool {
         let is_next = self.admitted.take_if(|admitted| *admitted == id).is_some();
-        if is_next || self.queue.is_empty() && self.pool.can_begin() {
+        if is_next
+            || self.queue.is_empty() && self.pool.can_begin()
+            || self.pool.has_reserve(source)
+        {
             return true;
         }
 
@@ -237,6 +270,7 @@ impl HttpProxy {
             idle: RefCell::default(),
             unused: Cell::new(0),
             in_use: Cell::new(0),
+            users: RefCell::default(),
             created: Cell::new(0),
             stats: self.stats.clone(),
         };
@@ -262,6 +296,41 @@ impl HttpProxy {
         }
     }
 
+    /// Handles the input of clients until a group of scripts waits. Returns whether input is left, so
+    /// that the group's commands should run before the next call or the proxy's turn.
+    pub fn begin_script_group<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
+        if self.is_config_new {
+            return false;
+        }
+
+        let full = self.waiting_scripts() + SCRIPTS_PER_GROUP;
+        let mut arrivals = std::mem::take(&mut self.io.arrivals);
+        let mut handled = 0;
+        while let Some(&(key, recv_buffer)) = arrivals.get(handled)
+            && self.waiting_scripts() < full
+        {
+            self.handle_arrival(cx, key, recv_buffer);
+            handled += 1;
+        }
+
+        arrivals.drain(..handled);
+        self.io.arrivals = arrivals;
+        !self.io.arrivals.is_empty()
+    }
+
+    /// Continues the scripts that [`Self::command_ended`] has scheduled.
+    pub fn resume_script_group<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        while let Some(runtime) = &mut self.filters.services.scripts
+            && let Some(id) = runtime.replied.pop_front()
+        {
+            self.resume_script(cx, id);
+        }
+    }
+
+    fn waiting_scripts(&self) -> usize {
+        self.filters.services.scripts.as_ref().map_or(0, |runtime| runtime.pool.in_use.get())
+    }
+
     #[inline]
     pub(crate) fn has_runnable_scripts(&self) -> bool {
         self.filters.services.scripts.as_ref().is_some_and(|runtime| runtime.has_work())
@@ -275,10 +344,14 @@ impl HttpProxy {
         while let Some(runtime) = &mut self.filters.services.scripts
             && let Some(id) = runtime.next_runnable(&mut slices)
         {
-            let wait = self.exchanges.peek(id).and_then(|exchange| exchange.routing.wait);
-            if let Some(wait @ Wait::Script(_)) = wait {
-                self.resume_request(cx, id, wait, Resume::Start);
-            }
+            self.resume_script(cx, id);
+        }
+    }
+
+    fn resume_script<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
+        let wait = self.exchanges.peek(id).and_then(|exchange| exchange.routing.wait);
+        if let Some(wait @ Wait::Script(_)) = wait {
+            self.resume_request(cx, id, wait, Resume::Start);
         }
     }
 }

@@ -70,6 +70,8 @@ pub(super) struct Run {
     pub(super) deadline: Nanos,
     pub(super) stage: Stage,
     pub(super) edits: ScriptEdits,
+    /// Whether the script has called a command.
+    pub(super) has_called: bool,
     /// Whether a filter has applied the edits since the request last began.
     pub(super) is_applied: bool,
 }
@@ -88,19 +90,33 @@ impl Runs {
     }
 
     /// The run for a filter: that from before a reload, or else a new one. If the reload has edited
-    /// the rule's script, the run of the old text stands for the new one.
-    pub(super) fn of_filter(&mut self, lua: &Arc<Lua>, plan: &FilterPlan, now: Nanos) -> &mut Run {
+    /// only this script of the rule, the run of the old text stands for the new one.
+    ///
+    /// `None` if the script is new, and a removed one has called commands. It may then be an edit of
+    /// that one, which must not write again, or another script, which must not be skipped.
+    pub(super) fn of_filter(
+        &mut self,
+        lua: &Arc<Lua>,
+        plan: &FilterPlan,
+        now: Nanos,
+    ) -> Option<&mut Run> {
         let earlier = &self.slots[..self.len];
         let is_same = |run: &Run| !run.is_applied && run.filter.has_same_request_script(lua);
-        let is_edited = |run: &Run| {
+        let is_removed = |run: &Run| {
             !run.is_applied
-                && run.filter.rule == lua.rule
                 && !plan.lua_filters().any(|other| other.has_same_request_script(&run.filter))
         };
+        let is_edited = |run: &Run| is_removed(run) && lua.replaces(&run.filter);
+        let may_be_repeated =
+            |run: &Run| run.has_called && is_removed(run) && lua.is_new_beside(&run.filter);
 
         let found = earlier.iter().position(is_same).or_else(|| earlier.iter().position(is_edited));
-        let index = found.unwrap_or_else(|| self.push(lua, now));
-        &mut self.slots[index]
+        let index = match found {
+            Some(index) => index,
+            None if earlier.iter().any(may_be_repeated) => return None,
+            None => self.push(lua, now),
+        };
+        Some(&mut self.slots[index])
     }
 
     fn push(&mut self, lua: &Arc<Lua>, now: Nanos) -> usize {
@@ -118,6 +134,7 @@ impl Runs {
                 deadline,
                 stage: Stage::New,
                 edits: ScriptEdits::default(),
+                has_called: false,
                 is_applied: false,
             }),
         }
@@ -130,6 +147,7 @@ impl Runs {
         for run in &mut self.slots[..self.len] {
             run.stage = Stage::New;
             run.edits.clear();
+            run.has_called = false;
             run.is_applied = false;
         }
         self.len = 0;
@@ -224,12 +242,25 @@ impl RequestScripts {
         }
     }
 
-    /// Implements `req.set_var`.
+    /// The header lines of `req.respond`, if a script has responded in the current rule.
+    pub(crate) fn response_headers(&self) -> Option<Vec<u8>> {
+        let runs = self.runs.borrow();
+        let mut applied = runs.slots.iter().filter(|run| run.is_applied);
+
+        applied.find_map(|run| run.edits.response_headers().map(<[u8]>::to_vec))
+    }
+
+    /// Implements `req.set_var`. Without a value, it removes the variable.
     pub(super) fn set_var(&self, arguments: Arguments<'_>) -> Result<(), CallError> {
         let (name, value) = arguments.name_and_value()?;
-        let value = value.unwrap_or_default();
-
         let vars = &mut self.results.borrow_mut().vars;
+
+        let Some(value) = value else {
+            let all = std::mem::take(vars);
+            let others = all.iter().filter(|(own, _)| *own != name);
+            others.for_each(|(name, value)| vars.push(name, value));
+            return Ok(());
+        };
         if vars.bytes() + name.len() + value.len() > MAX_VAR_BYTES {
             return Err(CallError::TooLarge("variables of the request", MAX_VAR_BYTES >> 10));
         }
