@@ -49,7 +49,7 @@ impl Input {
         Self::Borrowed(recv_buffer)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn locate(&self, at: usize) -> Located<'_> {
         match self {
             Self::Borrowed(recv_buffer) => Located::Driver(*recv_buffer, at),

@@ -26,8 +26,8 @@ pub use response::{ResponseFraming, ResponseRewrite, response};
 /// The proxy's name in `Via`.
 const PSEUDONYM: &[u8] = b"corelane";
 
-/// Appends one header line.
-#[inline]
+/// Appends one header line. Most names are constants, which an inlined call copies without `memcpy`.
+#[inline(always)]
 fn field(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
     out.extend_from_slice(name);
     out.extend_from_slice(b": ");
@@ -35,7 +35,7 @@ fn field(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 }
 
 /// Appends a header value and CRLF.
-#[inline]
+#[inline(always)]
 fn value(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(value);
     out.extend_from_slice(b"\r\n");
@@ -59,15 +59,32 @@ fn folded(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 #[inline]
 fn end_to_end(out: &mut Vec<u8>, bytes: &[u8], fields: &Fields, skip: u64) {
     for one in fields.iter() {
-        if !one.hop && one.known.bit() & skip == 0 {
-            let (name, value) = (one.name.of(bytes), one.value.of(bytes));
-            if one.folded { folded(out, name, value) } else { field(out, name, value) }
+        if one.hop || one.known.bit() & skip != 0 {
+            continue;
+        }
+
+        if one.folded {
+            folded(out, one.name.of(bytes), one.value.of(bytes));
+        } else if let Some(line) = usual_line(bytes, one.name, one.value) {
+            value(out, line);
+        } else {
+            field(out, one.name.of(bytes), one.value.of(bytes));
         }
     }
 }
 
+/// The received bytes of a header from its name to its value, if [`field`] would write the same.
+#[inline]
+fn usual_line(bytes: &[u8], name: Span, value: Span) -> Option<&[u8]> {
+    let line = bytes.get(name.start as usize..(value.start + value.len) as usize)?;
+    let separator = line.get(name.len as usize..line.len().checked_sub(value.len as usize)?)?;
+
+    (separator == b": ").then_some(line)
+}
+
 /// Appends `name: ` and the existing `values` of a comma-separated header, each followed by a
 /// comma, so that the caller can append one more value.
+#[inline(always)]
 fn list(out: &mut Vec<u8>, name: &[u8], bytes: &[u8], values: impl Iterator<Item = Span>) {
     out.extend_from_slice(name);
     out.extend_from_slice(b": ");

@@ -230,10 +230,14 @@ fn forwarded(
 /// Appends the `for=` parameter of Forwarded. IPv6 addresses are bracketed and quoted (RFC 7239
 /// section 6).
 fn node(out: &mut Vec<u8>, address: &Address) {
-    let is_v6 = address.is_v6();
-    out.extend_from_slice(if is_v6 { b"for=\"[" } else { b"for=" });
-    out.extend_from_slice(address.text());
-    out.extend_from_slice(if is_v6 { b"]\"" } else { b"" });
+    if address.is_v6() {
+        out.extend_from_slice(b"for=\"[");
+        out.extend_from_slice(address.text());
+        out.extend_from_slice(b"]\"");
+    } else {
+        out.extend_from_slice(b"for=");
+        out.extend_from_slice(address.text());
+    }
 }
 
 /// Appends one element of the Forwarded header (RFC 7239 section 4). A host with a port is quoted.
