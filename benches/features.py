@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the Lua filter, FastCGI, the spool and the Enqueue filter.
+"""Measures the Lua filter, FastCGI, the spool, the start with many TLS sites, and the Enqueue filter.
 
 It needs release builds of corelane and corelane-bench in PATH, and two idle cores. Servers run on
 core 0, and the load and the backends on the last core.
@@ -15,13 +15,14 @@ import resource
 import shlex
 import shutil
 import socket
+import ssl
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPException, HTTPResponse
 from pathlib import Path
@@ -43,6 +44,7 @@ NULL_BACKEND = "{bench} floor http --port {port}"
 LARGE_BODY_BYTES = 100_000_000
 SLOW_BODY_BYTES = 5_000_000
 SLOW_CLIENTS = 1_000
+TLS_SITES = 2_000
 
 # A job holds 64 MiB of tasks by default.
 TASKS = 40_000
@@ -245,8 +247,9 @@ class Bench:
         command += ["--closed", "--cpu-only", "--no-calls", f"--rounds={self.options.rounds}"]
         command += [f"--server={name}={server}" for name, server in servers.items()]
         command += [f"--helper={name}={helper}" for name, helper in helpers.items()]
-        if self.options.within:
-            command.append(f"--within={self.options.within}")
+        for name in ("within", "repeats", "warmup", "duration"):
+            if value := getattr(self.options, name):
+                command.append(f"--{name}={value}")
 
         status = subprocess.run(command, check=False).returncode
         if status not in (0, INVALID):
@@ -346,7 +349,7 @@ def spool(bench: Bench) -> None:
         "nginx": bench.nginx("buffering", f"location / {{ {NGINX_PROXY} }}"),
         "corelane": CORELANE + " --buffer --spool-dir {dir} --proxy http://127.0.0.1:{backend}",
     }
-    load = ["-c", "2", "-d", "4s", "--timeout", "60s"]
+    load = ["-c", "2", "--timeout", "60s"]
 
     # A download reaches the disk only as far as the backend is faster than the client.
     bench.compare("download of 100 MB", servers, helpers, ["/large", *load])
@@ -415,6 +418,67 @@ def wait_for_full_spool(node: Node) -> str:
     raise PartError(f"the spool did not settle; it has {previous:.0f} bytes")
 
 
+def tls_sites(bench: Bench) -> None:
+    """the start with 2,000 TLS sites that have their own files, beside nginx"""
+    print(f"\n## start with {TLS_SITES} TLS sites", flush=True)
+
+    make = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=a -keyout key -out crt"
+    names = ["-addext", "subjectAltName=DNS:*.a.test,DNS:*.b.test"]
+    subprocess.run([find_program("openssl"), *make.split(), *names], cwd=bench.folder, check=True, capture_output=True)
+
+    port = free_port()
+    servers = "server_names_hash_max_size 65536;"
+    for site in range(TLS_SITES):
+        certificate = shutil.copy(bench.folder / "crt", bench.folder / f"{site}.crt")
+        key = shutil.copy(bench.folder / "key", bench.folder / f"{site}.key")
+        servers += f"server {{ listen 127.0.0.1:{port} ssl; server_name s{site}.a.test s{site}.b.test;"
+        servers += f" ssl_certificate {certificate}; ssl_certificate_key {key}; return 204; }}\n"
+
+    source = bench.folder / "sites.conf"
+    source.write_text(f"daemon off; master_process off; pid sites.pid; events {{}} http {{ access_log off; {servers} }}")
+    converted = subprocess.run(["corelane", "convert", "nginx", str(source)], check=True, capture_output=True)
+    config = bench.folder / "sites.yaml"
+    config.write_bytes(converted.stdout)
+
+    commands = {
+        "nginx": [bench.nginx_program(), "-e", "stderr", "-p", str(bench.folder), "-c", str(source)],
+        "corelane": [*CORELANE.format(port=free_port()).split(), f"--config={config}"],
+    }
+    ratios = []
+    for round_number in range(bench.options.rounds):
+        order = sorted(commands, reverse=round_number % 2 == 1)
+        seconds = {name: time_until_last_site(commands[name], port) for name in order}
+
+        print(f"nginx {seconds['nginx']:.2f} s, Corelane {seconds['corelane']:.2f} s")
+        ratios.append(seconds["corelane"] / seconds["nginx"])
+
+    print(f"Corelane's time over nginx's: {median_and_range(ratios)}")
+
+
+def time_until_last_site(command: Sequence[str], port: int) -> float:
+    """Starts a server on core 0, and returns the seconds until its last TLS site has responded."""
+    host = f"s{TLS_SITES - 1}.b.test"
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+
+    started = time.monotonic()
+    process = subprocess.Popen(["taskset", "-c", "0", *command], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    try:
+        while process.poll() is None and time.monotonic() < started + START_TIMEOUT_SECONDS:
+            with suppress(OSError), socket.create_connection(("127.0.0.1", port), START_TIMEOUT_SECONDS) as plain:
+                with context.wrap_socket(plain, server_hostname=host) as client:
+                    client.sendall(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+                    if client.recv(4_096).startswith(b"HTTP/1.1 204"):
+                        return time.monotonic() - started
+            time.sleep(0.01)
+
+        raise PartError(f"{command[0]} did not serve {host}")
+    finally:
+        process.kill()
+        process.wait()
+
+
 def enqueue(bench: Bench) -> None:
     """tasks of 1 KB through the Enqueue filter, beside batches of 100 through the jobs API"""
     print("\n## Enqueue on one node, without workers", flush=True)
@@ -477,6 +541,7 @@ PARTS: dict[str, Callable[[Bench], None]] = {
     "fastcgi": fastcgi,
     "spool": spool,
     "spool-memory": spool_memory,
+    "tls-sites": tls_sites,
     "enqueue": enqueue,
 }
 
@@ -489,6 +554,9 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
     parser.add_argument("--rounds", type=int, default=10, help="runs of each server; default: 10")
     parser.add_argument("--within", metavar="PERCENT", help="as in `corelane-bench compare`")
+    parser.add_argument("--repeats", metavar="N", help="as in `corelane-bench compare`")
+    parser.add_argument("--warmup", metavar="TIME", help="as in `corelane-bench compare`")
+    parser.add_argument("--duration", metavar="TIME", default="4s", help="of each run; default: 4s")
     parser.add_argument("--nginx", metavar="PROGRAM", help="default: the first in PATH, or of `./test setup peers`")
 
     options = parser.parse_args()
@@ -511,7 +579,7 @@ def main() -> int:
         for name in options.parts or PARTS:
             try:
                 PARTS[name](bench)
-            except (PartError, OSError, HTTPException) as error:
+            except (PartError, OSError, HTTPException, subprocess.CalledProcessError) as error:
                 print(f"{name} was not measured: {error}", file=sys.stderr)
                 has_failed = True
 
