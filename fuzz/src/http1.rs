@@ -120,7 +120,7 @@ pub fn http1_response(data: &[u8]) {
         return;
     }
     let mut out = Vec::new();
-    let back = ResponseRewrite { version, keep_alive: true, extra: b"" };
+    let back = ResponseRewrite { version, keep_alive: true, adds_via: true, extra: b"" };
     let sent = write::response(&mut out, input, &head, &fields, &back);
     let written = read_response(&out, &[out.len()], &WIDE_LIMITS, &mut second, to)
         .expect("what is written is accepted")

@@ -76,6 +76,7 @@ const MATCH_SELECTORS: Feature =
 const WEB_OPTIONS: Feature =
     Feature { name: "header rules, body buffering and options of static files", level: 5 };
 const SPOOL: Feature = Feature { name: "the spool of a rule", level: 6 };
+const SITE_OPTIONS: Feature = Feature { name: "hidePattern or omitResponseVia", level: 6 };
 const ENQUEUE: Feature = Feature { name: "the Enqueue filter", level: 6 };
 const REROUTES: Feature = Feature { name: "routing a request again", level: 5 };
 const FASTCGI: Feature = Feature { name: "the FastCGI filter", level: 6 };
@@ -286,6 +287,16 @@ const DOCUMENT_FEATURES: &[DocumentFeature] = &[
         is_used: |it| route_filters(it).any(has_spool),
     },
     DocumentFeature { feature: SPOOL, kind: "HTTPFilter", is_used: |it| has_spool(&it["spec"]) },
+    DocumentFeature {
+        feature: SITE_OPTIONS,
+        kind: "HTTPRoute",
+        is_used: |it| route_filters(it).any(has_site_options),
+    },
+    DocumentFeature {
+        feature: SITE_OPTIONS,
+        kind: "HTTPFilter",
+        is_used: |it| has_site_options(&it["spec"]),
+    },
     DocumentFeature {
         feature: WEB_OPTIONS,
         kind: "HTTPRoute",
@@ -510,6 +521,11 @@ fn has_web_options(filter: &Value) -> bool {
 
 fn has_spool(filter: &Value) -> bool {
     has_any(&filter["requestOptions"], &["spool"])
+}
+
+fn has_site_options(filter: &Value) -> bool {
+    has_any(&filter["staticFiles"], &["hidePattern"])
+        || has_any(&filter["requestOptions"], &["omitResponseVia"])
 }
 
 fn reroutes(filter: &Value) -> bool {

@@ -226,6 +226,8 @@ impl HttpProxy {
     ) {
         let Some(exchange) = self.exchanges.peek(id) else { return };
         let Scratch { fields, text: extra, outgoing, .. } = &mut self.scratch;
+        let adds_via = exchange.adds_response_via();
+
         match exchange.downstream {
             Downstream::Http1(key) => {
                 let Some(client) = self.h1.clients.get(key) else { return };
@@ -235,8 +237,12 @@ impl HttpProxy {
                 } else if version == Version::Http10 {
                     return; // RFC 9110 section 15.2
                 }
-                let rewrite =
-                    ResponseRewrite { version, keep_alive: client.response.keep_alive, extra };
+                let rewrite = ResponseRewrite {
+                    version,
+                    keep_alive: client.response.keep_alive,
+                    adds_via,
+                    extra,
+                };
                 let sent = http_codec::write::response(
                     client.output(&mut self.io),
                     bytes,
@@ -249,7 +255,8 @@ impl HttpProxy {
                 }
             }
             Downstream::Stream(key, stream) => {
-                let rewrite = ResponseRewrite { version: Version::Http11, keep_alive: true, extra };
+                let rewrite =
+                    ResponseRewrite { version: Version::Http11, keep_alive: true, adds_via, extra };
                 outgoing.clear();
                 http_codec::write::response(outgoing, bytes, head, fields, &rewrite);
 

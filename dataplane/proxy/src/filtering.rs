@@ -363,6 +363,12 @@ impl HttpProxy {
 }
 
 impl Exchange {
+    /// Whether the `Via` of the backend's response gets an entry for the proxy.
+    #[inline]
+    pub(crate) fn adds_response_via(&self) -> bool {
+        self.routing.filters.as_ref().is_none_or(|it| !it.plan.options.omits_response_via)
+    }
+
     /// Records a fault injection abort, and returns the HTTP status to send. A gRPC call gets 200,
     /// with the `grpc-status` that corresponds to `status`.
     #[cold]

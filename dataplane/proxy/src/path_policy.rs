@@ -131,11 +131,11 @@ impl PathPolicy {
 
     /// Checks an open file before it is served. Unlike [`Self::check`], this cannot be outdated by
     /// a replaced link, and it recognizes hard links to protected files. `opened_as` is only used
-    /// if /proc is not mounted.
+    /// if /proc is not mounted. Returns the file's path without symbolic links.
     ///
     /// # Errors
     /// See [`PathError`].
-    pub fn check_open(&self, file: &fs::File, opened_as: &Path) -> Result<(), PathError> {
+    pub fn check_open(&self, file: &fs::File, opened_as: &Path) -> Result<PathBuf, PathError> {
         let actual = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
         let actual = actual.as_deref().unwrap_or(opened_as);
         // A key that was replaced after it was opened is only recognized by its former name.
@@ -149,7 +149,7 @@ impl PathPolicy {
         if policy.protected.has_file(&metadata) || policy.listener_keys.has_file(&metadata) {
             Err(PathError::Protected)
         } else {
-            Ok(())
+            Ok(path)
         }
     }
 }
@@ -248,7 +248,8 @@ mod tests {
             assert_eq!(policy.check(&at(path)), expected, "{path}");
         }
         let open = |name: &str| policy.check_open(&fs::File::open(at(name)).unwrap(), &at(name));
-        assert_eq!((open("srv/index.html"), open("srv/copy")), (Ok(()), Err(PathError::Protected)));
+        assert_eq!(open("srv/up/srv/index.html"), Ok(at("srv/index.html").canonicalize().unwrap()));
+        assert_eq!(open("srv/copy"), Err(PathError::Protected));
         let unrestricted = PathPolicy { is_unrestricted: true, ..policy.clone() };
         assert_eq!(unrestricted.check(&at("srv2")), Ok(()));
         assert_eq!(unrestricted.check(&at("key.pem")), Err(PathError::Protected));

@@ -11,7 +11,7 @@ pub(super) const PHP: &str = "php://";
 
 /// Finds the names of source files, and of the copies that editors and compressors make.
 const SOURCE_FILE: &str =
-    r"(?i)\.(php[^/]*|(phtml|phar|inc)([.~]|%20|\.(gz|br|zst|bak|old|orig|save|sw[op]))*)/*$";
+    r"(?i)\.(php|(phtml|phar|inc)([.~ ]|\.(gz|br|zst|bak|old|orig|save|sw[op]))*$)";
 
 /// The largest `retry.attempts` of a rule.
 const MAX_RETRIES: usize = 100;
@@ -89,11 +89,10 @@ spec:
       tryFiles:
         {{{root}, keepPath: true, otherwise: {{path: {front}}},
          paths: ['${{path}}', '${{path}}/index.php', '${{path}}/index.html']}}
-    - type: TryFiles # source code is never served
-      tryFiles:
-        {{{root}, keepPath: true, otherwise: {{status: 404}},
-         pattern: '{SOURCE_FILE}', paths: ['${{path}}/']}}
-    - {{type: StaticFiles, staticFiles: {{{root}, directoryStatus: 404}}}}
+    - type: StaticFiles # source code is never served
+      staticFiles:
+        {{{root}, directoryStatus: 404,
+         hidePattern: '{SOURCE_FILE}'}}
   - name: {name}-php
     filters:
     - {{type: RequestOptions, requestOptions: {{visibility: Named, decodePath: Always}}}}
@@ -128,6 +127,18 @@ mod tests {
 
             crate::load_text("test", &text, 1).expect("valid documents");
         }
+    }
+
+    #[test]
+    fn a_resolved_root_needs_the_check_of_scripts() {
+        let servers = ["127.0.0.1:9000".parse().unwrap()];
+        let mut text = String::new();
+        PhpSite { name: "a", host: "", path: "/", root: "/a", servers: &servers, has_cache: false }
+            .write(&mut text);
+
+        let text = text.replace("resolveRoot: true", "resolveRoot: true, checkScript: false");
+        let errors = format!("{:?}", crate::load_text("test", &text, 1).err());
+        assert!(errors.contains("checkScript cannot be false"), "{errors}");
     }
 
     #[test]

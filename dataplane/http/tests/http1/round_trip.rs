@@ -133,7 +133,7 @@ fn response_again(bytes: &[u8], to: RequestInfo, version: Version) -> bool {
         return false;
     }
     let mut out = Vec::new();
-    let back = ResponseRewrite { version, keep_alive: true, extra: b"" };
+    let back = ResponseRewrite { version, keep_alive: true, adds_via: true, extra: b"" };
     let sent = write::response(&mut out, bytes, &head, &fields, &back);
     let displayed = String::from_utf8_lossy(&out).into_owned();
     let larger_limits = HeadLimits { fields: 120, ..limits };

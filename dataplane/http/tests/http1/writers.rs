@@ -227,7 +227,7 @@ fn check_back(
 }
 
 const STAYS: ResponseRewrite<'_> =
-    ResponseRewrite { version: Version::Http11, keep_alive: true, extra: b"" };
+    ResponseRewrite { version: Version::Http11, keep_alive: true, adds_via: true, extra: b"" };
 const OLD: ResponseRewrite<'_> = ResponseRewrite { version: Version::Http10, ..STAYS };
 
 #[test]

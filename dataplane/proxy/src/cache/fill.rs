@@ -41,6 +41,7 @@ impl HttpProxy {
             head,
             headers,
             date,
+            adds_via: !filtering.plan.options.omits_response_via,
             is_replaced,
             is_redirect,
             is_from_other_backend,

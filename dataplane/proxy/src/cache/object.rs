@@ -6,19 +6,20 @@ use std::sync::{Arc, OnceLock};
 
 use base::time::Nanos;
 use http_codec::write::ResponseRewrite;
-use http_codec::{Fields, Framing, ResponseHead, Version};
+use http_codec::{Framing, ResponseHead, Version};
 use routing::config::extension_filters::Encoding;
 
 use super::body::{Body, Phase};
 use super::directives::unreusable_headers;
 use super::freshness::Freshness;
-use super::headers::{Headers, Lines, is_any};
+use super::headers::{Headers, Lines, ParsedHeaders, is_any};
 use super::key::CacheRule;
 use super::memory::Reservation;
 use super::request::CacheRequest;
 use super::shard::ShardCache;
 use super::shared::Stamp;
 use super::state::Fetch;
+use super::store::Response;
 
 /// Estimated memory overhead of indexing one stored response on the shard that owns its URL.
 const HOME_OVERHEAD_BYTES: usize = 1_024;
@@ -99,11 +100,14 @@ pub(super) fn split_head(head: &[u8]) -> (&[u8], Lines<'_>) {
 }
 
 impl NewHead {
-    /// Serializes a response head, with `date` if it has none (RFC 9110 section 6.6.1).
-    pub(super) fn new(bytes: &[u8], head: &ResponseHead, fields: &Fields, date: &[u8]) -> Self {
-        let (mut text, head) =
-            (Vec::new(), ResponseHead { body: Framing::None, length: None, ..*head });
-        let rewrite = ResponseRewrite { version: Version::Http11, keep_alive: true, extra: b"" };
+    /// Serializes a response head, with a `Date` if it has none (RFC 9110 section 6.6.1).
+    pub(super) fn new(response: Response<'_>) -> Self {
+        let Response { headers: ParsedHeaders(fields, bytes), date, adds_via, .. } = response;
+        let head = ResponseHead { body: Framing::None, length: None, ..*response.head };
+        let rewrite =
+            ResponseRewrite { version: Version::Http11, keep_alive: true, adds_via, extra: b"" };
+
+        let mut text = Vec::new();
         http_codec::write::response(&mut text, bytes, &head, fields, &rewrite);
         text.truncate(text.len() - b"\r\n".len());
         if !split_head(&text).1.has(b"date") {

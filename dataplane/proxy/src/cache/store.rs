@@ -73,6 +73,8 @@ pub(super) struct Response<'a> {
     pub(super) head: &'a ResponseHead,
     pub(super) headers: ParsedHeaders<'a>,
     pub(super) date: &'a [u8],
+    /// Whether `Via` gets an entry for the proxy.
+    pub(super) adds_via: bool,
     /// Whether an ErrorPages or ErrorRoutes filter replaces the response.
     pub(super) is_replaced: bool,
     /// Whether the response routes its request again, by `X-Accel-Redirect`.
@@ -160,8 +162,8 @@ impl ShardCache {
         response: Response<'_>,
         arrival: Arrival,
     ) -> Result<NewResponse, NotStored> {
-        let Response { head, headers, date, is_replaced, is_from_other_backend, .. } = response;
-        let new_head = || NewHead::new(headers.1, head, headers.0, date);
+        let Response { head, headers, is_replaced, is_from_other_backend, .. } = response;
+        let new_head = || NewHead::new(response);
         let mut uncacheable = fetch.rule.config.uncacheable_headers.iter();
         let is_excluded =
             response.is_private || uncacheable.any(|name| headers.has(name.as_bytes()));
@@ -229,9 +231,10 @@ impl ShardCache {
         &self,
         state: &State,
         fetch: &Fetch,
-        Response { head, headers, date, .. }: Response<'_>,
+        response: Response<'_>,
         reason: NotStored,
     ) -> Result<NewResponse, NotStored> {
+        let head = response.head;
         let lacks_range = !fetch.keeps_range
             && !fetch.is_background
             && !fetch.is_head
@@ -241,7 +244,7 @@ impl ShardCache {
         };
         let (body, writer) = Body::unstored(&self.shared.memory, len);
         Ok(NewResponse {
-            head: NewHead::new(headers.1, head, headers.0, date),
+            head: NewHead::new(response),
             freshness: Err(reason),
             content: Content::new(body),
             role: Role::Fill(writer),

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use routing::config::extension_filters::{Encoding, FileAccess};
+use routing::route::rewrite::{CapturePattern, SearchCache};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -42,6 +43,8 @@ pub(crate) struct Root {
     index: Vec<String>,
     precompressed: Vec<Encoding>,
     access: FileAccess,
+    /// Finds the names of the files that are never served.
+    hidden_pattern: Option<CapturePattern>,
     policy: Arc<PathPolicy>,
     /// Whether lookups fill in [`Asset::real_root`].
     resolves_links: bool,
@@ -57,6 +60,7 @@ impl Root {
             index: Vec::new(),
             precompressed: Vec::new(),
             access,
+            hidden_pattern: None,
             policy,
             resolves_links: false,
         }
@@ -65,6 +69,11 @@ impl Root {
     /// Makes lookups also find the index files of directories, and precompressed files.
     pub(crate) fn serving(self, index: Vec<String>, precompressed: Vec<Encoding>) -> Self {
         Self { index, precompressed, ..self }
+    }
+
+    /// Makes lookups hide the files whose names match `pattern`, and the symbolic links to them.
+    pub(crate) fn hiding(self, pattern: Option<CapturePattern>) -> Self {
+        Self { hidden_pattern: pattern, ..self }
     }
 
     /// Makes lookups also resolve the symbolic links in the root's own path.
@@ -122,6 +131,13 @@ impl Root {
         })
     }
 
+    fn has_hidden_name(&self, file: &Path) -> bool {
+        let Some(pattern) = &self.hidden_pattern else { return false };
+        let name = file.file_name().unwrap_or_default();
+
+        pattern.find(name.as_bytes(), &mut SearchCache::default()).is_some()
+    }
+
     fn open_asset(
         &self,
         root: &OwnedFd,
@@ -166,7 +182,7 @@ impl Root {
         path: &Path,
         encoding: Option<Encoding>,
     ) -> Result<Representation, Lookup> {
-        self.policy.check_open(&file, path).map_err(|reason| match reason {
+        let real_path = self.policy.check_open(&file, path).map_err(|reason| match reason {
             PathError::NotAllowed => Lookup::Failed(ProxyError::PathNotAllowed),
             PathError::Protected => Lookup::Hidden,
         })?;
@@ -175,6 +191,10 @@ impl Root {
         if !metadata.is_file() {
             return Err(if metadata.is_dir() { Lookup::Directory } else { Lookup::Hidden });
         }
+        if self.has_hidden_name(path) || self.has_hidden_name(&real_path) {
+            return Err(Lookup::Hidden);
+        }
+
         let (len, content) = if metadata.len() <= MAX_MEMORY_BYTES {
             let mut bytes = Vec::with_capacity(metadata.len() as usize);
             file.take(metadata.len()).read_to_end(&mut bytes).map_err(unreadable)?;

@@ -92,7 +92,7 @@ impl FastCgi {
 
         let has_fixed_script = config.parameters.iter().any(|(name, _)| name == SCRIPT_FILENAME);
         let mut checked_root = None;
-        if (config.checks_script || config.resolves_root) && !has_fixed_script {
+        if config.checks_script && !has_fixed_script {
             let root = inputs.root(&config.root, &config.access)?;
             checked_root =
                 Some(Arc::new(if config.resolves_root { root.resolving() } else { root }));

@@ -63,7 +63,7 @@ struct Variables<'a> {
     captures: Option<Captures>,
 }
 
-fn compile(pattern: Option<&String>) -> Result<Option<CapturePattern>, ProxyError> {
+pub(super) fn compile(pattern: Option<&String>) -> Result<Option<CapturePattern>, ProxyError> {
     pattern.map(|it| CapturePattern::new(it)).transpose().map_err(|_| ProxyError::NoFilter)
 }
 

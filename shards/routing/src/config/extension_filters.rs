@@ -189,6 +189,8 @@ pub struct RequestOptions {
     pub path_decoding: PathDecoding,
     /// Whether request headers with an underscore in their name are removed.
     pub drops_underscore_headers: bool,
+    /// Whether the proxy adds no entry to the `Via` of responses.
+    pub omits_response_via: bool,
     /// The query parameters whose values are not logged.
     pub redacted_query: Vec<String>,
     /// Which requests can reach the rule.
@@ -273,6 +275,9 @@ pub struct StaticFiles {
     pub cache_control: Option<String>,
     /// The files that count beyond, or not among, those below the root.
     pub access: FileAccess,
+    /// A regular expression for the names of files that are never served, not even through a symbolic
+    /// link with another name.
+    pub hidden_pattern: Option<String>,
     /// The encodings whose precompressed files are used.
     pub precompressed: Vec<Encoding>,
     /// Each extension with its media type, in place of the built-in table.
@@ -296,6 +301,7 @@ impl StaticFiles {
             continues: false,
             cache_control: None,
             access: FileAccess::default(),
+            hidden_pattern: None,
             precompressed: Encoding::ALL.into(),
             media_types: None,
             default_media_type: None,

@@ -29,7 +29,7 @@ pub struct FastCgi {
     pub index: String,
     /// Whether the script must be an existing regular file.
     pub checks_script: bool,
-    /// Whether the backend gets the root with its symbolic links resolved. The script is then checked.
+    /// Whether the backend gets the root with its symbolic links resolved. Needs `checks_script`.
     pub resolves_root: bool,
     /// The files that count beyond those below the root.
     pub access: FileAccess,

@@ -308,6 +308,12 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "An Internal rule takes only requests that were routed again, and clients get 404. A Named rule is reached only by its name, and its matches do not count.",
     ),
     with_default(
+        "omitResponseVia",
+        "false",
+        FieldType::Bool,
+        "Whether responses keep the backend's Via, without an entry for the proxy.",
+    ),
+    with_default(
         "accelRedirect",
         "false",
         FieldType::Bool,
@@ -396,6 +402,11 @@ static STATIC_FILES_FIELDS: &[Field] = &[
         "hide",
         FieldType::List { of: &FieldType::Text(&FILE_PATH), least: 1 },
         "Files and directories that are never served: paths below the root as in /Caddyfile, and names with at most one *.",
+    ),
+    optional(
+        "hidePattern",
+        FieldType::Text(&ANY),
+        "Regular expression (RE2 syntax). A file is never served if its name has a match, or if it is a symbolic link to such a file.",
     ),
     optional(
         "precompressed",

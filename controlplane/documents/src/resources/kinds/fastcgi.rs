@@ -46,7 +46,7 @@ static FIELDS: &[Field] = &[
         "resolveRoot",
         "false",
         FieldType::Bool,
-        "Whether the backend gets the root with its symbolic links resolved, so that PHP's caches notice a new release. Implies checkScript.",
+        "Whether the backend gets the root with its symbolic links resolved, so that PHP's caches notice a new release. Needs checkScript.",
     ),
     FOLLOW_LINKS,
     optional(

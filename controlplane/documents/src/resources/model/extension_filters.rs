@@ -73,6 +73,7 @@ pub(super) fn read(
                 _ => PathDecoding::Never,
             },
             drops_underscore_headers: is_true(node, "dropUnderscoreHeaders"),
+            omits_response_via: is_true(node, "omitResponseVia"),
             redacted_query: texts(node, "redactQuery"),
             visibility: match node.get("visibility").and_then(Node::text) {
                 Some("Internal") => Visibility::Internal,
@@ -288,6 +289,14 @@ fn static_files(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Option
     }
     if node.get("precompressed").is_some() {
         files.precompressed = encodings(node, "precompressed");
+    }
+    if let Some(pattern) = node.get("hidePattern") {
+        let source = pattern.text()?;
+        if let Err(reason) = CapturePattern::new(source) {
+            let source = shortened(source);
+            reader.error(pattern.at, format!("{path}.hidePattern: '{source}' is {reason}"));
+        }
+        files.hidden_pattern = Some(source.into());
     }
     let media_type = |entry: &Node| {
         let name = text(entry, "type").unwrap_or_default();

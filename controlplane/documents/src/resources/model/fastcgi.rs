@@ -13,13 +13,20 @@ pub(super) fn read(path: &str, node: &Node, reader: &mut ModelReader<'_>) -> Opt
     let parameters = entries.iter().filter_map(|entry| parameter(path, entry, reader)).collect();
     let strip_prefix = text(node, "stripPrefix").and_then(|it| normal_prefix(&it));
 
+    let checks_script = node.get("checkScript").is_none() || is_true(node, "checkScript");
+    let resolves_root = is_true(node, "resolveRoot");
+    if resolves_root && !checks_script {
+        let text = "resolveRoot needs the scripts on this node, so checkScript cannot be false";
+        reader.error(node.at, format!("{path}: {text}"));
+    }
+
     Some(FastCgi {
         root: text(node, "root")?,
         strip_prefix: strip_prefix.unwrap_or_default(),
         split_path: text(node, "splitPath").unwrap_or_else(|| ".php".into()),
         index: text(node, "index").unwrap_or_else(|| "index.php".into()),
-        checks_script: node.get("checkScript").is_none() || is_true(node, "checkScript"),
-        resolves_root: is_true(node, "resolveRoot"),
+        checks_script,
+        resolves_root,
         access: file_access(node),
         parameters,
     })

@@ -13,6 +13,8 @@ pub struct ResponseRewrite<'a> {
     pub version: Version,
     /// Whether both the client and the proxy want to keep the connection open.
     pub keep_alive: bool,
+    /// Whether `Via` gets an entry for the proxy.
+    pub adds_via: bool,
     /// Complete header lines to append.
     pub extra: &'a [u8],
 }
@@ -52,7 +54,8 @@ pub fn response(
         None => reason_phrase(head.status),
     });
     out.extend_from_slice(b"\r\n");
-    end_to_end(out, bytes, fields, KnownHeader::ContentLength.bit() | KnownHeader::Via.bit());
+    let own_via = if rewrite.adds_via { KnownHeader::Via.bit() } else { 0 };
+    end_to_end(out, bytes, fields, KnownHeader::ContentLength.bit() | own_via);
     let body = match head.body {
         Framing::Chunked | Framing::UntilClose if rewrite.version == Version::Http11 => {
             Framing::Chunked
@@ -69,7 +72,9 @@ pub fn response(
     }
     let keep_alive = rewrite.keep_alive && body != Framing::UntilClose && head.status != 101;
     connection(out, bytes, head, fields, rewrite.version, keep_alive);
-    via(out, bytes, fields, head.version);
+    if rewrite.adds_via {
+        via(out, bytes, fields, head.version);
+    }
     out.extend_from_slice(rewrite.extra);
     out.extend_from_slice(b"\r\n");
     ResponseFraming { body, keep_alive }

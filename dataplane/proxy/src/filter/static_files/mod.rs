@@ -13,6 +13,7 @@ use routing::route::aliases::escaped;
 use super::compression::AcceptEncoding;
 use super::edits::push_query;
 use super::redirect::local_path;
+use super::reroute::compile;
 use super::{PlanInputs, RequestContext, Verdict, push_line};
 use crate::body_stream::Source;
 use crate::error::ProxyError;
@@ -49,6 +50,8 @@ impl StaticFiles {
     ) -> Result<Self, ProxyError> {
         let root = inputs.root(&config.root, &config.access)?;
         let root = root.serving(config.index.clone(), config.precompressed.clone());
+        let root = root.hiding(compile(config.hidden_pattern.as_ref())?);
+
         let options = inputs.options();
         let allows_repeated_slashes = options.visibility == Visibility::Named
             && options.path_decoding == config::PathDecoding::Always;
