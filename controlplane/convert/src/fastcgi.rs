@@ -43,9 +43,13 @@ impl FastCgi {
         self.parameters.retain(|(known, _)| known != name);
     }
 
-    /// A step that responds with 404 unless the script exists in `local_root`. It takes the place of
-    /// `checkScript` if the backend sees the files elsewhere.
-    pub(super) fn script_test(&self, local_root: FileRoot) -> Result<Step, Unsupported> {
+    /// A step that sends a request to `otherwise` unless its script exists in `local_root`. It takes
+    /// the place of `checkScript` if the backend sees the files elsewhere.
+    pub(super) fn script_test(
+        &self,
+        local_root: FileRoot,
+        otherwise: Target,
+    ) -> Result<Step, Unsupported> {
         let regex = match self.split_path.as_str() {
             "" => "(.*)".to_owned(),
             ending => format!("(.*?{}|.*)(?:/.*)?", escape(ending)),
@@ -58,8 +62,7 @@ impl FastCgi {
         }
 
         let test = TryFiles::new(local_root, paths)?;
-        let otherwise = Some(Target::Status(404));
-        Ok(Step::TryFiles(TryFiles { found: Found::Continue, otherwise, ..test }))
+        Ok(Step::TryFiles(TryFiles { found: Found::Continue, otherwise: Some(otherwise), ..test }))
     }
 
     /// The filter as one line of YAML.

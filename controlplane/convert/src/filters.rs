@@ -159,6 +159,7 @@ fn request_options(action: &Action, is_named: bool, keeps_escapes: bool) -> Opti
         // Both servers treat a denial as any other error.
         ("continueAfterDenial", flag(options.is_internal || !action.errors.routes.is_empty())),
         ("dropUnderscoreHeaders", flag(has_backend && options.drops_underscore_headers)),
+        ("omitResponseVia", flag(has_backend)),
         ("accelRedirect", flag(has_backend && options.follows_accel_redirect)),
         ("spool", spool(options).filter(|_| has_backend)),
     ]);

@@ -206,22 +206,22 @@ fn a_site_that_would_proxy_to_itself_fails_the_command() {
 }
 
 #[test]
-fn an_access_log_becomes_a_flag() {
+fn an_access_log_gets_a_note_and_no_flag() {
     let dir = Folder::new();
 
-    for (server, text, flag) in [
-        ("nginx", "access_log /log/a.log main; server { access_log /log/b; }", Some("/log/a.json")),
-        ("nginx", "server { access_log /dev/stdout; }", Some("-")),
-        ("nginx", "server { access_log syslog:server=192.0.2.1; }", None),
-        ("nginx", "server { access_log /log/$host; }", None),
-        ("caddy", ":80 {\nlog {\noutput file /log/a\n}\n}", Some("/log/a.json")),
-        ("caddy", ":80 {\nlog\n}", Some("-")),
+    for (server, text, value) in [
+        ("nginx", "access_log /log/a.log main; server { access_log /log/b; }", "/log/a.json"),
+        ("nginx", "server { access_log /dev/stdout; }", "-"),
+        ("nginx", "server { access_log syslog:server=192.0.2.1; }", "FILE"),
+        ("nginx", "server { access_log /log/$host; }", "FILE"),
+        ("caddy", ":80 {\nlog {\noutput file /log/a\n}\n}", "/log/a.json"),
+        ("caddy", ":80 {\nlog\n}", "-"),
     ] {
         let converted = convert(server, &dir.write("site", text));
-        let documents = String::from_utf8_lossy(&converted.stdout);
-        let flags = documents.lines().next().expect("the flags");
+        let notes = String::from_utf8_lossy(&converted.stderr);
 
-        assert_eq!(flags.split_once("--access-log ").map(|(_, value)| value), flag, "{text}");
+        assert!(notes.contains(&format!("add --access-log {value}")), "{text}: {notes}");
+        assert!(!String::from_utf8_lossy(&converted.stdout).contains("--access-log"), "{text}");
         assert!(converted.status.success(), "{text}");
     }
 }

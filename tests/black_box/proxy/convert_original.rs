@@ -17,7 +17,7 @@ use support::{Node, Options, tools};
 use super::tls::LIMIT;
 
 const COMPARED_HEADERS: &str = "location cache-control content-encoding set-cookie \
-    www-authenticate x-frame-options x-test-allow x-test-backend x-test-channel";
+    www-authenticate x-frame-options x-test-allow x-test-backend x-test-channel via";
 const ECHOED_HEADERS: &str =
     "host x-test-client x-test-scheme x-test-secret x_test_secret x-test-uri";
 const FILES: &str = "index.html error.html notes.txt .env docs/index.html docs/page.html \

@@ -22,6 +22,17 @@ const SCRIPTS: &str =
     "index.php remote.php admin.php docs/index.php uploads/x.php config/config.php";
 /// Files with PHP's source that are no scripts.
 const SOURCES: &str = "a.PHP a.php.bak a.php5 a.phtml a.phar a.inc a.inc.orig .env uploads/a.jpg";
+/// Symbolic links, and their targets.
+const LINKS: [(&str, &str); 8] = [
+    ("site-link", "site"),
+    ("site/theme.css", "app.css"),
+    ("site/notes.txt", "admin.php"),
+    ("site/app.css.gz", "admin.php"),
+    ("site/config/index.html", "../a.inc"),
+    ("site/alias.php", "admin.php"),
+    ("site/outside.php", "../outside.php"),
+    ("site/outside.txt", "../outside.php"),
+];
 
 /// Parameters that depend on the server, and the headers that only Corelane adds.
 const OWN_PARAMETERS: [&str; 9] = [
@@ -70,7 +81,10 @@ impl Site {
             dir.write(&format!("site/{name}"), &source("echo.php"));
         }
         dir.write("site/app.css", "style");
-        std::os::unix::fs::symlink("site", dir.path("site-link")).expect("a link");
+        dir.write("outside.php", &source("echo.php"));
+        for (link, target) in LINKS {
+            std::os::unix::fs::symlink(target, dir.path(link)).expect("a link");
+        }
 
         let socket = dir.path("php.sock").display().to_string();
         let settings = format!(
@@ -188,9 +202,18 @@ fn one_flag_runs_only_existing_scripts_and_serves_no_source() {
         ("/a.phar", "404 -"),
         ("/a.inc", "404 -"),
         ("/a.inc.orig", "404 -"),
+        ("/theme.css", "200 -"),
+        ("/notes.txt", "404 -"),
+        ("/config/", "404 -"),
+        ("/alias.php", "200 /admin.php"),
+        ("/outside.php", "404 -"),
+        ("/outside.txt", "200 /index.php"),
     ] {
         assert_eq!(outcome(&get(node.http[0], "a.test", target)), expected, "{target}");
     }
+
+    let compressed = "GET /app.css HTTP/1.1\r\nHost: a\r\nAccept-Encoding: gzip\r\n\r\n";
+    assert_eq!(send(node.http[0], compressed).text(), "style");
 
     let text = get(node.http[0], "a.test", "/admin.php/a%20b?log=first%0Asecond").text();
     assert!(text.contains("\nPATH_INFO=/a b\n") && !text.contains("HTTP_PROXY"), "{text}");
@@ -372,6 +395,51 @@ spec:
 }
 
 #[test]
+fn the_front_controller_leads_past_no_authentication() {
+    let site = Site::start();
+    let documents = format!(
+        "
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {{name: account}}
+spec:
+  rules:
+  - matches: [{{path: {{value: /account}}}}]
+    filters:
+    - {{type: FastCGI, fastCGI: {{root: '{root}', parameters: {{SCRIPT_FILENAME: '{root}/index.php'}}}}}}
+    backendRefs: [{{url: 'unix:{socket}'}}]
+---
+apiVersion: v1
+kind: Secret
+metadata: {{name: keys}}
+stringData: {{ann: key-of-ann}}
+---
+apiVersion: corelane.dev/v1
+kind: AuthPolicy
+metadata: {{name: account}}
+spec:
+  targetRefs: [{{kind: HTTPRoute, name: account}}]
+  apiKey: {{secretRef: {{name: keys}}, header: X-Api-Key}}
+",
+        root = site.root,
+        socket = site.socket
+    );
+    let file = site.dir.write("account.yaml", &documents);
+    let node = Node::start_with(site.options().arg("--config").arg(file.display().to_string()));
+
+    for target in
+        ["/account", "/index.php/account", "//%69ndex.php//account/a?b", "/index.phpaccount"]
+    {
+        let response = get(node.http[0], "a.test", target);
+        assert!(matches!(&*outcome(&response), "401 -" | "403 -"), "{target}: {}", response.head);
+    }
+    assert_eq!(outcome(&get(node.http[0], "a.test", "/index.php/open")), "200 /index.php");
+
+    let with_key = "GET /account HTTP/1.1\r\nHost: a\r\nX-Api-Key: key-of-ann\r\n\r\n";
+    assert!(send(node.http[0], with_key).text().contains("\nREMOTE_USER=ann\n"));
+}
+
+#[test]
 fn converted_sites_respond_as_nginx_does() {
     let site = Site::start();
     let ours = free_address();
@@ -412,7 +480,7 @@ fn converted_sites_respond_as_nginx_does() {
 
         if own.field("x-script").is_some() {
             assert_eq!(parameters(&own), parameters(&original), "{host}{target}");
-            for name in ["content-type", "x-powered-by", "x-frame-options"] {
+            for name in ["content-type", "via", "x-powered-by", "x-frame-options"] {
                 assert_eq!(own.field(name), original.field(name), "{host}{target}: {name}");
             }
         }
@@ -440,6 +508,8 @@ fn a_converted_caddy_site_runs_its_scripts() {
         ("/", "200 /index.php"),
         ("/pretty", "200 /index.php"),
         ("/missing.php", "200 /index.php"),
+        ("/missing.php/a", "200 /index.php"),
+        ("/uploads/a.jpg/x.php/a", "200 /index.php"),
         ("/admin.php/a", "200 /admin.php"),
         ("/docs", "308 -"),
         ("/docs/", "200 /docs/index.php"),

@@ -148,7 +148,7 @@ impl Converter<'_> {
                 Ok(())
             }
             ("log", _) => {
-                self.convert_log(directive);
+                self.note_log(directive);
                 Ok(())
             }
             (name, _) if TUNING.split(' ').any(|it| it == name) => {

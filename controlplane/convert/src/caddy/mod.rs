@@ -253,8 +253,8 @@ impl Converter<'_> {
         all.into_iter().find(|it| !it.is_empty()).unwrap_or_default()
     }
 
-    /// Converts the `log` directive of a site.
-    fn convert_log(&self, log: &Directive) {
+    /// Reports the `log` directive of a site.
+    fn note_log(&self, log: &Directive) {
         let output = log.children("output").last().map_or(vec!["stderr"], Directive::args);
         let file = match output[..] {
             ["stdout" | "stderr"] => "/dev/stdout",
@@ -262,7 +262,7 @@ impl Converter<'_> {
             ["discard"] => return self.report.tuning(log),
             _ => return self.report.note(log, "left out, since --access-log needs a file"),
         };
-        self.output.borrow_mut().add_access_log(log, Path::new(""), file, self.report);
+        crate::access_log::note_access_log(log, Path::new(""), file, self.report);
     }
 
     fn addresses<'a>(&self, block: &'a Directive) -> Vec<Address<'a>> {

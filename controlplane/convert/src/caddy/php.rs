@@ -9,7 +9,7 @@ use crate::model::{Handler, Matcher, Rule};
 use crate::path_change::Redirect;
 use crate::path_set::escape;
 use crate::report::{Directive, Unsupported, unsupported};
-use crate::steps::{Found, Step as Filter, TryFiles};
+use crate::steps::{Found, Step as Filter, Target, TryFiles};
 use crate::text::{PATH, Part, Text, input, matching};
 
 /// The options that `reverse_proxy` lacks.
@@ -50,28 +50,36 @@ impl Converter<'_> {
         // The option `root` only concerns the backend. Caddy looks for files in the site's root.
         let local_root = FileRoot::with_links(state.root.clone(), self.report, directive);
         if !settings.checks_script && !settings.index.is_empty() {
-            action = self.named.prepend(vec![settings.script_test(local_root.clone())?], action);
+            let has_script = settings.script_test(local_root.clone(), Target::Status(404))?;
+            action = self.named.prepend(vec![has_script], action);
         }
-        let script_rule = self.named.add(action);
+        let script_rule = self.named.add(action.clone());
 
         // Caddy ignores the case of the ending, so that no script is served as a file.
         let ending = escape(&settings.split_path);
-        let to_script = |tail: &str| {
+        let jump = |tail: &str, rule: &String| {
             let when = matching(input(PATH), &format!("(?i:.*{ending}{tail})"));
-            Filter::Jump(vec![when], script_rule.clone())
+            Filter::Jump(vec![when], rule.clone())
         };
 
         let index = &settings.index;
-        let mut steps = vec![to_script("/.*")];
-        if !index.is_empty() {
+        let steps = if index.is_empty() {
+            vec![jump("(?:/.*)?", &script_rule)]
+        } else {
             let in_directory = format!("{{path}}/{index}");
             let default = vec!["{path}", in_directory.as_str(), index.as_str()];
             let candidates =
                 directive.children("try_files").last().map_or(default, Directive::args);
             let test = self.file_test((directive, &state.root), &candidates, &state)?;
-            steps.push(Filter::TryFiles(test));
-        }
-        steps.push(to_script(""));
+            let test = Filter::TryFiles(test);
+
+            // A path that continues after a missing script gets the other candidates, too.
+            let fallback = self.named.add(self.named.prepend(vec![test.clone()], action.clone()));
+            let has_script = settings.script_test(local_root.clone(), Target::Rule(fallback))?;
+            let path_info_rule = self.named.add(self.named.prepend(vec![has_script], action));
+
+            vec![jump("/.*", &path_info_rule), test, jump("", &script_rule)]
+        };
 
         let all = Matcher::all();
         let rules = self.named.after(steps, &all, self.run(rest, &state, &all));

@@ -9,6 +9,7 @@ use crate::fastcgi::{FastCgi, plain_name};
 use crate::file_root::FileRoot;
 use crate::model::{Action, Handler, HeaderChange};
 use crate::report::{Directive, Unsupported, unsupported};
+use crate::steps::Target;
 use crate::text::Text;
 
 /// The directives that are converted together with `fastcgi_pass`.
@@ -72,7 +73,7 @@ impl Converter<'_> {
             let Some((root, None)) = self.root(scope)? else {
                 return unsupported("its test for the script needs a root");
             };
-            action.steps.push(settings.script_test(root)?);
+            action.steps.push(settings.script_test(root, Target::Status(404))?);
         }
         action.fastcgi = Some(settings);
         action.options = self.proxy_options(scope, pass, action.options);

@@ -88,7 +88,7 @@ pub(super) fn convert(path: &Path, text: &str, report: &Report) -> Result<Conver
     }
 
     limits::convert(&http, &mut converter.output.borrow_mut(), report);
-    converter.convert_access_logs(&http);
+    converter.note_access_logs(&http);
 
     let shared = HttpBlock::of(&http);
     for (port, listens) in &ports {
@@ -161,17 +161,17 @@ fn deny_unconverted_names(server: &Directive) -> Vec<Rule> {
 }
 
 impl Converter<'_> {
-    /// Converts each `access_log` in `block`, and then those of its servers and locations.
-    fn convert_access_logs(&self, block: &Directive) {
+    /// Reports each `access_log` in `block`, and then those of its servers and locations.
+    fn note_access_logs(&self, block: &Directive) {
         for log in block.children("access_log") {
             match log.first() {
                 "off" | "/dev/null" => self.report.tuning(log),
-                file => self.output.borrow_mut().add_access_log(log, self.dir, file, self.report),
+                file => crate::access_log::note_access_log(log, self.dir, file, self.report),
             }
         }
 
         let is_nested = |it: &&Directive| matches!(&*it.name, "server" | "location" | "if");
-        block.block.iter().filter(is_nested).for_each(|it| self.convert_access_logs(it));
+        block.block.iter().filter(is_nested).for_each(|it| self.note_access_logs(it));
     }
 
     fn ports<'a>(&self, http: &'a Directive) -> BTreeMap<u16, Vec<Listen<'a>>> {
