@@ -7,11 +7,14 @@ use base::time::Nanos;
 
 use crate::exchange::ExchangeId;
 
+/// A hash of the text of a script.
+pub type ScriptDigest = [u8; 20];
+
 /// The text of a script.
 #[derive(Debug)]
 pub struct ScriptSource {
     /// A hash of `text`, under which interpreters keep its compiled form.
-    pub digest: [u8; 20],
+    pub digest: ScriptDigest,
     /// The Lua source.
     pub text: Box<str>,
 }

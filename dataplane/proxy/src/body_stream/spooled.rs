@@ -81,7 +81,7 @@ impl Responder<'_> {
 
         let is_next = spool.unread() == 0 && stream.filter.is_none();
         if is_next && unsent + data.bytes.len() <= max_unsent {
-            return self.write_piece(data, is_last);
+            return self.write_chunk(data, is_last);
         }
 
         spool.push(&mut self.client.io.buffers, data.bytes);
@@ -112,7 +112,7 @@ impl Responder<'_> {
     }
 
     /// Writes a chunk of a body that has a spool.
-    fn write_piece(&mut self, data: BodyData<'_>, is_last: bool) {
+    fn write_chunk(&mut self, data: BodyData<'_>, is_last: bool) {
         if self.client.io.pending > EXACT_BUFFERS_FROM_BYTES
             && data.retained.is_none()
             && let Downstream::Http1(key) = self.exchange.downstream
@@ -125,7 +125,7 @@ impl Responder<'_> {
     }
 
     /// Whether a client on a crowded shard has yet to take its previous chunk.
-    fn holds_piece(&self) -> bool {
+    fn holds_chunk(&self) -> bool {
         let to = self.exchange.downstream;
         self.is_crowded() && matches!(to, Downstream::Http1(_)) && self.client.unsent_bytes(to) > 0
     }
@@ -180,7 +180,7 @@ impl BodyStream {
         piece: &mut Vec<u8>,
         output: &mut Vec<u8>,
     ) -> Result<Step, ProxyError> {
-        if out.holds_piece() {
+        if out.holds_chunk() {
             return Ok(Step::Blocked);
         }
 
@@ -213,7 +213,7 @@ impl BodyStream {
 
         out.exchange.deadlines.last_progress = out.now.mono;
         if !data.is_empty() {
-            out.write_piece(BodyData::copied(data), step == Step::Finished && !has_trailers);
+            out.write_chunk(BodyData::copied(data), step == Step::Finished && !has_trailers);
         }
         Ok(step)
     }

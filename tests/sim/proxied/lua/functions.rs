@@ -170,6 +170,14 @@ fn the_held_commands_of_one_script_stop_no_other_script() {
 
     assert_eq!(gateway.get("/", &[]).body(), "ok");
     assert_eq!(gateway.waiting(), 256);
+
+    // The queued requests of the other script begin as its reserved runs end.
+    let readers: Vec<_> = (0..40).map(|_| gateway.scene.connect()).collect();
+    for reader in &readers {
+        gateway.scene.0.net.borrow_mut().write(*reader, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n");
+    }
+    gateway.scene.settle();
+    assert_eq!(gateway.finish(readers[39]).forwarded.len(), 40);
 }
 
 #[test]

@@ -9,8 +9,8 @@ use super::calls::{Arguments, Host, Returned};
 use super::runtime::Pool;
 use crate::error::ProxyError;
 use crate::scripting::{
-    CommandFailure, CommandSender, Interpreter, ScriptEvent, ScriptFailure, ScriptSource,
-    ScriptValue,
+    CommandFailure, CommandSender, Interpreter, ScriptDigest, ScriptEvent, ScriptFailure,
+    ScriptSource, ScriptValue,
 };
 
 const MAX_COMMANDS: u32 = 64;
@@ -72,7 +72,7 @@ pub(super) struct Execution {
     /// `None` only while it is being dropped.
     interpreter: Option<Box<dyn Interpreter>>,
     pool: Rc<Pool>,
-    digest: [u8; 20],
+    digest: ScriptDigest,
     cpu: CpuMeter,
     commands: u32,
     awaits_reply: bool,

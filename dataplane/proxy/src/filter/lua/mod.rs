@@ -27,7 +27,7 @@ use sha2::{Digest, Sha256};
 
 use super::{Filter, FilterPlan, PlanInputs};
 use crate::error::ProxyError;
-use crate::scripting::ScriptSource;
+use crate::scripting::{ScriptDigest, ScriptSource};
 pub(crate) use response::ResponseScripts;
 pub(crate) use runtime::ScriptRuntime;
 pub(crate) use state::{HeldScripts, RequestScripts};
@@ -39,7 +39,7 @@ pub(crate) struct Lua {
     rule: String,
     request: Option<ScriptSource>,
     /// The digests of all request scripts of the rule, in their order.
-    rule_scripts: Vec<[u8; 20]>,
+    rule_scripts: Vec<ScriptDigest>,
     response: Option<ScriptSource>,
     user: Option<String>,
     timeout: Nanos,
@@ -78,7 +78,7 @@ impl Lua {
         })
     }
 
-    fn request_digest(&self) -> Option<&[u8; 20]> {
+    fn request_digest(&self) -> Option<&ScriptDigest> {
         self.request.as_ref().map(|source| &source.digest)
     }
 
@@ -97,11 +97,11 @@ impl Lua {
         self.rule == old.rule
             && self.rule_scripts.len() == old.rule_scripts.len()
             && old.rule_scripts.iter().zip(&self.rule_scripts).all(is_kept_or_replaced)
-            && self.is_new_beside(old)
+            && self.was_absent_from(old)
     }
 
     /// Whether the rule of `old` lacked this request script.
-    fn is_new_beside(&self, old: &Self) -> bool {
+    fn was_absent_from(&self, old: &Self) -> bool {
         self.request_digest().is_some_and(|digest| !old.rule_scripts.contains(digest))
     }
 
@@ -128,7 +128,7 @@ fn source(text: String) -> ScriptSource {
     ScriptSource { digest: digest(&text), text: text.into() }
 }
 
-fn digest(script: &str) -> [u8; 20] {
+fn digest(script: &str) -> ScriptDigest {
     let mut digest = [0; 20];
     digest.copy_from_slice(&Sha256::digest(script)[..20]);
     digest

@@ -17,7 +17,7 @@ use super::execution::RunError;
 use crate::error::{ErrorCounts, ProxyError};
 use crate::exchange::{ExchangeId, Wait};
 use crate::phases::Resume;
-use crate::scripting::{Interpreter, InterpreterFactory, ScriptSource, ScriptWaiter};
+use crate::scripting::{Interpreter, InterpreterFactory, ScriptDigest, ScriptSource, ScriptWaiter};
 use crate::{Context, HttpProxy};
 
 /// Maximum number of a shard's scripts that have begun and not ended. Further requests queue.
@@ -52,7 +52,7 @@ pub(super) struct Pool {
     unused: Cell<usize>,
     in_use: Cell<usize>,
     /// The digest of each script that has interpreters, and their number.
-    users: RefCell<Vec<([u8; 20], usize)>>,
+    runs_by_script: RefCell<Vec<(ScriptDigest, usize)>>,
     /// The number of interpreters created since the queue was last served.
     created: Cell<usize>,
     pub(super) stats: Arc<ProxyStats>,
@@ -79,8 +79,8 @@ pub(crate) struct ScriptRuntime {
     pub(super) variables: VariableNames,
     /// A scratch buffer for the results of functions.
     pub(super) text: Vec<u8>,
-    /// The requests that wait for an interpreter.
-    queue: VecDeque<ExchangeId>,
+    /// The requests that wait for an interpreter, and their scripts.
+    queue: VecDeque<(ExchangeId, ScriptDigest)>,
     /// The request that has just left `queue`.
     admitted: Option<ExchangeId>,
     /// The requests whose commands have ended.
@@ -95,17 +95,17 @@ pub(crate) struct ScriptRuntime {
 }
 
 impl Pool {
-    pub(super) fn take(&self, digest: [u8; 20]) -> Option<Box<dyn Interpreter>> {
+    pub(super) fn take(&self, digest: ScriptDigest) -> Option<Box<dyn Interpreter>> {
         let mut idle = self.idle.borrow_mut();
         let interpreter = idle.pop().or_else(|| self.create())?;
 
         self.unused.set(self.unused.get().min(idle.len()));
         self.set_in_use(self.in_use.get() + 1);
 
-        let mut users = self.users.borrow_mut();
-        match users.iter_mut().find(|(user, _)| *user == digest) {
+        let mut runs = self.runs_by_script.borrow_mut();
+        match runs.iter_mut().find(|(script, _)| *script == digest) {
             Some((_, count)) => *count += 1,
-            None => users.push((digest, 1)),
+            None => runs.push((digest, 1)),
         }
         Some(interpreter)
     }
@@ -115,12 +115,12 @@ impl Pool {
         (self.factory)()
     }
 
-    pub(super) fn put(&self, interpreter: Box<dyn Interpreter>, digest: [u8; 20]) {
+    pub(super) fn put(&self, interpreter: Box<dyn Interpreter>, digest: ScriptDigest) {
         self.idle.borrow_mut().push(interpreter);
         self.set_in_use(self.in_use.get() - 1);
 
-        self.users.borrow_mut().retain_mut(|(user, count)| {
-            *count -= usize::from(*user == digest);
+        self.runs_by_script.borrow_mut().retain_mut(|(script, count)| {
+            *count -= usize::from(*script == digest);
             *count > 0
         });
     }
@@ -134,18 +134,18 @@ impl Pool {
         self.in_use.get() < MAX_WAITING
     }
 
-    /// Whether other scripts have filled the pool, and `source` has reserved runs left.
-    fn has_reserve(&self, source: &ScriptSource) -> bool {
+    /// Whether other scripts have filled the pool, and this one has reserved runs left.
+    fn has_reserve(&self, digest: &ScriptDigest) -> bool {
         let has_used_up =
-            |(user, count): &([u8; 20], usize)| *user == source.digest && *count >= RESERVED_RUNS;
+            |(script, runs): &(ScriptDigest, usize)| script == digest && *runs >= RESERVED_RUNS;
 
         (MAX_WAITING..MAX_WAITING_WITH_RESERVE).contains(&self.in_use.get())
-            && !self.users.borrow().iter().any(has_used_up)
+            && !self.runs_by_script.borrow().iter().any(has_used_up)
     }
 
-    /// Whether a request script may begin in this event loop iteration.
-    fn can_begin(&self) -> bool {
-        self.has_room() && (self.created.get() < CREATED_PER_TURN || !self.idle.borrow().is_empty())
+    /// Whether this event loop iteration can provide another interpreter.
+    fn can_provide(&self) -> bool {
+        self.created.get() < CREATED_PER_TURN || !self.idle.borrow().is_empty()
     }
 }
 
@@ -188,16 +188,15 @@ impl ScriptRuntime {
     /// `is_queued` already.
     pub(super) fn admit(&mut self, id: ExchangeId, source: &ScriptSource, is_queued: bool) -> bool {
         let is_next = self.admitted.take_if(|admitted| *admitted == id).is_some();
-        if is_next
-            || self.queue.is_empty() && self.pool.can_begin()
-            || self.pool.has_reserve(source)
-        {
+        let has_room =
+            self.queue.is_empty() && self.pool.has_room() || self.pool.has_reserve(&source.digest);
+        if is_next || has_room && self.pool.can_provide() {
             return true;
         }
 
         // A queued request may have missed its turn while it waited for something else after a reload.
-        if !is_queued || !self.queue.contains(&id) {
-            self.queue.push_back(id);
+        if !is_queued || !self.queue.iter().any(|(queued, _)| *queued == id) {
+            self.queue.push_back((id, source.digest));
         }
         self.pool.stats.lua_queued.add(u64::from(!is_queued));
         false
@@ -227,7 +226,13 @@ impl ScriptRuntime {
     pub(crate) fn has_work(&self) -> bool {
         !self.replied.is_empty()
             || !self.paused.is_empty()
-            || !self.queue.is_empty() && self.pool.has_room()
+            || !self.queue.is_empty() && self.first_with_room().is_some()
+    }
+
+    /// The position of the first queued request for whose script the pool has room.
+    fn first_with_room(&self) -> Option<usize> {
+        let pool = &self.pool;
+        self.queue.iter().position(|(_, digest)| pool.has_room() || pool.has_reserve(digest))
     }
 
     /// Whether a later [`Self::sweep`] may have something to free.
@@ -252,7 +257,8 @@ impl ScriptRuntime {
             return Some(id);
         }
 
-        self.admitted = self.pool.can_begin().then(|| self.queue.pop_front()).flatten();
+        let position = self.first_with_room().filter(|_| self.pool.can_provide());
+        self.admitted = position.and_then(|position| self.queue.remove(position)).map(|(id, _)| id);
         if self.admitted.is_some() {
             return self.admitted;
         }
@@ -270,7 +276,7 @@ impl HttpProxy {
             idle: RefCell::default(),
             unused: Cell::new(0),
             in_use: Cell::new(0),
-            users: RefCell::default(),
+            runs_by_script: RefCell::default(),
             created: Cell::new(0),
             stats: self.stats.clone(),
         };

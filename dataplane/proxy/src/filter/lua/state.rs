@@ -108,7 +108,7 @@ impl Runs {
         };
         let is_edited = |run: &Run| is_removed(run) && lua.replaces(&run.filter);
         let may_be_repeated =
-            |run: &Run| run.has_called && is_removed(run) && lua.is_new_beside(&run.filter);
+            |run: &Run| run.has_called && is_removed(run) && lua.was_absent_from(&run.filter);
 
         let found = earlier.iter().position(is_same).or_else(|| earlier.iter().position(is_edited));
         let index = match found {
@@ -257,8 +257,9 @@ impl RequestScripts {
 
         let Some(value) = value else {
             let all = std::mem::take(vars);
-            let others = all.iter().filter(|(own, _)| *own != name);
-            others.for_each(|(name, value)| vars.push(name, value));
+            for (other_name, other_value) in all.iter().filter(|(other, _)| *other != name) {
+                vars.push(other_name, other_value);
+            }
             return Ok(());
         };
         if vars.bytes() + name.len() + value.len() > MAX_VAR_BYTES {
