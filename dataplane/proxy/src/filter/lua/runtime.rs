@@ -17,15 +17,23 @@ use super::execution::RunError;
 use crate::error::{ErrorCounts, ProxyError};
 use crate::exchange::{ExchangeId, Wait};
 use crate::phases::Resume;
-use crate::scripting::{Interpreter, InterpreterFactory, ScriptWaiter};
+use crate::scripting::{Interpreter, InterpreterFactory, ScriptDigest, ScriptSource, ScriptWaiter};
 use crate::{Context, HttpProxy};
 
 /// Maximum number of a shard's scripts that have begun and not ended. Further requests queue.
 const MAX_WAITING: usize = 256;
+/// Runs of each script that may begin beyond [`MAX_WAITING`], so that the held commands of one script
+/// stop no other.
+const RESERVED_RUNS: usize = 32;
+/// Maximum number of a shard's scripts that have begun and not ended, with the reserved runs.
+const MAX_WAITING_WITH_RESERVE: usize = 2 * MAX_WAITING;
 /// Interpreters that request scripts may create per event loop iteration. Further requests queue.
 const CREATED_PER_TURN: usize = 4;
 /// Time slices of long scripts per event loop iteration.
 const SLICES_PER_TURN: usize = 2;
+/// Number of scripts that begin before their commands run. Each waiting script holds an interpreter,
+/// and only a few of those stay in the CPU's caches.
+const SCRIPTS_PER_GROUP: usize = 4;
 /// Number of idle interpreters that are never freed.
 const MIN_IDLE: usize = 4;
 /// Maximum number of unused interpreters that one sweep frees.
@@ -43,6 +51,8 @@ pub(super) struct Pool {
     /// The lowest number of idle interpreters since the last sweep.
     unused: Cell<usize>,
     in_use: Cell<usize>,
+    /// The digest of each script that has interpreters, and their number.
+    runs_by_script: RefCell<Vec<(ScriptDigest, usize)>>,
     /// The number of interpreters created since the queue was last served.
     created: Cell<usize>,
     pub(super) stats: Arc<ProxyStats>,
@@ -69,8 +79,8 @@ pub(crate) struct ScriptRuntime {
     pub(super) variables: VariableNames,
     /// A scratch buffer for the results of functions.
     pub(super) text: Vec<u8>,
-    /// The requests that wait for an interpreter.
-    queue: VecDeque<ExchangeId>,
+    /// The requests that wait for an interpreter, and their scripts.
+    queue: VecDeque<(ExchangeId, ScriptDigest)>,
     /// The request that has just left `queue`.
     admitted: Option<ExchangeId>,
     /// The requests whose commands have ended.
@@ -85,12 +95,18 @@ pub(crate) struct ScriptRuntime {
 }
 
 impl Pool {
-    pub(super) fn take(&self) -> Option<Box<dyn Interpreter>> {
+    pub(super) fn take(&self, digest: ScriptDigest) -> Option<Box<dyn Interpreter>> {
         let mut idle = self.idle.borrow_mut();
         let interpreter = idle.pop().or_else(|| self.create())?;
 
         self.unused.set(self.unused.get().min(idle.len()));
         self.set_in_use(self.in_use.get() + 1);
+
+        let mut runs = self.runs_by_script.borrow_mut();
+        match runs.iter_mut().find(|(script, _)| *script == digest) {
+            Some((_, count)) => *count += 1,
+            None => runs.push((digest, 1)),
+        }
         Some(interpreter)
     }
 
@@ -99,9 +115,14 @@ impl Pool {
         (self.factory)()
     }
 
-    pub(super) fn put(&self, interpreter: Box<dyn Interpreter>) {
+    pub(super) fn put(&self, interpreter: Box<dyn Interpreter>, digest: ScriptDigest) {
         self.idle.borrow_mut().push(interpreter);
         self.set_in_use(self.in_use.get() - 1);
+
+        self.runs_by_script.borrow_mut().retain_mut(|(script, count)| {
+            *count -= usize::from(*script == digest);
+            *count > 0
+        });
     }
 
     fn set_in_use(&self, count: usize) {
@@ -113,9 +134,18 @@ impl Pool {
         self.in_use.get() < MAX_WAITING
     }
 
-    /// Whether a request script may begin in this event loop iteration.
-    fn can_begin(&self) -> bool {
-        self.has_room() && (self.created.get() < CREATED_PER_TURN || !self.idle.borrow().is_empty())
+    /// Whether other scripts have filled the pool, and this one has reserved runs left.
+    fn has_reserve(&self, digest: &ScriptDigest) -> bool {
+        let has_used_up =
+            |(script, runs): &(ScriptDigest, usize)| script == digest && *runs >= RESERVED_RUNS;
+
+        (MAX_WAITING..MAX_WAITING_WITH_RESERVE).contains(&self.in_use.get())
+            && !self.runs_by_script.borrow().iter().any(has_used_up)
+    }
+
+    /// Whether this event loop iteration can provide another interpreter.
+    fn can_provide(&self) -> bool {
+        self.created.get() < CREATED_PER_TURN || !self.idle.borrow().is_empty()
     }
 }
 
@@ -156,15 +186,17 @@ impl fmt::Debug for ScriptRuntime {
 impl ScriptRuntime {
     /// Whether a request's script may begin now. Otherwise the request joins the queue, unless it
     /// `is_queued` already.
-    pub(super) fn admit(&mut self, id: ExchangeId, is_queued: bool) -> bool {
+    pub(super) fn admit(&mut self, id: ExchangeId, source: &ScriptSource, is_queued: bool) -> bool {
         let is_next = self.admitted.take_if(|admitted| *admitted == id).is_some();
-        if is_next || self.queue.is_empty() && self.pool.can_begin() {
+        let has_room =
+            self.queue.is_empty() && self.pool.has_room() || self.pool.has_reserve(&source.digest);
+        if is_next || has_room && self.pool.can_provide() {
             return true;
         }
 
         // A queued request may have missed its turn while it waited for something else after a reload.
-        if !is_queued || !self.queue.contains(&id) {
-            self.queue.push_back(id);
+        if !is_queued || !self.queue.iter().any(|(queued, _)| *queued == id) {
+            self.queue.push_back((id, source.digest));
         }
         self.pool.stats.lua_queued.add(u64::from(!is_queued));
         false
@@ -194,7 +226,13 @@ impl ScriptRuntime {
     pub(crate) fn has_work(&self) -> bool {
         !self.replied.is_empty()
             || !self.paused.is_empty()
-            || !self.queue.is_empty() && self.pool.has_room()
+            || !self.queue.is_empty() && self.first_with_room().is_some()
+    }
+
+    /// The position of the first queued request for whose script the pool has room.
+    fn first_with_room(&self) -> Option<usize> {
+        let pool = &self.pool;
+        self.queue.iter().position(|(_, digest)| pool.has_room() || pool.has_reserve(digest))
     }
 
     /// Whether a later [`Self::sweep`] may have something to free.
@@ -219,7 +257,8 @@ impl ScriptRuntime {
             return Some(id);
         }
 
-        self.admitted = self.pool.can_begin().then(|| self.queue.pop_front()).flatten();
+        let position = self.first_with_room().filter(|_| self.pool.can_provide());
+        self.admitted = position.and_then(|position| self.queue.remove(position)).map(|(id, _)| id);
         if self.admitted.is_some() {
             return self.admitted;
         }
@@ -237,6 +276,7 @@ impl HttpProxy {
             idle: RefCell::default(),
             unused: Cell::new(0),
             in_use: Cell::new(0),
+            runs_by_script: RefCell::default(),
             created: Cell::new(0),
             stats: self.stats.clone(),
         };
@@ -262,6 +302,41 @@ impl HttpProxy {
         }
     }
 
+    /// Handles the input of clients until a group of scripts waits. Returns whether input is left, so
+    /// that the group's commands should run before the next call or the proxy's turn.
+    pub fn begin_script_group<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> bool {
+        if self.is_config_new {
+            return false;
+        }
+
+        let full = self.waiting_scripts() + SCRIPTS_PER_GROUP;
+        let mut arrivals = std::mem::take(&mut self.io.arrivals);
+        let mut handled = 0;
+        while let Some(&(key, recv_buffer)) = arrivals.get(handled)
+            && self.waiting_scripts() < full
+        {
+            self.handle_arrival(cx, key, recv_buffer);
+            handled += 1;
+        }
+
+        arrivals.drain(..handled);
+        self.io.arrivals = arrivals;
+        !self.io.arrivals.is_empty()
+    }
+
+    /// Continues the scripts that [`Self::command_ended`] has scheduled.
+    pub fn resume_script_group<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        while let Some(runtime) = &mut self.filters.services.scripts
+            && let Some(id) = runtime.replied.pop_front()
+        {
+            self.resume_script(cx, id);
+        }
+    }
+
+    fn waiting_scripts(&self) -> usize {
+        self.filters.services.scripts.as_ref().map_or(0, |runtime| runtime.pool.in_use.get())
+    }
+
     #[inline]
     pub(crate) fn has_runnable_scripts(&self) -> bool {
         self.filters.services.scripts.as_ref().is_some_and(|runtime| runtime.has_work())
@@ -275,10 +350,14 @@ impl HttpProxy {
         while let Some(runtime) = &mut self.filters.services.scripts
             && let Some(id) = runtime.next_runnable(&mut slices)
         {
-            let wait = self.exchanges.peek(id).and_then(|exchange| exchange.routing.wait);
-            if let Some(wait @ Wait::Script(_)) = wait {
-                self.resume_request(cx, id, wait, Resume::Start);
-            }
+            self.resume_script(cx, id);
+        }
+    }
+
+    fn resume_script<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
+        let wait = self.exchanges.peek(id).and_then(|exchange| exchange.routing.wait);
+        if let Some(wait @ Wait::Script(_)) = wait {
+            self.resume_request(cx, id, wait, Resume::Start);
         }
     }
 }
