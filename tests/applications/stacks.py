@@ -50,10 +50,10 @@ class FaultyShop(Shop):
 class Stack(ExitStack):
     """One installation of the shop. Closing it ends all its servers."""
 
-    def __init__(self, state: Path) -> None:
+    def __init__(self, state: Path, shop_type: type[FaultyShop] = FaultyShop) -> None:
         super().__init__()
         link_packages(state)
-        self.shop = FaultyShop(state, *(self.enter_context(reserve_port()) for _ in range(5)))
+        self.shop = shop_type(state, *(self.enter_context(reserve_port()) for _ in range(5)))
         self.shop.prepare()
 
         self.tls = ssl.create_default_context(cafile=state / "tls.crt")
