@@ -74,7 +74,7 @@ class Visitor:
 
     def vanish(self, reset: bool) -> None:
         """Drops the connection without a TLS alert, with a TCP reset or a FIN."""
-        if reset:
+        if reset and self.connection.sock:
             self.connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.connection.close()
 

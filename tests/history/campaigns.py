@@ -6,7 +6,6 @@ import shutil
 from clients import fetch_status
 from deployment import Deployment, Document, document, http_job, retry
 from processes import UNAVAILABLE, Node, Sidecar
-from stacks import Failure
 
 
 class Campaign:
@@ -14,6 +13,7 @@ class Campaign:
         self.deployment = deployment
         self.name = f"campaign-{day}"
         self.edition = 0
+        self.coupons = 0
 
         flags = [deployment.join_flag(self.name), f"--port=80:{deployment.shop.web_port}/http"]
         log = deployment.logs / "campaign-sidecars.log"
@@ -30,7 +30,7 @@ class Campaign:
             "filters": [rewrite],
             "backendRefs": [{"name": self.name, "port": 80}],
         }
-        limit = {"name": self.name, "rate": 10_000, "period": "1h", "key": ["client.address"], "scope": "cluster"}
+        limit = {"name": self.name, "rate": 1, "period": "1h", "key": ["query:coupon"], "scope": "cluster"}
         targets = [{"kind": "HTTPRoute", "name": self.name}]
         return [
             document("Service", self.name, {"ports": [{"port": 80, "appProtocol": "http"}]}),
@@ -59,11 +59,13 @@ class Campaign:
         shutil.rmtree(self.sidecar.data_dir)
 
     def defects(self) -> list[str]:
-        found = []
-        for node in self.deployment.nodes:
-            try:
-                if (status := fetch_status(self.deployment, node, self.path)) != 200:
-                    raise Failure(f"status {status}")
-            except UNAVAILABLE as error:
-                found.append(f"{node.name} does not serve {self.path}: {error}")
-        return found
+        """Redeems a new coupon at each node. All must serve the newest path, and share the limit."""
+        self.coupons += 1
+        target = f"{self.path}?coupon={self.coupons}"
+        try:
+            statuses = [fetch_status(self.deployment, node, target) for node in self.deployment.nodes]
+        except UNAVAILABLE as error:
+            return [f"{target} fails: {error!r}"]
+
+        expected = [200, 429, 429]
+        return [] if statuses == expected else [f"the nodes respond to {target} with {statuses} instead of {expected}"]

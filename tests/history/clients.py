@@ -1,5 +1,6 @@
 """Clients of each node, which run throughout. They survive errors, and record whether they work."""
 
+import logging
 import socket
 import ssl
 import time
@@ -51,6 +52,7 @@ class Client(Thread):
                 self.recent_successes.clear()
                 self.error_count += 1
                 self.last_error = repr(error)
+                logging.info("%s: %s", self.name, self.last_error)
             else:
                 self.recent_successes.append(began)
                 self.success_count += 1
@@ -151,7 +153,7 @@ STEPS = [
 class Browser(Client):
     """Runs the steps of a customer. After an error the cart is uncertain, so it is emptied."""
 
-    pause_seconds = 0.8
+    pause_seconds = 0.7
 
     def __init__(self, deployment: Deployment, node: Node) -> None:
         super().__init__(f"the visitor of {node.name}")

@@ -28,8 +28,9 @@ BOUNCING_JOB = "bounce"
 
 class MeshedShop(FaultyShop):
     def environment(self) -> dict[str, str]:
-        """Restores the Redis client's default timeouts, with which an application outlasts a partition."""
-        return super().environment() | {"REDIS_URL": Shop.environment(self)["REDIS_URL"]}
+        """To outlast failovers, the Redis client has its default timeouts, and replaces broken connections."""
+        url = Shop.environment(self)["REDIS_URL"]
+        return super().environment() | {"REDIS_URL": f"{url}?retry_on_timeout=yes"}
 
 
 def retry(action: Callable[[], T]) -> T:
@@ -50,7 +51,7 @@ def document(kind: str, name: str, spec: object) -> Document:
 def http_job(name: str, retries: int = 20) -> Document:
     request = {"method": "POST", "url": f"http://{HUB_ADDRESS}:{HANDLER_PORT}/{name}"}
     policy = {"limit": retries, "backoff": "1s", "maxBackoff": "5s"}
-    return document("ScheduledJob", name, {"http": request, "timeout": "10s", "retries": policy, "maxActiveRuns": 8})
+    return document("ScheduledJob", name, {"http": request, "timeout": "10s", "retries": policy, "maxActiveRuns": 32})
 
 
 class Deployment:

@@ -6,15 +6,18 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from random import Random
 
+from deployment import retry
 from machines import Machine
 from processes import PEER_PORT, Node
 from stacks import eventually
+from tasks import Task
 from world import World
 
 # Longer than the time after which nodes give up a peer, a worker or a sidecar.
 OUTAGE_SECONDS = 12
 # Longer than the life of a certificate.
 CLOCK_ERROR_DAYS = 4
+RUSH_TASKS = 1000
 
 Fault = Callable[[World], None]
 
@@ -105,6 +108,13 @@ def upgrade(world: World) -> None:
     pick_restartable(world).cli("upgrade")
 
 
+def rush_of_tasks(world: World) -> None:
+    """Each node gets more requests to send than it has local ports."""
+    for node in world.deployment.nodes:
+        tasks = [Task("receipt", f"rush-{world.calendar.day}-{node.name}-{number}") for number in range(RUSH_TASKS)]
+        retry(lambda: world.tasks.enqueue(node, *tasks))
+
+
 def upgrade_all(world: World, binary: Path) -> None:
     """Upgrades each node in place, and then restarts the sidecars."""
     deployment = world.deployment
@@ -129,6 +139,7 @@ FAULTS: list[Fault] = [
     closed_peer_port,
     crash,
     upgrade,
+    rush_of_tasks,
 ]
 
 

@@ -13,8 +13,8 @@ SCRATCH = Path("/run")
 CLOCK_LIBRARY = SCRATCH / "clock.so"
 # The address of the test's own namespace, which has the bridge and the visitors.
 HUB_ADDRESS = "10.77.0.254"
-# Connections in TIME_WAIT keep their ports for a minute, so three new ones a second use these up.
-LOCAL_PORTS = "20000 20199"
+# Connections in TIME_WAIT keep their ports for a minute, so 14 new ones a second to one server use these up.
+LOCAL_PORTS = "20000 20799"
 SLOW_LINK = "tbf rate 4mbit burst 16kb latency 200ms"
 FIREWALL = "table inet faults { chain input { type filter hook input priority 0; }; }\n"
 CLONE_NEWNET = 0x4000_0000

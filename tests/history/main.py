@@ -8,6 +8,7 @@ in PYTHONPATH. It prints its result as libtest does.
 """
 
 import argparse
+import logging
 import os
 import sys
 import time
@@ -114,6 +115,7 @@ def main() -> int:
     output.mkdir(parents=True, exist_ok=True)
     for log in output.glob("*.log"):
         log.unlink()
+    logging.basicConfig(filename=output / "test.log", level=logging.INFO, format="%(asctime)s %(message)s")
 
     print("running 1 test")
     recorder = levels.Recorder(output / "levels.csv")

@@ -14,7 +14,7 @@ from machines import HUB_ADDRESS
 from processes import Node
 
 # Each mail starts a Python program, so most tasks are requests.
-TASKS_PER_MAIL = 30
+TASKS_PER_MAIL = 50
 
 
 @dataclass
@@ -22,6 +22,13 @@ class Task:
     job: str
     id: str
     delay_days: int = 0
+
+    def fields(self) -> dict[str, str]:
+        fields = {"id": self.id, "body": json.dumps({"to": self.id, "subject": "Thank you"})}
+        if self.delay_days:
+            # A simulated day is a little shorter than 24 hours.
+            fields["delay"] = f"{24 * self.delay_days - 12}h"
+        return fields
 
 
 @dataclass
@@ -39,15 +46,11 @@ class TaskRecord:
         self.delivered: set[str] = set()
         Thread(target=HandlerServer(self.delivered).serve_forever, daemon=True).start()
 
-    def enqueue(self, node: Node, task: Task) -> None:
-        body = json.dumps({"to": task.id, "subject": "Thank you"})
-        fields = {"id": task.id, "body": body}
-        if task.delay_days:
-            # A simulated day is a little shorter than 24 hours.
-            fields["delay"] = f"{24 * task.delay_days - 12}h"
-
-        node.api("jobs", {"enqueue": {"job": task.job, "tasks": [fields]}})
-        self.owed[task.id] = Acknowledgement(task, time.monotonic(), self.today + task.delay_days)
+    def enqueue(self, node: Node, *tasks: Task) -> None:
+        """Enqueues tasks of one job."""
+        node.api("jobs", {"enqueue": {"job": tasks[0].job, "tasks": [task.fields() for task in tasks]}})
+        for task in tasks:
+            self.owed[task.id] = Acknowledgement(task, time.monotonic(), self.today + task.delay_days)
 
     def overdue(self, moment: float) -> list[Task]:
         """The due tasks that were acknowledged before `moment`, and have not been delivered."""
@@ -62,6 +65,8 @@ class TaskRecord:
 
 
 class HandlerServer(ThreadingHTTPServer):
+    request_queue_size = 128
+
     def __init__(self, delivered: set[str]) -> None:
         self.delivered = delivered
         super().__init__((HUB_ADDRESS, HANDLER_PORT), Handler)
@@ -91,7 +96,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 class Producer(Client):
-    pause_seconds = 1.0
+    pause_seconds = 0.7
 
     def __init__(self, node: Node, record: TaskRecord) -> None:
         super().__init__(f"the producer of {node.name}")

@@ -1,5 +1,6 @@
 """The deployment with its clients and its calendar, and the checks of its health."""
 
+import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -125,6 +126,7 @@ class World:
             if (problems and is_report_enough) or not (defects or problems):
                 return
 
+            logging.info("waiting. Defects: %s. Problems: %s", defects, problems)
             now = time.monotonic()
             if problems:
                 last_explained = now
