@@ -9,6 +9,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use store::glob;
@@ -196,12 +197,51 @@ impl Subscriptions {
             visit(None, subscribers);
         }
         if publication.topic == Topic::Channel {
-            for (pattern, subscribers) in self.all(Topic::Pattern) {
+            let patterns = &self.audiences[Topic::Pattern as usize];
+            for_each_candidate(patterns, &publication.channel, |pattern, subscribers| {
                 if glob::matches(pattern, &publication.channel, false) {
                     visit(Some(pattern), subscribers);
                 }
-            }
+            });
         }
+    }
+}
+
+/// Up to this number, trying each pattern costs less than seeking.
+const MAX_SCANNED_PATTERNS: usize = 16;
+
+/// Visits, in order, the patterns that may match `channel`. Patterns are sorted, so one seek skips all
+/// that have the same wrong prefix.
+fn for_each_candidate(
+    patterns: &Audience,
+    channel: &[u8],
+    mut visit: impl FnMut(&[u8], &BTreeSet<Subscriber>),
+) {
+    if patterns.len() <= MAX_SCANNED_PATTERNS {
+        return patterns.iter().for_each(|(pattern, subscribers)| visit(pattern, subscribers));
+    }
+
+    let mut seek_key = Vec::new();
+    let mut remaining = patterns.range::<[u8], _>(..);
+    while let Some((pattern, subscribers)) = remaining.next() {
+        let prefix = glob::literal_prefix(pattern);
+        let Some(mismatch) = (0..prefix.len()).find(|&at| channel.get(at) != Some(&prefix[at]))
+        else {
+            visit(pattern, subscribers);
+            continue;
+        };
+
+        // The next candidate has a greater byte at the mismatch, or else at an earlier position.
+        let next = (0..=mismatch).rev().find_map(|at| {
+            let possible = glob::METACHARACTERS.iter().chain(channel.get(at));
+            possible.filter(|&&byte| byte > prefix[at]).min().map(|&byte| (at, byte))
+        });
+        let Some((at, byte)) = next else { return };
+
+        seek_key.clear();
+        seek_key.extend_from_slice(&channel[..at]);
+        seek_key.push(byte);
+        remaining = patterns.range::<[u8], _>((Bound::Included(&seek_key[..]), Bound::Unbounded));
     }
 }
 
@@ -283,6 +323,46 @@ mod tests {
         assert_eq!(receivers(&subscriptions, &news), [(a, Some("n*".into()))]);
         assert_eq!(subscriptions.all(Topic::Channel).count(), 0, "nothing is left of it");
         assert_eq!(subscriptions.count_in(Topic::Channel, |_| true), 0);
+    }
+
+    fn candidates(patterns: &Audience, channel: &[u8]) -> Vec<Box<[u8]>> {
+        let mut found = Vec::new();
+        for_each_candidate(patterns, channel, |pattern, _| found.push(pattern.into()));
+        found
+    }
+
+    #[test]
+    fn patterns_with_another_prefix_are_not_tried() {
+        let names = (0..10_000).map(|room| format!("room.{room}.*")).chain(["*.news".into()]);
+        let patterns = names.map(|name| (name.as_bytes().into(), BTreeSet::new())).collect();
+
+        let expected: [Box<[u8]>; 2] = [b"*.news"[..].into(), b"room.5000.*"[..].into()];
+        assert_eq!(candidates(&patterns, b"room.5000.news"), expected);
+    }
+
+    #[test]
+    fn seeking_finds_the_same_patterns_as_a_scan() {
+        let mut words = vec![Vec::new()];
+        for index in 0..1 + 9 + 81 {
+            for &byte in b"\0*0?[\\]a\xff" {
+                words.push([&words[index][..], &[byte]].concat());
+            }
+        }
+
+        // Gaps between the patterns make the seeks end in different places.
+        for step in [1, 4, 7, 31] {
+            let chosen = words.iter().step_by(step);
+            let patterns: Audience = chosen.map(|word| (word[..].into(), BTreeSet::new())).collect();
+            assert!(patterns.len() > MAX_SCANNED_PATTERNS);
+
+            for channel in &words {
+                let mut found = candidates(&patterns, channel);
+                found.retain(|pattern| glob::matches(pattern, channel, false));
+
+                let scanned = patterns.keys().filter(|it| glob::matches(it, channel, false));
+                assert!(found.iter().eq(scanned), "{channel:?}");
+            }
+        }
     }
 
     #[test]

@@ -24,9 +24,12 @@ pub struct GlobMatcher {
 /// Maximum result of [`literal_prefix`], so that comparing a prefix needs no budget.
 const MAX_PREFIX_BYTES: usize = 64;
 
+/// The bytes that end the literal part of a pattern.
+pub const METACHARACTERS: &[u8] = b"*?[\\";
+
 /// The bytes at the start of `pattern` that match only themselves.
 pub fn literal_prefix(pattern: &[u8]) -> &[u8] {
-    let literals = pattern.iter().take_while(|byte| !b"*?[\\".contains(byte));
+    let literals = pattern.iter().take_while(|byte| !METACHARACTERS.contains(byte));
     &pattern[..literals.take(MAX_PREFIX_BYTES).count()]
 }
 
