@@ -197,9 +197,10 @@ impl Links {
                     let from = guest.map_or(Peer::Member(member), Peer::Guest);
                     let is_valid =
                         is_expected && stream.receive((from, bytes), router, now).is_ok();
-                    // An outgoing link receives nothing, so the incoming link proves the member alive.
+                    // An outgoing link receives nothing, so responses on the incoming link prove that it
+                    // works. Pings do not: the outgoing link may lead to the member's former address.
                     if let Some(link) = outgoing
-                        .filter(|_| guest.is_none())
+                        .filter(|_| guest.is_none() && !router.is_down(member))
                         .and_then(|it| self.connections.get_mut(it))
                     {
                         link.last_contact = now;

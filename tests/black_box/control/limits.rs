@@ -9,6 +9,7 @@ use support::commands::{apply, apply_soon, must, refused, run_with};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, counter, manifests};
 use support::http_server::Upstream;
+use support::machines::{Machines, address};
 use support::upgrade::Installation;
 use support::{Node, Options, eventually, resp};
 
@@ -160,6 +161,44 @@ fn usage_survives_a_removal() -> bool {
         std::thread::sleep(Duration::from_millis(100));
         buckets.iter().all(|bucket| throttle(&nodes[0], bucket, 0).1 < 10)
     })
+}
+
+#[test]
+fn a_node_with_a_new_address_shares_limits_again() {
+    let dir = Folder::new();
+    let machines = Machines::new(4);
+    let start = |machine: usize, name: &str, token: Option<&str>| {
+        let peer = format!("{}:7900", address(machine));
+        let options = options(&dir, name, 1).arg("--peer").arg(peer);
+        let options = token.into_iter().fold(options, |all, token| all.arg("--join").arg(token));
+        machines.on(machine, || Node::start_with(options))
+    };
+
+    let first = start(0, "first", None);
+    let token = machines.on(0, || token(&first));
+    let _second = start(1, "second", Some(&token));
+    let third = start(2, "third", Some(&token));
+    machines.on(0, || {
+        settled(&first, 3);
+        let limit = "limits: [{name: once, rate: 1, period: 1000h, scope: cluster}]";
+        apply_soon(first.admin, &policy("once", limit));
+        settled(&first, 3);
+    });
+
+    let wait_until_shared = |machine: usize, other: &Node| {
+        with_fresh_keys(&format!("machine {machine} shares buckets"), |key| {
+            let bucket = format!("once:{key}");
+            machines.on(0, || throttle(&first, &bucket, 1).0)
+                && !machines.on(machine, || throttle(other, &bucket, 1).0)
+        });
+    };
+    wait_until_shared(2, &third);
+
+    // The old address stays silent, so no reset ends the connections to it.
+    machines.mute(2);
+    drop(third);
+    let moved = start(3, "third", None);
+    wait_until_shared(3, &moved);
 }
 
 #[test]

@@ -141,6 +141,10 @@ impl Peers {
         self.others.is_empty()
     }
 
+    pub(super) fn is_down(&self, member: MemberId) -> bool {
+        self.others.get(&member).is_some_and(|peer| peer.health == Health::Down)
+    }
+
     pub(super) fn all(&self) -> impl Iterator<Item = MemberId> {
         self.others.keys().copied()
     }

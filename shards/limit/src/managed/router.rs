@@ -284,6 +284,11 @@ impl Router {
         }
     }
 
+    /// Whether a member has stopped responding to this node. It may still send its own pings.
+    pub fn is_down(&self, member: MemberId) -> bool {
+        self.peers.is_down(member)
+    }
+
     /// The longest smoothed round trip to another member.
     pub fn max_round_trip(&self) -> Nanos {
         self.peers.max_round_trip()
