@@ -145,6 +145,9 @@ impl LightStream {
             _ => error,
         })?;
         stream.set_nodelay(true)?;
+        // After an orderly close, the kernel would keep retransmitting an abandoned call. A poll
+        // that arrives minutes late would register a sidecar that has deregistered since.
+        stream.set_zero_linger()?;
         stream.write_all(&PREFACE.encode()).await?;
         match connector.connect(expected_name(None), stream).await {
             Ok(stream) => Ok(Self(stream.into())),
@@ -170,5 +173,32 @@ impl LightStream {
     pub async fn receive(&mut self, max_bytes: u32) -> io::Result<(u8, Vec<u8>)> {
         let message = receive::<1>(&mut self.0, max_bytes).await?;
         Ok((message.head[0], message.body))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_abandoned_connection_is_reset() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let accept = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.read_u8().await.unwrap();
+            socket
+        };
+
+        let mut socket = tokio::select! {
+            socket = accept => socket,
+            result = LightStream::connect(&address, Fingerprint::default()) => panic!("{result:?}"),
+        };
+
+        let error = socket.read_to_end(&mut Vec::new()).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     }
 }
