@@ -1,7 +1,7 @@
 //! The client side of connections between nodes.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use rustls::{AlertDescription, CertificateError, ClientConfig};
@@ -141,9 +141,30 @@ async fn dial(
     client: Arc<ClientConfig>,
     node: Option<NodeId>,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let stream = super::connect(address).await?;
+    let stream = super::connect(address).await.inspect_err(|error| {
+        if error.kind() == io::ErrorKind::AddrNotAvailable {
+            warn_of_missing_port(address);
+        }
+    })?;
     stream.set_nodelay(true)?;
     TlsConnector::from(client).connect(expected_name(node), stream).await
+}
+
+/// Logs, at most once a minute, that the fault is on this machine. Callers report the other node as down.
+fn warn_of_missing_port(address: &str) {
+    const INTERVAL: Duration = Duration::from_secs(60);
+    static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
+
+    let mut last_warning = LAST_WARNING.lock().unwrap_or_else(PoisonError::into_inner);
+    if last_warning.is_some_and(|last| last.elapsed() < INTERVAL) {
+        return;
+    }
+
+    *last_warning = Some(Instant::now());
+    tracing::warn!(
+        "this machine has no free local port, or no address, for a connection to the node at \
+         {address} (EADDRNOTAVAIL); check net.ipv4.ip_local_port_range"
+    );
 }
 
 /// Sends one RPC on `connection` and reads the response. The outer error is an I/O failure; the
