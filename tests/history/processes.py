@@ -22,6 +22,8 @@ from stacks import TIMEOUT_SECONDS, Failure, eventually
 PEER_PORT = 7900
 DIRECT_PORT = 6380
 SIDECAR_ADMIN_PORT = 15020
+# Segments of the journal grow to a share of the free space. On a small disk they get there within days.
+DISK_SIZE = "256m"
 # Clients give up after this time, and try again.
 REQUEST_SECONDS = 15
 # The errors that a client can get from a cluster with a fault.
@@ -116,6 +118,11 @@ class Node(Process):
         super().__init__(machine.name, machine, binary, log, shop.admin_port)
         self.resp_port = shop.resp_port
         self.flags = flags
+
+        disk = machine.folder / "disk"
+        disk.mkdir()
+        run(f"mount -t tmpfs -o size={DISK_SIZE} disk {disk}")
+        self.data_dir = disk / "data"
         self.disk_copy = machine.folder / "disk-copy"
 
     @property
