@@ -97,7 +97,15 @@ def start_cluster(node: Node) -> None:
 
 def join_token(node: Node, role: str) -> str:
     command = [node.binary, "cluster", "token", "-q", role, f"--server=127.0.0.1:{node.admin_port}"]
-    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+    tokens: list[str] = []
+
+    def create() -> bool:
+        # Hundreds of starting processes can delay the node so much that it is briefly no leader.
+        tokens.extend(subprocess.run(command, capture_output=True, text=True).stdout.split())
+        return bool(tokens)
+
+    node.wait_for(create)
+    return tokens[0]
 
 
 ROWS = [jobs, waiting_tasks]
