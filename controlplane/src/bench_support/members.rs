@@ -88,6 +88,7 @@ async fn poll(
             wanted,
             version: view.version,
             checksum: view.checksum,
+            clock_ms: None,
         };
         match client
             .call_json::<Update>(calls::POLL, &poll, POLL_TIME + Duration::from_secs(2))

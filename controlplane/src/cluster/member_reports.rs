@@ -70,6 +70,9 @@ pub(crate) struct Report {
     /// The tokens of connected sidecars and workers that expire soon; see [`NodeStatus`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) expiring_tokens: BTreeMap<String, u64>,
+    /// The services with a connected sidecar whose clock is wrong; see [`NodeStatus`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) skewed_sidecars: BTreeMap<String, i64>,
 }
 
 /// The local state from which this node builds its status [`Report`] for the leader.
@@ -229,6 +232,7 @@ impl MemberReports {
             status.sees_second_source = contact.report.sees_second_source;
             status.zone = contact.report.zone.clone();
             status.expiring_tokens = contact.report.expiring_tokens.clone();
+            status.skewed_sidecars = contact.report.skewed_sidecars.clone();
             status.clock_offset_ms = contact.offsets.notable();
             status.certified_until_ms = Some(contact.report.certified_until_ms);
             status.log_blocked_seconds = Some(contact.report.log_blocked_seconds)

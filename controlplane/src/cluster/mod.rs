@@ -255,6 +255,7 @@ impl Cluster {
             leases: light::Leases::default(),
             paired_cluster: light::PairedCluster::default(),
             expiring_tokens: light::ExpiringTokens::default(),
+            skewed_clocks: light::SkewedClocks::default(),
             served_acme: acme::ServedVersion::default(),
         });
         let (own, state) = (saved.identity.node, replicated.clone());

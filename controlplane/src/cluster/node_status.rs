@@ -61,6 +61,10 @@ pub struct NodeStatus {
     /// earliest expiry in Unix seconds.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub expiring_tokens: BTreeMap<String, u64>,
+    /// The services with a sidecar whose clock differs from this node's by over an hour, each with the
+    /// seconds by which it is ahead.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub skewed_sidecars: BTreeMap<String, i64>,
     /// On the leader, the services that have only sidecars which no longer call, each with their number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lost_instances: BTreeMap<String, usize>,

@@ -227,8 +227,15 @@ impl Poller {
         let mut tapped =
             self.taps.drain(..).map(|tap| (tap.id, self.status.poll_tap(&tap))).collect();
         taps::fit_into_poll(&mut tapped);
-        let poll =
-            Poll { instance, wanted: self.wanted.clone(), version, checksum, traffic, tapped };
+        let poll = Poll {
+            instance,
+            wanted: self.wanted.clone(),
+            version,
+            checksum,
+            traffic,
+            tapped,
+            clock_ms: Some(raft::now_ms()),
+        };
         let mut update: Update =
             self.client.call_json(calls::POLL, &poll, POLL_TIME + CALL_TIMEOUT).await?;
         self.taps = std::mem::take(&mut update.taps);

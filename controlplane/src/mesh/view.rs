@@ -187,6 +187,9 @@ pub struct Poll {
     /// The events of the taps in the previous [`Update`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tapped: super::SidecarEvents,
+    /// The sidecar's clock in Unix milliseconds; `None` from older releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock_ms: Option<u64>,
 }
 
 /// The response to a long poll: the parts of the view that have changed.

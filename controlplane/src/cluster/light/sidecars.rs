@@ -32,6 +32,12 @@ impl Session<'_> {
         let (sidecar, rates) =
             ((self.claims.name.clone(), self.instance), std::mem::take(&mut poll.traffic));
         lock(&self.server.member.traffic).record(sidecar, rates, std::time::Instant::now());
+        if let Some(clock_ms) = poll.clock_ms {
+            let seconds_ahead = (clock_ms / 1_000) as i64 - (raft::now_ms() / 1_000) as i64;
+            let clocks = &self.server.member.skewed_clocks;
+            clocks.record_poll(&self.claims.name, seconds_ahead, start.into_std());
+        }
+
         let mut is_awaited = match &mut poll.instance {
             Some(instance) => self.register(instance).await?,
             None => false,

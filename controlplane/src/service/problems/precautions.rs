@@ -1,5 +1,5 @@
-//! The problems that do no harm yet: copies that share a zone, sidecars that are cut off, and
-//! credentials that expire soon.
+//! The problems that do no harm yet: copies that share a zone, sidecars that are cut off or have a
+//! wrong clock, and credentials that expire soon.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +11,7 @@ use crate::placement::CacheRole;
 const NODE_CERTIFICATE_SECONDS: u64 = 24 * 3_600;
 const RENEW_NODE: &str = "Start a voter, and check the clocks. The node's log says why its certificate \
     was not renewed.";
+const SET_CLOCK: &str = "Synchronize the clocks of the sidecar's machine and of the node with NTP.";
 const ROTATE_CA: &str = "Run `corelane cluster rotate`.";
 const REPLACE_EXTERNAL_CA: &str =
     "Get a new certificate for the CA, and run `corelane cluster rotate --workload-ca DIR`.";
@@ -21,6 +22,7 @@ pub(super) fn problems(nodes: &[NodeStatus], now: u64) -> Vec<Problem> {
 
     let mut problems = crowded_zones(&running);
     problems.extend(lost_services(&running));
+    problems.extend(running.iter().flat_map(|node| skewed_sidecars(node)));
     problems.extend(expiring_tokens(&running, now));
     problems.extend(running.iter().filter_map(|node| expiring_certificate(node, now)));
 
@@ -65,6 +67,20 @@ fn lost_services(nodes: &[&NodeStatus]) -> Vec<Problem> {
         kinds::SIDECARS_CUT_OFF.problem(format!("Service {name}"), cause)
     };
     nodes.iter().flat_map(|node| &node.lost_instances).map(problem).collect()
+}
+
+fn skewed_sidecars(node: &NodeStatus) -> impl Iterator<Item = Problem> {
+    node.skewed_sidecars.iter().map(|(service, seconds_ahead)| {
+        let direction = if *seconds_ahead > 0 { "ahead of" } else { "behind" };
+        let cause = format!(
+            "the clock of a sidecar is {} h {direction} that of node {}, so it may reject certificates",
+            seconds_ahead.unsigned_abs().saturating_add(1_800) / 3_600,
+            node.name
+        );
+
+        let problem = kinds::CLOCK_SKEW.problem(format!("Service {service}"), cause);
+        Problem { remedy: SET_CLOCK.into(), nodes: vec![node.name.clone()], ..problem }
+    })
 }
 
 fn expiring_tokens(nodes: &[&NodeStatus], now: u64) -> Vec<Problem> {
@@ -121,6 +137,17 @@ fn time(unix_seconds: u64) -> jiff::Timestamp {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_sidecar_with_a_wrong_clock_is_reported() {
+        let skewed_sidecars = BTreeMap::from([("api".to_owned(), -86_399)]);
+        let nodes = [NodeStatus { name: "2".into(), skewed_sidecars, ..NodeStatus::default() }];
+
+        let found = problems(&nodes, 0);
+        assert_eq!(found[0].kind, "clock_skew");
+        assert_eq!(found[0].subject, "Service api");
+        assert!(found[0].cause.contains("24 h behind that of node 2"), "{}", found[0].cause);
+    }
 
     #[test]
     fn a_ca_is_reported_before_and_after_it_expires() {
