@@ -352,7 +352,8 @@ mod tests {
         // Gaps between the patterns make the seeks end in different places.
         for step in [1, 4, 7, 31] {
             let chosen = words.iter().step_by(step);
-            let patterns: Audience = chosen.map(|word| (word[..].into(), BTreeSet::new())).collect();
+            let patterns: Audience =
+                chosen.map(|word| (word[..].into(), BTreeSet::new())).collect();
             assert!(patterns.len() > MAX_SCANNED_PATTERNS);
 
             for channel in &words {
