@@ -1,7 +1,7 @@
 //! Writes large collections to a snapshot in several chunks.
 //!
 //! A change that arrives meanwhile is translated into its effect on the chunks already written. For
-//! a list, those chunks hold a prefix of the elements. For other types they hold the items that a
+//! a list or a JSON document, those chunks hold a prefix. For other types they hold the items that a
 //! scan has visited, and a change may be recorded twice.
 
 #![forbid(unsafe_code)]
@@ -12,12 +12,13 @@ use super::part::{count_strings, take_string};
 use super::record::{CollectionHead, begin, finish};
 use super::{Bytes, Part, PartLog, Record, put_string};
 use crate::store::types::stream::{StreamId, StreamOp};
-use crate::store::{End, StoredCollection, export_sketch};
+use crate::store::{End, StoredCollection, WrittenPrefix, export_sketch};
 
 /// Progress of writing one collection in chunks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// Nothing is written yet.
+    #[default]
     NotStarted,
     /// The collection has been written up to this scan cursor.
     Scan(u64),
@@ -26,13 +27,19 @@ pub(crate) enum Progress {
     /// The snapshot has written the stream's consumer groups, and its entries and pending entries
     /// up to this ID.
     Stream(StreamId),
+    /// This prefix of a JSON document is written.
+    Json(WrittenPrefix),
     /// The whole collection is written.
     Done,
 }
 
 impl Progress {
-    fn cursor(self) -> u64 {
-        if let Self::Scan(cursor) = self { cursor } else { 0 }
+    fn cursor(&self) -> u64 {
+        if let Self::Scan(cursor) = self { *cursor } else { 0 }
+    }
+
+    fn of_json(prefix: WrittenPrefix) -> Self {
+        if prefix.is_complete() { Self::Done } else { Self::Json(prefix) }
     }
 
     fn after_scan(next: u64) -> Self {
@@ -93,10 +100,10 @@ pub(crate) fn encode_chunk(
                 export_sketch(buffer, progress.cursor() as usize, count, &mut |write| write(out));
             next.map_or(Progress::Done, |offset| Progress::Scan(offset as u64))
         }
-        StoredCollection::Json(document) => {
-            document.export(out);
-            Progress::Done
-        }
+        StoredCollection::Json(document) => Progress::of_json(match progress {
+            Progress::Json(prefix) => prefix.extend(document, out),
+            _ => WrittenPrefix::begin(document, out),
+        }),
         StoredCollection::Stream(view) => {
             let cursor = if let Progress::Stream(id) = progress { Some(id) } else { None };
             let next = view.stream().export(cursor, count, &mut |op| op.encode(out));
@@ -123,7 +130,7 @@ pub(crate) fn encode_change(
 ) -> Progress {
     match (progress, record) {
         // The first chunk will include the change.
-        (Progress::NotStarted, _) => progress,
+        (Progress::NotStarted, _) => Progress::NotStarted,
         (Progress::Elements(known), Record::Part { part, items, .. }) => {
             let known = change_elements(record, (*part, items), known, out);
             Progress::Elements(known)
@@ -140,9 +147,23 @@ pub(crate) fn encode_change(
                     log.note(Part::StreamChanged, |out| op.encode(out));
                 }
             }
-            progress
+            Progress::Stream(cursor)
         }
-        _ => {
+        (
+            Progress::Json(mut prefix),
+            Record::Part { db, slot, key, part: Part::JsonEdited, items },
+        ) => {
+            let mut edits = Vec::new();
+            prefix.follow(Bytes(items), &mut edits);
+
+            if !edits.is_empty() {
+                let start = begin(out, Part::JsonEdited, *db, *slot, key);
+                out.extend_from_slice(&edits);
+                finish(out, start);
+            }
+            Progress::of_json(prefix)
+        }
+        (progress, _) => {
             record.encode(out);
             progress
         }

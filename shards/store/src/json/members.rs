@@ -128,7 +128,7 @@ impl Members {
     }
 
     /// The name and the value of the member at `position`.
-    pub(super) fn get(&self, position: usize) -> Option<(&JsonString, &Json)> {
+    pub(crate) fn get(&self, position: usize) -> Option<(&JsonString, &Json)> {
         match &self.0 {
             Repr::List(list) => list.get(position).map(|(name, value)| (name, value)),
             Repr::Table(table) => table.entries.get_index(table.index_of(position)),

@@ -29,7 +29,7 @@ use crate::heap::allocation;
 
 /// Maximum nesting of arrays and objects, which is also that of `serde_json`.
 pub const MAX_DEPTH: usize = 127;
-/// Maximum memory of a JSON document. It is limited because a snapshot must serialize a document
+/// Maximum memory of a JSON document. It is limited because a command may read or copy a document
 /// all at once.
 pub const MAX_BYTES: usize = 128 << 20;
 /// Maximum length of the text that one command returns.
@@ -121,6 +121,10 @@ impl Json {
             _ => (&[][..], None),
         };
         items.iter().chain(members.into_iter().flat_map(Members::iter).map(|(_, value)| value))
+    }
+
+    pub(crate) fn at(&self, location: &[u32]) -> Option<&Self> {
+        location.iter().try_fold(self, |value, position| value.child(*position as usize))
     }
 
     pub(crate) fn at_mut(&mut self, location: &[u32]) -> Option<&mut Self> {

@@ -10,6 +10,8 @@
 
 #![forbid(unsafe_code)]
 
+use std::mem::take;
+
 use base::ids::{DbId, SlotId};
 
 use super::walk::STEP_BYTES;
@@ -120,7 +122,7 @@ impl LargeCollectionWriter {
         while let Ok(Some(record)) = Record::next(&mut changes) {
             let Some((db, _, name)) = record.key() else { continue };
             if let Some(key) = self.keys.iter_mut().find(|key| key.is(db, name)) {
-                key.progress = encode_change(&record, key.progress, out);
+                key.progress = encode_change(&record, take(&mut key.progress), out);
             }
         }
     }
@@ -141,7 +143,7 @@ impl LargeCollectionWriter {
             self.written.push((key.db, key.name.clone()));
         }
         let (place, before) = ((key.db, self.slot, &*key.name), out.len());
-        key.progress = encode_chunk(place, &collection, key.progress, self.items, out);
+        key.progress = encode_chunk(place, &collection, take(&mut key.progress), self.items, out);
         let average = (out.len() - before) / self.items;
         self.items = (STEP_BYTES / average.max(1)).clamp(1, MAX_ITEMS);
         true

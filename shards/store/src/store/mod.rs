@@ -53,6 +53,7 @@ pub use persist::dump::{DumpChunk, DumpError};
 pub use persist::export::{StoredCollection, StoredEntry};
 pub use send_entry::SendEntry;
 pub use types::collections::{Change, View};
+pub(crate) use types::document::WrittenPrefix;
 pub use types::document::{Document, Edit};
 pub use types::element::Element;
 pub use types::hash::Hash;
@@ -655,6 +656,12 @@ impl Store {
     #[inline]
     pub fn memory_used(&self) -> usize {
         self.memory.living()
+    }
+
+    /// Like [`Self::memory_used`], without the long values that no key holds.
+    #[inline]
+    pub fn memory_of_keys(&self) -> usize {
+        self.memory.of_keys()
     }
 
     /// Bytes of the key index's per-slot headers and of interned field names, which remain after

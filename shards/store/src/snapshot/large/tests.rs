@@ -1,5 +1,7 @@
 //! Large collections that change during a snapshot are recovered exactly.
 
+mod documents;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -54,9 +56,8 @@ fn content(store: &Store) -> Content {
                 });
                 items.sort();
             }
-            Some(StoredCollection::Sketch(..) | StoredCollection::Json(_)) => {
-                unreachable!("the test creates no sketch or document")
-            }
+            Some(StoredCollection::Sketch(..)) => unreachable!("the test creates no sketch"),
+            Some(StoredCollection::Json(document)) => items.push(text(&document.root().to_text())),
             Some(StoredCollection::Stream(view)) => {
                 view.stream().export(None, usize::MAX, &mut |op| {
                     let mut bytes = Vec::new();

@@ -226,8 +226,7 @@ fn is_modified(entry: Entry<'_>) -> bool {
 }
 
 fn is_large(object: &Object) -> bool {
-    // A document is written in one step, because its edits depend on the positions of all its parts.
-    object.bytes() >= LARGE_BYTES && !matches!(object, Object::Json(_))
+    object.bytes() >= LARGE_BYTES
 }
 
 /// Visits a database's entries in the cursor range `from..to`.

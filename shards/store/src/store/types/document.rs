@@ -2,6 +2,8 @@
 //! cannot differ from the original, and the journal gets only what has changed.
 #![forbid(unsafe_code)]
 
+mod parts;
+
 use std::ops::Range;
 
 use super::collections::{Change, View};
@@ -9,7 +11,8 @@ use super::field_names::FieldNames;
 use super::object::{Collection, Kind, in_object};
 use crate::heap::allocation;
 use crate::journal::{Bytes, Part, put_string, take_string};
-use crate::json::{Json, JsonError, JsonString, MAX_DEPTH, Match, Path, cbor};
+use crate::json::{Json, JsonError, JsonString, Location, MAX_DEPTH, Match, Path, cbor};
+pub(crate) use parts::WrittenPrefix;
 
 /// Number of JSON values freed in one incremental step.
 const FREED_PER_STEP: usize = 256;
@@ -47,28 +50,32 @@ fn put_head(out: &mut Vec<u8>, tag: u8, location: &[u32]) {
     out.extend(location.iter().flat_map(|position| position.to_le_bytes()));
 }
 
+fn put_set(out: &mut Vec<u8>, location: &[u32], value: &Json) {
+    put_head(out, 1, location);
+    cbor::encode(value, out);
+}
+
+fn put_insert(out: &mut Vec<u8>, location: &[u32], name: &str, value: &Json) {
+    put_head(out, 3, location);
+    put_string(out, name.as_bytes());
+    cbor::encode(value, out);
+}
+
+fn put_splice(out: &mut Vec<u8>, location: &[u32], range: Range<usize>, items: &[Json]) {
+    put_head(out, 4, location);
+    out.extend([range.start, range.end].into_iter().flat_map(|it| (it as u32).to_le_bytes()));
+    cbor::encode_array(items, out);
+}
+
 impl<'a> Edit<'a> {
     /// Appends this JSON edit at `location` to a journal record; see
     /// docs/internals/storage-format.md.
     fn encode(&self, location: &[u32], out: &mut Vec<u8>) {
         match self {
-            Self::Set(value) => {
-                put_head(out, 1, location);
-                cbor::encode(value, out);
-            }
+            Self::Set(value) => put_set(out, location, value),
             Self::Remove => put_head(out, 2, location),
-            Self::Insert(name, value) => {
-                put_head(out, 3, location);
-                put_string(out, name.as_bytes());
-                cbor::encode(value, out);
-            }
-            Self::Splice(range, items) => {
-                put_head(out, 4, location);
-                out.extend(
-                    [range.start, range.end].into_iter().flat_map(|it| (it as u32).to_le_bytes()),
-                );
-                cbor::encode_array(items, out);
-            }
+            Self::Insert(name, value) => put_insert(out, location, name, value),
+            Self::Splice(range, items) => put_splice(out, location, range.clone(), items),
             Self::RemoveChildren(positions) => {
                 put_head(out, 6, location);
                 out.extend((positions.len() as u32).to_le_bytes());
@@ -81,7 +88,16 @@ impl<'a> Edit<'a> {
         }
     }
 
-    fn decode(tag: u8, items: &mut Bytes<'a>) -> Option<Self> {
+    /// Decodes the next edit of a journal record, with its location.
+    fn decode(items: &mut Bytes<'a>) -> Option<(Location, Self)> {
+        let tag = items.u8()?;
+        let depth = items.u8()?;
+        let location = (0..depth).map(|_| items.u32()).collect::<Option<_>>()?;
+
+        Some((location, Self::decode_content(tag, items)?))
+    }
+
+    fn decode_content(tag: u8, items: &mut Bytes<'a>) -> Option<Self> {
         let text = |items: &mut Bytes<'a>| str::from_utf8(take_string(items)?).ok();
         Some(match tag {
             1 => Self::Set(cbor::decode(items)?),
@@ -195,8 +211,14 @@ impl Document {
 
     /// Appends the encoded edit that recreates the whole JSON document to a journal record.
     pub(crate) fn export(&self, out: &mut Vec<u8>) {
-        put_head(out, 1, &[]);
-        cbor::encode(self.root(), out);
+        put_set(out, &[], self.root());
+    }
+
+    /// The position of the member `name`, if the object at `location` has one.
+    fn position_of(&self, location: &[u32], name: &str) -> Option<u32> {
+        let Json::Object(members) = self.root().at(location)? else { return None };
+
+        members.find(name).map(|(position, _)| position as u32)
     }
 
     fn apply(&mut self, location: &[u32], edit: Edit<'_>) -> Option<()> {
@@ -297,6 +319,19 @@ impl Change<'_, Document> {
     /// Applies and journals an edit of a JSON document; `None` if the value at `location` does not
     /// exist or has the wrong type for it.
     pub fn edit(&mut self, location: &[u32], edit: Edit<'_>) -> Option<()> {
+        // A snapshot that has written a part of an object must know which member is replaced.
+        let edit = match edit {
+            Edit::Insert(name, value) if self.log.is_some() => {
+                match self.value.position_of(location, name) {
+                    Some(position) => {
+                        return self.edit(&[location, &[position]].concat(), Edit::Set(value));
+                    }
+                    None => Edit::Insert(name, value),
+                }
+            }
+            edit => edit,
+        };
+
         let start = self.log.as_ref().map(|log| log.out.len());
         self.note(Part::JsonEdited, |out| edit.encode(location, out));
         let applied = self.value.apply(location, edit);
@@ -310,10 +345,11 @@ impl Change<'_, Document> {
     /// Replays the JSON edits encoded in a journal record; `None` if they are malformed.
     pub(crate) fn replay(&mut self, mut items: Bytes<'_>) -> Option<()> {
         while !items.0.is_empty() {
-            let (tag, depth) = (items.u8()?, items.u8()?);
-            let location: Vec<u32> = (0..depth).map(|_| items.u32()).collect::<Option<_>>()?;
-            let edit = Edit::decode(tag, &mut items)
-                .filter(|it| location.len() + it.depth() <= MAX_DEPTH)?;
+            let (location, edit) = Edit::decode(&mut items)?;
+            if location.len() + edit.depth() > MAX_DEPTH {
+                return None;
+            }
+
             self.edit(&location, edit)?;
         }
         Some(())
