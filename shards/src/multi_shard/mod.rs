@@ -57,6 +57,7 @@ use isolation::Isolation;
 use split::{OpCommand, Parts, Splitter};
 use store::journal::Records;
 use store::lock_table::{LockRequest, OpId, SlotSet};
+use store::rdb::Dialect;
 
 /// One shard's step in a multi-shard operation: acquire a lock, run commands in order, and release
 /// the lock. The shard sends one reply, unless the task only releases.
@@ -353,11 +354,12 @@ impl MultiShardOp {
         start: OpStart<'_>,
         session: &Session,
         spec: &'static CommandSpec,
+        dialect: Dialect,
     ) -> (Self, Step) {
         let locks = locks(start, true, Vec::new());
-        let parts = locks
-            .iter()
-            .map(|(shard, _)| (*shard, SubCommand::new(DbId(0), Work::BeginDump(start.port))));
+        let parts = locks.iter().map(|(shard, _)| {
+            (*shard, SubCommand::new(DbId(0), Work::BeginDump(start.port, dialect)))
+        });
         let item = OpCommand::Split(spec, parts.collect(), split::Merge::Sum);
         let mut operation = Self::new(start, session, Kind::Single, locks, vec![item]);
         let step = operation.start();

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use store::journal::TransferSource;
+use store::rdb::Dialect;
 use store::{Copied, EntryCopy, MovedEntry, OutOfMemory, TransferMode};
 
 use crate::command::{
@@ -113,7 +114,7 @@ pub enum Work {
     /// Begins a point-in-time RDB dump for the client, limited to the hash slots of one shard's
     /// Redis Cluster port if one is given. Replies with the number of hashes that have fields with
     /// a TTL.
-    BeginDump(Option<ClusterPort>),
+    BeginDump(Option<ClusterPort>, Dialect),
     /// Does nothing. The operation continues in the next event loop iteration (`true`) or
     /// immediately.
     Pause(bool),
@@ -278,12 +279,13 @@ impl SubCommand {
                 shard.subscriptions.change(listens, topic, &names, subscriber);
                 SubReply::Flag(true)
             }
-            Work::BeginDump(port) => {
+            Work::BeginDump(port, dialect) => {
                 let mut reply = Reply::new(session.protocol);
                 match shard.store.begin_dump(session.id, now) {
                     Ok(hashes) => reply.count(hashes),
                     Err(error) => reply.error(format!("ERR {error}").as_bytes()),
                 }
+                shard.store.set_dump_dialect(session.id, dialect);
                 port.iter().for_each(|port| shard.store.restrict_dump(session.id, &port.slots()));
                 if port.map_or(shard.id.0 == 0, |port| port.contains(SlotId::FIRST)) {
                     shard.store.add_libraries_to_dump(session.id);

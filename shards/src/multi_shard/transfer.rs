@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use store::lock_table::{LockRequest, OpId};
+use store::rdb::Dialect;
 use store::{
     Blob, BlobExports, BlobSource, ExportedBlob, MovedEntry, OutOfMemory, ReleaseQueue, SendBlob,
     SendEntry,
@@ -50,7 +51,7 @@ enum SendWork {
     Put(Box<[u8]>, Box<SendEntry>, Box<SourceKey>),
     Return(Box<[u8]>, Box<SendEntry>),
     WatchesUnbroken,
-    BeginDump(Option<ClusterPort>),
+    BeginDump(Option<ClusterPort>, Dialect),
     Pause(bool),
     Subscribe(bool, Topic, Vec<Box<[u8]>>, Subscriber),
 }
@@ -138,7 +139,7 @@ impl ToThread<'_> {
                 Work::Put { key, entry, source } => SendWork::Put(key, self.entry(*entry), source),
                 Work::Return { key, entry } => SendWork::Return(key, self.entry(*entry)),
                 Work::WatchesUnbroken => SendWork::WatchesUnbroken,
-                Work::BeginDump(port) => SendWork::BeginDump(port),
+                Work::BeginDump(port, dialect) => SendWork::BeginDump(port, dialect),
                 Work::Pause(turn) => SendWork::Pause(turn),
                 Work::Subscribe { listens, topic, names, subscriber } => {
                     SendWork::Subscribe(listens, topic, names, subscriber)
@@ -223,7 +224,7 @@ impl FromThread<'_> {
                 }
                 SendWork::Return(key, entry) => Work::Return { key, entry: self.entry(*entry) },
                 SendWork::WatchesUnbroken => Work::WatchesUnbroken,
-                SendWork::BeginDump(port) => Work::BeginDump(port),
+                SendWork::BeginDump(port, dialect) => Work::BeginDump(port, dialect),
                 SendWork::Pause(turn) => Work::Pause(turn),
                 SendWork::Subscribe(listens, topic, names, subscriber) => {
                     Work::Subscribe { listens, topic, names, subscriber }

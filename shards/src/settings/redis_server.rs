@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
 use store::persistence::Persistence;
+use store::rdb::Dialect;
 
 use crate::acl::file::ConfiguredUsers;
 
@@ -49,6 +50,8 @@ pub struct DumpFile {
     pub saves_at_exit: AtomicBool,
     /// Whether the node exits without save points, and only leaves append-only files for Redis.
     pub hands_back: AtomicBool,
+    /// The server that must be able to read the TTLs of fields. Set once the keys are loaded.
+    pub dialect: OnceLock<Dialect>,
     /// Set once the keys are loaded.
     pub aof_guard: OnceLock<Box<dyn AofGuard>>,
 }

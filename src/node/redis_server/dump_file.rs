@@ -17,7 +17,6 @@ use rustix::process::{Signal, getpid, kill_process};
 use shards::command::{COMMANDS, CommandSpec, Flags, Renames, RequestPolicy};
 use shards::settings::{DumpFile, Settings};
 use store::persistence::Persistence;
-use store::rdb::{Dialect, RdbReader, RdbWriter};
 
 use super::files::link_or_copy;
 use super::stored_copies::StoredCopies;
@@ -54,7 +53,6 @@ impl OwnCommands {
 struct DumpWriter {
     copies: StoredCopies,
     commands: OwnCommands,
-    dialect: Dialect,
     state: Arc<DumpFile>,
     /// The state of the data directory's snapshots, if it has any. Each save of the RDB file also
     /// takes a snapshot.
@@ -73,11 +71,11 @@ pub(super) fn start(
     shards: &ShardThreads,
 ) -> io::Result<Arc<AtomicBool>> {
     state.saves_at_exit.store(true, Ordering::Release);
+    state.dialect.get_or_init(|| copies.dialect());
     state.aof_guard.get_or_init(|| Box::new(copies.clone()));
     let (wakers, settings) = (shards.wakers.clone(), shards.settings.clone());
     let has_failed_at_exit = Arc::<AtomicBool>::default();
     let writer = DumpWriter {
-        dialect: copies.dialect(),
         copies,
         commands,
         state,
@@ -262,15 +260,9 @@ impl DumpWriter {
     }
 
     fn export(&self, file: &File) -> io::Result<()> {
-        let (line, mut reply) = self.call(&self.commands.sync, "")?;
+        let (line, reply) = self.call(&self.commands.sync, "")?;
         let mark = line.strip_prefix("$EOF:").ok_or_else(|| io::Error::other(&*line))?;
-        let mut head = [0; 9];
-        reply.read_exact(&mut head)?;
-        let export = head.as_slice().chain(reply);
-        match Dialect::of_writer(&head).is_some_and(|it| it != self.dialect) {
-            true => convert(export, self.dialect, file),
-            false => copy(export, mark, file),
-        }
+        copy(reply, mark, file)
     }
 }
 
@@ -312,15 +304,4 @@ fn copy(mut export: impl Read, mark: &str, mut file: &File) -> io::Result<()> {
         return Err(io::Error::other("the node has aborted the export"));
     }
     Ok(())
-}
-
-/// Writes the RDB data in the reply to SYNC in another dialect.
-fn convert(export: impl Read, dialect: Dialect, file: &File) -> io::Result<()> {
-    let mut reader = RdbReader::new(export).map_err(io::Error::other)?;
-    let mut writer = RdbWriter::in_dialect(file, dialect)?;
-    while let Some(entry) = reader.next_entry().map_err(io::Error::other)? {
-        writer.add(&entry)?;
-    }
-    reader.take_libraries().iter().try_for_each(|code| writer.add_library(code))?;
-    writer.finish().map(drop)
 }

@@ -8,11 +8,14 @@
 use std::collections::VecDeque;
 
 use driver::{ConnKey, Driver};
+use shards::acl::BACKUP_USER;
 use shards::command::{CommandSpec, ExportFraming};
 use shards::ids::{ClientId, ShardId};
 use shards::multi_shard::{MultiShardOp, OpStart};
 use shards::reply::Reply;
-use store::rdb::Envelope;
+use shards::session::Session;
+use shards::settings::Settings;
+use store::rdb::{Dialect, Envelope};
 use store::{DumpChunk, DumpError};
 
 use crate::resp_server::Message;
@@ -34,6 +37,7 @@ const MAX_PENDING_BYTES: usize = 1 << 20;
 /// The state of one connection's RDB export (SYNC or CL.EXPORT).
 pub(in crate::resp_server) struct Export {
     framing: ExportFraming,
+    dialect: Dialect,
     /// The shards that have more keys to contribute to the RDB export. The first one is read next.
     shards: VecDeque<ShardId>,
     /// The writer of the RDB file's header and trailer; `None` before the shards begin to dump
@@ -47,6 +51,13 @@ pub(in crate::resp_server) struct Export {
 /// Whether `spec` is a command that starts an RDB export.
 pub(in crate::resp_server) fn is_export(spec: &CommandSpec) -> bool {
     matches!(spec.name, "sync" | "cl.export")
+}
+
+/// The dialect of `dbfilename` if the node itself is saving that file, and otherwise the default.
+fn dialect_for(session: &Session, settings: &Settings) -> Dialect {
+    let server = settings.redis_server.as_ref().filter(|_| session.username() == BACKUP_USER);
+
+    server.and_then(|it| it.dump_file.dialect.get().copied()).unwrap_or_default()
 }
 
 /// Stops dumping keys for the RDB export of `client`, on all shards.
@@ -146,8 +157,10 @@ impl Exports<'_> {
         let shards = (0..partition.key_shards()).map(ShardId);
         let shards = shards.filter(|shard| port.is_none_or(|port| port.home == *shard)).collect();
         let eof_mark = (0..5).map(|_| format!("{:08x}", self.rng.next() as u32)).collect();
+        let dialect = dialect_for(&conn.session, &cx.shard.settings);
         conn.export = Some(Box::new(Export {
             framing,
+            dialect,
             shards,
             envelope: None,
             unsent: Vec::new(),
@@ -159,7 +172,7 @@ impl Exports<'_> {
         let (id, databases) = (cross.next_op(), cx.shard.store.databases());
         let start =
             OpStart { id, partition, databases, random: 0, port, journaled: false, scripts: None };
-        let (operation, step) = MultiShardOp::from_dump(start, &conn.session, spec);
+        let (operation, step) = MultiShardOp::from_dump(start, &conn.session, spec, dialect);
         let started = StartedOperation {
             operation,
             client: conn.session.id,
@@ -190,7 +203,8 @@ impl Exports<'_> {
                     export.unsent = format!("$EOF:{}\r\n", export.eof_mark).into_bytes();
                 }
                 let fields_expire = reply.bytes != b":0\r\n";
-                export.envelope = Some(Envelope::begin(fields_expire, &mut export.unsent));
+                export.envelope =
+                    Some(Envelope::begin_in(export.dialect, fields_expire, &mut export.unsent));
                 self.queue.0.push(conn.key);
             }
             _ => {

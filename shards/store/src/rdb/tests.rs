@@ -61,18 +61,7 @@ proptest! {
 }
 
 #[test]
-fn field_ttls_are_written_in_the_chosen_dialect() {
-    let field = |name: &str, at: Option<u64>| (name.into(), b"v".to_vec(), at.map(UnixMs));
-    let fields = vec![field("a", Some(9_000)), field("b", None), field("c", Some(1_000))];
-    let entry =
-        Entry { db: 0, key: b"h".to_vec(), expires: None, usage: None, value: Value::Hash(fields) };
-    for dialect in [Dialect::Redis, Dialect::Valkey] {
-        let mut writer = RdbWriter::in_dialect(Cursor::new(Vec::new()), dialect).unwrap();
-        writer.add(&entry).unwrap();
-        let bytes = writer.finish().unwrap().into_inner();
-        assert_eq!(Dialect::of_writer(&bytes), Some(dialect));
-        assert_eq!(read(&bytes).unwrap(), std::slice::from_ref(&entry));
-    }
+fn the_dialect_of_a_file_is_recognised() {
     assert_eq!(Dialect::of_writer(include_bytes!("redis-8.8.rdb")), Some(Dialect::Redis));
     assert_eq!(Dialect::of_writer(b"REDIS0011\xfa\x0avalkey-ver"), Some(Dialect::Valkey));
 }

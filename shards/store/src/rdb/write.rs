@@ -51,8 +51,13 @@ pub struct Envelope(Digest);
 impl Envelope {
     /// Appends the header of a file to `out`.
     pub fn begin(fields_expire: bool, out: &mut Vec<u8>) -> Self {
+        Self::begin_in(Dialect::default(), fields_expire, out)
+    }
+
+    /// Like [`Envelope::begin`], for entries whose hash field TTLs are in `dialect`.
+    pub fn begin_in(dialect: Dialect, fields_expire: bool, out: &mut Vec<u8>) -> Self {
         let mut envelope = Self(SUM.digest());
-        envelope.append(if fields_expire { VALKEY_9 } else { REDIS_7 }, out);
+        envelope.append(if fields_expire { dialect.head() } else { REDIS_7 }, out);
         envelope
     }
 
@@ -77,7 +82,6 @@ pub struct RdbWriter<W: Write + Seek> {
     sums: [Digest; 2],
     db: Option<u32>,
     fields_expire: bool,
-    dialect: Dialect,
 }
 
 impl<W: Write + Seek> RdbWriter<W> {
@@ -86,22 +90,14 @@ impl<W: Write + Seek> RdbWriter<W> {
     /// # Errors
     /// If writing fails.
     pub fn new(out: W) -> io::Result<Self> {
-        Self::in_dialect(out, Dialect::default())
-    }
-
-    /// Begins a file whose hash field TTLs are for this server.
-    ///
-    /// # Errors
-    /// If writing fails.
-    pub fn in_dialect(out: W, dialect: Dialect) -> io::Result<Self> {
-        let sums = [REDIS_7, dialect.head()].map(|head| {
+        let sums = [REDIS_7, VALKEY_9].map(|head| {
             let mut sum = SUM.digest();
             sum.update(head);
             sum
         });
         let mut out = BufWriter::with_capacity(1 << 20, out);
         out.write_all(REDIS_7)?;
-        Ok(Self { out, sums, db: None, fields_expire: false, dialect })
+        Ok(Self { out, sums, db: None, fields_expire: false })
     }
 
     /// Adds a key. Values of unsupported types are skipped.
@@ -115,10 +111,7 @@ impl<W: Write + Seek> RdbWriter<W> {
             Value::List(_) => kind::LIST,
             Value::Set(_) => kind::SET,
             Value::SortedSet(_) => kind::SORTED_SET,
-            Value::Hash(fields) if expire(fields) => match self.dialect {
-                Dialect::Redis => kind::HASH_EXPIRING_REDIS,
-                Dialect::Valkey => kind::HASH_EXPIRING,
-            },
+            Value::Hash(fields) if expire(fields) => kind::HASH_EXPIRING,
             Value::Hash(_) => kind::HASH,
             Value::Stream(_) => kind::STREAM_2,
             Value::Sketch(..) | Value::Json(_) => kind::MODULE,
@@ -193,9 +186,6 @@ impl<W: Write + Seek> RdbWriter<W> {
     fn hash(&mut self, fields: &[Field]) -> io::Result<()> {
         let expire = expire(fields);
         self.fields_expire |= expire;
-        if expire && self.dialect == Dialect::Redis {
-            return self.hash_of_redis(fields);
-        }
         self.length(fields.len())?;
         for (field, value, expires) in fields {
             self.string(field)?;
@@ -205,18 +195,6 @@ impl<W: Write + Seek> RdbWriter<W> {
             }
         }
         Ok(())
-    }
-
-    /// Writes each expiry time relative to the earliest one, plus 1. A field without one has 0.
-    fn hash_of_redis(&mut self, fields: &[Field]) -> io::Result<()> {
-        let first = fields.iter().filter_map(|(.., expires)| *expires).min().map_or(0, |at| at.0);
-        self.put(&first.to_le_bytes())?;
-        self.length(fields.len())?;
-        fields.iter().try_for_each(|(field, value, expires)| {
-            self.length(expires.map_or(0, |at| at.0 - first + 1) as usize)?;
-            self.string(field)?;
-            self.string(value)
-        })
     }
 
     /// Writes the trailer and returns the underlying file.
@@ -230,7 +208,7 @@ impl<W: Write + Seek> RdbWriter<W> {
         let mut file = self.out.into_inner().map_err(io::IntoInnerError::into_error)?;
         if self.fields_expire {
             file.seek(SeekFrom::Start(0))?;
-            file.write_all(self.dialect.head())?;
+            file.write_all(VALKEY_9)?;
         }
         Ok(file)
     }

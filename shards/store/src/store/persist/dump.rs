@@ -16,6 +16,7 @@ use base::time::{Now, UnixMs};
 
 use super::dump_output::{DumpOutput, LargeKey};
 use crate::journal::SlotRange;
+use crate::rdb::Dialect;
 use crate::store::database::Database;
 use crate::store::index::leaf::TAG_BITS;
 use crate::store::memory::Memory;
@@ -314,6 +315,12 @@ impl Store {
             dump.slots = slots.clone();
             dump.cursor = ScanCursor::of_slot(*slots.start());
         }
+    }
+
+    /// Selects how the dump of `client` encodes the TTLs of fields. Call this directly after its start.
+    pub fn set_dump_dialect(&mut self, client: ClientId, dialect: Dialect) {
+        let dumps = self.dumps.iter_mut().filter(|dump| dump.client == client);
+        dumps.for_each(|dump| dump.out.entries.dialect = dialect);
     }
 
     /// Makes the dump of `client` fail rather than copy over `max_bytes` of a changing value in one step.

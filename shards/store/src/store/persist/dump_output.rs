@@ -82,7 +82,7 @@ impl DumpOutput {
         }
 
         let from = self.position.take().unwrap_or_default();
-        self.position = put_part(&mut self.ready, entry, from, PART_BYTES);
+        self.position = put_part(&mut self.ready, entry, self.entries.dialect, from, PART_BYTES);
 
         if self.position.is_none() {
             self.large_keys.pop_front();
@@ -104,7 +104,9 @@ impl DumpOutput {
         let entry = entry.ok_or(DumpError::Aborted)?;
 
         Ok(match self.position.take_if(|_| index == 0) {
-            Some(from) => put_part(&mut self.ready, &entry, from, max_bytes).is_none(),
+            Some(from) => {
+                put_part(&mut self.ready, &entry, self.entries.dialect, from, max_bytes).is_none()
+            }
             None => self.entries.add_small(key.origin, &entry, max_bytes),
         })
     }

@@ -3,7 +3,7 @@
 use base::ids::{ClientId, DbId};
 use base::time::{Now, UnixMs};
 
-use crate::rdb::{Entry, Envelope, RdbReader, Value, parse_payload};
+use crate::rdb::{Dialect, Entry, Envelope, RdbReader, Value, parse_payload};
 use crate::store::types::stream::{Activity, Delivery, GroupOp, GroupPosition, StreamId, StreamOp};
 use crate::store::{
     Change, End, Expiry, Hash, List, NewValue, Packing, Set, SortedSet, Store, StoreConfig, Stream,
@@ -143,14 +143,23 @@ fn a_flush_hands_its_database_to_the_dump() {
     assert_eq!(store.memory_waiting(), 0);
 }
 
-/// Checks that the dump of the only key has short chunks and the value of DUMP. Removes the key.
+/// Checks the dump of the only key in both dialects, and removes the key.
 fn check_parts(store: &mut Store, key: &[u8]) {
+    check_parts_in(store, key, Dialect::Valkey);
+    check_parts_in(store, key, Dialect::Redis);
+
+    assert!(store.remove(DB, store.hasher().key(key), Now::default()));
+}
+
+/// Checks that the dump of the only key has short chunks and the value of DUMP. Returns the file.
+fn check_parts_in(store: &mut Store, key: &[u8], dialect: Dialect) -> Vec<u8> {
     let payload = store.stored_entry(DB, store.hasher().key(key)).unwrap().dump_payload();
     assert!(payload.len() > 300_000);
 
     let mut file = Vec::new();
-    let mut envelope = Envelope::begin(false, &mut file);
-    store.begin_dump(CLIENT, Now::default()).unwrap();
+    let expiring_hashes = store.begin_dump(CLIENT, Now::default()).unwrap();
+    let mut envelope = Envelope::begin_in(dialect, expiring_hashes > 0, &mut file);
+    store.set_dump_dialect(CLIENT, dialect);
     while store.has_dumps() {
         let chunk = store.read_dump(CLIENT).unwrap();
         assert!(chunk.bytes.len() < 80 << 10, "{}", chunk.bytes.len());
@@ -160,7 +169,30 @@ fn check_parts(store: &mut Store, key: &[u8]) {
 
     let entry = RdbReader::new(&file[..]).unwrap().next_entry().unwrap().unwrap();
     assert!(Some(entry.value) == parse_payload(&payload).ok());
-    assert!(store.remove(DB, store.hasher().key(key), Now::default()));
+    file
+}
+
+#[test]
+fn a_hash_with_field_ttls_is_written_in_parts_in_each_dialect() {
+    let mut store = Store::new(StoreConfig { databases: 1, seed: 1, stats: Default::default() });
+    let key = store.hasher().key(b"k");
+
+    let set_fields = |hash: &mut Change<'_, Hash>| {
+        for number in 0..ITEMS {
+            let at = UnixMs(1_000 + 77 * number as u64);
+            let expiry = if number % 3 == 0 { Expiry::Never } else { Expiry::At(at) };
+            hash.set(&item(number), b"v", expiry);
+        }
+    };
+    store.change(DB, key, &Packing::default(), Now::default(), set_fields).unwrap();
+
+    for dialect in [Dialect::Redis, Dialect::Valkey] {
+        let file = check_parts_in(&mut store, b"k", dialect);
+
+        assert_eq!(Dialect::of_writer(&file), Some(dialect));
+        let head = [if dialect == Dialect::Redis { 24 } else { 22 }, 1, b'k'];
+        assert_eq!(file[11..14], head, "the type and the key follow the header and SELECTDB");
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 
 use base::ids::DbId;
 
-use crate::rdb::put_meta;
+use crate::rdb::{Dialect, put_meta};
 use crate::rdb::{JsonCursor, put_json_part};
 use crate::rdb::{PartWriter, StreamCursor, put_stream_part};
 use crate::rdb::{kind, mark, put_length, put_sketch_part, put_string, seal_payload};
@@ -28,8 +28,24 @@ pub(super) struct ValueCursor {
     json: JsonCursor,
 }
 
+/// The encodings of the types that have several.
+#[derive(Clone, Copy, Debug)]
+struct Format {
+    stream_kind: u8,
+    dialect: Dialect,
+}
+
+impl Format {
+    const PAYLOAD: Self = Self { stream_kind: kind::STREAM_3, dialect: Dialect::Valkey };
+
+    fn of_file(dialect: Dialect) -> Self {
+        Self { stream_kind: kind::STREAM_2, dialect }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(in crate::store) struct Encoder {
+    pub(super) dialect: Dialect,
     out: Vec<u8>,
     selected: Option<DbId>,
 }
@@ -42,7 +58,8 @@ impl Encoder {
     /// Takes the RDB entries encoded so far. In the file, entries of other shards may follow them,
     /// so the next entry will start with a SELECTDB opcode again.
     pub(in crate::store) fn take(&mut self) -> Vec<u8> {
-        std::mem::take(self).out
+        self.selected = None;
+        std::mem::take(&mut self.out)
     }
 
     /// Encodes a library of functions.
@@ -63,7 +80,8 @@ impl Encoder {
 
         self.begin(db, entry);
         let is_complete =
-            put_part(&mut self.out, entry, ValueCursor::default(), max_bytes).is_none();
+            put_part(&mut self.out, entry, self.dialect, ValueCursor::default(), max_bytes)
+                .is_none();
 
         if !is_complete {
             self.out.truncate(len);
@@ -86,7 +104,7 @@ impl Encoder {
         let kind_at = self.out.len();
         self.out.push(0);
         put_string(&mut self.out, entry.key.bytes());
-        self.out[kind_at] = put_head(&mut self.out, entry, kind::STREAM_2);
+        self.out[kind_at] = put_head(&mut self.out, entry, Format::of_file(self.dialect));
     }
 }
 
@@ -94,24 +112,30 @@ impl StoredEntry<'_> {
     /// The value as DUMP returns it.
     pub fn dump_payload(&self) -> Vec<u8> {
         let mut payload = vec![0];
-        payload[0] = put_head(&mut payload, self, kind::STREAM_3);
-        put_items(&mut payload, self, ValueCursor::default(), usize::MAX, kind::STREAM_3);
+        payload[0] = put_head(&mut payload, self, Format::PAYLOAD);
+        put_items(&mut payload, self, ValueCursor::default(), usize::MAX, Format::PAYLOAD);
         seal_payload(payload)
     }
 }
 
 /// Appends the number of items or bytes of a value, and returns its RDB type.
-fn put_head(out: &mut Vec<u8>, entry: &StoredEntry<'_>, stream_kind: u8) -> u8 {
+fn put_head(out: &mut Vec<u8>, entry: &StoredEntry<'_>, format: Format) -> u8 {
     let (len, kind) = match entry.collection {
         None => (entry.value.bytes().len(), kind::STRING),
         Some(StoredCollection::List(list)) => (list.len(), kind::LIST),
         Some(StoredCollection::Set(set)) => (set.len(), kind::SET),
         Some(StoredCollection::SortedSet(set)) => (set.len(), kind::SORTED_SET),
-        Some(StoredCollection::Hash(hash)) if hash.has_expiring() => {
-            (hash.len(), kind::HASH_EXPIRING)
+        Some(StoredCollection::Hash(hash)) => match (hash.first_expiry(), format.dialect) {
+            (None, _) => (hash.len(), kind::HASH),
+            (Some(_), Dialect::Valkey) => (hash.len(), kind::HASH_EXPIRING),
+            (Some(first), Dialect::Redis) => {
+                out.extend_from_slice(&first.0.to_le_bytes());
+                (hash.len(), kind::HASH_EXPIRING_REDIS)
+            }
+        },
+        Some(StoredCollection::Stream(view)) => {
+            (view.stream().entries.blocks().len(), format.stream_kind)
         }
-        Some(StoredCollection::Hash(hash)) => (hash.len(), kind::HASH),
-        Some(StoredCollection::Stream(view)) => (view.stream().entries.blocks().len(), stream_kind),
         Some(StoredCollection::Sketch(..) | StoredCollection::Json(_)) => return kind::MODULE,
     };
 
@@ -124,12 +148,13 @@ fn put_head(out: &mut Vec<u8>, entry: &StoredEntry<'_>, stream_kind: u8) -> u8 {
 pub(super) fn put_part(
     out: &mut Vec<u8>,
     entry: &StoredEntry<'_>,
+    dialect: Dialect,
     from: ValueCursor,
     max_bytes: usize,
 ) -> Option<ValueCursor> {
     let max_len = out.len().saturating_add(max_bytes);
 
-    put_items(out, entry, from, max_len, kind::STREAM_2)
+    put_items(out, entry, from, max_len, Format::of_file(dialect))
 }
 
 /// Appends the items of a value until `out` has `max_len` bytes.
@@ -138,7 +163,7 @@ fn put_items(
     entry: &StoredEntry<'_>,
     mut position: ValueCursor,
     max_len: usize,
-    stream_kind: u8,
+    format: Format,
 ) -> Option<ValueCursor> {
     let from = position.item;
     let mut part = PartWriter::new(out, max_len, position.written);
@@ -156,14 +181,14 @@ fn put_items(
             set.scan(cursor, SCAN_ITEMS, |member| part.string(&member))
         })
         .break_value()?,
-        Some(StoredCollection::Hash(hash)) => {
-            put_scanned(&mut part, from, |part, cursor| put_fields(part, hash, cursor))
-                .break_value()?
-        }
+        Some(StoredCollection::Hash(hash)) => put_scanned(&mut part, from, |part, cursor| {
+            put_fields(part, hash, format.dialect, cursor)
+        })
+        .break_value()?,
         Some(StoredCollection::Stream(view)) => {
             let first = std::mem::take(&mut position.stream);
-            position.stream =
-                put_stream_part(&mut part, view.stream(), stream_kind, first).break_value()?;
+            position.stream = put_stream_part(&mut part, view.stream(), format.stream_kind, first)
+                .break_value()?;
             from
         }
         Some(StoredCollection::Sketch(sketch, buffer)) => {
@@ -231,14 +256,27 @@ fn put_scanned(
     }
 }
 
-fn put_fields(out: &mut PartWriter<'_>, hash: View<'_, Hash>, cursor: u64) -> u64 {
+fn put_fields(
+    out: &mut PartWriter<'_>,
+    hash: View<'_, Hash>,
+    dialect: Dialect,
+    cursor: u64,
+) -> u64 {
+    let first_expiry = hash.first_expiry();
+
     hash.scan(cursor, SCAN_ITEMS, |field, value| {
+        let expiry = || hash.expiry(field).flatten();
+
+        // Redis stores each time relative to the earliest one, plus 1.
+        if let (Some(first), Dialect::Redis) = (first_expiry, dialect) {
+            out.length(expiry().map_or(0, |at| at.0 - first.0 + 1));
+        }
+
         out.string(field);
         out.string(value);
 
-        if hash.has_expiring() {
-            let at = hash.expiry(field).flatten().map_or(-1, |at| at.0 as i64);
-            out.bytes(&at.to_le_bytes());
+        if first_expiry.is_some() && dialect == Dialect::Valkey {
+            out.bytes(&expiry().map_or(-1, |at| at.0 as i64).to_le_bytes());
         }
     })
 }

@@ -291,6 +291,11 @@ impl<'a> View<'a, Hash> {
         self.scan(0, usize::MAX, &mut visit);
     }
 
+    /// The earliest expiry of a field, if any.
+    pub(crate) fn first_expiry(self) -> Option<UnixMs> {
+        self.value.next_expiry()
+    }
+
     /// Whether any field has an expiry.
     pub(crate) fn has_expiring(self) -> bool {
         match self.value.extended() {
