@@ -178,7 +178,7 @@ pub(crate) fn spawn(
 ) -> Result<(), String> {
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGUSR2])
         .map_err(|error| format!("cannot catch signals: {error}"))?;
-    let (trimmer, own) = (MemoryTrimmer::new(node.clone()), orders.clone());
+    let (trimmer, own) = (MemoryTrimmer::new(node.clone(), wakers.clone()), orders.clone());
     let timeout = reload.options.drain_timeout;
     let (settings, first_shard) = (reload.settings.clone(), node[0].clone());
     // After an upgrade the shards drain, and the keys belong to the new process.

@@ -5,6 +5,7 @@
 
 use store::{Eviction, EvictionPolicy};
 
+use super::shard::STARTUP_BYTES;
 use super::{Availability, Shard};
 use crate::ids::DbId;
 use crate::memory_budget::ShardUsage;
@@ -52,12 +53,10 @@ impl Shard {
         usage
     }
 
-    /// Bytes that count towards `maxmemory`. Excludes deleted values that the journal is still
-    /// writing, since evicting more keys would not free them.
+    /// Bytes that count towards `maxmemory`. Excludes the long values that only requests, replies or
+    /// the journal hold, since evicting keys would not free them.
     pub(super) fn memory_for_limit(&self) -> u64 {
-        let recorder = self.store.recorder.as_ref();
-        let abandoned = recorder.map_or(0, |recorder| recorder.abandoned_bytes());
-        self.memory_used().saturating_sub(abandoned) as u64
+        (STARTUP_BYTES + self.store.memory_of_keys()) as u64
     }
 
     /// Bytes that the node uses. Changes of the current event loop iteration may be missing.

@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 
 use base::time::Nanos;
 
@@ -66,6 +67,9 @@ macro_rules! shard_stats {
             pub error_codes: ErrorCounts,
             /// The counters of memcached's `stats`.
             pub memcached: MemcachedStats,
+            /// Whether the process has much more resident memory than it uses. Unlike all other
+            /// fields, the control thread writes it.
+            pub is_heap_fragmented: AtomicBool,
         }
 
         impl ShardStats {

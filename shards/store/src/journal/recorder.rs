@@ -364,12 +364,6 @@ impl Recorder {
         self.lender.outstanding() > 0
     }
 
-    /// Bytes of deleted large values that stay in memory because the journal has not written them
-    /// yet.
-    pub fn abandoned_bytes(&self) -> usize {
-        self.lender.abandoned_bytes()
-    }
-
     /// Releases a large value that a storage thread has finished reading in place.
     pub fn take_back(&mut self, id: ExportId) {
         self.lender.release(id);

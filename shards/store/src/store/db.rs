@@ -142,7 +142,7 @@ impl Db {
 
     /// Whether the database has never held a key.
     pub(super) fn is_untouched(&self) -> bool {
-        self.index.memory() == 0
+        self.index.memory() == 0 && self.slab.is_untouched()
     }
 
     pub(super) fn prefetch_head(&self, at: KeyHash) {

@@ -219,6 +219,18 @@ impl Index {
         self.heads = heads;
     }
 
+    /// Frees the heads of an index without keys. The next key allocates them again.
+    pub(super) fn release_heads(&mut self) {
+        debug_assert_eq!(self.counts.next_occupied(0), base::ids::SLOTS, "no slot has keys");
+
+        // A leaf that has been reserved for expected keys must stay reachable.
+        if self.heads.iter().all(|head| head.lines == 0 && head.table == 0) {
+            let heads = std::mem::take(&mut self.heads);
+            self.charge(size_of_val(&*heads), 0);
+            self.next_repacked = 0;
+        }
+    }
+
     /// Prefetches the header that locates a slot's hash table.
     #[inline]
     pub(super) fn prefetch_head(&self, slot: SlotId) {

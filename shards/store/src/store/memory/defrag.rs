@@ -9,6 +9,7 @@
 
 use base::time::{Nanos, Now};
 
+use super::heap_compaction::HeapCompaction;
 use super::slab::SlabPtr;
 use crate::store::database::Database;
 use crate::store::db::Db;
@@ -20,8 +21,14 @@ use crate::store::{KeyHash, ScanCursor, Store};
 /// Change in used memory, in bytes, that triggers a fragmentation check before the regular one
 /// every second.
 const CHECK_BYTES: usize = 1 << 20;
+/// Like [`CHECK_BYTES`], for a full cache, whose used memory stays the same.
+const CHECK_EVICTIONS: usize = 1_024;
 /// Minimum freed heap memory that is worth returning to the system.
 const MIN_TRIM_BYTES: usize = 8 << 20;
+
+/// Further entries that a compaction step visits for each key that was evicted since the last one.
+/// Evicted keys leave gaps that values of another size cannot use, so a pass must keep up with them.
+const VISITS_PER_EVICTION: usize = 16;
 
 /// Time and result of a store's last fragmentation check.
 #[derive(Debug, Default)]
@@ -32,6 +39,9 @@ pub(in crate::store) struct DefragState {
     next_check: Nanos,
     used_at_check: usize,
     is_compacting: bool,
+    /// The store's count of evicted keys at the last check or step.
+    evictions: u64,
+    pub(super) heap: HeapCompaction,
 }
 
 impl Store {
@@ -40,12 +50,20 @@ impl Store {
         let used = self.memory_used();
         let waiting = self.memory.waiting();
         let state = &mut self.defrag;
+        let evictions = self.stats.evicted_keys.get();
+        let evicted = evictions.saturating_sub(state.evictions) as usize;
+
         let is_due = now.mono >= state.next_check
             || (used + waiting).abs_diff(state.used_at_check) >= CHECK_BYTES
+            || evicted >= CHECK_EVICTIONS
             || waiting > 0;
         if !is_due && !state.is_compacting {
             return false;
         }
+
+        let budget = budget + if state.is_compacting { evicted * VISITS_PER_EVICTION } else { 0 };
+        state.evictions = evictions;
+
         // The next check is due as soon as waiting memory has been released.
         state.next_check = if waiting > 0 { now.mono } else { now.mono.after(Nanos::SECOND) };
         state.used_at_check = used + waiting;
@@ -56,8 +74,16 @@ impl Store {
             state.peak = heap;
             self.stats.heap_trim_requests.add(1);
         }
-        state.is_compacting =
+
+        // The first database is nearly always used again at once.
+        let parts = self.dbs.iter_mut().skip(1).flat_map(Database::parts_mut);
+        parts.for_each(Db::release_index_if_empty);
+
+        self.plan_heap_compaction(heap, now);
+        let has_heap_steps = self.compact_heap_step(now);
+        let has_slab_steps =
             self.dbs.iter_mut().flat_map(Database::parts_mut).any(|db| db.compact_step(budget));
+        self.defrag.is_compacting = has_heap_steps || has_slab_steps;
 
         self.shrink_evicted_keys();
         self.defrag.is_compacting
@@ -65,13 +91,23 @@ impl Store {
 }
 
 impl Db {
+    /// Frees the fixed part of the index, which counts against `maxmemory`, if there are no keys.
+    pub(in crate::store) fn release_index_if_empty(&mut self) {
+        if self.len() == 0 && self.index.memory() > 0 && self.compaction.is_none() {
+            self.index.release_heads();
+        }
+    }
+
     /// Starts or continues a compaction pass. Returns `false` if there is nothing to do.
     fn compact_step(&mut self, budget: usize) -> bool {
         let slots = self.index.slots();
         let first = ScanCursor(u64::from(slots.start) << TAG_BITS);
         let slot_of = |cursor: ScanCursor| cursor.slot().filter(|slot| slot.get() < slots.end);
         let start = || self.slab.begin_draining().then_some(first);
-        let Some(mut cursor) = self.compaction.or_else(start) else { return false };
+        let Some(mut cursor) = self.compaction.or_else(start) else {
+            self.slab.release_spare_after_draining();
+            return false;
+        };
         let (mut left, mut to_move) = (budget, Vec::new());
         while left > 0
             && let Some(slot) = slot_of(cursor)
@@ -118,7 +154,40 @@ mod tests {
     use base::ids::{DbId, SlotId};
     use base::time::Now;
 
-    use crate::store::{Expiry, NewValue, NextTick, Store, StoreConfig};
+    use crate::store::{EvictionPolicy, Expiry, NewValue, NextTick, Store, StoreConfig};
+
+    #[test]
+    fn compaction_keeps_up_while_long_values_evict_short_ones() {
+        const LIMIT_BYTES: usize = 32 << 20;
+        let mut store =
+            Store::new(StoreConfig { databases: 1, seed: 7, stats: Default::default() });
+        let db = DbId(0);
+        let now = Now::default();
+        let mut names = (0_u32..).map(u32::to_le_bytes);
+        let mut add = |store: &mut Store, value: &[u8]| {
+            let name = names.next().unwrap();
+            let key = store.hasher().key(&name);
+            store.set(db, key, NewValue::Bytes(value), Expiry::Never, now).unwrap();
+        };
+
+        while store.memory_used() < LIMIT_BYTES {
+            add(&mut store, &[0; 1_000]);
+        }
+
+        let mut peak = 0;
+        for _ in 0..LIMIT_BYTES / 100_000 {
+            add(&mut store, &[0; 100_000]);
+            while store.memory_used() > LIMIT_BYTES {
+                store.evict_one(EvictionPolicy::AllKeysRandom, 1, now);
+            }
+            store.tick(now, 256);
+
+            let part = store.db(db, SlotId::FIRST);
+            peak = peak.max(part.slab.mapped() + part.large_values.bytes());
+        }
+
+        assert!(peak < LIMIT_BYTES * 3 / 2, "{peak}");
+    }
 
     #[test]
     fn sparse_segments_are_compacted_and_lose_no_key() {

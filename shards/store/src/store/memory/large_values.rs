@@ -81,6 +81,7 @@ impl LargeValues {
 
     fn leave(&mut self, value: &HeldValue) {
         self.bytes -= value.bytes();
+        self.memory.note_freed_heap(value.bytes());
         match value {
             HeldValue::Blob(blob) => blob.release(&self.memory),
             HeldValue::Object(object) => {
@@ -132,7 +133,24 @@ impl LargeValues {
         self.memory.grow(after.saturating_sub(before));
         self.memory.take(after.saturating_sub(before));
         self.memory.shrink(before.saturating_sub(after));
+        self.memory.note_freed_heap(before.saturating_sub(after));
         result
+    }
+
+    /// The number of indexes, including vacant ones.
+    pub(super) fn places(&self) -> u32 {
+        self.values.len() as u32
+    }
+
+    /// Replaces the value at index `number` with a copy, if it is a collection of up to `max_bytes`.
+    /// Returns the original.
+    pub(super) fn copy_object(&mut self, number: u32, max_bytes: usize) -> Option<Object> {
+        let HeldValue::Object(object) = self.values[number as usize].as_ref()? else { return None };
+        if object.bytes() > max_bytes {
+            return None;
+        }
+
+        Some(self.change(number, |object| std::mem::replace(object, object.clone())))
     }
 
     /// Removes and returns the large value at index `number`. No key's entry may refer to that

@@ -11,6 +11,7 @@
 pub(super) mod blob;
 mod blob_account;
 pub(super) mod defrag;
+mod heap_compaction;
 pub(super) mod large_values;
 pub(super) mod lazy_free;
 pub(super) mod mmap;
@@ -42,6 +43,8 @@ pub(super) struct Memory {
     waiting: Cell<usize>,
     /// Bytes obtained from the system since the store last returned memory to it.
     taken: Cell<usize>,
+    /// Bytes of large values that have been freed since heap compaction was last planned.
+    freed_heap: Cell<usize>,
     dead: RefCell<Vec<Mapping>>,
     /// Mappings of dropped values that wait for reuse. They are not part of `waiting`.
     spare: RefCell<SpareMappings>,
@@ -98,6 +101,12 @@ impl Memory {
         self.living.get() + self.loose_blobs.living()
     }
 
+    /// Bytes in use, without the large values that no key holds.
+    #[inline]
+    pub(super) fn of_keys(&self) -> usize {
+        self.living.get()
+    }
+
     /// Bytes that are unused but not yet returned to the system.
     pub(super) fn waiting(&self) -> usize {
         self.collect_dead();
@@ -120,6 +129,10 @@ impl Memory {
     /// Records bytes newly obtained from the system.
     pub(super) fn take(&self, bytes: usize) {
         self.taken.set(self.taken.get() + bytes);
+    }
+
+    fn note_freed_heap(&self, bytes: usize) {
+        self.freed_heap.set(self.freed_heap.get().saturating_add(bytes));
     }
 
     /// Returns and resets the count of bytes obtained from the system.

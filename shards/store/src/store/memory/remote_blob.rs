@@ -132,15 +132,6 @@ impl BlobExports {
     pub fn outstanding(&self) -> usize {
         self.exported.len() - self.free.len()
     }
-
-    /// Bytes of lent values that are alive only because another shard may still read them.
-    pub fn abandoned_bytes(&self) -> usize {
-        if self.outstanding() == 0 {
-            return 0;
-        }
-        let abandoned = self.exported.iter().flatten().filter(|blob| blob.holders() == 1);
-        abandoned.map(Blob::len).sum()
-    }
 }
 
 impl Drop for BlobExports {

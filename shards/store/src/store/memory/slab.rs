@@ -115,6 +115,8 @@ pub(in crate::store) struct Slab {
     allocated: usize,
     /// Whether the whole slab is pending release, after [`Slab::free_all_later`].
     is_freeing: bool,
+    /// Whether a compaction pass has ended since the last empty segment was unmapped.
+    has_drained: bool,
     memory: Rc<Memory>,
 }
 
@@ -139,6 +141,7 @@ impl Slab {
             partial: [NO_PAGE; CLASSES],
             allocated: 0,
             is_freeing: false,
+            has_drained: false,
             memory,
         }
     }
@@ -146,6 +149,11 @@ impl Slab {
     #[cfg(test)]
     pub(in crate::store) fn mapped(&self) -> usize {
         self.mapped
+    }
+
+    /// Whether the slab has never had a segment.
+    pub(in crate::store) fn is_untouched(&self) -> bool {
+        self.segments.len() == 1
     }
 
     /// Counts the slab's memory against the counters `memory` from now on.

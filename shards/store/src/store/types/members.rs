@@ -23,7 +23,7 @@ const PAGE_COST: usize = size_of::<Vec<u8>>();
 /// Allocator overhead of each non-empty page of a sorted set's member arena, in bytes.
 const ALLOCATION_COST: usize = 16;
 /// An arena of sorted set members with their scores.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(in crate::store) struct Members {
     chunks: Vec<Vec<Vec<u8>>>,
     pages: u32,
@@ -34,6 +34,16 @@ pub(in crate::store) struct Members {
 
 fn heap_bytes(page: &Vec<u8>) -> usize {
     if page.capacity() == 0 { 0 } else { page.capacity() + ALLOCATION_COST }
+}
+
+/// The pages of a copy have no spare capacity, so its memory is counted anew.
+impl Clone for Members {
+    fn clone(&self) -> Self {
+        let chunks = self.chunks.clone();
+        let bytes = chunks.iter().flatten().map(|page| PAGE_COST + heap_bytes(page)).sum();
+
+        Self { chunks, pages: self.pages, open_pages: self.open_pages.clone(), bytes }
+    }
 }
 
 impl Members {

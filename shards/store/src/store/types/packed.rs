@@ -98,13 +98,29 @@ pub(in crate::store) fn room(len: usize) -> usize {
     (len + WORD).next_multiple_of(step) - WORD
 }
 
+/// Raises the capacity of a buffer.
+///
+/// A small buffer gets a new allocation. glibc reallocates within the arena of the old one, which may
+/// be that of another thread, and gaps there are of no use to the other values of a shard.
+fn grow(bytes: &mut Vec<u8>, capacity: usize) {
+    const MAX_COPIED_BYTES: usize = 8 << 10;
+
+    if bytes.len() > MAX_COPIED_BYTES {
+        return bytes.reserve_exact(capacity - bytes.len());
+    }
+
+    let mut grown = Vec::with_capacity(capacity);
+    grown.extend_from_slice(bytes);
+    *bytes = grown;
+}
+
 /// Replaces the range `gone` with the concatenation of `parts`.
 pub(in crate::store) fn splice(bytes: &mut Vec<u8>, gone: Range<usize>, parts: &[&[u8]]) {
     let old = bytes.len();
     let end = gone.start + parts.iter().map(|part| part.len()).sum::<usize>();
     let new = old - gone.end + end;
     if new > bytes.capacity() {
-        bytes.reserve_exact(room(new) - old);
+        grow(bytes, room(new));
     }
     if new > old {
         bytes.resize(new, 0);

@@ -83,7 +83,7 @@ const _: () = assert!(size_of::<Branch<f64>>() == 40, "the enum tag takes no ext
 struct Node<L>(Vec<Branch<L>>);
 
 /// A counted B+ tree of packed items.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(in crate::store) struct Sequence<I: Items> {
     root: Below<I::Low>,
     /// Total size in bytes of the items in the B+ tree.

@@ -9,6 +9,8 @@ use super::{
 
 /// Bytes that a compaction pass may copy even in a small slab.
 const MIN_COPY_BYTES: usize = 4 << 20;
+/// Maximum share of the live bytes that a compaction pass copies in a large slab.
+const MAX_COPIED_SHARE: f64 = 1.0 / 3.0;
 /// Compaction empties only slab segments with fewer live bytes than this.
 const SPARSE_BYTES: usize = SEGMENT_BYTES / 8 * 7;
 /// Maximum segments in one compaction pass, which bounds the time to start the pass.
@@ -46,8 +48,7 @@ impl Slab {
         }
 
         sparse.sort_unstable();
-        // The segments stay mapped until the pass ends, so the copies are additional memory.
-        let mut copy_budget = (self.allocated / 8).max(MIN_COPY_BYTES);
+        let mut copy_budget = self.copy_budget(waste);
         for (bytes, segment) in sparse.iter().copied().take(MAX_SEGMENTS_PER_PASS) {
             let Some(left) = copy_budget.checked_sub(bytes) else { break };
             copy_budget = left;
@@ -56,6 +57,14 @@ impl Slab {
             self.partial_pages(segment).for_each(|page| self.unlink(page));
         }
         true
+    }
+
+    /// The bytes that one compaction pass may copy: about as many as fit into the gaps of the segments
+    /// that stay. A copy that finds no gap is additional memory until the pass ends.
+    fn copy_budget(&self, waste: usize) -> usize {
+        let unused_share = waste as f64 / (waste + self.allocated) as f64;
+
+        ((self.allocated as f64 * unused_share.min(MAX_COPIED_SHARE)) as usize).max(MIN_COPY_BYTES)
     }
 
     /// The unused memory that even a compact slab may have: an empty segment, a partly used one, and
@@ -69,6 +78,8 @@ impl Slab {
     /// Ends a compaction pass: segments that it has not managed to empty serve allocations again.
     /// Returns `true` if it has emptied all of them.
     pub(in crate::store) fn end_draining(&mut self) -> bool {
+        self.has_drained = true;
+
         let mut all_emptied = true;
         for segment in 0..self.segments.len() {
             if std::mem::take(&mut self.segments[segment].is_draining) {
@@ -80,6 +91,16 @@ impl Slab {
             }
         }
         all_emptied
+    }
+
+    /// Unmaps the segment that is kept for reuse, once a compaction has shown that the slab shrinks.
+    pub(in crate::store) fn release_spare_after_draining(&mut self) {
+        if self.has_drained && self.waiting() == 0 {
+            self.has_drained = false;
+
+            let spare = self.empty.pop_last().and_then(|segment| self.take_segment(segment));
+            self.mapped -= spare.map_or(0, |mapping| mapping.bytes());
+        }
     }
 
     /// Records that a page has become empty in a segment that compaction is emptying. With its last

@@ -14,6 +14,8 @@ const FANOUT: usize = 64;
 const LEAF_COST: usize = 64;
 /// Memory of a B+ tree's root node, without its entries for the children.
 const ROOT_COST: usize = 48;
+/// Size of a sequence, in leaves, from which the leaf at a growing end gets its full capacity at once.
+const RESERVING_LEAVES: usize = 8;
 
 const _: () = assert!(FANOUT * 2 <= u8::MAX as usize, "a step fits, before its node divides too");
 
@@ -189,6 +191,19 @@ impl<I: Items> Sequence<I> {
     }
 }
 
+/// The leaves of a copy have no spare capacity, so its memory is counted anew.
+impl<I: Items> Clone for Sequence<I> {
+    fn clone(&self) -> Self {
+        let root = self.root.clone();
+        let bytes = match &root {
+            Below::Leaf(leaf) => cost(leaf),
+            Below::Node(node) => node.0.iter().map(Branch::cost).sum(),
+        };
+
+        Self { root, content: self.content, bytes }
+    }
+}
+
 /// Memory used by a leaf.
 fn cost(leaf: &Vec<u8>) -> usize {
     leaf.capacity() + LEAF_COST
@@ -223,7 +238,7 @@ fn splice_node<I: Items>(
         Below::Leaf(leaf) => {
             *bytes -= cost(leaf);
             packed::splice(leaf, change.gone.clone(), change.item);
-            let more = overflow::<I>(leaf, branch.count, change);
+            let more = overflow::<I>(leaf, branch.count, change, *bytes);
             if leaf.len() < leaf.capacity() / 4 && change.removed > 0 {
                 leaf.shrink_to(packed::room(leaf.len() * 2));
             }
@@ -254,25 +269,28 @@ fn splice_node<I: Items>(
 }
 
 /// Splits an overfull leaf and returns the new leaves. An item inserted at either end is split off
-/// alone, so that sequential inserts leave full leaves.
+/// alone, so that sequential inserts leave full leaves. `other_bytes` is the memory of all other leaves.
 fn overflow<I: Items>(
     leaf: &mut Vec<u8>,
     items: usize,
     change: &Splice<'_>,
+    other_bytes: usize,
 ) -> Vec<Branch<I::Low>> {
     if leaf.len() <= I::LEAF_BYTES || items < 2 || change.item.is_empty() {
         return Vec::new();
     }
+
+    let reserves = other_bytes / RESERVING_LEAVES >= I::LEAF_BYTES;
     let (start, end) = (change.gone.start, change.gone.start + change.len());
     if end == leaf.len() {
-        let more = divide::<I>(leaf, start, true);
+        let more = divide::<I>(leaf, start, reserves);
         shrink::<I>(leaf);
         return more;
     }
     if start == 0 {
         let more = divide::<I>(leaf, end, false);
         // Further inserts at the front will use the capacity, unless a long item has left it.
-        if leaf.capacity() > I::LEAF_BYTES.saturating_mul(2) {
+        if !reserves || leaf.capacity() > I::LEAF_BYTES.saturating_mul(2) {
             shrink::<I>(leaf);
         }
         return more;

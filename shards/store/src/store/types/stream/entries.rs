@@ -45,7 +45,7 @@ impl<'a> StreamEntry<'a> {
     }
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Debug, PartialEq)]
 struct Block {
     base_ms: u64,
     /// ID of the last entry that the block still has.
@@ -56,6 +56,16 @@ struct Block {
     appended: u64,
     names_end: usize,
     data: Vec<u8>,
+}
+
+/// A copy keeps the capacity, which [`Entries`] has counted.
+impl Clone for Block {
+    fn clone(&self) -> Self {
+        let mut data = Vec::with_capacity(self.data.capacity());
+        data.extend_from_slice(&self.data);
+
+        Self { data, ..*self }
+    }
 }
 
 impl Block {

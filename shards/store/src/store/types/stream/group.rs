@@ -51,7 +51,7 @@ pub struct Consumer {
 }
 
 /// A consumer group. Each pending entry is also listed by exactly one consumer.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Debug, Default, PartialEq)]
 pub struct ConsumerGroup {
     /// How far the group has read.
     pub position: GroupPosition,
@@ -62,6 +62,24 @@ pub struct ConsumerGroup {
     /// The time of the last delivery and the ID of each pending entry.
     by_delivery: BTreeSet<(u64, StreamId)>,
     name_bytes: usize,
+}
+
+/// A copy has its own names of consumers, so that it keeps no memory of the original in use.
+impl Clone for ConsumerGroup {
+    fn clone(&self) -> Self {
+        let mut pending = self.pending.clone();
+        let mut consumers = BTreeMap::new();
+
+        for (name, consumer) in &self.consumers {
+            let name: Arc<[u8]> = Arc::from(&**name);
+            for id in &consumer.pending {
+                pending.entry(*id).and_modify(|entry| entry.consumer = name.clone());
+            }
+            consumers.insert(name, consumer.clone());
+        }
+
+        Self { pending, consumers, by_delivery: self.by_delivery.clone(), ..*self }
+    }
 }
 
 impl ConsumerGroup {

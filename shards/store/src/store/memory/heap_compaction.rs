@@ -1,0 +1,259 @@
+//! Compacts the collections on the allocator's heap by copying them.
+//!
+//! Removed collections leave gaps that values of another size cannot use, and the remaining ones keep
+//! their pages resident. The allocator puts each copy into the smallest gap that fits, so a pass
+//! gathers the collections, and a trim of the heap then returns the pages between them.
+
+#![forbid(unsafe_code)]
+
+use std::sync::atomic::Ordering;
+
+use base::time::{Nanos, Now};
+
+use crate::store::Store;
+use crate::store::database::Database;
+use crate::store::types::object::Object;
+
+/// Maximum size of a collection that is copied, which takes one step.
+const MAX_COPIED_BYTES: usize = 128 << 10;
+/// Approximate bytes that one step copies or frees.
+const STEP_BYTES: usize = 64 << 10;
+/// What a value that stays in place counts towards [`STEP_BYTES`].
+const VISIT_BYTES: usize = 128;
+/// Bytes of originals that are freed together. The allocator would otherwise put each copy into the
+/// place of the original before it.
+const BATCH_BYTES: usize = 2 << 20;
+/// Minimum bytes that must have been freed on the heap until further passes are worthwhile.
+const MIN_FREED_BYTES: usize = 4 << 20;
+/// Maximum passes after such a change. Some copies land in gaps beside collections that move later.
+const MAX_PASSES: u8 = 3;
+/// Minimum bytes that a pass copies between two trims. In a larger heap it is a quarter. The originals
+/// may be in an arena of the allocator that no copy uses, so the copies are additional until a trim.
+const MIN_SLICE_BYTES: usize = 8 << 20;
+/// Time within which the control thread trims the heap after a request.
+const TRIM_DELAY: Nanos = Nanos(7 * Nanos::SECOND.0);
+/// Pause after a slice for each of its steps, which keeps compaction at about a quarter of the time.
+const PAUSE_PER_STEP: Nanos = Nanos(200_000);
+
+/// The progress of a store's heap compaction.
+#[derive(Debug, Default)]
+pub(super) struct HeapCompaction {
+    passes_left: u8,
+    next_slice: Nanos,
+    /// Bytes that the current slice of the pass may copy; `None` between two slices.
+    slice_bytes: Option<usize>,
+    pass: Option<Pass>,
+}
+
+#[derive(Debug, Default)]
+struct Pass {
+    /// The rank of the current partition among those of all databases, and its next large value.
+    partition: usize,
+    number: u32,
+    /// The collections that have been replaced by their copies, and their size.
+    originals: Vec<Object>,
+    original_bytes: usize,
+    is_freeing: bool,
+    is_at_end: bool,
+    /// The work of the current slice.
+    copied_bytes: usize,
+    steps: u64,
+}
+
+impl Pass {
+    fn copy_step(&mut self, dbs: &mut [Database]) {
+        let Some(db) = dbs.iter_mut().flat_map(Database::parts_mut).nth(self.partition) else {
+            self.is_at_end = true;
+            self.is_freeing = true;
+            return;
+        };
+
+        let mut work = 0;
+        while work < STEP_BYTES && self.number < db.large_values.places() {
+            if let Some(original) = db.large_values.copy_object(self.number, MAX_COPIED_BYTES) {
+                work += original.bytes();
+                self.original_bytes += original.bytes();
+                self.copied_bytes += original.bytes();
+                self.originals.push(original);
+            }
+            work += VISIT_BYTES;
+            self.number += 1;
+        }
+
+        if self.number >= db.large_values.places() {
+            self.partition += 1;
+            self.number = 0;
+        }
+        self.is_freeing = self.original_bytes >= BATCH_BYTES;
+    }
+
+    fn free_step(&mut self) {
+        let goal = self.original_bytes.saturating_sub(STEP_BYTES);
+        while self.original_bytes > goal
+            && let Some(original) = self.originals.pop()
+        {
+            self.original_bytes -= original.bytes();
+        }
+
+        self.is_freeing = !self.originals.is_empty();
+    }
+}
+
+impl Store {
+    /// Begins or continues a pass if the process has much unused memory, and the store's `heap_bytes` have changed
+    /// enough to be a cause.
+    pub(super) fn plan_heap_compaction(&mut self, heap_bytes: usize, now: Now) {
+        let state = &mut self.defrag.heap;
+        if self.memory.freed_heap.get() >= MIN_FREED_BYTES.max(heap_bytes / 8) {
+            self.memory.freed_heap.set(0);
+            state.passes_left = MAX_PASSES;
+        }
+
+        if state.slice_bytes.is_none()
+            && (state.pass.is_some() || state.passes_left > 0)
+            && now.mono >= state.next_slice
+            && self.stats.is_heap_fragmented.load(Ordering::Relaxed)
+        {
+            state.passes_left -= u8::from(state.pass.is_none());
+            state.pass.get_or_insert_default();
+            state.slice_bytes = Some(MIN_SLICE_BYTES.max(heap_bytes / 4));
+        }
+    }
+
+    /// Does one step of the current slice. Returns `true` while there are more.
+    pub(super) fn compact_heap_step(&mut self, now: Now) -> bool {
+        let state = &mut self.defrag.heap;
+        let Some(slice_bytes) = state.slice_bytes else { return false };
+        let Some(pass) = &mut state.pass else { return false };
+
+        pass.steps += 1;
+        if pass.is_freeing {
+            pass.free_step();
+        } else {
+            pass.copy_step(&mut self.dbs);
+        }
+
+        if pass.originals.is_empty() && (pass.is_at_end || pass.copied_bytes >= slice_bytes) {
+            let pause = Nanos(pass.steps * PAUSE_PER_STEP.0).max(TRIM_DELAY);
+            pass.steps = 0;
+            pass.copied_bytes = 0;
+
+            state.pass.take_if(|pass| pass.is_at_end);
+            state.slice_bytes = None;
+            state.next_slice = now.mono.after(pause);
+            self.stats.heap_trim_requests.add(1);
+        }
+        state.slice_bytes.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::ids::DbId;
+
+    use super::*;
+    use crate::store::types::stream::{
+        Activity, Delivery, GroupOp, GroupPosition, StreamId, StreamOp,
+    };
+    use crate::store::{
+        Change, End, List, NextTick, Packing, ScanCursor, SortedSet, StoreConfig, StoredCollection,
+        Stream,
+    };
+
+    const DB: DbId = DbId(0);
+    const KEYS: u32 = 300;
+    const ITEM: [u8; 100] = [7; 100];
+
+    /// Adds items to a list, a sorted set or a stream with a group.
+    fn extend(store: &mut Store, number: u32, items: std::ops::Range<u64>) {
+        let name = number.to_le_bytes();
+        let key = store.hasher().key(&name);
+        let packing = Packing::default();
+        let now = Now::default();
+
+        for item in items {
+            let member = [&ITEM[..], &item.to_le_bytes()].concat();
+            let id = StreamId { ms: item + 1, seq: 0 };
+
+            let push = |list: &mut Change<'_, List>| list.push(End::Right, &member);
+            let add = |set: &mut Change<'_, SortedSet>| _ = set.set(&member, 1.0);
+            let deliver = |stream: &mut Change<'_, Stream>| {
+                stream.append(id, [&b"field"[..], &member].into_iter());
+                for op in [
+                    GroupOp::SetPosition(GroupPosition::default()),
+                    GroupOp::SetConsumer(b"c", Activity::default()),
+                    GroupOp::Assign(id, b"c", Delivery { at: item, count: 1 }),
+                ] {
+                    stream.apply(StreamOp::Group(b"g", op));
+                }
+            };
+
+            match number % 3 {
+                0 => store.change(DB, key, &packing, now, push).unwrap(),
+                1 => store.change(DB, key, &packing, now, add).unwrap(),
+                _ => store.change(DB, key, &packing, now, deliver).unwrap(),
+            }
+        }
+    }
+
+    /// A store from which a list of over [`MIN_FREED_BYTES`] has been removed.
+    fn changed_store() -> Store {
+        let mut store = Store::new(StoreConfig { databases: 2, seed: 7, stats: <_>::default() });
+        (0..KEYS).for_each(|number| extend(&mut store, number, 0..60));
+
+        extend(&mut store, KEYS, 0..50_000);
+        store.remove(DB, store.hasher().key(&KEYS.to_le_bytes()), Now::default());
+        store
+    }
+
+    /// Ticks for a minute, and returns the number of slices.
+    fn run(store: &mut Store) -> u64 {
+        let before = store.stats.heap_trim_requests.get();
+        for second in 0..60 {
+            let now = Now { mono: Nanos(second * Nanos::SECOND.0), ..Now::default() };
+            while store.tick(now, 256) == NextTick::Soon {}
+        }
+        store.stats.heap_trim_requests.get() - before
+    }
+
+    fn payloads(store: &Store) -> Vec<Vec<u8>> {
+        let mut payloads = Vec::new();
+        store.export(ScanCursor(0), ScanCursor::END, &mut |it| payloads.push(it.dump_payload()));
+        payloads
+    }
+
+    fn address_of_first_element(store: &Store) -> *const u8 {
+        let entry = store.stored_entry(DB, store.hasher().key(&[0; 4])).unwrap();
+        let Some(StoredCollection::List(list)) = entry.collection else { panic!("no list") };
+
+        list.get(0).unwrap().as_ptr()
+    }
+
+    #[test]
+    fn passes_run_only_after_a_change_and_while_the_heap_is_fragmented() {
+        assert_eq!(run(&mut changed_store()), 0);
+
+        let mut store = changed_store();
+        store.stats.is_heap_fragmented.store(true, Ordering::Relaxed);
+        assert_eq!(run(&mut store), u64::from(MAX_PASSES));
+    }
+
+    #[test]
+    fn collections_move_and_keep_their_content_and_their_count_of_memory() {
+        let mut store = changed_store();
+        let before = payloads(&store);
+        let address = address_of_first_element(&store);
+
+        store.stats.is_heap_fragmented.store(true, Ordering::Relaxed);
+        while store.tick(Now::default(), 256) == NextTick::Soon {}
+
+        assert_ne!(address_of_first_element(&store), address);
+        assert!(payloads(&store) == before);
+
+        for number in 0..KEYS {
+            extend(&mut store, number, 60..70);
+            store.remove(DB, store.hasher().key(&number.to_le_bytes()), Now::default());
+        }
+        assert!(store.dbs.iter().flat_map(Database::parts).all(|db| db.large_values.bytes() == 0));
+    }
+}

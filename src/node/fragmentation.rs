@@ -1,0 +1,63 @@
+//! Decides from the resident memory whether the shards should compact the collections on the heap.
+
+/// Unused memory that is always accepted.
+const MIN_EXCESS_BYTES: u64 = 16 << 20;
+/// Unused memory is accepted up to the used memory divided by this value.
+const EXCESS_DIVISOR: u64 = 6;
+/// Checks without progress after which the excess is taken to have another cause, such as the proxy.
+const MAX_FRUITLESS_CHECKS: u32 = 10;
+/// Checks from then until the next attempt.
+const RESTING_CHECKS: u32 = 150;
+
+/// Follows the resident memory that keys do not account for.
+#[derive(Debug, Default)]
+pub(super) struct Fragmentation {
+    /// The lowest excess so far, which the process needs beside its keys.
+    baseline: Option<u64>,
+    /// The excess at the last notable change.
+    reference: u64,
+    checks_without_change: u32,
+}
+
+impl Fragmentation {
+    /// Returns whether compaction is worthwhile until the next check.
+    pub(super) fn check(&mut self, resident_bytes: u64, used_bytes: u64) -> bool {
+        let unused = resident_bytes.saturating_sub(used_bytes);
+        let baseline = *self.baseline.insert(self.baseline.unwrap_or(unused).min(unused));
+        let excess = unused - baseline;
+        let accepted = MIN_EXCESS_BYTES.max(used_bytes / EXCESS_DIVISOR);
+
+        self.checks_without_change += 1;
+        if excess <= accepted
+            || excess.abs_diff(self.reference) > accepted / 2
+            || self.checks_without_change == MAX_FRUITLESS_CHECKS + RESTING_CHECKS
+        {
+            self.reference = excess;
+            self.checks_without_change = 0;
+        }
+
+        excess > accepted && self.checks_without_change < MAX_FRUITLESS_CHECKS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn an_excess_that_compaction_does_not_reduce_is_retried_rarely() {
+        let mut fragmentation = Fragmentation::default();
+        let mut attempts = |resident: u64, checks: usize| {
+            (0..checks).filter(|_| fragmentation.check(resident * MIB, 600 * MIB)).count()
+        };
+
+        assert_eq!(attempts(700, 5), 0, "the baseline");
+        assert_eq!(attempts(790, 5), 0);
+        assert_eq!(attempts(900, 160), 10);
+        assert_eq!(attempts(900, 100), 10);
+        assert_eq!(attempts(1_000, 20), 10, "growth ends the rest");
+        assert_eq!(attempts(750, 5), 0);
+    }
+}
