@@ -45,6 +45,14 @@ impl PendingKeys {
     }
 }
 
+/// Whether the node starts with a policy for which the LFU counters of the files must be converted.
+fn has_adaptive_policy(setup: &RedisServerSetup) -> bool {
+    let policy =
+        [&setup.flags, &setup.document].into_iter().find_map(|it| it.get("maxmemory-policy"));
+
+    policy.is_some_and(|name| name.to_ascii_lowercase().ends_with(b"-adaptive"))
+}
+
 /// Reads the files of Redis if they have the newest keys.
 ///
 /// # Errors
@@ -62,6 +70,8 @@ pub(crate) fn prepare(
     }
     if let Some(files) = copies.select(appendonly).map_err(text)? {
         let mut shard = OfflineShard::new(storage.seed);
+        shard.shard.store.rank_adaptively(has_adaptive_policy(setup));
+
         for path in &files.paths {
             let allows_truncation =
                 setup.files.aof.allows_truncation && files.paths.last() == Some(path);

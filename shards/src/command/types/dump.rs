@@ -82,8 +82,12 @@ pub(crate) fn restore(c: &mut Context<'_>) -> Done {
         c.shard.store.set_expiry(db, key, (ttl > 0).then_some(at), c.now)?;
 
         // As in Redis, each option applies only under the policies that track it.
-        let is_lfu = c.shard.settings.policy.counts_uses();
-        if let Some(usage) = usage.filter(|usage| matches!(usage, Frequency(_)) == is_lfu) {
+        let policy = c.shard.settings.policy;
+        let is_tracked = match usage {
+            Some(Frequency(_)) => policy.ranks_by_frequency(),
+            _ => !policy.counts_uses(),
+        };
+        if let Some(usage) = usage.filter(|_| is_tracked) {
             c.shard.store.set_usage(db, key, usage, c.now);
         }
         c.notify(key, EventClass::Generic, "restore");

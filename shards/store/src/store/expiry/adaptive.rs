@@ -12,23 +12,30 @@ use std::cell::Cell;
 
 use super::use_count::NEW_KEY;
 
-const AGE_BITS: u32 = 5;
+const AGE_BITS: u32 = 4;
 const AGES: usize = 1 << AGE_BITS;
 const MAX_AGE: u8 = AGES as u8 - 1;
 const STATES: usize = 256;
-pub(super) const MAX_FREQUENCY: u8 = 7;
+const MAX_FREQUENCY: u8 = u8::MAX >> AGE_BITS;
 /// Frequency from which a use counts only if the key has aged, so that a burst does not look like
 /// lasting popularity.
 const BURST_FREQUENCY: u8 = 2;
 
 /// Evictions after which an observation has half of its weight, as a share of the store's keys.
-const HALF_LIFE: f32 = 0.25;
-/// Number of samples that the initial guess of a state's hit rate is worth.
+const HALF_LIFE: f32 = 0.5;
+/// Number of samples that the initial guess of a frequency's hit rate is worth.
 const GUESS_SAMPLES: f32 = 20.0;
+/// Number of hits that a state needs until its own hit rate weighs as much as that of its frequency.
+/// The states near eviction get few hits, and their noise would otherwise decide the order.
+const PRIOR_HITS: f32 = 50.0;
+/// Age from which hits count for a whole frequency. Earlier ones mostly belong to bursts.
+const SETTLED_AGE: usize = 2;
+/// Share by which the expected hit rate falls with each age, so that older keys lose ties.
+const AGE_DISCOUNT: f32 = 0.01;
 /// Number of evictions between two updates of the ranking, which takes about 15 us.
 const UPDATE_INTERVAL: u32 = 256;
 
-/// A key's frequency (3 bits) and age (5 bits) under an adaptive policy.
+/// A key's frequency and age, of 4 bits each, under an adaptive policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct UseState(u8);
 
@@ -132,29 +139,38 @@ impl Ranking {
 
     fn update(&mut self, new_hits: &HitCounts, keys: usize) {
         let decay = 0.5_f32.powf(UPDATE_INTERVAL as f32 / (HALF_LIFE * keys as f32));
-        let mut hit_rates = [0.0; STATES];
 
-        for (index, observed) in self.observed.iter_mut().enumerate() {
-            observed.hits += new_hits.0[index].take() as f32;
-
-            let guess = guessed_hit_rate(UseState(index as u8));
-            hit_rates[index] =
-                (observed.hits + GUESS_SAMPLES * guess) / (observed.samples + GUESS_SAMPLES);
-
-            observed.hits *= decay;
+        for (observed, hits) in self.observed.iter_mut().zip(&new_hits.0) {
+            observed.hits = observed.hits * decay + hits.take() as f32;
             observed.samples *= decay;
         }
 
-        for (index, density) in self.densities.iter_mut().enumerate() {
-            let end_of_frequency = (index / AGES + 1) * AGES;
-            *density = best_density(&hit_rates[index..end_of_frequency]);
+        let frequencies = self.observed.as_chunks().0.iter().zip(self.densities.chunks_mut(AGES));
+        for (frequency, (observed, densities)) in frequencies.enumerate() {
+            let hit_rates = hit_rates_by_age(frequency, observed);
+
+            for (age, density) in densities.iter_mut().enumerate() {
+                *density = best_density(&hit_rates[age..]);
+            }
         }
     }
 }
 
-/// The hit rate of a state without observations: it rises with the frequency, and falls with the age.
-fn guessed_hit_rate(state: UseState) -> f32 {
-    0.1 * (f32::from(state.frequency()) + 0.5) / (f32::from(state.age()) + 1.0)
+/// Estimates the hits for each sample of the states of one frequency. A state with few observations
+/// gets about the rate of the whole frequency, and a frequency with few a guess that rises with it.
+fn hit_rates_by_age(frequency: usize, observed: &[Observed; AGES]) -> [f32; AGES] {
+    let settled = &observed[SETTLED_AGE..];
+    let hits: f32 = settled.iter().map(|it| it.hits).sum();
+    let samples: f32 = settled.iter().map(|it| it.samples).sum();
+
+    let guess = 0.01 * (frequency as f32 + 0.5);
+    let common_rate = (hits + GUESS_SAMPLES * guess) / (samples + GUESS_SAMPLES);
+
+    array::from_fn(|age| {
+        let prior = common_rate * (1.0 - AGE_DISCOUNT * age as f32);
+
+        (observed[age].hits + PRIOR_HITS) / (observed[age].samples + PRIOR_HITS / prior)
+    })
 }
 
 /// The hits for each unit of time in memory, if a key is kept for the best number of further ages.

@@ -28,6 +28,8 @@ const KEPT: usize = 16;
 /// The adaptive policies sample this multiple of `maxmemory-samples`, since samples are also their
 /// clock.
 const ADAPTIVE_SAMPLES: usize = 2;
+/// Maximum databases that one eviction samples. If more have keys, it draws as many by their size.
+const MAX_SAMPLED_DATABASES: usize = 3;
 
 /// The `maxmemory-policy`: which keys may be evicted, and in which order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -165,7 +167,7 @@ pub enum Eviction {
 }
 
 impl Store {
-    /// Evicts one key according to `policy`, after sampling `samples` keys per database.
+    /// Evicts one key according to `policy`, after sampling `samples` keys of each of a few databases.
     pub fn evict_one(&mut self, policy: EvictionPolicy, samples: usize, now: Now) -> Eviction {
         if policy == EvictionPolicy::NoEviction {
             return Eviction::NoneLeft;
@@ -200,13 +202,19 @@ impl Store {
             return self.find_adaptive_candidate(samples, now);
         }
 
-        for db in (0..self.databases()).map(DbId) {
-            match self.evictable_keys(db, policy) {
-                0 => {}
-                _ if policy.is_volatile() => self.sample_expiring(db, samples, now),
-                _ => self.sample(db, samples, now),
+        let dbs = (0..self.databases()).map(DbId);
+        let sizes = dbs.clone().map(|db| self.evictable_keys(db, policy));
+
+        if sizes.clone().filter(|keys| *keys > 0).count() <= MAX_SAMPLED_DATABASES {
+            dbs.for_each(|db| self.sample_database(db, samples, now));
+        } else {
+            let keys = sizes.sum();
+            for _ in 0..MAX_SAMPLED_DATABASES {
+                let db = self.random_database(keys)?;
+                self.sample_database(db, samples, now);
             }
         }
+
         let is_random =
             matches!(policy, EvictionPolicy::AllKeysRandom | EvictionPolicy::VolatileRandom);
         self.eviction_pool.kept.last().map(|best| if is_random { 1 } else { best.score })
@@ -227,13 +235,7 @@ impl Store {
     fn sample_adaptively(&mut self, samples: usize, now: Now) {
         let policy = self.eviction_pool.policy;
         let keys = (0..self.databases()).map(|db| self.evictable_keys(DbId(db), policy)).sum();
-        let Some(mut rank) = (self.random() as usize).checked_rem(keys) else { return };
-
-        let mut db = DbId(0);
-        while let Some(rest) = rank.checked_sub(self.evictable_keys(db, policy)) {
-            rank = rest;
-            db.0 += 1;
-        }
+        let Some(db) = self.random_database(keys) else { return };
 
         let pool = &mut self.eviction_pool;
         pool.is_sampled = true;
@@ -242,10 +244,29 @@ impl Store {
             self.grow_evicted_keys();
         }
 
-        if policy.is_volatile() {
-            self.sample_expiring(db, samples, now);
-        } else {
-            self.sample(db, samples, now);
+        self.sample_database(db, samples, now);
+    }
+
+    /// Draws a database in proportion to its share of the store's evictable `keys`.
+    fn random_database(&mut self, keys: usize) -> Option<DbId> {
+        let mut rank = (self.random() as usize).checked_rem(keys)?;
+
+        let mut db = DbId(0);
+        while let Some(rest) = rank.checked_sub(self.evictable_keys(db, self.eviction_pool.policy))
+        {
+            rank = rest;
+            db.0 += 1;
+        }
+        Some(db)
+    }
+
+    fn sample_database(&mut self, db: DbId, samples: usize, now: Now) {
+        let policy = self.eviction_pool.policy;
+
+        match self.evictable_keys(db, policy) {
+            0 => {}
+            _ if policy.is_volatile() => self.sample_expiring(db, samples, now),
+            _ => self.sample(db, samples, now),
         }
     }
 
@@ -301,7 +322,8 @@ impl Store {
         let Some(best) = self.eviction_pool.kept.pop() else { return false };
         if std::mem::take(&mut self.eviction_pool.is_sampled) {
             let frequency = UseState::of_counter(best.uses).frequency();
-            self.memory.uses.evicted.borrow_mut().insert(best.at, frequency);
+            let noise = self.random() as usize;
+            self.memory.uses.evicted.borrow_mut().insert(best.at, frequency, noise);
         }
 
         let name = self.name_at(best.db, best.at, best.ptr);
@@ -309,6 +331,9 @@ impl Store {
             self.save_for_dumps(best.db, self.hasher.key(name));
         }
         self.db_mut(best.db, best.at.slot).remove_at(best.at, best.ptr);
+        if best.db != DbId(0) {
+            self.db_mut(best.db, best.at.slot).release_index_if_empty();
+        }
         if let Some(name) = name {
             self.note_removed(best.db, self.hasher.key(&name));
             self.notify(best.db, self.hasher.key(&name), ChangeKind::Evicted);

@@ -4,7 +4,9 @@ use base::ids::DbId;
 use base::rng::Rng;
 use base::time::{Nanos, Now, UnixMs};
 
-use crate::store::{Eviction, EvictionPolicy, Expiry, NewValue, Store, StoreConfig, UseCounting};
+use crate::store::{
+    Eviction, EvictionPolicy, Expiry, KeyUsage, NewValue, Store, StoreConfig, UseCounting,
+};
 
 const DB: DbId = DbId(0);
 const VALUE: [u8; 200] = [0; 200];
@@ -123,6 +125,51 @@ fn volatile_adaptive_eviction_keeps_keys_without_an_expiry() {
 
     assert!(cache.store.len(DB) < 2 * CAPACITY);
     assert!((0..3 * CAPACITY).filter(is_lasting).all(|it| cache.read(it, Expiry::Never, now)));
+}
+
+#[test]
+fn adaptive_eviction_keeps_keys_that_were_imported_with_a_high_counter() {
+    let mut cache = Cache::new(EvictionPolicy::AllKeysAdaptive);
+    let now = Now::default();
+    let is_hot = |number: &usize| number.is_multiple_of(5);
+
+    for number in 0..CAPACITY {
+        cache.read(number, Expiry::Never, now);
+        let name = number.to_le_bytes();
+        let usage = KeyUsage::Frequency(if is_hot(&number) { 12 } else { 2 });
+        cache.store.set_usage(DB, cache.store.hasher().key(&name), usage, now);
+    }
+    for number in CAPACITY..2 * CAPACITY {
+        cache.read(number, Expiry::Never, now);
+    }
+
+    let kept =
+        (0..CAPACITY).filter(is_hot).filter(|it| cache.read(*it, Expiry::Never, now)).count();
+    assert!(kept > CAPACITY / 5 * 9 / 10, "{kept}");
+}
+
+#[test]
+fn eviction_empties_many_databases_oldest_first_and_frees_their_indexes() {
+    const DATABASES: u8 = 16;
+    const KEYS: u64 = 100;
+    let mut store =
+        Store::new(StoreConfig { databases: DATABASES, seed: 7, stats: <_>::default() });
+    let at = |seconds: u64| Now { mono: Nanos(seconds * Nanos::SECOND.0), ..Now::default() };
+    let before = store.memory_used();
+
+    for db in 0..DATABASES {
+        for name in (0..KEYS).map(u64::to_le_bytes) {
+            let key = store.hasher().key(&name);
+            store.set(DbId(db), key, NewValue::Bytes(b"v"), Expiry::Never, at(db.into())).unwrap();
+        }
+    }
+
+    let evict = |store: &mut Store| store.evict_one(EvictionPolicy::AllKeysLru, 5, at(100));
+    (0..4 * KEYS).for_each(|_| assert_eq!(evict(&mut store), Eviction::Done));
+    assert!((DATABASES / 2..DATABASES).all(|db| store.len(DbId(db)) == KEYS as usize));
+
+    while evict(&mut store) != Eviction::NoneLeft {}
+    assert_eq!(store.memory_used() - before, 256 << 10, "the index of the first database stays");
 }
 
 #[test]

@@ -45,7 +45,7 @@ impl Store {
         let header = Header::read(&content.slab, ptr);
         let header = match usage {
             KeyUsage::Idle(seconds) => header.used_at(LastUse::before(now, seconds)),
-            KeyUsage::Frequency(counter) => header.with_uses(counter),
+            KeyUsage::Frequency(counter) => header.with_uses(content.memory.uses.of_lfu(counter)),
         };
         header.write(&mut content.slab, ptr);
     }

@@ -92,6 +92,14 @@ impl UseCounter {
         UseState::fresh(evicted_with.map_or(0, |frequency| frequency + 1)).counter()
     }
 
+    /// The counter of a key that is imported with this LFU counter.
+    pub(super) fn of_lfu(&self, counter: u8) -> u8 {
+        match self.mode.get() {
+            Mode::Adaptive => UseState::fresh(counter.saturating_sub(NEW_KEY)).counter(),
+            Mode::Off | Mode::Lfu => counter,
+        }
+    }
+
     /// Whether every use of a key must update its counter.
     #[inline]
     pub(in crate::store) fn is_on(&self) -> bool {
