@@ -152,6 +152,8 @@ pub struct StreamGroup {
     pub key: Box<[u8]>,
     /// The group's name.
     pub group: Box<[u8]>,
+    /// The lowest CLAIM option, in milliseconds, with which a reader has waited for the group.
+    pub min_idle: Option<u64>,
 }
 
 /// The waiters of one [`AwaitedKey`].
@@ -202,7 +204,7 @@ impl<W> WaitQueue<W> {
 
     /// Adds a blocked client to the queue of each of its keys, at the place given by its arrival
     /// sequence number `number`. Returns the keys that had no waiter before. `group` is the consumer
-    /// group of a client that waits only for the new entries of that group, or for its deletion.
+    /// group of a client that waits only for the entries of that group, or for its deletion.
     pub fn insert(
         &mut self,
         number: u64,
@@ -223,8 +225,11 @@ impl<W> WaitQueue<W> {
                 Entry::Vacant(entry) => {
                     let numbers = BTreeSet::from([number]);
                     let required_key = Some(key.bytes.into());
-                    let only_group = group
-                        .map(|group| StreamGroup { key: key.bytes.into(), group: group.into() });
+                    let only_group = group.map(|group| StreamGroup {
+                        key: key.bytes.into(),
+                        group: group.into(),
+                        min_idle: None,
+                    });
                     entry.insert(KeyQueue { numbers, required_key, only_group });
                     new_keys.push(awaited);
                 }
@@ -253,13 +258,24 @@ impl<W> WaitQueue<W> {
         }
     }
 
+    /// Records that the waiter `number` also waits for entries that are pending for `min_idle` ms.
+    pub fn wake_on_claim(&mut self, number: u64, min_idle: u64) {
+        let Some((_, keys)) = self.waiters.get(&number) else { return };
+
+        for key in keys {
+            if let Some(group) = self.keys.get_mut(key).and_then(|it| it.only_group.as_mut()) {
+                group.min_idle = Some(group.min_idle.unwrap_or(min_idle).min(min_idle));
+            }
+        }
+    }
+
     /// The name of the key that must exist for any waiter of `key` to be served. `None` if several
     /// names share the hash, or if a deletion may wake a waiter.
     pub fn required_key(&self, key: AwaitedKey) -> Option<&[u8]> {
         self.keys.get(&key)?.required_key.as_deref()
     }
 
-    /// The consumer group whose new entries all waiters of `key` wait for. `None` if any client has
+    /// The consumer group whose entries all waiters of `key` wait for. `None` if any client has
     /// waited for something else since the key got its first waiter.
     pub fn only_group(&self, key: AwaitedKey) -> Option<&StreamGroup> {
         self.keys.get(&key)?.only_group.as_ref()
@@ -360,7 +376,8 @@ mod tests {
         queue.insert(3, DbId(0), &["b"], Some(b"auditors"), keys_of);
         queue.insert(4, DbId(0), &["c"], None, keys_of);
 
-        let expected = StreamGroup { key: b"a"[..].into(), group: b"workers"[..].into() };
+        let expected =
+            StreamGroup { key: b"a"[..].into(), group: b"workers"[..].into(), min_idle: None };
         assert_eq!(queue.only_group(awaited("a")), Some(&expected));
         assert_eq!(queue.only_group(awaited("b")), None);
         assert_eq!(queue.only_group(awaited("c")), None);

@@ -266,11 +266,11 @@ impl Blocking<'_> {
         db: DbId,
         waiter: Waiter,
     ) {
-        let claims = waiter.min_idle().is_some();
+        let min_idle = waiter.min_idle();
         let is_group_reader = waiter.is_group_reader();
         let reads_stream = waiter.kind() == Kind::Stream;
 
-        let group: Option<Box<[u8]>> = waiter.group().filter(|_| !claims).map(Box::from);
+        let group: Option<Box<[u8]>> = waiter.group().map(Box::from);
 
         let hasher = *cx.shard.hasher();
         let new_keys =
@@ -280,13 +280,16 @@ impl Blocking<'_> {
         if reads_stream {
             self.blocked.queue.wake_on_deletion(number);
         }
+        if let Some(min_idle) = min_idle {
+            self.blocked.queue.wake_on_claim(number, min_idle);
+        }
         if cx.mesh.is_some() {
             new_keys.into_iter().for_each(|key| cx.node[0].awaited_keys.insert(key));
         }
 
         for key in self.blocked.queue.keys_of(number) {
             cx.shard.store.watches.expect(*key);
-            if claims {
+            if min_idle.is_some() {
                 // The first retry finds out when an entry can be claimed.
                 cx.shard.store.watches.retry_at(*key, cx.now.mono);
             }
@@ -444,7 +447,7 @@ impl Blocking<'_> {
     /// Whether `key` has nothing for any of its waiters. The caller must be allowed to use its slot.
     fn is_exhausted<D: Driver>(&self, cx: &mut Context<'_, D>, key: AwaitedKey) -> bool {
         if let Some(only) = self.blocked.queue.only_group(key) {
-            return !cx.shard.unblocks_group_reader(key.0, &only.key, &only.group, cx.now);
+            return !wakes_group_reader(cx, key.0, &only.key, &only.group, only.min_idle);
         }
         let Some(name) = self.blocked.queue.required_key(key) else { return false };
 
