@@ -17,6 +17,8 @@ use crate::shard::Context;
 
 /// Smaller clients are never closed. They only have an ordinary request or reply under way.
 const MIN_EVICTED_BYTES: usize = 4 << 10;
+/// New replies from which a client is charged before the end of the event loop iteration.
+const LONG_REPLY_BYTES: usize = 64 << 10;
 /// Interval at which an idle shard above its share checks whether the node has exceeded the budget.
 const CHECK_INTERVAL_NS: u64 = 10_000_000;
 
@@ -266,6 +268,18 @@ impl RespServer {
         }
 
         self.client_budget.publish(&cx.node[usize::from(cx.shard.id.0)].client_memory);
+    }
+
+    /// Enforces the budget amid a batch, if the client `key` has long replies. A batch can otherwise
+    /// build many times the budget.
+    #[inline]
+    pub(super) fn charge_long_replies<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        if let Some(conn) = self.conns.peek(key)
+            && conn.reply.bytes.len() >= LONG_REPLY_BYTES
+        {
+            self.client_budget.update(conn);
+            self.enforce_client_budget(cx);
+        }
     }
 
     #[cold]

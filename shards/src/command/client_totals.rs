@@ -32,7 +32,7 @@ impl ClientTotals {
             watched_keys: session.watched.len(),
             max_unread: stats.unread,
             max_unsent: stats.unsent,
-            buffered: stats.unread + stats.unsent + session.memory(),
+            buffered: stats.unread + stats.unsent + stats.blocked_bytes + session.memory(),
             received: stats.received,
             sent: stats.sent,
         });

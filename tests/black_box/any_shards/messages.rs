@@ -143,6 +143,10 @@ fn maxmemory_clients_counts_watched_keys_and_subscriptions(driver: &str) {
     blocked.send(&resp::request(&["BLPOP", &"k".repeat(2 << 20), "0"]));
     waiting_clients(&mut client, "1");
 
+    let clients = client.call("CLIENT LIST").text();
+    let sizes = clients.split(' ').filter_map(|field| field.strip_prefix("tot-mem="));
+    assert!(sizes.map(|bytes| bytes.parse::<usize>().unwrap()).max() > Some(2 << 20), "{clients}");
+
     assert_eq!(client.call("CONFIG SET maxmemory-clients 1mb"), Value::ok());
     eventually("BLPOP", SOON, || {
         client.call("INFO stats").text().contains("evicted_clients:5\r\n")

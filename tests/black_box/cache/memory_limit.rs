@@ -110,3 +110,40 @@ on_each_driver!(
     maxmemory_on_several_shards,
     sighup_applies_only_changed_fields
 );
+
+#[test]
+fn long_values_that_a_client_holds_evict_no_key() {
+    let node = Node::start_with(Options::default());
+    let mut client = node.client();
+    let mut holder = node.client();
+    let value = "v".repeat(100_000);
+    assert!(!client.call("CONFIG SET maxmemory 8mb maxmemory-policy allkeys-lru").is_error());
+    client.call("SET kept 1");
+
+    holder.call("MULTI");
+    for _ in 0..120 {
+        assert_eq!(holder.command(&["SET", "queued", &value]).text(), "QUEUED");
+    }
+
+    assert_eq!(client.call("SET further 1").text(), "OK");
+    assert_eq!(client.call("EXISTS kept further").int(), 2);
+}
+
+#[test]
+fn a_client_is_closed_before_its_pipeline_has_built_all_replies() {
+    let node = Node::start_with(Options::default());
+    let mut client = node.client();
+    let mut reader = node.client();
+    for _ in 0..100 {
+        client.command(&["RPUSH", "list", &"v".repeat(2_000)]);
+    }
+    assert!(!client.call("CONFIG SET maxmemory-clients 1mb").is_error());
+
+    reader.send("LRANGE list 0 -1\r\n".repeat(500).as_bytes());
+    eventually("the reader is closed", Duration::from_secs(30), || {
+        node.info("evicted_clients") == "1"
+    });
+
+    let executed: usize = node.info("keyspace_hits").parse().expect("a number");
+    assert!(executed < 100, "{executed} replies were built");
+}

@@ -110,6 +110,7 @@ impl RespServer {
         end: usize,
     ) -> usize {
         while at < end {
+            let first = at;
             at += match self.cross {
                 None => self.execute_here(cx, batch, &queue[at..end]),
                 Some(_) if cx.shard.replica.is_some() => {
@@ -125,6 +126,10 @@ impl RespServer {
                 },
             };
             self.apply_effects(cx);
+
+            if self.client_budget.is_enabled() {
+                self.charge_long_replies(cx, batch.origins[queue[first].origin as usize].conn);
+            }
         }
         at
     }

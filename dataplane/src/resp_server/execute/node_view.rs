@@ -66,6 +66,7 @@ pub(in crate::resp_server) fn traffic(conn: &Conn, driver: &impl Driver) -> Conn
     ConnStats {
         unread: conn.input.buffered(),
         unsent: conn.pending_output(),
+        blocked_bytes: conn.blocked_memory(),
         received: conn.received,
         sent: conn.sent,
         descriptor: driver.raw_fd(conn.key).unwrap_or(-1),

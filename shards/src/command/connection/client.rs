@@ -112,7 +112,7 @@ pub(crate) fn describe(shard: &Shard, session: &Session, stats: ConnStats, now: 
         stats.unread,
         stats.unsent,
         stats.unsent,
-        size_of::<Session>() + stats.unread + stats.unsent + session.memory(),
+        size_of::<Session>() + stats.unread + stats.unsent + stats.blocked_bytes + session.memory(),
         text(session.username()),
         redirect_of(tracker),
         text(&session.labels().library_name),
