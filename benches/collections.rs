@@ -1,8 +1,7 @@
-//! Compares Corelane with Valkey: instructions per collection command, and memory per small hash.
+//! Compares the instructions per collection command with those of Valkey.
 //!
-//! `cargo bench --bench collections` runs both parts. Add `-- instructions` or `-- memory` to run
-//! one. Set `CORELANE_BINARY` to measure another build. There are no pass/fail thresholds. The
-//! first part needs valgrind, whose counts are independent of machine load and exclude the kernel.
+//! Set `CORELANE_BINARY` to measure another build. There are no pass/fail thresholds. It needs
+//! valgrind, whose counts are independent of machine load and exclude the kernel.
 
 #![forbid(unsafe_code)]
 
@@ -13,8 +12,8 @@ use std::time::Duration;
 
 use support::http_node::Folder;
 use support::node::{binary, spawn_without};
-use support::peer::{Kind, Peer, free_address};
-use support::{Client, Node, Options, eventually, tools};
+use support::peer::free_address;
+use support::{Client, eventually, tools};
 
 /// Timeout for any step of the benchmark.
 const SOON: Duration = Duration::from_secs(600);
@@ -50,17 +49,9 @@ const REQUESTED: [(&str, &str); 14] = [
 
 fn main() {
     support::node::set_default_binary(env!("CARGO_BIN_EXE_corelane"));
-    let args: Vec<String> = std::env::args().skip(1).collect();
     // `cargo test --benches` only checks that this builds.
-    if !args.iter().any(|arg| arg == "--bench") {
-        return;
-    }
-    let is_chosen = |name: &str| args.iter().any(|arg| arg == name) || args.len() == 1;
-    if is_chosen("instructions") {
+    if std::env::args().any(|arg| arg == "--bench") {
         instructions();
-    }
-    if is_chosen("memory") {
-        memory();
     }
 }
 
@@ -163,49 +154,5 @@ fn instructions() {
         let [own, theirs] =
             servers.each_ref().map(|it| it.count(&request.replace("SHA", &script[0])));
         println!("| {name} | {own} | {theirs} | {:.2} |", own as f64 / theirs as f64);
-    }
-}
-
-/// Returns a server's used and resident memory in bytes.
-fn used(client: &mut Client) -> [f64; 2] {
-    let info = client.call("INFO").text();
-    let field = |name: &str| {
-        let value = info.lines().find_map(|line| line.strip_prefix(name));
-        value.and_then(|value| value.trim().parse::<f64>().ok()).expect("a number")
-    };
-    [field("used_memory:"), field("used_memory_rss:")]
-}
-
-/// Prints the memory per hash for one million hashes.
-fn memory() {
-    const KEYS: usize = 1_000_000;
-    let number = |key: usize, field: usize| (key * 7_919 + field * 104_729) % 100_000;
-    let text: &dyn Fn(usize, usize) -> String = &|_, field| format!("value{field}");
-    let digits: &dyn Fn(usize, usize) -> String = &|key, field| number(key, field).to_string();
-    println!("| ten fields | used, Corelane | Valkey | resident, Corelane | Valkey |");
-    println!("| --- | --- | --- | --- | --- |");
-    for (name, value) in [("texts", text), ("numbers", digits)] {
-        let take = |addr: SocketAddr| {
-            let mut client = Client::connect(addr);
-            let before = used(&mut client);
-            for first in (0..KEYS).step_by(1_000) {
-                let mut requests = Vec::new();
-                for key in first..first + 1_000 {
-                    let pairs = (0..10).map(|n| format!("field{n} {}", value(key, n)));
-                    let pairs: Vec<String> = pairs.collect();
-                    requests.extend(format!("HSET key:{key:012} {}\r\n", pairs.join(" ")).bytes());
-                }
-                client.send(&requests);
-                client.replies(1_000);
-            }
-            let after = used(&mut client);
-            [0, 1].map(|n| (after[n] - before[n]) / KEYS as f64)
-        };
-        let own = take(Node::start_with(Options::default()).resp);
-        let theirs = take(Peer::start(Kind::Valkey).addr);
-        println!(
-            "| {name} | {:.0} | {:.0} | {:.0} | {:.0} |",
-            own[0], theirs[0], own[1], theirs[1]
-        );
     }
 }
