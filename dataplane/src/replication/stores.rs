@@ -344,7 +344,7 @@ impl Stores {
 
     /// Queues the replicated writes that [`Stores::apply`] has buffered, for sending to the shards.
     pub(super) fn flush_batches(&mut self) {
-        self.reads.gate.end_batches();
+        self.reads.gate.publish_recorded();
 
         let (pin, is_load) = (self.apply_pin.take(), std::mem::take(&mut self.has_resync_keys));
         let command = if is_load { Command::Load } else { Command::Apply };

@@ -138,16 +138,16 @@ impl ReadGate {
         self.untracked_change.store(position.0, Ordering::Release);
     }
 
-    /// Notes that the last batch has been recorded completely.
-    pub fn end_batches(&self) {
+    /// Publishes the position of the last batch, whose changes must all have been recorded.
+    pub fn publish_recorded(&self) {
         let position = self.last_change.load(Ordering::Relaxed);
         if self.recorded.load(Ordering::Relaxed) != position {
             self.recorded.store(position, Ordering::Release);
         }
     }
 
-    /// The position of [`Self::end_batches`]. Keys that have not changed since then show no part of
-    /// a later batch.
+    /// The journal position of the last batch whose changes are all recorded. Keys that have not
+    /// changed since then show no part of a later batch.
     pub fn recorded(&self) -> Position {
         Position(self.recorded.load(Ordering::Acquire))
     }

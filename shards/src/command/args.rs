@@ -104,6 +104,7 @@ impl<'a> Args<'a> {
     /// Like [`Self::append_to`], for a few arguments of which none is large.
     #[inline(always)]
     pub(crate) fn append_short_to(&self, bytes: &mut Vec<u8>, spans: &mut Vec<Span>) {
+        debug_assert!(self.blobs.is_empty(), "all arguments are in `bytes`");
         let (Some(first), Some(last)) = (self.spans.first(), self.spans.last()) else { return };
         let shift = (bytes.len() as u32).wrapping_sub(first.start);
 

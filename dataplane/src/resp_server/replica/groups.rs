@@ -12,6 +12,7 @@ use shards::command::{Flags, ReadTarget, Shard, home_of_read, read_target};
 use shards::multi_shard::{Destination, Group};
 use shards::session::{ServerMode, Session};
 use shards::time::Now;
+use store::notify::EventClass;
 
 use crate::resp_server::RespServer;
 use crate::resp_server::conn::{Conn, Gate};
@@ -82,8 +83,10 @@ impl RespServer {
     }
 
     fn may_group_reads(&self, shard: &Shard, conn: &Conn) -> bool {
-        // Monitors and taps would show a repeated read twice.
-        let is_observed = shard.observers.has_monitors() || shard.taps.is_active();
+        // Monitors, taps and key events would show a repeated read twice.
+        let is_observed = shard.observers.has_monitors()
+            || shard.taps.is_active()
+            || shard.settings.notify.has(EventClass::KeyMiss);
 
         shard.partition.key_shards() > 1
             && conn.in_flight.is_empty()

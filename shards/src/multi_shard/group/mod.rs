@@ -329,7 +329,7 @@ impl Group {
     pub fn is_in_journal_order(&self, shard: &Shard) -> bool {
         self.homes.len() > 1
             && shard.store.recorder.is_some()
-            && (self.writes || shard.orders_reads && !self.is_on_replica)
+            && (self.writes || (shard.orders_reads && !self.is_on_replica))
     }
 
     /// Closes the group. Its parts must then enter the log as one entry: [`Self::take_parts`].
@@ -340,7 +340,8 @@ impl Group {
             true if shard.partition.key_shards() == 1 => Atomicity::Locked,
             true => Atomicity::Ordered,
         };
-        let (returns_records, parts) = (self.is_in_journal_order(shard), self.homes.len() as u16);
+        let returns_records = self.is_in_journal_order(shard);
+        let parts = self.homes.len() as u16;
         let replica_position = self.is_on_replica.then(|| shard.recorded_position());
 
         for home in &self.homes {

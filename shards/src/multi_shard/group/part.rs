@@ -161,7 +161,7 @@ pub struct Part {
     /// Large values of the replies, with their offsets in `replies`.
     lent: VecDeque<(usize, ExportedBlob)>,
     /// Number of replies that the coordinator has taken.
-    pub(super) taken: usize,
+    taken: usize,
 }
 
 impl Part {
@@ -394,8 +394,12 @@ impl Part {
         now: Now,
     ) {
         let mut reply = Reply { bytes: std::mem::take(&mut self.replies), ..Reply::default() };
-        let (mut hints, mut stopwatch) = ([EntryHint::default(); CHUNK], Stopwatch::default());
-        let (mut blobs, mut spans_start, mut requester) = (Vec::new(), 0, None);
+        let mut hints = [EntryHint::default(); CHUNK];
+        let mut stopwatch = Stopwatch::default();
+        let mut blobs = Vec::new();
+        let mut spans_start = 0;
+        let mut requester = None;
+
         let waited = WaitTime::between(now.wall_us, self.started_us);
         // The pieces of a transaction must set the same deadlines on all shards.
         let is_start_shared = self.parts == 1 || self.atomicity == Atomicity::Locked;

@@ -46,9 +46,14 @@ impl Group {
 
     fn copy_repeated_reads(&self) -> Vec<RepeatedRead> {
         let count = self.operations[self.cursor.operation].commands as usize;
-        let mut homes = self.order[self.cursor.request..].iter();
-        let mut next_requests: Vec<usize> =
-            self.parts.iter().map(|part| part.as_ref().map_or(0, |part| part.taken)).collect();
+        let (earlier, later) = self.order.split_at(self.cursor.request);
+
+        let mut next_requests: Vec<usize> = vec![0; self.parts.len()];
+        for home in earlier {
+            next_requests[usize::from(home.0)] += 1;
+        }
+
+        let mut homes = later.iter();
         let mut next_request = || {
             let home = usize::from(homes.next()?.0);
             next_requests[home] += 1;

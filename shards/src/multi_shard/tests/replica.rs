@@ -92,7 +92,7 @@ const READS: [&str; 5] = ["GET b", "MGET c d", "GET a", "EXISTS b c d", "GET c"]
 fn a_replica_serves_keys_that_have_not_changed_since_the_departure() {
     let mut replica = Replica::new();
     record_change(&replica.gate, b"a", 1);
-    replica.gate.end_batches();
+    replica.gate.publish_recorded();
 
     let (replies, repeated) = replica.read(&READS, |gate| record_change(gate, b"other", 2));
 
@@ -124,7 +124,7 @@ fn a_partly_recorded_batch_is_not_read() {
 fn a_change_that_the_home_has_not_applied_is_not_read() {
     let mut replica = Replica::new();
     record_change(&replica.gate, b"a", 2);
-    replica.gate.end_batches();
+    replica.gate.publish_recorded();
 
     let (replies, repeated) = replica.read(&["GET b", "GET a"], |_| {});
     assert_eq!(replies, "$1 2 ");
