@@ -150,8 +150,8 @@ def print_header(*cells: str) -> None:
     print_row(*["---"] * len(cells))
 
 
-# The requests that create a key. `KEY` is replaced with a name of 16 bytes.
 def request(text: str, *arguments: bytes) -> bytes:
+    """Encodes a template, in which `keys` replaces `KEY` with a name of 16 bytes."""
     return encode(*text.replace("KEY", "K" * 16).encode().split(), *arguments)
 
 
@@ -168,6 +168,7 @@ def pairs(count: int, first: bytes, second: bytes) -> list[bytes]:
     return [word % number for number in range(count) for word in (first, second)]
 
 
+# The requests that create a key of each type.
 VALUES = {
     "strings of 64 bytes": request("SET KEY", b"x" * 64),
     "strings of 200 bytes": request("SET KEY", b"x" * 200),
@@ -379,7 +380,7 @@ LARGE_KEYS: dict[str, Callable[[], Iterable[bytes]]] = {
 SAVES = 3
 
 
-def longest_wait(server: Server, is_over: Callable[[], bool]) -> float:
+def longest_wait(is_over: Callable[[], bool]) -> float:
     """Returns the longest time of a request in milliseconds, at one request each millisecond."""
     longest = 0.0
     while True:
@@ -405,7 +406,7 @@ def save(options: Options) -> None:
             waits = []
             for _ in range(SAVES):
                 server.client.call("BGSAVE")
-                waits.append(longest_wait(server, lambda: "bgsave_in_progress:0" in str(server.client.call("INFO persistence"))))
+                waits.append(longest_wait(lambda: "bgsave_in_progress:0" in str(server.client.call("INFO persistence"))))
 
             extra = (server.peak_bytes() - before) / MIB
             print_row(name, server.info("used_memory") // MIB, extra, ", ".join(f"{it:.1f}" for it in waits))

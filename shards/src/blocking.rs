@@ -369,6 +369,19 @@ mod tests {
     }
 
     #[test]
+    fn a_group_has_the_lowest_claim_option_of_its_readers() {
+        let mut queue = WaitQueue::<Names>::default();
+        queue.insert(1, DbId(0), &["a"], Some(b"workers"), keys_of);
+
+        for (number, min_idle) in [(2, 5_000), (3, 50), (4, 700)] {
+            queue.insert(number, DbId(0), &["a"], Some(b"workers"), keys_of);
+            queue.wake_on_claim(number, min_idle);
+        }
+
+        assert_eq!(queue.only_group(awaited("a")).unwrap().min_idle, Some(50));
+    }
+
+    #[test]
     fn a_key_has_an_only_group_until_another_kind_of_waiter_joins() {
         let mut queue = WaitQueue::<Names>::default();
         queue.insert(1, DbId(0), &["a", "b", "c"], Some(b"workers"), keys_of);

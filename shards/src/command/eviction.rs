@@ -6,7 +6,7 @@
 use store::{Eviction, EvictionPolicy};
 
 use super::shard::STARTUP_BYTES;
-use super::{Availability, Shard};
+use super::{Args, Availability, Shard};
 use crate::ids::DbId;
 use crate::memory_budget::ShardUsage;
 use crate::time::Now;
@@ -70,6 +70,26 @@ impl Shard {
     #[inline]
     pub(super) fn has_room(&mut self, now: Now) -> bool {
         self.settings.maxmemory == 0 || self.make_room(now)
+    }
+
+    /// Like [`Self::has_room`], for a command whose long arguments must also fit.
+    #[inline]
+    pub(super) fn has_room_for(&mut self, args: &Args<'_>, now: Now) -> bool {
+        self.settings.maxmemory == 0
+            || ((args.blobs().is_empty() || self.can_hold_long_arguments(args))
+                && self.make_room(now))
+    }
+
+    /// Whether a command's long arguments fit into `maxmemory` beside the keys that must stay.
+    #[cold]
+    fn can_hold_long_arguments(&self, args: &Args<'_>) -> bool {
+        let bytes: usize = args.blobs().iter().map(|(_, blob)| blob.len()).sum();
+        let kept = match self.settings.policy {
+            EvictionPolicy::NoEviction => self.node_memory_estimate(),
+            _ => STARTUP_BYTES as u64,
+        };
+
+        kept + bytes as u64 <= self.settings.maxmemory || self.follows_writer()
     }
 
     fn make_room(&mut self, now: Now) -> bool {

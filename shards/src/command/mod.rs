@@ -783,7 +783,7 @@ pub fn admit(
         reject_unadmitted(shard, session, (spec, args), reason, now, reply);
         return false;
     }
-    if !spec.flags.has(Flags::DENYOOM) || shard.has_room(now) {
+    if !spec.flags.has(Flags::DENYOOM) || shard.has_room_for(args, now) {
         return true;
     }
     shard.stats.refused_out_of_memory.add(1);

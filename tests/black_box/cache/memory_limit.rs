@@ -147,3 +147,18 @@ fn a_client_is_closed_before_its_pipeline_has_built_all_replies() {
     let executed: usize = node.info("keyspace_hits").parse().expect("a number");
     assert!(executed < 100, "{executed} replies were built");
 }
+
+#[test]
+fn a_long_value_that_cannot_fit_is_rejected_and_evicts_no_key() {
+    let node = Node::start_with(Options::default());
+    let mut client = node.client();
+    let value = "v".repeat(5 << 20);
+    assert!(!client.call("CONFIG SET maxmemory 8mb").is_error());
+
+    assert_eq!(client.command(&["SET", "first", &value]).text(), "OK");
+    assert!(client.command(&["SET", "second", &value]).text().starts_with("OOM"));
+
+    assert!(!client.call("CONFIG SET maxmemory-policy allkeys-lru").is_error());
+    assert!(client.command(&["SET", "second", &value.repeat(2)]).text().starts_with("OOM"));
+    assert_eq!(client.call("EXISTS first").int(), 1);
+}

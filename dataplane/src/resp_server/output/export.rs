@@ -53,7 +53,7 @@ pub(in crate::resp_server) fn is_export(spec: &CommandSpec) -> bool {
     matches!(spec.name, "sync" | "cl.export")
 }
 
-/// The dialect of `dbfilename` if the node itself is saving that file, and otherwise the default.
+/// The dialect of `dbfilename` for the node's internal user, and otherwise the default.
 fn dialect_for(session: &Session, settings: &Settings) -> Dialect {
     let server = settings.redis_server.as_ref().filter(|_| session.username() == BACKUP_USER);
 

@@ -42,7 +42,7 @@ pub(crate) fn queue(
     if spec.flags.has(Flags::NO_MULTI) {
         return refuse(format!("ERR Command '{}' not allowed inside a transaction", spec.name));
     }
-    if spec.flags.has(Flags::DENYOOM) && !shard.has_room(now) {
+    if spec.flags.has(Flags::DENYOOM) && !shard.has_room_for(args, now) {
         shard.stats.refused_out_of_memory.add(1);
         return refuse(CommandError::OutOfMemory.text());
     }

@@ -142,7 +142,8 @@ impl LargeCollectionWriter {
         if !self.written.iter().any(|(db, name)| key.is(*db, name)) {
             self.written.push((key.db, key.name.clone()));
         }
-        let (place, before) = ((key.db, self.slot, &*key.name), out.len());
+        let place = (key.db, self.slot, &*key.name);
+        let before = out.len();
         key.progress = encode_chunk(place, &collection, take(&mut key.progress), self.items, out);
         let average = (out.len() - before) / self.items;
         self.items = (STEP_BYTES / average.max(1)).clamp(1, MAX_ITEMS);

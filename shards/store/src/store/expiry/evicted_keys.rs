@@ -4,7 +4,7 @@
 //! keys of a scan thus displace mostly each other.
 //!
 //! ```text
-//! place = fingerprint 12 | 1 + frequency 4          0 is an empty place
+//! place = fingerprint 12 | 1 + frequency 4, at most 15          0 is an empty place
 //! ```
 
 #![forbid(unsafe_code)]

@@ -37,6 +37,8 @@ pub(in crate::store) struct DefragState {
     /// return free heap to the system.
     peak: usize,
     next_check: Nanos,
+    /// When the indexes of empty databases are freed next.
+    next_index_check: Nanos,
     used_at_check: usize,
     is_compacting: bool,
     /// The store's count of evicted keys at the last check or step.
@@ -75,9 +77,13 @@ impl Store {
             self.stats.heap_trim_requests.add(1);
         }
 
-        // The first database is nearly always used again at once.
-        let parts = self.dbs.iter_mut().skip(1).flat_map(Database::parts_mut);
-        parts.for_each(Db::release_index_if_empty);
+        if now.mono >= state.next_index_check {
+            state.next_index_check = now.mono.after(Nanos::SECOND);
+
+            // The first database is nearly always used again at once.
+            let parts = self.dbs.iter_mut().skip(1).flat_map(Database::parts_mut);
+            parts.for_each(Db::release_index_if_empty);
+        }
 
         self.plan_heap_compaction(heap, now);
         let has_heap_steps = self.compact_heap_step(now);
