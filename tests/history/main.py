@@ -25,7 +25,8 @@ from stacks import corelane_binary
 from world import World
 
 SEED = int(os.environ.get("CORELANE_SEED", "1"))
-MINUTES = float(os.environ.get("CORELANE_MINUTES", "10"))
+# The default is enough for the check of the levels.
+MINUTES = float(os.environ.get("CORELANE_MINUTES", "15"))
 # A restored disk is up to this old, which is more than the life of a certificate.
 DISK_COPY_DAYS = 6
 # The number of revisions that a cluster keeps.
