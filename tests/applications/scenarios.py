@@ -222,8 +222,8 @@ def next_event(stream: HTTPResponse) -> str:
     raise Failure("the event stream has no event")
 
 
-def next_message(member: ClientConnection, timeout_seconds: float = TIMEOUT_SECONDS) -> str | bytes:
-    deadline = time.monotonic() + timeout_seconds
+def next_message(member: ClientConnection) -> str | bytes:
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while not (message := member.recv(deadline - time.monotonic())):
         pass
     return message

@@ -1,5 +1,6 @@
 """Clients of each node, which run throughout. They survive errors, and record whether they work."""
 
+import asyncio
 import logging
 import socket
 import ssl
@@ -8,13 +9,12 @@ from collections import deque
 from http.client import HTTPSConnection
 from threading import Event, Thread
 
+from websockets.asyncio.client import connect
 from websockets.exceptions import WebSocketException
-from websockets.sync.client import connect
 
 import traffic
 from deployment import Deployment, retry
 from processes import REQUEST_SECONDS, UNAVAILABLE, Node
-from scenarios import next_message
 from stacks import expect
 
 # A client works after this many successful steps in a row.
@@ -126,11 +126,18 @@ class Customer(traffic.Shopper):
             self.cart.clear()
 
     def chat(self) -> None:
+        asyncio.run(asyncio.wait_for(self.send_greeting(), REQUEST_SECONDS))
+
+    async def send_greeting(self) -> None:
+        """The library's blocking client would use one TLS session from two threads."""
         url = f"wss://127.0.0.1:{self.gateway.port}/live/chat"
-        with connect(url, sock=self.gateway.open_socket(), ssl=self.gateway.tls, ping_interval=None) as member:
-            member.recv(REQUEST_SECONDS)
-            member.send("hello")
-            expect("a chat message", next_message(member, REQUEST_SECONDS), "hello")
+        async with connect(url, sock=self.gateway.open_socket(), ssl=self.gateway.tls, close_timeout=1) as member:
+            await member.recv()
+            await member.send("hello")
+            # Empty messages are heartbeats.
+            while not (message := await member.recv()):
+                pass
+        expect("a chat message", message, "hello")
 
     def follow_orders(self) -> None:
         with self.open("GET /live/orders") as events:
