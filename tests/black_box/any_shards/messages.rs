@@ -145,7 +145,8 @@ fn maxmemory_clients_counts_watched_keys_and_subscriptions(driver: &str) {
 
     let clients = client.call("CLIENT LIST").text();
     let sizes = clients.split(' ').filter_map(|field| field.strip_prefix("tot-mem="));
-    assert!(sizes.map(|bytes| bytes.parse::<usize>().unwrap()).max() > Some(2 << 20), "{clients}");
+    let largest = sizes.map(|bytes| bytes.parse::<usize>().expect("a size")).max();
+    assert!(largest > Some(2 << 20), "{clients}");
 
     assert_eq!(client.call("CONFIG SET maxmemory-clients 1mb"), Value::ok());
     eventually("BLPOP", SOON, || {
