@@ -1,15 +1,16 @@
 """What clients do to the shop. Each scenario runs behind Corelane and behind the control."""
 
+import asyncio
 import hashlib
 import json
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from http.client import HTTPResponse
 from random import Random
 
-from websockets.sync.client import ClientConnection, connect
+from websockets.asyncio.client import ClientConnection, connect
 
 import traffic
 import worst_timing
@@ -104,19 +105,25 @@ def event_streams(stack: Stack) -> None:
 
 
 def websockets(stack: Stack) -> None:
+    asyncio.run(chat(stack))
+
+
+async def chat(stack: Stack) -> None:
+    """The library's blocking client would use one TLS session from two threads."""
     url = f"wss://127.0.0.1:{stack.shop.https_port}/live/chat"
-    with ExitStack() as clients:
+    async with AsyncExitStack() as clients:
         members = []
         for _ in range(4):
-            member = connect(url, ssl=stack.tls, proxy=None, open_timeout=TIMEOUT_SECONDS, ping_interval=None)
-            members.append(clients.enter_context(member))
-            expect("the first heartbeat", members[-1].recv(TIMEOUT_SECONDS), "")
+            opening = connect(url, ssl=stack.tls, proxy=None, open_timeout=TIMEOUT_SECONDS, ping_interval=None)
+            member = await clients.enter_async_context(opening)
+            members.append(member)
+            expect("the first heartbeat", await asyncio.wait_for(member.recv(), TIMEOUT_SECONDS), "")
 
         for number, sender in enumerate(members):
             text = f"Grüße from {number}"
-            sender.send(text)
+            await sender.send(text)
             for receiver in members:
-                expect("a chat message", next_message(receiver), text)
+                expect("a chat message", await asyncio.wait_for(next_message(receiver), TIMEOUT_SECONDS), text)
 
 
 def browser(stack: Stack) -> None:
@@ -222,9 +229,8 @@ def next_event(stream: HTTPResponse) -> str:
     raise Failure("the event stream has no event")
 
 
-def next_message(member: ClientConnection) -> str | bytes:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not (message := member.recv(deadline - time.monotonic())):
+async def next_message(member: ClientConnection) -> str | bytes:
+    while not (message := await member.recv()):
         pass
     return message
 
