@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use dataplane::publish::publication;
+use dataplane::publish::{Publisher, publication};
 use dataplane::shard::{EventLoop, ProtocolSetup, Setup, ShardHandle};
 use driver::quic::{QuicPort, Succession};
 use driver::sim::{FaultRates, Net, SimDriver};
@@ -43,6 +43,14 @@ pub(super) struct Server {
     pub(super) net: Rc<RefCell<Net>>,
     shard: EventLoop<SimDriver>,
     handle: Arc<ShardHandle>,
+    /// Dropped after the shard: only a publisher frees a published value.
+    _publishers: Publishers,
+}
+
+struct Publishers {
+    routes: Publisher<ActiveConfig>,
+    settings: Publisher<Settings>,
+    tls: Publisher<TlsConfigs>,
 }
 
 impl Server {
@@ -57,12 +65,17 @@ impl Server {
         };
         let net = Net::new(1, rates, 1);
         let handle = Arc::<ShardHandle>::default();
+        let publishers = Publishers {
+            routes: publication(routes()),
+            settings: publication(Settings::default()),
+            tls: publication(tls()),
+        };
 
-        let shard = EventLoop::new(SimDriver::new(net.clone(), 0), setup(&handle));
+        let shard = EventLoop::new(SimDriver::new(net.clone(), 0), setup(&handle, &publishers));
         let mut shard = shard.expect("a simulated driver starts");
-        shard.with_tls(&publication(tls()), Vec::new()).expect("there is no socket to watch");
+        shard.with_tls(&publishers.tls, Vec::new()).expect("there is no socket to watch");
 
-        Self { net, shard, handle }
+        Self { net, shard, handle, _publishers: publishers }
     }
 
     /// Runs enough event loop iterations for the datagrams that have arrived.
@@ -78,9 +91,9 @@ impl Server {
     }
 }
 
-fn setup(handle: &Arc<ShardHandle>) -> Setup {
+fn setup(handle: &Arc<ShardHandle>, publishers: &Publishers) -> Setup {
     let proxy = proxy::Setup {
-        served: publication(routes()),
+        served: publishers.routes.clone(),
         tasks: None,
         stats: handle.protocols.http.clone(),
         causes: handle.protocols.http_errors.clone(),
@@ -110,7 +123,7 @@ fn setup(handle: &Arc<ShardHandle>) -> Setup {
         mesh: None,
         budget: Arc::new(MemoryBudget::new(1)),
         node: Arc::from([handle.clone()]),
-        settings: publication(Settings::default()),
+        settings: publishers.settings.clone(),
         seed: 1,
         node_info,
         control: handle.clone(),
