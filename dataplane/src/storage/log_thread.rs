@@ -254,7 +254,7 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         let shared = Arc::new(Shared::new(journal.durable(), timers, waker, wakes));
         let (ports, lanes) = (0..shards).map(|shard| lane(shard, &notifier, &shared)).unzip();
         let (to_self, commands) = flume::unbounded();
-        let writer = Self {
+        let mut writer = Self {
             host,
             disk,
             journal,
@@ -273,6 +273,10 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
             gathers_until: None,
             waiting: Vec::new(),
         };
+
+        if !writer.journal.segments().has_begun() {
+            writer.is_full();
+        }
         (writer, ports)
     }
 

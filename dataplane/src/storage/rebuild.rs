@@ -100,10 +100,11 @@ pub fn rebuild<D: Disk + Sync, T: Send>(
     })
 }
 
-/// Opens the journal for appending after the recovered data, in a new segment.
+/// Opens the journal for appending after the recovered data, in a new segment. If the disk is full,
+/// the segment begins with the first write after there is room again.
 ///
 /// # Errors
-/// Fails if the segment cannot be created.
+/// Fails if the segment cannot be created for another reason.
 pub fn open_journal<D: Disk>(
     disk: D,
     root: &Path,
@@ -116,10 +117,18 @@ pub fn open_journal<D: Disk>(
     let place = LogLocation { dir: root.join(JOURNAL), kind, node };
     let closed = recovered.closed.clone();
     let mut segments = Segments::new(disk.clone(), place, recovered.end, closed, random);
-    if let Some(next) = segments.wanted() {
-        segments.supply(prepare(&disk, &next).map_err(LogError::of_write)?);
+
+    let mut begin = || {
+        if let Some(next) = segments.wanted() {
+            segments.supply(prepare(&disk, &next).map_err(LogError::of_write)?);
+        }
+        segments.begin_segment(recovered.end.position, now)
+    };
+    match begin() {
+        Ok(()) | Err(LogError::Full) => {}
+        Err(error) => return Err(error),
     }
-    segments.begin_segment(recovered.end.position, now)?;
+
     Ok(Journal::new(segments, recovered.end.position))
 }
 

@@ -238,6 +238,11 @@ impl<D: Disk> Segments<D> {
         }
     }
 
+    /// Whether this process has begun a segment. It has not if the disk was full at its start.
+    pub fn has_begun(&self) -> bool {
+        self.current.is_some()
+    }
+
     /// Whether a frame of this size fits in the current segment.
     pub fn has_room(&self, frame_bytes: usize) -> bool {
         self.current.as_ref().is_some_and(|current| current.at + frame_bytes as u64 <= current.len)
@@ -365,7 +370,11 @@ impl<D: Disk> Segments<D> {
     /// many were removed.
     pub fn remove_until(&mut self, known: Position) -> usize {
         let before = self.closed.len();
+        // Recovery continues the numbers of segments and frames from the last segment.
+        let kept = usize::from(!self.has_begun());
+
         while let Some(first) = self.closed.front()
+            && self.closed.len() > kept
             && first.next_position <= known.next()
         {
             let path = self.place.segment(first.number);

@@ -50,3 +50,36 @@ fn redis_server_can_go_on_with_a_full_disk() {
     disk.free();
     assert_eq!(client.call("SAVE"), Value::ok());
 }
+
+#[test]
+fn a_node_starts_on_a_full_disk_and_serves_its_keys() {
+    let dir = fresh_dir();
+    let disk = SmallDisk::new(&dir, 20);
+    let data = dir.join("data").display().to_string();
+    let start = || {
+        let options = Options::default().arg("--data-dir").arg(&data);
+        let node = Node::start_with(options.arg("--durability").arg("always"));
+        eventually("the keys are loaded", SOON, || !node.client().call("DBSIZE").is_error());
+        node
+    };
+    assert_eq!(start().client().call("SET old 1"), Value::ok());
+
+    // A start first removes the preallocated segment, which would make room for the next one.
+    for entry in std::fs::read_dir(dir.join("data/journal")).expect("the journal") {
+        let path = entry.expect("a segment").path();
+        if path.extension().is_some_and(|it| it == "new") {
+            std::fs::remove_file(path).expect("remove it");
+        }
+    }
+    disk.fill();
+
+    let node = start();
+    let mut client = node.client();
+    assert_eq!(client.call("GET old").text(), "1");
+    assert!(client.call("SET new 1").text().starts_with("MISCONF"));
+
+    disk.free();
+    eventually("writes are accepted", SOON, || !client.call("SET new 1").is_error());
+    drop(node);
+    assert_eq!(start().client().call("EXISTS old new").int(), 2);
+}
