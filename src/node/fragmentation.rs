@@ -23,9 +23,9 @@ impl Fragmentation {
     /// Returns whether compaction is worthwhile until the next check.
     pub(super) fn check(&mut self, resident_bytes: u64, used_bytes: u64) -> bool {
         let unused = resident_bytes.saturating_sub(used_bytes);
-        let baseline = *self.baseline.insert(self.baseline.unwrap_or(unused).min(unused));
-        let excess = unused - baseline;
-        let accepted = MIN_EXCESS_BYTES.max(used_bytes / EXCESS_DIVISOR);
+        self.baseline = Some(self.baseline.unwrap_or(unused).min(unused));
+        let excess = self.excess(resident_bytes, used_bytes);
+        let accepted = accepted_excess(used_bytes);
 
         self.checks_without_change += 1;
         if excess <= accepted
@@ -36,8 +36,27 @@ impl Fragmentation {
             self.checks_without_change = 0;
         }
 
-        excess > accepted && self.checks_without_change < MAX_FRUITLESS_CHECKS
+        self.needs_compaction(resident_bytes, used_bytes)
     }
+
+    /// Like [`Self::check`], at any time between two checks.
+    pub(super) fn needs_compaction(&self, resident_bytes: u64, used_bytes: u64) -> bool {
+        self.excess(resident_bytes, used_bytes) > accepted_excess(used_bytes)
+            && self.checks_without_change < MAX_FRUITLESS_CHECKS
+    }
+
+    /// Whether a trim should not wait for the next check. It costs less than compaction, so it comes first.
+    pub(super) fn needs_trim(&self, resident_bytes: u64, used_bytes: u64) -> bool {
+        self.excess(resident_bytes, used_bytes) > accepted_excess(used_bytes) / 2
+    }
+
+    fn excess(&self, resident_bytes: u64, used_bytes: u64) -> u64 {
+        resident_bytes.saturating_sub(used_bytes).saturating_sub(self.baseline.unwrap_or(0))
+    }
+}
+
+fn accepted_excess(used_bytes: u64) -> u64 {
+    MIN_EXCESS_BYTES.max(used_bytes / EXCESS_DIVISOR)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use signal_hook::iterator::Signals;
 
 use crate::node::config::reload::{ConfigStats, Reload};
 use crate::node::redis_server::dump_file::save_before_exit;
-use crate::node::trim::{self, MemoryTrimmer};
+use crate::node::trim::MemoryTrimmer;
 use crate::node::upgrade::SharedSocket;
 use crate::node::upgrade::requests::{Client, Requester};
 
@@ -217,7 +217,7 @@ fn run_control_thread(
     // idle, because the next change would allocate it again.
     let mut idle_ticks = usize::MAX;
     loop {
-        match queue.recv_timeout(trim::INTERVAL) {
+        match trimmer.wait_for(queue) {
             Ok(Order::ShareListeners { response, is_last }) => {
                 if response.send(reload.listeners.shared()).is_ok() && is_last {
                     return;

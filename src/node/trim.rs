@@ -3,16 +3,22 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
 
 use dataplane::shard::ShardHandle;
 use driver::Waker;
+use store::stats::ShardStats;
 
 use super::fragmentation::Fragmentation;
 
 /// Interval between checks whether a shard has had a burst of memory use, after which the heap is
 /// trimmed.
-pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between the checks of a full cache, which can replace most of its keys within [`INTERVAL`].
+const SHORT_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause after an early trim, as a multiple of its duration. A trim delays the shards' allocations.
+const PAUSE_PER_TRIM: u32 = 10;
 
 /// The resident memory of this process in bytes, without that of files.
 fn anonymous_memory() -> Option<u64> {
@@ -30,24 +36,92 @@ pub(crate) struct MemoryTrimmer {
     bursts: u64,
     /// Checks left to skip after a trim, which limits the trim rate.
     checks_to_skip: u32,
+    early: EarlyTrims,
+}
+
+/// The state of the checks at [`SHORT_INTERVAL`].
+struct EarlyTrims {
+    /// The node's counts at the last such check, and at the last such trim.
+    evicted_keys: u64,
+    requests: u64,
+    not_before: Instant,
 }
 
 impl MemoryTrimmer {
     pub(crate) fn new(node: Arc<[Arc<ShardHandle>]>, wakers: Vec<Waker>) -> Self {
         let fragmentation = Fragmentation::default();
-        let mut trimmer = Self { node, wakers, fragmentation, bursts: 0, checks_to_skip: 0 };
+        let early = EarlyTrims { evicted_keys: 0, requests: 0, not_before: Instant::now() };
+        let mut trimmer = Self { node, wakers, fragmentation, bursts: 0, checks_to_skip: 0, early };
 
         trimmer.report_fragmentation(); // takes the baseline
         trimmer
     }
 
-    /// Tells the shards whether to compact their collections.
+    /// Waits up to [`INTERVAL`] for a message, and meanwhile follows the memory of a full cache.
+    pub(crate) fn wait_for<T>(&mut self, queue: &Receiver<T>) -> Result<T, RecvTimeoutError> {
+        let deadline = Instant::now() + INTERVAL;
+
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left <= SHORT_INTERVAL || !self.needs_short_interval() {
+                return queue.recv_timeout(left);
+            }
+
+            match queue.recv_timeout(SHORT_INTERVAL) {
+                Err(RecvTimeoutError::Timeout) => self.trim_early(),
+                received => return received,
+            }
+        }
+    }
+
+    fn sum(&self, value: impl Fn(&ShardStats) -> u64) -> u64 {
+        self.node.iter().map(|shard| value(&shard.shard_stats)).sum()
+    }
+
+    fn used_bytes(&self) -> u64 {
+        self.sum(|stats| stats.memory_used_bytes.get() + stats.memory_waiting_bytes.get())
+    }
+
+    fn needs_short_interval(&self) -> bool {
+        self.sum(|stats| stats.evicted_keys.get()) > 0
+            || self.node[0].shard_stats.is_heap_fragmented.load(Ordering::Relaxed)
+    }
+
+    /// Trims the heap at once if a shard has asked for it and much resident memory is unused.
+    fn trim_early(&mut self) {
+        let evicted_keys = self.sum(|stats| stats.evicted_keys.get());
+        let requests = self.sum(|stats| stats.heap_trim_requests.get());
+        let is_requested = requests != self.early.requests;
+        if evicted_keys == self.early.evicted_keys && !is_requested {
+            return;
+        }
+        self.early.evicted_keys = evicted_keys;
+
+        let Some(resident) = anonymous_memory() else { return };
+        let used = self.used_bytes();
+        self.publish(self.fragmentation.needs_compaction(resident, used));
+
+        let began = Instant::now();
+        if is_requested && began >= self.early.not_before {
+            self.early.requests = requests;
+
+            if self.fragmentation.needs_trim(resident, used) {
+                dataplane::trim::trim_heap();
+                self.early.not_before = began + (began.elapsed() * PAUSE_PER_TRIM).min(INTERVAL);
+            }
+        }
+    }
+
     fn report_fragmentation(&mut self) {
         let Some(resident) = anonymous_memory() else { return };
-        let stats = self.node.iter().map(|shard| &shard.shard_stats);
-        let used = stats.map(|it| it.memory_used_bytes.get() + it.memory_waiting_bytes.get()).sum();
+        let used = self.used_bytes();
         let is_fragmented = self.fragmentation.check(resident, used);
 
+        self.publish(is_fragmented);
+    }
+
+    /// Tells the shards whether to compact their collections.
+    fn publish(&self, is_fragmented: bool) {
         for (shard, waker) in self.node.iter().zip(&self.wakers) {
             shard.shard_stats.is_heap_fragmented.store(is_fragmented, Ordering::Relaxed);
             if is_fragmented {

@@ -72,7 +72,7 @@ impl Store {
         let heap: usize =
             self.dbs.iter().flat_map(Database::parts).map(|db| db.large_values.bytes()).sum();
         state.peak = state.peak.max(heap);
-        if waiting == 0 && state.peak - heap >= MIN_TRIM_BYTES.max(state.peak / 8) {
+        if waiting == 0 && state.peak - heap >= MIN_TRIM_BYTES.max(state.peak / 16) {
             state.peak = heap;
             self.stats.heap_trim_requests.add(1);
         }
@@ -86,7 +86,7 @@ impl Store {
         }
 
         self.plan_heap_compaction(heap, now);
-        let has_heap_steps = self.compact_heap_step(now);
+        let has_heap_steps = self.compact_heap(now);
         let has_slab_steps =
             self.dbs.iter_mut().flat_map(Database::parts_mut).any(|db| db.compact_step(budget));
         self.defrag.is_compacting = has_heap_steps || has_slab_steps;

@@ -3,6 +3,9 @@
 //! Removed collections leave gaps that values of another size cannot use, and the remaining ones keep
 //! their pages resident. The allocator puts each copy into the smallest gap that fits, so a pass
 //! gathers the collections, and a trim of the heap then returns the pages between them.
+//!
+//! Passes normally pause between their slices. While the collections shrink in total, other values take
+//! their place in `maxmemory` but not in their gaps. Compaction then keeps pace with the shrinking.
 
 #![forbid(unsafe_code)]
 
@@ -34,6 +37,33 @@ const MIN_SLICE_BYTES: usize = 8 << 20;
 const TRIM_DELAY: Nanos = Nanos(7 * Nanos::SECOND.0);
 /// Pause after a slice for each of its steps, which keeps compaction at about a quarter of the time.
 const PAUSE_PER_STEP: Nanos = Nanos(200_000);
+/// Bytes that are copied without a pause for each byte by which the collections shrink. In a model of
+/// glibc's heap, further copies lowered the peak only little.
+const COPIES_PER_FREED_BYTE: usize = 6;
+/// Maximum steps of one tick while the collections shrink.
+const MAX_STEPS_PER_TICK: usize = 12;
+
+/// Follows the net shrinking of a store's collections, and the copying that it calls for.
+#[derive(Debug, Default)]
+struct Shrinkage {
+    /// The size below which the collections count as shrinking. It trails their growth, so that the
+    /// ups and downs of a full cache do not count.
+    floor: usize,
+    /// Bytes to copy without a pause; at most one pass.
+    debt: usize,
+    /// The part of `debt` that the last update has added.
+    new_debt: usize,
+}
+
+impl Shrinkage {
+    fn update(&mut self, object_bytes: usize) {
+        self.new_debt = self.floor.saturating_sub(object_bytes) * COPIES_PER_FREED_BYTE;
+        self.debt = (self.debt + self.new_debt).min(object_bytes);
+
+        let tolerance = MIN_FREED_BYTES.max(object_bytes / 32);
+        self.floor = self.floor.clamp(object_bytes.saturating_sub(tolerance), object_bytes);
+    }
+}
 
 /// The progress of a store's heap compaction.
 #[derive(Debug, Default)]
@@ -43,6 +73,7 @@ pub(super) struct HeapCompaction {
     /// Bytes that the current slice of the pass may copy; `None` between two slices.
     slice_bytes: Option<usize>,
     pass: Option<Pass>,
+    shrinkage: Shrinkage,
 }
 
 #[derive(Debug, Default)]
@@ -109,19 +140,38 @@ impl Store {
             state.passes_left = MAX_PASSES;
         }
 
-        if state.slice_bytes.is_none()
-            && (state.pass.is_some() || state.passes_left > 0)
-            && now.mono >= state.next_slice
-            && self.stats.is_heap_fragmented.load(Ordering::Relaxed)
-        {
+        let parts = self.dbs.iter().flat_map(Database::parts);
+        state.shrinkage.update(parts.map(|db| db.large_values.object_bytes()).sum());
+
+        if state.slice_bytes.is_some() || !self.stats.is_heap_fragmented.load(Ordering::Relaxed) {
+            return;
+        }
+
+        if state.shrinkage.debt >= MIN_SLICE_BYTES {
+            state.shrinkage.debt -= MIN_SLICE_BYTES;
+            state.pass.get_or_insert_default();
+            state.slice_bytes = Some(MIN_SLICE_BYTES);
+        } else if (state.pass.is_some() || state.passes_left > 0) && now.mono >= state.next_slice {
             state.passes_left -= u8::from(state.pass.is_none());
             state.pass.get_or_insert_default();
             state.slice_bytes = Some(MIN_SLICE_BYTES.max(heap_bytes / 4));
         }
     }
 
+    /// Continues the current slice, with more steps if the collections have just shrunk. Returns `true`
+    /// while there is more to do.
+    pub(super) fn compact_heap(&mut self, now: Now) -> bool {
+        // Each byte takes its share of a step twice: to be copied, and to be freed.
+        let steps = 1 + 2 * self.defrag.heap.shrinkage.new_debt / STEP_BYTES;
+        let has_steps = (0..steps.min(MAX_STEPS_PER_TICK)).all(|_| self.compact_heap_step(now));
+
+        has_steps
+            || (self.defrag.heap.shrinkage.debt >= MIN_SLICE_BYTES
+                && self.stats.is_heap_fragmented.load(Ordering::Relaxed))
+    }
+
     /// Does one step of the current slice. Returns `true` while there are more.
-    pub(super) fn compact_heap_step(&mut self, now: Now) -> bool {
+    fn compact_heap_step(&mut self, now: Now) -> bool {
         let state = &mut self.defrag.heap;
         let Some(slice_bytes) = state.slice_bytes else { return false };
         let Some(pass) = &mut state.pass else { return false };
@@ -236,6 +286,47 @@ mod tests {
         let mut store = changed_store();
         store.stats.is_heap_fragmented.store(true, Ordering::Relaxed);
         assert_eq!(run(&mut store), u64::from(MAX_PASSES));
+    }
+
+    #[test]
+    fn only_net_shrinking_calls_for_copies() {
+        const MIB: usize = 1 << 20;
+        let mut shrinkage = Shrinkage::default();
+
+        for mib in [100, 98, 100, 97, 100] {
+            shrinkage.update(mib * MIB);
+        }
+        assert_eq!(shrinkage.debt, 0);
+
+        shrinkage.update(90 * MIB);
+        assert_eq!(shrinkage.debt, 6 * MIB * COPIES_PER_FREED_BYTE);
+
+        shrinkage.update(20 * MIB);
+        assert_eq!(shrinkage.debt, 20 * MIB, "one pass");
+    }
+
+    #[test]
+    fn slices_do_not_pause_while_the_collections_shrink() {
+        const LISTS: u32 = 600;
+        let mut store = Store::new(StoreConfig { databases: 1, seed: 7, stats: <_>::default() });
+        let now = Now::default();
+        let hasher = store.hasher();
+        for number in 0..LISTS {
+            let push = |list: &mut Change<'_, List>| {
+                (0..60).for_each(|_| list.push(End::Right, &[7; 1_000]));
+            };
+            let name = number.to_le_bytes();
+            store.change(DB, hasher.key(&name), &Packing::default(), now, push).unwrap();
+        }
+        while store.tick(now, 256) == NextTick::Soon {}
+
+        for number in (0..LISTS).step_by(4) {
+            store.remove(DB, hasher.key(&number.to_le_bytes()), now);
+        }
+        store.stats.is_heap_fragmented.store(true, Ordering::Relaxed);
+        while store.tick(now, 256) == NextTick::Soon {}
+
+        assert!(store.stats.heap_trim_requests.get() >= 3, "the clock has not advanced");
     }
 
     #[test]

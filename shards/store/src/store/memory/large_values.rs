@@ -37,6 +37,8 @@ pub(in crate::store) struct LargeValues {
     values: Vec<Option<HeldValue>>,
     free: Vec<u32>,
     bytes: usize,
+    /// The part of `bytes` that belongs to collections.
+    object_bytes: usize,
     /// Number of large hashes that have fields with an expiry.
     expiring: usize,
     memory: Rc<Memory>,
@@ -44,7 +46,14 @@ pub(in crate::store) struct LargeValues {
 
 impl LargeValues {
     pub(in crate::store) fn new(memory: Rc<Memory>) -> Self {
-        Self { values: Vec::new(), free: Vec::new(), bytes: 0, expiring: 0, memory }
+        Self {
+            values: Vec::new(),
+            free: Vec::new(),
+            bytes: 0,
+            object_bytes: 0,
+            expiring: 0,
+            memory,
+        }
     }
 
     /// Counts the large values' memory against the counters `memory` from now on.
@@ -55,6 +64,11 @@ impl LargeValues {
     /// Total size of the values. A shared blob counts once per reference.
     pub(in crate::store) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Total size of the collections.
+    pub(super) fn object_bytes(&self) -> usize {
+        self.object_bytes
     }
 
     /// Number of large hashes that have fields with an expiry.
@@ -73,6 +87,7 @@ impl LargeValues {
             HeldValue::Blob(blob) => blob.keep(&self.memory),
             HeldValue::Object(object) => {
                 self.expiring += expires(object);
+                self.object_bytes += object.bytes();
                 self.memory.grow(object.bytes());
                 self.memory.take(object.bytes());
             }
@@ -86,6 +101,7 @@ impl LargeValues {
             HeldValue::Blob(blob) => blob.release(&self.memory),
             HeldValue::Object(object) => {
                 self.expiring -= expires(object);
+                self.object_bytes -= object.bytes();
                 self.memory.shrink(object.bytes());
             }
         }
@@ -130,6 +146,7 @@ impl LargeValues {
         let after = object.bytes();
         self.expiring = self.expiring + expires(object) - expired;
         self.bytes = self.bytes + after - before;
+        self.object_bytes = self.object_bytes + after - before;
         self.memory.grow(after.saturating_sub(before));
         self.memory.take(after.saturating_sub(before));
         self.memory.shrink(before.saturating_sub(after));

@@ -34,7 +34,7 @@ impl Slab {
     pub(in crate::store) fn begin_draining(&mut self) -> bool {
         let waste = (self.mapped - self.waiting()).saturating_sub(self.allocated);
         let min_waste = self.unavoidable_waste();
-        if waste < min_waste + self.allocated / 5 {
+        if waste < min_waste + self.allocated / 6 {
             return false;
         }
         let mut sparse: Vec<(usize, usize)> = (1..self.segments.len())
