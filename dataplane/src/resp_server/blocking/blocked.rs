@@ -8,13 +8,14 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap};
 
 use driver::{ConnKey, Driver};
-use shards::blocking::{AwaitedKey, AwaitedKeys, BlockedCommand, WaitQueue, consumer_group};
-use shards::command::{
-    CommandSpec, ConnStats, Flags, Shard, awaited_keys, awaited_kind, resume_blocked,
+use shards::blocking::{
+    AwaitedKey, AwaitedKeys, BlockedCommand, Interest, QueuePosition, WaitQueue, awaited_arguments,
 };
+use shards::command::{CommandSpec, ConnStats, Flags, Shard, resume_blocked};
 use shards::ids::{ClientId, DbId, SlotId};
 use shards::multi_shard::{Participant, ReservationId};
 use shards::reply::{Protocol, Reply};
@@ -24,8 +25,9 @@ use shards::slot::slot_of;
 use shards::slot_routing::SLOT_HAS_NO_PRIMARY;
 use shards::time::Now;
 use shards::timer_wheel::TimerId;
+use store::PinnedSlots;
 use store::lock_table::SlotSet;
-use store::{Hasher, Key, Kind, PinnedSlots};
+use store::types::stream::StreamId;
 
 use super::Blocking;
 use super::guard::{self, GuardObserver};
@@ -100,36 +102,13 @@ pub(super) enum Waiter {
     },
 }
 
-/// Whether a blocked XREADGROUP on `key` would have entries to return now. `min_idle` is its CLAIM
-/// option.
-fn wakes_group_reader<D: Driver>(
-    cx: &mut Context<'_, D>,
-    db: DbId,
-    key: &[u8],
-    group: &[u8],
-    min_idle: Option<u64>,
-) -> bool {
-    let now = cx.now;
-    cx.shard.unblocks_group_reader(db, key, group, now)
-        || min_idle.is_some_and(|ms| cx.shard.has_claimable_entry(db, key, group, ms, now))
-}
-
 impl Waiter {
-    /// The CLAIM option of an XREADGROUP.
-    fn min_idle(&self) -> Option<u64> {
+    fn interest(&self) -> Interest {
         match self {
             Self::Command { command, .. } => {
-                shards::blocking::claim_min_idle(command.spec, &command.args.as_args())
+                Interest::of(command.spec, &command.args.as_args(), false)
             }
-            Self::Elsewhere { awaited, .. } => awaited.min_idle,
-        }
-    }
-
-    /// The consumer group of an XREADGROUP.
-    fn group(&self) -> Option<&[u8]> {
-        match self {
-            Self::Command { command, .. } => consumer_group(command.spec, &command.args.as_args()),
-            Self::Elsewhere { awaited, .. } => awaited.group.as_deref(),
+            Self::Elsewhere { awaited, .. } => awaited.interest.clone(),
         }
     }
 
@@ -137,24 +116,43 @@ impl Waiter {
         matches!(self, Self::Command { command, .. } if command.spec.name == "xreadgroup")
     }
 
-    fn keys(&self, hasher: &Hasher) -> Vec<Key<'_>> {
+    /// The awaited keys, each with the ID after which an XREAD reads it.
+    fn keys(&self) -> Vec<(&[u8], StreamId)> {
         match self {
             Self::Command { command, .. } => {
-                let args = command.args.as_args();
-                awaited_keys(command.spec, &args).map(|n| hasher.key(args.at(n))).collect()
+                awaited_arguments(command.spec, command.args.as_args()).collect()
             }
             Self::Elsewhere { awaited, .. } => {
-                awaited.keys.iter().map(|key| hasher.key(key)).collect()
+                awaited.keys.iter().map(|(name, after)| (&**name, *after)).collect()
             }
         }
     }
 
-    fn kind(&self) -> Kind {
+    /// Whether the slots of all the waiter's keys on this shard may be used now.
+    fn may_use_slots(&self, home: &Participant, pins: &PinnedSlots, holder: Holder) -> bool {
         match self {
-            Self::Command { command, .. } => awaited_kind(command.spec),
-            Self::Elsewhere { awaited, .. } => awaited.kind,
+            Self::Command { command, .. } => {
+                let args = command.args.as_args();
+                let slots = || command.spec.keys.of(&args).map(|n| slot_of(args.at(n)));
+                may_use(home, pins, slots, holder)
+            }
+            Self::Elsewhere { awaited, .. } => {
+                may_use(home, pins, || awaited.names().map(slot_of), holder)
+            }
         }
     }
+}
+
+/// How the search for clients to serve continues after one waiter of a key.
+enum Search {
+    /// The next client of the line has its turn.
+    NextInLine,
+    /// The key has nothing for this line now.
+    SkipLine,
+    /// All later waiters await the outcome of an offer.
+    Stop,
+    /// An operation has locked a slot that the waiter needs.
+    Locked,
 }
 
 /// The clients that are blocked on keys of this shard.
@@ -266,35 +264,26 @@ impl Blocking<'_> {
         db: DbId,
         waiter: Waiter,
     ) {
-        let min_idle = waiter.min_idle();
+        let interest = waiter.interest();
+        let depends_on_time = interest.depends_on_time();
         let is_group_reader = waiter.is_group_reader();
-        let reads_stream = waiter.kind() == Kind::Stream;
-
-        let group: Option<Box<[u8]>> = waiter.group().map(Box::from);
 
         let hasher = *cx.shard.hasher();
-        let new_keys =
-            self.blocked.queue.insert(number, db, (client, waiter), group.as_deref(), |entry| {
-                entry.1.keys(&hasher)
-            });
-        if reads_stream {
-            self.blocked.queue.wake_on_deletion(number);
-        }
-        if let Some(min_idle) = min_idle {
-            self.blocked.queue.wake_on_claim(number, min_idle);
-        }
+        let new_keys = self.blocked.queue.insert(number, db, (client, waiter), interest, |entry| {
+            entry.1.keys().into_iter().map(|(name, after)| (hasher.key(name), after)).collect()
+        });
         if cx.mesh.is_some() {
             new_keys.into_iter().for_each(|key| cx.node[0].awaited_keys.insert(key));
         }
 
         for key in self.blocked.queue.keys_of(number) {
-            cx.shard.store.watches.expect(*key);
-            if min_idle.is_some() {
+            cx.shard.store.watches.expect(key);
+            if depends_on_time {
                 // The first retry finds out when an entry can be claimed.
-                cx.shard.store.watches.retry_at(*key, cx.now.mono);
+                cx.shard.store.watches.retry_at(key, cx.now.mono);
             }
             if is_group_reader {
-                cx.shard.store.watches.add_group_reader(*key);
+                cx.shard.store.watches.add_group_reader(key);
             }
         }
         let before = self.blocked.numbers.insert(client, number);
@@ -309,7 +298,7 @@ impl Blocking<'_> {
         client: RemoteConn,
     ) -> Option<Waiter> {
         let number = self.blocked.numbers.remove(&client)?;
-        let keys = self.blocked.queue.keys_of(number).to_vec();
+        let keys: Vec<_> = self.blocked.queue.keys_of(number).collect();
         let ((_, waiter), unwanted) = self.blocked.queue.remove(number)?;
         if cx.mesh.is_some() {
             unwanted.iter().for_each(|key| cx.node[0].awaited_keys.remove(*key));
@@ -363,96 +352,88 @@ impl Blocking<'_> {
         key: AwaitedKey,
         holder: Holder,
     ) -> bool {
-        // Consumer groups in which an earlier reader has an offer. Later ones await its outcome.
-        let mut offered_groups: Vec<Box<[u8]>> = Vec::new();
-        let mut previous = None;
-        while let Some(number) = self.blocked.queue.next_waiter(key, previous) {
-            previous = Some(number);
-            let Some((client, waiter)) = self.blocked.queue.get(number) else { continue };
-            if self.blocked.has_stopped_waiting(*client, waiter) {
-                continue;
-            }
+        let by_arrival = |position: &QueuePosition| Reverse((position.number, position.clone()));
+        let mut fronts: BinaryHeap<_> = self.blocked.queue.fronts(key).map(by_arrival).collect();
 
-            let (client, pins) = (*client, &cx.shard.store.pins);
-            let home =
-                self.replies.cross.as_ref().map(|cross| &cross.home).filter(|home| !home.is_idle());
-            match waiter {
-                Waiter::Elsewhere { awaited: AwaitedKeys { group: Some(group), .. }, .. }
-                    if offered_groups.contains(group) => {}
-                Waiter::Elsewhere {
-                    awaited: AwaitedKeys { group: Some(group), .. },
-                    offered: true,
-                    ..
-                } => offered_groups.push(group.clone()),
-                Waiter::Elsewhere { offered: true, .. } => return true, // later waiters await its outcome
-                Waiter::Elsewhere { awaited, .. } => {
-                    let slots = || awaited.keys.iter().map(|key| slot_of(key));
-                    if home.is_some_and(|home| !may_use(home, pins, slots, holder)) {
-                        return false;
-                    }
-                    if let Some(group) = &awaited.group {
-                        let mut keys = awaited.keys.iter();
-                        if keys.any(|key| {
-                            wakes_group_reader(cx, awaited.db, key, group, awaited.min_idle)
-                        }) {
-                            offered_groups.push(group.clone());
-                            self.offer(cx, client, number);
-                        } else if self.is_exhausted(cx, key) {
-                            return true;
-                        }
-                        continue;
-                    }
-                    if awaited.kind == Kind::Stream {
-                        // Only an XREAD's own shard knows its IDs, so each change wakes each one.
-                        self.send_offer(cx, client);
-                        continue;
-                    }
-                    if !has_any(cx, awaited.db, awaited.keys.iter().map(|key| &**key), awaited.kind)
-                    {
-                        if self.is_exhausted(cx, key) {
-                            return true;
-                        }
-                        continue;
-                    }
-                    self.offer(cx, client, number);
-                    return true;
+        while let Some(Reverse((_, position))) = fronts.pop() {
+            match self.serve_waiter(cx, &position, holder) {
+                Search::NextInLine => {
+                    fronts.extend(self.blocked.queue.behind(&position).map(by_arrival));
                 }
-                Waiter::Command { command, .. } => {
-                    let (spec, args) = (command.spec, command.args.as_args());
-                    let slots = || spec.keys.of(&args).map(|n| slot_of(args.at(n)));
-                    let holder =
-                        if let Holder::Keeping(_) = holder { Holder::None } else { holder };
-                    if home.is_some_and(|home| !may_use(home, pins, slots, holder)) {
-                        return false;
-                    }
-                    let keys = || awaited_keys(spec, &args).map(|n| args.at(n));
-                    let (db, min_idle) = (command.db, waiter.min_idle());
-                    let is_ready = match consumer_group(spec, &args) {
-                        Some(group) => {
-                            keys().any(|key| wakes_group_reader(cx, db, key, group, min_idle))
-                        }
-                        None => has_any(cx, db, keys(), awaited_kind(spec)),
-                    };
-                    if is_ready {
-                        self.run_again(cx, client, number);
-                    } else if self.is_exhausted(cx, key) {
-                        return true;
-                    }
-                }
+                Search::SkipLine => {}
+                Search::Stop => break,
+                Search::Locked => return false,
             }
         }
         true
     }
 
-    /// Whether `key` has nothing for any of its waiters. The caller must be allowed to use its slot.
-    fn is_exhausted<D: Driver>(&self, cx: &mut Context<'_, D>, key: AwaitedKey) -> bool {
-        if let Some(only) = self.blocked.queue.only_group(key) {
-            return !wakes_group_reader(cx, key.0, &only.key, &only.group, only.min_idle);
+    /// Retries or notifies the client at `position`, if the key has data for it.
+    fn serve_waiter<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        position: &QueuePosition,
+        holder: Holder,
+    ) -> Search {
+        let QueuePosition { key, ref interest, after, number } = *position;
+        let Some((client, waiter)) = self.blocked.queue.get(number) else {
+            return Search::NextInLine;
+        };
+        let client = *client;
+        if self.blocked.has_stopped_waiting(client, waiter) {
+            return Search::NextInLine;
         }
-        let Some(name) = self.blocked.queue.required_key(key) else { return false };
 
-        let name = cx.shard.hasher().key(name);
-        cx.shard.store.entry(key.0, name, cx.now).is_none()
+        let after_offer = match interest {
+            Interest::Entries => Search::NextInLine,
+            Interest::Group(_) => Search::SkipLine,
+            Interest::Value(_) => Search::Stop,
+        };
+        let holder = match (waiter, holder) {
+            (Waiter::Elsewhere { offered: true, .. }, _) => return after_offer,
+            (Waiter::Command { .. }, Holder::Keeping(_)) => Holder::None,
+            _ => holder,
+        };
+
+        // The holder may have lent the stream to another shard, so that its entries are unknown.
+        let may_be_lent = *interest == Interest::Entries && matches!(holder, Holder::Keeping(_));
+        let now = cx.now;
+        let is_ready = |shard: &mut Shard, name: &[u8], after| {
+            may_be_lent || shard.satisfies(interest, key.0, name, after, now)
+        };
+
+        // The changed key is checked first, since the waiter may have thousands of others.
+        let home = self.replies.cross.as_ref().map(|it| &it.home).filter(|home| !home.is_idle());
+        let name = self.blocked.queue.name_of(key);
+        if let Some(name) = name {
+            let slot = || std::iter::once(slot_of(name));
+            if home.is_some_and(|home| !may_use(home, &cx.shard.store.pins, slot, holder)) {
+                return Search::Locked;
+            }
+            if !is_ready(cx.shard, name, after) {
+                return Search::SkipLine;
+            }
+        }
+
+        if home.is_some_and(|home| !waiter.may_use_slots(home, &cx.shard.store.pins, holder)) {
+            return Search::Locked;
+        }
+        if name.is_none()
+            && !waiter.keys().into_iter().any(|(name, after)| is_ready(cx.shard, name, after))
+        {
+            return Search::NextInLine;
+        }
+
+        if let Waiter::Command { .. } = waiter {
+            self.run_again(cx, client, number);
+            return Search::NextInLine;
+        }
+        if *interest == Interest::Entries {
+            self.send_offer(cx, client); // XREAD consumes nothing, so nobody waits for its outcome
+        } else {
+            self.offer(cx, client, number);
+        }
+        after_offer
     }
 
     fn run_again<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
@@ -485,10 +466,10 @@ impl Blocking<'_> {
             *offered = true;
             // A stream keeps its entries, so later commands need not wait for the reader.
             if *has_locked
-                && awaited.kind != Kind::Stream
+                && matches!(awaited.interest, Interest::Value(_))
                 && let Some(cross) = &mut self.replies.cross
             {
-                let slots = SlotSet::new(awaited.keys.iter().map(|key| slot_of(key)).collect());
+                let slots = SlotSet::new(awaited.names().map(slot_of).collect());
                 *reservation = slots.map(|slots| cross.home.reserve(slots));
                 cx.node[usize::from(cx.shard.id.0)].reservations.publish(&cross.home);
             }
@@ -527,7 +508,7 @@ impl Blocking<'_> {
             .for_each(|cross| cross.ended_reservations.extend(reservation.take()));
         if std::mem::take(offered) {
             for key in self.blocked.queue.keys_of(*number) {
-                cx.shard.store.watches.make_ready(*key);
+                cx.shard.store.watches.make_ready(key);
             }
         }
     }
@@ -674,18 +655,4 @@ fn may_use<I: Iterator<Item = SlotId>>(
     let keeps_order =
         || has_pinned || slots().all(is_own) || slots().all(|slot| home.is_uncontended(slot, op));
     !slots().any(is_used) && (!home.is_ordered() || keeps_order())
-}
-
-/// Whether any of `keys` holds a value of type `kind`.
-fn has_any<'a, D: Driver>(
-    cx: &mut Context<'_, D>,
-    db: DbId,
-    mut keys: impl Iterator<Item = &'a [u8]>,
-    kind: Kind,
-) -> bool {
-    let (hasher, now) = (*cx.shard.hasher(), cx.now);
-    keys.any(|key| {
-        let entry = cx.shard.store.entry(db, hasher.key(key), now);
-        entry.is_some_and(|entry| entry.kind == kind)
-    })
 }

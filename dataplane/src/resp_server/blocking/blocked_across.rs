@@ -14,10 +14,8 @@
 #![forbid(unsafe_code)]
 
 use driver::{ConnKey, Driver};
-use shards::blocking::{AwaitedKeys, BlockedCommand, consumer_group};
-use shards::command::{
-    self, CommandSpec, Flags, OperationTap, OwnedArgs, awaited_keys, awaited_kind,
-};
+use shards::blocking::{AwaitedKeys, BlockedCommand, Interest, awaited_arguments};
+use shards::command::{self, CommandSpec, Flags, OperationTap, OwnedArgs};
 use shards::ids::{DbId, ShardId};
 use shards::multi_shard::{MultiShardOp, OpStart, Step};
 use shards::partition::Partition;
@@ -100,21 +98,22 @@ impl WaitAcross {
     /// Groups the awaited keys by owning shard, and records those shards.
     fn find_homes(&mut self, partition: Partition) -> Vec<(ShardId, AwaitedKeys)> {
         let args = self.args.as_args();
+        let interest = Interest::of(self.spec, &args, true);
+
         let mut places: Vec<(ShardId, AwaitedKeys)> = Vec::new();
-        for name in awaited_keys(self.spec, &args).map(|n| args.at(n)) {
+        for (name, after) in awaited_arguments(self.spec, args) {
             let home = partition.home(slot_of(name));
+            let key = (name.into(), after);
+
             match places.iter_mut().find(|(known, _)| *known == home) {
-                Some((_, awaited)) if awaited.keys.iter().any(|known| **known == *name) => {}
-                Some((_, awaited)) => awaited.keys.push(name.into()),
+                Some((_, awaited)) => awaited.keys.push(key),
                 None => {
-                    let (db, kind) = (self.db, awaited_kind(self.spec));
-                    let group = consumer_group(self.spec, &args).map(Box::from);
-                    let min_idle = shards::blocking::claim_min_idle(self.spec, &args);
-                    let keys = vec![name.into()];
-                    places.push((home, AwaitedKeys { db, keys, kind, group, min_idle }));
+                    let interest = interest.clone();
+                    places.push((home, AwaitedKeys { db: self.db, keys: vec![key], interest }));
                 }
             }
         }
+
         self.homes = places.iter().map(|(home, _)| *home).collect();
         places
     }

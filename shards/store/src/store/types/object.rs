@@ -26,7 +26,7 @@ pub(in crate::store) const PACKED_BYTES: usize = 4 << 10;
 const OBJECT_COST: usize = 48;
 
 /// The type of a value.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// A byte string.
     #[default]
