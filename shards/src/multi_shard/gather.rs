@@ -109,11 +109,12 @@ impl Gather {
         self.put_back(remote_keys)
     }
 
+    /// Sends `remote_keys`, which are in the order of [`Self::remote_keys`], to their shards.
     fn put_back(&mut self, remote_keys: Vec<(bool, Visitor)>) -> StageOutcome {
         let mut parts = Parts::new();
-        for (changed, Visitor { key, entry }) in remote_keys {
-            let home = self.remote_keys.iter().find(|(_, known)| *known == key);
-            let home = home.map_or(self.home, |(home, _)| *home);
+        for ((changed, Visitor { key, entry }), &(home, _)) in
+            remote_keys.into_iter().zip(&self.remote_keys)
+        {
             let work = match (changed, entry) {
                 (true, Some(entry)) => Work::Return { key: key.clone(), entry },
                 (true, None) => Work::Remove(key.clone(), None),

@@ -19,6 +19,7 @@ use crate::session::Topics;
 use crate::slot::slot_of;
 
 use super::ScriptContext;
+use super::first_key::FirstKey;
 use super::gather::Gather;
 use super::merge;
 use super::script::ScriptOp;
@@ -233,7 +234,10 @@ impl<'a> Splitter<'a> {
             RequestPolicy::SetAllIfNone => self.set_all_if_none(spec, args),
             RequestPolicy::Rename | RequestPolicy::RenameIfFree => self.rename(spec, args),
             RequestPolicy::Copy => self.copy(spec, args).unwrap_or_else(local),
-            RequestPolicy::Gather => self.together(spec, args).unwrap_or_else(local),
+            RequestPolicy::Gather => self
+                .first_key(spec, args)
+                .or_else(|| self.together(spec, args))
+                .unwrap_or_else(local),
         }
     }
 
@@ -380,6 +384,11 @@ impl<'a> Splitter<'a> {
         Some(OpCommand::Staged(spec, Box::new(staged)))
     }
 
+    fn first_key(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Option<OpCommand> {
+        let pop = FirstKey::new(spec, args, self.db, self.partition, self.subscriber.shard)?;
+        Some(OpCommand::Staged(spec, Box::new(StagedCommand::FirstKey(pop))))
+    }
+
     /// Plans a multi-key command that runs on one shard after its other keys have been temporarily
     /// moved there. Returns `None` if it names no keys, so that its handler reports the error.
     fn together(&self, spec: &'static CommandSpec, args: &Args<'_>) -> Option<OpCommand> {
@@ -470,6 +479,12 @@ impl OpCommand {
     /// Whether this is a script, whose changes form one journal batch even on a single shard.
     pub(super) fn is_script(&self) -> bool {
         matches!(self, Self::Staged(_, staged) if matches!(**staged, StagedCommand::Script(_)))
+    }
+
+    /// Whether the first sub-commands change nothing, so that each may run as soon as its own shard
+    /// is locked.
+    pub(super) fn starts_with_search(&self) -> bool {
+        matches!(self, Self::Staged(_, staged) if matches!(**staged, StagedCommand::FirstKey(_)))
     }
 
     /// Starts the command and returns its first sub-commands.

@@ -21,6 +21,7 @@ use crate::ids::{DbId, ShardId};
 use crate::partition::Partition;
 use crate::reply::{Protocol, Reply};
 
+use super::first_key::FirstKey;
 use super::gather::Gather;
 use super::merge;
 use super::scan::CrossShardScan;
@@ -72,6 +73,7 @@ pub(super) enum StagedCommand {
     Scan(CrossShardScan),
     Sort(Sort),
     Gather(Gather),
+    FirstKey(FirstKey),
     Script(ScriptOp),
 }
 
@@ -130,6 +132,7 @@ impl StagedCommand {
             Self::Scan(scan) => scan.parts(),
             Self::Sort(sort) => sort.start(),
             Self::Gather(together) => together.start(),
+            Self::FirstKey(pop) => pop.start(),
             Self::Script(script) => script.start(),
             Self::SetAllIfNone { checks, .. } => std::mem::take(checks),
             Self::Move { from, to, kind, stage } => {
@@ -157,6 +160,7 @@ impl StagedCommand {
             Self::Scan(scan) => scan.resume(replies),
             Self::Sort(sort) => sort.resume(replies, protocol),
             Self::Gather(together) => together.resume(replies, protocol),
+            Self::FirstKey(pop) => pop.resume(replies, protocol),
             Self::SetAllIfNone { sets, .. } => resume_set_all_if_none(sets, replies, protocol),
             Self::Move { from, to, kind, stage } => {
                 let (next, then) = after_move(from, to, *kind, *stage, replies);

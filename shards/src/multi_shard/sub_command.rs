@@ -72,6 +72,8 @@ pub enum Work {
     FindScript(&'static CommandSpec, OwnedArgs),
     /// Checks whether any of these keys exists.
     AnyExists(Vec<Box<[u8]>>),
+    /// Replies with the number of these keys that precede the first existing one. Changes nothing.
+    FindFirst(OwnedArgs),
     /// Reads a key's value and metadata for a RENAME or COPY to another shard. The key stays until
     /// a `Remove`. A large value may be moved out rather than copied, which the hash slot's lock
     /// hides from other clients.
@@ -227,6 +229,7 @@ impl SubCommand {
                 let mut there = |key: &[u8]| shard.store.entry(db, hasher.key(key), now).is_some();
                 SubReply::Flag(keys.iter().any(|key| there(key)))
             }
+            Work::FindFirst(keys) => count_leading_missing(shard, db, &keys, now),
             Work::Gather { spec, args, remote_keys } => {
                 run_gathered((spec, &args), remote_keys, shard, session, node, now)
             }
@@ -297,6 +300,15 @@ impl SubCommand {
             Work::WatchesUnbroken => SubReply::Flag(shard.watches_unbroken(session.id, now)),
         })
     }
+}
+
+fn count_leading_missing(shard: &Shard, db: DbId, keys: &OwnedArgs, now: Now) -> SubReply {
+    let is_missing =
+        |key: &&[u8]| shard.store.peek_entry(db, shard.hasher().key(key), now).is_none();
+
+    let mut reply = Reply::default();
+    reply.count(keys.as_args().from(0).take_while(is_missing).count());
+    SubReply::Reply(reply)
 }
 
 /// Runs a multi-key command on this shard: temporarily inserts its keys from other shards into the

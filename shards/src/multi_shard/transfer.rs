@@ -45,6 +45,7 @@ enum SendWork {
     Gather(&'static CommandSpec, SendArgs, Vec<PackedVisitor>),
     FindScript(&'static CommandSpec, SendArgs),
     AnyExists(Vec<Box<[u8]>>),
+    FindFirst(SendArgs),
     Take(Box<[u8]>, bool),
     Restore(Box<[u8]>, Box<SendEntry>),
     Remove(Box<[u8]>, Option<&'static str>),
@@ -133,6 +134,7 @@ impl ToThread<'_> {
                 }
                 Work::FindScript(spec, args) => SendWork::FindScript(spec, self.args(args)),
                 Work::AnyExists(keys) => SendWork::AnyExists(keys),
+                Work::FindFirst(keys) => SendWork::FindFirst(self.args(keys)),
                 Work::Take { key, hand_over } => SendWork::Take(key, hand_over),
                 Work::Restore { key, entry } => SendWork::Restore(key, self.entry(*entry)),
                 Work::Remove(key, event) => SendWork::Remove(key, event),
@@ -216,6 +218,7 @@ impl FromThread<'_> {
                 }
                 SendWork::FindScript(spec, args) => Work::FindScript(spec, self.args(args)),
                 SendWork::AnyExists(keys) => Work::AnyExists(keys),
+                SendWork::FindFirst(keys) => Work::FindFirst(self.args(keys)),
                 SendWork::Take(key, hand_over) => Work::Take { key, hand_over },
                 SendWork::Restore(key, entry) => Work::Restore { key, entry: self.entry(*entry) },
                 SendWork::Remove(key, event) => Work::Remove(key, event),
