@@ -10,7 +10,9 @@ use support::daemon::Daemon;
 use support::http_node::Folder;
 use support::node::{binary, shards};
 use support::peer::free_address;
-use support::{Client, Value, eventually, tools};
+use support::{Client, Node, Options, Value, eventually, tools};
+
+use super::transfer::must;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(20);
 
@@ -141,6 +143,37 @@ fn the_first_start_loads_a_dump_and_save_writes_one() {
     server.run(&["SAVE"]);
     drop(server);
     assert_eq!(Server::valkey(&dir, &[]).client.call("EXISTS new hash").int(), 2);
+}
+
+/// Debian's Redis has no field TTLs, so the reader of `import` checks the file. Its unit tests read
+/// the same format from a file of Redis 8.8.
+#[test]
+fn a_dump_from_redis_gets_field_ttls_in_the_format_of_redis() {
+    const LATER: i64 = 4_000_000_000_000;
+    let dir = Folder::new();
+    Server::start(Command::new("redis-server"), &dir, free_address()).run(&["SET old 1", "SAVE"]);
+    let mut server = Server::corelane(&dir, &[]);
+    let value = "v".repeat(10_000);
+    let sizes = [("small", 2), ("large", 300)];
+    for (key, fields) in sizes {
+        for field in 0..fields {
+            server.run(&[&format!("HSET {key} {field} {}", &value[..fields * 30])]);
+        }
+        server.run(&[&format!("HPEXPIREAT {key} {LATER} FIELDS 1 1")]);
+    }
+
+    server.run(&["SAVE"]);
+
+    let file = dir.path("dump.rdb");
+    assert!(fs::read(&file).expect("a dump").starts_with(b"REDIS0012"));
+    let node = Node::start_with(Options::default());
+    must(&["import", &file.display().to_string(), "--to", &node.resp.to_string()]);
+    let mut client = node.client();
+    for (key, fields) in sizes {
+        assert_eq!(client.call(&format!("HLEN {key}")).int(), fields as i64);
+        let expiries = client.call(&format!("HPEXPIRETIME {key} FIELDS 2 0 1"));
+        assert_eq!(expiries.items(), [Value::Int(-1), Value::Int(LATER)]);
+    }
 }
 
 #[test]
