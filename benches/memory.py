@@ -249,14 +249,14 @@ def limit(options: Options) -> None:
                 print_row(name, *(it / limit_bytes for it in results))
 
 
-TRACE_BYTES = 56 * MIB
-TRACE_KEYS = 2_000_000
-TRACE_READS = 5_000_000
+TRACE_BYTES = 28 * MIB
+TRACE_KEYS = 1_000_000
+TRACE_READS = 2_500_000
 # About the number of keys that fit.
-CAPACITY = 240_000
+CAPACITY = 120_000
 # Keys from this number on are read once, by scans. They do not count.
 FIRST_SCANNED = 50_000_000
-SCAN_READS = 100_000
+SCAN_READS = 50_000
 BATCH_READS = 200
 TRACE_VALUE = b"x" * 200
 
