@@ -13,6 +13,7 @@ pub mod multi_shard;
 pub mod pubsub;
 pub mod reply;
 pub mod reply_queue;
+pub mod reply_transit;
 pub mod script;
 pub mod session;
 pub mod settings;

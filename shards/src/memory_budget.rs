@@ -12,6 +12,7 @@ use store::EvictionPolicy;
 use store::stats::Counter;
 
 use crate::ids::ShardId;
+use crate::reply_transit::TransitTotal;
 use crate::time::{Nanos, Now};
 
 /// How long a shard's published eviction candidate is trusted. After that, the shard is woken to
@@ -89,7 +90,7 @@ impl Allowance {
     /// free memory is not shared out, since the published figures lag by the other allowances.
     pub(crate) fn renew(&self, budget: &MemoryBudget, own_bytes: u64, limit: u64) {
         let free = limit.saturating_sub(budget.total());
-        let share = free / (2 * budget.0.len() as u64);
+        let share = free / (2 * budget.shards.len() as u64);
         let ceiling = own_bytes + share.min(MAX_ALLOWANCE_BYTES);
 
         self.0.set(Some(Grant { ceiling, limit }));
@@ -102,17 +103,21 @@ impl Allowance {
 
 /// The memory use and eviction candidates of all shards of a node.
 #[derive(Debug)]
-pub struct MemoryBudget(Box<[Usage]>);
+pub struct MemoryBudget {
+    shards: Box<[Usage]>,
+    pub(crate) replies_in_transit: TransitTotal,
+}
 
 impl MemoryBudget {
     /// The budget of a node with this many shards.
     pub fn new(shards: u16) -> Self {
-        Self((0..shards).map(|_| Usage::default()).collect())
+        let shards = (0..shards).map(|_| Usage::default()).collect();
+        Self { shards, replies_in_transit: TransitTotal::default() }
     }
 
     /// Publishes the usage of `shard`. Only the shard's own thread may call this.
     pub fn set_usage(&self, shard: ShardId, usage: ShardUsage) {
-        let published = &self.0[usize::from(shard.0)];
+        let published = &self.shards[usize::from(shard.0)];
         published.bytes.set(usage.bytes);
         published.keys.set(usage.keys);
         published.expiring_keys.set(usage.expiring_keys);
@@ -122,24 +127,24 @@ impl MemoryBudget {
     /// Publishes the score of the best eviction candidate of `shard`. Only the shard's own thread may
     /// call this.
     pub(crate) fn set_candidate(&self, shard: ShardId, score: Option<u64>, now: Now) {
-        let published = &self.0[usize::from(shard.0)];
+        let published = &self.shards[usize::from(shard.0)];
         published.score.set(score.unwrap_or(0));
         published.score_valid_until.set(now.mono.after(CANDIDATE_TTL).0);
     }
 
     /// Bytes that all shards use, as last published.
     pub fn total(&self) -> u64 {
-        self.0.iter().map(|usage| usage.bytes.get()).sum()
+        self.shards.iter().map(|usage| usage.bytes.get()).sum()
     }
 
     /// Whether any shard is about to make room by removing expired keys.
     pub(crate) fn has_overdue_keys(&self) -> bool {
-        self.0.iter().any(|usage| usage.has_overdue_keys.get() != 0)
+        self.shards.iter().any(|usage| usage.has_overdue_keys.get() != 0)
     }
 
     /// Whether any shard has a key that `policy` may evict.
     pub(crate) fn has_evictable_keys(&self, policy: EvictionPolicy) -> bool {
-        self.0.iter().any(|usage| usage.evictable_keys(policy) > 0)
+        self.shards.iter().any(|usage| usage.evictable_keys(policy) > 0)
     }
 
     /// The shard that should evict next, as seen by the shard `me`; `None` if no shard can.
@@ -154,9 +159,9 @@ impl MemoryBudget {
         now: Now,
     ) -> Option<ShardId> {
         let rank = |usage: &Usage| (usage.score(now), usage.evictable_keys(policy));
-        let ranks = self.0.iter().map(rank).zip(0..);
+        let ranks = self.shards.iter().map(rank).zip(0..);
         let ((best_score, best_keys), best) = ranks.filter(|((_, keys), _)| *keys > 0).max()?;
-        let (score, keys) = rank(&self.0[usize::from(me.0)]);
+        let (score, keys) = rank(&self.shards[usize::from(me.0)]);
         let comes_close = 2 * keys >= best_keys && policy.is_nearly_as_cold(score, best_score, now);
         Some(if comes_close { me } else { ShardId(best) })
     }

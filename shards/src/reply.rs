@@ -85,7 +85,13 @@ impl Reply {
     /// Total size in bytes, including large values.
     #[inline]
     pub fn len(&self) -> usize {
-        self.bytes.len() + self.blobs.iter().map(|(_, blob)| blob.len()).sum::<usize>()
+        self.bytes.len() + self.large_value_bytes()
+    }
+
+    /// The total length of the large values that the reply refers to.
+    #[inline]
+    pub fn large_value_bytes(&self) -> usize {
+        self.blobs.iter().map(|(_, blob)| blob.len()).sum()
     }
 
     /// The current position, for [`Self::rewind`].

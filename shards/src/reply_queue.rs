@@ -101,6 +101,13 @@ impl ReplyQueue {
         self.waiting.as_ref().map_or(0, |waiting| waiting.encoded.len() + waiting.early.pending)
     }
 
+    /// The part of [`Self::len`] that consists of references to large values.
+    pub fn large_value_bytes(&self) -> usize {
+        self.waiting.as_ref().map_or(0, |waiting| {
+            waiting.encoded.reply.large_value_bytes() + waiting.early.pending - waiting.early.live
+        })
+    }
+
     /// Reserves the place of a reply that comes later.
     pub fn reserve(&mut self) -> Seq {
         let seq = Seq(self.next);

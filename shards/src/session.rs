@@ -61,6 +61,8 @@ pub struct Transaction {
     pub refused: bool,
     /// Bytes that the queued arguments hold.
     pub bytes: usize,
+    /// The part of `bytes` that consists of large values.
+    pub large_value_bytes: usize,
     /// The database of the last queued SELECT.
     pub selected: Option<DbId>,
     /// Commands that the user may no longer run at EXEC, by their index in the queue.

@@ -274,7 +274,8 @@ impl RespServer {
     /// build many times the budget.
     #[inline]
     pub(super) fn charge_long_replies<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        if let Some(conn) = self.conns.peek(key)
+        if self.client_budget.is_enabled()
+            && let Some(conn) = self.conns.peek(key)
             && conn.reply.bytes.len() >= LONG_REPLY_BYTES
         {
             self.client_budget.update(conn);

@@ -111,6 +111,8 @@ pub(super) struct Conn {
     /// queued for execution or executed.
     pub(super) consumed: usize,
     pub(super) send: SendState,
+    /// Bytes of large values in the last send.
+    pub(super) sent_large_values: usize,
     /// The keys that the unsent replies depend on.
     pub(super) reads: shards::change_table::ReadSet,
     /// Whether execution is suspended until the client reads some of its replies.
@@ -170,6 +172,7 @@ impl Conn {
             queued: VecDeque::new(),
             consumed: 0,
             send: SendState::default(),
+            sent_large_values: 0,
             reads: Default::default(),
             over_output_limit: false,
             stall: OutputStall::default(),
@@ -197,6 +200,14 @@ impl Conn {
             + self.reply.len()
             + self.order.len()
             + self.held_pushes.as_ref().map_or(0, |held| held.len())
+    }
+
+    /// The part of [`Self::pending_output`] that consists of references to large values.
+    pub(super) fn pending_large_values(&self) -> usize {
+        self.sent_large_values.min(self.send.in_flight())
+            + self.reply.large_value_bytes()
+            + self.order.large_value_bytes()
+            + self.held_pushes.as_ref().map_or(0, |held| held.large_value_bytes())
     }
 
     /// Begins the wait of a blocking command on another shard, which gets the returned observer.

@@ -193,6 +193,9 @@ pub enum Message {
     /// Asks the receiving shard to evict keys, because the node is above `maxmemory` and that shard
     /// has the best candidates.
     Evict,
+    /// Closes a client of the receiver, whose reply the sender has discarded because of
+    /// `maxmemory-clients`.
+    EvictClient(ConnKey),
     /// Unblocks a blocked command, unless it already has a reply.
     EndWait(ConnKey, Seq, WaitEnd),
     /// Adds a multi-shard blocking command to the wait queues of these keys.

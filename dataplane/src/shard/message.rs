@@ -20,6 +20,7 @@ use shards::command::{Args, CommandSpec, Span};
 use shards::ids::{ClientId, DbId, ShardId};
 use shards::reply::Protocol;
 use shards::reply_queue::Seq;
+use shards::reply_transit::TransitCharge;
 use store::{ExportedBlob, KeyHash, SendBlob};
 
 pub use super::protocols::Message;
@@ -61,6 +62,8 @@ pub struct CommandHeader {
     pub protocol: Protocol,
     /// Whether the client has set CLIENT NO-TOUCH.
     pub no_touch: bool,
+    /// Whether the client has set CLIENT NO-EVICT.
+    pub no_evict: bool,
     /// Whether the sending shard accepted the request as a read on a replica, so that it may run
     /// only under a read lease from the primary.
     pub is_replica_read: bool,
@@ -99,6 +102,8 @@ pub struct CommandBatch {
     pub ends: Vec<ReplyEnd>,
     /// Large reply values, with the offsets in `replies` at which they are inserted.
     pub lent: Vec<(usize, ExportedBlob)>,
+    /// Counts the replies that travel beside the batch against `maxmemory-clients`.
+    pub transit: TransitCharge,
     /// Rate limit checks, each with the place of its bucket's name in `bytes`.
     checks: Vec<(Span, RemoteCheck)>,
     /// The replies to the limit checks that did not have to wait.
@@ -139,6 +144,7 @@ impl CommandBatch {
             replies: Vec::new(),
             ends: Vec::new(),
             lent: Vec::new(),
+            transit: TransitCharge::default(),
             checks: Vec::new(),
             check_replies: Vec::new(),
             messages: Vec::new(),
@@ -199,7 +205,7 @@ impl CommandBatch {
             self.bytes.extend_from_slice(arg);
         }
 
-        let CommandInfo { spec, at, db, protocol, no_touch, is_replica_read } = head;
+        let CommandInfo { spec, at, db, protocol, no_touch, no_evict, is_replica_read } = head;
         let spans = self.spans.len() as u32 - first_span;
         let header = CommandHeader {
             spec,
@@ -209,6 +215,7 @@ impl CommandBatch {
             db,
             protocol,
             no_touch,
+            no_evict,
             is_replica_read,
             long,
         };
@@ -269,6 +276,7 @@ impl CommandBatch {
         self.guards.clear();
         self.replies.clear();
         self.ends.clear();
+        self.transit = TransitCharge::default();
         self.checks.clear();
         self.check_replies.clear();
         for buffer in [&mut self.bytes, &mut self.replies] {
@@ -292,6 +300,8 @@ pub struct CommandInfo {
     pub protocol: Protocol,
     /// Whether CLIENT NO-TOUCH is on.
     pub no_touch: bool,
+    /// Whether CLIENT NO-EVICT is on.
+    pub no_evict: bool,
     /// Whether the sending shard accepted the request as a read on a replica, so that it may run
     /// only under a read lease from the primary.
     pub is_replica_read: bool,

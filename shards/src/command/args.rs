@@ -169,6 +169,11 @@ impl<'a> Args<'a> {
         picked
     }
 
+    /// The total length of the large arguments.
+    pub(crate) fn large_value_bytes(&self) -> usize {
+        self.blobs().iter().map(|(_, blob)| blob.len()).sum()
+    }
+
     /// Copies all arguments, for example to queue the command. Large arguments are shared by
     /// reference instead of being copied.
     pub fn to_owned(&self) -> OwnedArgs {

@@ -17,6 +17,8 @@ pub struct ClientTotals {
     pub(super) max_unsent: usize,
     /// Bytes of unexecuted requests, unsent replies and [`Session::memory`].
     pub(super) buffered: usize,
+    /// The part of `buffered` that consists of large values, which the stores count themselves.
+    pub(super) large_values: usize,
     pub(super) received: u64,
     pub(super) sent: u64,
 }
@@ -33,6 +35,8 @@ impl ClientTotals {
             max_unread: stats.unread,
             max_unsent: stats.unsent,
             buffered: stats.unread + stats.unsent + stats.blocked_bytes + session.memory(),
+            large_values: stats.unsent_large_values
+                + session.transaction.as_ref().map_or(0, |it| it.large_value_bytes),
             received: stats.received,
             sent: stats.sent,
         });
@@ -49,6 +53,7 @@ impl ClientTotals {
         self.max_unread = self.max_unread.max(other.max_unread);
         self.max_unsent = self.max_unsent.max(other.max_unsent);
         self.buffered += other.buffered;
+        self.large_values += other.large_values;
 
         self.received += other.received;
         self.sent += other.sent;

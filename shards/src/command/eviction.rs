@@ -15,6 +15,8 @@ use crate::time::Now;
 const EVICTIONS_PER_WRITE: usize = 64;
 /// Entries that one attempt to make room checks for expiry.
 const EXPIRY_BUDGET: usize = 4;
+/// Length from which a memcached value must fit into `maxmemory`, like a long argument of Redis.
+const LONG_VALUE_BYTES: usize = 32 << 10;
 /// Writers are slowed down once the node exceeds `maxmemory` by `maxmemory` divided by this value.
 const OVERSHOOT_DIVISOR: u64 = 16;
 
@@ -76,14 +78,20 @@ impl Shard {
     #[inline]
     pub(super) fn has_room_for(&mut self, args: &Args<'_>, now: Now) -> bool {
         self.settings.maxmemory == 0
-            || ((args.blobs().is_empty() || self.can_hold_long_arguments(args))
+            || ((args.blobs().is_empty() || self.can_hold(args.large_value_bytes()))
                 && self.make_room(now))
     }
 
-    /// Whether a command's long arguments fit into `maxmemory` beside the keys that must stay.
+    /// Like [`Self::has_room`], for a command that stores a value of `len` bytes.
+    #[inline]
+    pub(super) fn has_room_for_value(&mut self, len: usize, now: Now) -> bool {
+        self.settings.maxmemory == 0
+            || ((len < LONG_VALUE_BYTES || self.can_hold(len)) && self.make_room(now))
+    }
+
+    /// Whether `bytes` of long values fit into `maxmemory` beside the keys that must stay.
     #[cold]
-    fn can_hold_long_arguments(&self, args: &Args<'_>) -> bool {
-        let bytes: usize = args.blobs().iter().map(|(_, blob)| blob.len()).sum();
+    fn can_hold(&self, bytes: usize) -> bool {
         let kept = match self.settings.policy {
             EvictionPolicy::NoEviction => self.node_memory_estimate(),
             _ => STARTUP_BYTES as u64,

@@ -134,6 +134,8 @@ pub struct ConnStats {
     pub unread: usize,
     /// Bytes of replies that have been encoded but not yet sent.
     pub unsent: usize,
+    /// The part of `unsent` that consists of references to large values.
+    pub unsent_large_values: usize,
     /// Memory of the client's blocked command, in bytes.
     pub blocked_bytes: usize,
     /// Total bytes received.

@@ -120,3 +120,14 @@ fn a_redis_password_also_guards_the_port() {
     let error = Node::try_start(Options::default().arg("--memcached").arg("0.0.0.0:0")).err();
     assert!(error.is_some_and(|text| text.contains("--memcached-no-auth")));
 }
+
+#[test]
+fn an_item_that_cannot_fit_into_maxmemory_is_rejected() {
+    let (node, address) = start(Options::default());
+    let limit = node.info("used_memory").parse::<u64>().expect("a number") + 500_000;
+    assert!(!node.client().call(&format!("CONFIG SET maxmemory {limit}")).is_error());
+
+    let response = ask(address, &format!("set page 0 0 900000\r\n{}\r\n", "v".repeat(900_000)));
+
+    assert!(response.starts_with("SERVER_ERROR out of memory"), "{response}");
+}

@@ -162,3 +162,69 @@ fn a_long_value_that_cannot_fit_is_rejected_and_evicts_no_key() {
     assert!(client.command(&["SET", "second", &value.repeat(2)]).text().starts_with("OOM"));
     assert_eq!(client.call("EXISTS first").int(), 1);
 }
+
+fn node_with_four_key_shards() -> Node {
+    Node::start_with(Options::default().arg("--shards").arg("4").arg("--key-shards").arg("4"))
+}
+
+#[test]
+fn replies_that_other_shards_build_stay_within_the_client_budget() {
+    const LISTS: [&str; 4] = ["a", "b", "c", "d"];
+    const READERS: usize = 20;
+    let node = node_with_four_key_shards();
+    let mut client = node.client();
+    for list in LISTS {
+        (0..100).for_each(|_| _ = client.command(&["RPUSH", list, &"v".repeat(2_000)]));
+    }
+    let read = |list| format!("LRANGE {list} 0 -1\r\n");
+    let mixed = LISTS.map(read).concat().repeat(25);
+    assert!(!client.call("CONFIG SET maxmemory-clients 1mb").is_error());
+    let before = node.peak_resident_bytes();
+
+    // Each pipeline has 20 MB of replies. Mixed ones travel in groups, and the others in batches.
+    let mut readers: Vec<_> = (0..READERS).map(|_| node.client()).collect();
+    for (number, reader) in readers.iter_mut().enumerate() {
+        reader.send(if number % 2 == 0 { mixed.clone() } else { read("a").repeat(100) }.as_bytes());
+    }
+    eventually("the readers are closed", Duration::from_secs(30), || {
+        node.info("evicted_clients") == READERS.to_string()
+    });
+
+    let growth = node.peak_resident_bytes() - before;
+    assert!(growth < 120 << 20, "{growth} bytes");
+
+    client.call("CLIENT NO-EVICT ON");
+    client.send(mixed.as_bytes());
+    assert!(client.replies(100).iter().all(|reply| reply.items().len() == 100));
+}
+
+#[test]
+fn used_memory_counts_the_long_values_of_clients_once() {
+    const VALUE_BYTES: u64 = 20 << 20;
+    let node = Node::start_with(Options::default());
+    let mut holder = node.client();
+    let mut reader = node.client();
+    let value = "v".repeat(VALUE_BYTES as usize);
+    let before = used(&node);
+
+    holder.command(&["SET", "stored", &value]);
+    holder.call("MULTI");
+    holder.command(&["SET", "queued", &value]);
+    reader.send(b"GET stored\r\nGET stored\r\n");
+    eventually("the replies wait", Duration::from_secs(30), || node.info("keyspace_hits") == "2");
+
+    let growth = used(&node) - before;
+    assert!((2 * VALUE_BYTES..3 * VALUE_BYTES).contains(&growth), "{growth} bytes");
+}
+
+#[test]
+fn a_long_value_that_cannot_fit_is_rejected_on_several_shards() {
+    let node = node_with_four_key_shards();
+    let mut client = node.client();
+    assert!(!client.call("CONFIG SET maxmemory 8mb maxmemory-policy allkeys-lru").is_error());
+
+    let reply = client.command(&["MSET", "a", "1", "b", "2", "c", &"v".repeat(10 << 20)]);
+
+    assert!(reply.text().starts_with("OOM"), "{reply:?}");
+    assert_eq!(client.call("DBSIZE").int(), 0);
+}

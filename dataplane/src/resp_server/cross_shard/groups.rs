@@ -18,6 +18,7 @@ use store::lock_table::OpId;
 
 use super::in_flight::CrossShard;
 use crate::resp_server::blocking::reservations::Holder;
+use crate::resp_server::conn::Reason;
 use crate::resp_server::execute::scripts::RunningScript;
 use crate::resp_server::output::pubsub::key_of;
 use crate::resp_server::replica::groups::requeue_reads;
@@ -245,6 +246,10 @@ impl RespServer {
 
     /// Replies to the clients of a finished group, and lets them continue.
     fn reply_to_group<D: Driver>(&mut self, cx: &mut Context<'_, D>, mut group: Box<Group>) {
+        for connection in group.evicted_connections() {
+            self.close(cx, key_of(connection), Reason::Evicted);
+        }
+
         let times = (cx.now, cx.driver.monotonic());
         while let Some(key) = group.next_connection().map(key_of) {
             let conn = self.replies().take_client(key);
@@ -261,6 +266,7 @@ impl RespServer {
             self.replies().reopen(&mut conn);
             conn.send.enlist(key, &mut self.dirty);
             self.conns.put(conn);
+            self.charge_long_replies(cx, key);
         }
         if self.cross.as_mut().is_some_and(|cross| !cross.outgoing.recycle(group)) {
             self.stats.large_operations.add(1);

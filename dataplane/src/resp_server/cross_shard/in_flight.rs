@@ -27,11 +27,12 @@ use super::limit_checks::LimitChecks;
 use super::lock_queue::{LockQueue, RemoteConn, WaitingCommand};
 use super::long_scripts::OwnScripts;
 use super::outgoing::Outgoing;
+use crate::resp_server;
 use crate::resp_server::blocking::blocked_across::WaitAcross;
 use crate::resp_server::execute::batch::Fault;
 use crate::resp_server::replica::queue::ReadQueues;
 use crate::shard::links::Mesh;
-use crate::shard::message::CommandBatch;
+use crate::shard::message::{CommandBatch, Message};
 use crate::shard::{Outstanding, ShardHandle};
 
 /// The locks, operations and queues through which a shard cooperates with other shards.
@@ -185,7 +186,9 @@ impl CrossShard {
     pub(in crate::resp_server) fn return_batches(&mut self, mesh: &mut Mesh) {
         let is_done =
             |remote: &mut RemoteBatch| remote.batch.ends.len() == remote.batch.headers.len();
-        for RemoteBatch { from, mut batch, reply } in self.remote_batches.extract_if(.., is_done) {
+        for RemoteBatch { from, mut batch, reply, .. } in
+            self.remote_batches.extract_if(.., is_done)
+        {
             batch.replies = reply.bytes;
             let lend = |(at, blob)| (at, mesh.export(blob));
             batch.lent.extend(reply.blobs.into_iter().map(lend));
@@ -305,6 +308,40 @@ pub(in crate::resp_server) struct RemoteBatch {
     pub(in crate::resp_server) from: ShardId,
     pub(in crate::resp_server) batch: Box<CommandBatch>,
     pub(in crate::resp_server) reply: Reply,
+    /// The client of the last reply that did not fit into the batch, and the bytes of its
+    /// consecutive replies of that kind.
+    pub(in crate::resp_server) overflow: Option<(ConnKey, usize)>,
+}
+
+impl RemoteBatch {
+    /// Sends the reply to `request`, which does not fit into the batch, as a message of its own. Has
+    /// the client closed instead if that is necessary for `maxmemory-clients`.
+    pub(super) fn send_apart(
+        &mut self,
+        shard: &Shard,
+        mesh: &mut Mesh,
+        request: usize,
+        reply: Reply,
+    ) {
+        let reply_to = self.batch.reply_to[request];
+        let earlier = self.overflow.filter(|(conn, _)| *conn == reply_to.conn);
+        let client_bytes = earlier.map_or(0, |(_, bytes)| bytes) + reply.bytes.len();
+        self.overflow = Some((reply_to.conn, client_bytes));
+
+        if shard.settings.client_memory_limit() > 0 {
+            let charged = self.batch.transit.bytes();
+            self.batch.transit.resize(shard, charged + reply.bytes.len());
+
+            if !self.batch.headers[request].no_evict && shard.must_discard_replies(client_bytes) {
+                self.batch.transit.resize(shard, charged);
+                let evict = resp_server::Message::EvictClient(reply_to.conn);
+                return mesh.post(self.from, Message::Resp(evict));
+            }
+        }
+
+        let reply = mesh.packer().reply(reply);
+        mesh.post(self.from, Message::DeferredReply(reply_to, reply));
+    }
 }
 
 /// Number of a connection's requests that may wait for hash slot locks before all its further

@@ -336,6 +336,7 @@ impl RespServer {
         self.replies().reopen(&mut conn);
         conn.send.enlist(key, &mut self.dirty);
         self.conns.put(conn);
+        self.charge_long_replies(cx, key);
     }
 
     fn outcome<D: Driver>(

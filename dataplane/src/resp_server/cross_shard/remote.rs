@@ -23,13 +23,14 @@ use store::{Blob, BlobSource, EntryHint};
 use super::in_flight::{BusyScript, CrossShard, RemoteBatch, busy_error, is_busy_with};
 use super::lock_queue::{Grant, RemoteConn, WaitingCommand};
 use crate::resp_server::blocking::reservations::Holder;
+use crate::resp_server::conn::Reason;
 use crate::resp_server::execute::batch::{BatchEntry, Source};
 use crate::resp_server::output::export::send_dump_chunk;
 use crate::resp_server::output::pubsub::number_of;
 use crate::resp_server::replica::queue::QueuedRead;
 use crate::resp_server::{GuardObserver, Message, RespServer};
 use crate::shard::Context;
-use crate::shard::message::{self, CommandBatch, CommandHeader, REPLY_BYTES_MAX, ReplyEnd};
+use crate::shard::message::{CommandBatch, CommandHeader, REPLY_BYTES_MAX, ReplyEnd};
 
 /// The placeholder connection key for requests forwarded from other shards.
 const NO_CONN: ConnKey = ConnKey { index: u32::MAX, generation: 0 };
@@ -63,7 +64,7 @@ impl RespServer {
         let mut place = cross.remote_batches.len();
         // Reuses the batch's reply buffer from earlier round trips.
         let reply = Reply { bytes: std::mem::take(&mut batch.replies), ..Reply::default() };
-        cross.remote_batches.push(RemoteBatch { from, batch, reply });
+        cross.remote_batches.push(RemoteBatch { from, batch, reply, overflow: None });
         let mut origin = self.batch.origin(NO_CONN, Source::Remote(place as u32));
         for n in 0..requests {
             if self.batch.is_full() {
@@ -123,7 +124,7 @@ impl RespServer {
         let Some(cross) = &mut self.cross else { return };
         let CrossShard { home, lock_queue, remote_batches, remote_session, busy, reads, .. } =
             cross;
-        let RemoteBatch { from, batch, reply } = &mut remote_batches[place as usize];
+        let RemoteBatch { from, batch, reply, .. } = &mut remote_batches[place as usize];
         let n = entry.first_span as usize;
         let head = batch.headers[n];
         let blobs = if head.long { adopt_long_args(batch, n, &self.blobs) } else { Vec::new() };
@@ -191,8 +192,7 @@ impl RespServer {
             let guard = batch.guard(n).cloned();
             self.wait_here(cx, client, reply_to, blocked, guard);
         } else if let (Some(apart), Some(mesh)) = (apart, &mut cx.mesh) {
-            let reply = mesh.packer().reply(apart);
-            mesh.post(client.shard, message::Message::DeferredReply(reply_to, reply));
+            remote_batches[place as usize].send_apart(cx.shard, mesh, n, apart);
             self.stats.replies_apart.add(1);
         }
     }
@@ -263,6 +263,7 @@ impl RespServer {
             Message::DumpChunk(conn, chunk) => self.exports().dump_chunk_arrived(cx, conn, chunk),
             Message::EndDump(client) => cx.shard.store.end_dump(client),
             Message::Evict => {} // every turn evicts, so waking the shard is enough
+            Message::EvictClient(conn) => self.close(cx, conn, Reason::Evicted),
             Message::EndWait(conn, seq, end) => {
                 self.blocked.ended(RemoteConn { shard: from, conn }, seq, end);
             }

@@ -260,6 +260,7 @@ impl RespServer {
         conn.send.enlist(key, &mut self.dirty);
         self.put_back(cx, conn);
         self.apply_effects(cx);
+        self.charge_long_replies(cx, key);
     }
 }
 
@@ -497,6 +498,7 @@ impl<D: Driver> RequestContext<'_, D> {
             db: session.db,
             protocol: session.protocol,
             no_touch: session.no_touch,
+            no_evict: session.no_evict,
             is_replica_read,
         };
         let reply_to = ReplyTo { conn: self.conn.key, seq: self.conn.order.reserve(), silent };

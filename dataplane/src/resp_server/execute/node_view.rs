@@ -66,6 +66,7 @@ pub(in crate::resp_server) fn traffic(conn: &Conn, driver: &impl Driver) -> Conn
     ConnStats {
         unread: conn.input.buffered(),
         unsent: conn.pending_output(),
+        unsent_large_values: conn.pending_large_values(),
         blocked_bytes: conn.blocked_memory(),
         received: conn.received,
         sent: conn.sent,

@@ -74,6 +74,7 @@ impl RespServer {
     /// Sends a connection's replies. Returns `true` if the send completed synchronously.
     fn send<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) -> bool {
         let Some(conn) = self.conns.get(key) else { return true };
+        conn.sent_large_values = conn.reply.large_value_bytes();
         let bytes = std::mem::take(&mut conn.reply.bytes);
         let blobs = std::mem::take(&mut conn.reply.blobs);
         let payload = Payload::new(bytes, blobs);

@@ -52,6 +52,7 @@ pub(crate) fn queue(
         return refuse("ERR the transaction is too large: at most 1 GiB may be queued".into());
     }
     transaction.bytes += args.memory();
+    transaction.large_value_bytes += args.as_args().large_value_bytes();
     transaction.selected = selected.or(transaction.selected);
     transaction.queue.push((spec, args));
     reply.simple("QUEUED");

@@ -136,10 +136,10 @@ impl Context<'_> {
         }
     }
 
-    /// Fails unless a new value may be stored. Evicts keys if that is necessary.
-    pub(super) fn make_room(&mut self) -> Result<(), Failure> {
+    /// Fails unless a new value of `len` bytes may be stored. Evicts keys if that is necessary.
+    pub(super) fn make_room(&mut self, len: usize) -> Result<(), Failure> {
         self.shard.check_writable()?;
-        if !self.shard.has_room(self.now) {
+        if !self.shard.has_room_for_value(len, self.now) {
             self.shard.stats.refused_out_of_memory.add(1);
             return Err(Failure::OutOfMemory);
         }
@@ -206,7 +206,8 @@ impl Context<'_> {
     ) -> Result<u64, Failure> {
         let Storage { mode, flags, expiry, compare, cas, len } = storage;
         self.count(MemcachedStat::Sets);
-        let admitted = if value.len() == len { self.make_room() } else { Err(Failure::TooLarge) };
+        let admitted =
+            if value.len() == len { self.make_room(len) } else { Err(Failure::TooLarge) };
         if admitted.is_err() && mode == Mode::Set && compare.is_none() {
             // As in memcached, a failed `set` leaves no outdated value behind.
             if self.shard.check_writable().is_ok() && self.peek_item(key).is_some() {
@@ -311,7 +312,7 @@ impl Context<'_> {
         key: Key<'_>,
         change: Arithmetic,
     ) -> Result<(u64, u64), Failure> {
-        self.make_room()?;
+        self.make_room(0)?;
         let number = |item: Item<'_>| parse::<u64>(item.value.bytes().trim_ascii());
         let old = self.peek_item(key).map(|item| (item.meta, number(item)));
         self.count(match (change.is_increment, old.is_some()) {

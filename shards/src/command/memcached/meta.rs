@@ -80,7 +80,7 @@ fn get(c: &mut Context<'_>, key: Key<'_>, flags: MetaFlags<'_>) -> Outcome {
     let (mut info, mut meta) = match (found, expiry(c, flags, b'N')) {
         (Some(found), _) => found,
         (None, Some(expiry)) if c.shard.store.entry(db, key, now).is_none() => {
-            c.make_room()?;
+            c.make_room(0)?;
             c.put_item(key, b"", expiry, ItemMeta::default())?;
             (c.peek_item(key).ok_or(Failure::NotFound)?.into(), ItemMeta::default())
         }

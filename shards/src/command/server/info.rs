@@ -189,8 +189,10 @@ fn ratio(part: u64, whole: u64) -> String {
 /// The memory of keys and values, and of what `maxmemory` does not limit: client buffers, the
 /// tracking table, scripts and exports.
 pub(super) fn used_memory(c: &Context<'_>) -> u64 {
-    let beside_keys =
-        c.client_totals().buffered + c.shard.tracking.memory() + c.shard.scripts.text_bytes();
+    let clients = c.client_totals();
+    let beside_keys = clients.buffered - clients.large_values
+        + c.shard.tracking.memory()
+        + c.shard.scripts.text_bytes();
 
     (c.shard.memory_used() + beside_keys + c.shard.store.memory_of_dumps()) as u64
 }

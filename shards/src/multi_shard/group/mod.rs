@@ -15,6 +15,7 @@ mod part;
 mod repetition;
 mod replica;
 mod replies;
+mod reply_limit;
 mod simple;
 
 pub use part::{Atomicity, Part, PartState};
@@ -409,6 +410,12 @@ impl Group {
         self.present_parts().filter(is_holder).map(Part::home)
     }
 
+    /// The connections of a finished group that have lost replies to `maxmemory-clients`. They must be
+    /// closed before any reply is written.
+    pub fn evicted_connections(&self) -> impl Iterator<Item = u64> {
+        self.present_parts().flat_map(Part::evicted).copied()
+    }
+
     /// Empties a finished group for reuse. Returns `false` if it is too large to keep.
     pub fn reset(&mut self) -> bool {
         for home in self.homes.drain(..) {
@@ -428,6 +435,6 @@ impl Group {
 
 #[inline]
 fn requester_of(session: &Session) -> Requester {
-    let Session { connection, db, protocol, no_touch, mode, .. } = *session;
-    Requester { connection, db, protocol, no_touch, mode }
+    let Session { connection, db, protocol, no_touch, no_evict, mode, .. } = *session;
+    Requester { connection, db, protocol, no_touch, no_evict, mode }
 }

@@ -17,6 +17,7 @@ use store::journal::{Position, Recorder, Records};
 use store::lock_table::{LockRequest, OpId, SlotSet};
 use store::{Blob, EntryHint, ExportedBlob, Key, KeyHash, SendBlob};
 
+use super::reply_limit::{ClientRun, ReplyLimit};
 use crate::command::{
     Args, CommandSpec, NodeApi, RequestPolicy, Shard, Span, dispatch, execute_read, read_piece,
     resolve, run_piece,
@@ -87,6 +88,7 @@ pub(super) struct Requester {
     pub(super) db: DbId,
     pub(super) protocol: Protocol,
     pub(super) no_touch: bool,
+    pub(super) no_evict: bool,
     pub(super) mode: ServerMode,
 }
 
@@ -160,6 +162,7 @@ pub struct Part {
     ends: Vec<usize>,
     /// Large values of the replies, with their offsets in `replies`.
     lent: VecDeque<(usize, ExportedBlob)>,
+    reply_limit: ReplyLimit,
     /// Number of replies that the coordinator has taken.
     taken: usize,
 }
@@ -399,6 +402,9 @@ impl Part {
         let mut blobs = Vec::new();
         let mut spans_start = 0;
         let mut requester = None;
+        let mut run =
+            ClientRun { connection: 0, no_evict: false, first_request: 0, start: reply.mark() };
+        let mut next_check = ReplyLimit::first_check(shard);
 
         let waited = WaitTime::between(now.wall_us, self.started_us);
         // The pieces of a transaction must set the same deadlines on all shards.
@@ -410,8 +416,13 @@ impl Part {
             if n % CHUNK == 0 {
                 self.prefetch(n, shard, &mut hints);
             }
+            if reply.bytes.len() >= next_check {
+                next_check = self.reply_limit.enforce(shard, run, &mut reply, &mut self.ends);
+            }
             if requester.replace(head.requester) != Some(head.requester) {
-                let Requester { connection, db, protocol, no_touch, mode } = self.requester(head);
+                let Requester { connection, db, protocol, no_touch, no_evict, mode } =
+                    self.requester(head);
+                run = ClientRun { connection, no_evict, first_request: n, start: reply.mark() };
                 session.impersonate(ClientId(0), protocol, db, no_touch);
                 (session.mode, session.stands_for) = (mode, Some((self.op.shard, connection)));
                 reply.protocol = protocol;
@@ -459,8 +470,22 @@ impl Part {
         }
         shard.waited = WaitTime::default();
         stopwatch.turn_to(None, shard, node);
+
+        if reply.bytes.len() >= next_check {
+            self.reply_limit.enforce(shard, run, &mut reply, &mut self.ends);
+        }
+        if !self.evicted().is_empty() {
+            reply.bytes.shrink_to_fit();
+        }
+
         self.replies = reply.bytes;
         self.lent.extend(reply.blobs.into_iter().map(|(at, it)| (at, packer.exports.export(it))));
+    }
+
+    /// The connections that have lost replies to `maxmemory-clients`, and must be closed.
+    #[inline]
+    pub(super) fn evicted(&self) -> &[u64] {
+        &self.reply_limit.evicted
     }
 
     /// The only key of a request that has its hash.
@@ -541,6 +566,7 @@ impl Part {
         self.lent.drain(..).for_each(|(_, lent)| drop(Blob::imported(lent, unpacker.releases)));
         self.replies.clear();
         self.ends.clear();
+        self.reply_limit = ReplyLimit::default();
         (self.state, self.has_lock, self.is_repeated) = (PartState::Unread, false, true);
     }
 
@@ -558,6 +584,7 @@ impl Part {
         self.unserved.clear();
         self.replies.clear();
         self.ends.clear();
+        self.reply_limit = ReplyLimit::default();
         (self.state, self.has_lock, self.taken) = (PartState::Unread, false, 0);
         (self.position, self.is_overtaken, self.is_repeated) = (None, false, false);
         let heads = self.heads.capacity() * size_of::<Head>();
