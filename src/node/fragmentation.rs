@@ -36,13 +36,16 @@ impl Fragmentation {
             self.checks_without_change = 0;
         }
 
-        self.needs_compaction(resident_bytes, used_bytes)
+        excess > accepted && self.checks_without_change < MAX_FRUITLESS_CHECKS
     }
 
-    /// Like [`Self::check`], at any time between two checks.
+    /// Like [`Self::check`], between two checks while keys are being evicted. It reacts to less growth.
     pub(super) fn needs_compaction(&self, resident_bytes: u64, used_bytes: u64) -> bool {
-        self.excess(resident_bytes, used_bytes) > accepted_excess(used_bytes)
-            && self.checks_without_change < MAX_FRUITLESS_CHECKS
+        let excess = self.excess(resident_bytes, used_bytes);
+        let accepted = accepted_excess(used_bytes);
+        let has_grown = excess > self.reference + accepted / 4;
+
+        excess > accepted && (has_grown || self.checks_without_change < MAX_FRUITLESS_CHECKS)
     }
 
     /// Whether a trim should not wait for the next check. It costs less than compaction, so it comes first.
