@@ -55,6 +55,7 @@ impl Shard {
 
     /// Bytes that count towards `maxmemory`. Excludes the long values that only requests, replies or
     /// the journal hold, since evicting keys would not free them.
+    #[inline]
     pub(super) fn memory_for_limit(&self) -> u64 {
         (STARTUP_BYTES + self.store.memory_of_keys()) as u64
     }
@@ -92,19 +93,32 @@ impl Shard {
         kept + bytes as u64 <= self.settings.maxmemory || self.follows_writer()
     }
 
-    fn make_room(&mut self, now: Now) -> bool {
-        let limit = self.settings.maxmemory;
-        if self.budget.is_some() && self.allowance.covers(self.memory_for_limit(), limit) {
-            return true;
-        }
+    #[inline]
+    fn is_within_allowance(&self) -> bool {
+        self.allowance.covers(self.memory_for_limit(), self.settings.maxmemory)
+    }
 
+    /// Takes a share of the node's free memory. The shard must just have published its usage.
+    fn renew_allowance(&self) {
+        if let Some(budget) = &self.budget {
+            self.allowance.renew(budget, self.memory_for_limit(), self.settings.maxmemory);
+        }
+    }
+
+    #[inline]
+    fn make_room(&mut self, now: Now) -> bool {
+        self.is_within_allowance() || self.evict_for_write(now)
+    }
+
+    #[inline(never)]
+    fn evict_for_write(&mut self, now: Now) -> bool {
         for attempt in 0..EVICTIONS_PER_WRITE {
             match self.evict_step(now) {
                 Step::Evicted => {}
                 Step::Fits => {
                     // After an eviction the node is full, and there is nothing to share out.
-                    if let Some(budget) = self.budget.as_ref().filter(|_| attempt == 0) {
-                        self.allowance.renew(budget, self.memory_for_limit(), limit);
+                    if attempt == 0 {
+                        self.renew_allowance();
                     }
                     return true;
                 }
@@ -113,6 +127,21 @@ impl Shard {
             }
         }
         true
+    }
+
+    /// Like [`Self::evict_excess`], before the writes of a group's part. They share the allowance
+    /// with the shard's other writes.
+    #[inline]
+    pub(crate) fn evict_for_part(&mut self, attempts: usize, now: Now) {
+        if self.settings.maxmemory == 0 || self.is_within_allowance() {
+            return;
+        }
+
+        self.publish_memory_usage();
+        self.renew_allowance();
+        if !self.is_within_allowance() {
+            self.evict_excess(attempts, now);
+        }
     }
 
     /// Makes up to `attempts` attempts to evict a key while the node is above its limit. Returns `true`

@@ -132,6 +132,24 @@ fn allowances_keep_the_node_within_its_limit() {
 }
 
 #[test]
+fn parts_share_the_allowance_and_evict_once_it_has_ended() {
+    let [mut client, _] = two_shards(16, EvictionPolicy::AllKeysLru);
+    let budget = client.shard.budget.clone().unwrap();
+    assert_eq!(client.run_line("SET first 1"), "+OK");
+    client.shard.publish_memory_usage();
+
+    client.shard.evict_for_part(8, client.now);
+    let published = budget.total();
+    assert_eq!(client.run_line(&format!("SET second {}", "v".repeat(1_000))), "+OK");
+    client.shard.evict_for_part(8, client.now);
+    assert_eq!(budget.total(), published);
+
+    client.shard.settings.maxmemory = 1;
+    client.shard.evict_for_part(8, client.now);
+    assert_eq!(client.run_line("DBSIZE"), ":0");
+}
+
+#[test]
 fn a_lower_limit_ends_the_allowance() {
     let [mut client, _] = two_shards(16, EvictionPolicy::NoEviction);
     assert_eq!(client.run_line("SET k 1"), "+OK");

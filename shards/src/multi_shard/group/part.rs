@@ -366,7 +366,7 @@ impl Part {
         }
         if self.writes {
             // The pieces of a command evict nothing, and groups can follow each other without a gap.
-            shard.evict_excess(MAX_EVICTIONS.max(self.len()), now);
+            shard.evict_for_part(MAX_EVICTIONS.max(self.len()), now);
             shard.notify_changes();
         }
         let lock = lock.filter(|_| self.returns_records);
