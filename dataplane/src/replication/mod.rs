@@ -17,6 +17,7 @@ mod frames;
 mod gathering;
 mod handle;
 mod links;
+mod placement;
 pub(crate) mod port;
 mod proxied_settings;
 mod reads;

@@ -21,6 +21,7 @@ use super::frames::Hello;
 use super::handle::{ClusterUpdate, Mailbox, ReplicationSetup, lock};
 use super::lease_clock;
 use super::links::{LinkEvent, Links};
+use super::placement::{PlacementStep, ReplicaPlacement};
 use super::port::{Mode, Route};
 use super::proxied_settings::ProxiedSettings;
 use super::replica_set::KnownEndpoints;
@@ -37,6 +38,8 @@ use crate::storage::port::JournalPort;
 /// Maximum sleep of the replication thread while the cache is replicated, and its housekeeping
 /// interval.
 const TICK: Nanos = millis(20);
+/// Polling interval of the replication thread while a replica changes its key shards.
+const PAUSE_POLL: Nanos = Nanos(100_000);
 /// How long a primary that shuts down lets its clients finish before it hands over.
 const DRAIN_TIME: Nanos = millis(100);
 /// How long a node that shuts down waits for another node to take over as primary, or for its own
@@ -97,11 +100,12 @@ impl Service {
         let _ = ports.shared.thread.set(links.waker()); // only this thread sets it
         let disk = Disk::start(setup.data_dir.clone(), journal, ports.shared.clone())?;
         let key_shards = setup.settings.subscribe().get().initial_key_shards();
+        let rebalance = shards[0].rebalance.clone();
         let stores = Stores::new(
             ports.shared,
             ports.rings,
             wakers,
-            (key_shards, shards[0].rebalance.clone()),
+            (key_shards, rebalance.clone()),
             ports.starts_as_replica,
             lease_clock(),
         );
@@ -112,7 +116,8 @@ impl Service {
                 disk,
                 links,
                 slots: SlotControl::default(),
-                spreading: KeySpreading::new(shards[0].rebalance.clone(), shards.len() as u16),
+                spreading: KeySpreading::new(rebalance.clone(), shards.len() as u16),
+                placement: ReplicaPlacement::new(rebalance, shards.len() as u16),
                 data_dir: setup.data_dir,
             },
             session: None,
@@ -209,6 +214,7 @@ impl Service {
             self.node.stores.dump(false);
             self.node.stores.next_batch = None;
             self.node.spreading.cancel();
+            self.node.placement.cancel();
             self.node.links.set_hello(None);
             self.proxied_settings = ProxiedSettings::default();
             self.node.disk.save(None);
@@ -276,6 +282,7 @@ impl Service {
         }
         self.node.links.flush();
         match wait {
+            wait if self.node.placement.is_paused() => wait.at_most(PAUSE_POLL.0),
             _ if !self.node.links.events.is_empty() => Wait::Poll,
             wait if self.node.stores.is_congested() => wait.at_most(Nanos::MILLISECOND.0),
             wait => wait,
@@ -303,11 +310,9 @@ impl Service {
         if !gathers {
             session.collect(&mut self.node, now.mono);
         }
-        for event in std::mem::take(&mut self.node.links.events) {
-            match event {
-                LinkEvent::Message(from, message) => session.replicator.receive(from, message, now),
-                LinkEvent::Reset(peer) => session.replicator.link_reset(peer),
-            }
+        self.place_keys(session, now.mono);
+        if !self.node.placement.is_paused() {
+            self.receive(session, now);
         }
         if gathers && session.gathers_for(now.mono).is_none() {
             session.collect(&mut self.node, now.mono);
@@ -361,6 +366,41 @@ impl Service {
         }
     }
 
+    fn receive(&mut self, session: &mut Session, now: Now) {
+        for event in std::mem::take(&mut self.node.links.events) {
+            match event {
+                LinkEvent::Message(from, message) => session.replicator.receive(from, message, now),
+                LinkEvent::Reset(peer) => session.replicator.link_reset(peer),
+            }
+        }
+    }
+
+    /// Whether the node chooses the number of its key shards.
+    fn has_automatic_key_shards(&self) -> bool {
+        let settings = self.settings.get();
+        settings.has_dynamic_key_shards && settings.key_shards == 0 && self.leaving_since.is_none()
+    }
+
+    /// Adapts the key shards of a replica to its reads and writes.
+    fn place_keys(&mut self, session: &mut Session, now: Nanos) {
+        // Nothing may be sent on a new link before the end of the old one is known.
+        let is_reset = |event: &LinkEvent| matches!(event, LinkEvent::Reset(_));
+        if !session.has_replica_copy(&self.node)
+            || !self.has_automatic_key_shards()
+            || self.node.links.events.iter().any(is_reset)
+        {
+            self.node.placement.cancel();
+            return;
+        }
+
+        let total_reads = || self.shards.iter().map(|it| it.shard_stats.replica_reads.get()).sum();
+        match self.node.placement.step(total_reads, now) {
+            PlacementStep::Run => {}
+            PlacementStep::Pause => self.node.stores.flush_batches(),
+            PlacementStep::WakeShards => self.node.stores.wake_all_shards(),
+        }
+    }
+
     /// Tells the other nodes of any change in this node's handshake message.
     fn announce(&mut self) {
         self.settings.refresh();
@@ -385,11 +425,7 @@ impl Service {
     }
 
     fn direct_shards(&mut self, session: &mut Session, now: Nanos) {
-        let settings = self.settings.get();
-        let may_spread = settings.has_dynamic_key_shards
-            && settings.key_shards == 0
-            && !settings.cycles_key_shards
-            && self.leaving_since.is_none();
+        let may_spread = self.has_automatic_key_shards() && !self.settings.get().cycles_key_shards;
         let mode = session.next_mode(&mut self.node, may_spread, now);
 
         let is_sharded = session.cluster.map.as_ref().is_some_and(|map| map.is_sharded());

@@ -23,6 +23,7 @@ use super::gathering::Gathering;
 use super::handle::ClusterUpdate;
 use super::lease_clock;
 use super::links::Links;
+use super::placement::ReplicaPlacement;
 use super::port::{Mode, Route};
 use super::slots::SlotControl;
 use super::spreading::KeySpreading;
@@ -52,6 +53,7 @@ pub(super) struct Resources {
     pub(super) links: Links,
     pub(super) slots: SlotControl,
     pub(super) spreading: KeySpreading,
+    pub(super) placement: ReplicaPlacement,
     pub(super) data_dir: PathBuf,
 }
 
@@ -232,6 +234,14 @@ impl Session {
             (StoreMode::Replica, Mode::Replica) => Mode::Replica,
             (StoreMode::Replica, _) => Mode::Fencing,
         }
+    }
+
+    /// Whether the shards are those of a replica with a complete copy of the keys.
+    pub(super) fn has_replica_copy(&self, node: &Resources) -> bool {
+        node.stores.mode() == Mode::Replica
+            && node.stores.is_settled()
+            && self.replicator.wanted_mode() == StoreMode::Replica
+            && self.checkpoint.anchor().is_some()
     }
 
     /// Whether this node, which is the primary, serves clients while its shards are directed to `mode`.
@@ -432,6 +442,7 @@ impl Session {
             self.fail(format!("it cannot read the primary's changes: {error}"), now);
         }
 
+        node.placement.note_batch(batch.range.len());
         self.gathered_since.get_or_insert(now);
         self.gathered_bytes += batch.range.len();
         if self.gathered_bytes >= GATHER_BYTES {

@@ -1,8 +1,8 @@
 //! Spreads a node's keys over all shards before it becomes a replica or a standby.
 //!
-//! The key shards of such a node are frozen, so it would otherwise apply all writes on the one shard
-//! that an idle node uses. The keys move once the shards are fenced and drained: nothing changes them
-//! then, and a primary's step down is not delayed.
+//! The key shards are frozen on a standby and during a full resync, so the node would otherwise apply
+//! all writes on the one shard that an idle node uses. The keys move once the shards are fenced and
+//! drained: nothing changes them then, and a primary's step down is not delayed.
 
 use std::sync::Arc;
 

@@ -158,6 +158,10 @@ impl Stores {
         self.channels[0].waker.wake();
     }
 
+    pub(super) fn wake_all_shards(&self) {
+        self.channels.iter().for_each(|channel| channel.waker.wake());
+    }
+
     pub(super) fn mode(&self) -> Mode {
         self.directive.mode
     }
@@ -181,7 +185,7 @@ impl Stores {
             self.running()
                 .for_each(|it| it.has_drained_proxy_links.store(false, Ordering::Release));
             self.shared.drains_proxy_links.store(is_on, Ordering::Release);
-            self.channels.iter().for_each(|channel| channel.waker.wake());
+            self.wake_all_shards();
         }
     }
 

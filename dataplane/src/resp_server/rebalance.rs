@@ -18,6 +18,7 @@ use shards::ids::{ClientId, ShardId};
 use shards::session::ServerMode;
 use shards::time::{Nanos, Now};
 use store::fault;
+use store::journal::Position;
 
 use super::RespServer;
 use super::blocking::moved::MovedWaiter;
@@ -28,8 +29,9 @@ use crate::shard::{Context, Phase, PortFallback, Progress, RequestParts};
 /// State that moves to another shard together with its keys during a rebalance.
 #[derive(Debug)]
 pub enum Moved {
-    /// Keys and subscriptions, sent to their new shard.
-    Keys(Handover),
+    /// Keys and subscriptions, sent to their new shard. On a replica, with the position of the last
+    /// batch that the sender has applied.
+    Keys(Handover, Option<Position>),
     /// A blocked command whose keys are moving between shards, sent from the keys' old shard back
     /// to the client's shard.
     Recalled(MovedWaiter),
@@ -221,8 +223,13 @@ impl RespServer {
     /// belong to other shards.
     fn switch<D: Driver>(&mut self, cx: &mut Context<'_, D>, key_shards: u16) {
         // No message leaves before the journal batch has ended, so the next owner's changes follow ours.
+        let applied = cx.applied_position();
         for (home, handover) in cx.shard.change_key_shards(key_shards) {
-            self.blocking().send_moved(cx, home, Moved::Keys(handover));
+            self.blocking().send_moved(cx, home, Moved::Keys(handover, applied));
+        }
+
+        if let Some(cross) = &mut self.cross {
+            cross.reads.leave_to_primary();
         }
         self.blocking().move_waiters(cx);
         self.settle_moved_waiters(cx);

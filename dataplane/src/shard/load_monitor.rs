@@ -116,6 +116,7 @@ impl LoadMonitor {
             self.scaler = Scaler::new(bounds);
         }
         let target = self.scaler.level().key_shards;
+        cx.rebalance().set_wanted_key_shards(target);
         if target != cx.shard.partition.key_shards() {
             self.change.take_if(|change| change.target != target);
             let turn = self.turns.average;

@@ -376,9 +376,9 @@ impl ShardMember {
     /// Whether replication has unfinished work that depends on which hash slots this shard owns.
     pub(super) fn depends_on_slots(&self, rebalance: &SharedRebalance) -> bool {
         let is_frozen_by_mode = match self.mode {
-            Mode::Standalone | Mode::Primary => false,
+            Mode::Standalone | Mode::Primary | Mode::Replica => false,
             Mode::Fencing => !rebalance.is_spread_requested(),
-            Mode::Replica | Mode::Standby => true,
+            Mode::Standby => true,
         };
 
         is_frozen_by_mode

@@ -14,7 +14,7 @@
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use shards::partition::MAX_SHARDS;
 use shards::time::Nanos;
@@ -108,6 +108,8 @@ pub(crate) struct SharedRebalance {
     pins: AtomicU32,
     /// Number of live [`SpreadRequest`]s.
     spread_requests: AtomicU32,
+    /// The number of key shards that the load of the clients needs; 0 until it is known.
+    wanted_key_shards: AtomicU16,
     /// Whether a client has recently accessed keys through a shard's own Redis Cluster port. Shard
     /// 0 clears the flag periodically, and keeps the keys spread over the shards while it is set
     /// again.
@@ -143,6 +145,18 @@ impl SharedRebalance {
 
     pub(super) fn set_port_fallback(&self, fallback: PortFallback) {
         self.port_fallback.store(fallback as u8, SeqCst);
+    }
+
+    /// The number of key shards that the load of the clients needs, once it is known.
+    pub(crate) fn wanted_key_shards(&self) -> Option<u16> {
+        Some(self.wanted_key_shards.load(SeqCst)).filter(|count| *count > 0)
+    }
+
+    #[inline]
+    pub(crate) fn set_wanted_key_shards(&self, count: u16) {
+        if self.wanted_key_shards.load(SeqCst) != count {
+            self.wanted_key_shards.store(count, SeqCst);
+        }
     }
 
     /// Applies `change` atomically. Returns whether the phase has changed.

@@ -182,6 +182,19 @@ impl<D: Driver> Context<'_, D> {
         self.commit.member.iter().for_each(|member| member.refresh_reads(self.shard));
     }
 
+    /// On a replica, the position of the last batch that this shard has applied.
+    pub(crate) fn applied_position(&self) -> Option<Position> {
+        self.commit.member.as_ref()?.applied
+    }
+
+    /// Takes over the [`Self::applied_position`] of a shard whose keys have moved here. Snapshots
+    /// and reads rely on it to cover all changes of the shard's keys.
+    pub(crate) fn adopt_applied_position(&mut self, position: Option<Position>) {
+        if let Some(member) = &mut self.commit.member {
+            member.applied = member.applied.max(position);
+        }
+    }
+
     /// On a replica, requests a wakeup for when its read lease or the committed replication
     /// position changes. Call this before rechecking the reads that wait for either.
     pub(crate) fn await_read_gate(&mut self) {

@@ -102,7 +102,10 @@ impl Blocking<'_> {
         moved: Moved,
     ) {
         match moved {
-            Moved::Keys(handover) => cx.shard.take_over(handover),
+            Moved::Keys(handover, applied) => {
+                cx.shard.take_over(handover);
+                cx.adopt_applied_position(applied);
+            }
             Moved::Recalled(waiter) => self.place_waiter(cx, waiter),
             Moved::Waiter(waiter) => self.adopt_waiter(cx, from, waiter),
             Moved::Await(conn, awaited, number) => {

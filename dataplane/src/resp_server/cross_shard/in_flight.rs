@@ -167,10 +167,13 @@ impl CrossShard {
         oldest.chain(self.outgoing.oldest()).any(|oldest| oldest < number)
     }
 
-    /// Whether a request, operation or lock is unfinished. Blocked commands do not count.
+    /// Whether a request, operation or lock is unfinished. Blocked commands and the queued reads of
+    /// a replica do not count.
     pub(in crate::resp_server) fn is_using_keys(&self) -> bool {
-        let Outstanding { operations, running, locks, waiting, remote_batches, .. } =
+        let Outstanding { operations, running, locks, remote_batches, .. } =
             self.outstanding(Outstanding::default());
+        let waiting = self.lock_queue.len() + self.limit_checks.len();
+
         let unfinished = operations - self.waits.len() + running + locks + waiting + remote_batches;
         unfinished + self.forwarded + self.ended_reservations.len() > 0 || !self.home.is_idle()
     }

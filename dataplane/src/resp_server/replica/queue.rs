@@ -133,6 +133,11 @@ impl ReadQueues {
         self.0.entry(client).or_default().push_back(read);
     }
 
+    /// Lets the primary serve all queued reads, since their keys may leave this shard.
+    pub(in crate::resp_server) fn leave_to_primary(&mut self) {
+        self.0.values_mut().flatten().for_each(|read| read.state = State::Remote);
+    }
+
     /// Removes a client's oldest queued read once the primary has replied to it, and returns where
     /// to deliver that reply.
     pub(super) fn pop_relayed(&mut self, client: RemoteConn, now: Nanos) -> Option<ReplyTo> {
