@@ -3,8 +3,9 @@
 //!
 //! Each link has a fixed number of batches. A request needs one, which returns with the reply. Both
 //! rings have room for all batches of both sides, so sending never fails and cannot deadlock.
-//! Messages are piggybacked on the next batch in either direction. This module also keeps large
-//! values alive while other shards read them.
+//! Messages are piggybacked on the next batch in either direction. The part of a group usually
+//! returns without a batch, in a few further slots of the ring. This module also keeps large values
+//! alive while other shards read them.
 //!
 //! ```text
 //! spare --first request--> open --end of turn--> in flight --replies--> spare
@@ -15,6 +16,8 @@
 mod delay;
 mod log;
 mod positions;
+#[cfg(test)]
+mod tests;
 
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
@@ -23,7 +26,7 @@ use driver::Waker;
 use limit::RemoteCheck;
 use shards::command::Args;
 use shards::ids::ShardId;
-use shards::multi_shard::{FromThread, ToThread};
+use shards::multi_shard::{FromThread, Part, ToThread};
 use store::fault;
 use store::stats::Counter;
 use store::{Blob, BlobExports, BlobSource, ExportId, ExportedBlob, ReleaseQueue};
@@ -31,7 +34,7 @@ use store::{Blob, BlobExports, BlobSource, ExportId, ExportedBlob, ReleaseQueue}
 use super::message::{CommandBatch, CommandInfo, Message, ReplyTo};
 use crate::channel::doorbell::{Notifier, Parker, doorbell};
 use crate::channel::ready::{IndexSet, ReadyFlag, ReadySet};
-use crate::channel::ring::{Receiver, Sender, ring};
+use crate::channel::ring::{Either, ItemReceiver, ItemSender, item_ring};
 use crate::resp_server::GuardObserver;
 
 pub use delay::{DelayLine, Delivery};
@@ -39,6 +42,17 @@ pub use log::OperationLog;
 
 /// Maximum batches that one shard has in flight to another.
 pub const BATCHES_PER_LINK: usize = 32;
+
+/// Slots of a ring for parts that return without a batch.
+const PARTS_PER_LINK: usize = 8;
+
+/// What a link carries: a batch, or the part of a group that returns to its coordinator.
+pub type Parcel = Either<CommandBatch, Part>;
+
+/// A ring with room for the `batches` of both sides, and for returning parts.
+fn link_ring(batches: usize) -> (ItemSender<Parcel>, ItemReceiver<Parcel>) {
+    item_ring(2 * batches + PARTS_PER_LINK)
+}
 
 /// The handle for waking another shard.
 #[derive(Clone)]
@@ -49,18 +63,18 @@ struct Wakeup {
 
 /// The rings to and from another shard, and its wake-up handle.
 struct Pair {
-    to: Sender<CommandBatch>,
+    to: ItemSender<Parcel>,
     /// Tells the other shard that `to` has a batch.
     flag: ReadyFlag,
-    from: Receiver<CommandBatch>,
+    from: ItemReceiver<Parcel>,
     wakeup: Wakeup,
 }
 
 struct Link {
-    to: Sender<CommandBatch>,
+    to: ItemSender<Parcel>,
     /// Tells the other shard that `to` has a batch.
     flag: ReadyFlag,
-    from: Receiver<CommandBatch>,
+    from: ItemReceiver<Parcel>,
     wakeup: Wakeup,
     #[expect(clippy::vec_box, reason = "a batch travels as the box that it is kept in")]
     spare: Vec<Box<CommandBatch>>,
@@ -68,6 +82,8 @@ struct Link {
     /// Command batches to send to the other shard at the next flush: this shard's own, with
     /// requests, and the other shard's, with replies.
     leaving: Vec<OpenBatch>,
+    /// A part that leaves at the next flush, before all messages of `outbox`.
+    returning: Option<Box<Part>>,
     outbox: Vec<Message>,
     /// Number of this shard's batches that are away and not awaited.
     unawaited: usize,
@@ -115,7 +131,7 @@ pub struct ShardLinkStats {
     pub requests: Counter,
     /// Messages sent to other shards, excluding requests.
     pub messages: Counter,
-    /// Batches sent, including returned ones.
+    /// Batches sent, including returned ones, and parts that have returned without a batch.
     pub batches: Counter,
     /// Entries appended to the operation log.
     pub entries: Counter,
@@ -195,13 +211,13 @@ impl MeshEndpoint {
                 waker: waker.clone(),
             })
             .collect();
-        let mut senders: Vec<Vec<Option<Sender<CommandBatch>>>> = Vec::new();
-        let mut receivers: Vec<Vec<Option<Receiver<CommandBatch>>>> =
+        let mut senders: Vec<Vec<Option<ItemSender<Parcel>>>> = Vec::new();
+        let mut receivers: Vec<Vec<Option<ItemReceiver<Parcel>>>> =
             (0..count).map(|_| (0..count).map(|_| None).collect()).collect();
         for from in 0..count {
             senders.push((0..count).map(|_| None).collect());
             for to in (0..count).filter(|to| *to != from) {
-                let (sender, receiver) = ring(2 * batches);
+                let (sender, receiver) = link_ring(batches);
                 senders[from][to] = Some(sender);
                 receivers[to][from] = Some(receiver);
             }
@@ -310,24 +326,64 @@ impl Mesh {
         self.with_output.insert(usize::from(shard.0));
     }
 
-    /// Receives the next command batch from another shard: one with that shard's requests, or one
-    /// of this shard's own returning with replies.
-    pub fn receive(&mut self) -> Option<(ShardId, Box<CommandBatch>)> {
+    /// Queues a part for its coordinator, to be sent at the next flush without a batch.
+    ///
+    /// # Errors
+    /// Returns the part if it would overtake a message, or take a batch's room in the ring. It must
+    /// then be posted as a message.
+    pub fn return_part(&mut self, part: Box<Part>) -> Result<(), Box<Part>> {
+        let coordinator = part.op.shard;
+        let reserve = 2 * self.batches;
+        let link = self.link(coordinator);
+        if link.returning.is_some() || !link.outbox.is_empty() || !link.to.has_room_beside(reserve)
+        {
+            return Err(part);
+        }
+
+        link.returning = Some(part);
+        self.with_output.insert(usize::from(coordinator.0));
+        self.stats.messages.add(1);
+        self.redis_balance = self.redis_balance.wrapping_add(1);
+        Ok(())
+    }
+
+    /// Receives the next parcel from another shard: a batch with that shard's requests, or one of
+    /// this shard's own batches or parts with replies.
+    pub fn receive(&mut self) -> Option<(ShardId, Parcel)> {
         loop {
             // New senders are collected only after the earlier ones, so that none of them starves.
-            let shard = self.with_input.first_from(0).or_else(|| {
-                self.with_input.collect();
-                self.with_input.first_from(0)
-            })?;
-            let Some(batch) = self.links[shard].as_mut().and_then(|link| link.from.pop()) else {
+            let shard = self.with_input.first_from(0).or_else(|| self.collect_senders())?;
+            let Some(parcel) = self.links[shard].as_mut().and_then(|link| link.from.pop()) else {
                 self.with_input.remove(shard);
                 continue;
             };
 
-            let received = batch.messages.iter().filter(|it| it.is_for_redis()).count();
+            let received = match &parcel {
+                Parcel::First(batch) => {
+                    batch.messages.iter().filter(|it| it.is_for_redis()).count()
+                }
+                Parcel::Second(_) => 1,
+            };
             self.redis_balance = self.redis_balance.wrapping_sub(received as u32);
-            return Some((ShardId(shard as u16), batch));
+            return Some((ShardId(shard as u16), parcel));
         }
+    }
+
+    /// Finds the links with new input, and returns the first. Prefetches the parcels of the others,
+    /// so that their cache misses overlap.
+    fn collect_senders(&mut self) -> Option<usize> {
+        self.with_input.collect();
+        let first = self.with_input.first_from(0)?;
+
+        let mut previous = first;
+        while let Some(shard) = self.with_input.first_from(previous + 1) {
+            if let Some(parcel) = self.links[shard].as_ref().and_then(|it| it.from.front_address())
+            {
+                store::prefetch_range(parcel, size_of::<Part>());
+            }
+            previous = shard;
+        }
+        Some(first)
     }
 
     /// Redis server messages posted minus received on this shard. The wrapping sum over all shards
@@ -395,7 +451,14 @@ impl Mesh {
             self.with_output.insert(shard); // until a batch has returned
         }
 
-        let has_batches = !link.leaving.is_empty();
+        let has_parcels = link.returning.is_some() || !link.leaving.is_empty();
+        if let Some(part) = link.returning.take() {
+            stats.batches.add(1);
+            has_news = true;
+            link.silent_returns = 0;
+            let sent = link.to.push(Parcel::Second(part));
+            assert!(sent.is_ok(), "the part was queued when the ring had room");
+        }
         for OpenBatch { mut batch, long } in link.leaving.drain(..) {
             stats.batches.add(1);
             if batch.owner == self.me {
@@ -411,10 +474,10 @@ impl Mesh {
             has_news |= !batch.is_silent;
             let detach = |(request, n, blob)| (request, n, blobs.detach(blob));
             batch.long.extend(long.into_iter().map(detach));
-            let sent = link.to.push(batch);
+            let sent = link.to.push(Parcel::First(batch));
             assert!(sent.is_ok(), "the ring has room for all batches of both sides");
         }
-        if has_batches {
+        if has_parcels {
             link.flag.raise();
         }
 
@@ -490,7 +553,8 @@ impl Mesh {
     /// Number of unsent messages to other shards. All pending returns of borrowed large values
     /// together count as one.
     pub fn queued_messages(&self) -> usize {
-        let posted: usize = self.links.iter().flatten().map(|link| link.outbox.len()).sum();
+        let unsent = |link: &Link| link.outbox.len() + usize::from(link.returning.is_some());
+        let posted: usize = self.links.iter().flatten().map(unsent).sum();
         posted + usize::from(!self.releases.is_empty())
     }
 
@@ -513,6 +577,7 @@ impl Link {
             spare: (0..batches).map(|_| Box::new(CommandBatch::new(me))).collect(),
             open: None,
             leaving: Vec::new(),
+            returning: None,
             outbox: Vec::new(),
             unawaited: 0,
             silent_returns: 0,

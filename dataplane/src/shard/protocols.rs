@@ -28,6 +28,7 @@ use shards::time::{Nanos, Now};
 use store::{Blob, BlobSource, ExportId};
 
 use super::lazy_protocol::LazyProtocol;
+use super::links::Parcel;
 use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
 use super::{Context, Outstanding, Protocol, RemoteReply, ShardHandle};
 use crate::limits::LimitPort;
@@ -374,8 +375,17 @@ impl Protocols {
         self.resp.catch_up(cx);
         let (requests, mut queued) = (self.resp.requests(), 0);
         while queued + (self.resp.requests() - requests) < REMOTE_COMMANDS_PER_TURN
-            && let Some((from, mut batch)) = cx.mesh.as_mut().and_then(|mesh| mesh.receive())
+            && let Some((from, parcel)) = cx.mesh.as_mut().and_then(|mesh| mesh.receive())
         {
+            let mut batch = match parcel {
+                Parcel::First(batch) => batch,
+                Parcel::Second(part) => {
+                    self.resp.part_returned(cx, part);
+                    self.resp.flush_if_due(cx)?;
+                    continue;
+                }
+            };
+
             for message in batch.messages.drain(..) {
                 self.message(cx, from, message);
             }

@@ -313,6 +313,11 @@ impl<T> Reader<T> {
         self.ready.iter().map(|(stamp, _)| stamp)
     }
 
+    /// The items that [`Self::pop`] has yet to take.
+    pub fn unread_items(&self) -> impl Iterator<Item = &T> {
+        self.ready.iter().map(|(_, item)| &**item)
+    }
+
     /// Whether all items have been taken, and nothing has been appended since the last catch-up.
     #[inline(always)]
     #[must_use]

@@ -22,40 +22,123 @@
 //! only one side may change it.
 #![allow(unsafe_code)]
 
+use std::marker::PhantomData;
 use std::ptr;
 
 use super::sync::{Arc, AtomicPtr, Ordering};
+
+/// An owning pointer, which a ring can hold in one atomic word.
+///
+/// # Safety
+/// `into_raw` must not return null, and `from_raw` must restore its argument.
+pub unsafe trait Item {
+    /// Gives up the ownership.
+    fn into_raw(self) -> *mut ();
+
+    /// Takes the ownership back.
+    ///
+    /// # Safety
+    /// `raw` must come from [`Self::into_raw`], and be used only once.
+    unsafe fn from_raw(raw: *mut ()) -> Self;
+}
+
+// SAFETY: the pointer of a box is never null.
+unsafe impl<T> Item for Box<T> {
+    #[inline]
+    fn into_raw(self) -> *mut () {
+        Box::into_raw(self).cast()
+    }
+
+    #[inline]
+    unsafe fn from_raw(raw: *mut ()) -> Self {
+        // SAFETY: the caller passes the result of `Box::into_raw`.
+        unsafe { Box::from_raw(raw.cast()) }
+    }
+}
+
+/// A box of one of two types, for a ring that keeps both in one order.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Either<A, B> {
+    /// A box of the first type.
+    First(Box<A>),
+    /// A box of the second type.
+    Second(Box<B>),
+}
+
+/// The bit of an address that marks [`Either::Second`].
+const SECOND: usize = 1;
+
+// SAFETY: the pointer of a box is never null, and the alignment leaves its lowest bit free.
+unsafe impl<A, B> Item for Either<A, B> {
+    #[inline]
+    fn into_raw(self) -> *mut () {
+        const { assert!(align_of::<A>() > SECOND && align_of::<B>() > SECOND) };
+
+        match self {
+            Self::First(item) => Box::into_raw(item).cast(),
+            Self::Second(item) => Box::into_raw(item).map_addr(|address| address | SECOND).cast(),
+        }
+    }
+
+    #[inline]
+    unsafe fn from_raw(raw: *mut ()) -> Self {
+        let item = raw.map_addr(|address| address & !SECOND);
+
+        if raw.addr() & SECOND == 0 {
+            // SAFETY: `into_raw` leaves only the pointer of a `Box<A>` unmarked.
+            Self::First(unsafe { Box::from_raw(item.cast()) })
+        } else {
+            // SAFETY: `into_raw` marks only the pointer of a `Box<B>`.
+            Self::Second(unsafe { Box::from_raw(item.cast()) })
+        }
+    }
+}
 
 /// Creates a ring with room for `capacity` boxes.
 ///
 /// # Panics
 /// If `capacity` is zero.
 pub fn ring<T: Send>(capacity: usize) -> (Sender<T>, Receiver<T>) {
-    assert!(capacity > 0, "a ring holds at least one box");
-    let slots = (0..capacity).map(|_| AtomicPtr::new(ptr::null_mut())).collect();
-    let slots = Arc::new(Slots(slots));
-    (Sender { slots: Arc::clone(&slots), next: 0 }, Receiver { slots, next: 0 })
+    item_ring(capacity)
 }
 
+/// Like [`ring`], for any [`Item`].
+///
+/// # Panics
+/// If `capacity` is zero.
+pub fn item_ring<I: Item + Send>(capacity: usize) -> (ItemSender<I>, ItemReceiver<I>) {
+    assert!(capacity > 0, "a ring holds at least one box");
+    let slots = (0..capacity).map(|_| AtomicPtr::new(ptr::null_mut())).collect();
+    let slots = Arc::new(Slots(slots, PhantomData));
+
+    (ItemSender { slots: Arc::clone(&slots), next: 0 }, ItemReceiver { slots, next: 0 })
+}
+
+/// The producing end of a ring of boxes.
+pub type Sender<T> = ItemSender<Box<T>>;
+
+/// The consuming end of a ring of boxes.
+pub type Receiver<T> = ItemReceiver<Box<T>>;
+
 /// The producing end of a single-producer, single-consumer ring buffer.
-pub struct Sender<T> {
-    slots: Arc<Slots<T>>,
+pub struct ItemSender<I: Item> {
+    slots: Arc<Slots<I>>,
     /// Index of the next slot to fill.
     next: usize,
 }
 
 /// The consuming end of a single-producer, single-consumer ring buffer.
-pub struct Receiver<T> {
-    slots: Arc<Slots<T>>,
+pub struct ItemReceiver<I: Item> {
+    slots: Arc<Slots<I>>,
     /// Index of the next slot to read.
     next: usize,
 }
 
-/// The slots of a ring. Non-null pointers come from `Box::into_raw` and are owned by their slot.
-/// `AtomicPtr` is `Send` for any `T`, so [`ring`], the only constructor, requires `T: Send`.
-struct Slots<T>(Box<[AtomicPtr<T>]>);
+/// The slots of a ring. Non-null pointers come from [`Item::into_raw`] and are owned by their slot.
+/// The slots are `Send` for any item, so [`item_ring`], the only constructor, requires `I: Send`.
+struct Slots<I: Item>(Box<[AtomicPtr<()>]>, PhantomData<fn(I) -> I>);
 
-impl<T> Sender<T> {
+impl<I: Item> ItemSender<I> {
     /// Appends a box to the ring.
     ///
     /// The receiver sees all of the caller's earlier writes. It may be asleep: see
@@ -63,14 +146,14 @@ impl<T> Sender<T> {
     ///
     /// # Errors
     /// Returns the box if the ring is full.
-    pub fn push(&mut self, item: Box<T>) -> Result<(), Box<T>> {
+    pub fn push(&mut self, item: I) -> Result<(), I> {
         let slot = &self.slots.0[self.next];
         // Relaxed suffices: nothing that the receiver did before storing null is relied on, and
         // only this side changes a null slot.
         if !slot.load(Ordering::Relaxed).is_null() {
             return Err(item);
         }
-        slot.store(Box::into_raw(item), Ordering::Release);
+        slot.store(item.into_raw(), Ordering::Release);
         self.next = self.slots.after(self.next);
         Ok(())
     }
@@ -80,44 +163,62 @@ impl<T> Sender<T> {
     pub fn is_full(&self) -> bool {
         !self.slots.0[self.next].load(Ordering::Relaxed).is_null()
     }
+
+    /// Whether `reserve` further pushes succeed after the next one.
+    #[must_use]
+    pub fn has_room_beside(&self, reserve: usize) -> bool {
+        let slots = &self.slots.0;
+        let last = self.next + reserve;
+        let last = last.checked_sub(slots.len()).unwrap_or(last);
+
+        // The receiver frees the slots in order. Acquire makes the earlier ones visible as free.
+        reserve < slots.len() && slots[last].load(Ordering::Acquire).is_null()
+    }
 }
 
-impl<T> Receiver<T> {
+impl<I: Item> ItemReceiver<I> {
     /// Takes the oldest item from the ring buffer.
-    pub fn pop(&mut self) -> Option<Box<T>> {
+    pub fn pop(&mut self) -> Option<I> {
         let slot = &self.slots.0[self.next];
         let item = slot.load(Ordering::Acquire);
         if item.is_null() {
             return None;
         }
-        slot.store(ptr::null_mut(), Ordering::Relaxed);
+        slot.store(ptr::null_mut(), Ordering::Release);
         self.next = self.slots.after(self.next);
-        // SAFETY: a non-null slot holds a pointer from Box::into_raw. The acquire load makes its
+        // SAFETY: a non-null slot holds a pointer from Item::into_raw. The acquire load makes its
         // contents visible, and only this side takes from slots.
-        Some(unsafe { Box::from_raw(item) })
+        Some(unsafe { I::from_raw(item) })
     }
 
     /// Whether `pop` would return `None`. One load, which hits this core's cache until the sender
     /// pushes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.slots.0[self.next].load(Ordering::Relaxed).is_null()
+        self.front_address().is_none()
+    }
+
+    /// An address at the start of the oldest item, for prefetching.
+    #[must_use]
+    pub fn front_address(&self) -> Option<*const u8> {
+        let item = self.slots.0[self.next].load(Ordering::Relaxed);
+        (!item.is_null()).then_some(item.cast_const().cast())
     }
 }
 
-impl<T> Slots<T> {
+impl<I: Item> Slots<I> {
     fn after(&self, place: usize) -> usize {
         if place + 1 == self.0.len() { 0 } else { place + 1 }
     }
 }
 
-impl<T> Drop for Slots<T> {
+impl<I: Item> Drop for Slots<I> {
     fn drop(&mut self) {
         for slot in &self.0 {
             let item = slot.load(Ordering::Relaxed);
             if !item.is_null() {
-                // SAFETY: came from Box::into_raw, and both ends are gone.
-                drop(unsafe { Box::from_raw(item) });
+                // SAFETY: came from Item::into_raw, and both ends are gone.
+                drop(unsafe { I::from_raw(item) });
             }
         }
     }
@@ -172,6 +273,21 @@ mod tests {
     }
 
     #[test]
+    fn boxes_of_two_types_keep_their_order_and_are_dropped() {
+        let held = std::sync::Arc::new(());
+        let (mut sender, mut receiver) = item_ring(3);
+        sender.push(Either::Second(Box::new(held.clone()))).unwrap();
+        sender.push(Either::First(Box::new(7_u16))).unwrap();
+        sender.push(Either::Second(Box::new(held.clone()))).unwrap();
+
+        assert_eq!(receiver.pop(), Some(Either::Second(Box::new(held.clone()))));
+        assert_eq!(receiver.pop(), Some(Either::First(Box::new(7))));
+
+        drop((sender, receiver));
+        assert_eq!(std::sync::Arc::strong_count(&held), 1);
+    }
+
+    #[test]
     #[should_panic(expected = "at least one box")]
     fn zero_capacity_panics() {
         let _ = ring::<u8>(0);
@@ -197,6 +313,10 @@ mod tests {
                     prop_assert_eq!(receiver.pop().map(|item| *item), queue.pop_front());
                 }
                 prop_assert_eq!(receiver.is_empty(), queue.is_empty());
+                for reserve in 0..=capacity {
+                    let has_room = queue.len() + reserve < capacity;
+                    prop_assert_eq!(sender.has_room_beside(reserve), has_room);
+                }
             }
         }
     }

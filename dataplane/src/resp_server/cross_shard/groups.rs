@@ -48,11 +48,18 @@ impl CrossShard {
         to: ShardId,
         message: GroupMessage,
     ) {
-        match &mut cx.mesh {
-            Some(mesh) if to != cx.shard.id => {
-                mesh.post(to, message::Message::Resp(Message::Group(message)));
+        let Some(mesh) = cx.mesh.as_mut().filter(|_| to != cx.shard.id) else {
+            return self.own_messages.push_back(message);
+        };
+
+        let unsent = match message {
+            GroupMessage::Returned(part) => {
+                mesh.return_part(part).err().map(GroupMessage::Returned)
             }
-            _ => self.own_messages.push_back(message),
+            message => Some(message),
+        };
+        if let Some(message) = unsent {
+            mesh.post(to, message::Message::Resp(Message::Group(message)));
         }
     }
 
@@ -210,6 +217,12 @@ impl RespServer {
         }
         self.cross.as_mut()?.notify(cx, op.shard, GroupMessage::Returned(part));
         releases.then_some(op)
+    }
+
+    /// Handles a part that another shard has returned without a message.
+    pub(crate) fn part_returned<D: Driver>(&mut self, cx: &mut Context<'_, D>, part: Box<Part>) {
+        self.catch_up(cx);
+        self.on_group_message(cx, GroupMessage::Returned(part));
     }
 
     /// Handles a message about a group. The shard must have caught up with the log.

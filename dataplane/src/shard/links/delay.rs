@@ -19,11 +19,11 @@ use store::journal::Position;
 
 use super::log::ENTRIES_PER_SHARD;
 use super::positions::Appender;
-use super::{CommandBatch, MeshEndpoint, Message, Pair};
+use super::{CommandBatch, MeshEndpoint, Message, Pair, Parcel, link_ring};
 use crate::channel::doorbell::{Notifier, doorbell};
 use crate::channel::log::{Intent, Reader, Stamp, Writer, log};
 use crate::channel::ready::{ReadyFlag, ReadySet};
-use crate::channel::ring::{Receiver, Sender, ring};
+use crate::channel::ring::{ItemReceiver, ItemSender};
 
 /// The batches and entries on their way from one shard to the others.
 pub struct DelayLine {
@@ -41,29 +41,29 @@ pub struct DelayLine {
     unused: VecDeque<Position>,
 }
 
-/// A batch or log entry that waits for its delivery.
+/// A parcel or log entry that waits for its delivery.
 enum Held {
-    /// A batch, with its index in `routes`.
-    Batch(usize, Box<CommandBatch>),
+    /// A parcel, with its index in `routes`.
+    Parcel(usize, Parcel),
     /// The next entry in `parts`.
     Entry,
 }
 
 struct Route {
     receiver: ShardId,
-    sent: Receiver<CommandBatch>,
-    delivered: Sender<CommandBatch>,
+    sent: ItemReceiver<Parcel>,
+    delivered: ItemSender<Parcel>,
     flag: ReadyFlag,
 }
 
-/// A batch or a part of an entry that has reached its receiver.
+/// A parcel or a part of an entry that has reached its receiver.
 #[derive(Clone, Copy, Debug)]
 pub struct Delivery {
     /// The receiving shard.
     pub to: ShardId,
     /// Whether this is a part of an entry.
     pub is_logged: bool,
-    /// Whether the batch returns to its owner, which completes a round trip.
+    /// Whether a batch or part returns to its owner, which completes a round trip.
     pub is_return: bool,
     /// Number of forwarded requests; 0 in a returning batch.
     pub requests: usize,
@@ -87,7 +87,7 @@ impl MeshEndpoint {
         let unread = ReadySet::new(1);
         let routes = (0..).zip(&mut self.rings).filter_map(|(receiver, pair)| {
             let pair = pair.as_mut()?;
-            let (to, sent) = ring(2 * self.batches);
+            let (to, sent) = link_ring(self.batches);
             let delivered = replace(&mut pair.to, to);
             let flag = replace(&mut pair.flag, unread.flag(0));
             Some(Route { receiver: ShardId(receiver), sent, delivered, flag })
@@ -126,24 +126,30 @@ impl DelayLine {
         new.sort_unstable_by_key(|(stamp, shard, _)| (stamp.number, *shard));
         self.held.extend(new.chunk_by(|a, b| a.0 == b.0).map(|_| Held::Entry));
         for (index, route) in self.routes.iter_mut().enumerate() {
-            while let Some(batch) = route.sent.pop() {
-                self.held.push_back(Held::Batch(index, batch));
+            while let Some(parcel) = route.sent.pop() {
+                self.held.push_back(Held::Parcel(index, parcel));
             }
         }
         self.held.len() - before
     }
 
-    /// Delivers the oldest collected entry or batch, and adds its receivers to `deliveries`. Returns
-    /// `false` if the node's log has no room.
+    /// Delivers the oldest collected entry or parcel, and adds its receivers to `deliveries`. Returns
+    /// `false` if the node's log or the ring has no room.
     pub fn deliver(&mut self, deliveries: &mut Vec<Delivery>) -> bool {
         let first = deliveries.len();
+        let is_blocked = |held: &Held| match held {
+            Held::Entry => !self.log.has_room(),
+            Held::Parcel(index, _) => self.routes[*index].delivered.is_full(),
+        };
+        if self.held.front().is_some_and(is_blocked) {
+            return false;
+        }
+
         match self.held.pop_front() {
-            Some(Held::Entry) if !self.log.has_room() => {
-                self.held.push_front(Held::Entry);
-                return false;
-            }
             Some(Held::Entry) => self.deliver_entry(deliveries),
-            Some(Held::Batch(index, batch)) => deliveries.push(self.deliver_batch(index, batch)),
+            Some(Held::Parcel(index, parcel)) => {
+                deliveries.push(self.deliver_parcel(index, parcel))
+            }
             None => {}
         }
         for delivery in &mut deliveries[first..] {
@@ -173,20 +179,47 @@ impl DelayLine {
         self.appender.append(&mut self.log, (intent, items), || stamp.time, &mut self.unused);
     }
 
-    fn deliver_batch(&mut self, index: usize, batch: Box<CommandBatch>) -> Delivery {
+    fn deliver_parcel(&mut self, index: usize, parcel: Parcel) -> Delivery {
         let route = &mut self.routes[index];
-        let (is_return, messages) = (batch.owner != self.sender, batch.messages.len());
-        let (requests, bytes) = match is_return {
-            true => (0, batch.reply_bytes()),
-            false => (batch.requests(), batch.request_bytes()),
+        let delivery = match &parcel {
+            Parcel::First(batch) => Delivery::of_batch(batch, self.sender, route.receiver),
+            Parcel::Second(part) => Delivery::of_returned_part(part),
         };
+
+        let sent = route.delivered.push(parcel);
+        assert!(sent.is_ok(), "the caller has checked for room");
+        route.flag.raise();
+        delivery
+    }
+}
+
+impl Delivery {
+    fn of_batch(batch: &CommandBatch, from: ShardId, to: ShardId) -> Self {
+        let is_return = batch.owner != from;
+        let own_bytes = if is_return { batch.reply_bytes() } else { batch.request_bytes() };
         let part_bytes =
             |it: &Message| if let Message::Resp(it) = it { it.part_bytes() } else { 0 };
-        let bytes = bytes + batch.messages.iter().map(part_bytes).sum::<usize>();
-        let (to, is_logged, needs_wakeup) = (route.receiver, false, !batch.is_silent);
-        let sent = route.delivered.push(batch);
-        assert!(sent.is_ok(), "the ring has room for all batches of both sides");
-        route.flag.raise();
-        Delivery { to, is_logged, is_return, requests, messages, bytes, needs_wakeup }
+
+        Self {
+            to,
+            is_logged: false,
+            is_return,
+            requests: if is_return { 0 } else { batch.requests() },
+            messages: batch.messages.len(),
+            bytes: own_bytes + batch.messages.iter().map(part_bytes).sum::<usize>(),
+            needs_wakeup: !batch.is_silent,
+        }
+    }
+
+    fn of_returned_part(part: &Part) -> Self {
+        Self {
+            to: part.op.shard,
+            is_logged: false,
+            is_return: true,
+            requests: 0,
+            messages: 1,
+            bytes: part.transferred_bytes(),
+            needs_wakeup: true,
+        }
     }
 }

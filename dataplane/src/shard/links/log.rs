@@ -114,13 +114,18 @@ impl OperationLog {
         if self.claim == ScriptClaim::Pending {
             self.claim = ScriptClaim::Effective;
         }
+
+        // Other cores have written the parts. In two passes, the cache misses of all of them overlap.
+        for part in self.reader.unread_items() {
+            store::prefetch_range(std::ptr::from_ref(part).cast(), size_of::<Part>());
+        }
+        self.reader.unread_items().for_each(Part::prefetch_requests);
     }
 
     /// Takes this shard's next part, in the order of the log.
     #[inline]
     pub(crate) fn pop(&mut self) -> Option<(Stamp, Box<Part>)> {
         let (stamp, mut part) = self.reader.pop()?;
-        part.prefetch_requests();
         self.positions.admit(stamp);
         let is_overtaken = stamp.number <= self.positions.last_overtaken_entry;
         part.stamp(stamp.position().map(Position), stamp.counts_as_lock(), is_overtaken);

@@ -454,6 +454,16 @@ pub fn prefetch(address: *const u8) {
     let _ = address;
 }
 
+/// Prefetches `len` bytes from `start`, which need not be valid.
+#[inline]
+pub fn prefetch_range(start: *const u8, len: usize) {
+    const CACHE_LINE_BYTES: usize = 64;
+
+    for line in 0..len.div_ceil(CACHE_LINE_BYTES) {
+        prefetch(start.wrapping_add(line * CACHE_LINE_BYTES));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
