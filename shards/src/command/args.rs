@@ -80,19 +80,14 @@ impl<'a> Args<'a> {
     /// Appends all arguments to `bytes`, except large ones held in their own buffers, and their
     /// positions to `spans`.
     pub(crate) fn append_to(&self, bytes: &mut Vec<u8>, spans: &mut Vec<Span>) {
-        let offset = bytes.len() as u32;
-        let (Some(first), Some(last)) = (self.spans.first(), self.spans.last()) else { return };
         if self.blobs.is_empty() {
-            // The arguments are nearly contiguous, so a single copy covers them all.
-            let (start, end) = (first.start, last.start + last.len);
-            bytes.extend_from_slice(&self.bytes[start as usize..end as usize]);
-            spans.extend(
-                self.spans
-                    .iter()
-                    .map(|span| Span { start: span.start - start + offset, len: span.len }),
-            );
+            let offset = bytes.len() as u32;
+            let (extent, within) = self.extent();
+            bytes.extend_from_slice(extent);
+            spans.extend(within.map(|span| Span { start: span.start + offset, len: span.len }));
             return;
         }
+
         for n in 0..self.len() {
             let (start, arg) = (bytes.len() as u32, self.at(n));
             let len = if self.blob(n).is_some() { 0 } else { arg.len() };
@@ -101,18 +96,16 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// Like [`Self::append_to`], for a few arguments of which none is large.
+    /// The bytes from the first argument to the last, and the position of each argument in them. The
+    /// arguments are nearly contiguous, so a single copy covers them all. None may be large.
     #[inline(always)]
-    pub(crate) fn append_short_to(&self, bytes: &mut Vec<u8>, spans: &mut Vec<Span>) {
+    pub(crate) fn extent(&self) -> (&'a [u8], impl Iterator<Item = Span> + use<'a>) {
         debug_assert!(self.blobs.is_empty(), "all arguments are in `bytes`");
-        let (Some(first), Some(last)) = (self.spans.first(), self.spans.last()) else { return };
-        let shift = (bytes.len() as u32).wrapping_sub(first.start);
+        let start = self.spans.first().map_or(0, |first| first.start);
+        let end = self.spans.last().map_or(0, |last| last.start + last.len);
 
-        bytes
-            .extend_from_slice(&self.bytes[first.start as usize..(last.start + last.len) as usize]);
-        for span in self.spans {
-            spans.push(Span { start: span.start.wrapping_add(shift), len: span.len });
-        }
+        let within = move |span: &Span| Span { start: span.start - start, len: span.len };
+        (&self.bytes[start as usize..end as usize], self.spans.iter().map(within))
     }
 
     /// The large arguments, which are stored outside the request buffer, each with its argument

@@ -171,9 +171,9 @@ fn destination(shard: &Shard, session: &Session, request: &Request<'_>) -> Optio
 /// Puts the reads of the group's next operation that must run again at the front of `conn`'s queue.
 pub(in crate::resp_server) fn requeue_reads(shard: &Shard, group: &mut Group, conn: &mut Conn) {
     for read in group.take_repeated_reads(shard).into_iter().rev() {
-        // Without the hash of its key a read joins no group, so it is not declined forever.
+        // Without the hash of its key a read joins no group.
         let key = read.args.as_args().at(read.spec.keys.first as usize);
-        let first = (!read.is_unserved).then(|| shard.hasher().hash(key));
+        let first = (!read.runs_alone).then(|| shard.hasher().hash(key));
 
         conn.session.commands -= 1;
         conn.queued.push_front(QueuedRequest::Request {

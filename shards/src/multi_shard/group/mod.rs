@@ -15,6 +15,8 @@ mod part;
 mod repetition;
 mod replica;
 mod replies;
+mod reply_buffer;
+mod request_buffer;
 mod simple;
 
 pub use part::{Atomicity, Part, PartState};
@@ -29,7 +31,7 @@ use crate::partition::Partition;
 use crate::reply::Protocol;
 use crate::session::{Session, Transaction};
 use crate::time::Nanos;
-use part::Requester;
+use request_buffer::{RequestKind, Requester};
 use store::journal::Recorder;
 use store::lock_table::OpId;
 use store::{Blob, BlobSource, KeyHash};
@@ -231,7 +233,7 @@ impl Group {
     ) {
         let shape = match destination {
             Destination::Home(home) => {
-                self.push_request(home, session, command, first, false);
+                self.push_request(home, session, command, first, RequestKind::Command);
                 self.forwarded_reads +=
                     u64::from(home != shard.id && command.0.flags.has(Flags::READONLY));
                 if command.0.request_policy == RequestPolicy::Script {
@@ -265,7 +267,7 @@ impl Group {
             let command = (resolve(spec, &args), &args);
             let shape = match home_of_keys(shard.partition, command.0, &args) {
                 Some(home) => {
-                    self.push_request(home, session, command, None, true);
+                    self.push_request(home, session, command, None, RequestKind::Piece);
                     Shape::Whole
                 }
                 None => {
@@ -288,11 +290,11 @@ impl Group {
         session: &Session,
         command: (&'static CommandSpec, &Args<'_>),
         first: Option<KeyHash>,
-        is_piece: bool,
+        kind: RequestKind,
     ) {
         let part = self.part_for_request(home);
         let request = part.len() as u32;
-        let added_bytes = part.push(requester_of(session), command, first, is_piece);
+        let added_bytes = part.push(requester_of(session), command, first, kind);
         self.other_bytes += added_bytes;
         for (index, blob) in command.1.blobs() {
             self.long_arguments.push((home, request, *index, blob.clone()));

@@ -15,40 +15,33 @@ use std::sync::Arc;
 
 use store::journal::{Position, Recorder, Records};
 use store::lock_table::{LockRequest, OpId, SlotSet};
-use store::{Blob, EntryHint, ExportedBlob, Key, KeyHash, SendBlob};
+use store::{Blob, EntryHint, Key, KeyHash, SendBlob};
 
+use super::replica::ReplicaResults;
+use super::reply_buffer::ReplyBuffer;
+use super::request_buffer::{
+    Head, Request, RequestBuffer, RequestKind, Requester, Requests, SpanDecoder,
+};
 use crate::command::{
     Args, CommandSpec, NodeApi, RequestPolicy, Shard, Span, dispatch, execute_read, read_piece,
     resolve, run_piece,
 };
-use crate::ids::{ClientId, DbId, ShardId, SlotId};
+use crate::ids::{ClientId, ShardId, SlotId};
 use crate::multi_shard::isolation::{MAX_EVICTIONS, WaitTime};
 use crate::multi_shard::participant::Stopwatch;
 use crate::multi_shard::{FromThread, SendTask, ToThread};
-use crate::reply::{Protocol, Reply};
 use crate::script::Script;
-use crate::session::{ServerMode, Session};
+use crate::session::Session;
 use crate::slot::slot_of;
 use crate::time::Now;
 
 /// Number of requests whose keys are prefetched together.
 const CHUNK: usize = 32;
 /// Maximum size of a buffer that is kept for reuse.
-const MAX_POOLED_BYTES: usize = 256 << 10;
+const MAX_POOLED_BYTES: usize = 512 << 10;
 
 /// Bytes at the start of a buffer that are prefetched when a part arrives. The hardware continues.
-const PREFETCHED_BYTES: usize = 256;
-const CACHE_LINE_BYTES: usize = 64;
-
-/// Prefetches the start of a buffer that another core has written.
-#[inline]
-fn prefetch_start<T>(items: &[T]) {
-    let start = items.as_ptr().cast::<u8>();
-
-    for offset in (0..size_of_val(items).min(PREFETCHED_BYTES)).step_by(CACHE_LINE_BYTES) {
-        store::prefetch(start.wrapping_add(offset));
-    }
-}
+const PREFETCHED_BYTES: usize = 512;
 
 /// How far a [`Part`] has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,34 +71,6 @@ pub enum Atomicity {
     Ordered,
     /// No part runs before all have their locks.
     Locked,
-}
-
-/// The session state with which a request runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Requester {
-    pub(super) connection: u64,
-    pub(super) db: DbId,
-    pub(super) protocol: Protocol,
-    pub(super) no_touch: bool,
-    pub(super) mode: ServerMode,
-}
-
-/// The header of a request. Its arguments start where those of the previous request end.
-#[derive(Clone, Copy, Debug)]
-struct Head {
-    spec: &'static CommandSpec,
-    /// Hash of the first key, if `has_key`.
-    at: KeyHash,
-    spans_end: u32,
-    /// Index in [`Part::requesters`].
-    requester: u16,
-    /// The requester's database, for prefetching.
-    db: DbId,
-    has_key: bool,
-    /// Whether the request belongs to a command or transaction that the coordinator has admitted.
-    is_piece: bool,
-    /// Whether the request is one key of an MGET. The key is then its only argument.
-    is_mget_key: bool,
 }
 
 /// The item of a log entry for one shard.
@@ -140,28 +105,21 @@ pub struct Part {
     pub is_repeated: bool,
     /// On a replica, the journal position whose state all reads of the group show.
     pub replica_position: Option<Position>,
-    /// The indexes of the reads that a replica has declined, in ascending order. Their replies are empty.
-    pub(super) unserved: Vec<usize>,
+    /// What the reads on a replica have left for the coordinator to judge, if anything.
+    pub(super) replica_results: Option<Box<ReplicaResults>>,
     /// Number of the group's parts.
     pub parts: u16,
     changes: Records,
     pub(super) long_arguments: VecDeque<(u32, u32, SendBlob)>,
     /// The scripts of the requests. The part may overtake the message that announces a new one.
     scripts: Vec<Arc<Script>>,
-    heads: Vec<Head>,
-    commands: u64,
-    requesters: Vec<Requester>,
-    bytes: Vec<u8>,
-    spans: Vec<Span>,
-    /// The slots of the keys that `heads` has no hash of.
+    pub(super) requests: RequestBuffer,
+    /// Room for the spans of a request with many arguments.
+    many_spans: Vec<Span>,
+    /// The slots of the keys whose hashes are not in `requests`.
     other_slots: Vec<SlotId>,
     locked_slots: Option<SlotSet>,
-    replies: Vec<u8>,
-    ends: Vec<usize>,
-    /// Large values of the replies, with their offsets in `replies`.
-    lent: VecDeque<(usize, ExportedBlob)>,
-    /// Number of replies that the coordinator has taken.
-    taken: usize,
+    pub(super) replies: ReplyBuffer,
 }
 
 impl Part {
@@ -177,20 +135,16 @@ impl Part {
         self.returns_records &= self.writes || has_locks;
     }
 
-    /// Prefetches the requests, so that the cache misses of their buffers overlap.
+    /// Prefetches the requests, which another core has written.
     #[inline]
     pub fn prefetch_requests(&self) {
-        prefetch_start(&self.heads);
-        prefetch_start(&self.requesters);
-        prefetch_start(&self.spans);
-        prefetch_start(&self.bytes);
+        prefetch_start(self.requests.bytes());
     }
 
     /// Prefetches the replies, which the coordinator reads once all parts have returned.
     #[inline]
     pub(super) fn prefetch_replies(&self) {
-        prefetch_start(&self.ends);
-        prefetch_start(&self.replies);
+        prefetch_start(self.replies.bytes());
     }
 
     /// Moves the part's records to the open batch of `recorder`.
@@ -203,27 +157,24 @@ impl Part {
 
     /// Number of requests.
     pub fn len(&self) -> usize {
-        self.heads.len()
+        self.requests.len()
     }
 
     /// Whether the part has no request.
     pub fn is_empty(&self) -> bool {
-        self.heads.is_empty()
+        self.len() == 0
     }
 
     /// Number of requests, of which those of one command or transaction count as one.
     pub fn commands(&self) -> u64 {
-        self.commands
+        self.requests.commands()
     }
 
     /// Size of the requests or replies that the next shard reads.
     pub fn transferred_bytes(&self) -> usize {
         match self.state {
-            PartState::Unread | PartState::Due => {
-                let heads = size_of_val(&self.heads[..]) + size_of_val(&self.requesters[..]);
-                heads + size_of_val(&self.spans[..]) + self.bytes.len()
-            }
-            _ => self.replies.len() + size_of_val(&self.ends[..]) + self.changes.bytes_copied(),
+            PartState::Unread | PartState::Due => self.requests.bytes().len(),
+            _ => self.replies.bytes().len() + self.changes.bytes_copied(),
         }
     }
 
@@ -235,15 +186,22 @@ impl Part {
         requester: Requester,
         (spec, args): (&'static CommandSpec, &Args<'_>),
         first: Option<KeyHash>,
-        is_piece: bool,
+        kind: RequestKind,
     ) -> usize {
-        let (keys, before) = (resolve(spec, args).keys, self.bytes.len());
+        let keys = resolve(spec, args).keys;
         if first.is_none() || !keys.is_single() {
             self.other_slots.extend(keys.of(args).map(|n| slot_of(args.at(n))));
         }
-        args.append_to(&mut self.bytes, &mut self.spans);
-        self.push_head(requester, spec, first, (is_piece, false));
-        size_of::<Head>() + args.len() * size_of::<Span>() + self.bytes.len() - before
+
+        let before = self.requests.bytes().len();
+        let head = Head::new(spec, kind, first);
+        if args.blobs().is_empty() {
+            self.requests.push_args(requester, head, args);
+        } else {
+            let short = |n| if args.blob(n).is_some() { &[][..] } else { args.at(n) };
+            self.requests.push_words(requester, head, (0..args.len()).map(short));
+        }
+        self.requests.bytes().len() - before
     }
 
     /// Like [`Self::push`], for a whole command whose only key has the hash `at`.
@@ -255,11 +213,9 @@ impl Part {
         args: &Args<'_>,
         at: KeyHash,
     ) -> usize {
-        let before = self.bytes.len();
-        args.append_short_to(&mut self.bytes, &mut self.spans);
-        self.push_head(requester, spec, Some(at), (false, false));
-
-        size_of::<Head>() + args.len() * size_of::<Span>() + self.bytes.len() - before
+        let before = self.requests.bytes().len();
+        self.requests.push_args(requester, Head::new(spec, RequestKind::Command, Some(at)), args);
+        self.requests.bytes().len() - before
     }
 
     /// Ensures that the part's shard knows `script`.
@@ -278,53 +234,24 @@ impl Part {
         key: Key<'_>,
         value: Option<&[u8]>,
     ) {
-        let is_mget_key = spec.request_policy == RequestPolicy::Values;
-        if !is_mget_key {
-            self.spans.push(Span { start: 0, len: 0 }); // the name is in the head
+        if spec.request_policy == RequestPolicy::Values {
+            let head = Head::new(spec, RequestKind::MgetKey, Some(key.at));
+            return self.requests.push_words(requester, head, std::iter::once(key.bytes));
         }
-        self.push_word(key.bytes);
-        if let Some(value) = value {
-            self.push_word(value);
-        }
-        self.push_head(requester, spec, Some(key.at), (true, is_mget_key));
-    }
 
-    #[inline(always)]
-    fn push_word(&mut self, word: &[u8]) {
-        self.spans.push(Span { start: self.bytes.len() as u32, len: word.len() as u32 });
-        self.bytes.extend_from_slice(word);
-    }
-
-    #[inline(always)]
-    fn push_head(
-        &mut self,
-        requester: Requester,
-        spec: &'static CommandSpec,
-        first: Option<KeyHash>,
-        (is_piece, is_mget_key): (bool, bool),
-    ) {
-        let is_new_requester = self.requesters.last() != Some(&requester);
-        if is_new_requester {
-            self.requesters.push(requester);
+        let head = Head::new(spec, RequestKind::Piece, Some(key.at));
+        let name: &[u8] = &[]; // the head has the command
+        match value {
+            Some(value) => {
+                self.requests.push_words(requester, head, [name, key.bytes, value].into_iter());
+            }
+            None => self.requests.push_words(requester, head, [name, key.bytes].into_iter()),
         }
-        let continues =
-            is_piece && !is_new_requester && self.heads.last().is_some_and(|it| it.is_piece);
-        self.commands += u64::from(!continues);
-        self.heads.push(Head {
-            spec,
-            at: first.unwrap_or_default(),
-            spans_end: self.spans.len() as u32,
-            requester: (self.requesters.len() - 1) as u16,
-            db: requester.db,
-            has_key: first.is_some(),
-            is_piece,
-            is_mget_key,
-        });
     }
 
     /// The slots of all keys, in any order and with repetitions.
     pub(in crate::multi_shard) fn slots(&self) -> impl Iterator<Item = SlotId> {
-        let hashed = self.heads.iter().filter(|head| head.has_key).map(|head| head.at.slot);
+        let hashed = self.requests.iter().filter_map(|request| Some(request.head.key()?.slot));
         hashed.chain(self.other_slots.iter().copied())
     }
 
@@ -393,12 +320,11 @@ impl Part {
         packer: &mut ToThread<'_>,
         now: Now,
     ) {
-        let mut reply = Reply { bytes: std::mem::take(&mut self.replies), ..Reply::default() };
+        let mut writer = self.replies.writer();
+        let mut spans = SpanDecoder::new(&mut self.many_spans);
         let mut hints = [EntryHint::default(); CHUNK];
         let mut stopwatch = Stopwatch::default();
         let mut blobs = Vec::new();
-        let mut spans_start = 0;
-        let mut requester = None;
 
         let waited = WaitTime::between(now.wall_us, self.started_us);
         // The pieces of a transaction must set the same deadlines on all shards.
@@ -406,129 +332,74 @@ impl Part {
         let waited_by_piece = if is_start_shared { waited } else { WaitTime::default() };
         let has_long_arguments = !self.long_arguments.is_empty();
 
-        for (n, head) in self.heads.iter().enumerate() {
+        let mut requests = self.requests.iter();
+        for n in 0..self.requests.len() {
             if n % CHUNK == 0 {
-                self.prefetch(n, shard, &mut hints);
+                prefetch_keys(requests.clone(), shard, &mut hints);
             }
-            if requester.replace(head.requester) != Some(head.requester) {
-                let Requester { connection, db, protocol, no_touch, mode } = self.requester(head);
+            let Some(request) = requests.next() else { break };
+            let head = request.head;
+            let spec = head.spec();
+
+            if let Some(requester) = request.new_requester() {
+                let Requester { connection, db, protocol, no_touch, mode } = requester;
                 session.impersonate(ClientId(0), protocol, db, no_touch);
-                (session.mode, session.stands_for) = (mode, Some((self.op.shard, connection)));
-                reply.protocol = protocol;
+                session.mode = mode;
+                session.stands_for = Some((self.op.shard, connection));
+                writer.out.protocol = protocol;
             }
-            let spans = &self.spans[spans_start..head.spans_end as usize];
-            spans_start = head.spans_end as usize;
+
+            writer.begin_reply();
             if let Some(position) = self.replica_position
-                && !shard.can_read_at(session.db, self.key(head, spans), position, now)
+                && !can_read_at(shard, &request, position, now)
             {
-                self.unserved.push(n);
-                self.ends.push(reply.bytes.len());
+                self.replica_results.get_or_insert_default().decline(n);
+                writer.end_reply();
                 continue;
             }
 
             // The requests of a pipeline are timed one by one.
-            stopwatch.turn_to(head.is_piece.then_some(head.spec), shard, node);
-            if head.is_mget_key {
-                let bytes = &self.bytes[spans[0].start as usize..][..spans[0].len as usize];
-                let key = Key { bytes, at: head.at, hint: hints[n % CHUNK] };
-                read_piece(shard, session, key, now, &mut reply);
-                self.ends.push(reply.bytes.len());
+            stopwatch.turn_to(head.is_piece().then_some(spec), shard, node);
+            let reply = &mut writer.out;
+            if let Some(at) = head.key().filter(|_| head.is_mget_key()) {
+                let key = Key { bytes: request.bytes, at, hint: hints[n % CHUNK] };
+                read_piece(shard, session, key, now, reply);
+                writer.end_reply();
                 continue;
             }
-            shard.waited = if head.is_piece { waited_by_piece } else { waited };
+
+            shard.waited = if head.is_piece() { waited_by_piece } else { waited };
             if has_long_arguments {
                 adopt_long_arguments(&mut self.long_arguments, n, packer, &mut blobs);
             }
-            let mut args = Args::new(&self.bytes, spans, &blobs);
-            if head.has_key {
-                args = args.with_key(head.spec.keys.first as u32, head.at, hints[n % CHUNK]);
+            let mut args = Args::new(request.bytes, spans.decode(&request), &blobs);
+            if let Some(at) = head.key() {
+                args = args.with_key(spec.keys.first as u32, at, hints[n % CHUNK]);
             }
-            if head.is_piece {
-                run_piece(shard, session, node, head.spec, &args, now, &mut reply);
+
+            if head.is_piece() {
+                run_piece(shard, session, node, spec, &args, now, reply);
             } else if self.replica_position.is_some() {
-                execute_read(shard, session, node, (head.spec, &args), now, &mut reply);
+                let earlier_entries = shard.effects.slow.len();
+                execute_read(shard, session, node, (spec, &args), now, reply);
+                while shard.effects.slow.len() > earlier_entries {
+                    let entry = shard.effects.slow.remove(earlier_entries);
+                    self.replica_results.get_or_insert_default().hold_log_entry(n, entry);
+                }
             } else {
                 // Commands with keys are never incremental and never close the connection.
-                dispatch(shard, session, node, Some(head.spec), &args, now, &mut reply);
+                dispatch(shard, session, node, Some(spec), &args, now, reply);
                 if shard.effects.blocked.take().is_some() {
                     // Only CL.THROTTLE gets here, if its limit has changed since it was routed.
                     reply.error(b"TRYAGAIN The rate limit has just been changed");
                 }
             }
-            self.ends.push(reply.bytes.len());
+            writer.end_reply();
         }
+
         shard.waited = WaitTime::default();
         stopwatch.turn_to(None, shard, node);
-        self.replies = reply.bytes;
-        self.lent.extend(reply.blobs.into_iter().map(|(at, it)| (at, packer.exports.export(it))));
-    }
-
-    /// The only key of a request that has its hash.
-    #[inline(never)]
-    fn key(&self, head: &Head, spans: &[Span]) -> Key<'_> {
-        let span = spans[if head.is_mget_key { 0 } else { head.spec.keys.first as usize }];
-        let bytes = &self.bytes[span.start as usize..][..span.len as usize];
-
-        Key { bytes, at: head.at, hint: EntryHint::default() }
-    }
-
-    /// The arguments of a whole command without large ones.
-    pub(super) fn args(&self, request: usize) -> Args<'_> {
-        let start = request.checked_sub(1).map_or(0, |previous| self.heads[previous].spans_end);
-        let spans = &self.spans[start as usize..self.heads[request].spans_end as usize];
-
-        Args::new(&self.bytes, spans, &[])
-    }
-
-    pub(super) fn is_unserved(&self, request: usize) -> bool {
-        self.unserved.binary_search(&request).is_ok()
-    }
-
-    fn requester(&self, head: &Head) -> Requester {
-        self.requesters[usize::from(head.requester)]
-    }
-
-    /// Prefetches the first keys of the [`CHUNK`] requests from index `from`.
-    #[inline(never)]
-    fn prefetch(&self, from: usize, shard: &Shard, hints: &mut [EntryHint; CHUNK]) {
-        let heads = &self.heads[from..self.len().min(from + CHUNK)];
-        let key = |head: &Head| head.has_key.then_some((head.db, head.at));
-        let store = &shard.store;
-        heads.iter().filter_map(key).for_each(|(db, at)| store.prefetch_head(db, at));
-        heads.iter().filter_map(key).for_each(|(db, at)| store.prefetch_line(db, at));
-        for (key, hint) in heads.iter().map(key).zip(hints) {
-            *hint = key.map_or(EntryHint::default(), |(db, at)| store.prefetch_entry(db, at));
-        }
-    }
-
-    /// Takes the next reply and its offset. It must have no large value.
-    #[inline]
-    pub(super) fn take_reply(&mut self) -> (usize, &[u8]) {
-        let start = self.taken.checked_sub(1).map_or(0, |previous| self.ends[previous]);
-        self.taken += 1;
-        (start, &self.replies[start..self.ends[self.taken - 1]])
-    }
-
-    /// Appends the next reply to `out`.
-    #[inline(always)]
-    pub(super) fn copy_reply(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
-        if self.lent.is_empty() {
-            out.bytes.extend_from_slice(self.take_reply().1);
-        } else {
-            self.copy_reply_with_large_values(unpacker, out);
-        }
-    }
-
-    #[inline(never)]
-    fn copy_reply_with_large_values(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
-        let (offset, (start, reply)) = (out.bytes.len(), self.take_reply());
-        out.bytes.extend_from_slice(reply);
-        let end = start + reply.len();
-        while self.lent.front().is_some_and(|(at, _)| *at < end) {
-            let borrow =
-                |(at, lent)| (at - start + offset, Blob::imported(lent, unpacker.releases));
-            out.blobs.extend(self.lent.pop_front().map(borrow));
-        }
+        self.replies.finish(writer, packer);
     }
 
     /// Whether the part brings no scripts, which its first run would consume.
@@ -538,33 +409,69 @@ impl Part {
 
     /// Drops the replies, so that the part can run again.
     pub(super) fn rewind(&mut self, unpacker: FromThread<'_>) {
-        self.lent.drain(..).for_each(|(_, lent)| drop(Blob::imported(lent, unpacker.releases)));
-        self.replies.clear();
-        self.ends.clear();
+        self.replies.discard(unpacker);
         (self.state, self.has_lock, self.is_repeated) = (PartState::Unread, false, true);
     }
 
     /// Empties the part for reuse. Returns `false` if its buffers are too large to keep.
     pub(super) fn reset(&mut self) -> bool {
-        debug_assert!(self.lent.is_empty() && self.changes.is_empty(), "all was taken out");
+        debug_assert!(self.changes.is_empty(), "all records were journaled");
         self.long_arguments.clear();
         self.scripts.clear();
-        self.heads.clear();
-        self.commands = 0;
-        self.requesters.clear();
-        self.bytes.clear();
-        self.spans.clear();
+        self.requests.clear();
         self.other_slots.clear();
-        self.unserved.clear();
         self.replies.clear();
-        self.ends.clear();
-        (self.state, self.has_lock, self.taken) = (PartState::Unread, false, 0);
-        (self.position, self.is_overtaken, self.is_repeated) = (None, false, false);
-        let heads = self.heads.capacity() * size_of::<Head>();
-        let spans = self.spans.capacity() * size_of::<Span>();
-        let sizes = [self.bytes.capacity(), self.replies.capacity(), self.changes.capacity()];
-        sizes.into_iter().chain([heads, spans]).all(|size| size <= MAX_POOLED_BYTES)
+
+        self.state = PartState::Unread;
+        self.has_lock = false;
+        self.position = None;
+        self.is_overtaken = false;
+        self.is_repeated = false;
+        self.replica_results = None;
+
+        let sizes = [self.requests.capacity(), self.replies.capacity(), self.changes.capacity()];
+        sizes.into_iter().all(|size| size <= MAX_POOLED_BYTES)
     }
+}
+
+/// Prefetches the start of a buffer that another core has written.
+#[inline]
+fn prefetch_start(bytes: &[u8]) {
+    store::prefetch_range(bytes.as_ptr(), bytes.len().min(PREFETCHED_BYTES));
+}
+
+/// Prefetches the first keys of the next [`CHUNK`] `requests`.
+#[inline(never)]
+fn prefetch_keys(requests: Requests<'_>, shard: &Shard, hints: &mut [EntryHint; CHUNK]) {
+    let store = &shard.store;
+    let mut keys = [None; CHUNK];
+    let mut count = 0;
+
+    for (key, Request { head, .. }) in keys.iter_mut().zip(requests) {
+        if let Some(at) = head.key() {
+            store.prefetch_head(head.db(), at);
+            *key = Some((head.db(), at));
+        }
+        count += 1;
+    }
+
+    let keys = &keys[..count];
+    keys.iter().flatten().for_each(|(db, at)| store.prefetch_line(*db, *at));
+    for (key, hint) in keys.iter().zip(hints) {
+        *hint = key.map_or(EntryHint::default(), |(db, at)| store.prefetch_entry(db, at));
+    }
+}
+
+/// Whether a replica can read the only key of `request`, and that has not changed since `position`.
+#[inline(never)]
+fn can_read_at(shard: &Shard, request: &Request<'_>, position: Position, now: Now) -> bool {
+    let head = request.head;
+    let index = if head.is_mget_key() { 0 } else { head.spec().keys.first as usize };
+
+    head.key().is_some_and(|at| {
+        let key = Key { bytes: request.argument(index), at, hint: EntryHint::default() };
+        shard.can_read_at(head.db(), key, position, now)
+    })
 }
 
 /// Replaces `blobs` with the large arguments of `request`, which are the first of `long_arguments`.

@@ -16,6 +16,8 @@ pub(super) struct Cursor {
     pub(super) command: usize,
     pub(super) request: usize,
     pub(super) span: usize,
+    /// Number of the next operation's last commands that its client runs again.
+    pub(super) repeated: usize,
     /// The error of a refused part that the current command has needed.
     rejection: Option<&'static str>,
 }
@@ -44,7 +46,9 @@ impl Group {
         let operation = self.operations[self.cursor.operation];
         self.cursor.operation += 1;
         out.protocol = operation.protocol;
-        for _ in 0..operation.commands {
+        let repeated = std::mem::take(&mut self.cursor.repeated);
+
+        for _ in repeated..operation.commands as usize {
             let (command, mark) = (self.commands[self.cursor.command], out.mark());
             self.write_reply(shard, unpacker, out);
             if let Some(error) = self.cursor.rejection.take() {
@@ -70,6 +74,26 @@ impl Group {
                 out.rewind(mark);
             }
         }
+
+        if self.is_on_replica {
+            (0..repeated).for_each(|_| self.skip_reply(unpacker, out));
+            self.release_log_entries(shard);
+        }
+    }
+
+    /// Drops the reply of a read that runs again, and neither counts nor logs it.
+    fn skip_reply(&mut self, unpacker: FromThread<'_>, out: &mut Reply) {
+        let shape = self.commands[self.cursor.command].shape;
+        self.cursor.command += 1;
+
+        let mark = out.mark();
+        if let Shape::EachKey { keys, spans_end } = shape {
+            self.cursor.span = spans_end as usize;
+            self.write_run(keys, unpacker, out);
+        } else {
+            self.write_run(1, unpacker, out);
+        }
+        out.rewind(mark);
     }
 
     fn write_reply(&mut self, shard: &Shard, unpacker: FromThread<'_>, out: &mut Reply) {
@@ -81,7 +105,7 @@ impl Group {
         }
         match shape {
             Shape::Forwarded | Shape::Whole => {
-                self.next_part().into_iter().for_each(|part| part.copy_reply(unpacker, out));
+                self.next_part().into_iter().for_each(|part| part.replies.copy_next(unpacker, out));
             }
             Shape::Run { requests } => self.write_run(requests, unpacker, out),
             Shape::Transaction { commands } => {
@@ -96,18 +120,18 @@ impl Group {
                 out.array(keys as usize);
                 for _ in 0..keys {
                     let Some(part) = self.next_part() else { continue };
-                    part.copy_reply(unpacker, out);
+                    part.replies.copy_next(unpacker, out);
                 }
             }
             Shape::EachKey { keys, .. } => self.write_total(spec, keys, out),
         }
     }
 
-    /// Writes the replies of the next `requests`, which are whole commands.
+    /// Writes the replies of the next `requests`, one after the other.
     fn write_run(&mut self, requests: u32, unpacker: FromThread<'_>, out: &mut Reply) {
         for _ in 0..requests {
             if let Some(part) = self.next_part() {
-                part.copy_reply(unpacker, out);
+                part.replies.copy_next(unpacker, out);
             } else if let Some(error) = self.cursor.rejection.take() {
                 out.error(error.as_bytes());
             }
@@ -118,7 +142,7 @@ impl Group {
     fn write_total(&mut self, spec: &CommandSpec, keys: u32, out: &mut Reply) {
         let (mut sum, mut has_failed) = (0, false);
         for _ in 0..keys {
-            let Some((_, reply)) = self.next_part().map(Part::take_reply) else { continue };
+            let Some(reply) = self.next_part().map(|part| part.replies.take()) else { continue };
             match reply.first() {
                 Some(b':') => sum += merge::head(reply).map_or(0, |(number, _)| number),
                 Some(b'-') if !std::mem::replace(&mut has_failed, true) => {

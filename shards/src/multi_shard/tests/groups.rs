@@ -40,10 +40,19 @@ impl Shards {
     /// Makes the lines one operation, and returns the parts of its entry.
     #[expect(clippy::vec_box, reason = "parts travel in their boxes")]
     pub(super) fn depart(&mut self, lines: &[(Words, bool)]) -> Vec<Box<Part>> {
-        let SimulatedShard { shard, blobs, started, .. } = &mut self.seats[0];
-        let writes = lines.iter().any(|(words, _)| lookup(&words[0]).unwrap().may_write());
+        self.open(lines.iter().any(|(words, _)| lookup(&words[0]).unwrap().may_write()));
+        self.add_operation(lines);
+        self.take_parts()
+    }
+
+    pub(super) fn open(&mut self, writes: bool) {
+        let SimulatedShard { shard, started, .. } = &mut self.seats[0];
         *started += 1;
         self.group.open(OpId { shard: shard.id, number: *started }, writes, shard);
+    }
+
+    pub(super) fn add_operation(&mut self, lines: &[(Words, bool)]) {
+        let SimulatedShard { shard, blobs, .. } = &self.seats[0];
         self.group.begin(&self.session, NOW.mono);
         for (words, is_silent) in lines {
             let (spec, args) = (lookup(&words[0]).unwrap(), arguments(blobs, words));
@@ -58,6 +67,11 @@ impl Shards {
             let first = is_hashed.then(|| shard.hasher().hash(&words[spec.keys.first as usize]));
             self.group.push((shard, &self.session), to, (spec, &args), first, *is_silent);
         }
+    }
+
+    #[expect(clippy::vec_box, reason = "parts travel in their boxes")]
+    pub(super) fn take_parts(&mut self) -> Vec<Box<Part>> {
+        let SimulatedShard { shard, blobs, .. } = &self.seats[0];
         self.group.depart(shard, blobs);
         self.group.take_parts().collect()
     }
@@ -92,14 +106,22 @@ impl Shards {
         self.group.part_returned(part)
     }
 
-    pub(super) fn replies(&mut self) -> Vec<u8> {
-        let (SimulatedShard { shard, blobs, returns, .. }, mut out) =
-            (&mut self.seats[0], Reply::default());
+    /// The replies of the next operation.
+    pub(super) fn next_replies(&mut self) -> Vec<u8> {
+        let SimulatedShard { shard, blobs, returns, .. } = &mut self.seats[0];
         let unpacker = FromThread { blobs, releases: returns };
+
+        let mut out = Reply::default();
         self.group.write_replies((shard, &self.session), unpacker, (NOW, NOW.mono), &mut out);
+        flat(&out)
+    }
+
+    /// The replies of the last operation.
+    pub(super) fn replies(&mut self) -> Vec<u8> {
+        let replies = self.next_replies();
         assert_eq!(self.group.next_connection(), None);
         self.group.reset();
-        flat(&out)
+        replies
     }
 
     pub(super) fn call(&mut self, line: &str) -> String {
@@ -109,12 +131,12 @@ impl Shards {
     }
 
     /// Locks the slot of `a` like a script that has yielded.
-    fn suspend_script(&mut self) {
+    pub(super) fn suspend_script(&mut self) {
         let slots = SlotSet::new(vec![slot_of(b"a")]).unwrap();
         assert!(self.seats[1].home.seize(SCRIPT, LockRequest::Slots(slots)));
     }
 
-    fn refuse(&mut self) -> Option<Progress> {
+    pub(super) fn refuse(&mut self) -> Option<Progress> {
         let (refused, _) = self.seats[1].home.refuse(|_| true, BUSY)?;
         let Refused::Part(part) = refused else { panic!("{refused:?}") };
         Some(self.group.part_returned(part))
@@ -199,6 +221,30 @@ fn a_busy_script_refuses_only_the_reads_of_its_shard() {
     assert_eq!(shards.admit(parts, NOW.wall_us, true), Progress::Waits);
     assert_eq!(shards.refuse(), Some(Progress::Done));
     assert_eq!(shards.replies(), format!("-{BUSY}\r\n:0\r\n").into_bytes());
+}
+
+#[test]
+fn each_simple_request_of_a_refused_part_gets_one_error() {
+    let mut shards = Shards::new(2);
+    shards.call("MSET a 1 b 2 c 3");
+    shards.suspend_script();
+    shards.open(false);
+    shards.group.begin(&shards.session, NOW.mono);
+
+    let SimulatedShard { shard, blobs, .. } = &shards.seats[0];
+    let lines = ["GET a", "GET b", "STRLEN a", "GET d", "GET c"];
+    let lines = lines.map(|line| arguments(blobs, &words(line)));
+    let requests = lines
+        .iter()
+        .map(|args| args.as_args())
+        .map(|args| (lookup(args.at(0)).unwrap(), args, shard.hasher().hash(args.at(1))));
+    assert_eq!(shards.group.push_simple(shard, &mut shards.session, requests), 5);
+
+    let parts = shards.take_parts();
+    assert_eq!(shards.admit(parts, NOW.wall_us, true), Progress::Waits);
+    assert_eq!(shards.refuse(), Some(Progress::Done));
+    let expected = format!("-{BUSY}\r\n$1\r\n2\r\n-{BUSY}\r\n-{BUSY}\r\n$1\r\n3\r\n");
+    assert_eq!(shards.replies(), expected.into_bytes());
 }
 
 #[test]

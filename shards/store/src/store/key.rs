@@ -39,6 +39,13 @@ impl KeyHash {
     pub fn short(self) -> u64 {
         u64::from(self.slot.get()) << TAG_BITS | u64::from(self.tag().0)
     }
+
+    /// The inverse of [`KeyHash::short`]. Ignores the bits from [`KeyHash::SHORT_BITS`] on.
+    #[inline]
+    pub fn from_short(bits: u64) -> Self {
+        let slot = SlotId::of_crc((bits >> TAG_BITS) as u16);
+        Self { slot, tag: Tag(bits as u32 % (1 << TAG_BITS)) }
+    }
 }
 
 /// The entry location found while prefetching a key. Invalid in another database, and after any

@@ -10,6 +10,7 @@ mod following;
 pub(crate) mod history;
 mod loading;
 mod lua_filter;
+mod placement;
 mod readonly;
 mod replica_reads;
 mod set_up;

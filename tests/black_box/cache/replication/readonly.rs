@@ -109,12 +109,20 @@ fn check_mget(primary: &Node, replica: &Node) {
     let mut reader = Client::connect(replica.resp);
     assert_eq!(reader.call("READONLY"), Value::ok());
 
-    for version in 0..100 {
-        writer.send(format!("MSET a {version} b {version} c {version} d {version}\r\n").as_bytes());
-        let values = reader.call("MGET a b c d");
-        assert!(values.items().iter().all(|value| *value == values.items()[0]), "{values:?}");
-        assert_eq!(writer.replies(1), [Value::ok()]);
-    }
+    assert_eq!(writer.call("MSET a 0 b 0 c 0 d 0"), Value::ok());
+    eventually("the replica serves MGETs that race with an MSET", SOON, || {
+        let before = local_reads(replica);
+        for version in 75..100 {
+            let pairs = ["a", "b", "c", "d"].map(|key| format!("{key} {version}"));
+            writer.send(format!("MSET {}\r\n", pairs.join(" ")).as_bytes());
+            for _ in 0..4 {
+                let values = reader.call("MGET a b c d");
+                assert!(values.items().iter().all(|it| *it == values.items()[0]), "{values:?}");
+            }
+            assert_eq!(writer.replies(1), [Value::ok()]);
+        }
+        local_reads(replica) > before
+    });
 
     eventually("the replica serves the MGET itself", SOON, || {
         let before = local_reads(replica);
@@ -123,6 +131,24 @@ fn check_mget(primary: &Node, replica: &Node) {
     });
     let reads = "GET a;EXISTS a b missing;GET b;DBSIZE a;LLEN c;STRLEN d";
     assert_eq!(pipeline(&mut reader, reads), pipeline(&mut writer, reads));
+}
+
+/// Checks the reads behind an MGET that a replica with several shards declines for its second key.
+fn check_repeated_reads(primary: &Node, replica: &Node) {
+    let mut writer = Client::connect(primary.resp);
+    let mut reader = Client::connect(replica.resp);
+    assert_eq!(writer.call("MSET a 1 b 2 c 3 d 4"), Value::ok());
+    assert_eq!(reader.call("READONLY"), Value::ok());
+
+    eventually("some reads run twice", SOON, || {
+        let before = local_reads(replica);
+        for _ in 0..10 {
+            let version = writer.call("INCR changing").int();
+            let replies = pipeline(&mut reader, "GET a;GET b;MGET a changing;GET c;GET d;GET a");
+            assert_eq!(replies, format!(r#""1" "2" ["1" "{version}"] "3" "4" "1""#));
+        }
+        local_reads(replica) > before + 10 * 6
+    });
 }
 
 #[test]
@@ -136,6 +162,9 @@ fn a_pipeline_reads_in_order_on_a_replica() {
                 check_read_order(cluster.node(primary), replica);
                 check_mget(cluster.node(primary), replica);
             }
+
+            let with_several_shards = cluster.node(if primary == 2 { 1 } else { 2 });
+            check_repeated_reads(cluster.node(primary), with_several_shards);
         });
     });
 }

@@ -14,7 +14,7 @@ use support::{Client, Value, eventually, resp, root, tools};
 
 use super::{Cluster, SOON, call, counter, isolated, try_call};
 
-fn direct(n: usize) -> SocketAddr {
+pub(super) fn direct(n: usize) -> SocketAddr {
     ([127, 0, 0, 1], 6391 + n as u16).into()
 }
 
