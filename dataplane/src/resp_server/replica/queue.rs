@@ -107,6 +107,15 @@ impl QueuedRead {
         })
     }
 
+    /// Treats the read as if it had just arrived, after the primary has answered an earlier one.
+    /// That reply may show changes from after this read's arrival, which it must see, too.
+    fn restart(&mut self, now: Nanos) {
+        self.deadline = now.after(READ_TIMEOUT);
+        if let State::Local(pending) = &mut self.state {
+            *pending = PendingRead::new(None);
+        }
+    }
+
     fn error(&self, text: &[u8]) -> Reply {
         let mut reply = Reply::new(self.protocol);
         reply.error(text);
@@ -142,9 +151,10 @@ impl ReadQueues {
     /// to deliver that reply.
     pub(super) fn pop_relayed(&mut self, client: RemoteConn, now: Nanos) -> Option<ReplyTo> {
         let queue = self.0.get_mut(&client)?;
-        // The later reads have waited for this one, not for a primary.
-        queue.iter_mut().for_each(|read| read.deadline = now.after(READ_TIMEOUT));
-        queue.pop_front().map(|read| read.reply_to)
+        let answered = queue.pop_front()?;
+
+        queue.iter_mut().for_each(|read| read.restart(now));
+        Some(answered.reply_to)
     }
 
     /// Called when the connection to the primary closes. Marks the forwarded reads as unsent, so
@@ -210,5 +220,56 @@ impl ReplicaReads<'_> {
             self.dial_primary(cx);
         }
         replies
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use driver::ConnKey;
+    use replication::{GateLease, ReadGate};
+    use shards::command::lookup;
+    use shards::ids::{ShardId, SlotId};
+    use shards::reply_queue::ReplyQueue;
+    use shards::stripes::StripeSet;
+    use store::journal::Position;
+
+    use super::*;
+
+    const CONN: ConnKey = ConnKey { index: 0, generation: 0 };
+    const CLIENT: RemoteConn = RemoteConn { shard: ShardId(0), conn: CONN };
+
+    fn read(state: State) -> QueuedRead {
+        QueuedRead {
+            reply_to: ReplyTo { conn: CONN, seq: ReplyQueue::default().reserve(), silent: false },
+            spec: lookup(b"get").unwrap(),
+            args: OwnedArgs::of(&[b"get", b"key"]),
+            transaction: None,
+            db: DbId(0),
+            protocol: Protocol::Resp2,
+            no_touch: false,
+            deadline: Nanos(0),
+            state,
+            is_relayed: false,
+        }
+    }
+
+    #[test]
+    fn a_read_behind_a_relayed_one_waits_for_the_changes_since_its_arrival() {
+        let gate = ReadGate::default();
+        let lease = GateLease { until: Nanos(1), stripes: StripeSet::ALL, committed: Position(2) };
+        gate.set_lease(GateLease::default(), lease);
+        let admit = || gate.admit([SlotId::FIRST].into_iter(), Nanos(0));
+
+        let mut queues = ReadQueues::default();
+        queues.push(CLIENT, read(State::Remote));
+        queues.push(CLIENT, read(State::Local(PendingRead::new(admit()))));
+        gate.record_untracked_change(Position(2));
+        assert!(queues.pop_relayed(CLIENT, Nanos(0)).is_some());
+
+        let next = &mut queues.0.get_mut(&CLIENT).unwrap()[0];
+        let State::Local(pending) = &mut next.state else { panic!("the read stays local") };
+        let mut poll = |applied| pending.poll(&gate, (admit(), applied), || Some(Reply::default()));
+        assert!(matches!(poll(Position(1)), ReadOutcome::Waiting));
+        assert!(matches!(poll(Position(2)), ReadOutcome::Ready(_)));
     }
 }
