@@ -2,18 +2,34 @@
 
 #![forbid(unsafe_code)]
 
+use super::reply_buffer::ReplyWriter;
 use crate::command::Shard;
-use crate::reply::{Mark, Reply};
+use crate::reply::Mark;
 use crate::reply_transit::{STEP_BYTES, TransitCharge};
 
 /// The consecutive requests of one client in a part.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClientRun {
-    pub(super) connection: u64,
-    pub(super) no_evict: bool,
-    pub(super) first_request: usize,
+    connection: u64,
+    no_evict: bool,
+    first_request: usize,
     /// The start of the run's replies.
-    pub(super) start: Mark,
+    start: Mark,
+    /// The length of the replies before `start`.
+    earlier_bytes: usize,
+}
+
+impl ClientRun {
+    #[inline]
+    pub(super) fn new(
+        connection: u64,
+        no_evict: bool,
+        first_request: usize,
+        writer: &ReplyWriter,
+    ) -> Self {
+        let start = writer.out.mark();
+        Self { connection, no_evict, first_request, start, earlier_bytes: writer.out.bytes.len() }
+    }
 }
 
 /// The charge for a part's replies, and the clients whose replies were discarded.
@@ -30,28 +46,31 @@ impl ReplyLimit {
         if shard.settings.client_memory_limit() == 0 { usize::MAX } else { STEP_BYTES }
     }
 
-    /// Charges the replies so far, and empties those of `run` if they are too much. `ends` holds the
-    /// end of each reply. Returns the length at which the next call is due.
+    /// Charges the replies to the part's first `executed` requests, and empties those of `run` if they
+    /// are too much. Returns the length at which the next call is due.
     #[cold]
     pub(super) fn enforce(
         &mut self,
         shard: &Shard,
         run: ClientRun,
-        reply: &mut Reply,
-        ends: &mut [usize],
+        executed: usize,
+        writer: &mut ReplyWriter,
     ) -> usize {
-        self.charge.resize(shard, reply.bytes.len());
+        self.charge.resize(shard, writer.out.bytes.len());
 
-        let start = run.first_request.checked_sub(1).map_or(0, |previous| ends[previous]);
+        let run_bytes = writer.out.bytes.len() - run.earlier_bytes;
         let is_evicted = self.evicted.last() == Some(&run.connection);
-        if is_evicted || (!run.no_evict && shard.must_discard_replies(reply.bytes.len() - start)) {
-            reply.rewind(run.start);
-            ends[run.first_request..].fill(start);
+        if is_evicted || (!run.no_evict && shard.must_discard_replies(run_bytes)) {
+            writer.out.rewind(run.start);
+            for _ in run.first_request..executed {
+                writer.begin_reply();
+                writer.end_reply();
+            }
 
-            self.charge.resize(shard, start);
+            self.charge.resize(shard, run.earlier_bytes);
             self.evicted.extend((!is_evicted).then_some(run.connection));
         }
 
-        reply.bytes.len() + STEP_BYTES
+        writer.out.bytes.len() + STEP_BYTES
     }
 }
