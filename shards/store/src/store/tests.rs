@@ -282,6 +282,35 @@ proptest! {
 }
 
 #[test]
+fn scan_with_a_budget_of_work_ends_between_small_slots() {
+    let mut store = store(3);
+    let now = at_ms(1);
+
+    let mut names: Vec<_> = (0..2_000).map(|n| format!("{{{}}}{n}", n % 50).into_bytes()).collect();
+    for name in &names {
+        let key = store.hasher().key(name);
+        store.set(DbId(0), key, NewValue::Bytes(b"v"), Expiry::Never, now).unwrap();
+    }
+
+    let mut seen = Vec::new();
+    let mut range = ScanRange { from: ScanCursor(0), last: SlotId::LAST, expired: false };
+    loop {
+        let mut visit = |key: Value<'_>, _: Kind| seen.push(key.bytes().to_vec());
+        let (next, visited) = store.scan(DbId(0), range, usize::MAX, 128, now, &mut visit);
+        if next == ScanCursor(0) {
+            break;
+        }
+
+        assert_eq!(visited, 120, "three slots of 40 keys");
+        range.from = next;
+    }
+
+    seen.sort();
+    names.sort();
+    assert_eq!(seen, names);
+}
+
+#[test]
 fn scan_visits_stable_keys_once_during_changes() {
     let mut store = store(3);
     let (hasher, now) = (store.hasher(), at_ms(1));

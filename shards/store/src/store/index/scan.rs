@@ -6,6 +6,7 @@ use base::ids::{DbId, SLOTS, SlotId};
 use base::time::Now;
 
 use super::TagBound;
+use super::batch::MAX_ENTRIES;
 use super::leaf::TAG_BITS;
 use crate::store::db::Db;
 use crate::store::entry::Entry;
@@ -18,8 +19,8 @@ const RANDOM_TRIES: usize = 100;
 const FEW_KEYS: usize = 512;
 
 impl Store {
-    /// Visits keys with their types, until about `entries` are visited or the budget `work` is used
-    /// up. Returns the next cursor and the number visited. Once the range is complete, the cursor
+    /// Visits keys with their types, until about `entries` are visited or the budget `work` is nearly
+    /// used up. Returns the next cursor and the number visited. Once the range is complete, the cursor
     /// is the start of the slot after it, or 0 after slot 16383.
     ///
     /// A key that exists throughout the scan is visited exactly once, whatever else changes. Each
@@ -57,11 +58,19 @@ impl Store {
                     (id.get()..last.get() + 1, (entries - visited).min(left / SLOTS_PER_UNIT));
                 let batch = part.index.batch(&part.slab, slots, max, |it| self.hidden.contains(it));
                 if batch.end > id.get() {
-                    batch.entries().for_each(|ptr| visit_entry(part, Entry::read(&part.slab, ptr)));
-                    visited += batch.entries().len();
-                    left -= batch.entries().len() * SLOTS_PER_UNIT;
+                    let slab = &part.slab;
+                    batch.for_each(slab, |ptr| visit_entry(part, Entry::read(slab, ptr)));
+                    visited += batch.len();
+                    left -= batch.len() * SLOTS_PER_UNIT;
                     slot = self.next_occupied(db, batch.end, last);
                     continue;
+                }
+
+                // The next call takes this slot whole, which is cheaper than splitting it.
+                let keys = part.slot_len(id);
+                let fits_next_call = keys <= MAX_ENTRIES.min(work).min(entries - visited);
+                if visited > 0 && fits_next_call && keys > left / SLOTS_PER_UNIT {
+                    break;
                 }
             }
             left = left.saturating_sub(1);
