@@ -6,7 +6,7 @@ use std::io;
 
 use driver::telemetry::StageTimes;
 use driver::{ConnKey, Driver, Event, Listener, Socket, Wait};
-use shards::command::CommandSpec;
+use shards::command::{CommandSpec, Flags, Group};
 use shards::ids::{ClientId, ShardId};
 use shards::time::{Nanos, Now};
 
@@ -18,10 +18,10 @@ use crate::shard::{Context, Outstanding, Protocol, RemoteReply};
 
 /// Polling interval while an incremental operation or a writer waits for another thread.
 const POLL_INTERVAL_NS: u64 = 1_000_000;
-/// Maximum number of times that one event loop iteration continues pipelines after KEYS or SCAN.
-const MAX_SCAN_ROUNDS: usize = 32;
-/// Time after which an event loop iteration stops continuing pipelines after KEYS or SCAN.
-const MAX_SCAN_TIME: Nanos = Nanos(200_000);
+/// Maximum number of times that one event loop iteration continues pipelines after a barrier.
+const MAX_BARRIER_ROUNDS: usize = 32;
+/// Time after which an event loop iteration stops continuing pipelines after a barrier.
+const MAX_BARRIER_TIME: Nanos = Nanos(200_000);
 
 impl<D: Driver> Protocol<D> for RespServer {
     type Message = Message;
@@ -79,7 +79,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         }
         let parsed = self.stage_end(cx, cx.now.mono);
         self.run_batch(cx);
-        self.continue_after_scans(cx)?;
+        self.continue_after_barriers(cx)?;
         if cx.drains_proxy_links() && !self.is_rebalancing() {
             self.drain_proxy_links(cx);
         }
@@ -161,6 +161,12 @@ impl<D: Driver> Protocol<D> for RespServer {
     }
 }
 
+/// Whether parsing waits for a command that clients pipeline, and that usually finishes at once.
+fn is_pipelined_barrier(spec: &CommandSpec) -> bool {
+    let reads_stream = spec.group == Group::Stream && spec.flags.has(Flags::BLOCKING);
+    spec.scans_keys() || reads_stream
+}
+
 /// Writes the `redis.log` lines of scripts to the node's log.
 fn write_log<D: Driver>(cx: &mut Context<'_, D>) {
     while let Some(command) = cx.shard.scripts.next_unknown_command() {
@@ -185,19 +191,19 @@ impl RespServer {
             .is_some_and(|conn| matches!(&conn.gate, Gate::Long(op) if op.only_waits()))
     }
 
-    /// Continues the pipelines whose parsing waited for a KEYS or SCAN that has finished in its
-    /// first step. Each such command would otherwise cost an event loop iteration and a send.
+    /// Continues the pipelines whose parsing waited for a KEYS, SCAN, XREAD or XREADGROUP that has
+    /// finished. Each such command would otherwise cost an event loop iteration and a send.
     #[inline]
-    fn continue_after_scans<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
-        let is_after_scan = |conn: &Conn| {
-            conn.is_open() && conn.session.last_command.is_some_and(CommandSpec::scans_keys)
+    fn continue_after_barriers<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
+        let is_after_barrier = |conn: &Conn| {
+            conn.is_open() && conn.session.last_command.is_some_and(is_pipelined_barrier)
         };
         let mut deadline = None;
-        for _ in 0..MAX_SCAN_ROUNDS {
-            let is_ready = |key: &ConnKey| self.conns.peek(*key).is_some_and(is_after_scan);
+        for _ in 0..MAX_BARRIER_ROUNDS {
+            let is_ready = |key: &ConnKey| self.conns.peek(*key).is_some_and(is_after_barrier);
             let Some(at) = self.waiting.iter().position(is_ready) else { break };
             let now = cx.driver.monotonic();
-            if now > *deadline.get_or_insert(now.after(MAX_SCAN_TIME)) {
+            if now > *deadline.get_or_insert(now.after(MAX_BARRIER_TIME)) {
                 break;
             }
             let key = self.waiting.remove(at);

@@ -33,6 +33,41 @@ fn pipelined_reads_never_go_back_in_time() {
 }
 
 #[test]
+fn stream_reads_that_do_not_block_share_a_turn() {
+    with_placement(Placement::OneShard, 0..3, |scene| {
+        let client = scene.connect();
+        scene.pipeline(&client, &["XADD s 1 a 1", "XADD s 2 a 2", "XGROUP CREATE s g 0"]);
+        scene.world.settle();
+
+        let read = "XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS s >";
+        scene.send(&client, &[read, "XACK s g 1", read, "XREAD STREAMS s 2", "PING"]);
+        scene.turn(0);
+
+        let sent = scene.sent_to(&client);
+        assert!(sent.ends_with("*-1\r\n+PONG\r\n"), "{}: {sent:?}", scene.label);
+    });
+}
+
+#[test]
+fn a_blocked_stream_read_holds_back_the_rest_of_its_pipeline() {
+    with_each_placement(0..3, |scene| {
+        let client = scene.connect();
+        let writer = scene.connect();
+        scene.pipeline(&writer, &["XADD s 1 a 1", "XGROUP CREATE s g 0"]);
+
+        let read = "XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS s >";
+        scene.send(&client, &[read, "INCR reads", read, "INCR reads"]);
+        scene.world.settle();
+        assert_eq!(scene.call(&writer, "INCRBY reads 0"), ":1", "{}", scene.label);
+
+        scene.call(&writer, "XADD s 2 a 2");
+        let replies = scene.receive(&client, 4);
+        assert!(replies[0].contains("1-0") && replies[2].contains("2-0"), "{replies:?}");
+        assert_eq!(replies[3], ":2");
+    });
+}
+
+#[test]
 fn a_noloop_client_stays_tracked_after_its_own_write() {
     with_each_placement(0..3, |scene| {
         let client = scene.connect();

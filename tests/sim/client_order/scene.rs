@@ -131,6 +131,16 @@ impl<'a> Scene<'a> {
         replies.into_inner()
     }
 
+    /// The bytes that the node has sent to `peer` and that no call has returned. No shard runs.
+    pub fn sent_to(&mut self, peer: &Peer) -> String {
+        let mut net = self.world.node.net.borrow_mut();
+        net.deliver(peer.link, Direction::Down, usize::MAX);
+
+        let mut received = peer.received.borrow_mut();
+        net.read(peer.link, usize::MAX, &mut received);
+        String::from_utf8_lossy(&received).into_owned()
+    }
+
     pub fn pipeline(&mut self, peer: &Peer, requests: &[impl AsRef<str>]) -> Vec<String> {
         self.send(peer, requests);
         self.receive(peer, requests.len())
