@@ -339,6 +339,7 @@ mod tests {
         db: DbId(0),
         protocol: Protocol::Resp2,
         no_touch: false,
+        no_evict: false,
         mode: ServerMode::Standalone,
     };
 
