@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from levels import TOLERANCES, Levels, rising
+from levels import NAMES, Levels, rising
 
 CELL_WIDTH = 220
 CELL_HEIGHT = 110
@@ -14,14 +14,14 @@ def draw(levels: Levels) -> str:
     processes = list(dict.fromkeys(process for process, _ in levels))
     rising_levels = rising(levels)
 
-    width = CELL_WIDTH * len(TOLERANCES)
+    width = CELL_WIDTH * len(NAMES)
     height = CELL_HEIGHT * len(processes)
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" font-family="sans-serif" font-size="11">',
         '<rect width="100%" height="100%" fill="white"/>',
     ]
     for row, process in enumerate(processes):
-        for column, level in enumerate(TOLERANCES):
+        for column, level in enumerate(NAMES):
             colour = "crimson" if (process, level) in rising_levels else "steelblue"
             cell = plot(f"{process}: {level}", levels[process, level], colour)
             parts.append(f'<g transform="translate({CELL_WIDTH * column + 10} {CELL_HEIGHT * row + 20})">{cell}</g>')

@@ -29,6 +29,12 @@ TOLERANCES = {
     "metric series": 2,
     "log lines a day": 5,
 }
+# A Raft log is truncated after 5,000 entries, which can take longer than a run. So it has a limit instead.
+LIMITS = {
+    "configuration log, KiB": 64 << 10,
+    "job log, KiB": 64 << 10,
+}
+NAMES = [*TOLERANCES, *LIMITS]
 
 # The values of each day from the first on, by process and level.
 Levels = dict[tuple[str, str], list[int]]
@@ -39,23 +45,28 @@ class Recorder:
         self.levels: Levels = defaultdict(list)
         self.log_offsets: dict[str, int] = defaultdict(int)
         self.table = csv.writer(file.open("w", buffering=1))
-        self.table.writerow(["day", "process", *TOLERANCES])
+        self.table.writerow(["day", "process", *NAMES])
 
     def record(self, day: int, process: Process) -> None:
         pids = process.pids()
         descriptors = [target for pid in pids for target in open_files(pid)]
         metrics = retry(lambda: process.request("/metrics")).splitlines()
+        configuration_log = segment_bytes(process.data_dir / "raft/config")
+        job_log = segment_bytes(process.data_dir / "raft/jobs")
+
         values = {
             "memory, KiB": sum(status_field(pid, "RssAnon") + status_field(pid, "RssShmem") for pid in pids),
             "descriptors": len(descriptors),
             "threads": sum(status_field(pid, "Threads") for pid in pids),
             "sockets": sum(target.startswith("socket:") for target in descriptors),
-            "disk, KiB": disk_bytes(process.data_dir) // 1024,
+            "disk, KiB": (disk_bytes(process.data_dir) - configuration_log - job_log) // 1024,
             "metric series": sum(not line.startswith(b"#") for line in metrics),
             "log lines a day": self.count_new_log_lines(process),
+            "configuration log, KiB": configuration_log // 1024,
+            "job log, KiB": job_log // 1024,
         }
 
-        self.table.writerow([day, process.name, *(values[level] for level in TOLERANCES)])
+        self.table.writerow([day, process.name, *(values[level] for level in NAMES)])
         for level, value in values.items():
             self.levels[process.name, level].append(value)
 
@@ -84,12 +95,19 @@ def open_files(pid: int) -> list[str]:
 
 
 def disk_bytes(folder: Path) -> int:
-    total = 0
-    for parent, _, names in os.walk(folder):
-        for name in names:
-            with suppress(FileNotFoundError):
-                total += Path(parent, name).lstat().st_blocks * 512
-    return total
+    return sum(file_bytes(Path(parent, name)) for parent, _, names in os.walk(folder) for name in names)
+
+
+def segment_bytes(log: Path) -> int:
+    """The disk use of a Raft log without its snapshot."""
+    return sum(file_bytes(segment) for segment in log.glob("[0-9]*"))
+
+
+def file_bytes(file: Path) -> int:
+    """Returns 0 for a file that has just been removed."""
+    with suppress(FileNotFoundError):
+        return file.lstat().st_blocks * 512
+    return 0
 
 
 def period_minima(values: Sequence[int]) -> list[int]:
@@ -100,12 +118,18 @@ def period_minima(values: Sequence[int]) -> list[int]:
 
 
 def rising(levels: Levels) -> dict[tuple[str, str], list[int]]:
-    """Returns the minima of the levels that keep rising."""
+    """Returns the minima of the levels that keep rising, and the maxima of those over their limits."""
     found = {}
     for (process, level), values in levels.items():
-        if len(values) < MIN_DAYS:
-            continue
-        minima = period_minima(values)
-        if all(later - earlier > TOLERANCES[level] for earlier, later in pairwise(minima)):
+        if level in LIMITS:
+            if max(values) > LIMITS[level]:
+                found[process, level] = [max(values)]
+        elif len(values) >= MIN_DAYS and keeps_rising(minima := period_minima(values), TOLERANCES[level]):
             found[process, level] = minima
     return found
+
+
+def keeps_rising(minima: Sequence[int], tolerance: int) -> bool:
+    """A leak keeps its pace. Buffers and the allocator's arenas slow down as they near their peak size."""
+    steps = [later - earlier for earlier, later in pairwise(minima)]
+    return min(steps) > tolerance and steps[-1] > steps[0] / 2
