@@ -178,6 +178,9 @@ impl<D: Driver> EventLoop<D> {
                 .ok_or(io::ErrorKind::InvalidInput)?
                 .with_key_shards(shard.settings.initial_key_shards());
             shard = shard.in_node(mesh.me(), partition);
+            if partition.is_spread() && !shard.settings.has_dynamic_key_shards {
+                shard.store.divide(partition, mesh.me()); // its indexes need only its own slots
+            }
             shard = shard.within(setup.budget);
             mesh.wake_by(driver.waker());
         }

@@ -111,7 +111,7 @@ impl Preload {
                 let mut store = Store::new(config);
                 store.count_uses(settings.uses);
                 store.replay_packing = settings.packing;
-                if key_shards.is_none() && !partition.is_single() {
+                if partition.is_spread() && !partition.is_single() {
                     store.divide(partition, ShardId(shard));
                 }
                 store

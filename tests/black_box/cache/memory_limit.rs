@@ -228,3 +228,18 @@ fn a_long_value_that_cannot_fit_is_rejected_on_several_shards() {
     assert!(reply.text().starts_with("OOM"), "{reply:?}");
     assert_eq!(client.call("DBSIZE").int(), 0);
 }
+
+#[test]
+fn a_database_costs_as_much_on_four_key_shards_as_on_one() {
+    let node = node_with_four_key_shards();
+    let mut client = node.client();
+    let before = used(&node);
+
+    for db in 0..16 {
+        client.call(&format!("SELECT {db}"));
+        client.call("MSET a 1 b 1 c 1 d 1");
+    }
+
+    let growth = used(&node) - before;
+    assert!(growth < 6 << 20, "{growth} bytes");
+}

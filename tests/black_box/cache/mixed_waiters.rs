@@ -43,10 +43,27 @@ fn a_key_serves_the_waiters_that_it_has_data_for() {
     writer.call("XADD a 901 second 1");
     assert_gets(&mut late, "second");
 
-    writer.call("XGROUP CREATE a g 0");
-    writer.call("XREADGROUP GROUP g crashed STREAMS a >");
-    let _plain = block(&node, "XREADGROUP GROUP g plain BLOCK 0 STREAMS a >");
+    writer.call("XGROUP CREATE a g $");
+    let mut plain = block(&node, "XREADGROUP GROUP g plain BLOCK 0 STREAMS a >");
     let _patient = block(&node, "XREADGROUP GROUP g patient BLOCK 0 CLAIM 3600000 STREAMS a >");
-    writer.send(b"XREADGROUP GROUP g eager BLOCK 0 CLAIM 300 STREAMS a >\r\n");
-    assert_gets(&mut writer, "first");
+    let mut eager = block(&node, "XREADGROUP GROUP g eager BLOCK 0 CLAIM 50 STREAMS a >");
+    writer.call("XADD a 902 third 1");
+    assert_gets(&mut plain, "third");
+    assert_gets(&mut eager, "third");
+}
+
+#[test]
+fn a_pop_over_several_shards_uses_the_first_existing_key() {
+    let options = Options::default().arg("--shards").arg("4").arg("--key-shards").arg("4");
+    let node = Node::start_with(options);
+    let mut client = node.client();
+    client.call("RPUSH a first second");
+    client.call("RPUSH b other");
+    client.call("SET c string");
+
+    assert!(render(&client.call("LMPOP 3 d a b RIGHT")).contains("second"));
+    assert!(client.call("BLPOP d c a 0").text().starts_with("WRONGTYPE"));
+    assert!(render(&client.call("BLPOP d a c 0")).contains("first"));
+    assert!(client.call("LMPOP 3 a b LEFT").is_error());
+    assert_eq!(client.call("LLEN b").int(), 1);
 }

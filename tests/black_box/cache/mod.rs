@@ -15,7 +15,7 @@ mod lasting_settings;
 mod many_mappings;
 mod memcached;
 mod memory_limit;
-pub(crate) mod mixed_waiters;
+mod mixed_waiters;
 mod newer_commands;
 mod rebalance;
 mod redis_restore;
