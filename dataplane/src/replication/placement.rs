@@ -18,8 +18,11 @@ use crate::shard::{Phase, SharedRebalance};
 
 /// The period over which reads and writes are counted.
 const WINDOW: Nanos = millis(100);
-/// Bytes of records in a second from which all shards apply them: about a twentieth of a core.
+/// Bytes of records in a second from which all shards apply them. That is 170,000 SETs of 64 bytes,
+/// far below the limit of one shard, so the keys spread before it delays the primary.
 const HEAVY_WRITE_RATE: u64 = 16 << 20;
+/// Bytes by which the writes must exceed that rate, so that a single large value moves no keys.
+const HEAVY_WRITE_BURST: u64 = 8 << 20;
 /// Reads in a window from which the replica has readers, and not only health checks.
 const MIN_READS: u64 = 5;
 /// How long the keys stay spread after heavy writes.
@@ -27,15 +30,28 @@ const WRITES_LINGER: Nanos = Nanos::SECOND;
 /// How long the key shards follow the load after the last readers.
 const READERS_LINGER: Nanos = millis(5_000);
 
-/// Maximum time for which one attempt delays the primary's messages.
-const MAX_PAUSE: Nanos = millis(40);
-/// Maximum time for which one attempt holds back the commands of clients.
+/// How long an attempt to use fewer shards waits until they have applied their batches.
+const GATHER_APPLY_TIMEOUT: Nanos = millis(20);
+/// That time for more shards. A saturated shard has 8 MiB of records in its ring.
+const SPREAD_APPLY_TIMEOUT: Nanos = millis(130);
+/// Maximum time for which an attempt then holds back the commands of clients.
 const DRAIN_TIMEOUT: Nanos = millis(20);
-/// The delay after a failed attempt. It doubles with each further one.
+/// The delay after a failed attempt. It doubles with each further one, up to the maximum.
 const MIN_RETRY_DELAY: Nanos = millis(100);
 const MAX_RETRY_DELAY: Nanos = millis(3_200);
 
-/// What the replication thread must do for the placement of the keys.
+/// The rule for the number of a replica's key shards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PlacementPolicy {
+    /// The reads and writes decide.
+    Adaptive,
+    /// The setting `key-shards` decides.
+    Configured,
+    /// All shards own keys, since the primary of a standby cluster cannot change their number.
+    Spread,
+}
+
+/// The replication thread's next action for the placement of the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PlacementStep {
     /// Handle the primary's messages.
@@ -51,6 +67,8 @@ pub(super) enum PlacementStep {
 struct Activity {
     window_start: Nanos,
     written_bytes: u64,
+    /// The level of a bucket that writes fill, and that leaks at [`HEAVY_WRITE_RATE`].
+    write_level: u64,
     /// The node's count of reads at `window_start`.
     earlier_reads: u64,
     heavy_writes_until: Nanos,
@@ -64,8 +82,10 @@ impl Activity {
             return;
         }
 
-        let write_rate = self.written_bytes * 1_000 / (elapsed.0 / Nanos::MILLISECOND.0);
-        if write_rate >= HEAVY_WRITE_RATE {
+        let leaked = HEAVY_WRITE_RATE / 1_000 * (elapsed.0 / Nanos::MILLISECOND.0);
+        let level = self.write_level.saturating_sub(leaked) + self.written_bytes;
+        self.write_level = level.min(HEAVY_WRITE_BURST);
+        if level >= HEAVY_WRITE_BURST {
             self.heavy_writes_until = now.after(WRITES_LINGER);
         }
 
@@ -128,19 +148,27 @@ impl ReplicaPlacement {
         self.attempt = None;
     }
 
-    /// Advances the placement. `total_reads` counts the reads that the node has served as a replica.
-    pub(super) fn step(&mut self, total_reads: impl FnOnce() -> u64, now: Nanos) -> PlacementStep {
+    /// Advances the placement. `total_reads` counts the reads that the node has served or relayed as
+    /// a replica. It visits all shards, and is called once in a window.
+    pub(super) fn step(
+        &mut self,
+        policy: PlacementPolicy,
+        total_reads: impl FnOnce() -> u64,
+        now: Nanos,
+    ) -> PlacementStep {
         self.activity.sample(total_reads, now);
         let state = self.rebalance.state();
-        // A node starts with keys on all shards.
-        let key_shards = if state.key_shards == 0 { self.shards } else { state.key_shards };
+        let key_shards = state.key_shards_of(self.shards);
 
         let Some(attempt) = &mut self.attempt else {
-            let target = self.target(now);
+            let target = self.target(policy, now);
             if target == key_shards || state.phase != Phase::Stable || now < self.next_attempt {
                 return PlacementStep::Run;
             }
-            let deadline = now.after(MAX_PAUSE);
+
+            let is_spreading = target > key_shards;
+            let timeout = if is_spreading { SPREAD_APPLY_TIMEOUT } else { GATHER_APPLY_TIMEOUT };
+            let deadline = now.after(timeout);
             self.attempt = Some(Attempt { target, deadline, has_begun_rebalance: false });
             return PlacementStep::Pause;
         };
@@ -157,13 +185,18 @@ impl ReplicaPlacement {
         }
 
         attempt.has_begun_rebalance = true;
+        attempt.deadline = now.after(DRAIN_TIMEOUT);
         self.rebalance.begin(attempt.target, DRAIN_TIMEOUT);
         PlacementStep::WakeShards
     }
 
-    fn target(&self, now: Nanos) -> u16 {
-        let wanted = self.rebalance.wanted_key_shards();
-        wanted.filter(|_| self.activity.favours_readers(now)).unwrap_or(self.shards)
+    fn target(&self, policy: PlacementPolicy, now: Nanos) -> u16 {
+        let follows_clients = match policy {
+            PlacementPolicy::Adaptive => self.activity.favours_readers(now),
+            PlacementPolicy::Configured => true,
+            PlacementPolicy::Spread => false,
+        };
+        self.rebalance.wanted_key_shards().filter(|_| follows_clients).unwrap_or(self.shards)
     }
 
     fn end_attempt(&mut self, has_succeeded: bool, now: Nanos) {
@@ -190,6 +223,7 @@ mod tests {
     struct Replica {
         placement: ReplicaPlacement,
         rebalance: Arc<SharedRebalance>,
+        policy: PlacementPolicy,
         reads: u64,
         now: Nanos,
     }
@@ -200,12 +234,18 @@ mod tests {
             rebalance.set_wanted_key_shards(1);
 
             let placement = ReplicaPlacement::new(rebalance.clone(), SHARDS);
-            Self { placement, rebalance, reads: 0, now: Nanos(0) }
+            Self {
+                placement,
+                rebalance,
+                policy: PlacementPolicy::Adaptive,
+                reads: 0,
+                now: Nanos(0),
+            }
         }
 
         fn step_after(&mut self, delay: Nanos) -> PlacementStep {
             self.now = self.now.after(delay);
-            self.placement.step(|| self.reads, self.now)
+            self.placement.step(self.policy, || self.reads, self.now)
         }
 
         fn step(&mut self) -> PlacementStep {
@@ -254,12 +294,29 @@ mod tests {
         assert_eq!(replica.window(1_000, HEAVY_WRITE_RATE / 20), Pause);
         assert_eq!(replica.move_keys(), 1);
 
-        assert_eq!(replica.window(1_000, HEAVY_WRITE_RATE / 5), Pause);
+        for _ in 0..100 {
+            assert_eq!(replica.window(1_000, HEAVY_WRITE_RATE / 11), Run, "below the rate");
+        }
+        assert_eq!(replica.window(1_000, HEAVY_WRITE_BURST * 3 / 4), Run, "one large value");
+        assert_eq!(replica.window(1_000, HEAVY_WRITE_BURST / 2), Pause);
         assert_eq!(replica.move_keys(), SHARDS);
 
         assert_eq!(replica.window(1_000, 0), Run);
         assert_eq!(replica.step_after(WRITES_LINGER), Pause);
         assert_eq!(replica.move_keys(), 1);
+    }
+
+    #[test]
+    fn a_setting_and_a_standby_cluster_override_the_activity() {
+        let mut replica = Replica::new();
+        replica.policy = PlacementPolicy::Configured;
+        assert_eq!(replica.window(0, HEAVY_WRITE_BURST), Pause);
+        assert_eq!(replica.move_keys(), 1);
+
+        replica.policy = PlacementPolicy::Spread;
+        replica.reads += 1_000;
+        assert_eq!(replica.step_after(WRITES_LINGER), Pause);
+        assert_eq!(replica.move_keys(), SHARDS);
     }
 
     #[test]
@@ -282,7 +339,7 @@ mod tests {
 
         let _pin = replica.rebalance.pin();
         assert_eq!(replica.step_after(MIN_RETRY_DELAY), Pause);
-        assert_eq!(replica.step_after(MAX_PAUSE), Run);
+        assert_eq!(replica.step_after(GATHER_APPLY_TIMEOUT), Run);
         assert_eq!(replica.step_after(MIN_RETRY_DELAY), Run);
         assert_eq!(replica.step_after(MIN_RETRY_DELAY), Pause);
     }

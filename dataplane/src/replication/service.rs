@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use driver::peer::PeerDirectory;
 use driver::thread_scheduling::{self, TimeSlice};
 use driver::{Owner, Wait};
+use replication::standby::Access;
 use replication::{
     ClusterView, FailureDomain, GateLease, Health, LocalState, NodeIdentity, Replicator, Role,
     StoreMode, millis,
@@ -21,7 +22,7 @@ use super::frames::Hello;
 use super::handle::{ClusterUpdate, Mailbox, ReplicationSetup, lock};
 use super::lease_clock;
 use super::links::{LinkEvent, Links};
-use super::placement::{PlacementStep, ReplicaPlacement};
+use super::placement::{PlacementPolicy, PlacementStep, ReplicaPlacement};
 use super::port::{Mode, Route};
 use super::proxied_settings::ProxiedSettings;
 use super::replica_set::KnownEndpoints;
@@ -375,10 +376,9 @@ impl Service {
         }
     }
 
-    /// Whether the node chooses the number of its key shards.
-    fn has_automatic_key_shards(&self) -> bool {
-        let settings = self.settings.get();
-        settings.has_dynamic_key_shards && settings.key_shards == 0 && self.leaving_since.is_none()
+    /// Whether the number of the node's key shards may change.
+    fn has_dynamic_key_shards(&self) -> bool {
+        self.settings.get().has_dynamic_key_shards && self.leaving_since.is_none()
     }
 
     /// Adapts the key shards of a replica to its reads and writes.
@@ -386,15 +386,24 @@ impl Service {
         // Nothing may be sent on a new link before the end of the old one is known.
         let is_reset = |event: &LinkEvent| matches!(event, LinkEvent::Reset(_));
         if !session.has_replica_copy(&self.node)
-            || !self.has_automatic_key_shards()
+            || !self.has_dynamic_key_shards()
             || self.node.links.events.iter().any(is_reset)
         {
             self.node.placement.cancel();
             return;
         }
 
-        let total_reads = || self.shards.iter().map(|it| it.shard_stats.replica_reads.get()).sum();
-        match self.node.placement.step(total_reads, now) {
+        let policy = if self.settings.get().key_shards > 0 {
+            PlacementPolicy::Configured
+        } else if session.standby.pair.access(now) == Access::ReadWrite {
+            PlacementPolicy::Adaptive
+        } else {
+            PlacementPolicy::Spread
+        };
+        let stats = self.shards.iter().map(|shard| &shard.shard_stats);
+        let total_reads = || stats.map(|it| it.replica_reads.get() + it.relayed_reads.get()).sum();
+
+        match self.node.placement.step(policy, total_reads, now) {
             PlacementStep::Run => {}
             PlacementStep::Pause => self.node.stores.flush_batches(),
             PlacementStep::WakeShards => self.node.stores.wake_all_shards(),
@@ -425,7 +434,10 @@ impl Service {
     }
 
     fn direct_shards(&mut self, session: &mut Session, now: Nanos) {
-        let may_spread = self.has_automatic_key_shards() && !self.settings.get().cycles_key_shards;
+        let settings = self.settings.get();
+        let may_spread = self.has_dynamic_key_shards()
+            && settings.key_shards == 0
+            && !settings.cycles_key_shards;
         let mode = session.next_mode(&mut self.node, may_spread, now);
 
         let is_sharded = session.cluster.map.as_ref().is_some_and(|map| map.is_sharded());

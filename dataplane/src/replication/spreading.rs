@@ -66,8 +66,7 @@ impl KeySpreading {
 
     fn is_spread(&self) -> bool {
         let state = self.rebalance.state();
-        // A node starts with keys on all shards.
-        state.phase == Phase::Stable && (state.key_shards == 0 || state.key_shards == self.shards)
+        state.phase == Phase::Stable && state.key_shards_of(self.shards) == self.shards
     }
 }
 

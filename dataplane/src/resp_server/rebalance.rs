@@ -229,7 +229,7 @@ impl RespServer {
         }
 
         if let Some(cross) = &mut self.cross {
-            cross.reads.leave_to_primary();
+            cross.reads.relay_all();
         }
         self.blocking().move_waiters(cx);
         self.settle_moved_waiters(cx);

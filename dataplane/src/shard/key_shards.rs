@@ -65,7 +65,7 @@ impl PendingChange {
 
         let age = now.since(self.since);
         // On a replica, only the replication thread begins a rebalance.
-        let is_frozen = cx.are_key_shards_frozen() || cx.follows_primary();
+        let is_frozen = cx.are_key_shards_frozen() || cx.is_replica();
         let forward_after = if is_frozen { FORWARD_AFTER_IF_FROZEN } else { FORWARD_AFTER };
         let is_overdue = self.target == cx.shard.partition.shards() && age >= forward_after;
         cx.set_port_fallback(if is_overdue { PortFallback::Forward } else { PortFallback::Wait });

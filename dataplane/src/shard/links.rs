@@ -46,11 +46,38 @@ pub const BATCHES_PER_LINK: usize = 32;
 /// Slots of a ring for parts that return without a batch.
 const PARTS_PER_LINK: usize = 8;
 
-/// What a link carries: a batch, or the part of a group that returns to its coordinator.
-pub type Parcel = Either<CommandBatch, Part>;
+/// An item that a link has delivered.
+#[derive(Debug)]
+pub enum Parcel {
+    /// A batch with requests, replies or messages.
+    Batch(Box<CommandBatch>),
+    /// The part of a group that returns to its coordinator.
+    ReturnedPart(Box<Part>),
+}
+
+/// A [`Parcel`] in a slot of a ring.
+type RingItem = Either<CommandBatch, Part>;
+
+impl From<RingItem> for Parcel {
+    fn from(item: RingItem) -> Self {
+        match item {
+            Either::First(batch) => Self::Batch(batch),
+            Either::Second(part) => Self::ReturnedPart(part),
+        }
+    }
+}
+
+impl From<Parcel> for RingItem {
+    fn from(parcel: Parcel) -> Self {
+        match parcel {
+            Parcel::Batch(batch) => Self::First(batch),
+            Parcel::ReturnedPart(part) => Self::Second(part),
+        }
+    }
+}
 
 /// A ring with room for the `batches` of both sides, and for returning parts.
-fn link_ring(batches: usize) -> (ItemSender<Parcel>, ItemReceiver<Parcel>) {
+fn link_ring(batches: usize) -> (ItemSender<RingItem>, ItemReceiver<RingItem>) {
     item_ring(2 * batches + PARTS_PER_LINK)
 }
 
@@ -63,18 +90,18 @@ struct Wakeup {
 
 /// The rings to and from another shard, and its wake-up handle.
 struct Pair {
-    to: ItemSender<Parcel>,
+    to: ItemSender<RingItem>,
     /// Tells the other shard that `to` has a batch.
     flag: ReadyFlag,
-    from: ItemReceiver<Parcel>,
+    from: ItemReceiver<RingItem>,
     wakeup: Wakeup,
 }
 
 struct Link {
-    to: ItemSender<Parcel>,
+    to: ItemSender<RingItem>,
     /// Tells the other shard that `to` has a batch.
     flag: ReadyFlag,
-    from: ItemReceiver<Parcel>,
+    from: ItemReceiver<RingItem>,
     wakeup: Wakeup,
     #[expect(clippy::vec_box, reason = "a batch travels as the box that it is kept in")]
     spare: Vec<Box<CommandBatch>>,
@@ -211,8 +238,8 @@ impl MeshEndpoint {
                 waker: waker.clone(),
             })
             .collect();
-        let mut senders: Vec<Vec<Option<ItemSender<Parcel>>>> = Vec::new();
-        let mut receivers: Vec<Vec<Option<ItemReceiver<Parcel>>>> =
+        let mut senders: Vec<Vec<Option<ItemSender<RingItem>>>> = Vec::new();
+        let mut receivers: Vec<Vec<Option<ItemReceiver<RingItem>>>> =
             (0..count).map(|_| (0..count).map(|_| None).collect()).collect();
         for from in 0..count {
             senders.push((0..count).map(|_| None).collect());
@@ -353,16 +380,17 @@ impl Mesh {
         loop {
             // New senders are collected only after the earlier ones, so that none of them starves.
             let shard = self.with_input.first_from(0).or_else(|| self.collect_senders())?;
-            let Some(parcel) = self.links[shard].as_mut().and_then(|link| link.from.pop()) else {
+            let Some(item) = self.links[shard].as_mut().and_then(|link| link.from.pop()) else {
                 self.with_input.remove(shard);
                 continue;
             };
 
+            let parcel = Parcel::from(item);
             let received = match &parcel {
-                Parcel::First(batch) => {
+                Parcel::Batch(batch) => {
                     batch.messages.iter().filter(|it| it.is_for_redis()).count()
                 }
-                Parcel::Second(_) => 1,
+                Parcel::ReturnedPart(_) => 1,
             };
             self.redis_balance = self.redis_balance.wrapping_sub(received as u32);
             return Some((ShardId(shard as u16), parcel));
@@ -456,7 +484,7 @@ impl Mesh {
             stats.batches.add(1);
             has_news = true;
             link.silent_returns = 0;
-            let sent = link.to.push(Parcel::Second(part));
+            let sent = link.to.push(Parcel::ReturnedPart(part).into());
             assert!(sent.is_ok(), "the part was queued when the ring had room");
         }
         for OpenBatch { mut batch, long } in link.leaving.drain(..) {
@@ -474,7 +502,7 @@ impl Mesh {
             has_news |= !batch.is_silent;
             let detach = |(request, n, blob)| (request, n, blobs.detach(blob));
             batch.long.extend(long.into_iter().map(detach));
-            let sent = link.to.push(Parcel::First(batch));
+            let sent = link.to.push(Parcel::Batch(batch).into());
             assert!(sent.is_ok(), "the ring has room for all batches of both sides");
         }
         if has_parcels {

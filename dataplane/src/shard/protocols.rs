@@ -378,8 +378,8 @@ impl Protocols {
             && let Some((from, parcel)) = cx.mesh.as_mut().and_then(|mesh| mesh.receive())
         {
             let mut batch = match parcel {
-                Parcel::First(batch) => batch,
-                Parcel::Second(part) => {
+                Parcel::Batch(batch) => batch,
+                Parcel::ReturnedPart(part) => {
                     self.resp.part_returned(cx, part);
                     self.resp.flush_if_due(cx)?;
                     continue;

@@ -53,6 +53,11 @@ pub(crate) struct RebalanceState {
 }
 
 impl RebalanceState {
+    /// The number of key shards of a node with `shards`. It starts with keys on all of them.
+    pub(crate) fn key_shards_of(self, shards: u16) -> u16 {
+        if self.key_shards == 0 { shards } else { self.key_shards }
+    }
+
     #[inline]
     fn decode(mut word: u64) -> Self {
         let mut take = |bits: u32| {
@@ -108,7 +113,7 @@ pub(crate) struct SharedRebalance {
     pins: AtomicU32,
     /// Number of live [`SpreadRequest`]s.
     spread_requests: AtomicU32,
-    /// The number of key shards that the load of the clients needs; 0 until it is known.
+    /// The number of key shards that the settings and the load of the clients ask for; 0 until it is known.
     wanted_key_shards: AtomicU16,
     /// Whether a client has recently accessed keys through a shard's own Redis Cluster port. Shard
     /// 0 clears the flag periodically, and keeps the keys spread over the shards while it is set
@@ -147,7 +152,7 @@ impl SharedRebalance {
         self.port_fallback.store(fallback as u8, SeqCst);
     }
 
-    /// The number of key shards that the load of the clients needs, once it is known.
+    /// The number of key shards that the settings and the load of the clients ask for, once it is known.
     pub(crate) fn wanted_key_shards(&self) -> Option<u16> {
         Some(self.wanted_key_shards.load(SeqCst)).filter(|count| *count > 0)
     }

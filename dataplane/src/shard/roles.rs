@@ -250,7 +250,7 @@ impl<D: Driver> Context<'_, D> {
     }
 
     /// Whether the shard's changes come from a primary, and not from its own disk.
-    pub(crate) fn follows_primary(&self) -> bool {
+    pub(crate) fn is_replica(&self) -> bool {
         !self.commit.is_loading()
             && self.commit.member.as_ref().is_some_and(|it| it.mode == Mode::Replica)
     }

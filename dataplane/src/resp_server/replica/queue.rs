@@ -142,8 +142,8 @@ impl ReadQueues {
         self.0.entry(client).or_default().push_back(read);
     }
 
-    /// Lets the primary serve all queued reads, since their keys may leave this shard.
-    pub(in crate::resp_server) fn leave_to_primary(&mut self) {
+    /// Relays all queued reads to the primary, since their keys may leave this shard.
+    pub(in crate::resp_server) fn relay_all(&mut self) {
         self.0.values_mut().flatten().for_each(|read| read.state = State::Remote);
     }
 

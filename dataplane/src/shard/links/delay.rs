@@ -19,7 +19,7 @@ use store::journal::Position;
 
 use super::log::ENTRIES_PER_SHARD;
 use super::positions::Appender;
-use super::{CommandBatch, MeshEndpoint, Message, Pair, Parcel, link_ring};
+use super::{CommandBatch, MeshEndpoint, Message, Pair, Parcel, RingItem, link_ring};
 use crate::channel::doorbell::{Notifier, doorbell};
 use crate::channel::log::{Intent, Reader, Stamp, Writer, log};
 use crate::channel::ready::{ReadyFlag, ReadySet};
@@ -51,8 +51,8 @@ enum Held {
 
 struct Route {
     receiver: ShardId,
-    sent: ItemReceiver<Parcel>,
-    delivered: ItemSender<Parcel>,
+    sent: ItemReceiver<RingItem>,
+    delivered: ItemSender<RingItem>,
     flag: ReadyFlag,
 }
 
@@ -127,7 +127,7 @@ impl DelayLine {
         self.held.extend(new.chunk_by(|a, b| a.0 == b.0).map(|_| Held::Entry));
         for (index, route) in self.routes.iter_mut().enumerate() {
             while let Some(parcel) = route.sent.pop() {
-                self.held.push_back(Held::Parcel(index, parcel));
+                self.held.push_back(Held::Parcel(index, parcel.into()));
             }
         }
         self.held.len() - before
@@ -182,11 +182,11 @@ impl DelayLine {
     fn deliver_parcel(&mut self, index: usize, parcel: Parcel) -> Delivery {
         let route = &mut self.routes[index];
         let delivery = match &parcel {
-            Parcel::First(batch) => Delivery::of_batch(batch, self.sender, route.receiver),
-            Parcel::Second(part) => Delivery::of_returned_part(part),
+            Parcel::Batch(batch) => Delivery::of_batch(batch, self.sender, route.receiver),
+            Parcel::ReturnedPart(part) => Delivery::of_returned_part(part),
         };
 
-        let sent = route.delivered.push(parcel);
+        let sent = route.delivered.push(parcel.into());
         assert!(sent.is_ok(), "the caller has checked for room");
         route.flag.raise();
         delivery

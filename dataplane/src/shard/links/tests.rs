@@ -31,7 +31,7 @@ fn post_message(home: &mut Mesh) {
 
 /// Receives all parcels, and returns `b` for each batch and `p` for each part.
 fn received(coordinator: &mut Mesh) -> String {
-    let letter = |(_, parcel)| if matches!(parcel, Parcel::First(_)) { 'b' } else { 'p' };
+    let letter = |(_, parcel)| if matches!(parcel, Parcel::Batch(_)) { 'b' } else { 'p' };
     std::iter::from_fn(|| coordinator.receive()).map(letter).collect()
 }
 

@@ -23,7 +23,7 @@ pub struct RepeatedRead {
     pub runs_alone: bool,
 }
 
-/// What the reads of a part have left for its coordinator, by the index of their request.
+/// The declined reads and the held log entries of a part, by the index of their request.
 #[derive(Debug, Default)]
 pub(super) struct ReplicaResults {
     /// The declined reads, in ascending order. Their replies are empty.
@@ -58,8 +58,14 @@ impl Part {
 #[derive(Default)]
 struct Repetition {
     reads: Vec<RepeatedRead>,
-    /// The home and the index in its part of each whole command among `reads`.
-    requests: Vec<(usize, usize)>,
+    /// The request of each whole command among `reads`.
+    requests: Vec<RequestPlace>,
+}
+
+struct RequestPlace {
+    home: usize,
+    /// The request's index in the part of its home.
+    index: usize,
 }
 
 /// Walks the requests of one part.
@@ -109,9 +115,9 @@ impl Group {
             if has_unserved { self.find_repetition() } else { Repetition::default() };
 
         self.cursor.repeated = reads.len();
-        for (home, request) in requests {
+        for RequestPlace { home, index } in requests {
             let results = self.parts[home].as_mut().and_then(|part| part.replica_results.as_mut());
-            results.into_iter().for_each(|results| results.drop_log_entries(request));
+            results.into_iter().for_each(|results| results.drop_log_entries(index));
         }
 
         // Each repetition halves the groups, so a read runs a logarithmic number of times at most.
@@ -183,7 +189,7 @@ impl Group {
                 if is_unserved || follows_unserved {
                     let args = cursor.copy_args();
                     repetition.reads.push(RepeatedRead { spec, args, runs_alone: is_unserved });
-                    repetition.requests.push((home, cursor.index));
+                    repetition.requests.push(RequestPlace { home, index: cursor.index });
                 }
                 cursor.advance();
             }

@@ -154,7 +154,7 @@ fn check_repeated_reads(primary: &Node, replica: &Node) {
 #[test]
 fn a_pipeline_reads_in_order_on_a_replica() {
     isolated(|| {
-        let cluster = Cluster::start(|_, options| options);
+        let cluster = Cluster::start(|n, options| options.arg(format!("--key-shards={}", n + 1)));
         cluster.replicate("");
         cluster.undisturbed(|primary| {
             for n in 1..3 {
