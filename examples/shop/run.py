@@ -2,6 +2,7 @@
 """Installs the shop's packages, and runs Corelane, Gunicorn and Uvicorn until Ctrl-C."""
 
 import argparse
+import fcntl
 import hashlib
 import json
 import os
@@ -95,7 +96,7 @@ class Shop:
         # JSON is valid YAML, whatever characters a path has.
         quoted = {name: json.dumps(value, ensure_ascii=False) for name, value in values.items()}
         template = Template((SOURCE / "corelane.yaml").read_text())
-        (self.state / "corelane.yaml").write_text(template.substitute(quoted))
+        (self.state / "corelane.yaml").write_text(template.safe_substitute(quoted))
 
         token = secrets.token_hex()
         digest = hashlib.sha256(token.encode()).hexdigest()
@@ -135,6 +136,17 @@ def install(state: Path) -> None:
 
 
 @contextmanager
+def lock(state: Path) -> Iterator[None]:
+    """Keeps a second start from overwriting the files of the running shop."""
+    with (state / "lock").open("w") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise OSError(f"the shop in {state} is already running; --state chooses another folder") from error
+        yield
+
+
+@contextmanager
 def reserve_port(port: int = 0) -> Iterator[int]:
     """Binds a port without listening, so that the kernel hands it to no other program."""
     with socket.socket() as holder:
@@ -161,12 +173,24 @@ def serve(command: Sequence[str], port: int, env: Mapping[str, str], log: Path) 
             time.sleep(0.05)
         yield server
     finally:
+        if server.poll() is not None:
+            stop_successor(server)
         server.terminate()
         with suppress(subprocess.TimeoutExpired):
             server.wait(STOP_SECONDS)
         with suppress(ProcessLookupError):
             os.killpg(server.pid, signal.SIGKILL)
         server.wait()
+
+
+def stop_successor(server: subprocess.Popen[bytes]) -> None:
+    """After `corelane upgrade`, another process of the server's group runs in its place."""
+    deadline = time.monotonic() + STOP_SECONDS
+    with suppress(ProcessLookupError):
+        os.killpg(server.pid, signal.SIGTERM)
+        while time.monotonic() < deadline:
+            time.sleep(0.05)
+            os.killpg(server.pid, 0)
 
 
 def is_listening(port: int) -> bool:
@@ -203,7 +227,7 @@ def main() -> None:
 
     for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
         signal.signal(number, stop)
-    with ExitStack() as stack:
+    with lock(state), ExitStack() as stack:
         ports = [stack.enter_context(reserve_port(port)) for port in (args.port, args.resp_port, args.admin_port, 0, 0)]
         shop = Shop(state, *ports)
         shop.prepare()
@@ -219,9 +243,12 @@ def main() -> None:
 
         print(f"Console: http://127.0.0.1:{shop.admin_port}/ui/\nRedis:   127.0.0.1:{shop.resp_port}")
         print(f"Shop:    https://127.0.0.1:{shop.https_port}/ (ann or bob, password corelane)", flush=True)
-        while not (ended := [name for name, server in servers.items() if server.poll() is not None]):
+        while True:
             time.sleep(0.5)
-        sys.exit(f"{ended[0]} has exited; see {state / ended[0]}.log")
+            for name, server in servers.items():
+                # An upgrade replaces Corelane's process.
+                if server.poll() is not None and not (name == "corelane" and is_listening(shop.admin_port)):
+                    sys.exit(f"{name} has exited; see {state / name}.log")
 
 
 if __name__ == "__main__":

@@ -59,9 +59,10 @@ def launcher(stack: Stack) -> None:
     link_packages(state)
     output = state / "run.log"
     command = [sys.executable, str(SOURCE / "run.py"), f"--state={state}", f"--corelane={corelane_binary()}"]
+    command += ["--port=0", "--admin-port=0"]
     env = os.environ | {"GUNICORN_CMD_ARGS": "--timeout=0"}
     with output.open("w") as log:
-        process = subprocess.Popen([*command, "--port=0", "--admin-port=0"], env=env, stdout=log, stderr=log)
+        process = subprocess.Popen(command, env=env, stdout=log, stderr=log)
 
     try:
         eventually("run.py prints the URL", lambda: "https://" in output.read_text() or process.poll() is not None)
@@ -77,6 +78,9 @@ def launcher(stack: Stack) -> None:
 
         servers = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
         expect("the number of servers", len(servers), 3)
+
+        second = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+        expect("a second start is rejected", "is already running" in second.stderr, True)
     finally:
         process.send_signal(signal.SIGINT)
         status = process.wait(TIMEOUT_SECONDS)
