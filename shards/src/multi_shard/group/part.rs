@@ -38,7 +38,7 @@ use crate::time::Now;
 
 /// Number of requests whose keys are prefetched together.
 const CHUNK: usize = 32;
-/// Maximum size of a buffer that is kept for reuse.
+/// Maximum size of a buffer that is kept for reuse. It includes the headers of requests and replies.
 const MAX_POOLED_BYTES: usize = 512 << 10;
 
 /// Bytes at the start of a buffer that are prefetched when a part arrives. The hardware continues.
@@ -106,7 +106,7 @@ pub struct Part {
     pub is_repeated: bool,
     /// On a replica, the journal position whose state all reads of the group show.
     pub replica_position: Option<Position>,
-    /// What the reads on a replica have left for the coordinator to judge, if anything.
+    /// On a replica, the declined reads and the held log entries, if there are any.
     pub(super) replica_results: Option<Box<ReplicaResults>>,
     /// Number of the group's parts.
     pub parts: u16,

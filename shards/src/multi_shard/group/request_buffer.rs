@@ -72,7 +72,7 @@ impl Requester {
     }
 }
 
-/// What a request is to its client's command.
+/// Whether a request is a whole command or a piece of one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestKind {
     /// A whole command, which its home admits and counts.
