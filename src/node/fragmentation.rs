@@ -69,6 +69,21 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
+    fn growth_ends_the_rest_before_the_next_check() {
+        let mut fragmentation = Fragmentation::default();
+        let used = 600 * MIB;
+        fragmentation.check(used, used);
+        assert!(!fragmentation.needs_trim(640 * MIB, used));
+        assert!(fragmentation.needs_trim(660 * MIB, used));
+        assert!(!fragmentation.needs_compaction(660 * MIB, used));
+
+        while fragmentation.check(750 * MIB, used) {}
+
+        assert!(!fragmentation.needs_compaction(760 * MIB, used));
+        assert!(fragmentation.needs_compaction(780 * MIB, used));
+    }
+
+    #[test]
     fn an_excess_that_compaction_does_not_reduce_is_retried_rarely() {
         let mut fragmentation = Fragmentation::default();
         let mut attempts = |resident: u64, checks: usize| {

@@ -41,8 +41,9 @@ pub(crate) struct MemoryTrimmer {
 
 /// The state of the checks at [`SHORT_INTERVAL`].
 struct EarlyTrims {
-    /// The node's counts at the last such check, and at the last such trim.
+    /// The node's evicted keys at the last check.
     evicted_keys: u64,
+    /// The node's trim requests that have been handled.
     requests: u64,
     not_before: Instant,
 }
@@ -82,6 +83,7 @@ impl MemoryTrimmer {
         self.sum(|stats| stats.memory_used_bytes.get() + stats.memory_waiting_bytes.get())
     }
 
+    /// A cache that has once been full keeps the short interval, since a burst can begin at any time.
     fn needs_short_interval(&self) -> bool {
         self.sum(|stats| stats.evicted_keys.get()) > 0
             || self.node[0].shard_stats.is_heap_fragmented.load(Ordering::Relaxed)
@@ -107,7 +109,7 @@ impl MemoryTrimmer {
 
             if self.fragmentation.needs_trim(resident, used) {
                 dataplane::trim::trim_heap();
-                self.early.not_before = began + (began.elapsed() * PAUSE_PER_TRIM).min(INTERVAL);
+                self.early.not_before = Instant::now() + began.elapsed() * PAUSE_PER_TRIM;
             }
         }
     }

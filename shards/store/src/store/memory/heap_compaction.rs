@@ -18,7 +18,7 @@ use crate::store::database::Database;
 use crate::store::types::object::Object;
 
 /// Maximum size of a collection that is copied, which takes one step.
-const MAX_COPIED_BYTES: usize = 128 << 10;
+pub(super) const MAX_COPIED_BYTES: usize = 128 << 10;
 /// Approximate bytes that one step copies or frees.
 const STEP_BYTES: usize = 64 << 10;
 /// What a value that stays in place counts towards [`STEP_BYTES`].
@@ -56,12 +56,12 @@ struct Shrinkage {
 }
 
 impl Shrinkage {
-    fn update(&mut self, object_bytes: usize) {
-        self.new_debt = self.floor.saturating_sub(object_bytes) * COPIES_PER_FREED_BYTE;
-        self.debt = (self.debt + self.new_debt).min(object_bytes);
+    fn update(&mut self, copyable_bytes: usize) {
+        self.new_debt = self.floor.saturating_sub(copyable_bytes) * COPIES_PER_FREED_BYTE;
+        self.debt = (self.debt + self.new_debt).min(copyable_bytes);
 
-        let tolerance = MIN_FREED_BYTES.max(object_bytes / 32);
-        self.floor = self.floor.clamp(object_bytes.saturating_sub(tolerance), object_bytes);
+        let tolerance = MIN_FREED_BYTES.max(copyable_bytes / 32);
+        self.floor = self.floor.clamp(copyable_bytes.saturating_sub(tolerance), copyable_bytes);
     }
 }
 
@@ -141,9 +141,13 @@ impl Store {
         }
 
         let parts = self.dbs.iter().flat_map(Database::parts);
-        state.shrinkage.update(parts.map(|db| db.large_values.object_bytes()).sum());
+        state.shrinkage.update(parts.map(|db| db.large_values.copyable_bytes()).sum());
 
-        if state.slice_bytes.is_some() || !self.stats.is_heap_fragmented.load(Ordering::Relaxed) {
+        if !self.stats.is_heap_fragmented.load(Ordering::Relaxed) {
+            state.shrinkage.debt = state.shrinkage.debt.min(MIN_SLICE_BYTES);
+            return;
+        }
+        if state.slice_bytes.is_some() {
             return;
         }
 

@@ -9,6 +9,7 @@ use std::rc::Rc;
 
 use super::Memory;
 use super::blob::Blob;
+use super::heap_compaction::MAX_COPIED_BYTES;
 use crate::store::OutOfMemory;
 use crate::store::types::object::Object;
 
@@ -32,13 +33,18 @@ fn expires(object: &Object) -> usize {
     usize::from(object.next_expiry().is_some())
 }
 
+/// Returns the size of a collection if compaction can copy it, and otherwise 0.
+fn copyable(bytes: usize) -> usize {
+    if bytes <= MAX_COPIED_BYTES { bytes } else { 0 }
+}
+
 /// A table of one database's values that are too large for their entries.
 pub(in crate::store) struct LargeValues {
     values: Vec<Option<HeldValue>>,
     free: Vec<u32>,
     bytes: usize,
-    /// The part of `bytes` that belongs to collections.
-    object_bytes: usize,
+    /// The part of `bytes` that belongs to collections which compaction can copy.
+    copyable_bytes: usize,
     /// Number of large hashes that have fields with an expiry.
     expiring: usize,
     memory: Rc<Memory>,
@@ -50,7 +56,7 @@ impl LargeValues {
             values: Vec::new(),
             free: Vec::new(),
             bytes: 0,
-            object_bytes: 0,
+            copyable_bytes: 0,
             expiring: 0,
             memory,
         }
@@ -66,9 +72,9 @@ impl LargeValues {
         self.bytes
     }
 
-    /// Total size of the collections.
-    pub(super) fn object_bytes(&self) -> usize {
-        self.object_bytes
+    /// Total size of the collections that compaction can copy.
+    pub(super) fn copyable_bytes(&self) -> usize {
+        self.copyable_bytes
     }
 
     /// Number of large hashes that have fields with an expiry.
@@ -87,7 +93,7 @@ impl LargeValues {
             HeldValue::Blob(blob) => blob.keep(&self.memory),
             HeldValue::Object(object) => {
                 self.expiring += expires(object);
-                self.object_bytes += object.bytes();
+                self.copyable_bytes += copyable(object.bytes());
                 self.memory.grow(object.bytes());
                 self.memory.take(object.bytes());
             }
@@ -101,7 +107,7 @@ impl LargeValues {
             HeldValue::Blob(blob) => blob.release(&self.memory),
             HeldValue::Object(object) => {
                 self.expiring -= expires(object);
-                self.object_bytes -= object.bytes();
+                self.copyable_bytes -= copyable(object.bytes());
                 self.memory.shrink(object.bytes());
             }
         }
@@ -146,7 +152,7 @@ impl LargeValues {
         let after = object.bytes();
         self.expiring = self.expiring + expires(object) - expired;
         self.bytes = self.bytes + after - before;
-        self.object_bytes = self.object_bytes + after - before;
+        self.copyable_bytes = self.copyable_bytes + copyable(after) - copyable(before);
         self.memory.grow(after.saturating_sub(before));
         self.memory.take(after.saturating_sub(before));
         self.memory.shrink(before.saturating_sub(after));
