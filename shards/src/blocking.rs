@@ -108,6 +108,14 @@ impl Interest {
         }
     }
 
+    /// Whether a waiter with this interest must await the outcome of an offer to one with `offered`.
+    /// That holds among the multi-shard readers of one consumer group.
+    pub fn yields_to(&self, offered: &Self) -> bool {
+        let (Self::Group(own), Self::Group(offered)) = (self, offered) else { return false };
+
+        own.is_multi_shard && own.name == offered.name
+    }
+
     /// Whether time alone can end the wait, as with the CLAIM option of XREADGROUP.
     pub fn depends_on_time(&self) -> bool {
         matches!(self, Self::Group(group) if group.min_idle.is_some())
@@ -120,8 +128,8 @@ pub fn awaited_arguments<'a>(
     spec: &'static CommandSpec,
     args: Args<'a>,
 ) -> impl Iterator<Item = (&'a [u8], StreamId)> {
-    let id_offset = (spec.name == "xread").then(|| awaited_keys(spec, &args).count());
     let indexes: Vec<usize> = awaited_keys(spec, &args).collect();
+    let id_offset = (spec.name == "xread").then_some(indexes.len());
 
     indexes.into_iter().map(move |index| {
         let id = id_offset.and_then(|offset| StreamId::parse(args.get(index + offset)?, 0));

@@ -12,9 +12,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::command::Shard;
 use crate::memory_budget::MemoryBudget;
 
-/// Replies are counted in steps of this size, so that ordinary traffic shares no counter. It is also
-/// the minimum for which a client is closed.
+/// Replies are counted in steps of this size, so that ordinary traffic shares no counter.
 pub const STEP_BYTES: usize = 16 << 10;
+/// A client with fewer bytes of replies in transit is never closed for them.
+const MIN_DISCARDED_BYTES: usize = STEP_BYTES;
 /// A client with the limit divided by this value is closed as soon as the total exceeds the limit.
 /// Smaller clients are closed only above one and a half times the limit.
 const LARGE_CLIENT_DIVISOR: usize = 8;
@@ -72,7 +73,7 @@ fn is_excess(limit: usize, total: usize, client_bytes: usize) -> bool {
     let is_large = client_bytes >= limit / LARGE_CLIENT_DIVISOR;
     let allowed = if is_large { limit } else { limit.saturating_add(limit / 2) };
 
-    client_bytes >= STEP_BYTES && total > allowed
+    client_bytes >= MIN_DISCARDED_BYTES && total > allowed
 }
 
 #[cfg(test)]

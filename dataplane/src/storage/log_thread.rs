@@ -275,7 +275,7 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         };
 
         if !writer.journal.segments().has_begun() {
-            writer.is_full();
+            writer.mark_full();
         }
         (writer, ports)
     }
@@ -495,7 +495,7 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
             Ok(()) => {}
             // The next segment is still being prepared. The disk is full only if that fails.
             Err(LogError::Full) if self.lacks_segment => {}
-            Err(LogError::Full) => self.is_full(),
+            Err(LogError::Full) => self.mark_full(),
             Err(LogError::Failed(error)) => {
                 let dir = self.journal.segments().dir().display().to_string();
                 tracing::error!(%error, folder = dir, "the journal has failed: rejecting all writes");
@@ -521,7 +521,7 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         });
     }
 
-    fn is_full(&mut self) {
+    fn mark_full(&mut self) {
         match self.shared.state() {
             JournalState::Open | JournalState::Full
                 if self.shared.is_optional.load(Ordering::Relaxed) =>
@@ -558,7 +558,7 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
                         Err(error) => {
                             tracing::debug!(%error, "cannot preallocate the next segment");
                             self.journal.segments().shrink_next();
-                            self.is_full();
+                            self.mark_full();
                         }
                     }
                 }

@@ -80,12 +80,13 @@ impl FirstKey {
     pub(super) fn resume(&mut self, replies: Vec<SubReply>, protocol: Protocol) -> StageOutcome {
         let mut replies = replies.into_iter().map(|reply| reply.into_reply(protocol));
         let homes = std::mem::take(&mut self.homes);
+        if homes.is_empty() {
+            return StageOutcome::Reply(replies.next().unwrap_or_else(|| missing_reply(protocol)));
+        }
 
         // Without any key, the command still checks its options and encodes its null reply.
-        let nearest = homes.iter().find(|keys| keys.home == self.coordinator).or(homes.first());
-        let Some(fallback) = nearest.map(|keys| (keys.indexes[0], keys.home)) else {
-            return StageOutcome::Reply(replies.next().unwrap_or_else(|| missing_reply(protocol)));
-        };
+        let nearest = homes.iter().find(|keys| keys.home == self.coordinator).unwrap_or(&homes[0]);
+        let fallback = (nearest.indexes[0], nearest.home);
 
         let existing = homes.iter().zip(replies).filter_map(|(keys, reply)| {
             let (missing, _) = merge::head(&reply.bytes)?;

@@ -149,6 +149,8 @@ enum Search {
     NextInLine,
     /// The key has nothing for this line now.
     SkipLine,
+    /// The later multi-shard readers of a consumer group await the outcome of an offer.
+    SkipGroup,
     /// All later waiters await the outcome of an offer.
     Stop,
     /// An operation has locked a slot that the waiter needs.
@@ -361,6 +363,9 @@ impl Blocking<'_> {
                     fronts.extend(self.blocked.queue.behind(&position).map(by_arrival));
                 }
                 Search::SkipLine => {}
+                Search::SkipGroup => {
+                    fronts.retain(|Reverse((_, it))| !it.interest.yields_to(&position.interest));
+                }
                 Search::Stop => break,
                 Search::Locked => return false,
             }
@@ -386,7 +391,7 @@ impl Blocking<'_> {
 
         let after_offer = match interest {
             Interest::Entries => Search::NextInLine,
-            Interest::Group(_) => Search::SkipLine,
+            Interest::Group(_) => Search::SkipGroup,
             Interest::Value(_) => Search::Stop,
         };
         let holder = match (waiter, holder) {

@@ -308,14 +308,22 @@ pub(in crate::resp_server) struct RemoteBatch {
     pub(in crate::resp_server) from: ShardId,
     pub(in crate::resp_server) batch: Box<CommandBatch>,
     pub(in crate::resp_server) reply: Reply,
-    /// The client of the last reply that did not fit into the batch, and the bytes of its
-    /// consecutive replies of that kind.
-    pub(in crate::resp_server) overflow: Option<(ConnKey, usize)>,
+    pub(super) overflow: Option<Overflow>,
+}
+
+/// The latest consecutive replies of one client that have not fitted into their batch.
+#[derive(Clone, Copy)]
+pub(super) struct Overflow {
+    conn: ConnKey,
+    bytes: usize,
+    is_evicted: bool,
 }
 
 impl RemoteBatch {
-    /// Sends the reply to `request`, which does not fit into the batch, as a message of its own. Has
-    /// the client closed instead if that is necessary for `maxmemory-clients`.
+    /// Sends the reply to `request`, which does not fit into the batch, as a message of its own. If it
+    /// exceeds `maxmemory-clients`, discards it and tells the client's shard to close the client.
+    ///
+    /// The client's later requests still run. Skipping them could leave a gap before those of its next batch.
     pub(super) fn send_apart(
         &mut self,
         shard: &Shard,
@@ -324,15 +332,21 @@ impl RemoteBatch {
         reply: Reply,
     ) {
         let reply_to = self.batch.reply_to[request];
-        let earlier = self.overflow.filter(|(conn, _)| *conn == reply_to.conn);
-        let client_bytes = earlier.map_or(0, |(_, bytes)| bytes) + reply.bytes.len();
-        self.overflow = Some((reply_to.conn, client_bytes));
+        let conn = reply_to.conn;
+        let earlier = self.overflow.filter(|it| it.conn == conn);
+        let overflow =
+            self.overflow.insert(earlier.unwrap_or(Overflow { conn, bytes: 0, is_evicted: false }));
+        if overflow.is_evicted {
+            return;
+        }
+        overflow.bytes += reply.bytes.len();
 
         if shard.settings.client_memory_limit() > 0 {
             let charged = self.batch.transit.bytes();
             self.batch.transit.resize(shard, charged + reply.bytes.len());
 
-            if !self.batch.headers[request].no_evict && shard.must_discard_replies(client_bytes) {
+            if !self.batch.headers[request].no_evict && shard.must_discard_replies(overflow.bytes) {
+                overflow.is_evicted = true;
                 self.batch.transit.resize(shard, charged);
                 let evict = resp_server::Message::EvictClient(reply_to.conn);
                 return mesh.post(self.from, Message::Resp(evict));
