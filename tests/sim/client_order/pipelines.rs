@@ -36,6 +36,7 @@ fn pipelined_reads_never_go_back_in_time() {
 fn stream_reads_that_do_not_block_share_a_turn() {
     with_placement(Placement::OneShard, 0..3, |scene| {
         let client = scene.connect();
+        scene.world.node.net.borrow_mut().rates.sends_at_once = true;
         scene.pipeline(&client, &["XADD s 1 a 1", "XADD s 2 a 2", "XGROUP CREATE s g 0"]);
         scene.world.settle();
 
@@ -45,6 +46,10 @@ fn stream_reads_that_do_not_block_share_a_turn() {
 
         let sent = scene.sent_to(&client);
         assert!(sent.ends_with("*-1\r\n+PONG\r\n"), "{}: {sent:?}", scene.label);
+
+        let replies = scene.receive(&client, 5);
+        assert!(replies[0].contains("1-0") && replies[2].contains("2-0"), "{replies:?}");
+        assert_eq!(replies[1], ":1");
     });
 }
 
