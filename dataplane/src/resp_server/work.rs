@@ -161,7 +161,8 @@ impl<D: Driver> Protocol<D> for RespServer {
     }
 }
 
-/// Whether parsing waits for a command that clients pipeline, and that usually finishes at once.
+/// Whether `spec` is KEYS, SCAN, XREAD or XREADGROUP: a barrier that usually finishes at once. Clients
+/// rarely pipeline the other barriers, such as BLPOP.
 fn is_pipelined_barrier(spec: &CommandSpec) -> bool {
     let reads_stream = spec.group == Group::Stream && spec.flags.has(Flags::BLOCKING);
     spec.scans_keys() || reads_stream

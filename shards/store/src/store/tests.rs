@@ -311,6 +311,27 @@ fn scan_with_a_budget_of_work_ends_between_small_slots() {
 }
 
 #[test]
+fn scan_with_a_budget_of_work_continues_into_a_large_slot() {
+    let mut store = store(3);
+    let now = at_ms(1);
+
+    assert!(slot_of(b"b") < slot_of(b"a"));
+    for (tag, keys) in [("b", 40), ("a", 1_000)] {
+        for n in 0..keys {
+            let name = format!("{{{tag}}}{n}");
+            let key = store.hasher().key(name.as_bytes());
+            store.set(DbId(0), key, NewValue::Bytes(b"v"), Expiry::Never, now).unwrap();
+        }
+    }
+
+    let range = ScanRange { from: ScanCursor(0), last: SlotId::LAST, expired: false };
+    let (next, visited) = store.scan(DbId(0), range, usize::MAX, 128, now, &mut |_, _| {});
+
+    assert_eq!(next.slot(), Some(slot_of(b"a")));
+    assert!((100..200).contains(&visited), "{visited}");
+}
+
+#[test]
 fn scan_visits_stable_keys_once_during_changes() {
     let mut store = store(3);
     let (hasher, now) = (store.hasher(), at_ms(1));

@@ -12,6 +12,7 @@ use base::ids::SlotId;
 
 use super::Index;
 use super::leaf::{self, LINE_WORDS};
+use crate::store::entry::Header;
 use crate::store::memory::slab::{Slab, SlabPtr};
 
 /// Maximum number of entries in a batch.
@@ -20,7 +21,7 @@ pub(super) const MAX_ENTRIES: usize = 128;
 /// Prefetching a whole batch at once hides only half of the misses on AMD EPYC.
 const PREFETCH_DISTANCE: usize = 16;
 /// Offset of the 16th byte of a short key in its entry, which may be in a second cache line.
-const KEY_PREFIX_END: usize = 23;
+const KEY_PREFIX_END: usize = size_of::<Header>() + 15;
 
 /// The entries of consecutive whole slots.
 pub(in crate::store) struct SlotBatch {
@@ -69,10 +70,10 @@ impl Index {
         let end = slots.end.min(self.slots.end);
         let mut room = max.min(MAX_ENTRIES);
 
-        let mut chosen = [0; MAX_ENTRIES];
-        let mut count = 0;
+        let mut batch_slots = [0; MAX_ENTRIES];
+        let mut slot_count = 0;
         let mut slot = self.next_occupied(slots.start);
-        while slot < end && count < chosen.len() {
+        while slot < end && slot_count < batch_slots.len() {
             let head = head_of(slot);
             let fits = head.table == 0 && usize::from(head.words) <= room;
             if !fits || is_hidden(SlotId::of_crc(slot)) {
@@ -80,8 +81,8 @@ impl Index {
             }
 
             room -= usize::from(head.words);
-            chosen[count] = slot;
-            count += 1;
+            batch_slots[slot_count] = slot;
+            slot_count += 1;
             slot = self.next_occupied(slot + 1);
         }
         batch.end = slot.min(end);
@@ -92,7 +93,7 @@ impl Index {
                 slab.prefetch(SlabPtr::from_bits(head.leaf), line * size_of::<[u64; LINE_WORDS]>());
             }
         };
-        visit_with_prefetch(&chosen[..count], prefetch, |slot| {
+        visit_with_prefetch(&batch_slots[..slot_count], prefetch, |slot| {
             let head = head_of(slot);
             for line in slab.lines(SlabPtr::from_bits(head.leaf), head.lines.into()) {
                 let out = batch.pointers[batch.len..].first_chunk_mut().expect("the slot fits");

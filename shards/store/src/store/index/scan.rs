@@ -68,8 +68,9 @@ impl Store {
 
                 // The next call takes this slot whole, which is cheaper than splitting it.
                 let keys = part.slot_len(id);
+                let fits_this_call = keys <= left / SLOTS_PER_UNIT;
                 let fits_next_call = keys <= MAX_ENTRIES.min(work).min(entries - visited);
-                if visited > 0 && fits_next_call && keys > left / SLOTS_PER_UNIT {
+                if visited > 0 && !fits_this_call && fits_next_call {
                     break;
                 }
             }
