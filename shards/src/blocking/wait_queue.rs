@@ -212,8 +212,11 @@ mod tests {
     }
 
     fn lines_of(queue: &WaitQueue<Names>, name: &str) -> Vec<Vec<u64>> {
-        let line = |front| std::iter::successors(Some(front), |it| queue.behind(it));
-        queue.fronts(awaited(name)).map(|it| line(it).map(|it| it.number).collect()).collect()
+        let numbers = |front: &QueuePosition| {
+            let line = std::iter::successors(Some(front), |&position| queue.behind(position));
+            line.map(|position| position.number).collect()
+        };
+        queue.fronts(awaited(name)).map(numbers).collect()
     }
 
     #[test]
