@@ -3,6 +3,7 @@
 import csv
 import os
 import re
+import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,6 +11,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from deployment import retry
+from machines import HEAP_REPORTS
 from processes import Process
 
 # Failed tasks are kept longest, for seven days.
@@ -21,7 +23,7 @@ MIN_PERIOD_DAYS = 3
 MIN_DAYS = RETENTION_DAYS + PERIODS * MIN_PERIOD_DAYS
 # The growth from one period to the next that does not count.
 TOLERANCES = {
-    "memory, KiB": 1024,
+    "allocated heap, KiB": 1024,
     "descriptors": 1,
     "threads": 0,
     "sockets": 1,
@@ -29,8 +31,10 @@ TOLERANCES = {
     "metric series": 2,
     "log lines a day": 5,
 }
-# A Raft log is truncated after 5,000 entries, which can take longer than a run. So it has a limit instead.
+# These take longer than a run to reach their peak, so they have a limit instead. A Raft log is truncated
+# after 5,000 entries. For resident memory, see heap.c.
 LIMITS = {
+    "resident memory, KiB": 128 << 10,
     "configuration log, KiB": 64 << 10,
     "job log, KiB": 64 << 10,
 }
@@ -55,7 +59,8 @@ class Recorder:
         job_log = segment_bytes(process.data_dir / "raft/jobs")
 
         values = {
-            "memory, KiB": sum(status_field(pid, "RssAnon") + status_field(pid, "RssShmem") for pid in pids),
+            "allocated heap, KiB": sum(allocated_bytes(pid) for pid in pids) // 1024,
+            "resident memory, KiB": sum(status_field(pid, "RssAnon") + status_field(pid, "RssShmem") for pid in pids),
             "descriptors": len(descriptors),
             "threads": sum(status_field(pid, "Threads") for pid in pids),
             "sockets": sum(target.startswith("socket:") for target in descriptors),
@@ -83,6 +88,13 @@ def status_field(pid: int, name: str) -> int:
     with suppress(OSError):
         if field := re.search(rf"^{name}:\s+(\d+)", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE):
             return int(field[1])
+    return 0
+
+
+def allocated_bytes(pid: int) -> int:
+    """Returns 0 for the command of a job."""
+    with suppress(FileNotFoundError):
+        return int.from_bytes((HEAP_REPORTS / str(pid)).read_bytes(), sys.byteorder)
     return 0
 
 
@@ -130,6 +142,4 @@ def rising(levels: Levels) -> dict[tuple[str, str], list[int]]:
 
 
 def keeps_rising(minima: Sequence[int], tolerance: int) -> bool:
-    """A leak keeps its pace. Buffers and the allocator's arenas slow down as they near their peak size."""
-    steps = [later - earlier for earlier, later in pairwise(minima)]
-    return min(steps) > tolerance and steps[-1] > steps[0] / 2
+    return all(later - earlier > tolerance for earlier, later in pairwise(minima))

@@ -10,7 +10,8 @@ from pathlib import Path
 
 # A file system in memory that only this test sees, so that a busy disk stalls no node.
 SCRATCH = Path("/run")
-CLOCK_LIBRARY = SCRATCH / "clock.so"
+PRELOADED_LIBRARY = SCRATCH / "preloaded.so"
+HEAP_REPORTS = SCRATCH / "heap"
 # The address of the test's own namespace, which has the bridge and the visitors.
 HUB_ADDRESS = "10.77.0.254"
 # Connections in TIME_WAIT keep their ports for a minute, so 14 new ones a second to one server use these up.
@@ -29,7 +30,9 @@ def run(command: str, stdin: str = "") -> None:
 def create_hub() -> None:
     """Prepares the test's own network and mount namespaces, which `main` has unshared."""
     run(f"mount -t tmpfs history {SCRATCH}")
-    subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", CLOCK_LIBRARY, Path(__file__).with_name("clock.c")], check=True)
+    HEAP_REPORTS.mkdir()
+    sources = [Path(__file__).with_name(name) for name in ("clock.c", "heap.c")]
+    subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", PRELOADED_LIBRARY, *sources], check=True)
 
     run("ip link set lo up")
     # Without an address of its own, a bridge changes it when ports are added.
@@ -79,8 +82,13 @@ class Machine:
             os.close(previous)
 
     def environment(self) -> dict[str, str]:
-        """The variables that give a process the machine's clock."""
-        return {"PATH": os.environ["PATH"], "LD_PRELOAD": str(CLOCK_LIBRARY), "CLOCK_OFFSET": str(self.folder / "clock")}
+        """The variables that give a process the machine's clock, and make it report its heap."""
+        return {
+            "PATH": os.environ["PATH"],
+            "LD_PRELOAD": str(PRELOADED_LIBRARY),
+            "CLOCK_OFFSET": str(self.folder / "clock"),
+            "HEAP_REPORTS": str(HEAP_REPORTS),
+        }
 
     def set_clock(self, seconds_ahead: int) -> None:
         os.pwrite(self.clock, struct.pack("q", seconds_ahead), 0)
