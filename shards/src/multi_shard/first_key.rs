@@ -1,7 +1,7 @@
 //! Runs pops that use only the first of their keys that exists, such as BLPOP and ZMPOP.
 //!
-//! No value has to move between shards. The search changes nothing, so it may travel with the lock
-//! requests.
+//! No value has to move between shards. The search must not travel with the lock requests: those can
+//! overtake the message that queues a blocked client, and its slots would then never be reserved.
 //!
 //! ```text
 //! find the first existing key on each shard -> run the command with only the first of those

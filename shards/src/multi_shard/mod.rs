@@ -493,27 +493,15 @@ impl MultiShardOp {
         match &self.locks[..] {
             [] => self.next(),
             [(shard, slots)] => Step::Go(self.lock_one(*shard, slots.clone())),
-            _ => Step::Lock(self.lock_several()),
+            locks => {
+                let owed = |(shard, _): &(_, _)| PendingAnswer { shard: *shard, items: Vec::new() };
+                self.pending.extend(locks.iter().map(owed));
+                let request = |(shard, slots): &(_, LockRequest)| {
+                    (*shard, self.task(Some(slots.clone()), Vec::new(), false))
+                };
+                Step::Lock(locks.iter().map(request).collect())
+            }
         }
-    }
-
-    /// Requests the locks of several shards. A search for keys is sent along, which saves a round trip.
-    fn lock_several(&mut self) -> Tasks {
-        let has_search = self.kind == Kind::Single && self.items[0].starts_with_search();
-        let mut stage = if has_search { self.begin_stage() } else { Stage::new() };
-
-        let mut tasks = Tasks::with_capacity(self.locks.len());
-        for (shard, slots) in &self.locks {
-            let parts = stage.iter_mut().filter(|(home, _)| home == shard);
-            let (items, commands) = parts
-                .flat_map(|(_, parts)| parts.drain(..))
-                .map(|(item, nth, part)| (item << 32 | nth, part))
-                .unzip();
-
-            self.pending.push(PendingAnswer { shard: *shard, items });
-            tasks.push((*shard, self.task(Some(slots.clone()), commands, false)));
-        }
-        tasks
     }
 
     /// Decides the next step, once all outstanding replies have arrived.

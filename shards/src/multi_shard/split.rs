@@ -481,12 +481,6 @@ impl OpCommand {
         matches!(self, Self::Staged(_, staged) if matches!(**staged, StagedCommand::Script(_)))
     }
 
-    /// Whether the first sub-commands change nothing, so that each may run as soon as its own shard
-    /// is locked.
-    pub(super) fn starts_with_search(&self) -> bool {
-        matches!(self, Self::Staged(_, staged) if matches!(**staged, StagedCommand::FirstKey(_)))
-    }
-
     /// Starts the command and returns its first sub-commands.
     pub(super) fn start(&mut self) -> Parts {
         match self {
