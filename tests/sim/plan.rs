@@ -62,7 +62,7 @@ pub const FAULTS: [Fault; 15] = [
     Fault::Crowd,
 ];
 
-/// The memory that a shard needs for a database with one key.
+/// The memory of a database with one key, which shards with a divided index share.
 const DATABASE_BYTES: usize = 263_000;
 
 /// The parameters of one simulation run, chosen at random from its seed.
@@ -122,7 +122,7 @@ impl Plan {
         if has(Fault::SmallMemory) {
             let policies = [EvictionPolicy::NoEviction, EvictionPolicy::VolatileLru];
             settings.policy = *rng.pick(&policies);
-            let empty = usize::from(shards) * (STARTUP_BYTES + DATABASE_BYTES);
+            let empty = usize::from(shards) * STARTUP_BYTES + DATABASE_BYTES;
             settings.maxmemory = (empty + rng.between(500, 10_000)) as u64;
         }
         if has(Fault::Crowd) {
@@ -175,7 +175,8 @@ impl Plan {
         let partition =
             Partition::new(self.shards).unwrap().with_key_shards(self.settings.key_shards);
         // Partitions divide the index among them.
-        let indexes = if self.settings.has_dynamic_key_shards { 1 } else { partition.key_shards() };
+        let is_divided = self.settings.has_dynamic_key_shards || partition.is_spread();
+        let indexes = if is_divided { 1 } else { partition.key_shards() };
         usize::from(self.shards) * STARTUP_BYTES + usize::from(indexes) * DATABASE_BYTES
     }
 
