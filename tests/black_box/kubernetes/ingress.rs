@@ -330,6 +330,14 @@ fn verifies_the_clients_of_each_host(api: &ApiServer) {
     await_outcome(on_machine(0, 80), "secure-a.test/", "308");
     await_outcome(on_machine(0, 80), "secure-b.test/", "403");
 
+    add_ingress(api, "plain", ("/", "a"), &[optional[0], "auth-tls-verify-client=off"]);
+    await_outcome(on_machine(0, 80), "plain.test/", "a");
+    let mut client = HttpClient::connect(on_machine(0, 80));
+    client
+        .send("GET / HTTP/1.1\r\nHost: plain.test\r\nSSL_client-verify: mine\r\nx_y: kept\r\n\r\n");
+    let head = client.response().text();
+    assert!(head.contains("x_y: kept") && !head.contains("mine"), "{head}");
+
     let ticket = second.dir.path("ticket");
     let is_resumed = |name: &str, ticket_flag: &str| {
         let mut client = Command::new("openssl");

@@ -17,7 +17,7 @@ use routing::config::template::{CertificateField, Part, Template, Variable};
 
 use super::Proxy;
 use super::ingress_hosts::{Claims, HTTPS_PORT, IngressState};
-use super::ingresses::{deny_all, edit_options};
+use super::ingresses::deny_all;
 use crate::kind::Kind;
 use crate::objects::{ClientAuth, Content, Verification};
 use crate::status::Problem;
@@ -57,6 +57,10 @@ struct ProtectedHost<'s> {
 }
 
 impl ProtectedHost<'_> {
+    fn requires_certificate(&self) -> bool {
+        self.settings.verification == Verification::Required
+    }
+
     /// Whether the host admits only clients that `wanted` admits.
     fn satisfies(&self, wanted: &ClientAuth) -> bool {
         let depth = |settings: &ClientAuth| settings.max_intermediates.unwrap_or(u8::MAX);
@@ -125,9 +129,9 @@ impl<'s> ProtectedHosts<'s> {
         self.failed.contains(ingress).then_some(SECRET_KEY)
     }
 
-    /// The Ingress whose CA verifies the clients of `host`.
+    /// The Ingress whose CA must have signed the certificates of all clients of `host`.
     pub(super) fn verifier(&self, host: &str) -> Option<&'s Id> {
-        self.hosts.get(host).filter(|it| it.ca.is_some()).map(|it| it.ingress)
+        self.hosts.get(host).filter(|it| it.requires_certificate()).map(|it| it.ingress)
     }
 
     fn satisfies(&self, host: Option<&str>, wanted: &ClientAuth) -> bool {
@@ -145,7 +149,11 @@ impl<'s> ProtectedHosts<'s> {
             return;
         }
 
-        let protected = host.and_then(|host| self.hosts.get(host));
+        // An optional certificate restricts nothing, so the host's other Ingresses keep serving
+        // plain HTTP and clients without a server name.
+        let protected = host
+            .and_then(|host| self.hosts.get(host))
+            .filter(|host| host.requires_certificate() || own.is_some());
         let Some(ProtectedHost { settings, ca: Some(ca), .. }) = protected else {
             return self.clear_headers(ingress, host, rule);
         };
@@ -176,11 +184,10 @@ impl<'s> ProtectedHosts<'s> {
             return;
         }
 
-        let request = HEADERS.map(|(name, _)| (name.to_owned(), Template::default())).to_vec();
+        let names = HEADERS.iter().flat_map(|(name, _)| spellings(name));
+        let request = names.map(|name| (name, Template::default())).collect();
         let headers = HeaderTemplate { request, ..HeaderTemplate::default() };
         rule.filters.get_or_insert_default().list.insert(0, Filter::HeaderTemplate(headers));
-        // As in ingress-nginx. A backend could take `ssl_client_verify` for our header.
-        edit_options(rule, |options| options.drops_underscore_headers = true);
     }
 
     /// The TLS settings by server name. Other hosts are exempt from those of a wildcard.
@@ -263,4 +270,12 @@ fn headers(passes_certificate: bool) -> HeaderTemplate {
         headers.request.push((name.into(), value));
     }
     headers
+}
+
+/// The names that a backend could take for the header `name`. CGI treats `_` as `-`.
+fn spellings(name: &str) -> Vec<String> {
+    let Some((word, rest)) = name.split_once('-') else { return vec![name.to_owned()] };
+
+    let tails = spellings(rest);
+    tails.iter().flat_map(|tail| [format!("{word}-{tail}"), format!("{word}_{tail}")]).collect()
 }

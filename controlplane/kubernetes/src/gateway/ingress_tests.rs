@@ -679,6 +679,20 @@ fn verified_rules(fixture: &Fixture) -> usize {
 }
 
 #[test]
+fn optional_certificates_concern_only_the_ingresses_that_ask_for_them() {
+    let mut fixture = fixture();
+    fixture.apply(Kind::OpaqueSecret, "ca", json!({"data": {"ca.crt": "Y2E="}}));
+    let optional = [("auth-tls-secret", "ns/ca"), ("auth-tls-verify-client", "optional")];
+
+    fixture.ingress("api", &[], spec("shop.test", &["/api a"]));
+    fixture.ingress("all", &[], spec("", &["/ c"]));
+    assert!(fixture.ingress("web", &optional, spec("shop.test", &["/web b"])).is_empty());
+
+    assert_eq!(verified_rules(&fixture), 1, "/web");
+    fixture.expect(&[("http://shop.test/api", "a"), ("http://shop.test/else", "c")]);
+}
+
+#[test]
 fn only_the_owner_of_a_host_sets_its_client_ca() {
     let mut fixture = fixture();
     for name in ["ca", "second", "other/ca"] {
