@@ -150,9 +150,9 @@ const STORE: &[&str] = &[
 
 const SHARDS: &[&str] = &[
     "ids link pairing partition replica_map rng slot slot_map stripes swar time timer_wheel",
-    "reply",
+    "memory_budget reply",
     "pubsub reply_queue",
-    "acl blocking change_table command effects memory_budget multi_shard reply_transit script session settings slot_routing slow_log tracking",
+    "acl blocking change_table command effects multi_shard reply_transit script session settings slot_routing slow_log tracking",
 ];
 
 const DRIVER: &[&str] = &[

@@ -111,7 +111,8 @@ impl Interest {
     /// Whether a waiter with this interest must await the outcome of an offer to one with `offered`.
     /// That holds among the multi-shard readers of one consumer group.
     pub fn yields_to(&self, offered: &Self) -> bool {
-        let (Self::Group(own), Self::Group(offered)) = (self, offered) else { return false };
+        let Self::Group(own) = self else { return false };
+        let Self::Group(offered) = offered else { return false };
 
         own.is_multi_shard && own.name == offered.name
     }

@@ -7,12 +7,12 @@
 #![forbid(unsafe_code)]
 
 use std::cell::Cell;
+use std::sync::atomic::AtomicUsize;
 
 use store::EvictionPolicy;
 use store::stats::Counter;
 
 use crate::ids::ShardId;
-use crate::reply_transit::TransitTotal;
 use crate::time::{Nanos, Now};
 
 /// How long a shard's published eviction candidate is trusted. After that, the shard is woken to
@@ -21,6 +21,11 @@ const CANDIDATE_TTL: Nanos = Nanos::SECOND;
 
 /// Maximum growth of a shard between two checks of the node's memory use.
 const MAX_ALLOWANCE_BYTES: u64 = 64 << 10;
+
+/// The bytes of a node's replies that have not reached the shard of their client yet.
+#[derive(Debug, Default)]
+#[repr(align(128))] // avoids false sharing, even with adjacent-line prefetch
+pub(crate) struct TransitTotal(pub(crate) AtomicUsize);
 
 #[derive(Debug, Default)]
 #[repr(align(128))] // avoids false sharing, even with adjacent-line prefetch

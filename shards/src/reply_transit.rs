@@ -7,7 +7,7 @@
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use crate::command::Shard;
 use crate::memory_budget::MemoryBudget;
@@ -19,11 +19,6 @@ const MIN_DISCARDED_BYTES: usize = STEP_BYTES;
 /// A client with the limit divided by this value is closed as soon as the total exceeds the limit.
 /// Smaller clients are closed only above one and a half times the limit.
 const LARGE_CLIENT_DIVISOR: usize = 8;
-
-/// The bytes of all [`TransitCharge`]s of a node.
-#[derive(Debug, Default)]
-#[repr(align(128))] // avoids false sharing, even with adjacent-line prefetch
-pub(crate) struct TransitTotal(AtomicUsize);
 
 /// The share of one message's replies in the node's total. Dropping it releases the share.
 #[derive(Debug, Default)]

@@ -45,7 +45,8 @@ impl RespServer {
         if cx.shard.has_settings_to_follow()
             && (cx.shard.availability != Availability::Loading || !cx.takes_writes())
         {
-            let (may_write, is_replica) = (cx.takes_writes(), cx.is_replica());
+            let may_write = cx.takes_writes();
+            let is_replica = cx.is_replica();
             let mut node = self.node.view(&self.conns, &*cx.driver, ConnStats::default());
             cx.shard.follow_stored_settings(&mut node, may_write, is_replica);
         }
