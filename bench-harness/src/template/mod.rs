@@ -287,8 +287,10 @@ impl Templates {
 /// PowerShell writes such files.
 fn utf8_body(request: &Request) -> Result<Cow<'_, [u8]>, TemplateError> {
     let body = &request.body[..];
-    // In both byte orders, a zero byte separates the braces.
-    if !body.windows(3).any(|window| window == b"{\0{") {
+    let has_mark = matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    // In both byte orders, a zero byte separates the braces. Binary data can have those bytes, too.
+    let has_braces = body.windows(3).any(|window| window == b"{\0{");
+    if !has_braces || !(has_mark || is_utf16_text(body)) {
         return Ok(Cow::Borrowed(body));
     }
 
@@ -300,9 +302,19 @@ fn utf8_body(request: &Request) -> Result<Cow<'_, [u8]>, TemplateError> {
         return Err(TemplateError::Utf16Charset);
     }
 
-    let has_mark = matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
     let text = decode(body).filter(|text| has_mark && text.contains("{{"));
     text.map(|text| Cow::Owned(text.into_bytes())).ok_or(TemplateError::UnreadableUtf16)
+}
+
+/// Whether `bytes` are printable UTF-16 text in either byte order.
+fn is_utf16_text(bytes: &[u8]) -> bool {
+    let (pairs, _) = bytes.as_chunks::<2>();
+    let is_printable = |character: char| !character.is_control() || character.is_whitespace();
+
+    [u16::from_le_bytes, u16::from_be_bytes].into_iter().any(|to_unit| {
+        let units = pairs.iter().copied().map(to_unit);
+        char::decode_utf16(units).all(|decoded| decoded.is_ok_and(is_printable))
+    })
 }
 
 /// The parts of a head or a body that is being compiled.

@@ -205,6 +205,14 @@ fn a_raw_value_cannot_add_a_header() {
 }
 
 #[test]
+fn a_binary_body_is_not_taken_for_utf16() {
+    let template = compile_bytes("", "/{{seq}}", JSON, b"\x01\0{\0{\0\0\0").unwrap();
+    let (_, body) = next(&mut Renderer::default(), &template);
+
+    assert_eq!(body, "\x01\0{\0{\0\0\0");
+}
+
+#[test]
 fn a_body_in_utf16_is_sent_as_utf8() {
     let text = "\u{feff}{\"ü\": {{seq}}}";
     let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
