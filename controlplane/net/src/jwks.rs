@@ -171,6 +171,7 @@ async fn get(url: &str, client: &Client) -> Result<(Vec<u8>, Option<Duration>), 
     let request = Request::get(uri.path_and_query().map_or("/", |target| target.as_str()))
         .header(header::HOST, authority.as_str())
         .header(header::ACCEPT, "application/json, application/jwk-set+json")
+        .header(header::USER_AGENT, "corelane")
         .body(Bytes::new())
         .map_err(|_| invalid())?;
     let response = client.send(&origin, request, Resend::Once).await;
