@@ -11,7 +11,6 @@ use crate::placement::CacheRole;
 const NODE_CERTIFICATE_SECONDS: u64 = 24 * 3_600;
 const RENEW_NODE: &str = "Start a voter, and check the clocks. The node's log says why its certificate \
     was not renewed.";
-const SET_CLOCK: &str = "Synchronize the clocks of the sidecar's machine and of the node with NTP.";
 const ROTATE_CA: &str = "Run `corelane cluster rotate`.";
 const REPLACE_EXTERNAL_CA: &str =
     "Get a new certificate for the CA, and run `corelane cluster rotate --workload-ca DIR`.";
@@ -78,8 +77,8 @@ fn skewed_sidecars(node: &NodeStatus) -> impl Iterator<Item = Problem> {
             node.name
         );
 
-        let problem = kinds::CLOCK_SKEW.problem(format!("Service {service}"), cause);
-        Problem { remedy: SET_CLOCK.into(), nodes: vec![node.name.clone()], ..problem }
+        let problem = kinds::SIDECAR_CLOCK_SKEW.problem(format!("Service {service}"), cause);
+        Problem { nodes: vec![node.name.clone()], ..problem }
     })
 }
 
@@ -144,7 +143,7 @@ mod tests {
         let nodes = [NodeStatus { name: "2".into(), skewed_sidecars, ..NodeStatus::default() }];
 
         let found = problems(&nodes, 0);
-        assert_eq!(found[0].kind, "clock_skew");
+        assert_eq!(found[0].kind, "sidecar_clock_skew");
         assert_eq!(found[0].subject, "Service api");
         assert!(found[0].cause.contains("24 h behind that of node 2"), "{}", found[0].cause);
     }
