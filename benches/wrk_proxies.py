@@ -36,7 +36,7 @@ TIMEOUT_SECONDS = 10
 MAX_ATTEMPTS = 3
 MAX_OTHER_LOAD = 0.05
 # The first version with `proxy_http_version 2`.
-MIN_NGINX = (1, 29, 4)
+NGINX_WITH_HTTP2_BACKENDS = (1, 29, 4)
 PEER_DIRS = ["/usr/sbin", str(Path.home() / ".cache/corelane/peers/bin")]
 NULL_SERVER = "null server"
 
@@ -189,8 +189,6 @@ def find_programs() -> dict[str, Program]:
         "openssl": find_program("openssl", "version", "install the package openssl"),
     }
     nginx = programs["nginx"]
-    if nginx.version < MIN_NGINX:
-        sys.exit(f"{nginx.path} is version {nginx}, which lacks `proxy_http_version 2`: {remedy}")
     for path, flag, features in [
         (nginx.path, "-V", ["http_ssl_module", "http_v2_module", "http_stub_status_module"]),
         (programs["haproxy"].path, "-vv", ["+OPENSSL", "+LINUX_SPLICE"]),
@@ -379,7 +377,11 @@ def measure(programs: dict[str, Program], workload: Workload, rounds: int, shard
     with Testbed(programs, workload, shards) as testbed:
         testbed.write_files()
         testbed.start_backend()
-        starters = [testbed.start_corelane, testbed.start_nginx, testbed.start_haproxy]
+        starters = [testbed.start_corelane, testbed.start_haproxy]
+        if workload.http2_backend and programs["nginx"].version < NGINX_WITH_HTTP2_BACKENDS:
+            print(f"  without nginx: {programs['nginx']} lacks `proxy_http_version 2`", file=sys.stderr)
+        else:
+            starters.append(testbed.start_nginx)
         if not workload.access_log and not workload.http2_backend:
             starters.append(testbed.start_null_server)
         ports: dict[Process, int] = {}
@@ -405,7 +407,7 @@ def measure(programs: dict[str, Program], workload: Workload, rounds: int, shard
 
 
 def result_cells(micros: dict[str, list[float]]) -> list[str]:
-    peer = min("nginx", "HAProxy", key=lambda name: median(micros[name]))
+    peer = min(micros.keys() & {"nginx", "HAProxy"}, key=lambda name: median(micros[name]))
     ratios = [ours / theirs for ours, theirs in zip(micros["Corelane"], micros[peer])]
     return [
         f"{median(micros['Corelane']):.2f}",
