@@ -199,6 +199,26 @@ fn replies_that_other_shards_build_stay_within_the_client_budget() {
 }
 
 #[test]
+fn a_pipeline_pauses_at_the_output_limit_before_it_exceeds_the_client_budget() {
+    const READS: usize = 1_000;
+    let node = Node::start_with(Options::default().arg("--shards").arg("1"));
+    let mut client = node.client();
+    for _ in 0..50 {
+        client.command(&["RPUSH", "list", &"v".repeat(2_000)]);
+    }
+    let limit = ["CONFIG", "SET", "client-output-buffer-limit", "normal 0 1mb 0"];
+    assert!(!client.command(&limit).is_error());
+    assert!(!client.call("CONFIG SET maxmemory-clients 32mb").is_error());
+
+    // The replies have 100 MB.
+    client.send("LRANGE list 0 -1\r\n".repeat(READS).as_bytes());
+
+    for _ in 0..READS {
+        assert_eq!(client.reply().items().len(), 50);
+    }
+}
+
+#[test]
 fn used_memory_counts_the_long_values_of_clients_once() {
     const VALUE_BYTES: u64 = 20 << 20;
     let node = Node::start_with(Options::default());

@@ -94,24 +94,37 @@ impl RespServer {
         &mut self,
         cx: &mut Context<'_, D>,
     ) -> io::Result<()> {
+        let last_client = self.batch.origins.last().map(|origin| origin.conn);
         self.batch.is_cut = true;
         self.run_batch(cx);
+
+        // The output limit applies at a flush, and the rest of this pipeline would run before one.
+        if last_client.is_some_and(|key| self.must_pause_for_output(cx, key)) {
+            return self.flush_early(cx);
+        }
         self.flush_if_due(cx)
     }
 
     /// Flushes replies and messages in the middle of an event loop iteration, once enough requests
     /// have run.
     pub(crate) fn flush_if_due<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
-        // During a change of the key shards, messages must be reported before they leave.
-        if self.requests - self.requests_sent >= batch::REQUESTS_PER_FLUSH && !self.is_rebalancing()
-        {
-            self.requests_sent = self.requests;
-            self.flush(cx);
-            self.post_messages(cx);
-            cx.flush_mesh();
-            cx.driver.submit()?;
+        if self.requests - self.requests_sent >= batch::REQUESTS_PER_FLUSH {
+            self.flush_early(cx)?;
         }
         Ok(())
+    }
+
+    fn flush_early<D: Driver>(&mut self, cx: &mut Context<'_, D>) -> io::Result<()> {
+        // During a change of the key shards, messages must be reported before they leave.
+        if self.is_rebalancing() {
+            return Ok(());
+        }
+
+        self.requests_sent = self.requests;
+        self.flush(cx);
+        self.post_messages(cx);
+        cx.flush_mesh();
+        cx.driver.submit()
     }
 
     /// Appends received bytes to the buffered input, and parses them unless the connection's

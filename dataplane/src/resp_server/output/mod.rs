@@ -154,6 +154,18 @@ impl RespServer {
         if listens { settings.pubsub_limit } else { settings.output_limit }
     }
 
+    /// Whether a client has exceeded its soft output limit since the last flush.
+    pub(super) fn must_pause_for_output<D: Driver>(
+        &self,
+        cx: &Context<'_, D>,
+        key: ConnKey,
+    ) -> bool {
+        self.conns.peek(key).is_some_and(|conn| {
+            !conn.over_output_limit
+                && conn.pending_output() > self.soft_limit(self.output_limit(cx, key))
+        })
+    }
+
     /// Updates the total of pending output, then applies the connection's output limit or finishes
     /// closing it.
     #[inline]
