@@ -108,13 +108,17 @@ impl Schedule {
                 "--replay: the log has no request after --warmup and within --duration".into()
             );
         }
+
+        let logged = replay.times.len() - in_warmup;
+        let cut = if measured < logged { format!(" of {logged}") } else { String::new() };
+
         replay.times.truncate(in_warmup + measured);
         replay.entries.truncate(in_warmup + measured);
         let span = replay.times[replay.times.len() - 1].after(Nanos::MILLISECOND);
         let duration = span.since(warmup);
         let steps = vec![Step::constant(measured as f64 * 1e9 / duration.0 as f64, span)];
         let recorded = Some(std::mem::take(&mut replay.times).into());
-        let description = format!("a replay of {measured} requests, {}", replay.skipped);
+        let description = format!("a replay of {measured}{cut} requests, {}", replay.skipped);
         Ok(Self {
             pace: Pace::Open(Arrivals { steps, recorded, ..Arrivals::default() }),
             warmup,
@@ -176,4 +180,23 @@ fn shape(options: &LoadOptions, arrivals: &Arrivals, warmup: Nanos) -> Option<Sh
         (Window { from, to: end }, step)
     };
     Some(Shape { description, steps: steps.into_iter().map(with_window).collect() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::requests::replay::Skipped;
+
+    #[test]
+    fn a_cut_replay_names_the_length_of_the_log() {
+        for (duration, expected) in [("1s", "1 of 2"), ("9s", "2")] {
+            let options = LoadOptions { duration: Some(duration.into()), ..LoadOptions::default() };
+            let times = vec![Nanos(0), Nanos(5 * Nanos::SECOND.0)];
+            let mut replay = Replay { entries: Vec::new(), times, skipped: Skipped::default() };
+
+            let shape = Schedule::new(&options, 1, Some(&mut replay)).unwrap().shape.unwrap();
+
+            assert_eq!(shape.description, format!("a replay of {expected} requests, 0 skipped"));
+        }
+    }
 }

@@ -15,10 +15,40 @@ const MAX_LOGGED_PATH_BYTES: usize = 1024;
 /// The names under which JSON logs have a query that is not part of the path.
 const QUERY_FIELDS: [&str; 4] = ["args", "query", "query_string", "request_query"];
 
+/// The names under which JSON logs have the time of a request.
+const TIME_FIELDS: [&str; 5] = ["time", "msec", "time_iso8601", "time_local", "@timestamp"];
+
+/// The number of lines from which [`UriEscapes`] is detected.
+const SAMPLED_LINES: usize = 1_000;
+
+/// What the field `uri` of a JSON log has done with the percent-encoding of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UriEscapes {
+    /// The field may be nginx's `$request_uri`, so `%23` is an escape.
+    Kept,
+    /// The field is nginx's `$uri`, so `%23` was sent as `%2523`.
+    Decoded,
+}
+
+impl UriEscapes {
+    /// Recognizes `$uri` by the requests that have nginx's `$args`: it never includes them.
+    pub(super) fn detect(log: &str) -> Self {
+        let lacks_query = |line: &str| {
+            let fields: Value = serde_json::from_str(line).ok()?;
+            let args = fields["args"].as_str().or(fields["query_string"].as_str());
+            let args = args.filter(|args| !matches!(*args, "" | "-"))?;
+            Some(!includes_query(fields["uri"].as_str()?, args))
+        };
+
+        let samples: Vec<bool> = log.lines().take(SAMPLED_LINES).filter_map(lacks_query).collect();
+        if samples.is_empty() || samples.contains(&false) { Self::Kept } else { Self::Decoded }
+    }
+}
+
 /// Parses one line of an access log.
-pub(super) fn parse_line(line: &str) -> Result<Logged, Skip> {
+pub(super) fn parse_line(line: &str, escapes: UriEscapes) -> Result<Logged, Skip> {
     if line.starts_with('{') {
-        return parse_json(line);
+        return parse_json(line, escapes);
     }
     proxy_logs::parse_text(line).unwrap_or_else(|| parse_combined(line))
 }
@@ -92,7 +122,7 @@ fn virtual_host(fields: &str) -> Option<&str> {
     (client != "-" && host != "-" && !is_address).then_some(host)
 }
 
-fn parse_json(line: &str) -> Result<Logged, Skip> {
+fn parse_json(line: &str, escapes: UriEscapes) -> Result<Logged, Skip> {
     let fields: Value =
         serde_json::from_str(line).map_err(|error| Skip::Malformed(json_reason(&error)))?;
 
@@ -100,7 +130,7 @@ fn parse_json(line: &str) -> Result<Logged, Skip> {
     if let Some(inner) = fields["log"].as_str()
         && fields["stream"].is_string()
     {
-        return parse_line(inner.trim());
+        return parse_line(inner.trim(), escapes);
     }
 
     if fields["protocol"] == "tcp" {
@@ -116,7 +146,7 @@ fn parse_json(line: &str) -> Result<Logged, Skip> {
             value.ok_or_else(|| Skip::Malformed(format!("expected the field {:?}", names[0])))?;
         Ok(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
     };
-    let time = parse_time(&text(&["time", "msec", "time_iso8601", "time_local"])?)?;
+    let time = parse_time(&text(&TIME_FIELDS)?)?;
     let status = text(&["status"]).ok().and_then(|status| status.parse().ok());
     if let Some(request) = fields["request"].as_str() {
         let (method, target) = split_request_line(request)?;
@@ -124,8 +154,9 @@ fn parse_json(line: &str) -> Result<Logged, Skip> {
     }
 
     let method = text(&["method", "request_method"])?;
-    let path = text(&["path", "request_uri"])
-        .or_else(|missing: Skip| fields["uri"].as_str().map(encode_decoded_path).ok_or(missing))?;
+    let path = text(&["path", "request_uri"]).or_else(|missing: Skip| {
+        fields["uri"].as_str().map(|uri| encode_path(uri, escapes)).ok_or(missing)
+    })?;
     if path.len() >= MAX_LOGGED_PATH_BYTES && path.ends_with("...") {
         return Err(Skip::Malformed("the log has only the start of the path".into()));
     }
@@ -136,13 +167,32 @@ fn parse_json(line: &str) -> Result<Logged, Skip> {
     };
     let mut target: String = path.chars().map(restore).collect();
 
-    if !target.contains('?')
+    let has_query_field = QUERY_FIELDS.iter().any(|name| fields[*name].is_string());
+    let own_query = target.split_once('?').map(|(_, own)| own);
+
+    // Beside a query in a field of its own, the path may be decoded, unless it is `$request_uri`.
+    let is_complete = match (fields.get("path"), fields.get("request_uri")) {
+        (Some(_), _) => own_query.is_some_and(|own| own.contains('=') || !has_query_field),
+        (None, Some(_)) => own_query.is_some(),
+        (None, None) => own_query.is_some() && !has_query_field,
+    };
+    if has_query_field && own_query.is_none() && fields.get("path").is_some() {
+        target = encode_path(&target, UriEscapes::Kept);
+    }
+
+    if !is_complete
         && let Some(query) = separate_query(&fields)?
+        && !includes_query(&target, query)
     {
-        target = format!("{target}?{query}");
+        target = format!("{}?{query}", target.replace('?', "%3F"));
     }
 
     Ok(logged(time, &method, &target, status)?.with_host(host))
+}
+
+/// Whether `target` already has the `query` of a separate field, to which a rewrite may have added.
+fn includes_query(target: &str, query: &str) -> bool {
+    target.split_once('?').is_some_and(|(_, own)| !own.is_empty() && query.contains(own))
 }
 
 /// The query of a JSON line that has it in a field of its own.
@@ -160,8 +210,8 @@ fn separate_query(fields: &Value) -> Result<Option<&str>, Skip> {
     Ok(None)
 }
 
-/// Encodes nginx's `$uri` again. Many logs have `$request_uri` under that name, so an escape stays.
-fn encode_decoded_path(path: &str) -> String {
+/// Encodes a path that the server may have decoded, such as nginx's `$uri`.
+fn encode_path(path: &str, escapes: UriEscapes) -> String {
     let mut encoded = String::with_capacity(path.len());
 
     for (index, character) in path.char_indices() {
@@ -169,7 +219,8 @@ fn encode_decoded_path(path: &str) -> String {
         let starts_escape = digits.is_some_and(|it| it.iter().all(u8::is_ascii_hexdigit));
 
         match character {
-            '%' if !starts_escape => encoded += "%25",
+            '%' if !starts_escape || escapes == UriEscapes::Decoded => encoded += "%25",
+            '?' if escapes == UriEscapes::Decoded => encoded += "%3F",
             '#' => encoded += "%23",
             other => encoded.push(other),
         }
@@ -218,7 +269,7 @@ mod tests {
     const TIME: &str = "[01/Jan/2026:10:00:00 +0000]";
 
     fn parsed(line: &str) -> Logged {
-        parse_line(line).unwrap_or_else(|_| panic!("{line}"))
+        parse_line(line, UriEscapes::Kept).unwrap_or_else(|_| panic!("{line}"))
     }
 
     #[test]
@@ -251,12 +302,19 @@ mod tests {
             (r#""uri":"/a%20b","args":"""#, "/a%20b"),
             (r#""path":"/a","query":"?b=2""#, "/a?b=2"),
             (r#""request_uri":"/a?b=2","uri":"/index.php","args":"b=2""#, "/a?b=2"),
+            (r#""request_uri":"/a?b=2","args":"rewritten=1""#, "/a?b=2"),
+            (r#""uri":"/a?b=2","args":"q=/a&b=2""#, "/a?b=2"),
+            (r#""uri":"/what?","args":"a=1""#, "/what%3F?a=1"),
+            (r#""path":"/100%/x","query":"a=1""#, "/100%25/x?a=1"),
+            (r#""path":"/100%/x","query":"-""#, "/100%25/x"),
+            (r#""path":"/a?q=b%20c","query":"b c""#, "/a?q=b%20c"),
+            (r#""path":"/100%/x""#, "/100%/x"),
         ] {
             let line = format!(r#"{{"time":1.5,"method":"GET",{fields}}}"#);
             assert_eq!(parsed(&line).request.path, path, "{fields}");
         }
 
         let structured = r#"{"time":1.5,"method":"GET","path":"/","query":{"a":"1"}}"#;
-        assert!(matches!(parse_line(structured), Err(Skip::Malformed(_))));
+        assert!(matches!(parse_line(structured, UriEscapes::Kept), Err(Skip::Malformed(_))));
     }
 }

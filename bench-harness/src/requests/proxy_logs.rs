@@ -167,7 +167,7 @@ fn parse_haproxy(line: &str) -> Option<Result<Logged, Skip>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::log::parse_line;
+    use super::super::log::{UriEscapes, parse_line};
     use super::*;
 
     /// 2025-03-01T00:00:00Z.
@@ -206,7 +206,9 @@ mod tests {
             format!("h2 2025-03-01T00:00:00.750000Z app/lb/1 {aws}"),
             format!("2025-03-01T00:00:00.250000Z lb {aws}"),
         ] {
-            let Ok(Logged { time_us, host, request }) = parse_line(&line) else { panic!("{line}") };
+            let Ok(Logged { time_us, host, request }) = parse_line(&line, UriEscapes::Kept) else {
+                panic!("{line}")
+            };
             assert_eq!((time_us - MIDNIGHT_US, host.as_deref()), (250_000, Some("shop")), "{line}");
             assert_eq!((&*request.path, request.recorded_status), ("/a%22?b", Some(404)), "{line}");
         }
@@ -223,9 +225,9 @@ mod tests {
             r#"{"start_time":"2025-03-01T00:00:00.250Z","method":null,"response_code":0}"#,
             "tls 2.0 2025-03-01T00:00:00 net/lb/1 a 1.2.3.4:9 10.0.0.1:443 5 2 98 246",
         ] {
-            assert!(matches!(parse_line(line), Err(Skip::NotHttp)), "{line}");
+            assert!(matches!(parse_line(line, UriEscapes::Kept), Err(Skip::NotHttp)), "{line}");
         }
         let cut = r#"1.2.3.4:9 [01/Mar/2025:00:00:00.250] in a/b 0/0/0/0/0 200 0 - - ---- 1/1/0/0/0 0/0 "GET /lo""#;
-        assert!(matches!(parse_line(cut), Err(Skip::Malformed(_))));
+        assert!(matches!(parse_line(cut, UriEscapes::Kept), Err(Skip::Malformed(_))));
     }
 }

@@ -145,7 +145,8 @@ impl Replay {
             har::parse(text)?.into_iter().zip(1..).for_each(|(entry, n)| add(entry, "entry", n));
         } else {
             let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty());
-            lines.for_each(|(line, number)| add(log::parse_line(line), "line", number));
+            let escapes = log::UriEscapes::detect(text);
+            lines.for_each(|(line, number)| add(log::parse_line(line, escapes), "line", number));
         }
         if requests.is_empty() {
             let hosts = skipped.hosts.note().filter(|_| skipped.other_hosts > 0);
@@ -256,5 +257,19 @@ mod tests {
 
         assert_eq!(describe(&replay), ["0 GET /a", "1000 GET /b"]);
         assert_eq!(replay.skipped.malformed, 1);
+    }
+
+    #[test]
+    fn a_percent_sign_is_encoded_if_the_log_has_decoded_paths() {
+        let first_path = |other_uri: &str| {
+            let log = format!(
+                r#"{{"@timestamp":"2025-03-01T00:00:00Z","method":"GET","uri":"/c%23","args":""}}
+                {{"@timestamp":"2025-03-01T00:00:01Z","method":"GET","uri":"{other_uri}","args":"a=1"}}"#
+            );
+            Replay::parse(&log, 1.0, false, &[]).unwrap().entries.remove(0).request.path
+        };
+
+        assert_eq!(first_path("/b"), "/c%2523");
+        assert_eq!(first_path("/b?a=1"), "/c%23");
     }
 }
