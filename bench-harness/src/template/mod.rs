@@ -70,6 +70,8 @@ pub(crate) enum TemplateError {
         "--template: a body with placeholders is sent as UTF-8, but its Content-Type says UTF-16"
     )]
     Utf16Charset,
+    #[error("--template: the body is UTF-32; save it as UTF-8")]
+    Utf32,
     #[error("{0}")]
     InvalidRequest(String),
 }
@@ -283,13 +285,23 @@ impl Templates {
     }
 }
 
-/// Returns the body of a request, converted to UTF-8 if it is a template in UTF-16. Windows
-/// PowerShell writes such files.
+/// Returns the body of a request. A template loses its byte order mark, and is converted from UTF-16
+/// to UTF-8. Windows PowerShell writes such files.
 fn utf8_body(request: &Request) -> Result<Cow<'_, [u8]>, TemplateError> {
     let body = &request.body[..];
+    let contains = |part: &[u8]| body.windows(part.len()).any(|window| window == part);
+
+    match body {
+        [0xef, 0xbb, 0xbf, text @ ..] if contains(b"{{") => return Ok(Cow::Borrowed(text)),
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] if contains(b"{\0\0\0{") => {
+            return Err(TemplateError::Utf32);
+        }
+        _ => {}
+    }
+
     let has_mark = matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
     // In both byte orders, a zero byte separates the braces. Binary data can have those bytes, too.
-    let has_braces = body.windows(3).any(|window| window == b"{\0{");
+    let has_braces = contains(b"{\0{");
     if !has_braces || !(has_mark || is_utf16_text(body)) {
         return Ok(Cow::Borrowed(body));
     }

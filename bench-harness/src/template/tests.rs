@@ -232,3 +232,18 @@ fn a_body_in_utf16_is_sent_as_utf8() {
     let declared = compile_bytes("", "/", "Content-Type: text/xml; charset=UTF-16", &little);
     assert!(declared.unwrap_err().contains("Content-Type says UTF-16"));
 }
+
+#[test]
+fn a_template_loses_its_utf8_mark_and_utf32_is_rejected() {
+    let text = "\u{feff}{\"n\": {{seq}}}";
+    let template = compile("", "/", JSON, text).unwrap();
+    assert_eq!(next(&mut Renderer::default(), &template).1, "{\"n\": 0}");
+
+    let constant = compile("", "/{{seq}}", JSON, "\u{feff}{}").unwrap();
+    assert_eq!(next(&mut Renderer::default(), &constant).1, "\u{feff}{}");
+
+    for to_bytes in [u32::to_le_bytes, u32::to_be_bytes] {
+        let wide: Vec<u8> = text.chars().map(u32::from).flat_map(to_bytes).collect();
+        assert!(compile_bytes("", "/", JSON, &wide).unwrap_err().contains("UTF-32"));
+    }
+}
