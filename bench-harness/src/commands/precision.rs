@@ -15,7 +15,8 @@ pub(super) struct PrecisionOptions {
     /// Add rounds after --rounds until each interval is within this distance of its ratio: 7%.
     #[arg(long, value_name = "PERCENT", value_parser = percent)]
     within: Option<u32>,
-    /// Add no round after this time from the start of a comparison [default: 20m].
+    /// Stop adding rounds for --within at this time from the start of a comparison. All --rounds are
+    /// measured in any case [default: 20m].
     #[arg(long, value_name = "TIME", requires = "within", value_parser = duration)]
     time_limit: Option<Duration>,
 }

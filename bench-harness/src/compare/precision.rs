@@ -22,8 +22,9 @@ pub(crate) struct Precision {
 }
 
 /// The width of the interval of one server and metric.
-struct Width<'a> {
-    server: &'a str,
+struct Width {
+    /// The name of the server's row in the table of ratios.
+    server: String,
     metric: &'static str,
     percent: f64,
 }
@@ -74,15 +75,18 @@ impl Results {
     }
 
     /// The widest interval of all servers, including that of the baseline against itself.
-    fn widest(&self, metrics: &[Metric]) -> Option<Width<'_>> {
+    fn widest(&self, metrics: &[Metric]) -> Option<Width> {
         let (baseline, others) = self.found.split_first()?;
         let mut widths = Vec::new();
 
-        for other in others {
+        for (index, other) in others.iter().enumerate() {
+            let suffix = if index + 1 == others.len() { " again" } else { "" };
+
             for metric in metrics {
                 let ratio = self.ratio(&baseline.all(metric.of), &other.all(metric.of), CONFIDENCE);
                 let percent = ratio.map_or(f64::INFINITY, |ratio| 100.0 * ratio.margin());
-                widths.push(Width { server: &other.name, metric: metric.name, percent });
+                let server = format!("{}{suffix}", other.name);
+                widths.push(Width { server, metric: metric.name, percent });
             }
         }
 
@@ -137,7 +141,7 @@ mod tests {
         assert!(!noisy.needs_round(LIMIT));
         assert_eq!(
             noisy.imprecision().unwrap(),
-            "after 10 rounds, the interval of a (CPU a request) is within 25.0 %, not 7 %"
+            "after 10 rounds, the interval of a again (CPU a request) is within 25.0 %, not 7 %"
         );
     }
 

@@ -57,7 +57,7 @@ impl ConstantRates {
     ) -> Result<Self, ConstantRatesError> {
         let closed = closed_loop(comparison).run(interrupt, note);
         let closed = closed.map_err(ConstantRatesError::Failed)?;
-        require_valid(closed.warnings(&[]))?;
+        require_valid("in the search for the highest rate", closed.warnings(&[]))?;
 
         let slowest = SlowestProxy::of(closed.servers());
         note(&format!("{} is the slowest, with {:.0}/s", labels[slowest.index], slowest.rate));
@@ -71,7 +71,8 @@ impl ConstantRates {
             open.load.rate = Some(rate.to_string());
 
             let results = open.run(interrupt, note).map_err(ConstantRatesError::Failed)?;
-            require_valid(results.warnings(super::LATENCY_METRICS))?;
+            let stage = format!("at {percent} % of the highest rate");
+            require_valid(&stage, results.warnings(super::LATENCY_METRICS))?;
             steps.push(Step { percent, rate, results });
         }
 
@@ -176,8 +177,14 @@ fn closed_loop(comparison: &Comparison) -> Comparison {
     closed
 }
 
-fn require_valid(warnings: Vec<String>) -> Result<(), ConstantRatesError> {
-    if warnings.is_empty() { Ok(()) } else { Err(ConstantRatesError::Invalid(warnings)) }
+/// Fails if there are `warnings`, with a first line that names the `stage` of the measurement.
+fn require_valid(stage: &str, mut warnings: Vec<String>) -> Result<(), ConstantRatesError> {
+    if warnings.is_empty() {
+        return Ok(());
+    }
+
+    warnings.insert(0, format!("No table: the measurement stopped {stage}."));
+    Err(ConstantRatesError::Invalid(warnings))
 }
 
 #[cfg(test)]
@@ -231,5 +238,13 @@ mod tests {
         ] {
             assert!(table.contains(part), "{part} in {table}");
         }
+    }
+
+    #[test]
+    fn an_invalid_measurement_says_where_it_stopped() {
+        assert!(require_valid("here", Vec::new()).is_ok());
+
+        let error = require_valid("here", vec!["INVALID: busy".into()]).unwrap_err();
+        assert_eq!(error.to_string(), "No table: the measurement stopped here.\nINVALID: busy");
     }
 }
