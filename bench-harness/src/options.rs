@@ -371,6 +371,12 @@ impl Scenario {
             None => Ok(self.typed.clone()),
         }
     }
+
+    /// The scenario file, the files that `load` names, and those that its plan has read.
+    pub(crate) fn inputs(&self, load: &LoadOptions) -> Vec<PathBuf> {
+        let named = [&self.file, &load.script, &load.replay, &load.targets, &load.data];
+        named.into_iter().flatten().cloned().chain(load.files.contents().into_keys()).collect()
+    }
 }
 
 fn over(file: LoadOptions, typed: &LoadOptions) -> Result<LoadOptions, String> {

@@ -18,7 +18,7 @@ use crate::units::MAX_TIME;
 use pauses::PauseLog;
 
 pub(crate) use breakdown::{Breakdown, OTHER_STATUSES, Row};
-pub(crate) use counts::Counts;
+pub(crate) use counts::{Counts, Downtime};
 pub(crate) use latencies::{Latencies, NanosDef, histogram};
 pub(crate) use pauses::{Pause, PauseSource, PausedTime};
 pub(crate) use phases::Phases;

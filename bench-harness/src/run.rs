@@ -382,3 +382,50 @@ impl Outcome {
         self.lost.waited = self.lost.waited.after(seen.waited);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::options::LoadOptions;
+    use crate::verdict;
+
+    /// Plans a closed loop of 1,000 requests on one connection to `listener`.
+    fn plan(listener: &TcpListener, timeout: &str) -> Plan {
+        let options = LoadOptions {
+            url: Some(format!("http://{}/", listener.local_addr().unwrap())),
+            closed: true,
+            count: Some("1000".into()),
+            connections: Some("1".into()),
+            timeout: Some(timeout.into()),
+            ..LoadOptions::default()
+        };
+        Plan::new(&options).unwrap()
+    }
+
+    #[test]
+    fn timeouts_are_no_progress_of_a_fixed_count() {
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let plan = plan(&silent, "50ms");
+
+        let outcome = run(&plan, None, &Interrupt::default(), true).unwrap();
+
+        // At most one request is sent for each timeout.
+        assert!(outcome.record.counts.unsent > 950, "{:?}", outcome.record.counts);
+    }
+
+    #[test]
+    fn a_server_that_exits_leaves_a_partial_result() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let plan = plan(&listener, "1s");
+        std::thread::spawn(move || {
+            let has_request = |stream: &TcpStream| stream.peek(&mut [0]).is_ok_and(|n| n > 0);
+            listener.incoming().map(Result::unwrap).find(has_request)
+        });
+
+        let outcome = run(&plan, None, &Interrupt::default(), true).unwrap();
+
+        assert!(verdict::is_partial(&plan.pace, &outcome), "{:?}", outcome.record.counts);
+    }
+}

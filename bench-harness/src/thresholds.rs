@@ -15,7 +15,7 @@ use crate::plan::{Pace, Plan};
 use crate::report::{model, rate};
 use crate::run::Outcome;
 use crate::units::{self, show_ns};
-use crate::verdict::{Fault, Warning};
+use crate::verdict::{self, Fault, Warning};
 use by_status::StatusLimit;
 
 /// The flags that set thresholds.
@@ -27,7 +27,8 @@ pub(crate) struct ThresholdOptions {
     #[arg(long, value_name = "[NAME=]TIME", value_parser = |text: &str| Limit::parse(text, |time| units::time("time", time)))]
     max_p99: Vec<Limit<Nanos>>,
     /// Fail if more than this percentage of the requests get an error or no response. Fewer
-    /// errors then leave the run valid. With NAME, of one request or command. Can be repeated.
+    /// errors then leave the run valid. With --closed, it also limits the server's downtime.
+    /// With NAME, of one request or command. Can be repeated.
     #[arg(long, value_name = "[NAME=]PERCENT", value_parser = |text: &str| Limit::parse(text, percentage))]
     max_error_rate: Vec<Limit<f64>>,
     /// Fail if more than this percentage of the responses have the status: 429=10%. Can be repeated.
@@ -278,8 +279,21 @@ impl Thresholds {
         is_acceptable && self.options.allow_disturbed
     }
 
+    /// Checks the downtime of a closed loop against the limit of the error rate, since an open loop
+    /// would have lost that share of its requests.
+    fn check_downtime(&self, pace: &Pace, outcome: &Outcome) -> Option<String> {
+        let limits = &self.options.max_error_rate;
+        let highest = limits.iter().map(|limit| limit.value).reduce(f64::max);
+        let limit = Limit::find(limits, None).or(highest)?;
+
+        let percent = verdict::downtime_percent(pace, outcome).filter(|it| *it > limit)?;
+        Some(format!(
+            "the server was unavailable for {percent:.1} % of the time, above the limit of {limit} %"
+        ))
+    }
+
     /// One sentence for each threshold that the run has missed.
-    pub(crate) fn failures(&self, outcome: &Outcome) -> Vec<String> {
+    pub(crate) fn failures(&self, pace: &Pace, outcome: &Outcome) -> Vec<String> {
         if self.is_empty() {
             return Vec::new();
         }
@@ -291,6 +305,7 @@ impl Thresholds {
         for (name, row) in self.names.iter().zip(&outcome.record.breakdown.by_name) {
             failures.extend(self.check_limits(Some(name), &row.latency, row.error_rate()));
         }
+        failures.extend(self.check_downtime(pace, outcome));
 
         let p99_limits = self.options.max_p99.iter().filter_map(|it| it.for_status(&self.names));
         for limit in p99_limits.chain(self.options.max_status_share.iter().cloned()) {
@@ -308,6 +323,9 @@ impl Thresholds {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::record::Downtime;
+
+    const CLOSED: Pace = Pace::Closed { batch: 1 };
 
     /// Returns the threshold failures of a one-second run with 100 responses of 50 us, two of them
     /// errors.
@@ -315,7 +333,7 @@ mod tests {
         let mut outcome = Outcome::without_fault();
         outcome.record.counts.answered = 100;
         outcome.record.counts.wrong.insert("status 500".into(), 2);
-        Thresholds { options, baseline, names: Vec::new() }.failures(&outcome).join("; ")
+        Thresholds { options, baseline, names: Vec::new() }.failures(&CLOSED, &outcome).join("; ")
     }
 
     #[test]
@@ -378,5 +396,23 @@ mod tests {
 
         let options = ThresholdOptions { max_p99: vec![limit], ..ThresholdOptions::default() };
         assert_eq!(failures(options, None), "no response with status 404 was measured");
+    }
+
+    #[test]
+    fn the_error_rate_limits_the_downtime_of_a_closed_loop() {
+        let failures = |pace: Pace, unavailable_ns| {
+            let mut outcome = Outcome::without_fault();
+            outcome.record.counts.downtime =
+                Downtime { unavailable_ns, measured_ns: 100, is_ongoing: true };
+
+            let max_error_rate = vec![Limit { name: None, value: 5.0 }];
+            let options = ThresholdOptions { max_error_rate, ..ThresholdOptions::default() };
+            Thresholds { options, baseline: None, names: Vec::new() }.failures(&pace, &outcome)
+        };
+
+        let message = "the server was unavailable for 90.0 % of the time, above the limit of 5 %";
+        assert_eq!(failures(CLOSED, 90), [message]);
+        assert_eq!(failures(CLOSED, 4), [""; 0]);
+        assert_eq!(failures(Pace::Open(crate::arrivals::Arrivals::default()), 90), [""; 0]);
     }
 }

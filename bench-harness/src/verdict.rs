@@ -77,7 +77,36 @@ impl Warnings {
 
 /// Returns the reasons why a run is invalid. Empty for a valid run.
 pub(crate) fn warnings(pace: &Pace, outcome: &Outcome) -> Vec<Warning> {
-    judge(pace, outcome, failed_requests(outcome))
+    let mut errors = failed_requests(outcome);
+
+    if let Some(percent) = downtime_percent(pace, outcome) {
+        let text = format!("the server was unavailable for {percent:.1} % of the time");
+        errors.push(Warning { fault: Fault::Server, text });
+    }
+
+    judge(pace, outcome, errors)
+}
+
+/// The percentage of a closed loop in which the server was unavailable, if that matters. An open loop
+/// keeps sending, so its failed requests and latencies show an outage.
+pub(crate) fn downtime_percent(pace: &Pace, outcome: &Outcome) -> Option<f64> {
+    let downtime = outcome.record.counts.downtime;
+    let matters = matches!(pace, Pace::Closed { .. })
+        && !outcome.interrupted
+        && downtime.unavailable_ns > downtime.measured_ns / ONE_IN;
+
+    matters.then(|| downtime.percent())
+}
+
+/// Whether a part of the load is missing, because of an interrupt or because an agent or the server
+/// was lost. The load of a server that is only overloaded counts as complete.
+pub(crate) fn is_partial(pace: &Pace, outcome: &Outcome) -> bool {
+    let counts = &outcome.record.counts;
+    let lacks_requests = counts.unsent > 0 || downtime_percent(pace, outcome).is_some();
+
+    outcome.interrupted
+        || outcome.agents.iter().any(|agent| agent.is_lost)
+        || (counts.downtime.is_ongoing && lacks_requests)
 }
 
 /// Returns the warnings of a run, except those about failed requests, which are checked against a
@@ -189,11 +218,15 @@ fn failed_requests(outcome: &Outcome) -> Vec<Warning> {
 fn plan_not_achieved(outcome: &Outcome, reason: &mut Warnings) {
     let counts = &outcome.record.counts;
     if counts.unsent > 0 {
+        let cause = if counts.downtime.is_ongoing {
+            "the server had stopped responding"
+        } else {
+            "no connection was free; the server cannot keep this rate, or needs more --connections"
+        };
         reason.push(
             Fault::Server,
             format!(
-                "the plan was not achieved: {} requests were never sent, since no connection was \
-             free; the server cannot keep this rate, or needs more --connections",
+                "the plan was not achieved: {} requests were never sent, since {cause}",
                 counts.unsent
             ),
         );
@@ -326,6 +359,7 @@ fn sent_late(outcome: &Outcome, reason: &mut Warnings) {
 mod tests {
     use super::*;
     use crate::arrivals::Arrivals;
+    use crate::record::Downtime;
 
     const SECOND: Nanos = Nanos::SECOND;
 
@@ -409,5 +443,28 @@ mod tests {
         check(Pace::Closed { batch: 1 }, busy, "the client was the bottleneck");
         let shared = |of: &mut Outcome| of.lost.waited = Nanos(SECOND.0 / 10);
         check(Pace::Closed { batch: 1 }, shared, "the machine was disturbed");
+    }
+
+    #[test]
+    fn an_outage_invalidates_a_closed_loop() {
+        let outage = |of: &mut Outcome| {
+            of.record.counts.downtime =
+                Downtime { unavailable_ns: 90, measured_ns: 100, is_ongoing: false };
+        };
+        check(Pace::Closed { batch: 1 }, outage, "unavailable for 90.0 % of the time");
+    }
+
+    #[test]
+    fn an_interrupt_or_a_lost_server_makes_a_run_partial_but_overload_does_not() {
+        let interrupted = Outcome { interrupted: true, ..Outcome::without_fault() };
+        assert!(is_partial(&open(), &interrupted));
+
+        let mut outcome = Outcome::without_fault();
+        late(&mut outcome);
+        outcome.record.counts.unsent = 50;
+        assert!(!is_partial(&open(), &outcome));
+
+        outcome.record.counts.downtime.is_ongoing = true;
+        assert!(is_partial(&open(), &outcome));
     }
 }

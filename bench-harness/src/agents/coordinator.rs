@@ -60,6 +60,8 @@ pub(crate) struct AgentSummary {
     pub(crate) address: String,
     /// Why the agent makes the run invalid: it was lost or late.
     pub(crate) problem: Option<String>,
+    #[serde(skip)]
+    pub(crate) is_lost: bool,
     pub(crate) requests: u64,
     pub(crate) p99_us: f64,
     threads: usize,
@@ -308,6 +310,7 @@ fn merge(outcome: &mut Outcome, address: &str, state: AgentState) {
             return outcome.agents.push(AgentSummary {
                 address,
                 problem,
+                is_lost: true,
                 ..AgentSummary::default()
             });
         }
@@ -317,6 +320,7 @@ fn merge(outcome: &mut Outcome, address: &str, state: AgentState) {
     outcome.agents.push(AgentSummary {
         address,
         problem: (late_ns > 0).then(|| format!("was late by {}", show_ns(late_ns as f64))),
+        is_lost: false,
         requests: latency.len(),
         p99_us: latency.value_at_quantile(0.99) as f64 / 1e3,
         threads: result.threads,

@@ -9,6 +9,7 @@ use crate::compare::{CPU, Comparison, MAX_ROUNDS, METRICS, Metric, Program, chec
 use crate::interrupt::Interrupt;
 use crate::options::{LoadOptions, Scenario};
 use crate::output;
+use crate::report::check_outputs;
 use crate::verdict::Verdict;
 
 /// Default maximum number of runs that are repeated after a disturbance.
@@ -48,7 +49,7 @@ pub(crate) struct CompareOptions {
     /// Judge only the CPU time of a closed loop. Helpers may then delay the load.
     #[arg(long)]
     cpu_only: bool,
-    /// Write the tables as Markdown, too.
+    /// Write the tables and their warnings as Markdown, too.
     #[arg(long, value_name = "FILE")]
     markdown: Option<PathBuf>,
     #[command(flatten)]
@@ -98,6 +99,9 @@ impl CompareOptions {
         if !load.url.as_ref().is_some_and(|url| url.contains("{port}")) {
             return Err("expected a URL with {port}, such as redis://127.0.0.1:{port}".into());
         }
+        if let Some(path) = &self.markdown {
+            check_outputs(&[("--markdown", path.as_path())], &self.scenario.inputs(&load))?;
+        }
         if !self.no_calls {
             check_counting().map_err(|reason| {
                 format!("system calls cannot be counted: {reason}; use --no-calls")
@@ -128,19 +132,22 @@ impl CompareOptions {
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         let results = comparison.run(&interrupt, &mut |note| errln!("# {note}"))?;
         out!("{}", results.text());
-        if let Some(path) = &self.markdown {
-            output::write_file(path, results.markdown())
-                .map_err(|error| format!("--markdown {}: {error}", path.display()))?;
-        }
 
         let mut warnings = results.warnings(metrics);
         warnings.extend(results.imprecision().map(|reason| format!("IMPRECISE: {reason}")));
+        for warning in &warnings {
+            outln!("{warning}");
+        }
         if warnings.is_empty() {
             outln!("VALID");
-            return Ok(Verdict::Valid);
         }
-        warnings.iter().for_each(|doubt| outln!("{doubt}"));
-        Ok(Verdict::Invalid)
+
+        if let Some(path) = &self.markdown {
+            output::write_file(path, results.markdown(&warnings))
+                .map_err(|error| format!("--markdown {}: {error}", path.display()))?;
+        }
+
+        Ok(if warnings.is_empty() { Verdict::Valid } else { Verdict::Invalid })
     }
 }
 

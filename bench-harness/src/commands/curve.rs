@@ -36,8 +36,9 @@ impl CurveOptions {
         if limit.0 == 0 {
             return Err("--p99: expected more than 0".into());
         }
-        self.outputs.check(true)?;
-        let mut plan = Plan::new(&self.scenario.load()?)?;
+        let load = self.scenario.load()?;
+        let mut plan = Plan::new(&load)?;
+        self.outputs.check(true, &self.scenario.inputs(&load))?;
         self.outputs.reserve_stdout(&mut plan);
         let Pace::Open(arrivals) = &plan.pace else {
             return Err("--closed: a curve needs an open loop".into());

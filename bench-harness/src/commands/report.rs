@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::output;
-use crate::report::page;
+use crate::report::{check_outputs, page};
 use crate::verdict::Verdict;
 
 /// Flags of `corelane-bench report`.
@@ -26,6 +26,9 @@ impl ReportOptions {
     /// # Errors
     /// Returns a message naming the file that is invalid or cannot be written.
     pub(crate) fn run(self) -> Result<Verdict, String> {
+        let inputs: Vec<PathBuf> = self.results.iter().map(|it| split_name(it).1.into()).collect();
+        check_outputs(&[("--html", self.html.as_path())], &inputs)?;
+
         let mut runs = Vec::new();
         for result in &self.results {
             runs.extend(read(result)?);
@@ -36,12 +39,17 @@ impl ReportOptions {
     }
 }
 
-/// Reads the runs in a result file: one from `run`, or several from `curve`.
-fn read(result: &str) -> Result<Vec<Value>, String> {
-    let (name, path) = match result.split_once('=') {
+/// Splits `[NAME=]FILE`.
+fn split_name(result: &str) -> (Option<&str>, &str) {
+    match result.split_once('=') {
         Some((name, path)) if !std::path::Path::new(result).exists() => (Some(name), path),
         _ => (None, result),
-    };
+    }
+}
+
+/// Reads the runs in a result file: one from `run`, or several from `curve`.
+fn read(result: &str) -> Result<Vec<Value>, String> {
+    let (name, path) = split_name(result);
     let text = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
     let document: Value = serde_json::from_slice(&text)
         .map_err(|error| format!("{path}: expected a result file of --json: {error}"))?;

@@ -5,7 +5,7 @@ use clap::Args;
 use crate::agents::{Coordinator, CoordinatorOptions};
 use crate::disturb::DisturbOptions;
 use crate::interrupt::{Interrupt, StuckGuard};
-use crate::options::{LoadOptions, Role, Scenario};
+use crate::options::{Dialect, LoadOptions, Role, Scenario};
 use crate::plan::Plan;
 use crate::report::Outputs;
 use crate::run;
@@ -44,7 +44,7 @@ impl RunOptions {
             load.role = Role::Coordinator;
         }
         let mut plan = Plan::new(&load)?;
-        self.outputs.check(false)?;
+        self.outputs.check(false, &self.scenario.inputs(&load))?;
         self.outputs.reserve_stdout(&mut plan);
         let thresholds = Thresholds::new(self.thresholds, &plan)?;
         let disturb = self.disturb.validate(&mut plan)?;
@@ -64,18 +64,21 @@ impl RunOptions {
         } else {
             verdict::warnings(&plan.pace, &outcome)
         };
-        let failures = thresholds.failures(&outcome);
+        let failures = thresholds.failures(&plan.pace, &outcome);
         self.outputs.show(&plan, &outcome, &warnings, &failures)?;
         if let Some(script) = &outcome.script {
             let _guard = StuckGuard::new();
             script.finish(&outcome).map_err(|error| error.to_string())?;
         }
-        Ok(match (failures.is_empty(), warnings.is_empty()) {
-            (false, _) => Verdict::ThresholdMissed,
-            (true, false) if !thresholds.accepts(&plan.pace, &outcome, &warnings) => {
-                Verdict::Invalid
-            }
-            (true, _) => Verdict::Valid,
-        })
+
+        if !failures.is_empty() {
+            return Ok(Verdict::ThresholdMissed);
+        }
+
+        // As in wrk2, a run that is complete succeeds even if it is invalid.
+        let succeeds = warnings.is_empty()
+            || thresholds.accepts(&plan.pace, &outcome, &warnings)
+            || (plan.dialect == Dialect::Wrk && !verdict::is_partial(&plan.pace, &outcome));
+        Ok(if succeeds { Verdict::Valid } else { Verdict::Invalid })
     }
 }

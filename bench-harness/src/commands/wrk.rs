@@ -22,7 +22,7 @@ pub(crate) struct WrkOptions {
 
 impl WrkOptions {
     /// Runs the load and prints a wrk2-style report. An invalid run counts as a success, as it does
-    /// for wrk2.
+    /// for wrk2, unless its result is partial.
     pub(crate) fn run(self) -> Result<Verdict, String> {
         let mut load = self.run.scenario.load()?;
         if self.version {
@@ -45,9 +45,6 @@ impl WrkOptions {
             time.make_ascii_lowercase();
         }
         load.dialect = Dialect::Wrk;
-        Ok(match self.run.run_load(load)? {
-            Verdict::Valid | Verdict::Invalid => Verdict::Valid,
-            Verdict::ThresholdMissed => Verdict::ThresholdMissed,
-        })
+        self.run.run_load(load)
     }
 }

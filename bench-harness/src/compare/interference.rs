@@ -105,7 +105,10 @@ pub(super) fn disturbance(
     });
     let server = warnings.iter().find(|reason| reason.fault == Fault::Server);
     match server {
-        // A disturbance can explain late replies, but not wrong ones.
+        // A disturbance can explain late replies, but neither wrong ones nor a dead server.
+        Some(reason) if outcome.record.counts.downtime.is_ongoing => {
+            Err(format!("stopped responding: {reason}"))
+        }
         Some(reason) if disturbed.is_none() || outcome.record.counts.all_wrong() > 0 => {
             Err(reason.to_string())
         }
@@ -157,6 +160,17 @@ mod tests {
         check(late, 0.5, Ok(others));
         check(late, 0.0, Err("the plan was not achieved: 1 requests were never answered"));
         check(wrong, 0.5, Err("1 replies were errors or wrong (status 500: 1)"));
+    }
+
+    #[test]
+    fn other_processes_do_not_excuse_a_dead_server() {
+        let dead = |of: &mut Outcome| {
+            of.record.counts.unanswered = 1;
+            of.record.counts.downtime.is_ongoing = true;
+        };
+        let message =
+            "stopped responding: the plan was not achieved: 1 requests were never answered";
+        check(dead, 0.5, Err(message));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -63,7 +63,7 @@ impl ServerProcess {
         let mut running = Self { child };
         let (address, since) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port)), Instant::now());
         while TcpStream::connect_timeout(&address, POLL_INTERVAL).is_err() {
-            if let Ok(Some(status)) = running.child.try_wait() {
+            if let Some(status) = running.exit_status() {
                 return Err(failed(format!("exited before it listened: {status}")));
             }
             if Interrupt::of_signals().is_set() {
@@ -79,6 +79,11 @@ impl ServerProcess {
 
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
+    }
+
+    /// How the process has ended. `None` while it runs.
+    pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.child.try_wait().ok().flatten()
     }
 }
 

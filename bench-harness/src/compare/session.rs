@@ -109,7 +109,7 @@ impl<'a> Session<'a> {
 
     /// Starts a server, fills it, runs the load, and stops it.
     pub(super) fn load(&self, server: &Program, count_calls: bool) -> Result<Sample, String> {
-        let (running, port) = self.setup.start(server, &self.comparison.server_cores)?;
+        let (mut running, port) = self.setup.start(server, &self.comparison.server_cores)?;
         let plan = self.comparison.plan(port)?;
         run::prepare(&plan)?;
         let calls = count_calls.then(|| SystemCalls::count(running.pid())).transpose()?;
@@ -142,6 +142,13 @@ impl<'a> Session<'a> {
             load: load_watch.foreign_share(&own_work),
             server_waited: waits.share(),
         };
+
+        let failed = |reason: String| match running.exit_status() {
+            Some(status) => format!("{} exited during the run ({status}): {reason}", server.name),
+            None => format!("{}: {reason}", server.name),
+        };
+        let disturbed = disturbance(&plan.pace, &outcome, foreign, *is_cpu_only).map_err(failed)?;
+
         let requests = outcome.record.counts.sent.max(1) as f64;
         let latency = outcome.latency();
         Ok(Sample {
@@ -153,8 +160,7 @@ impl<'a> Session<'a> {
             p99_us: latency.value_at_quantile(0.99) as f64 / 1e3,
             p999_us: latency.value_at_quantile(0.999) as f64 / 1e3,
             calls: calls.map(SystemCalls::finish).transpose()?.map(|calls| calls as f64 / requests),
-            disturbed: disturbance(&plan.pace, &outcome, foreign, *is_cpu_only)
-                .map_err(|reason| format!("{}: {reason}", server.name))?,
+            disturbed,
             repeats: outcome.pauses.repeats,
         })
     }

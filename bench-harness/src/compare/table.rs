@@ -156,9 +156,18 @@ impl Results {
         }
     }
 
-    /// Formats the tables of medians and ratios as Markdown.
-    pub(crate) fn markdown(&self) -> String {
-        markdown(&self.rows()) + "\n" + &markdown(&self.ratio_rows())
+    /// Formats the tables of medians and ratios as Markdown, followed by the number of rounds and the
+    /// `warnings`.
+    pub(crate) fn markdown(&self, warnings: &[String]) -> String {
+        let mut paragraphs = Vec::new();
+        if !self.is_empty() {
+            paragraphs.push(markdown(&self.rows()));
+            paragraphs.push(markdown(&self.ratio_rows()));
+        }
+
+        paragraphs.push(format!("Rounds: {}\n", self.rounds()));
+        paragraphs.extend(warnings.iter().map(|warning| format!("{warning}\n")));
+        paragraphs.join("\n")
     }
 }
 
@@ -249,8 +258,18 @@ mod tests {
     fn tables() {
         let text = results(4.0).text();
         assert!(text.contains("\nb        2.00 (2.00 to 2.00)"), "{text}");
-        let markdown = results(4.0).markdown();
+        let markdown = results(4.0).markdown(&[]);
         assert!(markdown.starts_with("| server | CPU us a request |"), "{markdown}");
         assert!(markdown.contains("\n| a again | 1.00 (1.00 to 1.00) | 1.00"), "{markdown}");
+    }
+
+    #[test]
+    fn markdown_has_the_rounds_and_the_warnings() {
+        let results = Results { interrupted: true, ..results(4.0) };
+
+        let markdown = results.markdown(&results.warnings(&METRICS));
+
+        let end = " |\n\nRounds: 10\n\nINVALID: interrupted: fewer rounds than requested\n";
+        assert!(markdown.ends_with(end), "{markdown}");
     }
 }

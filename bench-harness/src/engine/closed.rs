@@ -20,7 +20,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         start: Nanos,
         span: Nanos,
     ) -> Result<Record, String> {
-        (self.start, self.last_sent) = (start, start);
+        self.start = start;
         self.start_pause_detector();
         let (end, measured_from) = (start.after(span), start.after(self.record.measured.from));
         let (mut events, mut idle) = (Vec::new(), Vec::new());
@@ -44,7 +44,6 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                 let sent =
                     self.refill(batch, if is_measured { left } else { u64::MAX }, &mut idle)?;
                 left = left.saturating_sub(if is_measured { sent } else { 0 });
-                self.last_sent = if sent > 0 { now } else { self.last_sent };
                 end
             };
             let sleep = wake_at.since(now).0.clamp(1, super::CHECK_INTERVAL.0);

@@ -197,6 +197,10 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
         while let Some(waiting) = self.links[index].waiting.pop_front() {
             self.abandon(&waiting, now);
         }
+        if self.links[index].state == LinkState::Connecting {
+            self.record_outage(now);
+        }
+
         let link = &mut self.links[index];
         self.driver.close(link.key);
         // A connection that was open for a while cannot cause a tight loop of reconnects.
@@ -224,6 +228,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             Err(_) => {
                 self.record.counts.sockets.connect += 1;
                 self.links[index].state = LinkState::Backoff(now.after(RETRY_AFTER));
+                self.record_outage(now);
             }
         }
     }

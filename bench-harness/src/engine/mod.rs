@@ -9,6 +9,7 @@ mod drain;
 mod events;
 mod link;
 mod open;
+mod outage;
 mod pauses;
 mod results;
 mod routing;
@@ -33,6 +34,7 @@ use crate::record::{Pause, PauseSource, Record, Window};
 use crate::socket::BlockingSocket;
 use crate::tls::{self, ClientTls};
 use link::{Link, LinkState, Role, Waiting};
+use outage::Outages;
 use pauses::PauseDetector;
 use routing::Unrouted;
 
@@ -133,6 +135,7 @@ pub(crate) struct Engine<'a, D, C: Client> {
     last_sent: Nanos,
     checked_at: Nanos,
     pauses: PauseDetector,
+    outages: Outages,
     start: Nanos,
     record: Record,
     stop: &'a AtomicBool,
@@ -166,6 +169,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             last_sent: Nanos(0),
             checked_at: Nanos(0),
             pauses: PauseDetector::new(Nanos(0)),
+            outages: Outages::default(),
             start: Nanos(0),
             record,
             stop,
@@ -240,11 +244,24 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         self.stop.load(Ordering::Relaxed) || self.client.is_stopped()
     }
 
-    /// Whether the load has stalled: nothing was sent or received for longer than a request timeout
-    /// plus a reconnect.
+    /// Whether the load has stalled: no reply came for longer than a request timeout plus a
+    /// reconnect. Sends are no progress, since each timeout frees a connection for another one.
     fn is_stalled(&self, now: Nanos) -> bool {
-        let last_progress = self.last_sent.max(self.start.after(self.record.last_reply));
-        now.since(last_progress) > Nanos(2 * self.share.timeout.0).after(Nanos::SECOND)
+        self.silence(now) > Nanos(2 * self.share.timeout.0).after(Nanos::SECOND)
+    }
+
+    /// The time since the last reply, or since the start of the run.
+    fn silence(&self, now: Nanos) -> Nanos {
+        self.since_start(now).since(self.record.last_reply)
+    }
+
+    /// Records that a request or a connection attempt has failed without a reply.
+    fn record_outage(&mut self, now: Nanos) {
+        // The start time is not known while the first connections are opened.
+        if self.start > Nanos(0) {
+            let now = self.since_start(now);
+            self.outages.record_failure(now, self.record.last_reply, self.record.measured);
+        }
     }
 
     /// Converts a clock time to an offset from the start of the run.
@@ -393,6 +410,12 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         if self.client.is_stopped() {
             self.record.stopped_at = Some(now.since(self.start));
         }
+
+        let is_disconnected = self.links.iter().all(|link| link.state != LinkState::Open);
+        if is_disconnected {
+            self.record_outage(now);
+        }
+
         let keys: Vec<_> = self.links.iter().map(|link| link.key).collect();
         for link in std::mem::take(&mut self.links) {
             for waiting in link.waiting {
@@ -402,6 +425,13 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             }
             self.driver.close(link.key);
         }
+
+        let Window { from, to } = self.record.measured;
+        let measured = Window { from, to: to.min(self.since_start(now)) };
+        let is_unresponsive = is_disconnected || self.silence(now) >= self.share.timeout;
+        self.record.counts.downtime =
+            self.outages.downtime(self.record.last_reply, measured, is_unresponsive);
+
         self.wait_until_closed(&keys);
         self.record.finish_merging();
         self.record

@@ -65,7 +65,11 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
             }
             let next = times.peek().filter(|_| !over).map(|at| start.after(*at));
             let wait = match next {
-                Some(due) => self.until(due, now),
+                Some(due) => {
+                    // A late reply can revive a run that had stalled.
+                    give_up = None;
+                    self.until(due, now)
+                }
                 None => {
                     let planned = give_up.unwrap_or(now.after(self.share.timeout));
                     let until = *give_up.insert(self.share.drain_deadline(planned, now));

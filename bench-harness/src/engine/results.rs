@@ -69,6 +69,7 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
     pub(super) fn abandon(&mut self, waiting: &Waiting<C::InFlight>, now: Nanos) {
         let is_counted = matches!(waiting.role, Role::Timed | Role::Untimed);
         self.record.counts.unanswered += u64::from(is_counted);
+        self.record_outage(now);
         self.note_failure(waiting, now);
     }
 

@@ -50,6 +50,25 @@ pub(crate) struct Counts {
     /// Nanoseconds in which the load threads polled, and found nothing to do.
     pub(crate) spin_ns: u64,
     pub(crate) sockets: SocketErrors,
+    /// Missing in the results of older agents.
+    #[serde(default)]
+    pub(crate) downtime: Downtime,
+}
+
+/// The time in which requests or connections failed and no reply came, summed over the load threads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Downtime {
+    pub(crate) unavailable_ns: u64,
+    pub(crate) measured_ns: u64,
+    /// Whether the server was still unavailable at the end of the run.
+    pub(crate) is_ongoing: bool,
+}
+
+impl Downtime {
+    /// The percentage of the measurement in which the server was unavailable.
+    pub(crate) fn percent(self) -> f64 {
+        100.0 * self.unavailable_ns as f64 / self.measured_ns.max(1) as f64
+    }
 }
 
 /// Socket errors, in wrk's categories.
@@ -127,6 +146,9 @@ impl Counts {
         self.sockets.read += other.sockets.read;
         self.sockets.write += other.sockets.write;
         self.sockets.timeout += other.sockets.timeout;
+        self.downtime.unavailable_ns += other.downtime.unavailable_ns;
+        self.downtime.measured_ns += other.downtime.measured_ns;
+        self.downtime.is_ongoing |= other.downtime.is_ongoing;
         self.error_messages.extend(other.error_messages);
         for (kind, count) in other.protocol_errors {
             *self.protocol_errors.entry(kind).or_default() += count;

@@ -71,17 +71,20 @@ impl Outputs {
     ///
     /// # Errors
     /// Returns a message that names the file that cannot be written.
-    pub(crate) fn check(&self, several: bool) -> Result<(), String> {
+    pub(crate) fn check(&self, several: bool, inputs: &[PathBuf]) -> Result<(), String> {
         let histograms = [("--hlog", &self.hlog), ("--hgrm", &self.hgrm)];
         if several && let Some((flag, _)) = histograms.iter().find(|(_, path)| path.is_some()) {
             return Err(format!("{flag}: only for `run`; use --json for several runs"));
         }
-        let json = ("--json", &self.json);
-        let documents = [json, ("--html", &self.html)];
-        let files = histograms.into_iter().chain(documents);
-        files.filter(|(flag, _)| *flag != "--json" || !self.json_to_stdout()).try_for_each(
-            |(flag, path)| path.as_ref().map_or(Ok(()), |path| check_writable(flag, path)),
-        )
+
+        let json = (!self.json_to_stdout()).then_some(("--json", &self.json));
+        let given: Vec<(&str, &Path)> = histograms
+            .into_iter()
+            .chain(json)
+            .chain([("--html", &self.html)])
+            .filter_map(|(flag, path)| Some((flag, path.as_deref()?)))
+            .collect();
+        check_outputs(&given, inputs)
     }
 
     /// Whether the JSON document goes to stdout.
@@ -155,6 +158,36 @@ fn join_errors(results: impl IntoIterator<Item = Result<(), String>>) -> Result<
     if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
 }
 
+/// Rejects output files that cannot be written, or that would replace an input or each other. Each
+/// of the `outputs` is a flag and its path.
+pub(crate) fn check_outputs(outputs: &[(&str, &Path)], inputs: &[PathBuf]) -> Result<(), String> {
+    let inputs = inputs.iter().filter(|path| path.as_os_str() != "-");
+    let mut taken: Vec<(&str, PathBuf)> =
+        inputs.filter_map(|path| Some(("an input", resolve(path)?))).collect();
+
+    for &(flag, path) in outputs {
+        check_writable(flag, path)?;
+
+        let Some(resolved) = resolve(path) else { continue };
+        if let Some((owner, _)) = taken.iter().find(|(_, other)| *other == resolved) {
+            return Err(format!("{flag} {}: this would overwrite {owner}", path.display()));
+        }
+        taken.push((flag, resolved));
+    }
+
+    Ok(())
+}
+
+/// The canonical path of a regular file, which need not exist yet. `None` for a device or a pipe.
+fn resolve(path: &Path) -> Option<PathBuf> {
+    if path.exists() {
+        return path.canonicalize().ok().filter(|it| it.is_file());
+    }
+
+    let absolute = std::path::absolute(path).ok()?;
+    Some(absolute.parent()?.canonicalize().ok()?.join(absolute.file_name()?))
+}
+
 /// Rejects an output path that cannot be written, before a run spends time on its content.
 pub(crate) fn check_writable(flag: &str, path: &Path) -> Result<(), String> {
     let failed = |reason: &str| Err(format!("{flag} {}: {reason}", path.display()));
@@ -193,12 +226,25 @@ mod tests {
             quiet: false,
         };
         for fine in ["-", "result.json", "/tmp/result.json"] {
-            assert_eq!(outputs(fine).check(true), Ok(()), "{fine}");
+            assert_eq!(outputs(fine).check(true, &[]), Ok(()), "{fine}");
         }
-        let message = outputs("/no/such/result.json").check(false).unwrap_err();
+        let message = outputs("/no/such/result.json").check(false, &[]).unwrap_err();
         assert_eq!(message, "--json /no/such/result.json: there is no such directory");
-        assert!(outputs("/tmp").check(false).is_err());
+        assert!(outputs("/tmp").check(false, &[]).is_err());
         let log = Outputs { hlog: Some("a.hlog".into()), ..outputs("-") };
-        assert_eq!((log.check(false).is_ok(), log.check(true).is_ok()), (true, false));
+        assert_eq!((log.check(false, &[]).is_ok(), log.check(true, &[]).is_ok()), (true, false));
+    }
+
+    #[test]
+    fn an_output_cannot_overwrite_an_input_or_another_output() {
+        let check = |json: &str, html: &str| {
+            let outputs = [("--json", Path::new(json)), ("--html", Path::new(html))];
+            check_outputs(&outputs, &["/proc/self/comm".into()])
+        };
+
+        assert_eq!(check("a", "b"), Ok(()));
+        assert_eq!(check("/dev/null", "/dev/null"), Ok(()));
+        assert_eq!(check("a", "./a").unwrap_err(), "--html ./a: this would overwrite --json");
+        assert!(check("/proc/self/./comm", "b").unwrap_err().ends_with("overwrite an input"));
     }
 }

@@ -73,6 +73,24 @@ fn startup_failure_shows_server_output() {
 }
 
 #[test]
+fn a_server_that_exits_during_a_run_is_named() {
+    let server = "crash=python3 -c 'import os, socket
+listener = socket.create_server((\"127.0.0.1\", {port}))
+while not (client := listener.accept()[0]).recv(1): pass
+os._exit(7)'";
+
+    let output = bench()
+        .args(["compare", "--no-calls", "--repeats=0", "--server", server])
+        .args(["http://127.0.0.1:{port}/", "-c1", "-n100", "-T1s"])
+        .output()
+        .unwrap();
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("crash exited during the run (exit status: 7)"), "{stderr}");
+}
+
+#[test]
 fn peers_fails_fast_without_corelane() {
     let directory = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("alone");
     std::fs::create_dir_all(&directory).unwrap();

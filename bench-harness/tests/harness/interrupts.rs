@@ -47,6 +47,7 @@ fn a_signal_ends_the_fill_and_the_wait_for_replies() {
         ("run redis://SERVER --cluster", Signal::INT),
         ("run http://SERVER/ -n1", Signal::TERM),
         ("run http://SERVER/ --closed -d1h", Signal::INT),
+        ("-t1 -R10 -d1h http://SERVER/", Signal::INT),
     ] {
         let (code, output) = interrupt(command_line, signal);
         assert!(code == Some(2) && output.contains("interrupted"), "{command_line}: {output}");
