@@ -171,16 +171,27 @@ impl<'s> ProtectedHosts<'s> {
         });
     }
 
-    /// Removes the `ssl-client-` headers in a rule that verifies no client, if the Ingress or its
-    /// host has `auth-tls-secret`.
+    /// Whether the rules of `host` can get requests for a host with `auth-tls-secret`. Unless that
+    /// host requires a certificate, its unmatched requests reach wildcards and paths without a host.
+    fn is_reached_from_protected(&self, host: Option<&str>) -> bool {
+        let suffix = host.map_or(Some(""), |host| host.strip_prefix('*'));
+        let falls_through = |suffix: &str| {
+            let mut hosts = self.hosts.iter();
+            hosts.any(|(name, it)| !it.requires_certificate() && name.ends_with(suffix))
+        };
+
+        host.is_some_and(|host| self.hosts.contains_key(host)) || suffix.is_some_and(falls_through)
+    }
+
+    /// Removes the `ssl-client-` headers in a rule that verifies no client, if the Ingress or the
+    /// host of a request can have `auth-tls-secret`.
     pub(super) fn clear_headers(
         &self,
         ingress: &IngressState<'_>,
         host: Option<&str>,
         rule: &mut Rule,
     ) {
-        let has_settings = host.is_some_and(|host| self.hosts.contains_key(host));
-        if !has_settings && ingress.spec.client_auth.is_none() {
+        if !self.is_reached_from_protected(host) && ingress.spec.client_auth.is_none() {
             return;
         }
 

@@ -690,6 +690,12 @@ fn optional_certificates_concern_only_the_ingresses_that_ask_for_them() {
 
     assert_eq!(verified_rules(&fixture), 1, "/web");
     fixture.expect(&[("http://shop.test/api", "a"), ("http://shop.test/else", "c")]);
+
+    let config = fixture.config();
+    let filters = (0..config.rules()).filter_map(|id| config.rule(RuleId(id)).filters());
+    let templates =
+        filters.flat_map(|it| it.list).filter(|it| matches!(it, Filter::HeaderTemplate(_)));
+    assert_eq!(templates.count(), 3, "all rules replace or remove the client's headers");
 }
 
 #[test]
