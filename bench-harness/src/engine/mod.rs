@@ -413,7 +413,8 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
 
         let is_disconnected = self.links.iter().all(|link| link.state != LinkState::Open);
         if is_disconnected {
-            self.record_outage(now);
+            // Not `now`: this thread may have been descheduled since it last polled.
+            self.record_outage(self.checked_at);
         }
 
         let keys: Vec<_> = self.links.iter().map(|link| link.key).collect();
@@ -426,9 +427,9 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             self.driver.close(link.key);
         }
 
-        let Window { from, to } = self.record.measured;
-        let measured = Window { from, to: to.min(self.since_start(now)) };
-        let is_unresponsive = is_disconnected || self.silence(now) >= self.share.timeout;
+        let mut measured = self.record.measured;
+        measured.to = measured.to.min(self.since_start(now));
+        let is_unresponsive = is_disconnected || self.is_stalled(now);
         self.record.counts.downtime =
             self.outages.downtime(self.record.last_reply, measured, is_unresponsive);
 

@@ -31,7 +31,7 @@ impl Outages {
     }
 
     /// The downtime of a run that was `measured` until its end. `is_unresponsive` says that the server
-    /// then had no open connection, or had been silent for a whole timeout.
+    /// then had no open connection, or had been silent for much longer than the timeout.
     pub(super) fn downtime(
         &self,
         last_reply: Nanos,
