@@ -51,10 +51,11 @@ fn large_document() -> Value {
     json!({"array": array, "nested": {"object": object, "string": "Grüße ".repeat(50_000)}, "z": 1})
 }
 
-fn authorities(node: &Node) -> String {
+/// The CA certificates. `None` while the node cannot respond yet.
+fn authorities(node: &Node) -> Option<String> {
     let (_, _, body) = http::get(node.admin, "/api/v1/certificates/authorities");
-    let response: Value = serde_json::from_str(&body).expect("JSON");
-    response["authorities"].as_str().expect("certificates").to_owned()
+    let response: Value = serde_json::from_str(&body).ok()?;
+    response["authorities"].as_str().map(String::from)
 }
 
 /// Returns the columns of a service's row in `cluster tokens`.
@@ -75,7 +76,7 @@ fn create_token(node: &Node, flags: &[&str]) {
 #[track_caller]
 fn expect_identity(node: &Node, dir: &Folder) {
     let expected = fs::read_to_string(dir.path(AUTHORITIES)).expect("certificates");
-    eventually("the former CA", TIMEOUT, || authorities(node) == expected);
+    eventually("the former CA", TIMEOUT, || authorities(node).as_ref() == Some(&expected));
 
     assert_eq!(token_row(node, "api").last().expect("a state"), "valid");
     assert_eq!(token_row(node, "old").last().expect("a state"), "revoked");
@@ -144,7 +145,7 @@ fn write_identity(dir: &Folder) {
     must(node.admin, &["cluster", "revoke", "--id", &token_row(&node, "old")[0]]);
 
     must(node.admin, &["cluster", "backup", &dir.path(BACKUP).display().to_string()]);
-    fs::write(dir.path(AUTHORITIES), authorities(&node)).expect("a file");
+    fs::write(dir.path(AUTHORITIES), authorities(&node).expect("certificates")).expect("a file");
     end(node, Signal::TERM);
 
     let mut leave = Command::new(binary());
