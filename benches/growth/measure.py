@@ -17,8 +17,8 @@ BATCH_CPU_SECONDS = 0.05
 MAX_BATCH_CALLS = 500
 # Calls of one operation, including the first one, which warms it up.
 MAX_CALLS = BATCHES * MAX_BATCH_CALLS + 1
-# Heartbeats and health checks have this period.
-IDLE_SECONDS = 1.0
+# The period in which a node checks its certificate files. Heartbeats and health checks have half of it.
+IDLE_SECONDS = 2.0
 
 
 def costs(node: Node, row: Row, size: int) -> dict[str, float]:
