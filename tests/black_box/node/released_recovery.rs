@@ -95,8 +95,8 @@ fn eviction_counters_and_a_document_in_parts_open() {
         }
 
         let text = client.call("JSON.GET document").text();
-        let is_whole = text == large_document().to_string();
-        assert!(is_whole, "the document differs, and has {} bytes", text.len());
+        let expected = large_document().to_string();
+        assert!(text == expected, "the document differs, and has {} bytes", text.len());
     }
 }
 
