@@ -417,7 +417,8 @@ mod tests {
 
     #[test]
     fn a_server_that_exits_leaves_a_partial_result() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        // No other test uses this address, so none can take over the port.
+        let listener = TcpListener::bind("127.0.0.77:0").unwrap();
         let plan = plan(&listener, "1s");
         std::thread::spawn(move || {
             let has_request = |stream: &TcpStream| stream.peek(&mut [0]).is_ok_and(|n| n > 0);
