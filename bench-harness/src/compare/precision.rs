@@ -80,6 +80,7 @@ impl Results {
         let mut widths = Vec::new();
 
         for (index, other) in others.iter().enumerate() {
+            // The last server is the baseline's second run.
             let suffix = if index + 1 == others.len() { " again" } else { "" };
 
             for metric in metrics {

@@ -247,12 +247,8 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     /// Whether the load has stalled: no reply came for longer than a request timeout plus a
     /// reconnect. Sends are no progress, since each timeout frees a connection for another one.
     fn is_stalled(&self, now: Nanos) -> bool {
-        self.silence(now) > Nanos(2 * self.share.timeout.0).after(Nanos::SECOND)
-    }
-
-    /// The time since the last reply, or since the start of the run.
-    fn silence(&self, now: Nanos) -> Nanos {
-        self.since_start(now).since(self.record.last_reply)
+        let silence = self.since_start(now).since(self.record.last_reply);
+        silence > Nanos(2 * self.share.timeout.0).after(Nanos::SECOND)
     }
 
     /// Records that a request or a connection attempt has failed without a reply.
@@ -411,7 +407,11 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
             self.record.stopped_at = Some(now.since(self.start));
         }
 
-        let is_disconnected = self.links.iter().all(|link| link.state != LinkState::Open);
+        // Without a failure, the connections are only in their handshakes.
+        let counts = &self.record.counts;
+        let has_failures = counts.sockets.connect > 0 || counts.unanswered > 0;
+        let is_disconnected =
+            has_failures && self.links.iter().all(|link| link.state != LinkState::Open);
         if is_disconnected {
             // Not `now`: this thread may have been descheduled since it last polled.
             self.record_outage(self.checked_at);

@@ -69,6 +69,16 @@ impl Downtime {
     pub(crate) fn percent(self) -> f64 {
         100.0 * self.unavailable_ns as f64 / self.measured_ns.max(1) as f64
     }
+
+    /// Adds the downtime of another load thread. A server that still responds to one thread is only
+    /// overloaded, so its outage is not ongoing.
+    fn add(&mut self, other: Self) {
+        let is_first = *self == Self::default();
+        self.is_ongoing = other.is_ongoing && (is_first || self.is_ongoing);
+
+        self.unavailable_ns += other.unavailable_ns;
+        self.measured_ns += other.measured_ns;
+    }
 }
 
 /// Socket errors, in wrk's categories.
@@ -146,9 +156,7 @@ impl Counts {
         self.sockets.read += other.sockets.read;
         self.sockets.write += other.sockets.write;
         self.sockets.timeout += other.sockets.timeout;
-        self.downtime.unavailable_ns += other.downtime.unavailable_ns;
-        self.downtime.measured_ns += other.downtime.measured_ns;
-        self.downtime.is_ongoing |= other.downtime.is_ongoing;
+        self.downtime.add(other.downtime);
         self.error_messages.extend(other.error_messages);
         for (kind, count) in other.protocol_errors {
             *self.protocol_errors.entry(kind).or_default() += count;
@@ -156,5 +164,27 @@ impl Counts {
         for (kind, count) in other.wrong {
             *self.wrong.entry(kind).or_default() += count;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outage_is_ongoing_only_if_no_thread_gets_replies() {
+        let served = Downtime { unavailable_ns: 0, measured_ns: 100, is_ongoing: false };
+        let starved = Downtime { unavailable_ns: 90, measured_ns: 100, is_ongoing: true };
+        let is_ongoing = |threads: [Downtime; 2]| {
+            let mut total = Downtime::default();
+            for thread in threads {
+                total.add(thread);
+            }
+            total.is_ongoing
+        };
+
+        assert!(is_ongoing([starved, starved]));
+        assert!(!is_ongoing([starved, served]));
+        assert!(!is_ongoing([served, starved]));
     }
 }

@@ -127,6 +127,10 @@ impl Record {
         let kept = 1.0 - replaced as f64 / counts.answered.max(1) as f64;
         counts.received = (counts.received as f64 * kept) as u64;
         counts.answered -= replaced;
+
+        // The repetition ran last, so it knows whether the server still responds.
+        let is_ongoing = part.counts.downtime.is_ongoing;
         counts.add(part.counts);
+        counts.downtime.is_ongoing = is_ongoing;
     }
 }
