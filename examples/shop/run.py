@@ -108,7 +108,8 @@ class Shop:
         files = [f"--config={self.state}/corelane.yaml", f"--data-dir={self.state}/data"]
         admin = [f"--admin=127.0.0.1:{self.admin_port}", f"--admin-access={self.state}/access"]
         ports = [f"--resp=127.0.0.1:{self.resp_port}", "--cluster=off", "--http=off"]
-        return [program, *files, *admin, *ports, "--worker", "--drain-timeout=2s"]
+        # With the default durability, a crash can lose an order that the shop has confirmed.
+        return [program, *files, *admin, *ports, "--durability=always", "--worker", "--drain-timeout=2s"]
 
     # Both servers keep idle connections longer than Corelane's 60 s, so that neither closes one
     # while a request is on its way.
