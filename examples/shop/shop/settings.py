@@ -21,7 +21,10 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": STATE /
 LOGIN_URL = "/login"
 LOGIN_REDIRECT_URL = "/"
 
-CACHES = {"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": REDIS_URL}}
+# cache.clear() flushes a whole database, so the default cache shares none with sessions and orders.
+REDIS_CACHE = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": REDIS_URL}
+CACHES = {"default": {**REDIS_CACHE, "OPTIONS": {"db": 1}}, "sessions": REDIS_CACHE}
+SESSION_CACHE_ALIAS = "sessions"
 SESSION_ENGINE = "django.contrib.sessions.backends.cache"
 
 # Corelane terminates TLS, and sets this header.
