@@ -25,7 +25,7 @@ LOGIN_REDIRECT_URL = "/"
 REDIS_CACHE = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": REDIS_URL}
 CACHES = {"default": {**REDIS_CACHE, "OPTIONS": {"db": 1}}, "sessions": REDIS_CACHE}
 SESSION_CACHE_ALIAS = "sessions"
-SESSION_ENGINE = "django.contrib.sessions.backends.cache"
+SESSION_ENGINE = "shop.sessions"
 
 # Corelane terminates TLS, and sets this header.
 SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
