@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import secrets
 from collections.abc import Iterator
 
 import redis
@@ -17,12 +18,24 @@ from django.views.decorators.http import require_http_methods, require_POST, req
 PRICES = {"coffee": 9, "mug": 12, "tea": 5}
 store = redis.Redis.from_url(settings.REDIS_URL, decode_responses=True)
 
+# Stores at most one order for a cart, because a double click sends two checkouts at once.
+place_order = store.register_script("""
+if redis.call('SET', KEYS[1], 1, 'NX', 'EX', 3600) then
+    return redis.call('RPUSH', KEYS[2], ARGV[1])
+end
+""")
+
+
+def cart_products(request: HttpRequest) -> list[str]:
+    """The products in the session's cart that are still for sale."""
+    return [product for product in request.session.get("cart", []) if product in PRICES]
+
 
 @require_safe
 def home(request: HttpRequest) -> HttpResponse:
     context = {
         "prices": PRICES.items(),
-        "cart": request.session.get("cart", []),
+        "cart": cart_products(request),
         "name": request.user.get_username(),
         "order_count": cache.get_or_set("order-count", lambda: store.llen("orders"), timeout=10),
     }
@@ -31,7 +44,7 @@ def home(request: HttpRequest) -> HttpResponse:
 
 @require_http_methods(["GET", "POST", "DELETE"])
 def cart(request: HttpRequest) -> HttpResponse:
-    products = request.session.get("cart", [])
+    products = cart_products(request)
     if request.method == "GET":
         return JsonResponse({"products": products})
     if request.method == "DELETE":
@@ -42,17 +55,23 @@ def cart(request: HttpRequest) -> HttpResponse:
     if product not in PRICES:
         raise Http404("no such product")
     request.session["cart"] = [*products, product]
+    request.session["cart_id"] = secrets.token_hex(16)
     return redirect("/")
 
 
 @require_POST
 @login_required
 def checkout(request: HttpRequest) -> HttpResponse:
-    if products := request.session.pop("cart", []):
-        total = sum(PRICES[product] for product in products)
-        order = {"user": request.user.get_username(), "products": products, "total": total}
-        store.rpush("orders", json.dumps(order))
+    products = cart_products(request)
+    if not products:
+        return redirect("/")
+
+    total = sum(PRICES[product] for product in products)
+    order = {"user": request.user.get_username(), "products": products, "total": total}
+    if place_order(keys=[f"ordered:{request.session['cart_id']}", "orders"], args=[json.dumps(order)]):
         store.publish("orders", ", ".join(products))
+
+    request.session["cart"] = []
     return redirect("/")
 
 
