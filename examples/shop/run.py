@@ -62,9 +62,9 @@ class Shop:
         for folder in "photos", "outbox", "reports":
             (self.state / folder).mkdir(exist_ok=True)
 
-        if not (self.state / "secret-key").exists():
+        if not has_content(self.state / "secret-key"):
             (self.state / "secret-key").write_text(secrets.token_hex())
-        if not (self.state / "tls.crt").exists():
+        if not has_content(self.state / "tls.crt"):
             openssl = (
                 "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 3650 -subj /CN=shop"
                 " -addext subjectAltName=DNS:localhost,IP:127.0.0.1 -keyout tls.key -out tls.crt"
@@ -120,6 +120,11 @@ class Shop:
     def uvicorn(self, app: str = "shop.live:app") -> list[str]:
         options = [f"--port={self.live_port}", "--timeout-keep-alive=75", "--timeout-graceful-shutdown=2"]
         return [self.python, "-m", "uvicorn", *options, "--no-access-log", app]
+
+
+def has_content(file: Path) -> bool:
+    """A write to a full disk leaves an empty file, which counts as missing."""
+    return file.exists() and file.stat().st_size > 0
 
 
 def install(state: Path) -> None:

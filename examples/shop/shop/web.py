@@ -4,6 +4,7 @@ import hashlib
 import json
 import secrets
 from collections.abc import Iterator
+from pathlib import Path
 
 import redis
 from django.conf import settings
@@ -83,8 +84,18 @@ def photo(request: HttpRequest) -> HttpResponse:
         return HttpResponse("The form has no photo.", status=400)
 
     content = upload.read()
-    (settings.STATE / "photos" / str(request.user.pk)).write_bytes(content)
+    replace_file(settings.STATE / "photos" / str(request.user.pk), content)
     return JsonResponse({"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()})
+
+
+def replace_file(file: Path, content: bytes) -> None:
+    """Keeps the previous file if the write fails, for example on a full disk."""
+    temporary = file.with_suffix(f".{secrets.token_hex(8)}")
+    try:
+        temporary.write_bytes(content)
+        temporary.replace(file)
+    finally:
+        temporary.unlink(missing_ok=True)
 
 
 @require_safe
