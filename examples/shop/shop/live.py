@@ -3,17 +3,25 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 from redis.asyncio import Redis
+from redis.maint_notifications import MaintNotificationsConfig
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route, WebSocketRoute
-from starlette.websockets import WebSocket
+from starlette.websockets import WebSocket, WebSocketDisconnect
 
 # Shorter than the 60 s for which Corelane lets a backend be silent.
 HEARTBEAT_SECONDS = 15
-store = Redis.from_url(os.environ["REDIS_URL"], decode_responses=True, max_connections=1000)
+store = Redis.from_url(
+    os.environ["REDIS_URL"],
+    decode_responses=True,
+    max_connections=1000,
+    # With these notifications, the pool hands out connections that a restart or an upgrade has closed.
+    maint_notifications_config=MaintNotificationsConfig(enabled=False),
+)
 
 
 async def messages(channel: str) -> AsyncIterator[str | None]:
@@ -33,15 +41,17 @@ async def orders(request: Request) -> StreamingResponse:
 async def chat(socket: WebSocket) -> None:
     async def forward() -> None:
         # An empty message is the heartbeat.
-        async for text in messages("chat"):
-            await socket.send_text(text or "")
+        with suppress(WebSocketDisconnect):
+            async for text in messages("chat"):
+                await socket.send_text(text or "")
 
     await socket.accept()
-    forwarding = asyncio.create_task(forward())
-    try:
+
+    # If the subscription fails, the group closes the WebSocket, so that the browser reconnects.
+    async with asyncio.TaskGroup() as tasks:
+        forwarding = tasks.create_task(forward())
         async for text in socket.iter_text():
             await store.publish("chat", text[:200])
-    finally:
         forwarding.cancel()
 
 
