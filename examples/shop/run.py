@@ -168,6 +168,7 @@ def reserve_port(port: int = 0) -> Iterator[int]:
 def serve(command: Sequence[str], port: int, env: Mapping[str, str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Starts a server and waits for its port. Afterwards, ends it and its children."""
     with log.open("a") as output:
+        log_start = output.tell()
         server = subprocess.Popen(
             command, env={**os.environ, **env}, stdout=output, stderr=output, start_new_session=True
         )
@@ -175,7 +176,8 @@ def serve(command: Sequence[str], port: int, env: Mapping[str, str], log: Path) 
         deadline = time.monotonic() + START_SECONDS
         while not is_listening(port):
             if server.poll() is not None or time.monotonic() > deadline:
-                raise OSError(f"{log.stem} did not start:\n{log.read_text()[-2000:]}")
+                messages = log.read_bytes()[log_start:].decode(errors="replace")
+                raise OSError(f"{log.stem} did not start:\n{messages[-2000:]}")
             time.sleep(0.05)
         yield server
     finally:
@@ -235,6 +237,9 @@ def main() -> None:
         signal.signal(number, stop)
     with lock(state), ExitStack() as stack:
         ports = [stack.enter_context(reserve_port(port)) for port in (args.port, args.resp_port, args.admin_port, 0, 0)]
+        if len(set(ports)) < len(ports):
+            parser.error("--port, --resp-port and --admin-port must differ")
+
         shop = Shop(state, *ports)
         shop.prepare()
         shop.configure()
