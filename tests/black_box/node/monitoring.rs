@@ -117,6 +117,27 @@ fn assert_job_searches(node: &Node) {
 }
 
 #[test]
+fn a_hung_backend_reaches_status_on_a_node_without_responses() {
+    let dir = Folder::new();
+    let upstream = Upstream::start();
+    let (node, _) = start(&dir, &upstream, &[]);
+
+    eventually("status names the route", LIMIT, || {
+        let mut clients: Vec<_> = (0..4).map(|_| HttpClient::connect(node.http[0])).collect();
+        for client in &mut clients {
+            client.reset_on_drop();
+            client.send("GET /hold HTTP/1.1\r\nHost: test\r\n\r\n");
+        }
+
+        // A request counts as abandoned only after a second.
+        std::thread::sleep(Duration::from_millis(1500));
+        drop(clients);
+
+        must(node.admin, &["status"]).contains("http_errors: Route test")
+    });
+}
+
+#[test]
 fn each_limit_counts_requests_commands_and_checks_once() {
     let (dir, upstream) = (Folder::new(), Upstream::start());
     let (node, api) = start(&dir, &upstream, &["--shards", "3", "--key-shards", "3"]);
