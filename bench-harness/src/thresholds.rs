@@ -403,7 +403,7 @@ mod tests {
         let failures = |pace: Pace, unavailable_ns| {
             let mut outcome = Outcome::without_fault();
             outcome.record.counts.downtime =
-                Downtime { unavailable_ns, measured_ns: 100, is_ongoing: true };
+                Downtime { unavailable_ns, measured_ns: 100, is_ongoing: true, is_served: false };
 
             let max_error_rate = vec![Limit { name: None, value: 5.0 }];
             let options = ThresholdOptions { max_error_rate, ..ThresholdOptions::default() };

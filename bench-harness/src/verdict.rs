@@ -449,7 +449,7 @@ mod tests {
     fn an_outage_invalidates_a_closed_loop() {
         let outage = |of: &mut Outcome| {
             of.record.counts.downtime =
-                Downtime { unavailable_ns: 90, measured_ns: 100, is_ongoing: false };
+                Downtime { unavailable_ns: 90, measured_ns: 100, ..Downtime::default() };
         };
         check(Pace::Closed { batch: 1 }, outage, "unavailable for 90.0 % of the time");
     }

@@ -34,7 +34,10 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                 let planned = drain_deadline.unwrap_or(now.min(end).after(self.share.timeout));
                 let deadline = *drain_deadline.insert(self.share.drain_deadline(planned, now));
                 if self.outstanding == 0 || now > deadline {
-                    return Ok(self.finish());
+                    let mut record = self.finish();
+                    // With a fixed count, other threads may run long after this one.
+                    record.counts.downtime.is_served &= count.is_none();
+                    return Ok(record);
                 }
                 deadline
             } else if now < start {

@@ -38,10 +38,12 @@ impl Outages {
         measured: Window,
         is_unresponsive: bool,
     ) -> Downtime {
+        let is_ongoing = is_unresponsive && self.until > last_reply;
         Downtime {
             unavailable_ns: self.total.0,
             measured_ns: measured.length().0,
-            is_ongoing: is_unresponsive && self.until > last_reply,
+            is_ongoing,
+            is_served: !is_ongoing,
         }
     }
 }

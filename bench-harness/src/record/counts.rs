@@ -62,6 +62,8 @@ pub(crate) struct Downtime {
     pub(crate) measured_ns: u64,
     /// Whether the server was still unavailable at the end of the run.
     pub(crate) is_ongoing: bool,
+    /// Whether the server is known to have served some load thread until the end of the run.
+    pub(crate) is_served: bool,
 }
 
 impl Downtime {
@@ -73,8 +75,8 @@ impl Downtime {
     /// Adds the downtime of another load thread. A server that still responds to one thread is only
     /// overloaded, so its outage is not ongoing.
     fn add(&mut self, other: Self) {
-        let is_first = *self == Self::default();
-        self.is_ongoing = other.is_ongoing && (is_first || self.is_ongoing);
+        self.is_served |= other.is_served;
+        self.is_ongoing = (self.is_ongoing || other.is_ongoing) && !self.is_served;
 
         self.unavailable_ns += other.unavailable_ns;
         self.measured_ns += other.measured_ns;
@@ -173,8 +175,9 @@ mod tests {
 
     #[test]
     fn an_outage_is_ongoing_only_if_no_thread_gets_replies() {
-        let served = Downtime { unavailable_ns: 0, measured_ns: 100, is_ongoing: false };
-        let starved = Downtime { unavailable_ns: 90, measured_ns: 100, is_ongoing: true };
+        let ended_early = Downtime { measured_ns: 100, ..Downtime::default() };
+        let served = Downtime { is_served: true, ..ended_early };
+        let starved = Downtime { is_ongoing: true, ..ended_early };
         let is_ongoing = |threads: [Downtime; 2]| {
             let mut total = Downtime::default();
             for thread in threads {
@@ -184,6 +187,7 @@ mod tests {
         };
 
         assert!(is_ongoing([starved, starved]));
+        assert!(is_ongoing([ended_early, starved]));
         assert!(!is_ongoing([starved, served]));
         assert!(!is_ongoing([served, starved]));
     }

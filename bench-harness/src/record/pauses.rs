@@ -129,8 +129,8 @@ impl Record {
         counts.answered -= replaced;
 
         // The repetition ran last, so it knows whether the server still responds.
-        let is_ongoing = part.counts.downtime.is_ongoing;
+        counts.downtime.is_ongoing = false;
+        counts.downtime.is_served = false;
         counts.add(part.counts);
-        counts.downtime.is_ongoing = is_ongoing;
     }
 }
