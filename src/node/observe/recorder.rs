@@ -39,7 +39,7 @@ pub(super) struct Totals {
     pub(super) http_responses: u64,
     pub(super) http_errors: u64,
     /// Requests whose client has left. They may end without a response.
-    pub(super) http_cancelled: u64,
+    pub(super) http_client_gone: u64,
     pub(super) out_of_memory: u64,
     /// Error replies with the code OOM. They include those of scripts, but not those of memcached.
     pub(super) oom_replies: u64,

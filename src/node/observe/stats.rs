@@ -137,10 +137,10 @@ impl NodeStatsSource {
         self.shards.iter().for_each(|(shard, _)| add_totals(&mut totals, shard));
 
         let latest = self.recorder().latest().clone();
-        let are_routes_unchanged = latest.totals.http_responses == totals.http_responses
-            && latest.totals.http_cancelled == totals.http_cancelled;
+        let are_route_counts_unchanged = latest.totals.http_responses == totals.http_responses
+            && latest.totals.http_client_gone == totals.http_client_gone;
         // Listing the routes takes time in proportion to the size of the configuration.
-        let routes = match are_routes_unchanged {
+        let routes = match are_route_counts_unchanged {
             true => latest.routes,
             false => {
                 let served = self.served.subscribe();
@@ -388,7 +388,7 @@ fn add_totals(totals: &mut Totals, shard: &ShardHandle) {
     totals.http_responses +=
         responses.map(|it| it.get()).iter().sum::<u64>() + http.answered_5xx.get();
     totals.http_errors += http.answered_5xx.get();
-    totals.http_cancelled += errors(ProxyError::ClientGone);
+    totals.http_client_gone += errors(ProxyError::ClientGone);
     totals.out_of_memory += counts.refused_out_of_memory.get();
     let oom_replies = counts.error_codes.all().find(|(code, _)| *code == "OOM");
     totals.oom_replies += oom_replies.map_or(0, |(_, count)| count.get());
