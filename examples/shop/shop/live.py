@@ -19,7 +19,7 @@ store = Redis.from_url(
     os.environ["REDIS_URL"],
     decode_responses=True,
     max_connections=1000,
-    # With these notifications, the pool hands out connections that a restart or an upgrade has closed.
+    # If these notifications are enabled, the pool hands out connections that a restart has closed.
     maint_notifications_config=MaintNotificationsConfig(enabled=False),
 )
 

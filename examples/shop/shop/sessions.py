@@ -9,5 +9,6 @@ from django.core.cache import caches
 
 class SessionStore(cache.SessionStore):
     def load(self) -> dict[str, Any]:
-        """Raises the errors of the cache. Django treats them as a missing session, and deletes the cookie."""
+        """Unlike Django's `load`, raises cache errors instead of ending the session."""
+        # Django's `load` discards an unknown session key.
         return caches[settings.SESSION_CACHE_ALIAS].get(self.cache_key) or super().load()

@@ -22,6 +22,7 @@ LOGIN_URL = "/login"
 LOGIN_REDIRECT_URL = "/"
 
 # cache.clear() flushes a whole database, so the default cache shares none with sessions and orders.
+# A database in REDIS_URL would override this one, and a sharded cache has only database 0.
 REDIS_CACHE = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": REDIS_URL}
 CACHES = {"default": {**REDIS_CACHE, "OPTIONS": {"db": 1}}, "sessions": REDIS_CACHE}
 SESSION_CACHE_ALIAS = "sessions"

@@ -56,7 +56,7 @@ def cart(request: HttpRequest) -> HttpResponse:
     if product not in PRICES:
         raise Http404("no such product")
     request.session["cart"] = [*products, product]
-    request.session["cart_id"] = secrets.token_hex(16)
+    request.session["cart_version"] = secrets.token_hex(16)
     return redirect("/")
 
 
@@ -69,7 +69,8 @@ def checkout(request: HttpRequest) -> HttpResponse:
 
     total = sum(PRICES[product] for product in products)
     order = {"user": request.user.get_username(), "products": products, "total": total}
-    if place_order(keys=[f"ordered:{request.session['cart_id']}", "orders"], args=[json.dumps(order)]):
+    version = request.session.get("cart_version", request.session.session_key)
+    if place_order(keys=[f"ordered:{version}", "orders"], args=[json.dumps(order)]):
         store.publish("orders", ", ".join(products))
 
     request.session["cart"] = []
