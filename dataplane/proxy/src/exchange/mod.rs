@@ -293,14 +293,40 @@ impl Exchange {
 
     /// Reuses this entry for a new exchange, keeping the allocations of short strings.
     #[inline]
-    fn reopen(&mut self, downstream: Downstream, peer: Rc<Peer>) {
-        let client_id = std::mem::take(&mut self.request.client_id);
-        let extra_headers = std::mem::take(&mut self.response.extra_headers);
-        let holdings = std::mem::take(&mut self.holdings);
-        *self = Self { holdings, ..Self::new(downstream, peer) };
-        (self.request.client_id, self.response.extra_headers) = (client_id, extra_headers);
-        self.request.client_id.clear();
-        self.response.extra_headers.clear();
+    fn reopen(&mut self, new_downstream: Downstream, new_peer: Rc<Peer>) {
+        // Resetting in place avoids copying the holdings, which `release` has already emptied. The
+        // pattern is exhaustive, so that no new field can keep the previous request's value.
+        let Self {
+            downstream,
+            client_ip,
+            client_address,
+            peer,
+            request,
+            routing,
+            holdings: _,
+            attempt,
+            response,
+            deadlines,
+            record,
+        } = self;
+
+        *downstream = new_downstream;
+        *client_ip = new_peer.ip;
+        *client_address = new_peer.address;
+        *peer = new_peer;
+
+        let mut client_id = std::mem::take(&mut request.client_id);
+        client_id.clear();
+        *request = Request { client_id, ..Request::default() };
+
+        let mut extra_headers = std::mem::take(&mut response.extra_headers);
+        extra_headers.clear();
+        *response = Response { extra_headers, ..Response::default() };
+
+        *routing = Routing::default();
+        *attempt = Attempt::default();
+        *deadlines = Deadlines::default();
+        *record = Record::default();
     }
 
     /// Releases the buffers, permits and reservations that the exchange holds.
