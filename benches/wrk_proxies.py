@@ -17,6 +17,7 @@ so and the exit status is 1.
 import argparse
 import os
 import re
+import resource
 import shutil
 import signal
 import socket
@@ -43,7 +44,7 @@ NULL_SERVER = "null server"
 # Without a master process nginx never changes its user, but as root it needs one that exists.
 NGINX_CONFIG = """
 daemon off; master_process off; user root; pid {port}.pid; error_log stderr error;
-events {{ worker_connections 4096; }}
+events {{ worker_connections 8192; }}
 http {{
     client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;
     uwsgi_temp_path uwsgi; scgi_temp_path scgi;
@@ -63,7 +64,7 @@ NGINX_BACKEND = """
 """
 NGINX_PROXY = """
     access_log {log};
-    upstream backend {{ server 127.0.0.1:{backend}; keepalive 256; keepalive_requests 1000000000; }}
+    upstream backend {{ server 127.0.0.1:{backend}; keepalive 1024; keepalive_requests 1000000000; }}
     server {{
         listen 127.0.0.1:{port} backlog=4096 {tls};
         location / {{
@@ -117,6 +118,7 @@ WORKLOADS = {
     "log": Workload("128 bytes with an access log", access_log=True),
     "tls": Workload("128 bytes with TLS", tls=True),
     "headers": Workload("16 more headers and a cookie of 1.5 KB", headers=(*HEADERS, "Cookie: s=" + "c" * 1500)),
+    "many": Workload("1,000 connections", connections=1000),
     "close": Workload("a connection for each request", close=True),
     "16k": Workload("16 KiB", 16 << 10),
     "100k": Workload("100 KiB", 100 << 10, connections=32, haproxy_splice="response"),
@@ -436,6 +438,11 @@ def main() -> None:
     if not {SERVER_CORE, LOAD_CORE} <= os.sched_getaffinity(0) or not shutil.which("taskset"):
         sys.exit(f"this benchmark needs the cores {SERVER_CORE} and {LOAD_CORE}, and taskset from util-linux")
     os.sched_setaffinity(0, {SERVER_CORE, LOAD_CORE})
+
+    # The backend has 1,000 connections from each proxy.
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+
     programs = find_programs()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda received, _frame: received_signals.append(received))
