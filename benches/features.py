@@ -247,7 +247,7 @@ class Bench:
         command += ["--closed", "--cpu-only", "--no-calls", f"--rounds={self.options.rounds}"]
         command += [f"--server={name}={server}" for name, server in servers.items()]
         command += [f"--helper={name}={helper}" for name, helper in helpers.items()]
-        for name in ("within", "repeats", "warmup", "duration"):
+        for name in ("within", "repeats", "warmup", "duration", "turn"):
             if value := getattr(self.options, name):
                 command.append(f"--{name}={value}")
 
@@ -556,6 +556,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--within", metavar="PERCENT", help="as in `corelane-bench compare`")
     parser.add_argument("--repeats", metavar="N", help="as in `corelane-bench compare`")
     parser.add_argument("--warmup", metavar="TIME", help="as in `corelane-bench compare`")
+    parser.add_argument("--turn", metavar="TIME", help="as in `corelane-bench compare`; the bodies of `spool` are too long for it")
     parser.add_argument("--duration", metavar="TIME", default="4s", help="of each run; default: 4s")
     parser.add_argument("--nginx", metavar="PROGRAM", help="default: the first in PATH, or of `./test setup peers`")
 

@@ -151,7 +151,7 @@ def compare(servers: Servers, rounds: int, load: list[str]) -> int:
     command = ["corelane-bench", "compare", f"https://127.0.0.1:{{port}}{load[0]}", *load[1:]]
     command += ["--http3", "--insecure", "--closed", "--cpu-only", "--no-calls", "-d", "1s", f"--rounds={rounds}"]
     command += [f"--server={name}={server}" for name, server in servers.proxies.items()]
-    command += [f"--helper=backend={servers.origin}", "--repeats=4"]
+    command += [f"--helper=backend={servers.origin}", "--repeats=4", "--turn=200ms"]
 
     return subprocess.run(command, check=False).returncode
 

@@ -11,6 +11,7 @@ use shards::time::Nanos;
 
 use crate::arrivals::{Arrivals, SequenceShare};
 use crate::clients::{self, memcached, redis};
+use crate::engine::Turns;
 use crate::interrupt::Interrupt;
 use crate::options::{Dialect, Driver, LoadOptions, Order, Role};
 use crate::pauses::Watch;
@@ -40,6 +41,8 @@ pub(crate) struct Plan {
     /// The URL as given, without credentials.
     pub(crate) url: String,
     pub(crate) pace: Pace,
+    /// Set if a closed loop takes turns with those of other servers.
+    pub(crate) turns: Option<Turns>,
     pub(crate) warmup: Nanos,
     /// Length of the measurement, which follows the warmup.
     pub(crate) duration: Nanos,
@@ -172,6 +175,7 @@ impl Plan {
             count: schedule.count,
             send_deadline,
             interrupt: Interrupt::of_signals(),
+            turns: None,
             watch: None,
             server_cores: None,
             shape: schedule.shape,

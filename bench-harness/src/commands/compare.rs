@@ -1,8 +1,10 @@
 //! `corelane-bench compare`: compares the CPU cost and latency of servers.
 
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use clap::Args;
+use shards::time::Nanos;
 
 use super::precision::PrecisionOptions;
 use crate::compare::{CPU, Comparison, MAX_ROUNDS, METRICS, Metric, Program, check_counting};
@@ -10,6 +12,7 @@ use crate::interrupt::Interrupt;
 use crate::options::{LoadOptions, Scenario};
 use crate::output;
 use crate::report::check_outputs;
+use crate::units;
 use crate::verdict::Verdict;
 
 /// Default maximum number of runs that are repeated after a disturbance.
@@ -17,6 +20,10 @@ pub(super) const REPEATS: u32 = 20;
 
 /// Default number of runs per server.
 pub(super) const ROUNDS: u32 = 10;
+
+/// The allowed lengths of `--turn`. Shorter turns would measure cold caches, and longer ones gain
+/// nothing over separate runs.
+const TURN_LENGTHS: RangeInclusive<Nanos> = Nanos(10_000_000)..=Nanos(250_000_000);
 
 /// Flags of `corelane-bench compare`.
 #[derive(Clone, Debug, Args)]
@@ -49,6 +56,10 @@ pub(crate) struct CompareOptions {
     /// Judge only the CPU time of a closed loop. Helpers may then delay the load.
     #[arg(long)]
     cpu_only: bool,
+    /// Run all servers of a round at once, and load them in turns of this length: 50ms. Changes of
+    /// the machine's speed then affect all alike.
+    #[arg(long, value_name = "TIME", requires = "cpu_only")]
+    turn: Option<String>,
     /// Write the tables and their warnings as Markdown, too.
     #[arg(long, value_name = "FILE")]
     markdown: Option<PathBuf>,
@@ -63,6 +74,16 @@ fn program(text: &str) -> Result<Program, String> {
         return Err("expected NAME=COMMAND, with a name of letters, digits, - and _".into());
     }
     Ok(Program { name: name.into(), command: command.into() })
+}
+
+/// Parses the value of `--turn`.
+pub(super) fn turn_length(text: &str) -> Result<Nanos, String> {
+    let length = units::time("--turn", text)?;
+    if !TURN_LENGTHS.contains(&length) {
+        return Err(format!("--turn {text}: expected 10ms to 250ms"));
+    }
+
+    Ok(length)
 }
 
 /// Returns the cores on which this process may run.
@@ -111,6 +132,9 @@ impl CompareOptions {
         if self.cpu_only && !load.closed {
             return Err("--cpu-only needs a closed loop".into());
         }
+        if self.turn.is_some() && load.count.is_some() {
+            return Err("--turn needs a duration, not --count".into());
+        }
         let cores = allowed_cores();
         check_cores("--server-cores", &self.server_cores, &cores)?;
         check_cores("--helper-cores", &self.helper_cores, &cores)?;
@@ -128,6 +152,7 @@ impl CompareOptions {
             calls: !self.no_calls,
             repeats: self.repeats,
             is_cpu_only: self.cpu_only,
+            turn: self.turn.as_deref().map(turn_length).transpose()?,
         };
         let interrupt = Interrupt::catch().map_err(|error| format!("signals: {error}"))?;
         let results = comparison.run(&interrupt, &mut |note| errln!("# {note}"))?;

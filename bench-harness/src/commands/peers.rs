@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::compare::{REPEATS, ROUNDS, allowed_cores, check_cores};
+use super::compare::{REPEATS, ROUNDS, allowed_cores, check_cores, turn_length};
 use super::precision::PrecisionOptions;
 use crate::compare::{Comparison, MAX_ROUNDS, Program, check_counting, sweep};
 use crate::interrupt::Interrupt;
@@ -43,6 +43,10 @@ pub(crate) struct PeersOptions {
     /// Duration of each run [default: 2s, and 1s in a rate search]. Not for `commands`.
     #[arg(short, long, value_name = "TIME")]
     duration: Option<String>,
+    /// In the tables of CPU time, run all servers of a round at once, and load them in turns of this
+    /// length: 50ms. Not for `commands`.
+    #[arg(long, value_name = "TIME")]
+    turn: Option<String>,
     /// Do not count system calls, which takes another run for each server.
     #[arg(long)]
     no_calls: bool,
@@ -105,6 +109,7 @@ impl PeersOptions {
             check_writable("--write", page)?;
         }
         self.duration.as_ref().map(|text| units::time("--duration", text)).transpose()?;
+        self.turn.as_deref().map(turn_length).transpose()?;
         let mut installed = Installed::new(self.programs.clone())?;
         self.without.iter().for_each(|program| installed.exclude(program));
         for program in missing(&installed)? {
@@ -139,6 +144,9 @@ impl PeersOptions {
                 .extend((self.repeats != REPEATS).then(|| format!(" --repeats {}", self.repeats)));
             command.extend(self.duration.iter().map(|time| format!(" -d {time}")));
             command.extend(self.shards.iter().map(|shards| format!(" --shards {shards}")));
+        }
+        if benchmark.is_some_and(Benchmark::is_cpu_only) {
+            command.extend(self.turn.iter().map(|time| format!(" --turn {time}")));
         }
         if self.backend_core != 0 && benchmark.is_some_and(Benchmark::has_backend) {
             command += &format!(" --backend-core {}", self.backend_core);
@@ -318,6 +326,8 @@ impl Session {
     ) -> Result<Comparison, String> {
         let mut load = benchmark.load()?;
         load.duration = self.options.duration.clone().or(load.duration);
+        let turn = self.options.turn.as_deref().filter(|_| benchmark.is_cpu_only());
+
         Ok(Comparison {
             servers,
             helpers: benchmark.helpers(&self.installed),
@@ -329,6 +339,7 @@ impl Session {
             calls: self.counts_calls,
             repeats: self.options.repeats,
             is_cpu_only: benchmark.is_cpu_only(),
+            turn: turn.map(turn_length).transpose()?,
         })
     }
 }

@@ -37,33 +37,35 @@ impl<'a> CoreWatch<'a> {
     }
 }
 
-/// Measures how long a server is kept from its cores during a run.
+/// Measures how long servers are kept from their cores during a run.
 ///
 /// `/proc/stat` can overstate the busy time of a core that sleeps often and briefly, by a fifth of the
 /// run. The scheduler's waiting times are not sampled, so they bound what a closed loop has lost.
 pub(super) struct WaitWatch<'a> {
-    pid: u32,
+    pids: Vec<u32>,
     cores: &'a [usize],
     started: Instant,
     waited_at_start: Option<Nanos>,
 }
 
 impl<'a> WaitWatch<'a> {
-    pub(super) fn start(pid: u32, cores: &'a [usize]) -> Self {
-        Self { pid, cores, started: Instant::now(), waited_at_start: wait_time(pid, cores) }
+    pub(super) fn start(pids: Vec<u32>, cores: &'a [usize]) -> Self {
+        let waited_at_start = wait_time(&pids, cores);
+        Self { pids, cores, started: Instant::now(), waited_at_start }
     }
 
-    /// The share of the time since the start in which the server waited for other threads or the
+    /// The share of the time since the start in which the servers waited for other threads or the
     /// host. `None` if the kernel does not record it, or if exited threads have lowered the sum.
     pub(super) fn share(&self) -> Option<f64> {
-        let waited = wait_time(self.pid, self.cores)?.0.checked_sub(self.waited_at_start?.0)?;
+        let waited = wait_time(&self.pids, self.cores)?.0.checked_sub(self.waited_at_start?.0)?;
         Some(waited as f64 / self.started.elapsed().as_nanos() as f64)
     }
 }
 
-fn wait_time(pid: u32, cores: &[usize]) -> Option<Nanos> {
+fn wait_time(pids: &[u32], cores: &[usize]) -> Option<Nanos> {
+    let queued = pids.iter().filter_map(|pid| run_queue_time(*pid)).reduce(Nanos::after)?;
     let stolen = steal_by_core().into_iter().filter(|(core, _)| cores.contains(core));
-    Some(stolen.map(|(_, stolen)| stolen).fold(run_queue_time(pid)?, Nanos::after))
+    Some(stolen.map(|(_, stolen)| stolen).fold(queued, Nanos::after))
 }
 
 /// The results of [`CoreWatch::foreign_share`] for the server's and the load's cores.
@@ -188,7 +190,7 @@ mod tests {
     #[test]
     fn only_a_running_process_has_a_waiting_time() {
         assert!(wait_time(std::process::id(), &[0]).is_some());
-        assert_eq!(WaitWatch::start(u32::MAX, &[0]).share(), None);
+        assert_eq!(WaitWatch::start(vec![u32::MAX], &[0]).share(), None);
     }
 
     #[test]

@@ -7,6 +7,8 @@
 mod core_distance;
 mod cpu_clock;
 mod interference;
+mod loads;
+mod measurement;
 mod precision;
 mod process;
 mod session;
@@ -64,6 +66,9 @@ pub(crate) struct Comparison {
     /// Whether only the CPU time of a closed loop is compared. Delays of the load are then no
     /// disturbance in themselves.
     pub(crate) is_cpu_only: bool,
+    /// If set, the servers of a round run at once, and get the load in turns of this length. It needs
+    /// `is_cpu_only`.
+    pub(crate) turn: Option<Nanos>,
 }
 
 /// Measurements of one run of one server.
@@ -194,8 +199,8 @@ impl Comparison {
             for (server, found) in self.servers.iter().zip(&mut results.found) {
                 session.note(&format!("{}: counting its system calls", server.name));
                 // A failure here must not discard the other measurements.
-                match session.load(server, true) {
-                    Ok(sample) => found.calls = sample.calls,
+                match session.count_calls(server) {
+                    Ok(calls) => found.calls = calls,
                     Err(reason) => session.note(&format!("they were not counted: {reason}")),
                 }
             }

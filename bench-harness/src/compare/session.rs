@@ -1,27 +1,17 @@
 //! Executes the runs of a comparison, each on a fresh server, and repeats runs that suffered
 //! interference.
 
-use std::time::Duration;
-
 use core_affinity::CoreId;
-use driver::clock;
 use shards::time::Nanos;
 
-use super::interference::{CoreWatch, ForeignShares, WaitWatch, disturbance};
-use super::process::cpu_time;
+use super::measurement::Measurement;
 use super::setup::Setup;
-use super::system_calls::SystemCalls;
 use super::{Comparison, Program, Sample, core_distance};
 use crate::interrupt::Interrupt;
-use crate::pauses;
-use crate::progress::LiveCounts;
-use crate::run::{self, Supervisor};
 
 /// Maximum factor by which the core-to-core latency may change while each server is measured once.
 /// A larger change suggests that the hypervisor has moved the vCPUs.
 const MOVED: f64 = 1.5;
-/// Time for the server to finish its side of the handshakes, which ends after the client's.
-const HANDSHAKE_END_DELAY: Duration = Duration::from_millis(30);
 
 /// A comparison in progress.
 pub(super) struct Session<'a> {
@@ -62,11 +52,17 @@ impl<'a> Session<'a> {
 
     /// Runs every server once, and repeats the round if the core-to-core latency has changed.
     pub(super) fn round(&mut self, order: &[usize]) -> Result<(Vec<Sample>, Vec<Nanos>), String> {
+        if self.comparison.turn.is_some() {
+            // A move of the cores affects all servers alike.
+            let trips = self.core_distance().into_iter().collect();
+            return Ok((self.samples(order)?, trips));
+        }
+
         loop {
             let (mut samples, mut trips) = (Vec::new(), Vec::new());
             for n in order {
                 trips.extend(self.core_distance());
-                samples.push(self.sample(&self.comparison.servers[*n])?);
+                samples.extend(self.samples(&[*n])?);
                 if self.interrupt.is_set() {
                     return Ok((samples, trips));
                 }
@@ -90,92 +86,37 @@ impl<'a> Session<'a> {
         Some(core_distance::round_trip([CoreId { id: server.id }, CoreId { id: load.id }]))
     }
 
-    /// Measures one freshly started server, and repeats the run if it suffered interference.
-    fn sample(&mut self, server: &Program) -> Result<Sample, String> {
+    /// Measures freshly started servers in one run, and repeats it if it suffered interference.
+    fn samples(&mut self, order: &[usize]) -> Result<Vec<Sample>, String> {
+        let comparison = self.comparison;
+        let servers: Vec<&Program> = order.iter().map(|n| &comparison.servers[*n]).collect();
+        let label = match servers[..] {
+            [server] => &server.name,
+            _ => "all servers",
+        };
+
         loop {
-            let sample = self.load(server, false)?;
-            sample
-                .repeats
-                .iter()
-                .for_each(|repeat| self.note(&format!("{}: {repeat}", server.name)));
-            match &sample.disturbed {
+            let measurement = Measurement::start(comparison, &self.setup, &servers)?;
+            let samples = measurement.run(self.interrupt)?;
+
+            for repeat in samples.iter().flat_map(|sample| &sample.repeats) {
+                self.note(&format!("{label}: {repeat}"));
+            }
+
+            match samples.iter().find_map(|sample| sample.disturbed.as_ref()) {
                 Some(reason) if !self.interrupt.is_set() && self.may_repeat(1) => {
-                    self.note(&format!("{}: {reason}: again", server.name));
+                    self.note(&format!("{label}: {reason}: again"));
                 }
-                _ => return Ok(sample),
+                _ => return Ok(samples),
             }
         }
     }
 
-    /// Starts a server, fills it, runs the load, and stops it.
-    pub(super) fn load(&self, server: &Program, count_calls: bool) -> Result<Sample, String> {
-        let (mut running, port) = self.setup.start(server, &self.comparison.server_cores)?;
-        let plan = self.comparison.plan(port)?;
-        run::prepare(&plan)?;
-        let calls = count_calls.then(|| SystemCalls::count(running.pid())).transpose()?;
-        let Comparison { server_cores, helper_cores, is_cpu_only, .. } = self.comparison;
-        let load_cores: Vec<usize> = plan.cores.iter().map(|core| core.id).collect();
-        let read_counters = || {
-            let watches = [server_cores, &load_cores].map(|cores| CoreWatch::start(cores));
-            let waits = WaitWatch::start(running.pid(), server_cores);
-            (cpu_time(running.pid()), self.setup.cpu_time(), watches, waits)
-        };
-        let mut at_start = read_counters();
-        let outcome = match self.comparison.repeats {
-            // The CPU time cannot be split into intervals, so only whole runs are repeated.
-            _ if *is_cpu_only => {
-                let mut supervisor = OnConnected(|| at_start = read_counters());
-                pauses::watch(&plan, self.interrupt, &mut supervisor)
-            }
-            0 => run::run(&plan, None, self.interrupt, true),
-            _ => pauses::run(&plan, None, self.interrupt, true),
-        }?;
-        let (cpu, helpers_cpu, [server_watch, load_watch], waits) = at_start;
-        let cpu = cpu_time(running.pid()).since(cpu);
-        let own_work = [
-            (&server_cores[..], cpu.after(outcome.pauses.discarded.cores)),
-            (&helper_cores[..], self.setup.cpu_time().since(helpers_cpu)),
-            (&load_cores[..], outcome.cpu),
-        ];
-        let foreign = ForeignShares {
-            server: server_watch.foreign_share(&own_work),
-            load: load_watch.foreign_share(&own_work),
-            server_waited: waits.share(),
-        };
+    /// Counts a server's system calls for a request, in a run of its own.
+    pub(super) fn count_calls(&self, server: &Program) -> Result<Option<f64>, String> {
+        let mut measurement = Measurement::start(self.comparison, &self.setup, &[server])?;
+        measurement.count_calls()?;
 
-        let failed = |reason: String| match running.exit_status() {
-            Some(status) => format!("{} exited during the run ({status}): {reason}", server.name),
-            None => format!("{}: {reason}", server.name),
-        };
-        let disturbed = disturbance(&plan.pace, &outcome, foreign, *is_cpu_only).map_err(failed)?;
-
-        let requests = outcome.record.counts.sent.max(1) as f64;
-        let latency = outcome.latency();
-        Ok(Sample {
-            cpu_us: cpu.0 as f64 / 1e3 / requests,
-            client_us: outcome.cpu.0 as f64 / 1e3 / requests,
-            rate: outcome.record.counts.answered as f64 * 1e9 / outcome.measured.0.max(1) as f64,
-            p50_us: latency.value_at_quantile(0.5) as f64 / 1e3,
-            p90_us: latency.value_at_quantile(0.9) as f64 / 1e3,
-            p99_us: latency.value_at_quantile(0.99) as f64 / 1e3,
-            p999_us: latency.value_at_quantile(0.999) as f64 / 1e3,
-            calls: calls.map(SystemCalls::finish).transpose()?.map(|calls| calls as f64 / requests),
-            disturbed,
-            repeats: outcome.pauses.repeats,
-        })
+        Ok(measurement.run(self.interrupt)?[0].calls)
     }
-}
-
-/// Calls a function between the load's handshakes and its first request. In a short run, the TLS
-/// handshakes would otherwise be a large part of the CPU time.
-struct OnConnected<F>(F);
-
-impl<F: FnMut()> Supervisor for OnConnected<F> {
-    fn start_time(&mut self) -> Result<Nanos, String> {
-        std::thread::sleep(HANDSHAKE_END_DELAY);
-        self.0();
-        Ok(clock::monotonic())
-    }
-
-    fn observe(&mut self, _threads: &[LiveCounts]) {}
 }

@@ -6,25 +6,28 @@ use driver::{Driver, Wait, clock};
 use shards::time::Nanos;
 
 use super::Engine;
+use super::turns::{TurnGate, Turns};
 use crate::clients::Client;
 use crate::record::Record;
 
 impl<D: Driver, C: Client> Engine<'_, D, C> {
     /// Runs a closed-loop benchmark, which keeps `batch` requests in flight on each connection,
     /// from `start` for the duration `span`. With a `count`, it ends once that many requests have
-    /// been sent after the warmup.
+    /// been sent after the warmup. With `turns`, it sends only during those.
     pub(crate) fn run_closed(
         mut self,
         batch: usize,
         count: Option<u64>,
         start: Nanos,
         span: Nanos,
+        turns: Option<Turns>,
     ) -> Result<Record, String> {
         self.start = start;
         self.start_pause_detector();
         let (end, measured_from) = (start.after(span), start.after(self.record.measured.from));
         let (mut events, mut idle) = (Vec::new(), Vec::new());
         let (mut left, mut drain_deadline) = (count.unwrap_or(u64::MAX), None);
+        let mut gate = turns.map(TurnGate::new);
         loop {
             let now = clock::monotonic();
             if count.is_some() && drain_deadline.is_none() && self.is_stalled(now) {
@@ -42,6 +45,10 @@ impl<D: Driver, C: Client> Engine<'_, D, C> {
                 deadline
             } else if now < start {
                 start
+            } else if let Some(gate) = &mut gate
+                && let Some(wait) = gate.time_until_turn(now.since(start), self.outstanding)
+            {
+                now.after(wait).min(end)
             } else {
                 let is_measured = now >= measured_from;
                 let sent =

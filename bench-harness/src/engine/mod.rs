@@ -13,6 +13,7 @@ mod outage;
 mod pauses;
 mod results;
 mod routing;
+mod turns;
 
 use std::collections::VecDeque;
 use std::io;
@@ -37,6 +38,8 @@ use link::{Link, LinkState, Role, Waiting};
 use outage::Outages;
 use pauses::PauseDetector;
 use routing::Unrouted;
+
+pub(crate) use turns::Turns;
 
 /// Timeout of the initial connections.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,7 +80,8 @@ pub(crate) struct ThreadLoad {
     /// by request name.
     pub(crate) name_rows: Arc<[u16]>,
     pub(crate) interrupt: Interrupt,
-    /// Whether the run watches for pauses, and the server may run on this thread's core.
+    /// Whether the run watches for pauses, and the server or the load of another one may run on this
+    /// thread's core.
     pub(crate) shares_core_with_server: bool,
 }
 

@@ -42,7 +42,10 @@ pub(super) fn files(directory: &Path) -> Result<Vec<(&'static str, String)>, rcg
     Ok(vec![
         ("server.pem", certified.cert.pem() + &certified.signing_key.serialize_pem()),
         ("nginx.conf", NGINX.into()),
-        ("nginx-log.conf", NGINX.replace("log off", "log {dir}/access.log combined buffer=64k")),
+        (
+            "nginx-log.conf",
+            NGINX.replace("log off", "log {dir}/access-{port}.log combined buffer=64k"),
+        ),
         ("nginx-tls.conf", NGINX.replace(":{port};", &nginx_tls)),
         ("nginx-bulk-tls.conf", nginx_bulk.replace(":{port};", &nginx_tls)),
         ("nginx-bulk.conf", nginx_bulk),

@@ -27,7 +27,7 @@ pub(super) const PEERS: [Peer; 6] = [
             (
                 Role::LoggingProxy,
                 "--resp 127.0.0.1:0 --http 127.0.0.1:{port} --proxy http://127.0.0.1:{backend} \
-                 --access-log {dir}/access.log",
+                 --access-log {dir}/access-{port}.log",
             ),
             (Role::TlsProxy, TLS_PROXY),
             (Role::BulkTlsProxy, TLS_PROXY),

@@ -150,12 +150,13 @@ impl LoadThread<'_> {
             send_deadline: plan.send_deadline,
             name_rows: name_rows.clone(),
             interrupt: plan.interrupt.clone(),
-            shares_core_with_server: plan.watch.as_ref().is_some_and(|watch| {
-                watch
-                    .server_cores
-                    .iter()
-                    .any(|core| plan.shares_cores || *core == plan.cores[number].id)
-            }),
+            shares_core_with_server: plan.turns.is_some()
+                || plan.watch.as_ref().is_some_and(|watch| {
+                    watch
+                        .server_cores
+                        .iter()
+                        .any(|core| plan.shares_cores || *core == plan.cores[number].id)
+                }),
         };
         let record = new_record(plan, shared.keep);
         let engine =
@@ -177,7 +178,7 @@ impl LoadThread<'_> {
                     Some(_) if plan.is_sequential => self.own_share(0..count).count() as u64,
                     _ => self.lane().share_of(count),
                 });
-                engine.run_closed(*batch, count, start, plan.measured().to)
+                engine.run_closed(*batch, count, start, plan.measured().to, plan.turns)
             }
         }?;
         Ok(Box::new(ThreadResult {

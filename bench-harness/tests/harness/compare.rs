@@ -20,27 +20,62 @@ Server((\"127.0.0.1\", {port}), Talk).serve_forever()'";
 
 #[test]
 fn busy_server_uses_more_cpu_than_floor() {
+    assert_busy_server_costs_more(&["-d", "300ms"]);
+}
+
+#[test]
+fn servers_that_take_turns_keep_their_own_cpu_time() {
+    assert_busy_server_costs_more(&["-d", "600ms", "--cpu-only", "--turn", "100ms", LONG_TIMEOUT]);
+}
+
+fn assert_busy_server_costs_more(options: &[&str]) {
     let output = bench()
         .args(["compare", "--rounds", "2", "--repeats", "0", "--no-calls", "--server"])
         .arg("floor={bench} floor http --port {port} --body-bytes 0")
         .arg("--server")
         .arg(format!("busy={BUSY}"))
-        .args(["http://127.0.0.1:{port}/", "-c", "2", "-d", "300ms"])
+        .args(["http://127.0.0.1:{port}/", "-c", "2"])
+        .args(options)
         .output()
         .unwrap();
     let (text, message) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     // A busy machine may invalidate the runs, but it does not change their CPU time.
     assert!(matches!(output.status.code(), Some(0 | 2)), "{message}");
-    let row = |name: &str| {
+    let cell = |name: &str, column: usize| {
         let line = text.lines().find(|line| line.starts_with(name));
         let line = line.unwrap_or_else(|| panic!("{name} in\n{text}{message}"));
-        line.split_whitespace().nth(1).unwrap().parse::<f64>().unwrap()
+        line.split_whitespace().nth(column).unwrap().parse::<f64>().unwrap()
     };
-    let (floor, busy) = (row("floor "), row("busy "));
+
+    let floor = cell("floor ", 1);
+    let busy = cell("busy ", 1);
     assert!(floor > 0.0 && busy >= 500.0, "{text}");
     assert!(busy > 3.0 * floor, "{text}");
     assert!(text.contains("floor again"), "{text}");
+
+    // One core allows 2,000. A load that ignored its turns would report up to three times as many.
+    let requests_per_second = cell("busy ", 3);
+    assert!(requests_per_second < 2_500.0, "{text}");
+}
+
+#[test]
+fn turns_need_a_closed_loop_with_a_duration() {
+    for (options, message) in [
+        ("--turn=50ms", "--cpu-only"),
+        ("--turn=50ms --cpu-only -R100", "needs a closed loop"),
+        ("--turn=50ms --cpu-only -n100", "--turn needs a duration"),
+        ("--turn=0 --cpu-only", "expected 10ms to 250ms"),
+    ] {
+        let output = bench()
+            .args(["compare", "--no-calls", "--server=unused=false", "http://127.0.0.1:{port}/"])
+            .args(options.split(' '))
+            .output()
+            .unwrap();
+
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && stderr.contains(message), "{options}: {stderr}");
+    }
 }
 
 /// The eight runs open 400 connections in all.
