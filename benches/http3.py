@@ -29,7 +29,7 @@ CONNECTIONS = 1_000
 # `compare` replaces {port}, {backend} and {dir}. FILES is the folder with the certificate and the bodies.
 CORELANE = (
     "corelane serve --cpus 0 --http 127.0.0.1:0 --https 127.0.0.1:{port} --http3 --resp 127.0.0.1:0 --admin off"
-    " --cluster off --durability none --tls-cert FILES/site.crt --tls-key FILES/site.key"
+    " --resp-tls off --cluster off --durability none --tls-cert FILES/site.crt --tls-key FILES/site.key"
     " --proxy http://127.0.0.1:{backend}"
 )
 NGINX_PROCESS = """
@@ -151,14 +151,14 @@ def compare(servers: Servers, rounds: int, load: list[str]) -> int:
     command = ["corelane-bench", "compare", f"https://127.0.0.1:{{port}}{load[0]}", *load[1:]]
     command += ["--http3", "--insecure", "--closed", "--cpu-only", "--no-calls", "-d", "1s", f"--rounds={rounds}"]
     command += [f"--server={name}={server}" for name, server in servers.proxies.items()]
-    command += [f"--helper=backend={servers.origin}", "--repeats=4", "--turn=200ms"]
+    command += [f"--helper=backend={servers.origin}", "--repeats=4"]
 
     return subprocess.run(command, check=False).returncode
 
 
 def small(servers: Servers, rounds: int) -> int:
     """responses of 128 bytes, 8 connections with 8 streams"""
-    return compare(servers, rounds, ["/small", "-c", "8", "--pipeline", "8"])
+    return compare(servers, rounds, ["/small", "-c", "8", "--pipeline", "8", "--turn=50ms"])
 
 
 def large(servers: Servers, rounds: int) -> int:
@@ -182,7 +182,10 @@ def connections(servers: Servers, rounds: int) -> int:
             for name, command in servers.proxies.items():
                 port = free_port()
                 with servers.running(command, port, backend) as pid:
-                    used_us, grown_bytes = hold_connections(pid, port)
+                    try:
+                        used_us, grown_bytes = hold_connections(pid, port)
+                    except PartError as error:
+                        raise PartError(f"{name}: {error}") from error
 
                 times[name].append(used_us / CONNECTIONS)
                 sizes[name].append(grown_bytes / CONNECTIONS / 1e3)

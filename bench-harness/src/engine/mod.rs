@@ -359,7 +359,7 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
         };
         self.driver.turn(wait, events).map_err(|error| format!("the driver failed: {error}"))?;
         let now = clock::monotonic();
-        self.record_pauses(wait, events.len(), now);
+        self.record_pauses(wait, events, now);
         let is_check_due = now > self.checked_at.after(CHECK_INTERVAL);
         if is_check_due {
             self.pauses.forget_short_waits();
@@ -383,8 +383,16 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
     }
 
     /// Records the delay of the iteration that has ended at `now`, if it is a pause.
-    fn record_pauses(&mut self, wait: Wait, events: usize, now: Nanos) {
-        let iteration = self.pauses.observe(wait, events, now);
+    fn record_pauses(&mut self, wait: Wait, events: &[Event], now: Nanos) {
+        if self.share.tls.is_some() {
+            for event in events {
+                if let Event::Received(_, buffer) = event {
+                    self.pauses.record_decryption(self.driver.bytes(*buffer).len());
+                }
+            }
+        }
+
+        let iteration = self.pauses.observe(wait, events.len(), now);
         let (length, to) = (iteration.delay, now.since(self.start));
         if iteration.is_spin() {
             self.record.counts.spin_ns += length.0;
