@@ -52,10 +52,10 @@ BENCHMARKS = [
     ("cache GET of 1 MiB", "get-1m"),
     ("cache SET of 1 MiB", "set-1m"),
 ]
-# Labels of the chart, and their rows in commands.md: commands that cost more than in Valkey.
+# Labels of the chart, and their rows in commands.md: commands that are not ahead of Valkey.
 COMMANDS = [
     ("KEYS among 10,000", "`KEYS key1*`, 10000 keys"),
-    ("SINTER of 1,200 members", "`SINTER a b`, 1200 members"),
+    ("PFCOUNT of two large keys", "`PFCOUNT a b`, 100000 elements"),
 ]
 # The load tests of the first steps in their order: report, legend and colour.
 LOADS = [("backend.txt", "backend alone", GREY), ("proxy.txt", "through Corelane", BLUE)]
