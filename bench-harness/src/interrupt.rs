@@ -1,12 +1,12 @@
 //! Handles Ctrl-C and SIGTERM. The first signal ends the run early with a report, and a second one
-//! exits at once.
+//! exits at once, as does SIGHUP.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use signal_hook::consts::{SIGINT, SIGPIPE, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGPIPE, SIGTERM};
 use signal_hook::flag;
 use signal_hook::iterator::Signals;
 
@@ -36,13 +36,33 @@ pub(crate) fn end_with_reader() -> io::Result<()> {
 /// # Errors
 /// Fails if the handlers or their thread cannot be created.
 pub(crate) fn exit_on_signal() -> io::Result<()> {
-    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    let mut signals = ending_signals()?;
     let wait = move || {
         if let Some(signal) = signals.forever().next() {
             exit(signal);
         }
     };
     std::thread::Builder::new().name("signals".into()).spawn(wait).map(drop)
+}
+
+/// Catches the signals that end the program. SIGHUP's default action would leave its servers running.
+fn ending_signals() -> io::Result<Signals> {
+    let signals = Signals::new([SIGINT, SIGTERM])?;
+
+    // `nohup` ignores it.
+    if is_ignored(SIGHUP) == Some(false) {
+        signals.add_signal(SIGHUP)?;
+    }
+
+    Ok(signals)
+}
+
+fn is_ignored(signal: i32) -> Option<bool> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let field = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    let mask = u64::from_str_radix(field.trim(), 16).ok()?;
+
+    Some(mask & (1 << (signal - 1)) != 0)
 }
 
 fn exit(signal: i32) -> ! {
@@ -87,12 +107,13 @@ impl Interrupt {
     /// # Errors
     /// Fails if the handlers or their thread cannot be created.
     pub(crate) fn catch() -> io::Result<Self> {
-        let mut signals = Signals::new([SIGINT, SIGTERM])?;
+        let mut signals = ending_signals()?;
         std::thread::Builder::new().name("signals".into()).spawn(move || {
             let mut first = None;
             for signal in signals.forever() {
                 SIGNALLED.set();
                 match first {
+                    _ if signal == SIGHUP => exit(signal),
                     None => {
                         first = Some(Instant::now());
                         std::thread::spawn(move || exit_if_stuck(signal));
