@@ -160,7 +160,8 @@ fn start_and_run(
     supervisor: &mut dyn Supervisor,
 ) -> Result<Outcome, String> {
     let files = net::raise_file_limit();
-    if files < plan.connections as u64 + OWN_DESCRIPTORS {
+    let loads = plan.turns.map_or(1, |turns| turns.loads);
+    if files < loads * plan.connections as u64 + OWN_DESCRIPTORS {
         return Err(format!(
             "--connections {}: only {files} open files are allowed; raise `ulimit -n`",
             plan.connections

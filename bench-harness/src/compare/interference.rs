@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn only_a_running_process_has_a_waiting_time() {
-        assert!(wait_time(std::process::id(), &[0]).is_some());
+        assert!(wait_time(&[std::process::id()], &[0]).is_some());
         assert_eq!(WaitWatch::start(vec![u32::MAX], &[0]).share(), None);
     }
 

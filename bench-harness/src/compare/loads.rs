@@ -6,6 +6,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use driver::clock;
+use hdrhistogram::Histogram;
 use shards::time::Nanos;
 
 use crate::engine::Turns;
@@ -18,6 +19,8 @@ use crate::units::show_ns;
 
 /// Time for the server to finish its side of the handshakes, which ends after the client's.
 const HANDSHAKE_END_DELAY: Duration = Duration::from_millis(30);
+/// The highest [`late_share`] of a valid run.
+const MAX_LATE_SHARE: f64 = 0.1;
 
 /// Makes the closed loops of `plans` take turns of this length. Each keeps its time under load.
 pub(super) fn assign_turns(plans: &mut [Plan], length: Nanos) {
@@ -33,11 +36,26 @@ pub(super) fn assign_turns(plans: &mut [Plan], length: Nanos) {
 
 /// Describes a server whose replies are so late that it works in the turns of the others.
 pub(super) fn overrun(plan: &Plan, outcome: &Outcome) -> Option<String> {
-    let max_latency = plan.turns?.max_drain_time();
-    let latency = outcome.latency().value_at_quantile(0.5);
+    let limit = plan.turns?.max_drain_time();
+    let is_overrun = late_share(&outcome.latency(), limit) > MAX_LATE_SHARE;
 
-    (latency > max_latency.0)
-        .then(|| format!("a median latency of {} needs a longer --turn", show_ns(latency as f64)))
+    is_overrun
+        .then(|| format!("latencies of over {} need a longer --turn", show_ns(limit.0 as f64)))
+}
+
+/// The share of the requests' total waiting time that lies beyond `limit`. Unlike a percentile, it
+/// also shows a few very slow replies, which would arrive between the turns and inflate the rate.
+fn late_share(latencies: &Histogram<u64>, limit: Nanos) -> f64 {
+    let mut total = 0;
+    let mut late = 0;
+
+    for bucket in latencies.iter_recorded() {
+        let latency = bucket.value_iterated_to();
+        total += latency * bucket.count_at_value();
+        late += latency.saturating_sub(limit.0) * bucket.count_at_value();
+    }
+
+    late as f64 / total.max(1) as f64
 }
 
 /// Runs all `plans` at once. `on_connected` is called between the handshakes and the first request.
@@ -101,4 +119,19 @@ impl Supervisor for CommonStart {
     }
 
     fn observe(&mut self, _threads: &[LiveCounts]) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_tail_overruns_a_turn() {
+        let mut latencies = Histogram::new(3).unwrap();
+        latencies.record_n(2, 19).unwrap();
+        assert!(late_share(&latencies, Nanos(25)) < MAX_LATE_SHARE);
+
+        latencies.record(300).unwrap();
+        assert!(late_share(&latencies, Nanos(25)) > MAX_LATE_SHARE);
+    }
 }

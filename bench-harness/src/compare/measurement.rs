@@ -87,11 +87,19 @@ impl<'a> Measurement<'a> {
         let mut at_start = self.read_counters();
         let outcomes = if is_cpu_only {
             // The CPU time cannot be split into intervals, so only whole runs are repeated.
-            run_together(&self.plans, interrupt, || at_start = self.read_counters())?
+            run_together(&self.plans, interrupt, || at_start = self.read_counters())
         } else if self.comparison.repeats == 0 {
-            vec![run::run(&self.plans[0], None, interrupt, true)?]
+            run::run(&self.plans[0], None, interrupt, true).map(|outcome| vec![outcome])
         } else {
-            vec![pauses::run(&self.plans[0], None, interrupt, true)?]
+            pauses::run(&self.plans[0], None, interrupt, true).map(|outcome| vec![outcome])
+        };
+
+        let outcomes = match outcomes {
+            Ok(outcomes) => outcomes,
+            Err(reason) => {
+                let exit = self.servers.iter_mut().find_map(|server| server.describe_exit(&reason));
+                return Err(exit.unwrap_or(reason));
+            }
         };
         let usage = self.usage_since(&at_start, &outcomes);
 
@@ -168,9 +176,14 @@ impl<'a> Measurement<'a> {
 
 impl Server<'_> {
     fn describe_failure(&mut self, reason: &str) -> String {
-        match self.process.exit_status() {
-            Some(status) => format!("{} exited during the run ({status}): {reason}", self.name),
-            None => format!("{}: {reason}", self.name),
-        }
+        self.describe_exit(reason).unwrap_or_else(|| format!("{}: {reason}", self.name))
+    }
+
+    /// Explains a failed load by the server's exit. `None` while the server runs.
+    fn describe_exit(&mut self, reason: &str) -> Option<String> {
+        let status = self.process.exit_status()?;
+        let output = self.process.last_output();
+
+        Some(format!("{} exited during the run ({status}): {reason}\n  {output}", self.name))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(crate) struct ServerProcess {
     child: Child,
+    log: PathBuf,
 }
 
 /// Ports for servers, below the kernel's ephemeral range.
@@ -53,14 +54,11 @@ impl ServerProcess {
         log: &Path,
     ) -> Result<Self, String> {
         let failed = |reason: String| {
-            let log_text = fs::read_to_string(log).unwrap_or_default();
-            let lines: Vec<&str> = log_text.lines().collect();
-            let last = lines[lines.len().saturating_sub(10)..].join("\n  ");
-            format!("{name} {reason}\n  command: {command}\n  {last}")
+            format!("{name} {reason}\n  command: {command}\n  {}", last_lines(log))
         };
         let file = File::create(log).map_err(|error| format!("{}: {error}", log.display()))?;
         let child = spawn_on(cores, command, &file).map_err(|reason| failed(reason.to_string()))?;
-        let mut running = Self { child };
+        let mut running = Self { child, log: log.to_owned() };
         let (address, since) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port)), Instant::now());
         while TcpStream::connect_timeout(&address, POLL_INTERVAL).is_err() {
             if let Some(status) = running.exit_status() {
@@ -85,6 +83,19 @@ impl ServerProcess {
     pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
+
+    /// The last lines that the process has written.
+    pub(super) fn last_output(&self) -> String {
+        last_lines(&self.log)
+    }
+}
+
+/// The end of a log, indented for an error message.
+fn last_lines(log: &Path) -> String {
+    let text = fs::read_to_string(log).unwrap_or_default();
+    let lines: Vec<&str> = text.lines().collect();
+
+    lines[lines.len().saturating_sub(10)..].join("\n  ")
 }
 
 impl Drop for ServerProcess {

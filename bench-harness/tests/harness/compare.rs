@@ -112,6 +112,7 @@ fn a_server_that_exits_during_a_run_is_named() {
     let server = "crash=python3 -c 'import os, socket
 listener = socket.create_server((\"127.0.0.1\", {port}))
 while not (client := listener.accept()[0]).recv(1): pass
+print(\"out of luck\", flush=True)
 os._exit(7)'";
 
     let output = bench()
@@ -123,6 +124,7 @@ os._exit(7)'";
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains("crash exited during the run (exit status: 7)"), "{stderr}");
+    assert!(stderr.contains("out of luck"), "{stderr}");
 }
 
 #[test]
