@@ -28,6 +28,9 @@ pub(crate) trait Client {
     /// mistaken URL.
     const IS_HTTP1: bool = false;
 
+    /// Whether the protocol runs over QUIC, whose small packets take long to receive.
+    const USES_QUIC: bool = false;
+
     /// Appends the setup requests of a new connection, such as AUTH. Their replies come first. An
     /// error reply is fatal unless the server has already replied during this run.
     fn write_handshake(&self, out: &mut Vec<u8>) -> Vec<Self::InFlight>;

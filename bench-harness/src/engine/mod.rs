@@ -384,10 +384,10 @@ impl<'a, D: Driver, C: Client> Engine<'a, D, C> {
 
     /// Records the delay of the iteration that has ended at `now`, if it is a pause.
     fn record_pauses(&mut self, wait: Wait, events: &[Event], now: Nanos) {
-        if self.share.tls.is_some() {
+        if C::USES_QUIC {
             for event in events {
                 if let Event::Received(_, buffer) = event {
-                    self.pauses.record_decryption(self.driver.bytes(*buffer).len());
+                    self.pauses.record_quic_receive(self.driver.bytes(*buffer).len());
                 }
             }
         }

@@ -17,8 +17,8 @@ const MIN_HOST_PAUSE: Nanos = Nanos::MILLISECOND;
 const REQUEST_NS: u64 = 1_000;
 const OPERATION_NS: u64 = 25_000;
 const BYTE_NS: u64 = 2;
-/// The same for a byte that is decrypted. QUIC needs the most, since its packets are small.
-const DECRYPTED_BYTE_NS: u64 = 8;
+/// The same for a byte that is received over QUIC.
+const QUIC_BYTE_NS: u64 = 8;
 
 /// Remembers the latest pause of an event loop.
 #[derive(Debug)]
@@ -89,9 +89,9 @@ impl PauseDetector {
         self.record_work(Nanos(OPERATION_NS + bytes as u64 * BYTE_NS));
     }
 
-    /// Records that the current iteration has received and decrypted `bytes`.
-    pub(super) fn record_decryption(&mut self, bytes: usize) {
-        self.record_work(Nanos(bytes as u64 * DECRYPTED_BYTE_NS));
+    /// Records that the current iteration has received `bytes` over QUIC.
+    pub(super) fn record_quic_receive(&mut self, bytes: usize) {
+        self.record_work(Nanos(bytes as u64 * QUIC_BYTE_NS));
     }
 
     /// Records that the current iteration has spent `time` on the load.
@@ -158,7 +158,7 @@ mod tests {
         detector.record_work(ms(60));
         assert!(!detector.observe(Wait::Poll, 0, ms(75)).is_host_pause());
         assert!(detector.observe(Wait::Poll, 0, ms(76)).is_spin());
-        detector.record_decryption(1 << 20);
+        detector.record_quic_receive(1 << 20);
         assert!(!detector.observe(Wait::Poll, 64, ms(82)).is_host_pause());
     }
 }

@@ -72,6 +72,7 @@ impl Client for Http3 {
     type Reader = Streams;
 
     const IS_MULTIPLEXED: bool = true;
+    const USES_QUIC: bool = true;
 
     fn write_handshake(&self, _out: &mut Vec<u8>) -> Vec<InFlight> {
         Vec::new()
