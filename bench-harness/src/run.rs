@@ -161,9 +161,10 @@ fn start_and_run(
 ) -> Result<Outcome, String> {
     let files = net::raise_file_limit();
     let loads = plan.turns.map_or(1, |turns| turns.loads);
-    if files < loads * plan.connections as u64 + OWN_DESCRIPTORS {
+    let needed = loads * plan.connections as u64 + OWN_DESCRIPTORS;
+    if files < needed {
         return Err(format!(
-            "--connections {}: only {files} open files are allowed; raise `ulimit -n`",
+            "--connections {}: only {files} open files are allowed; raise `ulimit -n` to {needed}",
             plan.connections
         ));
     }

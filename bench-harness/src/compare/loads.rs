@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_tail_overruns_a_turn() {
+    fn one_slow_reply_in_twenty_overruns_a_turn() {
         let mut latencies = Histogram::new(3).unwrap();
         latencies.record_n(2, 19).unwrap();
         assert!(late_share(&latencies, Nanos(25)) < MAX_LATE_SHARE);

@@ -184,6 +184,6 @@ impl Server<'_> {
         let status = self.process.exit_status()?;
         let output = self.process.last_output();
 
-        Some(format!("{} exited during the run ({status}): {reason}\n  {output}", self.name))
+        Some(format!("{} exited during the run ({status}): {reason}{output}", self.name))
     }
 }

@@ -53,9 +53,8 @@ impl ServerProcess {
         cores: &[usize],
         log: &Path,
     ) -> Result<Self, String> {
-        let failed = |reason: String| {
-            format!("{name} {reason}\n  command: {command}\n  {}", last_lines(log))
-        };
+        let failed =
+            |reason: String| format!("{name} {reason}\n  command: {command}{}", last_lines(log));
         let file = File::create(log).map_err(|error| format!("{}: {error}", log.display()))?;
         let child = spawn_on(cores, command, &file).map_err(|reason| failed(reason.to_string()))?;
         let mut running = Self { child, log: log.to_owned() };
@@ -84,18 +83,18 @@ impl ServerProcess {
         self.child.try_wait().ok().flatten()
     }
 
-    /// The last lines that the process has written.
+    /// The last lines that the process has written, each after a line break.
     pub(super) fn last_output(&self) -> String {
         last_lines(&self.log)
     }
 }
 
-/// The end of a log, indented for an error message.
+/// The end of a log, as indented lines to append to an error message.
 fn last_lines(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
 
-    lines[lines.len().saturating_sub(10)..].join("\n  ")
+    lines[lines.len().saturating_sub(10)..].iter().flat_map(|line| ["\n  ", line]).collect()
 }
 
 impl Drop for ServerProcess {
