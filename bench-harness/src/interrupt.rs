@@ -49,7 +49,7 @@ pub(crate) fn exit_on_signal() -> io::Result<()> {
 fn ending_signals() -> io::Result<Signals> {
     let signals = Signals::new([SIGINT, SIGTERM])?;
 
-    // `nohup` ignores it.
+    // A handler would undo `nohup`.
     if is_ignored(SIGHUP) == Some(false) {
         signals.add_signal(SIGHUP)?;
     }
@@ -112,8 +112,11 @@ impl Interrupt {
             let mut first = None;
             for signal in signals.forever() {
                 SIGNALLED.set();
+                if signal == SIGHUP {
+                    exit(signal);
+                }
+
                 match first {
-                    _ if signal == SIGHUP => exit(signal),
                     None => {
                         first = Some(Instant::now());
                         std::thread::spawn(move || exit_if_stuck(signal));
