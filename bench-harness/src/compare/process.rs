@@ -209,21 +209,24 @@ mod tests {
             std::env::temp_dir().join(format!("corelane-process-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
         let port = free_port().unwrap();
-        // The listener is a child of the process that is started.
-        let program = format!(
-            "python3 -c 'import os, socket, time\nif os.fork(): time.sleep(60)\n\
-             s = socket.create_server((\"127.0.0.1\", {port}))\nwhile True: pass'"
-        );
         let log = directory.join("log");
-        let running = ServerProcess::start("test", &program, port, &[0], &log).unwrap();
-        let (pid, before) = (running.pid(), cpu_time(running.pid()));
-        let all = process_tree(pid);
-        assert_eq!(all.len(), 2);
+
+        // A shell cannot listen, so the test does that for it.
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
+        let program = "sh -c 'while :; do :; done & wait'";
+        let running = ServerProcess::start("test", program, port, &[0], &log).unwrap();
+        drop(listener);
+
+        let pid = running.pid();
+        let counts_child = || cpu_time(pid) > of_process(pid).unwrap();
         let since = Instant::now();
-        while cpu_time(pid) <= before && since.elapsed() < Duration::from_secs(10) {
+        while !counts_child() {
+            assert!(since.elapsed() < Duration::from_secs(10), "the child's time does not count");
             std::thread::sleep(POLL_INTERVAL);
         }
-        assert!(cpu_time(pid) > before, "the child's time counts");
+        let all = process_tree(pid);
+        assert_eq!(all.len(), 2);
+
         drop(running);
         let gone = |pid: &u32| !Path::new(&format!("/proc/{pid}")).exists();
         while !all.iter().all(gone) && since.elapsed() < Duration::from_secs(20) {

@@ -19,11 +19,13 @@ class Server(socketserver.ThreadingTCPServer):
 Server((\"127.0.0.1\", {port}), Talk).serve_forever()'";
 
 #[test]
+#[ignore = "needs Python: ./test external"]
 fn busy_server_uses_more_cpu_than_floor() {
     assert_busy_server_costs_more(&["-d", "300ms"]);
 }
 
 #[test]
+#[ignore = "needs Python: ./test external"]
 fn servers_that_take_turns_keep_their_own_cpu_time() {
     assert_busy_server_costs_more(&["-d", "600ms", "--cpu-only", "--turn", "100ms", LONG_TIMEOUT]);
 }
@@ -108,6 +110,7 @@ fn startup_failure_shows_server_output() {
 }
 
 #[test]
+#[ignore = "needs Python: ./test external"]
 fn a_server_that_exits_during_a_run_is_named() {
     let server = "crash=python3 -c 'import os, socket
 listener = socket.create_server((\"127.0.0.1\", {port}))

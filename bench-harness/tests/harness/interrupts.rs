@@ -1,7 +1,7 @@
 //! Signals end each phase, although the peer that it waits for never responds.
 
 use std::io::Read;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
@@ -63,4 +63,34 @@ fn a_signal_ends_a_script_that_never_returns() {
         interrupt(&format!("run http://SERVER/ -P2 -d1h -s {script}"), Signal::TERM);
     // The signal can arrive before the script's second call.
     assert!(matches!(code, Some(2 | 143)) && output.contains("interrupted"), "{output}");
+}
+
+#[test]
+#[ignore = "needs Python: ./test external"]
+fn a_hangup_ends_the_servers_of_a_comparison() {
+    let (sender, connections) = channel();
+    let watcher = serve(move |stream| sender.send(stream).unwrap());
+    let server = format!(
+        "silent=python3 -c 'import socket
+listener = socket.create_server((\"127.0.0.1\", {{port}}))
+socket.create_connection((\"127.0.0.1\", {})).recv(1)'",
+        watcher.port()
+    );
+
+    // The tests themselves may run under `nohup`.
+    let mut child = Command::new("env")
+        .arg("--default-signal=HUP")
+        .arg(bench().get_program())
+        .args(["compare", "--no-calls", "--server", &server])
+        .args(["http://127.0.0.1:{port}/", "-c1", "-n1", "--timeout=100s"])
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    let mut connection = connections.recv_timeout(DEADLINE).unwrap();
+
+    kill_process(Pid::from_child(&child), Signal::HUP).unwrap();
+    assert!(!child.wait().unwrap().success());
+
+    connection.set_read_timeout(Some(DEADLINE)).unwrap();
+    assert_eq!(connection.read(&mut [0]).expect("the server still runs"), 0);
 }
