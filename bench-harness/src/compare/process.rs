@@ -208,14 +208,14 @@ mod tests {
         let directory =
             std::env::temp_dir().join(format!("corelane-process-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
-        let port = free_port().unwrap();
         let log = directory.join("log");
 
         // A shell cannot listen, so the test does that for it.
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
-        let program = "sh -c 'while :; do :; done & wait'";
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        // The busy child also ends if this test is killed.
+        let program = "sh -c 'while [ -d /proc/$PPID ]; do :; done & wait'";
         let running = ServerProcess::start("test", program, port, &[0], &log).unwrap();
-        drop(listener);
 
         let pid = running.pid();
         let counts_child = || cpu_time(pid) > of_process(pid).unwrap();
@@ -233,8 +233,10 @@ mod tests {
             std::thread::sleep(POLL_INTERVAL); // a killed child is reaped by others
         }
         assert!(all.iter().all(gone));
+
+        // No other test can listen on port 0.
         let error =
-            ServerProcess::start("test", "sh -c 'echo no; exit 3'", port, &[0], &log).unwrap_err();
+            ServerProcess::start("test", "sh -c 'echo no; exit 3'", 0, &[0], &log).unwrap_err();
         assert!(error.contains("exited before it listened") && error.contains("  no"), "{error}");
         fs::remove_dir_all(&directory).unwrap();
     }

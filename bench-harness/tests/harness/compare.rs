@@ -21,7 +21,7 @@ Server((\"127.0.0.1\", {port}), Talk).serve_forever()'";
 #[test]
 #[ignore = "needs Python: ./test external"]
 fn busy_server_uses_more_cpu_than_floor() {
-    assert_busy_server_costs_more(&["-d", "300ms"]);
+    assert_busy_server_costs_more(&["-d", "300ms", LONG_TIMEOUT]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::support::{bench, file, serve};
+use super::support::{LONG_TIMEOUT, bench, file, serve};
 
 /// Ends a test that hangs. It is shorter than the timeouts of the interrupted phases.
 const DEADLINE: Duration = Duration::from_secs(100);
@@ -82,7 +82,7 @@ socket.create_connection((\"127.0.0.1\", {})).recv(1)'",
         .arg("--default-signal=HUP")
         .arg(bench().get_program())
         .args(["compare", "--no-calls", "--server", &server])
-        .args(["http://127.0.0.1:{port}/", "-c1", "-n1", "--timeout=100s"])
+        .args(["http://127.0.0.1:{port}/", "-c1", "-n1", LONG_TIMEOUT])
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
