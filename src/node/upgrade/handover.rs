@@ -297,9 +297,10 @@ impl RunningNode {
         if let Err(error) = sd_notify::notify(&[NotifyState::MainPid(successor)]) {
             tracing::warn!(%error, "cannot tell the service manager about the new process");
         }
-        if let Some(pid) =
-            Pid::from_raw(successor as i32).filter(|_| self.orders.has_missed_reload())
-        {
+
+        let Some(pid) = Pid::from_raw(successor as i32) else { return };
+        super::service_manager::exit_if_successor_fails(pid);
+        if self.orders.has_missed_reload() {
             let _ = kill_process(pid, Signal::HUP); // fails only if the process has ended
         }
     }

@@ -21,6 +21,7 @@ mod preconditions;
 mod preloading;
 mod program;
 pub(crate) mod requests;
+mod service_manager;
 mod settings;
 mod successor;
 mod unused_listeners;

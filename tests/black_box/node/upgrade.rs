@@ -2,7 +2,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use support::commands::{apply, must, refused};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, configured, counter, flags, manifests};
@@ -319,6 +319,34 @@ fn kept_streams_run_out_in_the_old_process() {
 
     drop((tunnel, unanswered));
     assert!(node.wait(SOON).success());
+}
+
+/// systemd cannot see the failure, and so does not restart the node, while the old process lives.
+#[test]
+fn a_supervised_old_process_ends_when_the_new_one_fails() {
+    let installation = Installation::new();
+    let backend = Upstream::start();
+    let dir = Folder::new();
+    let notify_path = dir.path("notify");
+    let _service_manager = UnixDatagram::bind(&notify_path).expect("a socket");
+
+    let mut options = flags(Options::default(), &[backend.addr]).arg("--keep-streams=1h");
+    options.env.push(("NOTIFY_SOCKET".into(), notify_path.display().to_string()));
+    let mut node = Node::start_with(installation.options(options));
+
+    let mut tunnel = HttpClient::connect(node.http[0]);
+    tunnel.send("GET /upgrade HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n");
+    assert_eq!(tunnel.head().expect("a head").status, 101);
+
+    must(node.admin, &["upgrade"]);
+    let successor = serving_pid(&node);
+    assert_ne!(successor, node.pid());
+    tunnel.send("ping");
+    assert_eq!(tunnel.take(4).expect("an echo"), b"ping");
+
+    kill_process(Pid::from_raw(successor as i32).expect("a PID"), Signal::KILL).expect("kill");
+    assert_eq!(node.wait(3 * SOON).code(), Some(1));
+    assert!(node.output().contains(&format!("the new process {successor} has failed")));
 }
 
 #[test]
