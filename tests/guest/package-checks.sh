@@ -40,6 +40,7 @@ serves_site() { expect '<h1>Hello</h1>' curl -fsS https://example.com/; }
 
 install_package() {
     [[ $(uname -r) == 6.1.* ]]
+    groupadd --system corelane # as an administrator may, to give it files beforehand
     blocks site.md '1.' bash | bash -e
     blocks site.md '2.' bash > steps.sh
     bash -e steps.sh
@@ -147,6 +148,15 @@ upgrade() {
     serves_site
 }
 
+# The main process is that of the upgrade, which systemd has not started itself.
+restart_after_an_upgrade() {
+    write_strings restart
+    systemctl restart corelane
+    expect '' sed -n '/status=9.KILL/p' <(journal)
+    await has_loaded_keys
+    verify_keys
+}
+
 restart_after_a_crash() {
     local old
     old=$(property MainPID)
@@ -176,12 +186,15 @@ removal() {
     apt-get remove -y corelane
     expect inactive property ActiveState
     [ -d /var/lib/corelane/journal ]
+    mount -t tmpfs none /var/log/corelane
+    touch /var/log/corelane/access.log
     apt-get purge -y corelane
+    expect '' ls -A /var/log/corelane
     [ ! -e /var/lib/corelane ]
 }
 
 for name in install_package site ten_restarts reload logs_and_socket commands_of_jobs upgrade \
-    restart_after_a_crash first_steps removal; do
+    restart_after_an_upgrade restart_after_a_crash first_steps removal; do
     check "service::$name" $name
 done > /dev/ttyS1 2>&1
 summarize > /dev/ttyS1
