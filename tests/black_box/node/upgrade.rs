@@ -321,32 +321,80 @@ fn kept_streams_run_out_in_the_old_process() {
     assert!(node.wait(SOON).success());
 }
 
-/// systemd cannot see the failure, and so does not restart the node, while the old process lives.
+/// A node under a service manager, with a tunnel that its first process keeps through upgrades.
+struct SupervisedNode {
+    node: Node,
+    tunnel: HttpClient,
+    _backend: Upstream,
+    _service_manager: UnixDatagram,
+    _installation: Installation,
+}
+
+impl SupervisedNode {
+    fn start() -> Self {
+        let installation = Installation::new();
+        let backend = Upstream::start();
+        let notify_path = installation.program().with_file_name("notify");
+        let service_manager = UnixDatagram::bind(&notify_path).expect("a socket");
+
+        let mut options = flags(Options::default(), &[backend.addr]).arg("--keep-streams=1h");
+        options.env.push(("NOTIFY_SOCKET".into(), notify_path.display().to_string()));
+        let node = Node::start_with(installation.options(options));
+
+        let mut tunnel = HttpClient::connect(node.http[0]);
+        tunnel.send(
+            "GET /upgrade HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n",
+        );
+        assert_eq!(tunnel.head().expect("a head").status, 101);
+
+        Self {
+            node,
+            tunnel,
+            _backend: backend,
+            _service_manager: service_manager,
+            _installation: installation,
+        }
+    }
+
+    /// Upgrades the node, and returns the ID of its new process.
+    fn upgrade(&self) -> Pid {
+        must(self.node.admin, &["upgrade"]);
+        Pid::from_raw(serving_pid(&self.node) as i32).expect("a process ID")
+    }
+
+    fn expect_echo(&mut self) {
+        self.tunnel.send("ping");
+        assert_eq!(self.tunnel.take(4).expect("an echo"), b"ping");
+    }
+}
+
+/// While the old process lives, systemd cannot see a failure of the new one.
 #[test]
 fn a_supervised_old_process_ends_when_the_new_one_fails() {
-    let installation = Installation::new();
-    let backend = Upstream::start();
-    let dir = Folder::new();
-    let notify_path = dir.path("notify");
-    let _service_manager = UnixDatagram::bind(&notify_path).expect("a socket");
+    let mut service = SupervisedNode::start();
+    let successor = service.upgrade();
+    service.expect_echo();
 
-    let mut options = flags(Options::default(), &[backend.addr]).arg("--keep-streams=1h");
-    options.env.push(("NOTIFY_SOCKET".into(), notify_path.display().to_string()));
-    let mut node = Node::start_with(installation.options(options));
+    kill_process(successor, Signal::KILL).expect("kill the new process");
+    assert_eq!(service.node.wait(SOON).code(), Some(1));
+    assert!(service.node.output().contains(&format!("the new process {successor} has failed")));
+}
 
-    let mut tunnel = HttpClient::connect(node.http[0]);
-    tunnel.send("GET /upgrade HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n");
-    assert_eq!(tunnel.head().expect("a head").status, 101);
+#[test]
+fn a_supervised_old_process_outlasts_a_further_upgrade() {
+    let mut service = SupervisedNode::start();
+    let second = service.upgrade();
+    let third = service.upgrade();
 
-    must(node.admin, &["upgrade"]);
-    let successor = serving_pid(&node);
-    assert_ne!(successor, node.pid());
-    tunnel.send("ping");
-    assert_eq!(tunnel.take(4).expect("an echo"), b"ping");
+    eventually("the second process ends", SOON, || {
+        let status = std::fs::read_to_string(format!("/proc/{second}/status"));
+        status.expect("its parent has not reaped it").contains("(zombie)")
+    });
+    service.expect_echo();
 
-    kill_process(Pid::from_raw(successor as i32).expect("a PID"), Signal::KILL).expect("kill");
-    assert_eq!(node.wait(3 * SOON).code(), Some(1));
-    assert!(node.output().contains(&format!("the new process {successor} has failed")));
+    kill_process(third, Signal::KILL).expect("kill the last process");
+    drop(service.tunnel);
+    assert!(service.node.wait(SOON).success());
 }
 
 #[test]
