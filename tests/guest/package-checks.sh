@@ -40,7 +40,6 @@ serves_site() { expect '<h1>Hello</h1>' curl -fsS https://example.com/; }
 
 install_package() {
     [[ $(uname -r) == 6.1.* ]]
-    groupadd --system corelane # as an administrator may, to give it files beforehand
     blocks site.md '1.' bash | bash -e
     blocks site.md '2.' bash > steps.sh
     bash -e steps.sh
@@ -193,8 +192,15 @@ removal() {
     [ ! -e /var/lib/corelane ]
 }
 
+install_with_an_existing_group() {
+    userdel corelane
+    groupadd --force --system corelane
+    dpkg --install next.deb
+    expect active systemctl is-active corelane
+}
+
 for name in install_package site ten_restarts reload logs_and_socket commands_of_jobs upgrade \
-    restart_after_an_upgrade restart_after_a_crash first_steps removal; do
+    restart_after_an_upgrade restart_after_a_crash first_steps removal install_with_an_existing_group; do
     check "service::$name" $name
 done > /dev/ttyS1 2>&1
 summarize > /dev/ttyS1
