@@ -58,6 +58,7 @@ fn main() -> ExitCode {
         args::Command::History(options) => client::history(&options),
         args::Command::Audit(options) => client::audit(&options),
         args::Command::Rollback(options) => client::rollback(&options),
+        args::Command::Reload(options) => return client::reload(&options),
         args::Command::Status(options) => client::status(&options),
         args::Command::Tap(options) => client::tap(&options),
         args::Command::Completions { shell } => cli::help_files::completions(shell),

@@ -152,6 +152,8 @@ pub(crate) enum Command {
     Audit(client::AuditOptions),
     /// Restore the configuration of an earlier revision.
     Rollback(client::RollbackOptions),
+    /// Make a node on this machine read its files again, as SIGHUP does, and report the outcome.
+    Reload(client::ReloadOptions),
     /// Show the nodes, the configuration revision that each of them serves, and all problems.
     Status(client::StatusOptions),
     /// Print live HTTP requests and Redis commands of all nodes and sidecars, with the time of each phase.

@@ -11,7 +11,7 @@ use clap::{Arg, Command};
 pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
     ("Run", &["serve", "redis-server", "demo", "sidecar", "worker"]),
     ("Write a configuration", &["validate", "explain", "convert", "schema"]),
-    ("Change a running node", &["apply", "diff", "get", "delete", "history", "rollback"]),
+    ("Change a running node", &["apply", "diff", "get", "delete", "history", "rollback", "reload"]),
     ("Watch and control", &["status", "tap", "audit", "job", "limit", "purge"]),
     ("Move and recover keys", &["import", "export", "salvage"]),
     ("Operate a cluster or mesh", &["cluster", "upgrade", "certificate", "intercept", "cni"]),

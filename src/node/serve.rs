@@ -123,7 +123,7 @@ fn serve(
         replication::announced(options, &addresses),
     )?;
     let mesh = Arc::new(MeshInbox::open(options, mesh_gateway, log)?);
-    let requests = Requests::listen(served.clone());
+    let requests = Requests::listen(served.clone(), control.orders.0.clone());
     let node = NodeServices {
         options,
         shards: &shards,

@@ -104,6 +104,11 @@ impl Orders {
 }
 
 impl Orders {
+    /// Whether a signal has told the node to stop.
+    pub(crate) fn is_ending(&self) -> bool {
+        self.ending.load(Ordering::Acquire)
+    }
+
     /// Runs a task on the control thread, and waits for its result.
     pub(crate) fn run<T: Send + 'static>(
         &self,
@@ -131,7 +136,7 @@ impl std::fmt::Debug for Orders {
 impl DataPath for Orders {
     fn publish(&self, state: Arc<ConfigState>) -> Result<(), String> {
         let ending = || "the node is ending".to_owned();
-        if self.ending.load(Ordering::Acquire) {
+        if self.is_ending() {
             return Err(ending());
         }
         let (response, answered) = mpsc::sync_channel(1);

@@ -88,6 +88,14 @@ reload() {
     echo 'kind: Unknown' > /etc/corelane/corelane.yaml
     if systemctl reload corelane; then false; fi
     serves_site
+    # Only the node can tell that a port is in use, here by its own cache.
+    cp site.yaml /etc/corelane/corelane.yaml
+    printf '%s\n' 'apiVersion: gateway.networking.k8s.io/v1' 'kind: Gateway' 'metadata: {name: taken}' \
+        'spec: {listeners: [{name: a, protocol: HTTP, port: 6379}]}' > /etc/corelane/taken.yaml
+    corelane validate /etc/corelane
+    if systemctl reload corelane; then false; fi
+    rm /etc/corelane/taken.yaml
+    serves_site
     sed 's#value: /api#value: /api/name#' site.yaml > /etc/corelane/corelane.yaml
     mkdir /srv/site/api && echo file > /srv/site/api/other
     systemctl reload corelane

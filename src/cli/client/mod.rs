@@ -7,7 +7,9 @@ mod error;
 mod explain;
 mod instances;
 mod limit;
+mod local_node;
 mod purge;
+mod reload;
 mod server;
 mod show;
 mod standby;
@@ -40,6 +42,7 @@ pub(crate) use cluster::{ClusterOptions, cluster};
 pub(crate) use explain::{ExplainCommand, explain};
 pub(crate) use limit::{LimitOptions, limit};
 pub(crate) use purge::{PurgeOptions, purge};
+pub(crate) use reload::{ReloadOptions, reload};
 #[cfg(test)]
 pub(crate) use server::CONNECTION;
 pub(crate) use server::Server;

@@ -6,19 +6,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use controlplane::api::{CallError, Process};
-use rustix::net::sockopt::socket_peercred;
+use controlplane::api::CallError;
 
-use super::Server;
+use super::local_node::{LocalNode, PidError, UNSUPPORTED, connect};
 use crate::node::options::stream_seconds;
 use crate::node::upgrade::requests::{
     REQUEST, REQUEST_WITH_NOTICES, REQUEST_WITH_SETTINGS, Response, UpgradeSettings,
-    WARNINGS_REQUEST, socket_address,
+    WARNINGS_REQUEST,
 };
 use crate::stdout::print_text;
 
-/// Exit status for a node that needs a restart instead. The Debian package depends on it.
-const UNSUPPORTED: u8 = 3;
 const WARNINGS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size of the keys from which clients notice that they are loaded.
 const NOTICEABLE_KEY_BYTES: u64 = 16 << 20;
@@ -31,11 +28,8 @@ const FLAGS_WARNING: &str = "the new flags last until the node is restarted; als
 /// Flags of `corelane upgrade`.
 #[derive(Debug, Args)]
 pub(crate) struct UpgradeOptions {
-    /// Process ID of the node. Default: that of the node with the admin port of --server.
-    #[arg(long, value_name = "PID", conflicts_with = "server")]
-    pid: Option<u32>,
     #[command(flatten)]
-    server: Server,
+    node: LocalNode,
     /// Time for which WebSockets, event streams, downloads and TCP connections may run out in the old
     /// process. Default: the node's --keep-streams, or else its --drain-timeout. Maximum: 7d.
     #[arg(long, value_name = "DURATION", value_parser = stream_seconds)]
@@ -76,7 +70,10 @@ pub(crate) fn upgrade(options: &UpgradeOptions) -> ExitCode {
 }
 
 fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
-    let old = options.pid.map_or_else(|| pid_of(&options.server), Ok)?;
+    let old = options.node.pid().map_err(|error| match error {
+        PidError::Call(CallError::NoRoute(message)) => RequestError::OldNode(message),
+        error => RequestError::Failed(error.to_string()),
+    })?;
     let stream = connect(old).map_err(|_| RequestError::NoSocket(old))?;
     let mut notes = String::new();
     let outcome = if options.flags.is_empty() && options.keep_streams.is_none() {
@@ -134,7 +131,7 @@ fn request(
                 }
             }
             // A later release may send further kinds of lines.
-            Ok(Response::Accepted) | Err(_) => {}
+            Ok(Response::Accepted | Response::Reloaded { .. }) | Err(_) => {}
         }
     }
     is_accepted.then_some(Err(RequestError::NoResponse))
@@ -151,20 +148,4 @@ fn warnings_of(pid: u32) -> io::Result<Vec<String>> {
     stream.set_read_timeout(Some(WARNINGS_TIMEOUT))?;
     stream.write_all(WARNINGS_REQUEST)?;
     Ok(serde_json::from_reader(BufReader::new(stream))?)
-}
-
-fn pid_of(server: &Server) -> Result<u32, RequestError> {
-    match server.client().map_err(RequestError::Failed)?.get::<Process>("/api/v1/process") {
-        Ok(process) => Ok(process.pid),
-        Err(CallError::NoRoute(message)) => Err(RequestError::OldNode(message)),
-        Err(error) => Err(RequestError::Failed(error.to_string())),
-    }
-}
-
-/// Connects to a node's upgrade socket. Any process can bind an abstract socket, so its owner is
-/// verified.
-fn connect(pid: u32) -> io::Result<UnixStream> {
-    let stream = UnixStream::connect_addr(&socket_address(pid)?)?;
-    let owner = socket_peercred(&stream)?.pid.as_raw_nonzero().get();
-    (owner as u32 == pid).then_some(stream).ok_or(io::ErrorKind::NotFound.into())
 }

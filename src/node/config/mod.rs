@@ -14,5 +14,6 @@ pub(crate) mod lua_syntax;
 pub(crate) mod paths;
 pub(crate) mod quic_ports;
 pub(crate) mod reload;
+pub(crate) mod reload_request;
 pub(crate) mod session_key;
 pub(crate) mod upstream_tls;

@@ -212,28 +212,35 @@ impl Reload {
             .map(|_| tracing::debug!(target: LOG_TARGET, "configuration {generation} is published"))
     }
 
-    /// Handles SIGHUP: reloads and publishes the configuration, or logs the error.
-    pub(crate) fn reload(&mut self) {
+    /// Handles SIGHUP and `corelane reload`: reloads and publishes the configuration, and returns a
+    /// summary. An error goes to the log and to [`ConfigStats::reload_errors`].
+    pub(crate) fn reload(&mut self) -> Option<String> {
         if let Some(log) = &self.access_log {
             log.reopen();
         }
         self.names.refresh_all();
         self.renew_certificates();
         if self.options.kubernetes.is_enabled {
-            return;
+            return Some(
+                "certificates are reloaded; the configuration comes from Kubernetes".into(),
+            );
         }
+
         let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
         let read = self.read(generation);
         let read = read.map_err(|reason| format!("the configuration stays as it was: {reason}"));
         match read.and_then(|loaded| self.publish(loaded, generation)) {
             Ok(summary) => {
                 self.stats.published.fetch_add(1, Ordering::Relaxed);
-                tracing::info!(target: LOG_TARGET, "configuration {generation} is published: {summary}");
+                let summary = format!("configuration {generation} is published: {summary}");
+                tracing::info!(target: LOG_TARGET, "{summary}");
+                Some(summary)
             }
             Err(reason) => {
                 self.stats.rejected().configuration = Some(reason.clone());
                 self.stats.refused.fetch_add(1, Ordering::Relaxed);
                 tracing::error!(target: LOG_TARGET, "SIGHUP: {reason}");
+                None
             }
         }
     }

@@ -51,7 +51,7 @@ pub(crate) enum UpgradeError {
     BusyScript,
     #[error("the node was not upgraded, since the disk of its data directory does not respond")]
     DiskStalled,
-    #[error("only root and the user of the node may upgrade it")]
+    #[error("only root and the user of the node may upgrade it or reload it")]
     Forbidden,
     #[error("the node is shutting down")]
     ShuttingDown,

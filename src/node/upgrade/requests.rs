@@ -1,6 +1,6 @@
 //! How an upgrade is requested: by SIGUSR2, or on an abstract Unix socket that is named after the
 //! process. The socket needs no admin port and no token. Releases that cannot upgrade in place do
-//! not open it.
+//! not open it. `corelane reload` uses the same socket.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::linux::net::SocketAddrExt;
@@ -15,6 +15,8 @@ use rustix::net::sockopt::socket_peercred;
 use serde::{Deserialize, Serialize};
 
 use super::UpgradeError;
+use crate::node::config::reload_request;
+use crate::node::signals::Orders;
 use crate::node::startup::shard_threads::ShardThreads;
 
 /// The bytes that `corelane upgrade` sends to the node's upgrade socket to request an upgrade.
@@ -27,15 +29,18 @@ pub(crate) const REQUEST_WITH_SETTINGS: &[u8; 8] = b"options\n";
 /// The bytes with which `corelane upgrade` asks the new process for the routes that it treats
 /// differently from earlier releases, and about keys above `maxmemory`. The response is a JSON list of messages.
 pub(crate) const WARNINGS_REQUEST: &[u8; 8] = b"warning\n";
+/// The bytes that `corelane reload` sends. The node responds with [`Response::Accepted`], then with
+/// [`Response::Reloaded`] or [`Response::Failed`]. An earlier release closes the connection instead.
+pub(crate) const RELOAD_REQUEST: &[u8; 8] = b"reloads\n";
 const MAX_FLAGS_BYTES: u64 = 4 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A line of the node's JSON response to an upgrade request.
+/// A line of the node's JSON response to a request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Response {
-    /// The node has understood [`REQUEST_WITH_NOTICES`].
+    /// The node has understood [`REQUEST_WITH_NOTICES`] or [`RELOAD_REQUEST`].
     Accepted,
     /// Clients will wait for keys, which use `key_bytes` of memory.
     #[serde(rename_all = "camelCase")]
@@ -45,6 +50,11 @@ pub(crate) enum Response {
     },
     Upgraded {
         pid: u32,
+    },
+    /// All files are in use. `warnings` names the parts of the configuration that are not served.
+    Reloaded {
+        summary: String,
+        warnings: Vec<String>,
     },
     Failed {
         reason: String,
@@ -96,7 +106,7 @@ pub(crate) fn socket_address(pid: u32) -> io::Result<SocketAddr> {
 
 impl Requests {
     /// Opens the upgrade request socket. If that fails, SIGUSR2 still works.
-    pub(crate) fn listen(served: Publisher<ActiveConfig>) -> Self {
+    pub(crate) fn listen(served: Publisher<ActiveConfig>, orders: Orders) -> Self {
         let (sender, events) = mpsc::channel();
         let requester = Requester { events: sender, is_busy: Arc::default() };
         let own = requester.clone();
@@ -106,7 +116,7 @@ impl Requests {
             .and_then(|address| UnixListener::bind_addr(&address))
             .and_then(|listener| {
                 let thread = std::thread::Builder::new().name("upgrade".into());
-                thread.spawn(move || own.accept(&listener, &served, &warning))
+                thread.spawn(move || own.accept(&listener, &served, &warning, &orders))
             });
         if let Err(error) = started {
             tracing::info!(%error, "`corelane upgrade` cannot reach this process; use SIGUSR2");
@@ -142,6 +152,7 @@ impl Requester {
         listener: &UnixListener,
         served: &Publisher<ActiveConfig>,
         load_warning: &OnceLock<String>,
+        orders: &Orders,
     ) {
         for client in listener.incoming() {
             let Ok(mut client) = client else {
@@ -178,6 +189,11 @@ impl Requester {
                 warnings.extend(load_warning.get().cloned());
                 let _ = client.set_write_timeout(Some(REQUEST_TIMEOUT));
                 let _ = serde_json::to_writer(client, &warnings); // the client may have left
+            } else if read.is_ok() && request == *RELOAD_REQUEST {
+                let _ = client.set_write_timeout(Some(REQUEST_TIMEOUT));
+                let mut client = Client { stream: Some(client), ..Client::default() };
+                client.send(&Response::Accepted);
+                client.send(&reload_request::run(orders));
             }
         }
     }

@@ -22,6 +22,7 @@ mod released_moves;
 mod released_recovery;
 mod released_switching;
 mod released_tasks;
+mod reload_command;
 pub(crate) mod scaling;
 pub(crate) mod startup;
 mod thread_failures;
