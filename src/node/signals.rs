@@ -44,7 +44,7 @@ enum Order {
     Serve(Arc<ConfigState>, mpsc::SyncSender<Result<(), String>>),
     /// The addresses of backends' host names, or the instances of services, have changed.
     FollowNames,
-    /// Run a task of the Kubernetes controller on the control thread.
+    /// Run a task on the control thread.
     Run(Box<dyn FnOnce(&mut Reload) + Send>),
 }
 
@@ -230,7 +230,7 @@ fn run_control_thread(
             }
             Ok(Order::Reload) => {
                 orders.request_reload.store(false, Ordering::Release);
-                reload.reload();
+                let _ = reload.reload(); // the outcome is logged
                 idle_ticks = 0;
             }
             Ok(Order::FollowNames) => {

@@ -95,6 +95,7 @@ reload() {
     corelane validate /etc/corelane
     if systemctl reload corelane; then false; fi
     rm /etc/corelane/taken.yaml
+    await expect_match '^corelane: the configuration stays as it was.*6379' journal
     serves_site
     sed 's#value: /api#value: /api/name#' site.yaml > /etc/corelane/corelane.yaml
     mkdir /srv/site/api && echo file > /srv/site/api/other

@@ -29,6 +29,9 @@ pub(super) struct LocalNode {
 pub(super) enum PidError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
+    /// The node's release lacks the route.
+    #[error("{0}")]
+    OldNode(String),
     #[error("{0}")]
     Call(CallError),
 }
@@ -39,9 +42,11 @@ impl LocalNode {
             return Ok(pid);
         }
 
-        let client = self.server.connect()?;
-        let process: Process = client.get("/api/v1/process").map_err(PidError::Call)?;
-        Ok(process.pid)
+        match self.server.connect()?.get::<Process>("/api/v1/process") {
+            Ok(process) => Ok(process.pid),
+            Err(CallError::NoRoute(message)) => Err(PidError::OldNode(message)),
+            Err(error) => Err(PidError::Call(error)),
+        }
     }
 }
 

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use controlplane::api::CallError;
 
 use super::local_node::{LocalNode, PidError, UNSUPPORTED, connect};
 use crate::node::options::stream_seconds;
@@ -71,7 +70,7 @@ pub(crate) fn upgrade(options: &UpgradeOptions) -> ExitCode {
 
 fn run(options: &UpgradeOptions) -> Result<(), RequestError> {
     let old = options.node.pid().map_err(|error| match error {
-        PidError::Call(CallError::NoRoute(message)) => RequestError::OldNode(message),
+        PidError::OldNode(message) => RequestError::OldNode(message),
         error => RequestError::Failed(error.to_string()),
     })?;
     let stream = connect(old).map_err(|_| RequestError::NoSocket(old))?;
@@ -131,7 +130,7 @@ fn request(
                 }
             }
             // A later release may send further kinds of lines.
-            Ok(Response::Accepted | Response::Reloaded { .. }) | Err(_) => {}
+            Ok(_) | Err(_) => {}
         }
     }
     is_accepted.then_some(Err(RequestError::NoResponse))

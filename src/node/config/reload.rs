@@ -213,17 +213,15 @@ impl Reload {
     }
 
     /// Handles SIGHUP and `corelane reload`: reloads and publishes the configuration, and returns a
-    /// summary. An error goes to the log and to [`ConfigStats::reload_errors`].
-    pub(crate) fn reload(&mut self) -> Option<String> {
+    /// summary. Logs and counts both outcomes.
+    pub(crate) fn reload(&mut self) -> Result<String, String> {
         if let Some(log) = &self.access_log {
             log.reopen();
         }
         self.names.refresh_all();
         self.renew_certificates();
         if self.options.kubernetes.is_enabled {
-            return Some(
-                "certificates are reloaded; the configuration comes from Kubernetes".into(),
-            );
+            return Ok("certificates are reloaded; the configuration comes from Kubernetes".into());
         }
 
         let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
@@ -234,13 +232,13 @@ impl Reload {
                 self.stats.published.fetch_add(1, Ordering::Relaxed);
                 let summary = format!("configuration {generation} is published: {summary}");
                 tracing::info!(target: LOG_TARGET, "{summary}");
-                Some(summary)
+                Ok(summary)
             }
             Err(reason) => {
                 self.stats.rejected().configuration = Some(reason.clone());
                 self.stats.refused.fetch_add(1, Ordering::Relaxed);
                 tracing::error!(target: LOG_TARGET, "SIGHUP: {reason}");
-                None
+                Err(reason)
             }
         }
     }

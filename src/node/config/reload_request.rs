@@ -6,32 +6,28 @@ use crate::node::upgrade::requests::Response;
 
 /// Reloads the node's files on the control thread, and waits for the outcome.
 pub(crate) fn run(orders: &Orders) -> Response {
-    // The control thread runs until the end of a drain, but exits during an upgrade.
-    if !orders.is_ending()
-        && let Ok(response) = orders.run(reload_and_report)
-    {
-        return response;
+    // A draining node must not open listeners.
+    if orders.is_ending() {
+        let reason = "the node is ending, and its configuration stays as it was";
+        return Response::Failed { reason: reason.into() };
     }
 
-    let reason = "the node is ending or being upgraded, and its configuration stays as it was";
-    Response::Failed { reason: reason.into() }
+    // Only an upgrade ends the control thread.
+    orders.run(reload_and_report).unwrap_or(Response::Upgrading)
 }
 
 fn reload_and_report(reload: &mut Reload) -> Response {
-    let published = reload.reload();
+    let summary = match reload.reload() {
+        Ok(summary) => summary,
+        Err(reason) => return Response::Failed { reason },
+    };
 
     // The error of a certificate file counts only at the second read, since it may be half written.
     reload.renew_certificates();
     let rejected = reload.stats.reload_errors();
-
-    match published {
-        Some(summary) if rejected.is_empty() => {
-            Response::Reloaded { summary, warnings: reload.stats.faults() }
-        }
-        // A certificate file is rejected on its own, without the configuration.
-        Some(summary) => {
-            Response::Failed { reason: format!("{summary}, but {}", rejected.join("\n")) }
-        }
-        None => Response::Failed { reason: rejected.join("\n") },
+    if !rejected.is_empty() {
+        return Response::Failed { reason: format!("{summary}, but {}", rejected.join("\n")) };
     }
+
+    Response::Reloaded { summary, warnings: reload.stats.faults() }
 }

@@ -124,7 +124,7 @@ impl Source for NodeView {
         page.sample("", &[("version", version), ("driver", self.driver.name())], 1);
         family(&mut page, "config_generation", false, "Number of the active configuration.");
         page.sample("", &[], self.config.generation.load(Ordering::Relaxed));
-        family(&mut page, "config_reloads", true, "Configuration reloads by SIGHUP, by outcome.");
+        family(&mut page, "config_reloads", true, "Configuration reloads, by outcome.");
         let outcomes = [("published", &self.config.published), ("refused", &self.config.refused)];
         for (outcome, count) in outcomes {
             page.sample("", &[("outcome", outcome)], count.load(Ordering::Relaxed));

@@ -30,7 +30,7 @@ pub(crate) const REQUEST_WITH_SETTINGS: &[u8; 8] = b"options\n";
 /// differently from earlier releases, and about keys above `maxmemory`. The response is a JSON list of messages.
 pub(crate) const WARNINGS_REQUEST: &[u8; 8] = b"warning\n";
 /// The bytes that `corelane reload` sends. The node responds with [`Response::Accepted`], then with
-/// [`Response::Reloaded`] or [`Response::Failed`]. An earlier release closes the connection instead.
+/// the outcome. An earlier release closes the connection instead.
 pub(crate) const RELOAD_REQUEST: &[u8; 8] = b"reloads\n";
 const MAX_FLAGS_BYTES: u64 = 4 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,6 +56,8 @@ pub(crate) enum Response {
         summary: String,
         warnings: Vec<String>,
     },
+    /// The node cannot reload, because it has passed its ports to a new process.
+    Upgrading,
     Failed {
         reason: String,
     },

@@ -397,6 +397,21 @@ fn a_supervised_old_process_outlasts_a_further_upgrade() {
     assert!(service.node.wait(SOON).success());
 }
 
+/// The systemd unit sends SIGHUP after status 3, and the old process passes that on.
+#[test]
+fn the_old_process_of_an_upgrade_does_not_reload() {
+    let service = SupervisedNode::start();
+    service.upgrade();
+
+    let mut command = Command::new(node::binary());
+    command.args(["reload", "--pid", &service.node.pid().to_string()]);
+    let output = tools::run(&mut command, SOON);
+
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("being upgraded"), "{output:?}");
+    must(service.node.admin, &["reload"]);
+}
+
 #[test]
 fn a_binary_that_fails_does_no_harm() {
     let (installation, dir, backend) = (Installation::new(), Folder::new(), Upstream::start());

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::{fs, io, thread};
 
 use support::certificates::{Authority, Certificate};
-use support::commands::apply;
+use support::commands::{apply, refused};
 use support::http_client::{HttpClient, content};
 use support::http_node::{Folder, configured, errors, reload};
 use support::http_server::Upstream;
@@ -193,4 +193,20 @@ fn applied_gateways_read_only_allowed_files() {
     eventually("the reason is logged", LIMIT, || {
         node.output().contains("b.crt: it is not below a directory of --allow-path")
     });
+}
+
+#[test]
+fn a_reload_does_not_hide_a_broken_certificate_file_of_an_applied_gateway() {
+    let authority = Authority::new();
+    let held = free_address();
+    let node = node_for_apply(&authority.dir);
+    let files = authority.issue("allowed/a", "a.test");
+    apply(node.admin, &gateway(held.port(), &[("a.test", &files)]));
+    assert_eq!(subject(held.port(), "a.test"), "CN=a.test");
+
+    fs::write(&files.certificate, "garbage").expect("a write");
+    let error = refused(node.admin, &["reload"]);
+
+    assert!(error.contains("a.crt"), "{error}");
+    assert_eq!(subject(held.port(), "a.test"), "CN=a.test");
 }

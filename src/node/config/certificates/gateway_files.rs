@@ -80,8 +80,13 @@ pub(crate) fn read_files(certificates: &mut [ListenerCertificate], policy: &Path
 }
 
 /// Replaces invalid certificate files in `new` with their valid contents from `in_use`, since a
-/// renewal may be half written at this moment. The watcher reloads the files once they are valid.
-pub(super) fn keep_valid(new: &mut [ListenerCertificate], in_use: &[ListenerCertificate]) {
+/// renewal may be half written at this moment. Their `watchers` report the error if it persists,
+/// and reload the files once they are valid.
+pub(super) fn keep_valid(
+    new: &mut [ListenerCertificate],
+    in_use: &[ListenerCertificate],
+    watchers: &mut [WatchedPair],
+) {
     let mut by_paths = HashMap::new();
     for old in in_use {
         if let CertificateSource::Files { paths, .. } = &old.source {
@@ -89,13 +94,19 @@ pub(super) fn keep_valid(new: &mut [ListenerCertificate], in_use: &[ListenerCert
         }
     }
 
+    let mut rejected = HashSet::new();
     for one in new {
         let CertificateSource::Files { paths, .. } = &one.source else { continue };
-        let Some(old) = by_paths.get(paths).copied() else { continue };
+        let Some((&paths, &old)) = by_paths.get_key_value(paths) else { continue };
 
         if super::identity(one).is_err() && super::identity(old).is_ok() {
             set_contents(one, (old.certificate.clone(), old.key.clone()));
+            rejected.insert(paths);
         }
+    }
+
+    for pair in watchers.iter_mut().filter(|pair| rejected.contains(&pair.paths)) {
+        pair.watched.try_again();
     }
 }
 

@@ -131,7 +131,7 @@ impl CertificateStore {
     ) -> Result<(), String> {
         self.secret_files = if are_from_files { SecretFile::of(&documents) } else { Vec::new() };
         self.gateway_files = WatchedPair::of(&documents);
-        gateway_files::keep_valid(&mut documents, &self.documents);
+        gateway_files::keep_valid(&mut documents, &self.documents, &mut self.gateway_files);
         (self.uses_tls, self.documents) = (uses_tls, documents);
         self.offer()
     }
