@@ -1,6 +1,7 @@
 //! `corelane reload`: asks a node on this machine to read its files again, and waits for the outcome.
 
 use std::io::{BufRead, BufReader, ErrorKind, Write};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ enum ReloadError {
     Pid(#[from] PidError),
     #[error("{0}")]
     Failed(String),
+    #[error("this machine has no process {0}")]
+    NoProcess(u32),
     #[error(
         "process {0} does not take this command; if it is a node of an earlier release, or in \
          another network namespace, send it SIGHUP"
@@ -56,6 +59,10 @@ pub(crate) fn reload(options: &ReloadOptions) -> ExitCode {
 
 fn run(options: &ReloadOptions) -> Result<(), ReloadError> {
     let pid = options.node.pid()?;
+    if !Path::new(&format!("/proc/{pid}")).exists() {
+        return Err(ReloadError::NoProcess(pid));
+    }
+
     let mut stream = local_node::connect(pid).map_err(|_| ReloadError::Unsupported(pid))?;
     let _ = stream.set_read_timeout(Some(RESPONSE_TIMEOUT)); // fails only for a timeout of zero
 

@@ -1,8 +1,12 @@
 //! The node's side of `corelane reload`: a reload whose outcome goes to the client.
 
 use super::reload::Reload;
+use crate::node::observe::access_log;
 use crate::node::signals::Orders;
 use crate::node::upgrade::requests::Response;
+
+/// The summary for a node whose configuration comes from flags, `apply`, Kubernetes or a `redis.conf`.
+const WITHOUT_CONFIG: &str = "the node has no --config, and has read only its certificates again";
 
 /// Reloads the node's files on the control thread, and waits for the outcome.
 pub(crate) fn run(orders: &Orders) -> Response {
@@ -18,6 +22,7 @@ pub(crate) fn run(orders: &Orders) -> Response {
 
 fn reload_and_report(reload: &mut Reload) -> Response {
     let summary = match reload.reload() {
+        Ok(_) if reload.options.config.is_empty() => WITHOUT_CONFIG.to_owned(),
         Ok(summary) => summary,
         Err(reason) => return Response::Failed { reason },
     };
@@ -29,5 +34,8 @@ fn reload_and_report(reload: &mut Reload) -> Response {
         return Response::Failed { reason: format!("{summary}, but {}", rejected.join("\n")) };
     }
 
-    Response::Reloaded { summary, warnings: reload.stats.faults() }
+    let mut warnings = reload.stats.faults();
+    warnings.extend(access_log::reopen_error(reload.options.access_log.as_deref()));
+
+    Response::Reloaded { summary, warnings }
 }

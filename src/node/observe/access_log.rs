@@ -91,6 +91,15 @@ pub(crate) fn is_stdout(path: Option<&Path>) -> bool {
     path == Some(Path::new(STDOUT))
 }
 
+/// Why the access log cannot be reopened, if it cannot. The log thread reports that only in the
+/// node's log.
+pub(crate) fn reopen_error(path: Option<&Path>) -> Option<String> {
+    let path = path.filter(|_| !is_stdout(path))?;
+    let error = open(path).err()?;
+
+    Some(format!("--access-log {}: {error}; the old file stays open", path.display()))
+}
+
 impl LogSink for Stdout {
     fn truncate_last(&mut self, _: u64) -> io::Result<()> {
         // A file opened by a shell's `>` keeps its offset after truncation.

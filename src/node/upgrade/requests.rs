@@ -51,7 +51,8 @@ pub(crate) enum Response {
     Upgraded {
         pid: u32,
     },
-    /// All files are in use. `warnings` names the parts of the configuration that are not served.
+    /// The node has accepted its files. `warnings` has the other errors, such as a listener that is
+    /// not served.
     Reloaded {
         summary: String,
         warnings: Vec<String>,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 use support::certificates::Authority;
-use support::commands::{must, refused};
+use support::commands::{must, refused, run_with};
 use support::http_client::HttpClient;
 use support::http_node::{Folder, configured, flags, manifests};
 use support::http_server::Upstream;
@@ -62,10 +62,32 @@ fn a_rejected_certificate_file_fails_the_command() {
 
     fs::write(&certificate.certificate, "garbage").expect("a write");
     let error = refused(node.admin, &["reload"]);
-    assert!(error.contains("is published") && error.contains("node.crt"), "{error}");
+    assert!(error.contains("node.crt"), "{error}");
 
     fs::write(&certificate.certificate, pem).expect("a write");
     must(node.admin, &["reload"]);
+}
+
+#[test]
+fn an_access_log_that_cannot_be_reopened_is_a_warning() {
+    let dir = Folder::new();
+    let log = dir.path("access.log");
+    let node = Node::start_with(Options::default().arg(format!("--access-log={}", log.display())));
+
+    fs::rename(&log, dir.path("access.log.1")).expect("a rotation");
+    fs::create_dir(&log).expect("a directory in its place");
+    let output = run_with(node.admin, &["reload"], "");
+
+    assert!(output.good && output.out.contains("no --config"), "{output:?}");
+    assert!(output.err.starts_with("warning: --access-log"), "{output:?}");
+}
+
+#[test]
+fn a_missing_process_is_an_error() {
+    let output = reload_process(0);
+
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("no process 0"), "{output:?}");
 }
 
 /// The systemd unit sends SIGHUP after status 3.
