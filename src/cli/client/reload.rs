@@ -34,7 +34,7 @@ enum ReloadError {
          another network namespace, send it SIGHUP"
     )]
     Unsupported(u32),
-    #[error("the node is being upgraded; try again afterwards")]
+    #[error("the node is being upgraded; reload its new process afterwards")]
     Upgrading,
     #[error(
         "the node has not responded within {RESPONSE_TIMEOUT:?}, and may still reload; see its log"
@@ -69,7 +69,7 @@ fn run(options: &ReloadOptions) -> Result<(), ReloadError> {
     // A node that rejects the user responds without reading the request.
     let _ = stream.write_all(RELOAD_REQUEST);
 
-    let mut is_accepted = false;
+    let mut has_responded = false;
     for line in BufReader::new(stream).lines() {
         let line = match line {
             Ok(line) => line,
@@ -79,7 +79,7 @@ fn run(options: &ReloadOptions) -> Result<(), ReloadError> {
             Err(_) => break,
         };
 
-        is_accepted = true;
+        has_responded = true;
         match serde_json::from_str(&line) {
             Ok(Response::Reloaded { summary, warnings }) => {
                 for warning in warnings {
@@ -94,5 +94,5 @@ fn run(options: &ReloadOptions) -> Result<(), ReloadError> {
     }
 
     // An earlier release closes the connection without a line.
-    Err(if is_accepted { ReloadError::NoResponse } else { ReloadError::Unsupported(pid) })
+    Err(if has_responded { ReloadError::NoResponse } else { ReloadError::Unsupported(pid) })
 }

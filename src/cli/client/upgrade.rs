@@ -129,7 +129,7 @@ fn request(
                     false => notes.push_str(&format!("note: {text}\n")),
                 }
             }
-            // A later release may send further kinds of lines.
+            // `Accepted`, or a kind of line that a later release has added.
             Ok(_) | Err(_) => {}
         }
     }

@@ -35,6 +35,9 @@ use crate::node::startup::sockets::PortRegistry;
 
 const LOG_TARGET: &str = "corelane::reload";
 
+/// The summary of a reload if the configuration comes from flags, `apply`, Kubernetes or a `redis.conf`.
+const WITHOUT_CONFIG: &str = "the node has no --config; its certificates are reloaded";
+
 /// How long to wait for the shards to release old versions of the configuration.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval while waiting for the shards.
@@ -221,7 +224,7 @@ impl Reload {
         self.names.refresh_all();
         self.renew_certificates();
         if self.options.kubernetes.is_enabled {
-            return Ok("certificates are reloaded; the configuration comes from Kubernetes".into());
+            return Ok(WITHOUT_CONFIG.into());
         }
 
         let generation = self.stats.generation.load(Ordering::Relaxed) + 1;
@@ -232,7 +235,7 @@ impl Reload {
                 self.stats.published.fetch_add(1, Ordering::Relaxed);
                 let summary = format!("configuration {generation} is published: {summary}");
                 tracing::info!(target: LOG_TARGET, "{summary}");
-                Ok(summary)
+                Ok(if self.options.config.is_empty() { WITHOUT_CONFIG.into() } else { summary })
             }
             Err(reason) => {
                 self.stats.rejected().configuration = Some(reason.clone());

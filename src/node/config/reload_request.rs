@@ -5,9 +5,6 @@ use crate::node::observe::access_log;
 use crate::node::signals::Orders;
 use crate::node::upgrade::requests::Response;
 
-/// The summary for a node whose configuration comes from flags, `apply`, Kubernetes or a `redis.conf`.
-const WITHOUT_CONFIG: &str = "the node has no --config, and has read only its certificates again";
-
 /// Reloads the node's files on the control thread, and waits for the outcome.
 pub(crate) fn run(orders: &Orders) -> Response {
     // A draining node must not open listeners.
@@ -22,12 +19,11 @@ pub(crate) fn run(orders: &Orders) -> Response {
 
 fn reload_and_report(reload: &mut Reload) -> Response {
     let summary = match reload.reload() {
-        Ok(_) if reload.options.config.is_empty() => WITHOUT_CONFIG.to_owned(),
         Ok(summary) => summary,
         Err(reason) => return Response::Failed { reason },
     };
 
-    // The error of a certificate file counts only at the second read, since it may be half written.
+    // A watcher reports the error of a certificate file only at its second poll, so poll again.
     reload.renew_certificates();
     let rejected = reload.stats.reload_errors();
     if !rejected.is_empty() {

@@ -397,7 +397,6 @@ fn a_supervised_old_process_outlasts_a_further_upgrade() {
     assert!(service.node.wait(SOON).success());
 }
 
-/// The systemd unit sends SIGHUP after status 3, and the old process passes that on.
 #[test]
 fn the_old_process_of_an_upgrade_does_not_reload() {
     let service = SupervisedNode::start();
@@ -441,8 +440,10 @@ fn a_binary_that_fails_does_no_harm() {
 /// makes the Debian package restart the service instead.
 #[test]
 fn a_process_without_upgrades_is_left_alone() {
+    // Not this process, in which another test opens the socket of a node.
+    let pid = std::os::unix::process::parent_id();
     let mut command = Command::new(node::binary());
-    command.args(["upgrade", "--pid", &std::process::id().to_string()]);
+    command.args(["upgrade", "--pid", &pid.to_string()]);
     let output = tools::run(&mut command, SOON);
     assert_eq!(output.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&output.stderr).contains("restart the node"));
