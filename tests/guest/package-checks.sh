@@ -90,7 +90,7 @@ reload() {
     serves_site
     # Only the node can tell that a port is in use, here by its own cache.
     cp site.yaml /etc/corelane/corelane.yaml
-    printf '%s\n' 'apiVersion: gateway.networking.k8s.io/v1' 'kind: Gateway' 'metadata: {name: taken}' \
+    printf '%s\n' 'apiVersion: gateway.networking.k8s.io/v1' 'kind: Gateway' 'metadata: {name: default}' \
         'spec: {listeners: [{name: a, protocol: HTTP, port: 6379}]}' > /etc/corelane/taken.yaml
     corelane validate /etc/corelane
     if systemctl reload corelane; then false; fi
