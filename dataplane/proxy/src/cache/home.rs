@@ -9,6 +9,7 @@ use base::ids::ShardId;
 
 use super::HashedMap;
 use super::claim::ClaimId;
+use super::deferred::DeferredLookups;
 use super::object::Object;
 use super::purge::{PurgeLog, PurgeOrder};
 use super::queues::{Queues, Slot};
@@ -28,6 +29,7 @@ pub(super) struct Home {
     queues: Queues,
     /// The requests that wait for each backend fetch in progress (request collapsing).
     claims: BTreeMap<ClaimId, Vec<(ShardId, ExchangeId)>>,
+    pub(super) deferred: DeferredLookups,
     last_version: u64,
     pub(super) purges: PurgeLog,
     scans: VecDeque<Scan>,
@@ -56,7 +58,8 @@ struct Scan {
 impl Home {
     pub(super) fn new(purges: PurgeLog) -> Self {
         let (urls, queues, claims, scans) = Default::default();
-        Self { urls, queues, claims, last_version: 0, purges, scans }
+        let deferred = DeferredLookups::default();
+        Self { urls, queues, claims, deferred, last_version: 0, purges, scans }
     }
 
     fn objects(&self, url_hash: u64) -> impl Iterator<Item = (Slot, &Arc<Object>)> {

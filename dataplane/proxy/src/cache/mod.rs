@@ -19,6 +19,7 @@ mod block;
 mod body;
 mod claim;
 mod conditions;
+mod deferred;
 mod directives;
 mod fill;
 mod freshness;

@@ -205,9 +205,11 @@ impl ShardCache {
 
     fn handle(&mut self, from: ShardId, message: Message) {
         match message {
-            Message::Lookup(lookup) => self.home_lookup(from, lookup),
+            Message::Lookup(lookup) => self.answer_or_defer(from, lookup),
             Message::Store { object, validated } => {
-                self.home_store(from, object, validated.as_deref())
+                let url_hash = object.url_hash;
+                self.home_store(from, object, validated.as_deref());
+                self.store_arrived(url_hash);
             }
             Message::Release(claim, grant) => self.home_release(claim, &grant),
             Message::Changed(url_hash) => {

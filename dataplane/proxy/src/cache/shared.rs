@@ -45,14 +45,17 @@ pub(super) struct Tables {
     shared: Box<[AtomicU64]>,
 }
 
-/// The invalidation counters of one hash bucket of URLs in the response cache. An unsafe request,
-/// such as a POST, to any of those URLs increments them.
+/// The counters of one hash bucket of URLs in the response cache. They let all shards see an
+/// invalidation or a new response before the shard that owns the URLs has got the message about it.
 #[derive(Debug, Default)]
 pub(super) struct Stripe {
+    /// Number of invalidations. An unsafe request, such as a POST, to any of the URLs begins one.
     begun: AtomicU32,
     /// Number of cache invalidations for this hash bucket of URLs that the shard which owns them
     /// has finished applying.
     done: AtomicU32,
+    /// Number of new responses that have been sent to the owning shard and have not arrived yet.
+    stores_in_flight: AtomicU32,
 }
 
 /// The response cache's purge and invalidation counts when a request began. If they have grown by
@@ -203,6 +206,19 @@ impl Stripe {
 
     pub(super) fn end_invalidation(&self) {
         self.done.fetch_add(1, Release);
+    }
+
+    pub(super) fn stores_in_flight(&self) -> u32 {
+        self.stores_in_flight.load(SeqCst)
+    }
+
+    /// Announces a new response. Call it before a client can get that response.
+    pub(super) fn begin_store(&self) {
+        self.stores_in_flight.fetch_add(1, SeqCst);
+    }
+
+    pub(super) fn end_store(&self) {
+        self.stores_in_flight.fetch_sub(1, SeqCst);
     }
 }
 

@@ -146,6 +146,7 @@ impl ShardCache {
             old.iter().for_each(|old| old.state.has_successor.store(true, Relaxed));
             let validated = old.filter(|old| Arc::ptr_eq(&old.content, &object.content)).cloned();
             let grant = if validated.is_some() { Grant::Validated } else { Grant::Response };
+            self.tables().stripe(object.url_hash).begin_store();
             self.tell_home(object.url_hash, Message::Store { object: object.clone(), validated });
             grant(object.clone())
         };
