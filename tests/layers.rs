@@ -390,6 +390,37 @@ fn modules_import_only_lower_layers() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
+/// `--tests` leaves out a test program with `test = false`, so a part must name it.
+#[test]
+fn every_test_program_is_in_a_tier() {
+    let parts = std::fs::read_to_string(support::root().join("tests/parts.sh")).expect("read");
+    let words: Vec<&str> = parts.split([' ', '\n', ')']).collect();
+
+    for package in packages() {
+        for target in package["targets"].as_array().expect("targets") {
+            let name = target["name"].as_str().expect("a name");
+            let is_left_out = target["kind"][0] == "test" && target["test"] == false;
+            let is_named = words.windows(2).any(|pair| pair == ["--test", name]);
+            assert!(!is_left_out || is_named, "no part of ./test runs {name}");
+        }
+    }
+}
+
+/// The first tier hides programs by its PATH and HOME, which an absolute path would get around.
+#[test]
+fn black_box_tests_declare_absolute_paths_of_programs() {
+    const PREFIXES: [&str; 3] = ["\"/usr/", "\"/bin/", "\"/sbin/"];
+    let folders = ["tests/black_box", "tests/support", "tests/idle_connections"];
+
+    for (path, code) in folders.iter().flat_map(|dir| product_code(&support::root().join(dir))) {
+        for line in code.lines().filter(|line| !line.contains("installed(")) {
+            let line = line.replace("\"/bin/sh", "");
+            let has_path = PREFIXES.iter().any(|prefix| line.contains(prefix));
+            assert!(!has_path, "{}: use tools::installed in {line}", path.display());
+        }
+    }
+}
+
 /// The Rust files below a folder, without their tests and comment lines.
 fn product_code(dir: &Path) -> Vec<(PathBuf, String)> {
     let mut files = Vec::new();

@@ -2,8 +2,8 @@
 //! and faults.
 //!
 //! The seed determines the whole run, so it reproduces a failure: `SIM_SEEDS=7 cargo test
-//! --workspace --profile checked --test sim seeds -- --nocapture`. `SIM_SEEDS=0..5000` runs a
-//! range. `roles`, `linearizability` and `teardown` describe the invariants.
+//! --workspace --profile checked --test sim seeds -- --include-ignored --nocapture`.
+//! `SIM_SEEDS=0..5000` runs a range. `roles`, `linearizability` and `teardown` describe the invariants.
 #![allow(clippy::unwrap_used, unreachable_pub)]
 
 mod cases;

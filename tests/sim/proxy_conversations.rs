@@ -3,7 +3,7 @@
 //! The files and the player are those of the black-box tests, and only the transport is simulated.
 //! Virtual time makes it cheap to wait for long timeouts and to split each message at every offset.
 
-use std::cell::LazyCell;
+use std::cell::{LazyCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
@@ -365,9 +365,12 @@ fn conversations_hold_with_random_fragmentation() {
 }
 
 /// Replays the scripted proxy test cases with their messages split at every offset. To save time,
-/// each split runs with only one of the two shard counts.
+/// each split runs with only one of the two shard counts, and CI draws a sample of the offsets.
 #[test]
 fn conversations_hold_when_split_at_every_offset() {
+    // Each offset costs a whole run, so the sample is far smaller than one of seeds.
+    let one_in = support::tier::sample_divisor().pow(3) as usize;
+    let rng = RefCell::new(support::rng::Rng::new(1));
     let played = all_hold(|case| {
         let messages = case.steps.iter().filter_map(|(_, step)| match step {
             Step::Send { bytes, .. } => Some(bytes.len()),
@@ -385,7 +388,7 @@ fn conversations_hold_when_split_at_every_offset() {
             delivery: Delivery::Cut { message, at },
             crumbled: false,
         };
-        cuts.map(way).collect()
+        cuts.filter(|_| rng.borrow_mut().below(one_in) == 0).map(way).collect()
     });
     println!("{played} cuts");
 }

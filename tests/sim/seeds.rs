@@ -8,9 +8,9 @@ use super::trace::Trace;
 /// A function that runs a simulation for one seed.
 type Attempt<R> = fn(u64, &mut Trace) -> Result<R, String>;
 
-/// Returns the seeds in `SIM_SEEDS` (a number or `from..to`), or `usual` if it is unset.
+/// Returns the seeds in `SIM_SEEDS` (a number or `from..to`), or else this tier's sample of `usual`.
 pub fn wanted(usual: Range<u64>) -> Range<u64> {
-    let Ok(text) = std::env::var("SIM_SEEDS") else { return usual };
+    let Ok(text) = std::env::var("SIM_SEEDS") else { return support::tier::sample(usual) };
     let number = |text: &str| text.trim().parse::<u64>().expect("SIM_SEEDS=from..to or a number");
     match text.split_once("..") {
         Some((from, to)) => number(from)..number(to),
@@ -32,7 +32,7 @@ pub fn check<R>(seed: u64, test: &str, run: Attempt<R>) -> R {
     let same = if first == second { String::new() } else { format!("\nand then: {second}") };
     panic!(
         "seed {seed} failed: {first}{same}\n\
-         again: SIM_SEEDS={seed} cargo test --workspace --profile checked --test sim {test} -- --exact --nocapture"
+         again: SIM_SEEDS={seed} cargo test --workspace --profile checked --test sim {test} -- --include-ignored --exact --nocapture"
     );
 }
 

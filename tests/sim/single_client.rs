@@ -256,7 +256,7 @@ fn several_shards_reply_like_one() {
         all += expected.len();
     }
     assert!(
-        all > 5_000 && nils * 3 < all && errors * 3 < all,
+        all as u64 > 5_000 / support::tier::sample_divisor() && nils * 3 < all && errors * 3 < all,
         "{all}: {nils} nil, {errors} errors"
     );
 }

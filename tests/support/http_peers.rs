@@ -64,7 +64,7 @@ fn spawn(command: &mut Command, dir: Option<Folder>) -> Process {
         .stdout(Stdio::piped())
         .process_group(0)
         .spawn()
-        .unwrap_or_else(|error| panic!("{displayed}: {error}; ./test installs it"));
+        .unwrap_or_else(|error| panic!("{displayed}: {error}; ./test setup installs it"));
     let lines: Arc<Mutex<Vec<String>>> = Arc::default();
     let out = BufReader::new(child.stdout.take().expect("piped"));
     let kept = lines.clone();

@@ -46,6 +46,7 @@ pub mod stall;
 pub mod strict_http_reader;
 pub mod tcp_server;
 pub mod threads;
+pub mod tier;
 pub mod tools;
 pub mod upgrade;
 
@@ -61,24 +62,45 @@ use std::time::{Duration, Instant};
 
 use rustix::net::{AddressFamily, SocketType};
 
-/// The I/O drivers that every black-box test runs on.
+/// The I/O drivers of the black-box tests.
 pub const DRIVERS: [&str; 2] = ["uring", "epoll"];
 
-/// Generates `mod NAME { uring, epoll }`, with one test per I/O driver, for each given function.
+/// Generates `mod NAME { uring, epoll }` for each given function that is about sockets. CI runs
+/// both tests. A tier mark, such as `#[ignore = "ci: slow"]`, may precede a name.
 #[macro_export]
 macro_rules! on_each_driver {
-    ($($name:ident),* $(,)?) => {$(
+    ($($(#[ignore = $mark:literal])? $name:ident),* $(,)?) => {$(
+        $crate::driver_tests!($name, [$($mark)?], [$($mark,)? "ci: repeats with epoll"]);
+    )*};
+}
+
+/// Like [`on_each_driver`], for functions to which the driver should not matter. Only `./test all`
+/// repeats them with epoll.
+#[macro_export]
+macro_rules! on_any_driver {
+    ($($(#[ignore = $mark:literal])? $name:ident),* $(,)?) => {$(
+        $crate::driver_tests!($name, [$($mark)?], ["all: repeats with epoll"]);
+    )*};
+}
+
+/// Generates the tests of one function. The test with epoll gets the first mark of its list.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! driver_tests {
+    ($name:ident, [$($uring_mark:literal)?], [$epoll_mark:literal $(, $unused:literal)?]) => {
         mod $name {
             #[test]
+            $(#[ignore = $uring_mark])?
             fn uring() {
                 super::$name("uring");
             }
             #[test]
+            #[ignore = $epoll_mark]
             fn epoll() {
                 super::$name("epoll");
             }
         }
-    )*};
+    };
 }
 
 /// Generates one test per I/O driver that runs `$body` in a private network namespace
@@ -95,12 +117,12 @@ macro_rules! alone_on_each_driver {
 
         mod in_a_network_of_its_own {
             #[test]
-            #[ignore = "takes fixed ports; another test runs it in a network of its own"]
+            #[ignore = "inner: another test runs it in a network of its own"]
             fn uring() {
                 super::$body("uring");
             }
             #[test]
-            #[ignore = "takes fixed ports; another test runs it in a network of its own"]
+            #[ignore = "inner: another test runs it in a network of its own"]
             fn epoll() {
                 super::$body("epoll");
             }
@@ -153,10 +175,10 @@ pub fn connect_one_of_many(n: usize, to: SocketAddr) -> TcpStream {
     connect_from(Ipv4Addr::new(127, 0, 1, 1 + (n / 2_000) as u8), to)
 }
 
-/// Ends a test that cannot go on without root. `./test` recognizes the message, and counts the test
-/// as skipped.
+/// Fails a test that cannot go on without root. In the first tier, it also fails for root.
 #[track_caller]
 pub fn needs_root() {
+    tier::assert_not_basic("root");
     assert!(rustix::process::geteuid().is_root(), "this test needs root");
 }
 

@@ -59,7 +59,7 @@ impl Peer {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
-            .unwrap_or_else(|error| panic!("{}: {error}; run ./test", program.display()));
+            .unwrap_or_else(|error| panic!("{}: {error}; run ./test setup", program.display()));
         // Owned by a `Peer` from here on, so that a panic below kills the server.
         let mut peer = Self { child, addr, version: String::new() };
         let mut client = None;

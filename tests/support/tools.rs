@@ -1,5 +1,5 @@
-//! Locates and runs the third-party programs that `./test` installs. A missing program fails the
-//! test.
+//! Locates and runs the third-party programs that `./test setup` installs. A missing program fails
+//! the test.
 
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::BUSY;
 
-/// Returns the directory into which `./test` downloads tools.
+/// Returns the directory into which `./test setup` downloads tools.
 pub fn cache() -> PathBuf {
     let home = std::env::var_os("HOME").expect("HOME is set");
     PathBuf::from(home).join(".cache/corelane")
@@ -53,8 +53,17 @@ pub fn oauth2_proxy() -> PathBuf {
     installed(cache().join("oauth2-proxy/bin/oauth2-proxy"))
 }
 
-fn installed(path: PathBuf) -> PathBuf {
-    assert!(path.exists(), "{} is missing: run ./test once, it installs it", path.display());
+/// Returns the path of libfaketime, which skews a program's wall clock through `LD_PRELOAD`.
+pub fn faketime() -> String {
+    installed("/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1").display().to_string()
+}
+
+/// Returns the absolute path of a file that `./test setup` installs.
+#[track_caller]
+pub fn installed(path: impl Into<PathBuf>) -> PathBuf {
+    let path = path.into();
+    crate::tier::assert_not_basic(path.file_name().unwrap_or_default().display());
+    assert!(path.exists(), "{} is missing: ./test setup installs it", path.display());
     path
 }
 
@@ -68,7 +77,7 @@ pub fn run(command: &mut Command, limit: Duration) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap_or_else(|error| {
-            panic!("{displayed}: {error} (./test installs what the tests need)")
+            panic!("{displayed}: {error} (./test setup installs programs for tests with a mark)")
         });
     let (mut out, mut err) = (child.stdout.take(), child.stderr.take());
     let stdout = std::thread::spawn(move || drain(out.as_mut().expect("piped")));

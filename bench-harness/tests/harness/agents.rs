@@ -157,7 +157,7 @@ fn an_agent_stops_its_load_when_the_coordinator_is_gone() {
 }
 
 #[test]
-#[ignore = "needs network namespaces and iproute2: ./test external"]
+#[ignore = "ci: needs network namespaces and iproute2"]
 fn agents_in_network_namespaces() {
     let output = Command::new("unshare")
         .args(["--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child"])

@@ -19,13 +19,13 @@ class Server(socketserver.ThreadingTCPServer):
 Server((\"127.0.0.1\", {port}), Talk).serve_forever()'";
 
 #[test]
-#[ignore = "needs Python: ./test external"]
+#[ignore = "ci: needs Python"]
 fn busy_server_uses_more_cpu_than_floor() {
     assert_busy_server_costs_more(&["-d", "300ms", LONG_TIMEOUT]);
 }
 
 #[test]
-#[ignore = "needs Python: ./test external"]
+#[ignore = "ci: needs Python"]
 fn servers_that_take_turns_keep_their_own_cpu_time() {
     assert_busy_server_costs_more(&["-d", "600ms", "--cpu-only", "--turn", "100ms", LONG_TIMEOUT]);
 }
@@ -110,7 +110,7 @@ fn startup_failure_shows_server_output() {
 }
 
 #[test]
-#[ignore = "needs Python: ./test external"]
+#[ignore = "ci: needs Python"]
 fn a_server_that_exits_during_a_run_is_named() {
     let server = "crash=python3 -c 'import os, socket
 listener = socket.create_server((\"127.0.0.1\", {port}))

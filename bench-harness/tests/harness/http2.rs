@@ -86,7 +86,7 @@ fn assert_all_answered(document: &Value) {
 }
 
 #[test]
-#[ignore = "needs nginx: ./test external"]
+#[ignore = "ci: needs nginx"]
 fn streams_survive_flow_control_and_goaway() {
     let nginx = Nginx::start("h2");
     assert_all_answered(&nginx.load("/large", &["--http2", "--closed", "-H", "host: a.test"]));
@@ -102,7 +102,7 @@ fn streams_survive_flow_control_and_goaway() {
 }
 
 #[test]
-#[ignore = "needs nginx: ./test external"]
+#[ignore = "ci: needs nginx"]
 fn requests_that_a_goaway_excludes_are_sent_again_with_their_values() {
     let nginx = Nginx::start("templates");
     let load = ["--http2", "--template", "--closed", "-n50", "-c1", "-m3", "-T30"];
@@ -118,7 +118,7 @@ fn requests_that_a_goaway_excludes_are_sent_again_with_their_values() {
 }
 
 #[test]
-#[ignore = "needs nginx: ./test external"]
+#[ignore = "ci: needs nginx"]
 fn grpc_calls_are_judged_by_their_status() {
     let nginx = Nginx::start("grpc");
     assert_all_answered(&nginx.load("/ok", &["--grpc", "-R20", "--body", "abc"]));

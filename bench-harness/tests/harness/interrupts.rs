@@ -66,7 +66,7 @@ fn a_signal_ends_a_script_that_never_returns() {
 }
 
 #[test]
-#[ignore = "needs Python: ./test external"]
+#[ignore = "ci: needs Python"]
 fn a_hangup_ends_the_servers_of_a_comparison() {
     let (sender, connections) = channel();
     let watcher = serve(move |stream| sender.send(stream).unwrap());

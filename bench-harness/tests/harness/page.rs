@@ -44,7 +44,7 @@ fn page(results: &Value) -> String {
 }
 
 #[test]
-#[ignore = "needs Chromium: ./test external"]
+#[ignore = "ci: needs Chromium"]
 fn runs_are_labeled_by_their_differences() {
     let url = "http://127.0.0.1/";
     let runs = [1_000.0, 2_000.0, 2_000.0].map(|rate| result(url, rate, 10_000.0));
@@ -66,7 +66,7 @@ fn runs_are_labeled_by_their_differences() {
 }
 
 #[test]
-#[ignore = "needs Chromium: ./test external"]
+#[ignore = "ci: needs Chromium"]
 fn breakdowns_are_drawn_and_names_stay_text() {
     let mut run = result("http://127.0.0.1/", 1_000.0, 100.0);
     let mut row = run["latency"].clone();
@@ -86,7 +86,7 @@ fn breakdowns_are_drawn_and_names_stay_text() {
 }
 
 #[test]
-#[ignore = "needs Chromium: ./test external"]
+#[ignore = "ci: needs Chromium"]
 fn a_disturbance_has_its_own_row() {
     let mut run = result("redis://127.0.0.1", 1_000.0, 100.0);
     run["disturbed"] = result("", 1_000.0, 5_000.0)["latency"].clone();
@@ -97,7 +97,7 @@ fn a_disturbance_has_its_own_row() {
 }
 
 #[test]
-#[ignore = "needs Chromium: ./test external"]
+#[ignore = "ci: needs Chromium"]
 fn missed_thresholds_and_repeated_intervals_are_shown() {
     let mut run = result("http://127.0.0.1/", 1_000.0, 100.0);
     run["failed_thresholds"] = json!(["p99 of <b> is too high"]);

@@ -57,7 +57,7 @@ impl Drop for Redis {
 }
 
 #[test]
-#[ignore = "needs Redis: ./test external"]
+#[ignore = "ci: needs Redis"]
 fn verify_checks_values() {
     let redis = Redis::start();
     let directory =
@@ -92,7 +92,7 @@ fn verify_checks_values() {
 }
 
 #[test]
-#[ignore = "needs Redis: ./test external"]
+#[ignore = "ci: needs Redis"]
 fn reports_wrong_password() {
     let redis = Redis::start();
     let url = format!("redis://:no@127.0.0.1:{}", redis.port);
@@ -103,7 +103,7 @@ fn reports_wrong_password() {
 }
 
 #[test]
-#[ignore = "needs Redis: ./test external"]
+#[ignore = "ci: needs Redis"]
 fn hdrhistogram_files_are_readable() {
     let redis = Redis::start();
     let directory = std::env::temp_dir().join(format!("corelane-bench-hdr-{}", std::process::id()));

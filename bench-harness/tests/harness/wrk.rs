@@ -211,13 +211,13 @@ fn the_examples_run() {
 }
 
 #[test]
-#[ignore = "needs wrk: ./test external"]
+#[ignore = "ci: needs wrk"]
 fn the_examples_run_under_wrk() {
     check_examples(|| Command::new("wrk"));
 }
 
 #[test]
-#[ignore = "needs lua-cjson: ./test external"]
+#[ignore = "ci: needs lua-cjson"]
 fn scripts_load_c_modules() {
     let server = Server::start();
     let script = file("cjson.lua", "wrk.path = '/' .. require('cjson').encode({ 1, 2 })");

@@ -1,7 +1,8 @@
 //! Seeded tests of the journal and snapshots on a failing disk. After each power cut, recovery must
 //! find every durable batch, plus a prefix of whole later batches.
 //!
-//! `STORAGE_SEEDS=0..5000 cargo test -p dataplane --test storage seeds -- --nocapture`
+//! `STORAGE_SEEDS=0..5000 cargo test -p dataplane --test storage seeds -- --include-ignored`.
+//! `--nocapture` prints what has happened.
 
 mod loading;
 

@@ -128,7 +128,7 @@ fn rq(driver: &str) {
     run_python(driver, "rq_client.py");
 }
 
-on_each_driver!(
+on_any_driver!(
     bullmq,
     rq,
     redis_cli,

@@ -69,7 +69,7 @@ fn same_replies_as_a_real_cluster(driver: &str) {
     all_hold(CLUSTER, node.cluster[0]);
 }
 
-on_each_driver!(
+on_any_driver!(
     same_replies_as_a_real_server,
     same_replies_as_a_real_cluster,
     same_replies_as_specified,

@@ -124,7 +124,7 @@ fn cut(node: &Node, script: &[Request], rng: &mut Rng) -> Vec<u8> {
 
 fn replies_are_independent_of_chunking_and_half_close(driver: &str) {
     let node = Node::start(driver);
-    for seed in 0..SCRIPTS {
+    for seed in support::tier::sample(0..SCRIPTS) {
         let mut rng = Rng::new(seed + 1);
         let mut script = preface();
         for _ in 0..1 + rng.below(10) {

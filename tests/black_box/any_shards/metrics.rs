@@ -156,7 +156,7 @@ fn scrapes_do_not_disturb_clients(driver: &str) {
     });
 }
 
-on_each_driver!(
+on_any_driver!(
     health_and_readiness,
     the_page_is_prometheus_text,
     counters_increase,

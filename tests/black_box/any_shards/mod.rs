@@ -1,4 +1,4 @@
-//! Client-visible behaviour that is independent of the number of shards. `./test` runs these tests
+//! Client-visible behaviour that is independent of the number of shards. `./test ci` runs these tests
 //! with one, two and three shards (`CORELANE_SHARDS`).
 
 mod addresses;

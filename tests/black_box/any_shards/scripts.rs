@@ -257,7 +257,7 @@ fn overlapping_long_scripts_do_not_starve_dbsize(driver: &str) {
     assert_eq!(client.call("DBSIZE").int(), 3);
 }
 
-on_each_driver!(
+on_any_driver!(
     overlapping_long_scripts_do_not_starve_dbsize,
     a_busy_reply_to_exec_ends_the_transaction,
     a_write_does_not_overtake_a_long_script_of_its_client,

@@ -97,7 +97,7 @@ fn the_service_decides(driver: &str) {
     assert_eq!(http::header(&asked, "x-original-url"), Some("http://shop.test"), "{asked}");
 }
 
-on_each_driver!(the_service_decides);
+on_any_driver!(the_service_decides);
 
 #[test]
 fn a_failing_service_denies() {

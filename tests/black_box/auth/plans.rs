@@ -127,7 +127,7 @@ fn responses_report_their_cost(driver: &str) {
     assert!(refused(node.admin, &["limit", "get", "body"]).contains("has 1 value"));
 }
 
-on_each_driver!(responses_report_their_cost);
+on_any_driver!(responses_report_their_cost);
 
 #[test]
 fn a_limit_for_all_consumers_shows_no_api_key() {

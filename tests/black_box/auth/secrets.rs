@@ -87,7 +87,7 @@ fn keys_and_passwords_name_their_consumers(driver: &str) {
     assert_eq!(consumer(&node, &[&basic("carol", "secret-2")]), "carol");
 }
 
-on_each_driver!(keys_and_passwords_name_their_consumers);
+on_any_driver!(keys_and_passwords_name_their_consumers);
 
 #[test]
 fn wrong_passwords_do_not_hold_up_other_clients() {

@@ -60,7 +60,7 @@ fn tokens_of_pyjwt_pass_and_bad_ones_do_not(driver: &str) {
     assert!(!everything.contains("eyJ"), "a token is visible:\n{everything}");
 }
 
-on_each_driver!(tokens_of_pyjwt_pass_and_bad_ones_do_not);
+on_any_driver!(tokens_of_pyjwt_pass_and_bad_ones_do_not);
 
 #[test]
 fn tokens_of_jose_open_a_websocket() {

@@ -340,7 +340,7 @@ fn shutdown_finishes_in_flight_requests(driver: &str) {
     }
 }
 
-on_each_driver!(
+on_any_driver!(
     all_nodes_report_the_same_topology,
     moved_leads_to_the_key,
     keyless_commands_see_only_local_keys,

@@ -104,4 +104,4 @@ fn redis_benchmark(driver: &str) {
     }
 }
 
-on_each_driver!(redis_py, ioredis, redis_cli, redis_benchmark);
+on_any_driver!(redis_py, ioredis, redis_cli, redis_benchmark);

@@ -262,7 +262,7 @@ fn cluster_semantics_hold_during_cross_shard_transactions(driver: &str) {
     assert_eq!(all.call("DBSIZE").int(), 0, "nothing came into another database");
 }
 
-on_each_driver!(
+on_any_driver!(
     transfers_are_atomic,
     whole_shard_commands_see_no_partial_transaction,
     watched_counters_lose_nothing,

@@ -2,7 +2,7 @@
 //! durability `always`, every acknowledged write survives. No operation is ever applied in part.
 //!
 //! To run more crashes, including power cuts on a private file system: `CORELANE_CRASHES=200 ./test
-//! quick crashes:: --include-ignored --nocapture`
+//! quick crashes:: --nocapture`
 
 use std::collections::VecDeque;
 use std::io::Write;
@@ -242,10 +242,10 @@ fn no_operation_is_partially_recovered(driver: &str) {
     );
 }
 
-on_each_driver!(acknowledged_writes_survive_whole, no_operation_is_partially_recovered);
+on_any_driver!(acknowledged_writes_survive_whole, no_operation_is_partially_recovered);
 
 #[test]
-#[ignore = "takes long: see the module's text"]
+#[ignore = "all: slow, needs root"]
 fn power_cuts() {
     for durability in ["always", "everysec"] {
         let mut disk = Disk::new(&fresh_dir());

@@ -535,7 +535,7 @@ fn clients_that_come_early_are_served(driver: &str) {
     }
 }
 
-on_each_driver!(
+on_any_driver!(
     deleted_values_make_room,
     clients_that_come_early_are_served,
     a_disk_fails,

@@ -105,7 +105,7 @@ fn sighup_applies_only_changed_fields(driver: &str) {
     assert_eq!(rules(&node), ["0", "noeviction"], "removed fields have their defaults");
 }
 
-on_each_driver!(
+on_any_driver!(
     maxmemory_on_one_shard,
     maxmemory_on_several_shards,
     sighup_applies_only_changed_fields

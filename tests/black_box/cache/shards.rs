@@ -330,7 +330,7 @@ fn large_replies_cross_shards(driver: &str) {
     }
 }
 
-on_each_driver!(
+on_any_driver!(
     pipelined_writes_are_batched,
     large_replies_cross_shards,
     cross_shard_commands_are_atomic,

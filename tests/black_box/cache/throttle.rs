@@ -189,7 +189,7 @@ fn a_full_table_gives_an_error_and_keeps_used_buckets(driver: &str) {
     assert!(metric(&node, "corelane_limit_buckets") <= 200);
 }
 
-on_each_driver!(
+on_any_driver!(
     all_shards_share_one_bucket,
     a_cluster_client_is_redirected_to_the_buckets_shard,
     a_transaction_over_shards_takes_all_at_once,

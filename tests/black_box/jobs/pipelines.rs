@@ -44,7 +44,8 @@ fn podman(dir: &Folder) -> [(&'static str, String); 2] {
         format!("[storage]\ndriver = 'vfs'\ngraphroot = '{root}/images'\nrunroot = '{root}/run'\n");
     write(dir, "storage.conf", &storage);
     fs::create_dir_all(dir.path("image/bin")).expect("a directory");
-    fs::copy("/bin/busybox", dir.path("image/bin/busybox")).expect("the package busybox-static");
+    let busybox = support::tools::installed("/bin/busybox");
+    fs::copy(busybox, dir.path("image/bin/busybox")).expect("a copy of busybox");
     for program in ["sh", "cat", "cp", "tar", "sha256sum", "touch"] {
         symlink("busybox", dir.path("image/bin").join(program)).expect("a link");
     }

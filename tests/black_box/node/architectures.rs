@@ -66,7 +66,7 @@ fn read(client: &mut Client, prefix: &str) -> Vec<Value> {
 }
 
 #[test]
-#[ignore = "needs a build for another architecture"]
+#[ignore = "arm: needs a build for another architecture"]
 fn a_data_directory_moves_between_architectures() {
     for [writer, reader] in pairs() {
         let dir = Folder::new();
@@ -88,7 +88,7 @@ fn a_data_directory_moves_between_architectures() {
 }
 
 #[test]
-#[ignore = "needs a build for another architecture"]
+#[ignore = "arm: needs a build for another architecture"]
 fn keys_replicate_between_architectures() {
     let keyspace = "{apiVersion: corelane.dev/v1, kind: Keyspace, metadata: {name: default}, \
         spec: {cluster: {replicas: 2, acknowledge: replicas}}}";

@@ -85,7 +85,7 @@ fn the_readme_commands_work() {
 
     // `%1` is the node, which the reader ends with Ctrl-C.
     let output = follow_with_a_node(&(commands.concat() + "kill %1\n"), 1);
-    check(&output, &["\n200\n", "left: 0\n"]);
+    check(&output, &["ok\n", "\n200\n", "left: 0\n"]);
 }
 
 #[test]

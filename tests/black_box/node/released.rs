@@ -330,7 +330,7 @@ fn clusters() {
 
 mod in_a_network_of_its_own {
     #[test]
-    #[ignore = "takes fixed ports; another test runs it in a network of its own"]
+    #[ignore = "inner: another test runs it in a network of its own"]
     fn clusters() {
         for release in super::RELEASES {
             super::a_cluster_of_one(release);
@@ -385,7 +385,7 @@ type Archive = (&'static str, &'static [&'static str], fn(&Folder));
 /// Writes the archived data directories of a release, using that release's binary. The module
 /// documentation has the steps.
 #[test]
-#[ignore = "by hand, once for each release"]
+#[ignore = "by hand: once for each release"]
 fn write_files() {
     let release = std::env::var("CORELANE_RELEASE").expect("CORELANE_RELEASE=COMMIT");
     fs::create_dir_all(folder_of(&release)).expect("a folder");

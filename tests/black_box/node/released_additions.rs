@@ -63,7 +63,7 @@ fn additions_open() {
 }
 
 #[test]
-#[ignore = "by hand, once"]
+#[ignore = "by hand: once"]
 fn write_files() {
     let (dir, limit) = (Folder::new(), Duration::from_secs(20));
     let node = start(&dir, "data", &["--shards", "1", "--durability", "always"]);

@@ -50,7 +50,7 @@ fn the_catalog_opens() {
 }
 
 #[test]
-#[ignore = "by hand, once"]
+#[ignore = "by hand: once"]
 fn write_files() {
     let dir = Folder::new();
     let node = start(&dir, "data", &["--shards", "2", "--durability", "always"]);

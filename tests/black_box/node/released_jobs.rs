@@ -176,7 +176,7 @@ fn compact_log(node: &Node, dir: &Folder) {
 }
 
 #[test]
-#[ignore = "by hand, once"]
+#[ignore = "by hand: once"]
 fn write_files() {
     let dir = Folder::new();
     let node = start(&dir, "data", &["--shards", "1"]);

@@ -155,7 +155,7 @@ fn write_identity(dir: &Folder) {
 }
 
 #[test]
-#[ignore = "by hand, once"]
+#[ignore = "by hand: once"]
 fn write_files() {
     let dir = Folder::new();
     fs::create_dir(dir.path("data")).expect("a folder");

@@ -52,7 +52,7 @@ fn waiting_tasks_open() {
 }
 
 #[test]
-#[ignore = "by hand, once"]
+#[ignore = "by hand: once"]
 fn write_files() {
     let dir = Folder::new();
     let node = start(&dir, "data", &[]);

@@ -106,4 +106,4 @@ fn policies_match_certificate_identities(driver: &str) {
     assert_eq!(status(Some(&others.issue("ops", "ops.example"))), "000", "nobody vouches for it");
 }
 
-on_each_driver!(requests_are_refused, policies_match_certificate_identities);
+on_any_driver!(requests_are_refused, policies_match_certificate_identities);

@@ -402,7 +402,7 @@ fn a_request_that_the_drain_cuts_off_is_logged(driver: &str) {
     assert_eq!([&logged[0]["path"], &logged[0]["cause"]], ["/hold", "draining"]);
 }
 
-on_each_driver!(
+on_any_driver!(
     a_request_that_the_drain_cuts_off_is_logged,
     every_request_is_logged_once,
     failed_requests_are_logged,

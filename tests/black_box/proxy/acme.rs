@@ -115,7 +115,7 @@ fn tls_challenges_work_without_a_reachable_http_port(driver: &str) {
     assert_eq!((ca.issued(), &*subject(ca.https.port(), "own.test")), (1, "CN=own.test"));
 }
 
-on_each_driver!(
+on_any_driver!(
     http_challenges_come_before_policies,
     tls_challenges_work_without_a_reachable_http_port
 );

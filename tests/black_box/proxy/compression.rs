@@ -184,4 +184,4 @@ fn slow_readers_hold_their_backends_back(driver: &str) {
     eventually("the backends are closed", LIMIT, || server.open() == 0);
 }
 
-on_each_driver!(bodies_of_all_framings_are_compressed, slow_readers_hold_their_backends_back);
+on_any_driver!(bodies_of_all_framings_are_compressed, slow_readers_hold_their_backends_back);

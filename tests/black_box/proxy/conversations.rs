@@ -64,6 +64,7 @@ macro_rules! files {
                 super::hold(stringify!($name), support::DRIVERS[0]);
             }
             #[test]
+            #[ignore = "ci: repeats with epoll"]
             fn epoll() {
                 super::hold(stringify!($name), support::DRIVERS[1]);
             }

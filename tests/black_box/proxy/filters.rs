@@ -274,7 +274,7 @@ fn regular_expressions(driver: &str) {
     }
 }
 
-on_each_driver!(
+on_any_driver!(
     headers_are_changed,
     forwarding_headers_are_changed,
     the_first_of_two_matches_for_a_header_counts,

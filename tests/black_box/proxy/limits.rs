@@ -285,7 +285,7 @@ fn throttle_all(node: &Node, limit: &str, from: usize, count: usize) -> (usize, 
     (taken, full)
 }
 
-on_each_driver!(
+on_any_driver!(
     one_bucket_for_the_node,
     http_and_resp_share_a_bucket,
     keys_select_separate_buckets,

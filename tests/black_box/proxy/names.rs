@@ -123,7 +123,7 @@ fn names_in_documents(driver: &str) {
     assert_eq!(errors(&node, "unresolved"), 0);
 }
 
-on_each_driver!(
+on_any_driver!(
     a_name_whose_address_changes,
     a_name_that_is_not_known_yet,
     services_and_tcp_routes,

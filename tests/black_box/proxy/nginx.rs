@@ -274,4 +274,4 @@ fn the_same_as_through_nginx(driver: &str) {
     assert!(wrong.is_empty(), "CORELANE_SEED={seed}: {} of {EXCHANGES}:\n{first}", wrong.len());
 }
 
-on_each_driver!(the_same_as_through_nginx);
+on_any_driver!(the_same_as_through_nginx);

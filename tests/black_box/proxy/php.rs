@@ -91,7 +91,7 @@ impl Site {
             "error_log = {}\n[site]\nlisten = {socket}\npm = static\npm.max_children = 2\n",
             dir.path("php.log").display()
         );
-        let child = Command::new("/usr/sbin/php-fpm8.2")
+        let child = Command::new(support::tools::installed("/usr/sbin/php-fpm8.2"))
             .args(["-n", "-F", "-R", "-d", "extension=posix", "-d", "log_errors=1", "-y"])
             .arg(dir.write("php.conf", &settings))
             .stdin(Stdio::null())

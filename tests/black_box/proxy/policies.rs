@@ -286,4 +286,4 @@ fn data_before_a_missing_close_notify_arrives(driver: &str) {
     assert!(backend.wait().expect("python ends").success());
 }
 
-on_each_driver!(data_before_a_missing_close_notify_arrives);
+on_any_driver!(data_before_a_missing_close_notify_arrives);

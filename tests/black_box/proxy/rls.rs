@@ -80,4 +80,4 @@ fn calls_of_grpcio(driver: &str) {
     assert_eq!(HttpClient::connect(rls).get("/bytes/2").status, 404, "no route is served");
 }
 
-on_each_driver!(envoy_and_routes_share_buckets, calls_of_grpcio);
+on_any_driver!(envoy_and_routes_share_buckets, calls_of_grpcio);

@@ -174,7 +174,7 @@ fn connections_are_limited(driver: &str) {
     eventually("there is room again", SOON, || !is_rejected_within(A_WHILE));
 }
 
-on_each_driver!(
+on_any_driver!(
     consistent_hashing_pins_a_key_to_a_backend,
     faster_backends_get_more_requests,
     a_failing_service_opens_the_circuit_breaker,

@@ -119,4 +119,4 @@ fn without_a_collector_traceparent_is_unchanged(driver: &str) {
     assert_eq!(client.response().text(), format!("{parent} none"));
 }
 
-on_each_driver!(spans_follow_requests, without_a_collector_traceparent_is_unchanged);
+on_any_driver!(spans_follow_requests, without_a_collector_traceparent_is_unchanged);

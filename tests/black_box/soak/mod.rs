@@ -31,7 +31,7 @@ fn variable(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-#[ignore = "takes ten minutes"]
+#[ignore = "soak: takes ten minutes"]
 fn random_changes() {
     let (minutes, seed) = (variable("CORELANE_MINUTES", 10), variable("CORELANE_SEED", 1));
     let mut rng = Rng::new(seed);
@@ -62,7 +62,7 @@ fn random_changes() {
 /// Upgrades a cluster of `CORELANE_OLD_BINARY` node by node, in place and by a restart. Each mix
 /// of releases must also take a change of its configuration.
 #[test]
-#[ignore = "needs the binary of an earlier release"]
+#[ignore = "previous: needs the binary of an earlier release"]
 fn rolling_upgrade() {
     std::env::var("CORELANE_OLD_BINARY")
         .expect("CORELANE_OLD_BINARY, which `./test previous` sets");

@@ -1,8 +1,8 @@
 //! Seeded runs of the proxy, with pipelining clients, backends, and faults in both and in the
 //! network.
 //!
-//! `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim proxy_seeds -- --exact
-//! --nocapture` repeats a seed. `request_log`, `limits` and `teardown` describe the invariants.
+//! `SIM_SEEDS=7 ./test quick --in sim proxy_seeds --nocapture` repeats a seed.
+//! `request_log`, `limits` and `teardown` describe the invariants.
 
 mod cache;
 mod client;

@@ -3,8 +3,8 @@
 //! The network fragments reads and sends at random, and some clients abort during a handshake or a
 //! record. All others must get exact responses, and no connection may leak.
 //!
-//! To repeat a seed, run `SIM_SEEDS=7 cargo test --workspace --profile checked --test sim tls_seeds
-//! -- --nocapture`. A seed reproduces the same steps although TLS session keys are random, because
+//! To repeat a seed, run `SIM_SEEDS=7 ./test quick --in sim tls_seeds --nocapture`.
+//! A seed reproduces the same steps although TLS session keys are random, because
 //! all handshake messages, including signatures, have fixed lengths.
 
 mod client;

@@ -351,8 +351,12 @@ pub(super) fn check(world: &World) -> BTreeMap<RunId, Seen> {
     runs
 }
 
-/// The seeds to simulate: `CORELANE_SEED`, or else the first `count`.
+/// The seeds to simulate: `CORELANE_SEED`, or else the first `count`. The lower tiers of `./test`
+/// divide that by `CORELANE_SAMPLE`.
 pub(super) fn seeds(count: u64) -> impl Iterator<Item = u64> {
+    let divisor = std::env::var("CORELANE_SAMPLE").map_or(1, |text| text.parse().unwrap());
+    let count = count.div_ceil(divisor);
+
     let one = std::env::var("CORELANE_SEED").ok().and_then(|seed| seed.parse().ok());
     // The line is shown when the test fails.
     one.map_or(0..count, |seed: u64| seed..seed + 1)

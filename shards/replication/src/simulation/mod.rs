@@ -19,9 +19,22 @@ thread_local! {
     pub(super) static MUTANT: Cell<Option<Mutant>> = const { Cell::new(None) };
 }
 
-/// The seeds to run: `default`, unless a range such as `SIM_SEEDS=0..1000` is set.
+/// The lower tiers of `./test` run one in this many seeds.
+fn sample_divisor() -> u64 {
+    std::env::var("CORELANE_SAMPLE").map_or(1, |text| text.parse().unwrap())
+}
+
+/// Asserts that the seeds have reached rare situations, which a sample of them need not.
+#[track_caller]
+pub(super) fn assert_coverage(is_covered: bool, expectation: &str) {
+    assert!(is_covered || sample_divisor() > 1, "{expectation}");
+}
+
+/// The seeds to run: a range such as `SIM_SEEDS=0..1000`, or else this tier's sample of `default`.
 pub(super) fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
-    let Ok(text) = std::env::var("SIM_SEEDS") else { return default };
+    let Ok(text) = std::env::var("SIM_SEEDS") else {
+        return default.start..default.end.div_ceil(sample_divisor());
+    };
     let (first, end) = text.split_once("..").expect("SIM_SEEDS=FIRST..END");
     first.parse().unwrap()..end.parse().unwrap()
 }
@@ -46,7 +59,10 @@ fn no_acknowledged_write_is_lost_and_the_set_recovers() {
          {partial} partial resyncs"
     );
     assert!(reads > replies / 5, "the replicas served reads");
-    assert!(replies > 0 && promotions > 1 && full > 0 && partial > 0, "the runs did something");
+    assert_coverage(
+        replies > 0 && promotions > 1 && full > 0 && partial > 0,
+        "the runs did something",
+    );
 }
 
 #[test]
@@ -62,7 +78,7 @@ fn handovers_and_removals_for_delay_lose_nothing() {
         handovers += world.totals.stall_handovers;
     }
     println!("{removals} removals and {handovers} handovers for delay");
-    assert!(removals > 0 && handovers > 0, "the delays did something");
+    assert_coverage(removals > 0 && handovers > 0, "the delays did something");
 }
 
 /// Breaks each safety rule in turn, and expects a violation. Starts with the first seed known to

@@ -2,7 +2,7 @@
 
 use super::checker::Violation;
 use super::world::{MoveFault, World};
-use super::{MUTANT, Mutant, seeds};
+use super::{MUTANT, Mutant, assert_coverage, seeds};
 
 /// The phases that the source of a slot move goes through.
 const STEPS: [&str; 7] =
@@ -23,7 +23,7 @@ fn a_fault_at_any_step_of_a_move_loses_and_duplicates_nothing() {
         assert!(world.has_injected_planned_fault(), "the step was never seen\n{}", world.trace());
         cancelled += world.totals.cancelled_moves;
     }
-    assert!(cancelled > 0, "the faults did something");
+    assert_coverage(cancelled > 0, "the faults did something");
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn rebalancing_under_random_faults_loses_and_duplicates_nothing() {
         cancelled += world.totals.cancelled_moves;
     }
     println!("{replies} replies, {moves} moves, {cancelled} cancelled");
-    assert!(replies > 0 && moves > 0 && cancelled > 0, "the runs did something");
+    assert_coverage(replies > 0 && moves > 0 && cancelled > 0, "the runs did something");
 }
 
 #[test]

@@ -137,8 +137,9 @@ fn a_primary_with_a_full_disk_hands_over() {
 fn a_primary_with_a_wrong_clock_is_reported_and_replaced() {
     isolated(|| {
         let cluster = Cluster::start(|n, mut options| {
+            let faketime = support::tools::faketime();
             let skew = [
-                ("LD_PRELOAD", crate::control::faults::FAKETIME),
+                ("LD_PRELOAD", faketime.as_str()),
                 ("FAKETIME", "+1h"),
                 ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
             ];

@@ -9,7 +9,6 @@ use support::{Node, Options, Value, eventually};
 use super::super::replication::try_call;
 use super::super::transfer;
 use super::{Cluster, SOON, data, isolated, unreplicated};
-use crate::control::faults::FAKETIME;
 
 const LIBRARY: &str = "#!lua name=lib\nredis.register_function('seven',function()return(7)end)";
 const JOB: &str = "apiVersion: corelane.dev/v1\nkind: ScheduledJob\nmetadata: {name: note}\n\
@@ -131,8 +130,9 @@ fn an_export_waits_for_a_set_whose_node_returns_after_a_month() {
         let clock_dir = Folder::new();
         let clock = clock_dir.write("clock", "-30d");
         let mut cluster = Cluster::start_with(3, 6381, |_, mut options| {
+            let faketime = support::tools::faketime();
             let variables = [
-                ("LD_PRELOAD", FAKETIME),
+                ("LD_PRELOAD", faketime.as_str()),
                 ("FAKETIME_TIMESTAMP_FILE", &clock.display().to_string()),
                 ("FAKETIME_CACHE_DURATION", "1"),
                 ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),

@@ -35,9 +35,6 @@ const LATER: usize = NODES;
 const LIGHT: usize = NODES + 1;
 /// Index of the node with a small disk.
 const SMALL: usize = NODES - 1;
-/// Path of libfaketime, which skews a program's wall clock. Tests leave the monotonic clock
-/// unchanged.
-pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 /// The cluster under test. Its fields are ordered so that the nodes are dropped before their disks
 /// and networks.
@@ -122,8 +119,9 @@ impl Cluster {
         if !clock.exists() {
             std::fs::write(&clock, "+0\n").expect("write");
         }
+        let faketime = support::tools::faketime();
         options.env = [
-            ("LD_PRELOAD", FAKETIME),
+            ("LD_PRELOAD", faketime.as_str()),
             ("FAKETIME_TIMESTAMP_FILE", &clock.display().to_string()),
             ("FAKETIME_CACHE_DURATION", "1"),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
@@ -389,7 +387,7 @@ fn each_fault_once() {
 
 /// Injects random faults for `CORELANE_MINUTES` (default 10). `CORELANE_SEED` selects their order.
 #[test]
-#[ignore = "takes ten minutes"]
+#[ignore = "soak: takes ten minutes"]
 fn many_faults() {
     let number =
         |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));

@@ -46,7 +46,7 @@ fn zone_files() -> PathBuf {
 fn replies(cases: &[Case]) -> Vec<Response> {
     let home = std::env::var_os("HOME").expect("HOME is set");
     let python = PathBuf::from(home).join(".cache/corelane/venv/bin/python");
-    assert!(python.exists(), "{} is missing: run ./test once, it installs it", python.display());
+    assert!(python.exists(), "{} is missing: ./test setup installs it", python.display());
     let zones = zone_files();
     let mut child = Command::new(python)
         .args(["-c", SCRIPT])
@@ -61,7 +61,7 @@ fn replies(cases: &[Case]) -> Vec<Response> {
     let output = child.wait_with_output().expect("its output");
     writer.join().expect("the writer").expect("it reads all");
     fs::remove_dir_all(zones).expect("remove the zones");
-    assert!(output.status.success(), "cronsim (./test installs it): {}", output.status);
+    assert!(output.status.success(), "cronsim (./test setup installs it): {}", output.status);
     String::from_utf8(output.stdout).expect("text").lines().map(read).collect()
 }
 
@@ -80,7 +80,7 @@ fn read(line: &str) -> Response {
 }
 
 #[test]
-#[ignore = "needs the Python package cronsim: ./test external"]
+#[ignore = "ci: needs the Python package cronsim"]
 fn cronsim_agrees_except_for_listed_differences() {
     compare("cronsim", 2_000, replies);
 }

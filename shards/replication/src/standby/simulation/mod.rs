@@ -10,7 +10,7 @@ mod world;
 
 use super::{Access, PairProblem, SavedKeys, SwitchoverError};
 use crate::millis;
-use crate::simulation::seeds;
+use crate::simulation::{assert_coverage, seeds};
 use base::pairing::PairRole;
 use world::{Loss, World};
 
@@ -59,7 +59,7 @@ fn the_copy_is_exact_and_the_pairing_recovers_from_all_faults() {
         totals = std::array::from_fn(|n| totals[n] + run[n]);
     }
     println!("full resyncs, and lossless, forced and failed switchovers: {totals:?}");
-    assert!(totals.iter().all(|count| *count > 0), "the runs did something");
+    assert_coverage(totals.iter().all(|count| *count > 0), "the runs did something");
 }
 
 #[test]
