@@ -48,7 +48,7 @@ readonly CARGO_TEST=(cargo test --config "$CORELANE_RUNNER" --workspace --locked
 readonly CRATE_TESTS=(--lib --bins --tests)
 readonly BLACK_BOX_TESTS=(--test black_box --test idle_connections --test tcp_proxy)
 # The programs on the PATH of the first tier: those of any Linux, and those that the README asks for.
-readonly BASIC_PROGRAMS=(base64 basename bash cat chmod cp cut date dd dirname env false grep gzip head id kill
+readonly BASIC_PROGRAMS=(base64 basename bash cat chmod cp cut date dd dirname echo env false grep gzip head id kill
     ln ls mkdir mkfifo mktemp mv nproc printenv printf readlink rm sed seq sh sha256sum sleep sort stat tail tar
     tee test timeout touch tr true uname wc yes as cc gcc ld cargo rustc curl git)
 
@@ -109,7 +109,11 @@ run_basic-unit() {
 
 run_basic-black-box() {
     [ ! -e "$RESULTS/epoll" ] || local -x CORELANE_DRIVER=epoll
-    basic_tests basic-black-box basic "${BLACK_BOX_TESTS[@]}" -- --test-threads $AT_ONCE
+
+    # The tests of a program share its descriptors, and each may need 1,024.
+    local threads=$AT_ONCE
+    [ "$(ulimit -n)" -ge $((AT_ONCE * 1024)) ] || threads=1
+    basic_tests basic-black-box basic "${BLACK_BOX_TESTS[@]}" -- --test-threads $threads
 }
 
 run_format() { step format cargo fmt --all --check; }
