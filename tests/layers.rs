@@ -308,6 +308,7 @@ fn built_for(package: &str) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn crates_build_without_the_large_ones_that_they_do_not_need() {
     for (package, unwanted) in BUILDS_WITHOUT {
         let built = built_for(package);
@@ -330,6 +331,7 @@ fn an_edge_against_the_direction_is_seen() {
 
 /// Files of the sans-IO crates name no socket, thread, clock or file.
 #[test]
+#[ignore = "ci: slow"]
 fn sans_io_crates_read_no_clock_and_open_nothing() {
     const NEVER: [&str; 7] = [
         "std::net::TcpStream",
@@ -352,6 +354,7 @@ fn sans_io_crates_read_no_clock_and_open_nothing() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn modules_import_only_lower_layers() {
     let mut wrong = Vec::new();
     for (dir, layers, min_imports) in [

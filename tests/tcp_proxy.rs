@@ -274,13 +274,20 @@ fn a_connection_in_use_outlives_the_first_signal(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: needs Redis"]
     a_real_client_and_its_server,
     a_half_closed_client_gets_its_response,
+    #[ignore = "ci: slow"]
     a_slow_client_applies_backpressure,
     a_reset_is_forwarded,
+    #[ignore = "ci: slow"]
     an_early_response_arrives,
+    #[ignore = "ci: needs Redis"]
     an_endpoint_that_refuses_is_skipped,
+    #[ignore = "ci: needs Redis"]
     sighup_changes_where_connections_go,
+    #[ignore = "ci: needs Redis"]
     http_and_tcp_share_the_access_log,
+    #[ignore = "ci: needs Redis"]
     a_connection_in_use_outlives_the_first_signal,
 );

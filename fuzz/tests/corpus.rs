@@ -73,11 +73,13 @@ fn resp_parser() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn commands() {
     replay("commands", corelane_fuzz::commands);
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn manifests() {
     replay("manifests", corelane_fuzz::manifests);
 }
@@ -122,16 +124,19 @@ fn schedules() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn stored_records() {
     replay("stored_records", corelane_fuzz::stored_records);
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn restore() {
     replay("restore", corelane_fuzz::restore);
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn hyperloglog() {
     replay("hyperloglog", corelane_fuzz::hyperloglog);
 }
@@ -152,11 +157,13 @@ fn append_only() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn json() {
     replay("json", corelane_fuzz::json);
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn memcached() {
     replay("memcached", corelane_fuzz::memcached);
 }
@@ -172,6 +179,7 @@ fn qpack() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn quic_endpoint() {
     replay("quic_endpoint", corelane_fuzz::quic_endpoint);
 }

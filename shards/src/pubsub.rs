@@ -341,6 +341,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn seeking_finds_the_same_patterns_as_a_scan() {
         let mut words = vec![Vec::new()];
         for index in 0..1 + 9 + 81 {

@@ -70,4 +70,7 @@ fn idle_connections_are_cheap(driver: &str) {
     expect_files_back(&node, files);
 }
 
-on_each_driver!(idle_connections_are_cheap);
+on_each_driver!(
+    #[ignore = "ci: needs 20,000 open files"]
+    idle_connections_are_cheap,
+);

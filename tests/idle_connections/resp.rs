@@ -64,4 +64,7 @@ fn idle_connections_are_cheap(driver: &str) {
     assert_eq!(again.call("GET k").text(), "v");
 }
 
-on_each_driver!(idle_connections_are_cheap);
+on_each_driver!(
+    #[ignore = "ci: needs 20,000 open files"]
+    idle_connections_are_cheap,
+);

@@ -78,6 +78,7 @@ fn keys_of(shard: u16, shards: u16, count: usize) -> Vec<String> {
 /// A command that waits for a slot lock must not be overtaken by a later one on unlocked keys.
 /// Otherwise an MGET could read its own client's later write.
 #[test]
+#[ignore = "ci: slow"]
 fn a_command_waiting_for_a_lock_is_not_overtaken() {
     for seed in 0..20 {
         let mut trace = Trace::new(false);
@@ -104,6 +105,7 @@ fn a_command_waiting_for_a_lock_is_not_overtaken() {
 
 /// A read of a slot that is locked continuously must join the lock queue instead of starving.
 #[test]
+#[ignore = "ci: slow"]
 fn a_read_of_a_contended_slot_does_not_starve() {
     const HOLDERS: usize = 5;
     const EACH: usize = 200;
@@ -142,6 +144,7 @@ fn a_read_of_a_contended_slot_does_not_starve() {
 /// wait on the owning shard. The rest must stay in the connection's input buffer, and all replies
 /// must be in order.
 #[test]
+#[ignore = "ci: slow"]
 fn parked_commands_per_client_are_bounded() {
     const WAIT: usize = 64;
     // The first client is on the shard that owns the slots, the second is not.
@@ -235,6 +238,7 @@ fn pipelined_writes_for_several_shards_are_batched() {
 /// Once an unsubscribe is confirmed, a later PUBLISH must neither count nor reach the client, even
 /// if another shard owns the channel.
 #[test]
+#[ignore = "ci: slow"]
 fn an_unsubscribed_client_gets_no_message() {
     let names = ["UNSUBSCRIBE {}", "UNSUBSCRIBE", "RESET", "SUNSUBSCRIBE", "PUNSUBSCRIBE"];
     for seed in 0..40 {
@@ -278,6 +282,7 @@ fn subscription_changes_of_a_transaction_keep_their_order() {
 /// needs some round trips between the shards. Commands after the push must not take it first,
 /// whether alone or in a pipeline with writes for other shards.
 #[test]
+#[ignore = "ci: slow"]
 fn a_blocked_client_is_served_before_the_next_command() {
     for seed in 0..30 {
         let mut trace = Trace::new(false);

@@ -36,6 +36,7 @@ const POLICIES: [EvictionPolicy; 8] = [
 ];
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn combined_seeds() {
     for seed in seeds::wanted(SEEDS) {
         seeds::check(seed, "combined::combined_seeds", |seed, trace| run(seed, Some(0), trace));
@@ -43,6 +44,7 @@ fn combined_seeds() {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn combined_seeds_with_fewer_key_shards() {
     for seed in seeds::wanted(SEEDS) {
         let name = "combined::combined_seeds_with_fewer_key_shards";
@@ -53,6 +55,7 @@ fn combined_seeds_with_fewer_key_shards() {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn combined_seeds_with_moving_keys() {
     for seed in seeds::wanted(SEEDS) {
         let name = "combined::combined_seeds_with_moving_keys";

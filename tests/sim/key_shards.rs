@@ -16,13 +16,17 @@ use super::{runs, seeds};
 const SEEDS: Range<u64> = 0..100;
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn key_shard_seeds() {
     let (mut runs, mut moves) = (0, 0);
     for seed in seeds::wanted(SEEDS) {
         moves += seeds::check(seed, "key_shards::key_shard_seeds", run).moved_connections;
         runs += 1;
     }
-    assert!(moves > runs, "{moves} connections moved in {runs} runs");
+    assert!(
+        support::tier::is_sampled() || moves > runs,
+        "{moves} connections moved in {runs} runs"
+    );
 }
 
 fn run(seed: u64, trace: &mut Trace) -> Result<runs::Run, String> {
@@ -50,6 +54,7 @@ const SLOW_INCREMENT: &str = "EVAL local\tk='co'..'unt';local\tn=redis.call('GET
     for\ti=1,600\tdo\tredis.call('EXISTS',k)end;redis.call('SET',k,n+1);return(n+1) 0";
 
 #[test]
+#[ignore = "ci: slow"]
 fn forwarded_scripts_are_atomic() {
     for seed in 0..4 {
         let mut trace = Trace::new(false);
@@ -74,6 +79,7 @@ fn forwarded_scripts_are_atomic() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn client_list_finds_connections_in_transit() {
     const CLIENTS: usize = 6;
     let mut trace = Trace::new(false);

@@ -209,6 +209,7 @@ fn checks_wait_for_a_script_that_uses_the_bucket() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn checks_behind_a_busy_script_get_503() {
     let script = "redis.call('cl.throttle',KEYS[1],0,1,1,0)\twhile\ttrue\tdo\tend";
     let mut trace = Trace::new(false);

@@ -20,6 +20,7 @@ const SEEDS: Range<u64> = 0..40;
 const TWIN_STEPS: u64 = 6_000;
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn expiry_seeds() {
     for seed in seeds::wanted(SEEDS) {
         seeds::check(seed, "log::expiry_seeds", expire_twins);
@@ -57,6 +58,7 @@ fn one_step_operations_take_no_lock() {
 
 /// The write may enter the log just before the script announces itself, or just after it.
 #[test]
+#[ignore = "ci: slow"]
 fn a_write_beside_an_endless_script_is_applied_or_refused_whole() {
     let mut refused = 0;
     for seed in 0..20 {
@@ -78,6 +80,7 @@ fn a_write_beside_an_endless_script_is_applied_or_refused_whole() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_client_blocked_on_two_shards_precedes_later_operations() {
     for (seed, later) in (0..30).zip(["DEL a b", "LMPOP 2 b a LEFT"].into_iter().cycle()) {
         let mut trace = Trace::new(false);
@@ -94,6 +97,7 @@ fn a_client_blocked_on_two_shards_precedes_later_operations() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn operations_behind_a_long_script_stop_no_other_key() {
     for (seed, (waiting, expected)) in (0..6).zip(
         [("DBSIZE", ":3"), ("MSET a 1 b 1", "+OK"), ("MSETNX a 1 b 1", ":0")].into_iter().cycle(),

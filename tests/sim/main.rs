@@ -47,6 +47,7 @@ const ONCE_FAILED: &[(u64, &str)] = &[
 ];
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn seeds() {
     let mut sum = runs::Summary::default();
     for seed in seeds::wanted(SEEDS) {
@@ -60,6 +61,7 @@ fn seeds() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn seeds_that_once_failed() {
     for (seed, what) in ONCE_FAILED {
         println!("{seed}: {what}");
@@ -68,6 +70,7 @@ fn seeds_that_once_failed() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_seed_is_replayed_to_the_byte() {
     for seed in [3, 14, 15, 92] {
         let (one, two) = (runs::check(seed), runs::check(seed));

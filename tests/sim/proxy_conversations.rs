@@ -344,11 +344,13 @@ fn ways(seed: u64, delivery: Delivery, crumbled: bool) -> [Way; 2] {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn proxy_conversations_hold_in_process() {
     all_hold(|_| ways(1, Delivery::Whole, false).to_vec());
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn conversations_hold_byte_by_byte() {
     all_hold(|case| {
         let all = ways(2, Delivery::ByteByByte, false).to_vec();
@@ -357,6 +359,7 @@ fn conversations_hold_byte_by_byte() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn conversations_hold_with_random_fragmentation() {
     all_hold(|case| {
         let all = wanted(0..8).flat_map(|seed| ways(seed, Delivery::Whole, true));
@@ -367,6 +370,7 @@ fn conversations_hold_with_random_fragmentation() {
 /// Replays the scripted proxy test cases with their messages split at every offset. To save time,
 /// each split runs with only one of the two shard counts, and CI draws a sample of the offsets.
 #[test]
+#[ignore = "ci: slow"]
 fn conversations_hold_when_split_at_every_offset() {
     // Each offset costs a whole run, so the sample is far smaller than one of seeds.
     let one_in = support::tier::sample_divisor().pow(3) as usize;

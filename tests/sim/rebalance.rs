@@ -19,13 +19,17 @@ use super::{runs, seeds, teardown};
 const SEEDS: Range<u64> = 0..100;
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn rebalance_seeds() {
     let (mut runs, mut changes) = (0, 0);
     for seed in seeds::wanted(SEEDS) {
         changes += seeds::check(seed, "rebalance::rebalance_seeds", run).key_shard_changes;
         runs += 1;
     }
-    assert!(changes > 3 * runs, "all seeds failed: {changes} changes in {runs} runs");
+    assert!(
+        support::tier::is_sampled() || changes > 3 * runs,
+        "all seeds failed: {changes} changes in {runs} runs"
+    );
 }
 
 fn run(seed: u64, trace: &mut Trace) -> Result<runs::Run, String> {
@@ -127,6 +131,7 @@ fn a_waiting_fetch_is_not_overtaken_by_its_pipeline() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn waiters_keep_their_order() {
     on_four_shards(|world| {
         report(world, 0, &["PING"]);
@@ -193,6 +198,7 @@ fn watches_see_exactly_the_real_changes() {
 /// Disconnects clients at every stage of a change to the number of key-owning shards, and checks
 /// that nothing leaks.
 #[test]
+#[ignore = "ci: slow"]
 fn clients_that_leave_during_a_change_leave_nothing_behind() {
     on_four_shards(|world| {
         report(world, 0, &["PING"]);

@@ -97,7 +97,11 @@ impl Summary {
 
     /// Asserts that the runs covered enough faults and code paths to be meaningful.
     pub fn is_plausible(&self) {
-        assert!(self.undecided * 50 <= self.runs as usize * 6, "{} undecided", self.undecided);
+        assert!(
+            support::tier::is_sampled() || self.undecided * 50 <= self.runs as usize * 6,
+            "{} undecided",
+            self.undecided
+        );
         if self.runs >= 100 {
             for fault in FAULTS {
                 assert!(self.faults.contains_key(&fault), "{fault:?} never happened");

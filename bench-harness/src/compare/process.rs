@@ -228,9 +228,11 @@ mod tests {
         assert_eq!(all.len(), 2);
 
         drop(running);
-        let gone = |pid: &u32| !Path::new(&format!("/proc/{pid}")).exists();
+        // The first process of a container may never reap a killed orphan.
+        let stat = |pid: &u32| std::fs::read_to_string(format!("/proc/{pid}/stat"));
+        let gone = |pid: &u32| stat(pid).ok().is_none_or(|stat| stat.contains(") Z "));
         while !all.iter().all(gone) && since.elapsed() < Duration::from_secs(20) {
-            std::thread::sleep(POLL_INTERVAL); // a killed child is reaped by others
+            std::thread::sleep(POLL_INTERVAL);
         }
         assert!(all.iter().all(gone));
 

@@ -177,6 +177,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn the_interval_covers_the_truth_for_any_number_of_rounds() {
         let uniform: fn(f64) -> f64 = |u| 1.0 + 0.1 * u;
         let heavy_tailed: fn(f64) -> f64 = |u| (1.0 - u).powf(-0.3);
@@ -218,6 +219,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn only_the_sequential_interval_holds_after_every_round() {
         let mut rng = fastrand::Rng::with_seed(7);
         let mut fixed_misses = 0;

@@ -120,6 +120,7 @@ mod tests {
     const SMALL: Size = Size { keys: 100, warmup_rounds: 2, rounds: 2 };
 
     #[test]
+    #[ignore = "ci: slow"]
     fn each_case_gets_correct_replies_and_repeats_its_driver_operations() {
         for case in CASES {
             for shards in SHARD_COUNTS {

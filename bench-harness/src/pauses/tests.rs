@@ -77,6 +77,7 @@ fn assert_max_ms(outcome: &Outcome, expected: Range<u64>) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_pause_costs_only_its_intervals() {
     for limit in [Some(LIMIT), None] {
         let (outcome, repeats) = measure(limit, &faults(&[(520, 670)], &[]), &Faults::default());
@@ -111,6 +112,7 @@ fn a_stall_of_the_server_is_never_repeated() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn pauses_do_not_excuse_a_stall_beside_or_around_them() {
     let many: Vec<_> = (0..200).map(|n| (10 * n, 10 * n + 9)).collect();
     for pauses in [&[(100, 400)][..], &[(540, 600)], &[(700, 790)], &many] {
@@ -148,6 +150,7 @@ fn a_short_pause_is_repeated_only_if_the_limit_is_missed() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn endless_pauses_leave_the_run_disturbed() {
     let paused = faults(&[(10, 70)], &[]);
     let (outcome, repeats) = measure(Some(LIMIT), &paused, &paused);

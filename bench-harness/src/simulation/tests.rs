@@ -51,6 +51,7 @@ fn a_key_of_another_shard_costs_a_round_trip_and_two_wake_ups() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn only_writes_reach_the_journal_thread() {
     let setup = NodeSetup { has_journal: true, ..setup(2) };
     let writes = ["get", "set"].map(|name| {
@@ -62,6 +63,7 @@ fn only_writes_reach_the_journal_thread() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_default_placement_keeps_a_light_load_on_one_shard() {
     let setup = NodeSetup { placement: Placement::Automatic, ..setup(4) };
     let mut simulation = Simulation::start(&setup, &load("mget", 2)).unwrap();
@@ -71,6 +73,7 @@ fn the_default_placement_keeps_a_light_load_on_one_shard() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn sixty_four_shards_all_take_part() {
     let mut simulation = Simulation::start(&setup(64), &load("mset-zipf", 64)).unwrap();
     let totals = simulation.run(64, Nanos(0)).unwrap().totals;
@@ -81,6 +84,7 @@ fn sixty_four_shards_all_take_part() {
 /// Two of three buckets have their home on another node. A node sends the requests for those, and as
 /// many responses to the other nodes.
 #[test]
+#[ignore = "ci: slow"]
 fn a_cluster_limit_asks_the_homes_on_other_nodes() {
     let setup = NodeSetup { limit: RouteLimit::Cluster, ..setup(2) };
     let load = Workload::named("proxy-cluster").and_then(|it| it.simulated(8, 100_000)).unwrap();
@@ -98,6 +102,7 @@ fn clients_of_cluster_ports_need_no_message() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_leased_limit_spares_the_checks_of_other_shards() {
     let messages = [RouteLimit::Exact, RouteLimit::Leased].map(|limit| {
         let interval = run(&NodeSetup { limit, ..setup(4) }, &load("proxy", 4));

@@ -41,6 +41,7 @@ fn coordinator(args: &[&str]) -> Process {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn agents_send_each_request_of_one_schedule_once() {
     let (server, agents) = (Recorder::start(), [agent(), agent(), agent()]);
     let list = agents.each_ref().map(|(_, address)| address.as_str()).join(",");

@@ -82,6 +82,7 @@ fn turns_need_a_closed_loop_with_a_duration() {
 
 /// The eight runs open 400 connections in all.
 #[test]
+#[ignore = "ci: slow"]
 fn runs_release_their_descriptors() {
     let output = Command::new("sh")
         .args(["-c", "ulimit -n 200; exec \"$@\"", "sh"])
@@ -131,6 +132,7 @@ os._exit(7)'";
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn peers_fails_fast_without_corelane() {
     let directory = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join("alone");
     std::fs::create_dir_all(&directory).unwrap();

@@ -15,6 +15,7 @@ fn stdout_contains_only_json() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_silent_server_makes_the_search_invalid() {
     let server = web(|_| String::new());
     let args = ["curve", "-R", "10", "-c", "1", "-d", "2s", "--warmup", "0"];

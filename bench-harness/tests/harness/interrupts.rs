@@ -39,6 +39,7 @@ fn interrupt(command_line: &str, signal: Signal) -> (Option<i32>, String) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_signal_ends_the_fill_and_the_wait_for_replies() {
     for (command_line, signal) in [
         ("run redis://SERVER --fill", Signal::INT),

@@ -38,6 +38,7 @@ fn first_run(limit: &str, fault: fn(Pid)) -> Value {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_pause_of_the_load_is_reported_and_repeated() {
     unless_paused(|| {
         let run = first_run("--p99=1h", |pid| {

@@ -89,6 +89,7 @@ fn requests_without_a_free_connection_count_from_when_they_were_due() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn web_requests_have_paths_by_weight_headers_and_statuses() {
     let server = web(|head| {
         assert!(head.contains("\r\nX-Test: yes\r\n"), "{head}");

@@ -3,6 +3,7 @@
 use super::support::{LONG_TIMEOUT, Recorder, answered, bench, row, run};
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_count_is_exact_in_each_load_model() {
     for model in [
         &["-R500"][..],

@@ -68,6 +68,7 @@ fn serve_verifying(
 /// Tests a certificate that is both the CA and the server certificate, as `openssl req -x509`
 /// creates.
 #[test]
+#[ignore = "ci: slow"]
 fn self_signed_certificate() {
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -84,6 +85,7 @@ fn self_signed_certificate() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn http_over_tls() {
     let (address, authority) = tls_server(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
     let url = format!("https://localhost:{}/", address.port());

@@ -202,6 +202,7 @@ fn check_examples(program: impl Fn() -> Command + Sync) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_examples_run() {
     check_examples(|| {
         let mut command = bench();

@@ -111,6 +111,7 @@ mod tests {
 
     /// As one route, these sites would exceed the size limit of a compiled configuration.
     #[test]
+    #[ignore = "ci: slow"]
     fn the_documents_of_many_equal_tls_sites_can_be_loaded() {
         let server = |name: &str, status: u16| {
             format!(

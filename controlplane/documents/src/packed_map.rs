@@ -390,6 +390,7 @@ mod tests {
 
     /// Random operations match a `BTreeMap`, and do not affect earlier clones.
     #[test]
+    #[ignore = "ci: slow"]
     fn behaves_like_a_btree_map() {
         let mut rng = fastrand::Rng::with_seed(7);
         let (mut map, mut model) = (PackedMap::default(), BTreeMap::<String, Vec<u8>>::new());

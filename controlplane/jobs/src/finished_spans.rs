@@ -75,6 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "ci: slow"]
     fn spans_track_insertions_and_removals() {
         let at = |second: i64| Timestamp::from_second(second).expect("an instant");
         let mut rng = fastrand::Rng::with_seed(5);

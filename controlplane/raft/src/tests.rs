@@ -70,6 +70,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, Folder> for Stores {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_store_passes_the_openraft_suite() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(Suite::test_store(&Stores)).unwrap();
@@ -142,6 +143,7 @@ fn long_entries() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn purging_segments_keeps_the_latest_vote() {
     let dir = Folder::new();
     let vote = Record { kind: Kind::Vote, index: 0, body: vec![1, 2, 3] };

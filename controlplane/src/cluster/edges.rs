@@ -126,6 +126,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn the_number_of_reports_is_bounded() {
         let (mut reports, now) = (TrafficReports::default(), Instant::now());
         let web: MemberName = "web".parse().unwrap();

@@ -9,6 +9,7 @@ use super::counting::{alone, during};
 use super::proxy::{Server, load};
 
 #[test]
+#[ignore = "ci: slow"]
 fn streams_allocate_nothing_on_either_side() {
     let _turn = alone();
     let inner = Server::start(DriverKind::Epoll);

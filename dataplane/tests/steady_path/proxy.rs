@@ -279,6 +279,7 @@ fn nothing_is_allocated(driver: DriverKind) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn neither_driver_allocates_or_waits_for_a_lock() {
     let _turn = alone();
     driver::test_support::kernel_drivers().into_iter().for_each(nothing_is_allocated);

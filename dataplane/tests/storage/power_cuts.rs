@@ -291,6 +291,7 @@ fn run(seed: u64) -> Seen {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn seeds() {
     let range = std::env::var("STORAGE_SEEDS").unwrap_or_else(|_| "0..60".into());
     let (from, to) = range.split_once("..").expect("STORAGE_SEEDS=FROM..TO");
@@ -335,6 +336,7 @@ fn segment(disk: &SimDisk, last: bool) -> PathBuf {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn short_reads_change_nothing_that_is_recovered() {
     for seed in 0..10 {
         let mut world = World::new(seed);

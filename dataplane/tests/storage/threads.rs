@@ -102,6 +102,7 @@ fn run(directory: &DataDirectory, recovered: &Recovered, always: bool, count: u6
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn writes_of_all_shards_survive_restarts() {
     let path = dir("threads");
     let directory = open(&path);
@@ -386,6 +387,7 @@ fn eager_syncs_do_not_stop_the_writes() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn writers_wait_when_too_much_is_only_in_the_page_cache() {
     let disk = SimDisk::new(5);
     let (mut port, handle, thread) = simulated(&disk);

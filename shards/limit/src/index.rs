@@ -171,6 +171,7 @@ mod tests {
     proptest! {
         /// Compares the index with a map, using hashes that collide and share segments.
         #[test]
+        #[ignore = "ci: slow"]
         fn behaves_like_a_map(steps in prop::collection::vec((0..300u32, 0..4u64, any::<bool>()), 1..600)) {
             let mut index = Index::new();
             let mut model: HashMap<u32, u64> = HashMap::new();

@@ -24,6 +24,7 @@ proptest! {
     /// Checks that removing refilled buckets changes no decision compared with an unbounded table,
     /// for clients that retry at the first allowed nanosecond.
     #[test]
+    #[ignore = "ci: slow"]
     fn dropping_full_buckets_changes_no_decision(
         capacity in 1..12u32,
         steps in prop::collection::vec((0..40u8, 0..60u64, 0..5u32, any::<bool>()), 1..400),

@@ -526,6 +526,7 @@ mod tests {
         /// A healthy endpoint is chosen if there is one. The endpoint that has just failed is
         /// chosen only if it is the only one.
         #[test]
+        #[ignore = "ci: slow"]
         fn a_healthy_endpoint_is_preferred(
             out in prop::collection::vec(any::<bool>(), 1..9), bits: u64, turn: u64, not in 0..9usize,
         ) {

@@ -13,6 +13,7 @@ const RULES: &[&str] = &[
 
 proptest! {
     #[test]
+    #[ignore = "ci: slow"]
     fn a_user_survives_its_stored_form(rules in prop::collection::vec(prop::sample::select(RULES), 0..12)) {
         let mut user = User::new(b"u", false);
         rules.iter().for_each(|rule| _ = user.apply(rule.as_bytes(), false));

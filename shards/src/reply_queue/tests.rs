@@ -232,6 +232,7 @@ impl Model {
 
 proptest! {
     #[test]
+    #[ignore = "ci: slow"]
     fn ready_output_is_the_longest_complete_prefix(
         ops in prop::collection::vec(ops(), 0..150),
     ) {

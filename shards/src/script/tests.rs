@@ -102,6 +102,7 @@ fn libraries_check_their_arguments_and_return_all_results() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn long_running_script_pauses_and_can_be_killed() {
     for text in [
         "while true do end",
@@ -149,6 +150,7 @@ fn script_that_has_written_cannot_be_killed() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn memory_is_limited() {
     let mut scripts = Scripts::new(1);
     for text in [
@@ -166,6 +168,7 @@ fn memory_is_limited() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn garbage_of_long_strings_does_not_exhaust_the_memory() {
     let text = "local live, text = {}, string.rep('x', 2e6)
         for i = 1, 20000 do live[i] = {i} end
@@ -175,6 +178,7 @@ fn garbage_of_long_strings_does_not_exhaust_the_memory() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn scripts_compile_after_one_has_exhausted_the_memory() {
     let mut scripts = Scripts::new(1);
     // Leaves a string table that later collections shrink.

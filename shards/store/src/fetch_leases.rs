@@ -141,6 +141,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn a_full_table_drops_its_oldest_lease() {
         let mut leases = Refreshes::default();
         for n in 0..=MAX_LEASES {

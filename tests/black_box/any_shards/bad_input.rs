@@ -270,5 +270,6 @@ on_each_driver!(
     authentication_within_a_pipeline,
     random_input_does_not_affect_other_clients,
     clients_above_maxclients_get_an_error,
+    #[ignore = "ci: slow"]
     memory_limit_refuses_writes_only,
 );

@@ -129,14 +129,24 @@ fn rq(driver: &str) {
 }
 
 on_any_driver!(
+    #[ignore = "ci: needs Node.js"]
     bullmq,
+    #[ignore = "ci: needs Python"]
     rq,
+    #[ignore = "ci: needs redis-cli"]
     redis_cli,
+    #[ignore = "ci: needs redis-benchmark"]
     redis_benchmark,
+    #[ignore = "ci: needs Python"]
     redis_py,
+    #[ignore = "ci: needs Python"]
     celery,
+    #[ignore = "ci: needs Python"]
     django,
+    #[ignore = "ci: needs Node.js"]
     ioredis,
+    #[ignore = "ci: needs Node.js"]
     node_redis,
-    socket_io
+    #[ignore = "ci: needs Node.js"]
+    socket_io,
 );

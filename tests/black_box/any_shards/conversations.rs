@@ -70,7 +70,9 @@ fn same_replies_as_a_real_cluster(driver: &str) {
 }
 
 on_any_driver!(
+    #[ignore = "ci: slow"]
     same_replies_as_a_real_server,
+    #[ignore = "ci: slow"]
     same_replies_as_a_real_cluster,
     same_replies_as_specified,
 );
@@ -78,12 +80,14 @@ on_any_driver!(
 /// Replays the files of recorded requests and replies against Valkey, so that a hand-edited reply
 /// cannot pass as recorded.
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn recorded_replies_match_valkey() {
     let peer = Peer::start(Kind::Valkey);
     record_and_check(STANDALONE, peer.addr);
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn recorded_replies_match_a_valkey_cluster() {
     let peers = PeerCluster::start(1);
     record_and_check(CLUSTER, peers.addresses()[0]);

@@ -270,11 +270,17 @@ fn same_as_valkey(driver: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn more_types_and_features_are_the_same_as_valkey() {
     compare("epoll", Kind::Valkey, super::more_shapes::SHAPES);
 }
 
-on_any_driver!(same_as_redis, same_as_valkey);
+on_any_driver!(
+    #[ignore = "ci: needs Redis"]
+    same_as_redis,
+    #[ignore = "ci: needs Valkey"]
+    same_as_valkey,
+);
 
 /// Checks that the differential test can detect a difference, and that a seed reproduces its
 /// command sequence.

@@ -179,9 +179,12 @@ fn scan_finds_what_stays(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: slow"]
     a_client_that_never_reads_costs_little,
     a_slow_but_steady_reader_is_served,
+    #[ignore = "ci: slow"]
     the_largest_value,
+    #[ignore = "ci: slow"]
     long_commands_yield,
     scan_finds_what_stays,
 );

@@ -76,6 +76,7 @@ fn all_readers_fail_when_group_or_stream_is_deleted(driver: &str) {
 }
 
 on_any_driver!(
+    #[ignore = "ci: slow"]
     entry_wakes_one_reader_per_group,
     burst_of_entries_reaches_all_readers,
     all_readers_fail_when_group_or_stream_is_deleted,

@@ -147,4 +147,7 @@ fn replies_are_independent_of_chunking_and_half_close(driver: &str) {
     }
 }
 
-on_each_driver!(replies_are_independent_of_chunking_and_half_close);
+on_each_driver!(
+    #[ignore = "ci: slow"]
+    replies_are_independent_of_chunking_and_half_close,
+);

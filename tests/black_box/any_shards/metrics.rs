@@ -161,5 +161,6 @@ on_any_driver!(
     the_page_is_prometheus_text,
     counters_increase,
     rejections_are_counted,
+    #[ignore = "ci: slow"]
     scrapes_do_not_disturb_clients,
 );

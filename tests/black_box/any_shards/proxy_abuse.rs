@@ -286,9 +286,12 @@ fn early_disconnects_are_not_errors(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: slow"]
     oversized_requests_are_rejected,
     slow_clients_get_408,
+    #[ignore = "ci: slow"]
     a_pipeline_without_a_reader,
+    #[ignore = "ci: slow"]
     a_disconnect_closes_the_backend_connection,
     half_closed_clients_are_answered,
     early_disconnects_are_not_errors,

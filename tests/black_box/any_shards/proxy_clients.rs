@@ -202,12 +202,18 @@ fn chromium_shows_a_page(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: slow"]
     curl_gets_and_sends,
     curl_keeps_its_connection,
     curl_upgrades,
+    #[ignore = "ci: needs wrk"]
     wrk_loads_it,
+    #[ignore = "ci: needs Python"]
     httpx_works,
+    #[ignore = "ci: needs Node.js"]
     node_fetch_works,
+    #[ignore = "ci: needs Node.js"]
     websockets_pass,
+    #[ignore = "ci: needs Node.js"]
     chromium_shows_a_page,
 );

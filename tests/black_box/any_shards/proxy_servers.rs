@@ -208,4 +208,17 @@ fn borrows_in_time(driver: &str) -> bool {
     counter(&node, "corelane_http_borrowed_connections_total", &[]) > late
 }
 
-on_each_driver!(nginx, haproxy, python, node_js, early_responses, idle_connections_are_borrowed);
+on_each_driver!(
+    #[ignore = "ci: needs nginx"]
+    nginx,
+    #[ignore = "ci: needs HAProxy"]
+    haproxy,
+    #[ignore = "ci: needs Python"]
+    python,
+    #[ignore = "ci: needs Node.js"]
+    node_js,
+    #[ignore = "ci: needs Node.js"]
+    early_responses,
+    #[ignore = "ci: slow"]
+    idle_connections_are_borrowed,
+);

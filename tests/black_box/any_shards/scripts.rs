@@ -258,6 +258,7 @@ fn overlapping_long_scripts_do_not_starve_dbsize(driver: &str) {
 }
 
 on_any_driver!(
+    #[ignore = "ci: slow"]
     overlapping_long_scripts_do_not_starve_dbsize,
     a_busy_reply_to_exec_ends_the_transaction,
     a_write_does_not_overtake_a_long_script_of_its_client,
@@ -265,9 +266,11 @@ on_any_driver!(
     a_queued_script_reaches_all_keys_after_a_flush,
     a_long_script_locks_only_its_keys,
     a_long_script_is_atomic,
+    #[ignore = "ci: slow"]
     waiting_clients_get_busy,
     a_busy_function_refuses_ping_and_names_function_kill,
     function_locks_only_its_declared_keys,
     a_script_wakes_blocked_clients,
+    #[ignore = "ci: slow"]
     a_disconnect_does_not_stop_a_script,
 );

@@ -200,8 +200,10 @@ on_each_driver!(
     idle_clients_do_not_delay_shutdown,
     the_shutdown_command_stops_the_node,
     in_flight_requests_finish,
+    #[ignore = "ci: slow"]
     received_requests_get_replies,
     a_second_signal_exits_immediately,
+    #[ignore = "ci: slow"]
     the_default_drain_timeout_is_thirty_seconds,
     the_drain_timeout_is_configurable,
     new_clients_are_refused_during_the_drain,

@@ -178,8 +178,11 @@ fn a_value_that_changes_during_its_send_arrives_intact(driver: &str) {
 
 on_each_driver!(
     tcp_routes_splice,
+    #[ignore = "ci: slow"]
     tunnels_splice,
+    #[ignore = "ci: slow"]
     http_bodies_splice,
     urgent_data_does_not_stall_a_splice,
+    #[ignore = "ci: slow"]
     a_value_that_changes_during_its_send_arrives_intact,
 );

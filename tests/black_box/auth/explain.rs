@@ -8,6 +8,7 @@ use support::http_node::Folder;
 use super::{Issuer, Mock, consumer, policy, route, start};
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn a_request_is_explained_and_not_sent() {
     let issuer =
         Issuer::start(&json!({"ann": {"sub": "ann", "plan": "free"}, "ben": {"sub": "ben"}}));

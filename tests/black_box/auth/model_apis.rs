@@ -139,6 +139,7 @@ fn missing(node: &Node) -> u64 {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn each_call_costs_the_tokens_that_its_client_reads() {
     let dir = Folder::new();
     let (_backend, node) = start_budget(&dir, "default: 500");

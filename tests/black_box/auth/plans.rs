@@ -13,6 +13,7 @@ fn statuses<const N: usize>(node: &Node, request: &str, header: &str) -> [u16; N
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn limits_apply_by_claim_consumer_and_network() {
     let issuer = Issuer::start(&json!({
         "ann": {"sub": "ann", "plan": "free"},

@@ -27,6 +27,7 @@ fn offer_load(clients: &mut [Client], bucket: &str) -> usize {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_quota_is_exact_after_load_and_a_restart() {
     const LARGE: usize = 100_000_000;
     const SMALL: usize = 10_000;

@@ -232,6 +232,7 @@ fn ignore_query_does_not_cover_a_built_query_that_equals_the_clients() {
 }
 
 #[test]
+#[ignore = "ci: needs nghttp"]
 fn a_grpc_content_type_does_not_bypass_an_accel_redirect() {
     let ((_files, serve), dir) = (site(&["files/report"]), Folder::new());
     let app = Mock::start(|_| response(200, "X-Accel-Redirect: /files/report\r\n", "discarded"));
@@ -342,6 +343,7 @@ fn a_request_keeps_its_listener_host_and_namespace() {
 }
 
 #[test]
+#[ignore = "ci: needs curl with HTTP/3"]
 fn a_multiplexed_request_takes_its_body_along() {
     let (dir, app) = (Folder::new(), Upstream::start());
     let errors = "{type: ErrorRoutes, errorRoutes: {routes: [{statuses: [502], rule: app, status: Target, keepMethod: true}]}}";

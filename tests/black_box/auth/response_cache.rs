@@ -8,6 +8,7 @@ use super::secrets::{USERS, basic, htpasswd};
 use super::{Issuer, LIMIT, Mock, policy, response, routes, secret, send, start};
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn every_method_keeps_its_responses_out_of_the_cache() {
     let (issuer, service) = (
         Issuer::start(&json!({"a": {}})),

@@ -164,6 +164,7 @@ fn explain_shows_the_checks_of_a_rewritten_path() {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn a_missing_claim_selects_no_other_tenant() {
     let issuer = Issuer::start(&json!({"own": {"org": "own"}, "none": {}, "empty": {"org": ""}}));
     let (dir, backend) = (Folder::new(), Mock::echo());
@@ -212,6 +213,7 @@ fn an_access_policy_can_judge_only_the_clients_path() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn validate_names_the_routes_whose_rewrites_a_policy_judges() {
     let url = "http://127.0.0.1:1";
     let access = |spec: &str| policy("AccessPolicy", spec);

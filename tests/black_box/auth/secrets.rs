@@ -87,9 +87,13 @@ fn keys_and_passwords_name_their_consumers(driver: &str) {
     assert_eq!(consumer(&node, &[&basic("carol", "secret-2")]), "carol");
 }
 
-on_any_driver!(keys_and_passwords_name_their_consumers);
+on_any_driver!(
+    #[ignore = "ci: needs htpasswd"]
+    keys_and_passwords_name_their_consumers,
+);
 
 #[test]
+#[ignore = "ci: needs htpasswd"]
 fn wrong_passwords_do_not_hold_up_other_clients() {
     let (dir, backend) = (Folder::new(), Mock::echo());
     let file = htpasswd("-B -C 8", "victim", "right") + &htpasswd("-B", "carol", "secret");
@@ -111,6 +115,7 @@ fn wrong_passwords_do_not_hold_up_other_clients() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_removed_key_stops_working_on_all_nodes() {
     let (dir, backend) = (Folder::new(), Mock::echo());
     let nodes = three_nodes(&dir, |options| options);
@@ -164,6 +169,7 @@ fn the_policies_of_a_gateway_cover_only_its_listeners() {
 }
 
 #[test]
+#[ignore = "ci: needs htpasswd"]
 fn unusable_policies_and_secrets_are_errors() {
     let (dir, backend) = (Folder::new(), Mock::echo());
     let users = secret("users", &json!({"htpasswd": htpasswd("-s", "carol", "secret")}));

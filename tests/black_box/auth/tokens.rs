@@ -60,9 +60,13 @@ fn tokens_of_pyjwt_pass_and_bad_ones_do_not(driver: &str) {
     assert!(!everything.contains("eyJ"), "a token is visible:\n{everything}");
 }
 
-on_any_driver!(tokens_of_pyjwt_pass_and_bad_ones_do_not);
+on_any_driver!(
+    #[ignore = "ci: needs Python"]
+    tokens_of_pyjwt_pass_and_bad_ones_do_not,
+);
 
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn tokens_of_jose_open_a_websocket() {
     let issuer = Issuer::with(|url| {
         let mut command = Command::new("node");
@@ -89,6 +93,7 @@ fn tokens_of_jose_open_a_websocket() {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn keys_rotate_and_outlast_an_outage() {
     let (dir, backend, issuer) = (Folder::new(), Mock::echo(), Issuer::start(&json!({})));
     let node = start(
@@ -115,6 +120,7 @@ fn keys_rotate_and_outlast_an_outage() {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn keys_outlast_an_upgrade_but_not_a_restart() {
     let (dir, backend, issuer) = (Folder::new(), Mock::echo(), Issuer::start(&json!({})));
     let (installation, documents) =
@@ -140,6 +146,7 @@ fn keys_outlast_an_upgrade_but_not_a_restart() {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn a_cached_token_expires() {
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("a clock").as_secs();
     // Tokens for each second to come, so that one is valid however long the start takes.
@@ -162,6 +169,7 @@ fn a_cached_token_expires() {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn access_policies_match_consumers_and_claims() {
     let issuer = Issuer::start(&json!({
         "admin": {"sub": "jörg", "realm": {"roles": ["user", "admin"]}, "plan": "paid\r\nX-Evil: 1"},
@@ -199,6 +207,7 @@ fn access_policies_match_consumers_and_claims() {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn a_protected_rule_has_no_way_around_but_preflights() {
     let (dir, backend, issuer) = (Folder::new(), Mock::echo(), Issuer::start(&json!({})));
     let to = format!("backendRefs: [{{url: '{}'}}]", backend.url());
@@ -226,6 +235,7 @@ fn a_protected_rule_has_no_way_around_but_preflights() {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn an_issuers_clock_may_be_a_little_ahead() {
     let now = SystemTime::UNIX_EPOCH.elapsed().expect("the time").as_secs();
     let issuer = Issuer::start(&json!({"soon": {"nbf": now + 4}, "later": {"nbf": now + 3_000}}));
@@ -242,6 +252,7 @@ fn an_issuers_clock_may_be_a_little_ahead() {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn each_issuer_has_its_own_keys_and_audiences() {
     let first = Issuer::start(&json!({"shop": {}, "legacy": {"aud": "legacy"}}));
     let forged = json!({"iss": first.server.url()});

@@ -37,6 +37,7 @@ fn a_blocked_client_with_a_backlog_is_seen_to_close(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: slow"]
     a_pipeline_is_received_while_its_replies_wait,
     a_blocked_client_with_a_backlog_is_seen_to_close,
 );

@@ -342,13 +342,17 @@ fn shutdown_finishes_in_flight_requests(driver: &str) {
 
 on_any_driver!(
     all_nodes_report_the_same_topology,
+    #[ignore = "ci: slow"]
     moved_leads_to_the_key,
+    #[ignore = "ci: slow"]
     keyless_commands_see_only_local_keys,
+    #[ignore = "ci: slow"]
     a_slot_with_many_keys,
     each_port_reports_its_mode,
     cluster_clients_count_as_clients_of_the_node,
     topology_uses_the_dialled_address,
     the_password_protects_cluster_ports,
+    #[ignore = "ci: slow"]
     shutdown_finishes_in_flight_requests,
 );
 

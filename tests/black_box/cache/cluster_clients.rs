@@ -104,4 +104,13 @@ fn redis_benchmark(driver: &str) {
     }
 }
 
-on_any_driver!(redis_py, ioredis, redis_cli, redis_benchmark);
+on_any_driver!(
+    #[ignore = "ci: needs Python"]
+    redis_py,
+    #[ignore = "ci: needs Node.js"]
+    ioredis,
+    #[ignore = "ci: needs redis-cli"]
+    redis_cli,
+    #[ignore = "ci: needs redis-benchmark"]
+    redis_benchmark,
+);

@@ -225,4 +225,7 @@ fn same_as_a_real_cluster(driver: &str) {
     assert!(fine > 2_000 && least.iter().all(|(n, least)| n >= least), "{least:?}, fine {fine}");
 }
 
-on_any_driver!(same_as_a_real_cluster);
+on_any_driver!(
+    #[ignore = "ci: needs Valkey"]
+    same_as_a_real_cluster,
+);

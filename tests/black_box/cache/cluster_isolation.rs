@@ -265,7 +265,9 @@ fn cluster_semantics_hold_during_cross_shard_transactions(driver: &str) {
 on_any_driver!(
     transfers_are_atomic,
     whole_shard_commands_see_no_partial_transaction,
+    #[ignore = "ci: slow"]
     watched_counters_lose_nothing,
+    #[ignore = "ci: slow"]
     replies_keep_their_order,
     cluster_semantics_hold_during_cross_shard_transactions,
 );

@@ -242,7 +242,12 @@ fn no_operation_is_partially_recovered(driver: &str) {
     );
 }
 
-on_any_driver!(acknowledged_writes_survive_whole, no_operation_is_partially_recovered);
+on_any_driver!(
+    #[ignore = "ci: slow"]
+    acknowledged_writes_survive_whole,
+    #[ignore = "ci: slow"]
+    no_operation_is_partially_recovered,
+);
 
 #[test]
 #[ignore = "all: slow, needs root"]

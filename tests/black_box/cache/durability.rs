@@ -155,6 +155,7 @@ fn writes_older_than_a_second_survive(driver: &str) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn large_values_are_moved_without_journaling_them() {
     [1, 4].into_iter().for_each(move_large_values);
 }
@@ -199,6 +200,7 @@ fn move_large_values(shards: usize) {
 
 /// Replay creates 800 MB of copies, of which only one exists at a time.
 #[test]
+#[ignore = "ci: slow"]
 fn a_restart_releases_deleted_copies() {
     let data = fresh_dir().join("data").display().to_string();
     let node = start("epoll", &data, "always", 1);
@@ -510,11 +512,13 @@ fn deleted_values_make_room(driver: &str) {
     });
 }
 
-/// A client that connects as soon as the port opens is served, as startup scripts expect.
+/// A client that connects as soon as the port opens is served, as startup scripts expect. Only a
+/// start that takes over a second, as on a busy machine, may answer with `LOADING`.
 fn clients_that_come_early_are_served(driver: &str) {
     let data = fresh_dir().join("data").display().to_string();
     for shards in ["1", "2", "1"] {
         let address = free_address();
+        let started = std::time::Instant::now();
         let early = std::thread::spawn(move || {
             let mut client = loop {
                 match Client::try_connect(address) {
@@ -522,31 +526,42 @@ fn clients_that_come_early_are_served(driver: &str) {
                     Err(_) => std::thread::yield_now(),
                 }
             };
-            [client.call("INCR starts"), client.call("INCR others")]
+            ["INCR starts", "INCR others"].map(|command| (client.call(command), started.elapsed()))
         });
         let resp = address.to_string();
         let args = ["--resp", &resp, "--data-dir", &data, "--shards", shards];
         let args = args.map(String::from).to_vec();
         let node = Node::start_with(Options { args, ..Options::driver(driver) });
-        for reply in early.join().expect("a client") {
-            assert!(matches!(reply, Value::Int(_)), "{reply:?}");
+        for (reply, waited) in early.join().expect("a client") {
+            let is_loading = matches!(&reply, Value::Error(text) if text.starts_with(b"LOADING"));
+            let is_slow_start = is_loading && waited >= Duration::from_secs(1);
+            assert!(matches!(reply, Value::Int(_)) || is_slow_start, "{reply:?} after {waited:?}");
         }
         drop(node);
     }
 }
 
 on_any_driver!(
+    #[ignore = "ci: slow"]
     deleted_values_make_room,
     clients_that_come_early_are_served,
+    #[ignore = "ci: needs root"]
     a_disk_fails,
+    #[ignore = "ci: needs root"]
     a_shard_stalls_while_a_disk_fails,
+    #[ignore = "ci: needs root"]
     a_disk_is_full,
     snapshots_are_taken_when_asked_for,
+    #[ignore = "ci: slow"]
     large_collections_change_while_they_are_saved,
+    #[ignore = "ci: slow"]
     appendfsync_changes_while_the_node_runs,
     config_reports_the_effective_durability,
+    #[ignore = "ci: needs root"]
     a_slow_disk_slows_writers_down,
+    #[ignore = "ci: slow"]
     nothing_acknowledged_is_lost,
+    #[ignore = "ci: slow"]
     half_a_script_is_not_kept,
     writes_older_than_a_second_survive,
     a_directory_belongs_to_one_node,

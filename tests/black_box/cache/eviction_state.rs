@@ -43,6 +43,7 @@ fn expect_counters(node: &Node) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_clean_stop_keeps_the_counters_and_a_crash_does_not() {
     let folder = Folder::new();
     let data_dir = folder.path("data").display().to_string();
@@ -62,6 +63,7 @@ fn a_clean_stop_keeps_the_counters_and_a_crash_does_not() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_upgrade_keeps_the_counters() {
     let installation = Installation::new();
     let mut node = Node::start_with(installation.options(lfu_options()));

@@ -62,6 +62,7 @@ impl Drop for Follower {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn writes_during_and_after_the_copy_arrive_once() {
     for (kind, is_diskless) in [(Kind::Valkey, "yes"), (Kind::Redis, "no")] {
         let dir = support::http_node::Folder::new();
@@ -107,6 +108,7 @@ fn writes_during_and_after_the_copy_arrive_once() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn a_source_that_forbids_replication_is_named() {
     let (source, node) = (Peer::start(Kind::Valkey), Node::start_with(Options::default()));
     Client::connect(source.addr).call("ACL SETUSER default -psync");
@@ -147,6 +149,7 @@ fn assert_same_replies(source: &mut Client, node: &Node, queries: &[&str]) {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn keys_and_fields_that_are_renewed_late_do_not_expire() {
     let (source, node) =
         (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
@@ -183,6 +186,7 @@ fn keys_and_fields_that_are_renewed_late_do_not_expire() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn a_failed_import_leaves_the_real_expiry_times() {
     let (source, node) =
         (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
@@ -195,6 +199,7 @@ fn a_failed_import_leaves_the_real_expiry_times() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn an_import_restores_only_the_expiry_times_that_it_has_changed() {
     let node = Node::start_with(Options::default());
     let sources = [(); 2].map(|()| Peer::start_with(Kind::Valkey, &NO_DELAY));
@@ -210,6 +215,7 @@ fn an_import_restores_only_the_expiry_times_that_it_has_changed() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn a_closed_terminal_ends_the_import_with_the_real_expiry_times() {
     let (source, node) =
         (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
@@ -225,6 +231,7 @@ fn a_closed_terminal_ends_the_import_with_the_real_expiry_times() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn an_import_under_nohup_keeps_ignoring_sighup() {
     let (source, node) =
         (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
@@ -237,6 +244,7 @@ fn an_import_under_nohup_keeps_ignoring_sighup() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn a_replica_is_followed_in_the_database_of_its_stream() {
     let (primary, node) =
         (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
@@ -256,6 +264,7 @@ fn a_replica_is_followed_in_the_database_of_its_stream() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn commands_in_replica_only_forms_are_applied() {
     let (source, node) =
         (Peer::start_with(Kind::Valkey, &NO_DELAY), Node::start_with(Options::default()));
@@ -273,6 +282,7 @@ fn commands_in_replica_only_forms_are_applied() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn connections_outlast_the_idle_timeouts_of_both_servers() {
     let flags = ["--timeout", "3", "--repl-diskless-sync-delay", "6"];
     let (source, node) =

@@ -12,6 +12,7 @@ use super::lasting_settings::durable;
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn redis_py_edits_documents_and_caches_keys() {
     let node = Node::start_with(Options::default());
     let script = root().join("tests/clients/redis_py_json.py");
@@ -19,6 +20,7 @@ fn redis_py_edits_documents_and_caches_keys() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn edits_survive_a_crash_and_a_backup() {
     let expected = r#"{"z":2.5,"a":[0,1,{"b":"xy"}],"t":false,"m":{"n":1}}"#;
     let dir = Folder::new();
@@ -50,6 +52,7 @@ fn edits_survive_a_crash_and_a_backup() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn documents_count_against_maxmemory_and_have_a_depth_limit() {
     let node = Node::start_with(Options::default().arg("--maxmemory").arg("32mb"));
     let mut client = node.client();

@@ -13,7 +13,10 @@ const LIBRARY: &str = "#!lua name=lib\nredis.register_function('one', function()
 /// A script that computes its key name at run time instead of declaring it.
 const INCREMENT: &str = "EVAL return(redis.call('INCR','co'..'unt')) 0";
 
-on_each_driver!(connections_move_with_their_state);
+on_each_driver!(
+    #[ignore = "ci: slow"]
+    connections_move_with_their_state,
+);
 
 fn placed(options: Options, key_shards: u16) -> Options {
     options.arg("--shards").arg("3").arg(format!("--key-shards={key_shards}"))
@@ -95,6 +98,7 @@ fn check_data(node: &Node, names: &[String]) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn data_survives_restarts_with_other_placements() {
     let (dir, mut names) = (Folder::new(), Vec::new());
     for (round, key_shards) in [3, 1, 2, 1, 3].into_iter().enumerate() {

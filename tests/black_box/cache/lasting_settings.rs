@@ -21,6 +21,7 @@ fn setting(node: &Node, name: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_flag_wins_and_then_the_later_change() {
     let dir = Folder::new();
     let node = Node::start_with(with_keyspace(&dir, "settings: {timeout: 100}"));

@@ -25,6 +25,7 @@ fn run(
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn deleted_values_leave_no_holes_and_no_bytes() {
     let node = Node::start_with(Options::default().arg("--durability").arg("none"));
     let mut client = node.client();

@@ -28,6 +28,7 @@ fn start(options: Options) -> (Node, SocketAddr) {
 }
 
 #[test]
+#[ignore = "ci: needs memcached"]
 fn responses_are_those_of_memcached() {
     let (dir, peer) = (Folder::new(), free_address());
     let mut memcached = Command::new("memcached");
@@ -48,6 +49,7 @@ fn responses_are_those_of_memcached() {
 }
 
 #[test]
+#[ignore = "ci: needs memccapable"]
 fn real_clients_work() {
     let (_node, address) = start(Options::default().arg("--memcached-flush-all"));
     let (port, clients) = (address.port().to_string(), root().join("tests/clients"));
@@ -76,6 +78,7 @@ fn any_redis_write_invalidates_a_cas_token() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn flags_and_tokens_survive_a_crash_and_a_backup() {
     let dir = Folder::new();
     let (node, address) = start(durable(&dir));

@@ -106,9 +106,12 @@ fn sighup_applies_only_changed_fields(driver: &str) {
 }
 
 on_any_driver!(
+    #[ignore = "ci: slow"]
     maxmemory_on_one_shard,
+    #[ignore = "ci: slow"]
     maxmemory_on_several_shards,
-    sighup_applies_only_changed_fields
+    #[ignore = "ci: slow"]
+    sighup_applies_only_changed_fields,
 );
 
 #[test]
@@ -168,6 +171,7 @@ fn node_with_four_key_shards() -> Node {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn replies_that_other_shards_build_stay_within_the_client_budget() {
     const LISTS: [&str; 4] = ["a", "b", "c", "d"];
     const READERS: usize = 20;

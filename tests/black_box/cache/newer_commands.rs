@@ -46,6 +46,7 @@ fn a_blocked_reader_claims_an_entry_when_it_has_become_idle() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn an_import_names_the_users_that_it_did_not_copy() {
     let (source, node) = (Peer::start(Kind::Valkey), Node::start_with(Options::default()));
     Client::connect(source.addr).call("ACL SETUSER billing on >secret ~* +get");

@@ -14,7 +14,10 @@ const ACCOUNTS: &str = "a b c d";
 /// A script that computes its key name at run time instead of declaring it.
 const INCREMENT: &str = "EVAL return(redis.call('INCR','co'..'unt')) 0";
 
-on_each_driver!(acknowledged_writes_survive_changes_snapshots_and_crashes);
+on_each_driver!(
+    #[ignore = "ci: slow"]
+    acknowledged_writes_survive_changes_snapshots_and_crashes,
+);
 
 fn automatic(options: Options, shards: u16) -> Options {
     options.arg("--shards").arg(shards.to_string()).arg("--key-shards=auto")

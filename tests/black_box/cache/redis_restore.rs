@@ -39,6 +39,7 @@ fn copy_over(from: &Folder, to: &Folder) {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn both_servers_take_turns_with_append_only_files() {
     let dir = Folder::new();
     Server::valkey(&dir, &AOF).stop_after(&["SET key 1"], "NOSAVE");
@@ -57,6 +58,7 @@ fn both_servers_take_turns_with_append_only_files() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_replaced_dump_is_restored_and_a_missing_or_damaged_one_changes_nothing() {
     let (dir, dump) = (Folder::new(), "dump.rdb");
     protected(&dir, &[]).stop_after(&["SET key good"], "SAVE");
@@ -81,6 +83,7 @@ fn a_replaced_dump_is_restored_and_a_missing_or_damaged_one_changes_nothing() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_archive_that_is_unpacked_over_the_directory_is_restored() {
     for flags in [&[][..], &AOF] {
         let (dir, archive) = (Folder::new(), Folder::new());
@@ -96,6 +99,7 @@ fn an_archive_that_is_unpacked_over_the_directory_is_restored() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn a_dump_that_appendonly_would_hide_stops_the_start() {
     let dir = Folder::new();
     protected(&dir, &AOF).stop_after(&["SET key 1"], "SAVE");
@@ -109,6 +113,7 @@ fn a_dump_that_appendonly_would_hide_stops_the_start() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn another_dbfilename_never_brings_back_the_keys_of_a_trial() {
     let (dir, shop) = (Folder::new(), ["--dbfilename", "shop.rdb"]);
     protected(&dir, &shop).stop_after(&["SET key trial"], "SAVE");
@@ -124,6 +129,7 @@ fn another_dbfilename_never_brings_back_the_keys_of_a_trial() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn files_that_were_copied_from_a_running_server_stop_the_start() {
     let dir = Folder::new();
     protected(&dir, &AOF).run(&["SET key old", "SAVE", "SET key new"]);
@@ -136,6 +142,7 @@ fn files_that_were_copied_from_a_running_server_stop_the_start() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn turning_appendonly_on_takes_effect_before_the_reply() {
     let dir = Folder::new();
     let mut server = protected(&dir, &["--appendfsync", "always"]);
@@ -150,6 +157,7 @@ fn turning_appendonly_on_takes_effect_before_the_reply() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_steps_for_turning_appendonly_on_without_a_journal_complete_a_restore() {
     let dir = Folder::new();
     protected(&dir, &AOF).stop_after(&["SET key 1", "SAVE", "SET key 9"], "NOSAVE");

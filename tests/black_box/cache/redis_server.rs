@@ -97,6 +97,7 @@ fn errors_name_the_file_and_the_line() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn renamed_commands_are_gone_for_clients_and_scripts() {
     let dir = Folder::new();
     let renames = ["FLUSHALL \"\"", "get Read", "DEBUG \"\"", "SYNC \"\"", "CLIENT c"];
@@ -128,6 +129,7 @@ fn shutdown_nosave_does_not_wait_for_a_busy_script() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn the_first_start_loads_a_dump_and_save_writes_one() {
     let dir = Folder::new();
     Server::valkey(&dir, &[]).run(&["SET old 1", "HSET hash a b", "SAVE"]);
@@ -148,6 +150,7 @@ fn the_first_start_loads_a_dump_and_save_writes_one() {
 /// Debian's Redis has no field TTLs, so the reader of `import` checks the file. Its unit tests read
 /// the same format from a file of Redis 8.8.
 #[test]
+#[ignore = "ci: needs Redis"]
 fn a_dump_from_redis_gets_field_ttls_in_the_format_of_redis() {
     const LATER: i64 = 4_000_000_000_000;
     let dir = Folder::new();
@@ -177,6 +180,7 @@ fn a_dump_from_redis_gets_field_ttls_in_the_format_of_redis() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn a_shutdown_writes_the_dump_if_there_are_save_points() {
     // SHUTDOWN FORCE takes the path of SIGTERM.
     for (command, writes) in
@@ -211,6 +215,7 @@ fn a_failed_last_save_shows_in_the_exit_status() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn the_first_start_loads_append_only_files() {
     let (dir, flags) = (Folder::new(), ["--appendonly", "yes", "--appendfsync", "always"]);
     let mut old = Server::valkey(&dir, &flags);
@@ -227,6 +232,7 @@ fn the_first_start_loads_append_only_files() {
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn a_server_without_a_journal_loads_and_writes_its_dump() {
     let dir = Folder::new();
     Server::valkey(&dir, &[]).run(&["SET old 1", "SAVE"]);

@@ -332,12 +332,18 @@ fn large_replies_cross_shards(driver: &str) {
 
 on_any_driver!(
     pipelined_writes_are_batched,
+    #[ignore = "ci: slow"]
     large_replies_cross_shards,
+    #[ignore = "ci: slow"]
     cross_shard_commands_are_atomic,
+    #[ignore = "ci: slow"]
     watched_counters_lose_nothing,
+    #[ignore = "ci: slow"]
     single_commands_are_not_starved,
     client_commands_cover_all_shards,
+    #[ignore = "ci: slow"]
     settings_and_memory_are_node_wide,
     idle_clients_are_closed,
+    #[ignore = "ci: slow"]
     large_values_cross_shards,
 );

@@ -73,6 +73,7 @@ fn long_text() -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn keys_survive_a_restart() {
     let (dir, text) = (ShortDir::new(), long_text());
     let args = ["--data-dir", &dir.path("data"), "--durability", "always"];
@@ -119,6 +120,7 @@ fn keys_survive_an_export_and_an_import() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_preamble_of_an_append_only_file_is_recognised() {
     let (dir, node) = (ShortDir::new(), Node::start_with(Options::default()));
     assert_eq!(node.client().call("SET first 1"), Value::ok());

@@ -14,6 +14,7 @@ use support::{Client, Node, Options, eventually};
 const SOON: Duration = Duration::from_secs(30);
 
 #[test]
+#[ignore = "ci: needs root"]
 fn snapshots_begin_before_the_journal_fills_the_disk() {
     let dir = fresh_dir();
     let _disk = SmallDisk::new(&dir, 60);
@@ -32,6 +33,7 @@ fn snapshots_begin_before_the_journal_fills_the_disk() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn redis_server_can_go_on_with_a_full_disk() {
     let (dir, logs, address) = (fresh_dir(), Folder::new(), free_address());
     let disk = SmallDisk::new(&dir, 20);
@@ -52,6 +54,7 @@ fn redis_server_can_go_on_with_a_full_disk() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_node_starts_on_a_full_disk_and_serves_its_keys() {
     let dir = fresh_dir();
     let disk = SmallDisk::new(&dir, 20);

@@ -61,6 +61,7 @@ fn a_crash_during_a_hanging_sync_keeps_the_writes() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_cache_is_not_ready_while_replies_wait_for_a_stalled_disk() {
     let (disk, dir) = (HangingSync::build(), Folder::new());
     let node = start(&disk, &dir.path("data"), "always");

@@ -80,6 +80,7 @@ fn only_keys_of_the_stalled_shard_wait(driver: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn pipelined_scripts_write_in_order() {
     let node = start("epoll");
     let (mine, theirs) = (key_of(0, 0), key_of(1, 0));
@@ -132,4 +133,9 @@ fn a_flood_gets_backpressure(driver: &str) {
     sending.join().expect("the sender");
 }
 
-on_each_driver!(only_keys_of_the_stalled_shard_wait, a_flood_gets_backpressure);
+on_each_driver!(
+    #[ignore = "ci: needs Python"]
+    only_keys_of_the_stalled_shard_wait,
+    #[ignore = "ci: needs Python"]
+    a_flood_gets_backpressure,
+);

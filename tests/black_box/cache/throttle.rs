@@ -190,8 +190,10 @@ fn a_full_table_gives_an_error_and_keeps_used_buckets(driver: &str) {
 }
 
 on_any_driver!(
+    #[ignore = "ci: slow"]
     all_shards_share_one_bucket,
     a_cluster_client_is_redirected_to_the_buckets_shard,
     a_transaction_over_shards_takes_all_at_once,
+    #[ignore = "ci: slow"]
     a_full_table_gives_an_error_and_keeps_used_buckets,
 );

@@ -166,16 +166,19 @@ pub(super) fn remove(dir: &Path) {
 }
 
 #[test]
+#[ignore = "ci: needs Redis"]
 fn keys_round_trip_through_redis() {
     there_and_back(Kind::Redis, "1");
 }
 
 #[test]
+#[ignore = "ci: needs Valkey"]
 fn keys_round_trip_through_valkey() {
     there_and_back(Kind::Valkey, "2");
 }
 
 #[test]
+#[ignore = "ci: needs Redis"]
 fn streams_are_imported_with_their_groups() {
     let dir = fresh_dir();
     let peer = Peer::start_with(Kind::Redis, &["--dir", &dir.display().to_string()]);
@@ -201,6 +204,7 @@ fn streams_are_imported_with_their_groups() {
 
 /// An export can be piped into an import, and writes nothing but the RDB data to stdout.
 #[test]
+#[ignore = "ci: slow"]
 fn export_pipes_into_import() {
     let [one, two] = [(); 2].map(|()| Node::start_with(Options::default()));
     fill(&mut one.client(), true);

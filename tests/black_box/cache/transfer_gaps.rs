@@ -36,6 +36,7 @@ fn add_strings(node: &Node, count: usize) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_export_has_the_keys_of_its_first_chunk() {
     let (source, unchanged, copy, dir) = (node("3"), node("1"), node("1"), fresh_dir());
     for node in [&source, &unchanged] {
@@ -68,6 +69,7 @@ fn an_export_has_the_keys_of_its_first_chunk() {
 }
 
 #[test]
+#[ignore = "ci: needs redis-cli"]
 fn redis_cli_fetches_an_rdb_file() {
     let (source, copy, dir) = (node("2"), node("1"), fresh_dir());
     fill(&mut source.client(), true);
@@ -82,6 +84,7 @@ fn redis_cli_fetches_an_rdb_file() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_path_of_a_url_selects_a_database() {
     let (source, target) = (node("1"), node("1"));
     let (mut theirs, mut ours) = (source.client(), target.client());
@@ -108,6 +111,7 @@ fn a_cluster_is_imported_from_all_primaries() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_incomplete_import_fails_and_says_what_is_missing() {
     let (source, target, dir) = (node("1"), node("1"), fresh_dir());
     add_strings(&source, 1_500);

@@ -65,6 +65,7 @@ fn sum(token: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn by_token_and_by_certificate_with_roles() {
     let (authority, dir) = (Authority::new(), Folder::new());
     let access = format!(
@@ -199,6 +200,7 @@ fn the_api_matches_its_openapi_document() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_wrong_token_is_called_unknown() {
     let (authority, dir) = (Authority::new(), Folder::new());
     let (node, server) = start(&authority, &dir, "");

@@ -20,6 +20,7 @@ fn options(dir: &Folder) -> Options {
 
 /// Alternates two configurations under load without a failed request, then rolls back and restarts.
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn apply_fails_no_request_and_survives_a_restart() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));
@@ -170,6 +171,7 @@ fn apply_on_a_statically_configured_node_explains_the_migration() {
 /// Command-line flags override the configuration stored by `corelane apply`. The node logs this,
 /// and keeps the stored configuration.
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn flags_that_override_an_applied_configuration_are_logged() {
     let server = http_peers::node("applied", 0, Duration::from_secs(5));
     let dir = Folder::new();

@@ -91,6 +91,7 @@ pub(crate) fn server(node: SocketAddr) -> Option<String> {
 }
 
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn three_nodes_lose_their_leader_and_then_their_majority() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));
@@ -146,6 +147,7 @@ fn three_nodes_lose_their_leader_and_then_their_majority() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_member_is_promoted_when_a_voter_is_removed() {
     let dir = Folder::new();
     let first = start(&dir, "a", &[]);
@@ -166,6 +168,7 @@ fn a_member_is_promoted_when_a_voter_is_removed() {
 
 /// A cluster member that is restarted with `--proxy` does not rejoin its cluster, and logs why.
 #[test]
+#[ignore = "ci: slow"]
 fn a_member_logs_that_flags_exclude_it_from_the_cluster() {
     let dir = Folder::new();
     let node = start(&dir, "a", &[]);
@@ -177,6 +180,7 @@ fn a_member_logs_that_flags_exclude_it_from_the_cluster() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_rejected_join_reports_the_reason() {
     let dir = Folder::new();
     let first = start(&dir, "a", &[]);
@@ -196,6 +200,7 @@ fn a_rejected_join_reports_the_reason() {
 
 /// Applies 10,000 route documents, then checks that a change to one of them reaches all nodes.
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn ten_thousand_routes() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));

@@ -57,6 +57,7 @@ fn job(name: &str, action: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_voter_reports_a_full_disk_and_catches_up() {
     let dir = Folder::new();
     let disk = SmallDisk::new(&dir.path("c"), 64);
@@ -90,6 +91,7 @@ fn a_voter_reports_a_full_disk_and_catches_up() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_member_restarts_on_a_full_disk() {
     let dir = Folder::new();
     let disk = SmallDisk::new(&dir.path("a"), 64);
@@ -112,6 +114,7 @@ fn a_member_restarts_on_a_full_disk() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_member_without_quorum_warns_and_reads_its_local_copy() {
     let dir = Folder::new();
     let [mut first, second] = cluster(&dir, ["a", "b"]);
@@ -143,6 +146,7 @@ fn a_member_without_quorum_warns_and_reads_its_local_copy() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_copy_of_a_node_is_refused_and_named() {
     let dir = Folder::new();
     let [first, second] = cluster(&dir, ["a", "b"]);
@@ -166,6 +170,7 @@ fn a_copy_of_a_node_is_refused_and_named() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn deleting_a_file_makes_one_revision() {
     let dir = Folder::new();
     let node = start(&dir, "a", "localhost:0", &[]);

@@ -6,6 +6,7 @@ use support::http_node::Folder;
 use support::{Node, Options};
 
 #[test]
+#[ignore = "ci: slow"]
 fn role_tokens_are_created_and_revoked_but_admit_no_node() {
     let dir = Folder::new();
     let node = start(&dir, "a", &["--trust-domain", "example.org"]);

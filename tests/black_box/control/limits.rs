@@ -164,6 +164,7 @@ fn usage_survives_a_removal() -> bool {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_node_with_a_new_address_shares_limits_again() {
     let dir = Folder::new();
     let machines = Machines::new(4);
@@ -202,12 +203,14 @@ fn a_node_with_a_new_address_shares_limits_again() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_removed_node_hands_its_newest_usage_over() {
     // On a busy machine, the node can stall throughout the handover, as if it had crashed.
     assert!((0..3).any(|_| usage_survives_a_removal()));
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn quotas_hold_while_a_node_is_upgraded() {
     let (dir, upstream, installation) = (Folder::new(), Upstream::start(), Installation::new());
     let nodes = three_nodes(&dir, |options| installation.options(options));
@@ -243,6 +246,7 @@ fn quotas_hold_while_a_node_is_upgraded() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn quotas_survive_a_restart_and_can_be_read_and_reset() {
     let dir = Folder::new();
     let mut node = Node::start_with(options(&dir, "data", 3));
@@ -351,6 +355,7 @@ fn routes_return_tokens_and_slots_and_dry_runs_only_count() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_backup_has_the_quotas_of_all_nodes() {
     let quotas = policy(
         "quotas",

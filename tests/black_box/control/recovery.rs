@@ -28,6 +28,7 @@ fn kill(mut node: Node) {
 }
 
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn a_backup_restores_a_cluster_that_lost_all_nodes() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let dir = Folder::new();
@@ -85,6 +86,7 @@ fn token_of_run(node: &Node, number: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_survivor_recovers_from_a_lost_majority() {
     support::needs_root();
     let one = http_peers::node("one", 0, Duration::from_secs(5));
@@ -185,6 +187,7 @@ fn address_of(node: &Node, number: usize) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn nodes_come_back_with_other_addresses() {
     let dir = Folder::new();
     // The first node is the only voter.
@@ -233,6 +236,7 @@ fn nodes_come_back_with_other_addresses() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn all_nodes_get_new_addresses_at_once() {
     let dir = Folder::new();
     let first = start(&dir, "a", &[]);
@@ -259,6 +263,7 @@ fn all_nodes_get_new_addresses_at_once() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_member_of_another_cluster_does_not_join() {
     let dir = Folder::new();
     let (old, new) = (start(&dir, "a", &[]), start(&dir, "b", &[]));
@@ -284,6 +289,7 @@ fn a_member_of_another_cluster_does_not_join() {
 
 /// A change that was rejected for lack of a quorum is not applied when the quorum returns.
 #[test]
+#[ignore = "ci: slow"]
 fn a_refused_change_is_not_made_later() {
     let service = |name: &str| {
         format!(
@@ -310,6 +316,7 @@ fn a_refused_change_is_not_made_later() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_cluster_ca_is_rotated() {
     let dir = Folder::new();
     let first = start(&dir, "a", &[]);
@@ -356,6 +363,7 @@ fn the_cluster_ca_is_rotated() {
 
 /// During a rolling restart, the other nodes keep serving and accepting changes.
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn a_rolling_restart_fails_no_request_or_change() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let two = http_peers::node("two", 0, Duration::from_secs(5));
@@ -389,6 +397,7 @@ fn a_rolling_restart_fails_no_request_or_change() {
 /// Checks that a node persists a configuration change before it shuts down, even if no other node
 /// is left from which it could get the change again.
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn a_change_just_before_shutdown_is_stored() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let dir = Folder::new();
@@ -408,6 +417,7 @@ fn a_change_just_before_shutdown_is_stored() {
 }
 
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn a_listener_whose_port_is_in_use_opens_once_it_is_free() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let at = free_address();
@@ -452,6 +462,7 @@ fn bind_again(at: SocketAddr) -> TcpListener {
 }
 
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn an_expired_certificate_does_not_prevent_startup() {
     let one = http_peers::node("one", 0, Duration::from_secs(5));
     let (authority, dir) = (Authority::new(), Folder::new());

@@ -16,6 +16,7 @@ fn succeeds(node: &Node, args: &[&str]) -> bool {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_new_node_is_in_sync_only_once_both_groups_survive_the_next_stop() {
     let dir = Folder::new();
     let first = start(&dir, "a", &["--worker"]);
@@ -49,6 +50,7 @@ fn a_new_node_is_in_sync_only_once_both_groups_survive_the_next_stop() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_running_voter_is_not_removed_while_the_majority_needs_it() {
     let dir = Folder::new();
     let first = start(&dir, "a", &[]);

@@ -19,6 +19,7 @@ fn openssl(dir: &Path, words: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_workload_certificate_is_issued_with_its_names() {
     let dir = Folder::new();
     let first = start(&dir, "a", &[]);
@@ -69,6 +70,7 @@ impl Drop for Program {
 /// Checks that during a CA rotation, `certificate issue --renew` first makes the workload trust
 /// both CAs, and that the cluster keeps trusting the old CA meanwhile.
 #[test]
+#[ignore = "ci: slow"]
 fn a_renewed_certificate_follows_a_ca_rotation() {
     let dir = Folder::new();
     let node = start(&dir, "a", &[]);

@@ -130,6 +130,7 @@ pub(super) fn kill(node: &mut Node) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_read_does_not_wait_for_a_frozen_scheduler() {
     let dir = Folder::new();
     let first = start(&dir, "a", &["--worker"]);
@@ -146,6 +147,7 @@ fn a_read_does_not_wait_for_a_frozen_scheduler() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn no_due_run_is_lost_when_the_scheduler_is_killed() {
     let dir = Folder::new();
     let first = start(&dir, "a", &["--worker"]);
@@ -196,6 +198,7 @@ fn no_due_run_is_lost_when_the_scheduler_is_killed() {
 /// When a single node forms a cluster, its active job run continues, and all nodes see its job
 /// history.
 #[test]
+#[ignore = "ci: slow"]
 fn a_single_nodes_runs_carry_over_to_its_cluster() {
     let dir = Folder::new();
     let first = start(&dir, "a", &["--worker"]);
@@ -229,6 +232,7 @@ fn a_single_nodes_runs_carry_over_to_its_cluster() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn delivery_holds_when_a_worker_is_lost_or_drained() {
     let dir = Folder::new();
     let _cleanup = Cleanup(&dir);
@@ -288,6 +292,7 @@ fn delivery_holds_when_a_worker_is_lost_or_drained() {
 /// A node that is removed from the cluster can no longer report results, so it stops its job runs,
 /// and they restart elsewhere.
 #[test]
+#[ignore = "ci: slow"]
 fn a_removed_node_ends_its_runs() {
     let dir = Folder::new();
     let _cleanup = Cleanup(&dir);

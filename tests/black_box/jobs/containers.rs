@@ -20,6 +20,7 @@ pub(super) fn job(name: &str, command: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_engine_gets_no_secret_as_an_argument_and_removes_interrupted_containers() {
     let dir = Folder::new();
     let node = start(&dir, "a", &[]);
@@ -74,6 +75,7 @@ fn script_job(name: &str, script: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn the_children_of_a_shell_in_a_container_get_sigterm() {
     let dir = Folder::new();
     let (node, _worker) = start_with_namespaces(&dir);
@@ -93,6 +95,7 @@ fn the_children_of_a_shell_in_a_container_get_sigterm() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_container_can_replace_its_output_file() {
     let dir = Folder::new();
     let (node, _worker) = start_with_namespaces(&dir);

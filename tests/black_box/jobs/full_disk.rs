@@ -9,6 +9,7 @@ use super::cluster::{SOON, command};
 use super::light_workers::run;
 
 #[test]
+#[ignore = "ci: needs root"]
 fn the_request_that_fills_the_disk_gets_an_error() {
     let dir = Folder::new();
     let data = dir.path("data");

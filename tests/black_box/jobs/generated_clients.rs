@@ -21,6 +21,7 @@ fn run(directory: &Path, program: &Path, arguments: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn generated_clients_enqueue_and_read_tasks() {
     let dir = Folder::new();
     let node = start(&dir, "data", &[]);

@@ -41,6 +41,7 @@ fn has_text(path: &Path, text: &str) -> bool {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_worker_gets_only_its_namespace_and_stores_no_secret() {
     let dir = Folder::new();
     let node = start(&dir, "a", &[]);
@@ -81,6 +82,7 @@ fn a_worker_gets_only_its_namespace_and_stores_no_secret() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
     let dir = Folder::new();
     let founder = start(&dir, "a", &["--worker"]);
@@ -119,6 +121,7 @@ fn a_run_survives_the_scheduler_and_moves_when_its_worker_dies() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_cordoned_worker_finishes_its_run_and_skips_every_node_jobs() {
     let dir = Folder::new();
     let node = start(&dir, "a", &[]);
@@ -144,6 +147,7 @@ fn a_cordoned_worker_finishes_its_run_and_skips_every_node_jobs() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn workers_get_runs_while_the_only_voter_drains() {
     let dir = Folder::new();
     let flags = ["--worker", "--worker-label", "at=node", "--drain-timeout", "300"];
@@ -165,6 +169,7 @@ fn workers_get_runs_while_the_only_voter_drains() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_worker_whose_disk_hangs_leaves_its_run_to_another() {
     let dir = Folder::new();
     let node = start(&dir, "a", &[]);

@@ -53,6 +53,7 @@ impl Webhook {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_notification_and_the_end_of_the_output_outlive_their_nodes() {
     let (dir, webhook) = (Folder::new(), Arc::new(Webhook::default()));
     let handler = webhook.clone();

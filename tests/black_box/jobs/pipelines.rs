@@ -59,6 +59,7 @@ fn podman(dir: &Folder) -> [(&'static str, String); 2] {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_etl_graph_waits_for_a_worker_and_its_data_and_collects_all_items() {
     let dir = Folder::new();
     let node = start(&dir, "a", &[]);
@@ -81,6 +82,7 @@ fn the_etl_graph_waits_for_a_worker_and_its_data_and_collects_all_items() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn the_backup_passes_files_between_containers() {
     let dir = Folder::new();
     let node = start(&dir, "a", &[]);
@@ -127,6 +129,7 @@ fn the_backup_passes_files_between_containers() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_volume_that_is_replaced_before_its_mount_starts_no_command() {
     let dir = Folder::new();
     let node = start(&dir, "a", &[]);

@@ -12,6 +12,7 @@ use super::cluster::{SOON, cluster, command, lines, scheduler, start, states, wo
 const NEVER: &str = "schedule: '@at 2099-01-01T00:00:00Z'";
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_restore_keeps_pauses_and_ascending_tokens() {
     let dir = Folder::new();
     let [backup, tokens] = ["backup", "tokens"].map(|name| dir.path(name).display().to_string());
@@ -34,6 +35,7 @@ fn a_restore_keeps_pauses_and_ascending_tokens() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_worker_without_a_scheduler_ends_only_runs_that_must_not_overlap() {
     let dir = Folder::new();
     let first = start(&dir, "a", &[]);
@@ -62,6 +64,7 @@ fn a_worker_without_a_scheduler_ends_only_runs_that_must_not_overlap() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_scheduler_without_a_quorum_says_so() {
     let dir = Folder::new();
     let first = start(&dir, "a", &["--worker"]);

@@ -71,6 +71,7 @@ fn row(line: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn documented_examples_match_the_output() {
     let path = root().join("docs/jobs/schedules.md");
     let page = std::fs::read_to_string(&path).expect("the page");

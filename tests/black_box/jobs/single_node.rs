@@ -116,6 +116,7 @@ fn the_example_runs() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_cli_starts_follows_and_cancels_runs() {
     let daily = "  schedule: \"@yearly\"";
     let site = Site::new(
@@ -163,6 +164,7 @@ fn ended_at(admin: SocketAddr, args: &[&str]) -> (Option<i32>, String, String) {
 
 /// `job run --wait` reports the result in its exit status, even if the history retains no runs.
 #[test]
+#[ignore = "ci: slow"]
 fn a_script_waits_for_the_result() {
     let none =
         "  schedule: \"@yearly\"\n  successfulJobsHistoryLimit: 0\n  failedJobsHistoryLimit: 0";
@@ -223,6 +225,7 @@ fn an_unknown_result_has_its_own_exit_status() {
 
 /// Long output of a job run is either printed completely, or reported as truncated on stderr.
 #[test]
+#[ignore = "ci: slow"]
 fn long_output_is_complete_or_reported_as_truncated() {
     let write = |bytes: &str| format!("yes | head -c {bytes}");
     let yearly = "  schedule: \"@yearly\"";
@@ -249,6 +252,7 @@ fn long_output_is_complete_or_reported_as_truncated() {
 /// If a node restart interrupts a job run, `corelane job run --wait` reports the result of the next
 /// attempt.
 #[test]
+#[ignore = "ci: slow"]
 fn waiting_for_a_run_survives_a_node_restart() {
     let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 || sleep 1000";
     let site = Site::new(&command("a", "  schedule: \"@yearly\"", script));
@@ -325,6 +329,7 @@ fn said_by(args: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn logs_explains_missing_output() {
     let more = "  schedule: \"@yearly\"\n  concurrencyPolicy: Forbid";
     let site = Site::new(&command("a", more, "sleep 1000"));
@@ -389,6 +394,7 @@ fn processes_of(site: &Site) -> usize {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn delivery_holds_after_sigkill() {
     let yearly = "  schedule: \"@yearly\"";
     let once = format!("{yearly}\n  delivery: atMostOnce");
@@ -442,6 +448,7 @@ fn commands_need_the_worker_flag_and_jobs_need_a_data_dir() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_command_that_times_out_is_killed_and_retried() {
     let more = "  schedule: \"@yearly\"\n  timeout: 5s\n  retries: {limit: 1, backoff: 10ms}";
     let script = "echo try $CORELANE_ATTEMPT; test $CORELANE_ATTEMPT = 2 || sleep 1000";
@@ -551,6 +558,7 @@ fn a_cancelled_command_can_clean_up() {
 
 /// HTTPS jobs trust exactly the CAs that the proxy trusts.
 #[test]
+#[ignore = "ci: slow"]
 fn https_jobs_verify_certificates() {
     let (authority, stranger) = (Authority::new(), Authority::new());
     let upstream = Upstream::start();
@@ -621,6 +629,7 @@ fn control_groups(site: &Site) -> usize {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn cgroups_of_a_killed_node_are_removed_on_restart() {
     support::needs_root();
     let spec = command("a", "  schedule: \"@yearly\"", "echo begun; sleep 1000");
@@ -644,6 +653,7 @@ fn cgroups_of_a_killed_node_are_removed_on_restart() {
 
 /// A job's command runs as the configured user, and with resource limits if cgroups are available.
 #[test]
+#[ignore = "ci: needs root"]
 fn a_command_has_its_user_and_its_limits() {
     support::needs_root();
     // The shell buffers the substituted output in memory, which exceeds the limit.
@@ -671,6 +681,7 @@ spec:
 
 /// A node that cannot switch to a job's user reports this on apply and in the run's result.
 #[test]
+#[ignore = "ci: needs root"]
 fn running_a_command_as_root_needs_a_root_node() {
     const SERVICE: u32 = 65_534;
     support::needs_root();

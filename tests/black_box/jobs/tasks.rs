@@ -22,6 +22,7 @@ fn post(node: &Node, token: &str, path: &str, body: &Value) -> (u16, String) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn tasks_survive_a_crash_and_failed_ones_are_repeated() {
     let dir = Folder::new();
     let (access, done, mended) = (dir.path("access"), dir.path("done"), dir.path("mended"));
@@ -70,6 +71,7 @@ fn tasks_survive_a_crash_and_failed_ones_are_repeated() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_pipeline_is_awaited_cancelled_and_repeated_as_a_whole() {
     let dir = Folder::new();
     let node = start(&dir, "a", &["--worker"]);

@@ -25,6 +25,7 @@ const SAMPLES: usize = 800;
 const TOLERANCE: usize = 80;
 
 #[test]
+#[ignore = "ci: needs root"]
 fn the_core_behaviours_of_the_gateway_api_hold() {
     let machines = Machines::new(2);
     machines.on(0, || {

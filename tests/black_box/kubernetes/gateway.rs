@@ -25,6 +25,7 @@ fn add_route(api: &ApiServer, name: &str, rule: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn the_chart_serves_gateways_through_faults() {
     let machines = Machines::new(2);
     machines.on(0, || {

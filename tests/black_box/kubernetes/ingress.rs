@@ -47,6 +47,7 @@ fn response_header(url: &str, headers: &[&str], name: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn ingresses_are_served_with_their_annotations() {
     let machines = Machines::new(1);
     machines.on(0, || {

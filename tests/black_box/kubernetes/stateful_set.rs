@@ -110,6 +110,7 @@ impl Release {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn pods_form_one_cluster_and_keep_it() {
     let machines = Machines::new(PODS + 1);
     let set = StatefulSet::new(machines.on(0, install));

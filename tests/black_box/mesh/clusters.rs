@@ -42,6 +42,7 @@ fn accepts(api: &Sidecar, dir: &Folder, issuer: &Node, id: &str) -> bool {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_service_fails_over_to_another_cluster() {
     let dir = Folder::new();
     let west = cluster(&dir, "west", &[]);

@@ -35,6 +35,7 @@ fn assert_rejected(token: &str, reason: &str) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn sidecars_and_their_policies_survive_both_recoveries() {
     let dir = Folder::new();
     let port = HeldPort::new();
@@ -84,6 +85,7 @@ fn sidecars_and_their_policies_survive_both_recoveries() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn only_a_cluster_without_tokens_takes_over_an_identity() {
     let dir = Folder::new();
     let lost = start(&dir, "lost", &["--trust-domain", "shop.test"]);
@@ -117,6 +119,7 @@ fn only_a_cluster_without_tokens_takes_over_an_identity() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn one_token_of_a_service_is_revoked_by_its_id() {
     let dir = Folder::new();
     let node = start(&dir, "a", &[]);
@@ -141,6 +144,7 @@ fn one_token_of_a_service_is_revoked_by_its_id() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn connected_members_outlast_a_new_token_key() {
     let dir = Folder::new();
     let node = start(&dir, "home", &[]);

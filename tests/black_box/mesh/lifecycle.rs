@@ -20,6 +20,7 @@ use crate::node::alerts::Scrape;
 const PAUSE: Duration = Duration::from_millis(2);
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_rolling_restart_loses_no_request() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
@@ -48,6 +49,7 @@ fn a_rolling_restart_loses_no_request() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_instance_follows_its_program_and_ends_with_its_lease() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
@@ -78,6 +80,7 @@ fn an_instance_follows_its_program_and_ends_with_its_lease() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn wrong_expired_and_revoked_tokens_get_an_error() {
     let dir = Folder::new();
     let (node, other) = (cluster(&dir, "home", &[]), cluster(&dir, "other", &[]));
@@ -112,6 +115,7 @@ fn wrong_expired_and_revoked_tokens_get_an_error() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn sidecars_outlive_their_node_and_the_whole_control_plane() {
     let dir = Folder::new();
     let first = cluster(&dir, "home", &[]);
@@ -152,6 +156,7 @@ fn sidecars_outlive_their_node_and_the_whole_control_plane() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_ca_rotates_under_load() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);

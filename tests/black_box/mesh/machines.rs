@@ -89,6 +89,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn three_programs_are_called_by_name_without_plaintext() {
     let dir = Folder::new();
     let binary = public_copy(&dir.0).expect("a copy");

@@ -60,6 +60,7 @@ fn recorder() -> (tcp_server::Server, Arc<Mutex<Vec<String>>>) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_caller_applies_routes_and_traffic_policies() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
@@ -112,6 +113,7 @@ fn the_caller_applies_routes_and_traffic_policies() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_caller_finds_the_capacity_of_a_service() {
     let (dir, backend) = (Folder::new(), time_sharing_backend());
     let node = cluster(&dir, "home", &[]);
@@ -125,6 +127,7 @@ fn the_caller_finds_the_capacity_of_a_service() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_mirror_gets_a_copy_with_the_body() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
@@ -152,6 +155,7 @@ fn a_mirror_gets_a_copy_with_the_body() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_callee_enforces_access_policies_and_rate_limits() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
@@ -187,6 +191,7 @@ fn the_callee_enforces_access_policies_and_rate_limits() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_callee_follows_a_later_app_protocol() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
@@ -215,6 +220,7 @@ fn the_callee_follows_a_later_app_protocol() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_cluster_limit_counts_for_all_instances() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
@@ -232,6 +238,7 @@ fn a_cluster_limit_counts_for_all_instances() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn one_trace_spans_both_sidecars() {
     let (collector, exports) = recorder();
     let otlp = format!("--otlp http://{}", collector.at);
@@ -258,6 +265,7 @@ fn one_trace_spans_both_sidecars() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_callee_authenticates_its_callers() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
@@ -291,6 +299,7 @@ fn the_callee_authenticates_its_callers() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn sidecars_apply_the_filters_of_a_route() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);

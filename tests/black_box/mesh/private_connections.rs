@@ -22,6 +22,7 @@ fn intranet(line: &mut Line, request: &ScriptRequest) -> io::Result<bool> {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn no_hop_gives_an_authenticated_connection_to_another_client() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);

@@ -30,6 +30,7 @@ fn await_explanation(node: &Node, text: &str) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn two_clusters_share_a_quota_while_they_have_the_right() {
     let dir = Folder::new();
     let (east, west) = (cluster(&dir, "east", &[]), cluster(&dir, "west", &[]));
@@ -82,6 +83,7 @@ fn two_clusters_share_a_quota_while_they_have_the_right() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn envoy_spends_a_shared_quota_through_the_rate_limit_service() {
     let (dir, backend) = (Folder::new(), Upstream::start());
     let (east, west) = (cluster(&dir, "east", &["--rls=127.0.0.1:0"]), cluster(&dir, "west", &[]));

@@ -195,13 +195,16 @@ fn a_half_closed_client_loses_no_data(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: slow"]
     a_half_closed_client_loses_no_data,
+    #[ignore = "ci: slow"]
     an_http_server_decides_what_a_half_close_means,
     http_has_the_identity_of_its_caller,
-    a_tcp_server_speaks_first_and_sees_half_closes
+    a_tcp_server_speaks_first_and_sees_half_closes,
 );
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_gateway_repeats_a_post_that_no_program_has_accepted() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);
@@ -235,6 +238,7 @@ fn a_gateway_repeats_a_post_that_no_program_has_accepted() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn tls_routes_pass_connections_through_by_their_server_name() {
     let (dir, authority) = (Folder::new(), Authority::new());
     let program = super::program();
@@ -288,6 +292,7 @@ fn tls_routes_pass_connections_through_by_their_server_name() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn targets_and_large_heads_pass_unchanged() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);

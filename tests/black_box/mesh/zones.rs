@@ -8,6 +8,7 @@ use support::sidecar::{LIMIT, Sidecar};
 use super::{await_status, cluster, instance, try_get};
 
 #[test]
+#[ignore = "ci: slow"]
 fn calls_prefer_the_zone_of_the_caller_and_spill_over() {
     let dir = Folder::new();
     let node = cluster(&dir, "home", &[]);

@@ -65,11 +65,13 @@ impl Scrape {
 }
 
 #[test]
+#[ignore = "ci: needs promtool"]
 fn each_alert_fires_for_its_series() {
     promtool("test", &root().join("tests/black_box/node/alert_cases.yaml"));
 }
 
 #[test]
+#[ignore = "ci: needs promtool"]
 fn the_metrics_of_real_faults_fire_their_alerts() {
     let (dir, upstream) = (Folder::new(), Upstream::start());
     let file = dir.write("config.yaml", &manifests(&[upstream.addr], "", ""));
@@ -110,6 +112,7 @@ fn the_metrics_of_real_faults_fire_their_alerts() {
 }
 
 #[test]
+#[ignore = "ci: needs Helm"]
 fn the_chart_renders_its_monitoring_objects() {
     let dir = Folder::new();
     let mut helm = Command::new(tools::kubernetes("helm"));
@@ -131,6 +134,7 @@ fn the_chart_renders_its_monitoring_objects() {
 }
 
 #[test]
+#[ignore = "ci: needs promtool"]
 fn the_queries_of_the_dashboard_parse() {
     let text = std::fs::read(root().join("packaging/grafana.json")).expect("the dashboard");
     let dashboard: Value = serde_json::from_slice(&text).expect("JSON");

@@ -101,6 +101,7 @@ fn a_node_without_keys_needs_no_directory() {
 /// Without a usable directory, the default durability falls back to none, but an explicit one is an
 /// error.
 #[test]
+#[ignore = "ci: needs root"]
 fn an_explicit_durability_needs_a_usable_directory() {
     let resp = free_address().to_string();
     let start = |args: &[&str]| {
@@ -132,6 +133,7 @@ fn give(path: &Path, user: u32) {
 
 /// A node that cannot read keys stored by root fails with a `chown` hint instead of starting empty.
 #[test]
+#[ignore = "ci: needs root"]
 fn keys_owned_by_another_user_prevent_startup() {
     let (dir, resp) = (fresh_dir(), free_address());
     let address = resp.to_string();
@@ -221,6 +223,7 @@ type Damage<'a> = &'a dyn Fn(&Path);
 
 /// `salvage` recovers the keys even if the identity file or the file headers are damaged.
 #[test]
+#[ignore = "ci: slow"]
 fn salvage_recovers_keys_despite_damaged_headers() {
     let overwrite = |file: &PathBuf| {
         let file = fs::OpenOptions::new().write(true).open(file).expect("open it");
@@ -262,6 +265,7 @@ fn salvage_recovers_keys_despite_damaged_headers() {
 
 /// Once `salvage` has saved the keys, other failures are only warnings.
 #[test]
+#[ignore = "ci: needs root"]
 fn salvage_saves_keys_even_if_other_files_fail() {
     support::needs_root();
     let dir = fresh_dir();

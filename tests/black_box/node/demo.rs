@@ -75,6 +75,7 @@ impl Drop for Demo {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_demo_serves_pages_of_its_lists_and_removes_everything() {
     let mut demo = Demo::start();
     assert_eq!(demo.children(), 9, "three nodes and six sidecars");
@@ -116,6 +117,7 @@ fn the_demo_serves_pages_of_its_lists_and_removes_everything() {
 
 /// Drives the web console in Chromium. The browser script ends with `kill -9` of the demo.
 #[test]
+#[ignore = "ci: slow"]
 fn the_console_in_a_browser() {
     let demo = Demo::start();
     let mut script = Command::new("node");

@@ -40,6 +40,7 @@ fn io_uring_forbidden() {
 /// Checks that the node works for a non-root user with `RLIMIT_MEMLOCK` set to 0, whether or not
 /// the kernel then allows io_uring (Linux 6.14 does not, and 7.3 does).
 #[test]
+#[ignore = "ci: needs root"]
 fn no_locked_memory() {
     let options =
         Options { ulimit: Some("-l 0".to_owned()), user: Some(NOBODY), ..Options::default() };

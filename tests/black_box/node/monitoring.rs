@@ -32,6 +32,7 @@ fn start(dir: &Folder, upstream: &Upstream, flags: &[&str]) -> (Node, ControlApi
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn faults_reach_status_and_the_alerts() {
     let (dir, upstream) = (Folder::new(), Upstream::start());
     let (node, _) = start(&dir, &upstream, &["--maxmemory", "8mb", "--durability", "none"]);
@@ -180,6 +181,7 @@ pub(crate) fn tap(node: &Node, flags: &str, mut traffic: impl FnMut()) -> Value 
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_tap_and_the_key_browser_show_no_secret_without_a_role() {
     let (dir, upstream) = (Folder::new(), Upstream::start());
     // The digest is that of the token `secret`.

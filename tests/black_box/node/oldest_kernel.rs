@@ -20,13 +20,15 @@ const LIMIT: Duration = Duration::from_secs(20);
 
 /// Generates `mod NAME { enosys, eperm }` for each given function.
 macro_rules! with_each_error {
-    ($($name:ident),*) => {$(
+    ($($(#[$mark:meta])? $name:ident),* $(,)?) => {$(
         mod $name {
             #[test]
+            $(#[$mark])?
             fn enosys() {
                 super::on_oldest_kernel(super::Errno::NOSYS, super::$name);
             }
             #[test]
+            $(#[$mark])?
             fn eperm() {
                 super::on_oldest_kernel(super::Errno::PERM, super::$name);
             }
@@ -34,7 +36,15 @@ macro_rules! with_each_error {
     )*};
 }
 
-with_each_error!(a_long_ttl, restarts_and_upgrades, a_site, a_job);
+with_each_error!(
+    a_long_ttl,
+    #[ignore = "ci: slow"]
+    restarts_and_upgrades,
+    #[ignore = "ci: slow"]
+    a_site,
+    #[ignore = "ci: slow"]
+    a_job,
+);
 
 fn stored_in(dir: &Folder) -> Options {
     Options::default().arg("--data-dir").arg(dir.path("data").display().to_string())

@@ -68,6 +68,7 @@ fn a_full_cache_without_evictable_keys_is_reported_also_for_scripts() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn failed_and_blocked_jobs_are_the_same_after_a_restart() {
     let (dir, upstream) = (Folder::new(), Upstream::start());
     let options = Options::default().arg("--data-dir").arg(dir.0.display().to_string());
@@ -120,6 +121,7 @@ fn failed_and_blocked_jobs_are_the_same_after_a_restart() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_failed_snapshot_is_a_problem_until_one_succeeds() {
     let dir = Folder::new();
     let disk = dir.path("disk");

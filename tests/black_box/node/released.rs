@@ -288,6 +288,7 @@ pub(super) fn end(mut node: Node, signal: Signal) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_standalone_data_directory_opens() {
     for release in RELEASES {
         for (number, shards) in ["1", "3"].into_iter().enumerate() {
@@ -311,6 +312,7 @@ fn a_standalone_data_directory_opens() {
 
 /// Opens data that three shards wrote before a clean shutdown, without any documents.
 #[test]
+#[ignore = "ci: slow"]
 fn data_of_several_shards_opens() {
     for release in RELEASES {
         for shards in ["1", "2", "3"] {
@@ -324,6 +326,7 @@ fn data_of_several_shards_opens() {
 /// Starts the clusters whose data directories earlier releases wrote. Their members reuse stored
 /// peer ports, so this runs in a private network namespace.
 #[test]
+#[ignore = "ci: needs root"]
 fn clusters() {
     tools::alone(module_path!(), "clusters");
 }

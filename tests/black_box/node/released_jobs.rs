@@ -94,6 +94,7 @@ fn priorities_and_headers_open() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn outcomes_and_freed_ids_open() {
     let dir = unpack(RELEASE, ARCHIVE);
     let node = open_archive(&dir);

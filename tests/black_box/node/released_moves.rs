@@ -8,6 +8,7 @@ use super::released::{start, unpack};
 const RELEASE: &str = "cc32261d";
 
 #[test]
+#[ignore = "ci: slow"]
 fn renamed_copied_and_moved_values_open() {
     for shards in ["1", "3"] {
         let dir = unpack(RELEASE, "moves.tar.gz");

@@ -83,6 +83,7 @@ fn expect_identity(node: &Node, dir: &Folder) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn eviction_counters_and_a_document_in_parts_open() {
     for shards in ["1", "3"] {
         let dir = unpack(RELEASE, ARCHIVE);
@@ -101,6 +102,7 @@ fn eviction_counters_and_a_document_in_parts_open() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_identity_in_a_backup_opens() {
     let dir = unpack(RELEASE, ARCHIVE);
     let node = start(&dir, "restored", &ANY_PEER_PORT);
@@ -110,6 +112,7 @@ fn the_identity_in_a_backup_opens() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_identity_of_a_survivor_opens() {
     let dir = unpack(RELEASE, ARCHIVE);
     let node = start(&dir, SURVIVOR, &ANY_PEER_PORT);

@@ -32,6 +32,7 @@ fn enqueue(node: &Node, flags: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn waiting_tasks_open() {
     let dir = unpack(RELEASE, ARCHIVE);
     let node = start(&dir, "data", &[]);

@@ -485,11 +485,14 @@ fn files_without_routes(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: needs redis-cli"]
     commands_with_a_password,
     files_without_routes,
     the_banner_lists_the_listeners,
+    #[ignore = "ci: needs taskset"]
     one_shard_on_one_core,
     a_port_that_is_taken,
+    #[ignore = "ci: needs root"]
     the_clusters_default_ports,
     no_cluster_on_request,
     no_http_and_no_admin_on_request,
@@ -497,6 +500,7 @@ on_each_driver!(
     explicit_cluster_ports_must_be_available,
     an_address_of_another_machine,
     a_public_address_without_a_password,
+    #[ignore = "ci: needs root"]
     a_privileged_port_without_permission,
     missing_files,
     password_file_formats_and_mapped_ipv4_addresses,

@@ -14,7 +14,10 @@ use support::{Node, Options, Value, eventually};
 const LIMIT: Duration = Duration::from_secs(20);
 const BAD_DESCRIPTOR: &str = "Bad file descriptor";
 
-on_each_driver!(a_shard_survives_transient_errors_and_no_others);
+on_each_driver!(
+    #[ignore = "ci: needs root"]
+    a_shard_survives_transient_errors_and_no_others,
+);
 
 /// Breaks the waits of a thread for good, and returns the line that names it after the node's exit.
 #[track_caller]
@@ -50,6 +53,7 @@ fn a_shard_survives_transient_errors_and_no_others(driver: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_failed_limit_service_ends_the_node() {
     let node = Node::start_with(Options::default());
     let line = failure_line(node, "limits", "EBADF");
@@ -57,6 +61,7 @@ fn a_failed_limit_service_ends_the_node() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn failed_replication_ends_the_node() {
     let dir = Folder::new();
     let node = member(&dir);
@@ -70,6 +75,7 @@ fn failed_replication_ends_the_node() {
 
 /// tokio panics when its wait fails. The test build unwinds, which alone would end only the thread.
 #[test]
+#[ignore = "ci: slow"]
 fn a_panic_ends_the_node() {
     for thread in ["admin", "jobs-group"] {
         let dir = Folder::new();
@@ -83,6 +89,7 @@ fn a_panic_ends_the_node() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn sidecars_and_workers_end_with_their_threads() {
     let dir = Folder::new();
     let node = member(&dir);
@@ -99,6 +106,7 @@ fn sidecars_and_workers_end_with_their_threads() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn the_limit_of_threads_does_not_end_the_node() {
     let dir = Folder::new();
     let node = member(&dir);
@@ -115,6 +123,7 @@ fn the_limit_of_threads_does_not_end_the_node() {
 
 /// glommio panics if it runs out of descriptors while it opens its first file on a device.
 #[test]
+#[ignore = "ci: slow"]
 fn the_limit_of_descriptors_does_not_end_the_node() {
     let dir = Folder::new();
     let node = member(&dir);

@@ -23,7 +23,12 @@ const SOON: Duration = Duration::from_secs(20);
 /// Idle time after which the old process may close a keep-alive connection during an upgrade.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(2);
 
-on_each_driver!(clients_and_journal_survive, keys_survive_without_a_journal);
+on_each_driver!(
+    #[ignore = "ci: slow"]
+    clients_and_journal_survive,
+    #[ignore = "ci: slow"]
+    keys_survive_without_a_journal,
+);
 
 /// A background client that repeats an operation until stopped. The operation returns whether it
 /// made progress.
@@ -234,6 +239,7 @@ fn an_upgrade_replaces_the_flags() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn keys_above_maxmemory_load_with_a_warning() {
     for policy in ["noeviction", "allkeys-lru"] {
         let installation = Installation::new();
@@ -381,6 +387,7 @@ fn a_supervised_old_process_ends_when_the_new_one_fails() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_supervised_old_process_outlasts_a_further_upgrade() {
     let mut service = SupervisedNode::start();
     let second = service.upgrade();
@@ -398,6 +405,7 @@ fn a_supervised_old_process_outlasts_a_further_upgrade() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_old_process_of_an_upgrade_does_not_reload() {
     let service = SupervisedNode::start();
     service.upgrade();
@@ -412,6 +420,7 @@ fn the_old_process_of_an_upgrade_does_not_reload() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_binary_that_fails_does_no_harm() {
     let (installation, dir, backend) = (Installation::new(), Folder::new(), Upstream::start());
     let node = Node::start_with(installation.options(flags(Options::default(), &[backend.addr])));
@@ -450,6 +459,7 @@ fn a_process_without_upgrades_is_left_alone() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_busy_script_delays_the_upgrade_and_settings_survive_it() {
     let installation = Installation::new();
     let node = Node::start_with(installation.options(Options::default()));
@@ -479,6 +489,7 @@ fn requests_that_the_old_process_serves_while_it_drains_use_the_quota() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_node_without_a_data_directory_keeps_its_quotas_across_an_upgrade() {
     check_quota_across_upgrade(Options::default());
 }
@@ -531,6 +542,7 @@ fn a_failing_endpoint_gets_no_request_before_the_new_process_has_checked_it() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn an_upgrade_is_refused_if_the_threads_of_both_processes_do_not_fit() {
     // The limit counts all threads of a user, so no other test may have this one.
     let user = 40_000 + std::process::id() % 20_000;

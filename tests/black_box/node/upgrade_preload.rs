@@ -20,6 +20,7 @@ fn run(client: &mut Client, commands: &[&str]) {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn the_old_process_serves_while_the_new_one_loads() {
     let (installation, dir) = (Installation::new(), Folder::new());
     let node = Node::start_with(installation.options(stored_in(&dir)));
@@ -69,6 +70,7 @@ fn the_old_process_serves_while_the_new_one_loads() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_pause_for_the_keys_is_announced() {
     let (installation, dir) = (Installation::new(), Folder::new());
     let node = Node::start_with(installation.options(Options::default()));
@@ -88,6 +90,7 @@ fn a_pause_for_the_keys_is_announced() {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn a_configuration_that_breaks_during_the_load_aborts_the_upgrade() {
     let (installation, dir) = (Installation::new(), Folder::new());
     let config = dir.path("config.yaml");

@@ -404,11 +404,17 @@ fn a_request_that_the_drain_cuts_off_is_logged(driver: &str) {
 
 on_any_driver!(
     a_request_that_the_drain_cuts_off_is_logged,
+    #[ignore = "ci: slow"]
     every_request_is_logged_once,
     failed_requests_are_logged,
+    #[ignore = "ci: slow"]
     logging_continues_after_rotation,
+    #[ignore = "ci: needs root"]
     a_full_disk_stalls_nobody,
+    #[ignore = "ci: slow"]
     a_stuck_log_stalls_nobody,
+    #[ignore = "ci: slow"]
     standard_output_has_the_log_alone,
+    #[ignore = "ci: slow"]
     a_pipe_without_a_reader,
 );

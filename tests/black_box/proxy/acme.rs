@@ -116,11 +116,14 @@ fn tls_challenges_work_without_a_reachable_http_port(driver: &str) {
 }
 
 on_any_driver!(
+    #[ignore = "ci: needs Pebble"]
     http_challenges_come_before_policies,
-    tls_challenges_work_without_a_reachable_http_port
+    #[ignore = "ci: needs Pebble"]
+    tls_challenges_work_without_a_reachable_http_port,
 );
 
 #[test]
+#[ignore = "ci: needs Pebble"]
 fn an_account_is_bound_to_an_external_one() {
     const KEY: &str = "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0LXNlY3JldC0_Pz4";
     let mut ca = Pebble::stopped();
@@ -143,6 +146,7 @@ fn an_account_is_bound_to_an_external_one() {
 }
 
 #[test]
+#[ignore = "ci: needs Pebble"]
 fn wildcards_use_the_dns_hook() {
     let (ca, upstream) = (Pebble::new(), Upstream::start());
     let options = proxied(Options::default(), &["*.a.test"], &upstream);
@@ -153,6 +157,7 @@ fn wildcards_use_the_dns_hook() {
 }
 
 #[test]
+#[ignore = "ci: needs Pebble"]
 fn https_shares_the_routes_of_a_gateway_on_the_http_port() {
     let (ca, upstream, dir) = (Pebble::new(), Upstream::start(), Folder::new());
     let gateway = format!(
@@ -180,6 +185,7 @@ fn https_shares_the_routes_of_a_gateway_on_the_http_port() {
 }
 
 #[test]
+#[ignore = "ci: needs Pebble"]
 fn a_failing_ca_is_retried_and_certificates_are_renewed() {
     let (mut ca, upstream) = (Pebble::stopped(), Upstream::start());
     let node =
@@ -196,6 +202,7 @@ fn a_failing_ca_is_retried_and_certificates_are_renewed() {
 }
 
 #[test]
+#[ignore = "ci: needs Pebble"]
 fn certificates_survive_rollbacks_upgrades_and_restarts() {
     let (mut ca, upstream, dir) = (Pebble::new(), Upstream::start(), Folder::new());
     let (installation, options) = (Installation::new(), reachable(&ca, stored(&dir, "a")));
@@ -218,6 +225,7 @@ fn certificates_survive_rollbacks_upgrades_and_restarts() {
 }
 
 #[test]
+#[ignore = "ci: needs Pebble"]
 fn the_leader_orders_once_and_any_node_answers() {
     let (ca, upstream, dir) = (Pebble::new(), Upstream::start(), Folder::new());
     // The first node needs its peer port again, which the kernel could give away if it were ephemeral.

@@ -41,6 +41,7 @@ fn s_client(authority: &Authority, port: u16, args: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: needs openssl"]
 fn a_session_ends_when_the_client_certificate_expires() {
     let (authority, upstream) = (Authority::new(), Upstream::start());
     let ca = authority.file().display().to_string();
@@ -75,6 +76,7 @@ fn a_session_ends_when_the_client_certificate_expires() {
 }
 
 #[test]
+#[ignore = "ci: needs openssl"]
 fn a_renewed_certificate_is_used_once_it_is_valid() {
     let (authority, upstream) = (Authority::new(), Upstream::start());
     let live = authority.issue("live", "old.test");
@@ -89,6 +91,7 @@ fn a_renewed_certificate_is_used_once_it_is_valid() {
 }
 
 #[test]
+#[ignore = "ci: needs openssl"]
 fn an_expired_secret_blocks_no_reload_and_a_future_one_is_offered_in_time() {
     let (authority, upstream) = (Authority::new(), Upstream::start());
     let port = free_address().port();
@@ -117,6 +120,7 @@ fn an_expired_secret_blocks_no_reload_and_a_future_one_is_offered_in_time() {
 }
 
 #[test]
+#[ignore = "ci: needs openssl"]
 fn each_client_gets_a_usable_certificate_among_several() {
     let (authority, upstream) = (Authority::new(), Upstream::start());
     let (ecdsa, expired) = (authority.issue("ecdsa", "a.test"), authority.issue_expired("expired"));

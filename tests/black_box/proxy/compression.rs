@@ -95,6 +95,7 @@ fn bodies_of_all_framings_are_compressed(driver: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs curl with HTTP/3"]
 fn events_arrive_before_their_stream_ends() {
     let (_server, node) = start(Options::default());
     for (version, encoding) in VERSIONS.into_iter().flat_map(|it| ENCODINGS.map(|own| (it, own))) {
@@ -145,6 +146,7 @@ fn headers_decide_what_is_compressed() {
 }
 
 #[test]
+#[ignore = "ci: needs curl with HTTP/3"]
 fn static_files_are_compressed() {
     let (dir, expected) = (Folder::new(), json(500_000));
     std::fs::write(dir.path("a.json"), &expected).expect("write");
@@ -184,4 +186,8 @@ fn slow_readers_hold_their_backends_back(driver: &str) {
     eventually("the backends are closed", LIMIT, || server.open() == 0);
 }
 
-on_any_driver!(bodies_of_all_framings_are_compressed, slow_readers_hold_their_backends_back);
+on_any_driver!(
+    #[ignore = "ci: slow"]
+    bodies_of_all_framings_are_compressed,
+    slow_readers_hold_their_backends_back,
+);

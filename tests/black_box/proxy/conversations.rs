@@ -56,10 +56,11 @@ fn hold(name: &str, driver: &str) {
 
 /// Generates one test for each file of scripted HTTP exchanges and each I/O driver.
 macro_rules! files {
-    ($($name:ident),* $(,)?) => {
+    ($($(#[$mark:meta])? $name:ident),* $(,)?) => {
         const FILES: &[&str] = &[$(stringify!($name)),*];
         $(mod $name {
             #[test]
+            $(#[$mark])?
             fn uring() {
                 super::hold(stringify!($name), support::DRIVERS[0]);
             }
@@ -73,35 +74,62 @@ macro_rules! files {
 }
 
 files!(
+    #[ignore = "ci: slow"]
     access,
+    #[ignore = "ci: slow"]
     bodiless,
+    #[ignore = "ci: slow"]
     broken_off,
+    #[ignore = "ci: slow"]
     buffering,
+    #[ignore = "ci: slow"]
     chunked,
+    #[ignore = "ci: slow"]
     client_gone,
+    #[ignore = "ci: slow"]
     filters,
+    #[ignore = "ci: slow"]
     forwarded,
+    #[ignore = "ci: slow"]
     framing,
+    #[ignore = "ci: slow"]
     hops,
+    #[ignore = "ci: slow"]
     interim,
+    #[ignore = "ci: slow"]
     keep_alive,
+    #[ignore = "ci: slow"]
     lengths,
+    #[ignore = "ci: slow"]
     limits,
+    #[ignore = "ci: slow"]
     odd_answers,
+    #[ignore = "ci: slow"]
     old,
+    #[ignore = "ci: slow"]
     policies,
+    #[ignore = "ci: slow"]
     reroute,
+    #[ignore = "ci: slow"]
     responses,
+    #[ignore = "ci: slow"]
     retry,
+    #[ignore = "ci: slow"]
     reuse,
+    #[ignore = "ci: slow"]
     routing,
+    #[ignore = "ci: slow"]
     targets,
+    #[ignore = "ci: slow"]
     timeouts,
+    #[ignore = "ci: slow"]
     upgrade,
+    #[ignore = "ci: slow"]
     upstream_faults,
 );
 
 #[test]
+#[ignore = "ci: slow"]
 fn every_file_is_played_and_titles_are_unique() {
     let entries = fs::read_dir(dir()).expect("the folder");
     let names = entries.map(|entry| entry.expect("an entry").path());

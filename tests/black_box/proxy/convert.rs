@@ -28,76 +28,91 @@ fn compare(server: &'static str, name: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs nginx"]
 fn nginx_settings() {
     compare("nginx", "settings.conf");
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn nginx_arguments() {
     compare("nginx", "arguments.conf");
 }
 
 #[test]
+#[ignore = "ci: needs Caddy"]
 fn caddy_arguments() {
     compare("caddy", "arguments.caddy");
 }
 
 #[test]
+#[ignore = "ci: needs nginx"]
 fn nginx_application() {
     compare("nginx", "application.conf");
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn nginx_rewrites() {
     compare("nginx", "rewrites.conf");
 }
 
 #[test]
+#[ignore = "ci: needs nginx"]
 fn nginx_routing_again() {
     compare("nginx", "routing_again.conf");
 }
 
 #[test]
+#[ignore = "ci: needs nginx"]
 fn nginx_details() {
     compare("nginx", "details.conf");
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn nginx_locations() {
     compare("nginx", "locations.conf");
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn nginx_guards() {
     compare("nginx", "guards.conf");
 }
 
 #[test]
+#[ignore = "ci: needs nginx"]
 fn nginx_real_ip() {
     compare("nginx", "real_ip.conf");
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn caddy_guards() {
     compare("caddy", "guards.caddy");
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn caddy_details() {
     compare("caddy", "details.caddy");
 }
 
 #[test]
+#[ignore = "ci: needs Caddy"]
 fn caddy_application() {
     compare("caddy", "application.caddy");
 }
 
 #[test]
+#[ignore = "ci: needs Caddy"]
 fn caddy_rewrites() {
     compare("caddy", "rewrites.caddy");
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn unconverted_access_rules_deny_and_fail_the_command() {
     let nginx = "server { listen 127.0.0.1:PORT; location / { return 200; }\nlocation /private { auth_request /check; root /srv; } }";
     let caddy = "http://:PORT {\n\tforward_auth /private* 127.0.0.1:9\n\trespond 200\n}";
@@ -117,6 +132,7 @@ fn unconverted_access_rules_deny_and_fail_the_command() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn no_argument_is_ignored_without_a_message() {
     let dir = Folder::new();
     for (server, directives, message) in [

@@ -105,11 +105,13 @@ fn compare_seeds(server: &'static str, grammar: &[&str]) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn random_nginx_sites() {
     compare_seeds("nginx", &["random.conf", "random.requests", "random.slashes"]);
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn random_caddy_sites() {
     compare_seeds("caddy", &["random.caddy", "random.requests"]);
 }

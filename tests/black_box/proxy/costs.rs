@@ -351,11 +351,16 @@ fn survives_descriptor_exhaustion(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: needs 20,000 open files"]
     nothing_is_leaked,
     few_open_files,
     survives_descriptor_exhaustion,
+    #[ignore = "ci: needs 20,000 open files"]
     stalled_uploads_cost_little,
+    #[ignore = "ci: slow"]
     a_backend_that_does_not_read_costs_bounded_memory,
+    #[ignore = "ci: needs 20,000 open files"]
     slow_sides_cost_little,
+    #[ignore = "ci: needs 20,000 open files"]
     a_slow_reader_gets_the_whole_response,
 );

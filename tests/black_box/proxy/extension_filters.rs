@@ -65,6 +65,7 @@ fn a_session_keeps_its_endpoint_on_all_nodes() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn session_cookies_are_signed_with_a_secret() {
     let (dir, server) = (Folder::new(), Upstream::start());
     let text = manifests(&[server.addr], "    sessionPersistence: {sessionName: s}\n", "");
@@ -128,6 +129,7 @@ fn redacted_parameters_reach_the_backend_but_not_the_log() {
 }
 
 #[test]
+#[ignore = "ci: needs curl with HTTP/3"]
 fn error_pages_come_from_files_over_all_versions() {
     let (dir, server) = (Folder::new(), Upstream::start());
     let page = dir.write("404.html", &"lost ".repeat(40_000));

@@ -89,6 +89,7 @@ fn a_backend_whose_health_checks_fail() {
 
 /// Each route and service has its own request, error and duration metrics, which survive a reload.
 #[test]
+#[ignore = "ci: slow"]
 fn requests_by_route_and_service() {
     let server = Upstream::start();
     let limit = "apiVersion: corelane.dev/v1\nkind: RateLimitPolicy\nmetadata: {name: a}\nspec:\n  \

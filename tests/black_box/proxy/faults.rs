@@ -416,13 +416,19 @@ fn a_route_without_endpoints(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: needs Node.js"]
     a_hundred_reloads,
+    #[ignore = "ci: slow"]
     an_invalid_configuration_is_rejected_entirely,
+    #[ignore = "ci: needs Node.js"]
     a_server_is_killed,
     all_servers_are_down,
     connections_to_removed_backends_are_closed,
+    #[ignore = "ci: slow"]
     clients_cannot_eject,
+    #[ignore = "ci: slow"]
     a_failing_backend_is_ejected,
+    #[ignore = "ci: slow"]
     shutdown_under_load,
     shutdown_during_uploads,
     a_route_without_endpoints,

@@ -138,8 +138,12 @@ fn grpcio_on_both_sides(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: slow"]
     clients_in_all_combinations,
+    #[ignore = "ci: needs Node.js"]
     node_js_on_both_sides,
+    #[ignore = "ci: needs Envoy"]
     envoy_as_backend,
-    grpcio_on_both_sides
+    #[ignore = "ci: needs Python"]
+    grpcio_on_both_sides,
 );

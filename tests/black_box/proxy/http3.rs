@@ -74,9 +74,13 @@ fn aioquic_and_ngtcp2_are_served(driver: &str) {
     server.expect_no_complaints();
 }
 
-on_each_driver!(aioquic_and_ngtcp2_are_served);
+on_each_driver!(
+    #[ignore = "ci: needs Python"]
+    aioquic_and_ngtcp2_are_served,
+);
 
 #[test]
+#[ignore = "ci: needs curl with HTTP/3"]
 fn requests_of_curl_are_logged_counted_and_tapped() {
     let dir = Folder::new();
     let server = Upstream::start();
@@ -107,6 +111,7 @@ fn requests_of_curl_are_logged_counted_and_tapped() {
 }
 
 #[test]
+#[ignore = "ci: needs curl with HTTP/3"]
 fn a_client_certificate_is_required_and_names_the_client() {
     let authority = Authority::new();
     let server = Upstream::start();
@@ -174,6 +179,7 @@ impl Drop for LossyPath {
 }
 
 #[test]
+#[ignore = "ci: needs gtlsclient"]
 fn a_body_crosses_a_path_with_loss_and_a_small_mtu() {
     let dir = Folder::new();
     let server = Upstream::start();
@@ -207,6 +213,7 @@ fn a_taken_udp_port_is_an_error_only_with_http3() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_load_generator_gets_all_responses() {
     let authority = Authority::new();
     let server = Upstream::start();
@@ -278,9 +285,13 @@ fn moving_clients_survive_reloads(driver: &str) {
     server.expect_no_complaints();
 }
 
-on_each_driver!(moving_clients_survive_reloads);
+on_each_driver!(
+    #[ignore = "ci: needs Python"]
+    moving_clients_survive_reloads,
+);
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn moving_clients_survive_two_upgrades_that_keep_the_number_of_shards() {
     let authority = Authority::new();
     let server = Upstream::start();
@@ -334,6 +345,7 @@ fn convert_keeps_http3() {
 }
 
 #[test]
+#[ignore = "ci: needs Helm"]
 fn the_chart_opens_udp_on_https_ports() {
     let dir = Folder::new();
 
@@ -351,6 +363,7 @@ fn the_chart_opens_udp_on_https_ports() {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn chromium_switches_through_alt_svc() {
     let authority = Authority::new();
     let site = Folder::new();

@@ -286,8 +286,10 @@ fn throttle_all(node: &Node, limit: &str, from: usize, count: usize) -> (usize, 
 }
 
 on_any_driver!(
+    #[ignore = "ci: slow"]
     one_bucket_for_the_node,
     http_and_resp_share_a_bucket,
     keys_select_separate_buckets,
+    #[ignore = "ci: slow"]
     a_million_keys,
 );

@@ -251,6 +251,7 @@ fn gateways_come_and_go(driver: &str) {
 
 /// The startup output does not suggest a request to a port that another program holds.
 #[test]
+#[ignore = "ci: slow"]
 fn startup_suggests_no_request_to_a_port_in_use() {
     let (upstream, dir) = (Upstream::start(), Folder::new());
     let at = free_address();
@@ -320,11 +321,14 @@ fn on_default_ports(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: slow"]
     a_gateway_on_the_port_of_the_flag,
     a_gateway_on_another_port,
     a_port_conflict_names_both_users,
     a_backend_that_loops_to_the_node,
     a_looping_backend_in_a_file,
+    #[ignore = "ci: slow"]
     gateways_come_and_go,
+    #[ignore = "ci: needs root"]
     default_ports,
 );

@@ -274,4 +274,7 @@ fn the_same_as_through_nginx(driver: &str) {
     assert!(wrong.is_empty(), "CORELANE_SEED={seed}: {} of {EXCHANGES}:\n{first}", wrong.len());
 }
 
-on_any_driver!(the_same_as_through_nginx);
+on_any_driver!(
+    #[ignore = "ci: slow"]
+    the_same_as_through_nginx,
+);

@@ -176,6 +176,7 @@ fn outcome(response: &Response) -> String {
 }
 
 #[test]
+#[ignore = "ci: needs php-fpm"]
 fn one_flag_runs_only_existing_scripts_and_serves_no_source() {
     let site = Site::start();
     let node = site.node();
@@ -233,6 +234,7 @@ fn one_flag_runs_only_existing_scripts_and_serves_no_source() {
 }
 
 #[test]
+#[ignore = "ci: needs php-fpm"]
 fn a_new_release_behind_a_link_gets_new_script_names() {
     let site = Site::start();
     fs::create_dir(site.dir.path("next")).expect("a directory");
@@ -254,6 +256,7 @@ fn a_new_release_behind_a_link_gets_new_script_names() {
 }
 
 #[test]
+#[ignore = "ci: needs php-fpm"]
 fn a_server_that_is_down_fails_no_request() {
     let site = Site::start();
     let missing = format!("unix:{}", site.dir.path("missing.sock").display());
@@ -268,6 +271,7 @@ fn a_server_that_is_down_fails_no_request() {
 }
 
 #[test]
+#[ignore = "ci: needs php-fpm"]
 fn bodies_arrive_whole_and_a_crash_cuts_the_response() {
     let site = Site::start();
     let node = site.node();
@@ -299,6 +303,7 @@ fn bodies_arrive_whole_and_a_crash_cuts_the_response() {
 }
 
 #[test]
+#[ignore = "ci: needs php-fpm"]
 fn applied_filters_need_the_flag_and_no_spelling_passes_a_policy() {
     let site = Site::start();
     let documents = format!(
@@ -352,6 +357,7 @@ spec:
 }
 
 #[test]
+#[ignore = "ci: needs php-fpm"]
 fn the_front_controller_leads_past_no_policy() {
     let site = Site::start();
     let policies = "
@@ -395,6 +401,7 @@ spec:
 }
 
 #[test]
+#[ignore = "ci: needs php-fpm"]
 fn the_front_controller_leads_past_no_authentication() {
     let site = Site::start();
     let documents = format!(
@@ -440,6 +447,7 @@ spec:
 }
 
 #[test]
+#[ignore = "ci: needs php-fpm"]
 fn converted_sites_respond_as_nginx_does() {
     let site = Site::start();
     let ours = free_address();
@@ -499,6 +507,7 @@ fn parameters(response: &Response) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "ci: needs php-fpm"]
 fn a_converted_caddy_site_runs_its_scripts() {
     let site = Site::start();
     let address = free_address();

@@ -43,6 +43,7 @@ fn any_port() -> SocketAddr {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn listeners_and_identities_of_a_gateway() {
     let (authority, server, port) = (Authority::new(), Upstream::start(), free_address().port());
     let listener = |name| {
@@ -286,4 +287,7 @@ fn data_before_a_missing_close_notify_arrives(driver: &str) {
     assert!(backend.wait().expect("python ends").success());
 }
 
-on_any_driver!(data_before_a_missing_close_notify_arrives);
+on_any_driver!(
+    #[ignore = "ci: needs Python"]
+    data_before_a_missing_close_notify_arrives,
+);

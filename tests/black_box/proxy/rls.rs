@@ -80,4 +80,9 @@ fn calls_of_grpcio(driver: &str) {
     assert_eq!(HttpClient::connect(rls).get("/bytes/2").status, 404, "no route is served");
 }
 
-on_any_driver!(envoy_and_routes_share_buckets, calls_of_grpcio);
+on_any_driver!(
+    #[ignore = "ci: needs Envoy"]
+    envoy_and_routes_share_buckets,
+    #[ignore = "ci: needs Python"]
+    calls_of_grpcio,
+);

@@ -178,6 +178,7 @@ on_any_driver!(
     consistent_hashing_pins_a_key_to_a_backend,
     faster_backends_get_more_requests,
     a_failing_service_opens_the_circuit_breaker,
+    #[ignore = "ci: slow"]
     requests_wait_for_a_busy_service,
     connections_are_limited,
 );

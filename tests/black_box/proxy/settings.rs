@@ -9,7 +9,7 @@ use support::{Node, Options};
 
 const LIMIT: Duration = Duration::from_secs(10);
 
-fn settings(spec: &str) -> String {
+pub(super) fn settings(spec: &str) -> String {
     format!(
         "apiVersion: corelane.dev/v1\nkind: ProxySettings\nmetadata: {{name: default}}\nspec: {{{spec}}}\n"
     )

@@ -168,6 +168,7 @@ fn gateway(port: u16, listeners: &[(&str, &Certificate)]) -> String {
 }
 
 #[test]
+#[ignore = "ci: needs openssl"]
 fn certificate_files_of_a_gateway_are_reloaded() {
     let (authority, held) = (Authority::new(), free_address());
     let (files, port) = (authority.issue("site", "old.test"), held.port());
@@ -183,6 +184,7 @@ fn certificate_files_of_a_gateway_are_reloaded() {
 }
 
 #[test]
+#[ignore = "ci: needs openssl"]
 fn applied_gateways_read_only_allowed_files() {
     let (authority, held) = (Authority::new(), free_address());
     let (node, port) = (node_for_apply(&authority.dir), held.port());
@@ -196,6 +198,7 @@ fn applied_gateways_read_only_allowed_files() {
 }
 
 #[test]
+#[ignore = "ci: needs openssl"]
 fn a_reload_does_not_hide_a_broken_certificate_file_of_an_applied_gateway() {
     let authority = Authority::new();
     let held = free_address();

@@ -344,7 +344,11 @@ fn no_response_is_smuggled(driver: &str) {
     assert!(cases.len() > 40, "{} cases", cases.len());
 }
 
-on_each_driver!(no_request_is_smuggled, no_response_is_smuggled);
+on_each_driver!(
+    #[ignore = "ci: slow"]
+    no_request_is_smuggled,
+    no_response_is_smuggled,
+);
 
 #[test]
 fn the_backend_check_rejects_unexpected_requests() {

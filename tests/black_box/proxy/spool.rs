@@ -14,7 +14,10 @@ const SOON: Duration = Duration::from_secs(60);
 /// More than the socket buffers of a client hold.
 const LONG: usize = 24 << 20;
 
-on_each_driver!(slow_clients_hold_no_backend);
+on_each_driver!(
+    #[ignore = "ci: slow"]
+    slow_clients_hold_no_backend,
+);
 
 /// Like a WSGI server, takes no body without a length, and closes after each response.
 fn wsgi(line: &mut Line, request: &ScriptRequest) -> std::io::Result<bool> {
@@ -93,6 +96,7 @@ fn slow_clients_hold_no_backend(driver: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_small_disk_keeps_room_for_the_journal() {
     let dir = fresh_dir();
     let _disk = SmallDisk::new(&dir, 20);

@@ -292,6 +292,7 @@ fn applied_documents_serve_only_allowed_directories() {
 
 on_each_driver!(
     paths_map_to_files_below_the_root,
+    #[ignore = "ci: slow"]
     large_files_arrive_whole,
     a_response_never_mixes_two_versions_of_a_file,
 );

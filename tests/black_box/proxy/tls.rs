@@ -525,6 +525,7 @@ fn a_self_signed_backend(driver: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs openssl"]
 fn a_pin_accepts_one_certificate_whatever_its_name_and_dates() {
     let authority = Authority::new();
     let pinned = authority.issue_expired("pinned");
@@ -696,19 +697,32 @@ fn tcp_routes(driver: &str) {
 }
 
 on_each_driver!(
+    #[ignore = "ci: slow"]
     http_clients,
     https_alone,
+    #[ignore = "ci: needs Python"]
     redis_clients,
+    #[ignore = "ci: needs Python"]
     cluster_clients,
+    #[ignore = "ci: needs openssl"]
     sessions,
+    #[ignore = "ci: needs openssl"]
     a_changed_certificate,
+    #[ignore = "ci: needs openssl"]
     unusable_certificate_files,
+    #[ignore = "ci: slow"]
     handshakes_that_fail,
     clients_need_a_certificate,
+    #[ignore = "ci: needs openssl"]
     gateways,
+    #[ignore = "ci: needs openssl"]
     tls_to_backends,
+    #[ignore = "ci: needs openssl"]
     a_self_signed_backend,
+    #[ignore = "ci: needs Python"]
     a_policy_for_a_service,
+    #[ignore = "ci: needs Python"]
     mutual_tls,
+    #[ignore = "ci: needs Python"]
     tcp_routes,
 );

@@ -161,11 +161,15 @@ fn connections_within_tls(driver: &str) {
     assert!(displayed[..3].iter().all(|line| line == "\"\" \"client_tls\""), "{displayed:?}");
 }
 
-on_each_driver!(connections_within_tls);
+on_each_driver!(
+    #[ignore = "ci: needs Python"]
+    connections_within_tls,
+);
 
 /// A changed Secret is reloaded without a signal, but other changes in its file are not. An invalid
 /// certificate is ignored.
 #[test]
+#[ignore = "ci: needs openssl"]
 fn a_changed_secret_is_reloaded_without_a_signal() {
     let (authority, first, second) = (Authority::new(), Upstream::start(), Upstream::start());
     let (at, secure) = (free_address().port(), free_address().port());
@@ -208,6 +212,7 @@ fn a_changed_secret_is_reloaded_without_a_signal() {
 /// With several `--tls-cert` flags, each certificate is selected by SNI, and is reloaded
 /// independently.
 #[test]
+#[ignore = "ci: needs openssl"]
 fn several_certificates_by_flags() {
     let authority = Authority::new();
     let (a, b) = (authority.issue("a", "a.test"), authority.issue("b", "*.b.test"));

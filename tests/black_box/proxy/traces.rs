@@ -98,6 +98,7 @@ fn spans_follow_requests(driver: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn the_collector_is_looked_up_at_the_limit_of_threads() {
     let server = Upstream::with("127.0.0.1:0".parse().expect("an address"), echo_trace_headers);
     let (address, spans) = collector();

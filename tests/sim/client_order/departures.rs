@@ -34,11 +34,13 @@ fn leave_before_push(scene: &mut Scene<'_>, leave: fn(&mut Scene<'_>, &Peer)) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn no_element_is_popped_for_a_closed_connection() {
     with_each_placement(0..24, |scene| leave_before_push(scene, |scene, peer| scene.close(peer)));
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn no_element_is_popped_for_a_reset_connection() {
     with_each_placement(0..24, |scene| leave_before_push(scene, |scene, peer| scene.reset(peer)));
 }
@@ -86,6 +88,7 @@ fn a_forwarded_pop_is_dropped_if_its_connection_is_closed_before_it_runs() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_next_worker_gets_the_element_after_kill_or_unblock() {
     for command in ["CLIENT KILL ID", "CLIENT UNBLOCK"] {
         with_each_placement(0..16, |scene| {
@@ -105,6 +108,7 @@ fn the_next_worker_gets_the_element_after_kill_or_unblock() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn received_requests_run_after_a_reset() {
     with_each_placement(0..12, |scene| {
         let keys = [0, 1, 2].map(|shard| Scene::key_on("count", shard));

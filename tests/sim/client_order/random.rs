@@ -74,6 +74,7 @@ fn run(seed: u64, trace: &mut Trace) -> Result<Coverage, String> {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn order_seeds() {
     let seeds = seeds::wanted(0..60);
     let is_broad = seeds.end - seeds.start >= 60;

@@ -14,6 +14,7 @@ const PIPELINES: [&[&str]; 7] = [
 ];
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_waiter_is_served_between_the_commands_of_a_pipeline() {
     with_each_placement(0..12, |scene| {
         let home = scene.random_shard();

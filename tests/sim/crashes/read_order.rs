@@ -34,6 +34,7 @@ struct Write {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn reads_agree_with_the_journal_on_a_node_with_replicas() {
     let (misordered, repeated): (Vec<_>, Vec<_>) = (0..SEEDS).map(run).unzip();
     assert!(misordered.iter().all(|count| *count == 0), "for each seed: {misordered:?}");

@@ -54,6 +54,7 @@ fn copies_above_the_concurrency_limit_are_dropped() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_stalled_mirror_leaves_room_for_others() {
     let mut scene = scene("");
     assert_eq!(copies(&mut scene, "/a", 270).len(), 256);

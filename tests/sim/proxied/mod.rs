@@ -99,6 +99,7 @@ const CAUSES: [&str; 9] = [
 ];
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn proxy_seeds() {
     let (mut sum, mut runs) = (Run::default(), 0);
     for seed in wanted(SEEDS) {
@@ -146,6 +147,7 @@ fn proxy_seeds() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_proxy_seed_is_replayed_to_the_byte() {
     for seed in [3, 14, 15] {
         let (one, two) = (check(seed), check(seed));

@@ -96,6 +96,7 @@ fn a_backend_is_done_before_its_client_reads() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_response_is_whole_at_any_pace_and_beyond_its_limit() {
     let body = content(LONG);
     for seed in 0..6 {

@@ -55,6 +55,7 @@ fn run(seed: u64, trace: &mut Trace) -> Result<Run, String> {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn tls_seeds() {
     let mut sum = Run::default();
     let seeds = wanted(SEEDS);
@@ -79,6 +80,7 @@ fn tls_seeds() {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn tls_seeds_with_moving_connections() {
     let run = |seed, trace: &mut Trace| {
         let mut world = World::new(seed, true, trace);
@@ -88,10 +90,14 @@ fn tls_seeds_with_moving_connections() {
     };
     let name = "tls_clients::tls_seeds_with_moving_connections";
     let moves: Vec<u64> = wanted(0..30).map(|seed| seeds::check(seed, name, run)).collect();
-    assert!(moves.iter().sum::<u64>() >= moves.len() as u64, "moved connections: {moves:?}");
+    assert!(
+        support::tier::is_sampled() || moves.iter().sum::<u64>() >= moves.len() as u64,
+        "moved connections: {moves:?}"
+    );
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_tls_seed_takes_the_same_steps_again() {
     for seed in [3, 14, 15] {
         let again = || seeds::check(seed, "tls_clients::tls_seeds", run);

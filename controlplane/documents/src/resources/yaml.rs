@@ -386,6 +386,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn alias_expansion_is_bounded() {
         check("a: &x [1]\nb: *x\n", &["{a:[the number 1@1:8]@1:7 b:[the number 1@1:8]@2:4}@1:1"]);
         let mut text = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();

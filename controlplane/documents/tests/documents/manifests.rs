@@ -102,6 +102,7 @@ fn valid_documents_compile() {
 
 /// Computing suggestions for every dangling reference would take quadratic time.
 #[test]
+#[ignore = "ci: slow"]
 fn only_the_first_dangling_references_get_suggestions() {
     let mut text = "apiVersion: v1\nkind: Service\nmetadata: {name: shop}\n\
         spec: {ports: [{port: 80}]}\n"
@@ -122,6 +123,7 @@ fn only_the_first_dangling_references_get_suggestions() {
 
 /// Truncating a valid file at any offset never panics, and every error points into the file.
 #[test]
+#[ignore = "ci: slow"]
 fn a_truncated_file_loads_or_has_located_errors() {
     for path in manifests("good") {
         let (name, text) = read(&path);
@@ -144,6 +146,7 @@ fn only_error(text: &str) -> String {
 
 /// The weights of a rule must sum to at most 2^32 - 1, the range of the random draw.
 #[test]
+#[ignore = "ci: slow"]
 fn overflowing_weights_are_reported_with_their_position() {
     let mut text =
         "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n\

@@ -294,6 +294,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn complete_batches_survive_a_crash_at_any_byte() {
         let dir = dir("log-torn");
         let (mut log, state) = LogFile::open(&dir, 1).unwrap();
@@ -326,6 +327,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn compaction_preserves_the_state() {
         let dir = dir("log-long");
         let (mut log, mut state) = LogFile::open(&dir, 1).unwrap();

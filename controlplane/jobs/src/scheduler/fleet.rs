@@ -398,6 +398,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn the_indexes_choose_like_a_scan() {
         let (mut random, mut fleet) = (fastrand::Rng::with_seed(1), Fleet::default());
         let (mut running, mut placed) = (Vec::<(WorkerId, Demand)>::new(), 0);

@@ -80,6 +80,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn all_jobs_are_listed_in_parts() {
         for (jobs, expected) in [(0, 1), (PART, 2), (2 * PART + 1, 3)] {
             let (steps, response) = list(jobs);

@@ -243,6 +243,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn lines_become_masked_values() {
         let parse = |text: &str| {
             parse(

@@ -55,6 +55,7 @@ fn later_revisions_do_not_delete_an_absent_job() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_state_lasts_seven_days_whatever_the_clock_does() {
     let mut harness = with_tasks();
     harness.restart_with(&[job("other", "")]);

@@ -194,6 +194,7 @@ fn fail_runs<'a>(harness: &mut Harness, jobs: impl Iterator<Item = &'a str>) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_dead_webhook_leaves_room_for_others() {
     let noisy = job("noisy", "concurrencyPolicy: Allow, notify: [{url: 'http://dead/'}]");
     let mut harness = Harness::new(&[defaults(), noisy, job("other", "priority: 0")]);

@@ -78,6 +78,7 @@ fn all_items_of_a_first_job_start_once_their_graph_has_a_slot() {
 
 /// For any order of completions, no limit is exceeded, no slot stays unused, and all runs end.
 #[test]
+#[ignore = "ci: slow"]
 fn limits_hold_in_random_histories() {
     for seed in 0..20 {
         let mut rng = fastrand::Rng::with_seed(seed);

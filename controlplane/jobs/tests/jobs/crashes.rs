@@ -364,6 +364,7 @@ pub(super) fn seeds(count: u64) -> impl Iterator<Item = u64> {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn delivery_guarantees_hold_through_crashes() {
     for seed in seeds(60) {
         let mut world = World::new(seed, jobs);

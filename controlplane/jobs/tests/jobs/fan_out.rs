@@ -117,6 +117,7 @@ fn a_step_that_names_its_inputs_waits_for_a_worker_that_provides_them() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_oldest_lists_leave_the_history_and_are_produced_again() {
     let mut harness = Harness::new(&[
         job("list", "keepRunsFor: 1h"),

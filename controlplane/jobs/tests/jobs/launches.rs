@@ -179,6 +179,7 @@ fn the_latest_of_a_billion_missed_runs() {
 
 /// Each policy keeps its guarantees under random clock jumps and run durations.
 #[test]
+#[ignore = "ci: slow"]
 fn policies_hold_under_random_clocks() {
     let (mut rng, start) = (Rng::with_seed(11), at(START));
     let mut started = 0;

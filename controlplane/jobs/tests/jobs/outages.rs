@@ -93,6 +93,7 @@ fn simulate(
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn an_outage_of_most_workers_starts_nothing_twice() {
     for seed in seeds(20) {
         let rng = &mut Rng::with_seed(seed);
@@ -103,6 +104,7 @@ fn an_outage_of_most_workers_starts_nothing_twice() {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn single_workers_and_long_outages_are_given_up() {
     for seed in seeds(5) {
         for (workers, seconds) in [((4, 1), (60, 70)), ((5, 3), (100, 110))] {

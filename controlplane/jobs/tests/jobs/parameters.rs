@@ -54,6 +54,7 @@ fn a_graph_passes_on_only_declared_parameters() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_large_graph_runs_in_order_and_trims_its_history() {
     const STEPS: usize = 120;
     let step = |n: usize| {

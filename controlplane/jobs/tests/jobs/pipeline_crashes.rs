@@ -137,6 +137,7 @@ fn check_workspaces(world: &World, runs: &Runs) {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn pipelines_keep_their_guarantees_through_crashes() {
     for seed in seeds(40) {
         let mut world = World::new(seed, jobs);

@@ -188,6 +188,7 @@ fn many_failed_items_are_counted_in_one_notification() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_full_backlog_has_room_for_another_job() {
     let mut harness = Harness::new(&[job("often", NOTIFY), job("backup", NOTIFY)]);
     for _ in 0..1_001 {

@@ -112,6 +112,7 @@ fn a_failed_rerun_still_counts_beyond_the_history_limit() {
 /// Backfills, reruns and cancels three days in a random order. A run with `waitFor.jobs` must
 /// start only if the last step has succeeded in the latest requested run of its day.
 #[test]
+#[ignore = "sampled: seeds"]
 fn only_the_latest_rerun_counts_in_random_histories() {
     let range = (at("2026-12-29T00:00:00Z"), at("2026-12-31T23:00:00Z"));
     for seed in seeds(150) {

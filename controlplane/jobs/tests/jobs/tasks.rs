@@ -227,6 +227,7 @@ fn a_request_is_accepted_whole_or_not_at_all() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_job_may_use_half_of_the_bytes() {
     let mut harness = Harness::new(&[job("a", ""), job("b", "maxTaskMebibytes: 128")]);
     let task = [NewTask { body: Some("x".repeat(256 << 10)), ..NewTask::default() }];

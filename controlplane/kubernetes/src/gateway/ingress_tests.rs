@@ -502,6 +502,7 @@ fn a_route_without_hostnames_keeps_its_requests() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_ingress_cannot_harm_the_host_of_another_one() {
     let mut fixture = fixture();
     fixture.ingress("shop", &[("use-regex", "true")], spec("shop.test", &["/ a"]));

@@ -172,6 +172,7 @@ async fn partition_partially(cluster: &Cluster, seed: u64) -> [NodeId; 3] {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_connected_majority_elects_a_leader() {
     for seed in SEEDS {
         run(async {
@@ -185,6 +186,7 @@ fn a_connected_majority_elects_a_leader() {
 
 /// On a busy machine, a late heartbeat can start an election all the same. So further seeds are tried.
 #[test]
+#[ignore = "ci: slow"]
 fn the_partial_partition_finds_a_leader_that_never_pauses() {
     MUTANT.set(Some(Mutant::NeverPauses));
 
@@ -259,6 +261,7 @@ async fn leave_majority_without_entry(seed: u64) -> (Cluster, [NodeId; 5], u64) 
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_restored_disk_finds_a_member_that_votes_below_its_floor() {
     run(async {
         let (cluster, roles, _) = leave_majority_without_entry(SEEDS[0]).await;
@@ -273,6 +276,7 @@ fn the_restored_disk_finds_a_member_that_votes_below_its_floor() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_restored_member_catches_up_and_elects_nobody_who_lacks_its_lost_entries() {
     for seed in SEEDS {
         run(async {

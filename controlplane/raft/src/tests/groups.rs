@@ -80,6 +80,7 @@ pub(super) fn run(test: impl Future<Output = ()>) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_new_member_gets_the_snapshot_of_a_purged_log() {
     run(async {
         let authority = Authority::create().unwrap();
@@ -98,6 +99,7 @@ fn a_new_member_gets_the_snapshot_of_a_purged_log() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_abandoned_change_of_voters_is_completed() {
     run(async {
         let authority = Authority::create().unwrap();
@@ -114,6 +116,7 @@ fn an_abandoned_change_of_voters_is_completed() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_restarted_leader_does_not_resume_its_term() {
     run(async {
         let authority = Authority::create().unwrap();

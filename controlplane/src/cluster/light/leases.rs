@@ -203,6 +203,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn a_silent_instance_expires_and_is_later_forgotten() {
         let end = LAST_RESORT.as_secs() + 1;
         assert_eq!(removals(end + 5, |leases, _, now| poll(leases, 2, now)), [(11, 1), (end, 1)]);

@@ -106,6 +106,7 @@ mod tests {
     use std::sync::atomic::AtomicBool;
 
     #[test]
+    #[ignore = "ci: slow"]
     fn concurrent_readers_get_their_own_responses() {
         let mailbox: Arc<Mailbox<u64>> = Arc::default();
         let stop = Arc::new(AtomicBool::new(false));

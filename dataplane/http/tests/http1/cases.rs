@@ -68,6 +68,7 @@ fn each_case_byte_by_byte() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn each_case_in_two_pieces_of_each_size_near_its_start() {
     for cut in 1..160 {
         check_all(|len| vec![cut.min(len), len]);

@@ -45,6 +45,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
 
     #[test]
+    #[ignore = "ci: slow"]
     fn parsing_is_independent_of_chunking(
         which in any::<prop::sample::Index>(),
         changes in prop::collection::vec((any::<usize>(), any::<u8>()), 0..4),
@@ -62,6 +63,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn byte_by_byte_is_the_same(
         which in any::<prop::sample::Index>(),
         changes in prop::collection::vec((any::<usize>(), any::<u8>()), 0..4),

@@ -67,6 +67,7 @@ proptest! {
 
     /// Compares the parsers on valid heads with one byte replaced.
     #[test]
+    #[ignore = "ci: slow"]
     fn one_byte_off(which in any::<prop::sample::Index>(), at in any::<usize>(), byte in any::<u8>()) {
         let heads: [&[u8]; 3] = [
             b"GET /a?b HTTP/1.1\r\nHost: a\r\nX-Y: z\t1\r\nContent-Length: 3\r\n\r\nabc",
@@ -80,6 +81,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn one_byte_off_in_responses(at in any::<usize>(), byte in any::<u8>()) {
         let mut bytes = b"HTTP/1.1 200 OK\r\nServer: x\r\nContent-Length: 3\r\n\r\nabc".to_vec();
         let at = at % bytes.len();

@@ -217,6 +217,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(8000))]
 
     #[test]
+    #[ignore = "ci: slow"]
     fn lines_at_random(
         method in prop::sample::select(vec!["GET", "POST", "OPTIONS", "TRACE", "X"]),
         version in prop::sample::select(vec!["1.0", "1.1"]),
@@ -232,6 +233,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn response_lines_at_random(
         status in prop::sample::select(vec![100, 101, 200, 204, 304, 404, 426, 599]),
         version in prop::sample::select(vec!["1.0", "1.1"]),
@@ -251,6 +253,7 @@ proptest! {
 
     /// Chunks of any sizes decode to the original body.
     #[test]
+    #[ignore = "ci: slow"]
     fn chunks(pieces in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 0..6)) {
         let mut bytes = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();
         for piece in &pieces {

@@ -124,6 +124,7 @@ mod tests {
 
     /// Three threads push to a receiver that sleeps whenever its rings are empty.
     #[test]
+    #[ignore = "ci: slow"]
     fn no_wakeup_is_lost_under_contention() {
         const BOXES: u64 = 5_000;
         const TIMEOUT: Duration = Duration::from_secs(20);

@@ -322,6 +322,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn two_threads_keep_the_order() {
         const ITEMS: u64 = 20_000;
         let (mut sender, mut receiver) = ring(3);

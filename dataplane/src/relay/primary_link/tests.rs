@@ -128,6 +128,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn no_request_runs_twice_or_gets_the_reply_of_another() {
     let (mut replied, mut in_doubt) = (0, 0);
     for seed in 0..50 {

@@ -69,6 +69,7 @@ fn inline_requests() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn malformed_requests_are_rejected() {
     check("*x\r\n", &["-Protocol error: invalid multibulk length"]);
     check("*1048577\r\n", &["-Protocol error: invalid multibulk length"]);

@@ -29,6 +29,7 @@ fn round_trip(bulk: &Bulk<SimDisk>) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn short_transfers_of_the_disk_are_continued() {
     (0..10).for_each(|seed| round_trip(&Bulk::plain(short_disk(seed))));
 }

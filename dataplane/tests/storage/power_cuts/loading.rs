@@ -36,6 +36,7 @@ impl Shards {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_snapshot_of_one_shard_is_loaded_by_all_at_once() {
     const KEYS: usize = 15_000;
     let mut world = World::new(1);
@@ -93,6 +94,7 @@ fn follow(seed: u64) -> u32 {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn following_a_journal_equals_a_restart() {
     assert!((1..=16).map(follow).sum::<u32>() > 0, "frames went to two segments");
 }

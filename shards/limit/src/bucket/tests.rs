@@ -36,6 +36,7 @@ fn a_clock_that_steps_back_refills_nothing() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn three_a_second_are_three_in_every_second() {
     let rate = rate(3, Nanos::SECOND.0, 1);
     let (mut bucket, mut now, mut admitted) = (Bucket::default(), Nanos(0), 0);

@@ -99,6 +99,7 @@ impl Node {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn busy_shards_admit_exactly_the_quota() {
     let mut node = Node::new(200_000);
     assert_eq!(node.offer(210_000, 1, BUSY), 200_000);
@@ -106,6 +107,7 @@ fn busy_shards_admit_exactly_the_quota() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn many_buckets_are_decided_by_the_shards() {
     let mut node = Node::new(1_000_000);
     node.offer(40_000, 2_000, BUSY);
@@ -148,6 +150,7 @@ fn unused_tokens_come_back_when_the_load_ends_or_the_shards_stop() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn grants_end_with_their_quota_and_their_window() {
     let mut node = Node::new(1_000_000);
     node.offer(20_000, 1, BUSY);

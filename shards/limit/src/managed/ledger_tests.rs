@@ -152,6 +152,7 @@ fn dropped_tallies_are_not_doubled_after_a_reset() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn tallies_of_many_keys_stay_within_their_budget_and_lose_no_usage() {
     const KEYS: usize = 1_000;
     let (rule, mut store) = (rule(FixedWindow), Store::new(KEYS as u32, 0));

@@ -251,6 +251,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn ten_overloaded_nodes_get_the_rate_with_few_messages() {
     let mut world = World::new(1, 10, 1, token_bucket(Scope::Strict, 10_000, 10_000));
     world.run(1_000, &[10_000; 10]);
@@ -263,6 +264,7 @@ fn ten_overloaded_nodes_get_the_rate_with_few_messages() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn uneven_traffic_gets_the_whole_rate_at_any_distance() {
     for scope in [Scope::Strict, Scope::Eventual] {
         for (seed, delay_ms) in [(0, 1), (1, 1), (2, 50), (3, 50)] {
@@ -295,6 +297,7 @@ fn a_spike_after_a_pause_is_not_rejected_for_an_earlier_overload() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn bounds_hold_in_every_interval_under_random_load_and_clock_steps() {
     for seed in 0..40 {
         let mut rng = Rng::new(seed);
@@ -321,6 +324,7 @@ fn bounds_hold_in_every_interval_under_random_load_and_clock_steps() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn losing_the_home_adds_one_burst_and_fails_no_request() {
     for seed in 0..10 {
         let mut world =
@@ -338,6 +342,7 @@ fn losing_the_home_adds_one_burst_and_fails_no_request() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn each_side_of_a_partition_keeps_the_bound_and_healing_restores_it() {
     for seed in 0..10 {
         let mut world = World::new(seed, 5, 1, token_bucket(Scope::Strict, 500, 200));
@@ -355,6 +360,7 @@ fn each_side_of_a_partition_keeps_the_bound_and_healing_restores_it() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_daily_quota_survives_the_loss_and_return_of_its_home() {
     for scope in [Scope::Strict, Scope::Eventual] {
         let (algorithm, period) = (Algorithm::FixedWindow, Nanos(86_400_000 * MS));

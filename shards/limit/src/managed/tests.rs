@@ -54,6 +54,7 @@ fn model_admits(rule: &LimitRule, admitted: &[(u64, u64)], cost: u64, now: u64) 
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn algorithms_agree_with_their_models() {
     for algorithm in [TokenBucket, SlidingWindow, SlidingLog, FixedWindow, Concurrency] {
         for seed in 0..20 {

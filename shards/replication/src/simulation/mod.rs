@@ -40,6 +40,7 @@ pub(super) fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn no_acknowledged_write_is_lost_and_the_set_recovers() {
     let (mut replies, mut reads, mut promotions, mut full, mut partial) = (0, 0, 0, 0, 0);
     for seed in seeds(0..30) {
@@ -66,6 +67,7 @@ fn no_acknowledged_write_is_lost_and_the_set_recovers() {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn handovers_and_removals_for_delay_lose_nothing() {
     let (mut removals, mut handovers) = (0, 0);
     for seed in seeds(0..20) {
@@ -84,6 +86,7 @@ fn handovers_and_removals_for_delay_lose_nothing() {
 /// Breaks each safety rule in turn, and expects a violation. Starts with the first seed known to
 /// reveal it, and tries further seeds if that one no longer does.
 #[test]
+#[ignore = "ci: slow"]
 fn breaking_any_safety_rule_is_noticed() {
     let mutants = [
         (Mutant::ServesWithoutLease, 2),

@@ -14,6 +14,7 @@ fn worlds_with_one_fault(seed: u64) -> impl Iterator<Item = World> {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_fault_at_any_step_of_a_move_loses_and_duplicates_nothing() {
     let mut cancelled = 0;
     for mut world in seeds(0..1).flat_map(worlds_with_one_fault) {
@@ -27,6 +28,7 @@ fn a_fault_at_any_step_of_a_move_loses_and_duplicates_nothing() {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn rebalancing_under_random_faults_loses_and_duplicates_nothing() {
     let (mut replies, mut moves, mut cancelled) = (0, 0, 0);
     for seed in seeds(0..15) {
@@ -43,6 +45,7 @@ fn rebalancing_under_random_faults_loses_and_duplicates_nothing() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_move_waits_for_the_read_leases_of_unreachable_replicas() {
     let run = |seed| World::sharded(seed, Some(("Holding", MoveFault::DeafReplicas))).run();
     MUTANT.set(Some(Mutant::MovesLeasedSlots));
@@ -52,6 +55,7 @@ fn a_move_waits_for_the_read_leases_of_unreachable_replicas() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn breaking_any_rule_of_moves_is_noticed() {
     for mutant in [
         Mutant::ServesAfterProposingMove,

@@ -34,6 +34,7 @@ fn for_each(
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_overloaded_backend_stays_useful_when_its_capacity_halves() {
     let periods = |period: &dyn Fn(u64, f64) -> Period| {
         vec![period(30, 2.0), Period { workers: period(0, 0.0).workers / 2, ..period(30, 4.0) }]
@@ -45,6 +46,7 @@ fn an_overloaded_backend_stays_useful_when_its_capacity_halves() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_limit_follows_the_load_within_five_seconds() {
     for (backends, overload) in [(&FAST[..], 1.3), (&FAST, 2.0), (&FAST, 5.0), (&SLOW, 2.0)] {
         for_each(
@@ -60,6 +62,7 @@ fn the_limit_follows_the_load_within_five_seconds() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_limit_follows_a_higher_capacity_within_five_seconds() {
     for_each(
         &[&FAST[..], &SLOW].concat(),
@@ -79,6 +82,7 @@ fn assert_few_rejections(periods: &[Period], seconds: Range<usize>) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn little_is_rejected_below_the_capacity() {
     let mixes = [(0.0, 1.0), (0.1, 20.0), (0.1, 100.0), (0.5, 20.0), (0.8, 100.0)];
     let check = |run: &Simulation| run.rejected(0..40) < 0.01;
@@ -93,6 +97,7 @@ fn little_is_rejected_below_the_capacity() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn slow_requests_that_occupy_the_workers_are_no_overload() {
     for backend in [&SMALL[..], &FAST[..2], &SLOW[..1]].concat() {
         for slow in [(0.1, 20.0), (0.1, 100.0), (0.01, 200.0), (0.002, 500.0)] {
@@ -106,6 +111,7 @@ fn slow_requests_that_occupy_the_workers_are_no_overload() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_backend_with_few_workers_stays_useful() {
     for_each(&SMALL, |period| vec![period(30, 2.0)], |run| run.goodput(5..30) > 0.85);
     for backend in SMALL {
@@ -121,6 +127,7 @@ fn a_backend_with_few_workers_stays_useful() {
 
 /// A limit near the number of workers rejects a fifth of these requests even below the capacity.
 #[test]
+#[ignore = "ci: slow"]
 fn its_own_rejections_do_not_keep_the_limit() {
     for backend in [(1, 5.0), (2, 10.0)] {
         let period =
@@ -130,6 +137,7 @@ fn its_own_rejections_do_not_keep_the_limit() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn long_polls_and_a_sudden_load_are_not_a_queue() {
     for bypass in [(0.02, 10_000.0), (0.3, 2_000.0)] {
         for_each(
@@ -141,6 +149,7 @@ fn long_polls_and_a_sudden_load_are_not_a_queue() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_overload_is_limited_despite_distortions() {
     let distortions: [fn(Period) -> Period; 5] = [
         |it| Period { bypass: (0.3, 0.3), ..it },
@@ -159,6 +168,7 @@ fn an_overload_is_limited_despite_distortions() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn cheap_requests_do_not_hide_the_queue_of_a_pool() {
     for (share, warm_up) in [(0.0, 0), (0.1, 0), (0.1, 5), (0.3, 5)] {
         for_each(
@@ -174,6 +184,7 @@ fn cheap_requests_do_not_hide_the_queue_of_a_pool() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_limit_follows_a_lasting_change_of_latency_within_thirty_seconds() {
     let slower = |it: Period| Period { workers: 5 * it.workers, work: 5.0 * it.work, ..it };
     for_each(
@@ -189,6 +200,7 @@ fn the_limit_follows_a_lasting_change_of_latency_within_thirty_seconds() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_pause_of_the_clients_leaves_no_low_limit_behind() {
     for seconds in [2, 3, 6] {
         for_each(

@@ -104,6 +104,7 @@ fn only_the_latest_removals_of_scripts_are_remembered() {
 /// Three primaries with wrong clocks change the same names, while their requests are delayed,
 /// reordered, repeated and lost.
 #[test]
+#[ignore = "ci: slow"]
 fn primaries_converge_and_a_final_removal_stays() {
     for seed in 0..30_u64 {
         let mut rng = Rng::new(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);

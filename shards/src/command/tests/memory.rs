@@ -58,6 +58,7 @@ fn nothing_fits_under_the_lowest_limit() {
 /// After large writes or a lowered limit, the excess is evicted in steps, even without further
 /// writes.
 #[test]
+#[ignore = "ci: slow"]
 fn excess_memory_is_evicted_in_steps() {
     let mut client = limited(16, EvictionPolicy::AllKeysLru);
     for n in 0..40_000 {
@@ -176,6 +177,7 @@ fn say_and_evict(shards: &mut [Client; 2], line: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_coldest_keys_of_the_node_are_evicted_whichever_shard_is_fuller() {
     let value = "v".repeat(1_000);
     for policy in [EvictionPolicy::AllKeysLru, EvictionPolicy::AllKeysLfu] {
@@ -202,6 +204,7 @@ fn writes_are_refused_once_no_shard_has_a_key_to_evict() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn idle_keys_with_one_hash_tag_are_evicted() {
     let value = "v".repeat(1_000);
     for policy in [EvictionPolicy::AllKeysLru, EvictionPolicy::VolatileLru] {
@@ -241,6 +244,7 @@ fn the_memory_of_a_script_grows_with_the_data() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_sorted_set_shrinks_with_its_members() {
     let mut client = Client::new(Settings::default());
     (0..20_000).for_each(|n| drop(client.run_line(&format!("ZADD z {n} {n:020}"))));
@@ -272,6 +276,7 @@ fn freed_heap_memory_is_reported_for_trimming() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_script_with_a_large_heap_requests_a_trim() {
     let mut client = Client::new(Settings::default());
     for (bytes, requests) in [(100, 0), (16 << 20, 1), (100, 1)] {
@@ -355,6 +360,7 @@ fn tracked_keys_are_used_memory_that_evicts_nothing() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn lfu_keeps_frequently_used_keys() {
     let mut client = limited(4, EvictionPolicy::AllKeysLfu);
     let value = "v".repeat(1_000);

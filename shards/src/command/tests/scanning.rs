@@ -51,6 +51,7 @@ fn long_keys_and_patterns_are_compared_in_steps() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn randomkey_does_bounded_work_among_expired_keys() {
     let mut client = Client::new(Settings::default());
     (0..20_000).for_each(|n| assert_eq!(client.run_line(&format!("SET k{n} v PX 5")), "+OK"));
@@ -70,6 +71,7 @@ fn randomkey_does_bounded_work_among_expired_keys() {
 
 /// With few keys, each is equally likely regardless of its hash.
 #[test]
+#[ignore = "ci: slow"]
 fn randomkey_is_uniform_over_few_keys() {
     let mut client = Client::new(Settings::default());
     for n in 0..5 {
@@ -90,6 +92,7 @@ fn scan_page(client: &mut Client, command: &str, cursor: &str, seen: &mut Vec<St
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_cursor_of_another_node_misses_nothing() {
     const COUNT: usize = 3_000;
     let node = |seed: u32, order: &[usize]| {

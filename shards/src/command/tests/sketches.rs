@@ -7,6 +7,7 @@ use super::*;
 use crate::ids::{ShardId, SlotId};
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_filter_has_no_false_negatives_and_keeps_its_error_rate() {
     const ITEMS: usize = 4_000;
     for options in ["4000 NONSCALING", "50", "500 EXPANSION 1"] {

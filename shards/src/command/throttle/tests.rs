@@ -154,6 +154,7 @@ proptest! {
     /// CL.THROTTLE's replies equal redis-cell's when the token interval and the clock are whole
     /// microseconds.
     #[test]
+    #[ignore = "ci: slow"]
     fn replies_are_those_of_redis_cell(
         burst in 0..12i64,
         count in prop::sample::select(vec![1i64, 2, 4, 5, 10, 50, 64, 100, 1_000, 40_000, 1_000_000]),

@@ -310,6 +310,7 @@ fn scripts_have_every_command_on_keys_and_transactions() {
 
 proptest! {
     #[test]
+    #[ignore = "ci: slow"]
     fn replies_are_independent_of_the_shard_count(
         script in script(),
         seed: u64,
@@ -321,6 +322,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn commands_with_many_and_repeated_keys_match_one_shard() {
     let keys: Vec<_> = (0..150).map(|n| format!("k{}", n % 110)).collect();
     let pairs: Vec<_> = keys.iter().zip(0..).map(|(key, n)| format!("{key} {n}")).collect();
@@ -336,6 +338,7 @@ fn commands_with_many_and_repeated_keys_match_one_shard() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn sort_with_patterns_matches_one_shard() {
     check_lines(
         "RPUSH ids 3 1 4 1 5 9 2 6

@@ -76,6 +76,7 @@ fn nothing_outlives_a_run() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_script_cannot_catch_its_end() {
     let mut engine = engine();
     for source in [

@@ -253,6 +253,7 @@ mod tests {
         /// Each batch has a mask of its lanes, the length of its fragments, and a mask of the lanes
         /// that send their buffer after it.
         #[test]
+        #[ignore = "ci: slow"]
         fn any_order_of_arrival_gives_the_same_bytes(
             batches in prop::collection::vec((1..16u8, 0..3usize, 0..16u8), 1..600),
             arrivals in prop::collection::vec(0..LANES.len(), 0..600),

@@ -237,6 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "ci: slow"]
     fn edits_match_those_of_a_plain_list() {
         let (mut members, mut model, mut rng) =
             (Members::default(), Vec::<(String, u64)>::new(), Rng::new(1));

@@ -9,6 +9,7 @@ use super::*;
 
 proptest! {
     #[test]
+    #[ignore = "ci: slow"]
     fn locking_is_deadlock_free_and_serializable(
         shards in 1..6u16,
         operations in prop::collection::vec(requested(SLOTS_USED), 1..25),

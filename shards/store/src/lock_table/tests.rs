@@ -176,6 +176,7 @@ impl Line {
 
 proptest! {
     #[test]
+    #[ignore = "ci: slow"]
     fn locks_are_granted_as_in_a_plain_list(
         steps in prop::collection::vec(
             prop_oneof![

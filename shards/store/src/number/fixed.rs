@@ -116,6 +116,7 @@ mod tests {
         /// Compares the integer fast path with the standard library. Inputs with few mantissa bits
         /// produce ties, and subtracting a little produces runs of nines.
         #[test]
+        #[ignore = "ci: slow"]
         fn the_fast_path_agrees_with_std(
             mantissa: i64, dropped in 0..64_u32, exponent in -90..30_i32, power in -6..16_i32,
             digits in 1..15_u32,

@@ -50,6 +50,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "ci: slow"]
     fn files_round_trip_and_corruption_is_detected(entries in entries(), at: usize) {
         let mut bytes = written(&entries);
         prop_assert_eq!(read(&bytes).unwrap(), entries);
@@ -133,6 +134,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "ci: slow"]
     fn a_dump_has_the_keys_of_its_start(changes in prop::collection::vec((0..200u8, 0..2u8, 0..900u16), 0..400)) {
         check_dump(&changes);
     }

@@ -196,6 +196,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "ci: slow"]
     fn recovery_restores_the_exact_state(
         changes in prop::collection::vec((0..9u8, any::<u16>(), 0..200u16, 0..1000u64), 1..400),
         begin in 0..200usize, pace in 1..9usize, shards in 1..4u16, later in 1..5u16,
@@ -219,6 +220,7 @@ proptest! {
 
 /// A slot with very many keys is split into chunks, each with its own journal position.
 #[test]
+#[ignore = "ci: slow"]
 fn a_large_slot_is_taken_in_parts() {
     let mut node = Node::new(1);
     let set = |node: &mut Node, n: u32, value: &[u8]| {
@@ -244,6 +246,7 @@ fn a_large_slot_is_taken_in_parts() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn missing_or_duplicate_chunks_are_detected() {
     let mut node = Node::new(2);
     while node.snapshot_step(0) {}

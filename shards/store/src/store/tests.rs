@@ -243,6 +243,7 @@ fn scanned(store: &mut Store, db: DbId, now: u64) -> Vec<(Vec<u8>, Vec<u8>)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
+    #[ignore = "ci: slow"]
     fn behaves_like_a_map(
         ops in prop::collection::vec(ops(), 1..120),
         weak in any::<bool>(),
@@ -332,6 +333,7 @@ fn scan_with_a_budget_of_work_continues_into_a_large_slot() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn scan_visits_stable_keys_once_during_changes() {
     let mut store = store(3);
     let (hasher, now) = (store.hasher(), at_ms(1));
@@ -377,6 +379,7 @@ fn scan_visits_stable_keys_once_during_changes() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn one_slot_may_hold_very_many_keys() {
     let mut store = store(11);
     let (hasher, now) = (store.hasher(), at_ms(1));
@@ -503,6 +506,7 @@ fn reserved_capacity_uses_no_memory() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn volatile_eviction_finds_rare_keys_with_an_expiry() {
     let mut store = store(9);
     let (hasher, now) = (store.hasher(), at_ms(1));
@@ -522,6 +526,7 @@ fn volatile_eviction_finds_rare_keys_with_an_expiry() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn volatile_eviction_stops_searching_slots_without_expiries() {
     let mut store = store(9);
     let (hasher, now) = (store.hasher(), at_ms(1));
@@ -571,6 +576,7 @@ fn store_can_be_dropped_with_pending_frees_and_live_blobs() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn overwriting_large_values_uses_bounded_memory() {
     let mut store = store(1);
     let (key, now) = (store.hasher().key(b"k"), at_ms(1));
@@ -589,6 +595,7 @@ fn overwriting_large_values_uses_bounded_memory() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn repeated_flushes_do_not_accumulate() {
     let mut store = store(1);
     let (key, now) = (store.hasher().key(b"k"), at_ms(1));
@@ -662,6 +669,7 @@ fn appending_does_not_copy_the_value() {
 /// Checks that used memory plus memory waiting to be freed stays bounded while a store is
 /// repeatedly filled and flushed.
 #[test]
+#[ignore = "ci: slow"]
 fn pending_frees_do_not_grow_total_memory() {
     let mut store = store(1);
     let (hasher, now) = (store.hasher(), at_ms(1));
@@ -691,6 +699,7 @@ fn pending_frees_do_not_grow_total_memory() {
 
 /// Fills a large collection of each type, deletes them, and checks that all memory is released.
 #[test]
+#[ignore = "ci: slow"]
 fn large_collections_are_freed_incrementally() {
     let mut store = store(21);
     let (hasher, now, packing) = (store.hasher(), at_ms(1), Packing::default());

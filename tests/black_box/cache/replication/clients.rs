@@ -23,11 +23,13 @@ fn run(mut command: Command, script: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs Python"]
 fn redis_py_sentinel_and_celery_survive_a_failover() {
     run(Command::new(tools::python()), "failover.py");
 }
 
 #[test]
+#[ignore = "ci: needs Node.js"]
 fn ioredis_sentinel_survives_a_failover() {
     let mut node = Command::new("node");
     node.env("NODE_PATH", tools::node_modules());

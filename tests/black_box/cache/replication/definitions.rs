@@ -35,16 +35,19 @@ fn check(node: &Node, name: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn definitions_survive_a_failover() {
     fail_over(|options| options);
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn definitions_reach_shards_without_keys() {
     fail_over(|options| options.arg("--key-shards=1").arg("--connection-shards=3"));
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn definitions_survive_a_failover_while_the_key_shards_change() {
     fail_over(|options| options.arg("--key-shards=auto").arg("--debug-cycle-key-shards"));
 }

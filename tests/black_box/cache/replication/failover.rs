@@ -19,6 +19,7 @@ fn history_of(cluster: &Cluster) -> History {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_killed_paused_or_stopped_primary_loses_no_acknowledged_write() {
     isolated(|| {
         let mut cluster = Cluster::start(|_, options| options);
@@ -44,6 +45,7 @@ fn a_killed_paused_or_stopped_primary_loses_no_acknowledged_write() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn with_durability_always_all_nodes_can_be_killed_at_once() {
     isolated(|| {
         let mut cluster = Cluster::start(|_, options| options.arg("--durability").arg("always"));
@@ -61,6 +63,7 @@ fn with_durability_always_all_nodes_can_be_killed_at_once() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_partitioned_primary_acknowledges_nothing() {
     let machines = Machines::new(3);
     let listen = |n, options: Options| options.arg("--peer").arg(format!("{}:7900", address(n)));
@@ -108,6 +111,7 @@ fn a_partitioned_primary_acknowledges_nothing() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_primary_with_a_full_disk_hands_over() {
     isolated(|| {
         let dir = Folder::new();
@@ -134,6 +138,7 @@ fn a_primary_with_a_full_disk_hands_over() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_primary_with_a_wrong_clock_is_reported_and_replaced() {
     isolated(|| {
         let cluster = Cluster::start(|n, mut options| {

@@ -53,6 +53,7 @@ fn fail_over(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn scans_and_settings_of_the_proxy_port_follow_a_failover() {
     isolated(|| {
         let mut cluster = Cluster::start(|n, it| it.arg("--resp-proxy").arg(proxy(n).to_string()));
@@ -90,6 +91,7 @@ fn scans_and_settings_of_the_proxy_port_follow_a_failover() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_scan_that_alternates_between_nodes_ends_and_misses_nothing() {
     isolated(|| {
         let cluster = Cluster::start(|_, options| options);

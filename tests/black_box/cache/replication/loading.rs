@@ -8,6 +8,7 @@ use support::{Node, eventually};
 use super::{Cluster, SOON, call, gauge, isolated, keyspace};
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_loading_node_votes_shows_its_progress_and_resumes() {
     isolated(|| {
         let mut cluster = Cluster::start(|_, options| options);

@@ -22,6 +22,7 @@ fn until_served(node: &Node, words: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn scripts_reach_the_primary_from_every_node_and_after_a_failover() {
     isolated(|| {
         let mut cluster =

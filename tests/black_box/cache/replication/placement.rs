@@ -52,6 +52,7 @@ fn increment_and_read(primary: &mut Client, replica: &mut Client) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_replica_gathers_its_keys_for_readers_and_spreads_them_for_writes() {
     isolated(|| {
         let cluster = start(&["--key-shards=auto"]);
@@ -96,6 +97,7 @@ fn read_beside_increments(primary: &mut Client, replica: &mut Client) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_replica_keeps_its_copy_and_its_snapshots_exact_while_the_keys_move() {
     isolated(|| {
         let mut cluster = start(&["--key-shards=auto", "--debug-cycle-key-shards"]);

@@ -69,6 +69,7 @@ fn check_own_writes(replica: &Node) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_replica_serves_the_reads_of_a_relayed_client_after_readonly() {
     isolated(|| {
         let cluster = Cluster::start(|_, options| options);
@@ -152,6 +153,7 @@ fn check_repeated_reads(primary: &Node, replica: &Node) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_pipeline_reads_in_order_on_a_replica() {
     isolated(|| {
         let cluster = Cluster::start(|n, options| options.arg(format!("--key-shards={}", n + 1)));
@@ -170,6 +172,7 @@ fn a_pipeline_reads_in_order_on_a_replica() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_client_of_a_lagging_replica_reads_its_own_writes() {
     isolated(|| {
         let cluster = Cluster::start(|_, options| options);

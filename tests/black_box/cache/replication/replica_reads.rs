@@ -168,6 +168,7 @@ fn fail_over(cluster: &Cluster, request: impl Fn(usize, usize) -> bool, is_targe
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn replicas_serve_current_reads_through_requested_failovers() {
     /// A guard that sets the stop flag on drop, so that the test's threads also end if it panics.
     struct Stop<'a>(&'a AtomicBool);
@@ -215,6 +216,7 @@ fn replicas_serve_current_reads_through_requested_failovers() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
     isolated(|| {
         let cluster = start();
@@ -238,6 +240,7 @@ fn sentinel_clients_find_replicas_and_leave_a_paused_primary() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn the_sentinel_direct_and_proxy_ports_speak_tls_to_acl_users() {
     isolated(|| {
         let authority = Authority::new();

@@ -20,6 +20,7 @@ fn assert_refused(node: &Node, cluster: &str, reason: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn an_impossible_topology_is_refused_with_the_reason() {
     isolated(|| {
         let dir = Folder::new();
@@ -49,6 +50,7 @@ fn an_impossible_topology_is_refused_with_the_reason() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_node_that_brings_keys_saves_them_first() {
     isolated(|| {
         let cluster = Cluster::start(|_, options| options);
@@ -122,6 +124,7 @@ fn a_node_that_brings_keys_saves_them_first() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_different_password_or_an_unauthenticated_peer_gets_no_keys() {
     isolated(|| {
         let cluster = Cluster::start(|n, options| Options {

@@ -79,6 +79,7 @@ fn dump(node: &Node) -> BTreeMap<String, (i64, Vec<String>)> {
 /// All replicas converge to the same keys. Covers full and partial resync, different shard counts,
 /// and a node without a journal.
 #[test]
+#[ignore = "ci: needs root"]
 fn all_members_end_up_with_the_same_keys() {
     isolated(|| {
         let mut cluster =
@@ -140,6 +141,7 @@ fn all_members_end_up_with_the_same_keys() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_relayed_client_can_do_what_a_direct_one_can() {
     isolated(|| {
         let cluster = Cluster::start(|n, mut options| {
@@ -191,6 +193,7 @@ fn a_relayed_client_can_do_what_a_direct_one_can() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn with_acknowledge_primary_wait_protects_a_write() {
     isolated(|| {
         let mut cluster = Cluster::start(|_, options| options);

@@ -34,6 +34,7 @@ fn join_all_roles(cluster: &Cluster) -> usize {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_primary_with_a_stalled_disk_hands_over() {
     isolated(|| {
         let disks = HangingSync::build();

@@ -57,6 +57,7 @@ fn switch_over(node: &Node) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_standby_follows_through_a_failover_and_takes_over_without_a_loss() {
     isolated(|| {
         let dir = Folder::new();
@@ -111,6 +112,7 @@ fn a_standby_follows_through_a_failover_and_takes_over_without_a_loss() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_standby_needs_the_right_and_resumes_with_a_new_token() {
     isolated(|| {
         let dir = Folder::new();
@@ -156,6 +158,7 @@ fn a_standby_needs_the_right_and_resumes_with_a_new_token() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_standby_finds_the_nodes_that_have_joined_since_the_export() {
     isolated(|| {
         let dir = Folder::new();
@@ -205,6 +208,7 @@ fn read_together(client: &mut Client) -> Option<Vec<String>> {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn reads_at_a_standby_see_whole_transactions_and_need_no_write() {
     isolated(|| {
         let (dir, memcached) = (Folder::new(), "127.0.0.1:11211");

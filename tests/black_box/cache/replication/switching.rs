@@ -9,6 +9,7 @@ fn memcached_address(n: usize) -> SocketAddr {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn settings_items_and_documents_survive_a_failover() {
     isolated(|| {
         let mut cluster = Cluster::start(|n, options| {

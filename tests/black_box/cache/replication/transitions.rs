@@ -14,6 +14,7 @@ use crate::control::control_plane::start;
 const PLAIN_KEYSPACE: &str = "apiVersion: corelane.dev/v1\nkind: Keyspace\nmetadata: {name: default}\nspec: {maxmemory: 1gb}\n";
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_blocked_client_of_a_silent_relay_takes_no_element() {
     isolated(|| {
         let cluster = Cluster::start(|_, options| options);
@@ -38,6 +39,7 @@ fn a_blocked_client_of_a_silent_relay_takes_no_element() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_rolling_restart_that_waits_for_the_sync_probe_loses_no_key() {
     isolated(|| {
         let mut cluster = Cluster::start(|_, options| options.arg("--durability").arg("none"));
@@ -60,6 +62,7 @@ fn a_rolling_restart_that_waits_for_the_sync_probe_loses_no_key() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn replication_does_not_end_by_accident() {
     isolated(|| {
         let mut cluster = Cluster::start(|_, options| options);
@@ -90,6 +93,7 @@ fn replication_does_not_end_by_accident() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_restarted_member_is_not_ready_before_it_has_reached_its_cluster() {
     isolated(|| {
         let mut cluster = Cluster::start(|_, options| options);
@@ -132,6 +136,7 @@ impl Drop for JoiningNode {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_node_is_not_ready_before_it_has_joined() {
     isolated(|| {
         let dir = Folder::new();

@@ -9,6 +9,7 @@ use super::{Cluster, isolated};
 use crate::control::control_plane::settled;
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_rolling_upgrade_loses_no_write() {
     isolated(|| {
         let installation = Installation::new();

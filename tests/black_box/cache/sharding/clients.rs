@@ -42,6 +42,7 @@ impl Drop for Application {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn libraries_follow_moves_and_a_failover() {
     isolated(|| {
         let mut cluster = Cluster::start(4, 6381);
@@ -70,6 +71,7 @@ fn libraries_follow_moves_and_a_failover() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn command_line_tools_use_both_kinds_of_ports() {
     isolated(|| {
         let cluster = Cluster::start(4, 6381);

@@ -7,6 +7,7 @@ use super::{Cluster, SOON, isolated, unreplicated};
 use crate::proxy::lua::{COMMAND_ROUTE, through_script};
 
 #[test]
+#[ignore = "ci: needs root"]
 fn scripts_reach_the_keys_of_all_primaries() {
     isolated(|| {
         let cluster = Cluster::start_with(3, 6_401, |_, options| {

@@ -204,6 +204,7 @@ fn check_key_events(client: &mut Client, subscriber: &mut Client, round: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn key_events_come_from_all_sets_and_from_new_ones() {
     isolated(|| {
         let mut cluster = start(&unreplicated(2));
@@ -236,6 +237,7 @@ fn key_events_come_from_all_sets_and_from_new_ones() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn plain_clients_and_definitions_follow_a_rebalancing() {
     isolated(|| {
         let cluster = start(&unreplicated(2));
@@ -324,6 +326,7 @@ fn hand_over(cluster: &Cluster, offset: usize) -> bool {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_proxied_connection_survives_a_failover() {
     isolated(|| {
         let mut cluster = start("cluster: {primaries: 1, replicas: 2}");

@@ -11,6 +11,7 @@ use super::ledger::Load;
 use super::{Cluster, SOON, data, gauge, has_role, isolated, unreplicated};
 
 #[test]
+#[ignore = "ci: needs root"]
 fn six_nodes_go_from_two_primaries_to_three_and_back_and_lose_a_primary() {
     isolated(|| {
         let spec = |primaries: usize| format!("cluster: {{primaries: {primaries}, replicas: 1}}");
@@ -72,6 +73,7 @@ fn moving_key(prefix: &str) -> String {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn clients_are_redirected_and_see_each_key_once() {
     isolated(|| {
         let cluster = Cluster::start(3, 6381);

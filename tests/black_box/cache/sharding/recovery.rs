@@ -44,6 +44,7 @@ fn check_survivor_comes_first(dir: &Folder, survivor: &str, older: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_backup_and_a_survivor_rebuild_a_cache_that_lost_its_majority() {
     isolated(|| {
         let mut lost = Cluster::start(3, 6381);
@@ -125,6 +126,7 @@ fn a_backup_and_a_survivor_rebuild_a_cache_that_lost_its_majority() {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn an_export_waits_for_a_set_whose_node_returns_after_a_month() {
     isolated(|| {
         let clock_dir = Folder::new();

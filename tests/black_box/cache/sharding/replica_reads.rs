@@ -31,6 +31,7 @@ fn read_around_readonly(replica: SocketAddr, key: &str) -> Option<[String; 3]> {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_replica_serves_its_slots_after_readonly_and_takes_over_on_request() {
     isolated(|| {
         let cluster = Cluster::start(4, 6381);

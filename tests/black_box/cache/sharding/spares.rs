@@ -13,6 +13,7 @@ fn knows_user(node: &Node) -> bool {
 }
 
 #[test]
+#[ignore = "ci: needs root"]
 fn a_former_replica_brings_back_no_key_user_or_function() {
     isolated(|| {
         let mut cluster = Cluster::start(3, 6381);

@@ -9,6 +9,7 @@ use super::{Cluster, SOON, isolated};
 const KEYS: u64 = 200;
 
 #[test]
+#[ignore = "ci: needs root"]
 fn each_replica_is_compared_with_its_own_primary() {
     isolated(|| {
         let cluster = Cluster::start(4, 6381);

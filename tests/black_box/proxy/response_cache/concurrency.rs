@@ -81,6 +81,7 @@ fn users_do_not_queue_behind_a_stale_shared_response() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn users_share_a_fetch_only_if_its_key_is_known_to_be_public() {
     let (site, public) = (Site::new(), "X-Reply: Cache-Control: public, max-age=99\n");
     site.get("/public", public);
@@ -98,6 +99,7 @@ fn users_share_a_fetch_only_if_its_key_is_known_to_be_public() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn reloads_and_the_waiters_of_a_failed_fetch_are_collapsed() {
     for (first, others, expected_status) in [
         ("", "Cache-Control: no-cache\n", 200),
@@ -132,6 +134,7 @@ fn a_refresh_does_not_keep_its_client_in_the_queue_of_a_full_service() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn fetches_without_clients_are_bounded() {
     let server = start_backend();
     let options = Options::default().arg("--proxy-cache").arg("--shards").arg("1");
@@ -193,6 +196,7 @@ fn cut_and_oversized_bodies_are_not_stored(driver: &str) {
 }
 
 #[test]
+#[ignore = "ci: needs curl with HTTP/3"]
 fn multiplexed_clients_work_with_an_http2_backend() {
     let site = Site::with(Options::default(), "");
     let rule = format!(
@@ -219,7 +223,9 @@ fn multiplexed_clients_work_with_an_http2_backend() {
 }
 
 on_each_driver!(
+    #[ignore = "ci: slow"]
     a_stampede_makes_one_request,
     waiters_get_the_body_while_it_arrives,
-    cut_and_oversized_bodies_are_not_stored
+    #[ignore = "ci: slow"]
+    cut_and_oversized_bodies_are_not_stored,
 );

@@ -67,10 +67,12 @@ fn a_removed_body_reaches_its_slow_reader_and_then_frees_its_file(driver: &str) 
 
 support::on_each_driver!(
     long_bodies_are_not_copied_and_count_as_cache_memory,
+    #[ignore = "ci: slow"]
     a_removed_body_reaches_its_slow_reader_and_then_frees_its_file,
 );
 
 #[test]
+#[ignore = "ci: slow"]
 fn bodies_are_copied_if_the_host_restricts_memory_files() {
     let site = seccomp::refusing(&[MEMFD_CREATE], Errno::PERM, Site::new);
     site.store_and_read("/", "length", BYTES);

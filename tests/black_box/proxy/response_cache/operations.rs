@@ -51,6 +51,7 @@ fn purges_select_by_url_prefix_and_tag() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_purge_covers_responses_in_flight() {
     for (hold, args) in
         [("head", ["purge", "--tag", "t"]), ("body", ["purge", "--prefix", "site.test"])]
@@ -73,6 +74,7 @@ fn a_purge_covers_responses_in_flight() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_purge_reaches_all_nodes_or_names_the_others() {
     let (dir, server) = (Folder::new(), start_backend());
     let mut nodes = three_nodes(&dir, |options| options);
@@ -90,6 +92,7 @@ fn a_purge_reaches_all_nodes_or_names_the_others() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn scans_and_variants_leave_popular_responses_alone() {
     let site = Site::with(Options::default().arg("--proxy-cache-memory=4mb"), "{type: Cache}");
     let mut client = HttpClient::connect(site.node.http[0]);
@@ -139,6 +142,7 @@ fn hits_are_counted_and_logged_and_need_no_other_shard() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn responses_last_until_their_rule_changes_or_the_node_is_upgraded() {
     let installation = Installation::new();
     let mut site = Site::with(installation.options(Options::default()), "{type: Cache}");
@@ -157,6 +161,7 @@ fn responses_last_until_their_rule_changes_or_the_node_is_upgraded() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_write_in_the_old_process_invalidates_in_the_new_one() {
     let installation = Installation::new();
     let mut site = Site::with(installation.options(Options::default()), "{type: Cache}");

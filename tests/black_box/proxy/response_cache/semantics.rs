@@ -154,6 +154,7 @@ fn stale_responses_are_validated_or_served_as_allowed() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn all_shards_know_a_stored_response() {
     let site = Site::new();
     for (n, (method, headers)) in
@@ -201,6 +202,7 @@ fn unsafe_methods_invalidate() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn unsafe_methods_invalidate_through_any_rule_and_rules_share_nothing() {
     let site = Site::new();
     let load = |matches: &str| {
@@ -257,6 +259,7 @@ fn head_and_client_errors_update_a_stale_response_only_if_they_are_about_it() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn each_encoding_is_compressed_once() {
     let site = Site::with(with_http3(Options::default()), "{type: Cache}, {type: Compression}");
     for version in VERSIONS {

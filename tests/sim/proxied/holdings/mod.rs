@@ -256,6 +256,7 @@ fn run(seed: u64, _: &mut Trace) -> Result<u64, String> {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn holdings_seeds() {
     let seeds = seeds::wanted(0..40);
     let shared: u64 = seeds

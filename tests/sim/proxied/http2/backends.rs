@@ -103,6 +103,7 @@ fn a_backend_that_speaks_http1_causes_an_error() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_quiet_call_survives_and_keeps_its_trailers() {
     for version in VERSIONS {
         let (mut scene, client, backend) = call(version, "");

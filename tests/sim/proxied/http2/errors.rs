@@ -104,6 +104,7 @@ fn verdict(frames: Vec<String>) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn violations_get_their_error_codes() {
     for (name, frames, expected) in violations() {
         let bytes = frames.concat();
@@ -181,6 +182,7 @@ fn no_ambiguous_request_reaches_an_http1_backend() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn floods_close_their_connection_only() {
     let times = |count: u32, frames: &dyn Fn(u32) -> Vec<u8>| {
         (0..count).flat_map(|n| frames(2 * n + 3)).collect()

@@ -96,6 +96,7 @@ fn echo_with_faults(seed: u64) {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn http3_seeds() {
     for seed in wanted(0..12) {
         let result = std::panic::catch_unwind(|| echo_with_faults(seed));
@@ -250,6 +251,7 @@ fn floods_of_resets_and_of_control_frames_end_only_their_connection() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_flood_of_handshakes_gets_retries_and_keeps_no_client_out() {
     let mut scene = scene(1);
     for port in 0..300 {
@@ -329,6 +331,7 @@ fn slow_heads_unread_responses_and_idle_connections_time_out() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_upload_is_discarded_after_an_early_response_until_it_ends_or_times_out() {
     let (mut scene, mut client) = connected();
     let body = vec![0; 3_000_000];

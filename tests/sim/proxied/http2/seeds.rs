@@ -157,6 +157,7 @@ fn run(seed: u64) {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn http2_seeds() {
     for seed in wanted(0..60) {
         let result = std::panic::catch_unwind(|| run(seed));

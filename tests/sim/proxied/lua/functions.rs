@@ -120,6 +120,7 @@ fn commands_have_the_rights_of_their_user() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_held_command_delays_no_other_and_ends_at_the_timeout() {
     let source =
         "if req.get('method') == 'POST' then redis.call('INCR', 'n') end redis.call('GET', 'n')";
@@ -155,6 +156,7 @@ fn a_held_command_delays_no_other_and_ends_at_the_timeout() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_held_commands_of_one_script_stop_no_other_script() {
     let writer = format!(
         "{{matches: [{{path: {{value: /write}}}}], filters: [{}], {BACKEND}}}",

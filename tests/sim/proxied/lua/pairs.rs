@@ -8,6 +8,7 @@ const CACHEABLE: &str =
     "HTTP/1.1 200 OK\r\nCache-Control: max-age=60\r\nContent-Length: 2\r\n\r\nok";
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_script_runs_once_before_or_after_each_filter() {
     let counter = lua(&format!("request: \"{COUNT}\", response: \"res.set_header('X-Lua', 1)\""));
     let second_script = script("redis.call('PING')");

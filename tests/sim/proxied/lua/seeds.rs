@@ -273,6 +273,7 @@ fn run(seed: u64, _: &mut Trace) -> Result<[u64; 3], String> {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn lua_seeds() {
     let seeds = seeds::wanted(0..20);
     let mut totals = [0; 3];

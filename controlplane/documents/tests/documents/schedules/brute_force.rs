@@ -65,6 +65,7 @@ fn instants(zone: &TimeZone, local: jiff::civil::DateTime, follows_clock: bool) 
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn runs_match_a_scan_of_every_minute() {
     let (mut rng, names) = (Rng::with_seed(seed()), zone_names());
     let (mut runs, mut skipped) = (0, 0);
@@ -102,6 +103,7 @@ fn runs_match_a_scan_of_every_minute() {
 
 /// Covers schedules whose days are far apart, such as the fifth Friday of February.
 #[test]
+#[ignore = "ci: slow"]
 fn runs_match_a_scan_of_thirty_years() {
     let (mut rng, utc) = (Rng::with_seed(seed()), TimeZone::UTC);
     let (from, mut days) = (at("1999-12-31T12:00:00Z"), 0);

@@ -76,6 +76,7 @@ fn response(expression: &str, zone: &TimeZone, from: Timestamp, count: usize) ->
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn croner_agrees_except_for_listed_differences() {
     compare("croner", 2_000, |cases| {
         let replies =

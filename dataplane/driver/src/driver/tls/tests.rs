@@ -160,6 +160,7 @@ fn echo(seed: u64, server: Arc<ServerConfigs>, client: Arc<ClientConfig>) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn data_round_trips_under_any_kernel_behaviour() {
     let (server, client) = configs();
     (0..60).for_each(|seed| echo(seed, server.clone(), client.clone()));

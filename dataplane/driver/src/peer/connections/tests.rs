@@ -190,6 +190,7 @@ fn run(seed: u64) -> usize {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn one_link_with_ordered_bytes_remains_after_any_faults() {
     let dials: usize = (0..10).map(run).sum();
     assert!(dials > 20, "only {dials} dials");

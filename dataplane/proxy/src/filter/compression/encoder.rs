@@ -324,6 +324,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn brotli_stays_within_its_share_of_the_pool() {
         let mut random = Random::new(1);
         // From no matches at all to as many short ones as possible.

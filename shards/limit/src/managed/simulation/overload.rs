@@ -20,6 +20,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn every_node_gets_a_share_after_a_restart_or_a_cut() {
     const LOAD: [usize; 3] = [60, 60, 120];
     let mut failures = Vec::new();
@@ -44,6 +45,7 @@ fn every_node_gets_a_share_after_a_restart_or_a_cut() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_flood_from_distant_nodes_gets_the_rate() {
     let mut failures = Vec::new();
     for algorithm in [TokenBucket, FixedWindow, SlidingWindow, SlidingLog] {

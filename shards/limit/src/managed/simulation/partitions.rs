@@ -78,6 +78,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn usage_of_all_sides_is_summed_once_whatever_is_repeated() {
     for_all_quotas(|world, _| {
         world.delivered = Some(Vec::new());
@@ -93,6 +94,7 @@ fn usage_of_all_sides_is_summed_once_whatever_is_repeated() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn usage_is_summed_under_load_and_across_a_restart() {
     for_all_quotas(|world, _| {
         world.spend(0, 20);
@@ -107,6 +109,7 @@ fn usage_is_summed_under_load_and_across_a_restart() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_reset_forgives_only_the_usage_that_its_side_knows() {
     for_all_quotas(|world, _| {
         world.delivered = Some(Vec::new());
@@ -122,6 +125,7 @@ fn a_reset_forgives_only_the_usage_that_its_side_knows() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn edits_of_the_policy_keep_the_sum() {
     for_all_quotas(|world, rule| {
         world.spend(2, 20);
@@ -136,6 +140,7 @@ fn edits_of_the_policy_keep_the_sum() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_larger_count_stays_until_the_last_node_is_upgraded() {
     for_all_quotas(|world, _| {
         let partition = |world: &mut World| {

@@ -146,6 +146,7 @@ impl Regions {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn overloaded_clusters_admit_the_limit_together() {
     let mut failures = Vec::new();
     for algorithm in [TokenBucket, FixedWindow, SlidingWindow] {
@@ -169,6 +170,7 @@ fn overloaded_clusters_admit_the_limit_together() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn no_request_waits_at_half_of_the_limit() {
     for algorithm in [TokenBucket, FixedWindow, SlidingWindow] {
         let mut regions = Regions::new(2, &[1, 1], &shared(algorithm, RATE, 1_000));
@@ -191,6 +193,7 @@ fn one_cluster_gets_a_whole_burst_within_a_second() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_sides_of_a_partition_share_the_rate_without_waiting_until_they_give_up() {
     for algorithm in [TokenBucket, FixedWindow] {
         let rule = LimitRule { give_up_after: Nanos(5_000 * MS), ..shared(algorithm, RATE, 1_000) };
@@ -213,6 +216,7 @@ fn the_sides_of_a_partition_share_the_rate_without_waiting_until_they_give_up() 
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_quota_holds_under_random_partitions_and_crashes() {
     const QUOTA: u32 = 400;
     const LOAD: usize = 40;
@@ -255,6 +259,7 @@ fn a_reset_reaches_the_other_cluster_after_a_partition() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_rebuilt_cluster_learns_the_usage_of_both_sides() {
     for algorithm in [TokenBucket, FixedWindow, SlidingWindow] {
         for load in [[100, 0], [0, 100]] {

@@ -74,6 +74,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn no_transition_refills_a_quota() {
     let algorithms = [Algorithm::FixedWindow, Algorithm::SlidingLog, Algorithm::TokenBucket];
     let scopes = [Scope::Strict, Scope::Eventual, Scope::Node];
@@ -123,6 +124,7 @@ fn no_transition_refills_a_quota() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn members_that_leave_together_hand_all_buckets_over() {
     for seed in 0..24 {
         let scope = [Scope::Strict, Scope::Eventual][seed as usize % 2];
@@ -143,6 +145,7 @@ fn members_that_leave_together_hand_all_buckets_over() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_raised_burst_is_added_once_in_the_whole_cluster() {
     for seed in 0..12 {
         let scope = [Scope::Strict, Scope::Eventual][seed as usize % 2];

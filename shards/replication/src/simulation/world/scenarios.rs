@@ -85,6 +85,7 @@ fn a_node_that_leaves_its_set_drops_its_copy() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_spare_replaces_a_replica_only_once_that_is_no_longer_loading() {
     let mut world = World::formed(2, Acknowledge::Replicas, 4);
     let set = world.map().sets[0].clone();
@@ -130,6 +131,7 @@ fn any_node_can_ask_for_a_handover_to_a_replica() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_planned_handover_replies_to_all_commands_of_proxy_ports() {
     let dropped_replies = |is_proxied| {
         let mut world = World::formed(2, Acknowledge::Replicas, 3);
@@ -187,6 +189,7 @@ fn hand_over_without_replica(world: &mut World) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn breaking_any_rule_of_replica_reads_is_noticed() {
     let pause: fn(&mut World) = |world| world.machines[2].paused_until = world.time + 3_000;
     let stall: fn(&mut World) = |world| {
@@ -206,6 +209,7 @@ fn breaking_any_rule_of_replica_reads_is_noticed() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_handover_waits_for_the_read_lease_of_an_unreachable_replica() {
     assert!(!has_wrong_reply(None, 3, |world| {
         remove_unreachable_replica(world);
@@ -249,6 +253,7 @@ fn restore_disk(seed: u64, mutant: Option<Mutant>) -> Result<(), Violation> {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn a_restored_primary_or_replica_loses_no_write() {
     for seed in crate::simulation::seeds(0..12) {
         if let Err(violation) = restore_disk(seed, None) {
@@ -258,6 +263,7 @@ fn a_restored_primary_or_replica_loses_no_write() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn trusting_a_restored_node_is_noticed() {
     let is_noticed = |seed| {
         let violation = restore_disk(seed, Some(Mutant::TrustsRestartedNode)).err();

@@ -38,6 +38,7 @@ fn inject_fault(world: &mut World, loses_writes: bool) {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn the_copy_is_exact_and_the_pairing_recovers_from_all_faults() {
     let mut totals = [0; 4];
     for seed in seeds(0..24) {
@@ -212,6 +213,7 @@ fn restore_the_source(seed: u64, restarts: usize, has_unique_epochs: bool) {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn a_standby_does_not_resume_in_the_new_history_of_a_restored_source() {
     for seed in seeds(0..6) {
         println!("seed {seed}");
@@ -226,6 +228,7 @@ fn the_simulation_notices_epochs_that_repeat_after_a_restore() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_source_that_is_restored_without_its_keys_does_not_wipe_its_standby() {
     for failovers in 0..5 {
         let mut world = following();

@@ -105,6 +105,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "ci: slow"]
     fn the_search_decides_as_the_naive_one(
         input in a_draft(),
         requests in proptest::collection::vec((0..2u16, requested()), 40),

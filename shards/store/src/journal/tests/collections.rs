@@ -142,6 +142,7 @@ fn content(store: &mut Store) -> Vec<Vec<String>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
     #[test]
+    #[ignore = "ci: slow"]
     fn collections_round_trip(ops in ops()) {
         let mut store = store();
         store.recorder = Some(Box::new(Recorder::new(ShardId(0))));

@@ -246,6 +246,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "ci: slow"]
     fn recovery_restores_collections_changed_during_a_snapshot(
         before in prop::collection::vec((0..14u8, 0..2u8, 0..1000usize), 0..40),
         during in prop::collection::vec((0..22u8, 0..2u8, 0..1000usize), 0..60),
@@ -272,6 +273,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn recovery_follows_values_that_moved_before_during_and_after_a_snapshot(
         steps in prop::collection::vec((0..19u8, 0..5usize, 1..5usize, 0..1000usize), 1..30),
         snapshot_from in 0..30usize,
@@ -298,6 +300,7 @@ proptest! {
 
 /// However large a collection is, one snapshot step writes a bounded part of it.
 #[test]
+#[ignore = "ci: slow"]
 fn steps_stay_short() {
     let mut shard = Shard::new();
     for n in 0..500 {
@@ -312,6 +315,7 @@ fn steps_stay_short() {
 
 /// Clients keep writing while a slow disk stalls the snapshot.
 #[test]
+#[ignore = "ci: slow"]
 fn changes_during_a_disk_stall_keep_steps_short() {
     let mut shard = Shard::new();
     (0..500).for_each(|n| change(&mut shard.store, (1, 0, n * 40)));

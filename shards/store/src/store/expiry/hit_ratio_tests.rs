@@ -88,6 +88,7 @@ fn zipf() -> impl FnMut() -> usize {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn adaptive_eviction_resists_scans() {
     let mut draw = zipf();
     let is_scan = |read: usize| read % (5 * CAPACITY) >= 4 * CAPACITY;
@@ -98,6 +99,7 @@ fn adaptive_eviction_resists_scans() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn adaptive_eviction_keeps_a_part_of_a_loop() {
     let [adaptive, lru, lfu] = compare(|read| read % (CAPACITY * 3 / 2));
 
@@ -105,6 +107,7 @@ fn adaptive_eviction_keeps_a_part_of_a_loop() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn adaptive_eviction_follows_a_hot_set_that_moves() {
     let mut draw = zipf();
     let [adaptive, lru, lfu] = compare(|read| draw() + read / (5 * CAPACITY) * 8 * CAPACITY);
@@ -113,6 +116,7 @@ fn adaptive_eviction_follows_a_hot_set_that_moves() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn volatile_adaptive_eviction_keeps_keys_without_an_expiry() {
     let mut cache = Cache::new(EvictionPolicy::VolatileAdaptive);
     let now = Now::default();
@@ -128,6 +132,7 @@ fn volatile_adaptive_eviction_keeps_keys_without_an_expiry() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn adaptive_eviction_keeps_keys_that_were_imported_with_a_high_counter() {
     let mut cache = Cache::new(EvictionPolicy::AllKeysAdaptive);
     let now = Now::default();
@@ -173,6 +178,7 @@ fn eviction_empties_many_databases_oldest_first_and_frees_their_indexes() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_table_of_evicted_keys_is_counted_and_freed() {
     let mut cache = Cache::new(EvictionPolicy::AllKeysAdaptive);
     for number in 0..2 * CAPACITY {

@@ -47,6 +47,7 @@ fn settle(store: &mut Store, now: u64) -> usize {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn short_lived_keys_expire_on_time_without_a_scan() {
     let mut store = fill(empty_store());
     for now in START..START + 300 {
@@ -57,6 +58,7 @@ fn short_lived_keys_expire_on_time_without_a_scan() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn any_deadline_is_met_with_one_scan_for_each_pause() {
     let (mut store, mut rng) = (fill(empty_store()), Rng::new(3));
     let (mut deadlines, mut scans) = (BTreeMap::new(), 0);
@@ -86,6 +88,7 @@ fn any_deadline_is_met_with_one_scan_for_each_pause() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_key_that_is_written_again_and_again_keeps_few_hints() {
     let mut store = fill(empty_store());
     set_until(&mut store, "lock", START + 30);
@@ -101,6 +104,7 @@ fn a_key_that_is_written_again_and_again_keeps_few_hints() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_hash_loses_its_fields_and_then_expires() {
     let mut store = fill(empty_store());
     let key = store.hasher().key(b"{a}hash");
@@ -121,6 +125,7 @@ fn a_hash_loses_its_fields_and_then_expires() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn hints_follow_their_database_and_their_slots() {
     let layout = Partition::new(2).unwrap();
     let mut stores = [0, 1].map(|shard| {
@@ -141,6 +146,7 @@ fn hints_follow_their_database_and_their_slots() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn locks_that_are_released_early_leave_a_bounded_number_of_hints() {
     let mut store = fill(empty_store());
     let used = store.memory_used();
@@ -171,6 +177,7 @@ fn a_flush_releases_the_hints() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn replicas_and_hidden_slots_collect_no_hints_and_expire_their_keys_later() {
     for is_replica in [true, false] {
         let mut store = fill(empty_store());

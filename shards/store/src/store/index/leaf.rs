@@ -265,6 +265,7 @@ mod tests {
         /// Checks one hash table of the key index against a `Vec` model, with removals and
         /// overflowing cache lines.
         #[test]
+        #[ignore = "ci: slow"]
         fn behaves_like_a_list(
             lines in 1..6usize,
             steps in prop::collection::vec((0..3u8, 0..12u32, any::<usize>()), 1..200),

@@ -14,6 +14,7 @@ fn displaced_keys(index: &Index, slab: &Slab, keys: &[KeyHash]) -> usize {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_estimate_keeps_sorted_keys_in_their_home_lines() {
     for count in [1_000, 6_000, 50_000] {
         let (memory, hasher) = (Rc::<Memory>::default(), Hasher::new(1));

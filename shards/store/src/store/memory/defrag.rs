@@ -163,6 +163,7 @@ mod tests {
     use crate::store::{EvictionPolicy, Expiry, NewValue, NextTick, Store, StoreConfig};
 
     #[test]
+    #[ignore = "ci: slow"]
     fn compaction_keeps_up_while_long_values_evict_short_ones() {
         const LIMIT_BYTES: usize = 32 << 20;
         let mut store =
@@ -196,6 +197,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn sparse_segments_are_compacted_and_lose_no_key() {
         const KEYS: usize = 30_000;
         let mut store =

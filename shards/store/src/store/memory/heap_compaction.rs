@@ -284,6 +284,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn passes_run_only_after_a_change_and_while_the_heap_is_fragmented() {
         assert_eq!(run(&mut changed_store()), 0);
 
@@ -310,6 +311,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn slices_do_not_pause_while_the_collections_shrink() {
         const LISTS: u32 = 600;
         let mut store = Store::new(StoreConfig { databases: 1, seed: 7, stats: <_>::default() });
@@ -334,6 +336,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "ci: slow"]
     fn collections_move_and_keep_their_content_and_their_count_of_memory() {
         let mut store = changed_store();
         let before = payloads(&store);

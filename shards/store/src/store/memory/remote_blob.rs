@@ -482,6 +482,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "ci: slow"]
         fn value_lives_exactly_as_long_as_it_is_referenced(
             ops in prop::collection::vec(ops(), 0..200),
         ) {

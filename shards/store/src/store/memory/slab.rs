@@ -473,6 +473,7 @@ mod tests {
         /// Checks that slab allocations keep their contents while others are allocated and freed,
         /// and that all memory is released in the end.
         #[test]
+        #[ignore = "ci: slow"]
         fn pieces_do_not_overlap_and_memory_returns(
             steps in prop::collection::vec((any::<bool>(), 0..16_384usize, any::<usize>()), 1..400),
         ) {

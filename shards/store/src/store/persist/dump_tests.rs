@@ -92,6 +92,7 @@ fn items_of(value: Value) -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn unchanged_values_are_written_in_parts() {
     let max_chunk_bytes = check_dump(&mut filled_store(), |_| {});
 
@@ -99,6 +100,7 @@ fn unchanged_values_are_written_in_parts() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_removed_key_is_finished_first() {
     check_dump(&mut filled_store(), |store| {
         for name in KEYS {
@@ -108,6 +110,7 @@ fn a_removed_key_is_finished_first() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_expiring_key_is_finished_first() {
     let mut store = filled_store();
     let hasher = store.hasher();
@@ -127,6 +130,7 @@ fn an_expiring_key_is_finished_first() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_flush_hands_its_database_to_the_dump() {
     let mut store = filled_store();
     let used = store.memory_used();
@@ -173,6 +177,7 @@ fn check_parts_in(store: &mut Store, key: &[u8], dialect: Dialect) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_hash_with_field_ttls_is_written_in_parts_in_each_dialect() {
     let mut store = Store::new(StoreConfig { databases: 1, seed: 1, stats: Default::default() });
     let key = store.hasher().key(b"k");
@@ -196,6 +201,7 @@ fn a_hash_with_field_ttls_is_written_in_parts_in_each_dialect() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn one_huge_item_is_written_in_parts() {
     let mut store = Store::new(StoreConfig { databases: 1, seed: 1, stats: Default::default() });
     let key = store.hasher().key(b"k");
@@ -225,6 +231,7 @@ fn one_huge_item_is_written_in_parts() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_stream_with_a_huge_entry_and_large_groups_is_written_in_parts() {
     let mut store = Store::new(StoreConfig { databases: 1, seed: 1, stats: Default::default() });
     let packing = Packing::default();

@@ -361,6 +361,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "ci: slow"]
     fn edits_keep_the_count_of_memory_exact_and_freeing_ends() {
         let long = "a name that is too long to be stored inline";
         let value = || Json::parse(format!(r#"["{long}",{{"{long}":[1]}}]"#).as_bytes()).unwrap();

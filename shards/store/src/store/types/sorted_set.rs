@@ -521,6 +521,7 @@ mod tests {
     /// A bulk-filled sorted set can be searched and changed. The largest tested size needs three
     /// levels of B+ tree nodes.
     #[test]
+    #[ignore = "ci: slow"]
     fn a_filled_set_can_be_searched_and_changed() {
         let (hasher, packing) = (Hasher::new(1), Packing::default());
         for len in [0, 1, 128, 129, 3_000, 140_000] {

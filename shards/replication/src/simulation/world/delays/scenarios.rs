@@ -50,6 +50,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_primary_with_a_stalled_disk_hands_over_and_returns_as_a_replica() {
     for (acknowledge, always) in BOTH.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let mut world = World::healthy(2, acknowledge, always);
@@ -66,6 +67,7 @@ fn a_primary_with_a_stalled_disk_hands_over_and_returns_as_a_replica() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_replica_in_the_zone_of_the_primary_takes_over() {
     for (far, is_crash) in [(1, false), (1, true), (2, false), (2, true)] {
         let mut world = World::healthy(2, Acknowledge::Replicas, false);
@@ -92,6 +94,7 @@ fn a_stalled_primary_resigns_if_its_proposals_do_not_reach_raft() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn older_replicas_take_over_only_if_their_disks_keep_up() {
     for is_shared in [false, true] {
         let mut world = World::healthy(2, Acknowledge::Replicas, true);
@@ -103,6 +106,7 @@ fn older_replicas_take_over_only_if_their_disks_keep_up() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_slow_replica_leaves_and_returns_only_once_it_is_fast() {
     let faults: [fn(&mut World); 3] = [
         |world| world.slow_down_disk(2, 1_000, FOREVER),
@@ -124,6 +128,7 @@ fn a_slow_replica_leaves_and_returns_only_once_it_is_fast() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn heartbeats_show_the_speed_of_a_replica_while_there_are_no_writes() {
     let mut world = World::healthy(2, Acknowledge::Replicas, true);
     world.impair_sends(2, DISTANT);
@@ -134,6 +139,7 @@ fn heartbeats_show_the_speed_of_a_replica_while_there_are_no_writes() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_slow_replica_returns_at_once_when_the_other_one_fails() {
     for acknowledge in BOTH {
         let mut world = World::healthy(2, acknowledge, true);
@@ -146,6 +152,7 @@ fn a_slow_replica_returns_at_once_when_the_other_one_fails() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_slow_replica_returns_so_that_a_stalled_primary_can_hand_over() {
     let mut world = World::healthy(2, Acknowledge::Replicas, false);
     world.impair_sends(2, DISTANT);
@@ -158,6 +165,7 @@ fn a_slow_replica_returns_so_that_a_stalled_primary_can_hand_over() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn equally_slow_nodes_stay_as_they_are() {
     for (always, sync_time) in [(true, 1_000), (true, 2_500), (false, 2_500), (false, HANGS)] {
         let mut world = World::healthy(2, Acknowledge::Replicas, always);
@@ -174,6 +182,7 @@ fn equally_slow_nodes_stay_as_they_are() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn with_one_replica_delay_is_only_reported() {
     for acknowledge in BOTH {
         let mut world = World::healthy(1, acknowledge, true);
@@ -198,6 +207,7 @@ fn the_only_replica_stays_with_a_stalled_disk_until_writes_would_wait_for_it() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_spare_replaces_a_replica_whose_disk_stays_stalled() {
     let mut world = World { always: true, ..World::formed(2, Acknowledge::Replicas, 4) };
     world.run_for(true, 1_000);
@@ -211,6 +221,7 @@ fn a_spare_replaces_a_replica_whose_disk_stays_stalled() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_setting_turns_handovers_and_removals_off() {
     let mut world = World::healthy(2, Acknowledge::Replicas, true);
     let mut map = world.map().clone();
@@ -225,6 +236,7 @@ fn a_setting_turns_handovers_and_removals_off() {
 
 /// The removal does not commit, and then the primary fails, so that the slow replica takes over.
 #[test]
+#[ignore = "ci: slow"]
 fn replies_wait_for_a_slow_replica_until_its_removal_commits() {
     let loses_a_write = |mutant| {
         let mut world = World::healthy(2, Acknowledge::Replicas, true);

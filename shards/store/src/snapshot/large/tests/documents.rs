@@ -80,6 +80,7 @@ fn large_array(random: &mut Rng, len: usize) -> Json {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn recovery_restores_a_document_that_was_edited_during_a_snapshot() {
     for seed in 0..200 {
         let mut random = Rng::new(seed);
@@ -118,6 +119,7 @@ fn a_document_can_be_replaced_or_removed_during_a_snapshot() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn steps_stay_short_while_a_document_is_edited() {
     let mut shard = shard_writing(large_array(&mut Rng::new(1), 200));
 

@@ -186,6 +186,7 @@ impl Model {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
+    #[ignore = "ci: slow"]
     fn hashes_with_long_values_and_expiring_fields_match_a_model(ops in ops()) {
         let mut model = Model { store: new_store(), hashes: <_>::default(), ms: 1_000 };
         for (key, op) in ops {

@@ -196,6 +196,7 @@ fn users(store: &Store) -> Vec<u32> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
+    #[ignore = "ci: slow"]
     fn reference_counts_match_the_entries(ops in ops()) {
         let mut store = Store::new(StoreConfig { databases: 1, seed: 5, stats: Arc::default() });
         let mut time = 1_000;

@@ -117,6 +117,7 @@ proptest! {
     /// Applies random changes to a B+ tree, and checks its order, ranks and traversal in both
     /// directions against a `Vec`, and that all memory is freed in the end.
     #[test]
+    #[ignore = "ci: slow"]
     fn behaves_like_a_vector(
         spread_first: bool,
         ops in prop::collection::vec(ops(), 1..25),
@@ -156,6 +157,7 @@ proptest! {
 
     /// In a sorted sequence, `seek` finds the first equal item.
     #[test]
+    #[ignore = "ci: slow"]
     fn seek_matches_model(numbers in prop::collection::vec((0..40u8, any::<u8>()), 1..900)) {
         let mut sequence = Sequence::<Gather>::packed(Vec::new());
         sequence.spread();
