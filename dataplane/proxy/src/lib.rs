@@ -55,6 +55,7 @@ mod phases;
 mod policy;
 mod preserved_path;
 mod protocol;
+mod relay_end;
 mod request;
 mod request_head;
 mod reroute;

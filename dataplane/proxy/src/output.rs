@@ -4,7 +4,7 @@
 #![forbid(unsafe_code)]
 
 use base::time::Nanos;
-use driver::conn::{SendList, SendState};
+use driver::conn::{Delivery, SendList, SendState};
 use driver::{ConnKey, Driver, Payload, RetainedBuffer};
 
 use super::buffers::{Buffers, LARGE_BUFFER_BYTES};
@@ -32,6 +32,18 @@ impl Output {
     #[inline]
     pub(crate) fn pending(&self) -> usize {
         self.encoded() + self.send.in_flight()
+    }
+
+    /// Checks how much of the output the peer has yet to acknowledge.
+    pub(crate) fn poll_delivery(
+        &mut self,
+        driver: &impl Driver,
+        key: ConnKey,
+        now: Nanos,
+    ) -> Delivery {
+        let mut delivery = self.send.poll_delivery(driver, key, now);
+        delivery.undelivered += self.encoded();
+        delivery
     }
 
     /// Number of bytes queued for the next send, excluding those in flight.

@@ -18,13 +18,13 @@ use crate::Context;
 
 /// How long a half-closed client of a gateway may read nothing. A sidecar allows `sendTimeout`.
 pub(super) const HALF_CLOSED_SEND_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
-/// How long a tunnel may be silent after one side has ended.
+/// How long a gateway's tunnel may be silent after one side has ended and all data is delivered.
 pub(super) const HALF_CLOSED_TUNNEL_TIMEOUT: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// How often the progress of blocked output is checked.
 pub(super) const OUTPUT_CHECK_INTERVAL: Nanos = Nanos::SECOND;
 /// The longest time between two checks of a client with an open request or unsent output.
 pub(super) const MAX_CHECK_INTERVAL: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// How often the kernel's send queue is checked while a reset waits for it to drain.
+/// The shortest time between two checks of the kernel's send queue, while a reset waits for it.
 pub(super) const DRAIN_POLL_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 /// Duration after which a backend connection attempt that the client abandons counts as a failure
 /// of the endpoint.
@@ -241,7 +241,7 @@ impl HttpProxy {
         }
         if is_tunnel {
             // The client's connection has the tunnel's idle timer.
-            return self.watch_unacknowledged_tunnel(cx.driver, id);
+            return self.watch_undelivered_tunnel(cx.driver, id);
         }
         self.continue_if_due(id);
         self.poll_send_progress(cx, id);

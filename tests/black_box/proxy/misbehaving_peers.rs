@@ -131,7 +131,7 @@ fn ports(stream: &TcpStream) -> [u16; 2] {
     [stream.local_addr(), stream.peer_addr()].map(|address| address.map_or(0, |it| it.port()))
 }
 
-fn unacknowledged(stream: &TcpStream) -> usize {
+pub(super) fn unacknowledged(stream: &TcpStream) -> usize {
     let [local, remote] = ports(stream);
     let queue = socket_row(local, remote).map(|row| usize::from_str_radix(&row[4][..8], 16));
     queue.map_or(usize::MAX, |bytes| bytes.expect("a number"))

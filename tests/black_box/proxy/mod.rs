@@ -24,6 +24,7 @@ pub(crate) mod names;
 pub(crate) mod nginx;
 mod php;
 pub(crate) mod policies;
+mod relay_tails;
 mod response_cache;
 mod rls;
 mod services;

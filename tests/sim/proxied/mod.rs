@@ -24,6 +24,7 @@ mod server;
 mod silence;
 mod spool;
 mod teardown;
+mod tunnel_tails;
 mod world;
 
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@ use super::scene::{Scene, WINDOW};
 impl Scene {
     /// Opens an upgraded connection through the proxy. Returns the client's and the backend's
     /// simulated connection.
-    fn tunnel(&mut self) -> (usize, usize) {
+    pub(super) fn tunnel(&mut self) -> (usize, usize) {
         let client = self.connect();
         let head = "GET /a HTTP/1.1\r\nHost: x.test\r\nConnection: Upgrade\r\nUpgrade: x\r\n\r\n";
         self.write(client, head.as_bytes());
@@ -107,7 +107,7 @@ fn a_timed_out_tunnel_is_reset() {
     let (client, server) = scene.tunnel();
     scene.write(server, &[b'x'; 10 * WINDOW]);
     scene.0.net.borrow_mut().finish(client);
-    scene.pass(200);
+    scene.pass(3_700);
     let (read, state) = scene.read(client);
     assert!(read.len() < 10 * WINDOW && state == Read::Reset, "{} bytes, {state:?}", read.len());
 }

@@ -18,7 +18,7 @@ pub use deadline::Deadline;
 pub use pool::{MAX_KEPT, NEW_BUFFER_BYTES, Pool};
 pub use receive_path::ReceivePath;
 pub use send_list::SendList;
-pub use send_state::SendState;
+pub use send_state::{Delivery, SendState};
 pub use table::{Keyed, Table};
 
 /// How long a peer gets to close after the last response. Closing with unread input would send a

@@ -26,6 +26,30 @@ pub struct SendState {
     lingering: bool,
 }
 
+/// How far a peer is behind the data that was sent to it.
+#[derive(Clone, Copy, Debug)]
+pub struct Delivery {
+    /// Bytes that the peer has not acknowledged, including those in the kernel's send queue.
+    pub undelivered: usize,
+    /// When data was last sent or acknowledged.
+    pub last_progress: Nanos,
+}
+
+impl Delivery {
+    /// Whether the peer has acknowledged everything, so that a reset would discard nothing.
+    pub fn is_complete(self) -> bool {
+        self.undelivered == 0
+    }
+
+    /// The combined state of two connections.
+    pub fn merge(self, other: Self) -> Self {
+        Self {
+            undelivered: self.undelivered + other.undelivered,
+            last_progress: self.last_progress.max(other.last_progress),
+        }
+    }
+}
+
 impl SendState {
     /// Bytes of the payload in flight; 0 without one.
     #[inline]
@@ -60,6 +84,19 @@ impl SendState {
             (self.unsent, self.since) = (unsent, now);
         }
         self.since
+    }
+
+    /// Like [`Self::look`], but also follows the data through the kernel's send queue, which takes
+    /// system calls. Use only one of the two on a connection: their counts differ, which would look
+    /// like progress.
+    pub fn poll_delivery(&mut self, driver: &impl Driver, key: ConnKey, now: Nanos) -> Delivery {
+        let undelivered = driver.send_pending(key) + driver.unacknowledged(key);
+        if self.unsent != undelivered {
+            self.unsent = undelivered;
+            self.since = now;
+        }
+
+        Delivery { undelivered, last_progress: self.since }
     }
 
     /// Shuts down the sending side. Returns `false` if it was already shut down.

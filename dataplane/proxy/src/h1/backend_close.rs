@@ -16,6 +16,7 @@ use crate::backend::share::IdlePeriod;
 use crate::error::ProxyError;
 use crate::exchange::{ExchangeId, Upstream};
 use crate::output::UnsentOutput;
+use crate::relay_end;
 
 /// Maximum number of idle connections to removed endpoints closed per event loop iteration. Each
 /// takes about 10 us.
@@ -33,21 +34,23 @@ impl HttpProxy {
         error: &io::Error,
     ) {
         let Some(backend) = self.h1.backends.get(key) else { return };
-        // TLS delivers nothing after an invalid record or a missing close_notify.
-        let is_final =
-            matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof);
+        let may_have_input = !relay_end::ends_input(error)
+            && !backend.has_ended
+            && (backend.is_paused || cx.driver.recv_pending(key) > 0);
         match backend.state {
             State::Connecting(id) => {
                 let error = connect_error(error, backend.target.address);
                 self.h1_connect_failed(cx, key, id, error)
             }
             // The bytes before the reset are still read, once the client has caught up.
-            State::Busy(_)
-                if !is_final
-                    && backend.response.body.is_some()
-                    && (backend.is_paused || cx.driver.recv_pending(key) > 0) =>
-            {
+            State::Busy(_) if may_have_input && backend.response.body.is_some() => {
                 backend.is_reset = true;
+            }
+            State::Tunnel(id) if may_have_input => {
+                backend.is_reset |= !relay_end::follows_eof(error);
+                backend.has_send_failed = true;
+                backend.out.release(&mut self.io);
+                self.resume_downstream(id);
             }
             _ => self.h1_backend_ended(cx, key, ProxyError::UpstreamReset),
         }
@@ -162,8 +165,11 @@ impl HttpProxy {
         backend.is_reset |= error.kind() == io::ErrorKind::ConnectionReset;
         backend.out.send.settle(self.now.mono);
         backend.out.release(&mut self.io);
-        if matches!(backend.state, State::Tunnel(_)) {
-            self.h1_backend_ended(cx, key, ProxyError::UpstreamReset);
+
+        match backend.state {
+            State::Tunnel(id) if backend.has_ended => self.tunnel_backend_ended(cx, id, false),
+            State::Tunnel(id) => self.resume_downstream(id),
+            _ => {}
         }
     }
 

@@ -89,6 +89,11 @@ pub(super) struct CloseState {
     /// truncated.
     pub(super) needs_reset: bool,
     pub(super) was_tunnel: bool,
+    /// Whether the client of an upgraded connection has reset it. Its earlier data is still
+    /// forwarded, and output for it is dropped.
+    pub(super) is_reset: bool,
+    /// Whether that client had sent EOF before its reset, so that the EOF is forwarded, too.
+    pub(super) reset_follows_eof: bool,
     /// Whether the backend of an upgraded connection has sent EOF, which is to be forwarded to the
     /// client once the buffered output has been sent.
     pub(super) shutdown_pending: bool,

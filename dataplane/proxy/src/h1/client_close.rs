@@ -50,10 +50,12 @@ impl HttpProxy {
         let Some(client) = self.h1.clients.get(key) else { return };
         match client.stage {
             Stage::Exchange(_) => {} // the exchange has its own timer
+            Stage::Tunnel(id) => self.tunnel_due(cx, id),
+            Stage::Closing if client.close.was_tunnel && !client.out.send.is_lingering() => {
+                self.drain_tunnel_client(cx, key)
+            }
             _ if client.out.send.in_flight() > 0 => {
-                let may_be_gone = client.input.has_ended
-                    && !client.close.was_tunnel
-                    && client.peer.direction.is_none();
+                let may_be_gone = client.input.has_ended && client.peer.direction.is_none();
                 let timeout =
                     if may_be_gone { HALF_CLOSED_SEND_TIMEOUT } else { self.settings.send_timeout };
                 let deadline = client.out.send.look(cx.driver, key, now).after(timeout);
@@ -65,7 +67,6 @@ impl HttpProxy {
                 self.close_h1_client(cx, key, None);
             }
             Stage::Head if client.has_input() => self.reject_h1_client(key, ProxyError::SlowHead),
-            Stage::Tunnel(id) => self.tunnel_due(cx, key, id),
             Stage::Closing if client.close.needs_reset && client.out.pending() == 0 => {
                 self.reset_when_drained(cx, key)
             }
@@ -81,6 +82,9 @@ impl HttpProxy {
     /// client's, since closing with unread input would discard the response (RFC 9112 section 9.6).
     pub(super) fn linger<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(client) = self.h1.clients.get(key) else { return };
+        if client.close.needs_reset && client.close.was_tunnel {
+            return self.drain_tunnel_client(cx, key);
+        }
         if client.close.needs_reset {
             return self.reset_when_drained(cx, key);
         }

@@ -28,9 +28,14 @@ impl HttpProxy {
             Event::Received(key, recv_buffer) => self.io.arrivals.push((key, Some(recv_buffer))),
             Event::PeerClosed(key) => self.io.arrivals.push((key, None)),
             Event::Sent(key, payload) => self.h1_client_sent(cx, key, payload),
-            Event::Reset(key, _) | Event::SendFailed(key, _) => {
-                self.close_h1_client(cx, key, Some(ProxyError::ClientGone))
-            }
+            Event::Reset(key, error) => match self.tunnel_of_client(key) {
+                Some(id) => self.tunnel_client_reset(cx, id, &error),
+                None => self.close_h1_client(cx, key, Some(ProxyError::ClientGone)),
+            },
+            Event::SendFailed(key, _) => match self.tunnel_of_client(key) {
+                Some(id) => self.tunnel_client_send_failed(cx, id),
+                None => self.close_h1_client(cx, key, Some(ProxyError::ClientGone)),
+            },
             _ => {}
         }
     }

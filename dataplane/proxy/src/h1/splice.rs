@@ -31,6 +31,10 @@ impl HttpProxy {
         else {
             return None;
         };
+        if exchange.response.status == 101 && self.is_tunnel_broken(client, backend) {
+            return None;
+        }
+
         let has_records = exchange.attempt.reuse.is_fastcgi();
         (!has_records && driver.is_plain_socket(client) && driver.is_plain_socket(backend))
             .then_some((client, backend))

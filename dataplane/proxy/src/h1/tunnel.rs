@@ -1,8 +1,12 @@
 //! Connections that speak another protocol after `101 Switching Protocols` (RFC 9110 section 7.8).
 //!
-//! Bytes pass unchanged in both directions, and each side may end on its own.
+//! Bytes pass unchanged in both directions, and each side may end on its own. A reset follows the
+//! data that came before it; see [`crate::relay_end`].
+
+use std::io;
 
 use base::time::Nanos;
+use driver::conn::Delivery;
 use driver::{ConnKey, Driver};
 
 use super::backend::{BackendConn, State};
@@ -12,8 +16,9 @@ use crate::HttpProxy;
 use crate::dead_peers;
 use crate::error::ProxyError;
 use crate::exchange::{Downstream, Exchange, ExchangeId, Upstream};
+use crate::relay_end::{self, IdleTimeouts};
 use crate::state::Io;
-use crate::timers::HALF_CLOSED_TUNNEL_TIMEOUT;
+use crate::timers::MAX_CHECK_INTERVAL;
 
 /// Mutable borrows of an upgraded (`101 Switching Protocols`) exchange and of its two connections.
 struct Tunnel<'a> {
@@ -26,15 +31,50 @@ struct Tunnel<'a> {
 }
 
 impl Tunnel<'_> {
-    /// The idle timeout of the tunnel.
-    fn timeout(&self) -> Nanos {
+    fn idle_timeouts(&self) -> IdleTimeouts {
         let is_half_closed = self.client.input.has_ended || self.backend.has_ended;
-        if is_half_closed { self.timeout.min(HALF_CLOSED_TUNNEL_TIMEOUT) } else { self.timeout }
+        let is_mesh = self.client.peer.direction.is_some();
+
+        if is_half_closed && !is_mesh {
+            IdleTimeouts::half_closed(self.timeout)
+        } else {
+            IdleTimeouts::uniform(self.timeout)
+        }
     }
 
     fn restart_timer(&mut self) {
-        let deadline = self.now.after(self.timeout());
+        let deadline = self.now.after(self.idle_timeouts().delivered);
         self.client.set_timer(self.io, deadline);
+    }
+
+    /// Checks the delivery in both directions, except to a client that has reset the connection.
+    fn poll_delivery(&mut self, driver: &impl Driver) -> Delivery {
+        let to_backend = self.backend.out.poll_delivery(driver, self.backend.key, self.now);
+        if self.client.close.is_reset {
+            return to_backend;
+        }
+
+        to_backend.merge(self.client.out.poll_delivery(driver, self.client.key, self.now))
+    }
+
+    /// Whether the client has reset the connection, and all its data has been read.
+    fn is_client_gone(&self) -> bool {
+        self.client.close.is_reset && self.client.input.has_ended
+    }
+
+    /// Sends EOF to the backend, after the data that precedes it.
+    fn forward_client_eof(&mut self, driver: &mut impl Driver) {
+        if self.backend.out.pending() == 0 {
+            driver.shutdown_write(self.backend.key);
+        } else {
+            self.backend.shutdown_pending = true;
+        }
+    }
+
+    /// Sends EOF to the client, after the data that precedes it.
+    fn forward_backend_eof(&mut self) {
+        self.client.close.shutdown_pending = true;
+        self.client.output(self.io);
     }
 
     fn is_finished(&self) -> bool {
@@ -59,6 +99,20 @@ impl HttpProxy {
             now: self.now.mono,
             timeout: self.settings.tunnel_timeout,
         })
+    }
+
+    /// The tunnel that a client connection carries, if any.
+    pub(super) fn tunnel_of_client(&self, key: ConnKey) -> Option<ExchangeId> {
+        match self.h1.clients.peek(key)?.stage {
+            Stage::Tunnel(id) => Some(id),
+            _ => None,
+        }
+    }
+
+    /// Whether one side of a tunnel takes no more data.
+    pub(super) fn is_tunnel_broken(&self, client: ConnKey, backend: ConnKey) -> bool {
+        self.h1.clients.peek(client).is_some_and(|client| client.close.is_reset)
+            || self.h1.backends.peek(backend).is_some_and(|backend| backend.has_send_failed)
     }
 
     pub(super) fn begin_tunnel<D: Driver>(
@@ -88,6 +142,10 @@ impl HttpProxy {
 
     pub(super) fn tunnel_to_backend(&mut self, id: ExchangeId, bytes: &[u8]) {
         let Some(mut tunnel) = self.tunnel(id) else { return };
+        if tunnel.backend.has_send_failed {
+            return;
+        }
+
         tunnel.backend.out.prepare(tunnel.backend.key, tunnel.io).extend_from_slice(bytes);
         tunnel.exchange.request.body_bytes += bytes.len() as u64;
         tunnel.restart_timer();
@@ -96,6 +154,10 @@ impl HttpProxy {
 
     pub(super) fn tunnel_to_client(&mut self, id: ExchangeId, bytes: &[u8]) {
         let Some(mut tunnel) = self.tunnel(id) else { return };
+        if tunnel.client.close.is_reset {
+            return;
+        }
+
         tunnel.client.output(tunnel.io).extend_from_slice(bytes);
         tunnel.exchange.response.body_bytes += bytes.len() as u64;
         tunnel.restart_timer();
@@ -116,11 +178,11 @@ impl HttpProxy {
         self.exchanges.set_timer(id, at);
     }
 
-    /// Schedules another dead-peer check while a tunnel has unacknowledged data. An idle tunnel
-    /// needs none, since TCP keep-alive covers it.
-    pub(crate) fn watch_unacknowledged_tunnel(&mut self, driver: &impl Driver, id: ExchangeId) {
-        let Some(tunnel) = self.tunnel(id) else { return };
-        if [tunnel.client.key, tunnel.backend.key].iter().any(|it| driver.unacknowledged(*it) > 0) {
+    /// Schedules another dead-peer check while a tunnel has undelivered data. An idle tunnel needs
+    /// none, since TCP keep-alive covers it.
+    pub(crate) fn watch_undelivered_tunnel(&mut self, driver: &impl Driver, id: ExchangeId) {
+        let Some(mut tunnel) = self.tunnel(id) else { return };
+        if !tunnel.poll_delivery(driver).is_complete() {
             self.watch_tunnel(id);
         }
     }
@@ -131,15 +193,75 @@ impl HttpProxy {
         id: ExchangeId,
     ) {
         let Some(mut tunnel) = self.tunnel(id) else { return };
+        if tunnel.is_client_gone() {
+            return self.tunnel_client_gone(cx, id);
+        }
         if tunnel.is_finished() {
             return self.finish_tunnel(cx, id);
         }
-        if tunnel.backend.out.pending() == 0 {
-            cx.driver.shutdown_write(tunnel.backend.key);
-        } else {
-            tunnel.backend.shutdown_pending = true;
-        }
+
+        tunnel.forward_client_eof(cx.driver);
         tunnel.restart_timer();
+    }
+
+    /// Handles a reset by the client, whose earlier data may still be unread.
+    pub(super) fn tunnel_client_reset<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+        error: &io::Error,
+    ) {
+        let Some(tunnel) = self.tunnel(id) else { return };
+        let client = tunnel.client;
+        client.close.reset_follows_eof |= relay_end::follows_eof(error);
+
+        let may_have_input = !relay_end::ends_input(error)
+            && (client.is_paused || cx.driver.recv_pending(client.key) > 0);
+        if !may_have_input && !client.input.has_ended {
+            // The driver reports no EOF now. The input of this turn is still queued before it.
+            tunnel.io.arrivals.push((client.key, None));
+        }
+
+        self.drop_tunnel_client_output(cx, id);
+    }
+
+    /// Handles a failed send to the client. The driver still reports its data, and then the end.
+    pub(super) fn tunnel_client_send_failed<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        id: ExchangeId,
+    ) {
+        let Some(tunnel) = self.tunnel(id) else { return };
+        tunnel.client.out.send.settle(tunnel.now);
+        self.drop_tunnel_client_output(cx, id);
+    }
+
+    fn drop_tunnel_client_output<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
+        let Some(tunnel) = self.tunnel(id) else { return };
+        tunnel.client.close.is_reset = true;
+        tunnel.client.out.release(tunnel.io);
+        if tunnel.is_client_gone() {
+            return self.tunnel_client_gone(cx, id);
+        }
+
+        // A backend that is blocked in a write might never read the client's data.
+        self.resume_backend(cx, id, 0);
+    }
+
+    /// Ends a tunnel whose client has reset it, once the backend has all the client's data.
+    fn tunnel_client_gone<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
+        let Some(mut tunnel) = self.tunnel(id) else { return };
+        let client = tunnel.client.key;
+        let delivery = tunnel.poll_delivery(cx.driver);
+        if delivery.is_complete() {
+            return self.close_h1_client(cx, client, Some(ProxyError::ClientGone));
+        }
+
+        if tunnel.client.close.reset_follows_eof {
+            tunnel.forward_client_eof(cx.driver);
+        }
+        tunnel.client.set_timer(tunnel.io, relay_end::next_drain_check(delivery, tunnel.now));
+        self.resume_backend(cx, id, 0);
     }
 
     pub(super) fn tunnel_backend_ended<D: Driver>(
@@ -150,38 +272,77 @@ impl HttpProxy {
     ) {
         let Some(mut tunnel) = self.tunnel(id) else { return };
         tunnel.backend.has_ended = true;
-        if !is_orderly {
-            // The client gets the data that came before the reset, and then a reset.
+        if !is_orderly || tunnel.backend.has_send_failed {
+            // The client gets the data and the EOF that came before the reset, and then a reset.
+            if is_orderly {
+                tunnel.forward_backend_eof();
+            }
             tunnel.client.close.needs_reset = true;
             self.recorder().note_error(id, ProxyError::UpstreamReset);
             self.finish_tunnel(cx, id);
         } else if tunnel.is_finished() {
             self.finish_tunnel(cx, id);
         } else if !tunnel.client.input.has_ended {
-            tunnel.client.close.shutdown_pending = true;
-            tunnel.client.output(tunnel.io);
+            tunnel.forward_backend_eof();
             tunnel.restart_timer();
         }
     }
 
-    /// Closes a tunnel whose idle timeout has expired. It is not idle while one side still reads
-    /// earlier data.
-    pub(super) fn tunnel_due<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        client: ConnKey,
-        id: ExchangeId,
-    ) {
-        let Some(tunnel) = self.tunnel(id) else { return };
-        let send = &mut tunnel.backend.out.send;
-        if send.in_flight() > 0 {
-            send.look(cx.driver, tunnel.backend.key, tunnel.now);
+    /// Closes a tunnel whose idle timeout has expired, or that has delivered the last data of a
+    /// client that is gone.
+    pub(super) fn tunnel_due<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
+        let Some(mut tunnel) = self.tunnel(id) else { return };
+        let client = tunnel.client.key;
+        let delivery = tunnel.poll_delivery(cx.driver);
+        let deadline = tunnel.idle_timeouts().deadline(delivery);
+
+        if tunnel.is_client_gone() {
+            if !delivery.is_complete() && deadline > tunnel.now {
+                let check = relay_end::next_drain_check(delivery, tunnel.now);
+                return tunnel.client.set_timer(tunnel.io, check);
+            }
+
+            cx.driver.reset(tunnel.backend.key);
+            return self.close_h1_client(cx, client, Some(ProxyError::ClientGone));
         }
-        let deadline = send.since().max(tunnel.client.out.send.since()).after(tunnel.timeout());
+
         if deadline > tunnel.now {
-            return tunnel.client.set_timer(tunnel.io, deadline);
+            // The shorter timeout of a half-closed tunnel begins when its data is delivered.
+            let check = tunnel.now.after(MAX_CHECK_INTERVAL);
+            let at = if delivery.is_complete() { deadline } else { deadline.min(check) };
+            return tunnel.client.set_timer(tunnel.io, at);
         }
-        self.close_h1_client(cx, client, Some(ProxyError::Stalled));
+
+        if !delivery.is_complete() {
+            tunnel.client.close.needs_reset = true;
+            cx.driver.reset(tunnel.backend.key);
+        }
+
+        if tunnel.client.out.send.in_flight() > 0 {
+            self.observers.errors.add(ProxyError::SlowReader);
+            self.close_h1_client(cx, client, None);
+        } else {
+            self.close_h1_client(cx, client, Some(ProxyError::Stalled));
+        }
+    }
+
+    /// Closes the client of a finished tunnel once it has acknowledged the last data, or has made no
+    /// progress for `tunnelTimeout`.
+    pub(super) fn drain_tunnel_client<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let now = self.now.mono;
+        let Some(client) = self.h1.clients.get(key) else { return };
+
+        let delivery = client.out.poll_delivery(cx.driver, key, now);
+        if delivery.is_complete() || dead_peers::is_client_dead(cx.driver, key) {
+            return self.close_h1_client(cx, key, None);
+        }
+
+        if delivery.last_progress.after(self.settings.tunnel_timeout) <= now {
+            self.observers.errors.add(ProxyError::SlowReader);
+            return self.close_h1_client(cx, key, None);
+        }
+
+        client.set_timer(&mut self.io, relay_end::next_drain_check(delivery, now));
     }
 
     pub(super) fn finish_tunnel<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {

@@ -12,7 +12,7 @@ use super::relay::{CloseReason, Relay, Side};
 use crate::Context;
 use crate::backend::dial::connect_error;
 use crate::observe::access_log;
-use crate::{ProxyError, dead_peers, timers};
+use crate::{ProxyError, dead_peers, relay_end, timers};
 
 impl TcpProxy {
     /// Handles EOF from one side.
@@ -21,14 +21,18 @@ impl TcpProxy {
         let connected = relay.is_connected;
         let (from, to) = relay.sides(side);
         from.ended = true;
+
+        if !from.broken || from.reset_follows_eof {
+            if to.out.pending() > 0 || side == Side::Client && !connected {
+                to.finishing = true;
+            } else {
+                cx.driver.shutdown_write(to.key);
+            }
+        }
+
         if from.broken {
             // All data before the reset has now been read.
             return self.propagate_reset(cx, relay, side);
-        }
-        if to.out.pending() > 0 || side == Side::Client && !connected {
-            to.finishing = true;
-        } else {
-            cx.driver.shutdown_write(to.key);
         }
         if relay.is_over() {
             return self.close(cx, relay, CloseReason::Done);
@@ -59,11 +63,10 @@ impl TcpProxy {
             return self.connect_failed(cx, relay, cause);
         }
         let (from, _) = relay.sides(side);
-        // TLS delivers nothing after an invalid record or a missing close_notify.
-        let is_cut =
-            matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof);
-        if !is_cut && !from.broken && (from.paused || cx.driver.recv_pending(key) > 0) {
+        let may_have_input = !relay_end::ends_input(error) && !from.ended;
+        if may_have_input && (from.paused || cx.driver.recv_pending(key) > 0) {
             from.broken = true; // what has come before is still to be read
+            from.reset_follows_eof |= relay_end::follows_eof(error);
             return self.relays.put(relay);
         }
         from.ended = true;
@@ -101,15 +104,23 @@ impl TcpProxy {
         mut relay: Box<Relay>,
         broken: Side,
     ) {
+        let now = self.now.mono;
         let is_connected = relay.is_connected;
         let (_, to) = relay.sides(broken);
-        let is_late =
-            to.out.send.since().after(timers::HALF_CLOSED_TUNNEL_TIMEOUT) <= self.now.mono;
-        if !is_connected || is_late || to.broken || cx.driver.unacknowledged(to.key) == 0 {
+        if !is_connected || to.broken {
             return self.reset(cx, relay, broken.reset());
         }
+
+        let delivery = to.out.poll_delivery(cx.driver, to.key, now);
+        let deadline = delivery.last_progress.after(self.served.get().settings.tunnel_timeout);
+        if delivery.is_complete() || deadline <= now || self.dead_peer(cx.driver, &relay).is_some()
+        {
+            return self.reset(cx, relay, broken.reset());
+        }
+
         relay.pending_reset = Some(broken);
-        self.alarm(&mut relay, timers::DRAIN_POLL_INTERVAL);
+        let check = relay_end::next_drain_check(delivery, now);
+        relay.alarm.set(&mut self.wheel, relay.client.key, check);
         self.relays.put(relay);
     }
 
@@ -145,23 +156,34 @@ impl TcpProxy {
         if relay.has_server && !relay.is_connected {
             return self.connect_failed(cx, relay, CloseReason::ConnectTimeout);
         }
-        let (now, client, server) = (self.now.mono, relay.client.key, relay.server.key);
+
+        let now = self.now.mono;
+        let delivery = relay.poll_delivery(cx.driver, now);
+        let timeouts = relay.idle_timeouts(self.served.get().settings.tunnel_timeout);
+        let mut deadline = timeouts.deadline(delivery);
+        if deadline <= now {
+            return self.reset(cx, relay, CloseReason::Idle);
+        }
+        if let Some(side) = self.dead_peer(cx.driver, &relay) {
+            return self.reset(cx, relay, side.reset());
+        }
+
+        if !delivery.is_complete() {
+            deadline = deadline.min(now.after(timers::MAX_CHECK_INTERVAL));
+        }
+        relay.alarm.set(&mut self.wheel, relay.client.key, deadline);
+        self.relays.put(relay);
+    }
+
+    /// The side of a connected relay whose peer has vanished, if any.
+    fn dead_peer(&self, driver: &impl Driver, relay: &Relay) -> Option<Side> {
+        if dead_peers::is_client_dead(driver, relay.client.key) {
+            return Some(Side::Client);
+        }
+
         let is_removed =
             !relay.is_pinned && relay.target.is_some_and(|it| self.served.get().is_removed(&it));
-        if relay.idle_deadline <= now {
-            self.reset(cx, relay, CloseReason::Idle);
-        } else if dead_peers::is_client_dead(cx.driver, client) {
-            self.reset(cx, relay, CloseReason::ClientReset);
-        } else if dead_peers::is_backend_dead(cx.driver, server, is_removed) {
-            self.reset(cx, relay, CloseReason::UpstreamReset);
-        } else {
-            let mut at = relay.idle_deadline;
-            if [client, server].iter().any(|key| cx.driver.unacknowledged(*key) > 0) {
-                at = at.min(now.after(timers::MAX_CHECK_INTERVAL));
-            }
-            relay.alarm.set(&mut self.wheel, client, at);
-            self.relays.put(relay);
-        }
+        dead_peers::is_backend_dead(driver, relay.server.key, is_removed).then_some(Side::Server)
     }
 
     /// Aborts a relay and resets both connections.

@@ -53,6 +53,7 @@ impl TcpProxy {
         let accepted = AcceptedClient { listener: number, client, server: local, wall_us };
         let mut relay = Box::new(Relay::new(key, &accepted, self.now.mono));
         relay.is_inbound = self.served.get().direction(number) == Some(Direction::Inbound);
+        relay.is_mesh = !is_passthrough && self.served.get().role(number).is_some();
         if listener.tls.is_none() {
             return self.find_server(cx, relay, &accepted, peeked_name.as_deref());
         }

@@ -7,7 +7,6 @@
 
 use driver::{ConnKey, Driver, Payload, RecvBuffer};
 
-use super::super::timers;
 use super::TcpProxy;
 use super::relay::{CloseReason, End, Relay, Side};
 use crate::Context;
@@ -35,12 +34,13 @@ impl TcpProxy {
         if relay.pending_reset.is_some() {
             return;
         }
-        let half = [&relay.client, &relay.server].iter().any(|end| end.ended || end.send_failed);
-        let timeout = self.served.get().settings.tunnel_timeout;
-        let timeout = if half { timeout.min(timers::HALF_CLOSED_TUNNEL_TIMEOUT) } else { timeout };
-        relay.idle_deadline = self.now.mono.after(timeout);
-        let at = crate::dead_peers::next_check(relay.alarm.at(), self.now.mono);
-        relay.alarm.set(&mut self.wheel, relay.client.key, at.min(relay.idle_deadline));
+
+        let now = self.now.mono;
+        relay.last_input = now;
+
+        let deadline = now.after(self.served.get().settings.tunnel_timeout);
+        let check = crate::dead_peers::next_check(relay.alarm.at(), now);
+        relay.alarm.set(&mut self.wheel, relay.client.key, check.min(deadline));
     }
 
     /// Forwards received bytes to the other side.

@@ -5,12 +5,13 @@
 use std::net::{IpAddr, SocketAddr};
 
 use base::time::Nanos;
-use driver::ConnKey;
-use driver::conn::{Deadline, Keyed, ReceivePath};
+use driver::conn::{Deadline, Delivery, Keyed, ReceivePath};
+use driver::{ConnKey, Driver};
 
 use crate::backend::target::Target;
 use crate::output::Output;
 use crate::policy::circuit_breaker::Ticket;
+use crate::relay_end::IdleTimeouts;
 
 /// One of a relay's two connections.
 #[derive(Debug)]
@@ -29,6 +30,8 @@ pub(super) struct End {
     pub(super) finishing: bool,
     /// Whether the connection was reset. Its earlier data may still be unread.
     pub(super) broken: bool,
+    /// Whether the peer had sent EOF before its reset, so that the EOF is forwarded, too.
+    pub(super) reset_follows_eof: bool,
     /// Whether a send has failed, so that further output is dropped.
     pub(super) send_failed: bool,
 }
@@ -42,6 +45,8 @@ pub(super) struct Relay {
     pub(super) listener: u16,
     /// Whether that listener was a sidecar's inbound port. A later configuration may not have it.
     pub(super) is_inbound: bool,
+    /// Whether that listener belonged to a sidecar or a mesh gateway.
+    pub(super) is_mesh: bool,
     pub(super) client_ip: IpAddr,
     /// Whether `server` holds a connection, which may still be connecting.
     pub(super) has_server: bool,
@@ -63,8 +68,8 @@ pub(super) struct Relay {
     /// When the client last sent data, unless the backend has sent some since.
     pub(super) request_received: Option<Nanos>,
     pub(super) alarm: Deadline,
-    /// When the connected relay is reset unless more data arrives.
-    pub(super) idle_deadline: Nanos,
+    /// When the relay was connected, or last received data or EOF.
+    pub(super) last_input: Nanos,
     /// The relay's unfinished access log line; empty without an access log.
     pub(super) record: Vec<u8>,
 }
@@ -171,6 +176,7 @@ impl End {
             ended: false,
             finishing: false,
             broken: false,
+            reset_follows_eof: false,
             send_failed: false,
         }
     }
@@ -191,6 +197,7 @@ impl Relay {
             server: End::new(client), // until there is one
             listener: accepted.listener,
             is_inbound: false,
+            is_mesh: false,
             client_ip: accepted.client.ip().to_canonical(),
             has_server: false,
             is_connected: false,
@@ -204,7 +211,7 @@ impl Relay {
             started: now,
             request_received: None,
             alarm: Deadline::default(),
-            idle_deadline: now,
+            last_input: now,
             record: Vec::new(),
         }
     }
@@ -215,6 +222,27 @@ impl Relay {
             Side::Client => (&mut self.client, &mut self.server),
             Side::Server => (&mut self.server, &mut self.client),
         }
+    }
+
+    pub(super) fn idle_timeouts(&self, tunnel_timeout: Nanos) -> IdleTimeouts {
+        let has_ended = |end: &End| end.ended || end.send_failed;
+        let is_half_closed = has_ended(&self.client) || has_ended(&self.server);
+
+        if is_half_closed && !self.is_mesh {
+            IdleTimeouts::half_closed(tunnel_timeout)
+        } else {
+            IdleTimeouts::uniform(tunnel_timeout)
+        }
+    }
+
+    /// Checks the delivery in both directions of a connected relay. Input counts as progress.
+    pub(super) fn poll_delivery(&mut self, driver: &impl Driver, now: Nanos) -> Delivery {
+        let to_client = self.client.out.poll_delivery(driver, self.client.key, now);
+        let to_server = self.server.out.poll_delivery(driver, self.server.key, now);
+
+        let mut delivery = to_client.merge(to_server);
+        delivery.last_progress = delivery.last_progress.max(self.last_input);
+        delivery
     }
 
     /// Whether both sides have sent EOF and all output is flushed.
