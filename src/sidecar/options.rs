@@ -49,6 +49,10 @@ pub(crate) struct SidecarOptions {
     /// loopback.
     #[arg(long)]
     transparent: bool,
+    /// Connect intercepted callers without an identity to the program on 127.0.0.1, not to the address that
+    /// they have dialled. Any machine that the AccessPolicy allows then looks like a local client.
+    #[arg(long, requires = "transparent")]
+    expose_loopback: bool,
     /// File with a token of the pod's service account, for a control plane with --mesh. The webhook sets
     /// this flag.
     #[arg(long, value_name = "FILE", requires = "transparent", conflicts_with = "port")]
@@ -123,6 +127,7 @@ impl SidecarOptions {
             ports: self.port.clone(),
             upstreams: self.upstream.clone(),
             is_transparent: self.transparent,
+            exposes_loopback: self.expose_loopback,
             token_file: self.service_account_token.clone(),
             zone: self.zone.clone().unwrap_or_default(),
         };

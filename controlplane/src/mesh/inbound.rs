@@ -81,8 +81,13 @@ impl Plan {
             if spec.is_transparent
                 && self.ports.iter().all(|(key, _)| *key != PortKey::Redirected(port))
             {
+                let plain_rule = if spec.exposes_loopback {
+                    rule.clone()
+                } else {
+                    self.for_original_destination(&rule, backend)
+                };
                 let listener = self.add_listener(PortKey::Redirected(port), protocol.into());
-                self.add_route(INBOUND.into(), listener, vec![rule.clone()]);
+                self.add_route(INBOUND.into(), listener, vec![plain_rule]);
             }
             let listener = self.add_listener(PortKey::Inbound(service_port), protocol.into());
             self.add_route(INBOUND.into(), listener, vec![rule]);

@@ -7,7 +7,7 @@
 //! error.
 
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use documents::compile::{
     AuthSources, Extensions, backend, credentials_in, lay_out_rule, resolve_extensions,
@@ -21,6 +21,9 @@ use routing::config::input::{Backend, ConfigInput, Listener, Protocol, Route, Ru
 use super::auth_documents::unwrap;
 use super::protocol::{declared_protocols, protocol_of};
 use super::{AppProtocol, SidecarSpec, View, ViewDocument};
+
+/// The endpoint that the proxy replaces with the original destination of each connection.
+const PLACEHOLDER_ENDPOINT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// The purpose of a listener in a sidecar's configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -116,7 +119,7 @@ impl Plan {
         let max_head_bytes = model.proxy_settings.map(|settings| settings.max_head_bytes);
         let mut plan = Self { max_head_bytes, ..Self::default() };
         match &view.pod {
-            Some(pod) => plan.add_pod_ports(pod, &view.common.trust_domain, &model),
+            Some(pod) => plan.add_pod_ports(spec, pod, &view.common.trust_domain, &model),
             None => plan.add_inbound(spec, view, &model),
         }
         let ConfigInput { routes, backends, .. } = &mut plan.input;
@@ -182,6 +185,18 @@ impl Plan {
         self.input.backends.len() - 1
     }
 
+    /// Copies an inbound rule for callers without an identity. The copy dials the address that the
+    /// caller has dialled, because programs trust their loopback clients.
+    pub(super) fn for_original_destination(&mut self, rule: &Rule, backend: usize) -> Rule {
+        let backend = self.add_backend(Backend {
+            endpoints: vec![PLACEHOLDER_ENDPOINT],
+            health_check: None,
+            ..self.input.backends[backend].clone()
+        });
+
+        Rule { backends: vec![(1, Some(backend))], ..rule.clone() }
+    }
+
     pub(super) fn add_route(&mut self, name: String, listener: usize, rules: Vec<Rule>) {
         self.input.routes.push(Route {
             name,
@@ -238,8 +253,7 @@ impl Plan {
 
 /// A backend whose endpoint the proxy replaces with the original destination of each connection.
 pub(super) fn placeholder(name: &str) -> Backend {
-    let endpoints = vec![(Ipv4Addr::UNSPECIFIED, 0).into()];
-    Backend { name: name.into(), endpoints, ..Backend::default() }
+    Backend { name: name.into(), endpoints: vec![PLACEHOLDER_ENDPOINT], ..Backend::default() }
 }
 
 /// Adds the Service's endpoints from EndpointSlices to `backend`. They have no sidecar, so

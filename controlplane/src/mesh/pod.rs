@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::inbound::in_domain;
 use super::plan::{id_of, placeholder, policy_of};
 use super::protocol::protocol_of;
-use super::{AppProtocol, INBOUND, Plan, PortKey, PortRanges};
+use super::{AppProtocol, INBOUND, Plan, PortKey, PortRanges, SidecarSpec};
 
 /// The ports of a sidecar's own pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,7 +145,13 @@ fn probe_rules(probes: &BTreeSet<Probe>, guarded: &Rule) -> Vec<Rule> {
 }
 
 impl Plan {
-    pub(super) fn add_pod_ports(&mut self, pod: &PodView, trust_domain: &str, model: &Model) {
+    pub(super) fn add_pod_ports(
+        &mut self,
+        spec: &SidecarSpec,
+        pod: &PodView,
+        trust_domain: &str,
+        model: &Model,
+    ) {
         self.input.limits =
             model.policies.iter().flat_map(|it| it.limits.iter().cloned()).collect();
         for (number, port) in &pod.ports {
@@ -156,7 +162,7 @@ impl Plan {
             };
             let services: Vec<_> = port.services.iter().filter_map(documented).collect();
             let address = SocketAddr::new(pod.ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), *number);
-            self.add_pod_port((pod, address, port), &services, trust_domain, model);
+            self.add_pod_port(spec, (pod, address, port), &services, trust_domain, model);
         }
         let backends = vec![(1, Some(self.add_backend(placeholder(INBOUND))))];
         let rule = Rule { backends, ..pod.guarded_rule((model, trust_domain), |_| false) };
@@ -168,6 +174,7 @@ impl Plan {
 
     fn add_pod_port(
         &mut self,
+        spec: &SidecarSpec,
         (pod, address, port): (&PodView, SocketAddr, &PodPort),
         services: &[(&Id, &ServicePort)],
         trust_domain: &str,
@@ -206,9 +213,14 @@ impl Plan {
         });
         rule.backends = vec![(1, Some(backend))];
 
-        let mut plain_rules = vec![rule.clone()];
+        let plain_rule = if address.ip().is_loopback() && !spec.exposes_loopback {
+            self.for_original_destination(&rule, backend)
+        } else {
+            rule.clone()
+        };
+        let mut plain_rules = vec![plain_rule.clone()];
         if plain_protocol != AppProtocol::Tcp {
-            plain_rules.extend(probe_rules(&port.probes, &rule));
+            plain_rules.extend(probe_rules(&port.probes, &plain_rule));
         }
         let listener = self.add_listener(PortKey::Redirected(number), plain_protocol.into());
         self.add_route(INBOUND.into(), listener, plain_rules);

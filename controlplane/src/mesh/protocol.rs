@@ -70,6 +70,7 @@ mod tests {
             ports: vec![LocalPort { service_port: 80, port: 9000, protocol: own }],
             upstreams: vec!["0=api".parse().unwrap()],
             is_transparent: false,
+            exposes_loopback: false,
             token_file: None,
             zone: String::new(),
         };

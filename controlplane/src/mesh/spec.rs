@@ -41,6 +41,8 @@ pub struct SidecarSpec {
     pub upstreams: Vec<Upstream>,
     /// Whether the sidecar serves the virtual IPs of all Services.
     pub is_transparent: bool,
+    /// Whether intercepted callers without an identity may reach the application on 127.0.0.1.
+    pub exposes_loopback: bool,
     /// In a Kubernetes pod: the file with the token of its service account.
     pub token_file: Option<PathBuf>,
     /// The sidecar's `--zone`; empty if it has none.
@@ -133,6 +135,7 @@ mod tests {
             ports: Vec::new(),
             upstreams,
             is_transparent: false,
+            exposes_loopback: false,
             token_file: None,
             zone: String::new(),
         };

@@ -319,8 +319,8 @@ impl ActiveConfig {
     /// An endpoint's address as text.
     pub(super) fn address_text(&self, target: &Target) -> AddressText {
         match self.find(target) {
-            Some(endpoint) => endpoint.text,
-            None => AddressText::of(target.address),
+            Some(endpoint) if endpoint.address == target.address => endpoint.text,
+            _ => AddressText::of(target.address),
         }
     }
 

@@ -1,13 +1,13 @@
 //! Accepts and rejects client connections.
 
-use std::net::SocketAddr;
-
+use driver::net::proxy_protocol::ForwardedAddresses;
 use driver::telemetry::ProxyStats;
 use driver::{Driver, Listener, Socket};
 use http_codec::write::Scheme;
 
 use super::error::ProxyError;
 use super::h1::client::{ClientConn, Rejected};
+use super::mesh::Direction;
 use super::peer::Peer;
 use super::{HttpProxy, MAX_CLIENTS, error_response};
 use crate::Context;
@@ -49,12 +49,12 @@ impl HttpProxy {
         &mut self,
         cx: &mut Context<'_, D>,
         socket: Socket,
-        forwarded_for: Option<SocketAddr>,
+        origin: Option<ForwardedAddresses>,
         (listener, number): (Listener, u16),
     ) -> bool {
         self.stats.accepted.add(1);
         self.batching.record_connection();
-        let address = forwarded_for.or_else(|| socket.peer_address());
+        let address = origin.map(|origin| origin.client).or_else(|| socket.peer_address());
         let opened = address.and_then(|address| Some((address, cx.accept(socket, listener).ok()?)));
         let Some((address, key)) = opened else {
             self.stats.departed.add(1);
@@ -65,6 +65,12 @@ impl HttpProxy {
         let served = self.served.get();
         let peer =
             Peer::new(number, address, scheme, served.trusted().has(ip), served.direction(number));
+        if let Some(origin) = origin
+            && peer.direction == Some(Direction::Inbound)
+        {
+            peer.original_destination.get_or_init(|| Box::new(origin.server));
+        }
+
         let mut client = Box::new(ClientConn::new(key, peer));
         client.become_idle(&mut self.io, self.now.mono, self.settings.idle_timeout);
         self.h1.clients.put(client);

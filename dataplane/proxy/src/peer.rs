@@ -30,6 +30,8 @@ pub(super) struct Peer {
     pub(super) is_trusted: bool,
     /// The traffic direction of a sidecar's listener. `None` on other listeners.
     pub(super) direction: Option<Direction>,
+    /// The address that the client has dialled, if a sidecar has intercepted its inbound connection.
+    pub(super) original_destination: OnceCell<Box<SocketAddr>>,
     /// The rate limit bucket that the connection's last request used, cached to save the lookup
     /// when all its requests use the same one.
     pub(super) bucket: Cell<Option<KnownBucket>>,
@@ -83,6 +85,7 @@ impl Peer {
             scheme,
             is_trusted,
             direction,
+            original_destination: OnceCell::new(),
             bucket,
             tls,
         })

@@ -47,8 +47,7 @@ impl HttpProxy {
         };
 
         self.now = cx.now;
-        let forwarded_for = origin.map(|origin| origin.client);
-        if !self.accept_client(cx, socket, forwarded_for, (listener, number)) {
+        if !self.accept_client(cx, socket, origin.map(|origin| *origin), (listener, number)) {
             clients.of(Owner::Http).leave();
         }
     }

@@ -124,6 +124,13 @@ impl Dispatcher {
         socket: &Socket,
     ) -> Option<(Listener, ForwardedAddresses)> {
         let (client, server) = (socket.peer_address()?, socket.original_destination()?);
+        // Netfilter also redirects a neighbour's packets for a loopback address, and a listener
+        // that dials the original destination would let them in.
+        let ip = server.ip().to_canonical();
+        if ip.is_loopback() || ip.is_unspecified() {
+            return None;
+        }
+
         let number = table.by_destination.get(&server).or(table.by_port.get(&server.port()));
         let listener = self.listener(number.copied().or(table.other_destinations)?)?;
         Some((listener, ForwardedAddresses { client, server }))

@@ -4,6 +4,7 @@ mod clusters;
 mod identity;
 mod lifecycle;
 mod machines;
+mod plain_callers;
 mod policies;
 mod private_connections;
 mod shared_limits;

@@ -74,6 +74,7 @@ pub(crate) async fn join_mesh(client: ApiClient, access: MeshAccess, events: flu
         ports: Vec::new(),
         upstreams: Vec::new(),
         is_transparent: false,
+        exposes_loopback: false,
         token_file: Some(token_file),
     };
     let report = move |event| match event {

@@ -114,6 +114,7 @@ impl Cluster {
             ports: Vec::new(),
             upstreams: Vec::new(),
             is_transparent: true,
+            exposes_loopback: false,
             token_file: None,
         };
         let plan = Plan::of_sidecar(&spec, &self.view(pod)).unwrap();
@@ -355,6 +356,24 @@ fn the_name_of_a_port_stands_in_for_its_protocol() {
     infer_protocols(&mut service);
     let protocols = items(&service["spec"]["ports"]).map(|it| text(&it["appProtocol"]));
     assert!(protocols.eq(["http", "http", "grpc", "http", "grpc", "", "", "", "tcp"]));
+}
+
+#[test]
+fn plain_callers_of_a_pod_without_an_address_are_not_sent_to_loopback() {
+    let mut cluster = Cluster::new();
+    let mut pod = cluster.add_pod(1, json!({}));
+    pod["spec"]["containers"] = json!([{"readinessProbe": {"httpGet": {"port": 8080}}}]);
+    pod["status"] = json!({});
+    cluster.apply(Kind::Pod, "pod-1", pod);
+
+    let plan = cluster.plan("pod-1");
+    let endpoints = |key: PortKey| {
+        let listener = plan.ports.iter().position(|(own, _)| *own == key).unwrap();
+        let route = plan.input.routes.iter().find(|it| it.listeners == [listener]).unwrap();
+        plan.input.backends[route.rules[0].backends[0].1.unwrap()].endpoints[0].to_string()
+    };
+    assert_eq!(endpoints(PortKey::Tunnel(8080)), "127.0.0.1:8080");
+    assert_eq!(endpoints(PortKey::Redirected(8080)), "0.0.0.0:0");
 }
 
 #[test]

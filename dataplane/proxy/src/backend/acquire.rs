@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use driver::Driver;
+use routing::config::ConnectionReuse;
 
 use super::private_pool::PrivateConn;
 use super::reuse::Scope;
@@ -22,6 +23,14 @@ impl HttpProxy {
         may_reuse: bool,
     ) -> Result<Upstream, ProxyError> {
         let exchange = self.exchanges.get(id).ok_or(ProxyError::ClientGone)?;
+        if let Some(destination) = exchange.peer.original_destination.get()
+            && target.is_placeholder()
+        {
+            target.address = (**destination).into();
+            // The shared pool would mix the connections to different addresses.
+            target.reuse = target.reuse.max(ConnectionReuse::Private);
+        }
+
         target.is_fastcgi = exchange.attempt.reuse.is_fastcgi();
         if target.is_fastcgi {
             target.is_http2 = false;

@@ -36,6 +36,14 @@ pub(crate) struct Target {
     pub(crate) failed: FailedEndpoints,
 }
 
+impl Target {
+    /// Whether the endpoint stands for the address that each client has dialled. Its port is 0, so
+    /// dialling the placeholder itself reaches nothing.
+    pub(crate) fn is_placeholder(&self) -> bool {
+        matches!(self.address, EndpointAddress::Ip(address) if address.port() == 0)
+    }
+}
+
 /// The endpoints at which a request has failed, as a bitset of their node-wide numbers. Numbers
 /// that are equal modulo 128 share a bit, which at worst deprioritizes an untried endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -115,7 +115,7 @@ impl TcpProxy {
         relay.record.push(b'"');
     }
 
-    /// For a listener that forwards to the original destination, replaces the placeholder endpoint
+    /// For a listener or backend that forwards to the original destination, replaces the placeholder endpoint
     /// with the address that the client dialled.
     pub(super) fn redirect(
         &self,
@@ -126,6 +126,7 @@ impl TcpProxy {
         let Some(address) = accepted.server else { return target };
         let uses_tls = match self.served.get().role(accepted.listener) {
             Some(ListenerRole::OriginalDestination) => false,
+            Some(ListenerRole::Sidecar(Direction::Inbound)) if target.is_placeholder() => false,
             Some(ListenerRole::Tunnel(tunnels)) => tunnels.tls(address).is_some(),
             _ => return target,
         };
