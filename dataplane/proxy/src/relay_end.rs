@@ -9,6 +9,7 @@ use std::io;
 
 use base::time::Nanos;
 use driver::conn::Delivery;
+use driver::{ConnKey, Driver};
 
 use crate::timers::{DRAIN_POLL_INTERVAL, HALF_CLOSED_TUNNEL_TIMEOUT, OUTPUT_CHECK_INTERVAL};
 
@@ -50,10 +51,19 @@ pub(crate) fn next_drain_check(delivery: Delivery, now: Nanos) -> Nanos {
     now.after(stalled_for.clamp(DRAIN_POLL_INTERVAL, OUTPUT_CHECK_INTERVAL))
 }
 
-/// Whether no further input can be read after `error`. TLS delivers nothing after an invalid record
-/// or a missing close_notify, but the data before a TCP reset stays readable.
-pub(crate) fn ends_input(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+/// Whether the driver will still report data or EOF of a connection that has failed with `error`.
+pub(crate) fn has_unread_input(
+    driver: &impl Driver,
+    key: ConnKey,
+    is_paused: bool,
+    error: &io::Error,
+) -> bool {
+    // TLS delivers nothing after an invalid record or a missing close_notify.
+    if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) {
+        return false;
+    }
+
+    is_paused || follows_eof(error) || driver.recv_pending(key) > 0
 }
 
 /// Whether the peer had sent EOF before the reset that `error` reports, so that its data is

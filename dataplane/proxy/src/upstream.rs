@@ -98,7 +98,10 @@ impl HttpProxy {
                 let is_stream = matches!(exchange.downstream, Downstream::Stream(..));
                 let limit = if is_stream { MAX_STREAM_BACKLOG } else { self.credit() };
                 let bytes = backend.out.pending();
-                Backlog { bytes, is_full: bytes > limit || backend.has_send_failed }
+
+                // A tunnel drops such input, so that its client can go on to read.
+                let is_refused = backend.has_send_failed && exchange.response.status != 101;
+                Backlog { bytes, is_full: bytes > limit || is_refused }
             }
             Some(Upstream::Http2(key, stream)) => {
                 let bytes = self.h2.backlog(key, stream);

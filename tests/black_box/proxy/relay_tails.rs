@@ -168,6 +168,9 @@ fn acknowledged_data_precedes_a_reset(driver: &str) {
             let end = transfer.consumer.read_to_end(&mut received);
             assert!(received.len() >= acknowledged, "{protocol:?}: {end:?} comes too early");
             assert_eq!(difference(&transfer.sent[..received.len()], &received), None);
+
+            // The backend of an upgraded connection gets a reset only if it had a backlog.
+            assert!(end.is_err() || protocol == Protocol::Upgraded, "the reset is forwarded");
         }
     }
 }

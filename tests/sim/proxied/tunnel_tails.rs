@@ -43,6 +43,22 @@ fn a_receiver_may_pause_after_the_sender_has_reset() {
     }
 }
 
+/// Many programs read only once their write has returned.
+#[test]
+fn a_reset_unblocks_the_writes_of_the_other_side() {
+    let mut scene = Scene::new();
+    for (sender, receiver) in directions(&mut scene) {
+        scene.write(sender, DATA);
+        while scene.0.net.borrow_mut().write(receiver, DATA) > 0 {
+            scene.settle();
+        }
+
+        scene.0.net.borrow_mut().reset(sender, false);
+        scene.pass(15);
+        scene.write(receiver, DATA);
+    }
+}
+
 #[test]
 fn a_sender_learns_that_its_data_was_discarded() {
     let mut scene = Scene::new();

@@ -53,10 +53,13 @@ pub(crate) struct BackendConn {
     /// Whether a large response body is being received in large reads, with a pause after each.
     pub(crate) is_bulk: bool,
     pub(super) path: ReceivePath,
-    /// Whether a send to the backend has failed, so that it accepts no more bytes.
+    /// Whether the backend accepts no more bytes: a send has failed, or it has reset its tunnel.
     pub(crate) has_send_failed: bool,
     /// Whether the backend has reset the connection. Its earlier bytes can still be read.
     pub(super) is_reset: bool,
+    /// Whether to close with a TCP reset, so that the backend of a tunnel does not take the data of
+    /// an aborted client for complete.
+    pub(super) needs_reset: bool,
     /// Whether the backend of a tunnel has sent EOF.
     pub(super) has_ended: bool,
     /// Whether the client of an upgraded connection has sent EOF, which is to be forwarded to the
@@ -110,6 +113,7 @@ impl BackendConn {
             path: ReceivePath::default(),
             has_send_failed: false,
             is_reset: false,
+            needs_reset: false,
             has_ended: false,
             shutdown_pending: false,
             is_half_closed: false,
@@ -287,7 +291,7 @@ impl HttpProxy {
         if pending == 0 {
             exchange.await_client(self.now.mono);
         }
-        if has_ended && pending == 0 && self.client_status(id).is_half_closed {
+        if has_ended && self.is_tunnel_finished(id) {
             self.finish_tunnel(cx, id);
         } else if pending <= self.credit() / 2 {
             self.resume_downstream(id);

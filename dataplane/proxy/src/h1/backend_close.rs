@@ -34,9 +34,8 @@ impl HttpProxy {
         error: &io::Error,
     ) {
         let Some(backend) = self.h1.backends.get(key) else { return };
-        let may_have_input = !relay_end::ends_input(error)
-            && !backend.has_ended
-            && (backend.is_paused || cx.driver.recv_pending(key) > 0);
+        let may_have_input = !backend.has_ended
+            && relay_end::has_unread_input(cx.driver, key, backend.is_paused, error);
         match backend.state {
             State::Connecting(id) => {
                 let error = connect_error(error, backend.target.address);
@@ -168,7 +167,10 @@ impl HttpProxy {
 
         match backend.state {
             State::Tunnel(id) if backend.has_ended => self.tunnel_backend_ended(cx, id, false),
-            State::Tunnel(id) => self.resume_downstream(id),
+            State::Tunnel(id) => {
+                backend.is_reset |= !relay_end::follows_eof(error);
+                self.resume_downstream(id);
+            }
             _ => {}
         }
     }
@@ -281,7 +283,7 @@ impl HttpProxy {
         if let Some(client) = backend.client {
             self.backends.private.remove(client, backend.key);
         }
-        if backend.out.pending() > 0 {
+        if backend.needs_reset || backend.out.pending() > 0 {
             // The kernel would keep the unsent bytes for minutes.
             cx.driver.reset(backend.key);
         }

@@ -77,8 +77,10 @@ impl Tunnel<'_> {
         self.client.output(self.io);
     }
 
+    /// Whether both sides have ended in order, and the kernel has the client's last data.
     fn is_finished(&self) -> bool {
-        self.client.input.has_ended && self.backend.has_ended && self.backend.out.pending() == 0
+        let has_client_finished = self.client.input.has_ended && !self.client.close.is_reset;
+        has_client_finished && self.backend.has_ended && self.backend.out.pending() == 0
     }
 }
 
@@ -107,6 +109,10 @@ impl HttpProxy {
             Stage::Tunnel(id) => Some(id),
             _ => None,
         }
+    }
+
+    pub(super) fn is_tunnel_finished(&mut self, id: ExchangeId) -> bool {
+        self.tunnel(id).is_some_and(|tunnel| tunnel.is_finished())
     }
 
     /// Whether one side of a tunnel takes no more data.
@@ -215,8 +221,8 @@ impl HttpProxy {
         let client = tunnel.client;
         client.close.reset_follows_eof |= relay_end::follows_eof(error);
 
-        let may_have_input = !relay_end::ends_input(error)
-            && (client.is_paused || cx.driver.recv_pending(client.key) > 0);
+        let may_have_input =
+            relay_end::has_unread_input(cx.driver, client.key, client.is_paused, error);
         if !may_have_input && !client.input.has_ended {
             // The driver reports no EOF now. The input of this turn is still queued before it.
             tunnel.io.arrivals.push((client.key, None));
@@ -240,6 +246,7 @@ impl HttpProxy {
         let Some(tunnel) = self.tunnel(id) else { return };
         tunnel.client.close.is_reset = true;
         tunnel.client.out.release(tunnel.io);
+        tunnel.backend.needs_reset |= tunnel.client.is_paused || tunnel.backend.out.pending() > 0;
         if tunnel.is_client_gone() {
             return self.tunnel_client_gone(cx, id);
         }
@@ -253,13 +260,15 @@ impl HttpProxy {
         let Some(mut tunnel) = self.tunnel(id) else { return };
         let client = tunnel.client.key;
         let delivery = tunnel.poll_delivery(cx.driver);
+        if tunnel.client.close.reset_follows_eof {
+            tunnel.forward_client_eof(cx.driver);
+            tunnel.backend.needs_reset = false;
+        }
         if delivery.is_complete() {
             return self.close_h1_client(cx, client, Some(ProxyError::ClientGone));
         }
 
-        if tunnel.client.close.reset_follows_eof {
-            tunnel.forward_client_eof(cx.driver);
-        }
+        tunnel.backend.needs_reset = true;
         tunnel.client.set_timer(tunnel.io, relay_end::next_drain_check(delivery, tunnel.now));
         self.resume_backend(cx, id, 0);
     }
@@ -302,7 +311,6 @@ impl HttpProxy {
                 return tunnel.client.set_timer(tunnel.io, check);
             }
 
-            cx.driver.reset(tunnel.backend.key);
             return self.close_h1_client(cx, client, Some(ProxyError::ClientGone));
         }
 
@@ -315,7 +323,7 @@ impl HttpProxy {
 
         if !delivery.is_complete() {
             tunnel.client.close.needs_reset = true;
-            cx.driver.reset(tunnel.backend.key);
+            tunnel.backend.needs_reset = true;
         }
 
         if tunnel.client.out.send.in_flight() > 0 {
@@ -342,6 +350,10 @@ impl HttpProxy {
             return self.close_h1_client(cx, key, None);
         }
 
+        // A client that is blocked in a write might never read.
+        if std::mem::take(&mut client.is_paused) && !client.input.has_ended {
+            cx.driver.resume(key);
+        }
         client.set_timer(&mut self.io, relay_end::next_drain_check(delivery, now));
     }
 

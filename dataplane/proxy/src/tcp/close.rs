@@ -63,8 +63,7 @@ impl TcpProxy {
             return self.connect_failed(cx, relay, cause);
         }
         let (from, _) = relay.sides(side);
-        let may_have_input = !relay_end::ends_input(error) && !from.ended;
-        if may_have_input && (from.paused || cx.driver.recv_pending(key) > 0) {
+        if !from.ended && relay_end::has_unread_input(cx.driver, key, from.paused, error) {
             from.broken = true; // what has come before is still to be read
             from.reset_follows_eof |= relay_end::follows_eof(error);
             return self.relays.put(relay);
@@ -133,11 +132,13 @@ impl TcpProxy {
         drop(end.out.take());
         end.out.send.settle(self.now.mono);
         end.out.account(&mut self.pending);
-        if end.ended {
-            return self.propagate_reset(cx, relay, side);
-        }
+
+        // A peer that is blocked in a write might never read the data that waits for it.
         if std::mem::take(&mut other.paused) && !other.ended {
             cx.driver.resume(other.key);
+        }
+        if end.ended {
+            return self.propagate_reset(cx, relay, side);
         }
         self.restart_idle_timer(&mut relay);
         self.relays.put(relay);
