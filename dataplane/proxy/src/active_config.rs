@@ -118,6 +118,8 @@ pub struct ActiveConfig {
     pub(super) rule_plans: Vec<RulePlan>,
     /// Whether any rule has an AccessPolicy or an AuthPolicy, or is internal.
     pub(super) has_access_policies: bool,
+    /// Whether any rule has a filter that can deny requests.
+    pub(super) has_guards: bool,
     /// Whether any rule has `decodePath`.
     pub(super) has_path_decoding: bool,
     /// Whether the node has `--preserve-path`.

@@ -171,8 +171,8 @@ impl FilterRuntime {
                 _ => self.with_context(cx, (plan, state), is_delayed, |cx| filter.on_request(cx)),
             };
             if let Verdict::CheckFile = verdict {
-                let is_rewritten = !state.request.target.is_empty();
-                verdict = match AccessCheck::new(cx).check_file(&state.file_path, is_rewritten) {
+                let access = AccessCheck::new(cx, self);
+                verdict = match access.check_file(&state.file_path, &state.request) {
                     Ok(()) => {
                         self.with_context(cx, (plan, state), false, |cx| filter.on_request(cx))
                     }

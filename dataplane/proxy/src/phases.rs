@@ -9,7 +9,7 @@
 use base::time::Nanos;
 use http_codec::{Framing, Method, RequestHead};
 use routing::config::{BackendId, PortId, RuleId};
-use routing::route;
+use routing::route::{self, aliases::Alias};
 
 use super::backend::target::Target;
 use super::error::ProxyError;
@@ -110,6 +110,17 @@ impl<'a> Routed<'a> {
         if self.is_path_normalized { self.path } else { head.target.path(bytes) }
     }
 
+    /// The received spelling of the path, if a gateway's backend gets that instead of the normal form.
+    pub(super) fn preserved_path(&self) -> Option<&'a [u8]> {
+        let is_gateway = self.incoming.peer.direction.is_none();
+        Some(self.forwarded_path()).filter(|path| is_gateway && *path != self.path)
+    }
+
+    /// Whether a backend may resolve the path to another one.
+    fn is_path_ambiguous(&self) -> bool {
+        !Alias::of(self.path).is_empty() || self.preserved_path().is_some()
+    }
+
     /// Rejects a request whose `Content-Length` exceeds the result of `max_bytes`.
     #[inline]
     pub(super) fn check_body_length(
@@ -145,6 +156,7 @@ impl HttpProxy {
         // The policies and caches of other rules concern this one, too.
         let shortcut = served.rule_plans[rule.0 as usize].shortcut.as_ref().filter(|_| {
             !(served.has_access_policies || routed.is_rerouted || has_script)
+                && !(served.has_guards && routed.is_path_ambiguous())
                 && (!served.has_caches || incoming.head.method == Method::Get)
         });
         if shortcut.is_some() {

@@ -118,11 +118,12 @@ impl RulePhases<'_> {
         self.reroutes.enter(&mut self.cx)?;
         self.auth.enter(&mut self.cx);
         if self.auth.prepare_early_checks(&mut self.cx) {
-            AccessCheck::new(&mut self.cx).check_request(Stage::BeforeAuthentication)?;
+            AccessCheck::new(&mut self.cx, self.filters)
+                .check_request(Stage::BeforeAuthentication)?;
             self.charge_limits(client_target, Stage::BeforeAuthentication)?;
         }
         self.auth.authenticate(&mut self.cx, self.filters)?;
-        AccessCheck::new(&mut self.cx).check_request(Stage::All)?;
+        AccessCheck::new(&mut self.cx, self.filters).check_request(Stage::All)?;
         self.cache.prepare_invalidation(&mut self.cx);
         self.cx.check_body_length()?;
         self.charge_limits(client_target, Stage::All)?;
@@ -140,7 +141,7 @@ impl RulePhases<'_> {
     /// The phases that judge the backend's view after each rewrite, so that no rewrite leads past a
     /// policy.
     fn check_rewrite(&mut self, backend_target: RequestTarget<'_>) -> PhaseResult {
-        AccessCheck::new(&mut self.cx).check_rewrite(backend_target.path)?;
+        AccessCheck::new(&mut self.cx, self.filters).check_rewrite(backend_target.path)?;
         self.auth.check_rewrite(&mut self.cx, self.filters, backend_target)?;
         self.charge_limits(backend_target, Stage::All)
     }
@@ -169,7 +170,7 @@ impl RulePhases<'_> {
     }
 
     fn judge_application_target(&mut self, target: RequestTarget<'_>) -> PhaseResult {
-        AccessCheck::new(&mut self.cx).check_application_path(target.path)?;
+        AccessCheck::new(&mut self.cx, self.filters).check_application_path(target.path)?;
         self.auth.check_rewrite(&mut self.cx, self.filters, target)?;
         self.charge_limits(target, Stage::All)
     }

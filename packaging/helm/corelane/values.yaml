@@ -74,7 +74,7 @@ gateway:
   listen: 0.0.0.0:8080
   # Threads of the proxy in each pod.
   shards: 2
-  # Serves HTTP/3. The Service then also has UDP on each port whose name begins with https.
+  # Serves HTTP/3 over UDP, on each port of the Service whose name begins with https.
   http3: false
   # With mesh.enabled, calls pods that have a sidecar with mutual TLS, on their port 15006.
   joinMesh: true
@@ -89,6 +89,13 @@ gateway:
     # Local keeps the clients' addresses, which AccessPolicies and rate limits need.
     externalTrafficPolicy: Local
     annotations: {}
+    # Where the UDP ports of http3 are: Shared puts them into this Service, and Separate into
+    # NAME-udp, which needs the same external address. By default `helm install` shares, and
+    # `helm template` and upgrades that add a port do not. Helm 3 and `kubectl apply` lose the TCP
+    # port if Shared adds a UDP port to a live Service; server-side apply does not.
+    http3: ""
+    # The annotations of NAME-udp.
+    udpAnnotations: {}
   resources:
     requests: {cpu: 100m, memory: 128Mi}
   podAnnotations: {}

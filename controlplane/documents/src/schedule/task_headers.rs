@@ -1,21 +1,8 @@
 //! Decides which headers a task may bring along for the request of its HTTP job.
 
 use http::header::{HeaderName, HeaderValue};
+use routing::config::is_framing_header;
 
-/// Headers that frame or route a request.
-const FRAMING: [&str; 11] = [
-    "connection",
-    "content-length",
-    "expect",
-    "host",
-    "keep-alive",
-    "max-forwards",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
 const CREDENTIALS: [&str; 3] = ["authorization", "cookie", "proxy-authorization"];
 
 /// Why a task cannot have a header.
@@ -42,7 +29,7 @@ pub enum InvalidTaskHeader {
 pub fn check_task_header(name: &str, value: &str) -> Result<(), InvalidTaskHeader> {
     let lowercase = HeaderName::try_from(name).map_err(|_| InvalidTaskHeader::Name(name.into()))?;
 
-    if FRAMING.contains(&lowercase.as_str()) {
+    if is_framing_header(name) {
         Err(InvalidTaskHeader::Framing(name.into()))
     } else if CREDENTIALS.contains(&lowercase.as_str()) {
         Err(InvalidTaskHeader::Credentials(name.into()))

@@ -42,6 +42,12 @@ impl TrustedProxies {
         self.networks.iter().any(|network| network.has(ip))
     }
 
+    /// Whether a QUIC peer is a trusted proxy. Proxies that send the PROXY protocol relay their
+    /// clients' bytes unread, so over UDP, which lacks that protocol, all headers are the client's.
+    pub fn has_quic_peer(&self, ip: IpAddr) -> bool {
+        !self.send_header && self.has(ip)
+    }
+
     /// The client of a request from a trusted proxy, according to its forwarding header.
     pub fn client(&self, bytes: &[u8], fields: &Fields) -> Option<IpAddr> {
         let name = match &self.address_header {

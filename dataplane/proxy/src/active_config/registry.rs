@@ -313,6 +313,7 @@ impl EndpointRegistry {
         let rule_plans = rule_plans(&config, inputs, (&members, &endpoints), &mut path_errors);
         let mut filters = rule_plans.iter().filter_map(|plan| plan.filters.as_ref());
         let has_caches = filters.clone().any(|it| it.has_cache);
+        let has_guards = filters.clone().any(|it| !it.guards.is_empty());
         let has_path_decoding =
             filters.clone().any(|it| it.options.path_decoding != PathDecoding::Never);
         let has_named_rules = filters.clone().any(|it| it.options.visibility == Visibility::Named);
@@ -344,6 +345,7 @@ impl EndpointRegistry {
             places,
             rule_plans,
             has_access_policies,
+            has_guards,
             has_path_decoding,
             preserves_all_paths: inputs.preserves_paths,
             has_named_rules,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use credentials::{AuthInputs, Credentials, TokenError, TokenVerifier};
 use http_codec::write::is_same_name;
 use routing::config::auth::{Auth, Issuer};
+use routing::config::declaration::Action;
 use routing::config::filters::{Filter, Filters};
 use routing::config::input::Key;
 use routing::config::limits::Condition;
@@ -27,7 +28,7 @@ pub(crate) struct RuleAuth {
     pub(crate) answers_preflights: bool,
     /// Whether an AccessPolicy or a limit of the rule has `beforeAuthentication`.
     pub(crate) has_early_checks: bool,
-    /// The names of the request headers that the rule's HeaderTemplate filters set, which may tell
+    /// The names of the request headers that the rule's filters compute, which may tell
     /// the backend who the caller is.
     pub(super) template_headers: Vec<String>,
     /// The names of the headers that identify the caller, and are therefore dropped from request
@@ -51,7 +52,8 @@ impl RuleAuth {
         (config, rule): (&CompiledConfig, RuleView<'_>),
         inputs: &AuthInputs,
     ) -> Self {
-        let answers_preflights = filters.list.iter().any(|it| matches!(it, Filter::Cors(_)));
+        let answers_preflights =
+            filters.list.iter().any(|it| it.declaration().action == Action::RespondToPreflight);
         if filters.auth.is_empty() {
             return Self { answers_preflights, ..Self::default() };
         }
@@ -62,12 +64,8 @@ impl RuleAuth {
         let mut logged_claims: Vec<_> = claims.collect();
         logged_claims.sort();
         logged_claims.dedup();
-        let template_headers = filters.all().flat_map(|filter| match filter {
-            Filter::HeaderTemplate(it) => it.request.iter().map(|(name, _)| name.clone()).collect(),
-            Filter::HeaderRules(it) => it.request.iter().map(|rule| rule.name.clone()).collect(),
-            _ => Vec::new(),
-        });
-        let template_headers: Vec<_> = template_headers.collect();
+        let computed_headers = filters.declarations().flat_map(|it| it.computed_headers);
+        let template_headers: Vec<_> = computed_headers.map(String::from).collect();
         let forwards = filters.auth.iter().filter_map(|auth| auth.forward.as_ref());
         let identity_headers = forwards
             .flat_map(|it| it.response_headers.iter().chain(&it.consumer_header))

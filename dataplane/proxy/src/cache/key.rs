@@ -3,9 +3,9 @@
 use std::hash::{DefaultHasher, Hasher};
 
 use routing::config::RuleView;
+use routing::config::declaration::{Carrier, Passed};
 use routing::config::extension_filters::{self as config, IgnoredQuery};
-use routing::config::filters::{Filter, Filters};
-use routing::config::template::{Part, Variable};
+use routing::config::template::Variable;
 use routing::route::query;
 
 use super::headers::is_any;
@@ -19,17 +19,25 @@ pub(crate) struct CacheRule {
     pub(super) fingerprint: u64,
     /// The variables that the rule's filters put into the backend's request.
     variables: Vec<Variable>,
+    /// The variables whose values are part of the key, since `Vary` cannot name their carrier.
+    pub(super) keyed_variables: Vec<Variable>,
 }
 
 impl CacheRule {
     pub(crate) fn new(config: config::Cache, rule: RuleView<'_>) -> Self {
         let backends: Vec<_> = rule.backend_names().collect();
         let filters = rule.filters();
-        let variables = filters.as_ref().map(request_variables).unwrap_or_default();
+
+        let declarations = filters.iter().flat_map(|filters| filters.declarations());
+        let passed: Vec<_> = declarations.flat_map(|declaration| declaration.passes).collect();
+        let keyed = passed.iter().filter(|passed| is_keyed_by_value(passed));
+        let keyed_variables = keyed.map(|passed| passed.variable.clone()).collect();
+        let variables = passed.into_iter().map(|passed| passed.variable).collect();
+
         let filters = filters.map(|filters| (filters.list, filters.backends));
         let mut hasher = DefaultHasher::new();
         hasher.write(format!("{:?}", (rule.route(), rule.name(), backends, filters)).as_bytes());
-        Self { config, fingerprint: hasher.finish(), variables }
+        Self { config, fingerprint: hasher.finish(), variables, keyed_variables }
     }
 
     /// Whether a filter copies this header of the client into the backend's request.
@@ -61,22 +69,35 @@ impl CacheRule {
     }
 }
 
-fn request_variables(filters: &Filters) -> Vec<Variable> {
-    let templates = filters.all().flat_map(|filter| match filter {
-        Filter::HeaderTemplate(it) => it.request.iter().map(|(_, value)| value).collect(),
-        Filter::RegexRewrite(it) if it.redirect.is_none() => {
-            it.query.iter().chain([&it.replacement]).collect()
-        }
-        _ => Vec::new(),
-    });
-    let variable =
-        |part: &Part| if let Part::Variable(it) = part { Some(it.clone()) } else { None };
-    let rules = filters.all().flat_map(|filter| match filter {
-        Filter::HeaderRules(it) => &it.request[..],
-        _ => &[],
-    });
-    let of_rules = rules.flat_map(|rule| rule.variables());
-    templates.flat_map(|template| &template.0).filter_map(variable).chain(of_rules).collect()
+/// Whether the key needs the value of a variable that a filter passes to the backend.
+fn is_keyed_by_value(passed: &Passed) -> bool {
+    match passed.carrier {
+        // The key has the backend's target, and the headers that `Vary` names.
+        Carrier::Header | Carrier::Target => return false,
+        Carrier::Parameter => {}
+    }
+
+    match passed.variable {
+        Variable::Header(_)
+        | Variable::Claim(_)
+        | Variable::Consumer
+        | Variable::ClientIdentity
+        | Variable::ClientCertificate(_)
+        | Variable::PreviousResponse(_)
+        | Variable::Port => true,
+        // Other parts of the key cover these, with the exceptions of `ignoreQuery`.
+        Variable::Host
+        | Variable::Scheme
+        | Variable::Route
+        | Variable::Path
+        | Variable::Query
+        | Variable::Search
+        | Variable::RequestUri
+        | Variable::QueryParameter(_)
+        | Variable::Var(_) => false,
+        // Each backend gets these. GET and HEAD share their responses.
+        Variable::ClientAddress | Variable::RequestId | Variable::Method => false,
+    }
 }
 
 /// The parts of a URL that the cache uses.

@@ -21,6 +21,7 @@ use super::directives::Directives;
 use super::freshness::Credentials;
 use super::headers::is_any;
 use super::key::{CacheRule, push_host, push_query};
+use crate::filter::read_variable;
 use crate::views::RequestTarget;
 use crate::views::{ClientRequest, Header, RequestRecord};
 
@@ -100,6 +101,7 @@ impl<'a> RequestViews<'a> {
         key.extend_from_slice(self.record.backend.rewritten_authority());
         key.push(b' ');
         self.write_backend_target(key);
+        self.write_keyed_variables(key);
         let scripts = self.record.client.scripts;
         if let Some(scripts) = scripts {
             scripts.write_cache_key(self.rule.copied_vars(), key);
@@ -153,11 +155,11 @@ impl<'a> RequestViews<'a> {
         } else if self.forwarded_path != self.record.client.path {
             key.extend_from_slice(self.forwarded_path);
         }
-        // After routing again, the URL in the key may not be the one that the client has sent.
-        let ClientRequest { uri, bytes, head, .. } = *self.record.client;
+        // The client may have sent another spelling, or another URL that was routed again.
+        let ClientRequest { uri, path, bytes, head, .. } = *self.record.client;
         let routed = RequestTarget::received(bytes, head);
-        if self.rule.copies_uri() && (uri.path, uri.query) != (routed.path, routed.query) {
-            key.push(b' ');
+        if self.rule.copies_uri() && (uri.path != path || uri.query != routed.query) {
+            key.push(b'\r');
             key.extend_from_slice(uri.path);
             push_query(key, uri.query, &self.rule.config.ignored_query);
         }
@@ -171,6 +173,21 @@ impl<'a> RequestViews<'a> {
             let mut values = query::values(self.record.client.query.unwrap_or_default(), name);
             key.push(b' ');
             key.extend_from_slice(values.next().unwrap_or_default());
+        }
+    }
+
+    /// Appends the values that the backend gets outside its headers and its target, each with its
+    /// length before it.
+    fn write_keyed_variables(&self, key: &mut Vec<u8>) {
+        for variable in &self.rule.keyed_variables {
+            key.push(0);
+            let length_at = key.len();
+            key.extend(0_u32.to_le_bytes());
+
+            let start = key.len();
+            read_variable(variable, self.record.client, key);
+            let len = (key.len() - start) as u32;
+            key[length_at..start].copy_from_slice(&len.to_le_bytes());
         }
     }
 

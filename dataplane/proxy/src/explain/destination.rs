@@ -1,9 +1,9 @@
 //! Explains a rule's filters and backends.
 
 use http_codec::Method;
-use routing::config::BackendId;
-use routing::config::filters::{Filter, HeaderChange};
-use routing::route::rewrite::{CapturePattern, SearchCache};
+use routing::config::declaration::{Action, Declaration};
+use routing::config::filters::Filter;
+use routing::route;
 
 use super::Walk;
 use super::reroutes::RuleEnd;
@@ -22,11 +22,7 @@ impl Walk<'_> {
         if filters.is_empty() {
             self.step("filters", "none");
         }
-        // The order in which the proxy runs them.
-        filters.sort_by_key(|it| {
-            let is_last = matches!(it, Filter::FastCgi(_));
-            (!matches!(it, Filter::Extension(_)), !matches!(it, Filter::Cors(_)), is_last)
-        });
+        filters.sort_by_cached_key(|filter| filter.declaration().order);
         let has = |name: &[u8]| self.fields.forwarded(self.request.head, name).next().is_some();
         let is_preflight = self.head.method == Method::Options
             && has(b"origin")
@@ -34,53 +30,44 @@ impl Walk<'_> {
         let plan = self.served.rule_plans[run.rule.0 as usize].filters.as_ref();
         let mut rewrites =
             plan.into_iter().flat_map(|it| it.chain(None)).filter(|it| it.changes_target());
+        let build_error = plan.and_then(|plan| plan.build_error()).unwrap_or(ProxyError::NoFilter);
+
         for filter in &filters {
+            let declaration = filter.declaration();
             self.step("filters", self.describe(filter, run));
-            let (status, source) = match filter {
-                Filter::Extension(_) => return Err(ProxyError::NoFilter),
-                Filter::Lua(_) if plan.is_some_and(|it| it.has_forbidden_script()) => {
+            if plan.is_some_and(|plan| plan.has_cache) {
+                self.list_passed(&declaration);
+            }
+
+            let (status, has_body) = match declaration.action {
+                Action::Fail => return Err(ProxyError::NoFilter),
+                Action::RunScript if plan.is_some_and(|it| it.has_forbidden_script()) => {
                     return Err(ProxyError::LuaNotAllowed);
                 }
-                Filter::FastCgi(config) => {
-                    self.explain_fastcgi(config, run)?;
+                Action::SendParameters(parameters) => {
+                    self.explain_fastcgi(parameters, run)?;
                     continue;
                 }
-                Filter::Cors(_) if is_preflight => (200, "from the CORS filter"),
-                Filter::Redirect(it) => (it.status, "from the RequestRedirect filter"),
-                Filter::DirectResponse(it) => (it.status, "from the DirectResponse filter"),
-                Filter::Rewrite(_)
-                | Filter::RegexRewrite(_)
-                | Filter::Reroute(_)
-                | Filter::TryFiles(_) => {
-                    let is_try_files = matches!(filter, Filter::TryFiles(_));
-                    let missing = if is_try_files {
-                        ProxyError::PathNotAllowed
-                    } else {
-                        ProxyError::NoFilter
-                    };
-                    match self.run_filter(rewrites.next().ok_or(missing)?, run)? {
+                Action::RespondToPreflight if is_preflight => (200, false),
+                Action::Respond { status, has_body } => (status, has_body),
+                Action::ChangeTarget { tests_files } => {
+                    match self.run_filter(rewrites.next().ok_or(build_error)?, tests_files, run)? {
                         Verdict::Reroute => return Ok(Some(RuleEnd::Reroute)),
-                        Verdict::Respond(status, _) if is_try_files => {
-                            (status, "from the TryFiles filter")
-                        }
-                        Verdict::Respond(status, _) => (status, "from the RegexRewrite filter"),
+                        Verdict::Respond(status, _) => (status, false),
                         _ => continue,
                     }
                 }
-                Filter::StaticFiles(it) if !it.continues => {
+                Action::ServeFiles(root) => {
                     self.history.explanation.result =
-                        format!("the request is answered with a file of {}", it.root);
+                        format!("the request is answered with a file of {root}");
                     return Ok(Some(RuleEnd::Served));
                 }
-                _ => continue,
+                Action::Continue | Action::RespondToPreflight | Action::RunScript => continue,
             };
-            self.respond(status, source);
-            let has_body = matches!(filter, Filter::DirectResponse(it) if !it.body.is_empty());
-            return Ok(Some(if has_body || status < 300 {
-                RuleEnd::Served
-            } else {
-                RuleEnd::Status(status)
-            }));
+
+            self.respond(status, &format!("from the {} filter", filter.type_name()));
+            let is_served = has_body || status < 300;
+            return Ok(Some(if is_served { RuleEnd::Served } else { RuleEnd::Status(status) }));
         }
         if let Some(enqueue) = plan.and_then(|plan| plan.enqueue.as_ref()) {
             let signed = enqueue.settings.signature.as_ref().map(|_| ", if its signature is valid");
@@ -107,68 +94,27 @@ impl Walk<'_> {
         let mut rewrites = own.filter(|it| it.changes_target());
         for filter in filters {
             self.step("backend", format!("its filter {}", self.describe(filter, run)));
-            if let Filter::Rewrite(_) | Filter::RegexRewrite(_) = filter {
-                self.run_filter(rewrites.next().ok_or(ProxyError::NoFilter)?, run)?;
+            if let Action::ChangeTarget { tests_files } = filter.declaration().action {
+                self.run_filter(rewrites.next().ok_or(ProxyError::NoFilter)?, tests_files, run)?;
             }
         }
         Ok(())
     }
 
-    /// A filter's type, and its effect without any header values, which may be secrets.
     fn describe(&self, filter: &Filter, run: &FilterRun) -> String {
         let path = run.rewritten_path().unwrap_or(self.query.path);
-        let changed = |changes: &[HeaderChange]| {
-            let change = |change: &HeaderChange| match change {
-                HeaderChange::Set(name, _) => format!("sets {name}"),
-                HeaderChange::Add(name, _) => format!("adds {name}"),
-                HeaderChange::Remove(name) => format!("removes {name}"),
-            };
-            changes.iter().map(change).collect::<Vec<_>>().join(", ")
-        };
-        match filter {
-            Filter::RequestHeaders(it) => format!("RequestHeaderModifier: {}", changed(it)),
-            Filter::ResponseHeaders(it) => format!("ResponseHeaderModifier: {}", changed(it)),
-            Filter::HeaderTemplate(it) => {
-                let names: Vec<_> =
-                    it.request.iter().chain(&it.response).map(|(name, _)| &**name).collect();
-                format!("HeaderTemplate: sets {}", names.join(", "))
-            }
-            Filter::Rewrite(it) => {
-                let host = it.hostname.as_deref().map_or(self.query.host, str::as_bytes);
-                let mut target = host.to_vec();
-                match &it.path {
-                    Some(change) => change.apply(path, &mut target),
-                    None => target.extend_from_slice(path),
-                }
-                format!("URLRewrite: to {}", target.escape_ascii())
-            }
-            Filter::RegexRewrite(it) => {
-                let verb =
-                    if matches_path(&it.pattern, path) { "matches" } else { "does not match" };
-                format!("RegexRewrite: {} {verb}", it.pattern)
-            }
-            Filter::FastCgi(it) => format!("FastCGI: in {}", it.root),
-            Filter::TryFiles(it) => format!("TryFiles: in {}", it.root),
-            Filter::ErrorRoutes(it) => {
-                let statuses = it.routes.iter().flat_map(|route| &route.statuses);
-                format!(
-                    "ErrorRoutes: for {}",
-                    statuses.map(u16::to_string).collect::<Vec<_>>().join(", ")
-                )
-            }
-            Filter::RequestOptions(it) if it.follows_accel_redirect => {
-                "RequestOptions: the backend may route the request again with X-Accel-Redirect"
-                    .into()
-            }
-            Filter::Mirror(id, _) => {
-                format!("RequestMirror: to {}", self.served.config.backend(BackendId(*id)).name())
-            }
-            Filter::Extension(name) => format!("ExtensionRef: there is no valid HTTPFilter {name}"),
-            Filter::Redirect(_) => "RequestRedirect".into(),
-            Filter::Cors(_) => "CORS".into(),
-            Filter::Lua(_) => "Lua: its scripts are not run here, and may change the result".into(),
-            // The other variants have the names of their types.
-            other => format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
+        filter.describe(&self.served.config, &route::Request { path, ..self.query })
+    }
+
+    /// Lists what a filter passes to the backend, on which a cached response may depend.
+    fn list_passed(&mut self, declaration: &Declaration<'_>) {
+        let mut names: Vec<_> =
+            declaration.passes.iter().map(|passed| passed.variable.to_string()).collect();
+        names.sort();
+        names.dedup();
+
+        if !names.is_empty() {
+            self.step("filters", format!("it passes {} to the backend", names.join(", ")));
         }
     }
 
@@ -213,9 +159,4 @@ impl Walk<'_> {
         self.history.explanation.backends = reachable.iter().map(ToString::to_string).collect();
         if reachable.is_empty() { Err(error) } else { Ok(()) }
     }
-}
-
-fn matches_path(pattern: &str, path: &[u8]) -> bool {
-    CapturePattern::new(pattern)
-        .is_ok_and(|it| it.find(path, &mut SearchCache::default()).is_some())
 }

@@ -1,13 +1,12 @@
 //! Explains the script and the parameters of a FastCGI request.
 
-use routing::config::fastcgi::FastCgi;
 use routing::config::template::Template;
 
 use super::Walk;
 use super::policies::PathSource;
 use super::rewrites::FilterRun;
 use crate::ProxyError;
-use crate::filter::{Filter, Verdict};
+use crate::filter::Verdict;
 use crate::policy::judged_paths::Scope;
 use crate::views::RequestTarget;
 
@@ -15,16 +14,18 @@ impl Walk<'_> {
     /// Runs the rule's FastCGI filter, and lists its parameters.
     pub(super) fn explain_fastcgi(
         &mut self,
-        config: &FastCgi,
+        parameters: &[(String, Template)],
         run: &mut FilterRun,
     ) -> Result<(), ProxyError> {
         let served = self.served;
         let plan = served.rule_plans[run.rule.0 as usize].filters.as_ref();
-        let mut filters = plan.into_iter().flat_map(|it| it.chain(None));
-        let filter = filters.find(|it| matches!(it, Filter::FastCgi(_) | Filter::Invalid(_)));
-        let filter = filter.ok_or(ProxyError::NoFilter)?;
+        let plan = plan.ok_or(ProxyError::NoFilter)?;
+        if let Some(error) = plan.build_error() {
+            return Err(error);
+        }
+        let filter = plan.chain(None).last().ok_or(ProxyError::NoFilter)?;
 
-        if let Verdict::CheckFile = self.run_filter(filter, run)? {
+        if let Verdict::CheckFile = self.run_filter(filter, false, run)? {
             let script = &run.state.file_path;
             self.judge_paths(
                 (run.port, run.rule),
@@ -33,7 +34,7 @@ impl Walk<'_> {
                     paths.of_other_path(script, Scope::NamingPath, &mut Vec::new(), check)
                 },
             )?;
-            self.run_filter(filter, run)?;
+            self.run_filter(filter, false, run)?;
         }
 
         let target = RequestTarget::parse(&run.state.fastcgi.application_target);
@@ -49,11 +50,8 @@ impl Walk<'_> {
             let is_variable = |(own, template): &(String, Template)| {
                 own.as_bytes() == name && !template.is_literal()
             };
-            let value: &[u8] = if config.parameters.iter().any(is_variable) {
-                b"(from a template)"
-            } else {
-                value
-            };
+            let value: &[u8] =
+                if parameters.iter().any(is_variable) { b"(from a template)" } else { value };
             self.step("filters", format!("{}={}", name.escape_ascii(), value.escape_ascii()));
         }
         Ok(())

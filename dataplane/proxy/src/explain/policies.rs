@@ -174,13 +174,23 @@ impl Walk<'_> {
         let (paths, mut denial) =
             (JudgedPaths { served, port, rule, request, headers }, String::new());
         let is_rewritten = source != PathSource::Client;
+        let mut guarded = None;
         let result = list(&paths, &mut |judged| {
+            let is_guarded = served.evaded_guards(&judged, rule).next().is_some();
             let is_hidden =
                 source != PathSource::Rewrite { is_literal: true } && served.hides(&judged, rule);
             let (error, reason) = match self.denial_of(rule, judged) {
                 _ if is_hidden => (ProxyError::NoPath, "its rule is internal".into()),
                 Some(reason) => (ProxyError::Denied, reason),
-                None => return Ok(()),
+                None if is_guarded && !is_rewritten && !judged.is_derived => {
+                    (ProxyError::Denied, "a filter of its rule can deny it".into())
+                }
+                None => {
+                    if is_guarded && source != (PathSource::Rewrite { is_literal: true }) {
+                        guarded.get_or_insert_with(|| judged.path.escape_ascii().to_string());
+                    }
+                    return Ok(());
+                }
             };
             let verb = if is_rewritten && judged.path == judged.original {
                 "the path is rewritten to"
@@ -190,6 +200,12 @@ impl Walk<'_> {
             denial = format!("{verb} {}; {reason}", judged.path.escape_ascii());
             Err(error)
         });
+        if let Some(path) = guarded {
+            let text = format!(
+                "the rule of {path} would ask its scripts; the rest assumes that they accept"
+            );
+            self.step("access", text);
+        }
         result.inspect_err(|_| self.step("access", denial))
     }
 

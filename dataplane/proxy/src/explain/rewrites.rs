@@ -40,10 +40,12 @@ impl FilterRun {
 }
 
 impl Walk<'_> {
-    /// Runs a filter that may change the path, and the checks of the new path.
+    /// Runs a filter that may change the path, and the checks of the new path. `tests_files` says that
+    /// the filter only chooses paths that exist.
     pub(super) fn run_filter(
         &mut self,
         filter: &Filter,
+        tests_files: bool,
         run: &mut FilterRun,
     ) -> Result<Verdict, ProxyError> {
         let verdict = self.call_hook(run, |cx| {
@@ -58,7 +60,7 @@ impl Walk<'_> {
         });
         match verdict {
             Verdict::CheckPath => {
-                if let (Filter::TryFiles(_), Some(path)) = (filter, run.rewritten_path()) {
+                if tests_files && let Some(path) = run.rewritten_path() {
                     self.step("filters", format!("{} exists", path.escape_ascii()));
                 }
                 self.check_rewrite(run)?;

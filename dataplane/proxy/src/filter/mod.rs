@@ -44,12 +44,12 @@ use routing::config::filters as config;
 
 pub(super) use context::{FilterState, Origin, RequestContext, ResponseContext, Services};
 pub(super) use edits::{HeaderEdits, RequestEdits, push_line, remove_lines};
-pub(super) use lua::{HeldScripts, RequestScripts};
+pub(super) use lua::{GuardId, HeldScripts, RequestScripts, ScriptRuntime};
 pub(crate) use plan::FilterPlan;
 pub(super) use plan::{Filtering, PlanInputs};
 pub(super) use rewrite::normal_form;
 pub(super) use static_files::{Selection, parse_range, push_content_range};
-pub(super) use template::{Syntax, render};
+pub(super) use template::{Syntax, read_variable, render};
 
 use super::body_stream::Source;
 use super::cache::CacheRule;
@@ -248,15 +248,6 @@ impl Filter {
             Self::TryFiles(it) => it.may_reroute(),
             Self::Lua(it) => it.may_reroute,
             other => matches!(other, Self::Reroute(_)),
-        }
-    }
-
-    /// Whether the filter's result depends on the normalized path.
-    fn uses_path(&self) -> bool {
-        match self {
-            Self::UrlRewrite(rewrite) => rewrite.0.path.is_some(),
-            Self::FastCgi(_) | Self::Lua(_) => true,
-            other => other.changes_target() || matches!(other, Self::StaticFiles(_)),
         }
     }
 }

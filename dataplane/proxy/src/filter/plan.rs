@@ -6,13 +6,15 @@ use std::sync::Arc;
 
 use base::time::Now;
 use routing::config::access::Access;
+use routing::config::declaration::Order;
 use routing::config::extension_filters::{FileAccess, RequestOptions};
 use routing::config::filters::{self as config, Filters, RuleRetry};
+use routing::config::template::Variable;
 use routing::config::{BackendId, RuleView};
 
 use super::compression::Compression;
 use super::reroute::ErrorRoutes;
-use super::{BodyFilter, Filter, FilterState, ResponseContext, faults};
+use super::{BodyFilter, Filter, FilterState, GuardId, ResponseContext, faults};
 use crate::active_config::Endpoint;
 use crate::auth::RuleAuth;
 use crate::backend::members::Members;
@@ -43,6 +45,11 @@ pub(crate) struct FilterPlan {
     pub(crate) filters_before_caller: usize,
     /// Whether a Lua filter has `readBody`, so that the body is read before the filters run.
     pub(crate) reads_body: bool,
+    /// The filters that can deny a request. Other rules must not be a way around them.
+    pub(crate) guards: Vec<GuardId>,
+    /// Whether a filter reads the variables that scripts set.
+    pub(super) reads_vars: bool,
+    needs_normal_path: bool,
     pub(crate) options: RequestOptions,
     /// The Enqueue filter, which takes the place of a backend.
     pub(crate) enqueue: Option<Arc<EnqueuePlan>>,
@@ -121,6 +128,13 @@ impl PlanInputs<'_> {
 impl FilterPlan {
     pub(crate) fn new(filters: Filters, auth: RuleAuth, inputs: &mut PlanInputs<'_>) -> Self {
         let has_cache = filters.all().any(|filter| matches!(filter, config::Filter::Cache(_)));
+        let guards = filters.declarations().filter_map(|it| it.guard).map(GuardId::from).collect();
+        let needs_normal_path = filters.declarations().any(|it| it.needs_normal_path);
+        let reads_vars = filters
+            .declarations()
+            .flat_map(|declaration| declaration.reads)
+            .any(|variable| matches!(variable, Variable::Var(_)));
+
         let enqueue = filters.enqueues().next();
         let enqueue =
             enqueue.map(|it| EnqueuePlan::new(it, inputs.rule.route(), inputs.signing_keys));
@@ -158,6 +172,9 @@ impl FilterPlan {
             has_request_hooks: false,
             filters_before_caller: 0,
             has_cache,
+            guards,
+            reads_vars,
+            needs_normal_path,
             reads_body: script_body.is_some(),
             may_reroute: list.iter().any(config::Filter::reroutes)
                 || options.as_ref().is_some_and(|it| it.follows_accel_redirect),
@@ -242,7 +259,12 @@ impl FilterPlan {
 
     /// Whether the result of any filter depends on the normalized path.
     pub(crate) fn uses_path(&self) -> bool {
-        self.auth.has_forward() || self.may_reroute || self.all_filters().any(Filter::uses_path)
+        self.auth.has_forward() || self.may_reroute || self.needs_normal_path
+    }
+
+    /// The error with which a filter of the rule that could not be built fails all requests.
+    pub(crate) fn build_error(&self) -> Option<ProxyError> {
+        if let Filter::Invalid(error) = self.filters.first()? { Some(*error) } else { None }
     }
 
     pub(crate) fn serves_files(&self) -> bool {
@@ -294,17 +316,17 @@ fn options_of(list: &[config::Filter]) -> Option<RequestOptions> {
 }
 
 fn build(list: Vec<config::Filter>, inputs: &mut PlanInputs<'_>) -> Vec<Filter> {
-    let mut filters: Vec<_> = list.into_iter().filter_map(|it| Filter::new(it, inputs)).collect();
-    // No filter may respond in place of a broken one, and browsers do not follow a redirect of a
-    // preflight request.
-    filters.sort_by_key(|filter| match filter {
-        Filter::Invalid(_) => 0,
-        Filter::Cors(_) => 1,
-        // It finds the script in the result of all rewrites.
-        Filter::FastCgi(_) => 3,
-        _ => 2,
-    });
-    filters
+    let build_one = |config: config::Filter| {
+        let order = config.declaration().order;
+        let filter = Filter::new(config, inputs)?;
+        let is_broken = matches!(filter, Filter::Invalid(_));
+
+        Some((if is_broken { Order::Broken } else { order }, filter))
+    };
+
+    let mut filters: Vec<_> = list.into_iter().filter_map(build_one).collect();
+    filters.sort_by_key(|(order, _)| *order);
+    filters.into_iter().map(|(_, filter)| filter).collect()
 }
 
 impl Filtering {

@@ -85,7 +85,7 @@ pub(super) fn render_added_query<'g>(
 }
 
 /// Appends the value of a variable for a script. Returns `false` if the request lacks it.
-pub(super) fn read_variable(
+pub(crate) fn read_variable(
     variable: &Variable,
     request: &ClientRequest<'_>,
     out: &mut Vec<u8>,

@@ -197,7 +197,7 @@ impl HttpProxy {
 
         let ip = conn.address.validated.ip().to_canonical();
         if conn.peer.as_ref().is_some_and(|peer| peer.ip != ip) {
-            let is_trusted = self.served.get().trusted().has(ip);
+            let is_trusted = self.served.get().trusted().has_quic_peer(ip);
             conn.peer = conn.peer.take().map(|peer| peer.moved_to(ip, is_trusted));
         }
 

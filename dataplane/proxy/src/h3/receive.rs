@@ -166,7 +166,7 @@ impl HttpProxy {
             needs_tcp: endpoint.needs_tcp(server_name.as_deref()),
         };
         let ip = conn.address.validated.ip().to_canonical();
-        let is_trusted = self.served.get().trusted().has(ip);
+        let is_trusted = self.served.get().trusted().has_quic_peer(ip);
         conn.peer = Some(Peer::over_quic(endpoint.listener, ip, is_trusted, handshake));
         conn.amplification = None;
 

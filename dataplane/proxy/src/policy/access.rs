@@ -1,4 +1,5 @@
-//! The `access` phase: enforces the AccessPolicies of a request's rule.
+//! The `access` phase: enforces the AccessPolicies of a request's rule, and keeps the request from
+//! evading the policies and guards of other rules.
 //!
 //! `routing::config::access` evaluates one policy, and `judged_paths` lists the paths to which the
 //! policies apply.
@@ -6,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 use driver::telemetry::ProxyStats;
+use routing::config::RuleId;
 use routing::config::access::Caller;
 use routing::identity::ANONYMOUS;
 
@@ -14,6 +16,8 @@ use crate::ActiveConfig;
 use crate::auth::Authentication;
 use crate::error::ProxyError;
 use crate::exchange::Exchange;
+use crate::filter::{GuardId, RequestEdits, ScriptRuntime};
+use crate::filtering::FilterRuntime;
 use crate::matching::Forwarded;
 use crate::phases::{Incoming, Routed};
 use crate::reroute::Trail;
@@ -25,6 +29,31 @@ const LOG_TARGET: &str = "dataplane::proxy::access";
 /// The AccessPolicies of a configuration, applied to one request.
 pub(crate) struct AccessCheck<'c, 'a> {
     cx: &'c mut PhaseContext<'a>,
+    scripts: Option<&'c mut ScriptRuntime>,
+}
+
+/// Who has chosen the paths that are being judged. This decides how the guards of other rules count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Author {
+    /// The client has spelled the path so that it misses the guarded rule. It is denied.
+    Client,
+    /// A filter has built the path from the client's. The guards are asked about it.
+    Filter,
+    /// The path is a fixed text of the configuration, which needs no guard's consent.
+    Configuration,
+}
+
+/// A path that a guard of another rule has yet to allow.
+struct GuardedPath {
+    rule: RuleId,
+    guard: GuardId,
+    path: Vec<u8>,
+}
+
+impl Author {
+    fn of_rewrite(is_literal: bool) -> Self {
+        if is_literal { Self::Configuration } else { Self::Filter }
+    }
 }
 
 /// Applies the policies of one rule to one path.
@@ -36,12 +65,14 @@ struct Enforcer<'a> {
     stage: Stage,
     /// Whether the path may belong to an internal rule, because the client has not chosen it.
     may_be_internal: bool,
+    author: Author,
+    guarded: Vec<GuardedPath>,
 }
 
 impl<'c, 'a> AccessCheck<'c, 'a> {
     #[inline]
-    pub(crate) fn new(cx: &'c mut PhaseContext<'a>) -> Self {
-        Self { cx }
+    pub(crate) fn new(cx: &'c mut PhaseContext<'a>, filters: &'c mut FilterRuntime) -> Self {
+        Self { cx, scripts: filters.services.scripts.as_deref_mut() }
     }
 
     /// Rejects a request if a policy denies the path in the client's view.
@@ -51,11 +82,11 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         let is_unmatched_literal = unmatched.map(Trail::is_path_literal);
         self.judge(stage, |paths, alias, enforcer| {
             let routed = enforcer.routed;
-            let preserved = Some(routed.forwarded_path())
-                .filter(|path| routed.incoming.peer.direction.is_none() && *path != routed.path);
-            paths.of_request(preserved, alias, |path| enforcer.enforce(path))?;
+            enforcer.author = Author::Client;
+            paths.of_request(routed.preserved_path(), alias, |path| enforcer.enforce(path))?;
             if let Some(is_literal) = is_unmatched_literal.filter(|_| stage == Stage::All) {
                 enforcer.may_be_internal = is_literal;
+                enforcer.author = Author::of_rewrite(is_literal);
                 paths.of_rewritten_path(routed.path, alias, |path| enforcer.enforce(path))?;
             }
             Ok(())
@@ -68,14 +99,17 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         self.judge(Stage::All, |paths, alias, enforcer| {
             let filters = enforcer.exchange.routing.filters.as_ref();
             enforcer.may_be_internal = filters.is_some_and(|it| it.state.request.is_literal_path);
+            enforcer.author = Author::of_rewrite(enforcer.may_be_internal);
             paths.of_rewritten_path(path, alias, |path| enforcer.enforce(path))
         })
     }
 
     /// Rejects a request for a static file if an AccessPolicy denies the file's alternative `path`,
     /// such as that of a directory's index file.
-    pub(crate) fn check_file(self, path: &[u8], is_rewritten: bool) -> Result<(), ProxyError> {
+    pub(crate) fn check_file(self, path: &[u8], edits: &RequestEdits) -> Result<(), ProxyError> {
+        let is_rewritten = !edits.target.is_empty();
         self.judge(Stage::All, |paths, alias, enforcer| {
+            enforcer.author = Author::of_rewrite(edits.is_literal_path);
             // The configuration names the index file of a directory.
             enforcer.may_be_internal = enforcer.routed.path.ends_with(b"/");
             paths.of_other_path(path, Scope::NamingPath, alias, |judged| {
@@ -85,7 +119,10 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
     }
 
     /// Rejects a request if a policy denies the `path` by which a FastCGI application routes it.
-    pub(crate) fn check_application_path(self, path: &[u8]) -> Result<(), ProxyError> {
+    pub(crate) fn check_application_path(mut self, path: &[u8]) -> Result<(), ProxyError> {
+        if let Some(scripts) = &mut self.scripts {
+            scripts.judge_application_path(self.cx, path)?;
+        }
         self.judge(Stage::All, |paths, alias, enforcer| {
             paths.of_application_path(path, alias, |judged| enforcer.enforce(judged))
         })
@@ -93,12 +130,12 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
 
     #[inline]
     fn judge(
-        self,
+        mut self,
         stage: Stage,
         check: impl FnOnce(&JudgedPaths<'_>, &mut Vec<u8>, &mut Enforcer<'_>) -> Result<(), ProxyError>,
     ) -> Result<(), ProxyError> {
         let (served, routed, stats) = (self.cx.served, self.cx.routed, self.cx.stats);
-        if !served.has_access_policies {
+        if !served.has_access_policies && !served.has_guards {
             return Ok(());
         }
         let (Incoming { bytes, head, .. }, Scratch { fields, text, .. }) =
@@ -111,17 +148,65 @@ impl<'c, 'a> AccessCheck<'c, 'a> {
         let (port, rule) = (routed.port, routed.rule);
         let paths = JudgedPaths { served, port, rule, request: routed.query, headers };
         let exchange = &mut *self.cx.exchange;
-        let mut enforcer =
-            Enforcer { served, routed, exchange, stats, stage, may_be_internal: false };
+        let mut enforcer = Enforcer {
+            served,
+            routed,
+            exchange,
+            stats,
+            stage,
+            may_be_internal: false,
+            author: Author::Filter,
+            guarded: Vec::new(),
+        };
         let verdict = check(&paths, text, &mut enforcer);
+        let guarded = enforcer.guarded;
         text.clear();
         self.cx.exchange.routing.reroute = reroute;
-        verdict
+
+        verdict?;
+        guarded.iter().try_for_each(|guarded| self.ask_guard(guarded))
+    }
+
+    #[cold]
+    fn ask_guard(&mut self, guarded: &GuardedPath) -> Result<(), ProxyError> {
+        let plan = self.cx.served.rule_plans[guarded.rule.0 as usize].filters.as_ref();
+        let (scripts, plan) = self.scripts.as_mut().zip(plan).ok_or(ProxyError::Denied)?;
+
+        scripts.ask_guard(self.cx, plan, guarded.guard, &guarded.path)
     }
 }
 
 impl Enforcer<'_> {
     fn enforce(&mut self, judged: JudgedPath<'_>) -> Result<(), ProxyError> {
+        self.enforce_policies(judged)?;
+        if judged.rule == self.routed.rule || self.stage != Stage::All {
+            return Ok(());
+        }
+        self.enforce_guards(judged)
+    }
+
+    /// Keeps a path that belongs to another rule from being a way around that rule's guards.
+    fn enforce_guards(&mut self, judged: JudgedPath<'_>) -> Result<(), ProxyError> {
+        let scripts = self.exchange.holdings.scripts.get();
+        let is_passed = |guard: &GuardId| scripts.is_some_and(|it| it.has_passed(*guard));
+
+        let evaded = self.served.evaded_guards(&judged, self.routed.rule);
+        for guard in evaded.filter(|guard| !is_passed(guard)) {
+            match self.author {
+                Author::Configuration => {}
+                // The request's first rule has judged this spelling.
+                Author::Client if judged.is_derived => {}
+                Author::Client => return Err(ProxyError::Denied),
+                Author::Filter => {
+                    let path = judged.path.to_vec();
+                    self.guarded.push(GuardedPath { rule: judged.rule, guard, path });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn enforce_policies(&mut self, judged: JudgedPath<'_>) -> Result<(), ProxyError> {
         let JudgedPath { rule, path, original: original_path, .. } = judged;
         let (served, routed, exchange) = (self.served, self.routed, &mut *self.exchange);
         let Some(plan) = &served.rule_plans[rule.0 as usize].filters else { return Ok(()) };

@@ -12,6 +12,7 @@ use routing::route::{self, aliases::Alias, aliases::escaped};
 
 use crate::ActiveConfig;
 use crate::error::ProxyError;
+use crate::filter::GuardId;
 use crate::matching::Forwarded;
 
 /// Selects which of a rule's AccessPolicies are checked for a path.
@@ -169,6 +170,28 @@ impl JudgedPaths<'_> {
     }
 }
 
+/// The paths other than the normalized `path` to which a backend may resolve it. `preserved` is its
+/// received spelling, if the backend gets that.
+pub(crate) fn other_readings(path: &[u8], preserved: Option<&[u8]>) -> Vec<Vec<u8>> {
+    let preserved = preserved.map(decode_unreserved);
+    let mut readings = Vec::new();
+    let mut add = |reading: &[u8]| {
+        if reading != path && !readings.iter().any(|known: &Vec<u8>| known == reading) {
+            readings.push(reading.to_vec());
+        }
+    };
+
+    let mut alias = Vec::new();
+    for original in [path].into_iter().chain(preserved.as_deref()) {
+        add(original);
+        for reading in Alias::of(original) {
+            reading.write(original, &mut alias);
+            add(&alias);
+        }
+    }
+    readings
+}
+
 /// Decodes the percent-escapes of unreserved characters and keeps dot segments, as some backends
 /// do.
 fn decode_unreserved(mut path: &[u8]) -> Vec<u8> {
@@ -188,6 +211,25 @@ impl ActiveConfig {
         let internal = |rule| self.options(rule).filter(|it| it.visibility == Visibility::Internal);
         internal(judged.rule).is_some_and(|it| !(judged.is_derived && it.is_client_path_only))
             && internal(from).is_none()
+    }
+
+    /// The guards that protect a path, and that the requests of the rule `from` do not meet.
+    pub(crate) fn evaded_guards(
+        &self,
+        judged: &JudgedPath<'_>,
+        from: RuleId,
+    ) -> impl Iterator<Item = GuardId> {
+        let guards_of = |rule: RuleId| {
+            let plan = self.rule_plans[rule.0 as usize].filters.as_ref();
+            plan.map_or(&[][..], |plan| &plan.guards)
+        };
+        let is_exempt = judged.scope != Scope::All
+            || judged.rule == from
+            || judged.is_derived
+                && self.options(judged.rule).is_some_and(|it| it.is_client_path_only);
+
+        let guards = if is_exempt { &[] } else { guards_of(judged.rule) };
+        guards.iter().copied().filter(move |guard| !guards_of(from).contains(guard))
     }
 
     /// Whether two rules may serve the same resources, so that one could be used to bypass the

@@ -75,9 +75,6 @@ spec:
         - {name: replicas, containerPort: 15013}
         {{- range $gateway.service.ports }}
         - {containerPort: {{ .port }}}
-        {{- if and $gateway.http3 (hasPrefix "https" (default "" .name)) }}
-        - {containerPort: {{ .port }}, protocol: UDP}
-        {{- end }}
         {{- end }}
       volumes:
       - {name: data, emptyDir: {}}
@@ -87,6 +84,37 @@ spec:
           sources:
           - serviceAccountToken: {audience: corelane.dev/mesh, expirationSeconds: 43200, path: token}
       {{- end }}
+{{- /*
+Helm 3 and `kubectl apply` merge the ports of a Service by their number alone. Adding 443/UDP to a live
+Service would replace its 443/TCP, and removing it would remove both. So a live Service keeps its layout.
+*/}}
+{{- $layout := dig "http3" "" $gateway.service }}
+{{- if not (has $layout (list "" "Shared" "Separate")) }}
+{{- fail "gateway.service.http3 must be Shared, Separate or empty" }}
+{{- end }}
+{{- $live := lookup "v1" "Service" .Release.Namespace $name }}
+{{- $liveUdp := list }}
+{{- range dig "spec" "ports" list $live }}
+{{- if eq .protocol "UDP" }}
+{{- $liveUdp = append $liveUdp (int .port) }}
+{{- end }}
+{{- end }}
+{{- if and $gateway.http3 (not $layout) (not $live) }}
+{{- /* Even the list is empty for `helm template`, which cannot know whether the Service exists. */}}
+{{- $layout = empty (lookup "v1" "Service" .Release.Namespace "") | ternary "Separate" "Shared" }}
+{{- end }}
+{{- $ports := $gateway.service.ports }}
+{{- $separatePorts := list }}
+{{- range $gateway.service.ports }}
+{{- if hasPrefix "https" (default "" .name) }}
+{{- $udp := merge (dict "name" (printf "%s-udp" .name) "protocol" "UDP") . }}
+{{- if or (has (int .port) $liveUdp) (and $gateway.http3 (eq $layout "Shared")) }}
+{{- $ports = append $ports $udp }}
+{{- else if $gateway.http3 }}
+{{- $separatePorts = append $separatePorts (omit $udp "nodePort") }}
+{{- end }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -101,13 +129,24 @@ spec:
   externalTrafficPolicy: {{ $gateway.service.externalTrafficPolicy }}
   {{- end }}
   selector: {{- include "corelane.selectorLabels" $component | nindent 4 }}
-  {{- $ports := $gateway.service.ports }}
-  {{- range $gateway.service.ports }}
-  {{- if and $gateway.http3 (hasPrefix "https" (default "" .name)) }}
-  {{- $ports = append $ports (merge (dict "name" (printf "%s-udp" .name) "protocol" "UDP") .) }}
-  {{- end }}
-  {{- end }}
   ports: {{ toJson $ports }}
+{{- if $separatePorts }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-udp
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "corelane.labels" $component | nindent 4 }}
+  annotations: {{ dig "udpAnnotations" dict $gateway.service | toJson }}
+spec:
+  type: {{ $gateway.service.type }}
+  {{- if ne $gateway.service.type "ClusterIP" }}
+  externalTrafficPolicy: {{ $gateway.service.externalTrafficPolicy }}
+  {{- end }}
+  selector: {{- include "corelane.selectorLabels" $component | nindent 4 }}
+  ports: {{ toJson $separatePorts }}
+{{- end }}
 {{- if include "corelane.servesIngresses" . }}
 ---
 apiVersion: networking.k8s.io/v1

@@ -5,7 +5,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::template::{Part, Template, Variable};
+use super::template::{Template, Variable};
 
 /// Changes headers depending on conditions.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
@@ -87,17 +87,21 @@ pub enum Test {
 impl HeaderRule {
     /// The attributes of the request on which the rule's result depends.
     pub fn variables(&self) -> impl Iterator<Item = Variable> {
-        let of = |template: &Template| -> Vec<Variable> {
-            let variable =
-                |part: &Part| if let Part::Variable(it) = part { Some(it.clone()) } else { None };
-            template.0.iter().filter_map(variable).collect()
-        };
+        let values = self.cases.iter().flat_map(|case| case.value.variables());
         let conditions = self.cases.iter().flat_map(|case| &case.when);
-        let tested = conditions.flat_map(move |condition| match &condition.input {
-            Input::Text(template) => of(template),
+
+        values.chain(conditions.flat_map(Condition::variables))
+    }
+}
+
+impl Condition {
+    /// The attributes of the request that the condition tests.
+    #[must_use]
+    pub fn variables(&self) -> Vec<Variable> {
+        match &self.input {
+            Input::Text(template) => template.variables().collect(),
             Input::Header(name) => vec![Variable::Header(name.clone())],
             Input::ResponseHeader(_) => Vec::new(),
-        });
-        self.cases.iter().flat_map(move |case| of(&case.value)).chain(tested)
+        }
     }
 }

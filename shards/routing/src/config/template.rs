@@ -156,6 +156,14 @@ impl Template {
         }
     }
 
+    /// The attributes of the request that the template reads.
+    pub fn variables(&self) -> impl Iterator<Item = Variable> {
+        self.0.iter().filter_map(|part| match part {
+            Part::Variable(variable) => Some(variable.clone()),
+            Part::Text(_) | Part::Group(_) => None,
+        })
+    }
+
     fn push_text(&mut self, text: &str) {
         match self.0.last_mut() {
             Some(Part::Text(last)) => last.push_str(text),

@@ -15,19 +15,6 @@ use crate::resources::tree::Node;
 const DEFAULT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 /// Name suffixes of the headers in which forward authentication services return the user name.
 const CONSUMER_HEADERS: [&str; 4] = ["user", "username", "user-id", "email"];
-/// Headers that frame or route a request, or describe one connection.
-const RESERVED_HEADERS: [&str; 10] = [
-    "connection",
-    "content-length",
-    "expect",
-    "host",
-    "keep-alive",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
 
 /// An AuthPolicy: the methods that authenticate the requests of its targets.
 #[derive(Clone, Debug)]
@@ -235,7 +222,9 @@ fn read_forward(node: &Node, reader: &mut ModelReader<'_>) -> Option<Forward> {
 fn reject_reserved(path: &str, header: Option<&Node>, reader: &mut ModelReader<'_>) {
     if let Some(node) = header
         && let Some(name) = node.text()
-        && RESERVED_HEADERS.iter().any(|it| it.eq_ignore_ascii_case(name))
+        && routing::config::is_framing_header(name)
+        // Stored policies may name it.
+        && !name.eq_ignore_ascii_case("max-forwards")
     {
         reader.error(node.at, format!("{path}: {name} belongs to HTTP itself; use another header"));
     }

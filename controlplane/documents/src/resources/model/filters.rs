@@ -1,5 +1,6 @@
 //! Filters of HTTPRoutes.
 
+pub use routing::config::FRAMING_HEADERS;
 use routing::config::extension_filters::StaticFiles;
 use routing::config::filters::{Cors, Filter, HeaderChange, PathChange, Redirect, Rewrite, Share};
 use routing::config::input::{Match, Path};
@@ -45,21 +46,6 @@ const WITH_DEFAULTS: [&str; 3] = ["Cache", "Compression", "DirectResponse"];
 /// The filter types that a GRPCRoute supports.
 const FOR_GRPC: [&str; 4] =
     ["RequestHeaderModifier", "ResponseHeaderModifier", "RequestMirror", "ExtensionRef"];
-
-/// Headers that frame or route a message, and that no filter may change.
-pub const FRAMING_HEADERS: [&str; 11] = [
-    "connection",
-    "content-length",
-    "expect",
-    "host",
-    "keep-alive",
-    "max-forwards",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
 
 /// The filters of one `backendRef`.
 #[derive(Clone, Debug)]

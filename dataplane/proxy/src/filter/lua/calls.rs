@@ -1,6 +1,7 @@
 //! The arguments, results and errors of the functions that scripts call. Arguments may be text of a
 //! client, so each is checked or encoded for its place.
 
+use routing::config::is_framing_header;
 use routing::route::aliases::escaped;
 use store::tap::printable;
 
@@ -8,21 +9,6 @@ use crate::scripting::{Interpreter, ScriptFunction};
 
 /// Maximum total size of the headers, paths and queries that one run sets.
 const MAX_EDIT_BYTES: usize = 64 << 10;
-
-/// Headers that frame or route a message.
-const FRAMING_HEADERS: [&str; 11] = [
-    "connection",
-    "content-length",
-    "expect",
-    "host",
-    "keep-alive",
-    "max-forwards",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
 
 /// Implements the functions for one kind of script.
 pub(super) trait Host {
@@ -147,7 +133,7 @@ impl EditBudget {
         self.spend(name.len() + value.map_or(0, <[u8]>::len) + b": \r\n".len())?;
 
         let name = token(name)?;
-        if FRAMING_HEADERS.iter().any(|it| it.eq_ignore_ascii_case(name)) {
+        if is_framing_header(name) {
             return Err(CallError::FramingHeader(name.into()));
         }
         if value.unwrap_or_default().iter().any(|byte| byte.is_ascii_control() && *byte != b'\t') {

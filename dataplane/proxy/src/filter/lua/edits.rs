@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base::time::Now;
+use http_codec::write::is_same_name;
 use routing::config::template::Variable;
 
 use super::calls::{
@@ -34,6 +35,15 @@ enum Decision {
     },
 }
 
+/// The forms of the path that a script has read, and by which it may have decided.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PathReads {
+    /// The normal form, `path`.
+    pub(super) path: bool,
+    /// The client's spelling, `request.uri`.
+    pub(super) uri: bool,
+}
+
 /// The changes that one script has asked for. Its buffers are reused.
 #[derive(Debug, Default)]
 pub(super) struct ScriptEdits {
@@ -44,6 +54,7 @@ pub(super) struct ScriptEdits {
     query: Vec<u8>,
     has_query: bool,
     pub(super) has_set_vars: bool,
+    pub(super) reads: PathReads,
     decision: Decision,
     budget: EditBudget,
 }
@@ -76,6 +87,7 @@ impl ScriptEdits {
         self.query.clear();
         self.has_query = false;
         self.has_set_vars = false;
+        self.reads = PathReads::default();
         self.decision = Decision::Continue;
         self.budget = EditBudget::default();
     }
@@ -84,6 +96,15 @@ impl ScriptEdits {
     pub(super) fn response_headers(&self) -> Option<&[u8]> {
         let Decision::Respond { headers, .. } = &self.decision else { return None };
         Some(headers.added())
+    }
+
+    /// Whether both runs let the request continue, or both route it to the same rule.
+    pub(super) fn has_same_course(&self, other: &Self) -> bool {
+        match (&self.decision, &other.decision) {
+            (Decision::Continue, Decision::Continue) => true,
+            (Decision::Reroute(own), Decision::Reroute(other)) => own == other,
+            _ => false,
+        }
     }
 
     /// Applies the edits to the backend's view of a request, and returns the filter's verdict.
@@ -220,7 +241,10 @@ impl RequestHost<'_> {
     fn get(&mut self, name: &[u8], text: &mut Vec<u8>) -> Result<Returned, CallError> {
         let variable = self.variables.get(name)?;
         let exists = read_for_script(variable, &self.request, text);
+
         self.scripts.note_read(variable, text)?;
+        self.edits.reads.path |= *variable == Variable::Path;
+        self.edits.reads.uri |= *variable == Variable::RequestUri;
 
         Ok(if exists { Returned::Text } else { Returned::Nil })
     }
@@ -228,10 +252,24 @@ impl RequestHost<'_> {
     fn change_header(&mut self, name: &[u8], value: Option<&[u8]>) -> Result<(), CallError> {
         let header = self.edits.budget.header(name, value)?;
         self.edits.headers.change(header);
+        self.remove_twins(name);
 
         // No value has a line feed.
         self.scripts.extend_cache_key(name, header.value.unwrap_or(b"\n"));
         Ok(())
+    }
+
+    /// Removes the client's headers that CGI-style backends take for `name`, such as `X_User` for
+    /// `X-User`.
+    fn remove_twins(&mut self, name: &[u8]) {
+        let ClientRequest { fields, bytes, .. } = self.request;
+        let names = fields.iter().map(|field| field.name.of(bytes));
+
+        for twin in names.filter(|other| is_same_name(other, name)) {
+            if !self.edits.headers.removes(twin) {
+                self.edits.headers.remove_original(str::from_utf8(twin).unwrap_or_default());
+            }
+        }
     }
 
     fn set_path(&mut self, path: &[u8]) -> Result<(), CallError> {

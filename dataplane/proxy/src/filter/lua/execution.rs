@@ -47,6 +47,9 @@ pub(super) enum CommandDenial {
     NoUser,
     #[error("ERR a response script cannot wait for redis.call")]
     CannotWait,
+    /// Ends the run instead, since the script could catch an error and let the request pass.
+    #[error("ERR a trial run cannot call commands")]
+    Trial,
 }
 
 /// What a script may do in one call of [`Execution::resume`].
@@ -217,6 +220,7 @@ impl Execution {
                         self.awaits_reply = true;
                         return Ok(Step::AwaitsReply);
                     }
+                    Err(CommandDenial::Trial) => return Err(CommandFailure::Unavailable.into()),
                     Err(denial) => interpreter.set_result(ScriptValue::Error(&denial.to_string())),
                 },
                 ScriptEvent::Pause => {
@@ -246,6 +250,11 @@ impl Execution {
     pub(super) fn finish(mut self) {
         self.has_ended = true;
         self.pool.stats.lua_ok.add(1);
+    }
+
+    /// Ends a trial run, which no metric of runs counts.
+    pub(super) fn discard(mut self) {
+        self.has_ended = true;
     }
 
     /// Ends a run that has failed, and returns the line that it has reached, or 0.

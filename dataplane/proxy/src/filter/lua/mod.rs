@@ -16,6 +16,7 @@ mod request;
 mod response;
 mod runtime;
 mod state;
+mod trial;
 
 use std::sync::Arc;
 
@@ -31,6 +32,7 @@ use crate::scripting::{ScriptDigest, ScriptSource};
 pub(crate) use response::ResponseScripts;
 pub(crate) use runtime::ScriptRuntime;
 pub(crate) use state::{HeldScripts, RequestScripts};
+pub(crate) use trial::GuardId;
 
 /// The scripts of one Lua filter.
 #[derive(Debug)]

@@ -13,7 +13,7 @@ use super::runtime::{FailedRun, ScriptRuntime};
 use super::state::{RequestScripts, Run, Stage};
 use crate::error::ProxyError;
 use crate::exchange::{Exchange, FOREVER, Wait};
-use crate::filter::{Filter, FilterPlan, FilterState, Verdict};
+use crate::filter::{FilterPlan, FilterState, Verdict};
 use crate::filtering::FilterRuntime;
 use crate::phases::Stop;
 use crate::rule_phases::{PhaseContext, PhaseResult};
@@ -55,10 +55,20 @@ impl FilterRuntime {
             match self.advance_run(cx, &scripts, run) {
                 Poll::Pending => return Verdict::Script(run.deadline),
                 Poll::Ready(Err(error)) => return Verdict::Fail(error),
-                Poll::Ready(Ok(())) => run.is_applied = true,
+                Poll::Ready(Ok(())) => {}
             }
 
-            if run.edits.has_set_vars {
+            if let Some(runtime) = &mut self.services.scripts
+                && let Err(error) = runtime.judge_readings(cx, run)
+            {
+                return Verdict::Fail(error);
+            }
+            run.is_applied = true;
+            if run.edits.response_headers().is_none() {
+                scripts.note_passed(lua);
+            }
+
+            if run.edits.has_set_vars && plan.reads_vars {
                 self.prepare_again(cx, plan, backend, state);
             }
             verdict = run.edits.apply(&cx.client_request(), state, &mut self.services.scratch);
@@ -99,8 +109,7 @@ impl FilterRuntime {
         };
 
         let outcome = std::task::ready!(runtime.resume(cx, scripts, run));
-        runtime.text.clear();
-        runtime.text.shrink_to(KEPT_TEXT_BYTES);
+        runtime.release_text();
 
         let result = outcome.as_ref().map_err(RunError::cause).copied();
         let execution = match std::mem::replace(&mut run.stage, Stage::Ended(result)) {
@@ -126,16 +135,6 @@ impl FilterRuntime {
         backend: Option<usize>,
         state: &mut FilterState,
     ) {
-        let has_templates = |filter: &Filter| {
-            matches!(
-                filter,
-                Filter::HeaderTemplate(_) | Filter::HeaderRules(_) | Filter::ErrorRoutes(_)
-            )
-        };
-        if !plan.chain(backend).any(has_templates) {
-            return;
-        }
-
         state.response.clear();
         state.header_rules.reset();
         state.reroute.reset();
@@ -151,6 +150,12 @@ impl FilterRuntime {
 }
 
 impl ScriptRuntime {
+    /// Empties the buffer for the results of functions, after a run.
+    pub(super) fn release_text(&mut self) {
+        self.text.clear();
+        self.text.shrink_to(KEPT_TEXT_BYTES);
+    }
+
     /// Begins or continues a run that has not ended.
     fn resume(
         &mut self,
@@ -200,7 +205,7 @@ impl ScriptRuntime {
 
 impl Exchange {
     /// The request's body, if all of it is in memory.
-    fn whole_body(&self) -> Option<&[u8]> {
+    pub(super) fn whole_body(&self) -> Option<&[u8]> {
         let request = &self.request;
         if request.is_complete {
             // The backend of an earlier rule may have taken the body.

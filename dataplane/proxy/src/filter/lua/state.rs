@@ -10,11 +10,11 @@ use base::time::Nanos;
 use routing::config::template::Variable;
 use routing::identity::{Identity, Pairs};
 
-use super::Lua;
 use super::calls::{Arguments, CallError, token};
 use super::edits::ScriptEdits;
 use super::execution::Execution;
 use super::response::CarriedScript;
+use super::{GuardId, Lua};
 use crate::error::ProxyError;
 use crate::filter::{FilterPlan, HeaderEdits};
 use crate::observe::access_log::{text, text_field};
@@ -52,6 +52,8 @@ struct Results {
     edits: Pairs,
     /// The header edits of the scripts of earlier rules.
     carried_headers: HeaderEdits,
+    /// The request scripts that the request has passed, also in earlier rules.
+    passed: Vec<GuardId>,
     /// The description of the latest failed run.
     failure: Option<String>,
 }
@@ -87,6 +89,11 @@ impl Runs {
     /// The run that has not ended, if any. There is at most one.
     pub(super) fn active(&mut self) -> Option<&mut Run> {
         self.slots[..self.len].last_mut().filter(|run| !matches!(run.stage, Stage::Ended(_)))
+    }
+
+    /// The runs whose edits the request has.
+    pub(super) fn applied(&self) -> impl Iterator<Item = &Run> {
+        self.slots.iter().filter(|run| run.is_applied)
     }
 
     /// The run for a filter: that from before a reload, or else a new one. If the reload has edited
@@ -179,7 +186,7 @@ impl HeldScripts {
         let runs = scripts.runs.borrow();
         let carried = &mut scripts.results.borrow_mut().carried_headers;
 
-        for run in runs.slots.iter().filter(|run| run.is_applied) {
+        for run in runs.applied() {
             carried.extend(&run.edits.headers);
         }
     }
@@ -220,6 +227,7 @@ impl RequestScripts {
 
         let results = &mut *self.results.borrow_mut();
         results.carried_headers.clear();
+        results.passed.clear();
         results.failure = None;
 
         let Results { vars, read_headers, read_parameters, edits, .. } = results;
@@ -245,9 +253,25 @@ impl RequestScripts {
     /// The header lines of `req.respond`, if a script has responded in the current rule.
     pub(crate) fn response_headers(&self) -> Option<Vec<u8>> {
         let runs = self.runs.borrow();
-        let mut applied = runs.slots.iter().filter(|run| run.is_applied);
+        runs.applied().find_map(|run| run.edits.response_headers().map(<[u8]>::to_vec))
+    }
 
-        applied.find_map(|run| run.edits.response_headers().map(<[u8]>::to_vec))
+    /// The state for a trial run: a copy of the variables, and nothing else.
+    pub(super) fn with_same_vars(&self) -> Self {
+        let results = Results { vars: self.results.borrow().vars.clone(), ..Results::default() };
+        Self { results: RefCell::new(results), ..Self::default() }
+    }
+
+    /// Records that the request script of a filter has let the request pass.
+    pub(super) fn note_passed(&self, lua: &Lua) {
+        let guard = lua.request_digest().copied().map(GuardId);
+        let new = guard.filter(|guard| !self.has_passed(*guard));
+        self.results.borrow_mut().passed.extend(new);
+    }
+
+    /// Whether the request has passed this guard in its rule or in an earlier one.
+    pub(crate) fn has_passed(&self, guard: GuardId) -> bool {
+        self.results.borrow().passed.contains(&guard)
     }
 
     /// Implements `req.set_var`. Without a value, it removes the variable.

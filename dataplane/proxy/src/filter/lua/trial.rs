@@ -1,0 +1,162 @@
+//! Asks a request script what it would decide about another path, as a policy is asked.
+//!
+//! A trial run has no effects: its edits and variables are dropped, and it cannot call commands. A
+//! script that needs a command, fails or runs long gives no answer, which counts as a denial.
+
+use base::time::Nanos;
+
+use super::edits::{RequestHost, ScriptEdits};
+use super::execution::{Allowance, CommandDenial, Execution, Step};
+use super::runtime::ScriptRuntime;
+use super::state::{RequestScripts, Run};
+use super::{Lua, digest};
+use crate::error::ProxyError;
+use crate::filter::FilterPlan;
+use crate::policy::judged_paths::other_readings;
+use crate::rule_phases::PhaseContext;
+use crate::scripting::ScriptDigest;
+use crate::views::{ClientRequest, RequestTarget};
+
+/// CPU time of one trial run, which cannot pause.
+const MAX_CPU_TIME: Nanos = Nanos::MILLISECOND;
+
+/// Identifies a guard by a hash of its declared identity, which for a script is its digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct GuardId(pub(super) ScriptDigest);
+
+impl From<routing::config::declaration::Guard<'_>> for GuardId {
+    fn from(guard: routing::config::declaration::Guard<'_>) -> Self {
+        Self(digest(guard.identity))
+    }
+}
+
+/// The request of a trial run.
+#[derive(Clone, Copy)]
+struct Trial<'a> {
+    lua: &'a Lua,
+    request: ClientRequest<'a>,
+}
+
+impl ScriptRuntime {
+    /// Denies a request if its script has read the path, and would decide otherwise about a path to
+    /// which a backend may resolve it.
+    pub(super) fn judge_readings(
+        &mut self,
+        cx: &PhaseContext<'_>,
+        run: &Run,
+    ) -> Result<(), ProxyError> {
+        let reads = run.edits.reads;
+        if !(reads.path || reads.uri) || run.edits.response_headers().is_some() {
+            return Ok(());
+        }
+
+        let request = cx.client_request();
+        let lua = &*run.filter;
+        if reads.path {
+            for path in &other_readings(request.path, cx.routed.preserved_path()) {
+                let request = ClientRequest { path, ..request };
+                self.expect(cx, Trial { lua, request }, &run.edits)?;
+            }
+        }
+
+        if reads.uri {
+            let sent = request.uri.path;
+            let mut scratch = Vec::new();
+            let normal = http_codec::path::routable(sent, &mut scratch).unwrap_or(sent);
+            let spelling = (normal != sent).then_some(sent);
+
+            let readings = other_readings(normal, spelling);
+            for path in readings.iter().map(Vec::as_slice).chain(spelling.and(Some(normal))) {
+                let uri = RequestTarget { path, ..request.uri };
+                let request = ClientRequest { uri, ..request };
+                self.expect(cx, Trial { lua, request }, &run.edits)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Denies a request if a script of its rule has read the path, and would stop a request for
+    /// `path`, by which the application routes it.
+    pub(crate) fn judge_application_path(
+        &mut self,
+        cx: &PhaseContext<'_>,
+        path: &[u8],
+    ) -> Result<(), ProxyError> {
+        let Some(scripts) = cx.exchange.holdings.scripts.get() else { return Ok(()) };
+        let runs = scripts.runs.borrow();
+
+        for run in runs.applied().filter(|run| run.edits.reads.path || run.edits.reads.uri) {
+            self.expect_to_pass(cx, &run.filter, path)?;
+            for reading in &other_readings(path, None) {
+                self.expect_to_pass(cx, &run.filter, reading)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Denies a request unless a guard of the rule with `plan` would let it pass with `path`.
+    pub(crate) fn ask_guard(
+        &mut self,
+        cx: &PhaseContext<'_>,
+        plan: &FilterPlan,
+        guard: GuardId,
+        path: &[u8],
+    ) -> Result<(), ProxyError> {
+        let lua = plan.lua_filters().find(|lua| lua.request_digest() == Some(&guard.0));
+        self.expect_to_pass(cx, lua.ok_or(ProxyError::Denied)?, path)
+    }
+
+    fn expect_to_pass(
+        &mut self,
+        cx: &PhaseContext<'_>,
+        lua: &Lua,
+        path: &[u8],
+    ) -> Result<(), ProxyError> {
+        let request = cx.client_request();
+        let uri = RequestTarget { path, ..request.uri };
+        let request = ClientRequest { path, uri, ..request };
+
+        self.expect(cx, Trial { lua, request }, &ScriptEdits::default())
+    }
+
+    /// Denies a request unless the trial sends it where `expected` does.
+    #[cold]
+    fn expect(
+        &mut self,
+        cx: &PhaseContext<'_>,
+        trial: Trial<'_>,
+        expected: &ScriptEdits,
+    ) -> Result<(), ProxyError> {
+        let edits = self.run_trial(cx, trial).filter(|edits| edits.has_same_course(expected));
+        edits.map(drop).ok_or(ProxyError::Denied)
+    }
+
+    /// The edits of a trial run, if it has ended.
+    fn run_trial(&mut self, cx: &PhaseContext<'_>, trial: Trial<'_>) -> Option<ScriptEdits> {
+        let Trial { lua, request } = trial;
+        let scripts = request.scripts.map(RequestScripts::with_same_vars).unwrap_or_default();
+        let mut edits = ScriptEdits::default();
+        let mut host = RequestHost {
+            request: ClientRequest { scripts: Some(&scripts), ..request },
+            body: cx.exchange.whole_body().filter(|_| lua.reads_body),
+            scripts: &scripts,
+            edits: &mut edits,
+            variables: &mut self.variables,
+            may_reroute: lua.may_reroute,
+            now: cx.now,
+        };
+        let allowance = Allowance {
+            max_cpu_time: MAX_CPU_TIME,
+            may_pause: false,
+            commands: Err(CommandDenial::Trial),
+        };
+
+        let seed = cx.now.mono.0;
+        let mut execution = Execution::begin(&self.pool, lua.request.as_ref()?, seed).ok()?;
+        let step = execution.resume(&mut host, allowance, &mut self.text);
+        execution.discard();
+        self.release_text();
+
+        matches!(step, Ok(Step::Done)).then_some(edits)
+    }
+}
