@@ -23,7 +23,9 @@ use routing::config::extension_filters::BodyBuffering;
 use super::buffers::Buffers;
 use super::downstream::ClientWriter;
 use super::error::ProxyError;
-use super::exchange::{EarlyBody, Exchange, ExchangeId, FOREVER, Request, Wait};
+use super::exchange::{
+    EarlyBody, Exchange, ExchangeId, FOREVER, Request, ResumeQueue, Wait, Wakeup,
+};
 use super::phases::Stop;
 use super::rule_phases::{PhaseContext, PhaseResult};
 use super::spool::{BodyKind, BodyStorage, Owner, SpooledUpload, Spools, UploadLimits};
@@ -36,8 +38,7 @@ const BEFORE_SPOOLING: BodyBuffering = BodyBuffering { max_bytes: 64 << 10, time
 pub(super) struct BodyBuffers {
     used_bytes: Rc<Cell<usize>>,
     max_bytes: usize,
-    /// The requests that can go on to their next phase.
-    ready: Vec<ExchangeId>,
+    resumable: ResumeQueue,
     pub(super) spools: Spools,
 }
 
@@ -78,11 +79,16 @@ impl Drop for BufferedBody {
 }
 
 impl BodyBuffers {
-    pub(super) fn new(storage: Arc<BodyStorage>, stats: Arc<ProxyStats>, shards: u16) -> Self {
+    pub(super) fn new(
+        resumable: ResumeQueue,
+        storage: Arc<BodyStorage>,
+        stats: Arc<ProxyStats>,
+        shards: u16,
+    ) -> Self {
         Self {
             used_bytes: Rc::default(),
             max_bytes: storage.settings.buffer_memory as usize / usize::from(shards.max(1)),
-            ready: Vec::new(),
+            resumable,
             spools: Spools::new(storage, stats, shards),
         }
     }
@@ -192,7 +198,7 @@ impl BodyBuffers {
     ) -> Result<(), ProxyError> {
         if self.update(id, exchange, stats)? {
             exchange.routing.wait = Some(Wait::Buffered);
-            self.ready.push(id);
+            self.resumable.push(id, Wakeup::Buffered);
         } else if exchange.request.early_body.spooled.is_some() {
             // The timeout of `bufferBody` is meant for short bodies.
             exchange.routing.wait = Some(Wait::Body(FOREVER));
@@ -249,17 +255,6 @@ impl BodyBuffers {
         body.spooled = Some(SpooledUpload::new(spool, std::mem::take(&mut body.data), limits));
         own.release();
         Ok(false)
-    }
-
-    #[inline]
-    pub(super) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
-    }
-
-    /// A request that has left [`Wait::Body`], and must be resumed from [`Wait::Buffered`].
-    #[inline]
-    pub(super) fn next_ready(&mut self) -> Option<ExchangeId> {
-        self.ready.pop()
     }
 }
 

@@ -12,7 +12,7 @@ use super::body_stream::{BodyStream, Source, forbids_spooling};
 use super::buffering::BufferedBody;
 use super::buffers::Buffers;
 use super::cache::ShardCache;
-use super::exchange::{Exchange, ExchangeId, FOREVER, Wait};
+use super::exchange::{Exchange, ExchangeId, FOREVER, Wait, Wakeup};
 use super::files::Completion;
 use super::filter::{
     Filter, FilterPlan, FilterState, Filtering, Origin, RequestContext, ResponseContext, Services,
@@ -144,7 +144,7 @@ impl FilterRuntime {
                 exchange.deadlines.idle_timeout = FOREVER;
                 Stop::Wait(Wait::Delay(cx.now.mono.after(delay)))
             }
-            Verdict::Wait => Stop::Wait(Wait::Filter),
+            Verdict::Wait => Stop::Wait(Wait::FileLookup),
             Verdict::Script(deadline) => {
                 exchange.deadlines.idle_timeout = FOREVER;
                 Stop::Wait(Wait::Script(deadline))
@@ -228,6 +228,12 @@ impl FilterRuntime {
             filtering.state.reset();
             self.spare.push(filtering);
         }
+    }
+
+    /// Whether a script can get an interpreter or a time slice.
+    #[inline]
+    pub(super) fn has_runnable_scripts(&self) -> bool {
+        self.services.scripts.as_ref().is_some_and(|runtime| runtime.has_work())
     }
 
     /// Submits the queued file jobs, and periodically releases unused filter resources.
@@ -349,9 +355,8 @@ impl HttpProxy {
             let Some(exchange) = self.exchanges.get(id) else { continue };
             match (&mut exchange.routing.filters, completion) {
                 (None, _) => {}
-                (Some(filtering), Completion::Lookup(lookup)) => {
-                    filtering.state.files.lookup = Some(lookup);
-                    self.resume_request(cx, id, Wait::Filter, Resume::Start);
+                (Some(_), Completion::Lookup(lookup)) => {
+                    self.resumable.push(id, Wakeup::FileLookup(lookup));
                 }
                 (Some(_), Completion::Read(Ok(bytes))) => {
                     self.streams.file_piece_read(id, exchange, bytes)

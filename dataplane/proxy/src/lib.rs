@@ -5,7 +5,7 @@
 //! connections in `h1`, `h2` and `h3` through `downstream` and `upstream`. One turn of the event loop:
 //!
 //! ```text
-//! events of backends -> bytes of clients -> resumed requests -> timers -> one send per connection
+//! events of backends -> resumed requests -> bytes of clients -> timers -> resumed requests -> one send per connection
 //! ```
 //!
 //! Backends come first, so that no request goes to a connection that its backend has closed. Every
@@ -60,6 +60,7 @@ mod request_head;
 mod reroute;
 mod responder;
 mod response;
+mod resuming;
 mod rls;
 mod rule_phases;
 pub mod script_policy;
@@ -113,12 +114,11 @@ pub use tunnels::{TunnelListener, TunnelPeer, Tunnels, pod_server_name};
 use admission::Admission;
 use batching::Batching;
 use date::Date;
-use exchange::{Exchanges, Wait};
+use exchange::{Exchanges, ResumeQueue, Wakeup};
 use observe::access_log::{AccessLog, MAX_LINE_AGE};
 use observe::access_writer::LineBatch;
 use observe::request_id::Random;
 use observe::traces::Traces;
-use phases::Resume;
 use policy::limits::PendingLimitChecks;
 use policy::pending_requests::PendingRequests;
 use state::{Backends, Io, Observers, Scratch};
@@ -158,6 +158,7 @@ pub struct Setup {
 /// The HTTP proxy of one shard.
 pub struct HttpProxy {
     exchanges: Exchanges,
+    resumable: ResumeQueue,
     h1: h1::Connections,
     h2: h2::Connections,
     h3: h3::Connections,
@@ -207,7 +208,9 @@ impl HttpProxy {
         let limits = HeadLimits::default();
         let log = AccessLog::new(setup.log, MAX_LINE_AGE);
         let auth = auth::AuthRuntime::new(setup.seed, cache.shard_count());
+        let resumable = ResumeQueue::default();
         let bodies = buffering::BodyBuffers::new(
+            resumable.clone(),
             setup.body_storage,
             setup.stats.clone(),
             cache.shard_count(),
@@ -227,10 +230,11 @@ impl HttpProxy {
             streams: body_stream::BodyStreams::default(),
             cache,
             mirrors: mirrored_requests::Mirrors::default(),
-            reroutes: reroute::Reroutes::default(),
+            reroutes: reroute::Reroutes::new(resumable.clone()),
             bodies,
             auth,
-            subrequests: subrequest::Subrequests::default(),
+            subrequests: subrequest::Subrequests::new(resumable.clone()),
+            resumable,
             tasks: setup.tasks,
             scratch: Scratch::new(&limits),
             served: setup.served.subscribe(),
@@ -301,40 +305,43 @@ impl HttpProxy {
         }
         self.close_removed_backends(cx);
         self.conclude_checks(cx);
-        self.resume_limited_requests(cx);
         self.receive_task_outcomes();
         self.complete_file_jobs(cx);
         while let Some(id) = self.auth.next_verified(&mut self.exchanges, self.now) {
-            self.resume_request(cx, id, Wait::Filter, Resume::Start);
+            self.resumable.push(id, Wakeup::Verification);
         }
-        while let Some(parent) = self.subrequests.next_resumable() {
-            self.resume_request(cx, parent, Wait::Filter, Resume::Start);
+        if self.filters.has_runnable_scripts() {
+            self.schedule_scripts(cx);
         }
-        if self.has_runnable_scripts() {
-            self.resume_scripts(cx);
-        }
+        self.resume_requests(cx);
+
         let mut arrivals = std::mem::take(&mut self.io.arrivals);
         for (key, recv_buffer) in arrivals.drain(..) {
             self.handle_arrival(cx, key, recv_buffer);
         }
         self.io.arrivals = arrivals;
         self.serve_h3_clients(cx);
-        self.admit_pending(cx);
+        if self.has_pending() {
+            let is_alone = cx.shard_count() == 1;
+            self.pending_requests.admit(
+                self.served.get(),
+                &self.resumable,
+                self.now.mono,
+                is_alone,
+            );
+            self.stats.pending_requests.set(self.pending_requests.len() as u64);
+        }
         self.fire_timers(cx);
         if self.bodies.spools.has_work() {
             self.advance_spools(cx);
         }
         self.resume_h1_clients(cx);
-        while let Some(id) = self.bodies.next_ready() {
-            self.resume_request(cx, id, Wait::Buffered, Resume::Start);
-        }
-        self.resume_request_bodies(cx);
         if self.cache.has_work() {
             self.advance_cache(cx);
         }
-        if self.reroutes.has_planned() {
-            self.run_reroutes(cx);
-        }
+        self.resume_requests(cx);
+
+        self.resume_request_bodies(cx);
         self.advance_streams(cx);
         self.send_mirrors(cx);
         self.send_subrequests(cx);
@@ -346,6 +353,11 @@ impl HttpProxy {
         self.stats.lost_lines.add(self.observers.log.send_batch(self.now.mono));
         self.stats.lost_spans.add(self.observers.traces.spans.send_batch(self.now.mono));
         self.io.track_burst(&self.stats);
+
+        self.resumable.end_turn();
+        if cfg!(debug_assertions) {
+            resuming::assert_no_wait_is_lost(self);
+        }
     }
 
     /// Handles bytes that a client has sent, or its EOF if there are none.
@@ -389,20 +401,19 @@ impl HttpProxy {
     /// Whether the proxy has work that can proceed without an I/O event.
     fn is_busy(&self) -> bool {
         !self.io.dirty.is_empty()
+            || !self.resumable.is_empty()
             || !self.h1.resumed.is_empty()
             || !self.h2.resumed.is_empty()
             || self.h3.is_busy()
             || self.streams.has_ready()
             || self.cache.is_busy()
-            || self.bodies.has_ready()
-            || self.reroutes.has_planned()
             || self.has_file_completions()
             || self.has_verified_credentials()
             || self.has_task_outcomes()
             || self.subrequests.has_work()
             || !self.backends.removed.is_empty()
             || self.backends.checks.has_results()
-            || self.has_runnable_scripts()
+            || self.filters.has_runnable_scripts()
     }
 
     /// Copies counts maintained by other threads into the proxy's metrics.

@@ -193,7 +193,7 @@ impl HttpProxy {
                     deadlines,
                     &mut self.io.buffers,
                 );
-                Wait::Filter
+                Wait::Subrequest
             }
             Stop::Wait(wait) => wait,
         };

@@ -16,7 +16,7 @@ use super::auth::Authentication;
 use super::backend::reuse::Reuse;
 use super::buffers::Buffers;
 use super::error::ProxyError;
-use super::exchange::{Deadlines, Downstream, ExchangeId, Exchanges};
+use super::exchange::{Deadlines, Downstream, ExchangeId, Exchanges, ResumeQueue, Wakeup};
 use super::peer::Peer;
 use crate::Context;
 
@@ -25,7 +25,7 @@ const LOG_TARGET: &str = "dataplane::proxy::auth::forward";
 /// An ID that no rule has. Subrequests use it, so that no setting of the parent's rule applies to them.
 const NO_RULE: RuleId = RuleId(u32::MAX);
 
-/// A shard's subrequests that are waiting to be sent, cancelled or completed.
+/// A shard's subrequests that are waiting to be sent or cancelled.
 #[derive(Debug, Default)]
 pub(super) struct Subrequests {
     /// Buffer in which the request head of the next subrequest is built before the subrequest is
@@ -36,14 +36,17 @@ pub(super) struct Subrequests {
     unsent: Vec<(ExchangeId, BackendId, u64)>,
     /// Subrequests to cancel, because the client requests that made them have ended.
     abandoned: Vec<ExchangeId>,
-    /// Client requests that can resume, because their subrequests have ended.
-    resumable: Vec<ExchangeId>,
+    resumable: ResumeQueue,
     /// The placeholder client connection state shared by all subrequests, which have no real
     /// client.
     peer: Option<Rc<Peer>>,
 }
 
 impl Subrequests {
+    pub(super) fn new(resumable: ResumeQueue) -> Self {
+        Self { resumable, ..Self::default() }
+    }
+
     /// The empty buffer for the head of the next subrequest.
     pub(super) fn begin_head(&mut self) -> &mut Vec<u8> {
         self.head.clear();
@@ -52,7 +55,7 @@ impl Subrequests {
 
     /// Opens a subrequest whose head was written into the buffer from [`Self::begin_head`].
     /// `backend` is valid in the configuration version `generation`. The `parent` exchange must then
-    /// wait with [`super::exchange::Wait::Filter`].
+    /// wait with [`super::exchange::Wait::Subrequest`].
     pub(super) fn open(
         &mut self,
         (parent, exchanges): (ExchangeId, &mut Exchanges),
@@ -88,13 +91,7 @@ impl Subrequests {
         {
             tracing::warn!(target: LOG_TARGET, cause, "a forward authentication service has failed; requests get 403");
         }
-        self.resumable.push(parent);
-    }
-
-    /// The next request whose subrequest has ended.
-    #[inline]
-    pub(super) fn next_resumable(&mut self) -> Option<ExchangeId> {
-        self.resumable.pop()
+        self.resumable.push(parent, Wakeup::Subrequest);
     }
 
     /// Cancels a subrequest, if there is one.
@@ -105,7 +102,7 @@ impl Subrequests {
 
     #[inline]
     pub(super) fn has_work(&self) -> bool {
-        !(self.unsent.is_empty() && self.abandoned.is_empty() && self.resumable.is_empty())
+        !(self.unsent.is_empty() && self.abandoned.is_empty())
     }
 }
 

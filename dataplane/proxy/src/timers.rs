@@ -12,7 +12,7 @@ use super::backend::connect::RetryReason;
 use super::downstream::{ClientStatus, ClientWriter};
 use super::error::ProxyError;
 use super::exchange::upload_credit::UploadProgress;
-use super::exchange::{Downstream, Exchange, ExchangeId, Upstream, Wait};
+use super::exchange::{Downstream, Exchange, ExchangeId, Upstream, Wait, Wakeup};
 use super::phases::Resume;
 use crate::Context;
 
@@ -218,14 +218,14 @@ impl HttpProxy {
                 self.stats.late_loans.add(1);
                 return self.resume_request(cx, id, wait, Resume::Target(target));
             }
-            Some(wait @ Wait::Delay(until)) if until <= self.now.mono => {
-                return self.resume_request(cx, id, wait, Resume::Delayed);
+            Some(Wait::Delay(until)) if until <= self.now.mono => {
+                return self.resumable.push(id, Wakeup::Delay(until));
             }
             Some(Wait::Commit(until)) if until <= self.now.mono => {
                 return self.conclude_task(id, Err(ProxyError::TasksUnavailable));
             }
-            Some(wait @ Wait::Script(deadline)) if deadline <= self.now.mono => {
-                return self.resume_request(cx, id, wait, Resume::Start);
+            Some(Wait::Script(deadline)) if deadline <= self.now.mono => {
+                return self.resumable.push(id, Wakeup::Script);
             }
             Some(Wait::Backoff(until)) if until <= self.now.mono => {
                 return self.backoff_ended(cx, id);

@@ -523,7 +523,7 @@ impl Protocols {
             && http.get_mut().begin_script_group(&mut cx.for_proxy())
             && self.run_filter_commands(cx)?
         {
-            with(&mut self.http, (), |http| http.resume_script_group(&mut cx.for_proxy()));
+            with(&mut self.http, (), |http| http.resume_requests(&mut cx.for_proxy()));
 
             if matches!(Protocol::<D>::wait(&self.resp, cx.now), Wait::Poll) {
                 break;

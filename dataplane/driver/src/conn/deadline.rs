@@ -21,6 +21,11 @@ impl Deadline {
         self.at
     }
 
+    /// Whether a timer will fire by the deadline.
+    pub fn is_armed(&self) -> bool {
+        self.armed.is_some()
+    }
+
     /// Moves the deadline, and re-arms the timer only if it would fire too late.
     #[inline]
     pub fn set<K: Copy>(&mut self, wheel: &mut TimerWheel<K>, key: K, at: Nanos) {

@@ -179,6 +179,11 @@ impl Authentication {
         self.call.iter_mut().for_each(|call| call.subrequest = Some(subrequest));
     }
 
+    /// The exchange of the call to a forward authentication service, while it is open.
+    pub(crate) fn subrequest(&self) -> Option<ExchangeId> {
+        self.call.as_ref()?.subrequest
+    }
+
     /// Handles the final head of the authentication service's response.
     pub(crate) fn receive_head(&mut self, status: u16, fields: &Fields, bytes: &[u8]) {
         self.response.status = status;

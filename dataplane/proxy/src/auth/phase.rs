@@ -205,7 +205,7 @@ impl<'a> Authenticator<'a> {
                     auth.progress.await_keys(&mut job, cx.now.mono)?;
                     if self.runtime.workers.enqueue(id, &job, cx.exchange.client_ip, cx.now.mono) {
                         auth.job = Some(job);
-                        return Err(AuthInterrupt::Wait(Wait::Filter));
+                        return Err(AuthInterrupt::Wait(Wait::Verification));
                     }
                     Outcome::Rejected(Rejection::Busy)
                 }
@@ -250,6 +250,11 @@ impl AuthRuntime {
             self.tokens.insert(verifier, token, content, now.wall_us);
         }
         Some(id)
+    }
+
+    /// Whether any credentials are waiting for a thread, or are being verified.
+    pub(crate) fn has_jobs(&self) -> bool {
+        self.workers.has_jobs()
     }
 
     /// Submits the credentials queued in this event loop iteration to the worker threads for

@@ -173,6 +173,14 @@ impl Workers {
         }
     }
 
+    pub(super) fn has_jobs(&self) -> bool {
+        self.lanes.iter().any(|lane| {
+            !lane.queue.is_empty()
+                || !lane.queue.abandoned.is_empty()
+                || lane.thread.as_ref().is_some_and(|thread| thread.outstanding() > 0)
+        })
+    }
+
     #[inline]
     pub(super) fn has_done(&self) -> bool {
         self.lanes.iter().any(|lane| {

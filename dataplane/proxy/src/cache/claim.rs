@@ -8,7 +8,7 @@ use super::shard::{Grant, Message, ShardCache};
 
 /// Identifies a fetch for which requests may wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ClaimId {
+pub(crate) struct ClaimId {
     /// A hash of the cache key, its variant, and the purges that preceded the request.
     pub(super) response: u64,
     /// A hash of the request's credentials; 0 if it has none, or if the response is known to be shared.
@@ -74,7 +74,7 @@ impl DroppedClaims {
 
 impl ShardCache {
     /// Takes ownership of the claim that a grant confers, if any. Call it once for each grant.
-    pub(super) fn claim_of(&self, grant: &Grant) -> Option<Claim> {
+    pub(crate) fn claim_of(&self, grant: &Grant) -> Option<Claim> {
         let Grant::Fetch { url_hash, claim } = *grant else { return None };
         Some(Claim { url_hash, id: claim, dropped: Some(self.dropped_claims.clone()) })
     }

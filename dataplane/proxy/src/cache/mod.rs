@@ -54,6 +54,7 @@ pub(super) use key::CacheRule;
 pub use memory::CacheUsage;
 pub use purge::{Purge, PurgeError, PurgeOrder};
 pub(super) use reader::{CachedBodyReader, Piece};
+pub(super) use shard::Grant;
 pub use shard::{CacheMessage, ShardCache};
 pub use shared::ResponseCache;
 pub(super) use state::State;

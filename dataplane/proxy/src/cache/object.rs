@@ -38,7 +38,7 @@ const ESSENTIAL_HEADERS: [&str; 3] = ["cache-control", "content-encoding", "vary
 
 /// A stored response.
 #[derive(Debug)]
-pub(super) struct Object {
+pub(crate) struct Object {
     pub(super) key: Box<[u8]>,
     url_len: usize,
     pub(super) url_hash: u64,

@@ -63,7 +63,7 @@ pub(super) struct Lookup {
 
 /// How a request continues after a cache miss, as decided by the shard that owns its URL.
 #[derive(Clone, Debug)]
-pub(super) enum Grant {
+pub(crate) enum Grant {
     /// The request fetches the response on behalf of all requests for it. On arrival, the grant
     /// becomes a [`super::Claim`].
     Fetch { url_hash: u64, claim: ClaimId },

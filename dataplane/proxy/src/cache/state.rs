@@ -7,6 +7,7 @@ use base::time::Nanos;
 use http_codec::{Fields, KnownHeader};
 
 use super::body::Writer;
+use super::claim::Claim;
 use super::headers::Headers;
 use super::key::CacheRule;
 use super::reader::Entry;
@@ -138,6 +139,14 @@ impl Exchange {
     pub(crate) fn is_claimed_fetch(&self) -> bool {
         let role = self.routing.filters.as_ref().map(|filters| &filters.state.cache.role);
         matches!(role, Some(Role::Fetch(Fetch { is_claimed: true, .. })))
+    }
+
+    /// Takes the decision of the shard that owns the request's URL, and the claim that it includes.
+    pub(crate) fn receive_grant(&mut self, grant: Grant, claim: Option<Claim>) {
+        self.holdings.set_claim(claim);
+        if let Some(state) = self.cache_state() {
+            state.grant = Some(grant);
+        }
     }
 
     #[inline]

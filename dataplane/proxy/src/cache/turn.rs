@@ -12,8 +12,7 @@ use super::shard::{Message, ShardCache};
 use crate::Context;
 use crate::HttpProxy;
 use crate::error::ProxyError;
-use crate::exchange::{Exchange, ExchangeId, Wait};
-use crate::phases::Resume;
+use crate::exchange::{Exchange, ExchangeId, Wakeup};
 
 /// Maximum number of requests waiting for the cache that are resumed in one event loop iteration.
 const MAX_RESUMED_PER_TURN: usize = 64;
@@ -52,7 +51,7 @@ impl ShardCache {
 }
 
 impl HttpProxy {
-    /// Evicts and purges, and continues the requests and responses that have waited for the cache.
+    /// Evicts and purges, and schedules the requests and responses that have waited for the cache.
     pub(crate) fn advance_cache<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         self.cache.release_dropped_claims();
         self.cache.purge();
@@ -64,14 +63,7 @@ impl HttpProxy {
         }
         for _ in 0..MAX_RESUMED_PER_TURN {
             let Some((id, grant)) = self.cache.resumed.pop_front() else { break };
-            let exchange = self.exchanges.get(id).filter(|it| it.routing.wait == Some(Wait::Cache));
-            let claim = self.cache.claim_of(&grant);
-            let Some(exchange) = exchange else { continue };
-            exchange.holdings.set_claim(claim);
-            if let Some(state) = exchange.cache_state() {
-                state.grant = Some(grant);
-            }
-            self.resume_request(cx, id, Wait::Cache, Resume::Start);
+            self.resumable.push(id, Wakeup::Cache(grant));
         }
     }
 

@@ -5,6 +5,7 @@
 
 mod deadlines;
 mod replay;
+mod resume_queue;
 mod slab;
 pub(crate) mod upload_credit;
 
@@ -17,6 +18,7 @@ use routing::config::{ProxySettings, RuleId};
 
 pub(super) use deadlines::{Deadlines, FOREVER, RuleTimeouts};
 pub(super) use replay::Replay;
+pub(super) use resume_queue::{ResumeQueue, Wakeup};
 pub(super) use slab::{ExchangeId, Exchanges};
 
 use driver::ConnKey;
@@ -190,6 +192,7 @@ pub(super) struct Routing {
     pub(super) rls_call: Option<Box<RlsCall>>,
 }
 
+/// Why a request is suspended. A new cause needs an arm in `resuming::will_be_woken`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
     /// Waiting for a decision from the shard that owns the rate limit bucket.
@@ -201,13 +204,17 @@ pub(super) enum Wait {
     SharedConnection(u32),
     /// Waiting for a filter's delay to end.
     Delay(Nanos),
-    /// Waiting for a job or subrequest that a filter has started.
-    Filter,
+    /// Waiting for a file thread to look up a file.
+    FileLookup,
+    /// Waiting for a thread to verify a token or a password.
+    Verification,
+    /// Waiting for the end of a subrequest to a forward authentication service.
+    Subrequest,
     /// Waiting for the shard that owns the URL's cache entries, or for another request's response.
     Cache,
     /// Waiting for the client's body, which must arrive by this time.
     Body(Nanos),
-    /// Waiting to be resumed in this turn, after the body has ended or has reached a limit.
+    /// Waiting to be resumed, after the body has ended or has reached a limit.
     Buffered,
     /// Waiting for the commit of the task that an Enqueue filter has submitted, until this time.
     Commit(Nanos),

@@ -14,6 +14,8 @@ use super::{Downstream, Exchange};
 use crate::buffers::Buffers;
 use crate::peer::Peer;
 
+const UNCHANGED_AUDITS_PER_TURN: usize = 4;
+
 /// Generational index of an exchange. Lookups fail once the exchange is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExchangeId {
@@ -27,19 +29,44 @@ pub(crate) struct Exchanges {
     free: Vec<u32>,
     /// Exchange timers, keyed by slab index.
     wheel: TimerWheel<u32>,
+    audit: Audit,
+}
+
+/// The slots whose waits are checked at the end of the turn. Only debug builds list any.
+#[derive(Debug, Default)]
+struct Audit {
+    listed: Vec<u32>,
+    /// The slot that was last listed without a change.
+    cursor: usize,
 }
 
 #[derive(Debug)]
 struct Entry {
     generation: u32,
     is_open: bool,
+    /// Whether the slot is in [`Audit::listed`].
+    is_listed: bool,
     timer: Deadline,
     exchange: Exchange,
 }
 
+impl Audit {
+    #[inline]
+    fn list(&mut self, index: u32, entry: &mut Entry) {
+        if cfg!(debug_assertions) && !std::mem::replace(&mut entry.is_listed, true) {
+            self.listed.push(index);
+        }
+    }
+}
+
 impl Exchanges {
     pub(crate) fn new(now: Nanos) -> Self {
-        Self { entries: Vec::new(), free: Vec::new(), wheel: TimerWheel::new(now.0) }
+        Self {
+            entries: Vec::new(),
+            free: Vec::new(),
+            wheel: TimerWheel::new(now.0),
+            audit: Audit::default(),
+        }
     }
 
     #[inline]
@@ -57,19 +84,26 @@ impl Exchanges {
             self.entries.push(Entry {
                 generation: 0,
                 is_open: true,
+                is_listed: false,
                 timer: Deadline::default(),
                 exchange,
             });
+            if cfg!(debug_assertions) {
+                // Tests count the allocations of later requests.
+                self.audit.listed.reserve(len + 1);
+            }
             len as u32
         };
         let entry = &mut self.entries[index as usize];
         entry.is_open = true;
+        self.audit.list(index, entry);
         (ExchangeId { index, generation: entry.generation }, &mut entry.exchange)
     }
 
     #[inline]
     pub(crate) fn get(&mut self, id: ExchangeId) -> Option<&mut Exchange> {
         let entry = self.entries.get_mut(id.index as usize)?;
+        self.audit.list(id.index, entry);
         (entry.generation == id.generation).then_some(&mut entry.exchange)
     }
 
@@ -81,7 +115,8 @@ impl Exchanges {
 
     /// Borrows two distinct open exchanges at once.
     pub(crate) fn get_both(&mut self, a: ExchangeId, b: ExchangeId) -> Option<[&mut Exchange; 2]> {
-        self.peek(a).and(self.peek(b))?;
+        self.get(a)?;
+        self.get(b)?;
         let entries = self.entries.get_disjoint_mut([a.index as usize, b.index as usize]).ok()?;
         Some(entries.map(|entry| &mut entry.exchange))
     }
@@ -123,6 +158,34 @@ impl Exchanges {
         self.entries[id.index as usize].timer.at()
     }
 
+    /// The time of an open exchange's next timeout check, if one is scheduled.
+    pub(crate) fn armed_timer(&self, id: ExchangeId) -> Option<Nanos> {
+        let timer = &self.entries[id.index as usize].timer;
+        timer.is_armed().then(|| timer.at())
+    }
+
+    /// Adds some further slots to those that have changed in this turn, so that all get their turn.
+    pub(crate) fn audit_some_unchanged(&mut self) {
+        for _ in 0..UNCHANGED_AUDITS_PER_TURN.min(self.entries.len()) {
+            let index = (self.audit.cursor + 1) % self.entries.len();
+            self.audit.cursor = index;
+            self.audit.list(index as u32, &mut self.entries[index]);
+        }
+    }
+
+    /// The next open exchange whose wait must be checked.
+    pub(crate) fn next_to_audit(&mut self) -> Option<ExchangeId> {
+        loop {
+            let index = self.audit.listed.pop()?;
+            let entry = &mut self.entries[index as usize];
+            entry.is_listed = false;
+
+            if entry.is_open {
+                return Some(ExchangeId { index, generation: entry.generation });
+            }
+        }
+    }
+
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.wheel.next_deadline()
     }
@@ -136,6 +199,7 @@ impl Exchanges {
         self.wheel.expire(now.0, 1, |index| fired = Some(index));
         Some(fired.and_then(|index| {
             let entry = &mut self.entries[index as usize];
+            self.audit.list(index, entry);
             if !entry.is_open {
                 entry.timer = Deadline::default();
                 return None;
@@ -150,6 +214,27 @@ impl Exchanges {
 mod tests {
     use super::*;
     use crate::backend::probe::CheckKind;
+
+    #[test]
+    #[cfg(debug_assertions)]
+    fn an_audit_has_the_changed_exchanges_and_few_others() {
+        let mut exchanges = Exchanges::new(Nanos(0));
+        let downstream = Downstream::HealthCheck(CheckKind::Tcp);
+        let ids: Vec<_> = (0..100).map(|_| exchanges.open(downstream, Peer::none()).0).collect();
+        let audit = |exchanges: &mut Exchanges| {
+            exchanges.audit_some_unchanged();
+            std::iter::from_fn(|| exchanges.next_to_audit()).collect::<Vec<_>>()
+        };
+        assert_eq!(audit(&mut exchanges).len(), 100);
+
+        exchanges.get(ids[50]);
+        let audited = audit(&mut exchanges);
+        assert!(audited.contains(&ids[50]));
+        assert_eq!(audited.len(), 1 + UNCHANGED_AUDITS_PER_TURN);
+
+        let later: Vec<_> = (0..25).flat_map(|_| audit(&mut exchanges)).collect();
+        assert!(ids.iter().all(|id| later.contains(id)));
+    }
 
     #[test]
     fn an_id_names_nothing_once_its_exchange_is_closed() {

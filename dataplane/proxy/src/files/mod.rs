@@ -180,6 +180,11 @@ impl Files {
         }
     }
 
+    /// Whether any job has a result that has yet to be delivered.
+    pub(super) fn has_jobs(&self) -> bool {
+        self.workers.has_jobs()
+    }
+
     #[inline]
     pub(super) fn has_completions(&self) -> bool {
         self.workers.has_done()

@@ -108,6 +108,12 @@ impl Workers {
         }
     }
 
+    pub(super) fn has_jobs(&self) -> bool {
+        !self.queue.is_empty()
+            || !self.failed.is_empty()
+            || self.threads.iter().any(|thread| thread.outstanding() > 0)
+    }
+
     #[inline]
     pub(super) fn has_done(&self) -> bool {
         !self.failed.is_empty() || self.threads.iter().any(WorkerThread::has_result)

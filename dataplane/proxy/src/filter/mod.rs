@@ -107,7 +107,7 @@ pub(super) enum Verdict {
     Abort(u16),
     /// Calls the filter again after this time.
     Delay(Nanos),
-    /// Calls the filter again when the job or subrequest that it has started is complete.
+    /// Calls the filter again when the lookup of a file that it has started is complete.
     Wait,
     /// Calls the filter again when its script can continue, at the latest at this time.
     Script(Nanos),

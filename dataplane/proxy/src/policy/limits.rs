@@ -7,17 +7,14 @@ use std::collections::VecDeque;
 
 use base::ids::ShardId;
 use base::partition::Partition;
-use driver::Driver;
 use limit::managed::Outcome;
 use limit::{CheckReply, Limiter, RemoteCheck};
 
 use super::limit_headers::LimitStatus;
 use super::managed_limits::Releases;
-use crate::Context;
 use crate::HttpProxy;
 use crate::error::ProxyError;
-use crate::exchange::{ExchangeId, Wait};
-use crate::phases::Resume;
+use crate::exchange::{ExchangeId, Wakeup};
 
 /// A limit check for the shard that owns the bucket.
 #[derive(Debug)]
@@ -49,13 +46,12 @@ impl LimitReply {
     }
 }
 
-/// Limit checks on their way to other shards, and the replies.
+/// Limit checks on their way to other shards.
 #[derive(Debug, Default)]
 pub(crate) struct PendingLimitChecks {
     unsent: VecDeque<UnsentCheck>,
     /// Name buffers of sent limit checks, kept for reuse.
     spare: Vec<Vec<u8>>,
-    pub(super) replies: Vec<(ExchangeId, Result<LimitReply, ProxyError>)>,
     pub(crate) releases: Releases,
 }
 
@@ -75,15 +71,6 @@ impl<'a> Buckets<'a> {
 }
 
 impl HttpProxy {
-    /// Resumes the requests whose rate limit checks have received a reply.
-    pub(crate) fn resume_limited_requests<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let mut replies = std::mem::take(&mut self.limit_checks.replies);
-        for (id, reply) in replies.drain(..) {
-            self.resume_request(cx, id, Wait::LimitCheck, Resume::LimitChecked(reply));
-        }
-        self.limit_checks.replies = replies;
-    }
-
     /// Queues another shard's reply to a limit check, until this event loop iteration's events have
     /// been handled.
     #[inline]
@@ -93,7 +80,7 @@ impl HttpProxy {
             decision.and_then(|it| LimitStatus::new(it.verdict, it.remaining, it.more_after));
 
         let id = ExchangeId::from_number(reply.id.0);
-        self.limit_checks.replies.push((id, status.map(LimitReply::Shard)));
+        self.resumable.push(id, Wakeup::LimitChecked(status.map(LimitReply::Shard)));
     }
 }
 

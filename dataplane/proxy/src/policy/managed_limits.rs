@@ -13,7 +13,7 @@ use super::limit_headers::{LimitStatus, ceil_seconds, quota_window, write_consta
 use super::limits::LimitReply;
 use crate::HttpProxy;
 use crate::error::ProxyError;
-use crate::exchange::ExchangeId;
+use crate::exchange::{ExchangeId, Wakeup};
 
 /// A rate limit bucket's name, and the operation that returns a token or a concurrency slot to it.
 type Release = (Vec<u8>, Operation);
@@ -122,7 +122,7 @@ impl HttpProxy {
                 exchange.holdings.limits.reserve(reservation);
             }
         }
-        self.limit_checks.replies.push((id, Ok(LimitReply::Managed(outcome))));
+        self.resumable.push(id, Wakeup::LimitChecked(Ok(LimitReply::Managed(outcome))));
     }
 }
 

@@ -14,17 +14,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use base::time::Nanos;
-use driver::Driver;
 use routing::breaker::{Breaker, QueueNumber};
 use routing::config::{BackendId, RuleId};
 
 use super::circuit_breaker::Ticket;
-use crate::Context;
 use crate::HttpProxy;
 use crate::active_config::ActiveConfig;
 use crate::backend::balancer::Balancer;
 use crate::error::ProxyError;
-use crate::exchange::{Exchange, ExchangeId, Wait};
+use crate::exchange::{Exchange, ExchangeId, ResumeQueue, Wakeup};
 use crate::phases::Resume;
 
 /// How often a shard with queued requests polls for `maxParallelRequests` permits that other shards
@@ -63,6 +61,14 @@ struct ServiceQueue {
 pub(crate) struct PendingRequests {
     queues: Vec<ServiceQueue>,
     next_poll: Option<Nanos>,
+}
+
+/// The end of a request's wait for a permit.
+#[derive(Debug)]
+pub(crate) struct QueueOutcome {
+    request: PendingRequest,
+    /// `None` if the request has timed out.
+    ticket: Option<Ticket>,
 }
 
 /// How the wait of a queued request ends.
@@ -121,8 +127,37 @@ impl PendingRequests {
     }
 
     /// Number of requests still waiting.
-    fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.queues.iter().map(|queue| queue.requests.len() - queue.expired).sum()
+    }
+
+    /// Ends the wait of the requests for which a permit is available, and of those that have timed
+    /// out. `is_alone` says that the node has a single shard.
+    pub(crate) fn admit(
+        &mut self,
+        served: &ActiveConfig,
+        resumable: &ResumeQueue,
+        now: Nanos,
+        is_alone: bool,
+    ) {
+        let mut left = PER_TURN;
+        while left > 0
+            && let Some((request, outcome)) = self.next(served, now)
+        {
+            left -= 1;
+            let ticket = match outcome {
+                Outcome::Admitted(ticket) => Some(ticket),
+                Outcome::TooLate => None,
+                Outcome::Skipped => continue,
+            };
+            resumable
+                .push(request.exchange, Wakeup::ServiceQueue(QueueOutcome { request, ticket }));
+        }
+
+        self.plan(now, is_alone);
+        if left == 0 && self.next_poll.is_some() {
+            self.next_poll = Some(now);
+        }
     }
 
     /// Takes the next queued request that has been admitted or has timed out.
@@ -173,27 +208,28 @@ impl ServiceQueue {
     }
 }
 
-impl PendingRequest {
+impl QueueOutcome {
     /// Gives the request its permit, and decides how it resumes.
-    fn end_wait(
-        &self,
-        outcome: Outcome,
+    pub(crate) fn end_wait(
+        self,
         exchange: &mut Exchange,
         balancer: Balancer<'_>,
     ) -> Result<Resume, ProxyError> {
-        let Outcome::Admitted(ticket) = outcome else { return Err(ProxyError::PendingTimeout) };
+        let request = self.request;
+        let ticket = self.ticket.ok_or(ProxyError::PendingTimeout)?;
+
         let Balancer { served, now, .. } = balancer;
         exchange.holdings.set_permit(Some(ticket));
         exchange.deadlines.idle_timeout = served.settings.response_timeout;
         exchange.deadlines.last_progress = now;
         exchange.restart_body_check(now);
-        if served.config.generation() != self.generation {
+        if served.config.generation() != request.generation {
             return Ok(Resume::Start); // its route may lead elsewhere by now
         }
-        if served.is_circuit_open(self.to.1, now) {
+        if served.is_circuit_open(request.to.1, now) {
             return Err(ProxyError::CircuitOpen);
         }
-        balancer.endpoint(self.to, self.key).map(Resume::Target)
+        balancer.endpoint(request.to, request.key).map(Resume::Target)
     }
 }
 
@@ -212,38 +248,5 @@ impl HttpProxy {
     /// Whether any request is queued for a permit under its Service's `maxParallelRequests`.
     pub fn has_pending(&self) -> bool {
         !self.pending_requests.queues.is_empty()
-    }
-
-    /// Resumes the queued requests for which a permit is available, and rejects those that have
-    /// timed out.
-    pub(crate) fn admit_pending<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        if self.pending_requests.queues.is_empty() {
-            return;
-        }
-        let (now, mut left) = (self.now.mono, PER_TURN);
-        while left > 0
-            && let Some((request, outcome)) = self.pending_requests.next(self.served.get(), now)
-        {
-            left -= 1;
-            if let Outcome::Skipped = outcome {
-                continue;
-            }
-            let id = request.exchange;
-            let is_queued = |it: &&mut Exchange| it.routing.wait == Some(Wait::ServiceQueue);
-            let Some(exchange) = self.exchanges.get(id).filter(is_queued) else { continue };
-            let balancer = self.backends.balancer(self.served.get(), &mut self.random, now);
-            match request.end_wait(outcome, exchange, balancer) {
-                Ok(resume) => self.resume_request(cx, id, Wait::ServiceQueue, resume),
-                Err(error) => {
-                    exchange.routing.wait = None;
-                    self.respond_with_error(id, error);
-                }
-            }
-        }
-        self.pending_requests.plan(now, cx.shard_count() == 1);
-        if left == 0 && self.pending_requests.next_poll.is_some() {
-            self.pending_requests.next_poll = Some(now);
-        }
-        self.stats.pending_requests.set(self.pending_requests.len() as u64);
     }
 }

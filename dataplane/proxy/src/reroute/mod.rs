@@ -18,8 +18,6 @@ mod log_fields;
 mod trail;
 mod triggers;
 
-use std::collections::VecDeque;
-
 use base::time::Nanos;
 use driver::Driver;
 use http_codec::ResponseHead;
@@ -31,7 +29,7 @@ pub(super) use triggers::{ACCEL_REDIRECT, FinalResponse};
 
 use super::HttpProxy;
 use super::error::ProxyError;
-use super::exchange::{Exchange, ExchangeId, Wait};
+use super::exchange::{Exchange, ExchangeId, ResumeQueue, Wait, Wakeup};
 use super::phases::{Incoming, Resume, Stop};
 use super::rule_phases::PhaseContext;
 use crate::Context;
@@ -41,10 +39,10 @@ use log_fields::EarlierRules;
 /// Maximum number of finished [`Rerouting`]s that are kept to reuse their buffers.
 const MAX_SPARE: usize = 256;
 
-/// A shard's requests that are about to be routed again.
-#[derive(Debug, Default)]
+/// Plans the steps of a shard's requests to other rules.
+#[derive(Debug)]
 pub(super) struct Reroutes {
-    planned: VecDeque<ExchangeId>,
+    resumable: ResumeQueue,
     #[expect(clippy::vec_box, reason = "exchanges hold the boxes, which are reused")]
     spare: Vec<Box<Rerouting>>,
 }
@@ -94,6 +92,10 @@ impl PhaseContext<'_> {
 }
 
 impl Reroutes {
+    pub(super) fn new(resumable: ResumeQueue) -> Self {
+        Self { resumable, spare: Vec::new() }
+    }
+
     /// The first phase of a rule: hides an internal rule from clients, and keeps the head of a
     /// request that may be routed again.
     #[inline]
@@ -167,12 +169,7 @@ impl Reroutes {
         exchange.holdings.release_backend();
         // The error may be that the timeout of the old rule has expired.
         exchange.deadlines.restart(now);
-        self.planned.push_back(id);
-    }
-
-    #[inline]
-    pub(super) fn has_planned(&self) -> bool {
-        !self.planned.is_empty()
+        self.resumable.push(id, Wakeup::Reroute);
     }
 
     /// Releases the state of an exchange that ends.
@@ -218,34 +215,32 @@ impl HttpProxy {
         true
     }
 
-    /// Takes the planned steps, and runs the phases of the new rules.
-    pub(super) fn run_reroutes<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        while let Some(id) = self.reroutes.planned.pop_front() {
-            let is_planned = |it: &&mut Exchange| it.routing.wait == Some(Wait::Reroute);
-            let Some(exchange) = self.exchanges.get(id).filter(is_planned) else { continue };
-            self.io.buffers.fill(&mut exchange.routing.held_head);
-            let payload = match exchange.write_next_head(&self.limits, &mut self.scratch.fields) {
-                Ok(payload) => payload,
-                Err(error) => {
-                    self.respond_with_error(id, error);
-                    continue;
-                }
-            };
-            let (served, now) = (self.served.get(), self.now.mono);
-            served.note_attempt(&exchange.attempt, now);
-            served.count_rerouted(exchange, self.shard, now.since(exchange.deadlines.started));
-            exchange.carry_response_scripts();
-            exchange.leave_rule();
-            exchange.change_payload(payload, &mut self.h1);
-            let keeps_url = exchange.trail().is_some_and(Trail::has_kept_url);
-            self.auth.leave_rule(exchange, keeps_url, &mut self.subrequests);
-            self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, now);
-            if let Some(copy) = exchange.routing.mirror.take() {
-                self.mirroring().discard(copy);
-            }
-            let id = self.ignore_abandoned_wait(id);
-            self.resume_request(cx, id, Wait::Reroute, Resume::Start);
+    /// Takes the planned step of a request, and runs the phases of its new rule.
+    pub(super) fn take_planned_step<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
+        let Some(exchange) = self.exchanges.get(id) else { return };
+        self.io.buffers.fill(&mut exchange.routing.held_head);
+        let payload = match exchange.write_next_head(&self.limits, &mut self.scratch.fields) {
+            Ok(payload) => payload,
+            Err(error) => return self.respond_with_error(id, error),
+        };
+
+        let served = self.served.get();
+        let now = self.now.mono;
+        served.note_attempt(&exchange.attempt, now);
+        served.count_rerouted(exchange, self.shard, now.since(exchange.deadlines.started));
+
+        exchange.carry_response_scripts();
+        exchange.leave_rule();
+        exchange.change_payload(payload, &mut self.h1);
+        let keeps_url = exchange.trail().is_some_and(Trail::has_kept_url);
+        self.auth.leave_rule(exchange, keeps_url, &mut self.subrequests);
+        self.filters.end(exchange, &mut self.cache, &mut self.io.buffers, now);
+        if let Some(copy) = exchange.routing.mirror.take() {
+            self.mirroring().discard(copy);
         }
+
+        let id = self.ignore_abandoned_wait(id);
+        self.resume_request(cx, id, Wait::Reroute, Resume::Start);
     }
 
     /// Returns the ID under which a request continues. The result of a wait finds its request by the

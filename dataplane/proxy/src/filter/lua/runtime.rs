@@ -15,7 +15,7 @@ use store::tap::printable;
 use super::calls::CallError;
 use super::execution::RunError;
 use crate::error::{ErrorCounts, ProxyError};
-use crate::exchange::{ExchangeId, Wait};
+use crate::exchange::{ExchangeId, Wait, Wakeup};
 use crate::phases::Resume;
 use crate::scripting::{Interpreter, InterpreterFactory, ScriptDigest, ScriptSource, ScriptWaiter};
 use crate::{Context, HttpProxy};
@@ -83,8 +83,6 @@ pub(crate) struct ScriptRuntime {
     queue: VecDeque<(ExchangeId, ScriptDigest)>,
     /// The request that has just left `queue`.
     admitted: Option<ExchangeId>,
-    /// The requests whose commands have ended.
-    replied: VecDeque<ExchangeId>,
     /// The requests whose scripts wait for their next time slice.
     pub(super) paused: VecDeque<ExchangeId>,
     /// The counters of the proxy's errors.
@@ -224,9 +222,7 @@ impl ScriptRuntime {
     /// Whether a script can continue without an event.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
-        !self.replied.is_empty()
-            || !self.paused.is_empty()
-            || !self.queue.is_empty() && self.first_with_room().is_some()
+        !self.paused.is_empty() || !self.queue.is_empty() && self.first_with_room().is_some()
     }
 
     /// The position of the first queued request for whose script the pool has room.
@@ -250,21 +246,11 @@ impl ScriptRuntime {
         self.pool.unused.set(idle.len());
     }
 
-    /// The next request whose script can continue. `slices` is the number of time slices that this
-    /// event loop iteration has left.
-    fn next_runnable(&mut self, slices: &mut usize) -> Option<ExchangeId> {
-        if let Some(id) = self.replied.pop_front() {
-            return Some(id);
-        }
-
+    /// Takes the next queued request that can get an interpreter now.
+    fn next_admitted(&mut self) -> Option<ExchangeId> {
         let position = self.first_with_room().filter(|_| self.pool.can_provide());
         self.admitted = position.and_then(|position| self.queue.remove(position)).map(|(id, _)| id);
-        if self.admitted.is_some() {
-            return self.admitted;
-        }
-
-        *slices = slices.checked_sub(1)?;
-        self.paused.pop_front()
+        self.admitted
     }
 }
 
@@ -287,7 +273,6 @@ impl HttpProxy {
             text: Vec::new(),
             queue: VecDeque::new(),
             admitted: None,
-            replied: VecDeque::new(),
             paused: VecDeque::new(),
             causes,
             log_window_end: Nanos(0),
@@ -297,9 +282,7 @@ impl HttpProxy {
 
     /// Schedules the script whose command has got its reply, or has failed.
     pub fn command_ended(&mut self, waiter: ScriptWaiter) {
-        if let Some(runtime) = &mut self.filters.services.scripts {
-            runtime.replied.push_back(waiter.0);
-        }
+        self.resumable.push(waiter.0, Wakeup::Script);
     }
 
     /// Handles the input of clients until a group of scripts waits. Returns whether input is left, so
@@ -324,40 +307,26 @@ impl HttpProxy {
         !self.io.arrivals.is_empty()
     }
 
-    /// Continues the scripts that [`Self::command_ended`] has scheduled.
-    pub fn resume_script_group<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        while let Some(runtime) = &mut self.filters.services.scripts
-            && let Some(id) = runtime.replied.pop_front()
-        {
-            self.resume_script(cx, id);
-        }
-    }
-
     fn waiting_scripts(&self) -> usize {
         self.filters.services.scripts.as_ref().map_or(0, |runtime| runtime.pool.in_use.get())
     }
 
-    #[inline]
-    pub(crate) fn has_runnable_scripts(&self) -> bool {
-        self.filters.services.scripts.as_ref().is_some_and(|runtime| runtime.has_work())
-    }
+    /// Gives interpreters and time slices to the scripts that wait for them.
+    pub(crate) fn schedule_scripts<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let Some(runtime) = &mut self.filters.services.scripts else { return };
+        runtime.pool.created.set(0);
 
-    /// Continues the requests whose scripts have a reply, an interpreter or a time slice.
-    pub(crate) fn resume_scripts<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        self.filters.services.scripts.iter().for_each(|runtime| runtime.pool.created.set(0));
+        let slices = SLICES_PER_TURN.min(runtime.paused.len());
+        runtime.paused.drain(..slices).for_each(|id| self.resumable.push(id, Wakeup::Script));
 
-        let mut slices = SLICES_PER_TURN;
+        // An admitted script begins at once, since the next admission depends on the room it leaves.
         while let Some(runtime) = &mut self.filters.services.scripts
-            && let Some(id) = runtime.next_runnable(&mut slices)
+            && let Some(id) = runtime.next_admitted()
         {
-            self.resume_script(cx, id);
-        }
-    }
-
-    fn resume_script<D: Driver>(&mut self, cx: &mut Context<'_, D>, id: ExchangeId) {
-        let wait = self.exchanges.peek(id).and_then(|exchange| exchange.routing.wait);
-        if let Some(wait @ Wait::Script(_)) = wait {
-            self.resume_request(cx, id, wait, Resume::Start);
+            let wait = self.exchanges.peek(id).and_then(|exchange| exchange.routing.wait);
+            if let Some(wait @ Wait::Script(_)) = wait {
+                self.resume_request(cx, id, wait, Resume::Start);
+            }
         }
     }
 }

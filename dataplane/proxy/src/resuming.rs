@@ -1,0 +1,118 @@
+//! Continues the requests of the [`ResumeQueue`](crate::exchange::ResumeQueue), and checks in debug
+//! builds that no waiting request is forgotten.
+
+#![forbid(unsafe_code)]
+
+use driver::Driver;
+
+use crate::auth::Authentication;
+use crate::exchange::{Exchange, ExchangeId, FOREVER, Wait, Wakeup};
+use crate::phases::Resume;
+use crate::{Context, HttpProxy};
+
+/// Maximum number of requests that one pass over the queue resumes. A turn has a pass before the
+/// input of its clients, and one after it.
+const MAX_RESUMED_PER_PASS: usize = 128;
+
+impl HttpProxy {
+    /// Continues the requests whose wait is over.
+    #[inline]
+    pub fn resume_requests<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if self.resumable.has_ready() {
+            run_pass(self, cx);
+        }
+    }
+}
+
+#[inline(never)]
+fn run_pass<D: Driver>(proxy: &mut HttpProxy, cx: &mut Context<'_, D>) {
+    for _ in 0..MAX_RESUMED_PER_PASS {
+        let Some((id, wakeup)) = proxy.resumable.pop() else { break };
+        wake(proxy, cx, id, wakeup);
+    }
+    proxy.resumable.end_pass();
+}
+
+/// Gives a request the result of its wait, and continues it.
+fn wake<D: Driver>(proxy: &mut HttpProxy, cx: &mut Context<'_, D>, id: ExchangeId, wakeup: Wakeup) {
+    // Without a request that takes it, the claim is released when it is dropped.
+    let claim = if let Wakeup::Cache(grant) = &wakeup { proxy.cache.claim_of(grant) } else { None };
+
+    let Some(exchange) = proxy.exchanges.get(id) else { return };
+    let Some(wait) = exchange.routing.wait.filter(|wait| wakeup.ends(*wait)) else { return };
+
+    let resume = match wakeup {
+        Wakeup::LimitChecked(reply) => Resume::LimitChecked(reply),
+        Wakeup::Delay(_) => Resume::Delayed,
+        Wakeup::Verification | Wakeup::Subrequest | Wakeup::Buffered | Wakeup::Script => {
+            Resume::Start
+        }
+        Wakeup::FileLookup(lookup) => {
+            if let Some(filtering) = &mut exchange.routing.filters {
+                filtering.state.files.lookup = Some(lookup);
+            }
+            Resume::Start
+        }
+        Wakeup::Cache(grant) => {
+            exchange.receive_grant(grant, claim);
+            Resume::Start
+        }
+        Wakeup::ServiceQueue(outcome) => {
+            let served = proxy.served.get();
+            let balancer = proxy.backends.balancer(served, &mut proxy.random, proxy.now.mono);
+
+            match outcome.end_wait(exchange, balancer) {
+                Ok(resume) => resume,
+                Err(error) => {
+                    exchange.routing.wait = None;
+                    return proxy.respond_with_error(id, error);
+                }
+            }
+        }
+        Wakeup::Reroute => return proxy.take_planned_step(cx, id),
+    };
+    proxy.resume_request(cx, id, wait, resume);
+}
+
+/// Asserts that each waiting exchange is queued, has an armed timer, or is registered with what will
+/// wake it. It looks at those that the turn has changed and at a few others, so its cost follows
+/// the work of the turn.
+pub(super) fn assert_no_wait_is_lost(proxy: &mut HttpProxy) {
+    proxy.exchanges.audit_some_unchanged();
+
+    while let Some(id) = proxy.exchanges.next_to_audit() {
+        let Some(exchange) = proxy.exchanges.peek(id) else { continue };
+        let Some(wait) = exchange.routing.wait else { continue };
+
+        assert!(
+            proxy.resumable.has(id) || will_be_woken(proxy, id, exchange, wait),
+            "nothing will end the wait {wait:?} of {id:?} for {:?}",
+            exchange.downstream,
+        );
+    }
+}
+
+fn will_be_woken(proxy: &HttpProxy, id: ExchangeId, exchange: &Exchange, wait: Wait) -> bool {
+    let has_timer_by = |deadline| proxy.exchanges.armed_timer(id).is_some_and(|at| at <= deadline);
+
+    match wait {
+        Wait::Delay(until)
+        | Wait::Backoff(until)
+        | Wait::Body(until)
+        | Wait::Commit(until)
+        | Wait::Script(until) => has_timer_by(until),
+        // The other party is a client or another thread, which the request's timeouts watch.
+        Wait::LimitCheck | Wait::Cache | Wait::RlsRequest { .. } | Wait::SharedConnection(_) => {
+            has_timer_by(proxy.now.mono.after(FOREVER))
+        }
+        Wait::ServiceQueue => proxy.pending_requests.next_poll().is_some(),
+        Wait::FileLookup => proxy.filters.services.files.has_jobs(),
+        Wait::Verification => proxy.auth.has_jobs(),
+        Wait::Subrequest => {
+            let subrequest = exchange.routing.auth.as_deref().and_then(Authentication::subrequest);
+            subrequest.is_some_and(|id| proxy.exchanges.peek(id).is_some())
+        }
+        // These begin with their entry in the queue.
+        Wait::Buffered | Wait::Reroute => false,
+    }
+}
