@@ -29,6 +29,7 @@ mod names;
 pub mod path;
 mod status;
 mod target;
+pub mod terms;
 
 pub use body::{Body, BodyEvent};
 pub use error::ParseError;

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use driver::telemetry::ProxyStats;
 use driver::{Driver, Listener, Socket};
+use http_codec::terms::Transport;
 use http_codec::write::Scheme;
 
 use super::error::ProxyError;
@@ -63,8 +64,8 @@ impl HttpProxy {
         let ip = address.ip().to_canonical();
         let scheme = if listener.tls.is_some() { Scheme::Https } else { Scheme::Http };
         let served = self.served.get();
-        let peer =
-            Peer::new(number, address, scheme, served.trusted().has(ip), served.direction(number));
+        let is_trusted = served.trusted().trusts(ip, Transport::Tcp);
+        let peer = Peer::new(number, address, scheme, is_trusted, served.direction(number));
         let mut client = Box::new(ClientConn::new(key, peer));
         client.become_idle(&mut self.io, self.now.mono, self.settings.idle_timeout);
         self.h1.clients.put(client);

@@ -153,7 +153,7 @@ impl HttpProxy {
     pub fn abort_unfinished(&mut self, driver: &mut impl Driver, now: Now) {
         self.now = now;
         self.reset_cut_off_h1(driver);
-        self.close_h3_clients(driver);
+        self.h3.close_all(driver, now.mono, &self.stats);
         for id in self.exchanges.open_ids() {
             if self.exchanges.peek(id).is_some_and(|exchange| !exchange.is_health_check()) {
                 self.recorder().note_error(id, ProxyError::Draining);

@@ -84,6 +84,7 @@ use base::time::{Nanos, Now};
 use driver::telemetry::{Latency, ProxyStats};
 use driver::{ConnKey, Driver, Event, RecvBuffer};
 use http_codec::HeadLimits;
+use http_codec::terms::ConnectionTerms;
 use limit::Limiter;
 use lock_free::publish::{Publisher, Subscriber};
 use routing::config::ProxySettings;
@@ -183,6 +184,7 @@ pub struct HttpProxy {
     served: Subscriber<ActiveConfig>,
     settings: ProxySettings,
     limits: HeadLimits,
+    terms: &'static ConnectionTerms,
     /// Whether the active configuration (`served`) has changed since the last event loop iteration.
     is_config_new: bool,
     stats: Arc<ProxyStats>,
@@ -240,6 +242,7 @@ impl HttpProxy {
             served: setup.served.subscribe(),
             settings: ProxySettings::default(),
             limits,
+            terms: &ConnectionTerms::GATEWAY,
             is_config_new: true,
             stats: setup.stats,
             observers: Observers::new(setup.causes, log, Traces::new(setup.traces)),
@@ -320,7 +323,7 @@ impl HttpProxy {
             self.handle_arrival(cx, key, recv_buffer);
         }
         self.io.arrivals = arrivals;
-        self.serve_h3_clients(cx);
+        h3::Clients::of(self).serve(cx);
         if self.has_pending() {
             let is_alone = cx.shard_count() == 1;
             self.pending_requests.admit(
@@ -378,7 +381,7 @@ impl HttpProxy {
 
     /// Hands each connection's new output to the kernel.
     fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        self.flush_h3_clients(cx);
+        h3::Clients::of(self).flush(cx);
 
         let mut dirty = self.io.dirty.begin_flush(cx.driver);
         for key in dirty.drain(..) {

@@ -5,7 +5,7 @@ use base::time::Now;
 use driver::net::proxy_protocol::ForwardedAddresses;
 use driver::{ClientCounts, Driver, Listener, Owner, Service, Socket, Wait};
 
-use super::{Context, HttpProxy, ProxyError, ShardLinks};
+use super::{Context, HttpProxy, ProxyError, ShardLinks, h3};
 
 impl HttpProxy {
     /// Counts a new client and assigns its ID, or rejects it.
@@ -56,7 +56,7 @@ impl HttpProxy {
     /// Does the work of an event loop iteration, after all its events have been handled.
     #[inline]
     pub fn run_turn<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
-        self.serve_quic(cx, clients);
+        h3::Acceptor::of(self).serve(cx, clients);
         self.turn(cx);
         self.report_departures(clients);
         self.limit_checks.releases.submit(cx.limiter);

@@ -14,7 +14,7 @@ use super::error::ProxyError;
 use super::exchange::upload_credit::UploadProgress;
 use super::exchange::{Downstream, Exchange, ExchangeId, Upstream, Wait, Wakeup};
 use super::phases::Resume;
-use crate::Context;
+use crate::{Context, h3};
 
 /// How long a half-closed client of a gateway may read nothing. A sidecar allows `sendTimeout`.
 pub(super) const HALF_CLOSED_SEND_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
@@ -139,7 +139,7 @@ impl HttpProxy {
                     self.h1_backend_due(cx, key);
                 }
             } else if key.is_socketless() {
-                self.h3_timer_fired(cx, key);
+                h3::Clients::of(self).timer_fired(cx, key);
             } else {
                 self.h2_timer_fired(cx, key);
             }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 pub use routing::config::access::Network;
 
+use http_codec::terms::Transport;
 use http_codec::{Fields, KnownHeader};
 
 /// The peers whose PROXY protocol and forwarding headers are trusted.
@@ -42,10 +43,14 @@ impl TrustedProxies {
         self.networks.iter().any(|network| network.has(ip))
     }
 
-    /// Whether a QUIC peer is a trusted proxy. Proxies that send the PROXY protocol relay their
-    /// clients' bytes unread, so over UDP, which lacks that protocol, all headers are the client's.
-    pub fn has_quic_peer(&self, ip: IpAddr) -> bool {
-        !self.send_header && self.has(ip)
+    /// Whether the forwarding headers of a connection's peer are believed.
+    pub fn trusts(&self, peer: IpAddr, transport: Transport) -> bool {
+        match transport {
+            Transport::Tcp => self.has(peer),
+            // Proxies that send the PROXY protocol relay their clients' bytes unread. UDP lacks that
+            // protocol, so a client would speak from the proxy's address.
+            Transport::Quic => !self.send_header && self.has(peer),
+        }
     }
 
     /// The client of a request from a trusted proxy, according to its forwarding header.
@@ -109,6 +114,17 @@ mod tests {
     fn trusted(networks: &[&str]) -> TrustedProxies {
         let networks = networks.iter().map(|text| text.parse().expect("a network")).collect();
         TrustedProxies { networks, ..TrustedProxies::default() }
+    }
+
+    #[test]
+    fn no_quic_peer_is_trusted_with_the_proxy_protocol() {
+        let ip = "10.0.0.1".parse().unwrap();
+        let with_headers = trusted(&["10.0.0.0/8"]);
+        let with_protocol = TrustedProxies { send_header: true, ..with_headers.clone() };
+
+        assert!(with_headers.trusts(ip, Transport::Quic));
+        assert!(with_protocol.trusts(ip, Transport::Tcp));
+        assert!(!with_protocol.trusts(ip, Transport::Quic));
     }
 
     #[test]

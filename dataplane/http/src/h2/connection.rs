@@ -10,12 +10,8 @@ use super::frame::{self, setting};
 use super::receive::FrameReader;
 use super::stream::{DEFAULT_WINDOW, RecentResets, Stream};
 use super::{ConnectionError, ErrorCode, PREFACE, StreamId};
+use crate::terms::{ConnectionTerms, StreamLimits};
 
-/// Maximum number of streams that a client may have open on one connection.
-pub const MAX_STREAMS: u32 = 128;
-/// The receive window of a connection. It is refilled on receipt, so that the data of a stalled
-/// stream never blocks the other streams. Only the streams' windows bound memory.
-pub(super) const CONNECTION_WINDOW: u32 = 16 << 20;
 /// The payload of the PING that follows the first GOAWAY of a graceful shutdown.
 pub(super) const SHUTDOWN_PING: [u8; 8] = *b"shutdown";
 
@@ -101,6 +97,9 @@ pub(super) struct Windows {
 #[derive(Debug)]
 pub struct Connection<T> {
     pub(super) role: Role,
+    /// The connection's window is refilled on receipt, so that the data of a stalled stream never
+    /// blocks the other streams. Only the streams' windows bound memory.
+    pub(super) limits: &'static StreamLimits,
     pub(super) reader: FrameReader,
     pub(super) peer: PeerSettings,
     pub(super) windows: Windows,
@@ -125,17 +124,32 @@ impl<T: Copy> Connection<T> {
     /// Starts a connection and writes our preface. `max_head_bytes` is the advertised limit of
     /// header lists; one of more than twice that size is a connection error.
     pub fn new(role: Role, max_head_bytes: usize, out: &mut Vec<u8>) -> Self {
+        Self::with_limits(role, max_head_bytes, &ConnectionTerms::GATEWAY.http2, out)
+    }
+
+    /// Like [`Self::new`], with other limits than those of a gateway.
+    pub fn with_limits(
+        role: Role,
+        max_head_bytes: usize,
+        limits: &'static StreamLimits,
+        out: &mut Vec<u8>,
+    ) -> Self {
         let own = match role {
-            Role::Server => (setting::MAX_CONCURRENT_STREAMS, MAX_STREAMS),
+            Role::Server => (setting::MAX_CONCURRENT_STREAMS, limits.streams),
             Role::Client => {
                 out.extend_from_slice(PREFACE);
                 (setting::ENABLE_PUSH, 0)
             }
         };
         frame::write_settings(out, &[own, (setting::MAX_HEADER_LIST_SIZE, max_head_bytes as u32)]);
-        frame::write_window_update(out, StreamId::CONNECTION, CONNECTION_WINDOW - DEFAULT_WINDOW);
+        frame::write_window_update(
+            out,
+            StreamId::CONNECTION,
+            limits.connection_window - DEFAULT_WINDOW,
+        );
         Self {
             role,
+            limits,
             reader: FrameReader::new(role, 2 * max_head_bytes),
             peer: PeerSettings {
                 has_arrived: false,

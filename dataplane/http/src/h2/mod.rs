@@ -24,7 +24,7 @@ mod stream;
 pub(crate) mod to_text;
 mod window;
 
-pub use connection::{Connection, Event, MAX_STREAMS, Role};
+pub use connection::{Connection, Event, Role};
 pub use error::{ConnectionError, ErrorCode};
 pub use stream::StreamId;
 pub use to_text::HeadText;

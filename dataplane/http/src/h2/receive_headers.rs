@@ -8,7 +8,7 @@ use super::hpack::Decoder;
 use super::receive::{Io, Outcome};
 use super::stream::{RecvState, Stream};
 use super::to_text::{BlockKind, Summary};
-use super::{Connection, ConnectionError, ErrorCode, Event, MAX_STREAMS, Role, StreamId};
+use super::{Connection, ConnectionError, ErrorCode, Event, Role, StreamId};
 
 /// Maximum number of CONTINUATION frames of one header block.
 const MAX_CONTINUATIONS: u32 = 128;
@@ -149,7 +149,7 @@ impl<T: Copy> Connection<T> {
         let Some(summary) = summary.filter(|it| !end || it.content_length.unwrap_or(0) == 0) else {
             return self.stream_error(id, ErrorCode::PROTOCOL_ERROR, io);
         };
-        if self.streams.len() >= MAX_STREAMS as usize {
+        if self.streams.len() >= self.limits.streams as usize {
             return self.stream_error(id, ErrorCode::REFUSED_STREAM, io);
         }
         let state = if end { RecvState::Closed } else { RecvState::Body };

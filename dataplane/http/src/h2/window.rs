@@ -5,14 +5,9 @@
 
 use base::time::Nanos;
 
-use super::connection::CONNECTION_WINDOW;
 use super::stream::{DEFAULT_WINDOW, RecvState};
 use super::{Connection, Role, StreamId, frame};
 
-/// The size to which a stream's receive window can grow.
-const MAX_STREAM_WINDOW: u32 = 1 << 20;
-/// Maximum total growth of the receive windows of one connection's busy streams.
-const MAX_WINDOW_GROWTH: u32 = 8 << 20;
 /// Time without a window refill after which a stream with no buffered data counts as idle, and the
 /// growth of its receive window is made available to other streams.
 const QUIET_AFTER: Nanos = Nanos(500 * Nanos::MILLISECOND.0);
@@ -34,11 +29,11 @@ impl<T: Copy> Connection<T> {
         let recv = &mut self.streams[index].recv;
         recv.refilled_at = self.windows.last_data_at;
         // A small window would limit a transfer to 64 KiB per round trip.
-        let desired = recv.target.min(MAX_STREAM_WINDOW - recv.target);
-        if self.windows.growth + desired > MAX_WINDOW_GROWTH {
+        let desired = recv.target.min(self.limits.max_stream_window - recv.target);
+        if self.windows.growth + desired > self.limits.max_growth {
             self.reclaim_growth();
         }
-        let growth = desired.min(MAX_WINDOW_GROWTH - self.windows.growth);
+        let growth = desired.min(self.limits.max_growth - self.windows.growth);
         self.windows.growth += growth;
         let stream = &mut self.streams[index];
         stream.recv.target += growth;
@@ -64,12 +59,12 @@ impl<T: Copy> Connection<T> {
     /// resume and stall together.
     #[inline]
     pub(super) fn refill_connection(&mut self, out: &mut Vec<u8>) {
-        if self.windows.received < i64::from(CONNECTION_WINDOW / 2) {
+        if self.windows.received < i64::from(self.limits.connection_window / 2) {
             return;
         }
         let attached = self.streams.iter().filter(|stream| stream.context.is_some());
         let buffered: u64 = attached.map(|stream| u64::from(stream.recv.unconsumed)).sum();
-        if self.role == Role::Client || buffered <= CONNECTION_WINDOW.into() {
+        if self.role == Role::Client || buffered <= self.limits.connection_window.into() {
             let increment = std::mem::take(&mut self.windows.received) as u32;
             frame::write_window_update(out, StreamId::CONNECTION, increment);
         }

@@ -40,7 +40,7 @@ pub enum Event<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Head,
-    /// The head of a GET or HEAD request waits for the next frame or the stream's end. No frame
+    /// The head of a request such as GET waits for the next frame or the stream's end. No frame
     /// says that it is the last one, and such a request must not get a chunked body by accident.
     HeldHead,
     Body,
@@ -62,6 +62,19 @@ pub struct MessageReader {
     section: Vec<u8>,
     /// Body bytes still expected according to `Content-Length`.
     remaining: Option<u64>,
+}
+
+/// Whether the head of a request suggests that no body follows.
+fn rarely_has_body(head: &[u8]) -> bool {
+    // Such a client sends nothing until the head has been forwarded.
+    let awaits_continue =
+        || head.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"expect:"));
+
+    match head.split(|byte| *byte == b' ').next().unwrap_or_default() {
+        b"GET" | b"HEAD" => true,
+        b"DELETE" | b"OPTIONS" | b"TRACE" => !awaits_continue(),
+        _ => false,
+    }
 }
 
 impl MessageReader {
@@ -181,8 +194,7 @@ impl MessageReader {
             return Ok(Some(Event::Head { end: false }));
         }
 
-        let rarely_has_body = head.text.starts_with(b"GET ") || head.text.starts_with(b"HEAD ");
-        if rarely_has_body && !end && summary.content_length.unwrap_or(0) == 0 {
+        if rarely_has_body(&head.text) && !end && summary.content_length.unwrap_or(0) == 0 {
             self.section = section.to_vec();
             self.state = State::HeldHead;
             return Ok(None);

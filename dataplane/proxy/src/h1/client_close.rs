@@ -11,9 +11,6 @@ use crate::HttpProxy;
 use crate::error::ProxyError;
 use crate::timers::{DRAIN_POLL_INTERVAL, HALF_CLOSED_SEND_TIMEOUT, MAX_CHECK_INTERVAL};
 
-/// Maximum duration of a lingering close. Many clients read the response only after sending their
-/// whole request. nginx has the same limit (`lingering_time`).
-const MAX_LINGER: Nanos = Nanos(30 * Nanos::SECOND.0);
 /// How long a client may take for its next request while the node shuts down.
 const DRAIN_IDLE_TIMEOUT: Nanos = Nanos(100 * Nanos::MILLISECOND.0);
 
@@ -69,7 +66,9 @@ impl HttpProxy {
             Stage::Closing if client.close.needs_reset && client.out.pending() == 0 => {
                 self.reset_when_drained(cx, key)
             }
-            Stage::Closing if client.lingers_on(now) && !self.draining => {
+            Stage::Closing
+                if client.lingers_on(now, self.terms.closing.max_linger) && !self.draining =>
+            {
                 client.close.has_sent_more = false;
                 client.set_timer(&mut self.io, now.after(LINGER));
             }
@@ -173,10 +172,10 @@ impl HttpProxy {
 
 impl ClientConn {
     /// Whether to keep lingering, because the client is still sending and has time left.
-    fn lingers_on(&self, now: Nanos) -> bool {
+    fn lingers_on(&self, now: Nanos, max_linger: Nanos) -> bool {
         self.close.has_sent_more
             && self.out.send.is_lingering()
-            && self.since.after(MAX_LINGER) > now
+            && self.since.after(max_linger) > now
     }
 
     /// Whether a clean EOF would make the client mistake truncated data for complete.

@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use base::time::Nanos;
 use driver::{ConnKey, Driver};
 use http_codec::Version;
 use http_codec::h2::{Event, Role, StreamId};
@@ -18,9 +17,6 @@ use crate::output::Output;
 use crate::peer::Peer;
 use crate::stream_requests::StreamRequest;
 
-/// How long a client may take to acknowledge the PING of a graceful shutdown.
-const SHUTDOWN_PING_TIMEOUT: Nanos = Nanos::SECOND;
-
 impl HttpProxy {
     /// Serves a connection as HTTP/2. `input` is all that the client has sent so far.
     pub(crate) fn serve_http2<D: Driver>(
@@ -31,8 +27,12 @@ impl HttpProxy {
         input: Located<'_>,
     ) {
         let mut out = Output::default();
-        let codec =
-            Codec::new(Role::Server, self.limits.head_bytes, out.prepare(key, &mut self.io));
+        let codec = Codec::with_limits(
+            Role::Server,
+            self.limits.head_bytes,
+            &self.terms.http2,
+            out.prepare(key, &mut self.io),
+        );
         let side = Side::Client { peer, goaway_deadline: None, uploads: UploadProgress::default() };
         self.h2.table.put(Conn::new(key, codec, side, out, self.now.mono));
         self.read_frames(cx, key, input);
@@ -97,7 +97,7 @@ impl HttpProxy {
     pub(crate) fn shut_down_h2_client(&mut self, key: ConnKey) {
         let Some(conn) = self.h2.table.get(key) else { return };
         if let Side::Client { goaway_deadline: deadline @ None, .. } = &mut conn.side {
-            *deadline = Some(self.now.mono.after(SHUTDOWN_PING_TIMEOUT));
+            *deadline = Some(self.now.mono.after(self.terms.closing.goaway_interval));
             let (codec, out) = conn.writer(&mut self.io, 0);
             codec.announce_shutdown(out);
         }

@@ -10,6 +10,7 @@ use driver::ConnKey;
 use driver::conn::{Deadline, Keyed};
 use http_codec::h2::{Role, StreamId};
 use http_codec::h3::{self, Budget, ControlReader, ErrorCode};
+use http_codec::terms::StreamLimits;
 use quinn_proto::{ConnectionHandle, Dir};
 
 use super::path::{AmplificationLimit, ClientAddress};
@@ -67,6 +68,12 @@ pub(super) struct Timers {
     /// When the timeouts of the streams are checked next.
     pub(super) next_check: Nanos,
     pub(super) last_received: Nanos,
+    /// When a stream was last opened, or seen with a request. Streams without a byte wait from then.
+    pub(super) last_request: Nanos,
+    /// When a slow client has read the responses so far.
+    pub(super) read_by: Nanos,
+    /// The response bytes that `read_by` does not count yet.
+    pub(super) new_response_bytes: usize,
     /// When the last stream closed, or the client was last seen to receive the rest of its responses.
     /// `None` while there are streams.
     pub(super) idle_since: Option<Nanos>,
@@ -192,6 +199,14 @@ impl Conn {
     pub(super) fn enter(&mut self, stage: Stage, now: Nanos) {
         self.stage = stage;
         self.stage_since = now;
+    }
+
+    /// Raises the limit of streams as it is approached, so that the client can use all that it was
+    /// promised. The library keeps a table entry for each possible stream, which other connections save.
+    pub(super) fn reserve_streams(&mut self, limits: &StreamLimits) {
+        if self.streams.open.len() >= limits.streams as usize * 3 / 4 {
+            self.quic.set_max_concurrent_streams(Dir::Bi, limits.streams_with_reserve().into());
+        }
     }
 
     /// Begins a graceful shutdown (RFC 9114 section 5.2).

@@ -10,17 +10,12 @@ use driver::quic::{self, QuicPort};
 use driver::telemetry::ProxyStats;
 use driver::tls::ServerConfigs;
 use driver::{ConnKey, DatagramId, Driver};
+use http_codec::terms::StreamLimits;
 use quinn_proto::crypto::rustls::QuicServerConfig;
 use quinn_proto::{ConnectionHandle, Incoming, ServerConfig, Transmit, TransportConfig, VarInt};
 
-/// Concurrent requests of a connection, as RFC 9114 section 6.1 recommends. The library keeps a table
-/// entry for each possible stream, and 128 would double its tables.
-const MAX_STREAMS: u32 = 100;
 /// Unidirectional streams that a client may have open. HTTP/3 needs three.
 const MAX_UNIDIRECTIONAL_STREAMS: u32 = 8;
-/// Request bytes that a client may send ahead on one stream, and on all streams together.
-const STREAM_WINDOW: u32 = 512 << 10;
-const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Response bytes that a connection keeps until the client acknowledges them.
 const SEND_WINDOW: u64 = 2 << 20;
 /// Time that QUIC's own idle timeout adds to `keepAliveTimeout`, so that GOAWAY comes first and the
@@ -90,7 +85,12 @@ impl Endpoint {
     }
 
     /// Applies changed certificates and timeouts to new connections.
-    pub(super) fn configure(&mut self, tls: &Arc<ServerConfigs>, idle_timeout: Nanos) {
+    pub(super) fn configure(
+        &mut self,
+        tls: &Arc<ServerConfigs>,
+        limits: &StreamLimits,
+        idle_timeout: Nanos,
+    ) {
         let is_current =
             |it: &Settings| Arc::ptr_eq(&it.tls, tls) && it.idle_timeout == idle_timeout;
         if self.settings.as_ref().is_some_and(is_current) {
@@ -109,7 +109,7 @@ impl Endpoint {
         };
         server.crypto = crypto;
         server
-            .transport_config(Arc::new(transport(idle_timeout)))
+            .transport_config(Arc::new(transport(limits, idle_timeout)))
             .max_incoming(MAX_WAITING)
             .incoming_buffer_size(MAX_WAITING_BYTES)
             .incoming_buffer_size_total(MAX_TOTAL_WAITING_BYTES);
@@ -186,17 +186,17 @@ impl Drop for Endpoint {
     }
 }
 
-fn transport(idle_timeout: Nanos) -> TransportConfig {
+fn transport(limits: &StreamLimits, idle_timeout: Nanos) -> TransportConfig {
     let idle_ms = idle_timeout.after(IDLE_MARGIN).0 / Nanos::MILLISECOND.0;
     let idle_ms = VarInt::from_u32(u32::try_from(idle_ms).unwrap_or(u32::MAX));
 
     let mut transport = TransportConfig::default();
     transport
-        .max_concurrent_bidi_streams(VarInt::from_u32(MAX_STREAMS))
+        .max_concurrent_bidi_streams(VarInt::from_u32(limits.streams))
         .max_concurrent_uni_streams(VarInt::from_u32(MAX_UNIDIRECTIONAL_STREAMS))
         .max_idle_timeout(Some(idle_ms.into()))
-        .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))
-        .receive_window(VarInt::from_u32(CONNECTION_WINDOW))
+        .stream_receive_window(VarInt::from_u32(limits.stream_window))
+        .receive_window(VarInt::from_u32(limits.connection_window))
         .send_window(SEND_WINDOW)
         .datagram_receive_buffer_size(None);
     transport

@@ -7,42 +7,40 @@ use driver::quic::MAX_SEGMENTS;
 use driver::telemetry::ProxyStats;
 use driver::{ConnKey, Driver};
 use http_codec::h3::ErrorCode;
+use http_codec::terms::{Closing, Transport};
 use routing::config::ProxySettings;
 
-use super::Connections;
 use super::connection::{Conn, Delivery, Stage};
 use super::endpoint::Endpoint;
 use super::path::proves_validation;
+use super::{Clients, Connections};
+use crate::Context;
 use crate::error::ProxyError;
 use crate::exchange::FOREVER;
 use crate::timers::OUTPUT_CHECK_INTERVAL;
-use crate::{Context, HttpProxy};
 
 /// Sends of one connection in one event loop iteration, each of up to 58 KB.
 const SENDS_PER_TURN: usize = 4;
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(10 * Nanos::SECOND.0);
-/// Time between the two GOAWAY frames, in which requests that are on their way arrive.
-const GOAWAY_INTERVAL: Nanos = Nanos::SECOND;
-/// Time that a client gets to read the final GOAWAY and its last response before we close.
-const CLOSE_DELAY: Nanos = Nanos(250 * Nanos::MILLISECOND.0);
 /// Silence of a client with open requests after which we send PING, so that neither QUIC's idle
 /// timeout nor a NAT ends the connection.
 const PING_INTERVAL: Nanos = Nanos(5 * Nanos::SECOND.0);
-/// Time for which the rest of an upload is discarded after its response.
-const LINGERING_TIME: Nanos = Nanos(30 * Nanos::SECOND.0);
 
 impl Conn {
     /// When the connection leaves its stage, unless something happens before.
-    fn stage_deadline(&mut self, settings: &ProxySettings) -> Option<Nanos> {
+    fn stage_deadline(&mut self, settings: &ProxySettings, closing: &Closing) -> Option<Nanos> {
         match self.stage {
             Stage::Handshake => Some(self.stage_since.after(HANDSHAKE_TIMEOUT)),
             Stage::Open => Some(self.timers.idle_since?.after(settings.idle_timeout)),
-            Stage::Announced => Some(self.stage_since.after(GOAWAY_INTERVAL)),
+            Stage::Announced => Some(self.stage_since.after(closing.goaway_interval)),
             Stage::Exhausted => {
                 let since = self.timers.idle_since?.max(self.stage_since);
-                let delay =
-                    if self.has_delivered_all() { CLOSE_DELAY } else { settings.send_timeout };
-                Some(since.after(delay))
+                if !self.has_delivered_all() {
+                    return Some(since.after(settings.send_timeout));
+                }
+                // An acknowledgement does not mean that the client has read the bytes. One that has
+                // usually closes the connection itself.
+                Some(since.after(closing.close_delay).max(self.timers.read_by))
             }
             Stage::Closed => None,
         }
@@ -72,11 +70,22 @@ impl Conn {
         }
     }
 
-    fn advance_stage(&mut self, settings: &ProxySettings, now: Nanos, instant: Instant) {
+    fn advance_stage(
+        &mut self,
+        settings: &ProxySettings,
+        closing: &Closing,
+        now: Nanos,
+        instant: Instant,
+    ) {
+        let bytes = std::mem::take(&mut self.timers.new_response_bytes);
+        if bytes > 0 {
+            self.timers.read_by = closing.read_by(self.timers.read_by, bytes, now);
+        }
+
         if self.streams.open.is_empty() {
             self.update_idle_time(now);
         }
-        if self.stage_deadline(settings).is_none_or(|deadline| now < deadline) {
+        if self.stage_deadline(settings, closing).is_none_or(|deadline| now < deadline) {
             return;
         }
 
@@ -161,79 +170,84 @@ impl Connections {
     }
 }
 
-impl HttpProxy {
+impl Clients<'_> {
     #[inline]
-    pub(crate) fn flush_h3_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    pub(crate) fn flush<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         // Connections that stay active are appended, and wait for the next iteration.
-        let count = self.h3.active.len();
+        let count = self.proxy.h3.active.len();
         if count == 0 {
             return;
         }
 
         for index in 0..count {
-            self.flush_h3(cx, self.h3.active[index]);
+            self.flush_client(cx, self.proxy.h3.active[index]);
         }
-        self.h3.active.drain(..count);
+        self.proxy.h3.active.drain(..count);
     }
 
-    fn flush_h3<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        let now = self.now.mono;
-        let Some(conn) = self.h3.table.get(key) else { return };
-        let Some(endpoint) = &mut self.h3.endpoints[conn.home.endpoint] else { return };
+    fn flush_client<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let now = self.proxy.now.mono;
+        let Some(conn) = self.proxy.h3.table.get(key) else { return };
+        let Some(endpoint) = &mut self.proxy.h3.endpoints[conn.home.endpoint] else { return };
 
         conn.is_active = false;
         let next_reset = conn.reset_truncated(now);
-        conn.advance_stage(&self.settings, now, self.h3.clock.instant(now));
+        conn.advance_stage(
+            &self.proxy.settings,
+            &self.proxy.terms.closing,
+            now,
+            self.proxy.h3.clock.instant(now),
+        );
         conn.send_control();
         if conn.report_to(endpoint) {
-            return self.remove_h3(cx, key);
+            return self.remove(cx, key);
         }
 
-        let has_more = self.h3.transmit(cx.driver, key, now, &self.stats);
-        if !self.h3.is_open(key) {
-            self.end_h3_exchanges(cx, key);
+        let has_more = self.proxy.h3.transmit(cx.driver, key, now, &self.proxy.stats);
+        if !self.proxy.h3.is_open(key) {
+            self.end_exchanges(cx, key);
         }
-        let Some(conn) = self.h3.table.get(key) else { return };
+        let Some(conn) = self.proxy.h3.table.get(key) else { return };
 
         let ip = conn.address.validated.ip().to_canonical();
         if conn.peer.as_ref().is_some_and(|peer| peer.ip != ip) {
-            let is_trusted = self.served.get().trusted().has_quic_peer(ip);
+            let is_trusted = self.proxy.served.get().trusted().trusts(ip, Transport::Quic);
             conn.peer = conn.peer.take().map(|peer| peer.moved_to(ip, is_trusted));
         }
 
         let deadlines = [
-            conn.quic.poll_timeout().map(|at| self.h3.clock.nanos(at)),
-            conn.stage_deadline(&self.settings),
+            conn.quic.poll_timeout().map(|at| self.proxy.h3.clock.nanos(at)),
+            conn.stage_deadline(&self.proxy.settings, &self.proxy.terms.closing),
             next_reset,
             (conn.streams.open.capacity() > 0).then_some(conn.timers.next_check),
         ];
         let at = deadlines.into_iter().flatten().min().unwrap_or(now.after(FOREVER));
-        conn.timers.deadline.set(&mut self.io.wheel, key, at.max(now));
+        conn.timers.deadline.set(&mut self.proxy.io.wheel, key, at.max(now));
 
         if has_more || !conn.streams.readable.is_empty() || conn.quic.is_drained() {
-            self.h3.activate(key);
+            self.proxy.h3.activate(key);
         }
     }
 
-    pub(crate) fn h3_timer_fired<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        let now = self.now.mono;
-        let Some(conn) = self.h3.table.get(key) else { return };
-        if !conn.timers.deadline.has_expired(&mut self.io.wheel, key, now) {
+    pub(crate) fn timer_fired<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let now = self.proxy.now.mono;
+        let Some(conn) = self.proxy.h3.table.get(key) else { return };
+        if !conn.timers.deadline.has_expired(&mut self.proxy.io.wheel, key, now) {
             return;
         }
 
-        conn.quic.handle_timeout(self.h3.clock.instant(now));
+        conn.quic.handle_timeout(self.proxy.h3.clock.instant(now));
         if conn.timers.next_check <= now {
             conn.timers.next_check = now.after(OUTPUT_CHECK_INTERVAL);
-            self.check_h3_streams(cx, key);
+            self.check_streams(cx, key);
         }
-        self.h3.activate(key);
+        self.proxy.h3.activate(key);
     }
 
     /// Applies `headTimeout` and `sendTimeout`, and frees the memory of an idle connection.
-    fn check_h3_streams<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        let now = self.now.mono;
-        let Some(conn) = self.h3.table.get(key) else { return };
+    fn check_streams<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let now = self.proxy.now.mono;
+        let Some(conn) = self.proxy.h3.table.get(key) else { return };
 
         if conn.streams.open.is_empty() {
             conn.streams.shrink();
@@ -243,19 +257,25 @@ impl HttpProxy {
             conn.quic.ping();
         }
 
+        if conn.streams.open.iter().any(|stream| !stream.awaits_head()) {
+            conn.timers.last_request = now;
+        }
+
         let mut late_heads = Vec::new();
         let mut stalled = Vec::new();
         let mut endless_uploads = Vec::new();
         for stream in &mut conn.streams.open {
-            if stream.awaits_head() && stream.opened_at.after(self.settings.head_timeout) <= now {
+            let waits_since = stream.begun_at.unwrap_or(conn.timers.last_request);
+            if stream.awaits_head() && waits_since.after(self.proxy.settings.head_timeout) <= now {
                 late_heads.push(stream.id);
             } else if stream.output.queued_bytes > 0
-                && stream.output.moved_at.get_or_insert(now).after(self.settings.send_timeout)
+                && stream.output.moved_at.get_or_insert(now).after(self.proxy.settings.send_timeout)
                     <= now
             {
                 stalled.push(stream.id);
             } else if let Some(lingering) = &mut stream.lingering
-                && lingering.since.get_or_insert(now).after(LINGERING_TIME) <= now
+                && lingering.since.get_or_insert(now).after(self.proxy.terms.closing.max_linger)
+                    <= now
             {
                 endless_uploads.push(stream.id);
             }
@@ -268,47 +288,48 @@ impl HttpProxy {
             conn.reset_stream(id, ErrorCode::REQUEST_REJECTED);
         }
         for id in stalled {
-            let Some(conn) = self.h3.table.get(key) else { return };
+            let Some(conn) = self.proxy.h3.table.get(key) else { return };
             match conn.reset_stream(id, ErrorCode::REQUEST_CANCELLED) {
-                Some(exchange) => self.cancel_exchange(cx, exchange, ProxyError::SlowReader),
-                None => self.observers.errors.add(ProxyError::SlowReader),
+                Some(exchange) => self.proxy.cancel_exchange(cx, exchange, ProxyError::SlowReader),
+                None => self.proxy.observers.errors.add(ProxyError::SlowReader),
             }
         }
     }
 
     /// Ends the exchanges of a closed connection, and stops counting it as a client.
-    fn end_h3_exchanges<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        let Some(conn) = self.h3.table.get(key).filter(|conn| conn.stage != Stage::Closed) else {
+    fn end_exchanges<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(conn) = self.proxy.h3.table.get(key).filter(|conn| conn.stage != Stage::Closed)
+        else {
             return;
         };
 
         if conn.stage == Stage::Handshake {
-            self.h3.handshakes -= 1;
-            self.stats.http3_failed_handshakes.add(1);
+            self.proxy.h3.handshakes -= 1;
+            self.proxy.stats.http3_failed_handshakes.add(1);
         }
-        conn.enter(Stage::Closed, self.now.mono);
+        conn.enter(Stage::Closed, self.proxy.now.mono);
 
         let streams = std::mem::take(&mut conn.streams);
         for exchange in streams.open.into_iter().filter_map(|stream| stream.exchange) {
-            self.cancel_exchange(cx, exchange, ProxyError::ClientGone);
+            self.proxy.cancel_exchange(cx, exchange, ProxyError::ClientGone);
         }
-        self.end_private_connections(cx, key);
+        self.proxy.end_private_connections(cx, key);
 
         // Not `count_departure`: its counter balances the clients that were assigned to the shard.
-        self.stats.connections.set(self.stats.connections.get() - 1);
-        self.admission.departed += 1;
+        self.proxy.stats.connections.set(self.proxy.stats.connections.get() - 1);
+        self.proxy.admission.departed += 1;
     }
 
-    fn remove_h3<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        self.end_h3_exchanges(cx, key);
+    fn remove<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        self.end_exchanges(cx, key);
 
-        let Some(mut conn) = self.h3.table.take(key) else { return };
-        conn.timers.deadline.disarm(&mut self.io.wheel);
-        self.h3.free_keys.push(key);
+        let Some(mut conn) = self.proxy.h3.table.take(key) else { return };
+        conn.timers.deadline.disarm(&mut self.proxy.io.wheel);
+        self.proxy.h3.free_keys.push(key);
 
-        if let Some(endpoint) = &mut self.h3.endpoints[conn.home.endpoint] {
+        if let Some(endpoint) = &mut self.proxy.h3.endpoints[conn.home.endpoint] {
             endpoint.remove_connection(conn.home.handle);
-            self.h3.has_endpoint_work |= endpoint.is_finished();
+            self.proxy.h3.has_endpoint_work |= endpoint.is_finished();
         }
     }
 }

@@ -2,18 +2,24 @@
 
 use std::sync::Arc;
 
-use base::time::Nanos;
+use base::time::{Nanos, Now};
 use bytes::BytesMut;
+use driver::telemetry::ProxyStats;
 use driver::tls::TlsProfile;
 use driver::{ClientCounts, ConnKey, DatagramId, DatagramPath, Driver, Owner};
+use http_codec::terms::StreamLimits;
+use lock_free::publish::Subscriber;
 use quinn_proto::DatagramEvent;
+use routing::config::ProxySettings;
 
 use super::connection::{Conn, EndpointHandle, Stage};
 use super::endpoint::{Endpoint, PendingClient};
 use super::path::AmplificationLimit;
 use super::{Connections, LOG_TARGET};
+use crate::admission::Admission;
 use crate::error::ProxyError;
-use crate::{Context, HttpProxy};
+use crate::state::Observers;
+use crate::{ActiveConfig, Context, HttpProxy};
 
 /// Handshakes that an endpoint begins in one event loop iteration. Each takes about 100 us.
 const HANDSHAKES_PER_TURN: usize = 4;
@@ -21,6 +27,20 @@ const HANDSHAKES_PER_TURN: usize = 4;
 const RETRY_FROM_HANDSHAKES: usize = 256;
 /// With this many, even such clients are refused.
 const MAX_HANDSHAKES: usize = 2_048;
+
+/// Reads a shard's datagrams and admits its new QUIC clients. It touches no exchange.
+pub(crate) struct Acceptor<'a> {
+    h3: &'a mut Connections,
+    served: &'a Subscriber<ActiveConfig>,
+    settings: &'a ProxySettings,
+    limits: &'a StreamLimits,
+    admission: &'a Admission,
+    stats: &'a ProxyStats,
+    observers: &'a Observers,
+    now: Now,
+    is_config_new: bool,
+    draining: bool,
+}
 
 impl Connections {
     fn endpoint(&mut self, index: usize) -> Option<&mut Endpoint> {
@@ -41,6 +61,13 @@ impl Connections {
             self.shut_down(key, now);
         }
     }
+
+    /// Tells all clients that the process ends. Unlike with TCP, the kernel would not.
+    pub(crate) fn close_all(&mut self, driver: &mut impl Driver, now: Nanos, stats: &ProxyStats) {
+        for key in self.table.iter().map(|conn| conn.key).collect::<Vec<_>>() {
+            self.close_at_once(driver, key, now, stats);
+        }
+    }
 }
 
 impl HttpProxy {
@@ -51,14 +78,28 @@ impl HttpProxy {
         }
         self.h3.has_endpoint_work = true;
     }
+}
+
+impl<'a> Acceptor<'a> {
+    #[inline]
+    pub(crate) fn of(proxy: &'a mut HttpProxy) -> Self {
+        Self {
+            h3: &mut proxy.h3,
+            served: &proxy.served,
+            settings: &proxy.settings,
+            limits: &proxy.terms.http3,
+            admission: &proxy.admission,
+            stats: &proxy.stats,
+            observers: &proxy.observers,
+            now: proxy.now,
+            is_config_new: proxy.is_config_new,
+            draining: proxy.draining,
+        }
+    }
 
     /// Passes received datagrams to QUIC, and begins some handshakes.
     #[inline]
-    pub(crate) fn serve_quic<D: Driver>(
-        &mut self,
-        cx: &mut Context<'_, D>,
-        clients: &ClientCounts,
-    ) {
+    pub(crate) fn serve<D: Driver>(&mut self, cx: &mut Context<'_, D>, clients: &ClientCounts) {
         if self.is_config_new {
             self.follow_quic_ports(cx);
         }
@@ -115,7 +156,7 @@ impl HttpProxy {
             return self.yield_socket(cx, index);
         }
         if let Some(tls) = cx.registry.tls_configs(TlsProfile::Listener(endpoint.listener)) {
-            endpoint.configure(tls, self.settings.idle_timeout);
+            endpoint.configure(tls, self.limits, self.settings.idle_timeout);
         }
 
         let mut batch = std::mem::take(&mut self.h3.batch);
@@ -133,7 +174,7 @@ impl HttpProxy {
         path: DatagramPath,
         datagram: &[u8],
     ) {
-        let Connections { endpoints, buffer, clock, handshakes, .. } = &mut self.h3;
+        let Connections { endpoints, buffer, clock, handshakes, .. } = &mut *self.h3;
         let Some(endpoint) = &mut endpoints[index] else { return };
         self.stats.received_bytes.add(datagram.len() as u64);
 
@@ -161,13 +202,13 @@ impl HttpProxy {
 
                 self.stats.http3_retries.add(1);
                 match endpoint.quic.retry(incoming, buffer) {
-                    Ok(transmit) => endpoint.send(cx.driver, &transmit, buffer, &self.stats),
+                    Ok(transmit) => endpoint.send(cx.driver, &transmit, buffer, self.stats),
                     Err(error) => endpoint.quic.ignore(error.into_incoming()),
                 }
             }
             Some(DatagramEvent::Response(transmit)) => {
                 self.stats.http3_dropped_datagrams.add(1);
-                endpoint.send(cx.driver, &transmit, buffer, &self.stats);
+                endpoint.send(cx.driver, &transmit, buffer, self.stats);
             }
             // It may be the second half of a waiting client's first message, which QUIC keeps.
             None if endpoint.is_awaiting(path.remote) => {}
@@ -214,13 +255,13 @@ impl HttpProxy {
         pending: PendingClient,
         error: ProxyError,
     ) {
-        let Connections { endpoints, buffer, .. } = &mut self.h3;
+        let Connections { endpoints, buffer, .. } = &mut *self.h3;
         let Some(endpoint) = &mut endpoints[index] else { return };
         self.observers.errors.add(error);
 
         buffer.clear();
         let transmit = endpoint.quic.refuse(pending.incoming, buffer);
-        endpoint.send(cx.driver, &transmit, buffer, &self.stats);
+        endpoint.send(cx.driver, &transmit, buffer, self.stats);
     }
 
     fn begin_handshake<D: Driver>(
@@ -233,7 +274,7 @@ impl HttpProxy {
         let amplification = (!incoming.remote_address_validated())
             .then(|| AmplificationLimit::new(*incoming.orig_dst_cid(), received_bytes));
 
-        let Connections { endpoints, buffer, clock, .. } = &mut self.h3;
+        let Connections { endpoints, buffer, clock, .. } = &mut *self.h3;
         let endpoint = endpoints[index].as_mut()?;
         buffer.clear();
 
@@ -242,7 +283,7 @@ impl HttpProxy {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     if let Some(response) = &error.response {
-                        endpoint.send(cx.driver, response, buffer, &self.stats);
+                        endpoint.send(cx.driver, response, buffer, self.stats);
                         self.h3.log_failed_handshake(
                             response.destination,
                             error.cause,
@@ -278,17 +319,10 @@ impl HttpProxy {
         let Some(endpoint) = self.h3.endpoint(index) else { return };
 
         for key in endpoint.connections().collect::<Vec<_>>() {
-            self.h3.close_at_once(cx.driver, key, self.now.mono, &self.stats);
+            self.h3.close_at_once(cx.driver, key, self.now.mono, self.stats);
         }
         if let Some(endpoint) = self.h3.endpoint(index) {
             endpoint.close_socket(cx.driver);
-        }
-    }
-
-    /// Tells all clients that the process ends. Unlike with TCP, the kernel would not.
-    pub(crate) fn close_h3_clients(&mut self, driver: &mut impl Driver) {
-        for key in self.h3.table.iter().map(|conn| conn.key).collect::<Vec<_>>() {
-            self.h3.close_at_once(driver, key, self.now.mono, &self.stats);
         }
     }
 }

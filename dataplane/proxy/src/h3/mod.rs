@@ -30,6 +30,9 @@ use quinn_proto::VarInt;
 pub(crate) use alt_svc::{ALT_SVC, write_alt_svc};
 use connection::Conn;
 use endpoint::Endpoint;
+pub(crate) use listen::Acceptor;
+
+use crate::HttpProxy;
 
 const LOG_TARGET: &str = "dataplane::proxy::http3";
 
@@ -54,6 +57,19 @@ pub(crate) struct Connections {
     batch: DatagramBatch,
     /// Scratch buffer for outgoing datagrams, and for the bytes of a stream that are being parsed.
     buffer: Vec<u8>,
+}
+
+/// Joins a shard's HTTP/3 connections to its exchanges. An exchange may write to its stream at any
+/// time, so this borrows the whole proxy.
+pub(crate) struct Clients<'a> {
+    proxy: &'a mut HttpProxy,
+}
+
+impl<'a> Clients<'a> {
+    #[inline]
+    pub(crate) fn of(proxy: &'a mut HttpProxy) -> Self {
+        Self { proxy }
+    }
 }
 
 impl Connections {

@@ -4,17 +4,18 @@ use driver::{ConnKey, Driver};
 use http_codec::Version;
 use http_codec::h2::{HeadText, StreamId};
 use http_codec::h3::{self, ConnectionError, ErrorCode, Event, Interest, StreamInput};
+use http_codec::terms::Transport;
 use quinn_proto::crypto::rustls::HandshakeData;
 use quinn_proto::{Dir, ReadError, StreamEvent};
 use rustls::pki_types::CertificateDer;
 
 use super::connection::{Conn, Stage};
 use super::stream::{Stream, quic_id, stream_id};
-use super::{LOG_TARGET, wire_code};
+use super::{Clients, LOG_TARGET, wire_code};
+use crate::Context;
 use crate::error::ProxyError;
 use crate::peer::{Peer, QuicHandshake};
 use crate::stream_requests::StreamRequest;
-use crate::{Context, HttpProxy};
 
 /// Bytes that are read from a stream at a time.
 const READ_BYTES: usize = 32 << 10;
@@ -78,45 +79,45 @@ impl Conn {
     }
 }
 
-impl HttpProxy {
+impl Clients<'_> {
     /// Handles what the active connections have received.
     #[inline]
-    pub(crate) fn serve_h3_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        for index in 0..self.h3.active.len() {
-            let key = self.h3.active[index];
+    pub(crate) fn serve<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        for index in 0..self.proxy.h3.active.len() {
+            let key = self.proxy.h3.active[index];
 
-            let mut buffer = std::mem::take(&mut self.h3.buffer);
-            let mut head = std::mem::take(&mut self.scratch.incoming);
-            let result = self.serve_h3_client(cx, key, &mut buffer, &mut head);
-            self.h3.buffer = buffer;
-            self.scratch.incoming = head;
+            let mut buffer = std::mem::take(&mut self.proxy.h3.buffer);
+            let mut head = std::mem::take(&mut self.proxy.scratch.incoming);
+            let result = self.serve_client(cx, key, &mut buffer, &mut head);
+            self.proxy.h3.buffer = buffer;
+            self.proxy.scratch.incoming = head;
 
             if let Err(error) = result {
-                self.fail_h3(key, error);
+                self.fail(key, error);
             }
         }
     }
 
-    fn serve_h3_client<D: Driver>(
+    fn serve_client<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
         buffer: &mut Vec<u8>,
         head: &mut HeadText,
     ) -> Result<(), ConnectionError> {
-        while let Some(conn) = self.h3.table.get(key)
+        while let Some(conn) = self.proxy.h3.table.get(key)
             && let Some(event) = conn.quic.poll()
         {
-            conn.budget.advance(self.now.mono);
+            conn.budget.advance(self.proxy.now.mono);
             match event {
-                quinn_proto::Event::Connected => self.h3_connected(key),
-                quinn_proto::Event::Stream(event) => self.h3_stream_event(cx, key, event)?,
+                quinn_proto::Event::Connected => self.connected(key),
+                quinn_proto::Event::Stream(event) => self.stream_event(cx, key, event)?,
                 // The reason of a close by the client would be its own text.
                 quinn_proto::Event::ConnectionLost {
                     reason: quinn_proto::ConnectionError::TransportError(error),
                 } if conn.stage == Stage::Handshake => {
                     let client = conn.address.validated;
-                    self.h3.log_failed_handshake(client, error, self.now.mono);
+                    self.proxy.h3.log_failed_handshake(client, error, self.proxy.now.mono);
                 }
                 quinn_proto::Event::ConnectionLost { reason } => {
                     tracing::debug!(target: LOG_TARGET, "a QUIC connection has ended: {reason}");
@@ -125,21 +126,22 @@ impl HttpProxy {
             }
         }
 
-        let Some(conn) = self.h3.table.get(key).filter(|conn| !conn.quic.is_closed()) else {
+        let Some(conn) = self.proxy.h3.table.get(key).filter(|conn| !conn.quic.is_closed()) else {
             return Ok(());
         };
         conn.read_unidirectional_streams(buffer)?;
 
         // Queued frames take the room that acknowledgements have made before new responses can.
         let mut drained = Vec::new();
-        conn.pump(self.now.mono, &mut drained);
+        conn.pump(self.proxy.now.mono, &mut drained);
         for exchange in drained {
-            self.resume_upstream(cx, exchange, 0);
+            self.proxy.resume_upstream(cx, exchange, 0);
         }
 
         let mut read_bytes = 0;
         while read_bytes < BYTES_PER_TURN
-            && let Some(id) = self.h3.table.get(key).and_then(|it| it.streams.readable.pop_front())
+            && let Some(id) =
+                self.proxy.h3.table.get(key).and_then(|it| it.streams.readable.pop_front())
         {
             buffer.clear();
             self.read_request(cx, key, id, buffer, head)?;
@@ -148,11 +150,12 @@ impl HttpProxy {
         Ok(())
     }
 
-    fn h3_connected(&mut self, key: ConnKey) {
-        let Some(conn) = self.h3.table.get(key).filter(|it| it.stage == Stage::Handshake) else {
+    fn connected(&mut self, key: ConnKey) {
+        let Some(conn) = self.proxy.h3.table.get(key).filter(|it| it.stage == Stage::Handshake)
+        else {
             return;
         };
-        let Some(endpoint) = &self.h3.endpoints[conn.home.endpoint] else { return };
+        let Some(endpoint) = &self.proxy.h3.endpoints[conn.home.endpoint] else { return };
 
         let session = conn.quic.crypto_session();
         let data = session.handshake_data().and_then(|it| it.downcast::<HandshakeData>().ok());
@@ -166,27 +169,27 @@ impl HttpProxy {
             needs_tcp: endpoint.needs_tcp(server_name.as_deref()),
         };
         let ip = conn.address.validated.ip().to_canonical();
-        let is_trusted = self.served.get().trusted().has_quic_peer(ip);
+        let is_trusted = self.proxy.served.get().trusted().trusts(ip, Transport::Quic);
         conn.peer = Some(Peer::over_quic(endpoint.listener, ip, is_trusted, handshake));
         conn.amplification = None;
 
-        h3::write::control_stream(&mut conn.control.unsent, self.limits.head_bytes);
-        conn.enter(Stage::Open, self.now.mono);
-        if self.draining || !endpoint.is_configured {
-            conn.announce_shutdown(self.now.mono);
+        h3::write::control_stream(&mut conn.control.unsent, self.proxy.limits.head_bytes);
+        conn.enter(Stage::Open, self.proxy.now.mono);
+        if self.proxy.draining || !endpoint.is_configured {
+            conn.announce_shutdown(self.proxy.now.mono);
         }
 
-        self.h3.handshakes -= 1;
-        self.stats.http3_connections.add(1);
+        self.proxy.h3.handshakes -= 1;
+        self.proxy.stats.http3_connections.add(1);
     }
 
-    fn h3_stream_event<D: Driver>(
+    fn stream_event<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
         event: StreamEvent,
     ) -> Result<(), ConnectionError> {
-        let Some(conn) = self.h3.table.get(key) else { return Ok(()) };
+        let Some(conn) = self.proxy.h3.table.get(key) else { return Ok(()) };
 
         match event {
             StreamEvent::Opened { dir: Dir::Uni } => {
@@ -194,7 +197,7 @@ impl HttpProxy {
                     conn.control.readable.push(id);
                 }
             }
-            StreamEvent::Opened { dir: Dir::Bi } => self.accept_h3_streams(key)?,
+            StreamEvent::Opened { dir: Dir::Bi } => self.accept_streams(key)?,
             StreamEvent::Readable { id } if id.dir() == Dir::Uni => conn.control.readable.push(id),
             StreamEvent::Readable { id } => {
                 let Some(stream) = conn.streams.get(stream_id(id)) else { return Ok(()) };
@@ -204,14 +207,14 @@ impl HttpProxy {
                 if stream.credit == 0
                     && matches!(conn.quic.recv_stream(id).received_reset(), Ok(Some(_)))
                 {
-                    return self.h3_stream_cancelled(cx, key, stream_id(id));
+                    return self.stream_cancelled(cx, key, stream_id(id));
                 }
                 conn.streams.list_if_readable(stream_id(id));
             }
             StreamEvent::Stopped { id, .. } if id.dir() == Dir::Uni => {
                 return Err(ConnectionError::ClosedCriticalStream);
             }
-            StreamEvent::Stopped { id, .. } => self.h3_stream_cancelled(cx, key, stream_id(id))?,
+            StreamEvent::Stopped { id, .. } => self.stream_cancelled(cx, key, stream_id(id))?,
             StreamEvent::Writable { .. }
             | StreamEvent::Finished { .. }
             | StreamEvent::Available { .. } => {}
@@ -219,8 +222,8 @@ impl HttpProxy {
         Ok(())
     }
 
-    fn accept_h3_streams(&mut self, key: ConnKey) -> Result<(), ConnectionError> {
-        let Some(conn) = self.h3.table.get(key) else { return Ok(()) };
+    fn accept_streams(&mut self, key: ConnKey) -> Result<(), ConnectionError> {
+        let Some(conn) = self.proxy.h3.table.get(key) else { return Ok(()) };
 
         while let Some(id) = conn.quic.streams().accept(Dir::Bi).map(stream_id) {
             if conn.stage == Stage::Exhausted {
@@ -230,17 +233,20 @@ impl HttpProxy {
             }
 
             // As with HTTP/2, a head that is only somewhat too long gets 431.
-            let mut stream = Stream::new(id, 2 * self.limits.head_bytes, self.now.mono);
+            let mut stream = Stream::new(id, 2 * self.proxy.limits.head_bytes);
             stream.has_input = true;
             conn.streams.open.push(stream);
             conn.streams.next = id.0 + 1;
             conn.streams.list_if_readable(id);
             conn.timers.idle_since = None;
+            conn.timers.last_request = self.proxy.now.mono;
 
             if conn.streams.next >= MAX_REQUESTS {
-                conn.exhaust(self.now.mono);
+                conn.exhaust(self.proxy.now.mono);
             }
         }
+
+        conn.reserve_streams(&self.proxy.terms.http3);
         Ok(())
     }
 
@@ -253,7 +259,7 @@ impl HttpProxy {
         buffer: &mut Vec<u8>,
         head: &mut HeadText,
     ) -> Result<(), ConnectionError> {
-        let Some(conn) = self.h3.table.get(key) else { return Ok(()) };
+        let Some(conn) = self.proxy.h3.table.get(key) else { return Ok(()) };
         let Some(position) = conn.streams.position(id) else { return Ok(()) };
 
         let end = conn.read(quic_id(id), buffer);
@@ -264,26 +270,29 @@ impl HttpProxy {
             return Ok(());
         }
         if end == ReadEnd::Reset {
-            return self.h3_stream_cancelled(cx, key, id);
+            return self.stream_cancelled(cx, key, id);
+        }
+        if !buffer.is_empty() {
+            conn.streams.open[position].begun_at.get_or_insert(self.proxy.now.mono);
         }
         // It stays marked as listed until its credit for this portion is known.
         conn.streams.open[position].has_input = end == ReadEnd::Limit;
 
         let mut input = StreamInput { bytes: &buffer[..], is_last: end == ReadEnd::Finished };
-        while let Some(conn) = self.h3.table.get(key)
+        while let Some(conn) = self.proxy.h3.table.get(key)
             && let Some(reader) = conn.streams.get(id).and_then(|stream| stream.reader.as_mut())
         {
             match reader.next(&mut input, head, &mut conn.budget) {
-                Ok(Some(event)) => self.h3_request_event(cx, key, id, event, &head.text),
+                Ok(Some(event)) => self.request_event(cx, key, id, event, &head.text),
                 Ok(None) => break,
                 Err(h3::Error::Connection(error)) => return Err(error),
                 Err(h3::Error::Stream(code)) => {
-                    return self.abort_h3_stream(cx, key, id, code, ProxyError::StreamError);
+                    return self.abort_stream(cx, key, id, code, ProxyError::StreamError);
                 }
             }
         }
 
-        if let Some(conn) = self.h3.table.get(key)
+        if let Some(conn) = self.proxy.h3.table.get(key)
             && let Some(stream) = conn.streams.get(id)
         {
             stream.is_listed = false;
@@ -298,7 +307,7 @@ impl HttpProxy {
     }
 
     /// `text` holds the event's head or trailers.
-    fn h3_request_event<D: Driver>(
+    fn request_event<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
@@ -306,7 +315,7 @@ impl HttpProxy {
         event: Event<'_>,
         text: &[u8],
     ) {
-        let Some(conn) = self.h3.table.get(key) else { return };
+        let Some(conn) = self.proxy.h3.table.get(key) else { return };
         let Some(stream) = conn.streams.get(id) else { return };
 
         let (data, trailers) = match event {
@@ -319,7 +328,7 @@ impl HttpProxy {
                     version: Version::Http3,
                     is_complete: end,
                 };
-                return self.begin_stream_request(cx, request, text);
+                return self.proxy.begin_stream_request(cx, request, text);
             }
             Event::Data { bytes, end } => (bytes, end.then_some(&b""[..])),
             Event::Trailers => (&b""[..], Some(text)),
@@ -327,25 +336,25 @@ impl HttpProxy {
 
         stream.credit = stream.credit.saturating_sub(data.len());
         conn.uploads.bytes += data.len() as u64;
-        conn.uploads.at = self.now.mono;
+        conn.uploads.at = self.proxy.now.mono;
 
         let Some(exchange) = stream.exchange else { return };
-        if let Err(error) = self.request_body_received(exchange, data, trailers) {
-            self.abort_exchange(cx, exchange, error);
+        if let Err(error) = self.proxy.request_body_received(exchange, data, trailers) {
+            self.proxy.abort_exchange(cx, exchange, error);
         }
     }
 
-    fn h3_stream_cancelled<D: Driver>(
+    fn stream_cancelled<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
         id: StreamId,
     ) -> Result<(), ConnectionError> {
-        self.abort_h3_stream(cx, key, id, ErrorCode::REQUEST_CANCELLED, ProxyError::ClientGone)
+        self.abort_stream(cx, key, id, ErrorCode::REQUEST_CANCELLED, ProxyError::ClientGone)
     }
 
     /// Resets a stream through the client's fault, and ends its exchange with `error`.
-    fn abort_h3_stream<D: Driver>(
+    fn abort_stream<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
         key: ConnKey,
@@ -353,31 +362,31 @@ impl HttpProxy {
         code: ErrorCode,
         error: ProxyError,
     ) -> Result<(), ConnectionError> {
-        let Some(conn) = self.h3.table.get(key) else { return Ok(()) };
+        let Some(conn) = self.proxy.h3.table.get(key) else { return Ok(()) };
 
         // A client may cancel both directions, or a response that we have sent in full.
         let was_open = conn.streams.position(id).is_some();
         let charged = if was_open { conn.budget.charge_reset() } else { Ok(()) };
 
         if let Some(exchange) = conn.reset_stream(id, code) {
-            self.cancel_exchange(cx, exchange, error);
+            self.proxy.cancel_exchange(cx, exchange, error);
         }
         charged
     }
 
     /// Closes a connection with an error.
     #[cold]
-    fn fail_h3(&mut self, key: ConnKey, error: ConnectionError) {
-        let now = self.h3.clock.instant(self.now.mono);
-        let Some(conn) = self.h3.table.get(key).filter(|conn| !conn.quic.is_closed()) else {
+    fn fail(&mut self, key: ConnKey, error: ConnectionError) {
+        let now = self.proxy.h3.clock.instant(self.proxy.now.mono);
+        let Some(conn) = self.proxy.h3.table.get(key).filter(|conn| !conn.quic.is_closed()) else {
             return;
         };
 
         let client = conn.quic.remote_address();
         tracing::debug!(target: LOG_TARGET, %client, "closing an HTTP/3 connection: {error}");
         match error {
-            ConnectionError::Limit(_) => self.stats.http3_limits.add(1),
-            _ => self.stats.http3_errors.add(1),
+            ConnectionError::Limit(_) => self.proxy.stats.http3_limits.add(1),
+            _ => self.proxy.stats.http3_errors.add(1),
         }
 
         conn.close(now, error.code(), error.to_string());

@@ -103,6 +103,7 @@ impl Conn {
         let Some(stream) = self.streams.get(id).filter(|it| !it.output.is_complete) else { return };
         let was_blocked = stream.output.queued_bytes > 0;
 
+        self.timers.new_response_bytes += frames.len();
         stream.write(&mut self.quic, Bytes::from(frames), is_last);
 
         if !was_blocked && stream.output.queued_bytes > 0 {

@@ -18,7 +18,9 @@ pub(super) struct Stream {
     pub(super) id: StreamId,
     /// `None` before the head has arrived, and after the exchange has ended.
     pub(super) exchange: Option<ExchangeId>,
-    pub(super) opened_at: Nanos,
+    /// When the first byte arrived. A later stream opens this one implicitly, and a client may send
+    /// its more urgent requests first.
+    pub(super) begun_at: Option<Nanos>,
     /// `None` once nothing more is read.
     pub(super) reader: Option<MessageReader>,
     pub(super) lingering: Option<Lingering>,
@@ -50,11 +52,11 @@ pub(super) struct Output {
 }
 
 impl Stream {
-    pub(super) fn new(id: StreamId, max_section_bytes: usize, now: Nanos) -> Self {
+    pub(super) fn new(id: StreamId, max_section_bytes: usize) -> Self {
         Self {
             id,
             exchange: None,
-            opened_at: now,
+            begun_at: None,
             reader: Some(MessageReader::request(max_section_bytes)),
             lingering: None,
             credit: CREDIT_BYTES,
