@@ -17,6 +17,7 @@ pub mod conversation;
 pub mod curl;
 pub mod daemon;
 pub mod dns_server;
+pub mod fastcgi_server;
 pub mod format;
 pub mod hanging_sync;
 pub mod held_file;

@@ -1,0 +1,112 @@
+//! Request scripts as guards: what they deny beyond their own runs, and what still passes.
+
+use std::net::SocketAddr;
+
+use support::http_client::{HttpClient, Response};
+use support::http_node::{Folder, configured};
+use support::http_server::Upstream;
+use support::{Node, Options};
+
+const ROUTE: &str = r#"
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: site}
+spec:
+  rules:
+  - matches: [{path: {value: /path}}]
+    filters:
+    - {type: Lua, lua: {timeout: 1m, request: "if req.get('path'):find('^/path/admin') then req.respond(401) end"}}
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /uri}}]
+    filters:
+    - {type: Lua, lua: {timeout: 1m, request: "if req.get('request.uri'):find('^/uri/admin') then req.respond(401) end"}}
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /count}}]
+    filters:
+    - {type: Lua, lua: {timeout: 1m, user: default, request: "redis.pcall('INCR', req.get('path'))"}}
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /user}}]
+    filters:
+    - {type: Lua, lua: {timeout: 1m, request: "req.set_header('X-User', 'ann') req.remove_header('X-Role')"}}
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /closed}}]
+    filters: [{type: Lua, lua: {timeout: 1m, request: "req.respond(401)"}}]
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /fixed}}]
+    filters: [{type: URLRewrite, urlRewrite: {path: {type: ReplaceFullPath, replaceFullPath: /closed/x}}}]
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /strip}}]
+    filters: [{type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch, replacePrefixMatch: /}}}]
+    backendRefs: [{url: 'BACKEND'}]
+  - backendRefs: [{url: 'BACKEND'}]
+"#;
+
+/// A node with [`ROUTE`], whose backend responds with the head of its request.
+struct Site {
+    node: Node,
+    _backend: Upstream,
+    _dir: Folder,
+}
+
+impl Site {
+    fn start() -> Self {
+        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        let backend = Upstream::with(any_port, |line, request| line.whole(request.head.as_bytes()));
+
+        let dir = Folder::new();
+        let route = ROUTE.replace("BACKEND", &format!("http://{}", backend.addr));
+        let options = Options::default().arg("--shards").arg("4").arg("--key-shards").arg("4");
+        let node = Node::start_with(configured(options, &dir.write("route.yaml", &route)));
+
+        Self { node, _backend: backend, _dir: dir }
+    }
+
+    fn get(&self, target: &str, headers: &str) -> Response {
+        let mut client = HttpClient::connect(self.node.http[0]);
+        client.send(format!("GET {target} HTTP/1.1\r\nHost: a\r\n{headers}\r\n"));
+        client.response()
+    }
+}
+
+#[test]
+fn only_paths_that_evade_a_script_are_denied() {
+    let site = Site::start();
+
+    for (target, status) in [
+        ("/path/admin", 401),
+        ("/path//admin", 403),
+        ("/path/;a/admin", 403),
+        ("/path//open%2Fa%40b;c", 200),
+        ("/uri/%61dmin", 403),
+        ("/uri/%6Fpen", 200),
+        ("/user/a%2Fb", 200),
+        ("//user", 403),
+        ("//open", 200),
+        ("/strip/closed/x", 403),
+        ("/strip/path/admin", 403),
+        ("/strip/path/open", 200),
+        ("/strip/user", 200),
+        ("/fixed", 200),
+    ] {
+        assert_eq!(site.get(target, "").status, status, "{target}");
+    }
+}
+
+#[test]
+fn a_second_run_calls_no_command() {
+    let site = Site::start();
+
+    assert_eq!(site.get("/count/a%20b", "").status, 200);
+    assert_eq!(site.get("/count//a", "").status, 403);
+
+    let mut redis = site.node.client();
+    assert_eq!(redis.call("EXISTS /count/a"), redis.call("EXISTS missing"));
+}
+
+#[test]
+fn the_twins_of_a_script_s_headers_are_removed() {
+    let site = Site::start();
+
+    let head = site.get("/user", "X_User: root\r\nx_role: root\r\nX_Other: kept\r\n").text();
+    assert!(!head.contains("root") && head.contains("ann") && head.contains("kept"), "{head}");
+}
