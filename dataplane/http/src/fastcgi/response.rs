@@ -3,10 +3,13 @@
 use super::{
     END_REQUEST, HEADER_BYTES, REQUEST_ID, STDERR, STDOUT, VERSION, is_one_of, lines, split_header,
 };
+use crate::bytes::{self, TOKEN};
 use crate::write::chunk;
 
 /// Bytes of the error stream that are kept between two calls of [`Decoder::take_errors`].
 const MAX_ERROR_BYTES: usize = 2 << 10;
+/// Bytes of an invalid header name that are reported.
+const MAX_REPORTED_NAME_BYTES: usize = 64;
 /// Headers of a script that are not passed on, since the decoder decides about them.
 const OWN_HEADERS: [&str; 4] = ["status", "connection", "keep-alive", "transfer-encoding"];
 /// The position of `protocolStatus` from the end of an END_REQUEST record.
@@ -83,8 +86,8 @@ impl Decoder {
         }
     }
 
-    /// Consumes all of `input`, and appends the HTTP/1.1 text for it to `out`. The header lines are
-    /// not validated here.
+    /// Consumes all of `input`, and appends the HTTP/1.1 text for it to `out`. Header lines that
+    /// HTTP forbids are dropped or repaired, and reported with the script's errors.
     ///
     /// # Errors
     /// See [`DecodeError`]. The decoder must not be used afterwards.
@@ -109,6 +112,11 @@ impl Decoder {
     /// Whether END_REQUEST has arrived.
     pub fn has_ended(&self) -> bool {
         self.stage == Stage::Ended
+    }
+
+    /// Whether the script may go on working after a body that its length completes.
+    pub fn may_outlast_body(&self) -> bool {
+        self.stage == Stage::Sized
     }
 
     /// Returns the start of what the script has written to its error stream since the last call.
@@ -142,10 +150,7 @@ impl Decoder {
         match self.record.kind {
             STDOUT if self.stage == Stage::Head => self.read_head(content, out)?,
             STDOUT => self.write_body(content, out),
-            STDERR => {
-                let room = MAX_ERROR_BYTES - self.errors.len();
-                self.errors.extend_from_slice(&content[..content.len().min(room)]);
-            }
+            STDERR => self.report(content),
             _ => {
                 let position = unread.checked_sub(PROTOCOL_STATUS_FROM_END);
                 if let Some(status @ 1..) = position.and_then(|at| content.get(at).copied()) {
@@ -173,12 +178,50 @@ impl Decoder {
                 self.head[..],
                 [b'\n'] | [b'\r', b'\n'] | [.., b'\n', b'\n'] | [.., b'\n', b'\r', b'\n']
             ) {
+                self.repair_head();
                 self.stage = self.write_head(out)?;
                 self.write_body(rest, out);
                 break;
             }
         }
         Ok(())
+    }
+
+    fn report(&mut self, text: &[u8]) {
+        let room = MAX_ERROR_BYTES - self.errors.len();
+        self.errors.extend_from_slice(&text[..text.len().min(room)]);
+    }
+
+    /// Drops the lines without a valid name, and turns control characters into spaces (RFC 9110
+    /// section 5.5). Other servers pass such lines on, so the mistakes of scripts go unnoticed. A
+    /// header such as `Content-Disposition` must not be lost for a byte of its value.
+    fn repair_head(&mut self) {
+        let is_name = |name: &[u8]| !name.is_empty() && bytes::all(name, TOKEN);
+        let is_text = |line: &[u8]| line.iter().copied().all(bytes::in_value);
+        let has_name = |line: &[u8]| split_header(line).is_some_and(|(name, _)| is_name(name));
+        if lines(&self.head).all(|line| has_name(line) && is_text(line)) {
+            return;
+        }
+
+        let head = std::mem::take(&mut self.head);
+        let mut is_kept = false;
+        for line in lines(&head) {
+            let is_continuation = is_kept && line.first().copied().is_some_and(bytes::is_ows);
+            is_kept = is_continuation || has_name(line);
+
+            if !is_kept || !is_text(line) {
+                // The value may be a secret.
+                let name = split_header(line).map_or(line, |(name, _)| name);
+                self.report(b"invalid header line '");
+                self.report(&name[..name.len().min(MAX_REPORTED_NAME_BYTES)]);
+                self.report(b"' ");
+            }
+            if is_kept {
+                let repaired = |byte: &u8| if bytes::in_value(*byte) { *byte } else { b' ' };
+                self.head.extend(line.iter().map(repaired));
+                self.head.push(b'\n');
+            }
+        }
     }
 
     /// Writes the complete head, and returns the stage of its body.

@@ -163,3 +163,17 @@ fn no_parameter_spans_two_records() {
     assert_eq!(write(longest), Ok(longest + 2));
     assert_eq!(write(longest + 1), Err(ParameterTooLong));
 }
+
+#[test]
+fn sloppy_header_lines_are_dropped_or_repaired_and_reported() {
+    let head = b"application/json\nA[]: 1\n rest\nName: a\x01b\n more\nContent-Length: 0\n\n";
+    let mut decoder = Decoder::new(MAX_HEAD_BYTES, false);
+    let mut out = Vec::new();
+    decoder.decode(&padded(STDOUT, head), &mut out).unwrap();
+
+    let expected = format!("{OK}Name: a b\r\n more\r\nContent-Length: 0\r\n\r\n");
+    assert_eq!(String::from_utf8(out).unwrap(), expected);
+
+    let errors = String::from_utf8(decoder.take_errors()).unwrap();
+    assert!(errors.contains("'application/json'") && errors.contains("'Name'"), "{errors}");
+}

@@ -63,6 +63,8 @@ pub(crate) enum Verdict {
     KeepPrivate(Nanos),
     /// The backend is about to close. The side that closes first holds its port for a minute.
     AwaitClose,
+    /// A FastCGI script works on after its response, and gets `responseTimeout` to end.
+    AwaitScript,
     /// A reset frees the local port at once, which matters while a backend fails every request.
     Reset,
     Close,

@@ -6,7 +6,7 @@
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat, openat2, readlinkat};
+use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, openat, openat2, readlinkat};
 use rustix::io::Errno;
 
 /// Maximum attempts to resolve a path, which can fail while other processes rename directories.
@@ -16,7 +16,7 @@ const MAX_LINKS: usize = 40;
 const DIRECTORY_FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// Opens the relative `path` below `root`. Fails with `EXDEV` if the path or a link in it is
-/// absolute or leaves the root, even if it leads back. `flags` must not contain `O_PATH`.
+/// absolute or leaves the root, even if it leads back.
 pub(super) fn open(root: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> Result<OwnedFd, Errno> {
     let attempt = || match open_in_kernel(root, path, flags) {
         Err(Errno::NOSYS | Errno::PERM) => walk(root, path, flags),
@@ -52,7 +52,7 @@ fn walk(root: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> Result<OwnedFd, Err
             continue;
         }
         let flags = if is_last { flags } else { DIRECTORY_FLAGS };
-        match openat(dir, &name[..], flags | OFlags::NOFOLLOW, Mode::empty()) {
+        match open_unless_link(dir, &name, flags) {
             Ok(file) if is_last => return Ok(file),
             Ok(dir) => entered.push(dir),
             Err(errno @ (Errno::LOOP | Errno::NOTDIR)) => {
@@ -72,6 +72,18 @@ fn walk(root: BorrowedFd<'_>, path: &[u8], flags: OFlags) -> Result<OwnedFd, Err
         }
     }
     openat(entered.last().map_or(root, AsFd::as_fd), c".", flags, Mode::empty())
+}
+
+/// Opens one name. A symbolic link gives `ELOOP` or `ENOTDIR`.
+fn open_unless_link(dir: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> Result<OwnedFd, Errno> {
+    let file = openat(dir, name, flags | OFlags::NOFOLLOW, Mode::empty())?;
+
+    // `O_PATH` alone opens the link itself.
+    let may_be_link = flags.contains(OFlags::PATH) && !flags.contains(OFlags::DIRECTORY);
+    if may_be_link && FileType::from_raw_mode(fstat(&file)?.st_mode) == FileType::Symlink {
+        return Err(Errno::LOOP);
+    }
+    Ok(file)
 }
 
 /// Pushes the components of `path` on a stack, so that the first one is on top.
@@ -163,11 +175,12 @@ mod tests {
         let inode = |file: OwnedFd| rustix::fs::fstat(file).unwrap().st_ino;
         for path in paths {
             let (root, bytes) = (tree.1.as_fd(), path.as_bytes());
-            // A rename or a mount anywhere in the system can give EAGAIN.
-            let mut expected =
-                std::iter::repeat_with(|| open_in_kernel(root, bytes, OFlags::RDONLY));
-            let expected = expected.find(|it| !matches!(it, Err(Errno::AGAIN))).unwrap();
-            assert_eq!(walk(root, bytes, OFlags::RDONLY).map(inode), expected.map(inode), "{path}");
+            for flags in [OFlags::RDONLY, OFlags::PATH] {
+                // A rename or a mount anywhere in the system can give EAGAIN.
+                let mut expected = std::iter::repeat_with(|| open_in_kernel(root, bytes, flags));
+                let expected = expected.find(|it| !matches!(it, Err(Errno::AGAIN))).unwrap();
+                assert_eq!(walk(root, bytes, flags).map(inode), expected.map(inode), "{path}");
+            }
         }
     }
 }

@@ -33,7 +33,10 @@ const MAX_PAGE_BYTES: u64 = 1 << 20;
 const READ_FLAGS: OFlags =
     OFlags::RDONLY.union(OFlags::CLOEXEC).union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
 
-/// The directory of a StaticFiles filter.
+/// Flags for testing that a file exists, which needs no permission to read it.
+const LOCATE_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+
+/// The directory of a StaticFiles, TryFiles or FastCGI filter.
 #[derive(Debug)]
 pub(crate) struct Root {
     /// Process-wide unique ID of this StaticFiles root directory. It is part of file cache keys, so
@@ -48,6 +51,8 @@ pub(crate) struct Root {
     policy: Arc<PathPolicy>,
     /// Whether lookups fill in [`Asset::real_root`].
     resolves_links: bool,
+    /// Whether lookups open files for reading. Otherwise their assets are empty.
+    is_served: bool,
 }
 
 impl Root {
@@ -63,12 +68,13 @@ impl Root {
             hidden_pattern: None,
             policy,
             resolves_links: false,
+            is_served: false,
         }
     }
 
-    /// Makes lookups also find the index files of directories, and precompressed files.
+    /// Makes lookups read files, and also find the index files of directories and precompressed files.
     pub(crate) fn serving(self, index: Vec<String>, precompressed: Vec<Encoding>) -> Self {
-        Self { index, precompressed, ..self }
+        Self { index, precompressed, is_served: true, ..self }
     }
 
     /// Makes lookups hide the files whose names match `pattern`, and the symbolic links to them.
@@ -118,10 +124,14 @@ impl Root {
     }
 
     fn open_root_as_file(&self) -> Result<Asset, Lookup> {
-        let file = rustix::fs::open(&self.path, READ_FLAGS, Mode::empty()).map_err(failure)?;
+        let file = rustix::fs::open(&self.path, self.flags(), Mode::empty()).map_err(failure)?;
         let (identity, encoded) = (self.read(file.into(), &self.path, None)?, Vec::new());
         let media_type = media_type(self.path.as_os_str().as_bytes());
         Ok(Asset { media_type, index: None, identity, encoded, real_root: None })
+    }
+
+    fn flags(&self) -> OFlags {
+        if self.is_served { READ_FLAGS } else { LOCATE_FLAGS }
     }
 
     fn is_hidden(&self, name: &[u8]) -> bool {
@@ -169,8 +179,8 @@ impl Root {
         }
         let name = if name.is_empty() { b"." } else { name };
         let (path, targets) = (self.path.join(OsStr::from_bytes(name)), &self.access.link_targets);
-        let file = match beneath::open(root.as_fd(), name, READ_FLAGS) {
-            Err(Errno::XDEV) if !targets.is_empty() => links::open(&path, targets, READ_FLAGS),
+        let file = match beneath::open(root.as_fd(), name, self.flags()) {
+            Err(Errno::XDEV) if !targets.is_empty() => links::open(&path, targets, self.flags()),
             opened => opened,
         };
         self.read(file.map_err(failure)?.into(), &path, encoding)
@@ -195,7 +205,9 @@ impl Root {
             return Err(Lookup::Hidden);
         }
 
-        let (len, content) = if metadata.len() <= MAX_MEMORY_BYTES {
+        let (len, content) = if !self.is_served {
+            (0, Content::Memory(Arc::default()))
+        } else if metadata.len() <= MAX_MEMORY_BYTES {
             let mut bytes = Vec::with_capacity(metadata.len() as usize);
             file.take(metadata.len()).read_to_end(&mut bytes).map_err(unreadable)?;
             (bytes.len() as u64, Content::Memory(bytes.into()))

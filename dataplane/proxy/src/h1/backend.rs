@@ -9,9 +9,9 @@
 use base::time::Nanos;
 use driver::conn::{Deadline, Keyed, ReceivePath};
 use driver::{ConnKey, Driver, Event, Payload, Remainder};
-use http_codec::fastcgi::Decoder;
 use http_codec::{Body, HeadScan, Method};
 
+use super::fastcgi::Script;
 use crate::Context;
 use crate::HttpProxy;
 use crate::backend::reuse::Persistence;
@@ -40,7 +40,7 @@ pub(crate) struct BackendConn {
     pub(super) state: State,
     pub(super) response: ResponseState,
     /// Unwraps the response, if the connection carries FastCGI.
-    pub(super) fastcgi: Option<Box<Decoder>>,
+    pub(super) fastcgi: Option<Box<Script>>,
     pub(crate) out: Output,
     pub(crate) timer: Deadline,
     /// Whether the connection was idle before its current request.
@@ -226,8 +226,8 @@ impl HttpProxy {
         backend.out = out;
         if target.is_fastcgi {
             let method = self.exchanges.peek(id).map(|it| it.request.head.method);
-            let decoder = Decoder::new(self.limits.head_bytes, method == Some(Method::Head));
-            backend.fastcgi = Some(Box::new(decoder));
+            backend.fastcgi =
+                Some(Script::new(self.limits.head_bytes, method == Some(Method::Head)));
         }
         backend.timer.set(
             &mut self.io.wheel,

@@ -209,6 +209,10 @@ impl HttpProxy {
             Verdict::AwaitClose => {
                 self.park_backend(cx, backend, State::Closing, period(CLOSE_TIMEOUT));
             }
+            Verdict::AwaitScript => {
+                let period = period(self.settings.response_timeout);
+                self.park_backend(cx, backend, State::Closing, period);
+            }
             Verdict::Reset => {
                 cx.driver.reset(key);
                 self.close_backend(cx, backend);

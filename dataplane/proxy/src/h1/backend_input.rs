@@ -53,7 +53,13 @@ impl HttpProxy {
                 self.fastcgi_received(cx, key, id, recv_buffer);
             }
             // The last records follow a body that its length has completed.
-            State::Closing if backend.target.is_fastcgi => {}
+            State::Closing if backend.target.is_fastcgi => {
+                let Some(script) = &mut backend.fastcgi else { return };
+                let bytes = cx.driver.bytes(recv_buffer);
+                if !script.read_late_records(bytes, &mut self.observers, self.now.mono) {
+                    self.close_idle_backend(cx, key);
+                }
+            }
             State::Busy(id) | State::Connecting(id) => {
                 response.received_bytes += recv_buffer.len();
                 response.remainder = recv_buffer.remainder;
@@ -226,16 +232,18 @@ impl HttpProxy {
             backend.path.expect_long_body(cx.driver, key);
         }
         backend.path.set_direct(cx.driver, key, false);
+        let is_working = backend.fastcgi.as_mut().is_some_and(|it| it.outlasts(&exchange.request));
         if backend.is_bulk {
+            backend.is_paused = true;
             // After a long response, the next one is likely to be long, too.
-            (backend.is_paused, backend.is_bulk) =
-                (true, exchange.response.body_bytes >= BULK_FROM_BYTES);
+            backend.is_bulk = exchange.response.body_bytes >= BULK_FROM_BYTES && !is_working;
             if !backend.is_bulk {
                 cx.driver.set_bulk_receive(key, None);
             }
         }
         let may_hide_surplus = match backend.response.remainder {
             Remainder::Empty => false,
+            _ if is_working => false,
             Remainder::InSocket => true,
             Remainder::Unknown => backend.response.received_bytes >= SURPLUS_CHECK_FROM_BYTES,
         };
@@ -244,7 +252,9 @@ impl HttpProxy {
             self.stats.unsolicited.add(1);
         }
         let is_clean = exchange.request.is_complete && !has_surplus && !exchange.is_health_check();
-        let verdict = if is_clean || store::fault::is_active("reuses_broken_connection") {
+        let verdict = if is_working {
+            Verdict::AwaitScript
+        } else if is_clean || store::fault::is_active("reuses_broken_connection") {
             exchange.attempt.reuse.verdict(backend.response.persistence)
         } else {
             Verdict::Close

@@ -4,7 +4,7 @@
 use base::time::Nanos;
 use driver::{ConnKey, Driver, RecvBuffer};
 use http_codec::Framing;
-use http_codec::fastcgi;
+use http_codec::fastcgi::{self, Decoder};
 use http_codec::write::{Address, decimal};
 
 use super::backend::BackendConn;
@@ -12,7 +12,7 @@ use crate::buffers::LARGE_BUFFER_BYTES;
 use crate::error::ProxyError;
 use crate::exchange::{Exchange, ExchangeId, Replay, Request, Upstream, Wait};
 use crate::input::Input;
-use crate::state::Io;
+use crate::state::{Io, Observers};
 use crate::{Context, HttpProxy};
 
 const LOG_TARGET: &str = "dataplane::proxy::fastcgi";
@@ -20,6 +20,44 @@ const LOG_TARGET: &str = "dataplane::proxy::fastcgi";
 const BACKLOG_RETRY_INTERVAL: Nanos = Nanos(20 * Nanos::MILLISECOND.0);
 /// Room for the record headers around one part of a body.
 const FRAMING_BYTES: usize = 64;
+
+/// The output of the script on one connection.
+#[derive(Debug)]
+pub(super) struct Script {
+    decoder: Decoder,
+    /// The ID of the request, if the script has outlasted its exchange.
+    request_id: Vec<u8>,
+}
+
+impl Script {
+    pub(super) fn new(max_head_bytes: usize, is_head_request: bool) -> Box<Self> {
+        let decoder = Decoder::new(max_head_bytes, is_head_request);
+        Box::new(Self { decoder, request_id: Vec::new() })
+    }
+
+    /// Prepares for the end of the exchange. Returns whether the script may still be working. PHP
+    /// would end it at its next write to a closed connection.
+    pub(super) fn outlasts(&mut self, request: &Request) -> bool {
+        let is_working = request.is_complete && self.decoder.may_outlast_body();
+        if is_working {
+            self.request_id = request.id_text().to_vec();
+        }
+        is_working
+    }
+
+    /// Reads the records that follow the response, and logs their errors. Returns whether they are
+    /// valid.
+    pub(super) fn read_late_records(
+        &mut self,
+        bytes: &[u8],
+        observers: &mut Observers,
+        now: Nanos,
+    ) -> bool {
+        let decoded = self.decoder.decode(bytes, &mut Vec::new());
+        log_script_errors(&self.decoder.take_errors(), &self.request_id, observers, now);
+        decoded.is_ok()
+    }
+}
 
 impl Exchange {
     /// Whether the request has passed a FastCGI filter.
@@ -134,7 +172,7 @@ impl HttpProxy {
         recv_buffer: RecvBuffer,
     ) {
         let Some(backend) = self.h1.backends.get(key) else { return };
-        let Some(decoder) = &mut backend.fastcgi else { return };
+        let Some(Script { decoder, .. }) = backend.fastcgi.as_deref_mut() else { return };
         let address = backend.target.address;
         let response = &mut backend.response;
         let had_head = response.body.is_some();
@@ -149,8 +187,8 @@ impl HttpProxy {
             cx.driver.end_ack_delay(key);
         }
 
-        let errors = decoder.take_errors();
-        self.log_script_errors(id, &errors);
+        let request_id = self.exchanges.peek(id).map_or(&[][..], |it| it.request.id_text());
+        log_script_errors(&decoder.take_errors(), request_id, &mut self.observers, self.now.mono);
 
         if let Err(error) = decoded {
             if self.observers.may_warn(self.now.mono) {
@@ -167,17 +205,16 @@ impl HttpProxy {
             self.io.buffers.put(&mut text);
         }
     }
+}
 
-    fn log_script_errors(&mut self, id: ExchangeId, errors: &[u8]) {
-        let errors = errors.trim_ascii();
-        if errors.is_empty() || !self.observers.may_warn(self.now.mono) {
-            return;
-        }
-
-        let Some(exchange) = self.exchanges.peek(id) else { return };
-        let request_id = exchange.request.id_text().escape_ascii();
-        tracing::warn!(target: LOG_TARGET, %request_id, "a script reports: {}", errors.escape_ascii());
+fn log_script_errors(errors: &[u8], request_id: &[u8], observers: &mut Observers, now: Nanos) {
+    let errors = errors.trim_ascii();
+    if errors.is_empty() || !observers.may_warn(now) {
+        return;
     }
+
+    let request_id = request_id.escape_ascii();
+    tracing::warn!(target: LOG_TARGET, %request_id, "a script reports: {}", errors.escape_ascii());
 }
 
 /// The value of `CONTENT_LENGTH`. Without it, a script would see an empty body and no error.
