@@ -212,6 +212,9 @@ fn write_route<'a>(
         filters.iter().for_each(|filter| *out += &format!("    - {filter}\n"));
         if let Handler::Proxy(backend) = &action.handler {
             let _ = writeln!(out, "    backendRefs: {}", services.references(backend));
+            if let Some(attempts) = backend.retries() {
+                let _ = writeln!(out, "    retry: {{attempts: {attempts}}}");
+            }
             *out +=
                 if action.options.has_no_timeout { "    timeouts: {request: 0s}\n" } else { "" };
         }

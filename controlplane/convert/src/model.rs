@@ -189,6 +189,8 @@ pub(super) struct Backend {
     pub(super) health_path: Option<String>,
     /// Whether each request gets a connection of its own.
     pub(super) never_reuses: bool,
+    /// Whether the rule retries at another server, if the servers cannot form one Service.
+    pub(super) retries_elsewhere: bool,
     /// Whether the certificates of `https://` servers are accepted without a check.
     pub(super) skips_verification: bool,
 }

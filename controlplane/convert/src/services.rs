@@ -42,6 +42,12 @@ impl Backend {
         is_unverified.then(|| "{insecureSkipVerify: true}".into())
     }
 
+    /// The number of retries with which a request can reach each server, if its rule needs any.
+    pub(super) fn retries(&self) -> Option<usize> {
+        let is_needed = self.retries_elsewhere && self.servers.len() > 1 && !self.is_uniform();
+        is_needed.then(|| self.servers.len() - 1)
+    }
+
     /// Reports the features that are lost if the backend's servers cannot form one Service.
     pub(super) fn report_losses(&self, report: &Report, directive: &Directive) {
         match self.hash_key.as_ref().or(self.health_path.as_ref()) {
@@ -50,6 +56,7 @@ impl Backend {
                 directive,
                 "hashing and health checks need plain HTTP servers of equal weight",
             ),
+            None if self.retries_elsewhere => {}
             None => report.note(
                 directive,
                 "these servers share the requests, but do not replace one that fails",

@@ -22,20 +22,70 @@ const INHERITED: &str = "absolute_redirect add_header allow auth_basic auth_basi
 const UNCOMPARED: &str =
     "brotli brotli_static more_set_headers more_clear_headers grpc_pass grpc_set_header ssl";
 
-/// Directives that change nothing for clients beyond speed, limits and logs. `*` stands for any text.
-const TUNING: &str = "user pid daemon env load_module worker_* events master_process pcre_jit lock_file \
-    thread_pool timer_resolution working_directory error_log log_* rewrite_log open_log_file_cache \
-    sendfile* tcp_* aio* directio* output_buffers read_ahead postpone_output keepalive* lingering_* \
-    reset_timedout_connection *_timeout *_buffers *_buffer_size *_buffers_size *_buffering *_temp_path \
-    *_temp_file_size *_temp_file_write_size *_hash_max_size *_hash_bucket_size *_pool_size client_body_in_* \
-    open_file_cache* resolver server_tokens http2* http3* quic_* gzip_* brotli_* ssl_* proxy_http_version \
-    proxy_next_upstream* proxy_socket_keepalive proxy_ignore_client_abort proxy_force_ranges \
-    proxy_ssl_server_name proxy_ssl_protocols proxy_ssl_ciphers proxy_ssl_session_reuse proxy_cache_* \
-    proxy_no_cache chunked_transfer_encoding \
-    if_modified_since max_ranges msie_* zone least_conn \
-    random limit_req_log_level limit_conn_zone limit_conn_status limit_conn_log_level \
-    uninitialized_variable_warn \
-    fastcgi_* uwsgi_* scgi_* autoindex_*";
+/// Directives that change nothing for clients beyond speed, limits and logs. The names are exact, since
+/// a family such as `log_*` also has members that do, such as `log_by_lua`.
+const TUNING: [&str; 4] = [PROCESS_TUNING, CLIENT_TUNING, TLS_TUNING, BACKEND_TUNING];
+
+const PROCESS_TUNING: &str = "\
+    user pid daemon env load_module worker_processes worker_connections worker_cpu_affinity \
+    worker_priority worker_rlimit_core worker_rlimit_nofile worker_shutdown_timeout \
+    worker_aio_requests events master_process pcre_jit lock_file thread_pool timer_resolution \
+    working_directory error_log log_format log_not_found log_subrequest rewrite_log \
+    open_log_file_cache uninitialized_variable_warn limit_req_log_level limit_conn_log_level \
+    types_hash_max_size types_hash_bucket_size server_names_hash_max_size \
+    server_names_hash_bucket_size variables_hash_max_size variables_hash_bucket_size \
+    map_hash_max_size map_hash_bucket_size referer_hash_max_size referer_hash_bucket_size \
+    connection_pool_size request_pool_size resolver resolver_timeout";
+
+const CLIENT_TUNING: &str = "\
+    sendfile sendfile_max_chunk tcp_nodelay tcp_nopush aio aio_write directio directio_alignment \
+    output_buffers read_ahead postpone_output keepalive_disable keepalive_min_timeout \
+    keepalive_requests keepalive_time keepalive_timeout lingering_close lingering_time \
+    lingering_timeout reset_timedout_connection send_timeout client_body_timeout \
+    client_header_timeout client_body_buffer_size client_header_buffer_size \
+    large_client_header_buffers client_body_temp_path client_body_in_file_only \
+    client_body_in_single_buffer subrequest_output_buffer_size open_file_cache \
+    open_file_cache_errors open_file_cache_min_uses open_file_cache_valid server_tokens \
+    chunked_transfer_encoding if_modified_since max_ranges msie_padding msie_refresh \
+    limit_conn_zone limit_conn_status autoindex_exact_size autoindex_format autoindex_localtime \
+    gzip_buffers gzip_comp_level gzip_disable gzip_http_version gzip_proxied gzip_vary \
+    gunzip_buffers brotli_buffers brotli_comp_level brotli_min_length brotli_types brotli_window \
+    http2 http2_body_preread_size http2_chunk_size http2_idle_timeout http2_max_concurrent_pushes \
+    http2_max_concurrent_streams http2_max_field_size http2_max_header_size http2_max_requests \
+    http2_push http2_push_preload http2_recv_buffer_size http2_recv_timeout http3 http3_hq \
+    http3_max_concurrent_streams http3_stream_buffer_size quic_active_connection_id_limit quic_bpf \
+    quic_gso quic_host_key quic_retry";
+
+/// The last three have no effect without `ssl_verify_client`, which is reported.
+const TLS_TUNING: &str = "\
+    ssl_buffer_size ssl_certificate_cache ssl_certificate_compression ssl_ciphers ssl_conf_command \
+    ssl_dhparam ssl_early_data ssl_ecdh_curve ssl_engine ssl_prefer_server_ciphers ssl_protocols \
+    ssl_session_cache ssl_session_ticket_key ssl_session_tickets ssl_session_timeout ssl_stapling \
+    ssl_stapling_file ssl_stapling_responder ssl_stapling_verify ssl_trusted_certificate \
+    ssl_client_certificate ssl_crl ssl_verify_depth";
+
+const BACKEND_TUNING: &str = "\
+    keepalive zone least_conn random proxy_http_version proxy_headers_hash_max_size \
+    proxy_headers_hash_bucket_size proxy_ssl_server_name proxy_ssl_protocols proxy_ssl_ciphers \
+    proxy_ssl_session_reuse fastcgi_keep_conn grpc_read_timeout uwsgi_read_timeout \
+    scgi_read_timeout uwsgi_param scgi_param";
+
+/// The modules for backends, each of which has the directives [`MODULE_TUNING`].
+const BACKEND_MODULES: &str = "proxy fastcgi grpc uwsgi scgi";
+
+/// The last three count where a cache is converted.
+const MODULE_TUNING: &str = "\
+    buffer_size buffers busy_buffers_size connect_timeout send_timeout socket_keepalive temp_path \
+    temp_file_write_size next_upstream next_upstream_timeout next_upstream_tries \
+    ignore_client_abort force_ranges request_buffering cache_path cache_background_update \
+    cache_convert_head cache_lock cache_lock_age cache_lock_timeout cache_max_range_offset \
+    cache_methods cache_min_uses cache_revalidate cache_use_stale cache_key cache_bypass no_cache";
+
+/// Directives that produce the response of their location, and that cannot be converted.
+const HANDLERS: &str = "\
+    content_by_lua* js_content perl echo echo_* mruby_content_handler* stub_status api \
+    vhost_traffic_status_display push_stream_publisher push_stream_subscriber nchan_publisher \
+    nchan_subscriber nchan_pubsub";
 
 /// Directives that are converted only inside specific blocks, each with the names of those blocks.
 const PLACED: [(&str, &str); 5] = [
@@ -68,11 +118,25 @@ pub(super) fn is_guard(directive: &Directive, precedes_return: bool) -> bool {
         (name, _) => {
             !precedes_return
                 && is_in(
-                    "auth_jwt auth_pam auth_ldap auth_digest auth_gss access_by_lua* js_access",
+                    "auth_jwt auth_jwt_enabled auth_pam auth_ldap auth_digest auth_gss auth_oidc \
+                     auth_radius auth_require auth_totp_realm shib_request access_by_lua* js_access \
+                     mruby_access_handler* app_protect_enable SecRulesEnabled",
                     name,
                 )
         }
     }
+}
+
+/// Whether the directive `name` gives a location a handler that cannot be converted.
+pub(super) fn is_lost_handler(name: &str) -> bool {
+    is_in(HANDLERS, name)
+}
+
+fn is_tuning(name: &str) -> bool {
+    let has = |list: &str, name: &str| list.split(' ').any(|known| known == name);
+    let is_of_module = |(module, rest)| has(BACKEND_MODULES, module) && has(MODULE_TUNING, rest);
+
+    TUNING.iter().any(|list| has(list, name)) || name.split_once('_').is_some_and(is_of_module)
 }
 
 /// Whether a directive is converted within `limit_except`.
@@ -110,6 +174,9 @@ pub(super) fn audit(block: &Directive, report: &Report) {
             _ if is_guard(directive, false) => {
                 report.error(directive, "Corelane lacks this check, so its requests are denied")
             }
+            (name, _) if is_lost_handler(name) => {
+                report.error(directive, "Corelane lacks this handler, so its requests get 501");
+            }
             ("limit_except", _) if block.name == "location" => {
                 let others = directive.block.iter().filter(|it| !is_access_rule(it));
                 others.for_each(|it| report.error(it, "these methods are denied"));
@@ -139,7 +206,7 @@ pub(super) fn audit(block: &Directive, report: &Report) {
             }
             ("types" | "satisfy" | "access_log", _) => {}
             _ if block.name != "upstream" && super::limits::is_converted(directive) => {}
-            (name, _) if is_in(TUNING, name) => report.tuning(directive),
+            (name, _) if is_tuning(name) => report.tuning(directive),
             // Turning off what Corelane does not do.
             (_, ["off"]) => {}
             _ => report.error(directive, "Corelane has no counterpart here"),
@@ -150,6 +217,16 @@ pub(super) fn audit(block: &Directive, report: &Report) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_known_names_count_as_tuning() {
+        for name in ["log_format", "fastcgi_buffers", "proxy_cache_lock", "ssl_session_cache"] {
+            assert!(is_tuning(name), "{name}");
+        }
+        for name in ["log_by_lua", "fastcgi_store", "proxy_cache_purge", "ssl_verify_client"] {
+            assert!(!is_tuning(name), "{name}");
+        }
+    }
 
     #[test]
     fn each_converted_directive_and_argument_is_compared_with_nginx() {

@@ -103,7 +103,7 @@ impl Converter<'_> {
             let url = Some(pass.first()).filter(|it| !it.contains('$') && !is_socket);
             self.edit_backend_response(scope, url, &mut action.response_headers);
             action.errors.includes_backends = scope.is_on("proxy_intercept_errors");
-            action.cache = self.cache(scope);
+            action.cache = self.cache(scope, "proxy");
         }
 
         let action = Action { steps, ..action };
@@ -186,6 +186,7 @@ impl Converter<'_> {
                 scope.text(if hash.name == "ip_hash" { "$remote_addr" } else { hash.first() });
             backend.hash_key = self.report.check(hash, key.and_then(|key| key.as_key()));
         }
+        backend.retries_elsewhere = scope.own(|name| name == "fastcgi_pass").is_some();
         backend.report_losses(self.report, upstream);
         if backend.servers.is_empty() {
             unsupported(format!("upstream {server} has no usable server"))

@@ -1,5 +1,6 @@
 //! Converts `fastcgi_pass`, with its parameters and its checks of the script.
 
+use documents::nginx::header_name;
 use routing::config::fastcgi::SCRIPT_FILENAME;
 
 use super::Converter;
@@ -7,7 +8,7 @@ use super::scope::Scope;
 use crate::arguments::is_in;
 use crate::fastcgi::{FastCgi, plain_name};
 use crate::file_root::FileRoot;
-use crate::model::{Action, Handler, HeaderChange};
+use crate::model::{Action, Handler, HeaderChange, Headers};
 use crate::report::{Directive, Unsupported, unsupported};
 use crate::steps::Target;
 use crate::text::Text;
@@ -15,7 +16,7 @@ use crate::text::Text;
 /// The directives that are converted together with `fastcgi_pass`.
 pub(super) const DIRECTIVES: &str = "fastcgi_param fastcgi_index fastcgi_split_path_info \
     fastcgi_read_timeout fastcgi_intercept_errors fastcgi_hide_header fastcgi_buffering \
-    fastcgi_ignore_headers fastcgi_max_temp_file_size";
+    fastcgi_ignore_headers fastcgi_max_temp_file_size fastcgi_cache fastcgi_cache_valid";
 
 /// Parameters, each with the values of nginx for which the filter's own value stands.
 const STANDARD: [(&str, &str); 20] = [
@@ -55,6 +56,28 @@ pub(super) fn is_script_check(directive: &Directive) -> bool {
     }
 }
 
+/// Whether the `candidates` of a `try_files` test nothing but the script. A path below a script, as in
+/// `/index.php$uri`, is no file.
+pub(super) fn tries_only_script(candidates: &[&str], settings: &FastCgi) -> bool {
+    let is_below_script = |candidate: &&str| {
+        !settings.split_path.is_empty()
+            && candidate.contains(&format!("{}$uri", settings.split_path))
+    };
+    matches!(candidates, [SCRIPT_NAME, others @ ..] if others.iter().all(is_below_script))
+}
+
+/// The values of a location's parameters that come from maps. A parameter has no conditions, so each
+/// result of a map needs a rule.
+pub(super) fn mapped_values<'a>(scope: &Scope<'a>) -> Vec<&'a str> {
+    if scope.own(|name| name == "fastcgi_pass").is_none() {
+        return Vec::new();
+    }
+
+    let parameters = scope.inherited(&["fastcgi_param"]);
+    let values = parameters.into_iter().filter_map(|directive| directive.args.get(1));
+    values.map(String::as_str).filter(|value| scope.open_map(value).is_some()).collect()
+}
+
 fn has_script_check(scope: &Scope<'_>) -> bool {
     scope.location().is_some_and(|it| it.block.iter().any(is_script_check))
 }
@@ -66,9 +89,9 @@ impl Converter<'_> {
         pass: &Directive,
     ) -> Result<Action, Unsupported> {
         let backend = self.backend(scope, "http", &scope.constant(pass.first())?)?;
-        let settings = self.fastcgi_settings(scope)?;
-
         let mut action = self.responding(scope, Handler::Proxy(backend));
+        let settings = self.fastcgi_settings(scope, &mut action.request_headers)?;
+
         if has_script_check(scope) && !settings.checks_script {
             let Some((root, None)) = self.root(scope)? else {
                 return unsupported("its test for the script needs a root");
@@ -76,12 +99,13 @@ impl Converter<'_> {
             action.steps.push(settings.script_test(root, Target::Status(404))?);
         }
         action.fastcgi = Some(settings);
+        action.cache = self.cache(scope, "fastcgi");
         action.options = self.proxy_options(scope, pass, action.options);
         action.errors.includes_backends = scope.is_on("fastcgi_intercept_errors");
 
         let hidden = scope.inherited(&["fastcgi_hide_header"]).into_iter().map(Directive::first);
         let names = ["X-Accel-Expires", "X-Accel-Buffering"].into_iter().chain(hidden);
-        let mut own = crate::model::Headers::default();
+        let mut own = Headers::default();
         for name in names {
             self.report.check(pass, own.change_response(HeaderChange::Remove(name.into())));
         }
@@ -90,7 +114,12 @@ impl Converter<'_> {
         Ok(action)
     }
 
-    fn fastcgi_settings(&self, scope: &Scope<'_>) -> Result<FastCgi, Unsupported> {
+    /// Adds the removal of a header to `headers` for each parameter `HTTP_NAME` that is lost.
+    fn fastcgi_settings(
+        &self,
+        scope: &Scope<'_>,
+        headers: &mut Headers,
+    ) -> Result<FastCgi, Unsupported> {
         let mut settings = FastCgi::default();
         match self.root(scope)? {
             Some((root, None)) => settings.root = root,
@@ -110,7 +139,15 @@ impl Converter<'_> {
 
         let parameters = scope.inherited(&["fastcgi_param"]);
         for directive in parameters.iter().filter(|it| it.first() != SCRIPT_FILENAME) {
-            self.report.check(directive, self.fastcgi_parameter(scope, directive, &mut settings));
+            let Err(reason) = self.fastcgi_parameter(scope, directive, &mut settings) else {
+                continue;
+            };
+
+            self.report.error(directive, &reason);
+            if let Some(name) = directive.first().strip_prefix("HTTP_") {
+                // The error is the one that has just been reported.
+                let _ = headers.set_in_request(&header_name(name), Err(reason));
+            }
         }
         let script = parameters.iter().rfind(|it| it.first() == SCRIPT_FILENAME);
         if let Some(script) = script
@@ -206,7 +243,7 @@ fn script_ending(regex: &str) -> Result<String, Unsupported> {
         let (script, path_info) = regex.strip_prefix("^(")?.split_once(")(")?;
         let (start, ending) = script.rsplit_once(r"\.")?;
         let is_any = |text: &str| matches!(text, ".+" | ".+?" | ".*" | ".*?");
-        let path_info = path_info.trim_end_matches(['$', '?', ')']);
+        let path_info = path_info.trim_end_matches(['$', '?', ')', '|']);
         let path_info = path_info.trim_start_matches(['|', '\\', '/', '?']);
 
         (is_any(start) && is_any(path_info)).then(|| format!(".{ending}"))

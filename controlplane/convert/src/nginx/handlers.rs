@@ -62,7 +62,8 @@ impl Converter<'_> {
         let arguments = arguments
             .chain(scope.own(|it| it.ends_with("_pass")))
             .chain(scope.own(|it| it == "try_files"));
-        let arguments: Vec<_> = arguments.flat_map(Directive::args).collect();
+        let mut arguments: Vec<_> = arguments.flat_map(Directive::args).collect();
+        arguments.extend(fastcgi::mapped_values(&scope));
         let mut rules =
             self.for_each_value((&scope, scope.block()), &arguments.join(" "), &|scope| {
                 within.rule(self.content(scope, is_rewritten, is_limited))
@@ -85,6 +86,11 @@ impl Converter<'_> {
     }
 
     fn content(&self, scope: &Scope<'_>, is_rewritten: bool, is_limited: bool) -> Action {
+        let failed = || Action { handler: Handler::status(501), ..Action::default() };
+        if scope.own(audit::is_lost_handler).is_some() || scope.is_on("passenger_enabled") {
+            return failed();
+        }
+
         let own = scope.block();
         // A condition that holds turns `try_files` off.
         let tries =
@@ -98,7 +104,6 @@ impl Converter<'_> {
             }
             None => (own, self.files(scope)),
         };
-        let failed = || Action { handler: Handler::status(501), ..Action::default() };
         let mut action = self.report.check(cause, action).unwrap_or_else(failed);
         // The redirect of a directory must have the rewritten path.
         let redirects =
@@ -138,9 +143,19 @@ impl Converter<'_> {
                 Ok(status @ 200..600) => Target::Status(status),
                 _ => return unsupported(format!("{last} is no status")),
             },
+            None if last.starts_with(|first: char| first.is_ascii_alphanumeric()) => {
+                self.report.note(tries, format!("{last} is taken as /{last}"));
+                self.internal_target((scope, tries), &format!("/{last}"))?
+            }
             None => self.internal_target((scope, tries), last)?,
         };
         let root = self.root(scope)?;
+        if let (Some(settings), Some((root, None))) = (&handler.fastcgi, &root)
+            && fastcgi::tries_only_script(candidates, settings)
+        {
+            let test = settings.script_test(root.clone(), otherwise)?;
+            return Ok(self.named.prepend(vec![test], handler));
+        }
         let Some((root, None)) = root.clone().filter(|_| !candidates.is_empty()) else {
             return match (root, otherwise) {
                 (Some((_, Some(_))), _) => unsupported("its alias belongs to a regular expression"),

@@ -243,6 +243,12 @@ impl Converter<'_> {
         if let Some(name) = scope.carried_variable() {
             self.report.error(at, format!("the next location does not get ${name}"));
         }
+        if argument.split_once('?').is_some_and(|(_, query)| query.contains("$request_uri")) {
+            self.report.error(
+                at,
+                "the & in $request_uri is encoded, so later parameters become a part of its value",
+            );
+        }
         Target::path(scope.text(argument)?)
     }
 

@@ -51,19 +51,20 @@ impl Converter<'_> {
         self.report.check(directive, status).filter(|it| *it != 429)
     }
 
-    /// Converts `proxy_cache`. Where nginx would store or reuse fewer responses, none are stored.
-    pub(super) fn cache(&self, scope: &Scope<'_>) -> Option<Cache> {
-        let own = scope.setting("proxy_cache").filter(|it| it.first() != "off")?;
+    /// Converts the cache of the `module` `proxy` or `fastcgi`. Where nginx would store or reuse fewer
+    /// responses, none are stored.
+    pub(super) fn cache(&self, scope: &Scope<'_>, module: &str) -> Option<Cache> {
+        let directives = |name: &str| scope.inherited(&[&format!("{module}_{name}")]);
+        let own = directives("cache").pop().filter(|it| it.first() != "off")?;
         let is_of_url = |name: &str| {
             let names = "scheme host http_host proxy_host server_name request_method request_uri uri is_args args";
             names.split(' ').any(|it| it == name)
         };
         let key =
-            scope.setting("proxy_cache_key").filter(|it| !variables_in(it.first()).all(is_of_url));
+            directives("cache_key").pop().filter(|it| !variables_in(it.first()).all(is_of_url));
         // The filter never takes these requests from the cache.
         let is_default = |it: &String| it == "$http_upgrade";
-        let exceptions =
-            ["proxy_no_cache", "proxy_cache_bypass"].map(|it| scope.inherited(&[it])).concat();
+        let exceptions = ["no_cache", "cache_bypass"].map(directives).concat();
         if let Some(cause) =
             key.or(exceptions.into_iter().find(|it| !it.args.iter().all(is_default)))
         {
@@ -72,7 +73,7 @@ impl Converter<'_> {
             return None;
         }
         let ignoring = |name: &str| {
-            let mut all = scope.inherited(&["proxy_ignore_headers"]).into_iter();
+            let mut all = directives("ignore_headers").into_iter();
             all.find(|it| it.args.iter().any(|it| it.eq_ignore_ascii_case(name)))
         };
         if let Some(cause) = ignoring("Cache-Control").or_else(|| ignoring("Expires")) {
@@ -86,7 +87,7 @@ impl Converter<'_> {
         let mut uncacheable_headers = vec!["Set-Cookie", "X-Accel-Expires"];
         uncacheable_headers.retain(|name| ignoring(name).is_none());
         let mut lifetimes: Vec<(u16, u64)> = Vec::new();
-        for valid in scope.inherited(&["proxy_cache_valid"]) {
+        for valid in directives("cache_valid") {
             let Some((time, codes)) = valid.args.split_last() else { continue };
             let Some(time) = self.report.check(valid, seconds(time)) else { continue };
             let is_cacheable =
@@ -108,8 +109,10 @@ impl Converter<'_> {
         // The filter has one lifetime, and a status with a shorter one must not get it.
         let default = lifetimes.iter().min_by_key(|(status, _)| *status).map(|(_, time)| *time);
         let statuses = |ttl| lifetimes.iter().filter(|it| it.1 >= ttl).map(|it| it.0).collect();
-        let text = "the cache is in memory, and stores only what RFC 9111 allows, and nothing with X-Accel-Expires; \
-            proxy_cache_valid does not apply to requests with cookies, and has one time";
+        let text = format!(
+            "the cache is in memory, and stores only what RFC 9111 allows, and nothing with X-Accel-Expires; \
+            {module}_cache_valid does not apply to requests with cookies, and has one time"
+        );
         self.report.note(own, text);
         let default_ttl = default.filter(|it| *it > 0).map(|ttl| (ttl, statuses(ttl)));
         Some(Cache { default_ttl, uncacheable_headers })
