@@ -347,6 +347,10 @@ fn the_chart_opens_udp_on_https_ports() {
             assert_eq!(objects.contains(part), is_enabled, "{part}\n{objects}");
         }
         assert!(!objects.contains("http-udp"), "{objects}");
+
+        // A client-side patch would merge the ports of one Service that have the same number.
+        let has_both = |line: &str| line.contains(r#""https""#) && line.contains("https-udp");
+        assert!(!objects.lines().any(has_both), "{objects}");
     }
 }
 

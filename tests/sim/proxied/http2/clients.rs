@@ -147,3 +147,24 @@ fn a_shutdown_serves_the_streams_in_flight() {
         ["GOAWAY 1 0", "HEADERS 1 :status=200", "DATA 1 5 END", "EOF"]
     );
 }
+
+#[test]
+fn the_hundredth_stream_can_be_used_again_and_again() {
+    for version in VERSIONS {
+        let (mut scene, client) = connected(version, "http");
+        let requests: Vec<_> = (0..100).map(|index| headers(2 * index + 1, GET, true)).collect();
+
+        client.send(&mut scene, &requests[..99]);
+        while accept(&mut scene).is_some() {}
+        client.send(&mut scene, &requests[99..]);
+        let backend = accept(&mut scene).unwrap();
+
+        for stream in [199, 201, 203] {
+            scene.write(backend, OK);
+            assert_eq!(client.receive(&mut scene)[0], format!("HEADERS {stream} :status=200"));
+
+            client.pass(&mut scene, 2);
+            client.send(&mut scene, &[headers(stream + 2, GET, true)]);
+        }
+    }
+}

@@ -410,3 +410,49 @@ fn a_shutdown_serves_the_requests_in_flight() {
     expect_hello(&client, 0);
     assert_eq!(client.close_code, Some(ErrorCode::NO_ERROR.0.into()));
 }
+
+#[test]
+fn a_shutdown_leaves_time_to_read_an_acknowledged_response() {
+    let (mut scene, mut client) = connected();
+    let (backend, _) = get(&mut scene, &mut client, 0);
+    scene.write(backend, b"HTTP/1.1 200 OK\r\nContent-Length: 40000\r\n\r\n");
+    scene.write(backend, &[7; 40_000]);
+    client.pass(&mut scene, 1);
+
+    scene.0.drain();
+    client.pass(&mut scene, 5);
+    assert_eq!(client.control.goaway(), Some(4));
+    assert_eq!(client.close_code, None);
+
+    client.pass(&mut scene, 6);
+    assert_eq!(client.close_code, Some(ErrorCode::NO_ERROR.0.into()));
+}
+
+#[test]
+fn a_delete_whose_end_comes_late_has_no_body() {
+    let (mut scene, mut client) = connected();
+    let mut head = Vec::new();
+    h3::write::request(&mut head, GET.replace("GET", "DELETE").as_bytes());
+
+    client.write(0, &head, false);
+    client.settle(&mut scene);
+    client.write(0, b"", true);
+    client.settle(&mut scene);
+
+    let backend = accept(&mut scene).unwrap();
+    let text = String::from_utf8(scene.read(backend).0).unwrap();
+    assert!(text.starts_with("DELETE") && !text.contains("chunked"), "{text}");
+}
+
+#[test]
+fn a_stream_without_a_byte_waits_for_the_other_requests() {
+    let (mut scene, mut client) = connected();
+    client.write(0, b"", false);
+    let (backend, _) = get(&mut scene, &mut client, 1);
+    client.pass(&mut scene, 30);
+    assert!(client.parts(0).is_empty());
+
+    scene.write(backend, OK);
+    client.pass(&mut scene, 15);
+    assert_eq!(client.parts(0), [reset(ErrorCode::REQUEST_REJECTED)]);
+}
