@@ -55,6 +55,8 @@ pub(super) struct ScriptEdits {
     has_query: bool,
     pub(super) has_set_vars: bool,
     pub(super) reads: PathReads,
+    /// The seed of `math.random`, with which a trial run makes the same choices.
+    pub(super) seed: u64,
     decision: Decision,
     budget: EditBudget,
 }

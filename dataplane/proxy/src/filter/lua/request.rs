@@ -174,7 +174,8 @@ impl ScriptRuntime {
                 *stage = Stage::Queued;
                 return Poll::Pending;
             }
-            *stage = Stage::Running(Execution::begin(&self.pool, source, cx.random.next())?);
+            edits.seed = cx.random.next();
+            *stage = Stage::Running(Execution::begin(&self.pool, source, edits.seed)?);
         }
         let Stage::Running(execution) = stage else { return Poll::Ready(Ok(())) };
 

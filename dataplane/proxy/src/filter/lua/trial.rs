@@ -4,6 +4,7 @@
 //! script that needs a command, fails or runs long gives no answer, which counts as a denial.
 
 use base::time::Nanos;
+use routing::config::declaration::Guard;
 
 use super::edits::{RequestHost, ScriptEdits};
 use super::execution::{Allowance, CommandDenial, Execution, Step};
@@ -24,8 +25,8 @@ const MAX_CPU_TIME: Nanos = Nanos::MILLISECOND;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GuardId(pub(super) ScriptDigest);
 
-impl From<routing::config::declaration::Guard<'_>> for GuardId {
-    fn from(guard: routing::config::declaration::Guard<'_>) -> Self {
+impl From<Guard<'_>> for GuardId {
+    fn from(guard: Guard<'_>) -> Self {
         Self(digest(guard.identity))
     }
 }
@@ -127,12 +128,19 @@ impl ScriptRuntime {
         trial: Trial<'_>,
         expected: &ScriptEdits,
     ) -> Result<(), ProxyError> {
-        let edits = self.run_trial(cx, trial).filter(|edits| edits.has_same_course(expected));
+        let edits = self
+            .run_trial(cx, trial, expected.seed)
+            .filter(|edits| edits.has_same_course(expected));
         edits.map(drop).ok_or(ProxyError::Denied)
     }
 
     /// The edits of a trial run, if it has ended.
-    fn run_trial(&mut self, cx: &PhaseContext<'_>, trial: Trial<'_>) -> Option<ScriptEdits> {
+    fn run_trial(
+        &mut self,
+        cx: &PhaseContext<'_>,
+        trial: Trial<'_>,
+        seed: u64,
+    ) -> Option<ScriptEdits> {
         let Trial { lua, request } = trial;
         let scripts = request.scripts.map(RequestScripts::with_same_vars).unwrap_or_default();
         let mut edits = ScriptEdits::default();
@@ -151,7 +159,6 @@ impl ScriptRuntime {
             commands: Err(CommandDenial::Trial),
         };
 
-        let seed = cx.now.mono.0;
         let mut execution = Execution::begin(&self.pool, lua.request.as_ref()?, seed).ok()?;
         let step = execution.resume(&mut host, allowance, &mut self.text);
         execution.discard();
