@@ -43,7 +43,7 @@ pub(super) fn fastcgi() -> Value {
 }
 
 /// The examples. `root` has the files `ann.html` and `bob.html`.
-pub(super) fn all(root: &Path, mirror: SocketAddr) -> Vec<Example> {
+pub(super) fn all(root: &Path) -> Vec<Example> {
     let is_ann = json!([{"header": "X-Key", "equals": "ann"}]);
     let script = "req.set_header('Tenant', req.get('header:X-Key')) \
                   req.set_var('plan', req.get('query:utm'))";
@@ -54,7 +54,7 @@ pub(super) fn all(root: &Path, mirror: SocketAddr) -> Vec<Example> {
         {"type": "URLRewrite", "urlRewrite": {"hostname": "inner.test"}},
         {"type": "CORS", "cors": {"allowOrigins": ["https://a.test"]}},
         {"type": "RequestMirror",
-         "requestMirror": {"backendRef": {"url": format!("http://{mirror}")}, "percent": 10}},
+         "requestMirror": {"backendRef": {"name": "mirror", "port": 80}, "percent": 10}},
         {"type": "ExtensionRef",
          "extensionRef": {"group": "corelane.dev", "kind": "HTTPFilter", "name": "spelling"}},
         cache(),
@@ -87,10 +87,15 @@ pub(super) fn all(root: &Path, mirror: SocketAddr) -> Vec<Example> {
 }
 
 /// The documents to which the examples and the guards refer.
-pub(super) fn documents() -> Vec<Value> {
+pub(super) fn documents(mirror: SocketAddr) -> Vec<Value> {
     let spelling = json!({"request": [{"name": "Client-Uri", "value": "${request.uri}"}]});
 
     vec![
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "mirror"},
+               "spec": {"ports": [{"port": 80}]}}),
+        json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+               "metadata": {"name": "mirror", "labels": {"kubernetes.io/service-name": "mirror"}},
+               "endpoints": [{"addresses": [mirror.ip().to_string()]}], "ports": [{"port": mirror.port()}]}),
         json!({"apiVersion": "corelane.dev/v1", "kind": "HTTPFilter", "metadata": {"name": "spelling"},
                "spec": filter("HeaderTemplate", "headerTemplate", &spelling)}),
         json!({"apiVersion": "corelane.dev/v1", "kind": "ScheduledJob", "metadata": {"name": "job"},
@@ -109,7 +114,7 @@ fn each_filter_has_an_example() {
     let mut types: Vec<_> = list.split('`').skip(1).step_by(2).collect();
     types.sort_unstable();
 
-    let examples = all(Path::new("/srv"), SocketAddr::from(([127, 0, 0, 1], 1)));
+    let examples = all(Path::new("/srv"));
     let mut covered: Vec<_> = examples.iter().map(Example::name).collect();
     covered.sort_unstable();
 

@@ -164,10 +164,10 @@ fn expect_no_faults(faults: &[String]) {
 #[test]
 fn no_spelling_of_a_path_passes_a_guard() {
     let stage = Stage::new();
-    let examples = examples::all(&stage.dir.path("site"), stage.http.addr);
+    let examples = examples::all(&stage.dir.path("site"));
     let guards = [Guard::AccessPolicy, Guard::AuthPolicy, Guard::LuaRule, Guard::LuaPath];
 
-    let mut documents = examples::documents();
+    let mut documents = examples::documents(stage.http.addr);
     let mut requests = Vec::new();
     // The status of each request for an open path.
     let mut statuses = Vec::new();
@@ -228,10 +228,10 @@ const VARIANTS: [(&str, &[&str]); 9] = [
 #[test]
 fn requests_share_a_response_only_if_the_backend_cannot_tell_them_apart() {
     let stage = Stage::new();
-    let examples = examples::all(&stage.dir.path("site"), stage.http.addr);
+    let examples = examples::all(&stage.dir.path("site"));
     let pairs = pairs(&stage, &examples);
 
-    let mut documents = examples::documents();
+    let mut documents = examples::documents(stage.http.addr);
     let mut requests = Vec::new();
     for (p, pair) in pairs.iter().filter(|pair| pair.example.status.is_none()).enumerate() {
         let name = pair.label();

@@ -92,6 +92,7 @@ impl Stage {
         let texts: Vec<_> = documents.iter().map(Value::to_string).collect();
         let file = self.dir.write("routes.yaml", &texts.join("\n---\n"));
         let options = Options::default().arg("--shards").arg("4");
+        let options = options.arg("--data-dir").arg(self.dir.path("data").display().to_string());
         let node = Node::start_with(configured(with_http3(options), &file));
 
         let address = https_address(&node);
