@@ -91,8 +91,8 @@ gateway:
     annotations: {}
     # Where the UDP ports of http3 are: Shared puts them into this Service, and Separate into
     # NAME-udp, which needs the same external address. By default `helm install` shares, and
-    # `helm template` and upgrades that add a port do not. Helm 3 and `kubectl apply` lose the TCP
-    # port if Shared adds a UDP port to a live Service; server-side apply does not.
+    # an upgrade that adds a port does not. `helm template` needs a value. Helm 3 and `kubectl apply`
+    # lose the TCP port when they add or remove the UDP port of a live Service.
     http3: ""
     # The annotations of NAME-udp.
     udpAnnotations: {}

@@ -341,6 +341,7 @@ fn the_chart_opens_udp_on_https_ports() {
         let mut helm = Command::new(tools::kubernetes("helm"));
         helm.env("HOME", &dir.0).args(["template", "corelane", "-s", "templates/gateway.yaml"]);
         helm.arg(format!("--set=gateway.enabled=true,gateway.http3={is_enabled}"));
+        helm.arg("--set=gateway.service.http3=Separate");
         let objects = tools::must(helm.arg(root().join("packaging/helm/corelane")), LIMIT);
 
         for part in ["- --http3", r#"{"name":"https-udp","port":443,"protocol":"UDP"}"#] {

@@ -38,6 +38,21 @@ spec:
   - matches: [{path: {value: /strip}}]
     filters: [{type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch, replacePrefixMatch: /}}}]
     backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /both}}]
+    filters:
+    - {type: Lua, lua: {timeout: 1m, request: "if req.get('path'):find('^/path/admin') then req.respond(401) end"}}
+    - {type: URLRewrite, urlRewrite: {path: {type: ReplacePrefixMatch, replacePrefixMatch: /path}}}
+    backendRefs: [{url: 'BACKEND'}]
+  - matches: [{path: {value: /login}}]
+    filters:
+    - type: Lua
+      lua:
+        timeout: 1m
+        request: |
+          if req.get('var:seen') then return end
+          req.set_var('seen', '1')
+          if req.get('path'):find('^/login/admin') then req.set_path('/login') end
+    backendRefs: [{url: 'BACKEND'}]
   - backendRefs: [{url: 'BACKEND'}]
 "#;
 
@@ -87,6 +102,10 @@ fn only_paths_that_evade_a_script_are_denied() {
         ("/strip/path/open", 200),
         ("/strip/user", 200),
         ("/fixed", 200),
+        ("/both/admin", 403),
+        ("/both/open", 200),
+        ("/login//admin", 403),
+        ("/login//open", 200),
     ] {
         assert_eq!(site.get(target, "").status, status, "{target}");
     }

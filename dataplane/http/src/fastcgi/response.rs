@@ -206,6 +206,10 @@ impl Decoder {
         let head = std::mem::take(&mut self.head);
         let mut is_kept = false;
         for line in lines(&head) {
+            // RFC 9112 section 5.1: a proxy removes whitespace before the colon.
+            let colon = line.iter().position(|byte| *byte == b':').unwrap_or(line.len());
+            let line = &[line[..colon].trim_ascii_end(), &line[colon..]].concat()[..];
+
             let is_continuation = is_kept && line.first().copied().is_some_and(bytes::is_ows);
             is_kept = is_continuation || has_name(line);
 

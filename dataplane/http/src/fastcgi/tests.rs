@@ -166,7 +166,7 @@ fn no_parameter_spans_two_records() {
 
 #[test]
 fn sloppy_header_lines_are_dropped_or_repaired_and_reported() {
-    let head = b"application/json\nA[]: 1\n rest\nName: a\x01b\n more\nContent-Length: 0\n\n";
+    let head = b"application/json\nA[]: 1\n rest\nName: a\x01b\n more\nContent-Length : 0\n\n";
     let mut decoder = Decoder::new(MAX_HEAD_BYTES, false);
     let mut out = Vec::new();
     decoder.decode(&padded(STDOUT, head), &mut out).unwrap();

@@ -126,7 +126,7 @@ impl HeaderEdits {
             && self.removed_names().any(|removed| removed.eq_ignore_ascii_case(name))
     }
 
-    fn removed_names(&self) -> impl Iterator<Item = &[u8]> {
+    pub(super) fn removed_names(&self) -> impl Iterator<Item = &[u8]> {
         self.removed.split(|byte| *byte == b':').filter(|name| !name.is_empty())
     }
 

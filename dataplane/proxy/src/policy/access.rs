@@ -188,7 +188,12 @@ impl Enforcer<'_> {
     /// Keeps a path that belongs to another rule from being a way around that rule's guards.
     fn enforce_guards(&mut self, judged: JudgedPath<'_>) -> Result<(), ProxyError> {
         let scripts = self.exchange.holdings.scripts.get();
-        let is_passed = |guard: &GuardId| scripts.is_some_and(|it| it.has_passed(*guard));
+        let own = self.served.rule_plans[self.routed.rule.0 as usize].filters.as_ref();
+        // A guard of an earlier rule has had its say, and may have chosen this path.
+        let is_passed = |guard: &GuardId| {
+            scripts.is_some_and(|it| it.has_passed(*guard))
+                && !own.is_some_and(|plan| plan.guards.contains(guard))
+        };
 
         let evaded = self.served.evaded_guards(&judged, self.routed.rule);
         for guard in evaded.filter(|guard| !is_passed(guard)) {

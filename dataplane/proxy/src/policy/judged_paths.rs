@@ -213,7 +213,8 @@ impl ActiveConfig {
             && internal(from).is_none()
     }
 
-    /// The guards that protect a path, and that the requests of the rule `from` do not meet.
+    /// The guards that protect a path, and that the requests of the rule `from` do not meet. A guard
+    /// that both rules have sees only the client's path, so it counts for others if it may read that.
     pub(crate) fn evaded_guards(
         &self,
         judged: &JudgedPath<'_>,
@@ -229,7 +230,12 @@ impl ActiveConfig {
                 && self.options(judged.rule).is_some_and(|it| it.is_client_path_only);
 
         let guards = if is_exempt { &[] } else { guards_of(judged.rule) };
-        guards.iter().copied().filter(move |guard| !guards_of(from).contains(guard))
+        let own = self.rule_plans[from.0 as usize].filters.as_ref();
+        let is_derived = judged.is_derived;
+        guards.iter().copied().filter(move |guard| {
+            !guards_of(from).contains(guard)
+                || is_derived && own.is_some_and(|plan| plan.guard_names_path(*guard))
+        })
     }
 
     /// Whether two rules may serve the same resources, so that one could be used to bypass the

@@ -101,7 +101,10 @@ Service would replace its 443/TCP, and removing it would remove both. So a live 
 {{- end }}
 {{- if and $gateway.http3 (not $layout) (not $live) }}
 {{- /* Even the list is empty for `helm template`, which cannot know whether the Service exists. */}}
-{{- $layout = empty (lookup "v1" "Service" .Release.Namespace "") | ternary "Separate" "Shared" }}
+{{- if empty (lookup "v1" "Service" .Release.Namespace "") }}
+{{- fail "gateway.http3 needs gateway.service.http3 without access to the cluster: Shared if the gateway's Service is new or has its UDP port already, and otherwise Separate" }}
+{{- end }}
+{{- $layout = "Shared" }}
 {{- end }}
 {{- $ports := $gateway.service.ports }}
 {{- $separatePorts := list }}

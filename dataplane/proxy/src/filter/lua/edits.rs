@@ -5,6 +5,7 @@ use std::sync::Arc;
 use base::time::Now;
 use http_codec::write::is_same_name;
 use routing::config::template::Variable;
+use routing::identity::Pairs;
 
 use super::calls::{
     Arguments, CallError, EditBudget, Header, Host, Returned, UrlPart, push_encoded,
@@ -44,6 +45,14 @@ pub(super) struct PathReads {
     pub(super) uri: bool,
 }
 
+/// The state in which a run has begun, from which a trial run makes the same choices.
+#[derive(Debug, Default)]
+pub(super) struct RunStart {
+    /// The seed of `math.random`.
+    pub(super) seed: u64,
+    pub(super) vars: Pairs,
+}
+
 /// The changes that one script has asked for. Its buffers are reused.
 #[derive(Debug, Default)]
 pub(super) struct ScriptEdits {
@@ -55,8 +64,7 @@ pub(super) struct ScriptEdits {
     has_query: bool,
     pub(super) has_set_vars: bool,
     pub(super) reads: PathReads,
-    /// The seed of `math.random`, with which a trial run makes the same choices.
-    pub(super) seed: u64,
+    pub(super) start: RunStart,
     decision: Decision,
     budget: EditBudget,
 }
@@ -100,13 +108,25 @@ impl ScriptEdits {
         Some(headers.added())
     }
 
-    /// Whether both runs let the request continue, or both route it to the same rule.
+    /// Whether the script lets the request continue with its path.
+    pub(super) fn lets_pass(&self) -> bool {
+        matches!(self.decision, Decision::Continue) && self.path.is_empty()
+    }
+
+    /// Whether both runs send the request to the same rule, and change the same parts of it. The
+    /// values may differ, since they may be copies of the path.
     pub(super) fn has_same_course(&self, other: &Self) -> bool {
-        match (&self.decision, &other.decision) {
+        let has_same_rule = match (&self.decision, &other.decision) {
             (Decision::Continue, Decision::Continue) => true,
             (Decision::Reroute(own), Decision::Reroute(other)) => own == other,
             _ => false,
-        }
+        };
+
+        has_same_rule
+            && self.path.is_empty() == other.path.is_empty()
+            && self.has_query == other.has_query
+            && self.has_set_vars == other.has_set_vars
+            && self.headers.removed_names().eq(other.headers.removed_names())
     }
 
     /// Applies the edits to the backend's view of a request, and returns the filter's verdict.

@@ -46,6 +46,8 @@ pub(crate) struct Lua {
     user: Option<String>,
     timeout: Nanos,
     reads_body: bool,
+    /// Whether the request script names a form of the path, so that it may decide by it.
+    names_path: bool,
     pub(super) may_reroute: bool,
     /// The variables that the response script names. Their values are saved for it, since the
     /// request's head is gone by then.
@@ -71,6 +73,7 @@ impl Lua {
             rule_scripts: rule_scripts.collect(),
             rule: format!("route {route}, rule {}", inputs.rule.name()),
             may_reroute: config.may_reroute(),
+            names_path: config.request.as_deref().is_some_and(names_path),
             saved_variables: config.response.as_deref().map(named_variables).unwrap_or_default(),
             request: config.request.map(source),
             response: config.response.map(source),
@@ -120,6 +123,11 @@ impl FilterPlan {
         self.chain(None).any(|it| matches!(it, Filter::Invalid(ProxyError::LuaNotAllowed)))
     }
 
+    /// Whether a guard of the rule may decide by the path.
+    pub(crate) fn guard_names_path(&self, guard: GuardId) -> bool {
+        self.lua_filters().any(|lua| lua.names_path && lua.request_digest() == Some(&guard.0))
+    }
+
     /// The rule's Lua filters. Backends have none.
     fn lua_filters(&self) -> impl Iterator<Item = &Arc<Lua>> {
         self.chain(None).filter_map(|it| if let Filter::Lua(lua) = it { Some(lua) } else { None })
@@ -134,6 +142,11 @@ fn digest(script: &str) -> ScriptDigest {
     let mut digest = [0; 20];
     digest.copy_from_slice(&Sha256::digest(script)[..20]);
     digest
+}
+
+fn names_path(script: &str) -> bool {
+    let variables = named_variables(script);
+    variables.iter().any(|(_, variable)| matches!(variable, Variable::Path | Variable::RequestUri))
 }
 
 /// The variables of the request whose names stand between quotes in a script.

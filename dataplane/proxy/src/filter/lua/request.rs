@@ -174,8 +174,9 @@ impl ScriptRuntime {
                 *stage = Stage::Queued;
                 return Poll::Pending;
             }
-            edits.seed = cx.random.next();
-            *stage = Stage::Running(Execution::begin(&self.pool, source, edits.seed)?);
+            edits.start.seed = cx.random.next();
+            scripts.copy_vars(&mut edits.start.vars);
+            *stage = Stage::Running(Execution::begin(&self.pool, source, edits.start.seed)?);
         }
         let Stage::Running(execution) = stage else { return Poll::Ready(Ok(())) };
 

@@ -256,10 +256,15 @@ impl RequestScripts {
         runs.applied().find_map(|run| run.edits.response_headers().map(<[u8]>::to_vec))
     }
 
-    /// The state for a trial run: a copy of the variables, and nothing else.
-    pub(super) fn with_same_vars(&self) -> Self {
-        let results = Results { vars: self.results.borrow().vars.clone(), ..Results::default() };
-        Self { results: RefCell::new(results), ..Self::default() }
+    /// The state for a trial run, which has nothing but these variables.
+    pub(super) fn with_vars(vars: Pairs) -> Self {
+        Self { results: RefCell::new(Results { vars, ..Results::default() }), ..Self::default() }
+    }
+
+    /// Replaces the contents of `copy` with the variables.
+    pub(super) fn copy_vars(&self, copy: &mut Pairs) {
+        copy.clear();
+        self.results.borrow().vars.iter().for_each(|(name, value)| copy.push(name, value));
     }
 
     /// Records that the request script of a filter has let the request pass.

@@ -6,7 +6,7 @@
 use base::time::Nanos;
 use routing::config::declaration::Guard;
 
-use super::edits::{RequestHost, ScriptEdits};
+use super::edits::{RequestHost, RunStart, ScriptEdits};
 use super::execution::{Allowance, CommandDenial, Execution, Step};
 use super::runtime::ScriptRuntime;
 use super::state::{RequestScripts, Run};
@@ -36,6 +36,16 @@ impl From<Guard<'_>> for GuardId {
 struct Trial<'a> {
     lua: &'a Lua,
     request: ClientRequest<'a>,
+}
+
+impl<'a> Trial<'a> {
+    /// The request as if the client had sent `path`.
+    fn of_path(cx: &'a PhaseContext<'_>, lua: &'a Lua, path: &'a [u8]) -> Self {
+        let request = cx.client_request();
+        let uri = RequestTarget { path, ..request.uri };
+
+        Self { lua, request: ClientRequest { path, uri, ..request } }
+    }
 }
 
 impl ScriptRuntime {
@@ -76,7 +86,7 @@ impl ScriptRuntime {
         Ok(())
     }
 
-    /// Denies a request if a script of its rule has read the path, and would stop a request for
+    /// Denies a request if a script of its rule has read the path, and would decide otherwise about
     /// `path`, by which the application routes it.
     pub(crate) fn judge_application_path(
         &mut self,
@@ -84,12 +94,15 @@ impl ScriptRuntime {
         path: &[u8],
     ) -> Result<(), ProxyError> {
         let Some(scripts) = cx.exchange.holdings.scripts.get() else { return Ok(()) };
-        let runs = scripts.runs.borrow();
+        if cx.plan().is_some_and(|plan| plan.options.is_client_path_only) {
+            return Ok(());
+        }
 
+        let runs = scripts.runs.borrow();
         for run in runs.applied().filter(|run| run.edits.reads.path || run.edits.reads.uri) {
-            self.expect_to_pass(cx, &run.filter, path)?;
-            for reading in &other_readings(path, None) {
-                self.expect_to_pass(cx, &run.filter, reading)?;
+            let readings = other_readings(path, None);
+            for path in readings.iter().map(Vec::as_slice).chain([path]) {
+                self.expect(cx, Trial::of_path(cx, &run.filter, path), &run.edits)?;
             }
         }
         Ok(())
@@ -104,20 +117,15 @@ impl ScriptRuntime {
         path: &[u8],
     ) -> Result<(), ProxyError> {
         let lua = plan.lua_filters().find(|lua| lua.request_digest() == Some(&guard.0));
-        self.expect_to_pass(cx, lua.ok_or(ProxyError::Denied)?, path)
-    }
+        let trial = Trial::of_path(cx, lua.ok_or(ProxyError::Denied)?, path);
 
-    fn expect_to_pass(
-        &mut self,
-        cx: &PhaseContext<'_>,
-        lua: &Lua,
-        path: &[u8],
-    ) -> Result<(), ProxyError> {
-        let request = cx.client_request();
-        let uri = RequestTarget { path, ..request.uri };
-        let request = ClientRequest { path, uri, ..request };
+        let mut start = RunStart::default();
+        if let Some(scripts) = trial.request.scripts {
+            scripts.copy_vars(&mut start.vars);
+        }
 
-        self.expect(cx, Trial { lua, request }, &ScriptEdits::default())
+        let edits = self.run_trial(cx, trial, &start).filter(ScriptEdits::lets_pass);
+        edits.map(drop).ok_or(ProxyError::Denied)
     }
 
     /// Denies a request unless the trial sends it where `expected` does.
@@ -129,7 +137,7 @@ impl ScriptRuntime {
         expected: &ScriptEdits,
     ) -> Result<(), ProxyError> {
         let edits = self
-            .run_trial(cx, trial, expected.seed)
+            .run_trial(cx, trial, &expected.start)
             .filter(|edits| edits.has_same_course(expected));
         edits.map(drop).ok_or(ProxyError::Denied)
     }
@@ -139,10 +147,10 @@ impl ScriptRuntime {
         &mut self,
         cx: &PhaseContext<'_>,
         trial: Trial<'_>,
-        seed: u64,
+        start: &RunStart,
     ) -> Option<ScriptEdits> {
         let Trial { lua, request } = trial;
-        let scripts = request.scripts.map(RequestScripts::with_same_vars).unwrap_or_default();
+        let scripts = RequestScripts::with_vars(start.vars.clone());
         let mut edits = ScriptEdits::default();
         let mut host = RequestHost {
             request: ClientRequest { scripts: Some(&scripts), ..request },
@@ -159,11 +167,14 @@ impl ScriptRuntime {
             commands: Err(CommandDenial::Trial),
         };
 
-        let mut execution = Execution::begin(&self.pool, lua.request.as_ref()?, seed).ok()?;
+        let mut execution = Execution::begin(&self.pool, lua.request.as_ref()?, start.seed).ok()?;
         let step = execution.resume(&mut host, allowance, &mut self.text);
         execution.discard();
         self.release_text();
 
+        if let Err(error) = &step {
+            tracing::debug!("{}: a second run for another path has failed: {error}", lua.rule);
+        }
         matches!(step, Ok(Step::Done)).then_some(edits)
     }
 }
