@@ -5,8 +5,8 @@ use dataplane::http::h2::frame::{HEADERS, setting};
 use driver::sim::Read;
 
 use super::raw::{GET, POST, RawPeer, WINDOW, data, frame, headers, reset, window_update};
-use super::versions::{VERSIONS, connected};
-use super::{accept, scene};
+use super::versions::{VERSIONS, connected, connected_with};
+use super::{ROUTE, accept, scene};
 
 const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
 
@@ -150,20 +150,21 @@ fn a_shutdown_serves_the_streams_in_flight() {
 
 #[test]
 fn the_hundredth_stream_can_be_used_again_and_again() {
-    for version in VERSIONS {
-        let (mut scene, client) = connected(version, "http");
-        let requests: Vec<_> = (0..100).map(|index| headers(2 * index + 1, GET, true)).collect();
+    let route = ROUTE.replace("backendRefs", "timeouts: {request: 0s}, backendRefs");
 
-        client.send(&mut scene, &requests[..99]);
-        while accept(&mut scene).is_some() {}
-        client.send(&mut scene, &requests[99..]);
-        let backend = accept(&mut scene).unwrap();
+    for version in VERSIONS {
+        let (mut scene, client) = connected_with(version, &route, "http");
+        let mut backend = 0;
+        for index in 0..100 {
+            client.send(&mut scene, &[headers(2 * index + 1, GET, true)]);
+            backend = accept(&mut scene).unwrap();
+        }
 
         for stream in [199, 201, 203] {
             scene.write(backend, OK);
             assert_eq!(client.receive(&mut scene)[0], format!("HEADERS {stream} :status=200"));
 
-            client.pass(&mut scene, 2);
+            client.pass(&mut scene, 1);
             client.send(&mut scene, &[headers(stream + 2, GET, true)]);
         }
     }
