@@ -31,11 +31,13 @@ pub enum Owner {
     /// The Redis proxy (`--resp-proxy`) for clients without Redis Cluster support, and its
     /// connections to the primaries. Its clients count towards the Redis server's clients.
     RespProxy,
+    /// Former Redis clients, which only get their last replies.
+    Drain,
 }
 
 impl Owner {
     /// Number of variants.
-    pub const COUNT: usize = 5;
+    pub const COUNT: usize = 6;
 }
 
 /// The service that a listener provides.

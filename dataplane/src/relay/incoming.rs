@@ -106,7 +106,9 @@ pub(crate) fn open_local_link<D: Driver>(
 }
 
 fn takes_clients<D: Driver>(cx: &Context<'_, D>) -> bool {
-    cx.is_primary() && cx.route() == Route::Local && !cx.node[0].is_leaving()
+    let is_ending = cx.node[0].is_leaving() || cx.hands_over_clients();
+
+    cx.is_primary() && cx.route() == Route::Local && !is_ending
 }
 
 impl Relay {

@@ -31,8 +31,8 @@ use shards::time::{Nanos, Now};
 use shards::timer_wheel::TimerWheel;
 
 use crate::replication::port::Route;
-use crate::shard::Context;
 use crate::shard::message::AcceptedConn;
+use crate::shard::{Context, DrainScope};
 pub(crate) use incoming::{ClientKind, RelayedClient, open_local_link};
 use pipe::Pipe;
 use read_splitter::SplitOutput;
@@ -58,9 +58,10 @@ const TOO_MANY_CLIENTS: u8 = b'-';
 /// How long a new Redis client waits for a reachable cache primary.
 const WAIT_TIMEOUT: Nanos = Nanos(5 * Nanos::SECOND.0);
 const REDIAL_INTERVAL: Nanos = millis(50);
-/// How long a relayed client whose connection is ending may take to read the remaining output and
-/// close its side.
+/// How long a rejected client may take to read its error and close its side.
 const LINGER: Nanos = Nanos::SECOND;
+/// How long the link to a primary that has handed over may be silent before its end arrives.
+const LAST_REPLY_TIMEOUT: Nanos = millis(2_000);
 /// Maximum number of connections to the primary opened for relayed clients per event loop
 /// iteration.
 const DIALS_PER_TURN: usize = 16;
@@ -148,13 +149,44 @@ impl Relay {
         self.waiting.push_back(Waiting { conn, deadline: cx.now.mono.after(WAIT_TIMEOUT) });
     }
 
-    /// Handles a change of the cache primary: closes the clients that are relayed to the old one,
-    /// and connects the waiting clients to the new one.
-    pub(crate) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let is_routed = |conn: &&Conn| matches!(conn.state, State::Dialling(_) | State::Piping(_));
-        let keys: Vec<ConnKey> = self.conns.iter().filter(is_routed).map(|conn| conn.key).collect();
-        keys.into_iter().for_each(|key| self.close(cx, key));
+    /// Handles a change of the cache primary: ends the clients that are relayed to the old one, and
+    /// connects the waiting clients to the new one. If the change `is_planned`, the old primary's
+    /// last replies are passed on first.
+    pub(crate) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>, is_planned: bool) {
+        self.stop_dialling(cx);
         self.next_dial = Nanos(0);
+
+        for client in self.piped_clients() {
+            if is_planned {
+                self.stop_requests(cx, client);
+                self.set_deadline(client, cx.now.mono.after(LAST_REPLY_TIMEOUT));
+            } else {
+                self.release_client(cx, client);
+            }
+        }
+    }
+
+    /// Closes the links that no primary has accepted yet. Their clients wait again.
+    fn stop_dialling<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let dialling = self.conns.iter().filter(|conn| matches!(conn.state, State::Dialling(_)));
+        let links: Vec<ConnKey> = dialling.map(|conn| conn.key).collect();
+
+        links.into_iter().for_each(|key| self.close(cx, key));
+    }
+
+    fn piped_clients(&self) -> Vec<ConnKey> {
+        let is_piped = |conn: &&Conn| conn.is_client && matches!(conn.state, State::Piping(_));
+
+        self.conns.iter().filter(is_piped).map(|conn| conn.key).collect()
+    }
+
+    /// Forwards no further request of a client. The primary replies to the earlier ones, and then
+    /// closes the link.
+    fn stop_requests<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        if let Some(mut client) = self.split_clients.take(key) {
+            self.end_split(cx, &mut client);
+        }
+        self.end_input(cx, key);
     }
 
     /// Takes the next client that was waiting for a cache primary, if this node can now serve it
@@ -186,13 +218,18 @@ impl Relay {
         key: ConnKey,
         event: Event,
     ) -> Option<RelayedClient> {
+        if let Event::Received(_, buffer) = &event
+            && let Some(pipe) = self.pipe(key)
+        {
+            pipe.received += buffer.len() as u64;
+        }
         if self.split_event(cx, key, &event) {
             return None;
         }
         match (&mut self.conns.get(key)?.state, event) {
             (State::Incoming(_), event) => return self.incoming_event(cx, key, event),
-            (_, Event::Reset(..) | Event::SendFailed(..)) => self.close(cx, key),
             (State::Piping(_), event) => self.pipe_event(cx, key, event),
+            (_, Event::Reset(..) | Event::SendFailed(..)) => self.close(cx, key),
             (State::Dialling(_), Event::Connected(_)) if cx.authenticate_link(key).is_none() => {
                 self.close(cx, key)
             }
@@ -292,7 +329,7 @@ impl Relay {
         }
         for key in due {
             if self.conns.peek(key).is_some_and(|conn| conn.deadline.is_some_and(|at| at <= now)) {
-                self.close(cx, key);
+                self.deadline_passed(cx, key);
             }
         }
         while self.waiting.front().is_some_and(|waiting| waiting.deadline <= now)
@@ -303,6 +340,14 @@ impl Relay {
         self.dial(cx);
         for key in std::mem::take(&mut self.dirty) {
             self.flush(cx, key);
+        }
+    }
+
+    fn deadline_passed<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        match self.pipe(key).map(Pipe::take_activity) {
+            Some(true) => self.set_deadline(key, cx.now.mono.after(LAST_REPLY_TIMEOUT)),
+            Some(false) => self.release_client(cx, key),
+            None => self.close(cx, key),
         }
     }
 
@@ -343,24 +388,18 @@ impl Relay {
         }
     }
 
-    /// Starts the graceful shutdown of relayed clients: the primary replies to the requests already
-    /// sent, and then closes each connection.
-    pub(crate) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        let is_dialling = |conn: &&Conn| matches!(conn.state, State::Dialling(_));
-        let links: Vec<ConnKey> =
-            self.conns.iter().filter(is_dialling).map(|conn| conn.key).collect();
-        links.into_iter().for_each(|key| self.close(cx, key));
+    /// Ends the relayed clients after their requests in `scope`, because the node stops.
+    pub(crate) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>, scope: DrainScope) {
+        self.stop_dialling(cx);
         for waiting in std::mem::take(&mut self.waiting) {
             self.reject(cx, waiting.conn, NO_PRIMARY);
         }
-        let clients: Vec<ConnKey> =
-            self.conns.iter().filter(|conn| conn.is_client).map(|conn| conn.key).collect();
-        for key in clients {
-            if let Some(mut client) = self.split_clients.take(key) {
-                self.end_split(cx, &mut client);
-            }
-            if cx.driver.recv_pending(key) == 0 {
-                self.end_input(cx, key);
+
+        for client in self.piped_clients() {
+            let in_socket = cx.driver.recv_pending(client);
+            let has_forwarded = |pipe: &mut Pipe| pipe.has_forwarded_received(in_socket);
+            if scope == DrainScope::Started || self.pipe(client).is_some_and(has_forwarded) {
+                self.stop_requests(cx, client);
             }
         }
     }

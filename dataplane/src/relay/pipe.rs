@@ -3,8 +3,8 @@
 
 use driver::{ConnKey, Driver, Event, Payload};
 
-use super::{LINGER, Relay, State};
-use crate::shard::Context;
+use super::{Relay, State, count_departure};
+use crate::shard::{Context, LastOutput, ReceivedInput};
 
 /// Unsent bytes on one of a relayed client's two connections above which reading from the other is
 /// paused.
@@ -22,6 +22,12 @@ pub(super) struct Pipe {
     /// Whether the paired connection will deliver no more bytes to forward.
     has_input_ended: bool,
     is_shut_down: bool,
+    has_peer_ended: bool,
+    /// Whether bytes have been sent since [`Self::take_activity`].
+    has_sent: bool,
+    /// Bytes received on this connection.
+    pub(super) received: u64,
+    drain: ReceivedInput,
 }
 
 impl Pipe {
@@ -34,7 +40,21 @@ impl Pipe {
             is_other_paused: false,
             has_input_ended: false,
             is_shut_down: false,
+            has_peer_ended: false,
+            has_sent: false,
+            received: 0,
+            drain: ReceivedInput::default(),
         }
+    }
+
+    /// Whether the connection is sending, or has sent bytes since the previous call.
+    pub(super) fn take_activity(&mut self) -> bool {
+        std::mem::take(&mut self.has_sent) || self.is_sending
+    }
+
+    /// Whether all bytes that had reached the connection at the first call have been forwarded.
+    pub(super) fn has_forwarded_received(&mut self, in_socket: usize) -> bool {
+        self.received >= self.drain.end(self.received, in_socket)
     }
 
     /// Number of bytes that have not been handed to the driver.
@@ -84,8 +104,10 @@ impl Relay {
         key: ConnKey,
         event: Event,
     ) {
+        let is_client = self.conns.peek(key).is_some_and(|conn| conn.is_client);
         let Some(pipe) = self.pipe(key) else { return };
         let other = pipe.other;
+
         match event {
             Event::Received(_, buffer) => {
                 self.queue(other, cx.driver.bytes(buffer));
@@ -98,13 +120,23 @@ impl Relay {
                 pipe.recycle(payload);
                 self.dirty.push(key);
             }
-            Event::PeerClosed(_) => self.end_input(cx, key),
+            Event::PeerClosed(_) if is_client => {
+                pipe.has_peer_ended = true;
+                self.end_input(cx, key);
+            }
+            Event::Reset(..) | Event::SendFailed(..) if is_client => self.close(cx, key),
+            Event::PeerClosed(_) | Event::Reset(..) => self.release_client(cx, other),
+            Event::SendFailed(..) => {
+                // The primary's last replies still arrive, and then the end of the link.
+                pipe.output.clear();
+                pipe.has_input_ended = true;
+            }
             _ => {}
         }
     }
 
-    /// Stops forwarding from the connection `key`. The paired connection is shut down once its
-    /// buffered bytes are sent.
+    /// Stops forwarding from the client `key`. Its link is shut down once its buffered bytes are
+    /// sent.
     pub(super) fn end_input<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
         let Some(other) = self.pipe(key).map(|pipe| pipe.other) else { return };
         if let Some(target) = self.pipe(other) {
@@ -117,6 +149,7 @@ impl Relay {
         let Some(pipe) = self.pipe(key).filter(|pipe| !pipe.is_sending) else { return };
         if !pipe.output.is_empty() {
             let bytes = std::mem::replace(&mut pipe.output, std::mem::take(&mut pipe.spare));
+            pipe.has_sent = true;
             match cx.driver.send(key, Payload::new(bytes, Vec::new())) {
                 Some(payload) => pipe.recycle(payload),
                 None => pipe.is_sending = true,
@@ -125,28 +158,32 @@ impl Relay {
                 cx.driver.resume(pipe.other);
             }
         }
-        if pipe.is_sending
-            || !pipe.has_input_ended
-            || std::mem::replace(&mut pipe.is_shut_down, true)
+        if !pipe.is_sending
+            && pipe.has_input_ended
+            && !std::mem::replace(&mut pipe.is_shut_down, true)
         {
-            return;
+            cx.driver.shutdown_write(key);
         }
-        let other = pipe.other;
-        cx.driver.shutdown_write(key);
-        // The primary has closed and the client has all its replies.
-        if self.conns.peek(key).is_some_and(|conn| conn.is_client) {
-            let link = self.conns.take(other).map(|link| link.state);
-            cx.driver.close(other);
-            let Some(State::Piping(link)) =
-                link.filter(|it| !matches!(it, State::Piping(it) if it.has_input_ended))
-            else {
-                return self.close(cx, key);
-            };
-            if link.is_other_paused {
-                cx.driver.resume(key);
-            }
-            self.conns.get(key).into_iter().for_each(|conn| conn.state = State::Lingering);
-            self.set_deadline(key, cx.now.mono.after(LINGER));
+    }
+
+    /// Closes a client's link to the primary. The client still gets the replies that have arrived.
+    pub(super) fn release_client<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
+        let Some(State::Piping(pipe)) = self.conns.take(key).map(|conn| conn.state) else { return };
+
+        if let Some(mut client) = self.split_clients.take(key) {
+            self.close_replica_link(cx, &mut client);
         }
+        if self.conns.take(pipe.other).is_some() {
+            cx.driver.close(pipe.other);
+        }
+
+        let output = LastOutput {
+            unsent: Some(Payload::new(pipe.output, Vec::new())),
+            is_sending: pipe.is_sending,
+            is_shut_down: false,
+            has_peer_ended: pipe.has_peer_ended,
+        };
+        cx.drain_socket(key, output);
+        count_departure(cx);
     }
 }

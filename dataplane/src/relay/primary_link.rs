@@ -149,6 +149,11 @@ impl<R: Copy> PrimaryLink<R> {
         !self.output.queued.bytes.is_empty()
     }
 
+    /// Whether the driver has sent all queued bytes.
+    pub(crate) fn has_sent_all(&self) -> bool {
+        self.output.len() == 0
+    }
+
     /// Like [`Self::flush`], for a link without a socket: passes the queued bytes to `receive`.
     pub(crate) fn flush_to<T>(&mut self, receive: impl FnOnce(&[u8]) -> T) -> T {
         if self.is_ready() {

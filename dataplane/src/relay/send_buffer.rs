@@ -3,6 +3,8 @@
 use driver::{ConnKey, Driver, Payload};
 use shards::reply::Reply;
 
+use crate::shard::LastOutput;
+
 /// Maximum capacity that a buffer keeps while it is empty.
 const KEPT_BYTES: usize = 64 << 10;
 
@@ -44,6 +46,13 @@ impl SendBuffer {
             self.sent(payload);
         }
         true
+    }
+
+    /// Gives up the buffer of a client that has no further replies.
+    pub(crate) fn into_last_output(self) -> LastOutput {
+        let unsent = Some(Payload::new(self.queued.bytes, Vec::new()));
+
+        LastOutput { unsent, is_sending: self.in_flight > 0, ..LastOutput::default() }
     }
 
     pub(crate) fn sent(&mut self, payload: Payload) {

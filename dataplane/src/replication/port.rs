@@ -94,6 +94,9 @@ pub(crate) struct Directive {
     pub(crate) generation: u64,
     pub(crate) mode: Mode,
     pub(crate) route: Route,
+    /// Whether the former primary has drained its clients, if `route` has changed. Their last replies
+    /// may still be on their way to this node's relay.
+    pub(crate) is_planned: bool,
     /// The replication stream position of the node's last batch of writes. On a replica, the shard
     /// has already been sent its part of all batches up to this position.
     pub(crate) end: Position,
@@ -195,9 +198,8 @@ pub(crate) struct ShardFlags {
     pub(crate) import_has_failed: AtomicBool,
     pub(crate) used_bytes: AtomicU64,
     pub(crate) has_dumps: AtomicBool,
-    /// Whether the shard has had no link of a proxy port since [`Shared::drains_proxy_links`] was
-    /// set.
-    pub(crate) has_drained_proxy_links: AtomicBool,
+    /// Whether the shard has drained its clients since [`Shared::drains_clients`] was set.
+    pub(crate) has_drained_clients: AtomicBool,
 }
 
 /// State shared by all shards and the replication thread.
@@ -212,8 +214,9 @@ pub(crate) struct Shared {
     /// Whether the replicas, or the target of a slot migration, lag so far behind that clients
     /// which write must pause.
     pub(crate) is_behind: AtomicBool,
-    /// Whether the primary is about to hand over, and waits for the links of proxy ports to end.
-    pub(crate) drains_proxy_links: AtomicBool,
+    /// Whether the primary is about to hand over, or to change its role in a pair of regions, and
+    /// waits until the shards have drained their clients.
+    pub(crate) drains_clients: AtomicBool,
     pub(crate) confirmed_by_replicas: Arc<ConfirmedPositions>,
     pub(crate) changes: ChangeTable,
     pub(crate) failover: Arc<FailoverRequest>,
@@ -308,7 +311,7 @@ impl ThreadPorts {
             lease_until: AtomicU64::new(0),
             first_unconfirmed: AtomicU64::new(0),
             is_behind: AtomicBool::new(false),
-            drains_proxy_links: AtomicBool::new(false),
+            drains_clients: AtomicBool::new(false),
             confirmed_by_replicas: Arc::default(),
             changes: ChangeTable::default(),
             failover: Arc::default(),

@@ -295,6 +295,8 @@ impl Service {
         let stores = &mut self.node.stores;
         self.node.links.events.clear();
         stores.collect();
+        stores.drain_clients(false);
+        stores.set_planned(true);
         let is_ready = stores.mode() == Mode::Standalone && stores.is_settled();
         let route =
             if is_ready || stores.route() == Route::Local { Route::Local } else { Route::Wait };
@@ -352,7 +354,7 @@ impl Service {
             &self.settings_publisher,
         );
         self.direct_shards(session, now.mono);
-        self.node.stores.drain_proxy_links(session.replicator.is_draining());
+        self.node.stores.drain_clients(session.drains_clients());
 
         let awaits_disk = always && local.mode == Some(StoreMode::Replica);
         let awaits_slots = session.replicator.wanted_slots() != local.slots;
@@ -439,6 +441,7 @@ impl Service {
             && settings.key_shards == 0
             && !settings.cycles_key_shards;
         let mode = session.next_mode(&mut self.node, may_spread, now);
+        self.node.stores.set_planned(session.replicator.is_primary_change_planned());
 
         let is_sharded = session.cluster.map.as_ref().is_some_and(|map| map.is_sharded());
         let route = match session.replicator.serving_primary() {

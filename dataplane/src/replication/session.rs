@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use replication::standby::Access;
 use replication::{
-    Action, Anchor, Block, Checkpoint, GateLease, LocalState, Offset, Replicator, StoreMode,
-    join_ranges, millis,
+    Action, Anchor, Block, Checkpoint, DRAIN_TIMEOUT, GateLease, LocalState, Offset, Replicator,
+    StoreMode, join_ranges, millis,
 };
 use shards::replica_map::{MapChange, Proposal};
 use shards::settings::Settings;
@@ -80,6 +80,8 @@ pub(super) struct Session {
     confirmed: Option<Offset>,
     failover: PendingFailover,
     gathering: Gathering,
+    /// Since when the shards of this primary have been about to start or stop taking writes.
+    switching_since: Option<Nanos>,
 }
 
 /// Candidate paths for the backup of the keys that a node had before it joined the replicated
@@ -130,6 +132,7 @@ impl Session {
             confirmed: None,
             failover: PendingFailover::default(),
             gathering: Gathering::default(),
+            switching_since: None,
         }
     }
 
@@ -211,6 +214,10 @@ impl Session {
         let takes_writes = self.standby.pair.access(now) == Access::ReadWrite;
         let primary = if takes_writes { Mode::Primary } else { Mode::Standby };
 
+        if self.awaits_clients(stores, primary, now) {
+            return stores.mode();
+        }
+
         let will_follow = self.replicator.wanted_mode() == StoreMode::Replica || !takes_writes;
         if node.spreading.must_wait(stores.mode(), may_spread && will_follow && is_drained, now) {
             stores.wake_first_shard();
@@ -234,6 +241,29 @@ impl Session {
             (StoreMode::Replica, Mode::Replica) => Mode::Replica,
             (StoreMode::Replica, _) => Mode::Fencing,
         }
+    }
+
+    /// Whether a primary must stay in its mode until its clients are drained, because a switchover
+    /// of regions needs the mode `wanted`.
+    fn awaits_clients(&mut self, stores: &Stores, wanted: Mode, now: Nanos) -> bool {
+        // A shard that has not seen this mode yet would otherwise admit new clients.
+        if stores.mode() == Mode::Fencing {
+            return false;
+        }
+
+        let is_switching = self.replicator.wanted_mode() == StoreMode::Primary
+            && stores.route() == Route::Local
+            && stores.mode().is_primary()
+            && stores.mode() != wanted;
+        self.switching_since = is_switching.then(|| self.switching_since.unwrap_or(now));
+
+        self.switching_since
+            .is_some_and(|since| !stores.has_drained_clients() && now.since(since) < DRAIN_TIMEOUT)
+    }
+
+    /// Whether the shards must drain their clients, before a handover or a switchover of regions.
+    pub(super) fn drains_clients(&self) -> bool {
+        self.replicator.is_draining() || self.switching_since.is_some()
     }
 
     /// Whether the shards are those of a replica with a complete copy of the keys.
@@ -336,7 +366,7 @@ impl Session {
             confirmed: self.confirmed,
             durable,
             is_congested,
-            has_proxy_links: !node.stores.has_drained_proxy_links(),
+            has_clients: !node.stores.has_drained_clients(),
             has_waiting_reads: node.stores.reads.has_waiting_reads(now),
             successor: self.failover.poll(
                 &node.stores.shared.failover,

@@ -114,6 +114,7 @@ impl Stores {
             generation: 0,
             mode,
             route,
+            is_planned: false,
             end: Position(0),
             topology: None,
             slots: None,
@@ -179,20 +180,24 @@ impl Stores {
         self.running().all(|flags| flags.settled.load(Ordering::Acquire) >= self.mode_generation)
     }
 
-    /// Starts or stops draining the links of proxy ports.
-    pub(super) fn drain_proxy_links(&self, is_on: bool) {
-        if self.shared.drains_proxy_links.load(Ordering::Relaxed) != is_on {
-            self.running()
-                .for_each(|it| it.has_drained_proxy_links.store(false, Ordering::Release));
-            self.shared.drains_proxy_links.store(is_on, Ordering::Release);
+    /// Starts or stops draining the shards' clients.
+    pub(super) fn drain_clients(&self, is_on: bool) {
+        if self.shared.drains_clients.load(Ordering::Relaxed) != is_on {
+            self.running().for_each(|it| it.has_drained_clients.store(false, Ordering::Release));
+            self.shared.drains_clients.store(is_on, Ordering::Release);
             self.wake_all_shards();
         }
     }
 
-    /// Whether all shards have drained the links of proxy ports.
-    pub(super) fn has_drained_proxy_links(&self) -> bool {
-        self.shared.drains_proxy_links.load(Ordering::Relaxed)
-            && self.running().all(|flags| flags.has_drained_proxy_links.load(Ordering::Acquire))
+    /// Whether all shards have drained their clients.
+    pub(super) fn has_drained_clients(&self) -> bool {
+        self.shared.drains_clients.load(Ordering::Relaxed)
+            && self.running().all(|flags| flags.has_drained_clients.load(Ordering::Acquire))
+    }
+
+    /// Sets [`Directive::is_planned`] of the next directives.
+    pub(super) fn set_planned(&mut self, is_planned: bool) {
+        self.directive.is_planned = is_planned;
     }
 
     pub(super) fn keys(&self) -> u64 {
@@ -306,8 +311,10 @@ impl Stores {
             self.mode_generation = generation;
         }
         let upstream = upstream.map(|upstream| (Arc::new(upstream), self.reads.gate.clone()));
-        (self.directive, self.directed_at) =
-            (Directive { generation, mode, route, end, topology, slots, upstream }, now);
+        let is_planned = self.directive.is_planned;
+        self.directive =
+            Directive { generation, mode, route, is_planned, end, topology, slots, upstream };
+        self.directed_at = now;
         let directive = self.directive.clone();
         self.broadcast(|| Command::Direct(Box::new(directive.clone())));
     }

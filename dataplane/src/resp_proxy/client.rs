@@ -1,12 +1,13 @@
 //! One client of the Redis proxy (`--resp-proxy`): runs its pipelined commands in batches, picks
 //! its connections to the primaries, and limits its buffers.
 
-use driver::conn::{Keyed, LINGER};
+use driver::conn::Keyed;
 use driver::{ConnKey, Driver};
 use replication::millis;
 use shards::ids::ClientId;
 use shards::time::Nanos;
 
+use super::drain::ClientDrain;
 use super::input::RequestBuffer;
 use super::link::{LinkRole, Requester};
 use super::links::Links;
@@ -38,6 +39,8 @@ const MAX_QUERY_BYTES: u64 = 1 << 30;
 pub(super) enum CloseReason {
     #[error("the connection has ended")]
     Ended,
+    #[error("its last command has a reply")]
+    Finished,
     #[error("the node is shutting down")]
     Drained,
     #[error("its request exceeds client-query-buffer-limit")]
@@ -74,8 +77,7 @@ pub(super) struct Client {
     /// While the client is above its output limit: when to check next that it is making progress,
     /// and its count of buffered bytes at the previous check.
     stall: Option<(Nanos, usize)>,
-    /// Deadline of the lingering close, which waits for the client's EOF after the last reply.
-    linger_until: Option<Nanos>,
+    pub(super) drain: ClientDrain,
     is_paused: bool,
     /// Whether the peer has closed its sending side.
     pub(super) has_ended: bool,
@@ -103,7 +105,7 @@ impl Client {
             links: UsedLinks::default(),
             retry_at: None,
             stall: None,
-            linger_until: None,
+            drain: ClientDrain::default(),
             is_paused: false,
             has_ended: false,
             is_runnable: false,
@@ -124,12 +126,6 @@ impl Client {
         self.input.len() + self.round.memory() + self.output.len() + self.session.memory()
     }
 
-    /// Whether a shutdown may close the client without cutting off a reply that is about to come.
-    pub(super) fn may_drain(&self) -> bool {
-        self.output.len() == 0
-            && (self.session.is_blocking || self.round.is_empty() && self.input.len() == 0)
-    }
-
     /// Runs a client of the Redis proxy: replies to its completed commands, forwards further ones
     /// to the primaries, and flushes its output. Returns when to run it next.
     pub(super) fn advance<D: Driver>(
@@ -148,15 +144,10 @@ impl Client {
         }
         let is_done = self.session.is_closing || self.has_ended && self.input.needs_more;
         if is_done && self.round.is_empty() && self.output.len() == 0 {
-            if self.has_ended || self.linger_until.is_some_and(|at| at <= cx.now.mono) {
-                return Err(CloseReason::Ended);
-            }
-            if self.linger_until.is_none() {
-                cx.driver.shutdown_write(self.key);
-                self.linger_until = Some(cx.now.mono.after(LINGER));
-            }
+            let is_drained = self.drain.has_stopped_commands();
+            return Err(if is_drained { CloseReason::Drained } else { CloseReason::Finished });
         }
-        let deadlines = [self.retry_at, self.stall.map(|(at, _)| at), self.linger_until];
+        let deadlines = [self.retry_at, self.stall.map(|(at, _)| at)];
         Ok(match deadlines.into_iter().flatten().min() {
             _ if has_more && self.output.len() <= MAX_OUTPUT_BYTES => NextWake::Turn,
             Some(at) => NextWake::At(at),

@@ -12,6 +12,8 @@ pub(super) struct RequestBuffer {
     bytes: Vec<u8>,
     /// Offset in `bytes` of the first request that has not yet been accepted for execution.
     start: usize,
+    /// Number of bytes that the client has sent.
+    pub(super) received: u64,
     parser: Parser,
     spans: Vec<Span>,
     /// Whether the last attempt to parse ended at an incomplete request.
@@ -25,6 +27,7 @@ impl RequestBuffer {
 
     pub(super) fn extend(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
+        self.received += bytes.len() as u64;
         self.needs_more = false;
     }
 

@@ -103,7 +103,9 @@ impl Links {
         cx: &mut Context<'_, D>,
         role: &LinkRole,
     ) -> Option<ConnKey> {
-        if cx.route() != Route::Local || cx.node[0].is_leaving() || cx.drains_proxy_links() {
+        // A node that is leaving waits for its clients, and so still runs their commands.
+        let is_too_late = cx.node[0].is_leaving() && *role == LinkRole::Definitions;
+        if cx.route() != Route::Local || is_too_late || cx.drains_proxy_links() {
             return None;
         }
         let (near, server_end) = relay::open_local_link(cx, Owner::RespProxy, role.client_kind())?;

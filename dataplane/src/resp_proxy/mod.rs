@@ -12,6 +12,7 @@
 
 mod client;
 mod definition_sync;
+mod drain;
 mod filters;
 mod frames;
 mod input;
@@ -32,8 +33,8 @@ use shards::timer_wheel::TimerWheel;
 
 use crate::relay::RelayedClient;
 use crate::resp_server::ClientBudget;
-use crate::shard::Context;
 use crate::shard::message::AcceptedConn;
+use crate::shard::{Context, LastOutput};
 use client::{Client, CloseReason, NextWake};
 use definition_sync::DefinitionSync;
 use driver::conn::{Keyed, Table};
@@ -193,7 +194,10 @@ impl RespProxy {
         if let Some(client) = link.subscriber() {
             self.requesters.update(client, |it| it.session.subscriptions.needs_renewal = true);
         }
+        let owner = link.owner.and_then(|client| self.requesters.clients.peek(client));
+        let is_cancelled = owner.is_some_and(|client| client.drain.has_cancelled(key));
         for (requester, failure) in link.into_failures(cause) {
+            let failure = if is_cancelled { RequestFailure::NotSent } else { failure };
             cx.loop_stats()
                 .resp_proxy_lost_requests
                 .add(matches!(failure, RequestFailure::Lost(_)).into());
@@ -204,12 +208,17 @@ impl RespProxy {
     fn close<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey, reason: CloseReason) {
         let Some(mut client) = self.requesters.clients.take(key) else { return };
         client.close_links(cx.driver, &mut self.links);
-        cx.driver.close(key);
+        if matches!(reason, CloseReason::Finished | CloseReason::Drained) {
+            let output = std::mem::take(&mut client.output).into_last_output();
+            cx.drain_socket(key, LastOutput { has_peer_ended: client.has_ended, ..output });
+        } else {
+            cx.driver.close(key);
+        }
         self.closed.push(key);
         count_departure(cx);
         let stats = cx.loop_stats();
         let counter = match reason {
-            CloseReason::Ended => return stats.closed_peer.add(1),
+            CloseReason::Ended | CloseReason::Finished => return stats.closed_peer.add(1),
             CloseReason::Drained => return stats.closed_drained.add(1),
             CloseReason::Round(RoundError::Denied) => &stats.closed_killed,
             CloseReason::Evicted => &stats.closed_evicted,
@@ -297,16 +306,6 @@ impl RespProxy {
             Some(at) => wait.at_most(at.since(now.mono).0),
             None => wait,
         }
-    }
-
-    /// Closes the clients that are idle or blocked, or all if `is_forced`.
-    pub(crate) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>, is_forced: bool) {
-        let may_close = |client: &&Client| {
-            is_forced || client.may_drain() && cx.driver.recv_pending(client.key()) == 0
-        };
-        let keys: Vec<_> =
-            self.requesters.clients.iter().filter(may_close).map(Keyed::key).collect();
-        keys.into_iter().for_each(|key| self.close(cx, key, CloseReason::Drained));
     }
 }
 

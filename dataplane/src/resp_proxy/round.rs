@@ -242,6 +242,11 @@ impl Round {
         self.wave.in_flight > 0
     }
 
+    /// Whether the last request is for the keys of one slot.
+    pub(super) fn ends_with_keys(&self) -> bool {
+        self.requests.last().is_some_and(|it| matches!(it.dispatch.target, Target::Slot(_)))
+    }
+
     /// Whether a request of an unfinished command has its reply, and so may have taken effect.
     pub(super) fn has_replies(&self) -> bool {
         self.requests.iter().any(|request| matches!(request.state, RequestState::Done(_)))

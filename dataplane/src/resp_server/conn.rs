@@ -17,6 +17,7 @@ use shards::timer_wheel::TimerId;
 
 use super::blocking::guard::{GuardObserver, WaitGuard};
 use super::cross_shard::in_flight::{InFlight, QueuedRequest};
+use super::drain::ClientDrain;
 use super::execute::batch::Fault;
 use super::input::input_buffer::Input;
 use super::migration::Mobility;
@@ -111,6 +112,8 @@ pub(super) struct Conn {
     /// queued for execution or executed.
     pub(super) consumed: usize,
     pub(super) send: SendState,
+    /// Whether the payload in flight waits for the disk or the replicas, and not for the client.
+    pub(super) has_held_reply: bool,
     /// Bytes of large values in the last send.
     pub(super) sent_large_values: usize,
     /// The keys that the unsent replies depend on.
@@ -144,6 +147,8 @@ pub(super) struct Conn {
     /// The reason for closing. Once set, no more commands execute, and the connection closes after
     /// its output is sent.
     pub(super) closing: Option<Reason>,
+    /// Set once the connection has a planned end.
+    pub(super) drain: Option<Box<ClientDrain>>,
     pub(super) timer: Option<TimerId>,
     pub(super) received: u64,
     pub(super) sent: u64,
@@ -172,6 +177,7 @@ impl Conn {
             queued: VecDeque::new(),
             consumed: 0,
             send: SendState::default(),
+            has_held_reply: false,
             sent_large_values: 0,
             reads: Default::default(),
             over_output_limit: false,
@@ -186,6 +192,7 @@ impl Conn {
             has_failed: false,
             paused: false,
             closing: None,
+            drain: None,
             timer: None,
             received: 0,
             sent: 0,
@@ -222,10 +229,10 @@ impl Conn {
         self.export.is_some() || self.postponed
     }
 
-    /// Closes the connection after EOF during a blocked command. As in Valkey, later requests are
-    /// discarded.
+    /// Closes the connection after EOF or a drain has ended a blocked command. As in Valkey, later
+    /// requests are discarded.
     pub(super) fn close_while_blocked(&mut self) {
-        self.closing = Some(Reason::Peer);
+        self.closing = Some(self.drain.as_ref().map_or(Reason::Peer, |drain| drain.reason));
         self.gate = Gate::Closed;
         self.queued.clear();
     }

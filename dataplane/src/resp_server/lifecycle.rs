@@ -176,7 +176,25 @@ impl RespServer {
         key: ConnKey,
         reason: Reason,
     ) {
-        let Some(mut conn) = self.conns.take(key) else { return };
+        if !self.remove_client(cx, key, reason) {
+            return;
+        }
+
+        if key.is_socketless() {
+            self.socketless.close(key);
+        } else {
+            cx.driver.close(key);
+        }
+    }
+
+    /// Releases all state of a client but its socket. Returns `false` if it has already left.
+    pub(super) fn remove_client<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        key: ConnKey,
+        reason: Reason,
+    ) -> bool {
+        let Some(mut conn) = self.conns.take(key) else { return false };
         self.clients -= 1;
         self.stats.departed_connections.add(1);
         cx.node[0].clients.of(Owner::Resp).leave();
@@ -215,44 +233,7 @@ impl RespServer {
             Reason::Memory => &stats.closed_memory,
         };
         counter.add(1);
-        if key.is_socketless() {
-            self.socketless.close(key);
-        } else {
-            cx.driver.close(key);
-        }
-    }
-
-    /// Closes all idle connections, while draining.
-    pub(super) fn close_idle_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        if cx.shard.settings.abandons_scripts
-            && self.cross.as_ref().is_some_and(|it| !it.busy.is_empty())
-        {
-            cx.node[0].skips_drain.store(true, std::sync::atomic::Ordering::Release);
-        }
-        let is_draining = cx.drains_proxy_links();
-        let is_open = |conn: &&Conn| conn.closing.is_none() && !(is_draining && conn.can_drain());
-        let keys: Vec<ConnKey> = self.conns.iter().filter(is_open).map(|conn| conn.key).collect();
-        for key in keys {
-            // The driver may have left bytes in the socket. Closing with unread bytes sends a
-            // reset, which would discard earlier replies.
-            if cx.driver.recv_pending(key) > 0 {
-                continue;
-            }
-            let Some(conn) = self.conns.get(key) else { continue };
-            if let Some(place) = conn.waits_at() {
-                // A handover closes the connection, and the client blocks again on the new primary.
-                if !cx.has_successor() {
-                    self.blocking().unblock(cx, key, Some(place), WaitEnd::TimedOut);
-                }
-                continue; // closed after the reply is sent
-            }
-            let halfway = conn.session.transaction.is_some() && conn.input.is_empty();
-            if conn.is_idle() || halfway && conn.send.in_flight() == 0 && conn.reply.is_empty() {
-                conn.closing = Some(Reason::Drained);
-                conn.gate = Gate::Closed;
-                self.close(cx, key, Reason::Drained);
-            }
-        }
+        true
     }
 }
 

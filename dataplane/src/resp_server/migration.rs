@@ -21,7 +21,7 @@ use shards::multi_shard::{MultiShardOp, Step};
 use shards::session::{PortableSession, Session};
 
 use super::RespServer;
-use super::conn::{Conn, Gate, Reason};
+use super::conn::{Conn, Gate};
 use super::cross_shard::in_flight::CrossShard;
 use super::output::pubsub::number_of;
 use super::output::replies::Replies;
@@ -184,6 +184,7 @@ fn is_self_contained(shard: &Shard, conn: &Conn) -> bool {
         && !is_scheduled
         && !is_tracked
         && conn.closing.is_none()
+        && conn.drain.is_none()
         && conn.export.is_none()
         && conn.session.is_portable()
 }
@@ -344,7 +345,7 @@ impl RespServer {
         self.conns.put(conn);
         self.clients += 1;
         if is_cut_off {
-            self.close(cx, key, Reason::Failover);
+            self.drain_client(cx, key);
         }
     }
 }

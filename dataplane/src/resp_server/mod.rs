@@ -19,8 +19,8 @@ mod client_budget;
 mod client_table;
 mod conn;
 mod cross_shard;
+mod drain;
 mod execute;
-mod handover;
 mod input;
 mod lifecycle;
 mod lock_timer;
@@ -157,6 +157,7 @@ pub(crate) struct RespServer {
     primary: replica::link::Primary,
     migrations: Migrations,
     rebalance: Rebalance,
+    drain: drain::ServerDrain,
     lock_timer: LockTimer,
     descriptors: u64,
     rng: Rng,
@@ -297,6 +298,7 @@ impl RespServer {
             primary: replica::link::Primary::default(),
             migrations: Migrations::default(),
             rebalance: Rebalance::default(),
+            drain: drain::ServerDrain::default(),
             lock_timer: LockTimer::default(),
             descriptors: setup.descriptors,
             rng: Rng(setup.seed | 1),

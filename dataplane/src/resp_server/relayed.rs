@@ -82,18 +82,34 @@ impl RespServer {
         }
     }
 
-    /// Closes the clients of nodes that were removed from the cluster or have gone silent. A blocked
+    /// Ends the clients of nodes that were removed from the cluster or have gone silent. A blocked
     /// client of a dead node would otherwise pop elements that nobody receives.
     pub(crate) fn close_dead_relays<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let dead = self.conns.iter().filter(|conn| is_dead_relay(cx, conn));
         let keys: Vec<ConnKey> = dead.map(|conn| conn.key).collect();
-        keys.into_iter().for_each(|key| self.close(cx, key, Reason::Failover));
+
+        for key in keys {
+            // A removed node may be alive, and pass the last replies on.
+            if cx.authenticate_link(key).is_none() {
+                self.drain_client(cx, key);
+            } else {
+                self.close(cx, key, Reason::Failover);
+            }
+        }
     }
 
     /// Closes all clients because this node no longer serves keys. They get no error, since their
     /// last command may have taken effect.
     pub(crate) fn close_all<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let clients = self.conns.iter().filter(|conn| conn.is_in_doubt()).count();
+        if clients > 0 {
+            tracing::warn!(
+                clients,
+                "closed Redis clients whose last commands may have taken effect without a reply"
+            );
+        }
+
         let keys: Vec<ConnKey> = self.conns.iter().map(|conn| conn.key).collect();
-        keys.into_iter().for_each(|key| self.close(cx, key, Reason::Failover));
+        keys.into_iter().for_each(|key| self.release_socket(cx, key, Reason::Failover, None));
     }
 }

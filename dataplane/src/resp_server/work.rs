@@ -14,7 +14,7 @@ use super::conn::{Conn, Gate};
 use super::cross_shard::in_flight::CHECK_UNUSED_EVERY;
 use super::{Message, RespServer};
 use crate::shard::message::{AcceptedConn, ReplyTo};
-use crate::shard::{Context, Outstanding, Protocol, RemoteReply};
+use crate::shard::{Context, DrainScope, Outstanding, Protocol, RemoteReply};
 
 /// Polling interval while an incremental operation or a writer waits for another thread.
 const POLL_INTERVAL_NS: u64 = 1_000_000;
@@ -80,8 +80,9 @@ impl<D: Driver> Protocol<D> for RespServer {
         let parsed = self.stage_end(cx, cx.now.mono);
         self.run_batch(cx);
         self.continue_after_barriers(cx)?;
-        if cx.drains_proxy_links() && !self.is_rebalancing() {
-            self.drain_proxy_links(cx);
+        let is_draining = self.drain.is_active() || cx.drains_proxy_links();
+        if is_draining && !self.is_rebalancing() {
+            self.stop_draining_clients(cx);
         }
         self.step_long(cx);
         self.step_scripts(cx);
@@ -114,6 +115,9 @@ impl<D: Driver> Protocol<D> for RespServer {
         }
         debug_assert!(!cx.shard.effects.concern_clients(), "effects apply after each command");
         self.flush(cx);
+        if is_draining {
+            self.release_drained_clients(cx);
+        }
         if self.migrations.has_work() {
             self.departures().move_connections(cx);
         }
@@ -145,6 +149,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         let wait = self.next_retry.map_or(wait, |at| wait.at_most(at.since(now.mono).0));
         let wait = self.rebalance.wait(wait, now);
         let wait = self.client_budget.limit_wait(wait);
+        let wait = self.drain.limit_wait(wait);
         let wait = self.cross.as_ref().map_or(wait, |cross| cross.limit_wait(wait, now));
         let has_reads = self.cross.as_ref().is_some_and(|cross| !cross.reads.is_empty());
         let wait = if has_reads { wait.at_most(10 * POLL_INTERVAL_NS) } else { wait };
@@ -157,7 +162,12 @@ impl<D: Driver> Protocol<D> for RespServer {
             cx.shard.pause.end();
             self.follow_pause(cx);
         }
-        self.close_idle_clients(cx);
+        if cx.shard.settings.abandons_scripts
+            && self.cross.as_ref().is_some_and(|it| !it.busy.is_empty())
+        {
+            cx.node[0].skips_drain.store(true, std::sync::atomic::Ordering::Release);
+        }
+        self.drain_all(DrainScope::Received);
     }
 }
 

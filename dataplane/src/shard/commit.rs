@@ -71,6 +71,14 @@ pub struct ShardStorage {
     pub snapshots: SnapshotPort,
 }
 
+/// What has become of a reply that was passed to [`Context::send_reply`].
+pub(crate) enum SendOutcome {
+    /// The driver has taken the reply. It returns the payload if the send has completed.
+    Released(Option<Payload>),
+    /// The reply waits until the preceding changes are durable and replicated.
+    Held,
+}
+
 /// A shard's state for the write-ahead log, snapshots and replication.
 #[derive(Default)]
 pub(super) struct Commit {
@@ -319,19 +327,18 @@ impl<D: Driver> Context<'_, D> {
         }
     }
 
-    /// Sends a reply, or holds it until the preceding changes are durable and replicated. Returns
-    /// the payload if the send completed synchronously.
+    /// Sends a reply, or holds it until the preceding changes are durable and replicated.
     #[inline]
     pub(crate) fn send_reply(
         &mut self,
         key: ConnKey,
         payload: Payload,
         reads: &ReadSet,
-    ) -> Option<Payload> {
+    ) -> SendOutcome {
         if self.commit.is_replicated() || replies_wait(&self.commit.held, &self.shard.settings) {
             // A replica's replies reflect only committed changes.
             if self.shard.replica.is_some() && self.commit.holds_no_replies() {
-                return self.send_to_client(key, payload);
+                return SendOutcome::Released(self.send_to_client(key, payload));
             }
             let end = self.commit.end();
             if let Some(member) = &mut self.commit.member
@@ -343,14 +350,27 @@ impl<D: Driver> Context<'_, D> {
                     }
                     _ => member.gated.push_back((end, key, payload)),
                 }
-                return None;
+                return SendOutcome::Held;
             }
             if self.commit.awaits_disk(end, &self.shard.settings) {
                 self.commit.held.push_back((end, key, payload));
-                return None;
+                return SendOutcome::Held;
             }
         }
-        self.send_to_client(key, payload)
+        SendOutcome::Released(self.send_to_client(key, payload))
+    }
+
+    /// The position of the node's last batch of changes. The shard's open batch is not included.
+    pub(crate) fn last_change(&self) -> Position {
+        self.commit.end()
+    }
+
+    /// Whether a reply that reflects the changes up to `end` may be sent now.
+    pub(crate) fn is_committed(&self, end: Position) -> bool {
+        let is_replicated = self.commit.member.as_ref().is_none_or(|it| it.is_open_for(end));
+
+        self.shard.replica.is_some()
+            || is_replicated && !self.commit.awaits_disk(end, &self.shard.settings)
     }
 
     /// Sends a reply that need not wait. Returns the payload if the send completed synchronously,

@@ -16,6 +16,7 @@ use store::NextTick;
 use super::ShardHandle;
 use super::commit::Commit;
 use super::departures::Departures;
+use super::drain::DrainingSockets;
 use super::links::Mesh;
 use crate::publish::Subscriber;
 
@@ -37,6 +38,7 @@ pub struct Context<'a, D> {
     pub now: Now,
     pub(super) registry: &'a mut ConnRegistry,
     pub(super) departures: &'a mut Departures,
+    pub(super) draining_sockets: &'a mut DrainingSockets,
     pub(super) settings: &'a mut Subscriber<Settings>,
     pub(super) commit: &'a mut Commit,
     pub(super) peers: &'a Option<super::peers::Peers>,

@@ -123,15 +123,12 @@ impl ShardMember {
         has_journal: bool,
         now: Now,
     ) -> bool {
-        let Directive { generation, mode, route, end, topology, slots, upstream } = directive;
+        let Directive { generation, mode, route, end, topology, slots, upstream, .. } = directive;
         if mode != self.mode || self.verification.has_expired(now.mono) {
             self.verification.end(&mut shard.store);
         }
 
-        // No reply is in doubt if the node has served no slots, or has moved them all away.
-        let has_no_slots =
-            shard.routing.as_ref().is_some_and(|it| (it.executed | it.held).is_empty());
-        let was_serving = self.route == Route::Local && !has_no_slots;
+        let was_serving = self.serves_keys(shard);
         self.slots.direct(slots, route, shard);
         let keeps_clients = shard.is_sharded() && !was_serving;
         if !has_journal && mode == Mode::Standalone {
@@ -171,6 +168,15 @@ impl ShardMember {
         });
         self.port.flags().seen.store(generation, Ordering::Relaxed);
         keeps_clients
+    }
+
+    /// Whether the node executes commands for keys. Otherwise, as after all its slots have moved away,
+    /// a change of its role leaves no reply in doubt.
+    pub(super) fn serves_keys(&self, shard: &Shard) -> bool {
+        let has_no_slots =
+            shard.routing.as_ref().is_some_and(|it| (it.executed | it.held).is_empty());
+
+        self.route == Route::Local && !has_no_slots
     }
 
     /// Tells the replication thread that the shard has completed the last requested change of

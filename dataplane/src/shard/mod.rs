@@ -20,6 +20,7 @@ mod commit;
 mod context;
 mod departures;
 mod dispatch;
+mod drain;
 mod eviction_state;
 mod handle;
 mod inline_storage;
@@ -66,9 +67,11 @@ use shards::time::{Nanos, Now};
 use store::Store;
 
 pub(crate) use addresses::NewAddresses;
+pub(crate) use commit::SendOutcome;
 pub use commit::ShardStorage;
 pub use context::Context;
 pub(crate) use context::RequestParts;
+pub(crate) use drain::{DrainScope, LastOutput, ReceivedInput};
 pub use eviction_state::EvictionStateHandle;
 pub use handle::{RunState, ShardHandle};
 pub use inline_storage::{InlineJournal, InlineShards, InlineStorage, StartError};
@@ -88,6 +91,7 @@ use crate::publish::{Publisher, Subscriber};
 use accept::Acceptor;
 use commit::Commit;
 use departures::Departures;
+use drain::DrainingSockets;
 use eviction_state::StateTransfer;
 use links::{Mesh, MeshEndpoint};
 use load_monitor::LoadMonitor;
@@ -128,6 +132,7 @@ pub struct EventLoop<D> {
     mesh: Option<Mesh>,
     registry: ConnRegistry,
     departures: Departures,
+    draining_sockets: DrainingSockets,
     settings: Subscriber<Settings>,
     node: Arc<[Arc<ShardHandle>]>,
     protocols: Protocols,
@@ -213,6 +218,7 @@ impl<D: Driver> EventLoop<D> {
             mesh,
             registry: ConnRegistry::default(),
             departures: Departures::default(),
+            draining_sockets: DrainingSockets::default(),
             settings,
             node: setup.node,
             protocols,

@@ -30,7 +30,7 @@ use store::{Blob, BlobSource, ExportId};
 use super::lazy_protocol::LazyProtocol;
 use super::links::Parcel;
 use super::message::{AcceptedConn, CommandBatch, ReplyEnd, ReplyTo};
-use super::{Context, Outstanding, Protocol, RemoteReply, ShardHandle};
+use super::{Context, DrainScope, Outstanding, Protocol, RemoteReply, ShardHandle};
 use crate::limits::LimitPort;
 use crate::publish::Publisher;
 use crate::relay::{self, Relay};
@@ -256,6 +256,10 @@ impl Protocols {
                 self.resp_proxy(cx.now).event(cx, conn, event);
                 Ok(())
             }
+            Some(Owner::Drain) => {
+                cx.draining_socket_event(conn, &event);
+                Ok(())
+            }
             None => Ok(()),
         }
     }
@@ -269,7 +273,7 @@ impl Protocols {
         draining: bool,
     ) -> Option<(Socket, ClientId)> {
         match listener.service.owner() {
-            Owner::Resp | Owner::Relay | Owner::RespProxy => {
+            Owner::Resp | Owner::Relay | Owner::RespProxy | Owner::Drain => {
                 self.resp.admit(cx, socket, listener, draining)
             }
             Owner::Http => self.http.as_mut()?.wake().admit(cx, socket, listener, draining),
@@ -286,7 +290,9 @@ impl Protocols {
             Owner::Resp if cx.serves_clients(conn.listener.service == Service::Direct) => {
                 self.resp.adopt(cx, conn)
             }
-            Owner::Resp | Owner::Relay | Owner::RespProxy => self.relay(cx.now).adopt(cx, conn),
+            Owner::Resp | Owner::Relay | Owner::RespProxy | Owner::Drain => {
+                self.relay(cx.now).adopt(cx, conn)
+            }
             Owner::Http => with(&mut self.http, (), |http| http.adopt(cx, conn)),
             Owner::Tcp => with(&mut self.tcp, (), |tcp| tcp.adopt(cx, conn)),
         }
@@ -318,13 +324,18 @@ impl Protocols {
         self.resp_proxy.get_or_insert_with(|| Box::new(RespProxy::new(now)))
     }
 
-    /// Handles a change of the node that serves Redis clients. Closes all Redis connections unless
-    /// `keeps_clients` is set.
-    pub(super) fn reroute<D: Driver>(&mut self, cx: &mut Context<'_, D>, keeps_clients: bool) {
+    /// Handles a change of the node that serves Redis clients. Closes this node's own clients unless
+    /// `keeps_clients` is set. If the change `is_planned`, the former primary has drained its clients.
+    pub(super) fn reroute<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        keeps_clients: bool,
+        is_planned: bool,
+    ) {
         if !keeps_clients {
             self.resp.close_all(cx);
         }
-        self.relay(cx.now).reroute(cx);
+        self.relay(cx.now).reroute(cx, is_planned);
     }
 
     /// Notifies the Redis server that the hash slots which this shard serves, or for which it
@@ -351,7 +362,7 @@ impl Protocols {
     /// such connections that the shard has been given so far.
     pub(super) fn clients_of(owner: Owner, shard: &ShardHandle, assigned: u64) -> u64 {
         let (came, gone) = match owner {
-            Owner::Resp | Owner::Relay | Owner::RespProxy => {
+            Owner::Resp | Owner::Relay | Owner::RespProxy | Owner::Drain => {
                 let stats = &shard.loop_stats;
                 (
                     assigned + stats.cluster_connections.get() + stats.relay_links.get(),
@@ -595,27 +606,30 @@ impl Protocols {
         })
     }
 
-    /// Calls [`Protocol::drain`] of the protocols.
-    pub(super) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
-        self.resp.drain(cx);
-        self.relay.iter_mut().for_each(|relay| relay.drain(cx));
-        self.resp_proxy.iter_mut().for_each(|proxy| proxy.drain(cx, false));
+    /// Calls [`Protocol::drain`] of the protocols. Redis clients run their commands in `scope`.
+    pub(super) fn drain<D: Driver>(&mut self, cx: &mut Context<'_, D>, scope: DrainScope) {
+        self.drain_redis_clients(cx, scope);
         with(&mut self.http, (), |http| http.drain(cx));
         with(&mut self.tcp, (), |tcp| tcp.drain(cx));
     }
 
-    /// Closes Redis clients between their commands, or at once if `is_forced`.
-    pub(super) fn close_redis_clients<D: Driver>(
+    /// Ends the clients of all Redis and memcached ports after their commands in `scope`. Call this in
+    /// each turn, until none is left.
+    pub(super) fn drain_redis_clients<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
-        is_forced: bool,
+        scope: DrainScope,
     ) {
         self.resp.drain(cx);
-        self.relay.iter_mut().for_each(|relay| relay.drain(cx));
-        self.resp_proxy.iter_mut().for_each(|proxy| proxy.drain(cx, is_forced));
-        if is_forced {
-            self.reroute(cx, false);
-        }
+        self.resp.drain_all(scope);
+        self.relay.iter_mut().for_each(|relay| relay.drain(cx, scope));
+        self.resp_proxy.iter_mut().for_each(|proxy| proxy.drain(cx, scope));
+    }
+
+    /// Ends the clients of all Redis and memcached ports without waiting for their commands.
+    pub(super) fn abort_redis_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        self.resp_proxy.iter_mut().for_each(|proxy| proxy.abort_clients(cx));
+        self.reroute(cx, false, false);
     }
 
     /// Tells HTTP clients to reconnect, without closing idle connections.

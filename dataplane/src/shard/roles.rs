@@ -53,6 +53,7 @@ impl<D: Driver> EventLoop<D> {
             };
             let (route, mut keeps_clients, mut has_lost_node) = (member.route, None, false);
             let was_replica = self.shard.replica.is_some();
+            let mut is_planned = false;
             let Some(PinnedCommand { command, _pin }) =
                 member.port.commands.pop().map(|pinned| *pinned)
             else {
@@ -69,6 +70,7 @@ impl<D: Driver> EventLoop<D> {
                         self.shard.replication.as_ref().map(|it| &it.topology.silent_nodes);
                     let mut silent = directive.topology.iter().flat_map(|it| &it.silent_nodes);
                     has_lost_node = silent.any(|node| before.is_none_or(|it| !it.contains(node)));
+                    is_planned = directive.is_planned;
                     keeps_clients =
                         Some(member.direct(*directive, &mut self.shard, has_journal, self.now));
                 }
@@ -97,7 +99,7 @@ impl<D: Driver> EventLoop<D> {
             let is_promoted = was_replica && self.shard.replica.is_none();
             let (mut cx, protocols, _) = self.split();
             if is_rerouted || is_promoted {
-                protocols.reroute(&mut cx, keeps_clients);
+                protocols.reroute(&mut cx, keeps_clients, is_planned);
             }
             if has_lost_node {
                 protocols.members_changed(&mut cx);
@@ -163,7 +165,8 @@ impl<D: Driver> Context<'_, D> {
     /// Whether this node serves a Redis client itself instead of relaying it to the primary.
     /// `is_direct` is set for clients of the `--resp-direct` port, which replicas serve too.
     pub(crate) fn serves_clients(&self, is_direct: bool) -> bool {
-        self.route().is_here() || is_direct && self.shard.replica.is_some()
+        self.route().is_here() && !self.hands_over_clients()
+            || is_direct && self.shard.replica.is_some()
     }
 
     /// Makes this node serve reads whenever it is a replica, although it may have no direct port.
@@ -212,31 +215,44 @@ impl<D: Driver> Context<'_, D> {
     }
 
     /// Whether a replica will take over this node's clients when it shuts down.
-    pub(crate) fn has_successor(&self) -> bool {
+    fn has_successor(&self) -> bool {
         let mut replicas = self.shard.replication.iter().flat_map(|it| &it.topology.replicas);
         replicas.any(|member| member.state.is_in_sync && member.state.is_connected)
     }
 
-    /// Whether this primary is about to hand over, and so must drain the links of proxy ports.
-    #[inline]
-    pub(crate) fn drains_proxy_links(&self) -> bool {
+    /// Whether this primary is about to hand over or to change its role in a pair of regions, and
+    /// waits for [`Self::report_clients_drained`].
+    pub(crate) fn is_handing_over(&self) -> bool {
         self.commit.member.as_ref().is_some_and(|member| {
-            member.mode.is_primary()
-                && (member.port.shared.drains_proxy_links.load(Ordering::Acquire)
-                    || self.node[0].is_leaving() && self.has_successor())
+            member.mode.is_primary() && member.port.shared.drains_clients.load(Ordering::Acquire)
         })
     }
 
-    /// Tells the replication thread that this shard has no link of a proxy port left to drain.
-    pub(crate) fn report_proxy_links_drained(&self) {
+    /// Whether a handover is about to end all clients. New ones wait for its outcome.
+    pub(crate) fn hands_over_clients(&self) -> bool {
+        self.is_handing_over()
+            && self.commit.member.as_ref().is_some_and(|member| member.serves_keys(self.shard))
+    }
+
+    /// Whether the proxy ports must send their further commands to the next primary.
+    #[inline]
+    pub(crate) fn drains_proxy_links(&self) -> bool {
+        self.is_primary()
+            && (self.is_handing_over() || self.node[0].is_leaving() && self.has_successor())
+    }
+
+    /// Tells the replication thread that this shard's clients have the replies of their commands, or
+    /// will get them whatever the node's role is.
+    pub(crate) fn report_clients_drained(&self) {
         if let Some(member) = &self.commit.member
-            && !member.port.flags().has_drained_proxy_links.swap(true, Ordering::AcqRel)
+            && !member.port.flags().has_drained_clients.swap(true, Ordering::AcqRel)
         {
             member.port.shared.notify_thread();
         }
     }
 
     /// Whether this node is the primary of a replicated cache.
+    #[inline]
     pub(crate) fn is_primary(&self) -> bool {
         self.commit.member.as_ref().is_some_and(|member| member.mode.is_primary())
     }

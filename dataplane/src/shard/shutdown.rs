@@ -6,9 +6,10 @@
 use std::sync::atomic::Ordering;
 
 use driver::Driver;
+use shards::time::Nanos;
 
 use super::upgrade::KEEP_ALIVE_GRACE;
-use super::{EventLoop, RunState, UpgradePhase};
+use super::{DrainScope, EventLoop, RunState, UpgradePhase};
 
 impl<D: Driver> EventLoop<D> {
     /// Applies the requested run state. Returns `true` if the shard must stop now.
@@ -32,6 +33,15 @@ impl<D: Driver> EventLoop<D> {
         }
     }
 
+    /// The commands of Redis clients that may still run. The last tenth of the drain's time is left
+    /// for the replies.
+    fn drain_scope(&self) -> DrainScope {
+        let reply_time = Nanos(self.handle.drain_limit().0 / 10);
+        let is_ending = self.draining.is_some_and(|end| self.now.mono.after(reply_time) >= end);
+
+        if is_ending { DrainScope::Started } else { DrainScope::Received }
+    }
+
     /// Closes idle clients. Returns `true` once all shards have stopped accepting, and the node has
     /// no clients or the drain deadline has passed.
     pub(super) fn drain(&mut self) -> bool {
@@ -44,10 +54,11 @@ impl<D: Driver> EventLoop<D> {
             let start = self.draining.map(|end| end.since(self.handle.drain_limit()));
             let is_in_grace = self.handle.has_keep_alive_grace.load(Ordering::Relaxed)
                 && start.is_some_and(|start| self.now.mono < start.after(KEEP_ALIVE_GRACE));
+            let scope = self.drain_scope();
             let (mut cx, protocols, _) = self.split();
             match is_in_grace {
                 true => protocols.end_keep_alive(&mut cx),
-                false => protocols.drain(&mut cx),
+                false => protocols.drain(&mut cx, scope),
             }
         } else if !self.drain_retiring() && !late {
             return false;

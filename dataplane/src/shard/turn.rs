@@ -27,6 +27,7 @@ impl<D: Driver> EventLoop<D> {
             node,
             registry,
             departures,
+            draining_sockets,
             settings,
             commit,
             peers,
@@ -45,6 +46,7 @@ impl<D: Driver> EventLoop<D> {
                 now,
                 registry,
                 departures,
+                draining_sockets,
                 settings,
                 commit,
                 peers,
@@ -103,6 +105,7 @@ impl<D: Driver> EventLoop<D> {
             cx.shard.limiter.drain();
         }
         protocols.work(&mut cx)?;
+        cx.check_draining_sockets();
         // A command may have changed the settings, and the next turn may be far off.
         cx.refresh_settings();
         acceptor.follow_addresses(&mut cx);
@@ -191,6 +194,7 @@ impl<D: Driver> EventLoop<D> {
         if self.draining.is_some() {
             wait = wait.at_most(10 * Nanos::MILLISECOND.0);
         }
+        wait = self.draining_sockets.limit_wait(wait, self.now.mono);
         self.commit.wait(wait, self.now)
     }
 

@@ -20,7 +20,7 @@ use replication::millis;
 use shards::time::Nanos;
 use store::journal::Recorder;
 
-use super::{EventLoop, Outstanding};
+use super::{DrainScope, EventLoop, Outstanding};
 use crate::storage::loading::{LoadPort, LoadStep};
 use crate::storage::transfer::KeyExport;
 
@@ -30,9 +30,11 @@ const ACCEPT_GRACE: Nanos = millis(20);
 /// How long Redis clients that have just connected get to send their commands before an upgrade
 /// closes them.
 const REDIS_GRACE: Nanos = millis(100);
-/// Time after which an upgrade closes Redis clients that are still busy, since new clients are
-/// waiting for the new process.
+/// Time after which an upgrade starts no further command of the Redis clients that are still busy,
+/// since new clients are waiting for the new process.
 const REDIS_TIMEOUT: Nanos = millis(2_000);
+/// Time after which an upgrade closes the Redis clients whose commands have not ended.
+const REDIS_ABORT_TIMEOUT: Nanos = millis(3_000);
 /// How long an upgrade waits for the messages between shards to drain. They may never drain
 /// completely, since the proxy's rate limit checks never stop.
 const MESH_GRACE: Nanos = millis(50);
@@ -265,10 +267,15 @@ impl<D: Driver> EventLoop<D> {
         }
         self.wait = self.wait.at_most(POLL_INTERVAL.0);
         let elapsed = self.now.mono.since(self.upgrade.since);
-        if elapsed >= REDIS_GRACE {
-            let (mut cx, protocols, _) = self.split();
-            protocols.close_redis_clients(&mut cx, elapsed >= REDIS_TIMEOUT);
+        let (mut cx, protocols, _) = self.split();
+        if elapsed >= REDIS_ABORT_TIMEOUT {
+            protocols.abort_redis_clients(&mut cx);
+        } else if elapsed >= REDIS_TIMEOUT {
+            protocols.drain_redis_clients(&mut cx, DrainScope::Started);
+        } else if elapsed >= REDIS_GRACE {
+            protocols.drain_redis_clients(&mut cx, DrainScope::Received);
         }
+
         let stage = self.upgrade.stage;
         let is_everywhere =
             self.node.iter().all(|it| it.upgrade.stage.load(Ordering::Acquire) >= stage as u8);
@@ -346,7 +353,7 @@ impl<D: Driver> EventLoop<D> {
         let (mut cx, protocols, acceptor) = self.split();
         match elapsed < KEEP_ALIVE_GRACE {
             true => protocols.end_keep_alive(&mut cx),
-            false => protocols.drain(&mut cx),
+            false => protocols.drain(&mut cx, DrainScope::Started),
         }
         elapsed >= ACCEPT_GRACE && acceptor.waiting() == 0 && acceptor.next_poll().is_none()
     }

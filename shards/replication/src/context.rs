@@ -122,9 +122,9 @@ pub struct LocalState {
     pub has_waiting_reads: bool,
     /// The node that an operator has asked to take over as primary from this node, if any.
     pub successor: Option<Successor>,
-    /// Whether a proxy port may still await replies from this node. A planned handover waits for
+    /// Whether a client may still await replies from this node. A planned handover waits for
     /// them ([`super::Replicator::is_draining`]).
-    pub has_proxy_links: bool,
+    pub has_clients: bool,
 }
 
 /// An effect that the caller of the [`super::Replicator`] must perform. Before it runs a list of

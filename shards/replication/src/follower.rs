@@ -174,6 +174,11 @@ impl Follower {
         (heartbeat.is_serving && now.since(self.silent_since) < CLIENT_TIMEOUT).then_some(primary)
     }
 
+    /// Whether the primary was serving at its last heartbeat.
+    pub(super) fn is_primary_serving(&self) -> Option<bool> {
+        self.primary.map(|(_, heartbeat)| heartbeat.is_serving)
+    }
+
     /// The end of the primary's log at its last heartbeat.
     pub(super) fn primary_end(&self) -> Option<Offset> {
         self.primary.map(|(_, heartbeat)| heartbeat.end)

@@ -43,7 +43,7 @@ pub use delay::{DISK_STALL_TIME, DiskLatency, ReplicaDelay};
 pub use log::{Block, History, LogPosition, Offset};
 pub use message::{Body, Capacity, FailureDomain, Health, Message, ResyncChunk, Successor};
 pub use moves::{MoveObstacle, MoveProgress, SlotPlan};
-pub use primary::Gate;
+pub use primary::{DRAIN_TIMEOUT, Gate};
 pub use ranges::join_ranges;
 pub use read_gate::{GateLease, PendingRead, ReadGate, ReadOutcome, ReadTicket};
 pub use read_lease::ReadLease;

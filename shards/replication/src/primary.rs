@@ -28,8 +28,8 @@ const HANDOVER_TIMEOUT: Nanos = millis(3_000);
 /// The same from its first proposal, if the primary's disk is stalled. Its Raft log is on that disk,
 /// so the proposal may never leave the node.
 const STALLED_HANDOVER_TIMEOUT: Nanos = millis(500);
-/// How long a planned handover waits for the links of proxy ports to be drained.
-const DRAIN_TIMEOUT: Nanos = millis(1_000);
+/// How long a planned change of a primary's role waits for its clients' commands to be committed.
+pub const DRAIN_TIMEOUT: Nanos = millis(1_000);
 /// How often the primary reconsiders its replica set's members. Which of them are in sync is
 /// checked more often.
 const MEMBERSHIP_INTERVAL: Nanos = millis(20);
@@ -136,7 +136,7 @@ impl Primary {
         matches!(self.phase, Phase::Active(_)) && cx.local.mode == Some(StoreMode::Primary)
     }
 
-    /// Whether a handover is due or has begun, so that proxy ports must send no more commands.
+    /// Whether a handover is due or has begun, so that no further command may start.
     pub(super) fn is_draining(&self) -> bool {
         self.draining_since.is_some() || matches!(self.phase, Phase::HandingOver { .. })
     }
@@ -226,7 +226,7 @@ impl Primary {
         let is_due = matches!(self.phase, Phase::Active(_))
             && (requested.is_some() || flees_disk || self.should_hand_over(cx));
         self.draining_since = is_due.then(|| self.draining_since.unwrap_or(cx.now));
-        let is_drained = |since| !cx.local.has_proxy_links || cx.now.since(since) >= DRAIN_TIMEOUT;
+        let is_drained = |since| !cx.local.has_clients || cx.now.since(since) >= DRAIN_TIMEOUT;
         match self.phase {
             Phase::Recovering { .. } => {}
             Phase::Active(_) if self.draining_since.is_some_and(is_drained) => {

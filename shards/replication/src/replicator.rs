@@ -369,9 +369,8 @@ impl Replicator {
         }
     }
 
-    /// Whether this primary is about to hand over. The caller must reply to the commands that proxy
-    /// ports have in progress, execute no further ones, and then clear
-    /// [`LocalState::has_proxy_links`].
+    /// Whether this primary is about to hand over. The caller must start no further command, release
+    /// the replies of those that have run, and then clear [`LocalState::has_clients`].
     pub fn is_draining(&self) -> bool {
         matches!(&self.state, State::Primary(primary) if primary.is_draining())
     }
@@ -416,6 +415,20 @@ impl Replicator {
             State::Primary(primary) => primary.is_serving(self.cx.now).then_some(self.cx.me),
         };
         node.map(|node| (node, self.cx.epoch))
+    }
+
+    /// Whether the previous [`Self::serving_primary`] has stopped serving by itself, and not failed.
+    pub fn is_primary_change_planned(&self) -> bool {
+        let is_handover = self.cx.view.set.is_handover;
+
+        match &self.state {
+            State::Follower(follower) => match follower.is_primary_serving() {
+                Some(true) => is_handover && follower.serving_primary(self.cx.now).is_some(),
+                Some(false) => true,
+                None => is_handover,
+            },
+            State::Primary(_) => is_handover,
+        }
     }
 
     /// Whether a node that is [`Health::Leaving`] can stop now without making other nodes wait for

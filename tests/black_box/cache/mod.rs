@@ -17,6 +17,7 @@ mod memcached;
 mod memory_limit;
 mod mixed_waiters;
 mod newer_commands;
+mod planned_changes;
 mod rebalance;
 mod redis_restore;
 mod redis_server;

@@ -51,11 +51,18 @@ pub enum WaitEnd {
     PeerEnded,
     /// The connection has been closed.
     Gone,
+    /// The connection has a planned end. It closes without a reply.
+    Drained,
     /// The client is a proxy port, which is to repeat the command on the next primary.
     Handover,
 }
 
 impl WaitEnd {
+    /// Whether the connection closes in place of a reply.
+    pub(super) fn closes_connection(self) -> bool {
+        matches!(self, Self::PeerEnded | Self::Drained)
+    }
+
     /// The reply to the blocked command. Empty if the connection is to close instead. The
     /// error of CLIENT UNBLOCK is counted for the command `spec`.
     pub(super) fn reply(
@@ -67,7 +74,7 @@ impl WaitEnd {
         const UNBLOCKED: &[u8] = b"UNBLOCKED client unblocked via CLIENT UNBLOCK";
         let mut reply = Reply::new(protocol);
         match self {
-            Self::PeerEnded => {}
+            Self::PeerEnded | Self::Drained => {}
             Self::TimedOut | Self::Gone => reply.null_array(),
             Self::Unblocked => {
                 shard.stats.count_error(UNBLOCKED);

@@ -238,7 +238,7 @@ impl Blocking<'_> {
             _ if !is_null(reply) => {}
             Some(end) => {
                 *reply = end.reply(cx.shard, wait.spec, conn.session.protocol);
-                if end == WaitEnd::PeerEnded {
+                if end.closes_connection() {
                     conn.close_while_blocked();
                 }
             }
@@ -335,7 +335,7 @@ impl Blocking<'_> {
         if !silent {
             conn.reply.append(reply);
         }
-        if end == WaitEnd::PeerEnded {
+        if end.closes_connection() {
             conn.close_while_blocked();
         } else {
             self.replies.reopen(&mut conn);

@@ -14,7 +14,6 @@ use shards::reply::Reply;
 use shards::slow_log::SlowCommand;
 use store::{Blob, EntryHint, KeyHash};
 
-use crate::relay::LINK_DRAINED;
 use crate::resp::ProtocolError;
 use crate::resp_server::conn::{Conn, Gate, Reason};
 
@@ -84,15 +83,15 @@ pub(in crate::resp_server) enum Fault {
     OutOfMemory,
     /// The unexecuted input exceeds `client-query-buffer-limit`.
     TooLong,
-    /// The connection is the link of a proxy port, and this primary is about to hand over.
-    Handover,
+    /// The connection has a planned end, for this reason.
+    Drained(Reason),
 }
 
 impl Fault {
     /// Appends the client's last reply.
     pub(in crate::resp_server) fn write(&self, reply: &mut Reply) {
         let text: String = match self {
-            Self::Handover => return reply.bytes.extend_from_slice(LINK_DRAINED),
+            Self::Drained(_) => return,
             Self::Protocol(error) => format!("ERR {error}"),
             Self::OutOfMemory => "OOM the system has no memory left for this value".into(),
             Self::TooLong => "ERR the request is too long: more waits to be executed than \
@@ -108,7 +107,7 @@ impl Fault {
             Self::Protocol(_) => Reason::Protocol,
             Self::OutOfMemory => Reason::Memory,
             Self::TooLong => Reason::Query,
-            Self::Handover => Reason::Failover,
+            Self::Drained(reason) => *reason,
         }
     }
 }

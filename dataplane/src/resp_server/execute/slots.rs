@@ -18,7 +18,6 @@ use shards::stripes::StripeSet;
 use store::lock_table::{OpId, SlotSet};
 
 use crate::resp_server::RespServer;
-use crate::resp_server::conn::Reason;
 use crate::resp_server::cross_shard::in_flight::CrossShard;
 use crate::shard::Context;
 
@@ -135,7 +134,7 @@ impl RespServer {
             .filter(|_| cx.shard.is_sharded())
             .flat_map(|cross| cross.waits.keys());
         for key in across.copied().collect::<Vec<ConnKey>>() {
-            self.close(cx, key, Reason::Failover);
+            self.drain_client(cx, key);
         }
     }
 

@@ -15,7 +15,7 @@ use shards::time::Nanos;
 use super::RespServer;
 use super::conn::Reason;
 use super::timers::Timer;
-use crate::shard::Context;
+use crate::shard::{Context, SendOutcome};
 
 /// Above this total of pending output, each client's soft limit drops to `SOFT_LIMIT_UNDER_PRESSURE`.
 const OUTPUT_PRESSURE_BYTES: usize = 128 << 20;
@@ -82,20 +82,30 @@ impl RespServer {
         conn.sent += payload.left() as u64;
         self.stats.sends.add(1);
         self.stats.sent_bytes.add(payload.left() as u64);
-        let left = cx.send_reply(key, payload, &conn.take_reads());
-        let at_once = left.is_some();
-        if let Some(payload) = left {
-            self.sent(cx, key, payload);
+
+        match cx.send_reply(key, payload, &conn.take_reads()) {
+            SendOutcome::Released(Some(payload)) => {
+                self.sent(cx, key, payload);
+                true
+            }
+            SendOutcome::Released(None) => false,
+            SendOutcome::Held => {
+                conn.has_held_reply = true;
+                false
+            }
         }
-        at_once
     }
 
     /// Sends the replies that were held until their changes were durable.
     pub(crate) fn send_durable<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         while let Some((key, payload)) = cx.next_durable_reply() {
-            if self.conns.get(key).is_none() {
+            let Some(conn) = self.conns.get(key) else {
                 self.pool.put(payload.into_buffer());
-            } else if let Some(payload) = cx.send_to_client(key, payload) {
+                continue;
+            };
+
+            conn.has_held_reply = false;
+            if let Some(payload) = cx.send_to_client(key, payload) {
                 self.sent(cx, key, payload);
             }
         }
@@ -184,7 +194,9 @@ impl RespServer {
         let (soft, hard) = (self.soft_limit(limit), limit.hard as usize);
         let Some(conn) = self.conns.get(key) else { return };
         if conn.closing.is_some() {
-            if conn.send.in_flight() == 0 && conn.reply.is_empty() && conn.order.is_empty() {
+            let has_sent_all =
+                conn.send.in_flight() == 0 && conn.reply.is_empty() && conn.order.is_empty();
+            if has_sent_all && conn.drain.is_none() {
                 self.linger(cx, key);
             }
             return;

@@ -73,7 +73,7 @@ impl Replies<'_> {
         conn.order.complete(reply_to.seq, part, &mut conn.reply);
         conn.send.enlist(reply_to.conn, self.dirty);
         let replies = |place: Place| matches!(place, Place::Home(_, seq) if seq == reply_to.seq);
-        if is_none && conn.ended {
+        if is_none && (conn.ended || conn.drain.is_some() && conn.waits_at().is_some_and(replies)) {
             return conn.close_while_blocked();
         }
         if conn.waits_at().is_some_and(replies) {

@@ -290,7 +290,7 @@ impl Process {
             is_clean: true,
             has_waiting_reads: self.reads.has_waiters(),
             successor: self.successor,
-            has_proxy_links: self.is_proxied
+            has_clients: self.is_proxied
                 && !(self.replicator.is_draining() && self.held.is_empty()),
             ..LocalState::default()
         };

@@ -11,6 +11,7 @@ pub(crate) mod history;
 mod loading;
 mod lua_filter;
 mod placement;
+mod planned_changes;
 mod readonly;
 mod replica_reads;
 mod set_up;

@@ -15,7 +15,7 @@ use crate::control::control_plane;
 pub(super) const ALONE: &str = "replicas: 0, acknowledge: primary";
 const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
-fn start_east(dir: &Folder) -> Node {
+pub(super) fn start_east(dir: &Folder) -> Node {
     let directory = dir.path("east").display().to_string();
     Node::start_with(
         Options::default().arg("--data-dir").arg(directory).arg("--peer=127.0.0.1:7911"),
@@ -27,7 +27,7 @@ pub(super) fn link(from: &Node, name: &str, to: &Node, flags: &[&str]) {
 }
 
 #[track_caller]
-fn await_status(node: &Node, text: &str) {
+pub(super) fn await_status(node: &Node, text: &str) {
     eventually(text, SOON, || run_with(node.admin, &["status"], "").out.contains(text));
 }
 
@@ -49,7 +49,7 @@ fn await_read_only(node: &Node) {
 
 /// Repeats a switchover, which fails without harm on a busy machine, until `node` is the source.
 #[track_caller]
-fn switch_over(node: &Node) {
+pub(super) fn switch_over(node: &Node) {
     eventually("the switchover succeeds", 3 * SOON, || {
         let output = run_with(node.admin, &["cluster", "switchover"], "");
         output.out.contains("no write was lost") || output.err.contains("is the source;")

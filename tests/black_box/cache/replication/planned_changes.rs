@@ -1,0 +1,76 @@
+//! A planned change of the primary leaves no executed command without its reply, on any node.
+
+use support::commands::run_with;
+use support::http_node::Folder;
+use support::{Node, eventually};
+
+use super::standby::{ALONE, await_status, link, start_east, switch_over};
+use super::{Cluster, SOON, apply_until, call, isolated};
+use crate::cache::planned_changes::{Counter, Increment};
+
+/// On a busy machine a change can turn into an unplanned failover, which leaves commands in doubt.
+const ATTEMPTS: usize = 5;
+
+/// Runs `change` with busy clients on all `nodes`, until an attempt leaves no command in doubt.
+fn check_replies(nodes: &[&Node], change: impl Fn()) {
+    let mut unanswered: Vec<usize> = Vec::new();
+
+    for attempt in 0..ATTEMPTS {
+        let start = |(number, node): (usize, &&Node)| {
+            Counter::start(node.resp, &format!("{attempt}:{number}"), Increment::Redis)
+        };
+        let counters: Vec<Counter> = nodes.iter().chain(nodes).enumerate().map(start).collect();
+        counters.iter().for_each(Counter::wait_for_progress);
+
+        change();
+
+        let difference = |(key, confirmed): (String, usize)| {
+            let executed = call(nodes[0], &format!("GET {key}")).text().parse::<usize>();
+            executed.expect("a number").checked_sub(confirmed).expect("no write is lost")
+        };
+        let counts: Vec<_> = counters.into_iter().map(Counter::stop).collect();
+        match counts.into_iter().map(difference).sum() {
+            0 => return,
+            count => unanswered.push(count),
+        }
+    }
+
+    panic!("commands that ran without a reply, in each attempt: {unanswered:?}");
+}
+
+#[test]
+fn a_failover_replies_to_direct_and_relayed_clients() {
+    isolated(|| {
+        let cluster = Cluster::start(|_, options| options);
+        cluster.replicate("replicas: 2");
+        let nodes = [0, 1, 2].map(|number| cluster.node(number));
+
+        check_replies(&nodes, || {
+            eventually("a failover succeeds", 3 * SOON, || {
+                let primary = cluster.node(cluster.wait_until_in_sync());
+                run_with(primary.admin, &["cluster", "failover"], "").good
+            });
+        });
+    });
+}
+
+#[test]
+fn a_switchover_of_regions_replies_to_the_clients_of_the_old_source() {
+    isolated(|| {
+        let dir = Folder::new();
+        let east = start_east(&dir);
+        let west = Cluster::start(|_, options| options);
+        link(&east, "east", west.node(0), &["--share", "keys"]);
+        link(west.node(0), "west", &east, &["--share", "keys"]);
+        apply_until(&east, ALONE, |output| output.good);
+        west.replicate("standbyOf: east");
+        await_status(west.node(0), "standby of east: generation 1, lag");
+        switch_over(west.node(0));
+
+        let nodes = [0, 1, 2].map(|number| west.node(number));
+        check_replies(&nodes, || {
+            switch_over(&east);
+            switch_over(nodes[0]);
+        });
+    });
+}
