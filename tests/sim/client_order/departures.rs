@@ -1,5 +1,7 @@
 //! Closed, reset and killed connections lose no element and no write.
 
+use shards::time::Nanos;
+
 use super::scene::{Peer, Placement, Scene, with_each_placement, with_placement};
 
 /// Requests that push one element to `queue`: alone, in a pipeline or in a transaction.
@@ -82,6 +84,39 @@ fn a_forwarded_pop_is_dropped_if_its_connection_is_closed_before_it_runs() {
         assert_eq!(scene.open_connections(), connections - 1, "{}", scene.label);
 
         assert_eq!(scene.call(&producer, &format!("LLEN {queue}")), ":1", "{}", scene.label);
+    });
+}
+
+#[test]
+fn a_forwarded_pop_is_dropped_if_its_client_has_sent_eof_while_the_home_was_busy() {
+    with_placement(Placement::Spread, 0..12, |scene| {
+        let [_, worker, producer] = scene.connect_to_each_shard();
+        let queue = Scene::key_on("queue", 0);
+        scene.call(&producer, &format!("RPUSH {queue} job"));
+
+        scene.stall_home(&queue);
+        scene.block(&worker, &format!("BLPOP {queue} 0"));
+        scene.close(&worker);
+        scene.world.settle();
+        scene.world.node.net.borrow_mut().advance(Nanos(20 * Nanos::MILLISECOND.0));
+
+        assert_eq!(scene.call(&producer, &format!("LLEN {queue}")), ":1", "{}", scene.label);
+        scene.world.settle();
+        assert_eq!(scene.sent_to(&worker), "", "{}", scene.label);
+    });
+}
+
+#[test]
+fn a_client_that_half_closes_behind_a_pop_gets_a_present_element() {
+    with_each_placement(0..6, |scene| {
+        let queue = Scene::key_on("queue", scene.random_shard());
+        let worker = scene.connect();
+        scene.call(&worker, &format!("RPUSH {queue} job"));
+
+        scene.send(&worker, &[format!("BLPOP {queue} 0")]);
+        scene.close(&worker);
+
+        assert_eq!(scene.receive(&worker, 1), [format!("[\"{queue}\" \"job\"]")]);
     });
 }
 

@@ -40,6 +40,54 @@ fn a_waiter_is_served_between_the_commands_of_a_pipeline() {
 }
 
 #[test]
+fn the_readers_of_several_streams_get_an_entry_that_is_removed_at_once() {
+    with_each_placement(0..8, |scene| {
+        let home = scene.random_shard();
+        let job = Scene::key_on("job", home);
+        let control = Scene::key_on("control", home + 1);
+        let [first, second, producer] = std::array::from_fn(|_| scene.connect());
+        scene.call(&producer, &format!("XGROUP CREATE {control} workers $ MKSTREAM"));
+
+        for removal in ["DEL @", "XTRIM @ MAXLEN 0", "XDEL @ 1-1", "DEL @ other"] {
+            scene.call(&producer, &format!("DEL {job}"));
+            scene.call(&producer, &format!("XGROUP CREATE {job} workers $ MKSTREAM"));
+            let streams = format!("BLOCK 0 STREAMS {job} {control}");
+            scene.block(&first, &format!("XREAD {streams} $ $"));
+            scene.block(&second, &format!("XREADGROUP GROUP workers me {streams} > >"));
+
+            let requests = [format!("XADD {job} 1-1 state done"), removal.replace('@', &job)];
+            scene.pipeline(&producer, &requests);
+
+            for reader in [&first, &second] {
+                let reply = scene.receive(reader, 1).remove(0);
+                assert!(reply.contains("done"), "{}: {removal}: {reply}", scene.label);
+            }
+        }
+    });
+}
+
+#[test]
+fn a_change_without_a_new_entry_leaves_the_readers_of_several_streams_at_rest() {
+    with_placement(Placement::Spread, 0..6, |scene| {
+        let [job, control] = [0, 1].map(|shard| Scene::key_on("stream", shard));
+        let [first, second, producer] = scene.connect_to_each_shard();
+        scene.pipeline(&producer, &[1, 2].map(|id| format!("XADD {job} {id}-1 state old")));
+        for reader in [&first, &second] {
+            scene.block(reader, &format!("XREAD BLOCK 0 STREAMS {job} {control} $ $"));
+        }
+
+        scene.call(&producer, &format!("XDEL {job} 1-1"));
+        scene.world.settle();
+        assert!(scene.world.node.outstanding().iter().all(|left| left.locks == 0));
+
+        scene.call(&producer, &format!("XADD {job} 3-1 state new"));
+        for reader in [&first, &second] {
+            assert!(scene.receive(reader, 1)[0].contains("new"), "{}", scene.label);
+        }
+    });
+}
+
+#[test]
 fn a_waiter_is_served_between_the_transactions_of_a_group() {
     with_placement(Placement::Spread, 0..8, |scene| {
         let queue = Scene::key_on("queue", 1);

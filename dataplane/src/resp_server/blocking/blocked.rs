@@ -101,6 +101,8 @@ pub(super) enum Waiter {
     Elsewhere {
         awaited: AwaitedKeys,
         offered: bool,
+        /// Whether a key has changed since the offer to an XREAD, which then needs another one.
+        has_changed: bool,
         /// Whether the first attempt of the client's multi-shard blocking command has locked its
         /// keys on this shard. Until then, no hash slot is reserved for the client when data
         /// arrives, since that attempt would deadlock on its own reservation.
@@ -207,15 +209,25 @@ impl BlockedClients {
         }
     }
 
+    /// Records a change of a key of the waiter `number`, which has an offer.
+    fn note_change(&mut self, number: u64) {
+        if let Some((_, Waiter::Elsewhere { has_changed, .. })) = self.queue.get_mut(number) {
+            *has_changed = true;
+        }
+    }
+
     /// Queues a request to unblock `client`.
     pub(in crate::resp_server) fn ended(&mut self, client: RemoteConn, seq: Seq, end: WaitEnd) {
         self.ends.push((client, seq, end));
         self.ending.insert(client, seq);
     }
 
-    /// Whether the connection of the command `seq` has been closed before that command could run.
+    /// Whether the client of the command `seq` has closed its connection before that command could run.
     pub(in crate::resp_server) fn is_gone(&self, client: RemoteConn, seq: Seq) -> bool {
-        self.ending.contains_key(&client) && self.ends.contains(&(client, seq, WaitEnd::Gone))
+        let has_ended = |end| self.ends.contains(&(client, seq, end));
+
+        self.ending.contains_key(&client)
+            && (has_ended(WaitEnd::Gone) || has_ended(WaitEnd::PeerEnded))
     }
 
     /// Whether a client has left or was unblocked, although its command is still in the queue.
@@ -258,6 +270,7 @@ impl Blocking<'_> {
         let waiter = Waiter::Elsewhere {
             awaited,
             offered: false,
+            has_changed: false,
             has_locked: number.is_some(),
             reservation: None,
         };
@@ -322,12 +335,15 @@ impl Blocking<'_> {
             Waiter::Command { timer: Some(timer), .. } => {
                 self.wheel.cancel(timer);
             }
-            Waiter::Elsewhere { offered: true, reservation, .. } => {
+            Waiter::Elsewhere { offered: true, reservation, ref awaited, .. } => {
                 self.replies
                     .cross
                     .iter_mut()
                     .for_each(|cross| cross.ended_reservations.extend(reservation));
-                keys.into_iter().for_each(|key| watches.make_ready(key));
+                // XREAD consumes nothing, so nobody has waited for its outcome.
+                if awaited.interest != Interest::Entries {
+                    keys.into_iter().for_each(|key| watches.make_ready(key));
+                }
             }
             _ => {}
         }
@@ -402,7 +418,10 @@ impl Blocking<'_> {
             Interest::Value(_) => Search::Stop,
         };
         let holder = match (waiter, holder) {
-            (Waiter::Elsewhere { offered: true, .. }, _) => return after_offer,
+            (Waiter::Elsewhere { offered: true, .. }, _) => {
+                self.blocked.note_change(number);
+                return after_offer;
+            }
             (Waiter::Command { .. }, Holder::Keeping(_)) => Holder::None,
             _ => holder,
         };
@@ -440,11 +459,7 @@ impl Blocking<'_> {
             self.run_again(cx, client, number);
             return Search::NextInLine;
         }
-        if *interest == Interest::Entries {
-            self.send_offer(cx, client); // XREAD consumes nothing, so nobody waits for its outcome
-        } else {
-            self.offer(cx, client, number);
-        }
+        self.offer(cx, client, number);
         after_offer
     }
 
@@ -469,18 +484,14 @@ impl Blocking<'_> {
     }
 
     /// Notifies a client that is blocked on keys of several shards that a key here has data.
-    /// Reserves its hash slots until it has retried its command, so that no later command takes the
-    /// data first.
+    /// Reserves its hash slots until it has retried its command, so that no later command takes or
+    /// deletes the data first.
     fn offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
-        if let Some((_, Waiter::Elsewhere { awaited, offered, has_locked, reservation })) =
+        if let Some((_, Waiter::Elsewhere { awaited, offered, has_locked, reservation, .. })) =
             self.blocked.queue.get_mut(number)
         {
             *offered = true;
-            // A stream keeps its entries, so later commands need not wait for the reader.
-            if *has_locked
-                && matches!(awaited.interest, Interest::Value(_))
-                && let Some(cross) = &mut self.replies.cross
-            {
+            if *has_locked && let Some(cross) = &mut self.replies.cross {
                 let slots = SlotSet::new(awaited.names().map(slot_of).collect());
                 *reservation = slots.map(|slots| cross.home.reserve(slots));
                 cx.node[usize::from(cx.shard.id.0)].reservations.publish(&cross.home);
@@ -508,9 +519,9 @@ impl Blocking<'_> {
         cx: &mut Context<'_, D>,
         client: RemoteConn,
     ) {
-        let Some(number) = self.blocked.numbers.get(&client) else { return };
-        let Some((_, Waiter::Elsewhere { offered, reservation, .. })) =
-            self.blocked.queue.get_mut(*number)
+        let Some(&number) = self.blocked.numbers.get(&client) else { return };
+        let Some((_, Waiter::Elsewhere { awaited, offered, has_changed, reservation, .. })) =
+            self.blocked.queue.get_mut(number)
         else {
             return;
         };
@@ -518,10 +529,19 @@ impl Blocking<'_> {
             .cross
             .iter_mut()
             .for_each(|cross| cross.ended_reservations.extend(reservation.take()));
-        if std::mem::take(offered) {
-            for key in self.blocked.queue.keys_of(*number) {
+
+        let has_changed = std::mem::take(has_changed);
+        if !std::mem::take(offered) {
+            return;
+        }
+
+        if awaited.interest != Interest::Entries {
+            for key in self.blocked.queue.keys_of(number) {
                 cx.shard.store.watches.make_ready(key);
             }
+        } else if has_changed {
+            // Any entry seems new for `$`, so a search of all readers would never end.
+            self.offer(cx, client, number);
         }
     }
 
@@ -616,6 +636,9 @@ impl Blocking<'_> {
                     && let Some(guard) = &conn.wait_guard
                 {
                     guard.stop();
+                    if end == WaitEnd::PeerEnded {
+                        guard.note_eof(cx.now.mono);
+                    }
                 }
                 if let Some(mesh) = &mut cx.mesh {
                     let message = Message::EndWait(key, seq, end);

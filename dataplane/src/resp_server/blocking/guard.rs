@@ -8,15 +8,24 @@
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use driver::{ConnKey, Driver};
+use replication::millis;
+use shards::time::Nanos;
+
+/// How long after its client's EOF a forwarded command may still run for the first time. A client
+/// that only half-closes behind its request gets a present element, as on a single shard.
+const HALF_CLOSE_GRACE: Nanos = millis(5);
+const NO_EOF: u64 = u64::MAX;
 
 #[derive(Debug)]
 struct ClientState {
     /// The descriptor of the client's socket, if it has one.
     descriptor: Option<i32>,
     has_stopped: AtomicBool,
+    /// When the client's shard saw its EOF, or [`NO_EOF`].
+    eof_at: AtomicU64,
     is_closed: AtomicBool,
 }
 
@@ -30,6 +39,7 @@ impl WaitGuard {
         Self(Arc::new(ClientState {
             descriptor: descriptor_of(driver, conn),
             has_stopped: AtomicBool::new(false),
+            eof_at: AtomicU64::new(NO_EOF),
             is_closed: AtomicBool::new(false),
         }))
     }
@@ -37,12 +47,18 @@ impl WaitGuard {
     /// Begins the wait of the connection's next command. The previous one must have its reply.
     pub(in crate::resp_server) fn begin_wait(&self) -> GuardObserver {
         self.0.has_stopped.store(false, Ordering::Release);
+        self.0.eof_at.store(NO_EOF, Ordering::Release);
         GuardObserver(self.0.clone())
     }
 
     /// Ends the wait. A command that has not run yet may still find an element in its first run.
     pub(super) fn stop(&self) {
         self.0.has_stopped.store(true, Ordering::Release);
+    }
+
+    /// Records that the client's EOF has ended the wait.
+    pub(super) fn note_eof(&self, now: Nanos) {
+        self.0.eof_at.store(now.0, Ordering::Release);
     }
 }
 
@@ -64,8 +80,15 @@ impl GuardObserver {
     }
 
     /// Whether the client's shard has closed the connection, so that no reply can be delivered.
-    pub(in crate::resp_server) fn is_closed(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.0.is_closed.load(Ordering::Acquire)
+    }
+
+    /// Whether a command that has not run yet must be dropped, because its client has left.
+    pub(in crate::resp_server) fn has_left(&self, now: Nanos) -> bool {
+        let eof_at = Nanos(self.0.eof_at.load(Ordering::Acquire));
+
+        self.is_closed() || now.since(eof_at) >= HALF_CLOSE_GRACE
     }
 
     /// Whether the client has hung up, even if its shard has not seen that yet.

@@ -28,7 +28,7 @@ use crate::resp_server::execute::batch::{BatchEntry, Source};
 use crate::resp_server::output::export::send_dump_chunk;
 use crate::resp_server::output::pubsub::number_of;
 use crate::resp_server::replica::queue::QueuedRead;
-use crate::resp_server::{GuardObserver, Message, RespServer};
+use crate::resp_server::{Message, RespServer};
 use crate::shard::Context;
 use crate::shard::message::{CommandBatch, CommandHeader, REPLY_BYTES_MAX, ReplyEnd};
 
@@ -130,7 +130,7 @@ impl RespServer {
         let blobs = if head.long { adopt_long_args(batch, n, &self.blobs) } else { Vec::new() };
         // An element may have been pushed since the connection was closed.
         if head.spec.flags.has(Flags::BLOCKING)
-            && batch.guard(n).is_some_and(GuardObserver::is_closed)
+            && batch.guard(n).is_some_and(|guard| guard.has_left(cx.now.mono))
         {
             return batch.ends.push(ReplyEnd { end: reply.bytes.len(), late: false });
         }
@@ -340,7 +340,7 @@ impl RespServer {
         // The holder of the lock may have pushed an element since the connection was closed.
         if waiting.spec.flags.has(Flags::BLOCKING)
             && (self.blocked.is_gone(client, waiting.reply_to.seq)
-                || waiting.guard.as_ref().is_some_and(GuardObserver::is_closed))
+                || waiting.guard.as_ref().is_some_and(|guard| guard.has_left(cx.now.mono)))
         {
             return Some(reply);
         }
