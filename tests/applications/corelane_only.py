@@ -15,6 +15,7 @@ from pathlib import Path
 from run import SOURCE
 
 from converted import converted_site
+from job_queue import queue_through_planned_changes
 from stacks import TIMEOUT_SECONDS, Failure, Stack, corelane_binary, eventually, expect, link_packages
 from visitor import Visitor
 
@@ -98,4 +99,4 @@ def output_of(stack: Stack, command: list[str]) -> str:
     return result.stdout
 
 
-ALL = [newsletter, nightly_pipeline, launcher, converted_site]
+ALL = [newsletter, nightly_pipeline, launcher, converted_site, queue_through_planned_changes]

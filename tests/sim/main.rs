@@ -20,6 +20,7 @@ mod linearizability;
 mod log;
 mod node;
 mod plan;
+mod planned_changes;
 mod proxied;
 mod proxy_conversations;
 mod rebalance;

@@ -1,6 +1,7 @@
 //! A simulated node, whose shards all run in one thread. It owns the event loops; `World` decides
 //! which shard runs next.
 
+mod planned_changes;
 pub mod preemption;
 mod storage;
 

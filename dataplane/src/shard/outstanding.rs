@@ -63,6 +63,11 @@ impl<D: Driver> EventLoop<D> {
         self.shard.store.memory_used()
     }
 
+    /// The shard's keys, for a simulation to check after the shard has stopped serving them.
+    pub fn store(&self) -> &store::Store {
+        &self.shard.store
+    }
+
     /// Decides the queued operations of the proxy on managed rate limits with `decide`. It stands in
     /// for the buckets in a simulation, which must wake the shard if this returns `true`.
     pub fn decide_limits(&mut self, mut decide: impl FnMut(&[u8], Operation) -> Outcome) -> bool {
