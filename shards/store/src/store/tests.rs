@@ -659,6 +659,29 @@ fn appending_does_not_copy_the_value() {
     );
 }
 
+#[test]
+fn the_spare_capacity_of_a_growing_value_counts_as_used_memory() {
+    let mut store = store(1);
+    let (key, now) = (store.hasher().key(b"k"), at_ms(1));
+    let mut len = 64 << 10;
+    let value = NewValue::Blob(arrived(&store, len));
+    store.set(DbId(0), key, value, Expiry::Never, now).unwrap();
+    let before = store.memory_used();
+
+    len = store.write_at(DbId(0), key, len, b"x", now).unwrap();
+    let grown = store.memory_used();
+    assert!((16 << 10..17 << 10).contains(&(grown - before)), "{before} became {grown}");
+
+    len = store.write_at(DbId(0), key, len, &[1; 10_000], now).unwrap();
+    assert_eq!(store.memory_used(), grown, "this fits into the spare capacity");
+
+    len = store.write_at(DbId(0), key, len, &[1; 100_000], now).unwrap();
+    assert_eq!(store.memory_used() - before, len - (64 << 10), "a mapping counts as written");
+
+    assert!(store.remove(DbId(0), key, now));
+    assert!(store.memory_used() <= before - (64 << 10));
+}
+
 /// Checks that used memory plus memory waiting to be freed stays bounded while a store is
 /// repeatedly filled and flushed.
 #[test]

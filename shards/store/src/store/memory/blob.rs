@@ -1,8 +1,9 @@
 //! Blobs: large contiguous values, shared by the store and the replies that carry them.
 //!
-//! A blob is reference-counted. Only written bytes count as used memory, not reserved capacity.
-//! They are charged to the database of each key that holds the blob, and otherwise to a
-//! [`BlobAccount`]. The last reference may be dropped during a request, so the blob's memory
+//! A blob is reference-counted. Its [footprint](Blob::footprint) is charged to the database of each
+//! key that holds it. Without a key, its written bytes are charged to a [`BlobAccount`].
+//!
+//! The last reference may be dropped during a request, so the blob's memory
 //! mapping is then passed to the store, which unmaps it in small steps. Another shard either takes
 //! over a value ([`Blob::detach`]) or borrows it in place ([`crate::store::BlobExports`]).
 //!
@@ -27,9 +28,11 @@ use crate::store::{BlobSource, MAX_VALUE_BYTES, OutOfMemory};
 /// allocation.
 pub(super) const MAPPED_FROM: usize = 1 << 20;
 
-/// Capacity above which a growing value moves to its own mapping. The one-time copy takes about 100
+/// Length above which a growing value moves to its own mapping. The one-time copy takes about 100
 /// us.
-const GROWS_TO: usize = 256 << 10;
+const GROWS_TO: usize = 128 << 10;
+/// A growing value on the heap gets its length divided by this as spare capacity.
+const HEAP_HEADROOM_DIVISOR: usize = 4;
 /// Length from which a growing value reserves address space for the maximum value size. Growing a
 /// mapping takes 3 us per MiB, so a large one should be remapped only once.
 const MIN_OVERALLOCATED_BYTES: usize = 16 << 20;
@@ -101,6 +104,15 @@ impl Storage {
         }
     }
 
+    /// The memory in use. The spare capacity of a mapping is only address space, while that on the
+    /// heap lies in pages that earlier values have made resident.
+    fn footprint(&self) -> usize {
+        match self {
+            Self::Heap(bytes) => bytes.capacity(),
+            Self::Mapped(region) => region.len,
+        }
+    }
+
     /// Grows the capacity to at least `len`, with headroom to amortize further growth. A mapping
     /// grows without a copy.
     fn make_room(&mut self, len: usize) -> Result<(), OutOfMemory> {
@@ -112,7 +124,8 @@ impl Storage {
             Self::Mapped(region) => {
                 region.memory.grow(room).or_else(|_| region.memory.grow(len))?;
             }
-            Self::Heap(bytes) if room <= GROWS_TO => {
+            Self::Heap(bytes) if len <= GROWS_TO => {
+                let room = len + len / HEAP_HEADROOM_DIVISOR;
                 bytes.try_reserve_exact(room - bytes.len()).map_err(|_| OutOfMemory)?;
             }
             Self::Heap(bytes) => {
@@ -264,21 +277,26 @@ impl Blob {
         }
     }
 
-    /// Records that one more key holds this large value, and charges its size to `memory`.
+    /// The memory that a key with this value is charged, including spare capacity on the heap.
+    pub(in crate::store) fn footprint(&self) -> usize {
+        self.body.own().storage.footprint()
+    }
+
+    /// Records that one more key holds this large value, and charges its footprint to `memory`.
     pub(in crate::store) fn keep(&self, memory: &Memory) {
         let own = self.body.own();
         debug_assert_eq!(self.len(), own.storage.len(), "a slice cannot be stored");
         if own.entry_refs.fetch_add(1, Ordering::AcqRel) == 0 {
             own.account().shrink(self.len());
         }
-        memory.grow(self.len());
+        memory.grow(self.footprint());
     }
 
     /// Undoes [`Blob::keep`] when a key stops holding the blob. Once no key holds it, its memory is
     /// charged to the store's account for blobs without a key.
     pub(in crate::store) fn release(&self, memory: &Memory) {
         let (own, account) = (self.body.own(), &memory.loose_blobs.account);
-        memory.shrink(self.len());
+        memory.shrink(self.footprint());
         if own.entry_refs.fetch_sub(1, Ordering::AcqRel) == 1 {
             if !Arc::ptr_eq(own.account(), account) {
                 own.last_store.get_or_init(|| account.clone());
@@ -299,14 +317,15 @@ impl Blob {
         memory: &Memory,
     ) -> Result<Option<usize>, OutOfMemory> {
         let Some(body) = self.body.exclusive() else { return Ok(None) };
-        let old = body.storage.len();
-        let len = old.max(offset + bytes.len());
+        let old_footprint = body.storage.footprint();
+        let len = body.storage.len().max(offset + bytes.len());
         if len > body.storage.room() {
             memory.ask()?;
             body.storage.make_room(len)?;
         }
         body.storage.resize(len)[offset..offset + bytes.len()].copy_from_slice(bytes);
-        memory.grow(len - old);
+        memory.grow(body.storage.footprint());
+        memory.shrink(old_footprint);
         memory.take(bytes.len());
         self.len = len as u32;
         Ok(Some(len))

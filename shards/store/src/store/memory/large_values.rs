@@ -22,7 +22,7 @@ pub(in crate::store) enum HeldValue {
 impl HeldValue {
     pub(in crate::store) fn bytes(&self) -> usize {
         match self {
-            Self::Blob(blob) => blob.len(),
+            Self::Blob(blob) => blob.footprint(),
             Self::Object(object) => object.bytes(),
         }
     }
@@ -228,9 +228,9 @@ impl LargeValues {
     ) -> Result<Option<usize>, OutOfMemory> {
         let value = self.values[number as usize].as_mut().expect("an entry refers to this index");
         let HeldValue::Blob(blob) = value else { return Ok(None) };
-        let old = blob.len();
+        let old = blob.footprint();
         let written = blob.write_in_place(offset, bytes, &self.memory)?;
-        self.bytes += blob.len() - old;
+        self.bytes = self.bytes - old + blob.footprint();
         Ok(written)
     }
 }
