@@ -2,31 +2,48 @@
 //!
 //! Each shard counts its own clients and publishes the sum. A shard within its equal share of the
 //! budget does nothing more, so normal traffic reads no counter of another shard. While the node is
-//! above the budget, the shards above their share close their clients, largest first.
+//! above the budget, the shards above their share hold the producers of replies (`budget_hold`). If
+//! the excess remains although the clients had time to read, they close their clients, largest first.
 
 #![forbid(unsafe_code)]
 
 use std::cmp::Reverse;
 
 use driver::{ConnKey, Driver, Wait};
+use replication::millis;
+use shards::reply::Reply;
+use shards::time::Nanos;
+use store::Blob;
 use store::stats::Counter;
 
 use super::RespServer;
+use super::budget_hold::Hold;
 use super::conn::{Conn, Gate, Reason};
+use super::cross_shard::in_flight::CrossShard;
 use crate::shard::Context;
 
 /// Smaller clients are never closed. They only have an ordinary request or reply under way.
 const MIN_EVICTED_BYTES: usize = 4 << 10;
 /// New replies from which a client is charged before the end of the event loop iteration.
-const LONG_REPLY_BYTES: usize = 64 << 10;
+pub(super) const LONG_REPLY_BYTES: usize = 64 << 10;
 /// Interval at which an idle shard above its share checks whether the node has exceeded the budget.
 const CHECK_INTERVAL_NS: u64 = 10_000_000;
+/// How long clients may take to read their replies while the node is above the budget.
+const READ_TIME: Nanos = millis(200);
+/// Minimum interval between two counts of all clients.
+const RECOUNT_INTERVAL: Nanos = millis(2);
+/// All commands wait once an excess has grown by the budget divided by this value.
+const GROWTH_DIVISOR: usize = 8;
+/// The memory with which a reply refers to a large value.
+const REFERENCE_BYTES: usize = size_of::<(usize, Blob)>();
 
 /// The memory of one shard's clients, as the other shards see it.
 #[derive(Debug, Default)]
 #[repr(align(128))] // avoids false sharing, even with adjacent-line prefetch
 pub(crate) struct PublishedUsage {
     total: Counter,
+    referenced: Counter,
+    unstored: Counter,
     /// Upper bound of the largest client that the shard would close; 0 if it would close none.
     candidate: Counter,
 }
@@ -35,6 +52,8 @@ pub(crate) struct PublishedUsage {
 #[derive(Clone, Copy, Debug, Default)]
 struct Charge {
     bytes: usize,
+    /// The part of `bytes` in large values that replies only refer to.
+    referenced: usize,
     is_evictable: bool,
 }
 
@@ -46,13 +65,25 @@ impl Charge {
         }
 
         let input = conn.input.held() + conn.input.backlog.len() + conn.blocked_memory();
-        let bytes = input + conn.session.memory() + conn.pending_output();
+        let output = conn.pending_output() + conn.reply.blobs.len() * REFERENCE_BYTES;
 
+        Self::new(conn, input + conn.session.memory() + output, conn.pending_large_values())
+    }
+
+    fn new(conn: &Conn, bytes: usize, referenced: usize) -> Self {
         // An export limits its own output, and may be the save of the RDB file.
         let is_exempt = conn.session.no_evict || conn.export.is_some();
 
-        Self { bytes, is_evictable: !is_exempt && bytes >= MIN_EVICTED_BYTES }
+        Self { bytes, referenced, is_evictable: !is_exempt && bytes >= MIN_EVICTED_BYTES }
     }
+}
+
+/// A period in which the node is above its budget.
+#[derive(Clone, Copy, Debug)]
+struct Excess {
+    since: Nanos,
+    /// The node's usage at the start.
+    first_usage: usize,
 }
 
 /// The memory of one shard's clients. Nothing is counted without a budget.
@@ -62,11 +93,18 @@ pub(crate) struct ClientBudget {
     limit: usize,
     /// The shard's equal share of `limit`.
     share: usize,
-    /// The bytes of each connection, by the index of its key.
-    charges: Vec<usize>,
+    /// The memory of each connection, by the index of its key.
+    charges: Vec<Charge>,
+    /// The sum of all clients, in which a large value counts for each reply that refers to it.
     total: usize,
+    /// The part of `total` in such references.
+    referenced: usize,
+    /// The shard's large values that no key holds, such as messages and deleted values.
+    unstored: usize,
     /// Upper bound of the largest evictable client. Only a recount lowers it.
     largest: usize,
+    excess: Option<Excess>,
+    next_recount: Nanos,
     proxied: ProxiedClients,
 }
 
@@ -94,7 +132,7 @@ impl ClientBudget {
             self.proxied.charges.resize(index + 1, None);
         }
 
-        let charge = Charge { bytes, is_evictable: bytes >= MIN_EVICTED_BYTES };
+        let charge = Charge { bytes, referenced: 0, is_evictable: bytes >= MIN_EVICTED_BYTES };
         let previous = self.proxied.charges[index].replace((key, charge));
         self.total -= previous.map_or(0, |(_, it)| it.bytes);
         self.add(charge);
@@ -127,6 +165,30 @@ impl ClientBudget {
         if self.is_enabled() {
             self.charge(conn.key, Charge::of(conn));
         }
+    }
+
+    /// Records a message that has been added to the output of `conn`.
+    #[inline]
+    pub(super) fn charge_push(&mut self, conn: &Conn, message: &Reply) {
+        if !self.is_enabled() {
+            return;
+        }
+
+        let before = self.charges.get(conn.key.index as usize).copied().unwrap_or_default();
+        let bytes = before.bytes + message.len() + message.blobs.len() * REFERENCE_BYTES;
+        let referenced = before.referenced + message.large_value_bytes();
+        self.charge(conn.key, Charge::new(conn, bytes, referenced));
+    }
+
+    /// The length of a client's reply buffer at which it must be charged before its next command.
+    #[inline]
+    pub(super) fn next_charge(&self, conn: &Conn) -> usize {
+        if self.is_enabled() { conn.reply.bytes.len() + LONG_REPLY_BYTES } else { usize::MAX }
+    }
+
+    /// Whether the shard's clients have half of its share.
+    pub(super) fn is_tight(&self) -> bool {
+        self.is_enabled() && self.total > self.share / 2
     }
 
     /// Forgets a closed connection.
@@ -164,15 +226,18 @@ impl ClientBudget {
 
         let index = key.index as usize;
         if index >= self.charges.len() {
-            self.charges.resize(index + 1, 0);
+            self.charges.resize(index + 1, Charge::default());
         }
 
-        self.total -= std::mem::replace(&mut self.charges[index], charge.bytes);
+        let previous = std::mem::replace(&mut self.charges[index], charge);
+        self.total -= previous.bytes;
+        self.referenced -= previous.referenced;
         self.add(charge);
     }
 
     fn add(&mut self, charge: Charge) {
         self.total += charge.bytes;
+        self.referenced += charge.referenced;
 
         if charge.is_evictable {
             self.largest = self.largest.max(charge.bytes);
@@ -190,6 +255,7 @@ impl ClientBudget {
     ) -> Vec<(ConnKey, usize)> {
         self.charges.clear();
         self.total = 0;
+        self.referenced = 0;
         self.largest = 0;
 
         let mut evictable = Vec::new();
@@ -212,15 +278,50 @@ impl ClientBudget {
         evictable
     }
 
-    /// Whether this shard must close its largest client.
-    fn must_evict(&self, others: OtherShards) -> bool {
+    /// The memory of the node's clients. A value counts once, and only if no key holds it.
+    fn usage(&self, others: OtherShards) -> usize {
+        let referenced = self.referenced + others.referenced;
+        let private = (self.total + others.total).saturating_sub(referenced);
+
+        private + referenced.min(self.unstored + others.unstored)
+    }
+
+    /// Whether the node is above its budget, and this shard has a client that it could close.
+    fn is_exceeded(&self, others: OtherShards) -> bool {
         let candidate = self.candidate();
 
-        candidate > 0 && candidate >= others.candidate && self.total + others.total > self.limit
+        candidate > 0 && self.usage(others).max(candidate) > self.limit
+    }
+
+    /// Whether closing this shard's largest client is the next remedy.
+    fn must_evict(&self, others: OtherShards) -> bool {
+        self.is_exceeded(others) && self.candidate() >= others.candidate
+    }
+
+    /// Starts or ends an excess, and returns the hold that it needs.
+    fn follow_excess(&mut self, others: OtherShards, now: Nanos) -> Hold {
+        if !self.is_exceeded(others) {
+            self.excess = None;
+            return Hold::None;
+        }
+
+        let usage = self.usage(others);
+        let excess = self.excess.get_or_insert(Excess { since: now, first_usage: usage });
+
+        if usage > excess.first_usage.max(self.limit) + self.limit / GROWTH_DIVISOR {
+            Hold::All
+        } else if now.since(excess.since) < READ_TIME {
+            Hold::Publishers
+        } else {
+            // A client that is reading a long reply must not stop all publishers.
+            Hold::LongReplies
+        }
     }
 
     fn publish(&self, usage: &PublishedUsage) {
         usage.total.set(self.total as u64);
+        usage.referenced.set(self.referenced as u64);
+        usage.unstored.set(self.unstored as u64);
         usage.candidate.set(self.candidate() as u64);
     }
 }
@@ -229,6 +330,8 @@ impl ClientBudget {
 #[derive(Clone, Copy, Debug, Default)]
 struct OtherShards {
     total: usize,
+    referenced: usize,
+    unstored: usize,
     candidate: usize,
 }
 
@@ -238,12 +341,20 @@ impl OtherShards {
         let mut others = Self::default();
 
         for (_, handle) in cx.node.iter().enumerate().filter(|(shard, _)| *shard != own) {
-            others.total += handle.client_memory.total.get() as usize;
-            others.candidate = others.candidate.max(handle.client_memory.candidate.get() as usize);
+            let usage = &handle.client_memory;
+            others.total += usage.total.get() as usize;
+            others.referenced += usage.referenced.get() as usize;
+            others.unstored += usage.unstored.get() as usize;
+            others.candidate = others.candidate.max(usage.candidate.get() as usize);
         }
 
         others
     }
+}
+
+/// The size of the shard's large values that no key holds.
+fn unstored_bytes<D: Driver>(cx: &Context<'_, D>) -> usize {
+    cx.shard.store.memory_used().saturating_sub(cx.shard.store.memory_of_keys())
 }
 
 impl RespServer {
@@ -252,34 +363,54 @@ impl RespServer {
         &mut self.client_budget
     }
 
-    /// Closes the largest clients while the node is above `maxmemory-clients`.
+    /// Holds producers and closes the largest clients while the node is above `maxmemory-clients`.
     #[inline]
     pub(super) fn enforce_client_budget<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
         let limit = cx.shard.settings.client_memory_limit() as usize;
         if limit != self.client_budget.limit {
             self.change_client_budget(cx, limit);
-        } else if limit == 0 {
+        } else if limit == 0 && !self.budget_hold.is_active() {
             return;
         }
 
-        let budget = &self.client_budget;
-        if budget.candidate() > 0 && budget.must_evict(OtherShards::read(cx)) {
-            self.evict_clients(cx);
+        self.client_budget.unstored = unstored_bytes(cx);
+        if self.is_near_client_budget(cx) {
+            self.reduce_client_memory(cx);
         }
 
         self.client_budget.publish(&cx.node[usize::from(cx.shard.id.0)].client_memory);
     }
 
-    /// Enforces the budget amid a batch, if the client `key` has long replies. A batch can otherwise
-    /// build many times the budget.
+    #[inline]
+    fn is_near_client_budget<D: Driver>(&self, cx: &Context<'_, D>) -> bool {
+        self.client_budget.candidate() > 0
+            || self.budget_hold.is_active()
+            || !cx.node[0].budget_holds.is_empty()
+    }
+
+    /// Enforces the budget between two commands, if it is close. A batch can otherwise build many
+    /// times the budget.
+    #[inline]
+    pub(super) fn check_client_budget<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        if self.client_budget.is_enabled() && self.is_near_client_budget(cx) {
+            self.enforce_client_budget(cx);
+        }
+    }
+
+    /// Charges the client `key` if it has long replies, and then [checks](Self::check_client_budget)
+    /// the budget.
     #[inline]
     pub(super) fn charge_long_replies<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        if self.client_budget.is_enabled()
-            && let Some(conn) = self.conns.peek(key)
-            && conn.reply.bytes.len() >= LONG_REPLY_BYTES
-        {
-            self.client_budget.update(conn);
-            self.enforce_client_budget(cx);
+        if !self.client_budget.is_enabled() {
+            return;
+        }
+
+        match self.conns.peek(key).filter(|conn| conn.reply.bytes.len() >= LONG_REPLY_BYTES) {
+            Some(conn) => {
+                self.client_budget.update(conn);
+                self.enforce_client_budget(cx);
+            }
+            None => self.check_client_budget(cx),
         }
     }
 
@@ -294,12 +425,39 @@ impl RespServer {
     }
 
     #[cold]
-    fn evict_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+    fn reduce_client_memory<D: Driver>(&mut self, cx: &mut Context<'_, D>) {
+        let now = cx.now.mono;
+        let others = OtherShards::read(cx);
+
+        let mut hold = self.client_budget.follow_excess(others, now);
+        if hold != Hold::None && now >= self.client_budget.next_recount {
+            self.client_budget.next_recount = now.after(RECOUNT_INTERVAL);
+            self.evict_clients(cx, hold);
+            hold = self.client_budget.follow_excess(others, now);
+        }
+
+        let retried = self.budget_hold.update(hold, &cx.node[0].budget_holds, now);
+        if retried.is_empty() && !self.budget_hold.is_active() {
+            return;
+        }
+
+        // Held requests need the cross-shard queues, even on a single-shard node.
+        let cross = self.cross.get_or_insert_with(|| CrossShard::new(cx.shard.id, cx.now));
+        for key in retried {
+            if let Some(conn) = self.conns.get(key) {
+                conn.make_runnable(&mut cross.runnable);
+            }
+        }
+    }
+
+    fn evict_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>, hold: Hold) {
         let clients = self.conns.iter().map(|conn| (conn.key, Charge::of(conn)));
 
         for (key, bytes) in self.client_budget.recount(clients) {
             self.client_budget.largest = bytes;
-            if !self.client_budget.must_evict(OtherShards::read(cx)) {
+            if !self.client_budget.must_evict(OtherShards::read(cx))
+                || self.may_still_read(cx, key, hold)
+            {
                 return;
             }
 
@@ -308,9 +466,38 @@ impl RespServer {
             } else {
                 self.close(cx, key, Reason::Evicted);
             }
+
+            // The client may have had the last reference to a value.
+            self.client_budget.unstored = unstored_bytes(cx);
         }
 
         self.client_budget.largest = 0;
+    }
+
+    /// Whether the largest client gets more time to shrink by reading its replies.
+    fn may_still_read<D: Driver>(&mut self, cx: &Context<'_, D>, key: ConnKey, hold: Hold) -> bool {
+        let now = cx.now.mono;
+        let Some(conn) = self.conns.get(key) else { return false };
+        let Some(excess) = &mut self.client_budget.excess else { return false };
+
+        // Reading does not free requests, transactions or subscriptions.
+        if conn.pending_output() < Charge::of(conn).bytes / 2 {
+            return false;
+        }
+
+        if conn.has_held_reply {
+            excess.since = now;
+        }
+        let is_unreleased = conn.send.in_flight() == 0 && !conn.reply.is_empty();
+
+        // The hold bounds a client's own replies, so it may take its time as long as it reads.
+        let is_bounded = hold < Hold::All && !conn.session.is_listening();
+        let released = match is_bounded {
+            true => conn.send.look(cx.driver, key, now),
+            false => conn.send.since(),
+        };
+
+        is_unreleased || now.since(released.max(excess.since)) < READ_TIME
     }
 }
 
@@ -318,14 +505,14 @@ impl RespServer {
 mod tests {
     use super::*;
 
-    const ALONE: OtherShards = OtherShards { total: 0, candidate: 0 };
+    const ALONE: OtherShards = OtherShards { total: 0, referenced: 0, unstored: 0, candidate: 0 };
 
     fn key(index: u32) -> ConnKey {
         ConnKey { index, generation: 0 }
     }
 
     fn evictable(bytes: usize) -> Charge {
-        Charge { bytes, is_evictable: true }
+        Charge { bytes, referenced: 0, is_evictable: true }
     }
 
     fn budget(shards: usize) -> ClientBudget {
@@ -352,9 +539,38 @@ mod tests {
         let mut budget = budget(4);
         budget.charge(key(0), evictable(500));
 
-        assert!(!budget.must_evict(OtherShards { total: 500, candidate: 300 }));
-        assert!(!budget.must_evict(OtherShards { total: 700, candidate: 700 }));
-        assert!(budget.must_evict(OtherShards { total: 700, candidate: 400 }));
+        assert!(!budget.must_evict(OtherShards { total: 500, candidate: 300, ..ALONE }));
+        assert!(!budget.must_evict(OtherShards { total: 700, candidate: 700, ..ALONE }));
+        assert!(budget.must_evict(OtherShards { total: 700, candidate: 400, ..ALONE }));
+    }
+
+    #[test]
+    fn the_receivers_of_one_value_share_it() {
+        let mut budget = budget(1);
+        for index in 0..10 {
+            budget.charge(key(index), Charge { referenced: 500, ..evictable(510) });
+        }
+
+        budget.unstored = 500;
+        assert_eq!(budget.usage(ALONE), 600);
+        assert!(!budget.must_evict(ALONE));
+
+        // Each client has a value of its own, which another shard has deleted.
+        assert!(budget.must_evict(OtherShards { unstored: 5_000, ..ALONE }));
+    }
+
+    #[test]
+    fn only_an_excess_that_grows_holds_all_commands() {
+        let mut budget = budget(1);
+        budget.charge(key(0), evictable(3_000));
+        assert_eq!(budget.follow_excess(ALONE, Nanos(0)), Hold::Publishers);
+        assert_eq!(budget.follow_excess(ALONE, READ_TIME), Hold::LongReplies);
+
+        budget.charge(key(1), evictable(200));
+        assert_eq!(budget.follow_excess(ALONE, READ_TIME), Hold::All);
+
+        budget.release(key(0));
+        assert_eq!(budget.follow_excess(ALONE, READ_TIME), Hold::None);
     }
 
     #[test]
@@ -377,7 +593,7 @@ mod tests {
     #[test]
     fn exempt_clients_count_but_are_no_candidates() {
         let mut budget = budget(1);
-        let exempt = Charge { bytes: 2_000, is_evictable: false };
+        let exempt = Charge { bytes: 2_000, ..Charge::default() };
         budget.charge(key(0), exempt);
         assert!(!budget.must_evict(ALONE));
 

@@ -15,6 +15,7 @@
 
 mod backup;
 mod blocking;
+mod budget_hold;
 mod client_budget;
 mod client_table;
 mod conn;
@@ -63,6 +64,7 @@ use blocking::blocked::BlockedClients;
 pub(crate) use blocking::blocked::WaitEnd;
 pub(crate) use blocking::guard::GuardObserver;
 pub(crate) use blocking::reservations::ReservationProgress;
+pub(crate) use budget_hold::NodeHolds;
 pub(crate) use client_budget::{ClientBudget, PublishedUsage};
 use client_table::ClientTable;
 use cross_shard::groups::GroupMessage;
@@ -134,6 +136,7 @@ pub(crate) struct RespServer {
     pool: Pool,
     pending_output: usize,
     client_budget: ClientBudget,
+    budget_hold: budget_hold::BudgetHold,
     paused: usize,
     wheel: TimerWheel<Timer>,
     /// When blocked commands are next retried even if their keys have not changed.
@@ -284,6 +287,7 @@ impl RespServer {
             pool: Pool::new(MAX_RETAINED_BUFFER_BYTES),
             pending_output: 0,
             client_budget: ClientBudget::default(),
+            budget_hold: budget_hold::BudgetHold::default(),
             paused: 0,
             wheel: TimerWheel::new(now.mono.0),
             next_retry: None,

@@ -149,6 +149,7 @@ impl<D: Driver> Protocol<D> for RespServer {
         let wait = self.next_retry.map_or(wait, |at| wait.at_most(at.since(now.mono).0));
         let wait = self.rebalance.wait(wait, now);
         let wait = self.client_budget.limit_wait(wait);
+        let wait = self.budget_hold.limit_wait(wait);
         let wait = self.drain.limit_wait(wait);
         let wait = self.cross.as_ref().map_or(wait, |cross| cross.limit_wait(wait, now));
         let has_reads = self.cross.as_ref().is_some_and(|cross| !cross.reads.is_empty());
@@ -266,6 +267,7 @@ impl RespServer {
         let in_use = holds_slots
             || cx.shard.replica.is_some()
             || self.pause.is_some()
+            || self.budget_hold.is_active()
             || !self.scripts.is_empty()
             || !cross.is_unused();
         if in_use || cx.now.mono < cross.next_unused_check {

@@ -66,6 +66,8 @@ pub struct ShardHandle {
     pub(crate) awaited_keys: crate::resp_server::AwaitedFilter,
     /// The memory of this shard's Redis clients, for `maxmemory-clients`.
     pub(crate) client_memory: crate::resp_server::PublishedUsage,
+    /// The commands that wait for `maxmemory-clients`. Used only on the first shard's handle.
+    pub(crate) budget_holds: crate::resp_server::NodeHolds,
     /// This shard's reservations of slots for blocked clients.
     pub(crate) reservations: crate::resp_server::ReservationProgress,
     /// Whether Redis databases other than 0 had keys when the shard last reported its statistics.

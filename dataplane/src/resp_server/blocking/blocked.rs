@@ -15,7 +15,7 @@ use driver::{ConnKey, Driver};
 use shards::blocking::{
     AwaitedKey, AwaitedKeys, BlockedCommand, Interest, QueuePosition, WaitQueue, awaited_arguments,
 };
-use shards::command::{CommandSpec, ConnStats, Flags, Shard, resume_blocked};
+use shards::command::{CommandSpec, ConnStats, Flags, Group, Shard, resume_blocked};
 use shards::ids::{ClientId, DbId, SlotId};
 use shards::multi_shard::{Participant, ReservationId};
 use shards::reply::{Protocol, Reply};
@@ -32,6 +32,7 @@ use store::types::stream::StreamId;
 use super::Blocking;
 use super::guard::{self, GuardObserver};
 use super::reservations::Holder;
+use super::shared_reply::SharedReply;
 use crate::resp_server::Message;
 use crate::resp_server::conn::Place;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
@@ -379,9 +380,10 @@ impl Blocking<'_> {
     ) -> bool {
         let by_arrival = |position: &QueuePosition| Reverse((position.number, position.clone()));
         let mut fronts: BinaryHeap<_> = self.blocked.queue.fronts(key).map(by_arrival).collect();
+        let mut shared = SharedReply::default();
 
         while let Some(Reverse((_, position))) = fronts.pop() {
-            match self.serve_waiter(cx, &position, holder) {
+            match self.serve_waiter(cx, &position, holder, &mut shared) {
                 Search::NextInLine => {
                     fronts.extend(self.blocked.queue.behind(&position).map(by_arrival));
                 }
@@ -402,6 +404,7 @@ impl Blocking<'_> {
         cx: &mut Context<'_, D>,
         position: &QueuePosition,
         holder: Holder,
+        shared: &mut SharedReply,
     ) -> Search {
         let QueuePosition { key, ref interest, after, number } = *position;
         let Some((client, waiter)) = self.blocked.queue.get(number) else {
@@ -456,14 +459,20 @@ impl Blocking<'_> {
         }
 
         if let Waiter::Command { .. } = waiter {
-            self.run_again(cx, client, number);
+            self.run_again(cx, client, number, shared);
             return Search::NextInLine;
         }
         self.offer(cx, client, number);
         after_offer
     }
 
-    fn run_again<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
+    fn run_again<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        number: u64,
+        shared: &mut SharedReply,
+    ) {
         let BlockedClients { queue, session, .. } = &mut *self.blocked;
         let Some((_, Waiter::Command { reply_to, command, guard, .. })) = queue.get(number) else {
             return;
@@ -478,6 +487,9 @@ impl Blocking<'_> {
         let (to, mut reply) = (*reply_to, Reply::new(command.protocol));
         let mut node = self.node.view(self.replies.conns, &*cx.driver, ConnStats::default());
         if resume_blocked(cx.shard, session, &mut node, command, cx.now, &mut reply) {
+            if command.spec.group == Group::Stream && queue.len() > 1 {
+                shared.share(&mut reply, self.blobs);
+            }
             self.dequeue(cx, client);
             self.replies.answer_blocked(cx, client, to, reply);
         }

@@ -6,6 +6,7 @@ pub(super) mod blocked_across;
 pub(super) mod guard;
 pub(super) mod moved;
 pub(super) mod reservations;
+mod shared_reply;
 
 use shards::blocking::BlockedCommand;
 use shards::command::Group;

@@ -262,6 +262,7 @@ impl RespServer {
     /// that they must run individually instead of as a multi-shard pipeline.
     pub(in crate::resp_server) fn may_hold(&self, shard: &Shard, conn: &Conn) -> bool {
         self.pause.is_some()
+            || self.budget_hold.is_active()
             || self.is_rebalancing()
             || shard.replica.is_some()
             || shard.lacks_port_slots(&conn.session)

@@ -221,7 +221,8 @@ impl RespServer {
     ) {
         if let Message::Publish(publication) = message {
             self.advance(cx); // completes pending subscriptions first
-            return self.pushes().deliver(cx, &publication);
+            self.pushes().deliver(cx, &publication);
+            return self.check_client_budget(cx);
         }
         let has_commands = matches!(message, Message::Task(_) | Message::Client(..));
         if has_commands {

@@ -138,6 +138,9 @@ impl RespServer {
         if conn.postponed {
             return Routed::Queued;
         }
+        if self.budget_hold.is_active() && self.budget_hold.intercept(conn, request.spec) {
+            return Routed::Queued;
+        }
 
         let node = self.node.view(&self.conns, driver, own);
         let migrations = &mut self.migrations;
@@ -191,9 +194,11 @@ impl RespServer {
         key: ConnKey,
     ) {
         self.catch_up(cx);
+        self.charge_long_replies(cx, key); // other shards may just have replied
         let alive = |conn: &Conn| conn.closing.is_none();
         let Some(mut conn) = self.conns.take_if(key, alive) else { return };
         conn.runnable = false;
+        let charge_at = self.client_budget.next_charge(&conn);
         let mut looked_at = 0;
         while !conn.gate.is_busy() && conn.can_continue() {
             if cx.shard.replica.is_some() && self.group_queued_reads(cx, &mut conn) {
@@ -250,7 +255,7 @@ impl RespServer {
             }
 
             // A blocked client is served before the next request, which could take its element.
-            if cx.shard.collect_effects()
+            if (cx.shard.collect_effects() || conn.reply.bytes.len() >= charge_at)
                 && let Some(cross) = &mut self.cross
             {
                 conn.make_runnable(&mut cross.runnable);

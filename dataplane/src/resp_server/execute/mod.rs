@@ -158,7 +158,7 @@ impl RespServer {
     }
 
     /// Executes one client's leading requests without routing them, stopping after any that affects
-    /// other clients. Returns how many were executed.
+    /// other clients or has a long reply. Returns how many were executed.
     fn execute_here<D: Driver>(
         &mut self,
         cx: &mut Context<'_, D>,
@@ -169,6 +169,7 @@ impl RespServer {
         let origin = &batch.origins[number as usize];
         let Some(mut conn) = self.replies().take_client(origin.conn) else { return 1 };
         let bytes = batch.bytes(origin.source, cx.driver, &conn.input.unread);
+        let charge_at = self.client_budget.next_charge(&conn);
         let mut done = 0;
         for entry in entries.iter().take_while(|entry| entry.origin == number) {
             done += 1;
@@ -189,7 +190,7 @@ impl RespServer {
                 self.apply_flow(cx, &mut conn, spec, flow);
                 break;
             }
-            if cx.shard.collect_effects() {
+            if cx.shard.collect_effects() || conn.reply.bytes.len() >= charge_at {
                 break;
             }
         }
@@ -215,6 +216,7 @@ impl RespServer {
         let Some(mut conn) = self.replies().take_client(key) else { return 1 };
         // Moved out of the connection, since the requests may borrow from this buffer.
         let unread = std::mem::take(&mut conn.input.unread);
+        let charge_at = self.client_budget.next_charge(&conn);
         let (mut done, mut last) = (0, None);
         while done < max && entries[done].origin == number && entries[done].fault == 0 {
             let pipelined = self.pipeline_received(cx, &mut conn, &unread, batch, &entries[done..]);
@@ -227,6 +229,9 @@ impl RespServer {
             done += 1;
             if !routed.continues() || !conn.gate.is_open() || cx.shard.collect_effects() {
                 last = Some((entry.spec, routed));
+                break;
+            }
+            if conn.reply.bytes.len() >= charge_at {
                 break;
             }
         }

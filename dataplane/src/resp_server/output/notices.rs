@@ -192,6 +192,7 @@ impl Pushes<'_> {
                 conn.order.buffer(&mut conn.reply).append_copy(message);
             }
         }
+        self.budget.charge_push(conn, message);
         conn.send.enlist(conn.key, self.dirty);
     }
 }

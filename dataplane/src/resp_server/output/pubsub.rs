@@ -13,11 +13,14 @@ use shards::session::{KEY_EVENT_LINK_NAME, ServerMode};
 use store::{Blob, BlobSource};
 
 use crate::resp_server::client_table::ClientTable;
-use crate::resp_server::{Message, RespServer};
+use crate::resp_server::{ClientBudget, Message, RespServer};
 use crate::shard::{Context, message};
 
 /// Payloads of at least this size are shared between subscribers instead of copied.
 const SHARED_FROM: usize = 16 << 10;
+/// The same near `maxmemory-clients`. Messages from other shards arrive although their publisher is
+/// held, so their size matters more than the speed of sending them.
+const SHARED_NEAR_BUDGET_FROM: usize = 128;
 
 /// Packs a connection key into the number stored in `Session::connection`.
 pub(in crate::resp_server) fn number_of(key: ConnKey) -> u64 {
@@ -32,6 +35,7 @@ pub(in crate::resp_server) fn key_of(number: u64) -> ConnKey {
 pub(in crate::resp_server) struct Pushes<'a> {
     pub(super) conns: &'a mut ClientTable,
     pub(super) dirty: &'a mut SendList,
+    pub(super) budget: &'a mut ClientBudget,
     pool: &'a mut Pool,
     blobs: &'a BlobSource,
 }
@@ -39,8 +43,8 @@ pub(in crate::resp_server) struct Pushes<'a> {
 impl RespServer {
     #[inline]
     pub(in crate::resp_server) fn pushes(&mut self) -> Pushes<'_> {
-        let Self { conns, dirty, pool, blobs, .. } = self;
-        Pushes { conns, dirty, pool, blobs }
+        let Self { conns, dirty, client_budget: budget, pool, blobs, .. } = self;
+        Pushes { conns, dirty, budget, pool, blobs }
     }
 }
 
@@ -68,7 +72,7 @@ impl Pushes<'_> {
         let me = cx.shard.id;
         let is_foreign_key = publication.key_owner.is_some_and(|owner| owner != me);
         let payload = self.shared_payload(publication);
-        let Self { conns, pool, dirty, .. } = self;
+        let Self { conns, pool, dirty, budget, .. } = self;
         cx.shard.subscriptions.for_each_receiver(publication, |pattern, subscribers| {
             let own = |connection| Subscriber { shard: me, connection };
             let mut encoded: [Option<Reply>; 2] = [None, None];
@@ -90,6 +94,7 @@ impl Pushes<'_> {
                 // This never splits a reply: replies are encoded whole, and the subscription's
                 // confirmation precedes it.
                 conn.reply.append_copy(form);
+                budget.charge_push(conn, form);
                 conn.send.enlist(conn.key, dirty);
             }
         });
@@ -97,7 +102,8 @@ impl Pushes<'_> {
 
     /// Copies a large payload into a shared blob. `None` if it is small or the allocation fails.
     fn shared_payload(&self, publication: &Publication) -> Option<Blob> {
-        if publication.payload.len() < SHARED_FROM {
+        let min_len = if self.budget.is_tight() { SHARED_NEAR_BUDGET_FROM } else { SHARED_FROM };
+        if publication.payload.len() < min_len {
             return None;
         }
         let mut blob = self.blobs.builder(publication.payload.len()).ok()?;

@@ -1,0 +1,109 @@
+//! `maxmemory-clients` holds the producers of replies, and closes only clients that do not read.
+
+use std::cell::Cell;
+
+use shards::time::Nanos;
+
+use super::scene::{Peer, Placement, Scene, with_each_placement, with_placement};
+
+const BUDGET_BYTES: usize = 256 << 10;
+
+fn limit_clients(scene: &mut Scene<'_>, admin: &Peer) {
+    let limit = format!("CONFIG SET maxmemory-clients {BUDGET_BYTES}");
+    assert_eq!(scene.pipeline(admin, &[&limit, "CLIENT NO-EVICT ON"]), ["+OK"; 2]);
+}
+
+fn evicted_clients(scene: &mut Scene<'_>, admin: &Peer) -> String {
+    let info = scene.call(admin, "INFO stats");
+    let (_, rest) = info.split_once("evicted_clients:").unwrap();
+
+    rest.chars().take_while(char::is_ascii_digit).collect()
+}
+
+/// Runs `test` with a list whose LRANGE has 100 KB, on a network that buffers a fraction of that.
+fn with_long_list(test: impl Fn(&mut Scene<'_>, &Peer, &Peer)) {
+    with_placement(Placement::OneShard, 0..2, |scene| {
+        let [admin, reader, _] = scene.connect_to_each_shard();
+        scene.pipeline(&admin, &vec![format!("RPUSH list {}", "v".repeat(1_000)); 100]);
+        limit_clients(scene, &admin);
+        scene.world.node.net.borrow_mut().rates.window = 16 << 10;
+
+        scene.send(&reader, &["LRANGE list 0 -1"; 20]);
+        test(scene, &admin, &reader);
+    });
+}
+
+#[test]
+fn a_burst_closes_no_subscriber_that_reads() {
+    const MESSAGES: usize = 60;
+
+    with_each_placement(0..2, |scene| {
+        let publisher = scene.connect();
+        let subscribers: Vec<Peer> = (0..4).flat_map(|_| scene.connect_to_each_shard()).collect();
+        subscribers.iter().for_each(|subscriber| drop(scene.call(subscriber, "SUBSCRIBE news")));
+        limit_clients(scene, &publisher);
+
+        // The copies would have over five times the budget.
+        scene.pipeline(&publisher, &vec![format!("PUBLISH news {}", "v".repeat(2_000)); MESSAGES]);
+
+        subscribers.iter().for_each(|subscriber| drop(scene.receive(subscriber, MESSAGES)));
+        assert_eq!(evicted_clients(scene, &publisher), "0", "{}", scene.label);
+    });
+}
+
+#[test]
+fn a_pipeline_of_long_replies_waits_for_its_reader() {
+    with_long_list(|scene, admin, reader| {
+        assert_eq!(scene.receive(reader, 20).len(), 20);
+        assert_eq!(evicted_clients(scene, admin), "0");
+    });
+}
+
+#[test]
+fn a_client_that_does_not_read_is_held_near_the_budget_and_closed_later() {
+    with_long_list(|scene, admin, _| {
+        let connections = scene.open_connections();
+        let start = scene.world.node.net.borrow().now().mono;
+        assert_eq!(scene.call(admin, "PING"), "+PONG");
+        assert_eq!(scene.open_connections(), connections, "other clients do not wait for it");
+
+        let peak = Cell::new(0);
+        let is_closed = |world: &crate::world::World<'_>| {
+            peak.set(peak.get().max(world.node.outstanding()[0].pending_output));
+            world.node.net.borrow().served() < connections
+        };
+        scene.world.run(is_closed, false).unwrap();
+
+        let waited = scene.world.node.net.borrow().now().mono.since(start);
+        assert!(waited >= Nanos(200 * Nanos::MILLISECOND.0), "{waited:?}");
+        assert!((BUDGET_BYTES..BUDGET_BYTES * 3 / 2).contains(&peak.get()), "{}", peak.get());
+        assert_eq!(evicted_clients(scene, admin), "1");
+    });
+}
+
+#[test]
+fn woken_readers_share_their_reply() {
+    with_each_placement(0..2, |scene| {
+        let producer = scene.connect();
+        let readers: Vec<Peer> = (0..4).flat_map(|_| scene.connect_to_each_shard()).collect();
+        readers.iter().for_each(|reader| scene.block(reader, "XREAD BLOCK 0 STREAMS feed $"));
+        limit_clients(scene, &producer);
+
+        let mut requests = vec![format!("XADD feed * text {}", "v".repeat(1_000)); 100];
+        requests.insert(0, "MULTI".into());
+        requests.push("EXEC".into());
+        scene.send(&producer, &requests);
+        scene.world.node.net.borrow_mut().rates.window = 16 << 10;
+        scene.receive(&producer, requests.len());
+
+        // Twelve copies would have four times the budget, and nobody reads for a second.
+        for _ in 0..10 {
+            scene.world.node.net.borrow_mut().advance(Nanos(100 * Nanos::MILLISECOND.0));
+            scene.world.settle();
+        }
+
+        let replies: Vec<_> = readers.iter().map(|reader| scene.receive(reader, 1)).collect();
+        assert!(replies.iter().all(|reply| *reply == replies[0]), "{}", scene.label);
+        assert_eq!(replies[0][0].matches("text").count(), 100);
+    });
+}
