@@ -259,6 +259,11 @@ FIRST_SCANNED = 50_000_000
 SCAN_READS = 50_000
 BATCH_READS = 200
 TRACE_VALUE = b"x" * 200
+# Keys from these numbers on have values of other sizes.
+FIRST_MEDIUM = 10_000_000
+FIRST_LARGE = 20_000_000
+MEDIUM_VALUE = b"x" * 4_000
+LARGE_VALUE = b"x" * 500_000
 
 
 def zipf(exponent: float, count: int) -> list[int]:
@@ -277,18 +282,46 @@ def moving_hot_set() -> Iterator[int]:
     return (rank + read * 4 // TRACE_READS * TRACE_KEYS for read, rank in enumerate(zipf(0.9, TRACE_READS)))
 
 
+def few_hot_keys() -> Iterator[int]:
+    """Twenty keys get a sixteenth of the reads. Of the others, which are equally popular, five in six fit."""
+    draw = random.Random(1)
+    for read in range(TRACE_READS):
+        yield read // 16 % 20 if read % 16 == 0 else 20 + draw.randrange(CAPACITY * 6 // 5)
+
+
+def abandoned_large_keys() -> Iterator[int]:
+    """Forty large values, which fill most of the cache, are read only in the first tenth of the trace."""
+    for read, rank in enumerate(zipf(0.8, TRACE_READS)):
+        is_large = read < TRACE_READS // 10 and read % 100 == 0
+        yield FIRST_LARGE + read // 100 % 40 if is_large else rank
+
+
+def mixed_sizes() -> Iterator[int]:
+    return (rank + FIRST_MEDIUM if rank % 20 == 19 else rank for rank in zipf(0.9, TRACE_READS))
+
+
+def value_of(key: int) -> bytes:
+    if FIRST_MEDIUM <= key < FIRST_LARGE:
+        return MEDIUM_VALUE
+    return LARGE_VALUE if FIRST_LARGE <= key < 2 * FIRST_LARGE else TRACE_VALUE
+
+
 TRACES: dict[str, Callable[[], Iterator[int]]] = {
     "Zipf 0.9 with scans": lambda: with_scans(0.9),
     "Zipf 0.7 with scans": lambda: with_scans(0.7),
     "Zipf 1.1 with scans": lambda: with_scans(1.1),
     "loop over 1.3 times the cache": lambda: (read % (CAPACITY * 13 // 10) for read in range(TRACE_READS)),
     "Zipf 0.9 over new keys, four times": moving_hot_set,
+    "twenty hot keys among uniform ones": few_hot_keys,
+    "Zipf 0.8 with abandoned large keys": abandoned_large_keys,
+    "Zipf 0.9 with mixed sizes": mixed_sizes,
 }
 
 
 @dataclass
 class Protocol:
-    """How a trace reads and stores keys. `%d` is the number of the key."""
+    """How a trace reads and stores keys. `get` takes the number of a key, `hit` a value's length and
+    bytes, and `set` all three."""
 
     get: bytes
     set: bytes
@@ -301,16 +334,16 @@ class Protocol:
 
 RESP = Protocol(
     get=b"*2\r\n$3\r\nGET\r\n$12\r\nkey:%08d\r\n",
-    set=b"*3\r\n$3\r\nSET\r\n$12\r\nkey:%08d\r\n$200\r\n" + TRACE_VALUE + b"\r\n",
-    hit=b"$200\r\n" + TRACE_VALUE + b"\r\n",
+    set=b"*3\r\n$3\r\nSET\r\n$12\r\nkey:%08d\r\n$%d\r\n%s\r\n",
+    hit=b"$%d\r\n%s\r\n",
     miss=b"$-1\r\n",
     last=b"PING\r\n",
     end=b"+PONG\r\n",
 )
 MEMCACHED = Protocol(
     get=b"mg key:%08d v\r\n",
-    set=b"ms key:%08d 200\r\n" + TRACE_VALUE + b"\r\n",
-    hit=b"VA 200\r\n" + TRACE_VALUE + b"\r\n",
+    set=b"ms key:%08d %d\r\n%s\r\n",
+    hit=b"VA %d\r\n%s\r\n",
     miss=b"EN\r\n",
     last=b"mn\r\n",
     end=b"MN\r\n",
@@ -319,17 +352,20 @@ MEMCACHED = Protocol(
 
 def replay(server: Server, protocol: Protocol, trace: "array[int]") -> float:
     """Reads each key, and stores it after a miss. Returns the hits in percent."""
+    hit_responses = [protocol.hit % (len(it), it) for it in (TRACE_VALUE, MEDIUM_VALUE, LARGE_VALUE)]
     hits = 0
     reads = 0
     stores = b""
     for first in range(0, len(trace), BATCH_READS):
         batch = tuple(trace[first : first + BATCH_READS])
         responses = server.exchange(stores + protocol.get * len(batch) % batch, protocol.last, protocol.end)
-        outcomes = responses.replace(protocol.hit, b"\0").replace(protocol.miss, b"\1")[-len(batch) :]
+        for hit in hit_responses:
+            responses = responses.replace(hit, b"\0")
+        outcomes = responses.replace(protocol.miss, b"\1")[-len(batch) :]
         missed = tuple(itertools.compress(batch, outcomes))
         expect(outcomes.count(0) + outcomes.count(1), len(batch))
 
-        stores = protocol.set * len(missed) % missed
+        stores = b"".join(protocol.set % (key, len(value_of(key)), value_of(key)) for key in missed)
         if batch[0] < FIRST_SCANNED:
             hits += len(batch) - len(missed)
             reads += len(batch)

@@ -23,6 +23,14 @@ const BURST_FREQUENCY: u8 = 2;
 
 /// Evictions after which an observation has half of its weight, as a share of the store's keys.
 const HALF_LIFE: f32 = 0.5;
+/// The guess of the hits for each sample of keys that were never used again.
+const FIRST_GUESS: f32 = 0.005;
+/// The guess of a frequency's hit rate, as a multiple of the rate of the frequency below. A fixed
+/// guess would rank rare frequencies too low in a cache with many hits, and too high with few.
+const GUESS_STEP: f32 = 1.2;
+/// Frequency from which each sample at the maximum age lowers it. Below, that is rarer by the square
+/// of the ratio: long pauses are normal for such keys, and forgetting them costs hits.
+const FADING_FREQUENCY: u32 = 8;
 /// Number of samples that the initial guess of a frequency's hit rate is worth.
 const GUESS_SAMPLES: f32 = 20.0;
 /// Number of hits that a state needs until its own hit rate weighs as much as that of its frequency.
@@ -98,6 +106,8 @@ pub(super) struct Ranking {
     observed: [Observed; STATES],
     densities: [f32; STATES],
     evictions_until_update: u32,
+    /// Grows with each sample at the maximum age, until a key loses one frequency.
+    fading: u32,
 }
 
 impl Default for Ranking {
@@ -106,6 +116,7 @@ impl Default for Ranking {
             observed: [Observed::default(); STATES],
             densities: [0.0; STATES],
             evictions_until_update: 0,
+            fading: 0,
         }
     }
 }
@@ -115,7 +126,21 @@ impl Ranking {
     pub(super) fn sample(&mut self, state: UseState) -> UseState {
         self.observed[usize::from(state.0)].samples += 1.0;
 
-        UseState(state.0 + u8::from(state.age() < MAX_AGE))
+        if state.age() < MAX_AGE { UseState(state.0 + 1) } else { self.fade(state) }
+    }
+
+    /// Lowers the frequency of some keys at the maximum age. A few abandoned keys would otherwise
+    /// never be sampled often enough to disprove the guess of their frequency.
+    fn fade(&mut self, state: UseState) -> UseState {
+        const STEP: u32 = FADING_FREQUENCY.pow(2);
+
+        self.fading += u32::from(state.frequency()).pow(2).min(STEP);
+        if self.fading < STEP {
+            return state;
+        }
+
+        self.fading -= STEP;
+        UseState(state.0 - (1 << AGE_BITS))
     }
 
     /// The eviction priority of a state. Keys with a higher one are evicted first.
@@ -146,8 +171,11 @@ impl Ranking {
         }
 
         let frequencies = self.observed.as_chunks().0.iter().zip(self.densities.chunks_mut(AGES));
-        for (frequency, (observed, densities)) in frequencies.enumerate() {
-            let hit_rates = hit_rates_by_age(frequency, observed);
+        let mut guess = FIRST_GUESS;
+        for (observed, densities) in frequencies {
+            let common_rate = common_hit_rate(observed, guess);
+            let hit_rates = hit_rates_by_age(observed, common_rate);
+            guess = GUESS_STEP * common_rate;
 
             for (age, density) in densities.iter_mut().enumerate() {
                 *density = best_density(&hit_rates[age..]);
@@ -156,16 +184,18 @@ impl Ranking {
     }
 }
 
-/// Estimates the hits for each sample of the states of one frequency. A state with few observations
-/// gets about the rate of the whole frequency, and a frequency with few a guess that rises with it.
-fn hit_rates_by_age(frequency: usize, observed: &[Observed; AGES]) -> [f32; AGES] {
+/// Estimates the hits for each sample of a whole frequency. With few observations it is about `guess`.
+fn common_hit_rate(observed: &[Observed; AGES], guess: f32) -> f32 {
     let settled = &observed[SETTLED_AGE..];
     let hits: f32 = settled.iter().map(|it| it.hits).sum();
     let samples: f32 = settled.iter().map(|it| it.samples).sum();
 
-    let guess = 0.01 * (frequency as f32 + 0.5);
-    let common_rate = (hits + GUESS_SAMPLES * guess) / (samples + GUESS_SAMPLES);
+    (hits + GUESS_SAMPLES * guess) / (samples + GUESS_SAMPLES)
+}
 
+/// Estimates the hits for each sample of the states of one frequency. A state with few observations
+/// gets about the `common_rate` of the frequency.
+fn hit_rates_by_age(observed: &[Observed; AGES], common_rate: f32) -> [f32; AGES] {
     array::from_fn(|age| {
         let prior = common_rate * (1.0 - AGE_DISCOUNT * age as f32);
 

@@ -1,5 +1,7 @@
 //! Compares the hit ratios of the eviction policies on seeded traces, at equal memory.
 
+use std::ops::Range;
+
 use base::ids::DbId;
 use base::rng::Rng;
 use base::time::{Nanos, Now, UnixMs};
@@ -16,6 +18,9 @@ const LIMIT_BYTES: usize = 1_100_000;
 const READS: usize = 20 * CAPACITY;
 /// Keys from this number on belong to scans, whose misses no policy can avoid.
 const FIRST_SCANNED: usize = 1 << 30;
+/// The keys whose values have [`LARGE_VALUE_BYTES`]. Together they fill over half of the cache.
+const LARGE_KEYS: Range<usize> = 1 << 29..(1 << 29) + 12;
+const LARGE_VALUE_BYTES: usize = 40_000;
 
 struct Cache {
     store: Store,
@@ -43,7 +48,9 @@ impl Cache {
         while self.store.memory_used() > LIMIT_BYTES {
             assert_ne!(self.store.evict_one(self.policy, 5, now), Eviction::NoneLeft);
         }
-        self.store.set(DB, key, NewValue::Bytes(&VALUE), expiry, now).unwrap();
+
+        let value = if LARGE_KEYS.contains(&number) { &[0; LARGE_VALUE_BYTES][..] } else { &VALUE };
+        self.store.set(DB, key, NewValue::Bytes(value), expiry, now).unwrap();
         false
     }
 }
@@ -110,6 +117,42 @@ fn adaptive_eviction_follows_a_hot_set_that_moves() {
     let [adaptive, lru, lfu] = compare(|read| draw() + read / (5 * CAPACITY) * 8 * CAPACITY);
 
     assert!(adaptive > lru - 2.0 && adaptive > lfu + 2.0, "{adaptive}, {lru}, {lfu}");
+}
+
+#[test]
+fn adaptive_eviction_keeps_the_hottest_keys_at_any_hit_ratio() {
+    const HOT_KEYS: usize = 20;
+
+    for other_keys in [CAPACITY * 6 / 5, CAPACITY * 8] {
+        let mut cache = Cache::new(EvictionPolicy::AllKeysAdaptive);
+        let mut random = Rng::new(1);
+        let mut read = |number| cache.read(number, Expiry::Never, Now::default());
+
+        let mut hot_misses = 0;
+        for _ in 0..250 {
+            hot_misses += (0..HOT_KEYS).filter(|number| !read(*number)).count();
+            (0..100).for_each(|_| _ = read(HOT_KEYS + random.below(other_keys)));
+        }
+
+        assert!(hot_misses <= HOT_KEYS + 2, "{hot_misses} with {other_keys} other keys");
+    }
+}
+
+#[test]
+fn adaptive_eviction_drops_large_keys_that_were_popular() {
+    let mut cache = Cache::new(EvictionPolicy::AllKeysAdaptive);
+    let mut read = |number| cache.read(number, Expiry::Never, Now::default());
+    let mut draw = zipf();
+
+    for round in 0..300 {
+        if round < 60 {
+            LARGE_KEYS.for_each(|number| _ = read(number));
+        }
+        (0..100).for_each(|_| _ = read(draw()));
+    }
+
+    let left = LARGE_KEYS.filter(|number| read(*number)).count();
+    assert!(left <= 1, "{left}");
 }
 
 #[test]
