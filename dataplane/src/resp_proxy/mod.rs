@@ -267,10 +267,12 @@ impl RespProxy {
 
         let Requesters { clients, runnable, .. } = &self.requesters;
         if budget.take_proxied_recount() {
-            clients.iter().for_each(|client| budget.update_proxied(client.key(), client.memory()));
+            for client in clients.iter() {
+                budget.update_proxied(client.key(), client.memory(), client.output.len());
+            }
         } else if budget.is_enabled() {
             for client in runnable[..advanced].iter().filter_map(|key| clients.peek(*key)) {
-                budget.update_proxied(client.key(), client.memory());
+                budget.update_proxied(client.key(), client.memory(), client.output.len());
             }
         }
     }

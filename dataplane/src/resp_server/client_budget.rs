@@ -111,41 +111,72 @@ pub(crate) struct ClientBudget {
 /// The clients of the proxy port, which the Redis proxy owns and closes.
 #[derive(Debug, Default)]
 struct ProxiedClients {
-    /// The last reported memory of each client, by the index of its key.
-    charges: Vec<Option<(ConnKey, Charge)>>,
+    /// The last report of each client, by the index of its key.
+    clients: Vec<Option<ProxiedClient>>,
     /// Clients that the proxy has yet to close.
     evicted: Vec<ConnKey>,
     /// Whether all clients have been reported since the limit changed.
     are_counted: bool,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct ProxiedClient {
+    key: ConnKey,
+    charge: Charge,
+    /// The part of the charge in replies that the client could read.
+    output: usize,
+    /// The first check during an excess after which `output` has not shrunk.
+    stalled_since: Option<Nanos>,
+}
+
+impl ProxiedClients {
+    /// Starts the time to read for all clients whose replies wait.
+    fn watch_outputs(&mut self, now: Nanos) {
+        for client in self.clients.iter_mut().flatten().filter(|client| client.output > 0) {
+            client.stalled_since.get_or_insert(now);
+        }
+    }
+
+    /// Whether `key` is a client that mostly holds replies, and has not had the time to read them.
+    fn may_still_read(&self, key: ConnKey, now: Nanos) -> bool {
+        let Some(Some(client)) = self.clients.get(key.index as usize) else { return false };
+
+        client.output >= client.charge.bytes / 2
+            && client.stalled_since.is_none_or(|since| now.since(since) < READ_TIME)
+    }
+}
+
 impl ClientBudget {
-    /// Records the memory of a client of the proxy port.
+    /// Records the memory of a client of the proxy port, of which `output` is in its send buffer.
     #[inline]
-    pub(crate) fn update_proxied(&mut self, key: ConnKey, bytes: usize) {
+    pub(crate) fn update_proxied(&mut self, key: ConnKey, bytes: usize, output: usize) {
         if !self.is_enabled() {
             return;
         }
 
         let index = key.index as usize;
-        if index >= self.proxied.charges.len() {
-            self.proxied.charges.resize(index + 1, None);
+        if index >= self.proxied.clients.len() {
+            self.proxied.clients.resize(index + 1, None);
         }
 
         let charge = Charge { bytes, referenced: 0, is_evictable: bytes >= MIN_EVICTED_BYTES };
-        let previous = self.proxied.charges[index].replace((key, charge));
-        self.total -= previous.map_or(0, |(_, it)| it.bytes);
+        let previous = self.proxied.clients[index];
+        let stalled_since =
+            previous.filter(|it| it.output <= output).and_then(|it| it.stalled_since);
+        self.proxied.clients[index] = Some(ProxiedClient { key, charge, output, stalled_since });
+
+        self.total -= previous.map_or(0, |it| it.charge.bytes);
         self.add(charge);
     }
 
     /// Forgets a client of the proxy port. Returns `false` if `key` is no such client.
     pub(crate) fn release_proxied(&mut self, key: ConnKey) -> bool {
-        let entry = self.proxied.charges.get_mut(key.index as usize);
-        let Some((_, charge)) = entry.and_then(|it| it.take_if(|(known, _)| *known == key)) else {
+        let entry = self.proxied.clients.get_mut(key.index as usize);
+        let Some(client) = entry.and_then(|it| it.take_if(|client| client.key == key)) else {
             return false;
         };
 
-        self.total -= charge.bytes;
+        self.total -= client.charge.bytes;
         true
     }
 
@@ -266,8 +297,10 @@ impl ClientBudget {
             }
         }
 
-        for index in 0..self.proxied.charges.len() {
-            let Some((key, charge)) = self.proxied.charges[index] else { continue };
+        for index in 0..self.proxied.clients.len() {
+            let Some(ProxiedClient { key, charge, .. }) = self.proxied.clients[index] else {
+                continue;
+            };
             self.add(charge);
             if charge.is_evictable {
                 evictable.push((key, charge.bytes));
@@ -451,6 +484,12 @@ impl RespServer {
     }
 
     fn evict_clients<D: Driver>(&mut self, cx: &mut Context<'_, D>, hold: Hold) {
+        // The time to read runs for all clients at once, so that stuck ones cause only one hold.
+        self.client_budget.proxied.watch_outputs(cx.now.mono);
+        for conn in self.conns.iter_mut().filter(|conn| conn.send.in_flight() > 0) {
+            conn.send.look(cx.driver, conn.key, cx.now.mono);
+        }
+
         let clients = self.conns.iter().map(|conn| (conn.key, Charge::of(conn)));
 
         for (key, bytes) in self.client_budget.recount(clients) {
@@ -477,8 +516,11 @@ impl RespServer {
     /// Whether the largest client gets more time to shrink by reading its replies.
     fn may_still_read<D: Driver>(&mut self, cx: &Context<'_, D>, key: ConnKey, hold: Hold) -> bool {
         let now = cx.now.mono;
-        let Some(conn) = self.conns.get(key) else { return false };
         let Some(excess) = &mut self.client_budget.excess else { return false };
+        let is_new_excess = now.since(excess.since) < READ_TIME;
+        let Some(conn) = self.conns.peek(key) else {
+            return is_new_excess && self.client_budget.proxied.may_still_read(key, now);
+        };
 
         // Reading does not free requests, transactions or subscriptions.
         if conn.pending_output() < Charge::of(conn).bytes / 2 {
@@ -487,17 +529,18 @@ impl RespServer {
 
         if conn.has_held_reply {
             excess.since = now;
+            return true;
         }
-        let is_unreleased = conn.send.in_flight() == 0 && !conn.reply.is_empty();
+        if conn.send.in_flight() == 0 {
+            // The replies wait for the flush, or behind a command on another shard.
+            return !conn.reply.is_empty() || !conn.is_blocked_on_key() || is_new_excess;
+        }
 
         // The hold bounds a client's own replies, so it may take its time as long as it reads.
         let is_bounded = hold < Hold::All && !conn.session.is_listening();
-        let released = match is_bounded {
-            true => conn.send.look(cx.driver, key, now),
-            false => conn.send.since(),
-        };
+        let is_reading = now.since(conn.send.since()) < READ_TIME;
 
-        is_unreleased || now.since(released.max(excess.since)) < READ_TIME
+        is_reading && (is_bounded || is_new_excess)
     }
 }
 
@@ -577,10 +620,10 @@ mod tests {
     fn clients_of_the_proxy_port_share_the_budget() {
         let mut budget = ClientBudget { limit: 20_000, share: 20_000, ..ClientBudget::default() };
         budget.charge(key(0), evictable(9_000));
-        budget.update_proxied(key(1), 11_000);
+        budget.update_proxied(key(1), 11_000, 0);
         assert!(!budget.must_evict(ALONE));
 
-        budget.update_proxied(key(1), 12_000);
+        budget.update_proxied(key(1), 12_000, 0);
         let order = budget.recount([(key(0), evictable(9_000))].into_iter());
         assert_eq!(order, [(key(1), 12_000), (key(0), 9_000)]);
         assert!(budget.must_evict(ALONE));
@@ -588,6 +631,22 @@ mod tests {
         assert!(!budget.release_proxied(ConnKey { index: 1, generation: 1 }));
         assert!(budget.release_proxied(key(1)));
         assert_eq!(budget.total, 9_000);
+    }
+
+    #[test]
+    fn a_client_of_the_proxy_port_has_time_to_read_its_replies() {
+        let mut budget = budget(1);
+        budget.update_proxied(key(0), 9_000, 8_000);
+        budget.update_proxied(key(1), 9_000, 8_000);
+        budget.update_proxied(key(2), 9_000, 100);
+        budget.proxied.watch_outputs(Nanos(0));
+        assert!(budget.proxied.may_still_read(key(0), Nanos(1)));
+        assert!(!budget.proxied.may_still_read(key(2), Nanos(1)), "it mostly holds requests");
+
+        budget.update_proxied(key(0), 9_500, 8_500);
+        budget.update_proxied(key(1), 8_000, 7_000);
+        assert!(!budget.proxied.may_still_read(key(0), READ_TIME));
+        assert!(budget.proxied.may_still_read(key(1), READ_TIME));
     }
 
     #[test]

@@ -52,6 +52,25 @@ fn a_burst_closes_no_subscriber_that_reads() {
 }
 
 #[test]
+fn stuck_subscribers_delay_a_publisher_only_once() {
+    with_placement(Placement::OneShard, 0..1, |scene| {
+        let publisher = scene.connect();
+        let subscribers: Vec<Peer> = (0..12).map(|_| scene.connect()).collect();
+        subscribers.iter().for_each(|subscriber| drop(scene.call(subscriber, "SUBSCRIBE news")));
+        limit_clients(scene, &publisher);
+        scene.world.node.net.borrow_mut().rates.window = 4 << 10;
+
+        let start = scene.world.node.net.borrow().now().mono;
+        for _ in 0..100 {
+            scene.call(&publisher, &format!("PUBLISH news {}", "v".repeat(1_000)));
+        }
+
+        let waited = scene.world.node.net.borrow().now().mono.since(start);
+        assert!(waited < Nanos(600 * Nanos::MILLISECOND.0), "{waited:?}");
+    });
+}
+
+#[test]
 fn a_pipeline_of_long_replies_waits_for_its_reader() {
     with_long_list(|scene, admin, reader| {
         assert_eq!(scene.receive(reader, 20).len(), 20);
