@@ -344,10 +344,11 @@ impl Relay {
     }
 
     fn deadline_passed<D: Driver>(&mut self, cx: &mut Context<'_, D>, key: ConnKey) {
-        match self.pipe(key).map(Pipe::take_activity) {
-            Some(true) => self.set_deadline(key, cx.now.mono.after(LAST_REPLY_TIMEOUT)),
-            Some(false) => self.release_client(cx, key),
-            None => self.close(cx, key),
+        let Some(pipe) = self.pipe(key) else { return self.close(cx, key) };
+
+        match pipe.renewed_timeout(cx.driver.send_pending(key)) {
+            Some(timeout) => self.set_deadline(key, cx.now.mono.after(timeout)),
+            None => self.release_client(cx, key),
         }
     }
 

@@ -2,9 +2,10 @@
 //! control.
 
 use driver::{ConnKey, Driver, Event, Payload};
+use shards::time::Nanos;
 
-use super::{Relay, State, count_departure};
-use crate::shard::{Context, LastOutput, ReceivedInput};
+use super::{LAST_REPLY_TIMEOUT, Relay, State, count_departure};
+use crate::shard::{Context, LastOutput, READER_TIMEOUT, ReceivedInput};
 
 /// Unsent bytes on one of a relayed client's two connections above which reading from the other is
 /// paused.
@@ -23,8 +24,10 @@ pub(super) struct Pipe {
     has_input_ended: bool,
     is_shut_down: bool,
     has_peer_ended: bool,
-    /// Whether bytes have been sent since [`Self::take_activity`].
+    /// Whether bytes have been sent since [`Self::renewed_timeout`].
     has_sent: bool,
+    /// The unsent bytes in the driver at that call.
+    in_driver: usize,
     /// Bytes received on this connection.
     pub(super) received: u64,
     drain: ReceivedInput,
@@ -42,14 +45,19 @@ impl Pipe {
             is_shut_down: false,
             has_peer_ended: false,
             has_sent: false,
+            in_driver: 0,
             received: 0,
             drain: ReceivedInput::default(),
         }
     }
 
-    /// Whether the connection is sending, or has sent bytes since the previous call.
-    pub(super) fn take_activity(&mut self) -> bool {
-        std::mem::take(&mut self.has_sent) || self.is_sending
+    /// The time that a client gets for its next replies, if it has made progress since the previous
+    /// call. `in_driver` is the unsent part of its payload in flight.
+    pub(super) fn renewed_timeout(&mut self, in_driver: usize) -> Option<Nanos> {
+        let has_read = std::mem::replace(&mut self.in_driver, in_driver) != in_driver;
+        let has_progress = std::mem::take(&mut self.has_sent) || has_read;
+
+        has_progress.then_some(if self.is_sending { READER_TIMEOUT } else { LAST_REPLY_TIMEOUT })
     }
 
     /// Whether all bytes that had reached the connection at the first call have been forwarded.

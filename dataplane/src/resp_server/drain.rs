@@ -59,7 +59,7 @@ pub(super) struct ClientDrain {
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     /// The requests that have reached the node still run.
-    Receiving(ReceivedInput),
+    Receiving { input: ReceivedInput, checked_at: Nanos },
     /// No command has started since this time.
     Finishing { since: Nanos },
     /// All commands have ended. Their replies reflect the changes up to this position.
@@ -90,7 +90,12 @@ impl Conn {
         let stage = self.drain.as_ref().map(|drain| drain.stage);
         let mut input = match stage {
             None => ReceivedInput::default(),
-            Some(Stage::Receiving(input)) => input,
+            // With Lua filters, the server works several times in one turn.
+            Some(Stage::Receiving { input, checked_at })
+                if checked_at != now || scope == DrainScope::Started =>
+            {
+                input
+            }
             Some(_) => return,
         };
 
@@ -103,7 +108,10 @@ impl Conn {
             self.started_bytes().is_some_and(|started| started >= end)
         };
 
-        let stage = if is_due { Stage::Finishing { since: now } } else { Stage::Receiving(input) };
+        let stage = match is_due {
+            true => Stage::Finishing { since: now },
+            false => Stage::Receiving { input, checked_at: now },
+        };
         self.drain = Some(Box::new(ClientDrain { reason, stage }));
 
         if is_due && self.closing.is_none() {

@@ -23,6 +23,8 @@ use super::Context;
 
 /// Interval at which a draining socket is checked. It closes no earlier, unless its peer does.
 const CHECK_INTERVAL: Nanos = millis(50);
+/// How long a former client may read none of its last replies. A stop has its own deadline.
+pub(crate) const READER_TIMEOUT: Nanos = millis(30_000);
 const CHECKS_PER_TURN: usize = 256;
 /// The kernel's count of unacknowledged bytes includes the FIN.
 const FIN_BYTES: usize = 1;
@@ -78,8 +80,10 @@ pub(crate) struct LastOutput {
 struct DrainingSocket {
     key: ConnKey,
     output: LastOutput,
-    /// When the socket is closed, even with unsent replies.
+    /// When the socket is closed, even with unsent replies. Progress renews it.
     deadline: Nanos,
+    /// Bytes in the driver and in the kernel's send queue at the previous check.
+    undelivered: usize,
     linger: Linger,
 }
 
@@ -144,9 +148,9 @@ impl<D: Driver> Context<'_, D> {
         }
 
         let now = self.now.mono;
-        let deadline = now.after(self.node[0].drain_limit());
+        let deadline = now.after(READER_TIMEOUT);
         let linger = Linger { last_progress: now, ..Linger::default() };
-        let socket = DrainingSocket { key, output, deadline, linger };
+        let socket = DrainingSocket { key, output, deadline, undelivered: 0, linger };
         self.draining_sockets.sockets.put(Box::new(socket));
         self.draining_sockets.checks.push_back((now.after(CHECK_INTERVAL), key));
 
@@ -186,8 +190,14 @@ impl<D: Driver> Context<'_, D> {
             checks.pop_front();
             let Some(socket) = sockets.get(key) else { continue };
 
-            let may_close = socket.output.is_shut_down
-                && socket.linger.may_close(self.driver.unacknowledged(key), now);
+            let unacknowledged = self.driver.unacknowledged(key);
+            let undelivered = self.driver.send_pending(key) + unacknowledged;
+            if std::mem::replace(&mut socket.undelivered, undelivered) != undelivered {
+                socket.deadline = now.after(READER_TIMEOUT);
+            }
+
+            let may_close =
+                socket.output.is_shut_down && socket.linger.may_close(unacknowledged, now);
             if may_close || now >= socket.deadline {
                 self.close_draining_socket(key);
             } else {

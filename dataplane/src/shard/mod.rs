@@ -71,7 +71,7 @@ pub(crate) use commit::SendOutcome;
 pub use commit::ShardStorage;
 pub use context::Context;
 pub(crate) use context::RequestParts;
-pub(crate) use drain::{DrainScope, LastOutput, ReceivedInput};
+pub(crate) use drain::{DrainScope, LastOutput, READER_TIMEOUT, ReceivedInput};
 pub use eviction_state::EvictionStateHandle;
 pub use handle::{RunState, ShardHandle};
 pub use inline_storage::{InlineJournal, InlineShards, InlineStorage, StartError};

@@ -219,6 +219,12 @@ impl BlockedClients {
 
     /// Queues a request to unblock `client`.
     pub(in crate::resp_server) fn ended(&mut self, client: RemoteConn, seq: Seq, end: WaitEnd) {
+        // A drain repeats its request in each turn.
+        let is_planned = matches!(end, WaitEnd::Drained | WaitEnd::Handover);
+        if is_planned && self.ending.get(&client) == Some(&seq) {
+            return;
+        }
+
         self.ends.push((client, seq, end));
         self.ending.insert(client, seq);
     }

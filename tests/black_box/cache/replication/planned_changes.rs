@@ -1,18 +1,21 @@
 //! A planned change of the primary leaves no executed command without its reply, on any node.
 
+use std::time::{Duration, Instant};
+
 use support::commands::run_with;
 use support::http_node::Folder;
 use support::{Node, eventually};
 
 use super::standby::{ALONE, await_status, link, start_east, switch_over};
-use super::{Cluster, SOON, apply_until, call, isolated};
+use super::{Cluster, SOON, apply_until, call, gauge, isolated};
 use crate::cache::planned_changes::{Counter, Increment};
 
 /// On a busy machine a change can turn into an unplanned failover, which leaves commands in doubt.
 const ATTEMPTS: usize = 5;
 
 /// Runs `change` with busy clients on all `nodes`, until an attempt leaves no command in doubt.
-fn check_replies(nodes: &[&Node], change: impl Fn()) {
+/// `change` returns whether it is known to have gone as planned, in which case there is no excuse.
+fn check_replies(nodes: &[&Node], change: impl Fn() -> bool) {
     let mut unanswered: Vec<usize> = Vec::new();
 
     for attempt in 0..ATTEMPTS {
@@ -22,7 +25,7 @@ fn check_replies(nodes: &[&Node], change: impl Fn()) {
         let counters: Vec<Counter> = nodes.iter().chain(nodes).enumerate().map(start).collect();
         counters.iter().for_each(Counter::wait_for_progress);
 
-        change();
+        let is_undisturbed = change();
 
         let difference = |(key, confirmed): (String, usize)| {
             let executed = call(nodes[0], &format!("GET {key}")).text().parse::<usize>();
@@ -31,6 +34,7 @@ fn check_replies(nodes: &[&Node], change: impl Fn()) {
         let counts: Vec<_> = counters.into_iter().map(Counter::stop).collect();
         match counts.into_iter().map(difference).sum() {
             0 => return,
+            count if is_undisturbed => panic!("{count} commands ran without a reply"),
             count => unanswered.push(count),
         }
     }
@@ -46,10 +50,15 @@ fn a_failover_replies_to_direct_and_relayed_clients() {
         let nodes = [0, 1, 2].map(|number| cluster.node(number));
 
         check_replies(&nodes, || {
+            let first_epoch = gauge(nodes[0], "epoch");
+            let mut start = Instant::now();
             eventually("a failover succeeds", 3 * SOON, || {
                 let primary = cluster.node(cluster.wait_until_in_sync());
+                start = Instant::now();
                 run_with(primary.admin, &["cluster", "failover"], "").good
             });
+
+            start.elapsed() < Duration::from_secs(1) && gauge(nodes[0], "epoch") == first_epoch + 1
         });
     });
 }
@@ -69,8 +78,11 @@ fn a_switchover_of_regions_replies_to_the_clients_of_the_old_source() {
 
         let nodes = [0, 1, 2].map(|number| west.node(number));
         check_replies(&nodes, || {
+            let start = Instant::now();
             switch_over(&east);
             switch_over(nodes[0]);
+
+            start.elapsed() < Duration::from_secs(1)
         });
     });
 }
