@@ -15,7 +15,7 @@ use driver::{ConnKey, Driver};
 use shards::blocking::{
     AwaitedKey, AwaitedKeys, BlockedCommand, Interest, QueuePosition, WaitQueue, awaited_arguments,
 };
-use shards::command::{CommandSpec, ConnStats, Flags, Shard, resume_blocked};
+use shards::command::{CommandSpec, ConnStats, Flags, Group, Shard, resume_blocked};
 use shards::ids::{ClientId, DbId, SlotId};
 use shards::multi_shard::{Participant, ReservationId};
 use shards::reply::{Protocol, Reply};
@@ -32,6 +32,7 @@ use store::types::stream::StreamId;
 use super::Blocking;
 use super::guard::{self, GuardObserver};
 use super::reservations::Holder;
+use super::shared_reply::SharedReply;
 use crate::resp_server::Message;
 use crate::resp_server::conn::Place;
 use crate::resp_server::cross_shard::lock_queue::RemoteConn;
@@ -51,11 +52,18 @@ pub enum WaitEnd {
     PeerEnded,
     /// The connection has been closed.
     Gone,
+    /// The connection has a planned end. It closes without a reply.
+    Drained,
     /// The client is a proxy port, which is to repeat the command on the next primary.
     Handover,
 }
 
 impl WaitEnd {
+    /// Whether the connection closes in place of a reply.
+    pub(super) fn closes_connection(self) -> bool {
+        matches!(self, Self::PeerEnded | Self::Drained)
+    }
+
     /// The reply to the blocked command. Empty if the connection is to close instead. The
     /// error of CLIENT UNBLOCK is counted for the command `spec`.
     pub(super) fn reply(
@@ -67,7 +75,7 @@ impl WaitEnd {
         const UNBLOCKED: &[u8] = b"UNBLOCKED client unblocked via CLIENT UNBLOCK";
         let mut reply = Reply::new(protocol);
         match self {
-            Self::PeerEnded => {}
+            Self::PeerEnded | Self::Drained => {}
             Self::TimedOut | Self::Gone => reply.null_array(),
             Self::Unblocked => {
                 shard.stats.count_error(UNBLOCKED);
@@ -94,6 +102,8 @@ pub(super) enum Waiter {
     Elsewhere {
         awaited: AwaitedKeys,
         offered: bool,
+        /// Whether a key has changed since the offer to an XREAD, which then needs another one.
+        has_changed: bool,
         /// Whether the first attempt of the client's multi-shard blocking command has locked its
         /// keys on this shard. Until then, no hash slot is reserved for the client when data
         /// arrives, since that attempt would deadlock on its own reservation.
@@ -200,15 +210,31 @@ impl BlockedClients {
         }
     }
 
+    /// Records a change of a key of the waiter `number`, which has an offer.
+    fn note_change(&mut self, number: u64) {
+        if let Some((_, Waiter::Elsewhere { has_changed, .. })) = self.queue.get_mut(number) {
+            *has_changed = true;
+        }
+    }
+
     /// Queues a request to unblock `client`.
     pub(in crate::resp_server) fn ended(&mut self, client: RemoteConn, seq: Seq, end: WaitEnd) {
+        // A drain repeats its request in each turn.
+        let is_planned = matches!(end, WaitEnd::Drained | WaitEnd::Handover);
+        if is_planned && self.ending.get(&client) == Some(&seq) {
+            return;
+        }
+
         self.ends.push((client, seq, end));
         self.ending.insert(client, seq);
     }
 
-    /// Whether the connection of the command `seq` has been closed before that command could run.
+    /// Whether the client of the command `seq` has closed its connection before that command could run.
     pub(in crate::resp_server) fn is_gone(&self, client: RemoteConn, seq: Seq) -> bool {
-        self.ending.contains_key(&client) && self.ends.contains(&(client, seq, WaitEnd::Gone))
+        let has_ended = |end| self.ends.contains(&(client, seq, end));
+
+        self.ending.contains_key(&client)
+            && (has_ended(WaitEnd::Gone) || has_ended(WaitEnd::PeerEnded))
     }
 
     /// Whether a client has left or was unblocked, although its command is still in the queue.
@@ -251,6 +277,7 @@ impl Blocking<'_> {
         let waiter = Waiter::Elsewhere {
             awaited,
             offered: false,
+            has_changed: false,
             has_locked: number.is_some(),
             reservation: None,
         };
@@ -315,12 +342,15 @@ impl Blocking<'_> {
             Waiter::Command { timer: Some(timer), .. } => {
                 self.wheel.cancel(timer);
             }
-            Waiter::Elsewhere { offered: true, reservation, .. } => {
+            Waiter::Elsewhere { offered: true, reservation, ref awaited, .. } => {
                 self.replies
                     .cross
                     .iter_mut()
                     .for_each(|cross| cross.ended_reservations.extend(reservation));
-                keys.into_iter().for_each(|key| watches.make_ready(key));
+                // XREAD consumes nothing, so nobody has waited for its outcome.
+                if awaited.interest != Interest::Entries {
+                    keys.into_iter().for_each(|key| watches.make_ready(key));
+                }
             }
             _ => {}
         }
@@ -356,9 +386,10 @@ impl Blocking<'_> {
     ) -> bool {
         let by_arrival = |position: &QueuePosition| Reverse((position.number, position.clone()));
         let mut fronts: BinaryHeap<_> = self.blocked.queue.fronts(key).map(by_arrival).collect();
+        let mut shared = SharedReply::default();
 
         while let Some(Reverse((_, position))) = fronts.pop() {
-            match self.serve_waiter(cx, &position, holder) {
+            match self.serve_waiter(cx, &position, holder, &mut shared) {
                 Search::NextInLine => {
                     fronts.extend(self.blocked.queue.behind(&position).map(by_arrival));
                 }
@@ -379,6 +410,7 @@ impl Blocking<'_> {
         cx: &mut Context<'_, D>,
         position: &QueuePosition,
         holder: Holder,
+        shared: &mut SharedReply,
     ) -> Search {
         let QueuePosition { key, ref interest, after, number } = *position;
         let Some((client, waiter)) = self.blocked.queue.get(number) else {
@@ -395,7 +427,10 @@ impl Blocking<'_> {
             Interest::Value(_) => Search::Stop,
         };
         let holder = match (waiter, holder) {
-            (Waiter::Elsewhere { offered: true, .. }, _) => return after_offer,
+            (Waiter::Elsewhere { offered: true, .. }, _) => {
+                self.blocked.note_change(number);
+                return after_offer;
+            }
             (Waiter::Command { .. }, Holder::Keeping(_)) => Holder::None,
             _ => holder,
         };
@@ -430,18 +465,20 @@ impl Blocking<'_> {
         }
 
         if let Waiter::Command { .. } = waiter {
-            self.run_again(cx, client, number);
+            self.run_again(cx, client, number, shared);
             return Search::NextInLine;
         }
-        if *interest == Interest::Entries {
-            self.send_offer(cx, client); // XREAD consumes nothing, so nobody waits for its outcome
-        } else {
-            self.offer(cx, client, number);
-        }
+        self.offer(cx, client, number);
         after_offer
     }
 
-    fn run_again<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
+    fn run_again<D: Driver>(
+        &mut self,
+        cx: &mut Context<'_, D>,
+        client: RemoteConn,
+        number: u64,
+        shared: &mut SharedReply,
+    ) {
         let BlockedClients { queue, session, .. } = &mut *self.blocked;
         let Some((_, Waiter::Command { reply_to, command, guard, .. })) = queue.get(number) else {
             return;
@@ -456,24 +493,23 @@ impl Blocking<'_> {
         let (to, mut reply) = (*reply_to, Reply::new(command.protocol));
         let mut node = self.node.view(self.replies.conns, &*cx.driver, ConnStats::default());
         if resume_blocked(cx.shard, session, &mut node, command, cx.now, &mut reply) {
+            if command.spec.group == Group::Stream && queue.len() > 1 {
+                shared.share(&mut reply, self.blobs);
+            }
             self.dequeue(cx, client);
             self.replies.answer_blocked(cx, client, to, reply);
         }
     }
 
     /// Notifies a client that is blocked on keys of several shards that a key here has data.
-    /// Reserves its hash slots until it has retried its command, so that no later command takes the
-    /// data first.
+    /// Reserves its hash slots until it has retried its command, so that no later command takes or
+    /// deletes the data first.
     fn offer<D: Driver>(&mut self, cx: &mut Context<'_, D>, client: RemoteConn, number: u64) {
-        if let Some((_, Waiter::Elsewhere { awaited, offered, has_locked, reservation })) =
+        if let Some((_, Waiter::Elsewhere { awaited, offered, has_locked, reservation, .. })) =
             self.blocked.queue.get_mut(number)
         {
             *offered = true;
-            // A stream keeps its entries, so later commands need not wait for the reader.
-            if *has_locked
-                && matches!(awaited.interest, Interest::Value(_))
-                && let Some(cross) = &mut self.replies.cross
-            {
+            if *has_locked && let Some(cross) = &mut self.replies.cross {
                 let slots = SlotSet::new(awaited.names().map(slot_of).collect());
                 *reservation = slots.map(|slots| cross.home.reserve(slots));
                 cx.node[usize::from(cx.shard.id.0)].reservations.publish(&cross.home);
@@ -501,9 +537,9 @@ impl Blocking<'_> {
         cx: &mut Context<'_, D>,
         client: RemoteConn,
     ) {
-        let Some(number) = self.blocked.numbers.get(&client) else { return };
-        let Some((_, Waiter::Elsewhere { offered, reservation, .. })) =
-            self.blocked.queue.get_mut(*number)
+        let Some(&number) = self.blocked.numbers.get(&client) else { return };
+        let Some((_, Waiter::Elsewhere { awaited, offered, has_changed, reservation, .. })) =
+            self.blocked.queue.get_mut(number)
         else {
             return;
         };
@@ -511,10 +547,19 @@ impl Blocking<'_> {
             .cross
             .iter_mut()
             .for_each(|cross| cross.ended_reservations.extend(reservation.take()));
-        if std::mem::take(offered) {
-            for key in self.blocked.queue.keys_of(*number) {
+
+        let has_changed = std::mem::take(has_changed);
+        if !std::mem::take(offered) {
+            return;
+        }
+
+        if awaited.interest != Interest::Entries {
+            for key in self.blocked.queue.keys_of(number) {
                 cx.shard.store.watches.make_ready(key);
             }
+        } else if has_changed {
+            // Any entry seems new for `$`, so a search of all readers would never end.
+            self.offer(cx, client, number);
         }
     }
 
@@ -609,6 +654,9 @@ impl Blocking<'_> {
                     && let Some(guard) = &conn.wait_guard
                 {
                     guard.stop();
+                    if end == WaitEnd::PeerEnded {
+                        guard.note_eof(cx.now.mono);
+                    }
                 }
                 if let Some(mesh) = &mut cx.mesh {
                     let message = Message::EndWait(key, seq, end);
