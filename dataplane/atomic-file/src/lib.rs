@@ -47,21 +47,32 @@ impl AtomicFile {
     /// Syncs the file, renames it to the target and syncs the directory. Returns the open file.
     pub fn commit(mut self) -> io::Result<File> {
         self.file.sync_all()?;
+
+        // Opened first: without a descriptor, the error must leave the old file in place, since the
+        // caller may go on writing to it. The parent of a bare file name is the empty path.
+        let dir = self.target.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = match File::open(dir.unwrap_or(Path::new("."))) {
+            Ok(dir) => Some(dir),
+            Err(error) if is_unsyncable(&error) => None,
+            Err(error) => return Err(error),
+        };
+
         if let Some(temporary) = &self.temporary.0 {
             fs::rename(temporary, &self.target)?;
         }
         self.temporary.0 = None;
-        // The parent of a bare file name is the empty path.
-        let dir = self.target.parent().filter(|dir| !dir.as_os_str().is_empty());
-        match File::open(dir.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all()) {
-            Ok(()) => Ok(self.file),
-            Err(error) => match error.kind() {
-                // A write-only directory, or a file system that does not sync directories.
-                ErrorKind::PermissionDenied | ErrorKind::InvalidInput => Ok(self.file),
-                _ => Err(error),
-            },
+
+        match dir.map_or(Ok(()), |dir| dir.sync_all()) {
+            Err(error) if !is_unsyncable(&error) => Err(error),
+            _ => Ok(self.file),
         }
     }
+}
+
+/// Whether the error stems from a write-only directory, or from a file system that does not sync
+/// directories.
+fn is_unsyncable(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput)
 }
 
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 //!
 //! A helper thread writes both in order, so that a slow disk never delays heartbeats.
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -17,6 +17,7 @@ use store::journal::{Batches, Position};
 use super::batch_index::{BatchIndex, SharedRecords};
 use super::port::Shared;
 use crate::storage::delay::{OperationTimer, clock};
+use crate::storage::disk::is_shortage;
 use crate::storage::port::{JournalCursor, JournalPort, JournalState};
 
 /// The file name of the replication checkpoint in the data directory. A node that has this file
@@ -68,7 +69,7 @@ impl Disk {
                     (Job::Append(_), None) => {}
                     (Job::Checkpoint(checkpoint), _) => {
                         if let Err(error) =
-                            timer.time(|| write_checkpoint(&directory, checkpoint.as_ref()))
+                            timer.time(|| await_checkpoint(&directory, checkpoint.as_ref()))
                         {
                             tracing::error!(%error, "cannot write the replication checkpoint; a restart needs a full resync");
                             // An outdated checkpoint would misname the batches that follow.
@@ -109,6 +110,7 @@ impl Disk {
     pub(super) fn fault(&self) -> Option<&'static str> {
         match self.journal.as_ref().map(JournalCursor::state) {
             Some(JournalState::Full) => Some("its disk is full"),
+            Some(JournalState::Blocked) => Some("its journal cannot create a file"),
             Some(JournalState::Failed) => Some("its journal has failed"),
             _ => None,
         }
@@ -176,6 +178,9 @@ fn append(port: &mut JournalPort, mut batches: Box<Batches>) {
 pub fn write_checkpoint(directory: &Path, checkpoint: Option<&Checkpoint>) -> io::Result<()> {
     let path = directory.join(CHECKPOINT_FILE);
     let existed = path.exists();
+    let changed_directory = (existed != checkpoint.is_some()).then(|| File::open(directory));
+    let changed_directory = changed_directory.transpose()?;
+
     match checkpoint {
         Some(checkpoint) => {
             let mut options = OpenOptions::new();
@@ -186,8 +191,16 @@ pub fn write_checkpoint(directory: &Path, checkpoint: Option<&Checkpoint>) -> io
         None if existed => std::fs::remove_file(&path)?,
         None => {}
     }
-    if existed != checkpoint.is_some() {
-        std::fs::File::open(directory)?.sync_all()?;
+    changed_directory.map_or(Ok(()), |directory| directory.sync_all())
+}
+
+/// Like [`write_checkpoint`], but waits for a free descriptor. Without one, not even an outdated
+/// checkpoint could be truncated.
+fn await_checkpoint(directory: &Path, checkpoint: Option<&Checkpoint>) -> io::Result<()> {
+    loop {
+        match write_checkpoint(directory, checkpoint) {
+            Err(error) if is_shortage(&error) => std::thread::sleep(RETRY_INTERVAL),
+            written => return written,
+        }
     }
-    Ok(())
 }

@@ -434,7 +434,7 @@ impl<D: Driver> EventLoop<D> {
         port.set_optional(is_optional);
         self.shard.availability = match port.state() {
             JournalState::Open => Availability::Open,
-            JournalState::Full if is_optional => Availability::Open,
+            JournalState::Full | JournalState::Blocked if is_optional => Availability::Open,
             JournalState::Failed if is_optional => {
                 self.shard.persistence.lose_journal();
                 Availability::Open
@@ -442,6 +442,10 @@ impl<D: Driver> EventLoop<D> {
             JournalState::Full => Availability::NoWrites(
                 "MISCONF The disk is full, so changes cannot be stored: writes are taken again \
                  when there is room",
+            ),
+            JournalState::Blocked => Availability::NoWrites(
+                "MISCONF The journal cannot create a file, so changes cannot be stored: the log of \
+                 the node has the reason",
             ),
             JournalState::Failed => Availability::NoWrites(
                 "MISCONF The journal has failed, so changes cannot be stored: check the disk and \

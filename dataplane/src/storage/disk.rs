@@ -11,6 +11,7 @@ use std::num::NonZeroU64;
 use std::ops::{Deref, DerefMut};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, fcntl_getfl, fcntl_setfl};
 use store::journal::BLOCK_BYTES;
@@ -58,6 +59,11 @@ pub trait Disk: Clone + Send + 'static {
     /// # Errors
     /// Returns the underlying I/O error.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+
+    /// Opens a directory for an [`OpenDirectory`], if this is a real file system.
+    fn open_dir(&self, _dir: &Path) -> Option<File> {
+        None
+    }
 
     /// The bytes that are still available to the files in a directory, if that is known.
     fn available_bytes(&self, _dir: &Path) -> Option<u64> {
@@ -161,6 +167,35 @@ pub trait DiskFile: Send + Sync + 'static {
     }
 }
 
+/// A directory that stays open, so that it can be synced while the process has no free descriptor.
+#[derive(Clone)]
+pub(super) struct OpenDirectory<D> {
+    disk: D,
+    path: PathBuf,
+    file: Option<Arc<File>>,
+}
+
+impl<D: Disk> OpenDirectory<D> {
+    pub(super) fn new(disk: D, path: PathBuf) -> Self {
+        let file = disk.open_dir(&path).map(Arc::new);
+        Self { disk, path, file }
+    }
+
+    /// Makes the directory's entries durable.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        match &self.file {
+            Some(file) => file.sync_all(),
+            None => self.disk.sync_dir(&self.path),
+        }
+    }
+}
+
+/// Whether an operation has failed for lack of descriptors, threads or kernel memory. That says
+/// nothing about the disk, and passes.
+pub(crate) fn is_shortage(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EAGAIN))
+}
+
 /// A fixed-size, block-aligned buffer, as direct I/O requires.
 pub struct Aligned {
     bytes: Vec<u8>,
@@ -250,6 +285,10 @@ impl Disk for RealDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         File::open(dir)?.sync_all()
+    }
+
+    fn open_dir(&self, dir: &Path) -> Option<File> {
+        File::open(dir).ok()
     }
 }
 

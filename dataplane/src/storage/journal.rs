@@ -144,8 +144,8 @@ impl<D: Disk> Journal<D> {
         }
         let (position, at) = self.first_in_frame();
         let bytes = FRAME_HEAD_BYTES + self.len;
-        let may_grow = self.segments.is_cached() && self.segments.has_begun();
-        if !may_grow && !self.segments.has_room(bytes.next_multiple_of(BLOCK_BYTES)) {
+        if !self.segments.may_grow() && !self.segments.has_room(bytes.next_multiple_of(BLOCK_BYTES))
+        {
             self.segments.begin_segment(position, now)?;
         }
         self.segments.write(&mut self.frame, self.len, position, at)?;

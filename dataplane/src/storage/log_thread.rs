@@ -4,8 +4,8 @@
 //! disk, it bypasses the page cache and syncs; batches that arrive meanwhile form the next write.
 //! Otherwise it writes through the page cache and leaves the sync to another thread, so that batches
 //! reach the file even while the device hangs. A helper thread preallocates segments. While the
-//! disk is full, the thread keeps its batches and the shards reject writes. After a failed sync it
-//! writes nothing more.
+//! disk is full, the thread keeps its batches and the shards reject writes. Without a descriptor
+//! for the next segment, the current one grows. After a failed sync the thread writes nothing more.
 //!
 //! [`JournalWriter`] never sleeps itself, so a simulation can run it without the thread.
 
@@ -26,7 +26,7 @@ use store::fault;
 use store::journal::{Batches, Fragments, Merger, Position};
 
 use super::delay::JournalDelay;
-use super::disk::Disk;
+use super::disk::{Disk, is_shortage};
 use super::group_commit::GroupCommit;
 use super::host::{Host, RealHost};
 use super::journal::Journal;
@@ -486,15 +486,11 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         let may_get_segment = self.preparing || self.is_syncing();
         self.lacks_segment = may_get_segment && matches!(outcome, Err(LogError::Full));
         match outcome {
-            Ok(()) if self.shared.state() == JournalState::Full => {
-                if self.journal.segments().wanted().is_none() {
-                    tracing::info!("the disk has space again: accepting writes");
-                    self.shared.set_state(JournalState::Open);
-                }
-            }
-            Ok(()) => {}
+            Ok(()) => self.resume_writes(),
             // The next segment is still being prepared. The disk is full only if that fails.
             Err(LogError::Full) if self.lacks_segment => {}
+            // The segment is missing for the reason that was reported.
+            Err(LogError::Full) if self.shared.state() == JournalState::Blocked => {}
             Err(LogError::Full) => self.mark_full(),
             Err(LogError::Failed(error)) => {
                 let dir = self.journal.segments().dir().display().to_string();
@@ -521,25 +517,60 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
         });
     }
 
-    fn mark_full(&mut self) {
-        match self.shared.state() {
-            JournalState::Open | JournalState::Full
-                if self.shared.is_optional.load(Ordering::Relaxed) =>
-            {
-                tracing::error!(
-                    "the disk is full: until a restart, only saves of the RDB file store keys"
-                );
-                return self.shared.set_state(JournalState::Failed);
-            }
-            JournalState::Open => {
-                tracing::error!("the disk is full: writes are refused until there is room");
-            }
-            JournalState::Full => {}
-            // A full journal would sync again, and take the lost data for durable.
-            JournalState::Failed => return,
+    /// Accepts writes again once the next segment exists.
+    fn resume_writes(&mut self) {
+        let reason = match self.shared.state() {
+            JournalState::Full => "the disk has space again",
+            JournalState::Blocked => "the journal can create files again",
+            JournalState::Open | JournalState::Failed => return,
+        };
+
+        if self.journal.segments().wanted().is_none() {
+            tracing::info!("{reason}: accepting writes");
+            self.shared.set_state(JournalState::Open);
         }
-        self.shared.set_state(JournalState::Full);
+    }
+
+    fn mark_full(&mut self) {
+        self.refuse_writes(JournalState::Full, "the disk is full", "there is room");
+    }
+
+    /// Enters `state`, in which the next segment is tried again and again.
+    fn refuse_writes(&mut self, state: JournalState, cause: &str, until: &str) {
+        // A journal that resumed would sync again, and take the lost data for durable.
+        if self.shared.state() == JournalState::Failed {
+            return;
+        }
+        if self.shared.is_optional.load(Ordering::Relaxed) {
+            tracing::error!("{cause}: until a restart, only saves of the RDB file store keys");
+            return self.shared.set_state(JournalState::Failed);
+        }
+
+        if self.shared.state() != state {
+            tracing::error!("{cause}: writes are refused until {until}");
+        }
+        self.shared.set_state(state);
         self.retry_at.get_or_insert_with(|| self.host.now() + FULL_RETRY);
+    }
+
+    /// Handles a failed preallocation of the next segment.
+    fn miss_segment(&mut self, error: &io::Error) {
+        if is_shortage(error) {
+            if self.journal.segments().delay_spare() {
+                tracing::warn!(%error, "the journal cannot create its next file yet; the current one grows");
+            }
+            self.retry_at = Some(self.host.now() + FULL_RETRY);
+            return;
+        }
+
+        self.journal.segments().shrink_next();
+        if LogError::is_full(error) {
+            self.mark_full();
+        } else {
+            let dir = self.journal.segments().dir().display();
+            let cause = format!("the journal cannot create a file in {dir}: {error}");
+            self.refuse_writes(JournalState::Blocked, &cause, "it can");
+        }
     }
 
     /// Handles all commands, and returns the error of a sync that has ended.
@@ -555,11 +586,7 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
                     self.preparing = false;
                     match spare {
                         Ok(spare) => self.journal.segments().supply(spare),
-                        Err(error) => {
-                            tracing::debug!(%error, "cannot preallocate the next segment");
-                            self.journal.segments().shrink_next();
-                            self.mark_full();
-                        }
+                        Err(error) => self.miss_segment(&error),
                     }
                 }
                 Command::Synced(result) => {
@@ -586,9 +613,9 @@ impl<D: Disk, H: Host> JournalWriter<D, H> {
             let _ = to_self.send(Command::Prepared(prepare(&disk, &next)));
             shared.writer.wake();
         };
-        self.preparing = self.host.spawn("storage-prepare", work).is_ok();
-        if !self.preparing {
-            self.retry_at = Some(self.host.now() + FULL_RETRY);
+        match self.host.spawn("storage-prepare", work) {
+            Ok(()) => self.preparing = true,
+            Err(error) => self.miss_segment(&error),
         }
     }
 

@@ -51,6 +51,8 @@ pub enum JournalState {
     Full = 1,
     /// The disk has failed. Writes are rejected until the process restarts.
     Failed = 2,
+    /// The next segment cannot be created, although there may be space. Writes resume when it can.
+    Blocked = 3,
 }
 
 /// Flag in the journal's state byte: the shards no longer delay replies until writes are durable,
@@ -189,6 +191,7 @@ impl Shared {
         match self.state.load(Ordering::Acquire) & !GIVEN_UP {
             0 => JournalState::Open,
             1 => JournalState::Full,
+            3 => JournalState::Blocked,
             _ => JournalState::Failed,
         }
     }

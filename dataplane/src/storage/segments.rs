@@ -27,7 +27,7 @@ use store::journal::{
 };
 
 use super::delay::JournalTimers;
-use super::disk::{Aligned, Disk, DiskFile};
+use super::disk::{Aligned, Disk, DiskFile, OpenDirectory};
 use sync::{Extent, Successor};
 pub use sync::{SyncJob, Synced};
 
@@ -140,7 +140,7 @@ impl LogError {
         if Self::is_full(&error) { Self::Full } else { Self::Failed(error) }
     }
 
-    fn is_full(error: &io::Error) -> bool {
+    pub(super) fn is_full(error: &io::Error) -> bool {
         matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
     }
 }
@@ -198,12 +198,15 @@ pub struct Closed {
 pub struct Segments<D: Disk> {
     disk: D,
     place: LogLocation,
+    directory: OpenDirectory<D>,
     current: Option<Current<D::File>>,
     spare: Option<Spare<D::File>>,
     successor: Option<Successor<D::File>>,
     /// The previous segment, until the name of the current one is durable.
     replaced: Option<Extent<D::File>>,
     is_cached: bool,
+    /// Whether the process lacks the descriptor or the thread to prepare a spare segment.
+    is_spare_delayed: bool,
     pub(super) timers: Arc<JournalTimers>,
     closed: VecDeque<Closed>,
     next: LogEnd,
@@ -221,6 +224,7 @@ impl<D: Disk> Segments<D> {
     /// `random` seeds the per-segment checksum salts.
     pub fn new(disk: D, place: LogLocation, end: LogEnd, closed: Vec<Closed>, random: u64) -> Self {
         Self {
+            directory: OpenDirectory::new(disk.clone(), place.dir.clone()),
             disk,
             place,
             current: None,
@@ -228,6 +232,7 @@ impl<D: Disk> Segments<D> {
             successor: None,
             replaced: None,
             is_cached: false,
+            is_spare_delayed: false,
             timers: Arc::default(),
             closed: closed.into(),
             next: end,
@@ -268,6 +273,17 @@ impl<D: Disk> Segments<D> {
     /// Supplies the preallocated next segment.
     pub fn supply(&mut self, spare: Spare<D::File>) {
         self.spare = Some(spare);
+        self.is_spare_delayed = false;
+    }
+
+    /// Lets the current segment grow until the next [`Self::supply`]. Returns whether that is new.
+    pub(super) fn delay_spare(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_spare_delayed, true)
+    }
+
+    /// Whether a frame may go beyond the preallocated length of the current segment.
+    pub(super) fn may_grow(&self) -> bool {
+        self.has_begun() && (self.is_cached || self.is_spare_delayed)
     }
 
     /// Switches to the spare segment. `first` is the first batch that will start in it.
@@ -280,7 +296,7 @@ impl<D: Disk> Segments<D> {
         let publish = || {
             segment.file.sync()?;
             self.disk.rename(&path, &self.place.segment(segment.number))?;
-            self.disk.sync_dir(&self.place.dir)
+            self.directory.sync()
         };
         self.timers.sync.time(publish).map_err(LogError::of_write)?;
         self.switch_to(segment, first);
@@ -340,6 +356,7 @@ impl<D: Disk> Segments<D> {
         position: Position,
         batch_at: usize,
     ) -> Result<(), LogError> {
+        let may_grow = self.may_grow();
         let current = self.current.as_mut().expect("a segment has begun");
         let head = FrameHead {
             len: len as u32,
@@ -354,7 +371,7 @@ impl<D: Disk> Segments<D> {
         let mut targets = [Some(current), successor];
         for segment in targets.iter_mut().flatten() {
             let fits = segment.at + bytes as u64 <= segment.len;
-            assert!(fits || self.is_cached, "a frame lies in one segment");
+            assert!(fits || may_grow, "a frame lies in one segment");
             segment.is_full |= !fits;
             head.seal(frame, segment.salt);
             let write = || segment.file.write_all_at(frame, bytes, segment.at);

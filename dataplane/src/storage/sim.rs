@@ -31,6 +31,8 @@ pub struct Faults {
     pub short_reads: bool,
     /// Number of file syncs that succeed before one reports success but loses its data.
     pub lying_sync: Option<u32>,
+    /// The error number with which creating a file fails.
+    pub failing_create: Option<i32>,
     /// Creating a file blocks while this is set.
     pub stalled: bool,
     /// Syncing a file blocks while this is set.
@@ -184,6 +186,10 @@ impl Disk for SimDisk {
         while self.faults().stalled {
             std::thread::sleep(Duration::from_millis(1));
         }
+        if let Some(number) = self.faults().failing_create {
+            return Err(io::Error::from_raw_os_error(number));
+        }
+
         let mut state = self.state();
         state.files.push(Content::default());
         let file = state.files.len() - 1;

@@ -281,6 +281,29 @@ fn a_full_disk_takes_writes_again_when_there_is_room() {
     thread.join().expect("the log thread");
 }
 
+#[test]
+fn a_segment_that_cannot_be_created_is_no_full_disk() {
+    let disk = SimDisk::new(2);
+    let (mut port, handle, thread) = simulated(&disk);
+    let mut recorder = Recorder::new(ShardId(0));
+    let denied = rustix::io::Errno::ACCESS.raw_os_error();
+    disk.set_faults(Faults { failing_create: Some(denied), ..Faults::default() });
+
+    let mut written = 0;
+    while port.state() == JournalState::Open && written < 100 {
+        put(&mut port, &mut recorder, 100_000);
+        written += 1;
+    }
+    wait_for("the refusal", || port.state() != JournalState::Open);
+    assert_eq!(port.state(), JournalState::Blocked);
+
+    disk.set_faults(Faults::default());
+    wait_for("the segment", || port.state() == JournalState::Open);
+    assert_eq!(handle.sync(), Ok(Position(written)), "nothing was given up");
+    handle.close();
+    thread.join().expect("the log thread");
+}
+
 /// If the next journal segment is not yet preallocated, the journal writer thread sleeps until it
 /// exists, and does not exit before it has written the last batches.
 #[test]

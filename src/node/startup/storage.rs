@@ -139,6 +139,9 @@ impl JournalView {
             None if self.stored => Some("keys are being loaded"),
             None | Some(JournalState::Open) => None,
             Some(JournalState::Full) => Some("the disk is full: writes are refused"),
+            Some(JournalState::Blocked) => {
+                Some("the journal cannot create a file: writes are refused; the log has the reason")
+            }
             Some(JournalState::Failed) => {
                 Some("the journal has failed: writes are refused until the node is restarted")
             }

@@ -6,6 +6,7 @@ pub(crate) mod cluster_clients;
 pub(crate) mod cluster_differential;
 pub(crate) mod cluster_isolation;
 pub(crate) mod crashes;
+mod descriptors;
 pub(crate) mod durability;
 mod eviction_state;
 pub(crate) mod follow;

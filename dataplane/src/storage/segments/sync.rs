@@ -20,7 +20,7 @@ use store::journal::Position;
 
 use super::{Current, LogError, Segments};
 use crate::storage::delay::JournalTimers;
-use crate::storage::disk::{Disk, DiskFile};
+use crate::storage::disk::{Disk, DiskFile, OpenDirectory};
 
 /// The next segment, which gets a copy of each frame until it replaces the current one.
 pub(super) struct Successor<F> {
@@ -39,7 +39,7 @@ pub(super) struct Extent<F>(Arc<F>, u64);
 pub struct SyncJob<D: Disk> {
     files: [Option<Extent<D::File>>; 2],
     /// A segment that was replaced since the last sync, and the directory with the new name.
-    replaced: Option<(Extent<D::File>, D, PathBuf)>,
+    replaced: Option<(Extent<D::File>, OpenDirectory<D>)>,
     is_cached: bool,
     last_frame: u64,
     timers: Arc<JournalTimers>,
@@ -59,8 +59,8 @@ impl<D: Disk> SyncJob<D> {
     /// first is lost.
     pub fn run(self) -> io::Result<Synced> {
         self.timers.sync.time(|| {
-            if let Some((Extent(file, len), disk, dir)) = &self.replaced {
-                disk.sync_dir(dir)?;
+            if let Some((Extent(file, len), directory)) = &self.replaced {
+                directory.sync()?;
                 // Recovery ignores the copies at the end, so an error only wastes space.
                 let _ = file.truncate(*len);
                 file.release_cache(*len);
@@ -127,10 +127,7 @@ impl<D: Disk> Segments<D> {
         let successor = self.successor.as_ref().map(|successor| &successor.segment);
         SyncJob {
             files: [self.current.as_ref().map(extent), successor.map(extent)],
-            replaced: self
-                .replaced
-                .take()
-                .map(|it| (it, self.disk.clone(), self.place.dir.clone())),
+            replaced: self.replaced.take().map(|it| (it, self.directory.clone())),
             is_cached: self.is_cached,
             last_frame: self.next.frame - 1,
             timers: self.timers.clone(),

@@ -17,7 +17,7 @@ use super::trigger::DiskUse;
 use super::{Lane, SnapshotLocation, Snapshots};
 use crate::storage::bulk::Bulk;
 use crate::storage::directory::SNAPSHOTS;
-use crate::storage::disk::Disk;
+use crate::storage::disk::{Disk, is_shortage};
 use crate::storage::log_thread::JournalHandle;
 use crate::storage::port::{JournalState, Wake};
 use crate::storage::snapshot_file::{FinishedSnapshot, SnapshotWriter, remove_outdated};
@@ -51,6 +51,8 @@ pub struct SnapshotTaker<D: Disk> {
     snapshot_bytes: u64,
     /// Whether this process or an earlier one may have kept a snapshot beside a newer one.
     may_have_outdated: bool,
+    /// Whether the latest snapshot has failed for lack of descriptors, and is to be repeated.
+    is_postponed: bool,
 }
 
 enum Phase<D: Disk> {
@@ -94,6 +96,7 @@ impl<D: Disk> SnapshotTaker<D> {
             journal_bytes,
             snapshot_bytes,
             may_have_outdated: true,
+            is_postponed: false,
         }
     }
 
@@ -162,7 +165,12 @@ impl<D: Disk> SnapshotTaker<D> {
 
     fn is_due(&self) -> bool {
         self.snapshots.persistence.is_requested()
-            || self.disk_use().needs_snapshot() && !self.keeps_journal()
+            || (self.disk_use().needs_snapshot() || self.can_repeat()) && !self.keeps_journal()
+    }
+
+    /// Whether a postponed snapshot would get a descriptor now.
+    fn can_repeat(&self) -> bool {
+        self.is_postponed && self.bulk.disk().list(&self.place.root.join(SNAPSHOTS)).is_ok()
     }
 
     /// Whether another process is reading the journal. A disk that is nearly full takes precedence.
@@ -221,7 +229,9 @@ impl<D: Disk> SnapshotTaker<D> {
         Ok(file.entries)
     }
 
-    fn end(&self, stored: io::Result<u64>, now: UnixMs) -> (Phase<D>, Awaited) {
+    fn end(&mut self, stored: io::Result<u64>, now: UnixMs) -> (Phase<D>, Awaited) {
+        self.is_postponed = stored.as_ref().is_err_and(is_shortage);
+
         let number = self.snapshots.started.load(Ordering::Relaxed);
         self.snapshots.persistence.end(stored.is_ok().then_some(number), now);
         match stored {
