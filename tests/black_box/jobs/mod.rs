@@ -5,6 +5,7 @@ mod containers;
 mod full_disk;
 mod generated_clients;
 mod light_workers;
+mod neighbours;
 mod notifications;
 mod parameters;
 mod pipelines;

@@ -29,7 +29,7 @@ use super::reaper::Registration;
 use super::step_outputs::{self, OutputsError, OutputsFile};
 use super::volumes::{Mount, VolumeError, VolumeSources, verify_mounts};
 use super::workspaces::{self, Workspace, WorkspaceError};
-use super::{Context, process_tree};
+use super::{Context, oom_score, process_tree};
 use crate::protocol::Assignment;
 use crate::state::Ending;
 
@@ -345,6 +345,14 @@ async fn attend(
         process_tree::kill_group(group);
         process_tree::kill_marked(|value| value == tree);
     };
+
+    // A container gets its score from the engine, whose own processes must survive to remove it.
+    let mut repeats_score = !is_container(assignment);
+    if repeats_score {
+        oom_score::raise_tree(group);
+    }
+    let mut score_delay = std::pin::pin!(sleep(oom_score::REPEAT_DELAY));
+
     let exit_fd = watch(group);
     let limit = assignment.timeout.unwrap_or(Duration::MAX);
     let mut deadline = std::pin::pin!(sleep(limit.saturating_sub(started.elapsed())));
@@ -356,6 +364,10 @@ async fn attend(
                 _ => is_open = false,
             },
             status = ended(child, exit_fd.as_ref()) => break status,
+            () = &mut score_delay, if repeats_score => {
+                repeats_score = false;
+                oom_score::raise_tree(group);
+            }
             () = &mut deadline => match early {
                 None => {
                     early = Some((Ending::TimedOut, format!("longer than {limit:?}")));
@@ -407,11 +419,14 @@ async fn attend(
 /// Sends SIGTERM to a command. For a container, `group` is the engine's process group, and the
 /// engine forwards the signal to process 1.
 fn terminate(assignment: &Assignment, tree: &str, group: Pid) {
-    let is_container = matches!(&assignment.action, Action::Command(spec) if spec.image.is_some());
-    let shell = is_container.then(|| ContainerShell::find(tree)).flatten();
+    let shell = is_container(assignment).then(|| ContainerShell::find(tree)).flatten();
     if shell.is_none_or(|shell| shell.terminate().is_err()) {
         process_tree::terminate_group(group);
     }
+}
+
+fn is_container(assignment: &Assignment) -> bool {
+    matches!(&assignment.action, Action::Command(spec) if spec.image.is_some())
 }
 
 async fn read_rest(pipe: &mut Receiver, output: &mut Output) {

@@ -14,7 +14,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::command::find_program;
 use super::volumes::Mount;
-use super::{process_tree, reaper, step_outputs};
+use super::{oom_score, process_tree, reaper, step_outputs};
 
 /// The environment variable that selects the container engine. Without it, Podman is preferred to
 /// Docker.
@@ -243,6 +243,7 @@ fn run_arguments(
     // The engine's log would store the output unmasked.
     let fixed = ["--stop-timeout=0", "--log-driver=none"];
     let options = [
+        ("oom-score-adj", Some(oom_score::KILL_FIRST.into())),
         ("name", Some(container_name(tree))),
         ("volume", Some(format!("{}:{OUTPUTS_PATH}:z", outputs.display()))),
         ("workdir", spec.directory.clone()),

@@ -11,7 +11,7 @@ use std::process::Command;
 use rustix::process::{Gid, Uid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
-use super::cgroup;
+use super::{cgroup, oom_score};
 
 /// The hidden subcommand that runs [`become_command`].
 pub const LAUNCH: &str = "launch-command";
@@ -30,6 +30,8 @@ pub struct Preparation {
 /// Applies the setup and executes the program. Returns only on failure.
 #[must_use]
 pub fn become_command(preparation: &Preparation, argv: &[String]) -> io::Error {
+    oom_score::raise_own();
+
     for dir in &preparation.enter {
         if let Err(error) = cgroup::enter(dir) {
             return io::Error::other(format!("{}: {error}", dir.display()));

@@ -13,6 +13,7 @@ mod disk;
 mod launcher;
 mod lease;
 mod mask;
+mod oom_score;
 mod output;
 mod own_listeners;
 mod process_handle;
