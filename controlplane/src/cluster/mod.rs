@@ -23,7 +23,6 @@ mod handshake_faults;
 pub(crate) mod health;
 mod identity;
 mod issuers;
-mod job_features;
 mod join;
 mod keys;
 mod leave;
@@ -189,7 +188,8 @@ impl Cluster {
             let member = &cluster.member;
             member.group.found(FIRST_NODE, &saved.address).await?;
             if let Some(feature) = features::used_by(&features::documents_of(state)) {
-                member.require_feature(feature).await.map_err(|error| error.to_string())?;
+                let required = member.require_feature(feature.as_deref()).await;
+                required.map_err(|error| error.to_string())?;
             }
             let adopt = Command::Adopt(state.clone());
             member.commit_with_retry(&adopt).await.map_err(|error| error.to_string())?;

@@ -346,10 +346,13 @@ impl ControlPlane {
         changes: &[DocumentChange],
         dry_run: bool,
     ) -> Result<(), WriteError> {
+        // A single node need not read the documents again, which may be a million jobs.
+        let Some(cluster) = self.cluster().transpose() else { return Ok(()) };
         let Some(feature) = features::used_by(changes) else { return Ok(()) };
-        let Some(cluster) = self.cluster()? else { return Ok(()) };
+
+        let cluster = cluster?;
         cluster.check_remotes(changes)?;
-        cluster.require_feature(feature, dry_run).map_err(|error| match error {
+        cluster.require_feature(feature.as_deref(), dry_run).map_err(|error| match error {
             FeatureError::Cluster(error) => error.into(),
             error => WriteError::Refused(error.to_string()),
         })

@@ -1,10 +1,14 @@
 //! The building blocks of schemas. The schemas themselves are in `kinds`.
 
+use serde_json::Value;
+
 /// A kind of document.
 #[derive(Debug)]
 pub struct Kind {
     /// Value of `kind`.
     pub name: &'static str,
+    /// The feature level of the first release that has this kind.
+    pub since: u32,
     /// Preferred value of `apiVersion`.
     pub api: &'static str,
     /// Older API versions that are accepted with the same schema.
@@ -28,6 +32,21 @@ pub struct Field {
     pub field_type: FieldType,
     /// Description for `explain` and the reference.
     pub description: &'static str,
+    /// The feature level of the first release that has this field, if the object around it is older.
+    pub(crate) since: u32,
+    /// The values that are newer than the field.
+    pub(crate) newer: &'static [NewerValue],
+}
+
+/// A value, or a form of values, that the first release with its field rejects or misreads.
+#[derive(Debug)]
+pub(crate) struct NewerValue {
+    /// The value itself, or the description of the form.
+    pub(crate) name: &'static str,
+    /// The feature level of the first release that supports it.
+    pub(crate) since: u32,
+    /// Whether the whole value of the field, as canonical JSON, has the form. `None` for a value.
+    pub(crate) has_form: Option<fn(&Value) -> bool>,
 }
 
 /// Whether a field is required.
@@ -117,6 +136,46 @@ impl Kind {
     /// All fields of a document.
     pub(crate) fn all_fields(&self) -> impl Iterator<Item = &'static Field> {
         super::kinds::COMMON.iter().chain(self.fields)
+    }
+}
+
+impl Field {
+    const fn new(
+        name: &'static str,
+        presence: Presence,
+        field_type: FieldType,
+        description: &'static str,
+    ) -> Self {
+        Self { name, presence, field_type, description, since: 0, newer: &[] }
+    }
+
+    /// Marks a field as added at a feature level. A cluster accepts it once all nodes have that level.
+    pub(crate) const fn since(self, level: u32) -> Self {
+        Self { since: level, ..self }
+    }
+
+    /// Lists the values that were added later than the field.
+    pub(crate) const fn with_newer(self, newer: &'static [NewerValue]) -> Self {
+        Self { newer, ..self }
+    }
+}
+
+impl NewerValue {
+    /// Whether a field with this content uses the value.
+    pub(crate) fn is_in(&self, content: &Value) -> bool {
+        match self.has_form {
+            Some(has_form) => has_form(content),
+            None => items(content).any(|item| *item == self.name),
+        }
+    }
+}
+
+/// The items of a list. Any other value but null is its own only item.
+pub(crate) fn items(value: &Value) -> std::slice::Iter<'_, Value> {
+    match value {
+        Value::Null => [].iter(),
+        Value::Array(items) => items.iter(),
+        single => std::slice::from_ref(single).iter(),
     }
 }
 
@@ -214,7 +273,7 @@ pub(crate) const fn required(
     field_type: FieldType,
     description: &'static str,
 ) -> Field {
-    Field { name, presence: Presence::Required, field_type, description }
+    Field::new(name, Presence::Required, field_type, description)
 }
 
 /// A field that is required unless the field `alternative` replaces it.
@@ -224,7 +283,7 @@ pub(crate) const fn required_without(
     field_type: FieldType,
     description: &'static str,
 ) -> Field {
-    Field { name, presence: Presence::RequiredWithout(alternative), field_type, description }
+    Field::new(name, Presence::RequiredWithout(alternative), field_type, description)
 }
 
 /// An optional field without a default.
@@ -233,7 +292,7 @@ pub(crate) const fn optional(
     field_type: FieldType,
     description: &'static str,
 ) -> Field {
-    Field { name, presence: Presence::Optional, field_type, description }
+    Field::new(name, Presence::Optional, field_type, description)
 }
 
 /// A field with a default.
@@ -243,7 +302,7 @@ pub(crate) const fn with_default(
     field_type: FieldType,
     description: &'static str,
 ) -> Field {
-    Field { name, presence: Presence::Default(default), field_type, description }
+    Field::new(name, Presence::Default(default), field_type, description)
 }
 
 /// A field that the API defines but this version does not support.
@@ -259,12 +318,26 @@ pub(crate) const fn unsupported_except(
     instead: &'static str,
 ) -> Field {
     let field_type = FieldType::Unsupported { neutral, instead };
-    Field { name, presence: Presence::Optional, field_type, description: instead }
+    Field::new(name, Presence::Optional, field_type, instead)
 }
 
 /// A field that is accepted with any value, and ignored.
 pub(crate) const fn unused(name: &'static str) -> Field {
     optional(name, FieldType::Anything, UNUSED)
+}
+
+/// A string that a field, or a list in it, has accepted since a feature level.
+pub(crate) const fn value_since(value: &'static str, level: u32) -> NewerValue {
+    NewerValue { name: value, since: level, has_form: None }
+}
+
+/// A form of values that a field has accepted since a feature level.
+pub(crate) const fn form_since(
+    description: &'static str,
+    level: u32,
+    has_form: fn(&Value) -> bool,
+) -> NewerValue {
+    NewerValue { name: description, since: level, has_form: Some(has_form) }
 }
 
 /// A string type with these accepted values.

@@ -27,19 +27,19 @@ static RULE: FieldType = FieldType::Object(&[
         FieldType::List { of: &FieldType::Text(&WORKLOAD), least: 1 },
         "Calling services of this cluster, as NAME in the policy's namespace or as NAMESPACE/NAME. Each part \
          can be *. They add to identities, and match only in sidecars.",
-    ),
+    ).since(1),
     optional(
         "consumers",
         FieldType::List { of: &FieldType::Text(&ANY), least: 1 },
         "Consumers that an AuthPolicy has authenticated: subjects, names of API keys, or users. * stands for \
          any authenticated request.",
-    ),
+    ).since(4),
     optional(
         "claims",
         FieldType::Anything,
         "Map of claims to a value or a list of values. The request's token must have one of the values for each \
          claim.",
-    ),
+    ).since(4),
     optional("methods", FieldType::List { of: &METHOD, least: 1 }, "Methods such as GET."),
     optional(
         "paths",
@@ -50,6 +50,7 @@ static RULE: FieldType = FieldType::Object(&[
 
 pub(super) static KIND: Kind = Kind {
     name: "AccessPolicy",
+    since: 0,
     api: "corelane.dev/v1",
     older: &[],
     description: "Allows or refuses requests to HTTPRoutes, GRPCRoutes and the sidecars of Services. A refused request gets 403. A rule matches a \
@@ -74,7 +75,7 @@ pub(super) static KIND: Kind = Kind {
                 one_of(&["Client", "Peer"]),
                 "The address that addresses are compared with; by default Client, which a trusted \
                  proxy can forward. Peer is that of the connection, or of its PROXY header.",
-            ),
+            ).since(5),
             with_default(
                 "defaultAction",
                 "Deny",
@@ -93,13 +94,13 @@ pub(super) static KIND: Kind = Kind {
                 "false",
                 FieldType::Bool,
                 "Judges only the path that the client sent, and not the result of a rewrite.",
-            ),
+            ).since(5),
             with_default(
                 "beforeAuthentication",
                 "false",
                 FieldType::Bool,
                 "Refuses requests before their credentials are checked. The rules cannot have consumers or claims.",
-            ),
+            ).since(5),
         ]),
         "The specification.",
     )],

@@ -46,7 +46,8 @@ static JWT: FieldType = FieldType::Object(&[
         "issuers",
         FieldType::List { of: &ISSUER, least: 1 },
         "Several issuers, of which the claim iss selects one.",
-    ),
+    )
+    .since(5),
     optional(
         "audiences",
         FieldType::List { of: &FieldType::Text(&ANY), least: 1 },
@@ -108,7 +109,7 @@ static FORWARD: FieldType = FieldType::Object(&[
         "requestHeaders",
         FieldType::List { of: &TEMPLATES, least: 0 },
         "Headers for the service, which replace the client's and the usual ones. They may include Host.",
-    ),
+    ).since(5),
     optional(
         "responseHeaders",
         FieldType::List { of: &FieldType::Text(&HEADER), least: 0 },
@@ -126,17 +127,18 @@ static FORWARD: FieldType = FieldType::Object(&[
         "false",
         FieldType::Bool,
         "The client gets the Set-Cookie headers of a 2xx response.",
-    ),
+    ).since(5),
     with_default(
         "clientPathOnly",
         "false",
         FieldType::Bool,
         "Asks only about the path that the client sent, and not again about the result of a rewrite.",
-    ),
+    ).since(5),
 ]);
 
 pub(super) static KIND: Kind = Kind {
     name: "AuthPolicy",
+    since: 4,
     api: "corelane.dev/v1",
     older: &[],
     description: "Authenticates requests. One of the policy's methods must succeed, or the request gets \
@@ -174,7 +176,7 @@ pub(super) static KIND: Kind = Kind {
                 "false",
                 FieldType::Bool,
                 "Lets the rewrites of rules without this policy lead to the paths that it protects.",
-            ),
+            ).since(5),
         ]),
         "The specification.",
     )],

@@ -68,6 +68,7 @@ static VALIDATION: &[Field] = &[
 
 pub(super) static KIND: Kind = Kind {
     name: "BackendTLSPolicy",
+    since: 0,
     api: GATEWAY_API,
     older: &["gateway.networking.k8s.io/v1alpha3"],
     description: "Corelane connects to the Service with TLS and checks its certificate. If the \
@@ -103,6 +104,7 @@ spec:
 
 pub(super) static CONFIG_MAP: Kind = Kind {
     name: "ConfigMap",
+    since: 0,
     api: "v1",
     older: &[],
     description: "CA certificates for a BackendTLSPolicy. Other ConfigMaps are accepted without \

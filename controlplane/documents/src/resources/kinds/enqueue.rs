@@ -73,4 +73,5 @@ pub(super) const ENQUEUE: Field = optional(
     "enqueue",
     FieldType::Object(ENQUEUE_FIELDS),
     "Stores the request as a task of a job, after all other filters. The rule needs no backend.",
-);
+)
+.since(6);

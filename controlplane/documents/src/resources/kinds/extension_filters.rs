@@ -2,6 +2,8 @@
 
 use super::enqueue::ENQUEUE;
 use super::fastcgi::FASTCGI;
+use super::filters::FILTER_TYPES;
+use super::forms;
 use super::header_rules::HEADER_RULES;
 use super::lua_filter::LUA;
 use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
@@ -78,12 +80,12 @@ static CACHE_FIELDS: &[Field] = &[
         "defaultTTLStatuses",
         FieldType::List { of: &FieldType::Whole { least: 200, max: 410 }, least: 1 },
         "Limits defaultTTL to these of the statuses 200, 203, 204, 300, 301, 308, 404 and 410.",
-    ),
+    ).since(5),
     optional(
         "uncacheableHeaders",
         FieldType::List { of: &FieldType::Text(&HEADER), least: 1 },
         "A response with one of these headers is not stored.",
-    ),
+    ).since(5),
     with_default("maxObjectSize", "16mb", FieldType::Bytes, "Longer bodies are not stored."),
     with_default(
         "ignoreQuery",
@@ -96,20 +98,21 @@ static CACHE_FIELDS: &[Field] = &[
         "false",
         FieldType::Bool,
         "A Cookie, Cache-Control or credential that a filter removes does not count, and neither does the cookie of sessionPersistence.",
-    ),
+    ).since(5),
     with_default(
         "shareSMaxAge",
         "false",
         FieldType::Bool,
         "Authenticated requests also share responses with s-maxage, and not only public ones.",
-    ),
+    ).since(5),
 ];
 
 pub(super) const CACHE: Field = optional(
     "cache",
     FieldType::Object(CACHE_FIELDS),
     "Stores the responses of backends, and reuses them as RFC 9111 allows.",
-);
+)
+.since(4);
 
 static COMPRESSION_FIELDS: &[Field] = &[
     optional(
@@ -126,7 +129,8 @@ static COMPRESSION_FIELDS: &[Field] = &[
 ];
 
 pub(super) const COMPRESSION: Field =
-    optional("compression", FieldType::Object(COMPRESSION_FIELDS), "Compresses response bodies.");
+    optional("compression", FieldType::Object(COMPRESSION_FIELDS), "Compresses response bodies.")
+        .since(3);
 
 static DIRECT_RESPONSE_FIELDS: &[Field] = &[
     with_default(
@@ -147,7 +151,8 @@ pub(super) const DIRECT_RESPONSE: Field = optional(
     "directResponse",
     FieldType::Object(DIRECT_RESPONSE_FIELDS),
     "Sends a fixed response. The rule needs no backend.",
-);
+)
+.since(3);
 
 static ERROR_PAGES_FIELDS: &[Field] = &[
     required(
@@ -167,7 +172,8 @@ pub(super) const ERROR_PAGES: Field = optional(
     "errorPages",
     FieldType::Object(ERROR_PAGES_FIELDS),
     "Replaces the bodies of the errors that Corelane sends for the rule. The status stays.",
-);
+)
+.since(3);
 
 static HEADER_TEMPLATE_FIELDS: &[Field] = &[
     optional(
@@ -180,14 +186,16 @@ static HEADER_TEMPLATE_FIELDS: &[Field] = &[
         "addResponse",
         FieldType::List { of: &TEMPLATES, least: 0 },
         "Response headers to add to those of the backend. Empty values are left out.",
-    ),
+    )
+    .since(4),
 ];
 
 pub(super) const HEADER_TEMPLATE: Field = optional(
     "headerTemplate",
     FieldType::Object(HEADER_TEMPLATE_FIELDS),
     "Sets headers to texts with variables, such as ${client.address} or ${header:NAME}.",
-);
+)
+.since(3);
 
 static REGEX_REWRITE_FIELDS: &[Field] = &[
     required(
@@ -205,13 +213,13 @@ static REGEX_REWRITE_FIELDS: &[Field] = &[
         "false",
         FieldType::Bool,
         "Whether all matches are replaced, and not only the first one.",
-    ),
+    ).since(4),
     with_default(
         "splitRequestURI",
         "false",
         FieldType::Bool,
         "Whether the query of a ${request.uri} that ends the new path stays a query, and is not encoded into the path.",
-    ),
+    ).since(5),
     optional(
         "redirect",
         FieldType::Whole { least: 301, max: 308 },
@@ -223,7 +231,8 @@ pub(super) const REGEX_REWRITE: Field = optional(
     "regexRewrite",
     FieldType::Object(REGEX_REWRITE_FIELDS),
     "Changes the path with a regular expression. The request keeps its rule.",
-);
+)
+.since(3);
 
 static BUFFER_BODY_FIELDS: &[Field] = &[
     with_default("maxSize", "1mb", FieldType::Bytes, "Longer bodies are streamed."),
@@ -272,12 +281,12 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "maxChunkedBodySize",
         FieldType::Bytes,
         "Replaces maxBodySize for bodies without Content-Length, also in a Named rule. 0 is no limit.",
-    ),
+    ).since(5),
     optional(
         "limitStatus",
         FieldType::Whole { least: 400, max: 599 },
         "Status for requests over a rate limit; by default 429.",
-    ),
+    ).since(5),
     with_default(
         "preservePath",
         "false",
@@ -289,13 +298,13 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "Never",
         one_of(&["Never", "ForMatching", "Always"]),
         "Whether the rule also matches a path after decoding its delimiters and merging its slashes, as nginx does. With Always, its filters always see that form.",
-    ),
+    ).since(5),
     with_default(
         "dropUnderscoreHeaders",
         "false",
         FieldType::Bool,
         "Whether request headers with an underscore in their name are removed, as in nginx.",
-    ),
+    ).since(4),
     optional(
         "redactQuery",
         FieldType::List { of: &FieldType::Text(&ANY), least: 0 },
@@ -306,48 +315,49 @@ static REQUEST_OPTIONS_FIELDS: &[Field] = &[
         "Public",
         one_of(&["Public", "Internal", "Named"]),
         "An Internal rule takes only requests that were routed again, and clients get 404. A Named rule is reached only by its name, and its matches do not count.",
-    ),
+    ).since(5),
     with_default(
         "omitResponseVia",
         "false",
         FieldType::Bool,
         "Whether responses keep the backend's Via, without an entry for the proxy.",
-    ),
+    ).since(6),
     with_default(
         "accelRedirect",
         "false",
         FieldType::Bool,
         "Whether a response of the rule's backends with X-Accel-Redirect routes the request again.",
-    ),
+    ).since(5),
     with_default(
         "clientPathOnly",
         "false",
         FieldType::Bool,
         "Whether the rewrites of other rules may lead to the paths of this rule, although it is Internal.",
-    ),
+    ).since(5),
     with_default(
         "continueAfterDenial",
         "false",
         FieldType::Bool,
         "Whether the error route of a denied request may route it further. If the rule is Internal, its error routes and response headers then also apply to the 404 of a client.",
-    ),
+    ).since(5),
     optional(
         "bufferBody",
         FieldType::Object(BUFFER_BODY_FIELDS),
         "Reads a request's body into memory before a backend is chosen. gRPC calls and upgrades are never buffered.",
-    ),
+    ).since(5),
     optional(
         "spool",
         FieldType::Object(SPOOL_FIELDS),
         "Keeps bodies in memory and then on disk, so that no backend waits for a slow client. gRPC calls, upgrades and requests that announce trailers are never spooled.",
-    ),
+    ).since(6),
 ];
 
 pub(super) const REQUEST_OPTIONS: Field = optional(
     "requestOptions",
     FieldType::Object(REQUEST_OPTIONS_FIELDS),
     "Settings for the requests of a rule. A backendRef cannot have them.",
-);
+)
+.since(3);
 
 pub(super) const FILE_ROOT: Field = required(
     "root",
@@ -361,7 +371,7 @@ pub(super) const FOLLOW_LINKS: Field = optional(
     "followLinks",
     FieldType::List { of: &LINK_TARGET, least: 1 },
     "Directories and files to which symbolic links below the root may lead. Applied documents need --allow-path for them.",
-);
+).since(5);
 
 static MEDIA_TYPES: FieldType = FieldType::Object(&[
     required("type", FieldType::Text(&HEADER_VALUE), "Value of Content-Type."),
@@ -402,42 +412,44 @@ static STATIC_FILES_FIELDS: &[Field] = &[
         "hide",
         FieldType::List { of: &FieldType::Text(&FILE_PATH), least: 1 },
         "Files and directories that are never served: paths below the root as in /Caddyfile, and names with at most one *.",
-    ),
+    ).since(5),
     optional(
         "hidePattern",
         FieldType::Text(&ANY),
         "Regular expression (RE2 syntax). A file is never served if its name has a match, or if it is a symbolic link to such a file.",
-    ),
+    ).since(6),
     optional(
         "precompressed",
         FieldType::List { of: &one_of(&["zstd", "br", "gzip"]), least: 0 },
         "Encodings whose precompressed files are used; by default all.",
-    ),
+    ).since(5),
     optional(
         "mediaTypes",
         FieldType::List { of: &MEDIA_TYPES, least: 0 },
         "Replaces the built-in table of media types.",
-    ),
+    ).since(5),
     optional(
         "defaultMediaType",
         FieldType::Text(&HEADER_VALUE),
         "Content-Type for other extensions; by default application/octet-stream.",
-    ),
+    ).since(5),
     optional(
         "directoryStatus",
         FieldType::Whole { least: 400, max: 599 },
         "Status for a directory without an index file; by default 404. With it, a directory's path always gets its trailing slash first.",
-    ),
+    ).since(5),
 ];
 
 pub(super) const STATIC_FILES: Field = optional(
     "staticFiles",
     FieldType::Object(STATIC_FILES_FIELDS),
     "Serves the files of a directory.",
-);
+)
+.since(3);
 
 pub(super) static KIND: Kind = Kind {
     name: "HTTPFilter",
+    since: 3,
     api: "corelane.dev/v1",
     older: &[],
     description: "A filter that routes of its namespace name in an ExtensionRef. Kubernetes accepts \
@@ -465,7 +477,8 @@ pub(super) static KIND: Kind = Kind {
                     "FastCGI",
                 ]),
                 "Type of the filter.",
-            ),
+            )
+            .with_newer(FILTER_TYPES),
             CACHE,
             COMPRESSION,
             DIRECT_RESPONSE,
@@ -483,7 +496,8 @@ pub(super) static KIND: Kind = Kind {
             FASTCGI,
         ]),
         "The specification.",
-    )],
+    )
+    .with_newer(forms::VARIABLES)],
     example: "\
 apiVersion: corelane.dev/v1
 kind: HTTPFilter

@@ -60,4 +60,4 @@ pub(super) const FASTCGI: Field = optional(
     "fastCGI",
     FieldType::Object(FIELDS),
     "Makes the rule's backends speak FastCGI, as PHP-FPM does. Applied documents need --allow-fastcgi.",
-);
+).since(6);

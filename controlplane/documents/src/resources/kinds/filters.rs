@@ -6,6 +6,7 @@ use super::extension_filters::{
     REQUEST_OPTIONS, STATIC_FILES,
 };
 use super::fastcgi::FASTCGI;
+use super::forms;
 use super::header_rules::HEADER_RULES;
 use super::lua_filter::LUA;
 use super::reroute_filters::{ERROR_ROUTES, REROUTE, TRY_FILES};
@@ -13,7 +14,8 @@ use crate::resources::formats::{
     HEADER, HEADER_VALUE, HOSTNAME, NAME, ORIGIN, REPLACED_PATH, REPLACED_PREFIX,
 };
 use crate::resources::schema::{
-    Field, FieldType, PORT, one_of, optional, required, unsupported, with_default,
+    Field, FieldType, NewerValue, PORT, one_of, optional, required, unsupported, value_since,
+    with_default,
 };
 
 static FIELD: FieldType = FieldType::Object(&[
@@ -30,17 +32,20 @@ pub(super) static HEADERS: &[Field] = &[
         "set",
         FieldType::List { of: &FIELD, least: 0 },
         "Replaces all headers with these names.",
-    ),
+    )
+    .with_newer(&[forms::FORWARDING_HEADER]),
     optional(
         "add",
         FieldType::List { of: &FIELD, least: 0 },
         "Adds headers and keeps existing ones.",
-    ),
+    )
+    .with_newer(&[forms::FORWARDING_HEADER]),
     optional(
         "remove",
         FieldType::List { of: &FieldType::Text(&HEADER), least: 0 },
         "Names of the headers to remove.",
-    ),
+    )
+    .with_newer(&[forms::FORWARDING_HEADER]),
 ];
 
 static PATH: &[Field] = &[
@@ -177,7 +182,7 @@ pub(super) const MIRROR: Field = optional(
     FieldType::Object(MIRROR_FIELDS),
     "Sends a copy of each request to another Service, and ignores its response. Upgrades and bodies of more \
      than 64 KiB are not copied.",
-);
+).since(1);
 
 static EXTENSION_REF_FIELDS: &[Field] = &[
     with_default("group", "corelane.dev", one_of(&["corelane.dev"]), "API group of the object."),
@@ -189,7 +194,8 @@ pub(super) const EXTENSION_REF: Field = optional(
     "extensionRef",
     FieldType::Object(EXTENSION_REF_FIELDS),
     "Applies the filter of an HTTPFilter in the route's namespace.",
-);
+)
+.since(3);
 
 pub(super) static FILTER: FieldType = FieldType::Object(&[
     required(
@@ -222,7 +228,7 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
             unsupported: &["ExternalAuth"],
         },
         "Type of the filter. A list can have each type once, except for ExtensionRef, Lua, RegexRewrite, Reroute and TryFiles.",
-    ),
+    ).with_newer(FILTER_TYPES),
     optional(
         "requestHeaderModifier",
         FieldType::Object(HEADERS),
@@ -267,3 +273,24 @@ pub(super) static FILTER: FieldType = FieldType::Object(&[
     FASTCGI,
     unsupported("externalAuth", "remove it"),
 ]);
+
+/// The feature levels of the filter types, wherever a document has one.
+pub(super) const FILTER_TYPES: &[NewerValue] = &[
+    value_since("RequestMirror", 1),
+    value_since("ExtensionRef", 3),
+    value_since("Compression", 3),
+    value_since("DirectResponse", 3),
+    value_since("ErrorPages", 3),
+    value_since("HeaderTemplate", 3),
+    value_since("RegexRewrite", 3),
+    value_since("RequestOptions", 3),
+    value_since("StaticFiles", 3),
+    value_since("Cache", 4),
+    value_since("ErrorRoutes", 5),
+    value_since("HeaderRules", 5),
+    value_since("Reroute", 5),
+    value_since("TryFiles", 5),
+    value_since("Enqueue", 6),
+    value_since("FastCGI", 6),
+    value_since("Lua", 6),
+];

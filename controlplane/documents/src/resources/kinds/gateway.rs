@@ -4,7 +4,7 @@ use super::GATEWAY_API;
 use crate::resources::formats::{ANY, FILE, HOSTNAME, NAME, SECTION};
 use crate::resources::schema::{
     Field, FieldType, Kind, PORT, one_of, optional, required, required_without, unsupported,
-    unsupported_except, with_default,
+    unsupported_except, value_since, with_default,
 };
 
 pub(super) static LISTENERS: FieldType = FieldType::Object(&[
@@ -43,7 +43,7 @@ static TLS: &[Field] = &[
         "Terminate",
         one_of(&["Terminate", "Passthrough"]),
         "Whether Corelane terminates TLS, or only reads the server name. Passthrough needs protocol: TLS.",
-    ),
+    ).with_newer(&[value_since("Passthrough", 1)]),
     optional(
         "certificateRefs",
         FieldType::List { of: &CERTIFICATE_REF, least: 1 },
@@ -130,12 +130,12 @@ static CERTIFICATE_REF: FieldType = FieldType::Object(&[
         FieldType::Text(&FILE),
         "PEM file on each node with the certificate and its intermediate certificates, in place of a \
          Secret. The node reloads a changed file within seconds. Applied documents need --allow-path.",
-    ),
+    ).since(3),
     optional(
         "keyFile",
         FieldType::Text(&FILE),
         "PEM file with the private key. Required with certFile.",
-    ),
+    ).since(3),
 ]);
 
 static ROUTE_KIND: FieldType = FieldType::Object(&[
@@ -174,6 +174,7 @@ static ALLOWED: &[Field] = &[
 
 pub(super) static KIND: Kind = Kind {
     name: "Gateway",
+    since: 0,
     api: GATEWAY_API,
     older: &["gateway.networking.k8s.io/v1beta1"],
     description: "Ports that accept requests. Without a Gateway for HTTP, the port of --http \

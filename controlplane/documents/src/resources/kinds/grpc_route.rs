@@ -1,7 +1,8 @@
 //! The schema of GRPCRoute.
 
 use super::GATEWAY_API;
-use super::filters::{EXTENSION_REF, HEADERS, MIRROR};
+use super::filters::{EXTENSION_REF, FILTER_TYPES, HEADERS, MIRROR};
+use super::forms;
 use super::http_route::{BACKEND, HEADER_MATCH, PARENT};
 use super::rule_options::SESSION_PERSISTENCE;
 use crate::resources::formats::{HOSTNAME, PATTERN, SECTION};
@@ -27,12 +28,12 @@ static MATCH: FieldType = FieldType::Object(&[
             optional("method", FieldType::Text(&PATTERN), "Name of the method; by default all."),
         ]),
         "The called method; by default all. It needs service, method or both.",
-    ),
+    ).with_newer(&[forms::RE2_SYNTAX]),
     optional(
         "headers",
         FieldType::List { of: &HEADER_MATCH, least: 0 },
         "Metadata of the call. All of them must match.",
-    ),
+    ).with_newer(&[forms::REPEATED_HEADER, forms::RE2_SYNTAX]),
 ]);
 
 static FILTER: FieldType = FieldType::Object(&[
@@ -45,7 +46,8 @@ static FILTER: FieldType = FieldType::Object(&[
             "ExtensionRef",
         ]),
         "Type of the filter. A rule can have each type once, except for ExtensionRef.",
-    ),
+    )
+    .with_newer(FILTER_TYPES),
     optional("requestHeaderModifier", FieldType::Object(HEADERS), "Changes the metadata of calls."),
     optional(
         "responseHeaderModifier",
@@ -74,12 +76,14 @@ static RULE: FieldType = FieldType::Object(&[
         FieldType::List { of: &BACKEND, least: 0 },
         "Services that get the calls, always over HTTP/2. Without any, calls end with UNAVAILABLE.",
     ),
-    optional("filters", FieldType::List { of: &FILTER, least: 0 }, "Changes to the metadata."),
+    optional("filters", FieldType::List { of: &FILTER, least: 0 }, "Changes to the metadata.")
+        .with_newer(forms::VARIABLES),
     SESSION_PERSISTENCE,
 ]);
 
 pub(super) static KIND: Kind = Kind {
     name: "GRPCRoute",
+    since: 0,
     api: GATEWAY_API,
     older: &["gateway.networking.k8s.io/v1alpha2"],
     description: "Rules that forward gRPC calls to Services by hostname, service, method and metadata. \

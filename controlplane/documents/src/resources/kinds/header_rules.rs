@@ -85,4 +85,5 @@ pub(super) const HEADER_RULES: Field = optional(
     "headerRules",
     FieldType::Object(FIELDS),
     "Changes headers depending on the request, the status or other headers of the response.",
-);
+)
+.since(5);

@@ -2,13 +2,14 @@
 
 use super::GATEWAY_API;
 use super::filters::FILTER;
+use super::forms;
 use super::rule_options::{RETRY, SESSION_PERSISTENCE};
 use crate::resources::formats::{
     ANY, DURATION, HEADER_VALUE, HOSTNAME, MATCHED_HEADER, NAME, PARAMETER, PATTERN, SECTION,
 };
 use crate::resources::schema::{
     Field, FieldType, Kind, PORT, one_of, optional, required, required_without, unsupported_except,
-    with_default,
+    value_since, with_default,
 };
 
 pub(super) static PARENT: FieldType = FieldType::Object(&[
@@ -23,7 +24,7 @@ pub(super) static PARENT: FieldType = FieldType::Object(&[
         "Gateway",
         one_of(&["Gateway", "Service"]),
         "Kind of the object. The sidecars that call a Service apply its routes, and ignore their hostnames.",
-    ),
+    ).with_newer(&[value_since("Service", 1)]),
     optional(
         "namespace",
         FieldType::Text(&NAME),
@@ -53,7 +54,8 @@ pub(super) static HEADER_MATCH: FieldType = FieldType::Object(&[
         FieldType::Text(&MATCHED_HEADER),
         "Name of the header. Upper and lower case are equal. A name that begins with a colon \
          selects a part of the request as it was received.",
-    ),
+    )
+    .with_newer(&[forms::MATCH_SELECTOR]),
     required("value", FieldType::Text(&HEADER_VALUE), "Complete value of the header."),
 ]);
 
@@ -82,8 +84,8 @@ static MATCH: FieldType = FieldType::Object(&[
             with_default("value", "/", FieldType::Text(&PATTERN), "Path to match."),
         ]),
         "Path of the request; by default all paths.",
-    ),
-    optional("headers", FieldType::List { of: &HEADER_MATCH, least: 0 }, "All of them must match."),
+    ).with_newer(&[forms::RE2_SYNTAX]),
+    optional("headers", FieldType::List { of: &HEADER_MATCH, least: 0 }, "All of them must match.").with_newer(&[forms::REPEATED_HEADER, forms::RE2_SYNTAX]),
     optional(
         "queryParams",
         FieldType::List { of: &PARAM_MATCH, least: 0 },
@@ -126,7 +128,7 @@ pub(super) static BACKEND: FieldType = FieldType::Object(&[
         FieldType::Text(&ANY),
         "Backend in place of a Service, as in --proxy: http://api:8000, https://..., h2c://..., unix:/run/app.sock or file:///srv/site. Applied documents \
          need --allow-path for a socket or a directory.",
-    ),
+    ).since(3),
     with_default(
         "weight",
         "1",
@@ -137,13 +139,13 @@ pub(super) static BACKEND: FieldType = FieldType::Object(&[
         "filters",
         FieldType::List { of: &FILTER, least: 0 },
         "Filters for the requests to this backend, with the fields of the rule's filters. They apply after those.",
-    ),
+    ).with_newer(forms::BACKEND_FILTERS),
     optional(
         "connectionReuse",
         one_of(&["shared", "private", "never"]),
         "Which requests may use a connection to the url again, as in a TrafficPolicy. The \
          strictest value of all references to a URL applies.",
-    ),
+    ).since(6),
     optional(
         "tls",
         FieldType::Object(&[
@@ -160,7 +162,7 @@ pub(super) static BACKEND: FieldType = FieldType::Object(&[
             ),
         ]),
         "Replaces the check of the certificate of a url with https://.",
-    ),
+    ).since(6),
 ]);
 
 static RULE: FieldType = FieldType::Object(&[
@@ -193,7 +195,7 @@ static RULE: FieldType = FieldType::Object(&[
         "filters",
         FieldType::List { of: &FILTER, least: 0 },
         "Changes to requests and responses. They apply after the rate limits, in this order, but CORS first.",
-    ),
+    ).with_newer(forms::VARIABLES),
     RETRY,
     SESSION_PERSISTENCE,
 ]);
@@ -214,6 +216,7 @@ static TIMEOUTS: &[Field] = &[
 
 pub(super) static KIND: Kind = Kind {
     name: "HTTPRoute",
+    since: 0,
     api: GATEWAY_API,
     older: &["gateway.networking.k8s.io/v1beta1"],
     description: "Rules that forward HTTP requests to Services by hostname, path, method, \

@@ -1,7 +1,9 @@
 //! The schemas of JobPool and JobDefaults, and of the fields that they share with ScheduledJob.
 
 use crate::resources::formats::{ANY, HEADER, NAME, RETENTION};
-use crate::resources::schema::{Field, FieldType, Kind, one_of, optional, required, with_default};
+use crate::resources::schema::{
+    Field, FieldType, Kind, one_of, optional, required, value_since, with_default,
+};
 
 pub(super) const SECRET_KEY: FieldType = FieldType::Object(&[
     required("name", FieldType::Text(&NAME), "Name of a Secret in the same namespace."),
@@ -23,7 +25,8 @@ pub(super) const HEADERS_FROM: Field = optional(
     "headersFrom",
     FieldType::List { of: &FieldType::Object(SECRET_HEADER), least: 0 },
     "Headers with values from Secrets.",
-);
+)
+.since(1);
 
 static WEBHOOK: &[Field] = &[
     optional(
@@ -33,20 +36,22 @@ static WEBHOOK: &[Field] = &[
             least: 1,
         },
         "Events that are posted; by default Failed, Overdue and Recovered.",
-    ),
+    )
+    .with_newer(&[value_since("Succeeded", 4), value_since("NoSuccess", 4)]),
     optional("url", FieldType::Text(&ANY), "URL that receives the events as JSON."),
     optional(
         "urlFrom",
         FieldType::Object(&[required("secretKeyRef", SECRET_KEY, "Key that has the URL.")]),
         "Takes the URL from a Secret.",
     ),
-    HEADERS_FROM,
+    HEADERS_FROM.since(4),
     with_default(
         "format",
         "json",
         one_of(&["json", "slack", "discord", "teams"]),
         "Form of the body. json has the fields of the event, and also suits Slack and Discord.",
-    ),
+    )
+    .since(4),
 ];
 
 pub(super) const WEBHOOKS: FieldType =
@@ -57,10 +62,12 @@ pub(super) const KEEP_RUNS_FOR: Field = optional(
     FieldType::Text(&RETENTION),
     "Time for which ended runs and their output are kept even beyond the history limits, up to \
      10,000 runs of a job.",
-);
+)
+.since(1);
 
 pub(super) static POOL: Kind = Kind {
     name: "JobPool",
+    since: 1,
     api: "corelane.dev/v1",
     older: &[],
     description: "Limits how many runs of several jobs run at the same time. Jobs of the same \
@@ -84,6 +91,7 @@ spec: {slots: 4}
 
 pub(super) static DEFAULTS: Kind = Kind {
     name: "JobDefaults",
+    since: 1,
     api: "corelane.dev/v1",
     older: &[],
     description: "Settings for the jobs of a namespace that lack their own. Each namespace can \

@@ -1,9 +1,12 @@
 //! The schema of Keyspace: memory, durability and replication of the cache.
 
+use super::forms;
 use base::replica_map::MAX_REPLICAS;
 
 use crate::resources::formats::NAME;
-use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};
+use crate::resources::schema::{
+    FieldType, Kind, one_of, optional, required, value_since, with_default,
+};
 
 const CLUSTER: FieldType = FieldType::Object(&[
     with_default(
@@ -32,18 +35,19 @@ const CLUSTER: FieldType = FieldType::Object(&[
         one_of(&["avoid", "report"]),
         "With `avoid`, a primary whose disk is stalled hands over, and a slow replica leaves the \
          in-sync set. With `report`, they only appear in `status` and the metrics.",
-    ),
+    ).since(5),
     optional(
         "standbyOf",
         FieldType::Text(&NAME),
         "A RemoteCluster whose keys, users and functions this cache copies asynchronously. The field \
          only starts the pairing; `corelane cluster switchover` changes the roles. Removing it unlinks \
          the clusters, and keeps the keys. Needs `primaries: 1`.",
-    ),
+    ).since(5),
 ]);
 
 pub(super) static KIND: Kind = Kind {
     name: "Keyspace",
+    since: 0,
     api: "corelane.dev/v1",
     older: &[],
     description: "Memory, durability and replication of the cache. The only Keyspace is named default. \
@@ -73,7 +77,7 @@ pub(super) static KIND: Kind = Kind {
                     "volatile-adaptive",
                 ]),
                 "Keys that are evicted at the limit. The same as CONFIG SET maxmemory-policy.",
-            ),
+            ).with_newer(&[value_since("allkeys-adaptive", 6), value_since("volatile-adaptive", 6)]),
             with_default(
                 "durability",
                 "everysec",
@@ -87,19 +91,19 @@ pub(super) static KIND: Kind = Kind {
                 "Parameters of CONFIG SET for all nodes, such as `notify-keyspace-events: Ex`, and \
                  `databases`. Flags override them, and so does a later CONFIG REWRITE. `requirepass` \
                  and the parameters of one node, such as `bind`, are not allowed.",
-            ),
+            ).since(4).with_newer(&[forms::MEMORY_SETTINGS]),
             optional(
                 "protected",
                 FieldType::Bool,
                 "While the stored Keyspace has `true`, changes are refused that would end replication or \
                  a pairing, empty the cache, or evict keys. Remove it first, in a change of its own.",
-            ),
+            ).since(6),
             optional(
                 "cluster",
                 CLUSTER,
                 "Shares one replicated cache among all nodes of the cluster. Without it each node \
                  has its own keys.",
-            ),
+            ).since(1),
         ]),
         "The specification.",
     )],

@@ -41,4 +41,5 @@ pub(super) const LUA: Field = optional(
     "lua",
     FieldType::Object(FIELDS),
     "Runs Lua scripts that can use the node's cache. Applied documents need --allow-lua.",
-);
+)
+.since(6);

@@ -7,6 +7,7 @@ mod enqueue;
 mod extension_filters;
 mod fastcgi;
 mod filters;
+mod forms;
 mod gateway;
 mod grpc_route;
 mod header_rules;

@@ -1,11 +1,13 @@
 //! The schemas of ServiceExport and RemoteCluster, which share services between clusters.
 
+use super::forms;
 use crate::light_member::TokenParts;
 use crate::resources::formats::NAME;
 use crate::resources::schema::{FieldType, Format, Kind, optional, required};
 
 pub(super) static EXPORT: Kind = Kind {
     name: "ServiceExport",
+    since: 1,
     api: "multicluster.x-k8s.io/v1alpha1",
     older: &["multicluster.x-k8s.io/v1beta1"],
     description: "Lets the sidecars of RemoteClusters call the Service with the same name and namespace, \
@@ -43,6 +45,7 @@ static TOKEN: Format = Format {
 
 pub(super) static REMOTE: Kind = Kind {
     name: "RemoteCluster",
+    since: 1,
     api: "corelane.dev/v1",
     older: &[],
     description: "Another cluster, as `corelane cluster export` prints it there. Its sidecars can call \
@@ -69,7 +72,7 @@ pub(super) static REMOTE: Kind = Kind {
                 "token",
                 FieldType::Text(&TOKEN),
                 "Identifies the other cluster, and allows that request and the rights of `--share`. Without it nothing is asked.",
-            ),
+            ).with_newer(&[forms::SHARING_TOKEN]),
             optional(
                 "gateways",
                 FieldType::List { of: &FieldType::Text(&GATEWAY), least: 1 },

@@ -1,7 +1,7 @@
 //! The schema of the `targetRefs` of AuthPolicy, AccessPolicy and RateLimitPolicy.
 
 use crate::resources::formats::{NAME, SECTION};
-use crate::resources::schema::{FieldType, one_of, optional, required, with_default};
+use crate::resources::schema::{FieldType, one_of, optional, required, value_since, with_default};
 
 pub(super) static TARGET: FieldType = FieldType::Object(&[
     with_default(
@@ -16,7 +16,7 @@ pub(super) static TARGET: FieldType = FieldType::Object(&[
         one_of(&["HTTPRoute", "GRPCRoute", "Gateway", "Service"]),
         "Kind of the object. A Gateway stands for all its HTTP and gRPC requests. The sidecars of a \
          Service enforce its policies.",
-    ),
+    ).with_newer(&[value_since("Service", 1), value_since("Gateway", 4)]),
     required(
         "name",
         FieldType::Text(&NAME),

@@ -76,18 +76,19 @@ static SPEC: &[Field] = &[
         "Whether forwarded responses get a Server-Timing header, which all clients can read. \
          `backend` is the time of the last attempt until its response head, including a connect. \
          `proxy` is the rest of the time since the request head.",
-    ),
+    ).since(4),
     with_default(
         "http3",
         "false",
         FieldType::Bool,
         "Whether each HTTPS listener also serves HTTP/3 on its UDP port, as with --http3. A panic in \
          the QUIC library would end the node and its cache.",
-    ),
+    ).since(6),
 ];
 
 pub(super) static KIND: Kind = Kind {
     name: "ProxySettings",
+    since: 0,
     api: "corelane.dev/v1",
     older: &[],
     description: "Timeouts and sizes for all HTTP and TCP routes. There is one \

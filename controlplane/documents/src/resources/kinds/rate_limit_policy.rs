@@ -1,11 +1,13 @@
 //! The schema of RateLimitPolicy.
 
+use super::forms;
 use base::rate::MAX_TOKENS;
 
 use super::policy_target::TARGET;
 use crate::resources::formats::{ANY, DURATION, HEADER, LIMIT, LIMIT_KEY, LIMIT_PERIOD, NAME};
 use crate::resources::schema::{
-    Field, FieldType, Format, Kind, one_of, optional, required, required_without, with_default,
+    Field, FieldType, Format, Kind, one_of, optional, required, required_without, value_since,
+    with_default,
 };
 
 const TOKENS: FieldType = FieldType::Whole { least: 1, max: MAX_TOKENS.0 as u64 };
@@ -30,12 +32,14 @@ static COSTS: FieldType = FieldType::Object(&[
             method_cost("TRACE"),
         ]),
         "Costs of single methods.",
-    ),
+    )
+    .since(4),
     optional(
         "default",
         TOKENS_OR_ZERO,
         "Cost of all other methods; by default 1, or 0 with chargeAfter.",
-    ),
+    )
+    .since(4),
 ]);
 
 static JSON_FIELD: Format = Format {
@@ -64,13 +68,13 @@ static LATE_CHARGE: FieldType = FieldType::Object(&[
         ),
         "Field of the JSON body with the number of tokens. Of server-sent events, the last one with this \
          field counts. Of a list of up to 8 alternatives, the largest counts.",
-    ),
+    ).with_newer(&[forms::SEVERAL_JSON_FIELDS]),
     optional(
         "default",
         TOKENS_OR_ZERO,
         "Tokens for a successful response without the number. Without this field, such a response is \
          free, and `corelane status` reports it.",
-    ),
+    ).since(6),
 ]);
 
 /// The format of one value of a rate limit key. A missing header or query parameter has the empty
@@ -83,8 +87,10 @@ static OVERRIDE: FieldType = FieldType::Object(&[
         "values",
         FieldType::List { of: &FieldType::Text(&KEY_VALUE), least: 1 },
         "Selects the bucket: one value for each part of the limit's key.",
-    ),
-    optional("rate", TOKENS_OR_ZERO, "Replaces the limit's rate. 0 rejects all requests."),
+    )
+    .with_newer(&[value_since("", 2)]),
+    optional("rate", TOKENS_OR_ZERO, "Replaces the limit's rate. 0 rejects all requests.")
+        .with_newer(&[forms::NO_TOKENS]),
     optional("burst", TOKENS, "Size of the token bucket; by default this rate."),
     optional("exempt", FieldType::Bool, "Admits all requests without counting them."),
 ]);
@@ -101,12 +107,12 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         "tokenBucket",
         one_of(&["tokenBucket", "slidingWindow", "slidingLog", "fixedWindow", "concurrency"]),
         "How requests are counted.",
-    ),
+    ).since(1),
     required(
         "rate",
         TOKENS_OR_ZERO,
         "Tokens that each period adds. With concurrency: tokens in use at a time. 0 rejects all requests.",
-    ),
+    ).with_newer(&[forms::NO_TOKENS]),
     with_default(
         "period",
         "1s",
@@ -118,42 +124,42 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         "timeZone",
         FieldType::Text(&ANY),
         "Time zone of a day or month, such as Europe/Berlin; by default UTC.",
-    ),
+    ).since(1),
     optional("burst", TOKENS, "Size of a tokenBucket; by default the rate."),
     with_default(
         "scope",
         "node",
         one_of(&["node", "cluster"]),
         "Whether each node counts separately, or all nodes together.",
-    ),
+    ).since(1),
     optional(
         "consistency",
         one_of(&["strict", "eventual"]),
         "With scope cluster: strict, the default, may wait for another node. With eventual no \
          request waits, but the limit can be exceeded briefly.",
-    ),
+    ).since(1),
     optional(
         "sharedWith",
         FieldType::List { of: &FieldType::Text(&NAME), least: 1 },
         "With scope cluster: the RemoteClusters that enforce this limit together with this cluster. Each \
          needs the same limit, and a token from `corelane cluster export --share limits`.",
-    ),
+    ).since(5),
     optional(
         "giveUpAfter",
         FieldType::Text(&DURATION),
         "With sharedWith: how long a silent cluster keeps its share; by default 30s.",
-    ),
+    ).since(5),
     optional(
         "overrides",
         FieldType::List { of: &OVERRIDE, least: 0 },
         "Other numbers for single buckets.",
-    ),
+    ).since(1),
     optional(
         "key",
         FieldType::List { of: &FieldType::Text(&LIMIT_KEY), least: 0 },
         "Properties of a request that select its bucket: client.address, client.identity, \
          client.consumer, claim:NAME, header:NAME, query:NAME, method, path, route, or several of them. By default all requests use one bucket.",
-    ),
+    ).with_newer(&[value_since("method", 1), value_since("client.identity", 1), forms::QUERY_KEY, value_since("client.consumer", 4), forms::CLAIM_KEY]),
     with_default(
         "ipv4Prefix",
         "32",
@@ -172,41 +178,42 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         "Map of the names that key accepts to a value or a list of values, as in {claim:plan: free}. The limit \
          applies only to requests that match all entries. client.address takes networks, path takes prefixes, and \
          consumer is short for client.consumer.",
-    ),
+    ).since(4),
     with_default(
         "cost",
         "1",
         FieldType::Either(&TOKENS_OR_ZERO, &COSTS),
         "Tokens that a request takes, at most the burst. With chargeAfter the default is 0.",
-    ),
+    ).with_newer(&[forms::NO_TOKENS]),
     optional(
         "chargeAfter",
         LATE_CHARGE,
         "Takes the tokens that the response reports, in addition to cost. This charge is never refused, and \
          becomes debt. It implies overdraft.",
-    ),
+    ).since(4),
     with_default(
         "overdraft",
         "false",
         FieldType::Bool,
         "Admits a request of any cost while a token is left. The excess becomes debt.",
-    ),
+    ).since(2),
     with_default(
         "lease",
         "false",
         FieldType::Bool,
         "Lets each shard lease tokens of a hot bucket for 0.1 s, so that the limit scales with cores. It then admits up to burst + rate x (T + 0.1) in T seconds.",
-    ),
+    ).since(6),
     with_default(
         "beforeAuthentication",
         "false",
         FieldType::Bool,
         "Counts requests before their credentials are checked, so also those with wrong ones. The limit cannot use a consumer or a claim.",
-    ),
+    ).since(5),
 ]);
 
 pub(super) static KIND: Kind = Kind {
     name: "RateLimitPolicy",
+    since: 0,
     api: "corelane.dev/v1",
     older: &[],
     description: "Rate limits for routes. A request takes tokens from a bucket, or it gets 429. \
@@ -233,13 +240,15 @@ pub(super) static KIND: Kind = Kind {
                 "false",
                 FieldType::Bool,
                 "A request that any limit refuses returns its tokens to the limits of this policy.",
-            ),
+            )
+            .since(1),
             with_default(
                 "dryRun",
                 "false",
                 FieldType::Bool,
                 "Counts and logs the requests that would be refused, but lets them pass.",
-            ),
+            )
+            .since(1),
         ]),
         "The specification.",
     )],

@@ -1,7 +1,9 @@
 //! The schema of ReferenceGrant, which allows references across namespaces.
 
 use crate::resources::formats::NAME;
-use crate::resources::schema::{FieldType, Kind, one_of, optional, required, with_default};
+use crate::resources::schema::{
+    FieldType, Kind, one_of, optional, required, value_since, with_default,
+};
 
 static FROM: FieldType = FieldType::Object(&[
     required(
@@ -13,7 +15,8 @@ static FROM: FieldType = FieldType::Object(&[
         "kind",
         one_of(&["HTTPRoute", "GRPCRoute", "TCPRoute", "TLSRoute", "Gateway"]),
         "Kind of the referring documents.",
-    ),
+    )
+    .with_newer(&[value_since("GRPCRoute", 1), value_since("TLSRoute", 1)]),
     required("namespace", FieldType::Text(&NAME), "Namespace of the referring documents."),
 ]);
 
@@ -34,6 +37,7 @@ static TO: FieldType = FieldType::Object(&[
 
 pub(super) static KIND: Kind = Kind {
     name: "ReferenceGrant",
+    since: 0,
     api: super::GATEWAY_API,
     older: &["gateway.networking.k8s.io/v1beta1"],
     description: "Allows references from other namespaces to this one: from routes to Services, and from \

@@ -37,7 +37,8 @@ pub(super) const REROUTE: Field = optional(
     "reroute",
     FieldType::Object(REROUTE_FIELDS),
     "Routes the request again, with another path or to a named rule. A backendRef cannot have it.",
-);
+)
+.since(5);
 
 static OTHERWISE_FIELDS: &[Field] = &[
     PATH,
@@ -93,7 +94,8 @@ pub(super) const TRY_FILES: Field = optional(
     "tryFiles",
     FieldType::Object(TRY_FILES_FIELDS),
     "Changes the path to the first one that exists below a directory. A backendRef cannot have it.",
-);
+)
+.since(5);
 
 static ERROR_ROUTE: FieldType = FieldType::Object(&[
     required(
@@ -147,4 +149,5 @@ pub(super) const ERROR_ROUTES: Field = optional(
     "errorRoutes",
     FieldType::Object(ERROR_ROUTES_FIELDS),
     "Routes the request again after an error. A backendRef cannot have it.",
-);
+)
+.since(5);

@@ -23,7 +23,7 @@ pub(super) const RETRY: Field = optional(
     FieldType::Object(RETRY_FIELDS),
     "Sends an idempotent request again after one of the codes, a connection error or timeouts.backendRequest. \
      Of the retry in a TrafficPolicy, only the budget still applies.",
-);
+).since(3);
 
 static SESSION_PERSISTENCE_FIELDS: &[Field] = &[
     optional(
@@ -63,4 +63,5 @@ pub(super) const SESSION_PERSISTENCE: Field = optional(
     "sessionPersistence",
     FieldType::Object(SESSION_PERSISTENCE_FIELDS),
     "Sends all requests of a client to the same endpoint, as long as that works.",
-);
+)
+.since(3);

@@ -1,5 +1,6 @@
 //! The schema of ScheduledJob.
 
+use super::forms;
 use super::job_pipeline::{ITEM_SOURCE, VOLUME, WAIT_FOR};
 use super::job_settings::{HEADERS_FROM, KEEP_RUNS_FOR, SECRET, SECRET_KEY, WEBHOOKS};
 use crate::resources::formats::{
@@ -28,7 +29,8 @@ static COMMAND: &[Field] = &[
         FieldType::Text(&IMAGE),
         "Runs the command in a container of this image, with the worker's Podman or Docker. \
          argv replaces the entrypoint of the image.",
-    ),
+    )
+    .since(1),
     optional(
         "args",
         FieldType::List { of: &FieldType::Text(&ARGUMENT), least: 0 },
@@ -44,12 +46,14 @@ static COMMAND: &[Field] = &[
         "envFrom",
         FieldType::List { of: &FieldType::Object(ENV_SOURCE), least: 0 },
         "Environment variables from Secrets.",
-    ),
+    )
+    .since(1),
     optional(
         "volumes",
         FieldType::List { of: &FieldType::Object(VOLUME), least: 0 },
         "With image: paths of the worker, Secrets and parts of the workspace to mount.",
-    ),
+    )
+    .since(4),
     optional(
         "directory",
         FieldType::Text(&DIRECTORY),
@@ -172,63 +176,63 @@ static SPEC: &[Field] = &[
         FieldType::Texts,
         "Parameters with their defaults. A command gets them as environment variables, and a \
          request as Corelane-Param- headers. `job run --param` and earlier steps override them.",
-    ),
+    ).since(1),
     optional(
         "notify",
         WEBHOOKS,
         "Webhooks for failed, overdue and recovered runs. By default those of the first job of \
          the graph, or of the namespace's JobDefaults. An empty list turns them off.",
-    ),
+    ).since(1),
     with_default(
         "notifyOnce",
         "false",
         FieldType::Bool,
         "On the first job of a graph: one notification at the end of each failed run names its \
          failed steps, instead of one for each of them.",
-    ),
+    ).since(5),
     optional(
         "overdueAfter",
         FieldType::Text(&DURATION),
         "A run is overdue if it has not ended this long after it was due, with all dependent \
          jobs. By default it is overdue if it has not started after one minute.",
-    ),
+    ).since(1),
     optional(
         "noSuccessWithin",
         FieldType::Text(&RETENTION),
         "Webhooks that list the event NoSuccess get it if no run has succeeded for this long.",
-    ),
+    ).since(4),
     optional(
         "maxActiveRuns",
         FieldType::Whole { least: 1, max: 1_000_000 },
         "Maximum number of runs at the same time; each item counts. On the first job of a graph \
          it also limits the runs of the whole graph, including those of backfills.",
-    ),
+    ).since(1),
     with_default(
         "overlapBackfills",
         "false",
         FieldType::Bool,
         "On the first job of a graph: scheduled and manual runs do not wait for the unfinished \
          graph runs of a backfill, and so can exceed `maxActiveRuns`.",
-    ),
+    ).since(5),
     optional(
         "pool",
         FieldType::Text(&NAME),
         "JobPool of the same namespace. Each running attempt takes one of its slots.",
-    ),
+    ).since(1),
     with_default(
         "maxTasks",
         "500000",
         FieldType::Whole { least: 0, max: 1_000_000 },
         "Maximum number of waiting, running and failed tasks. All jobs together can have a million.",
-    ),
+    ).since(5),
     with_default(
         "maxTaskMebibytes",
         "64",
         FieldType::Whole { least: 0, max: 128 },
         "Maximum size of the bodies, parameters and IDs of these tasks. All jobs together can have \
          128 MiB.",
-    ),
-    optional("queue", FieldType::Object(QUEUE), "Policy for the tasks of the job."),
+    ).since(5),
+    optional("queue", FieldType::Object(QUEUE), "Policy for the tasks of the job.").since(6),
     with_default(
         "delivery",
         "atLeastOnce",
@@ -281,27 +285,27 @@ static SPEC: &[Field] = &[
         FieldType::Object(ITEM_SOURCE),
         "Like withItems, with the elements of a JSON array that an earlier step has produced. An \
          empty array skips the job.",
-    ),
+    ).since(4),
     optional(
         "waitFor",
         FieldType::Object(WAIT_FOR),
         "Repeats the command or request until it succeeds, or waits for the runs of other schedules. \
          A waiting run holds no worker and no slot of a pool.",
-    ),
+    ).since(4),
     with_default(
         "workspace",
         "false",
         FieldType::Bool,
         "On the first job of a graph: the commands of each run share the directory CORELANE_WORKSPACE \
          on one worker. It is removed when the run ends.",
-    ),
+    ).since(4),
     with_default(
         "allowMaskedOutputs",
         "false",
         FieldType::Bool,
         "Whether dependent jobs get a value of this job's CORELANE_OUTPUT in which a Secret was \
          replaced by `***`. Otherwise the attempt fails.",
-    ),
+    ).since(5),
     optional(
         "nodeSelector",
         FieldType::Texts,
@@ -312,7 +316,7 @@ static SPEC: &[Field] = &[
         "false",
         FieldType::Bool,
         "Starts one run on every node that matches nodeSelector.",
-    ),
+    ).since(1),
     with_default(
         "placement",
         "spread",
@@ -370,11 +374,13 @@ static SPEC: &[Field] = &[
 
 pub(super) static KIND: Kind = Kind {
     name: "ScheduledJob",
+    since: 0,
     api: "corelane.dev/v1",
     older: &[],
     description: "Runs a program or sends an HTTP request on a schedule. The fields follow the \
         Kubernetes CronJob. Each run is written to the disk before it starts.",
-    fields: &[required("spec", FieldType::Object(SPEC), "The specification.")],
+    fields: &[required("spec", FieldType::Object(SPEC), "The specification.")
+        .with_newer(&[forms::JOB_ON_REQUEST])],
     example: "\
 apiVersion: corelane.dev/v1
 kind: ScheduledJob

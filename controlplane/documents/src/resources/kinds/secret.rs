@@ -4,6 +4,7 @@ use crate::resources::schema::{FieldType, Kind, optional, unused, with_default};
 
 pub(super) static KIND: Kind = Kind {
     name: "Secret",
+    since: 0,
     api: "v1",
     older: &[],
     description: "A certificate with its private key for listeners of Gateways, as `kubectl \

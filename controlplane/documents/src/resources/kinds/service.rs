@@ -3,7 +3,7 @@
 use crate::resources::formats::{ADDRESS, PORT_NAME};
 use crate::resources::schema::{
     FieldType, Kind, PORT, one_of, optional, required, unsupported, unsupported_except, unused,
-    with_default,
+    value_since, with_default,
 };
 
 const TCP: FieldType = FieldType::OneOf { supported: &["TCP"], unsupported: &["UDP", "SCTP"] };
@@ -35,12 +35,13 @@ static SERVICE_PORT: FieldType = FieldType::Object(&[
          the endpoint, or for the hostname of a BackendTLSPolicy. kubernetes.io/h2c and grpc select \
          HTTP/2, which a BackendTLSPolicy puts inside TLS. Sidecars forward a port as TCP unless this \
          field or its instances declare HTTP or gRPC.",
-    ),
+    ).with_newer(&[value_since("tcp", 1)]),
     unsupported_except("nodePort", &["0"], "open the port with a Gateway"),
 ]);
 
 pub(super) static KIND: Kind = Kind {
     name: "Service",
+    since: 0,
     api: "v1",
     older: &[],
     description: "A name and ports for a group of backend endpoints. EndpointSlices with the \
@@ -155,6 +156,7 @@ static SLICE_PORT: FieldType = FieldType::Object(&[
 
 pub(super) static SLICE: Kind = Kind {
     name: "EndpointSlice",
+    since: 0,
     api: "discovery.k8s.io/v1",
     older: &[],
     description: "Addresses and ports of a Service. The label kubernetes.io/service-name names \

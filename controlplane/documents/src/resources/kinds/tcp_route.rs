@@ -34,7 +34,7 @@ static BACKEND: FieldType = FieldType::Object(&[
         FieldType::Text(&ANY),
         "Backend in place of a Service, as in --proxy: tcp://db.internal:5432 or unix:/run/app.sock. Applied documents \
          need --allow-path for a socket.",
-    ),
+    ).since(3),
     with_default(
         "weight",
         "1",
@@ -54,6 +54,7 @@ static RULE: FieldType = FieldType::Object(&[
 
 pub(super) static KIND: Kind = Kind {
     name: "TCPRoute",
+    since: 0,
     api: GATEWAY_API,
     older: &["gateway.networking.k8s.io/v1alpha2"],
     description: "Forwards all connections of a TCP listener to Services.",
@@ -85,6 +86,7 @@ spec:
 
 pub(super) static TLS_KIND: Kind = Kind {
     name: "TLSRoute",
+    since: 1,
     api: GATEWAY_API,
     older: &["gateway.networking.k8s.io/v1alpha2", "gateway.networking.k8s.io/v1alpha3"],
     description: "Forwards the connections of a TLS listener to Services, by their server name (SNI). With \

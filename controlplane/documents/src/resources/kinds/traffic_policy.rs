@@ -79,7 +79,7 @@ static CIRCUIT_BREAKER: &[Field] = &[
         FieldType::Object(&[]),
         "With {}, the node finds the capacity of the Service from its latency. While the Service is \
          overloaded, the HTTP requests above that capacity get 503 at once.",
-    ),
+    ).since(5),
     optional(
         "errorPercent",
         FieldType::Whole { least: 1, max: 100 },
@@ -159,6 +159,7 @@ static PREFER_ZONE: &[Field] = &[with_default(
 
 pub(super) static KIND: Kind = Kind {
     name: "TrafficPolicy",
+    since: 0,
     api: "corelane.dev/v1",
     older: &[],
     description: "Health checks, circuit breaker and retries for a Service. A Service can have \
@@ -198,7 +199,7 @@ pub(super) static KIND: Kind = Kind {
                 "Which requests may use a connection to the Service again: those of any client, \
                  those of one client connection, or none. A connection with NTLM or Negotiate is \
                  always private.",
-            ),
+            ).since(6),
             optional(
                 "slowStart",
                 FieldType::Text(&DURATION),
@@ -217,18 +218,18 @@ pub(super) static KIND: Kind = Kind {
                 FieldType::Object(PREFER_ZONE),
                 "Sidecars and nodes call the instances that have their own --zone, and the others only \
                  while none of those works. Outside Kubernetes only.",
-            ),
+            ).since(5),
             optional(
                 "failover",
                 FieldType::List { of: &FieldType::Text(&NAME), least: 1 },
                 "RemoteClusters that get the requests while no local endpoint works. The first one that \
                  exports the Service with a ready instance is used.",
-            ),
+            ).since(1),
             optional(
                 "faultInjection",
                 FieldType::Object(FAULTS),
                 "Delays or aborts HTTP and gRPC requests before they are sent to the Service.",
-            ),
+            ).since(1),
             optional(
                 "proxyProtocol",
                 one_of(&["v1", "v2"]),
