@@ -69,7 +69,7 @@ pub fn take_number(bytes: &mut &[u8]) -> u64 {
     let (mut number, mut shift) = (0, 0);
     while let Some((byte, rest)) = bytes.split_first() {
         *bytes = rest;
-        number |= u64::from(byte & 0x7f) << shift;
+        number |= u64::from(byte & 0x7f).unbounded_shl(shift);
         shift += 7;
         if byte & 0x80 == 0 {
             break;

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use documents::schedule::JobName;
+use serde::de::DeserializeOwned;
 
 use super::calls::{JobError, SchedulerCall};
 use super::job_state::{JobState, lock};
-use super::scheduler::Restore;
+use super::scheduler::{Restore, RestoredTasks, TaskRestoreStep};
 use super::service::JobService;
-use super::state::Change;
+use super::state::{Change, State};
+use super::tasks::backup::{ExportedTasks, TaskCursor};
 
 impl JobService {
     /// Returns the paused jobs from this node's local state. Needs neither a quorum nor a working
@@ -36,6 +38,34 @@ impl JobService {
         block_on(self.shared.ask(SchedulerCall::Restore(Restore { at_ms, paused, is_applied })))
             .map(drop)
     }
+
+    /// Returns a page of all tasks. Without a quorum, it comes from this node's copy of the state.
+    pub fn export_tasks(&self, cursor: &TaskCursor) -> Result<ExportedTasks, JobError> {
+        block_on(self.shared.wait_until_started())?;
+        self.load_absent_jobs()?;
+        if self.shared.has_none() {
+            return Ok(ExportedTasks::default());
+        }
+
+        let call = SchedulerCall::ExportTasks(cursor.clone());
+        let reply = match (block_on(self.shared.ask(call.clone())), self.shared.member.get()) {
+            // The scheduler is of an older release, or cannot be reached.
+            (Err(error), Some(member)) => {
+                let state = State::clone(&member.machine.state());
+                self.shared.respond_from(state, &call, &error.message)
+            }
+            (reply, _) => reply,
+        };
+        decode(reply?)
+    }
+
+    /// Carries out a step of restoring the tasks of a backup.
+    pub fn restore_tasks(&self, step: &TaskRestoreStep) -> Result<RestoredTasks, JobError> {
+        block_on(self.shared.wait_until_started())?;
+        self.start_scheduler().map_err(JobError::unavailable)?;
+
+        decode(block_on(self.shared.ask(SchedulerCall::RestoreTasks(step.clone())))?)
+    }
 }
 
 impl JobState {
@@ -50,6 +80,10 @@ impl JobState {
             }
         }
     }
+}
+
+fn decode<T: DeserializeOwned>(reply: serde_json::Value) -> Result<T, JobError> {
+    serde_json::from_value(reply).map_err(|it| JobError { status: 500, message: it.to_string() })
 }
 
 fn block_on<T>(future: impl Future<Output = Result<T, JobError>>) -> Result<T, JobError> {

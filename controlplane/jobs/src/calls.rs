@@ -8,9 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::api::JobRequest;
 use super::queues::api::{TaskAction, TaskFilter, TaskRequest};
-use super::scheduler::{BackfillRange, JobSearch, RequestError, Restore, RunFilter};
+use super::scheduler::{
+    BackfillRange, JobSearch, RequestError, Restore, RunFilter, TaskRestoreStep,
+};
 use super::state::{RunId, WorkerId};
 use super::tasks::NewTask;
+use super::tasks::backup::TaskCursor;
 
 /// A query or request for the scheduler.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -39,6 +42,8 @@ pub(super) enum SchedulerCall {
     /// Adds tasks to a job, and responds with the result of each. Requires feature level 6.
     EnqueueEach(String, Arc<[NewTask]>),
     Restore(Restore),
+    ExportTasks(TaskCursor),
+    RestoreTasks(TaskRestoreStep),
     Tasks(TaskFilter),
     Task(TaskRequest),
     /// Selects those of these jobs that are used as queues.
@@ -87,6 +92,8 @@ impl SchedulerCall {
             | Self::TasksToLose(_)
             | Self::Attempts(_)
             | Self::ActOnce(..)
+            | Self::ExportTasks(_)
+            | Self::RestoreTasks(_)
             | Self::Restore(_) => true,
         }
     }

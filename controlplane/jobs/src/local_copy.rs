@@ -63,7 +63,7 @@ impl JobState {
         Some(self.respond_from(state, call, &stale))
     }
 
-    fn respond_from(&self, state: State, call: &SchedulerCall, stale: &str) -> Reply {
+    pub(super) fn respond_from(&self, state: State, call: &SchedulerCall, stale: &str) -> Reply {
         let now = Timestamp::now();
         let mut scheduler = Scheduler::for_reading(state, self.documents().jobs, now);
 
@@ -82,5 +82,6 @@ fn is_read(call: &SchedulerCall) -> bool {
             | SchedulerCall::Search(_)
             | SchedulerCall::Attempts(_)
             | SchedulerCall::Tasks(_)
+            | SchedulerCall::ExportTasks(_)
     )
 }

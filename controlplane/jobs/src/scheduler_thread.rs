@@ -416,6 +416,12 @@ pub(super) fn response(scheduler: &mut Scheduler, call: SchedulerCall, now: Time
             scheduler.restore(restore, now);
             Ok(serde_json::Value::Null)
         }
+        SchedulerCall::ExportTasks(cursor) => {
+            json(serde_json::to_value(scheduler.export_tasks(&cursor, now)))
+        }
+        SchedulerCall::RestoreTasks(step) => {
+            json(serde_json::to_value(scheduler.restore_tasks(step, now)?))
+        }
         SchedulerCall::Act(request) => {
             let runs = super::api::act(scheduler, request, now)?;
             json(serde_json::to_value(runs))

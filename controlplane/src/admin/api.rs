@@ -37,6 +37,7 @@ pub(crate) fn router(control: Arc<ControlPlane>) -> Router {
     super::purge::describe(&mut routes);
     super::inspect::describe(&mut routes);
     let routes = super::quotas::add_routes(super::browse::add_routes(routes));
+    let routes = super::task_backup::add_routes(routes);
     let routes = routes.finish("/api/v1/openapi.json").route(CHANGES, get(changes));
     let routes = routes.route(super::purge::PURGE, axum::routing::post(super::purge::purge));
     let routes = routes.merge(super::inspect::router());

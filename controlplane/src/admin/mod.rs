@@ -25,6 +25,7 @@ mod readiness;
 mod rejection_log;
 mod routes;
 mod secure;
+pub mod task_backup;
 mod tasks;
 
 use std::io;

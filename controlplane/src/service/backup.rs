@@ -8,17 +8,20 @@ use std::sync::Arc;
 use atomic_file::stored_file::{self, FileError};
 use documents::configuration::{ConfigState, Writer};
 use documents::schedule::JobName;
-use jobs::JobError;
+use jobs::{ExportedTasks, JobError, RestoredTasks, TaskCursor, TaskRestoreStep};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{ControlPlane, WriteError, now_ms};
+use crate::cluster::features::{Feature, FeatureError};
 use crate::cluster::quotas::{QuotaError, QuotaPage, QuotaStep};
 use crate::cluster::{Cluster, ClusterIdentity};
 use crate::placement::spec_of;
 
 /// The file kind in the header line.
 const KIND: &str = "backup";
+
+const TASK_RESTORE: Feature = Feature { name: "restoring tasks", level: 7 };
 
 /// A backup of the control state.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -126,6 +129,43 @@ impl ControlPlane {
             paused: self.jobs.paused().map_err(unavailable)?,
             identity: self.identity_for_backup()?,
             replicates: false,
+        })
+    }
+
+    /// Exports one page of the tasks. Works without a quorum.
+    pub(crate) fn export_tasks(
+        &self,
+        writer: &Writer,
+        cursor: &TaskCursor,
+    ) -> Result<ExportedTasks, WriteError> {
+        let page = self.jobs.export_tasks(cursor).map_err(unavailable)?;
+
+        if matches!(cursor, TaskCursor::Start) && page.tasks > 0 {
+            self.record_request(writer, "cluster backup of tasks");
+        }
+        Ok(page)
+    }
+
+    /// Carries out a step of restoring the tasks of a backup.
+    pub(crate) fn restore_tasks(
+        &self,
+        writer: &Writer,
+        step: &TaskRestoreStep,
+    ) -> Result<RestoredTasks, WriteError> {
+        let cluster = self.cluster()?;
+
+        if matches!(step, TaskRestoreStep::Begin { .. }) {
+            let raised = cluster.map_or(Ok(()), |it| it.require_feature(TASK_RESTORE, false));
+            raised.map_err(|error| match error {
+                FeatureError::Cluster(error) => error.into(),
+                error => WriteError::Refused(error.to_string()),
+            })?;
+            self.record_request(writer, "cluster restore --tasks");
+        }
+
+        self.jobs.restore_tasks(step).map_err(|error| match error.status {
+            409 | 501 => WriteError::Refused(error.message),
+            _ => unavailable(error),
         })
     }
 

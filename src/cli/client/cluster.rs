@@ -10,7 +10,7 @@ use controlplane::{Backup, Keep, LeaveOutcome, describe_kept_identity, leave_clu
 use super::{Server, error_message, report, standby, status, token, verify};
 use crate::cli::salvage;
 use crate::cli::transfer::backup::{
-    CacheAccess, FullBackup, backup_all, report_secrets, restore_all,
+    CacheAccess, FullBackup, RestoreScope, backup_all, report_secrets, restore_all,
 };
 use crate::stdout::print_text;
 
@@ -74,7 +74,7 @@ enum ClusterCommand {
         server: Server,
     },
     /// Write the configuration with its history, its secrets and the identity of the cluster to a file. With
-    /// --all, write it to a directory together with the users, functions and keys of the cache.
+    /// --all, write it to a directory together with the tasks, and the users, functions and keys of the cache.
     Backup(BackupFile),
     /// Restore the documents of a backup and delete all others. The cluster keeps its spec.cluster and its
     /// standby or source. Without tokens or links of its own, it takes over the backup's identity. With --all,
@@ -100,7 +100,7 @@ struct BackupFile {
     /// Backup file, or with --all its directory.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Include the cache: its users, functions and keys.
+    /// Include the cache: its users, functions and keys. A backup then has the tasks, too.
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -116,6 +116,9 @@ struct RestoreOptions {
     /// Restore into a cache that has keys, and overwrite those that the backup has too.
     #[arg(long, requires = "all")]
     replace: bool,
+    /// Also restore the waiting and failed tasks. Those that have run since the backup run again.
+    #[arg(long, requires = "all")]
+    tasks: bool,
     /// Do not take over the CA, token key and trust domain of the backup, as for a test copy of a cluster.
     #[arg(long)]
     new_identity: bool,
@@ -228,7 +231,8 @@ fn restore(options: &RestoreOptions) -> Result<(), String> {
         let mut backup = FullBackup::read(file).map_err(|error| error.to_string())?;
         backup.configuration = select(backup.configuration);
         if !options.dry_run {
-            return restore_all(file, &backup, &client, cache, options.replace);
+            let scope = RestoreScope { replaces_keys: options.replace, has_tasks: options.tasks };
+            return restore_all(file, &backup, &client, cache, scope);
         }
         backup.configuration
     } else {

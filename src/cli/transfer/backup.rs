@@ -1,5 +1,5 @@
-//! `corelane cluster backup --all` and `restore --all`: the configuration and quotas through the admin
-//! port, and users, functions and keys through the Redis port.
+//! `corelane cluster backup --all` and `restore --all`: the configuration, quotas and tasks through
+//! the admin port, and users, functions and keys through the Redis port.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -17,9 +17,12 @@ use transfer::target::{OnExisting, Target};
 use transfer::{LeftOut, source, users};
 
 use super::address::{TlsFiles, parse_address};
-use super::backup_dir::{BackupDirError, CONFIGURATION, KEYS, NewBackup, USERS, locate, verify};
+use super::backup_dir::{
+    BackupDirError, CONFIGURATION, KEYS, NewBackup, OptionalFiles, USERS, locate, verify,
+};
 use super::export_to_file;
 use super::quotas::QuotaClient;
+use super::tasks::{self, TaskClient, TaskFile};
 use crate::stdout::print_text;
 
 /// How long a restore waits for the replica sets before it writes keys.
@@ -82,7 +85,7 @@ fn status_of(admin: &Client) -> Result<Status, String> {
     admin.get("/api/v1/status").map_err(|error| error.to_string())
 }
 
-/// Writes the configuration, quotas, users, functions and keys into a directory.
+/// Writes the configuration, quotas, tasks, users, functions and keys into a directory.
 ///
 /// # Errors
 /// A message with the cause. An earlier backup in the directory is left unchanged, unless only
@@ -102,6 +105,8 @@ pub(crate) fn backup_all(
     let path = new.path(CONFIGURATION);
     configuration.save(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let quotas = QuotaClient(admin, &status).export().map_err(|error| error.to_string())?;
+    // Before the keys, so that a task which ends meanwhile is repeated, and its writes are not lost.
+    let tasks = TaskClient { admin, status: &status }.export().map_err(|it| it.to_string())?;
     let mut left_out = LeftOut::default();
     let keys = export_to_file(&new.path(KEYS), atomic_file::PRIVATE, &cache, &mut left_out)?;
     left_out.result()?;
@@ -110,7 +115,9 @@ pub(crate) fn backup_all(
         USERS,
         &users.iter().flat_map(|line| [line, &b"\n"[..]]).collect::<Vec<_>>().concat(),
     )?;
-    new.commit(&quotas)?;
+    let task_count = tasks.tasks();
+    let optional = OptionalFiles { quotas, tasks: tasks.into_content() };
+    new.commit(&optional)?;
     if status.nodes.len() > 1 && !configuration.is_replicated() {
         eprintln!(
             "warning: the cache is not replicated, so the backup has only the keys of {}",
@@ -119,10 +126,16 @@ pub(crate) fn backup_all(
     }
     let contents = contents(&configuration, users.len(), &left_out, keys);
     print_text(&format!("{contents} are in {}\n", directory.display()))?;
+    if task_count > 0 {
+        print_text(&format!(
+            "it also has {}, for `restore --tasks`\n",
+            tasks::counted(task_count)
+        ))?;
+    }
     print_text(report_secrets(&configuration))?;
 
     let down = status.nodes.iter().filter(|node| node.silent.is_some()).count();
-    if down > 1 && !quotas.is_empty() {
+    if down > 1 && !optional.quotas.is_empty() {
         return Err(format!("{down} nodes are down, so the backup may lack some usage of quotas"));
     }
     Ok(())
@@ -152,6 +165,16 @@ fn contents(configuration: &Backup, users: usize, left_out: &LeftOut, keys: u64)
 pub(crate) struct FullBackup {
     pub(crate) configuration: Backup,
     quotas: String,
+    tasks: TaskFile,
+}
+
+/// The flags of `restore --all`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RestoreScope {
+    /// Whether the cache may already have keys.
+    pub(crate) replaces_keys: bool,
+    /// Whether to restore the tasks, some of which may have run since the backup.
+    pub(crate) has_tasks: bool,
 }
 
 /// Why a directory of [`backup_all`] cannot be read.
@@ -161,6 +184,8 @@ pub(crate) enum FullBackupError {
     Directory(#[from] BackupDirError),
     #[error(transparent)]
     Configuration(#[from] FileError),
+    #[error("the tasks of the backup are from a later release: {0}")]
+    Tasks(#[from] serde_json::Error),
 }
 
 impl FullBackup {
@@ -169,14 +194,14 @@ impl FullBackup {
     /// # Errors
     /// If a file is missing or damaged.
     pub(crate) fn read(directory: &Path) -> Result<Self, FullBackupError> {
-        let quotas = verify(directory)?;
+        let OptionalFiles { quotas, tasks } = verify(directory)?;
         let configuration = Backup::read(&locate(directory, CONFIGURATION))?.with_replication();
 
-        Ok(Self { configuration, quotas })
+        Ok(Self { configuration, quotas, tasks: TaskFile::parse(tasks)? })
     }
 }
 
-/// Restores a directory of [`backup_all`]. With `replaces`, the cache may already have keys.
+/// Restores a directory of [`backup_all`].
 ///
 /// # Errors
 /// A message with the cause, which says whether a part was restored.
@@ -185,13 +210,13 @@ pub(crate) fn restore_all(
     backup: &FullBackup,
     admin: &Client,
     access: &CacheAccess,
-    replaces: bool,
+    scope: RestoreScope,
 ) -> Result<(), String> {
-    let FullBackup { configuration, quotas } = backup;
+    let FullBackup { configuration, quotas, tasks } = backup;
     let status = status_of(admin)?;
     let cache = access.address(admin, &status)?;
     for mut server in Server::connect_all(&cache)? {
-        if !server.databases()?.is_empty() && !replaces {
+        if !server.databases()?.is_empty() && !scope.replaces_keys {
             return Err(
                 "the cache has keys; add --replace to overwrite those that the backup has too"
                     .into(),
@@ -201,6 +226,17 @@ pub(crate) fn restore_all(
     if Server::connect(&cache)?.is_sharded()? {
         require_database_zero(directory)?;
     }
+
+    // Before the documents, whose schedules can start runs.
+    let task_client = TaskClient { admin, status: &status };
+    match (tasks.is_empty(), scope.has_tasks) {
+        (true, _) => {}
+        (false, false) => task_client.reserve(tasks),
+        (false, true) => task_client
+            .begin(tasks)
+            .map_err(|error| format!("--tasks: {error}\nnothing was restored"))?,
+    }
+
     let written: Written =
         admin.post("/api/v1/cluster/restore", configuration).map_err(|error| error.to_string())?;
     written.warnings.iter().for_each(|warning| eprintln!("warning: {}", warning.text));
@@ -210,6 +246,8 @@ pub(crate) fn restore_all(
         format!("{reason}\nthe restore is incomplete; repeat it with --replace")
     })?;
     print_text(&format!("{} restored\n", contents(configuration, users, &left_out, keys)))?;
+    restore_tasks(&task_client, tasks, scope)?;
+
     if quota_errors.is_empty() {
         return Ok(());
     }
@@ -217,6 +255,33 @@ pub(crate) fn restore_all(
     Err(format!(
         "some usage of quotas is not restored: {reasons}\nrepeat the restore with --replace"
     ))
+}
+
+/// Restores the tasks, or says that they are left out. They start at once, so the keys must be back.
+fn restore_tasks(
+    client: &TaskClient<'_>,
+    file: &TaskFile,
+    scope: RestoreScope,
+) -> Result<(), String> {
+    if !scope.has_tasks {
+        if file.tasks() > 0 {
+            eprintln!(
+                "warning: {} skipped, since tasks may have run after the backup; to run them \
+                 again, repeat the restore with --replace --tasks",
+                tasks::counted(file.tasks())
+            );
+        }
+        return Ok(());
+    }
+
+    let added = client.import(file).map_err(|error| {
+        format!("{error}\nsome tasks are not restored; repeat the restore with --replace --tasks")
+    })?;
+    let known = match file.tasks().saturating_sub(added) {
+        0 => String::new(),
+        known => format!("; the cluster has got {known} before"),
+    };
+    print_text(&format!("{} restored{known}\n", tasks::counted(added)))
 }
 
 /// Fails if the backup has keys that a sharded cache cannot take.

@@ -14,16 +14,24 @@ use sha2::{Digest, Sha256};
 pub(super) const CONFIGURATION: &str = "configuration.backup";
 pub(super) const USERS: &str = "users.acl";
 pub(super) const KEYS: &str = "keys.rdb";
-/// The file that a backup has only if quotas are in use. Earlier releases reject further lines in
-/// [`CHECKSUMS`], and leave this file behind when they replace a backup. So its first line is the
-/// checksum of [`CHECKSUMS`], and its second line that of its own content.
 const QUOTAS: &str = "quotas.backup";
+const TASKS: &str = "tasks.backup";
+/// The files that a backup has only if they have content. Earlier releases reject further lines in
+/// [`CHECKSUMS`], and leave these files behind when they replace a backup. So the first line of each
+/// is the checksum of [`CHECKSUMS`], and the second line that of its own content.
+const OPTIONAL: [&str; 2] = [QUOTAS, TASKS];
 /// The name of the backup's checksum file, which lists its other files in the format of
 /// `sha256sum`.
 const CHECKSUMS: &str = "SHA256SUMS";
 const PARTIAL: &str = ".partial";
 const COMPLETE: &str = ".complete";
 const CONTENTS: [&str; 3] = [CONFIGURATION, USERS, KEYS];
+
+/// The content of the [`OPTIONAL`] files. Each is empty if the backup has no such file.
+pub(super) struct OptionalFiles {
+    pub(super) quotas: String,
+    pub(super) tasks: String,
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupDirError {
@@ -35,8 +43,8 @@ pub(crate) enum BackupDirError {
     Incomplete(PathBuf),
     #[error("{} is damaged: its checksum differs from the one in {CHECKSUMS}", .0.display())]
     Damaged(PathBuf),
-    #[error("{} is damaged; remove it to restore the backup without quotas", .0.display())]
-    DamagedQuotas(PathBuf),
+    #[error("{} is damaged; remove it to restore the backup without {content}", path.display())]
+    DamagedOptional { path: PathBuf, content: &'static str },
     #[error("{} lists further files: it is damaged, or from a later release", .0.display())]
     UnknownFiles(PathBuf),
     #[error("another backup is being written to {}", .0.display())]
@@ -65,8 +73,8 @@ fn move_complete(directory: &Path) -> io::Result<()> {
     if !complete.exists() {
         return Ok(());
     }
-    if complete.join(QUOTAS).exists() {
-        fs::rename(complete.join(QUOTAS), directory.join(QUOTAS))?;
+    for name in OPTIONAL.into_iter().filter(|name| complete.join(name).exists()) {
+        fs::rename(complete.join(name), directory.join(name))?;
     }
     for name in CONTENTS.into_iter().chain([CHECKSUMS]) {
         fs::rename(locate(directory, name), directory.join(name))?;
@@ -75,9 +83,9 @@ fn move_complete(directory: &Path) -> io::Result<()> {
     fs::remove_dir(complete)
 }
 
-/// Reads the content of [`QUOTAS`]; empty if the backup has no such file.
-fn read_quotas(directory: &Path) -> Result<String, BackupDirError> {
-    let path = locate(directory, QUOTAS);
+/// Reads the content of an [`OPTIONAL`] file; empty if the backup has no such file.
+fn read_optional(directory: &Path, name: &'static str) -> Result<String, BackupDirError> {
+    let path = locate(directory, name);
     let text = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
         text => text.map_err(at(&path))?,
@@ -90,7 +98,9 @@ fn read_quotas(directory: &Path) -> Result<String, BackupDirError> {
         Some((sum, content)) if sum == hex::encode(Sha256::digest(content)) => {
             Ok(content.to_owned())
         }
-        _ => Err(BackupDirError::DamagedQuotas(path)),
+        _ => {
+            Err(BackupDirError::DamagedOptional { path, content: name.trim_end_matches(".backup") })
+        }
     }
 }
 
@@ -106,8 +116,8 @@ fn checksum_line(directory: &Path, name: &str) -> Result<String, BackupDirError>
 }
 
 /// Checks that a directory holds a complete and undamaged backup. Returns the content of its
-/// [`QUOTAS`], which is empty if it has none.
-pub(super) fn verify(directory: &Path) -> Result<String, BackupDirError> {
+/// optional files.
+pub(super) fn verify(directory: &Path) -> Result<OptionalFiles, BackupDirError> {
     let path = locate(directory, CHECKSUMS);
     let list = fs::read(&path).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => BackupDirError::Incomplete(directory.to_owned()),
@@ -121,7 +131,10 @@ pub(super) fn verify(directory: &Path) -> Result<String, BackupDirError> {
     if !rest.is_empty() {
         return Err(BackupDirError::UnknownFiles(path));
     }
-    read_quotas(directory)
+
+    let quotas = read_optional(directory, QUOTAS)?;
+    let tasks = read_optional(directory, TASKS)?;
+    Ok(OptionalFiles { quotas, tasks })
 }
 
 /// A backup in progress. Its files are in a subdirectory, which is removed on drop, so a failure
@@ -143,7 +156,7 @@ impl NewBackup {
             return Err(BackupDirError::Busy(directory.to_owned()));
         }
         move_complete(directory).map_err(at(directory))?;
-        let names = CONTENTS.into_iter().chain([QUOTAS]);
+        let names = CONTENTS.into_iter().chain(OPTIONAL);
         let taken = names.map(|name| directory.join(name)).find(|path| path.exists());
         if let Some(path) = taken.filter(|_| !directory.join(CHECKSUMS).exists()) {
             return Err(BackupDirError::Occupied(path));
@@ -165,20 +178,25 @@ impl NewBackup {
         new.commit().map(drop).map_err(at(&path))
     }
 
-    /// Writes the checksums and the `quotas`, if there are any, and moves all files into the directory.
-    pub(super) fn commit(self, quotas: &str) -> Result<(), BackupDirError> {
+    /// Writes the checksums and the optional files, and moves all files into the directory.
+    pub(super) fn commit(self, optional: &OptionalFiles) -> Result<(), BackupDirError> {
         let lines = CONTENTS.iter().map(|name| checksum_line(&self.staging, name));
         self.write(CHECKSUMS, lines.collect::<Result<String, _>>()?.as_bytes())?;
-        if !quotas.is_empty() {
-            let (backup, sum) = (checksum_line(&self.staging, CHECKSUMS)?, Sha256::digest(quotas));
-            self.write(QUOTAS, format!("{backup}{}\n{quotas}", hex::encode(sum)).as_bytes())?;
+
+        let optional = [(QUOTAS, &optional.quotas), (TASKS, &optional.tasks)];
+        let backup = checksum_line(&self.staging, CHECKSUMS)?;
+        for (name, content) in optional.iter().filter(|(_, content)| !content.is_empty()) {
+            let sum = hex::encode(Sha256::digest(content));
+            self.write(name, format!("{backup}{sum}\n{content}").as_bytes())?;
         }
+
         fs::rename(&self.staging, self.directory.join(COMPLETE))
             .and_then(|()| self.lock.sync_all())
             .and_then(|()| move_complete(&self.directory))
             .map_err(at(&self.directory))?;
-        if quotas.is_empty() {
-            let _ = fs::remove_file(self.directory.join(QUOTAS)); // a restore would ignore it
+
+        for (name, _) in optional.iter().filter(|(_, content)| content.is_empty()) {
+            let _ = fs::remove_file(self.directory.join(name)); // a restore would ignore it
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ mod address;
 pub(crate) mod backup;
 mod backup_dir;
 mod quotas;
+mod tasks;
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Seek};

@@ -12,6 +12,7 @@ mod pipelines;
 pub(crate) mod recovery;
 mod schedules;
 pub(crate) mod single_node;
+mod task_backup;
 mod task_routes;
 mod tasks;
 mod webhooks;

@@ -115,6 +115,7 @@ impl State {
             TaskChange::Delete(job, runs, at) => {
                 runs.into_iter().for_each(|run| self.tasks.delete(&job, run, at))
             }
+            TaskChange::Restored(progress) => self.tasks.restored = Some(progress),
             TaskChange::ExpireIds(now) => self.tasks.expire_ids(now),
             TaskChange::FreeId(job, id) => {
                 if let Some(run) = self.tasks.free_id(&job, &id) {

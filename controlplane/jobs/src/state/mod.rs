@@ -196,6 +196,11 @@ impl State {
         Change::Counters(self.last_run, self.last_token.max(floor))
     }
 
+    /// Returns the change that raises the numbers of all future runs above `floor`.
+    pub(super) fn skip_runs(&self, floor: RunId) -> Change {
+        Change::Counters(self.last_run.max(floor), self.last_token)
+    }
+
     /// The names of the paused jobs.
     pub(super) fn paused(&self) -> BTreeSet<JobName> {
         let paused = self
@@ -268,6 +273,7 @@ impl State {
             .map(move |(id, run)| Change::Run(id, shapes.deduplicate(id, run.clone()).into()));
         let notifications = self.notifications.snapshot().map(Change::Notification);
         let submissions = self.submissions.iter().cloned().map(Change::Submission);
-        counters.chain(jobs).chain(runs).chain(notifications).chain(submissions)
+        let restored = self.tasks.restored.clone().map(TaskChange::Restored).map(Change::Task);
+        counters.chain(jobs).chain(runs).chain(notifications).chain(submissions).chain(restored)
     }
 }

@@ -72,6 +72,14 @@ impl TaskIds {
         self.remembered.iter().map(|((at, run), key)| (*key, *run, *at))
     }
 
+    /// Like [`Self::remembered`], from the task with this end time and number on.
+    pub(super) fn remembered_from(
+        &self,
+        first: (Millis, RunId),
+    ) -> impl Iterator<Item = (IdKey, RunId, Millis)> {
+        self.remembered.iter_from(&first).map(|((at, run), key)| (*key, *run, *at))
+    }
+
     pub(super) fn oldest(&self) -> Option<Millis> {
         self.remembered().next().map(|(.., at)| at)
     }

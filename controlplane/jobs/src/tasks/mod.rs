@@ -9,6 +9,7 @@
 //! ```
 //! A task is a run only shortly before and during an attempt. Otherwise it is a row of `table`.
 
+pub(crate) mod backup;
 mod ids;
 mod outcomes;
 mod request;

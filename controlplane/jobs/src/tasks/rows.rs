@@ -16,7 +16,8 @@ const NEW: u64 = 0;
 const STARTED: u64 = 1;
 const PARKED: u64 = 2;
 const REMEMBERED: u64 = 3;
-/// Earlier releases stop reading [`Rows`] at this tag, so outcomes share theirs with no other row.
+/// Earlier releases stop reading [`Rows`] at this tag, so in snapshots outcomes share theirs with
+/// no other row.
 const OUTCOME: u64 = 4;
 
 /// The name of a job and some of its tasks, or the IDs of tasks that are gone.
@@ -30,9 +31,13 @@ pub(super) enum Row {
 }
 
 impl Row {
-    fn encode(&self, out: &mut Vec<u8>) {
+    pub(super) fn run(&self) -> RunId {
         let (Self::Task(run, _) | Self::Remembered(_, run, _) | Self::Outcome(run, _)) = self;
-        put_number(run.0, out);
+        *run
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_number(self.run().0, out);
         match self {
             Self::Task(_, Task { packed, stage }) => {
                 match stage {

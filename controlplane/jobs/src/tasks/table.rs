@@ -8,6 +8,7 @@ use documents::shared_map::SharedMap;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::backup::RestoreProgress;
 use super::ids::{RETENTION_MS, TaskIds, id_key};
 use super::outcomes::Outcome;
 use super::request::Usage;
@@ -48,6 +49,8 @@ pub enum TaskChange {
     /// Lets a new task of this job have this ID. A task that has it continues without one. Requires
     /// all nodes to have feature level 6.
     FreeId(JobName, String),
+    /// Records how far the tasks of a backup are restored. Requires all nodes to have feature level 7.
+    Restored(RestoreProgress),
 }
 
 /// The waiting task that starts next.
@@ -130,6 +133,10 @@ impl JobTasks {
         self.all.iter_from(&first).map(move |(run, task)| (*run, has_failed(task)))
     }
 
+    pub(super) fn iter_from(&self, first: RunId) -> impl Iterator<Item = &(RunId, Task)> {
+        self.all.iter_from(&first)
+    }
+
     pub(crate) fn details(&self, run: RunId) -> Option<TaskDetails<'_>> {
         let Fields { id, priority, headers, body, .. } = self.all.get(&run)?.fields();
         Some(TaskDetails { has_id: !id.is_empty(), priority, body, packed_headers: headers })
@@ -200,6 +207,8 @@ pub struct Tasks {
     by_job: BTreeMap<JobName, JobTasks>,
     pub(super) ids: TaskIds,
     usage: Usage,
+    /// The latest restore of a backup's tasks.
+    pub(crate) restored: Option<RestoreProgress>,
 }
 
 impl Tasks {
@@ -246,6 +255,12 @@ impl Tasks {
 
     pub(crate) fn contains(&self, run: RunId) -> bool {
         self.by_job.values().any(|tasks| tasks.all.get(&run).is_some())
+    }
+
+    /// The lowest number of a task, or of a finished one whose outcome is kept.
+    pub(crate) fn lowest_run(&self) -> Option<RunId> {
+        let tasks = self.by_job.values().filter_map(|tasks| tasks.all.first()).map(|(run, _)| *run);
+        tasks.chain(self.ids.outcomes.iter().next().map(|(run, _)| *run)).min()
     }
 
     /// Returns those of `runs` that are no tasks. Reads at most each task once.
