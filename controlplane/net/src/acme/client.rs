@@ -1,4 +1,6 @@
 //! Sends ACME requests with the control plane's HTTP client.
+//!
+//! instant-acme panics on some responses, which would end the node. It sees none of those.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -9,9 +11,10 @@ use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::header::{HOST, RETRY_AFTER};
-use hyper::{HeaderMap, Request, Response};
+use hyper::{HeaderMap, Method, Request, Response, Uri};
 use instant_acme::{BodyWrapper, BytesResponse, HttpClient};
 
+use super::schedule::MAX_RETRY_AFTER;
 use super::unix_now;
 use crate::http_client::{Connection, Trusted, tls_builder};
 
@@ -53,8 +56,13 @@ impl CaClient {
         let response = tokio::time::timeout(REQUEST_TIMEOUT, self.exchange(request)).await;
         let response =
             response.map_err(|_| format!("{url}: no response within {REQUEST_TIMEOUT:?}"))?;
-        let response = response.map_err(|error| format!("{url}: {error}"))?;
-        self.retry_after.store(retry_after(response.headers()).unwrap_or(0), Ordering::Relaxed);
+        let mut response = response.map_err(|error| format!("{url}: {error}"))?;
+
+        let delay = retry_after(response.headers()).unwrap_or(0).min(MAX_RETRY_AFTER);
+        self.retry_after.store(delay, Ordering::Relaxed);
+        // instant-acme would add it to the clock unchecked.
+        response.headers_mut().remove(RETRY_AFTER);
+
         let is_problem = response.body().trim_ascii_start().starts_with(b"{");
         if response.status().as_u16() >= 400 && !is_problem {
             return Err(format!("{url}: status {}", response.status()).into());
@@ -91,11 +99,22 @@ impl HttpClient for CaClient {
         Box::pin(async move {
             let (head, body) = request.into_parts();
             let Ok(body) = body.collect().await;
+            // All other requests of an order are HEAD or POST (RFC 8555 section 6.3).
+            let is_for_directory = head.method == Method::GET;
+
             let response = client.send(Request::from_parts(head, Full::new(body.to_bytes()))).await;
             let (parts, body) = response.map_err(instant_acme::Error::Other)?.into_parts();
+            if is_for_directory && !has_nonce_url(&body) {
+                return Err("the CA's directory has no valid URL in newNonce".into());
+            }
             Ok(BytesResponse { parts, body: Box::new(body) })
         })
     }
+}
+
+fn has_nonce_url(directory: &[u8]) -> bool {
+    let directory: serde_json::Value = serde_json::from_slice(directory).unwrap_or_default();
+    directory["newNonce"].as_str().is_some_and(|url| url.parse::<Uri>().is_ok())
 }
 
 /// The delay in a `Retry-After` header, which has seconds or a date (RFC 9110 section 10.2.3).

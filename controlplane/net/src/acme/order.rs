@@ -1,11 +1,15 @@
 //! Runs one ACME certificate order for one host name (RFC 8555 section 7.4), blocking the thread.
 
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Identifier, NewAccount,
-    NewOrder, Order, OrderStatus, RetryPolicy,
+    NewOrder, Order, OrderStatus,
 };
 use tokio::runtime::Handle;
 
@@ -16,8 +20,17 @@ use super::{
     renewal_info, unix_now,
 };
 
-/// How the order is polled while the CA validates and signs.
-const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.3).timeout(Duration::from_secs(120));
+/// How long an order is polled while the CA validates, and again while it signs.
+const POLL_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same for a validation, if the CA asks for more time with `Retry-After`. The challenge must stay
+/// in place meanwhile, so the attempt cannot end and be resumed.
+const SLOW_VALIDATION_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// The first delay between two polls without `Retry-After`, and its growth.
+const FIRST_POLL_DELAY: Duration = Duration::from_millis(250);
+const POLL_BACKOFF: f64 = 1.3;
+const MAX_POLL_DELAY: Duration = Duration::from_secs(30);
+/// The age at which a finalized order is given up, even if the CA still claims to process it.
+const MAX_ORDER_AGE: Duration = Duration::from_secs(24 * 3_600);
 /// The delay after a rate limit without `Retry-After`, in seconds.
 const RATE_LIMIT_DELAY: u64 = 3_600;
 /// Maximum length of an error message from the CA, since these are stored and replicated.
@@ -66,12 +79,25 @@ pub struct Issuer {
     runtime: Handle,
     /// Held while an account is created, so that concurrent orders share one.
     registration: Mutex<()>,
+    /// The orders whose certificates were not ready in time, by host name.
+    pending: Mutex<HashMap<String, FinalizedOrder>>,
+}
+
+/// An order for which the CA has the signing request, and so will issue a certificate.
+struct FinalizedOrder {
+    order: Order,
+    /// The client through which `order` sends its requests.
+    client: CaClient,
+    /// The private key of the certificate, in PEM.
+    key: String,
+    challenge: ChallengeKind,
+    finalized: Instant,
 }
 
 impl Issuer {
     /// Creates an issuer whose requests run on `runtime`.
     pub fn new(settings: AcmeSettings, runtime: Handle) -> Self {
-        Self { settings, runtime, registration: Mutex::default() }
+        Self { settings, runtime, registration: Mutex::default(), pending: Mutex::default() }
     }
 
     /// Queries the CA's ACME Renewal Information (ARI). Returns the suggested renewal time in Unix
@@ -82,25 +108,33 @@ impl Issuer {
         (time, client.retry_after())
     }
 
-    /// Orders a certificate for `name`, and blocks until the CA has issued it.
+    /// Orders a certificate for `name`, and blocks until the CA has issued it. If the CA is slow or
+    /// down after it has accepted the order, the next call continues with the same order.
     pub fn order(
         &self,
         name: &str,
         kind: ChallengeKind,
         store: &dyn AcmeStore,
     ) -> Result<Certificate, OrderError> {
-        let client = CaClient::new(self.settings.trusted.clone());
+        let pending = self.pending_orders().remove(name);
+        let client = match &pending {
+            Some(pending) => pending.client.clone(),
+            None => CaClient::new(self.settings.trusted.clone()),
+        };
         let attempt = Attempt { issuer: self, client, name, store };
-        let mut order = attempt.create()?;
-        attempt.validate(&mut order, kind).map_err(|error| match error {
-            OrderError::Rejected(reason) => OrderError::Rejected(format!("{kind}: {reason}")),
-            other => other,
-        })?;
-        if !store.is_leader() {
-            return Err(OrderError::unavailable("another node has taken over"));
-        }
-        let key = attempt.call(order.finalize())?;
-        let chain = attempt.call(order.poll_certificate(&POLLING))?;
+
+        let mut finalized = pending.map_or_else(|| attempt.finalize(kind), Ok)?;
+        let chain = match attempt.download(&mut finalized.order) {
+            Err(error @ OrderError::Unavailable { .. }) => {
+                // An order with a problem is over, even if its cause was temporary.
+                if finalized.order.state().error.is_none() {
+                    self.pending_orders().insert(name.into(), finalized);
+                }
+                return Err(error);
+            }
+            chain => chain?,
+        };
+
         let received = unix_now();
         let not_after = expiry(&chain).filter(|not_after| *not_after > received);
         let not_after = not_after.ok_or_else(|| {
@@ -110,12 +144,19 @@ impl Issuer {
         })?;
         Ok(Certificate {
             chain,
-            key,
+            key: finalized.key,
             directory: self.settings.directory.clone(),
             received,
             not_after,
-            challenge: Some(kind),
+            challenge: Some(finalized.challenge),
         })
+    }
+
+    fn pending_orders(&self) -> MutexGuard<'_, HashMap<String, FinalizedOrder>> {
+        let mut orders = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+
+        orders.retain(|_, order| order.finalized.elapsed() < MAX_ORDER_AGE);
+        orders
     }
 }
 
@@ -151,8 +192,6 @@ impl Attempt<'_> {
             Error::Api(problem) if problem.status < Some(500) && !is_problem(error, "badNonce") => {
                 OrderError::Rejected(reason)
             }
-            // Another kind of challenge may get through.
-            Error::Timeout(_) => OrderError::Rejected(reason),
             _ => OrderError::Unavailable { reason, retry_after },
         }
     }
@@ -161,6 +200,10 @@ impl Attempt<'_> {
     /// none, or if the CA has reported the stored one as `unknown`.
     fn account(&self, unknown: Option<&str>) -> Result<(Account, String), OrderError> {
         let AcmeSettings { directory, email, external_account, .. } = &self.issuer.settings;
+        if directory.parse::<hyper::Uri>().is_err() {
+            return Err(OrderError::unavailable("--acme-directory is no valid URL"));
+        }
+
         let builder = Account::builder_with_http(Box::new(self.client.clone()));
         let registration = self.issuer.registration.lock().unwrap_or_else(PoisonError::into_inner);
         let stored = self.store.state().accounts.get(directory).cloned();
@@ -203,22 +246,103 @@ impl Attempt<'_> {
             return Ok(order);
         }
         match runtime.block_on(account.new_order(&NewOrder::new(&names))) {
-            Err(error)
-                if is_problem(&error, "accountDoesNotExist")
-                    || is_problem(&error, "unauthorized") =>
-            {
+            Err(error) if self.is_account_gone(&account, &error) => {
                 self.call(self.account(Some(&credentials))?.0.new_order(&NewOrder::new(&names)))
             }
             order => order.map_err(|error| self.classify(&error)),
         }
     }
 
+    /// Whether `error` means that the CA no longer accepts the account. `unauthorized` can also
+    /// refuse just one name, and a binding key may be good for only one account.
+    fn is_account_gone(&self, account: &Account, error: &Error) -> bool {
+        let is_refusal =
+            |it: &Error| is_problem(it, "accountDoesNotExist") || is_problem(it, "unauthorized");
+        if !is_problem(error, "unauthorized") {
+            return is_refusal(error);
+        }
+
+        // instant-acme has no other POST-as-GET for a URL of our choice. A valid account is no
+        // order, and so gives another error.
+        let response = self.issuer.runtime.block_on(account.order(account.id().into()));
+        response.is_err_and(|error| is_refusal(&error))
+    }
+
+    /// Creates an order, proves control of the name, and sends the signing request.
+    fn finalize(&self, kind: ChallengeKind) -> Result<FinalizedOrder, OrderError> {
+        let mut order = self.create()?;
+        self.validate(&mut order, kind).map_err(|error| match error {
+            OrderError::Rejected(reason) => OrderError::Rejected(format!("{kind}: {reason}")),
+            other => other,
+        })?;
+        if !self.store.is_leader() {
+            return Err(OrderError::unavailable("another node has taken over"));
+        }
+
+        let key = self.call(order.finalize())?;
+        let client = self.client.clone();
+        Ok(FinalizedOrder { order, client, key, challenge: kind, finalized: Instant::now() })
+    }
+
+    /// Waits for the certificate chain of a finalized order.
+    fn download(&self, order: &mut Order) -> Result<String, OrderError> {
+        let still_processing = || OrderError::Unavailable {
+            reason: "the CA is still processing the order".into(),
+            retry_after: self.client.retry_after(),
+        };
+
+        match self.poll(order, OrderStatus::Valid, POLL_TIMEOUT)? {
+            Some(OrderStatus::Valid) => {
+                self.call(order.certificate())?.ok_or_else(still_processing)
+            }
+            Some(_) => Err(OrderError::Rejected("the CA has declared the order invalid".into())),
+            None => Err(still_processing()),
+        }
+    }
+
+    /// Polls an order until it has the status `wanted` or is invalid, and returns that status. `None`
+    /// if the next poll would be later than [`POLL_TIMEOUT`], or than `max_requested` after a
+    /// `Retry-After` (RFC 8555 section 7.4).
+    fn poll(
+        &self,
+        order: &mut Order,
+        wanted: OrderStatus,
+        max_requested: Duration,
+    ) -> Result<Option<OrderStatus>, OrderError> {
+        let started = Instant::now();
+        let mut backoff = FIRST_POLL_DELAY;
+        let mut delay = backoff;
+
+        loop {
+            std::thread::sleep(delay);
+            let state = self.call(order.refresh())?;
+            if let Some(problem) = &state.error {
+                return Err(self.classify(&Error::Api(problem.clone())));
+            }
+            if state.status == wanted || state.status == OrderStatus::Invalid {
+                return Ok(Some(state.status));
+            }
+
+            backoff = backoff.mul_f64(POLL_BACKOFF).min(MAX_POLL_DELAY);
+            let requested = self.client.retry_after().map(Duration::from_secs);
+            let timeout = if requested.is_some() { max_requested } else { POLL_TIMEOUT };
+            delay = requested.unwrap_or(backoff);
+            if started.elapsed() + delay > timeout {
+                return Ok(None);
+            }
+        }
+    }
+
     /// Answers the challenge of the order's only authorization, and waits for the result.
     fn validate(&self, order: &mut Order, kind: ChallengeKind) -> Result<(), OrderError> {
         let _record = self.start_challenge(order, kind)?;
-        if self.call(order.poll_ready(&POLLING))? == OrderStatus::Ready {
-            return Ok(());
+        match self.poll(order, OrderStatus::Ready, SLOW_VALIDATION_TIMEOUT)? {
+            Some(OrderStatus::Ready) => return Ok(()),
+            Some(_) => {}
+            // Another kind of challenge may get through.
+            None => return Err(OrderError::Rejected("the validation has timed out".into())),
         }
+
         let mut authorizations = order.authorizations();
         let problem = self.issuer.runtime.block_on(async {
             let mut authorization = authorizations.next().await?.ok()?;

@@ -18,7 +18,7 @@ const REJECTION_DELAYS: [u64; 8] =
 const MAX_ERROR_DELAY: u64 = 15 * MINUTE;
 /// Maximum `Retry-After` accepted from the CA, in seconds. It equals the CA's longest rate limit
 /// window.
-const MAX_RETRY_AFTER: u64 = 7 * 24 * HOUR;
+pub(super) const MAX_RETRY_AFTER: u64 = 7 * 24 * HOUR;
 
 /// When a certificate is renewed: at the time that the CA has `suggested`, if that leaves time for
 /// retries, or else after two thirds of its lifetime.
