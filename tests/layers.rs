@@ -61,7 +61,7 @@ const ALLOWED: [(&str, &[&str]); 29] = [
     ("documents", &["base", "routing", "atomic-file", "credentials"]),
     ("convert", &["routing", "http-codec", "documents"]),
     ("net", &["host-info", "routing", "atomic-file", "credentials", "raft", "documents"]),
-    ("jobs", &["atomic-file", "raft", "documents", "net"]),
+    ("jobs", &["atomic-file", "host-info", "raft", "documents", "net"]),
     (
         "controlplane",
         &[

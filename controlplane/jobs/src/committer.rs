@@ -195,6 +195,7 @@ mod tests {
         {
             let shared = JobState::new(ServiceOptions {
                 directory: None,
+                protected_paths: Vec::new(),
                 offer: Offer::default(),
                 worker_timeout: Duration::ZERO,
                 worker_outage_factor: 1,

@@ -33,7 +33,8 @@ use super::scheduler_thread::{Input, SchedulerThread};
 use super::state::{Change, State};
 use super::transport::NodeTransport;
 use super::worker::{
-    Context, DryRun, OwnListeners, Trusted, WorkerThread, Workspaces, find_container_engine,
+    Context, DryRun, OutputSpace, OwnListeners, Trusted, WorkerThread, Workspaces,
+    find_container_engine,
 };
 
 /// How long a new scheduler waits for this node to reach the configuration revision that the
@@ -51,6 +52,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ServiceOptions {
     /// The directory for the job log and output. `None` on a node without a data directory.
     pub directory: Option<PathBuf>,
+    /// The node's files and directories that output must leave the room to be written once more.
+    pub protected_paths: Vec<PathBuf>,
     /// The capacity and labels of this node's worker.
     pub offer: Offer,
     /// Time without a heartbeat after which the scheduler considers this node's attempts lost.
@@ -289,6 +292,7 @@ impl JobService {
             let context = Context {
                 disk: Arc::default(),
                 directory: self.shared.output_dir(),
+                space: OutputSpace::new(self.shared.output_dir(), options.protected_paths.clone()),
                 identity: identity.to_owned(),
                 own_listeners: self.shared.own_listeners.clone(),
                 reaper: Default::default(),
@@ -467,6 +471,7 @@ mod tests {
         std::fs::create_dir_all(&directory).expect("a folder");
         let service = JobService::new(ServiceOptions {
             directory: Some(directory.clone()),
+            protected_paths: Vec::new(),
             offer: Offer::default(),
             worker_timeout: Duration::from_secs(10),
             worker_outage_factor: 3,

@@ -509,6 +509,7 @@ mod tests {
     fn control(path: &Path) -> ControlPlane {
         let jobs = JobService::new(ServiceOptions {
             directory: None,
+            protected_paths: Vec::new(),
             offer: Offer::default(),
             worker_timeout: std::time::Duration::from_secs(10),
             worker_outage_factor: 3,

@@ -5,6 +5,8 @@
 
 #![allow(unsafe_code)]
 
+pub mod disk_reserve;
+
 use std::fs;
 use std::mem::MaybeUninit;
 use std::sync::RwLock;

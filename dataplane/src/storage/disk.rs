@@ -69,6 +69,11 @@ pub trait Disk: Clone + Send + 'static {
     fn available_bytes(&self, _dir: &Path) -> Option<u64> {
         None
     }
+
+    /// The size of the file system that has a directory, if that is known.
+    fn total_bytes(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
 }
 
 /// An open file. Offsets and lengths must be multiples of the block size.
@@ -273,6 +278,11 @@ impl Disk for RealDisk {
         // Some network and FUSE file systems report no sizes.
         let volume = rustix::fs::statvfs(dir).ok().filter(|it| it.f_blocks > 0)?;
         Some(volume.f_bavail.saturating_mul(volume.f_frsize))
+    }
+
+    fn total_bytes(&self, dir: &Path) -> Option<u64> {
+        let volume = rustix::fs::statvfs(dir).ok().filter(|it| it.f_blocks > 0)?;
+        Some(volume.f_blocks.saturating_mul(volume.f_frsize))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

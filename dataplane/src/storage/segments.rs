@@ -39,6 +39,11 @@ pub const SEGMENT_BYTES: u64 = 64 << 20;
 /// segment or the spare one.
 const AVAILABLE_PER_SEGMENT: u64 = 16;
 
+/// Space that segments leave to the logs of the configuration and of jobs, so that the commands which
+/// make room can still commit. On a small disk it is the fraction below.
+const CONTROL_RESERVE_BYTES: u64 = 16 << 20;
+const CONTROL_RESERVE_DIVISOR: u64 = 16;
+
 const _: () = assert!(FIRST_SEGMENT_BYTES as usize >= MAX_FRAME_BYTES + BLOCK_BYTES);
 
 /// A preallocated segment, which reads as zeroes.
@@ -62,6 +67,13 @@ pub fn prepare<D: Disk>(disk: &D, next: &NextSegment) -> io::Result<Spare<D::Fil
     {
         next.len /= 2;
     }
+
+    let total = next.path.parent().and_then(|dir| disk.total_bytes(dir));
+    let reserve = total.map(|bytes| CONTROL_RESERVE_BYTES.min(bytes / CONTROL_RESERVE_DIVISOR));
+    if available.zip(reserve).is_some_and(|(available, reserve)| available < next.len + reserve) {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+
     loop {
         match make(disk, &next) {
             Err(error) if LogError::is_full(&error) && next.len > FIRST_SEGMENT_BYTES => {

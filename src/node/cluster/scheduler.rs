@@ -111,6 +111,7 @@ impl Jobs {
         };
         let service = JobService::new(ServiceOptions {
             directory: directory.map(|path| path.join(jobs::DIR)),
+            protected_paths: directory.map(data_dir::rewritten_paths).unwrap_or_default(),
             offer: offer(options),
             worker_timeout: Duration::from_secs(options.worker_timeout.into()),
             worker_outage_factor: options.worker_outage_factor,

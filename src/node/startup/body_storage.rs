@@ -4,17 +4,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use host_info::disk_reserve::HEADROOM_BYTES;
 use proxy::{BodyStorage, BodyStorageSettings};
 
+use super::data_dir::rewritten_paths;
 use super::memory_shares::{BodyShares, container_memory};
 use crate::node::options::ServeOptions;
 
-/// The subdirectories of the data directory that are rewritten from time to time.
-const REWRITTEN_DIRECTORIES: [&str; 4] = ["journal", "snapshots", "raft", "jobs"];
 /// The spool may use one of this many file descriptors.
 const DESCRIPTORS_PER_FILE: u64 = 4;
-/// Free space for the writes that arrive during a snapshot. With less, snapshots begin early.
-const HEADROOM_BYTES: u64 = 768 << 20;
 /// Files on a tmpfs may take this fraction of a container's memory limit.
 const TMPFS_DIVISOR: u64 = 8;
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
@@ -61,11 +59,10 @@ pub(crate) fn of_node(
     defaults: BodyStorageSettings,
 ) -> Arc<BodyStorage> {
     let directory = options.spool_dir.as_deref().or(data_directory).unwrap_or(&defaults.directory);
-    let protected = data_directory.map(|root| REWRITTEN_DIRECTORIES.map(|name| root.join(name)));
 
     create(BodyStorageSettings {
         directory: super::data_dir::absolute(directory),
-        protected_directories: protected.into_iter().flatten().collect(),
+        protected_directories: data_directory.map(rewritten_paths).unwrap_or_default(),
         max_node_bytes: options.spool_size,
         max_client_bytes: options.spool_client_size.unwrap_or(options.spool_size / 2),
         ..defaults

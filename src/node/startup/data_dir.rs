@@ -125,3 +125,8 @@ fn owned(directory: &Path) -> Option<&Path> {
     let exists = |path: &&Path| fs::metadata(path).is_ok();
     Some(directory).filter(exists).or_else(|| Some(dir).filter(|it| is_default && exists(it)))
 }
+
+/// The parts of a data directory that are rewritten from time to time, and then need their space twice.
+pub(crate) fn rewritten_paths(root: &Path) -> Vec<PathBuf> {
+    ["journal", "snapshots", "raft", "jobs/log"].map(|name| root.join(name)).into()
+}

@@ -121,6 +121,7 @@ impl LightWorker {
         let is_temporary = options.data_dir.is_none();
         let context = Arc::new(Context {
             directory: directory.output(),
+            space: crate::worker::OutputSpace::new(directory.output(), Vec::new()),
             disk: Arc::default(),
             output_limit,
             identity: directory.mark(),

@@ -30,7 +30,8 @@ pub(super) async fn run(
     let (file, workspace) = loop {
         let file_path = path.clone();
         let open_workspace = workspace_opener(&assignment, &context);
-        let create_files = move || match OutputFile::create(&file_path) {
+        let space = context.space.clone();
+        let create_files = move || match OutputFile::create(&file_path, space) {
             Ok(file) => (Ok(file), open_workspace()),
             Err(error) => (Err(error), Ok(None)),
         };

@@ -15,6 +15,7 @@ mod lease;
 mod mask;
 mod oom_score;
 mod output;
+mod output_space;
 mod own_listeners;
 mod process_handle;
 mod process_tree;
@@ -29,6 +30,7 @@ mod workspaces;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -41,6 +43,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 pub(super) use self::output::{PART as OUTPUT_PART, left_out, note_place, read as read_output};
+pub(super) use self::output_space::OutputSpace;
 pub(super) use self::reaper::Reaper;
 pub(super) use self::session::Transport;
 pub(super) use self::step_outputs::{INPUTS_VARIABLE, are_valid as are_valid_outputs};
@@ -60,6 +63,7 @@ pub use reaper::{REAP, reap};
 pub(super) struct Context {
     /// The directory for output.
     pub(super) directory: PathBuf,
+    pub(super) space: Arc<OutputSpace>,
     pub(super) disk: Arc<disk::Disk>,
     /// Maximum number of bytes stored from the start of each attempt's output.
     pub(super) output_limit: u64,
@@ -90,6 +94,7 @@ impl Context {
         Self {
             disk: Arc::default(),
             directory: PathBuf::new(),
+            space: Arc::default(),
             output_limit: 0,
             identity: String::new(),
             own_listeners: Arc::default(),
@@ -122,6 +127,12 @@ impl Context {
 /// The file with the output of an attempt.
 fn output_path(directory: &Path, run: RunId, attempt: u32) -> PathBuf {
     directory.join(format!("{}.{attempt}", run.0))
+}
+
+/// The run and the attempt in the file name of an [`output_path`].
+fn parse_output_name(name: &OsStr) -> Option<(RunId, u32)> {
+    let (run, attempt) = name.to_str()?.split_once('.')?;
+    Some((RunId(run.parse().ok()?), attempt.parse().ok()?))
 }
 
 /// The state of one worker. All its methods run on one thread.
@@ -287,7 +298,8 @@ impl<T: Transport> Worker<T> {
         for file in files {
             stored.remove(&file);
             let path = output_path(&self.context.directory, run, file.1);
-            self.context.disk.submit(move || drop(std::fs::remove_file(path)));
+            let space = self.context.space.clone();
+            self.context.disk.submit(move || space.delete(&path));
         }
     }
 
@@ -331,9 +343,5 @@ impl<T: Transport> Worker<T> {
 /// The output files that earlier processes have left in a directory.
 fn stored_outputs(directory: &Path) -> BTreeSet<(RunId, u32)> {
     let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let parse = |name: &str| {
-        let (run, attempt) = name.split_once('.')?;
-        Some((RunId(run.parse().ok()?), attempt.parse().ok()?))
-    };
-    files.filter_map(|file| parse(file.file_name().to_str()?)).collect()
+    files.filter_map(|file| parse_output_name(&file.file_name())).collect()
 }

@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::disk::Disk;
 use super::mask::Masker;
 use super::output_path;
+use super::output_space::OutputSpace;
 use crate::protocol::{MAX_TAIL_BYTES, OutputRequest};
 
 /// Maximum bytes of output per response.
@@ -19,6 +20,8 @@ const END: usize = 64 << 10;
 /// The note that replaces the omitted middle of an oversized output. The number of omitted bytes
 /// goes between its two parts.
 const NOTE: [&str; 2] = ["\n[corelane: ", " bytes are left out here]\n"];
+/// The second part of [`NOTE`] if not even the end of the output has room.
+const DISK_FULL_NOTE: &str = " bytes are left out, since the disk is nearly full]\n";
 /// Maximum number of digits of the byte count in the truncation notice, [`NOTE`].
 const DIGITS: usize = 20;
 
@@ -42,8 +45,10 @@ impl Excess {
 #[derive(Debug)]
 pub(super) struct OutputFile {
     file: File,
+    path: PathBuf,
+    space: Arc<OutputSpace>,
     written: u64,
-    /// Whether a write has failed. The output is then truncated as at its size limit.
+    /// Whether a write has found no room. The output is then truncated as at its size limit.
     is_full: bool,
     excess: Excess,
 }
@@ -53,14 +58,17 @@ impl OutputFile {
     ///
     /// # Errors
     /// On an I/O error.
-    pub(super) fn create(path: &Path) -> io::Result<Self> {
+    pub(super) fn create(path: &Path, space: Arc<OutputSpace>) -> io::Result<Self> {
+        space.begin(path);
+
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
-        Ok(Self { file, written: 0, is_full: false, excess: Excess::default() })
+        let path = path.to_owned();
+        Ok(Self { file, path, space, written: 0, is_full: false, excess: Excess::default() })
     }
 
     fn append(&mut self, bytes: &[u8]) {
-        if !self.is_full && self.store(bytes) {
+        if !self.is_full && self.space.make_room(bytes.len() as u64) && self.store(bytes) {
             self.written += bytes.len() as u64;
             return;
         }
@@ -80,7 +88,13 @@ impl OutputFile {
             end = format!("{}{left_out}{}", NOTE[0], NOTE[1]).into_bytes();
         }
         end.extend(&self.excess.end);
+
+        if !end.is_empty() && !self.space.make_room(end.len() as u64) {
+            let left_out = left_out + self.excess.end.len();
+            end = format!("{}{left_out}{DISK_FULL_NOTE}", NOTE[0]).into_bytes();
+        }
         self.store(&end);
+        self.space.finish(&self.path, self.written + end.len() as u64);
     }
 
     /// Writes to the file, and returns whether that succeeded.
@@ -203,7 +217,12 @@ mod tests {
 
     /// An output with a disk of its own, so that dropping it waits for its writes.
     fn create(path: &Path, limit: usize, masker: Masker) -> Output {
-        Output::new(Arc::default(), OutputFile::create(path).unwrap(), limit as u64, masker)
+        Output::new(
+            Arc::default(),
+            OutputFile::create(path, Arc::default()).unwrap(),
+            limit as u64,
+            masker,
+        )
     }
 
     /// The file that these writes produce, and the number of omitted bytes that it reports.
@@ -240,7 +259,7 @@ mod tests {
     /// Bytes that the disk rejects count as omitted.
     #[test]
     fn a_full_disk_truncates_the_output() {
-        let mut file = OutputFile::create(Path::new("/dev/full")).unwrap();
+        let mut file = OutputFile::create(Path::new("/dev/full"), Arc::default()).unwrap();
         file.append(b"first");
         file.append(&vec![b'x'; END]);
         assert_eq!((file.is_full, file.written, file.excess.left_out), (true, 0, 5));

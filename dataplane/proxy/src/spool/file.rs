@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
+use super::BodyKind;
 use super::storage::{BodyStorage, SpoolLimit, WriteError};
 use crate::error::ProxyError;
 use crate::files::OpenFile;
@@ -21,6 +22,7 @@ pub(super) struct SpoolFile {
     file: OnceLock<OpenFile>,
     storage: Arc<BodyStorage>,
     client_counter: usize,
+    kind: BodyKind,
     reserved_bytes: AtomicU64,
 }
 
@@ -34,21 +36,26 @@ pub(super) fn hole_alignment() -> u64 {
 }
 
 impl SpoolFile {
-    pub(super) fn reserve(storage: &Arc<BodyStorage>, client: IpAddr) -> Result<Self, SpoolLimit> {
+    pub(super) fn reserve(
+        storage: &Arc<BodyStorage>,
+        client: IpAddr,
+        kind: BodyKind,
+    ) -> Result<Self, SpoolLimit> {
         let client_counter = storage.counter_of(client);
-        storage.reserve_file(client_counter)?;
+        storage.reserve_file(client_counter, kind)?;
 
         Ok(Self {
             file: OnceLock::new(),
             storage: storage.clone(),
             client_counter,
+            kind,
             reserved_bytes: AtomicU64::new(0),
         })
     }
 
     /// Counts `bytes` more towards the limits of the client and the node.
     pub(super) fn grow(&self, bytes: u64) -> Result<(), SpoolLimit> {
-        self.storage.reserve_bytes(self.client_counter, bytes)?;
+        self.storage.reserve_bytes(self.client_counter, self.kind, bytes)?;
         self.reserved_bytes.fetch_add(bytes, Relaxed);
         Ok(())
     }
@@ -66,7 +73,7 @@ impl SpoolFile {
     }
 
     fn try_write(&self, mut offset: u64, blocks: &[Arc<Vec<u8>>]) -> Result<(), WriteError> {
-        self.storage.check_room(blocks.iter().map(|block| block.len() as u64).sum())?;
+        self.storage.check_room(self.kind, blocks.iter().map(|block| block.len() as u64).sum())?;
 
         let file = match self.file.get() {
             Some(file) => file,

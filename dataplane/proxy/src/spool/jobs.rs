@@ -152,7 +152,7 @@ impl ShardSpools {
         client: IpAddr,
         kind: BodyKind,
     ) -> Result<Arc<SpoolFile>, SpoolLimit> {
-        let file = SpoolFile::reserve(&self.storage, client)?;
+        let file = SpoolFile::reserve(&self.storage, client, kind)?;
 
         match kind {
             BodyKind::Request => self.stats.spool_request_files.add(1),

@@ -3,21 +3,20 @@
 use std::fs::{self, File};
 use std::io;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use host_info::disk_reserve::DiskReserve;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
+use super::BodyKind;
+
 /// Number of counters for the disk use of clients. Clients whose addresses collide share a limit.
 const CLIENT_COUNTERS: usize = 8 << 10;
-/// The headroom is at most this fraction of the file system's size.
-const HEADROOM_DIVISOR: u64 = 4;
-/// How long the measured size of the node's own files is used.
-const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The limits and directories of a [`BodyStorage`].
@@ -74,8 +73,12 @@ pub(super) enum SpoolLimit {
 /// Why the spool thread could not write.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WriteError {
-    #[error("only {available} bytes are free, and {reserve} stay reserved for the node's own data")]
+    #[error(
+        "only {available} bytes are free, and {reserve} stay reserved for the node's own data and for uploads"
+    )]
     Reserve { available: u64, reserve: u64 },
+    #[error("the last inodes stay reserved for the node's own data")]
+    Inodes,
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -86,8 +89,8 @@ pub struct BodyStorage {
     pub(crate) settings: BodyStorageSettings,
     node: Usage,
     clients: Box<[Usage]>,
-    /// The size of the protected directories, and when it was measured. Shards never lock it.
-    protected_bytes: Mutex<Option<(u64, Instant)>>,
+    /// It has a lock, so shards never use it.
+    disk: DiskReserve,
     last_warning: Mutex<Option<Instant>>,
 }
 
@@ -106,13 +109,26 @@ impl Default for BodyStorage {
 impl BodyStorage {
     /// Creates the counters. The directory is not used until a body needs a file.
     pub fn new(settings: BodyStorageSettings) -> Self {
+        let protected = settings.protected_directories.clone();
+        let disk = DiskReserve::new(settings.directory.clone(), protected, settings.headroom_bytes);
+
         Self {
             settings,
             node: Usage::default(),
             clients: (0..CLIENT_COUNTERS).map(|_| Usage::default()).collect(),
-            protected_bytes: Mutex::default(),
+            disk,
             last_warning: Mutex::default(),
         }
+    }
+
+    /// The limits and directories.
+    pub fn settings(&self) -> &BodyStorageSettings {
+        &self.settings
+    }
+
+    /// The number of files that spools have open.
+    pub fn open_files(&self) -> u64 {
+        self.node.files.load(Relaxed)
     }
 
     /// Creates a file without a name, which the kernel removes even if the node crashes.
@@ -154,18 +170,24 @@ impl BodyStorage {
         hash as usize % CLIENT_COUNTERS
     }
 
-    pub(super) fn reserve_file(&self, counter: usize) -> Result<(), SpoolLimit> {
-        let max_files = self.settings.max_files;
+    pub(super) fn reserve_file(&self, counter: usize, kind: BodyKind) -> Result<(), SpoolLimit> {
+        let max_files = share(self.settings.max_files, kind);
         let client = Quota { used: &self.clients[counter].files, max: max_files.div_ceil(2) };
         let node = Quota { used: &self.node.files, max: max_files };
 
         reserve(client, node, 1)
     }
 
-    pub(super) fn reserve_bytes(&self, counter: usize, bytes: u64) -> Result<(), SpoolLimit> {
+    pub(super) fn reserve_bytes(
+        &self,
+        counter: usize,
+        kind: BodyKind,
+        bytes: u64,
+    ) -> Result<(), SpoolLimit> {
+        let BodyStorageSettings { max_client_bytes, max_node_bytes, .. } = self.settings;
         let client =
-            Quota { used: &self.clients[counter].bytes, max: self.settings.max_client_bytes };
-        let node = Quota { used: &self.node.bytes, max: self.settings.max_node_bytes };
+            Quota { used: &self.clients[counter].bytes, max: share(max_client_bytes, kind) };
+        let node = Quota { used: &self.node.bytes, max: share(max_node_bytes, kind) };
 
         reserve(client, node, bytes)
     }
@@ -181,38 +203,22 @@ impl BodyStorage {
     }
 
     /// Checks that `bytes` more leave room for the node's own data. Blocks.
-    pub(super) fn check_room(&self, bytes: u64) -> Result<(), WriteError> {
-        let volume = rustix::fs::statvfs(&self.settings.directory).map_err(io::Error::from)?;
-        if volume.f_blocks == 0 {
-            return Ok(()); // some network and FUSE file systems report no sizes
+    pub(super) fn check_room(&self, kind: BodyKind, bytes: u64) -> Result<(), WriteError> {
+        let Some(volume) = self.disk.volume()? else { return Ok(()) };
+        if volume.lacks_inodes() {
+            return Err(WriteError::Inodes);
         }
 
-        let size = volume.f_blocks.saturating_mul(volume.f_frsize);
-        let available = volume.f_bavail.saturating_mul(volume.f_frsize);
-        let reserve =
-            self.settings.headroom_bytes.min(size / HEADROOM_DIVISOR) + self.protected_bytes();
-        if available < reserve + bytes {
-            return Err(WriteError::Reserve { available, reserve });
+        // Responses stop once the spool has half of the room, and so leave as much as it holds.
+        let for_uploads = match kind {
+            BodyKind::Request => 0,
+            BodyKind::Response => self.node.bytes.load(Relaxed),
+        };
+        if !volume.has_room_for(bytes + for_uploads) {
+            let reserve = volume.reserve + for_uploads;
+            return Err(WriteError::Reserve { available: volume.available, reserve });
         }
         Ok(())
-    }
-
-    /// The size of the protected directories on the spool's file system. A new snapshot is hardly
-    /// larger than the last one and the journal since then.
-    fn protected_bytes(&self) -> u64 {
-        let mut measured = self.protected_bytes.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((bytes, _)) = measured.filter(|(_, at)| at.elapsed() < MEASURE_INTERVAL) {
-            return bytes;
-        }
-
-        let device = |path: &Path| rustix::fs::stat(path).ok().map(|stat| stat.st_dev);
-        let own_device = device(&self.settings.directory);
-        let directories = self.settings.protected_directories.iter();
-        let bytes =
-            directories.filter(|it| device(it) == own_device).map(|it| directory_bytes(it)).sum();
-
-        *measured = Some((bytes, Instant::now()));
-        bytes
     }
 
     /// Logs a failure of the disk, at most once a minute.
@@ -253,13 +259,11 @@ fn reserve(client: Quota<'_>, node: Quota<'_>, amount: u64) -> Result<(), SpoolL
     Ok(())
 }
 
-/// The size of the files below a directory. Files that vanish meanwhile do not count.
-fn directory_bytes(directory: &Path) -> u64 {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => directory_bytes(&entry.path()),
-        Ok(metadata) => metadata.len(),
-        Err(_) => 0,
-    });
-    sizes.sum()
+/// The use of a limit at which bodies of this kind stop. A response can continue without the spool,
+/// and a request cannot.
+fn share(limit: u64, kind: BodyKind) -> u64 {
+    match kind {
+        BodyKind::Request => limit,
+        BodyKind::Response => limit.div_ceil(2),
+    }
 }

@@ -119,8 +119,8 @@ fn a_stalled_disk_pauses_the_sender_and_not_the_receiver() {
 #[test]
 fn each_limit_stops_further_bytes_and_loses_none() {
     let settings = BodyStorageSettings {
-        max_node_bytes: 7 * MIB,
-        max_client_bytes: 4 * MIB,
+        max_node_bytes: 14 * MIB,
+        max_client_bytes: 8 * MIB,
         ..Default::default()
     };
     let mut shard = Shard::new(settings);
@@ -169,6 +169,27 @@ fn a_response_at_its_limit_takes_bytes_as_the_client_reads() {
     shard.read_all(&mut spool);
     assert_eq!(shard.stats.spool_request_limits.get(), 1);
     shard.expect_nothing_held();
+}
+
+#[test]
+fn responses_leave_half_of_each_limit_to_requests() {
+    let limits = BodyStorageSettings { spool_memory: 0, ..Default::default() };
+
+    for settings in [
+        BodyStorageSettings { max_node_bytes: 8 * MIB, ..limits.clone() },
+        BodyStorageSettings { max_client_bytes: 8 * MIB, ..limits.clone() },
+        BodyStorageSettings { max_files: 4, ..limits },
+    ] {
+        let mut shard = Shard::new(settings);
+        let mut downloads = [(); 2].map(|()| shard.open(BodyKind::Response, "10.0.0.1", u64::MAX));
+        downloads.iter_mut().for_each(|download| shard.fill(download, 8 * MIB));
+        assert!(downloads[1].is_full());
+
+        let mut upload = shard.open(BodyKind::Request, "10.0.0.1", u64::MAX);
+        shard.fill(&mut upload, 3 * MIB);
+        assert_eq!(upload.len(), 3 * MIB);
+        assert!(!upload.is_full());
+    }
 }
 
 #[test]
