@@ -1,44 +1,36 @@
-//! `corelane serve`: binds the ports, starts the threads, prints the banner and waits for shutdown.
+//! `corelane serve`: the order in which a node starts.
 //!
 //! ```text
-//! Prepared        validated flags and files, and the bound sockets
-//! NodeStorage     the data directory, if there is one
-//! ShardThreads    the shards; Redis clients get LOADING until the keys are loaded
-//! Control         the admin port, signals, and changes of the configuration
+//! check           validates the flags and files, and binds the sockets
+//! telemetry       the threads of the access log and of traces
+//! data plane      the data directory and the shards; Redis clients get LOADING
+//! control         the admin port, signals, and changes of the configuration
+//! load            the keys; then the cluster's membership, and jobs
+//! take over       the clients of the previous process, the Sentinel and ACME
+//! announce        the banner; after it, the node runs until it is shut down
 //! ```
 
-use std::sync::{Arc, Mutex};
-
-use dataplane::limits::{LimitService, LimitServiceSetup};
-use dataplane::replication::{Replication, ThreadPorts};
-use dataplane::storage::loading::LoadRouter;
-use driver::peer::PeerLinks;
-use proxy::TraceSetup;
-use shards::link::LinkKind;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use crate::node::cluster::mesh::MeshInbox;
-use crate::node::cluster::replication;
-use crate::node::cluster::scheduler::{self, Jobs};
-use crate::node::config::{acme, keyspace};
-use crate::node::enqueue::TaskBridge;
+use crate::node::config::acme;
+use crate::node::observe::access_log;
 use crate::node::observe::logging::Log;
-use crate::node::observe::{access_log, traces};
 use crate::node::options::ServeOptions;
-use crate::node::random::random;
-use crate::node::redis_server::first_start::{self, PendingKeys};
+use crate::node::redis_server::{RedisServerSetup, RunningServer};
 use crate::node::sentinel;
 use crate::node::signals::EarlyHangup;
 use crate::node::startup::announce::Announcement;
-use crate::node::startup::control_setup::{ConfigSetup, Control, NodeServices};
-use crate::node::startup::memory_shares::MemoryShares;
+use crate::node::startup::control_setup::{Control, ControlSetup, NodeServices};
+use crate::node::startup::data_plane::{DataPlane, DataPlaneSetup};
+use crate::node::startup::key_sources::KeySources;
 use crate::node::startup::prepare::Prepared;
-use crate::node::startup::proxy_setup::ProxySetups;
-use crate::node::startup::shard_threads::{ShardSetup, ShardThreads};
-use crate::node::startup::sockets::Addresses;
-use crate::node::startup::storage::{Journal, NodeStorage, StorageOptions};
-use crate::node::startup::{body_storage, data_dir, early_start, eviction_state};
+use crate::node::startup::storage::Journal;
+use crate::node::startup::telemetry::Telemetry;
+use crate::node::startup::{body_storage, data_dir, early_start};
 use crate::node::upgrade::requests::Requests;
-use crate::node::upgrade::{Inheritance, NodeFlags, RunningNode};
+use crate::node::upgrade::{Inheritance, NodeFlags, RunningNode, SharedSocket};
 
 const LOG_TARGET: &str = "corelane::serve";
 
@@ -60,118 +52,41 @@ fn serve(
     inherited: &mut Inheritance,
 ) -> Result<(), String> {
     let program = inherited.program();
-    let Prepared {
-        mut shards,
-        mut control,
-        routes,
-        max_connections,
-        addresses,
-        sockets,
-        mesh_gateway,
-        sentinel,
-    } = Prepared::new(options, inherited)?;
-    body_storage::check_directory(options).map_err(|error| error.to_string())?;
-    inherited.check_threads()?;
-    inherited.report_checked();
+    let prepared = check(options, inherited)?;
     if inherited.is_check() {
         return Ok(());
     }
-    let configured = Arc::new(Mutex::new(shards.settings.clone()));
-    inherited.carry_settings(&mut shards.settings);
-    let (cores, clients) = (shards.cores.clone(), shards.settings.maxclients);
-    let (access_log, log_senders) = access_log::start(options.access_log.as_deref(), cores.len())?;
-    let (traces, tracers) = traces::start(options, cores.len())?;
-    let percent = options.trace_percent;
-    let tracers = tracers.into_iter().map(|sender| TraceSetup { sender, percent }).collect();
-    let mut storage = open_storage(options, inherited, &shards, &control.config, &addresses)?;
-    limit_response_cache(options, &shards);
-    let keys = KeySources::prepare(options, inherited, &mut shards, &mut storage)?;
-    if addresses.resp.is_some() {
-        scheduler::check_memory_limit(shards.settings.maxmemory);
-    }
-    let jobs =
-        Jobs::new(options, storage.path.as_deref(), &control.config.listeners, &shards.handles)?;
-    let bodies = body_storage::default_settings(max_connections, u64::from_ne_bytes(random()?));
-    let (tasks, task_ports) =
-        TaskBridge::new(&jobs.service, cores.len()).map_err(|error| error.to_string())?;
-    let mut proxies = ProxySetups::new(
-        &control.config.listeners,
-        (routes, &control.config.inputs),
-        &mut control.config.endpoints,
-        &shards.handles,
-        (log_senders, tracers),
-        // Not the stored hash seed, with which request IDs would repeat after a restart.
-        (max_connections, u64::from_ne_bytes(random()?)),
-        &body_storage::of_node(options, storage.path.as_deref(), bodies),
-    )?;
-    proxies.connect_tasks(task_ports);
-    let served = proxies.served.clone();
-    replication::drop_stale_checkpoint(options, storage.path.as_deref())?;
-    let awaited = awaited_revision(options, &storage, &control.config);
-    let (ports, shard_ports) = ThreadPorts::new(cores.len(), awaited.is_some());
-    shards.replication = shard_ports;
-    let limits = start_limits(options, &mut shards, &control.cluster.links, &storage)?;
+
+    let Prepared { shards, mut control, routes, max_connections, addresses, .. } = prepared;
+    let cores = shards.cores.clone();
     let certificates = shards.certificates.clone();
-    let mut shards = shards.start(proxies, &mut storage, log)?;
-    tasks.prepare_for(served.subscribe().get(), &shards.wakers).map_err(|it| it.to_string())?;
-    let directory = control.cluster.links.directory().clone();
-    let replication = replication::set_up(
-        ports,
-        &shards,
-        &storage,
-        directory,
-        replication::announced(options, &addresses),
-    )?;
-    let mesh = Arc::new(MeshInbox::open(options, mesh_gateway, log)?);
-    let requests = Requests::listen(served.clone(), control.orders.0.clone());
-    let node = NodeServices {
-        options,
-        shards: &shards,
-        served: &served,
-        configured: &configured,
-        jobs: &jobs,
-        tasks: &Arc::new(tasks),
-        storage: &storage,
-        replication: &replication,
-        limits: &limits,
-        mesh: &mesh,
-        upgrades: &requests.requester,
-    };
-    let control = control.start(&node, awaited, access_log.as_ref(), early)?;
+    let (telemetry, ports) = Telemetry::start(options, cores.len())?;
+
+    let setup = DataPlaneSetup { shards, routes, max_connections, telemetry: ports };
+    let (data, keys) = setup.start(options, inherited, &mut control, &addresses, log)?;
+    let clients = data.shards.settings.subscribe().get().maxclients;
+
+    let mesh = Arc::new(MeshInbox::open(options, prepared.mesh_gateway, log)?);
+    let mut node = StartingNode::start_control(options, control, data, mesh, &telemetry, early)?;
     if let Some(reason) = &addresses.no_cluster {
         tracing::warn!(target: LOG_TARGET, "no cluster ports: {reason}");
     }
-    dataplane::trim::trim_heap(); // parsing needs far more memory than the result
-    inherited.hold_mesh_gateway(&mesh);
-    let is_member = storage.path.as_deref().is_some_and(data_dir::is_of_cluster);
-    let start_control = || {
-        // Before the jobs start, because in a cluster the leader decides where they run.
-        control.plane.start()?;
-        jobs.service.begin(control.jobs.clone(), control.revision)
-    };
-    let load = || keys.load(inherited, &shards, &mut storage, &replication);
-    let (journal, has_started) = early_start::load(is_member, load, start_control)?;
-    let maxmemory = shards.settings.subscribe().get().maxmemory;
-    if let Some(warning) = shards.loaded_size.check(&shards.handles, maxmemory) {
-        requests.warn_about_load(warning);
-    }
-    let server = options.redis_server.as_deref();
-    let redis_server = server.map(|server| server.start(&shards, &storage)).transpose()?;
-    if !has_started {
-        start_control()?;
-    }
-    // Before the node is announced, since this needs a thread.
-    requests.watch(&mut shards)?;
-    inherited.take_over(&shards, &mesh, &control.orders, &limits, &served);
-    if let Some(listener) = sentinel {
-        sentinel::start(listener, &options.replica, &replication, &shards, certificates)
+
+    let loaded = node.load(keys, options.redis_server.as_deref(), inherited)?;
+
+    node.take_over(inherited)?;
+    if let Some(listener) = prepared.sentinel {
+        let DataPlane { replication, shards, .. } = &node.data;
+        sentinel::start(listener, &options.replica, replication, shards, certificates)
             .map_err(|error| format!("cannot start the Sentinel: {error}"))?;
     }
-    acme::start(options, &control.plane, storage.path.clone(), &control.orders)?;
+    let directory = node.data.storage.path.clone();
+    acme::start(options, &node.control.plane, directory, &node.control.orders)?;
+
     // Flush so that all startup messages precede `ready`.
     log.flush();
     addresses.announce(&Announcement {
-        choice: &shards.driver,
+        choice: &node.data.shards.driver,
         shards: &cores,
         clients,
         password: options.requirepass_file.as_deref(),
@@ -179,137 +94,137 @@ fn serve(
         to_stderr: access_log::is_stdout(options.access_log.as_deref()),
     });
     inherited.report_ready();
-    let Control { plane, admin, orders, kubernetes, .. } = control;
-    let node = RunningNode {
-        configured,
-        served,
-        shards,
-        storage,
-        journal,
-        replication,
-        limits,
-        mesh,
-        jobs,
-        plane,
-        admin,
-        orders,
-        kubernetes,
-        sockets,
-        program,
-        flags: NodeFlags::new(options.clone()),
-    };
-    let outcome = node.run(&requests);
-    let saved = redis_server.map_or(Ok(()), |server| server.finish());
-    drop((access_log, traces)); // writes the last lines and spans
-    outcome.and(saved.map_err(|error| error.to_string()))
+
+    node.run(loaded, prepared.sockets, program, NodeFlags::new(options.clone()))
 }
 
-fn limit_response_cache(options: &ServeOptions, shards: &ShardSetup) {
-    let bytes = options.proxy_cache_memory.unwrap_or(MemoryShares::detect().response_cache);
-    shards.handles[0].response_cache.set_limit(bytes as usize);
+/// Validates all that an upgrade must know before the previous process stops, and binds the sockets.
+fn check(options: &ServeOptions, inherited: &mut Inheritance) -> Result<Prepared, String> {
+    let prepared = Prepared::new(options, inherited)?;
+    body_storage::check_directory(options).map_err(|error| error.to_string())?;
+    inherited.check_threads()?;
+
+    inherited.report_checked();
+    Ok(prepared)
 }
 
-/// The revision that a member must have applied before it serves Redis clients, if any.
-fn awaited_revision(
-    options: &ServeOptions,
-    storage: &NodeStorage,
-    config: &ConfigSetup,
-) -> Option<u64> {
-    replication::awaited_revision(options, storage.path.as_deref(), config.applied.as_deref())
-        .max(options.bootstrap.awaited_revision())
+/// A node whose shards and admin port run. The fields are in the reverse order of their start.
+struct StartingNode {
+    control: Control,
+    requests: Requests,
+    mesh: Arc<MeshInbox>,
+    data: DataPlane,
 }
 
-fn open_storage(
-    options: &ServeOptions,
-    inherited: &Inheritance,
-    shards: &ShardSetup,
-    config: &ConfigSetup,
-    addresses: &Addresses,
-) -> Result<NodeStorage, String> {
-    let wanted = StorageOptions {
-        durability: inherited.durability(shards.settings.durability),
-        is_explicit: options.durability.is_some() || config.keyspace.durability.is_some(),
-        has_configuration: config.applied.is_some() || options.acme.email.is_some(),
-    };
-    NodeStorage::open(options, wanted, addresses.resp, shards.cores.len())
+/// What stores the keys, once they are loaded.
+struct LoadedKeys {
+    redis_server: Option<RunningServer>,
+    journal: Option<Journal>,
 }
 
-/// The sources of keys besides the journal, which are loaded once the shards run.
-struct KeySources {
-    /// The keys that the previous process hands over in an upgrade.
-    predecessor: Option<LoadRouter>,
-    /// The keys of the RDB or AOF files that a Redis server has left.
-    redis_files: Option<PendingKeys>,
-}
-
-impl KeySources {
-    fn prepare(
+impl StartingNode {
+    fn start_control(
         options: &ServeOptions,
-        inherited: &mut Inheritance,
-        shards: &mut ShardSetup,
-        storage: &mut NodeStorage,
+        setup: ControlSetup,
+        data: DataPlane,
+        mesh: Arc<MeshInbox>,
+        telemetry: &Telemetry,
+        early: &EarlyHangup,
     ) -> Result<Self, String> {
-        if let Some(preload) = inherited.take_preload() {
-            storage.continue_loading(preload.journal)?;
-            shards.preloaded = preload.threads;
-        }
-        if let Some(keys) = &storage.keys {
-            eviction_state::take_from(keys.directory().path(), &shards.handles);
-        }
-        let predecessor = inherited.stand_by(&shards.handles, storage);
-        let redis_files = match options.redis_server.as_deref() {
-            Some(server) if !inherited.has_predecessor() => {
-                first_start::prepare(server, storage, &shards.handles)?
-            }
-            _ => None,
+        let requests = Requests::listen(data.served.clone(), setup.orders.0.clone());
+        let services = NodeServices {
+            options,
+            shards: &data.shards,
+            served: &data.served,
+            configured: &data.configured,
+            jobs: &data.jobs,
+            tasks: &data.tasks,
+            storage: &data.storage,
+            replication: &data.replication,
+            limits: &data.limits,
+            mesh: &mesh,
+            upgrades: &requests.requester,
         };
-        Ok(Self { predecessor, redis_files })
+        let access_log = telemetry.access_log.as_ref();
+        let control = setup.start(&services, data.awaited_revision, access_log, early)?;
+
+        Ok(Self { control, requests, mesh, data })
     }
 
-    /// Loads the stored keys and then those of the other sources. Returns the journal, if the node
-    /// stores keys.
+    /// Loads the keys, and then joins the cluster and starts the jobs. A member that loads for long
+    /// does both meanwhile.
     fn load(
-        self,
+        &mut self,
+        keys: KeySources,
+        redis_server: Option<&RedisServerSetup>,
         inherited: &mut Inheritance,
-        shards: &ShardThreads,
-        storage: &mut NodeStorage,
-        replication: &Replication,
-    ) -> Result<Option<Journal>, String> {
-        let journal = match storage.keys.take() {
-            Some(keys) => {
-                let seed = u64::from_ne_bytes(random()?);
-                keys.load(&shards.wakers, seed, &storage.journal, replication)?
-            }
-            None => None,
-        };
-        self.predecessor.map_or(Ok(()), |homes| inherited.load_keys(homes))?;
-        self.redis_files.map_or(Ok(()), |keys| keys.load(shards))?;
-        keyspace::show_loaded_databases(&shards.settings, (&shards.handles, &shards.wakers))?;
-        replication.finish_loading();
-        Ok(journal)
-    }
-}
+    ) -> Result<LoadedKeys, String> {
+        dataplane::trim::trim_heap(); // parsing needs far more memory than the result
+        inherited.hold_mesh_gateway(&self.mesh);
 
-/// Starts the node's rate limit service, and connects it to the shards and to the port for other
-/// cluster nodes.
-fn start_limits(
-    options: &ServeOptions,
-    shards: &mut ShardSetup,
-    links: &PeerLinks,
-    storage: &NodeStorage,
-) -> Result<Arc<LimitService>, String> {
-    let (service, ports) = LimitService::start(LimitServiceSetup {
-        shards: shards.cores.len(),
-        max_buckets: shards.settings.limit_buckets,
-        directory: links.directory().clone(),
-        data_dir: storage.path.clone(),
-        is_rejoining: replication::follows_cluster(options)
-            && storage.path.as_deref().is_some_and(data_dir::is_of_cluster),
-    })
-    .map_err(|error| format!("cannot start the limit service: {error}"))?;
-    shards.limits = ports;
-    let service = Arc::new(service);
-    let claimant = service.clone();
-    links.claim(LinkKind::LIMITS, move |link| claimant.accept(link));
-    Ok(service)
+        let DataPlane { shards, storage, replication, jobs, .. } = &mut self.data;
+        let control = &self.control;
+        let is_member = storage.path.as_deref().is_some_and(data_dir::is_of_cluster);
+        let start_control = || {
+            // Before the jobs start, because in a cluster the leader decides where they run.
+            control.plane.start()?;
+            jobs.service.begin(control.jobs.clone(), control.revision)
+        };
+        let load = || keys.load(inherited, shards, storage, replication);
+        let (journal, has_started) = early_start::load(is_member, load, start_control)?;
+
+        let maxmemory = shards.settings.subscribe().get().maxmemory;
+        if let Some(warning) = shards.loaded_size.check(&shards.handles, maxmemory) {
+            self.requests.warn_about_load(warning);
+        }
+
+        let redis_server = redis_server.map(|server| server.start(shards, storage)).transpose()?;
+        if !has_started {
+            start_control()?;
+        }
+        Ok(LoadedKeys { redis_server, journal })
+    }
+
+    /// Begins to accept upgrades, and completes the one that has started this process.
+    fn take_over(&mut self, inherited: &mut Inheritance) -> Result<(), String> {
+        let DataPlane { shards, limits, served, .. } = &mut self.data;
+
+        // Before the node is announced, since this needs a thread.
+        self.requests.watch(shards)?;
+        inherited.take_over(shards, &self.mesh, &self.control.orders, limits, served);
+        Ok(())
+    }
+
+    /// Serves until the node is shut down or upgraded.
+    fn run(
+        self,
+        keys: LoadedKeys,
+        sockets: Vec<SharedSocket>,
+        program: PathBuf,
+        flags: NodeFlags,
+    ) -> Result<(), String> {
+        let Self { control, requests, mesh, data } = self;
+        let node = RunningNode {
+            configured: data.configured,
+            served: data.served,
+            shards: data.shards,
+            storage: data.storage,
+            replication: data.replication,
+            limits: data.limits,
+            jobs: data.jobs,
+            plane: control.plane,
+            admin: control.admin,
+            orders: control.orders,
+            kubernetes: control.kubernetes,
+            journal: keys.journal,
+            mesh,
+            sockets,
+            program,
+            flags,
+        };
+        let outcome = node.run(&requests);
+
+        let saved = keys.redis_server.map_or(Ok(()), RunningServer::finish);
+        outcome.and(saved.map_err(|error| error.to_string()))
+    }
 }
