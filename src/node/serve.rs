@@ -139,6 +139,7 @@ impl StartingNode {
             configured: &data.configured,
             jobs: &data.jobs,
             tasks: &data.tasks,
+            budgets: &data.budgets,
             storage: &data.storage,
             replication: &data.replication,
             limits: &data.limits,

@@ -30,7 +30,7 @@ use super::scheduler::{Counts, TaskMetrics};
 use super::scheduler_thread::Input;
 use super::service::ServiceOptions;
 use super::state::{State, WorkerId};
-use super::worker::{OwnListeners, read_output};
+use super::worker::{OutputSpace, OwnListeners, read_output};
 
 /// How long a request waits for a scheduler. An election takes about a second.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -76,6 +76,8 @@ pub(super) struct JobState {
     pub(super) heartbeat_permits: Arc<Semaphore>,
     pub(super) queued_heartbeats: Arc<QueuedHeartbeats>,
     pub(super) outboxes: Outboxes,
+    /// The disk space of the output of this node's worker.
+    pub(super) output_space: Arc<OutputSpace>,
     pub(super) relay: Relay,
     idle_peers: Mutex<IdlePeers>,
     /// Whether the job documents are loaded. Calls can arrive earlier.
@@ -115,7 +117,10 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl JobState {
     pub(super) fn new(options: ServiceOptions) -> Self {
+        let output_dir = output_dir(&options);
+
         Self {
+            output_space: OutputSpace::new(output_dir, options.protected_paths.clone()),
             options,
             documents: Mutex::default(),
             scheduler: Mutex::default(),
@@ -425,8 +430,12 @@ impl JobState {
 
     /// The directory for the output of attempts.
     pub(super) fn output_dir(&self) -> PathBuf {
-        self.options.directory.clone().unwrap_or_default().join("output")
+        output_dir(&self.options)
     }
+}
+
+fn output_dir(options: &ServiceOptions) -> PathBuf {
+    options.directory.clone().unwrap_or_default().join("output")
 }
 
 /// The error for a request whose outcome is unknown.

@@ -43,6 +43,7 @@ mod submissions;
 mod tasks;
 mod transport;
 mod unknown_fields;
+mod usage;
 mod worker;
 
 pub use api::{
@@ -94,6 +95,7 @@ pub use tasks::{
     TaskChange, TaskError, TaskInput, Tasks, check_tasks,
 };
 pub use unknown_fields::{UnknownField, check_fields};
+pub use usage::JobUsage;
 pub use worker::{
     LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine,
     memory_limit, reap, refused_user,

@@ -33,8 +33,7 @@ use super::scheduler_thread::{Input, SchedulerThread};
 use super::state::{Change, State};
 use super::transport::NodeTransport;
 use super::worker::{
-    Context, DryRun, OutputSpace, OwnListeners, Trusted, WorkerThread, Workspaces,
-    find_container_engine,
+    Context, DryRun, OwnListeners, Trusted, WorkerThread, Workspaces, find_container_engine,
 };
 
 /// How long a new scheduler waits for this node to reach the configuration revision that the
@@ -292,7 +291,7 @@ impl JobService {
             let context = Context {
                 disk: Arc::default(),
                 directory: self.shared.output_dir(),
-                space: OutputSpace::new(self.shared.output_dir(), options.protected_paths.clone()),
+                space: self.shared.output_space.clone(),
                 identity: identity.to_owned(),
                 own_listeners: self.shared.own_listeners.clone(),
                 reaper: Default::default(),

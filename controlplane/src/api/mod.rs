@@ -12,7 +12,7 @@ pub use problem::{Problem, Severity};
 pub use token::{AdminToken, TOKEN_FILE, read_token};
 
 pub use crate::cluster::RedisPort;
-pub use crate::cluster::stats::{HostWarning, ShardPlacement};
+pub use crate::cluster::stats::{Budget, HostWarning, ShardPlacement};
 pub use crate::cluster::{AuthorityList, CertificateRequest, IssuedCertificate, WorkloadKey};
 pub use crate::cluster::{CaExpiry, ExternalCa, WorkloadCa, WorkloadCaChange, WorkloadCaRequest};
 pub use crate::cluster::{
@@ -306,6 +306,9 @@ pub struct Status {
     /// What the hosts lack, by the name of the node. Only with `?problems=true`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_warnings: BTreeMap<String, Vec<HostWarning>>,
+    /// The use of memory, descriptors and disk by each consumer, by the name of the node. Only with `problems`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub budgets: BTreeMap<String, Vec<Budget>>,
     /// The plaintext Redis port of the responding node, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis_port: Option<RedisPort>,

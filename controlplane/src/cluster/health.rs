@@ -6,6 +6,7 @@ use jobs::JobHealth;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::budget::Budget;
 use super::member::lock;
 use super::stats::{BackendHealth, CacheStats, LimitStats, RequestStats, StatsSource};
 use super::{ByNode, Cluster};
@@ -29,6 +30,8 @@ pub const INTERVAL_SECONDS: u64 = 10;
 pub struct NodeHealth {
     /// The use of memory and disk.
     pub resources: Resources,
+    /// The use of memory, descriptors and disk by each consumer.
+    pub budgets: Vec<Budget>,
     /// The inodes in use on the file system of the data directory.
     pub used_inodes: u64,
     /// All inodes of that file system; 0 if it has no limit.

@@ -10,6 +10,7 @@
 
 mod acme;
 mod address;
+mod budget;
 mod ca_expiry;
 mod data_plane;
 mod detector;

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Cluster;
+pub use super::budget::Budget;
 use super::edges::Edge;
 pub use super::health::{
     DiskStall, HostWarning, INTERVAL_SECONDS, Interval, NodeHealth, RecentErrors, Resources,

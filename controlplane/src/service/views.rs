@@ -124,6 +124,7 @@ impl ControlPlane {
             nodes,
             problems: None,
             host_warnings: Default::default(),
+            budgets: Default::default(),
         }
     }
 

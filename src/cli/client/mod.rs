@@ -173,6 +173,9 @@ pub(crate) struct StatusOptions {
     /// new nodes have their votes. Together with --exit-code, exit with status 1 for any listed problem.
     #[arg(long)]
     strict: bool,
+    /// Also list the memory, descriptors and disk space that each system of each node uses.
+    #[arg(long)]
+    budgets: bool,
     /// Output format.
     #[arg(short = 'o', long = "output", value_name = "FORMAT", value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -391,6 +394,7 @@ pub(crate) fn status(options: &StatusOptions) -> Result<(), String> {
     let status = options.server.client()?.get("/api/v1/status?problems=true");
     let status: Status = status.map_err(error_message)?;
     print_text(&match options.output {
+        Format::Table if options.budgets => show::status(&status) + &show::budgets(&status),
         Format::Table => show::status(&status),
         Format::Yaml => show::yaml_of(&status)?,
         Format::Json => show::json_of(&status)?,

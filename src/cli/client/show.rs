@@ -171,6 +171,26 @@ pub(super) fn status(status: &Status) -> String {
         + &problems(status.problems.as_deref().unwrap_or_default())
 }
 
+/// Formats the table of `status --budgets`.
+pub(super) fn budgets(status: &Status) -> String {
+    let mut rows = vec![row(["NODE", "RESOURCE", "CONSUMER", "USED", "LIMIT", "REFUSED"])];
+
+    for node in &status.nodes {
+        let Some(budgets) = status.budgets.get(&node.name) else {
+            eprintln!("warning: node {} reports no budgets: it is down, or older", node.name);
+            continue;
+        };
+
+        rows.extend(budgets.iter().map(|budget| {
+            let used = budget.format(budget.used);
+            let limit = budget.limit.map_or_else(|| "-".into(), |it| budget.format(it));
+            let refused = budget.refused_total.map_or_else(|| "-".into(), |it| it.to_string());
+            row([&node.name, &budget.resource, &budget.consumer, &used, &limit, &refused])
+        }));
+    }
+    format!("\n{}", table(&rows))
+}
+
 /// Formats what the nodes' hosts lack, each warning with its remedy below it.
 fn host_warnings(status: &Status) -> String {
     let mut text = String::new();

@@ -12,33 +12,16 @@ use crate::node::config::listeners::Listeners;
 use crate::node::config::upstream_tls;
 use crate::node::options::ServeOptions;
 use crate::node::random::{random, random_hex};
+use crate::node::startup::budgets::available_memory;
 use crate::node::startup::data_dir;
-use crate::node::startup::memory_shares::container_memory;
 
 /// The log target of this module, which log filters and JSON logs depend on.
-const LOG_TARGET: &str = "corelane::node::scheduler";
-
 /// Maximum concurrent command jobs.
 const COMMANDS: u32 = 256;
 /// Maximum number of concurrent command jobs under `--worker-dry-run`.
 const COMMANDS_DRY: u32 = 100 * COMMANDS;
 /// Maximum concurrent HTTP jobs.
 const REQUESTS: u32 = 1_024;
-
-/// The memory of the node's cgroup or machine.
-pub(crate) fn available_memory() -> u64 {
-    container_memory().unwrap_or_else(host_info::total_memory)
-}
-
-/// Warns if the kernel would kill the node before the cache reaches its own limit.
-pub(crate) fn check_memory_limit(maxmemory: u64) {
-    if let Some(limit) = container_memory().filter(|limit| maxmemory == 0 || maxmemory >= *limit) {
-        tracing::warn!(target: LOG_TARGET,
-            "the kernel kills this node at {} MiB of memory, and the cache has no lower limit; set --maxmemory",
-            limit >> 20
-        );
-    }
-}
 
 /// This node's proxy listeners. HTTP jobs send their requests through them, so that the node's
 /// routes apply.

@@ -158,7 +158,9 @@ impl Source for NodeView {
         response_cache::show_metrics(&mut page, self.node[0].response_cache.usage(), served.get());
         show_breakers(&mut page, served.get());
         show_limits(&mut page, served.get());
-        show_resources(&mut page, self.source.resources());
+        let resources = self.source.resources();
+        show_resources(&mut page, resources);
+        super::budgets::show_metrics(&mut page, &self.source.budgets(&resources));
         process::show_metrics(&mut page);
         shards.show_links(&mut page, &self.mesh);
         shards.show_stages(&mut page, &stages);

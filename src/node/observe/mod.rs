@@ -1,6 +1,7 @@
 //! Logs, metrics, traces and statistics of a node.
 
 pub(crate) mod access_log;
+pub(crate) mod budgets;
 pub(crate) mod host;
 mod keys;
 pub(crate) mod log_options;

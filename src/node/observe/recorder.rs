@@ -14,6 +14,7 @@ use controlplane::stats::{
 };
 use proxy::{CacheOutcome, RequestMetrics};
 
+use super::budgets::Refusals;
 use super::stats::{server_errors, traffic};
 
 /// Time between two samples.
@@ -28,6 +29,7 @@ const MAX_INTERVALS: usize = 3_600 / INTERVAL_SECONDS as usize;
 pub(super) struct Sample {
     pub(super) at: Instant,
     pub(super) totals: Totals,
+    pub(super) refusals: Refusals,
     pub(super) routes: Arc<BTreeMap<String, RequestMetrics>>,
 }
 
@@ -60,12 +62,22 @@ pub(super) struct Recorder {
 
 impl Recorder {
     pub(super) fn new(started: Instant) -> Self {
-        let first = Sample { at: started, totals: Totals::default(), routes: Arc::default() };
+        let first = Sample {
+            at: started,
+            totals: Totals::default(),
+            refusals: Refusals::default(),
+            routes: Arc::default(),
+        };
         Self { samples: [first].into(), intervals: VecDeque::new(), baseline: NodeStats::default() }
     }
 
     pub(super) fn latest(&self) -> &Sample {
         &self.samples[self.samples.len() - 1]
+    }
+
+    /// The sample with which the period of recent rates begins.
+    pub(super) fn oldest(&self) -> &Sample {
+        &self.samples[0]
     }
 
     pub(super) fn add_sample(&mut self, sample: Sample) {

@@ -11,7 +11,7 @@ use controlplane::mesh::{
     INBOUND, LATENCY_BOUNDS_MS, TapHub, Traffic, TrafficByCallee, TrafficWindow,
 };
 use controlplane::stats::{
-    BackendHealth, HostWarning, INTERVAL_SECONDS, Interval, KeyPage, KeySearch, KeyValue,
+    BackendHealth, Budget, HostWarning, INTERVAL_SECONDS, Interval, KeyPage, KeySearch, KeyValue,
     LimitStats, NodeHealth, NodeStats, RequestStats, Resources, RouteTraffic, ShardLoad,
     ShardStalled, SlowCommand, StatsSource, Usage,
 };
@@ -28,14 +28,15 @@ use store::EvictionPolicy;
 use store::persistence::{LoadProgress, Persistence};
 
 use crate::node::cluster::limits::mismatched_limits;
-use crate::node::cluster::scheduler::available_memory;
 use crate::node::config::reload::ConfigStats;
+use crate::node::observe::budgets::BudgetMeter;
 use crate::node::observe::host::HostCheck;
 use crate::node::observe::recorder::{Recorder, SAMPLE_INTERVAL, Sample, Totals};
 use crate::node::observe::{keys, metrics, process, route_list};
+use crate::node::startup::budgets::available_memory;
+use crate::node::startup::control_setup::NodeServices;
 use crate::node::startup::loaded_size::LoadedSize;
-use crate::node::startup::shard_threads::ShardThreads;
-use crate::node::startup::storage::{JournalView, NodeStorage};
+use crate::node::startup::storage::JournalView;
 
 /// Maximum number of unhealthy backends, and of failing jobs, that the statistics list.
 const MAX_NAMED: usize = 20;
@@ -65,6 +66,7 @@ pub(crate) struct NodeStatsSource {
     taps: Arc<TapHub>,
     host: HostCheck,
     clusters: ClusterLinks,
+    budgets: BudgetMeter,
 }
 
 impl std::fmt::Debug for NodeStatsSource {
@@ -77,23 +79,20 @@ impl NodeStatsSource {
     /// Creates the provider of the node's statistics, and starts the thread that records their
     /// history.
     pub(crate) fn start(
-        threads: &ShardThreads,
-        served: Publisher<ActiveConfig>,
+        node: &NodeServices<'_>,
         config: Arc<ConfigStats>,
-        jobs: Arc<JobService>,
-        storage: &NodeStorage,
         host: HostCheck,
-        clusters: ClusterLinks,
     ) -> std::io::Result<Arc<Self>> {
+        let NodeServices { shards: threads, storage, .. } = *node;
         let started = Instant::now();
         let source = Arc::new(Self {
             started,
             shards: threads.handles.iter().cloned().zip(threads.wakers.iter().cloned()).collect(),
-            served,
+            served: node.served.clone(),
             config,
             snapshots: threads.snapshots.clone(),
             loaded_size: threads.loaded_size.clone(),
-            jobs,
+            jobs: node.jobs.service.clone(),
             traffic: TrafficWindow::new(started).into(),
             settings: threads.settings.clone(),
             data_dir: storage.path.clone(),
@@ -101,7 +100,8 @@ impl NodeStatsSource {
             recorder: Recorder::new(started).into(),
             taps: Arc::default(),
             host,
-            clusters,
+            clusters: node.limits.clusters().clone(),
+            budgets: node.budgets.clone(),
         });
         let recorded = source.clone();
         std::thread::Builder::new().name("recorder".into()).spawn(move || recorded.record())?;
@@ -149,7 +149,7 @@ impl NodeStatsSource {
                 )
             }
         };
-        Sample { at: Instant::now(), totals, routes }
+        Sample { at: Instant::now(), totals, routes, refusals: self.budgets.refusals() }
     }
 
     /// Collects the counters and latency histograms of all shards. Wakes the shards to get the
@@ -191,6 +191,11 @@ impl NodeStatsSource {
             },
             disk: self.data_dir.as_deref().and_then(process::disk_usage).unwrap_or_default(),
         }
+    }
+
+    pub(super) fn budgets(&self, resources: &Resources) -> Vec<Budget> {
+        let earlier = self.recorder().oldest().refusals;
+        self.budgets.budgets(resources, &earlier)
     }
 
     /// Whether `policy` will find keys to evict when the cache reaches `maxmemory`. While the cache
@@ -254,9 +259,11 @@ impl StatsSource for NodeStatsSource {
         let (used_inodes, total_inodes) =
             self.data_dir.as_deref().and_then(process::inode_usage).unwrap_or_default();
         let policies = self.served.subscribe().get().limit_policies();
+        let resources = self.resources();
 
         NodeHealth {
-            resources: self.resources(),
+            budgets: self.budgets(&resources),
+            resources,
             used_inodes,
             total_inodes,
             has_snapshot_failed: self.snapshots.as_ref().is_some_and(|it| it.has_failed()),

@@ -7,14 +7,10 @@ use std::sync::Arc;
 use host_info::disk_reserve::HEADROOM_BYTES;
 use proxy::{BodyStorage, BodyStorageSettings};
 
+use super::budgets::{self, MemoryBudgets};
 use super::data_dir::rewritten_paths;
-use super::memory_shares::{BodyShares, container_memory};
 use crate::node::options::ServeOptions;
 
-/// The spool may use one of this many file descriptors.
-const DESCRIPTORS_PER_FILE: u64 = 4;
-/// Files on a tmpfs may take this fraction of a container's memory limit.
-const TMPFS_DIVISOR: u64 = 8;
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
 /// `--spool-dir` is of no use.
@@ -27,12 +23,12 @@ pub(crate) struct SpoolDirectoryError {
 
 /// The settings of a process without flags for the spool, which has `descriptors` for connections.
 pub(crate) fn default_settings(descriptors: u64, seed: u64) -> BodyStorageSettings {
-    let shares = BodyShares::within(container_memory());
+    let memory = MemoryBudgets::of_process();
 
     BodyStorageSettings {
-        buffer_memory: shares.buffers,
-        spool_memory: shares.spool,
-        max_files: descriptors / DESCRIPTORS_PER_FILE,
+        buffer_memory: memory.body_buffers,
+        spool_memory: memory.spool,
+        max_files: budgets::spool_files(descriptors),
         headroom_bytes: HEADROOM_BYTES,
         seed,
         ..BodyStorageSettings::default()
@@ -73,8 +69,7 @@ pub(crate) fn of_node(
 pub(crate) fn create(mut settings: BodyStorageSettings) -> Arc<BodyStorage> {
     let is_in_memory =
         rustix::fs::statfs(&settings.directory).is_ok_and(|it| it.f_type == TMPFS_MAGIC);
-    if let Some(limit) = container_memory().filter(|_| is_in_memory) {
-        let share = limit / TMPFS_DIVISOR;
+    if let Some(share) = MemoryBudgets::of_process().spool_on_tmpfs.filter(|_| is_in_memory) {
         settings.max_node_bytes = settings.max_node_bytes.min(share);
         settings.max_client_bytes = settings.max_client_bytes.min(share / 2);
     }

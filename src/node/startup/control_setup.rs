@@ -35,6 +35,7 @@ use crate::node::config::upstream_tls::UpstreamCertificates;
 use crate::node::config::{control, kubernetes};
 use crate::node::enqueue::TaskBridge;
 use crate::node::observe::access_log::LogThread;
+use crate::node::observe::budgets::BudgetMeter;
 use crate::node::observe::host::HostCheck;
 use crate::node::observe::metrics::NodeView;
 use crate::node::observe::stats::NodeStatsSource;
@@ -99,6 +100,7 @@ pub(crate) struct NodeServices<'a> {
     pub(crate) configured: &'a Arc<Mutex<Settings>>,
     pub(crate) jobs: &'a Jobs,
     pub(crate) tasks: &'a Arc<TaskBridge>,
+    pub(crate) budgets: &'a BudgetMeter,
     pub(crate) storage: &'a NodeStorage,
     pub(crate) replication: &'a Arc<Replication>,
     pub(crate) limits: &'a Arc<LimitService>,
@@ -202,16 +204,8 @@ impl ClusterSetup {
         let served_revision = config.applied.as_ref().map(|state| state.revision());
         let host =
             HostCheck::run(node.options.driver, &shards.driver, shards.settings.subscribe().get());
-        let stats = NodeStatsSource::start(
-            shards,
-            served.clone(),
-            config.stats.clone(),
-            node.jobs.service.clone(),
-            node.storage,
-            host,
-            node.limits.clusters().clone(),
-        )
-        .map_err(|error| format!("cannot start a thread: {error}"))?;
+        let stats = NodeStatsSource::start(node, config.stats.clone(), host)
+            .map_err(|error| format!("cannot start a thread: {error}"))?;
         let bridge = Arc::new(ClusterBridge {
             is_forming: Arc::new(AtomicBool::new(self.bootstrap.discovery.is_some())),
             redis_port: self.redis_port,

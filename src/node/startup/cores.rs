@@ -5,8 +5,8 @@ use std::num::NonZero;
 use core_affinity::CoreId;
 use shards::partition::MAX_SHARDS;
 
-use crate::node::cluster::scheduler::available_memory;
 use crate::node::options::{ServeOptions, parse_cpus};
+use crate::node::startup::budgets::available_memory;
 
 const LOG_TARGET: &str = "corelane::cores";
 

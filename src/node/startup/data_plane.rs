@@ -11,9 +11,9 @@ use routing::config::CompiledConfig;
 use shards::link::LinkKind;
 use shards::settings::Settings;
 
+use super::budgets::MemoryBudgets;
 use super::control_setup::{ConfigSetup, ControlSetup};
 use super::key_sources::KeySources;
-use super::memory_shares::MemoryShares;
 use super::proxy_setup::ProxySetups;
 use super::shard_threads::{ShardSetup, ShardThreads};
 use super::sockets::Addresses;
@@ -21,8 +21,9 @@ use super::storage::{NodeStorage, StorageOptions};
 use super::telemetry::TelemetryPorts;
 use super::{body_storage, data_dir};
 use crate::node::cluster::replication;
-use crate::node::cluster::scheduler::{self, Jobs};
+use crate::node::cluster::scheduler::Jobs;
 use crate::node::enqueue::TaskBridge;
+use crate::node::observe::budgets::BudgetMeter;
 use crate::node::observe::logging::Log;
 use crate::node::options::ServeOptions;
 use crate::node::random::random;
@@ -46,6 +47,7 @@ pub(crate) struct DataPlane {
     pub(crate) limits: Arc<LimitService>,
     /// The configuration that the shards' proxies serve.
     pub(crate) served: Publisher<ActiveConfig>,
+    pub(crate) budgets: BudgetMeter,
     pub(crate) tasks: Arc<TaskBridge>,
     pub(crate) jobs: Jobs,
     pub(crate) storage: NodeStorage,
@@ -74,7 +76,7 @@ impl DataPlaneSetup {
         let redis_server = options.redis_server.as_deref();
         let keys = KeySources::prepare(redis_server, inherited, &mut shards, &mut storage)?;
         if addresses.resp.is_some() {
-            scheduler::check_memory_limit(shards.settings.maxmemory);
+            MemoryBudgets::of_process().check_maxmemory(shards.settings.maxmemory);
         }
 
         let listeners = &control.config.listeners;
@@ -108,12 +110,14 @@ impl DataPlaneSetup {
         let announced = replication::announced(options, addresses);
         let replication = replication::set_up(ports, &shards, &storage, directory, announced)?;
 
+        let budgets = BudgetMeter::new(&shards, jobs.service.clone(), bodies, max_connections);
         let tasks = Arc::new(tasks);
         let data_plane = DataPlane {
             replication,
             shards,
             limits,
             served,
+            budgets,
             tasks,
             jobs,
             storage,
@@ -125,7 +129,7 @@ impl DataPlaneSetup {
 }
 
 fn limit_response_cache(flag: Option<u64>, shards: &ShardSetup) {
-    let bytes = flag.unwrap_or(MemoryShares::detect().response_cache);
+    let bytes = flag.unwrap_or(MemoryBudgets::of_process().response_cache);
     shards.handles[0].response_cache.set_limit(bytes as usize);
 }
 

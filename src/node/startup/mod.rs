@@ -2,6 +2,7 @@
 
 pub(crate) mod announce;
 pub(crate) mod body_storage;
+pub(crate) mod budgets;
 pub(crate) mod control_setup;
 pub(crate) mod cores;
 pub(crate) mod data_dir;
@@ -11,7 +12,6 @@ pub(crate) mod eviction_state;
 pub(crate) mod key_sources;
 pub(crate) mod loaded_size;
 pub(crate) mod memcached;
-pub(crate) mod memory_shares;
 pub(crate) mod node_settings;
 pub(crate) mod preload;
 pub(crate) mod prepare;

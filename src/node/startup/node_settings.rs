@@ -12,7 +12,7 @@ use shards::settings::lasting::add_value;
 pub(crate) use store::config_text::first_line;
 use store::persistence::Durability;
 
-use super::memory_shares::MemoryShares;
+use super::budgets::{MemoryBudgets, own_descriptors};
 use crate::node::config::{flag_file, keyspace};
 use crate::node::options::{ClusterKeyEvents, ServeOptions};
 use crate::node::random::{random, random_hex};
@@ -21,12 +21,6 @@ const LOG_TARGET: &str = "corelane::node_settings";
 
 /// The node refuses to start if its file limit allows fewer clients than this.
 const MIN_CLIENTS: u64 = 32;
-
-/// File descriptors reserved for the node itself: files, listeners and the admin port, plus for
-/// each shard its ring or epoll set, its eventfd, its cluster port and a spare.
-const fn own_descriptors(shards: usize) -> u64 {
-    60 + 4 * shards as u64
-}
 
 /// The initial settings. Flags take precedence over the Keyspace.
 ///
@@ -47,7 +41,7 @@ pub(crate) fn settings(options: &ServeOptions, keyspace: &Keyspace) -> Result<Se
         Durability::None => ("appendfsync", "no".into()),
         durability => ("appendfsync", durability.name().into()),
     };
-    if let Some(bytes) = MemoryShares::detect().clients {
+    if let Some(bytes) = MemoryBudgets::of_process().redis_clients {
         settings.sources.defaults.insert("maxmemory-clients", bytes.to_string().into());
     }
     if let Some(server) = &options.redis_server {

@@ -175,3 +175,14 @@ tests:
     exp_alerts:
     - exp_labels: {job: c, instance: a, severity: critical}
       exp_annotations: {summary: 'The certificate of the sidecar a expires within a day. Repair its network to the nodes.'}
+- interval: 1m
+  input_series:
+  - {series: 'corelane_budget_refused_total{job="c",instance="a",resource="disk",consumer="spool"}', values: '0x9 1+1x30'}
+  - {series: 'corelane_budget_refused_total{job="c",instance="a",resource="memory",consumer="keys"}', values: '0x24 1x15'}
+  alert_rule_test:
+  - {alertname: CorelaneBudgetExhausted, eval_time: 9m}
+  - alertname: CorelaneBudgetExhausted
+    eval_time: 30m
+    exp_alerts:
+    - exp_labels: {job: c, instance: a, resource: disk, consumer: spool, severity: warning}
+      exp_annotations: {summary: 'a lacks disk for spool. See `corelane status --budgets`.'}

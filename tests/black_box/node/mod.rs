@@ -2,6 +2,7 @@
 
 pub(crate) mod alerts;
 mod architectures;
+mod budgets;
 mod command_log;
 pub(crate) mod data_directory;
 pub(crate) mod demo;

@@ -14,6 +14,17 @@ export interface Status {
   nodes: NodeStatus[];
   scheduler?: { node: number | null };
   problems?: Problem[];
+  /** By the name of the node. */
+  budgets?: Record<string, Budget[]>;
+}
+
+export interface Budget {
+  resource: string;
+  consumer: string;
+  used: number;
+  limit?: number;
+  refusedTotal?: number;
+  recentlyRefused: number;
 }
 
 export interface Problem {

@@ -8,6 +8,7 @@ import { bytes, duration, millis, nodeLabel, orUnknown, percent, plural, rate, U
 import type { Cluster } from "../model/cluster";
 import { detailsOf, isDown } from "../model/problems";
 import { Link } from "../router";
+import { Budgets } from "./budgets";
 import { LinkedClusters } from "./linked-clusters";
 
 const MAX_PROBLEMS = 8;
@@ -147,6 +148,7 @@ export function Overview({ cluster }: { cluster: Cluster }) {
         </Table>
       </Card>
       <LinkedClusters nodes={nodes} />
+      <Budgets byNode={cluster.status.budgets ?? {}} />
     </>
   );
 }

@@ -120,6 +120,7 @@ impl Context {
         process_tree::kill_marked(|value| value.starts_with(&mark));
         cgroup::remove_left_over(&mark);
         self.workspaces.empty_trash();
+        self.space.measure();
         step_outputs::remove_left_over(Some(&self.directory), &mark);
     }
 }

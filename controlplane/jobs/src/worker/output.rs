@@ -92,7 +92,12 @@ impl OutputFile {
         if !end.is_empty() && !self.space.make_room(end.len() as u64) {
             let left_out = left_out + self.excess.end.len();
             end = format!("{}{left_out}{DISK_FULL_NOTE}", NOTE[0]).into_bytes();
+            self.is_full = true;
         }
+        if self.is_full {
+            self.space.count_truncation();
+        }
+
         self.store(&end);
         self.space.finish(&self.path, self.written + end.len() as u64);
     }

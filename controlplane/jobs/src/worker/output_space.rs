@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -28,6 +29,9 @@ pub(crate) struct OutputSpace {
     /// `None` until the directory has been read.
     files: Mutex<Option<FinishedFiles>>,
     last_warning: Mutex<Option<Instant>>,
+    /// The size of `files`, for readers that must not wait for the disk.
+    bytes: AtomicU64,
+    truncated_outputs: AtomicU64,
 }
 
 /// The output files of the attempts that have ended.
@@ -88,7 +92,31 @@ impl OutputSpace {
     }
 
     fn with_files<T>(&self, change: impl FnOnce(&mut FinishedFiles) -> T) -> T {
-        change(lock(&self.files).get_or_insert_with(|| FinishedFiles::read(&self.directory)))
+        let mut files = lock(&self.files);
+        let files = files.get_or_insert_with(|| FinishedFiles::read(&self.directory));
+
+        let result = change(files);
+        self.bytes.store(files.bytes, Ordering::Relaxed);
+        result
+    }
+
+    /// Reads the sizes of the files that earlier processes have left.
+    pub(super) fn measure(&self) {
+        self.with_files(|_| ());
+    }
+
+    /// The size of the output of the attempts that have ended. Does not block.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// The number of attempts whose output was truncated for lack of room. Does not block.
+    pub(crate) fn truncated_outputs(&self) -> u64 {
+        self.truncated_outputs.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn count_truncation(&self) {
+        self.truncated_outputs.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Notes that an attempt is about to write this file, which must not be deleted meanwhile.

@@ -4,6 +4,7 @@
 //! Each node reports only raw health data. The node that serves the status request applies the
 //! thresholds to all reports.
 
+mod budgets;
 mod kinds;
 mod node;
 mod precautions;
@@ -16,7 +17,7 @@ use std::panic::resume_unwind;
 use raft::peer::HandshakeFault;
 
 use super::ControlPlane;
-use crate::api::{InstanceStatus, NodeStatus, Problem, Status};
+use crate::api::{Budget, InstanceStatus, NodeStatus, Problem, Status};
 use crate::cluster::health::{HostWarning, NodeHealth, health_with_host};
 use crate::cluster::{ByNode, Cluster, Edge};
 use crate::placement::{CacheRole, CacheStatus, PairingRole, SlowReplica};
@@ -97,6 +98,7 @@ impl ControlPlane {
         Status {
             problems: Some(seen.problems()),
             host_warnings: seen.host_warnings(),
+            budgets: seen.budgets(),
             ..seen.status
         }
     }
@@ -144,6 +146,12 @@ impl Observations {
         let reports = self.health.iter().filter_map(|(name, it)| Some((name, it.as_ref()?)));
         let warned = reports.filter(|(_, health)| !health.host_warnings.is_empty());
         warned.map(|(name, health)| (name.clone(), health.host_warnings.clone())).collect()
+    }
+
+    fn budgets(&self) -> BTreeMap<String, Vec<Budget>> {
+        let reports = self.health.iter().filter_map(|(name, it)| Some((name, it.as_ref()?)));
+        let known = reports.filter(|(_, health)| !health.budgets.is_empty());
+        known.map(|(name, health)| (name.clone(), health.budgets.clone())).collect()
     }
 
     /// Replaces the outage that a node with an invalid certificate sees by its cause.

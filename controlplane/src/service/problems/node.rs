@@ -28,6 +28,7 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     let mut problems = resource_problems(subject, &health.resources);
     problems.extend(health.disk_stall.map(|stall| stall_problem(subject, stall)));
     problems.extend(error_problems(subject, &health.recent));
+    problems.extend(super::budgets::problems(subject, &health.budgets));
     problems.extend(health.unhealthy_backends.iter().map(backend_problem));
     problems.extend(health.certificates.iter().filter_map(|(name, expiry)| {
         let (kind, cause) = certificate_fault(*expiry, now)?;

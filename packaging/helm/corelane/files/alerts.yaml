@@ -51,6 +51,12 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: '{{ $labels.instance }} uses 90 % of its file descriptors. Raise LimitNOFILE.'
+  - alert: CorelaneBudgetExhausted
+    expr: sum by (job, instance, resource, consumer) (rate(corelane_budget_refused_total[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} lacks {{ $labels.resource }} for {{ $labels.consumer }}. See `corelane status --budgets`.'
   - alert: CorelaneJournalSlow
     expr: sum by (job, instance) (rate(corelane_journal_waits_total[5m])) > 0
     for: 10m

@@ -1,0 +1,173 @@
+//! Reports how much of the node's memory, descriptors and disk each consumer uses.
+//!
+//! The figures are sums of gauges that the shards keep anyway, so requests pay nothing for them.
+
+use std::sync::Arc;
+
+use controlplane::admin::exposition::Page;
+use controlplane::stats::{Budget, Resources};
+use dataplane::publish::Publisher;
+use dataplane::shard::ShardHandle;
+use jobs::JobService;
+use proxy::{BodyStorage, ProxyError};
+use shards::settings::Settings;
+
+use crate::node::startup::shard_threads::ShardThreads;
+
+/// Reads the use of all budgets.
+#[derive(Clone)]
+pub(crate) struct BudgetMeter {
+    shards: Vec<Arc<ShardHandle>>,
+    settings: Publisher<Settings>,
+    jobs: Arc<JobService>,
+    bodies: Arc<BodyStorage>,
+    /// Number of file descriptors left for connections.
+    max_connections: u64,
+}
+
+/// How often each consumer has been refused since the start.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Refusals {
+    keys: u64,
+    redis_memory: u64,
+    /// New connections for which the kernel had no descriptor.
+    accepts: u64,
+    redis_clients: u64,
+    http_clients: u64,
+    tcp_clients: u64,
+    backends: u64,
+    spool: u64,
+    job_output: u64,
+}
+
+impl BudgetMeter {
+    pub(crate) fn new(
+        threads: &ShardThreads,
+        jobs: Arc<JobService>,
+        bodies: Arc<BodyStorage>,
+        max_connections: u64,
+    ) -> Self {
+        let shards = threads.handles.to_vec();
+        Self { shards, settings: threads.settings.clone(), jobs, bodies, max_connections }
+    }
+
+    fn sum(&self, read: impl Fn(&ShardHandle) -> u64) -> u64 {
+        self.shards.iter().map(|shard| read(shard)).sum()
+    }
+
+    fn proxy_errors(&self, error: ProxyError) -> u64 {
+        self.sum(|shard| {
+            let mut causes = shard.protocols.http_errors.all();
+            causes.find(|(cause, ..)| *cause == error.label()).map_or(0, |(.., count)| count)
+        })
+    }
+
+    pub(super) fn refusals(&self) -> Refusals {
+        Refusals {
+            keys: self.sum(|it| it.shard_stats.refused_out_of_memory.get()),
+            redis_memory: self.sum(|it| it.loop_stats.closed_evicted.get()),
+            accepts: self.sum(|it| it.loop_stats.refused_descriptors.get()),
+            redis_clients: self.sum(|it| it.loop_stats.refused_clients.get()),
+            http_clients: self.proxy_errors(ProxyError::TooManyClients),
+            tcp_clients: self.sum(|it| it.protocols.tcp.refused_clients.get()),
+            backends: self.proxy_errors(ProxyError::NoDescriptor)
+                + self.sum(|it| it.protocols.tcp.closed_no_descriptor.get()),
+            spool: self.proxy_errors(ProxyError::SpoolFull),
+            job_output: self.jobs.usage().truncated_outputs,
+        }
+    }
+
+    /// All budgets. Their recent refusals are those after `earlier`.
+    pub(super) fn budgets(&self, resources: &Resources, earlier: &Refusals) -> Vec<Budget> {
+        let mut budgets = self.rows(resources, &self.refusals());
+
+        for (budget, before) in budgets.iter_mut().zip(self.rows(resources, earlier)) {
+            let totals = budget.refused_total.zip(before.refused_total);
+            budget.recently_refused = totals.map_or(0, |(new, old)| new.saturating_sub(old));
+        }
+        budgets
+    }
+
+    fn rows(&self, resources: &Resources, refused: &Refusals) -> Vec<Budget> {
+        let mut rows = self.memory(resources, refused);
+
+        rows.extend(self.descriptors(refused));
+        rows.extend(self.disk(resources, refused));
+        rows
+    }
+
+    fn memory(&self, resources: &Resources, refused: &Refusals) -> Vec<Budget> {
+        let row = |consumer, used| Budget::new(Budget::MEMORY, consumer, used);
+        let Resources { process, cache, .. } = resources;
+        let client_limit = self.settings.subscribe().get().client_memory_limit();
+        let responses = self.shards[0].response_cache.usage();
+        let jobs = self.jobs.usage();
+
+        vec![
+            row(Budget::ALL, process.used_bytes).limit(process.limit_bytes),
+            row("keys", cache.used_bytes).limit(cache.limit_bytes).refused(refused.keys),
+            row("redis_clients", self.sum(|it| it.loop_stats.pending_output_bytes.get()))
+                .limit(client_limit)
+                .refused(refused.redis_memory),
+            row("response_cache", responses.used_bytes).limit(responses.limit_bytes),
+            row("spool", self.sum(|it| it.protocols.http.spool_memory.get()))
+                .limit(self.bodies.settings().spool_memory),
+            row("tasks", jobs.task_bytes).limit(jobs.max_task_bytes),
+        ]
+    }
+
+    fn descriptors(&self, refused: &Refusals) -> Vec<Budget> {
+        let row = |consumer, used| Budget::new(Budget::DESCRIPTORS, consumer, used);
+        let maxclients = self.settings.subscribe().get().maxclients;
+        let backends =
+            self.sum(|it| it.protocols.http.upstreams.get() + it.protocols.tcp.upstreams.get());
+
+        let consumers = [
+            row("redis_clients", self.sum(|it| it.loop_stats.connections.get()))
+                .limit(maxclients.into())
+                .refused(refused.redis_clients),
+            row("http_clients", self.sum(|it| it.protocols.http.connections.get()))
+                .refused(refused.http_clients),
+            row("tcp_clients", self.sum(|it| it.protocols.tcp.connections.get()))
+                .refused(refused.tcp_clients),
+            row("backends", backends).refused(refused.backends),
+            row("spool", self.bodies.open_files()).limit(self.bodies.settings().max_files),
+        ];
+        let all = row(Budget::ALL, consumers.iter().map(|it| it.used).sum())
+            .limit(self.max_connections)
+            .refused(refused.accepts);
+
+        [all].into_iter().chain(consumers).collect()
+    }
+
+    fn disk(&self, resources: &Resources, refused: &Refusals) -> Vec<Budget> {
+        let row = |consumer, used| Budget::new(Budget::DISK, consumer, used);
+
+        vec![
+            row(Budget::ALL, resources.disk.used_bytes).limit(resources.disk.limit_bytes),
+            row("spool", self.sum(|it| it.protocols.http.spool_disk.get()))
+                .limit(self.bodies.settings().max_node_bytes)
+                .refused(refused.spool),
+            row("job_output", self.jobs.usage().output_bytes).refused(refused.job_output),
+        ]
+    }
+}
+
+/// Writes the metrics `corelane_budget_*`.
+pub(super) fn show_metrics(page: &mut Page, budgets: &[Budget]) {
+    let mut show = |name, kind, help, read: fn(&Budget) -> Option<u64>| {
+        page.family(name, kind, help);
+
+        for budget in budgets {
+            let labels = [("resource", &*budget.resource), ("consumer", &*budget.consumer)];
+            read(budget).into_iter().for_each(|value| page.sample("", &labels, value));
+        }
+    };
+
+    let help = "Use of a resource by each consumer, in bytes or descriptors.";
+    show("corelane_budget_used", "gauge", help, |it| Some(it.used));
+    let help = "The limit of each consumer that has one of its own.";
+    show("corelane_budget_limit", "gauge", help, |it| it.limit);
+    let help = "Times that a consumer was refused because the resource was used up.";
+    show("corelane_budget_refused_total", "counter", help, |it| it.refused_total);
+}
