@@ -22,6 +22,12 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: '{{ $labels.job }} has the problem {{ $labels.kind }}. `corelane status` has its cause and remedy.'
+  # A node that is down reports nothing, so this problem never lasts without a gap.
+  - alert: CorelaneRestarting
+    expr: max by (job) (max_over_time(corelane_problems{kind="node_restarting"}[5m])) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: 'A node of {{ $labels.job }} keeps crashing. `corelane status` names it.'
   # A gRPC call fails with the HTTP status 200. These are the gRPC statuses that blame the server.
   - alert: CorelaneRouteErrors
     expr: |

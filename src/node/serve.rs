@@ -18,11 +18,13 @@ use crate::node::config::acme;
 use crate::node::observe::access_log;
 use crate::node::observe::logging::Log;
 use crate::node::options::ServeOptions;
+use crate::node::random::random;
 use crate::node::redis_server::{RedisServerSetup, RunningServer};
 use crate::node::sentinel;
 use crate::node::signals::EarlyHangup;
 use crate::node::startup::announce::Announcement;
 use crate::node::startup::control_setup::{Control, ControlSetup, NodeServices};
+use crate::node::startup::crashes::RunMarker;
 use crate::node::startup::data_plane::{DataPlane, DataPlaneSetup};
 use crate::node::startup::key_sources::KeySources;
 use crate::node::startup::prepare::Prepared;
@@ -67,7 +69,9 @@ fn serve(
     let clients = data.shards.settings.subscribe().get().maxclients;
 
     let mesh = Arc::new(MeshInbox::open(options, prepared.mesh_gateway, log)?);
-    let mut node = StartingNode::start_control(options, control, data, mesh, &telemetry, early)?;
+    let marker = mark_running(&data, inherited)?;
+    let mut node =
+        StartingNode::start_control(options, control, data, mesh, &marker, &telemetry, early)?;
     if let Some(reason) = &addresses.no_cluster {
         tracing::warn!(target: LOG_TARGET, "no cluster ports: {reason}");
     }
@@ -108,6 +112,11 @@ fn check(options: &ServeOptions, inherited: &mut Inheritance) -> Result<Prepared
     Ok(prepared)
 }
 
+fn mark_running(data: &DataPlane, inherited: &Inheritance) -> Result<RunMarker, String> {
+    let id = u64::from_ne_bytes(random()?);
+    Ok(RunMarker::create(data.storage.path.as_deref(), inherited.has_predecessor(), id))
+}
+
 /// A node whose shards and admin port run. The fields are in the reverse order of their start.
 struct StartingNode {
     control: Control,
@@ -128,6 +137,7 @@ impl StartingNode {
         setup: ControlSetup,
         data: DataPlane,
         mesh: Arc<MeshInbox>,
+        marker: &RunMarker,
         telemetry: &Telemetry,
         early: &EarlyHangup,
     ) -> Result<Self, String> {
@@ -144,6 +154,7 @@ impl StartingNode {
             replication: &data.replication,
             limits: &data.limits,
             mesh: &mesh,
+            crashes: marker.crashes,
             upgrades: &requests.requester,
         };
         let access_log = telemetry.access_log.as_ref();

@@ -107,7 +107,16 @@ pub(crate) fn without_replication(state: &ConfigState, at_ms: u64) -> Option<Con
     spec_of(state)?;
     let mut document: Value = serde_json::from_str(&state.documents().get(&key())?.text).ok()?;
     document["spec"].as_object_mut()?.remove("cluster");
-    with_keyspace(state, &document, "remove spec.cluster", at_ms)
+    with_keyspace(state, &document, END_OF_REPLICATION, at_ms)
+}
+
+/// The description of the revision that [`without_replication`] adds.
+const END_OF_REPLICATION: &str = "remove spec.cluster";
+
+/// Whether the last change of the Keyspace is that of [`without_replication`], as after a recovery.
+pub(crate) fn has_lost_replication(state: &ConfigState) -> bool {
+    let Some(keyspace) = state.documents().get(&key()) else { return false };
+    state.history().any(|it| it.number == keyspace.changed && it.what == END_OF_REPLICATION)
 }
 
 /// Returns `state` with a Keyspace whose `spec.cluster` is `spec`, for a restore over `current`.

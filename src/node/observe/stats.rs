@@ -35,6 +35,7 @@ use crate::node::observe::recorder::{Recorder, SAMPLE_INTERVAL, Sample, Totals};
 use crate::node::observe::{keys, metrics, process, route_list};
 use crate::node::startup::budgets::available_memory;
 use crate::node::startup::control_setup::NodeServices;
+use crate::node::startup::crashes::RecentCrashes;
 use crate::node::startup::loaded_size::LoadedSize;
 use crate::node::startup::storage::JournalView;
 
@@ -67,6 +68,7 @@ pub(crate) struct NodeStatsSource {
     host: HostCheck,
     clusters: ClusterLinks,
     budgets: BudgetMeter,
+    crashes: RecentCrashes,
 }
 
 impl std::fmt::Debug for NodeStatsSource {
@@ -102,6 +104,7 @@ impl NodeStatsSource {
             host,
             clusters: node.limits.clusters().clone(),
             budgets: node.budgets.clone(),
+            crashes: node.crashes,
         });
         let recorded = source.clone();
         std::thread::Builder::new().name("recorder".into()).spawn(move || recorded.record())?;
@@ -264,6 +267,7 @@ impl StatsSource for NodeStatsSource {
         NodeHealth {
             budgets: self.budgets(&resources),
             resources,
+            recent_crashes: self.crashes.count(),
             used_inodes,
             total_inodes,
             has_snapshot_failed: self.snapshots.as_ref().is_some_and(|it| it.has_failed()),

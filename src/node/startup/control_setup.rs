@@ -41,6 +41,7 @@ use crate::node::observe::metrics::NodeView;
 use crate::node::observe::stats::NodeStatsSource;
 use crate::node::options::ServeOptions;
 use crate::node::signals::{self, EarlyHangup, OrderQueue, Orders};
+use crate::node::startup::crashes::RecentCrashes;
 use crate::node::startup::shard_threads::ShardThreads;
 use crate::node::startup::sockets::PortRegistry;
 use crate::node::startup::storage::NodeStorage;
@@ -105,6 +106,7 @@ pub(crate) struct NodeServices<'a> {
     pub(crate) replication: &'a Arc<Replication>,
     pub(crate) limits: &'a Arc<LimitService>,
     pub(crate) mesh: &'a Arc<MeshInbox>,
+    pub(crate) crashes: RecentCrashes,
     pub(crate) upgrades: &'a Requester,
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod body_storage;
 pub(crate) mod budgets;
 pub(crate) mod control_setup;
 pub(crate) mod cores;
+pub(crate) mod crashes;
 pub(crate) mod data_dir;
 pub(crate) mod data_plane;
 pub(crate) mod early_start;

@@ -186,3 +186,13 @@ tests:
     exp_alerts:
     - exp_labels: {job: c, instance: a, resource: disk, consumer: spool, severity: warning}
       exp_annotations: {summary: 'a lacks disk for spool. See `corelane status --budgets`.'}
+- interval: 1m
+  input_series:
+  - {series: 'corelane_problems{job="c",instance="a",kind="node_restarting",severity="warning"}', values: '0x25 1 0 1 0 0'}
+  alert_rule_test:
+  - {alertname: CorelaneRestarting, eval_time: 9m}
+  - alertname: CorelaneRestarting
+    eval_time: 30m
+    exp_alerts:
+    - exp_labels: {job: c, severity: critical}
+      exp_annotations: {summary: 'A node of c keeps crashing. `corelane status` names it.'}

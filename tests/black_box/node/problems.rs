@@ -54,6 +54,26 @@ fn rejected_files_are_problems_until_they_are_corrected() {
 }
 
 #[test]
+fn a_node_that_keeps_crashing_is_reported_until_a_clean_stop() {
+    let dir = Folder::new();
+    let options = Options::default().arg("--data-dir").arg(dir.0.display().to_string());
+    let restart = |mut node: Node, signal| {
+        node.signal(signal);
+        node.wait(LIMIT);
+        Node::start_with(options.clone())
+    };
+
+    let mut node = Node::start_with(options.clone());
+    for _ in 0..3 {
+        await_problems(&node, &[]);
+        node = restart(node, Signal::KILL);
+    }
+    await_problems(&node, &["node_restarting This node"]);
+
+    await_problems(&restart(node, Signal::TERM), &[]);
+}
+
+#[test]
 fn a_full_cache_without_evictable_keys_is_reported_also_for_scripts() {
     let node = Node::start_with(Options::default());
     let mut redis = node.client();

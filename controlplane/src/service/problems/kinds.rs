@@ -60,6 +60,7 @@ kinds! {
     CONFIG_INCOMPLETE "config_incomplete" Warning: "Correct the cause that is named, on the node or in the documents.";
     RELOAD_REJECTED "reload_rejected" Warning: "Correct the file before the node restarts. A configuration file also needs another reload.";
     STARTING "starting" Warning: "Wait until the node has loaded its data. Its log shows the progress.";
+    NODE_RESTARTING "node_restarting" Warning: "Read the end of each run in the node's log. If it names no cause, look for the OOM killer in the kernel's log.";
     MEMBERSHIP "membership" Warning: "Wait before you stop another node. If it lasts, check `corelane cluster members`.";
     CLOCK_SKEW "clock_skew" Warning: "Synchronize the clocks of all nodes with NTP.";
     REPLICATION "replication" Warning: "Wait before you stop another node. If it lasts, start the missing node or read its log.";

@@ -13,6 +13,8 @@ const HIGH_USE: f64 = 0.9;
 const AMPLE_DISK_BYTES: u64 = 5 << 30;
 /// The same for free inodes.
 const AMPLE_INODES: u64 = 10_000;
+/// The number of crashes in ten minutes from which a node counts as restarting.
+const CRASH_LOOP: u32 = 3;
 const DAY_SECONDS: u64 = 86_400;
 /// Remaining validity, in seconds, below which a certificate is reported as expiring.
 const CERTIFICATE_WARNING_SECONDS: u64 = 14 * DAY_SECONDS;
@@ -46,6 +48,10 @@ pub(super) fn problems(subject: &str, health: &NodeHealth, now: u64) -> Vec<Prob
     let rejected = |error: &String| kinds::RELOAD_REJECTED.problem(subject, error);
     problems.extend(health.reload_errors.iter().map(rejected));
     problems.extend(inode_problem(subject, health.used_inodes, health.total_inodes));
+    if health.recent_crashes >= CRASH_LOOP {
+        let cause = format!("has crashed {} times in ten minutes", health.recent_crashes);
+        problems.push(kinds::NODE_RESTARTING.problem(subject, cause));
+    }
     if health.has_snapshot_failed {
         problems.push(kinds::SNAPSHOT_FAILED.problem(subject, "its last snapshot has failed"));
     }
