@@ -38,6 +38,7 @@ mod scheduler_thread;
 mod secrets;
 mod service;
 mod sessions;
+mod shares;
 mod state;
 mod submissions;
 mod tasks;

@@ -14,7 +14,7 @@ use super::attempts::Attempt;
 use super::fan_out::check_outputs;
 use super::model::Model;
 use super::parameters::{allows_masked_outputs, is_passed_on, with_parameters};
-use super::queue::Rank;
+use super::queue::{Place, Rank};
 use super::sensors::limit_check;
 use super::workers::{Demand, RunRequirements, Target};
 use super::{Effect, LATE, Launch, Offer, Scheduler};
@@ -87,6 +87,8 @@ impl Scheduler {
         }
         let WorkerHello { session, attempts, .. } = hello;
         self.workers.add(id, *session);
+        // Its slots decide which of the attempts that it reports are in spare ones.
+        self.workers.set_offer(id, &hello.offer);
         self.workspaces.worker_returned(id);
         for run in self.unconfirmed.remove(&id).unwrap_or_default() {
             let Some((token, same)) =
@@ -281,7 +283,8 @@ impl Scheduler {
     pub(super) fn confirm(&mut self, id: RunId, token: FencingToken, worker: WorkerId) {
         let Some(run) = self.model.state.run(id) else { return };
         let Some(known) = self.model.known(&run.job) else { return };
-        let demand = Demand::of(&known.spec);
+        let mut demand = Demand { needs_tasks: run.task.is_some(), ..Demand::of(&known.spec) };
+        demand.is_spare = self.workers.get(worker).is_some_and(|it| !it.has_free_slot(&demand));
         self.workers.take(worker, &demand);
         if run.cancelled {
             self.effects.push(Effect::Stop(worker, token));
@@ -337,7 +340,10 @@ impl Scheduler {
         let (mut reserved, mut has_more) = (HashSet::new(), false);
         while let Some(Reverse(((rank, since, run), need))) = heads.pop() {
             let priority = rank.priority.0;
-            if !self.has_place(run, since) || self.dispatch(run, &need, priority, now) {
+            if !self.has_place(run, since)
+                || self.dispatch(run, &need, priority, now)
+                || self.dispatch_to_spare_slot((rank, since, run), &need, now)
+            {
                 self.queue.remove(&need, (rank, since, run));
                 // The next task of the same job goes before runs of a lower priority.
                 if self.queues.has_budget() && self.queues.next_wakeup().is_some_and(|at| at <= now)
@@ -376,6 +382,33 @@ impl Scheduler {
             Target::Only(worker) => (self.end_if_workspace_lost(run, now))
                 .unwrap_or_else(|| self.end_if_stranded(run, (worker, need), now)),
         }
+    }
+
+    /// Like [`Self::dispatch`], with the slots that tasks cannot take from other jobs. A run whose job
+    /// has had its share of them moves to a queue of that job.
+    fn dispatch_to_spare_slot(
+        &mut self,
+        place: Place,
+        need: &RunRequirements,
+        now: Timestamp,
+    ) -> bool {
+        let (rank, since, run) = place;
+        let mut spare = need.clone();
+        spare.demand.is_spare = true;
+
+        let Some(worker) = self.workers.place(&spare, rank.priority.0) else { return false };
+        let Some(job) = self.model.state.run(run).map(|it| it.job.clone()) else { return false };
+        if self.workers.has_spare_share(&spare, self.model.index.running_count(&job)) {
+            self.launch(run, (worker, &spare), now);
+            return true;
+        }
+
+        if need.over_share.is_some() {
+            return false;
+        }
+        let own_queue = RunRequirements { over_share: Some(job), ..need.clone() };
+        self.queue.insert(own_queue, rank, since, run);
+        true
     }
 
     /// Whether the scheduler queue entry with timestamp `at` is still valid for this run.
@@ -427,7 +460,8 @@ impl Scheduler {
         let session = self.workers.get(worker).map_or(0, |worker| worker.session);
         let to = Destination { worker, session };
         self.record(Change::Launch { run: id, token, at: now, to });
-        let demand = Demand::of(&spec);
+        let Demand { needs_tasks, is_spare, .. } = need.demand;
+        let demand = Demand { needs_tasks, is_spare, ..Demand::of(&spec) };
         self.workers.take(worker, &demand);
         self.attempts.insert(token, Attempt { run: id, worker, demand });
         // Further instants may have come due while this run waited.

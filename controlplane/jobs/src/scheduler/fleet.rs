@@ -123,7 +123,7 @@ impl Fleet {
 
     pub(super) fn take(&mut self, id: WorkerId, demand: &Demand) {
         self.change(id, |worker| {
-            worker.taken[demand.kind] += 1;
+            worker.count_slot(demand, |count| count + 1);
             worker.cpu = worker.cpu.saturating_add(demand.cpu);
             worker.memory = worker.memory.saturating_add(demand.memory);
         });
@@ -131,7 +131,7 @@ impl Fleet {
 
     pub(super) fn give_back(&mut self, id: WorkerId, demand: &Demand) {
         self.change(id, |worker| {
-            worker.taken[demand.kind] = worker.taken[demand.kind].saturating_sub(1);
+            worker.count_slot(demand, |count| count.saturating_sub(1));
             worker.cpu = worker.cpu.saturating_sub(demand.cpu);
             worker.memory = worker.memory.saturating_sub(demand.memory);
         });
@@ -193,6 +193,20 @@ impl Fleet {
                 .and_then(|(load, _)| open.range((*load, WorkerId(0))..).find(is_preferred)),
         };
         preferred.map(|(_, id)| *id).or_else(|| best_of(&mut need.avoided.iter().copied()))
+    }
+
+    /// Whether a job with `held` running attempts may take one of the spare slots that suit `need`.
+    pub(super) fn has_spare_share(&self, need: &RunRequirements, held: usize) -> bool {
+        let demand = self.effective(need);
+        let mut rankings = self.rankings.borrow_mut();
+        let open = rankings.get(&demand, &self.workers).open.iter();
+
+        // The first few workers suffice for a job that holds little.
+        let mut free = 0;
+        open.filter_map(|(_, id)| self.get(*id)).any(|worker| {
+            free += worker.free_spare_slots(demand.kind);
+            crate::shares::may_grow(held, free)
+        })
     }
 
     /// The workers that have the rarest of the labels that `demand` requires; `None` if it requires
@@ -306,7 +320,10 @@ impl Fleet {
             return format!("{names} is silent, or has not received its earlier runs yet");
         }
         if open.iter().all(|(_, it)| it.taken[demand.kind] >= it.slots(demand.kind)) {
-            let others: u64 = open.iter().map(|(_, it)| u64::from(it.taken[demand.kind])).sum();
+            let others: u64 = open
+                .iter()
+                .map(|(_, it)| u64::from(it.taken[demand.kind] + it.spare_taken[demand.kind]))
+                .sum();
             return format!("{others} others are running, as many as may at a time");
         }
         let free = list(open.iter().map(|(id, worker)| {

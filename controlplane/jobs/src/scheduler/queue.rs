@@ -23,7 +23,7 @@ pub(super) struct Rank {
     pub(super) turn: u64,
 }
 
-type Place = (Rank, Timestamp, RunId);
+pub(super) type Place = (Rank, Timestamp, RunId);
 
 /// A waiting run's current queue position.
 #[derive(Clone, Copy, Debug)]

@@ -209,6 +209,11 @@ impl RunIndex {
         tally
     }
 
+    /// The number of a job's running attempts.
+    pub(super) fn running_count(&self, job: &str) -> usize {
+        self.running.get(job).map_or(0, |batches| batches.values().sum())
+    }
+
     /// The first run of each batch of a job that has a running attempt.
     pub(super) fn running_batches(&self, job: &str) -> impl Iterator<Item = RunId> {
         self.running.get(job).into_iter().flat_map(|batches| batches.keys().copied())

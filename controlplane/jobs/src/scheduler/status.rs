@@ -199,7 +199,7 @@ impl Scheduler {
             WorkerStatus {
                 node: id.0,
                 state: state.into(),
-                running: worker.taken.iter().sum(),
+                running: worker.taken.iter().chain(&worker.spare_taken).sum(),
                 cpu: worker.cpu,
                 memory: worker.memory,
                 offer: worker.offer,

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use documents::resources::split_name;
+use documents::schedule::JobName;
 use documents::schedule::pipeline::{Volume, is_allowed_path};
 use documents::schedule::spec::{Action, JobSpec, Strategy};
 use serde::{Deserialize, Serialize};
 
 use super::fan_out::mentions_inputs;
+use crate::shares;
 use crate::state::{Run, RunId, WorkerId};
 pub(super) use documents::job_index::kind;
 
@@ -64,6 +66,8 @@ pub(super) struct Demand {
     pub(super) needs_tasks: bool,
     /// The paths of the worker that the attempt mounts.
     pub(super) host_paths: Vec<String>,
+    /// Whether the attempt takes a spare slot instead of an ordinary one.
+    pub(super) is_spare: bool,
 }
 
 /// Which of the suitable workers may take a run.
@@ -85,6 +89,9 @@ pub(super) struct RunRequirements {
     /// Workers of earlier attempts, the latest last. Other workers are preferred, since the fault
     /// may be the node's.
     pub(super) avoided: Vec<WorkerId>,
+    /// The run's job, if that has had its share of the spare slots. Its runs then wait in a queue of
+    /// their own, so that other jobs can pass them.
+    pub(super) over_share: Option<JobName>,
 }
 
 /// A reservation of a worker's CPU and memory for a waiting run, which keeps lower-priority runs
@@ -115,6 +122,10 @@ pub(super) struct Worker {
     pub(super) max_orders_in_flight: Option<u32>,
     /// The number of running commands, and the number of running HTTP requests.
     pub(super) taken: [u32; 2],
+    /// The part of `taken` that tasks hold.
+    pub(super) taken_by_tasks: [u32; 2],
+    /// Like `taken`, for the attempts in spare slots.
+    pub(super) spare_taken: [u32; 2],
     pub(super) cpu: u32,
     pub(super) memory: u64,
 }
@@ -139,6 +150,7 @@ impl Demand {
                 || spec.pipeline.has_workspace && kind(spec) != REQUESTS,
             needs_tasks: false,
             host_paths: volumes.iter().filter_map(Volume::host_path).cloned().collect(),
+            is_spare: false,
         }
     }
 
@@ -175,7 +187,7 @@ impl RunRequirements {
             avoided.push(*worker);
         }
         let demand = Demand { needs_tasks: run.task.is_some(), ..Demand::of(spec) };
-        Self { demand, target, strategy: spec.placement.strategy, avoided }
+        Self { demand, target, strategy: spec.placement.strategy, avoided, over_share: None }
     }
 }
 
@@ -191,6 +203,30 @@ impl Reservation {
 impl Worker {
     pub(super) fn slots(&self, kind: usize) -> u32 {
         [self.offer.commands, self.offer.requests][kind]
+    }
+
+    /// The free spare slots. They are a part of the slots that tasks hold, so a worker without tasks
+    /// has none.
+    pub(super) fn free_spare_slots(&self, kind: usize) -> usize {
+        let spare = shares::spare(self.taken_by_tasks[kind] as usize);
+        spare.saturating_sub(self.spare_taken[kind] as usize)
+    }
+
+    pub(super) fn has_free_slot(&self, demand: &Demand) -> bool {
+        match demand.is_spare {
+            false => self.taken[demand.kind] < self.slots(demand.kind),
+            true => self.free_spare_slots(demand.kind) > 0,
+        }
+    }
+
+    /// Applies `change` to each count of slots that an attempt with this demand is part of.
+    pub(super) fn count_slot(&mut self, demand: &Demand, change: fn(u32) -> u32) {
+        let taken = if demand.is_spare { &mut self.spare_taken } else { &mut self.taken };
+        taken[demand.kind] = change(taken[demand.kind]);
+
+        if demand.needs_tasks && !demand.is_spare {
+            self.taken_by_tasks[demand.kind] = change(self.taken_by_tasks[demand.kind]);
+        }
     }
 
     /// Whether the worker, if idle, could take an attempt with this demand.
@@ -217,7 +253,7 @@ impl Worker {
         !self.is_closed
             && !self.is_silent
             && !self.has_full_window()
-            && self.taken[demand.kind] < self.slots(demand.kind)
+            && self.has_free_slot(demand)
             && demand.cpu <= self.offer.cpu.saturating_sub(self.cpu)
             && demand.memory <= self.offer.memory.saturating_sub(self.memory)
     }

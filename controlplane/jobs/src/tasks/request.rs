@@ -15,6 +15,7 @@ use super::ids::id_key;
 use super::rows::{Row, Rows};
 use super::table::{JobTasks, Tasks};
 use super::task::{Fields, Millis, Stage, Task, millis, millis_not_before, pack_pairs};
+use crate::shares;
 use crate::state::RunId;
 
 /// Maximum number of tasks in one request.
@@ -198,6 +199,18 @@ impl Usage {
         self.tasks + more.tasks <= max.tasks && self.bytes + more.bytes <= max.bytes
     }
 
+    /// Whether a job that holds `held` may add `more` to a table with this usage. Beyond `max`, it
+    /// can only get a share of the spare part.
+    fn admits(self, held: Self, more: Self, max: Self) -> bool {
+        let fits = |part: fn(Self) -> usize| {
+            let total = part(self) + part(more);
+            let free = (part(max) + shares::spare(part(max))).saturating_sub(total);
+            total <= part(max) || shares::may_grow(part(held) + part(more), free)
+        };
+
+        fits(|it| it.tasks) && fits(|it| it.bytes)
+    }
+
     /// Whether three quarters of a limit are used.
     pub(crate) fn is_near(self, max: Self) -> bool {
         4 * self.tasks >= 3 * max.tasks || self.bytes > 0 && 4 * self.bytes >= 3 * max.bytes
@@ -328,7 +341,7 @@ impl Admission {
             () if !used.has_room(added, max) => {
                 Err(TaskError::JobFull { job: job.clone(), used, max })
             }
-            () if !table.usage().has_room(added, Usage::table_max_for(spec)) => {
+            () if !table.usage().admits(used, added, Usage::table_max_for(spec)) => {
                 Err(TaskError::TableFull { used: table.usage(), max: Usage::table_max_for(spec) })
             }
             () => Ok(Self { runs, rows: Rows::encode(job, &mut rows.into_iter(), usize::MAX) }),
@@ -339,6 +352,24 @@ impl Admission {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_table_has_room_for_a_job_that_holds_little() {
+        let max = Usage { tasks: 1_000, bytes: 1_024 };
+        let mut table = Usage::default();
+
+        let held = [(); 4].map(|()| {
+            let more = Usage { tasks: 0, bytes: 1 };
+            let mut held = Usage::default();
+            while table.admits(held, more, max) {
+                held.bytes += 1;
+                table.bytes += 1;
+            }
+            held.bytes
+        });
+
+        assert_eq!(held, [1_024, 204, 41, 8]);
+    }
 
     #[test]
     fn the_limit_of_all_tasks_shrinks_only_in_a_small_container() {

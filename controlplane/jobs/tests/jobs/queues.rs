@@ -34,6 +34,36 @@ fn lose_worker(harness: &mut Harness) {
     harness.after(60);
 }
 
+#[test]
+fn hung_queues_leave_slots_to_the_others() {
+    let names = ["crm", "erp", "mail", "report"];
+    let mut harness = Harness::new(&names.map(|name| http_job(name, "")));
+    harness.offer.requests = 64;
+    harness.fail_over();
+    let held = |harness: &Harness| {
+        names.map(|name| harness.running.iter().filter(|it| *it.spec.name == *name).count())
+    };
+
+    for name in &names[..2] {
+        harness.scheduler.enqueue_tasks(name, &vec![Default::default(); 200], harness.now).unwrap();
+        harness.after(1);
+    }
+    assert_eq!(held(&harness), [64, 13, 0, 0]);
+
+    // A queue at its share goes on as its attempts end, although the first one still hangs.
+    harness.end("erp", Succeeded);
+    assert_eq!(held(&harness), [64, 13, 0, 0]);
+
+    harness.scheduler.enqueue_tasks("mail", &[Default::default()], harness.now).unwrap();
+    harness.run("report");
+    assert_eq!(held(&harness), [64, 13, 1, 1]);
+
+    harness.fail_over();
+    harness.end("mail", Succeeded);
+    harness.run("report");
+    assert_eq!(held(&harness), [64, 13, 0, 2]);
+}
+
 /// Three jobs that compete for one slot, of a pool or of the worker.
 fn one_slot(is_pool: bool, third: &str) -> Harness {
     let pool = if is_pool { "pool: db," } else { "" };
