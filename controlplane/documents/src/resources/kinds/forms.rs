@@ -46,7 +46,8 @@ pub(super) const JOB_ON_REQUEST: NewerValue =
 /// The variables that templates may have, anywhere in a filter.
 pub(super) const VARIABLES: &[NewerValue] = BACKEND_FILTERS.split_at(1).1;
 
-/// The first releases accept only an empty list as the filters of a backend.
+/// The first releases accept only an empty list as the filters of a backend. That entry must stay
+/// the first, since [`VARIABLES`] are the others.
 pub(super) const BACKEND_FILTERS: &[NewerValue] = &[
     form_since("a filter", 3, |filters| items(filters).next().is_some()),
     form_since("${claim:}", 4, |it| mentions(it, "${claim:")),

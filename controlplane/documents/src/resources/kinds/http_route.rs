@@ -85,7 +85,8 @@ static MATCH: FieldType = FieldType::Object(&[
         ]),
         "Path of the request; by default all paths.",
     ).with_newer(&[forms::RE2_SYNTAX]),
-    optional("headers", FieldType::List { of: &HEADER_MATCH, least: 0 }, "All of them must match.").with_newer(&[forms::REPEATED_HEADER, forms::RE2_SYNTAX]),
+    optional("headers", FieldType::List { of: &HEADER_MATCH, least: 0 }, "All of them must match.")
+        .with_newer(&[forms::REPEATED_HEADER, forms::RE2_SYNTAX]),
     optional(
         "queryParams",
         FieldType::List { of: &PARAM_MATCH, least: 0 },

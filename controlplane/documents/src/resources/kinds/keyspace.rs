@@ -77,7 +77,8 @@ pub(super) static KIND: Kind = Kind {
                     "volatile-adaptive",
                 ]),
                 "Keys that are evicted at the limit. The same as CONFIG SET maxmemory-policy.",
-            ).with_newer(&[value_since("allkeys-adaptive", 6), value_since("volatile-adaptive", 6)]),
+            )
+            .with_newer(&[value_since("allkeys-adaptive", 6), value_since("volatile-adaptive", 6)]),
             with_default(
                 "durability",
                 "everysec",

@@ -159,7 +159,14 @@ static LIMIT_FIELDS: FieldType = FieldType::Object(&[
         FieldType::List { of: &FieldType::Text(&LIMIT_KEY), least: 0 },
         "Properties of a request that select its bucket: client.address, client.identity, \
          client.consumer, claim:NAME, header:NAME, query:NAME, method, path, route, or several of them. By default all requests use one bucket.",
-    ).with_newer(&[value_since("method", 1), value_since("client.identity", 1), forms::QUERY_KEY, value_since("client.consumer", 4), forms::CLAIM_KEY]),
+    )
+    .with_newer(&[
+        value_since("method", 1),
+        value_since("client.identity", 1),
+        forms::QUERY_KEY,
+        value_since("client.consumer", 4),
+        forms::CLAIM_KEY,
+    ]),
     with_default(
         "ipv4Prefix",
         "32",

@@ -201,5 +201,3 @@ fn the_newest_part_is_named() {
         "'Lua' in spec.type of the kind HTTPFilter"
     );
 }
-
-#[allow(warnings, missing_docs, unreachable_pub)] #[path = "/tmp/budgets/old.rs"] mod old;
