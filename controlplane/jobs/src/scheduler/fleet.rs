@@ -384,10 +384,11 @@ mod tests {
             needs_pipelines: false,
             needs_tasks: false,
             host_paths: Vec::new(),
+            is_spare: false,
         };
         let strategy = if random.bool() { Strategy::Fit } else { Strategy::Spread };
         let avoided = (0..random.u8(0..2)).map(|_| WorkerId(random.u64(0..60))).collect();
-        RunRequirements { demand, target: Target::Any, strategy, avoided }
+        RunRequirements { demand, target: Target::Any, strategy, avoided, over_share: None }
     }
 
     fn random_offer(random: &mut fastrand::Rng) -> Offer {

@@ -118,7 +118,8 @@ fn free_slots_are_shared_equally() {
     enqueue(&mut harness, "a", empty_tasks(500)).expect("room");
     enqueue(&mut harness, "b", empty_tasks(500)).expect("room");
 
-    assert_eq!(harness.after(0), ["a b"; 50].join(" "));
+    // Each gets 50 of the 100 slots, and 6 of the 25 spare ones.
+    assert_eq!(harness.after(0), ["a b"; 56].join(" "));
 }
 
 #[test]

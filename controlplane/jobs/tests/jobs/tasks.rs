@@ -73,10 +73,10 @@ fn limits_and_pauses_make_tasks_wait_in_order() {
 }
 
 #[test]
-fn tasks_of_a_higher_priority_take_all_places() {
+fn tasks_of_a_higher_priority_leave_only_spare_slots() {
     let mut harness = Harness::new(&[job("low", ""), job("high", "priority: 1")]);
     ["low", "high"].into_iter().for_each(|job| _ = enqueue(&mut harness, job, empty_tasks(200)));
-    assert_eq!(harness.after(0), ["high"; 100].join(" "));
+    assert_eq!(harness.after(0), [&["high"; 100][..], &["low"; 20]].concat().join(" "));
 }
 
 #[test]
@@ -230,10 +230,12 @@ fn a_request_is_accepted_whole_or_not_at_all() {
 fn a_job_may_use_half_of_the_bytes() {
     let mut harness = Harness::new(&[job("a", ""), job("b", "maxTaskMebibytes: 128")]);
     let task = [NewTask { body: Some("x".repeat(256 << 10)), ..NewTask::default() }];
-    for job in ["a", "b"] {
+
+    // The second job would be allowed 512, but gets the other half and a share of the spare room.
+    for (job, expected) in [("a", 256), ("b", 256 + 51)] {
         let accepted =
             (0..600).map_while(|_| harness.scheduler.enqueue_tasks(job, &task, harness.now).ok());
-        assert_eq!(accepted.count(), 256, "{job}");
+        assert_eq!(accepted.count(), expected, "{job}");
     }
 }
 
