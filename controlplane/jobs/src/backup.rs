@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::calls::{JobError, SchedulerCall};
 use super::job_state::{JobState, lock};
+use super::replication::log_file::LogFile;
 use super::scheduler::{Restore, RestoredTasks, TaskRestoreStep};
 use super::service::JobService;
 use super::state::{Change, State};
@@ -42,21 +43,27 @@ impl JobService {
     /// Returns a page of all tasks. Without a quorum, it comes from this node's copy of the state.
     pub fn export_tasks(&self, cursor: &TaskCursor) -> Result<ExportedTasks, JobError> {
         block_on(self.shared.wait_until_started())?;
-        self.load_absent_jobs()?;
+        // A node without job documents has not read its log, which may still have tasks.
+        if self.shared.options.directory.as_deref().is_some_and(LogFile::exists) {
+            self.start_scheduler().map_err(JobError::unavailable)?;
+        }
         if self.shared.has_none() {
             return Ok(ExportedTasks::default());
         }
 
         let call = SchedulerCall::ExportTasks(cursor.clone());
+        let mut stale = None;
         let reply = match (block_on(self.shared.ask(call.clone())), self.shared.member.get()) {
-            // The scheduler is of an older release, or cannot be reached.
+            // The scheduler cannot be reached, or is of an older release (501).
             (Err(error), Some(member)) => {
                 let state = State::clone(&member.machine.state());
+                stale = (error.status != 501).then(|| error.message.clone());
                 self.shared.respond_from(state, &call, &error.message)
             }
             (reply, _) => reply,
         };
-        decode(reply?)
+
+        Ok(ExportedTasks { stale: stale.or_else(|| self.shared.staleness()), ..decode(reply?)? })
     }
 
     /// Carries out a step of restoring the tasks of a backup.

@@ -89,7 +89,7 @@ fn status_of(admin: &Client) -> Result<Status, String> {
 ///
 /// # Errors
 /// A message with the cause. An earlier backup in the directory is left unchanged, unless only
-/// quotas are missing.
+/// quotas or tasks are missing.
 pub(crate) fn backup_all(
     directory: &Path,
     admin: &Client,
@@ -106,7 +106,14 @@ pub(crate) fn backup_all(
     configuration.save(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let quotas = QuotaClient(admin, &status).export().map_err(|error| error.to_string())?;
     // Before the keys, so that a task which ends meanwhile is repeated, and its writes are not lost.
-    let tasks = TaskClient { admin, status: &status }.export().map_err(|it| it.to_string())?;
+    let exported = TaskClient { admin, status: &status }.export();
+    let task_error = exported.as_ref().err().map(ToString::to_string);
+    // A broken scheduler must not prevent a backup of the keys, nor cost the last copy of the tasks.
+    if let Some(error) = task_error.as_ref().filter(|_| new.replaces_tasks()) {
+        return Err(format!("{error}\nthe earlier backup has tasks; choose another directory"));
+    }
+    let tasks = exported.unwrap_or_default();
+
     let mut left_out = LeftOut::default();
     let keys = export_to_file(&new.path(KEYS), atomic_file::PRIVATE, &cache, &mut left_out)?;
     left_out.result()?;
@@ -134,6 +141,9 @@ pub(crate) fn backup_all(
     }
     print_text(report_secrets(&configuration))?;
 
+    if let Some(error) = task_error {
+        return Err(format!("the backup lacks the tasks: {error}"));
+    }
     let down = status.nodes.iter().filter(|node| node.silent.is_some()).count();
     if down > 1 && !optional.quotas.is_empty() {
         return Err(format!("{down} nodes are down, so the backup may lack some usage of quotas"));
@@ -277,11 +287,12 @@ fn restore_tasks(
     let added = client.import(file).map_err(|error| {
         format!("{error}\nsome tasks are not restored; repeat the restore with --replace --tasks")
     })?;
-    let known = match file.tasks().saturating_sub(added) {
-        0 => String::new(),
-        known => format!("; the cluster has got {known} before"),
-    };
-    print_text(&format!("{} restored{known}\n", tasks::counted(added)))
+
+    // `added` lacks the pages whose response was lost in an election, so it is not shown.
+    match (added, file.tasks()) {
+        (0, 1..) => print_text("0 tasks restored, since the cluster has had them all already\n"),
+        (_, all) => print_text(&format!("{} restored\n", tasks::counted(all))),
+    }
 }
 
 /// Fails if the backup has keys that a sharded cache cannot take.

@@ -167,6 +167,11 @@ impl NewBackup {
         Ok(Self { directory: directory.to_owned(), staging, lock })
     }
 
+    /// Whether the directory has an earlier backup with tasks.
+    pub(super) fn replaces_tasks(&self) -> bool {
+        self.directory.join(TASKS).exists()
+    }
+
     pub(super) fn path(&self, name: &str) -> PathBuf {
         self.staging.join(name)
     }

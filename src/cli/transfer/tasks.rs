@@ -75,6 +75,7 @@ impl TaskClient<'_> {
     pub(super) fn export(&self) -> Result<TaskFile, CallError> {
         let mut file = TaskFile::default();
         let mut next = Some(TaskCursor::Start);
+        let mut stale = None;
 
         while let Some(cursor) = next {
             let token_file = self.status.token_file.clone();
@@ -95,6 +96,11 @@ impl TaskClient<'_> {
             file.summary.tasks += page.tasks;
             file.summary.last_run = file.summary.last_run.max(page.last_run);
             next = page.next;
+            stale = stale.or(page.stale);
+        }
+
+        if let Some(reason) = stale.filter(|_| !file.is_empty()) {
+            eprintln!("warning: the backup may lack the latest changes of tasks: {reason}");
         }
         Ok(file)
     }

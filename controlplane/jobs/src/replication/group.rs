@@ -399,7 +399,10 @@ pub(crate) fn adopt(
     node: NodeId,
     state: &State,
 ) -> Result<bool, LogError> {
-    let changes = state.snapshot().map(|change| match change {
+    // Nodes below feature level 7 may join the new cluster, and could not read the command.
+    let is_portable = |change: &Change| !matches!(change, Change::Task(TaskChange::Restored(_)));
+
+    let changes = state.snapshot().filter(is_portable).map(|change| match change {
         Change::Run(id, mut run) => {
             let tries = run.tries.map_or(0, |tries| tries.count);
             run.workers = (1..=tries).map(|_| WorkerId(node)).collect();

@@ -48,6 +48,9 @@ pub struct ExportedTasks {
     pub last_run: u64,
     /// The start of the next page, if there is one.
     pub next: Option<TaskCursor>,
+    /// Why the page comes from a copy of the state that may be old, if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stale: Option<String>,
 }
 
 /// How far the tasks of a backup are restored. It outlasts these tasks, so that a repeated restore
@@ -66,7 +69,7 @@ pub struct RestoreProgress {
 /// A page is not what [`export`] writes.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the tasks of the backup are damaged")]
-pub struct DamagedTasks;
+pub(crate) struct DamagedTasks;
 
 impl ExportedTasks {
     /// Takes rows of `job` while the page has room. Returns whether it has taken all.
