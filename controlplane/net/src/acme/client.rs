@@ -104,6 +104,10 @@ impl HttpClient for CaClient {
 
             let response = client.send(Request::from_parts(head, Full::new(body.to_bytes()))).await;
             let (parts, body) = response.map_err(instant_acme::Error::Other)?.into_parts();
+            if is_for_directory && !parts.status.is_success() {
+                let cause = format!("the CA's directory has the status {}", parts.status);
+                return Err(instant_acme::Error::Other(cause.into()));
+            }
             if is_for_directory && !has_nonce_url(&body) {
                 return Err("the CA's directory has no valid URL in newNonce".into());
             }
