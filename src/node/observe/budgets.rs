@@ -1,6 +1,6 @@
 //! Reports how much of the node's memory, descriptors and disk each consumer uses.
 //!
-//! The figures are sums of gauges that the shards keep anyway, so requests pay nothing for them.
+//! The values are sums of gauges that the shards keep anyway, so requests pay nothing for them.
 
 use std::sync::Arc;
 

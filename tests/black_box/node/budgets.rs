@@ -14,10 +14,11 @@ const SOON: Duration = Duration::from_secs(60);
 /// The cells USED, LIMIT and REFUSED of a row of `status --budgets`.
 fn row(node: &Node, resource: &str, consumer: &str) -> String {
     let status = must(node.admin, &["status", "--budgets"]);
-    let mut rows = status.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let cells = rows.find(|cells| cells.get(1..3) == Some(&[resource, consumer]));
+    let lines = status.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
 
-    cells.unwrap_or_else(|| panic!("no row in {status}"))[3..].join(" ")
+    let start = format!("this node {resource} {consumer} ");
+    let mut rows = lines.filter_map(|line| Some(line.strip_prefix(&start)?.to_owned()));
+    rows.next().unwrap_or_else(|| panic!("no row in {status}"))
 }
 
 #[test]
