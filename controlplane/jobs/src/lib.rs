@@ -38,11 +38,13 @@ mod scheduler_thread;
 mod secrets;
 mod service;
 mod sessions;
+mod shares;
 mod state;
 mod submissions;
 mod tasks;
 mod transport;
 mod unknown_fields;
+mod usage;
 mod worker;
 
 pub use api::{
@@ -78,8 +80,8 @@ pub use schedule_history::ScheduleHistory;
 pub use scheduler::{
     BackfillPlan, BackfillRange, Counts, Effect, EndedRun, JobCursor, JobSearch, JobStatus,
     Lateness, Launch, Offer, ParameterError, PipelineStatus, PoolStatus, RequestError, Rerun,
-    RunFilter, RunStatus, Scheduler, StepContext, TaskCounts, TaskMetrics, UnknownJob,
-    UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
+    RestoredTasks, RunFilter, RunStatus, Scheduler, StepContext, TaskCounts, TaskMetrics,
+    TaskRestoreStep, UnknownJob, UnknownWorker, WorkerHello, WorkerStatus, WorkspaceUse,
 };
 pub use secrets::SecretValues;
 pub use service::{JobService, Membership, ServiceOptions};
@@ -88,11 +90,13 @@ pub use state::{
     JobRuns, Part, Phase, PipelineRecord, Run, RunId, State, Wait, WorkerId,
 };
 pub use submissions::Submission;
+pub use tasks::backup::{ExportedTasks, RestoreProgress, TaskCursor};
 pub use tasks::{
     InvalidTask, MAX_ID_BYTES, MAX_TASK_REQUEST_BYTES, MAX_TASKS_PER_REQUEST, NewTask, Rows,
     TaskChange, TaskError, TaskInput, Tasks, check_tasks,
 };
 pub use unknown_fields::{UnknownField, check_fields};
+pub use usage::JobUsage;
 pub use worker::{
     LAUNCH, OwnListeners, Preparation, REAP, Trusted, become_command, find_container_engine,
     memory_limit, reap, refused_user,

@@ -2,14 +2,17 @@
 
 pub(crate) mod announce;
 pub(crate) mod body_storage;
+pub(crate) mod budgets;
 pub(crate) mod control_setup;
 pub(crate) mod cores;
+pub(crate) mod crashes;
 pub(crate) mod data_dir;
+pub(crate) mod data_plane;
 pub(crate) mod early_start;
 pub(crate) mod eviction_state;
+pub(crate) mod key_sources;
 pub(crate) mod loaded_size;
 pub(crate) mod memcached;
-pub(crate) mod memory_shares;
 pub(crate) mod node_settings;
 pub(crate) mod preload;
 pub(crate) mod prepare;
@@ -17,4 +20,5 @@ pub(crate) mod proxy_setup;
 pub(crate) mod shard_threads;
 pub(crate) mod sockets;
 pub(crate) mod storage;
+pub(crate) mod telemetry;
 pub(super) mod unix_socket;

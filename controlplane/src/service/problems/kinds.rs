@@ -60,6 +60,7 @@ kinds! {
     CONFIG_INCOMPLETE "config_incomplete" Warning: "Correct the cause that is named, on the node or in the documents.";
     RELOAD_REJECTED "reload_rejected" Warning: "Correct the file before the node restarts. A configuration file also needs another reload.";
     STARTING "starting" Warning: "Wait until the node has loaded its data. Its log shows the progress.";
+    NODE_RESTARTING "node_restarting" Warning: "Read the end of each run in the node's log. If it names no cause, look for the OOM killer in the kernel's log.";
     MEMBERSHIP "membership" Warning: "Wait before you stop another node. If it lasts, check `corelane cluster members`.";
     CLOCK_SKEW "clock_skew" Warning: "Synchronize the clocks of all nodes with NTP.";
     REPLICATION "replication" Warning: "Wait before you stop another node. If it lasts, start the missing node or read its log.";
@@ -74,6 +75,7 @@ kinds! {
     CREDENTIAL_EXPIRING "credential_expiring" Warning: "Restart the sidecars or workers with a new token from `corelane cluster token`.";
     USAGE_MISSING "usage_missing" Warning: "List all fields with a number of tokens in chargeAfter.jsonField, or set chargeAfter.default, which may be 0.";
     SHARED_LIMIT_DIFFERS "shared_limit_differs" Warning: "Give the limit the same name, algorithm, period and timeZone in all clusters, and list each of them in the others' sharedWith.";
+    BUDGET_EXHAUSTED "budget_exhausted" Warning: "`corelane status --budgets` shows what holds the resource. Repair or limit that consumer, or give the node more.";
     MEMORY_HIGH "memory_high" Warning: "Delete keys or choose an eviction policy, or raise the limit that is named.";
     DISK_LOW "disk_low" Warning: "Free disk space or enlarge the volume. Writes fail when it is full.";
     SNAPSHOT_FAILED "snapshot_failed" Warning: "Correct the cause in the node's log, and run `BGSAVE`. Until then the journal grows.";

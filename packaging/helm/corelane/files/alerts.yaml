@@ -22,6 +22,12 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: '{{ $labels.job }} has the problem {{ $labels.kind }}. `corelane status` has its cause and remedy.'
+  # A node that is down reports nothing, so this problem never lasts without a gap.
+  - alert: CorelaneRestarting
+    expr: max by (job) (max_over_time(corelane_problems{kind="node_restarting"}[5m])) > 0
+    labels: {severity: critical}
+    annotations:
+      summary: 'A node of {{ $labels.job }} keeps crashing. `corelane status` names it.'
   # A gRPC call fails with the HTTP status 200. These are the gRPC statuses that blame the server.
   - alert: CorelaneRouteErrors
     expr: |
@@ -51,6 +57,12 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: '{{ $labels.instance }} uses 90 % of its file descriptors. Raise LimitNOFILE.'
+  - alert: CorelaneBudgetExhausted
+    expr: sum by (job, instance, resource, consumer) (rate(corelane_budget_refused_total[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: '{{ $labels.instance }} lacks {{ $labels.resource }} for {{ $labels.consumer }}. See `corelane status --budgets`.'
   - alert: CorelaneJournalSlow
     expr: sum by (job, instance) (rate(corelane_journal_waits_total[5m])) > 0
     for: 10m
