@@ -23,8 +23,9 @@ const BURST_FREQUENCY: u8 = 2;
 
 /// Evictions after which an observation has half of its weight, as a share of the store's keys.
 const HALF_LIFE: f32 = 0.5;
-/// The guess of the hits for each sample of keys that were never used again.
-const FIRST_GUESS: f32 = 0.005;
+/// The lowest guess of the hits for each sample rises by this with each frequency. It orders the
+/// frequencies while no key has hits, as after an import.
+const MIN_GUESS_STEP: f32 = 0.001;
 /// The guess of a frequency's hit rate, as a multiple of the rate of the frequency below. A fixed
 /// guess would rank rare frequencies too low in a cache with many hits, and too high with few.
 const GUESS_STEP: f32 = 1.2;
@@ -171,9 +172,10 @@ impl Ranking {
         }
 
         let frequencies = self.observed.as_chunks().0.iter().zip(self.densities.chunks_mut(AGES));
-        let mut guess = FIRST_GUESS;
-        for (observed, densities) in frequencies {
-            let common_rate = common_hit_rate(observed, guess);
+        let mut guess: f32 = 0.0;
+        for (frequency, (observed, densities)) in frequencies.enumerate() {
+            let min_guess = MIN_GUESS_STEP * (frequency as f32 + 0.5);
+            let common_rate = common_hit_rate(observed, guess.max(min_guess));
             let hit_rates = hit_rates_by_age(observed, common_rate);
             guess = GUESS_STEP * common_rate;
 
