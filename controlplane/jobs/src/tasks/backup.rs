@@ -19,6 +19,9 @@ use crate::state::{Ending, Phase, Run, RunId, State};
 /// log entries delay the heartbeats of Raft.
 const PAGE_BYTES: usize = if cfg!(test) { 200 } else { 512 << 10 };
 
+/// The highest number of attempts, failures or checks of a restored task. The scheduler adds them up.
+const MAX_COUNT: u32 = 1 << 30;
+
 /// The status message of a task whose attempt was running.
 const INTERRUPTED: &str = "it was running during the backup";
 
@@ -224,10 +227,18 @@ fn is_well_formed(job: &str, row: &Row) -> bool {
             !job.is_empty()
                 && is_time(fields.created.saturating_add(fields.delay))
                 && task.position().is_some_and(|(at, _)| is_time(at))
+                && has_plausible_counts(&task.run(&job.into()))
         }
         Row::Remembered(.., ended) => job.is_empty() && is_time(*ended),
         Row::Outcome(_, outcome) => job.is_empty() && outcome.has_id && is_time(outcome.ended),
     }
+}
+
+fn has_plausible_counts(run: &Run) -> bool {
+    let attempts = run.tries.map_or(0, |tries| tries.count);
+    let checks = run.wait.map_or(0, |wait| wait.checks);
+
+    attempts.max(checks).max(run.failures) <= MAX_COUNT
 }
 
 fn without_known(table: &Tasks, job: &str, rows: Vec<Row>) -> Vec<Row> {
