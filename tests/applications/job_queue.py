@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import cast
@@ -100,7 +101,7 @@ def start_cluster(state: Path, nodes: ExitStack) -> Node:
 def count_jobs(node: Node) -> dict[str, int]:
     """The clients stay with `node`, which is the primary at each change or relays to it."""
     program = [str(CLIENTS_PYTHON), str(HERE.parent / "clients/queue_count.py"), str(node.port)]
-    changes = [
+    changes: list[Callable[[], object]] = [
         lambda: node.run("cluster", "failover", "2"),
         lambda: node.run("cluster", "failover", "1"),
         node.restart,
