@@ -260,6 +260,7 @@ fn run(seed: u64, trace: &mut Trace) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "sampled: seeds"]
 fn planned_change_seeds() {
     for seed in seeds::wanted(SEEDS) {
         seeds::check(seed, "planned_changes::planned_change_seeds", run);

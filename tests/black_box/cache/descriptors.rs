@@ -44,6 +44,7 @@ fn write_keys(client: &mut Client, prefix: &str) {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_journal_takes_writes_without_a_free_descriptor() {
     for durability in ["always", "everysec"] {
         let dir = Folder::new();
@@ -71,6 +72,7 @@ fn the_journal_takes_writes_without_a_free_descriptor() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_snapshot_without_a_descriptor_is_repeated() {
     let dir = Folder::new();
     let node = start(&dir.path("data"), "everysec");

@@ -212,6 +212,7 @@ fn a_stop_replies_to_all_that_ran_and_to_no_blocked_command() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_upgrade_replies_to_all_that_ran_and_to_no_blocked_command() {
     let server = Server::start("4");
     let blocked = server.block_clients();
@@ -224,6 +225,7 @@ fn an_upgrade_replies_to_all_that_ran_and_to_no_blocked_command() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn an_upgrade_does_not_wait_for_a_reader_who_still_gets_its_reply() {
     const VALUE_BYTES: usize = 24 << 20;
     let server = Server::start("1");

@@ -24,6 +24,7 @@ fn commands_are_killed_before_their_node() {
 }
 
 #[test]
+#[ignore = "ci: slow, needs root"]
 fn the_output_of_failed_tasks_leaves_room_for_keys() {
     const TASKS: usize = 45;
     let dir = Folder::new();

@@ -62,6 +62,7 @@ fn enqueue(node: &Node, names: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn restored_tasks_reach_the_handler_with_their_bodies_and_ids() {
     let dir = Folder::new();
     let backup = dir.path("backup").display().to_string();

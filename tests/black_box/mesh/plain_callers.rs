@@ -46,6 +46,7 @@ fn plain_request(ip: &str, port: u16) -> Option<String> {
 }
 
 #[test]
+#[ignore = "ci: slow, needs root"]
 fn a_program_on_loopback_is_exposed_only_by_the_flag() {
     let dir = Folder::new();
     let machines = Machines::new(2);

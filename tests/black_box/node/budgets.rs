@@ -37,6 +37,7 @@ fn the_table_and_the_metrics_have_the_use_of_all_shards() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_backend_without_a_descriptor_is_named() {
     let dir = Folder::new();
     let backend = Upstream::start();

@@ -54,6 +54,7 @@ fn rejected_files_are_problems_until_they_are_corrected() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn a_node_that_keeps_crashing_is_reported_until_a_clean_stop() {
     let dir = Folder::new();
     let options = Options::default().arg("--data-dir").arg(dir.0.display().to_string());

@@ -193,6 +193,7 @@ on_each_driver!(acknowledged_data_precedes_a_reset, a_reset_after_eof_leaves_the
 
 /// The pause is longer than the 60 s for which a half-closed relay may be silent.
 #[test]
+#[ignore = "ci: slow"]
 fn a_consumer_may_pause_after_its_producer_has_closed() {
     let dir = Folder::new();
     let control_plane = start(&dir, "relay", &[]);

@@ -43,6 +43,7 @@ fn check_replies(nodes: &[&Node], change: impl Fn() -> bool) {
 }
 
 #[test]
+#[ignore = "ci: slow, needs root"]
 fn a_failover_replies_to_direct_and_relayed_clients() {
     isolated(|| {
         let cluster = Cluster::start(|_, options| options);
@@ -64,6 +65,7 @@ fn a_failover_replies_to_direct_and_relayed_clients() {
 }
 
 #[test]
+#[ignore = "ci: slow, needs root"]
 fn a_switchover_of_regions_replies_to_the_clients_of_the_old_source() {
     isolated(|| {
         let dir = Folder::new();

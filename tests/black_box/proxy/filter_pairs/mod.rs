@@ -162,6 +162,7 @@ fn expect_no_faults(faults: &[String]) {
 }
 
 #[test]
+#[ignore = "ci: slow, needs curl with HTTP/3"]
 fn no_spelling_of_a_path_passes_a_guard() {
     let stage = Stage::new();
     let examples = examples::all(&stage.dir.path("site"));
@@ -226,6 +227,7 @@ const VARIANTS: [(&str, &[&str]); 9] = [
 ];
 
 #[test]
+#[ignore = "ci: slow, needs curl with HTTP/3"]
 fn requests_share_a_response_only_if_the_backend_cannot_tell_them_apart() {
     let stage = Stage::new();
     let examples = examples::all(&stage.dir.path("site"));

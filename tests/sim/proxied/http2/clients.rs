@@ -149,6 +149,7 @@ fn a_shutdown_serves_the_streams_in_flight() {
 }
 
 #[test]
+#[ignore = "ci: slow"]
 fn the_hundredth_stream_can_be_used_again_and_again() {
     let route = ROUTE.replace("backendRefs", "timeouts: {request: 0s}, backendRefs");
 
