@@ -236,6 +236,7 @@ mod tests {
             let sample = Sample {
                 at: start + Duration::from_secs(seconds),
                 totals: Totals { out_of_memory: 5, ..Totals::default() },
+                refusals: Refusals::default(),
                 routes: Arc::new([("a".into(), counts)].into()),
             };
             recorder.add_sample(sample.clone());
