@@ -223,7 +223,7 @@ fn reject_reserved(path: &str, header: Option<&Node>, reader: &mut ModelReader<'
     if let Some(node) = header
         && let Some(name) = node.text()
         && routing::config::is_framing_header(name)
-        // Stored policies may name it.
+        // Earlier releases accept `Max-Forwards`, so stored policies may have it.
         && !name.eq_ignore_ascii_case("max-forwards")
     {
         reader.error(node.at, format!("{path}: {name} belongs to HTTP itself; use another header"));
