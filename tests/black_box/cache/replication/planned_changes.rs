@@ -14,24 +14,28 @@ use crate::cache::planned_changes::{Counter, Increment};
 const ATTEMPTS: usize = 5;
 
 /// Runs `change` with busy clients on all `nodes`, until an attempt leaves no command in doubt.
-/// `change` returns whether it is known to have gone as planned, in which case there is no excuse.
+/// `change` returns whether it was quick. If it was also the only change of the primary, there is no
+/// further attempt.
 fn check_replies(nodes: &[&Node], change: impl Fn() -> bool) {
     let mut unanswered: Vec<usize> = Vec::new();
 
     for attempt in 0..ATTEMPTS {
+        let first_epoch = gauge(nodes[0], "epoch");
         let start = |(number, node): (usize, &&Node)| {
             Counter::start(node.resp, &format!("{attempt}:{number}"), Increment::Redis)
         };
         let counters: Vec<Counter> = nodes.iter().chain(nodes).enumerate().map(start).collect();
         counters.iter().for_each(Counter::wait_for_progress);
 
-        let is_undisturbed = change();
+        let was_quick = change();
 
         let difference = |(key, confirmed): (String, usize)| {
             let executed = call(nodes[0], &format!("GET {key}")).text().parse::<usize>();
             executed.expect("a number").checked_sub(confirmed).expect("no write is lost")
         };
         let counts: Vec<_> = counters.into_iter().map(Counter::stop).collect();
+        let is_undisturbed = was_quick && gauge(nodes[0], "epoch") == first_epoch + 1;
+
         match counts.into_iter().map(difference).sum() {
             0 => return,
             count if is_undisturbed => panic!("{count} commands ran without a reply"),
@@ -51,7 +55,6 @@ fn a_failover_replies_to_direct_and_relayed_clients() {
         let nodes = [0, 1, 2].map(|number| cluster.node(number));
 
         check_replies(&nodes, || {
-            let first_epoch = gauge(nodes[0], "epoch");
             let mut start = Instant::now();
             eventually("a failover succeeds", 3 * SOON, || {
                 let primary = cluster.node(cluster.wait_until_in_sync());
@@ -59,7 +62,7 @@ fn a_failover_replies_to_direct_and_relayed_clients() {
                 run_with(primary.admin, &["cluster", "failover"], "").good
             });
 
-            start.elapsed() < Duration::from_secs(1) && gauge(nodes[0], "epoch") == first_epoch + 1
+            start.elapsed() < Duration::from_secs(1)
         });
     });
 }
