@@ -180,7 +180,7 @@ black_box() { # NAME CLASSES
     CORELANE_TESTS="$2" tests "$1" "${CARGO_TEST[@]}" "${BLACK_BOX_TESTS[@]}" -- --test-threads $AT_ONCE
 }
 
-run_black-box() { CORELANE_SAMPLE=$CI_SAMPLE black_box black-box "$basic slow external"; }
+run_black-box() { CORELANE_SAMPLE=$CI_SAMPLE black_box black-box "$basic sampled slow external"; }
 
 # Each number of shards with one driver, since no driver knows of other shards.
 several_shards() { # CLASSES
@@ -200,7 +200,7 @@ several_shards() { # CLASSES
     done
 }
 
-run_shards() { CORELANE_SAMPLE=$CI_SAMPLE several_shards "basic slow external"; }
+run_shards() { CORELANE_SAMPLE=$CI_SAMPLE several_shards "basic sampled slow external"; }
 
 run_applications() {
     tests applications env PYTHONPATH="$PWD/examples/shop" "$SHOP_PYTHON" tests/applications/main.py

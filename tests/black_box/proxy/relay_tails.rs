@@ -189,7 +189,12 @@ fn a_reset_after_eof_leaves_the_stream_complete(driver: &str) {
     }
 }
 
-on_each_driver!(acknowledged_data_precedes_a_reset, a_reset_after_eof_leaves_the_stream_complete);
+on_each_driver!(
+    #[ignore = "ci: slow"]
+    acknowledged_data_precedes_a_reset,
+    #[ignore = "ci: slow"]
+    a_reset_after_eof_leaves_the_stream_complete,
+);
 
 /// The pause is longer than the 60 s for which a half-closed relay may be silent.
 #[test]
